@@ -144,7 +144,11 @@ global_functions! {
 
     /// See [`verdict::note_entrance`].
     fn note_entrance(packet: &mut P, family: Family) -> u32 {
-        verdict::note_entrance(packet, &Maps, family);
+        // The verifier must know the offset of each read.
+        match family {
+            Family::V4 => verdict::note_entrance(packet, &Maps, Family::V4),
+            Family::V6 => verdict::note_entrance(packet, &Maps, Family::V6),
+        }
         0
     }
 

@@ -186,7 +186,7 @@ fn port<P: Aside>(mut packet: P) -> i32 {
     }
     // SAFETY: whatever has set `decided` to Ok has written it.
     let verdict = decided.map(|()| unsafe { slot.assume_init_ref() });
-    finish(&mut packet, verdict, origin)
+    finish::<P, true>(&mut packet, verdict, origin)
 }
 
 #[inline(always)]
@@ -200,7 +200,7 @@ fn uplink<P: Aside>(mut packet: P) -> i32 {
     }
     count(Stat::UplinkFrames);
     capture::decided(&packet, Place::Arrived, verdict);
-    finish(&mut packet, verdict, Origin::Uplink)
+    finish::<P, false>(&mut packet, verdict, Origin::Uplink)
 }
 
 #[inline(always)]
@@ -220,7 +220,7 @@ fn agent<P: Aside>(mut packet: P) -> i32 {
     };
     // SAFETY: both functions write it before they return Ok.
     let verdict = decided.map(|()| unsafe { slot.assume_init_ref() });
-    finish(&mut packet, verdict, origin)
+    finish::<P, false>(&mut packet, verdict, origin)
 }
 
 // Decisions, actions and the larger parts of actions are separate BPF functions. They run one after
@@ -266,8 +266,11 @@ fn decide_agent<P: Packet>(packet: &P, slot: &mut Slot) -> Result<(), DropReason
 }
 
 /// Applies policies and carries out the verdict. An error becomes a drop with a reason.
+///
+/// `PORT` says whether this is a port's program. Each program only contains the actions for the
+/// verdicts that it can come to: the kernel spends time on the others, too, at each start.
 #[inline(always)]
-fn finish<P: Aside>(
+fn finish<P: Aside, const PORT: bool>(
     packet: &mut P,
     verdict: Result<&Verdict<'static>, DropReason>,
     origin: Origin,
@@ -279,8 +282,8 @@ fn finish<P: Aside>(
         }
         match *verdict {
             // Most frames take this path, so there is no further call in between.
-            Verdict::Encap { .. } => send(packet, verdict, origin, Call::new()),
-            _ => carry_out(packet, verdict, origin, Call::new()),
+            Verdict::Encap { .. } if PORT => send(packet, verdict, origin, Call::new()),
+            _ => carry_out::<P, PORT>(packet, verdict, origin, Call::new()),
         }
     });
     ended(packet, done)
@@ -300,7 +303,7 @@ fn ended<P: Packet>(packet: &P, done: Result<i32, DropReason>) -> i32 {
 }
 
 #[inline(never)]
-fn carry_out<P: Aside>(
+fn carry_out<P: Aside, const PORT: bool>(
     packet: &mut P,
     verdict: &Verdict<'static>,
     origin: Origin,
@@ -314,6 +317,20 @@ fn carry_out<P: Aside>(
         Verdict::Drop(reason) => Err(reason),
         Verdict::Punt { reason, vni } => hand_over(packet, origin, reason, vni),
         Verdict::Encap { .. } => Err(DropReason::Helper), // `finish` sends these
+        Verdict::Return { .. }
+        | Verdict::Switch { .. }
+        | Verdict::Enter { .. }
+        | Verdict::Route { .. }
+        | Verdict::Balance { .. }
+        | Verdict::ArpReply { .. }
+        | Verdict::NdReply { .. }
+            if !PORT =>
+        {
+            Err(DropReason::Helper)
+        }
+        Verdict::Decap { .. } | Verdict::EchoReply { .. } | Verdict::Forward { .. } if PORT => {
+            Err(DropReason::Helper)
+        }
         Verdict::Return { ref mac, .. } => {
             packet.store(0, mac)?;
             send(packet, verdict, origin, call)
@@ -355,7 +372,6 @@ fn carry_out<P: Aside>(
         Verdict::Leave(_) => Err(DropReason::Helper),
         // No backend was found.
         Verdict::Balance { vni } => hand_over(packet, origin, Reason::NoBackend, vni),
-        // Only frames from ports get these two verdicts.
         Verdict::ArpReply { mac } => Ok(packet.answer_arp(number(mac))),
         Verdict::NdReply { mac } => Ok(packet.answer_nd(number(mac))),
         Verdict::Decap {
@@ -385,11 +401,15 @@ fn carry_out<P: Aside>(
             }
         }
         Verdict::EchoReply { family, unsound } => Ok(packet.answer_echo(family, unsound)),
-        Verdict::Forward { vtep } => {
-            packet.store(0, &vtep.dst_mac)?;
-            packet.store(6, &vtep.src_mac)?;
-            capture::goes(packet, Place::Left, vtep.ifindex);
-            let sent = packet.redirect(vtep.ifindex);
+        Verdict::Forward {
+            ifindex,
+            ref dst_mac,
+            ref src_mac,
+        } => {
+            packet.store(0, dst_mac)?;
+            packet.store(6, src_mac)?;
+            capture::goes(packet, Place::Left, ifindex);
+            let sent = packet.redirect(ifindex);
             match origin {
                 Origin::Agent => done(sent, Stat::AgentToVtep),
                 _ => sent, // counted when it was encapsulated

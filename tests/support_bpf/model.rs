@@ -203,10 +203,12 @@ impl Run<'_> {
                 }
                 Stat::EchoReplies
             }
-            Verdict::Forward { vtep } => {
+            Verdict::Forward {
+                dst_mac, src_mac, ..
+            } => {
                 let marker = bytes.first_chunk().and_then(punt::decode);
-                bytes[..6].copy_from_slice(&vtep.dst_mac);
-                bytes[6..12].copy_from_slice(&vtep.src_mac);
+                bytes[..6].copy_from_slice(&dst_mac);
+                bytes[6..12].copy_from_slice(&src_mac);
                 if marker.is_some_and(|marker| marker.is_cut()) {
                     return Ok(()); // counted before
                 }

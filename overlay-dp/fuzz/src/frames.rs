@@ -109,7 +109,7 @@ fn agent(frame: &Slice<'_>, tables: &Memory) {
         Verdict::Decap { family, .. } => {
             assert!(frame.bytes.len() >= family.outer_len() + ETH_LEN);
         }
-        Verdict::Forward { vtep } => assert!(vtep.ifindex != 0),
+        Verdict::Forward { ifindex, .. } => assert!(ifindex != 0),
         Verdict::Drop(_) | Verdict::Seal => {}
         other => panic!("{other:?} is nothing for the agent"),
     }

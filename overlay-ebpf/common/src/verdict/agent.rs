@@ -99,5 +99,9 @@ fn forward<'t, F: Frame, T: Tables, R>(
     } else if port != config.esp_port {
         return Err(DropReason::NotPunted);
     }
-    Ok(act(Verdict::Forward { vtep }))
+    Ok(act(Verdict::Forward {
+        ifindex: vtep.ifindex,
+        dst_mac: vtep.dst_mac,
+        src_mac: vtep.src_mac,
+    }))
 }

@@ -271,8 +271,13 @@ pub enum Verdict<'t> {
     },
     /// It already has its outer headers. Address it to the next hop, and send it.
     Forward {
-        /// How to get there.
-        vtep: &'t VtepEntry,
+        /// The interface to send on. These are copies, because a pointer where other verdicts have
+        /// numbers makes the verifier check the whole program several times.
+        ifindex: u32,
+        /// Outer destination MAC.
+        dst_mac: Mac,
+        /// Outer source MAC.
+        src_mac: Mac,
     },
     /// It already has its outer headers, but its network is encrypted. Give it to a crypt worker.
     Seal,

@@ -448,7 +448,10 @@ fn the_agent_sends_only_what_is_marked_so() {
         }
     ));
     let to_vtep = sent(Kind::ToVtep, 0, ETH_P_IP);
-    assert!(matches!(verdict(&to_vtep), Verdict::Forward { vtep } if vtep.ifindex == 5));
+    assert!(matches!(
+        verdict(&to_vtep),
+        Verdict::Forward { ifindex: 5, .. }
+    ));
     drops(
         verdict(&sent(Kind::ToPort, 99, ETH_P_IP)),
         DropReason::UnknownPort,
