@@ -29,16 +29,16 @@ const LOOKED_AT: [(&str, u32); 7] = [
 
 #[test]
 fn the_verifier_takes_all_programs_and_is_soon_done() {
-    let object = object!();
-    for program in &object.programs {
+    let programs = object!().load_all();
+    for program in &programs {
         println!(
             "{}: {} instructions, {} looked at by the verifier, loaded in {:.1?}",
             program.name, program.instructions, program.looked_at, program.took
         );
     }
-    let names = object.programs.iter().map(|program| program.name.as_str());
+    let names = programs.iter().map(|program| program.name.as_str());
     assert!(names.eq(LOOKED_AT.map(|(name, _)| name)));
-    for (program, (name, most)) in object.programs.iter().zip(LOOKED_AT) {
+    for (program, (name, most)) in programs.iter().zip(LOOKED_AT) {
         assert!(program.looked_at <= most, "{name}: {}", program.looked_at);
     }
 }

@@ -86,11 +86,9 @@ pub struct Loaded {
     pub took: Duration,
 }
 
-/// The loaded object.
+/// The loaded object. Its programs are loaded when they first run, because that takes longer than most tests.
 pub struct Object {
     bpf: Ebpf,
-    /// Ordered by name.
-    pub programs: Vec<Loaded>,
     drops: Vec<u64>,
     stats: Vec<u64>,
     _pins: Pins,
@@ -142,20 +140,27 @@ impl Object {
         {
             loader.map_max_entries(name, *size);
         }
-        let mut bpf = loader
+        let bpf = loader
             .default_map_pin_directory(&pins.0)
             .override_global("AYA_LOG_LEVEL", &level, true)
             .load(&fs::read(&path).unwrap())
             .unwrap();
+        let mut object = Object {
+            bpf,
+            drops: vec![0; DropReason::COUNT],
+            stats: vec![0; Stat::COUNT],
+            _pins: pins,
+        };
+        object.fill(tables);
+        Some(object)
+    }
+
+    /// Loads all programs. Returns them ordered by name.
+    pub fn load_all(&mut self) -> Vec<Loaded> {
         let mut programs = Vec::new();
-        for (name, program) in bpf.programs_mut() {
+        for (name, program) in self.bpf.programs_mut() {
             let begun = Instant::now();
-            match program {
-                Program::Xdp(program) => program.load(),
-                Program::SchedClassifier(program) => program.load(),
-                _ => unreachable!("{name} is of another type"),
-            }
-            .unwrap_or_else(|error| panic!("{name}: {error}"));
+            load(name, program);
             let took = begun.elapsed();
             let info = program.info().unwrap();
             programs.push(Loaded {
@@ -166,15 +171,7 @@ impl Object {
             });
         }
         programs.sort_by(|a, b| a.name.cmp(&b.name));
-        let mut object = Object {
-            bpf,
-            programs,
-            drops: vec![0; DropReason::COUNT],
-            stats: vec![0; Stat::COUNT],
-            _pins: pins,
-        };
-        object.fill(tables);
-        Some(object)
+        programs
     }
 
     /// Writes `tables` into the maps. Other entries stay.
@@ -266,7 +263,9 @@ impl Object {
             ctx_in: (!hook.is_xdp()).then_some(&context),
             ..TestRunOptions::default()
         };
-        let result = match self.bpf.program(hook.program()).unwrap() {
+        let program = self.bpf.program_mut(hook.program()).unwrap();
+        load(hook.program(), program);
+        let result = match program {
             Program::Xdp(program) => program.test_run(options),
             Program::SchedClassifier(program) => program.test_run(options),
             _ => unreachable!(),
@@ -315,4 +314,15 @@ impl Drop for Pins {
             eprintln!("can't remove {}: {error}", self.0.display());
         }
     }
+}
+
+/// Loads a program, unless it is loaded.
+fn load(name: &str, program: &mut Program) {
+    match program {
+        _ if program.fd().is_ok() => Ok(()),
+        Program::Xdp(program) => program.load(),
+        Program::SchedClassifier(program) => program.load(),
+        _ => unreachable!("{name} is of another type"),
+    }
+    .unwrap_or_else(|error| panic!("{name}: {error}"));
 }
