@@ -124,6 +124,8 @@ pub struct Swim {
     /// The number keeps timers of the same instant in order.
     timers: BTreeMap<(Instant, u64), Timer>,
     timer_number: u64,
+    /// foca's timer for gossip. It only runs while there is news, to let an idle host sleep.
+    gossip: Option<(Instant, foca::Timer<Id>)>,
     /// Whether foca has just pinged a host.
     pinged: bool,
     /// The last host that was pinged because it is close.
@@ -159,6 +161,7 @@ impl Swim {
             outputs: VecDeque::new(),
             timers: BTreeMap::new(),
             timer_number: 0,
+            gossip: None,
             pinged: false,
             pinged_nearby: 0,
             watched: BTreeSet::new(),
@@ -288,7 +291,12 @@ impl Swim {
 
     /// When to call [`Swim::tick`] next.
     pub fn deadline(&self) -> Option<Instant> {
-        self.timers.keys().next().map(|(at, _)| *at)
+        let is_urgent = |timer: &Timer| match timer {
+            Timer::Inquiry(host) => !self.inquiries.get(host).is_some_and(Inquiry::is_answered),
+            _ => true,
+        };
+        let first = self.timers.iter().find(|(_, timer)| is_urgent(timer));
+        first.map(|((at, _), _)| *at)
     }
 
     /// Runs the timers that are due. `round_trip` says how far away a host is; zero if that isn't
@@ -392,8 +400,18 @@ impl Swim {
             }
         }
         while let Some((after, timer)) = self.runtime.to_schedule() {
-            self.pinged |= matches!(timer, foca::Timer::SendIndirectProbe { .. });
-            self.schedule(now + after, Timer::Foca(timer));
+            match timer {
+                foca::Timer::PeriodicGossip(_) => self.gossip = Some((now + after, timer)),
+                // foca has nothing to wait for, see `take_over_ping`.
+                foca::Timer::SendIndirectProbe { .. } => {
+                    self.pinged = true;
+                    self.schedule(now, Timer::Foca(timer));
+                }
+                _ => _ = self.schedule(now + after, Timer::Foca(timer)),
+            }
+        }
+        if let Some((due, timer)) = self.gossip.take_if(|_| self.foca.updates_backlog() > 0) {
+            self.schedule(due.max(now), Timer::Foca(timer));
         }
         while let Some((to, packet)) = self.runtime.to_send() {
             self.sent = packet.clone();

@@ -29,6 +29,13 @@ pub(super) struct Inquiry {
     heard: bool,
 }
 
+impl Inquiry {
+    /// Whether it was a ping that has been answered. Its timer can wait for another one then.
+    pub fn is_answered(&self) -> bool {
+        self.heard && self.step == Step::Asked
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     Asked,
