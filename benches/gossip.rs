@@ -7,8 +7,8 @@
 //!   of QUIC, UDP and IP, but without QUIC's own keep-alives,
 //! - how much memory a host's state takes.
 //!
-//! `cargo bench -p overlay-gossip -- [--hosts N] [--endpoints N] [--networks N] [--members N] [--seed N]`. The default
-//! is 1,000 hosts with 1,000,000 endpoints in 4,000 networks of 10 hosts each. 5 % of the endpoints are replaced each
+//! `cargo bench -p overlay-gossip -- [--hosts N] [--endpoints N] [--networks N] [--members N] [--followers N]
+//! [--seed N]`. The default is 1,000 hosts with 1,000,000 endpoints in 4,000 networks of 10 hosts each. 5 % of the endpoints are replaced each
 //! minute. Everything but its own run time is determined by the seed. Fails if a promise is broken, see `Promises`.
 
 #[path = "../overlay-dp/gossip/tests/sim/mod.rs"]
@@ -35,6 +35,8 @@ struct Args {
     networks: usize,
     /// Hosts of a network.
     members: usize,
+    /// See [`Spec::followers`]. What a worker sends and keeps is measured on these.
+    followers: usize,
     seed: u64,
 }
 
@@ -62,6 +64,7 @@ fn args() -> Args {
         networks,
         members: value("--members", 10).min(hosts),
         endpoints: value("--endpoints", networks * 250),
+        followers: value("--followers", hosts).min(hosts),
         seed: value("--seed", 1) as u64,
     }
 }
@@ -83,7 +86,7 @@ fn main() -> ExitCode {
     println!("\nall hosts start at once: everybody knows everything after {done:.2?}");
     let full = resident();
     let told: i64 = world.nodes.iter().map(|node| node.count).sum();
-    let share = |bytes: usize| bytes as f64 / args.hosts as f64 / 1e6;
+    let share = |bytes: usize| bytes as f64 / args.followers as f64 / 1e6;
     let mut promises = Promises::default();
     let all = share(full.saturating_sub(empty + state)) + state as f64 / 1e6;
     promises.check("a host needs", all, 100.0, "MB");
@@ -92,7 +95,7 @@ fn main() -> ExitCode {
          {:.1} MB for its own (twice, as the simulation holds them, too), and {:.1} MB for the \
          state (which all hosts share here)",
         share(full.saturating_sub(own)),
-        told / args.hosts as i64,
+        told / args.followers as i64,
         share(own.saturating_sub(empty + state)),
         state as f64 / 1e6
     );
@@ -148,13 +151,16 @@ impl Promises {
 fn populated(args: &Args) -> World {
     let spec = Spec {
         views: false,
+        followers: args.followers,
         managers: args.hosts.min(5),
         ..Spec::new(args.hosts, args.seed)
     };
     let mut world = World::new(spec);
     let mut networks_of = vec![Vec::new(); args.hosts];
+    let addresses = (args.each() * args.members + 3).next_power_of_two();
+    let prefix = 32 - addresses.ilog2().max(8) as u8;
     for n in 0..args.networks {
-        let vni = world.create_quietly(n);
+        let vni = world.create_quietly(n, prefix);
         for host in (0..args.hosts).sample(&mut world.rng, args.members) {
             networks_of[host].push(vni);
         }
@@ -169,7 +175,7 @@ fn until_all_know(world: &mut World, args: &Args) -> Duration {
         let missing = world
             .nodes
             .iter()
-            .map(|node| node.networks().len() as i64 * others * each - node.count);
+            .map(|node| node.interest().len() as i64 * others * each - node.count);
         match missing.sum::<i64>() {
             0 => Ok(()),
             missing => Err(format!("{missing} are missing")),
@@ -196,7 +202,8 @@ fn run_for(world: &mut World, args: &Args, loss: f64, churn: f64, promises: &mut
         let old = world.nodes[n].has.keys().choose(&mut world.rng).cloned();
         if let Some((vni, old)) = old.filter(|_| rate > 0.0) {
             replaced += 1;
-            let new = format!("x{loss}.{replaced}");
+            // As long as the name of a pod.
+            let new = format!("checkout-7d9f8b6c5-{replaced:05}.shop{loss}");
             world.measured.published.insert(new.clone(), world.now);
             world.detach(n, vni, &old);
             world.attach(n, vni, &new);
@@ -232,8 +239,9 @@ fn run_for(world: &mut World, args: &Args, loss: f64, churn: f64, promises: &mut
     );
     let p99 = times.map_or(0.0, |[_, _, p99, _]| p99);
     promises.check("a change is known after", p99, 200.0, "ms (p99)");
-    let mean = bytes as f64 / time / hosts / 1e3;
-    promises.check("a host sends", mean, 10.0, "kB/s");
+    let followers = &workers[..args.followers.saturating_sub(managers.len())];
+    let mean = followers.iter().sum::<f64>() / followers.len() as f64 / 1e3;
+    promises.check("a worker sends", mean, 10.0, "kB/s");
 }
 
 /// Kills some workers one after the other, or a manager. Returns the longest time until another host
@@ -254,7 +262,10 @@ fn deaths(world: &mut World, loss: f64, manager: bool) -> Nanos {
         world.kill(alive[n], false);
         world.run(Duration::from_millis(2137));
         let unaware = world.unaware(alive[n]);
-        assert_eq!(unaware, 0, "hosts that don't know of a neighbour's death");
+        assert_eq!(
+            unaware, 0,
+            "hosts that don't know of a death that concerns them"
+        );
     }
     let slowest = world.measured.detection.iter().max().copied();
     if let Some([p50, p90, p99, max]) = percentiles(&mut world.measured.detection) {

@@ -159,7 +159,7 @@ pub struct Member {
     /// Whether it is alive. One that isn't a neighbour counts as alive while nobody asks it.
     pub state: MemberState,
     /// Whether this host needs a connection with it. It does with managers, with hosts that have
-    /// containers in the same networks, and with a few others.
+    /// containers in the same networks unless these are large, and with a few others.
     pub neighbour: bool,
     /// Round-trip time of the connection to it, if there is one.
     pub rtt: Option<Duration>,

@@ -52,6 +52,8 @@ pub struct Gossip {
     pub releases: Releases,
     /// Signals that the view has changed, so that streams may have something to send or to ask for.
     news: watch::Sender<()>,
+    /// Signals that this manager has something to pass on about large networks.
+    reflected: watch::Sender<()>,
     /// Signals that another host has sent something.
     heard: watch::Sender<()>,
     /// The hosts with which a task keeps this one connected.
@@ -75,6 +77,7 @@ impl Gossip {
             links: Mutex::default(),
             releases: Releases::default(),
             news: watch::Sender::new(()),
+            reflected: watch::Sender::new(()),
             heard: watch::Sender::new(()),
             kept: Mutex::default(),
             left: Mutex::default(),
@@ -147,7 +150,7 @@ impl Gossip {
         }
     }
 
-    /// SWIM's view of the other hosts, as far as it has met them.
+    /// SWIM's view of the other hosts, as far as it has met them, and the reflector's of the rest.
     fn states(&self) -> BTreeMap<HostId, MemberState> {
         let swim = self.swim.lock();
         let states = swim.states().map(|(host, state)| match state {
@@ -155,7 +158,11 @@ impl Gossip {
             Liveness::Suspect => (host, MemberState::Suspect),
             Liveness::Down => (host, MemberState::Down),
         });
-        states.collect()
+        let view = self.view.lock();
+        let reported = view.reported_down().map(|host| (host, MemberState::Down));
+        let mut all: BTreeMap<HostId, MemberState> = reported.collect();
+        all.extend(states);
+        all
     }
 
     /// The other hosts that are considered alive.
@@ -225,6 +232,12 @@ impl Node {
         if view.has_new_neighbours() {
             self.gossip.neighbours.notify_one();
         }
+        if view.has_news_for_reflector() {
+            self.gossip.news.send_replace(());
+        }
+        if view.has_news_for_clients() {
+            self.gossip.reflected.send_replace(());
+        }
         result
     }
 
@@ -234,7 +247,11 @@ impl Node {
         let mut packets = Vec::new();
         let result = {
             let mut swim = self.gossip.swim.lock();
+            let deadline = swim.deadline();
             let result = act(&mut swim, now);
+            if swim.deadline() != deadline {
+                self.gossip.timer.notify_one();
+            }
             while let Some(output) = swim.poll() {
                 match output {
                     Output::Up(host) => self.view(|view| view.up(host)),
@@ -254,7 +271,6 @@ impl Node {
                 let _ = connection.send_datagram(packet);
             }
         }
-        self.gossip.timer.notify_one();
         result
     }
 
@@ -263,6 +279,14 @@ impl Node {
         let result = self.view(change);
         self.gossip.news.send_replace(());
         result
+    }
+
+    /// Same as [`Node::publish`], but `change` says whether it has changed anything. A manager has
+    /// thousands of streams, which are better left asleep.
+    pub fn publish_if(&self, change: impl FnOnce(&mut ClusterView) -> bool) {
+        if self.view(change) {
+            self.gossip.news.send_replace(());
+        }
     }
 
     /// Follows a network until the returned [`NetworkSubscription`] is dropped.
@@ -365,8 +389,8 @@ pub async fn run_clock(node: Arc<Node>) {
     let started = Instant::now();
     loop {
         sleep(Duration::from_millis(250)).await;
-        if started.elapsed() >= SETTLE && node.view(|view| view.own.settle()) {
-            node.gossip.news.send_replace(());
+        if started.elapsed() >= SETTLE {
+            node.publish_if(|view| view.own.settle());
         }
         node.view(|view| view.expire(Instant::now()));
     }

@@ -12,6 +12,7 @@ use overlay_core::model::{Endpoint, Host, HostId, Network, Vni};
 use overlay_core::multicast::Group;
 
 mod log;
+mod recent;
 mod session;
 pub mod swim;
 #[cfg(test)]

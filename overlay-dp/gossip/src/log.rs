@@ -12,6 +12,9 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use overlay_core::model::{Endpoint, check_name};
+use overlay_core::multicast::MAX_GROUPS;
+
+use crate::wire::LogEntry;
 
 mod own;
 mod peer;
@@ -52,6 +55,26 @@ pub(crate) fn cost(endpoint: &Endpoint) -> usize {
 /// The same for a list of groups.
 pub(crate) fn cost_of_groups(groups: usize) -> usize {
     groups * 32
+}
+
+/// The same for a change.
+pub(crate) fn cost_of_change(change: &LogEntry) -> usize {
+    match change {
+        LogEntry::Up(endpoint) => cost(endpoint),
+        LogEntry::Down(name) => name.len() + 8,
+        LogEntry::Settled => 1,
+        LogEntry::Groups(groups) => 8 + cost_of_groups(groups.len()),
+    }
+}
+
+/// Whether a change is valid in itself. Only such changes are passed on to other hosts.
+pub(crate) fn is_valid(change: &LogEntry) -> bool {
+    match change {
+        LogEntry::Up(endpoint) => well_formed(endpoint),
+        LogEntry::Down(name) => check_name(name).is_ok(),
+        LogEntry::Settled => true,
+        LogEntry::Groups(groups) => groups.len() <= MAX_GROUPS,
+    }
 }
 
 /// An endpoint, keyed by its name.

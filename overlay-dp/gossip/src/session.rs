@@ -1,7 +1,7 @@
 //! The protocol of a gossip stream, without the stream: frames go in and come out. The host that
 //! opened the stream follows ([`Follower`]), the other one leads ([`Leader`]); hosts that follow
 //! each other have two streams. The connection authenticates both ends, and a host's endpoints are
-//! only ever accepted from that host itself.
+//! only accepted from that host itself, or from the manager that reflects a large network.
 //!
 //! The follower says who it is and which networks it wants, and may change that at any time. The
 //! leader answers with what is missing, then sends every change as it happens, and a digest every
@@ -11,6 +11,7 @@
 
 mod follower;
 mod leader;
+mod reflection;
 
 pub use follower::Follower;
 pub use leader::Leader;

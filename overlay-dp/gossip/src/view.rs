@@ -5,7 +5,8 @@
 //! whichever arrives first.
 //!
 //! A host is followed in networks that this one is interested in and the other has a grant in.
-//! Endpoints of other networks aren't kept here at all.
+//! Endpoints of other networks aren't kept here at all. Those of [large](ClusterState::is_large)
+//! networks reach a worker through a manager: see `reflector.rs` and `client.rs`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,13 +18,19 @@ use overlay_core::model::{Endpoint, Host, HostId, Vni};
 use overlay_core::multicast::Group;
 
 use crate::Event;
-use crate::log::{Account, Diff, Gap, OwnLogs, PeerLog};
-use crate::wire::{LogEntry, Position};
+use crate::log::{Account, Diff, OwnLogs, PeerLog};
+use crate::wire::Position;
 
+mod client;
+mod logs;
 mod neighbours;
+mod reflector;
 mod state;
 
+use client::Client;
 use neighbours::Neighbours;
+pub(crate) use reflector::Move;
+use reflector::Reflector;
 
 /// The queue of events keeps room for so many.
 const KEPT_EVENTS: usize = 64;
@@ -36,6 +43,8 @@ struct Peer {
     account: Account,
     /// Since when the host is down.
     down: Option<Instant>,
+    /// It was found to be down or out of reach. A host that has not been called yet is only `down`.
+    lost: bool,
     /// Rises whenever the host must be asked for other logs, or for one of them again.
     revision: u64,
     /// Its endpoints were withdrawn by [`ClusterView::forget`].
@@ -55,6 +64,10 @@ pub struct ClusterView {
     /// most.
     peers: BTreeMap<HostId, Peer>,
     neighbours: Neighbours,
+    /// The networks that are large, whether or not they are of interest.
+    large: BTreeSet<Vni>,
+    reflector: Reflector,
+    client: Client,
     /// Networks whose endpoints are reported to the agent.
     attached: BTreeSet<Vni>,
     /// Networks followed without telling the agent, and by how many callers.
@@ -84,6 +97,9 @@ impl ClusterView {
             own: OwnLogs::new(incarnation),
             peers: BTreeMap::new(),
             neighbours: Neighbours::default(),
+            large: BTreeSet::new(),
+            reflector: Reflector::default(),
+            client: Client::default(),
             attached: BTreeSet::new(),
             looked: BTreeMap::new(),
             expelled: false,
@@ -125,13 +141,17 @@ impl ClusterView {
         host != self.me && self.state.host(host).is_some()
     }
 
+    pub(crate) fn is_manager(&self, host: HostId) -> bool {
+        self.state.host(host).is_some_and(|host| host.manager)
+    }
+
     /// The other members.
     pub fn peers(&self) -> impl Iterator<Item = &Host> {
         self.state.hosts().filter(|host| host.id != self.me)
     }
 
     /// Whether a member is up, as last reported to the agent. One that has never been a neighbour
-    /// counts as up: nothing here depends on it.
+    /// counts as up, unless the reflector says otherwise.
     pub fn is_up(&self, host: HostId) -> bool {
         let is_down = |peer: &Peer| peer.down.is_some();
         self.is_peer(host) && !self.peers.get(&host).is_some_and(is_down)
@@ -202,8 +222,11 @@ impl ClusterView {
     }
 
     /// Sets the networks whose endpoints are reported to the agent. Endpoints in networks that are
-    /// no longer among them go down.
-    pub fn set_interest(&mut self, attached: BTreeSet<Vni>) {
+    /// no longer among them go down. Returns false if they are the same as before.
+    pub fn set_interest(&mut self, attached: BTreeSet<Vni>) -> bool {
+        if attached == self.attached {
+            return false;
+        }
         let before = std::mem::replace(&mut self.attached, attached);
         for vni in before.difference(&self.attached.clone()) {
             self.tell_all(*vni, |host, endpoint| Event::EndpointDown {
@@ -218,9 +241,8 @@ impl ClusterView {
             self.tell_all(*vni, |host, endpoint| Event::EndpointUp { host, endpoint });
             self.tell_all_groups(*vni, BTreeSet::clone);
         }
-        if before != self.attached {
-            self.fit_neighbours();
-        }
+        self.fit_neighbours();
+        true
     }
 
     /// Follows a network without telling the agent, until [`ClusterView::look_away`].
@@ -243,15 +265,26 @@ impl ClusterView {
     }
 
     fn wants(&self, vni: Vni) -> bool {
-        self.attached.contains(&vni) || self.looked.contains_key(&vni)
+        self.attached.contains(&vni)
+            || self.looked.contains_key(&vni)
+            || self.reflector.networks.contains(&vni)
     }
 
     /// Starts following all hosts that take part in a network.
     fn add_logs(&mut self, vni: Vni) {
         for host in self.state.participants(vni) {
-            if let Some(peer) = self.peer(host) {
-                peer.add_log(vni);
-            }
+            self.add_log(host, vni);
+        }
+    }
+
+    /// Starts following another member in a network, unless it is followed there already.
+    fn add_log(&mut self, host: HostId, vni: Vni) {
+        if let Some(peer) = self.peer(host)
+            && let Entry::Vacant(place) = peer.logs.entry(vni)
+        {
+            peer.revision += 1;
+            place.insert(PeerLog::new(vni, peer.revision));
+            self.ask_reflector(host);
         }
     }
 
@@ -280,6 +313,7 @@ impl ClusterView {
             let member = self.state.host(host).cloned();
             self.events.extend(member.map(Event::MemberUp));
         }
+        self.set_lost(host, false);
     }
 
     /// `host` no longer answers. Its endpoints stay, since its data path may still work.
@@ -291,6 +325,7 @@ impl ClusterView {
             peer.down = Some(now);
             self.events.push_back(Event::MemberDown(host));
         }
+        self.set_lost(host, true);
     }
 
     /// Withdraws a host's endpoints at once, because its data path is dead too. They come back when
@@ -307,10 +342,15 @@ impl ClusterView {
         for (vni, diffs) in gone {
             self.tell(host, vni, diffs);
         }
+        if self.is_up(host) {
+            self.ask_reflector(host);
+        }
     }
 
-    /// Withdraws the endpoints of hosts that have been down for longer than the retention time.
+    /// Withdraws the endpoints of hosts that have been down for longer than the retention time, and
+    /// replaces a reflector that is down. Call this a few times a second.
     pub fn expire(&mut self, now: Instant) {
+        self.tick_client(now);
         let late = self.peers.iter().filter(|(_, peer)| {
             let silence = peer.down.map(|since| now.saturating_duration_since(since));
             peer.account.records > 0 && silence.is_some_and(|silence| silence >= self.retention)
@@ -328,7 +368,7 @@ impl ClusterView {
     /// Whether `host` is a manager, so that its word on the cluster state counts. If not, counts a
     /// refusal.
     pub(crate) fn takes_state_of(&mut self, host: HostId) -> bool {
-        let manager = self.state.host(host).is_some_and(|host| host.manager);
+        let manager = self.is_manager(host);
         self.state_refused += u64::from(!manager);
         manager
     }
@@ -337,113 +377,9 @@ impl ClusterView {
     pub(crate) fn revision(&self, host: HostId) -> u64 {
         self.peers.get(&host).map_or(0, |peer| peer.revision)
     }
-
-    /// Applies changes to `host`'s log, which came on its own stream.
-    pub(crate) fn changes(
-        &mut self,
-        host: HostId,
-        vni: Vni,
-        incarnation: u64,
-        first: u64,
-        changes: Vec<LogEntry>,
-    ) -> Result<(), Gap> {
-        let state = self.state.clone();
-        if let Some(peer) = self.peers.get_mut(&host)
-            && let Some(log) = peer.logs.get_mut(&vni)
-        {
-            let allowed = |endpoint: &Endpoint| state.check(host, endpoint).is_ok();
-            let diffs = log.changes(incarnation, first, changes, &mut peer.account, allowed)?;
-            self.tell(host, vni, diffs);
-        }
-        Ok(())
-    }
-
-    /// Applies a snapshot of `host`'s log, which came on its own stream.
-    pub(crate) fn snapshot(
-        &mut self,
-        host: HostId,
-        vni: Vni,
-        at: Position,
-        settled: bool,
-        (endpoints, groups): (Vec<Arc<Endpoint>>, Option<Arc<[Group]>>),
-    ) {
-        let state = self.state.clone();
-        if let Some(peer) = self.peers.get_mut(&host)
-            && let Some(log) = peer.logs.get_mut(&vni)
-        {
-            let allowed = |endpoint: &Endpoint| state.check(host, endpoint).is_ok();
-            let records = (endpoints, groups);
-            let diffs = log.snapshot(at, settled, records, &mut peer.account, allowed);
-            self.tell(host, vni, diffs);
-        }
-    }
-
-    fn tell(&mut self, host: HostId, vni: Vni, diffs: Vec<Diff>) {
-        if !self.attached.contains(&vni) {
-            return;
-        }
-        let copy = |endpoint: Arc<Endpoint>| Endpoint::clone(&endpoint);
-        for Diff { old, new } in diffs {
-            let down = old.map(copy);
-            let down = down.map(|endpoint| Event::EndpointDown { host, endpoint });
-            let up = new.map(copy);
-            let up = up.map(|endpoint| Event::EndpointUp { host, endpoint });
-            self.events.extend(down.into_iter().chain(up));
-        }
-        let log = (self.peers.get_mut(&host)).and_then(|peer| peer.logs.get_mut(&vni));
-        let groups = match log {
-            Some(log) => log.take_news_of_groups().cloned(),
-            // The host is no longer followed there.
-            None => Some(BTreeSet::new()),
-        };
-        if let Some(groups) = groups {
-            self.tell_groups(host, vni, groups);
-        }
-    }
-
-    fn tell_groups(&mut self, host: HostId, vni: Vni, groups: BTreeSet<Group>) {
-        let news = match groups.is_empty() {
-            true => self.with_groups.remove(&(host, vni)),
-            false => {
-                self.with_groups.insert((host, vni));
-                true
-            }
-        };
-        if news {
-            self.events.push_back(Event::Groups { host, vni, groups });
-        }
-    }
-
-    fn tell_all_groups(&mut self, vni: Vni, groups: impl Fn(&BTreeSet<Group>) -> BTreeSet<Group>) {
-        let mut all = Vec::new();
-        for (id, peer) in &mut self.peers {
-            if let Some(log) = peer.logs.get_mut(&vni) {
-                let _ = log.take_news_of_groups();
-                all.push((*id, groups(log.groups())));
-            }
-        }
-        for (id, groups) in all {
-            self.tell_groups(id, vni, groups);
-        }
-    }
-
-    fn tell_all(&mut self, vni: Vni, event: impl Fn(HostId, Endpoint) -> Event) {
-        for (id, peer) in &self.peers {
-            let visible = peer.logs.get(&vni).into_iter().flat_map(PeerLog::visible);
-            self.events
-                .extend(visible.map(|endpoint| event(*id, Endpoint::clone(endpoint))));
-        }
-    }
 }
 
 impl Peer {
-    fn add_log(&mut self, vni: Vni) {
-        if let Entry::Vacant(place) = self.logs.entry(vni) {
-            self.revision += 1;
-            place.insert(PeerLog::new(vni, self.revision));
-        }
-    }
-
     /// After [`ClusterView::forget`], makes the follower ask for all logs again, even if the stream
     /// stayed open.
     fn ask_anew(&mut self) {

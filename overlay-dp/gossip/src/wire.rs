@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use overlay_core::cluster_state::Version;
-use overlay_core::format::{self, Format, Hint};
-use overlay_core::model::{Endpoint, Vni};
+use overlay_core::format::{self, Format, Hint, Only};
+use overlay_core::model::{Endpoint, HostId, Vni};
 use overlay_core::multicast::Group;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -57,6 +57,11 @@ pub(crate) enum FollowerMessage {
     Unsubscribe(Vec<Vni>),
     /// The follower has this version, and the last update didn't apply to it.
     ClusterState(Version),
+    /// To a manager: the follower wants to hear of all hosts in a large network, and knows this
+    /// much of these hosts' logs. The positions of the largest cluster fit in a frame.
+    Reflect(Vni, Vec<(HostId, Position)>, Only<7>),
+    /// The follower no longer wants that.
+    StopReflecting(Vni, Only<7>),
 }
 
 /// What the leader, who owns the logs, sends until the stream ends.
@@ -87,23 +92,52 @@ pub(crate) enum LeaderMessage {
     Digest(u64),
     /// Only from managers: part of an encoded `StateUpdate`.
     ClusterState { part: Vec<u8>, last: bool },
+    /// Only from managers: part of an encoded list of [`Reflected`].
+    Reflected {
+        part: Vec<u8>,
+        last: bool,
+        since: Only<7>,
+    },
+}
+
+/// What a manager says of the other hosts in a large network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Reflected {
+    /// A host is up, and this is its whole log, as in [`LeaderMessage::Snapshot`].
+    Log {
+        host: HostId,
+        vni: Vni,
+        at: Position,
+        settled: bool,
+        endpoints: Vec<Arc<Endpoint>>,
+        groups: Option<Arc<[Group]>>,
+    },
+    /// The change that has brought a host's log to `at`.
+    Change {
+        host: HostId,
+        vni: Vni,
+        at: Position,
+        change: LogEntry,
+    },
+    /// The manager has lost contact with a host.
+    Lost(HostId),
+    /// The manager doesn't know what the follower has missed, which must say again what it has.
+    StartOver,
 }
 
 /// Hashes positions, regardless of their order.
 pub(crate) fn digest(positions: impl Iterator<Item = (Vni, Position)>) -> u64 {
     positions.fold(0, |sum, (vni, at)| {
-        let mixed =
-            [at.incarnation, at.seq]
-                .into_iter()
-                .fold(u64::from(vni.get()), |state, word| {
-                    // The finalizer of SplitMix64. Both ends are trusted, so no key is needed.
-                    let mut z = (state ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
-                    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-                    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-                    z ^ (z >> 31)
-                });
-        sum.wrapping_add(mixed)
+        sum.wrapping_add(mix(mix(vni.get().into(), at.incarnation), at.seq))
     })
+}
+
+/// Hashes two numbers with the finalizer of SplitMix64. Both ends are trusted, so no key is needed.
+pub(crate) fn mix(state: u64, word: u64) -> u64 {
+    let mut z = (state ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^ (z >> 31)
 }
 
 /// `None` if the frame can't be expressed in `format`, which is what the other side knows.

@@ -2,6 +2,7 @@
 //! and on the way no agent is told of one address at two hosts, of an endpoint twice, or of the end
 //! of one that never came up.
 
+mod large;
 mod sim;
 
 use std::time::Duration;
@@ -316,16 +317,21 @@ fn a_removed_host_is_cut_off_and_a_restored_cluster_replaces_the_state() {
     }
 }
 
-/// Any fault may happen at any time. Afterwards everything recovers.
 fn chaos(seed: u64, loss: f64) {
     let hosts = 4 + seed as usize % 5;
     let spec = Spec {
         link: Link::lossy(loss),
         ..Spec::new(hosts, seed)
     };
-    let (mut world, mut vnis) = cluster(spec, 3, 3);
+    let (world, vnis) = cluster(spec, 3, 3);
+    chaos_in(world, vnis);
+}
+
+/// Any fault may happen at any time, to the first eight hosts. Afterwards everything recovers.
+fn chaos_in(mut world: World, mut vnis: Vec<Vni>) {
+    let (hosts, loss) = (world.spec.hosts, world.spec.link.loss);
     for round in 0..60 {
-        let n = world.rng.random_range(0..hosts);
+        let n = world.rng.random_range(0..hosts.min(8));
         let vni = vnis[world.rng.random_range(0..vnis.len())];
         match world.rng.random_range(0..20) {
             0..8 if world.runs(n) => {

@@ -42,7 +42,8 @@ impl Cluster {
     /// Announces which multicast groups have members among this host's endpoints in a network.
     /// After a restart, other hosts keep the previous groups until the first call.
     pub fn set_groups(&self, vni: Vni, groups: &BTreeSet<Group>) {
-        self.node.publish(|view| view.own.set_groups(vni, groups));
+        self.node
+            .publish_if(|view| view.own.set_groups(vni, groups));
     }
 
     /// The groups that [`Cluster::set_groups`] last announced.
@@ -66,13 +67,13 @@ impl Cluster {
     /// remove those that this host had before and no longer has. This happens by itself five
     /// seconds after the start.
     pub fn settled(&self) {
-        self.node.publish(|view| view.own.settle());
+        self.node.publish_if(|view| view.own.settle());
     }
 
     /// Sets the networks whose endpoints are reported as events, which are those attached here.
     /// Endpoints in networks that are no longer among them go down.
     pub fn set_interest(&self, networks: BTreeSet<Vni>) {
-        self.node.publish(|view| view.set_interest(networks));
+        self.node.publish_if(|view| view.set_interest(networks));
     }
 
     /// The endpoints in a network on all hosts, including this one. The network must be in

@@ -131,6 +131,7 @@ async fn lead(
     let mut frames = Frames::new(inward, MAX_FRAME);
     let mut leader = Leader::new(host, format);
     let mut news = node.gossip.news.subscribe();
+    let mut reflected = node.gossip.reflected.subscribe();
     let first = timeout(PATIENCE, frames.next()).await;
     let mut frame = Some(first.map_err(|_| StreamError::Timeout(PATIENCE))??);
     loop {
@@ -141,6 +142,7 @@ async fn lead(
             node.swim(|swim, now| swim.connected(id, now));
         }
         news.borrow_and_update();
+        reflected.borrow_and_update();
         while let Some(frame) = next_of(node, &mut leader) {
             send_frame(&mut out, &frame).await?;
         }
@@ -148,6 +150,7 @@ async fn lead(
         tokio::select! {
             next = frames.next() => frame = Some(next?),
             _ = news.changed() => {}
+            _ = reflected.changed(), if leader.waits_to_reflect() => {}
             () = sleep_until(leader.deadline().unwrap_or(idle).into()) => {}
         }
     }

@@ -33,6 +33,7 @@ pub use command::{
 };
 pub use history::History;
 pub use machine::{Secrets, StateMachine};
+pub use neighbours::MAX_MESH;
 pub use overlay_common::policy::MAX_RULES;
 pub use pool::{Claim, Grant};
 pub use ranges::{OffsetRange, OffsetSet};

@@ -4,15 +4,18 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use super::ClusterState;
-use crate::model::HostId;
+use crate::model::{HostId, Vni};
 
 /// How many hosts on each side of a host, in the order of their ids, watch it.
 const WATCHERS: usize = 4;
+/// A network with more hosts than this is [large](ClusterState::is_large).
+pub const MAX_MESH: usize = 32;
 
 impl ClusterState {
     /// The hosts that need a connection with this one: managers, hosts with a grant in a network in
-    /// which this one has a grant, too, and its [watchers](ClusterState::watchers). A manager needs
-    /// one with every host. If a host is another one's neighbour, that is also its own.
+    /// which this one has a grant, too, unless it is [large](ClusterState::is_large), and its
+    /// [watchers](ClusterState::watchers). A manager needs one with every host. If a host is another
+    /// one's neighbour, that is also its own.
     pub fn neighbours(&self, host: HostId) -> BTreeSet<HostId> {
         let Some(own) = self.hosts.get(&host) else {
             return BTreeSet::new();
@@ -22,11 +25,20 @@ impl ClusterState {
         if !own.manager {
             near.append(&mut self.watchers(host));
             for vni in self.networks_of(host) {
-                near.append(&mut self.participants(vni));
+                if !self.is_large(vni) {
+                    near.append(&mut self.participants(vni));
+                }
             }
         }
         near.remove(&host);
         near
+    }
+
+    /// Whether a network has so many hosts that they hear of each other through the managers. An
+    /// encrypted one never counts as large: each two of its hosts need a connection for their keys.
+    pub fn is_large(&self, vni: Vni) -> bool {
+        let plain = self.pools.get(&vni).filter(|pool| !pool.network.encrypted);
+        plain.is_some_and(|pool| pool.holders().nth(MAX_MESH).is_some())
     }
 
     /// The hosts that check all the time whether this one is alive, as it checks them. They are the

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_core::model::{Endpoint, Vni};
+use overlay_core::model::{Endpoint, HostId, Vni};
 use overlay_core::multicast::{Group, MAX_GROUPS};
 
 use super::{ByName, MAX_BYTES, MAX_ENDPOINTS, MAX_WAITING, cost, cost_of_groups, well_formed};
-use crate::wire::{LogEntry, Position};
+use crate::wire::{LogEntry, Position, Reflected};
 
 /// Totals over all logs followed from one host.
 #[derive(Debug, Default)]
@@ -59,6 +59,10 @@ pub(crate) struct PeerLog {
     groups: BTreeSet<Group>,
     /// `groups` has changed since the last [`PeerLog::take_news_of_groups`].
     news_of_groups: bool,
+    /// The owner has said which groups it has.
+    has_groups: bool,
+    /// The owner has published everything again that outlived its restart.
+    settled: bool,
 }
 
 impl PeerLog {
@@ -72,6 +76,8 @@ impl PeerLog {
             lacks: false,
             groups: BTreeSet::new(),
             news_of_groups: false,
+            has_groups: false,
+            settled: false,
         }
     }
 
@@ -107,6 +113,19 @@ impl PeerLog {
     pub fn named(&self, name: &str) -> Option<&Arc<Endpoint>> {
         let (record, mark) = self.records.get_key_value(name)?;
         mark.visible.then_some(&record.0)
+    }
+
+    /// The whole log, as its owner `host` would send it.
+    pub fn reflect(&self, host: HostId) -> Reflected {
+        let current = self.records.iter().filter(|(_, mark)| !mark.before);
+        Reflected::Log {
+            host,
+            vni: self.vni,
+            at: self.have,
+            settled: self.settled,
+            endpoints: current.map(|(record, _)| record.0.clone()).collect(),
+            groups: (self.has_groups).then(|| self.groups.iter().copied().collect()),
+        }
     }
 
     /// Applies changes. Skips known ones, since the same change may arrive on two connections.
@@ -156,6 +175,7 @@ impl PeerLog {
         }
         let restarted = at.incarnation > self.have.incarnation;
         self.have = at;
+        self.settled = settled;
         self.lacks = false;
         let mut diffs = Vec::new();
         if restarted {
@@ -187,6 +207,7 @@ impl PeerLog {
         self.have = Position::default();
         self.lacks = false;
         self.set_groups(&[], account);
+        self.has_groups = false;
         let names: Vec<String> = self.records.keys().map(|r| r.0.name.clone()).collect();
         let gone = names.iter().filter_map(|name| self.down(name, account));
         gone.collect()
@@ -234,6 +255,7 @@ impl PeerLog {
 
     /// A list over the limits counts as empty.
     fn set_groups(&mut self, groups: &[Group], account: &mut Account) {
+        self.has_groups = true;
         let before = cost_of_groups(self.groups.len());
         let bytes = account.bytes + cost_of_groups(groups.len());
         let refused = groups.len() > MAX_GROUPS || bytes > MAX_BYTES + before;
@@ -251,6 +273,7 @@ impl PeerLog {
     }
 
     fn settle(&mut self, account: &mut Account) -> Vec<Diff> {
+        self.settled = true;
         let before = self.records.iter().filter(|(_, mark)| mark.before);
         let names: Vec<String> = before.map(|(record, _)| record.0.name.clone()).collect();
         let gone = names.iter().filter_map(|name| self.down(name, account));

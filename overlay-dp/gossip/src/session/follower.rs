@@ -4,19 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use overlay_core::cluster_state::StateUpdate;
 use overlay_core::format::{self, Format};
 use overlay_core::model::{Endpoint, HostId, Vni};
 use overlay_core::multicast::Group;
+use serde::de::DeserializeOwned;
 
 use super::Fault;
+use super::reflection::Subscription;
 use crate::log::{Gap, MAX_BYTES, MAX_ENDPOINTS, cost};
 use crate::swim;
 use crate::view::ClusterView;
-use crate::wire::{FollowerMessage, LeaderMessage, Position, decode, digest, encode};
+use crate::wire::{FollowerMessage, LeaderMessage, Position, Reflected, decode, digest, encode};
 
-/// Bytes. The encoded state of the largest cluster is smaller.
-const MAX_STATE: usize = 64 << 20;
+/// Bytes. The encoded state of the largest cluster is smaller, and so is the largest log.
+const MAX_ENCODED: usize = 64 << 20;
 
 /// A snapshot that has only partly arrived.
 struct Parts {
@@ -43,10 +44,11 @@ pub struct Follower {
     /// Of these, the ones that were asked for and not answered yet.
     asked: BTreeSet<Vni>,
     parts: Option<Parts>,
-    /// The parts of an encoded cluster state that have arrived.
-    state: Vec<u8>,
+    /// The parts of a manager's encoded message that have arrived.
+    encoded: Vec<u8>,
     /// The leader's last update didn't apply to the cluster state here.
     lacks_state: bool,
+    reflected: Subscription,
 }
 
 impl Follower {
@@ -62,8 +64,9 @@ impl Follower {
             again: BTreeSet::new(),
             asked: BTreeSet::new(),
             parts: None,
-            state: Vec::new(),
+            encoded: Vec::new(),
             lacks_state: false,
+            reflected: Subscription::default(),
         }
     }
 
@@ -91,7 +94,7 @@ impl Follower {
             return encode(self.format, &FollowerMessage::Unsubscribe(gone));
         }
         if self.again.is_empty() {
-            return None;
+            return encode(self.format, &self.reflected.poll(self.leader, view)?);
         }
         let mut again = std::mem::take(&mut self.again);
         let wanted = view.wanted(self.leader);
@@ -149,6 +152,9 @@ impl Follower {
             }
             self.greeted = true;
             view.up(self.leader);
+            if self.format > Format::FIRST {
+                view.add_candidate(self.leader, now);
+            }
             return Ok(Some(id));
         }
         if !self.greeted {
@@ -192,7 +198,21 @@ impl Follower {
                     self.again = self.subscribed.keys().copied().collect();
                 }
             }
-            LeaderMessage::ClusterState { part, last } => self.state(view, &part, last, now)?,
+            LeaderMessage::ClusterState { part, last } => {
+                if let Some(news) = self.assemble(view, &part, last)? {
+                    self.lacks_state = view.take_state(news, now).is_err();
+                }
+            }
+            LeaderMessage::Reflected { part, last, .. } => {
+                // What an earlier reflector still says could undo what the present one has said.
+                if let Some(all) = self.assemble::<Vec<Reflected>>(view, &part, last)?
+                    && view.reflector() == Some(self.leader)
+                {
+                    for news in all {
+                        view.take_reflected(news, now);
+                    }
+                }
+            }
         }
         Ok(None)
     }
@@ -239,29 +259,28 @@ impl Follower {
         Ok(())
     }
 
-    fn state(
+    /// Takes a part of what only managers may say, and returns the whole with the last one.
+    fn assemble<T: DeserializeOwned>(
         &mut self,
         view: &mut ClusterView,
         part: &[u8],
         last: bool,
-        now: Instant,
-    ) -> Result<(), Fault> {
+    ) -> Result<Option<T>, Fault> {
         if !view.takes_state_of(self.leader) {
             // The leader may be a manager that this host hasn't heard of yet, or one that was just
             // demoted: not a fault.
-            self.state.clear();
-            return Ok(());
+            self.encoded.clear();
+            return Ok(None);
         }
-        self.state.extend_from_slice(part);
-        if self.state.len() > MAX_STATE {
-            return Err(Fault::Protocol("the cluster state is too large"));
+        self.encoded.extend_from_slice(part);
+        if self.encoded.len() > MAX_ENCODED {
+            return Err(Fault::Protocol("a message is too large"));
         }
-        if last {
-            let state = std::mem::take(&mut self.state);
-            let news = format::decode::<StateUpdate>(self.format, &state);
-            let (news, _) = news.map_err(|_| Fault::Malformed)?;
-            self.lacks_state = view.take_state(news, now).is_err();
+        if !last {
+            return Ok(None);
         }
-        Ok(())
+        let encoded = std::mem::take(&mut self.encoded);
+        let (whole, _) = format::decode(self.format, &encoded).map_err(|_| Fault::Malformed)?;
+        Ok(Some(whole))
     }
 }

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::{MAX_NETWORKS, StateUpdate, Version};
-use overlay_core::format::Format;
+use overlay_core::format::{Format, Only};
 use overlay_core::model::{Endpoint, HostId, Vni};
 use overlay_core::multicast::Group;
 
 use super::Fault;
-use crate::log::{LogUpdate, cost, cost_of_groups};
+use super::reflection::Feed;
+use crate::log::{LogUpdate, cost, cost_of_change};
 use crate::swim;
 use crate::view::ClusterView;
 use crate::wire::{
@@ -43,9 +44,11 @@ enum Rest {
         next: u64,
         changes: std::vec::IntoIter<LogEntry>,
     },
-    ClusterState {
+    Encoded {
         encoded: Vec<u8>,
         sent: usize,
+        /// Makes the message for a part, which may be the last one.
+        message: fn(Vec<u8>, bool) -> LeaderMessage,
     },
 }
 
@@ -72,6 +75,7 @@ pub struct Leader {
     digest_at: Option<Instant>,
     /// Digests since the last news.
     digests: u32,
+    feed: Feed,
 }
 
 impl Leader {
@@ -92,12 +96,20 @@ impl Leader {
             rest: None,
             digest_at: None,
             digests: 0,
+            feed: Feed::default(),
         }
     }
 
     /// When to call [`Leader::poll`] next, even if nothing happens.
     pub fn deadline(&self) -> Option<Instant> {
-        self.digest_at.into_iter().chain(self.check_at).min()
+        let all = [self.digest_at, self.check_at, self.feed.deadline()];
+        all.into_iter().flatten().min()
+    }
+
+    /// Whether to call [`Leader::poll`] when the view [has news](ClusterView::has_news_for_clients)
+    /// of large networks.
+    pub fn waits_to_reflect(&self) -> bool {
+        self.feed.is_waiting()
     }
 
     /// The follower's overlay-dp release. If it doesn't say, the first release that knows the
@@ -158,6 +170,8 @@ impl Leader {
                 self.state = version;
                 self.asked = true;
             }
+            FollowerMessage::Reflect(vni, positions, _) => self.feed.start(vni, positions)?,
+            FollowerMessage::StopReflecting(vni, _) => self.feed.stop(vni),
         }
         Ok(None)
     }
@@ -202,6 +216,18 @@ impl Leader {
                 return self.go_on(news);
             }
         }
+        let reflected = self.feed.poll(view, now);
+        if !reflected.is_empty() {
+            return self.go_on(Rest::Encoded {
+                encoded: encode(self.format, &reflected)?,
+                sent: 0,
+                message: |part, last| LeaderMessage::Reflected {
+                    part,
+                    last,
+                    since: Only,
+                },
+            });
+        }
         let due = self.digest_at.is_some_and(|at| at <= now);
         if self.told.is_empty() {
             self.digest_at = None;
@@ -235,8 +261,7 @@ impl Leader {
         now: Instant,
     ) -> Option<Rest> {
         let version = view.state().version();
-        let manager = view.state().host(view.me()).is_some_and(|me| me.manager);
-        if !manager || version <= self.state {
+        if !view.is_manager(view.me()) || version <= self.state {
             self.check_at = None;
             return None;
         }
@@ -264,8 +289,11 @@ impl Leader {
             StateUpdate::Snapshot(state) => state.version(),
         };
         (self.asked, self.check_at) = (false, None);
-        let encoded = encode(self.format, &news)?;
-        Some(Rest::ClusterState { encoded, sent: 0 })
+        Some(Rest::Encoded {
+            encoded: encode(self.format, &news)?,
+            sent: 0,
+            message: |part, last| LeaderMessage::ClusterState { part, last },
+        })
     }
 
     fn look_for_moves(&mut self, view: &ClusterView) {
@@ -357,12 +385,7 @@ impl Rest {
                 next: first,
                 changes: mut rest,
             } => {
-                let changes = fill(&mut rest, |change| match change {
-                    LogEntry::Up(endpoint) => cost(endpoint),
-                    LogEntry::Down(name) => name.len() + 8,
-                    LogEntry::Settled => 1,
-                    LogEntry::Groups(groups) => 8 + cost_of_groups(groups.len()),
-                });
+                let changes = fill(&mut rest, cost_of_change);
                 let left = (rest.len() > 0).then_some(Rest::Changes {
                     vni,
                     incarnation,
@@ -377,12 +400,20 @@ impl Rest {
                 };
                 (part, left)
             }
-            Rest::ClusterState { encoded, sent } => {
+            Rest::Encoded {
+                encoded,
+                sent,
+                message,
+            } => {
                 let end = encoded.len().min(sent + FULL);
                 let part = encoded[sent..end].to_vec();
                 let last = end == encoded.len();
-                let left = (!last).then_some(Rest::ClusterState { encoded, sent: end });
-                (LeaderMessage::ClusterState { part, last }, left)
+                let left = (!last).then_some(Rest::Encoded {
+                    encoded,
+                    sent: end,
+                    message,
+                });
+                (message(part, last), left)
             }
         }
     }

@@ -1,5 +1,5 @@
 use overlay_core::cluster_state::{Command, StateUpdate, Version};
-use overlay_core::format::Format;
+use overlay_core::format::{Format, Only};
 use overlay_core::model::{Endpoint, HostId, Network, Vni};
 use proptest::prelude::*;
 
@@ -7,7 +7,7 @@ use super::*;
 use crate::swim::Id;
 use crate::testing::{ME, PEER, RETENTION, THIRD, World, at, endpoint};
 use crate::view::ClusterView;
-use crate::wire::{FollowerMessage, LeaderMessage, LogEntry, MAX_FRAME, encode};
+use crate::wire::{FollowerMessage, LeaderMessage, LogEntry, MAX_FRAME, Reflected, encode};
 
 /// `world`'s host leads and `PEER` follows. Nothing gets lost in between.
 struct Stream {
@@ -485,4 +485,40 @@ proptest! {
             prop_assert!(stream.view.state().check(ME, &endpoint).is_ok());
         }
     }
+}
+
+#[test]
+fn only_the_reflector_is_believed_about_other_hosts() {
+    let mut world = World::new();
+    let net = world.network("net");
+    let offset = world.grant(THIRD, net.vni, 1)[0].first;
+    let (host, replace) = (crate::testing::host(HostId(4)), None);
+    world.agree(Command::HostAdd { host, replace });
+    world.hear();
+    let mut stream = Stream::new(world);
+    stream.pump();
+    stream.view.up(THIRD);
+    let news = vec![Reflected::Log {
+        host: THIRD,
+        vni: net.vni,
+        at: at(1, 1),
+        settled: true,
+        endpoints: vec![endpoint(&net, offset).into()],
+        groups: None,
+    }];
+    let message = LeaderMessage::Reflected {
+        part: encode(Format::LATEST, &news).unwrap(),
+        last: true,
+        since: Only,
+    };
+    let hello = LeaderMessage::Hello(Id::new(HostId(4), 1));
+    let frames = [hello, message].map(|message| encode(Format::LATEST, &message).unwrap());
+    let mut of_worker = Follower::new(HostId(4), Format::LATEST);
+    for frame in &frames {
+        let taken = of_worker.receive(frame, &mut stream.view, stream.world.now);
+        taken.unwrap();
+    }
+    assert_eq!((stream.names(net.vni).len(), stream.view.refused()), (0, 1));
+    stream.take(&frames[1]).unwrap();
+    assert_eq!(stream.names(net.vni), [format!("e{offset}")]);
 }

@@ -14,7 +14,8 @@ use crate::swim::{Liveness, Swim};
 pub(super) struct Neighbours {
     /// As the cluster state says. Each of them knows that, too.
     mutual: BTreeSet<HostId>,
-    /// The others in networks that interest this host, but in which it has no addresses.
+    /// The others in networks that interest this host, but in which it has no addresses, or of
+    /// which no reflector tells it.
     followed: BTreeSet<HostId>,
     changed: bool,
 }
@@ -22,7 +23,7 @@ pub(super) struct Neighbours {
 impl ClusterView {
     /// The members that this host needs a connection with: those that the cluster state calls its
     /// [neighbours](overlay_core::cluster_state::ClusterState::neighbours), and all in networks of
-    /// interest.
+    /// interest of which it doesn't hear from a reflector.
     pub fn neighbours(&self) -> BTreeSet<HostId> {
         let Neighbours {
             mutual, followed, ..
@@ -49,7 +50,7 @@ impl ClusterView {
     /// the managers. These tell everybody who is connected with that host.
     pub fn concerned(&self, host: HostId, found: bool) -> BTreeSet<HostId> {
         let managers = || self.state.managers().map(|manager| manager.id);
-        match managers().any(|manager| manager == self.me) {
+        match self.is_manager(self.me) {
             true => self.state.neighbours(host),
             false if found => managers().collect(),
             false => BTreeSet::new(),
@@ -58,9 +59,12 @@ impl ClusterView {
 
     /// Call this when the last connection with a host has ended, or none could be made.
     pub fn unlinked(&mut self, swim: &mut Swim, host: HostId, now: Instant) {
+        self.remove_candidate(host, now);
         if !self.is_neighbour(host) {
+            self.ask_reflector(host);
             return swim.forget(host, now);
         }
+        self.set_lost(host, true);
         match swim.state(host) {
             // The host may be up only because it was connected, without SWIM ever having seen it
             // alive. Then nothing else marks it as down.
@@ -74,12 +78,16 @@ impl ClusterView {
     pub(super) fn fit_neighbours(&mut self) -> bool {
         let mutual = self.state.neighbours(self.me);
         let interest = self.attached.iter().chain(self.looked.keys());
-        let followed = interest.flat_map(|vni| self.state.participants(*vni));
+        let followed = interest.flat_map(|vni| self.sources(*vni));
         let followed = followed.filter(|host| *host != self.me && !mutual.contains(host));
         let followed: BTreeSet<HostId> = followed.collect();
         let before = &self.neighbours;
         let changed = mutual != before.mutual || followed != before.followed;
         if changed {
+            let stays = |host: &HostId| mutual.contains(host) || followed.contains(host);
+            for host in self.neighbours().into_iter().filter(|host| !stays(host)) {
+                self.ask_reflector(host);
+            }
             self.neighbours = Neighbours {
                 mutual,
                 followed,
@@ -93,7 +101,10 @@ impl ClusterView {
     /// Whether a new cluster state may make other hosts neighbours.
     pub(super) fn concern_neighbours(&self, differences: &Differences) -> bool {
         let has = |vni: Vni| self.state.grants(self.me, vni).next().is_some();
-        let mut touched = differences.logs.keys();
+        let mut touched = differences
+            .logs
+            .keys()
+            .filter(|(_, vni)| self.is_meshed(*vni));
         differences.all
             || !differences.hosts.is_empty()
             || touched.any(|(host, vni)| *host == self.me || self.wants(*vni) || has(*vni))

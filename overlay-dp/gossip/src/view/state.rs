@@ -183,7 +183,8 @@ impl ClusterView {
             self.events.push_back(Event::Expelled);
         }
         self.expelled = !member;
-        let told = self.concern_neighbours(&differences) && self.fit_neighbours();
+        let resized = self.fit_large_networks(&differences);
+        let told = (resized || self.concern_neighbours(&differences)) && self.fit_neighbours();
         let mut others = std::mem::take(&mut differences.hosts);
         others.remove(&self.me);
         if !told && !others.is_empty() {
@@ -242,7 +243,7 @@ impl ClusterView {
         let wanted = self.attached.iter().chain(self.looked.keys());
         let wanted = wanted.filter(|vni| self.state.grants(host.id, **vni).next().is_some());
         for vni in wanted.copied().collect::<Vec<Vni>>() {
-            self.peers.entry(host.id).or_default().add_log(vni);
+            self.add_log(host.id, vni);
         }
     }
 
@@ -278,18 +279,21 @@ impl ClusterView {
             let gone = peer.map_or_else(Vec::new, |peer| peer.drop_log(vni));
             return self.tell(host, vni, gone);
         }
-        let Some(peer) = self.peer(host) else {
+        self.add_log(host, vni);
+        let Some(peer) = self.peers.get_mut(&host) else {
             return;
         };
-        peer.add_log(vni);
         let (Some(log), Some(network)) = (peer.logs.get_mut(&vni), state.network(vni)) else {
             return;
         };
-        let mut all = Vec::new();
+        let (mut all, had) = (Vec::new(), log.have());
         for Touched { part, .. } in touched.iter().filter(|touched| touched.allows == show) {
             let is_touched = |endpoint: &Endpoint| part.has(endpoint, network);
             let allowed = |endpoint: &Endpoint| state.check(host, endpoint).is_ok();
             all.extend(log.recheck(show, is_touched, &mut peer.account, allowed));
+        }
+        if log.have() < had {
+            self.ask_reflector(host);
         }
         self.tell(host, vni, all);
     }

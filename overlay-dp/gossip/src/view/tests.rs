@@ -5,6 +5,7 @@ use overlay_core::model::MacAddr;
 
 use super::*;
 use crate::testing::{ME, PEER, RETENTION, THIRD, World, at, endpoint, host};
+use crate::wire::LogEntry;
 
 fn up(host: HostId, endpoint: &Endpoint) -> Event {
     let endpoint = endpoint.clone();

@@ -35,8 +35,13 @@ impl World {
         if self.nodes[n].known.has_new_neighbours() {
             self.meet(n);
         }
-        if state_changed {
+        if self.nodes[n].known.has_news_for_reflector() || state_changed {
             self.poll_all(n);
+        }
+        if self.nodes[n].known.has_news_for_clients() {
+            for client in std::mem::take(&mut self.nodes[n].waiting) {
+                self.poll_with(n, client);
+            }
         }
     }
 
@@ -77,7 +82,7 @@ impl World {
         }
         let (name, endpoint) = node.container(vni, name);
         node.has.insert((vni, name), endpoint.clone());
-        node.known.set_interest(node.networks());
+        node.known.set_interest(node.interest());
         self.publish(n, endpoint.clone());
         Some(endpoint)
     }
@@ -104,7 +109,8 @@ impl World {
                 self.tell_groups(n, vni);
             }
             let node = &mut self.nodes[n];
-            node.known.set_interest(networks.iter().copied().collect());
+            node.follows = n < self.spec.followers;
+            node.known.set_interest(node.interest());
             node.known.own.settle();
         }
     }
@@ -138,7 +144,7 @@ impl World {
         node.known.own.withdraw(vni, name);
         let groups = node.joined_groups(vni);
         node.known.own.set_groups(vni, &groups);
-        node.known.set_interest(node.networks());
+        node.known.set_interest(node.interest());
         self.told(n);
         self.poll_all(n);
     }

@@ -54,33 +54,39 @@ impl World {
         }
     }
 
+    /// From now on, two hosts can't reach each other.
+    pub fn cut(&mut self, a: usize, b: usize) {
+        self.cuts.extend([(a, b), (b, a)]);
+        self.silence(a, b);
+    }
+
     /// From now on, all hosts reach each other.
     pub fn heal(&mut self) {
         self.groups.fill(0);
+        self.cuts.clear();
         for n in 0..self.nodes.len() {
             self.hear_managers(n);
         }
     }
 
     pub fn is_cut(&self, a: usize, b: usize) -> bool {
-        self.groups[a] != self.groups[b]
+        self.groups[a] != self.groups[b] || self.cuts.contains(&(a, b))
     }
 
     pub fn runs(&self, n: usize) -> bool {
         self.nodes[n].state == State::Runs
     }
 
-    /// How many running hosts don't know that a neighbour of theirs is dead.
+    /// How many running hosts don't know that a host that concerns them is dead.
     pub fn unaware(&self, dead: usize) -> usize {
         let dead = self.nodes[dead].id;
         let running = self.nodes.iter().filter(|node| node.state == State::Runs);
-        let unaware =
-            running.filter(|node| node.known.is_neighbour(dead) && node.considers_up(dead));
+        let unaware = running.filter(|node| node.depends_on(dead) && node.considers_up(dead));
         unaware.count()
     }
 
     /// Whether every running agent sees exactly what the members have in its networks, considers
-    /// exactly the running ones of its neighbours up, and has the managers' cluster state.
+    /// exactly the running ones of those that concern it up, and has the managers' cluster state.
     pub fn converged(&self) -> Result<(), String> {
         for (n, node) in self.nodes.iter().enumerate() {
             let member = self.managers.state().host(node.id).is_some();
@@ -99,7 +105,7 @@ impl World {
                     continue;
                 }
                 let runs = other.state == State::Runs;
-                if node.known.is_neighbour(other.id) && node.considers_up(other.id) != runs {
+                if node.depends_on(other.id) && node.considers_up(other.id) != runs {
                     let state = node.swim.state(other.id);
                     return Err(format!("{m} is {:?}, at {n} {state:?}", other.state));
                 }

@@ -51,8 +51,12 @@ pub struct Node {
     pub joined: BTreeMap<Vni, Nanos>,
     networks: BTreeSet<Vni>,
     remembers: bool,
+    /// See [`Spec::followers`].
+    pub follows: bool,
     /// Peers with a connection.
     pub linked: BTreeSet<usize>,
+    /// Those of them that wait for news of large networks.
+    pub waiting: BTreeSet<usize>,
     /// There may be a peer to connect to.
     pub lonely: bool,
     /// When to call each peer again, and the pause before that.
@@ -96,7 +100,9 @@ impl Node {
             joined: BTreeMap::new(),
             networks: BTreeSet::new(),
             remembers: spec.views,
+            follows: true,
             linked: BTreeSet::new(),
+            waiting: BTreeSet::new(),
             lonely: true,
             calls: BTreeMap::new(),
             timer: None,
@@ -119,8 +125,7 @@ impl Node {
         let id = Id::new(self.id, self.life);
         self.swim = Swim::new(id, StdRng::seed_from_u64(seed));
         self.known = ClusterView::new(self.id, state, self.life, RETENTION, self.local(now));
-        let interest = self.has.keys().map(|(vni, _)| *vni).collect();
-        self.known.set_interest(interest);
+        self.known.set_interest(self.interest());
         self.state = State::Runs;
         self.view.clear();
         self.groups.clear();
@@ -163,6 +168,20 @@ impl Node {
     /// The networks in which it has containers.
     pub fn networks(&self) -> BTreeSet<Vni> {
         self.has.keys().map(|(vni, _)| *vni).collect()
+    }
+
+    /// The networks whose endpoints it keeps.
+    pub fn interest(&self) -> BTreeSet<Vni> {
+        match self.follows {
+            true => self.networks(),
+            false => BTreeSet::new(),
+        }
+    }
+
+    /// Whether it must know if another host is alive.
+    pub fn depends_on(&self, host: HostId) -> bool {
+        let shares = |vni| self.known.state().grants(host, vni).next().is_some();
+        self.known.is_neighbour(host) || self.interest().into_iter().any(shares)
     }
 
     pub fn free_offset(&self, vni: Vni) -> Option<u32> {

@@ -57,13 +57,13 @@ impl World {
     }
 
     /// Like [`World::create`], but nobody hears of it before [`World::share_state`].
-    pub fn create_quietly(&mut self, number: usize) -> Vni {
+    pub fn create_quietly(&mut self, number: usize, prefix: u8) -> Vni {
         self.raft_index += 1;
         // Searching for a free subnet is slow when there are thousands.
-        let subnet = Ipv4Addr::from_bits(0x0a00_0000 + ((number as u32) << 8));
+        let subnet = Ipv4Addr::from_bits(0x0a00_0000 + ((number as u32) << (32 - prefix)));
         let spec = NetworkSpec {
             name: format!("net{number}"),
-            subnets: vec![IpNetwork::new(subnet.into(), 24).unwrap()],
+            subnets: vec![IpNetwork::new(subnet.into(), prefix).unwrap()],
             ..NetworkSpec::default()
         };
         let avoid = Vec::new();

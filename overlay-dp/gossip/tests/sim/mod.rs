@@ -23,14 +23,14 @@ mod wires;
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use overlay_core::cluster_state::{Command, Secrets, StateMachine, Version};
-use overlay_core::format::Only;
+use overlay_core::format::{Format, Only};
 use overlay_core::model::{Host, HostId};
 use overlay_gossip::swim::Output;
 use rand::rngs::StdRng;
@@ -75,6 +75,11 @@ pub struct Spec {
     pub skew: bool,
     /// Agents remember what they were told, and check it.
     pub views: bool,
+    /// Only so many hosts, the first, keep the endpoints of the others. All of them on each of
+    /// thousands of hosts don't fit in one machine.
+    pub followers: usize,
+    /// Of all connections.
+    pub format: Format,
 }
 
 impl Spec {
@@ -87,6 +92,8 @@ impl Spec {
             sites: 1,
             skew: true,
             views: true,
+            followers: hosts,
+            format: Format::LATEST,
         }
     }
 
@@ -158,6 +165,8 @@ pub struct World {
     pairs: HashMap<(usize, usize), Pair>,
     /// Hosts of different groups can't reach each other.
     groups: Vec<u8>,
+    /// Nor can these pairs.
+    cuts: BTreeSet<(usize, usize)>,
     pub managers: StateMachine,
     /// The hosts that are managers in a version of the cluster state.
     managing: RefCell<(Version, Vec<usize>)>,
@@ -221,6 +230,7 @@ impl World {
             index: index.map(|(n, host)| (host.id, n)).collect(),
             groups: vec![0; nodes.len()],
             nodes,
+            cuts: BTreeSet::new(),
             pairs: HashMap::new(),
             managers,
             managing: RefCell::default(),

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use overlay_core::cluster_state::StateUpdate;
-use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use overlay_gossip::{Follower, Leader};
 use rand::RngExt;
@@ -249,6 +248,7 @@ impl World {
         if std::mem::take(&mut self.nodes[n].lonely) {
             self.call_all(n);
         }
+        self.told(n);
         let next = self.now + self.rng.random_range(nanos(DIAL)..2 * nanos(DIAL));
         self.at(next, Event::Dial { host: n, life });
     }
@@ -270,6 +270,7 @@ impl World {
                 self.nodes[n].calls.remove(&peer);
                 self.link(n, peer);
             } else {
+                self.unlinked(n, peer);
                 let pause = (pause * 2).clamp(200_000_000, 5_000_000_000);
                 self.nodes[n].calls.insert(peer, (self.now + pause, pause));
                 self.nodes[n].lonely = true;
@@ -303,7 +304,7 @@ impl World {
         let mut out = Vec::new();
         let follower = end
             .follower
-            .get_or_insert_with(|| Follower::new(peer_id, Format::LATEST));
+            .get_or_insert_with(|| Follower::new(peer_id, self.spec.format));
         while let Some(frame) = follower.poll(me, &node.known) {
             out.push((2 * side, frame));
         }
@@ -318,6 +319,9 @@ impl World {
             };
             while let Some(frame) = leader.poll(me, &node.known, leads, since, now) {
                 out.push((2 * (1 - side) + 1, frame));
+            }
+            if leader.waits_to_reflect() {
+                node.waiting.insert(peer);
             }
             let due = leader.deadline().map(|due| node.true_time(due));
             if due != end.digest_at {
@@ -353,8 +357,9 @@ impl World {
         }
         let sent = &mut self.nodes[from].sent;
         sent.frames += 1;
+        sent.stream_bytes += length + packets * OVERHEAD;
         // Each packet is acknowledged by another one.
-        sent.stream_bytes += length + packets * 2 * OVERHEAD;
+        self.nodes[to].sent.stream_bytes += packets * OVERHEAD;
         let Some(pair) = self.pairs.get_mut(&key) else {
             return;
         };
@@ -412,7 +417,7 @@ impl World {
         } else {
             let leader = end
                 .leader
-                .get_or_insert_with(|| Leader::new(id, Format::LATEST));
+                .get_or_insert_with(|| Leader::new(id, self.spec.format));
             leader.receive(&frame)
         };
         let met = received.unwrap_or_else(|fault| panic!("{n} from {peer}: {fault}"));
