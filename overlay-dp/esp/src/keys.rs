@@ -98,6 +98,8 @@ pub struct Keys {
     /// Whether this host receives encrypted frames.
     active: bool,
     peers: BTreeMap<HostId, Peer>,
+    /// Hosts that are answered, but not asked.
+    idle: BTreeSet<HostId>,
     changed: bool,
 }
 
@@ -108,6 +110,7 @@ impl Keys {
             timing,
             active: false,
             peers: BTreeMap::new(),
+            idle: BTreeSet::new(),
             changed: false,
         }
     }
@@ -131,6 +134,12 @@ impl Keys {
         self.changed |= peer.is_at(vtep);
     }
 
+    /// Sets the hosts with which no encrypted frames are exchanged. They are answered, but not
+    /// asked.
+    pub fn set_idle(&mut self, idle: BTreeSet<HostId>) {
+        self.idle = idle;
+    }
+
     /// Removes a host: from now on nothing is accepted from it or sent to it.
     pub fn remove_peer(&mut self, host: HostId) {
         self.changed |= self.peers.remove(&host).is_some();
@@ -151,7 +160,8 @@ impl Keys {
         if !self.active {
             return None;
         }
-        let due = self.peers.iter().find(|(_, peer)| peer.is_due(now));
+        let mut peers = self.peers.iter();
+        let due = peers.find(|(host, peer)| peer.is_due(now) && !self.idle.contains(host));
         let host = *due?.0;
         let taken = self.spis();
         let peer = self.peers.get_mut(&host)?;
@@ -163,10 +173,10 @@ impl Keys {
 
     /// When to call [`Keys::poll`] next.
     pub fn wake_at(&self) -> Option<Duration> {
-        let active = self.active;
+        let is_asked = |host| self.active && !self.idle.contains(host);
         self.peers
-            .values()
-            .filter_map(|peer| peer.wake_at(active))
+            .iter()
+            .filter_map(|(host, peer)| peer.wake_at(is_asked(host)))
             .min()
     }
 

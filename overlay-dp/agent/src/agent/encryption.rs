@@ -41,6 +41,7 @@ impl Encryption {
         };
         let shared = CryptState::new(ports, Spis::open(&options.instance.pin_dir())?);
         let keys = KeyBook::new(Arc::clone(&shared), options.key_lifetime);
+        keys.set_idle(&cluster.members());
         tokio::spawn(agree(cluster.clone(), Arc::clone(&keys)));
         Ok(Encryption {
             link,

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use overlay_cluster::Event;
-use overlay_common::wire::Ip16;
+use overlay_common::wire::{Ip16, ip16};
 use overlay_core::model::{Endpoint, Host, HostId, Vni};
 use overlay_core::tables::{Origin, Tables};
 
@@ -17,7 +17,14 @@ impl Agent {
             policies.look();
         }
         // Services, their endpoints or networks may have changed.
-        self.egress.routers.due |= !matches!(event, Event::MemberUp(_) | Event::MemberDown(_));
+        self.egress.routers.due |= match &event {
+            Event::MemberUp(_) | Event::MemberDown(_) | Event::Groups { .. } => false,
+            // In a large network, dozens come and go in a second.
+            Event::EndpointUp { endpoint, .. } | Event::EndpointDown { endpoint, .. } => {
+                endpoint.service.is_some() || self.has_named_sources()
+            }
+            _ => true,
+        };
         match event {
             Event::MemberUp(host) => {
                 tracing::info!(host = %host.name, vtep = %host.vtep, "host up");
@@ -65,7 +72,7 @@ impl Agent {
                 self.fit_policies();
                 self.tell_again();
             }
-            Event::HostsChanged => self.fit_probes(),
+            Event::HostsChanged => self.fit_idle_hosts(),
             Event::Expelled => self.end = Some(ExitReason::Expelled),
             Event::EndpointUp { host, endpoint } => {
                 self.names
@@ -208,7 +215,13 @@ impl Agent {
     /// Removes entries of an earlier agent from the BPF maps, if nobody has confirmed them since.
     /// Those of a host that isn't alive stay until that host is forgotten.
     fn sweep(&mut self) {
-        let silent = self.silent_vteps();
+        let mut silent = self.silent_vteps();
+        let networks = self.state.networks().into_iter();
+        for host in networks.flat_map(|vni| self.cluster.unheard(vni)) {
+            // A host of a large network counts as alive even if no manager has told of it yet.
+            let is_awaited = self.vtep_of(host).is_some_and(|ip| silent.insert(ip16(ip)));
+            self.recovery.sweep_due |= is_awaited;
+        }
         let keep = |ip: &Ip16| silent.contains(ip);
         match self.bpf.sweep(&self.tables.read(), keep) {
             Ok(Swept { removed, kept }) => {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
+use overlay_cluster::Member;
 use overlay_common::wire::ip16;
 use overlay_core::model::HostId;
 use overlay_esp::keys::{KeyRequest, KeyResponse, Keys, PeerKeys, Timing};
@@ -51,6 +52,13 @@ impl KeyBook {
     /// Adds a host, or notes that it is back. `vtep` is its address.
     pub fn set_peer(&self, host: HostId, vtep: IpAddr) {
         self.change(|keys| keys.set_peer(host, ip16(vtep)));
+    }
+
+    /// Stops asking the members that aren't neighbours: they share no encrypted network with this
+    /// host, and each question would need a connection.
+    pub fn set_idle(&self, members: &[Member]) {
+        let idle = members.iter().filter(|member| !member.neighbour);
+        self.change(|keys| keys.set_idle(idle.map(|member| member.host.id).collect()));
     }
 
     /// Forgets a host that is no longer in the cluster.

@@ -45,10 +45,15 @@ fn names_source(policy: &Policy) -> bool {
 impl Agent {
     /// Updates the policies if any of them name containers as sources: these may have come or gone.
     pub(super) fn fit_named_sources(&mut self) {
-        let any = |state: &ClusterState| state.policies().any(names_source);
-        if self.cluster.state(any) {
+        if self.has_named_sources() {
             self.fit_policies();
         }
+    }
+
+    /// Whether any policy names a container as its source.
+    pub(super) fn has_named_sources(&self) -> bool {
+        let any = |state: &ClusterState| state.policies().any(names_source);
+        self.cluster.state(any)
     }
 
     /// Brings the policies in the tables in line with the agreed ones.

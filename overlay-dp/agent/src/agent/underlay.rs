@@ -139,12 +139,15 @@ impl Agent {
         }
     }
 
-    /// Has the VTEPs probed seldom that this host has nothing to do with.
-    pub(super) fn fit_probes(&self) {
-        let members = self.cluster.members().into_iter();
-        let others = members.filter(|member| !member.me && !member.neighbour);
+    /// Has the hosts with which this one needs no connection probed seldom, and not asked for keys.
+    pub(super) fn fit_idle_hosts(&self) {
+        let members = self.cluster.members();
+        self.encryption.keys.set_idle(&members);
+        let idle = members
+            .iter()
+            .filter(|member| !member.me && !member.neighbour);
         self.prober
-            .set_idle(others.map(|member| member.host.vtep).collect());
+            .set_idle(idle.map(|member| member.host.vtep).collect());
     }
 
     /// Handles a host whose agent doesn't answer. The prober finds out whether its data path does.

@@ -104,6 +104,18 @@ impl Pair {
 }
 
 #[test]
+fn an_idle_host_is_answered_but_not_asked() {
+    let mut pair = Pair::new([true, true]);
+    pair.keys[0].set_idle([id(1)].into());
+    assert!(!pair.talk(0, [true; 2]));
+    assert_eq!(pair.keys[0].wake_at(), None);
+    pair.settle(second(1));
+    assert!(pair.sends(0).is_some() && pair.sends(1).is_some());
+    pair.keys[0].set_idle([].into());
+    assert!(pair.talk(0, [true; 2]));
+}
+
+#[test]
 fn one_question_is_enough_for_both_directions() {
     let mut pair = Pair::new([true, true]);
     assert!(pair.talk(0, [true; 2]));
