@@ -8,6 +8,7 @@ use std::time::Duration;
 use overlay_api::{ChecksumState, DataPath};
 use overlay_common::echo;
 use overlay_common::wire::{IPV4_LEN, IPV6_LEN, UDP_LEN};
+use overlay_core::cluster_state::MAX_MESH;
 
 use super::agenda::Agenda;
 use super::pmtu::PmtuProbe;
@@ -16,8 +17,15 @@ use super::window::Latency;
 
 /// Time between two regular probes to the same VTEP.
 const PACE: Duration = Duration::from_secs(1);
-/// The same for a VTEP that answers and exchanges no frames with this host, as most do in a large cluster.
+/// The same for an idle VTEP that answers.
 const IDLE_PACE: Duration = Duration::from_secs(30);
+/// With many idle VTEPs, the time between two regular probes to any of them.
+const IDLE_COST: Duration = Duration::from_millis(200);
+/// With more than [`MAX_MESH`] VTEPs, the time between two large regular probes to any of the idle
+/// ones, and likewise to any of the others. These would be nearly all that an idle host sends.
+const LARGE_COST: Duration = Duration::from_secs(3);
+/// When one path has become narrower, all are checked, but not more often than this.
+const RECHECK: Duration = Duration::from_secs(600);
 /// Time that each probe uses up, so that all of them together are at most 100 per second. Quick
 /// checks of hosts that are said to be down don't wait for this.
 const COST: Duration = Duration::from_millis(10);
@@ -73,8 +81,10 @@ pub struct ProbeSchedule {
     /// Whether checksum probes are sent.
     sums: bool,
     targets: HashMap<IpAddr, ProbeTarget>,
-    /// VTEPs that exchange no frames with this host.
+    /// VTEPs of hosts with which this one needs no connection: most in a large cluster.
     idle: HashSet<IpAddr>,
+    /// From when on all paths may be checked again.
+    recheck_at: Duration,
     agenda: Agenda,
     /// VTEPs with changes that the agent hasn't been told about.
     news: BTreeSet<IpAddr>,
@@ -90,6 +100,7 @@ impl ProbeSchedule {
             sums,
             targets: HashMap::new(),
             idle: HashSet::new(),
+            recheck_at: Duration::ZERO,
             agenda: Agenda::default(),
             news: BTreeSet::new(),
             spent: Duration::ZERO,
@@ -121,7 +132,7 @@ impl ProbeSchedule {
         self.news.remove(&vtep);
     }
 
-    /// Sets which VTEPs exchange no frames with this host. Others may be among them.
+    /// Sets which VTEPs are probed seldom. Others may be among them.
     pub fn set_idle(&mut self, idle: HashSet<IpAddr>, now: Duration) {
         let before = std::mem::replace(&mut self.idle, idle);
         for vtep in before.difference(&self.idle) {
@@ -208,8 +219,23 @@ impl ProbeSchedule {
             }
         }
         self.agenda.changed(from);
-        if told(target) != before {
-            self.news.insert(from);
+        let after = told(target);
+        self.compare(from, before, after, now);
+    }
+
+    /// Notes what has changed about a VTEP. What makes one path narrower seldom concerns that one
+    /// alone, so the others don't wait for their turn.
+    fn compare(&mut self, vtep: IpAddr, before: Told, after: Told, now: Duration) {
+        if before != after {
+            self.news.insert(vtep);
+        }
+        let ((_, _, was, _), (_, _, mtu, _)) = (before, after);
+        if mtu < was && self.targets.len() > MAX_MESH && now >= self.recheck_at {
+            self.recheck_at = now + RECHECK;
+            for (vtep, target) in &mut self.targets {
+                target.check_size(now);
+                self.agenda.changed(*vtep);
+            }
         }
     }
 
@@ -227,11 +253,9 @@ impl ProbeSchedule {
             };
             let before = told(target);
             target.tick(now);
-            if told(target) != before {
-                self.news.insert(vtep);
-            }
-            let (look, ready) = target.plan(now);
+            let (after, (look, ready)) = (told(target), target.plan(now));
             self.agenda.set(vtep, look, ready);
+            self.compare(vtep, before, after, now);
         }
         let (rank, to, kind) = self.agenda.first()?;
         if rank.class > 0 && now < self.free_at() {
@@ -239,9 +263,14 @@ impl ProbeSchedule {
         }
         self.agenda.changed(to);
         let (pace, idle) = (self.pace(), self.idle.contains(&to));
+        let alike = self.count(idle);
+        let large_pace = match self.targets.len() > MAX_MESH {
+            true => LARGE_COST * alike,
+            false => Duration::ZERO,
+        };
         let target = self.targets.get_mut(&to)?;
         let pace = match idle && target.path == DataPath::Answers {
-            true => pace.max(IDLE_PACE),
+            true => pace.max(IDLE_PACE).max(IDLE_COST * alike),
             false => pace,
         };
         let smallest = headers(to) + echo::PAYLOAD_LEN as u32;
@@ -253,8 +282,12 @@ impl ProbeSchedule {
             ProbeKind::Regular => {
                 // A suspect is probed at full pace, however many other VTEPs there are.
                 let pace = if target.suspect { PACE } else { pace };
-                target.due = now + jitter(pace, random());
-                (target.regular().unwrap_or(smallest), kind)
+                let random = random();
+                target.due = now + jitter(pace, random);
+                (
+                    target.regular(now, large_pace, random).unwrap_or(smallest),
+                    kind,
+                )
             }
             ProbeKind::Size | ProbeKind::Control => match target.search()? {
                 PmtuProbe::Size(size) => (size, ProbeKind::Size),
@@ -288,9 +321,16 @@ impl ProbeSchedule {
     }
 
     fn pace(&self) -> Duration {
-        let busy = self.targets.len().saturating_sub(self.idle.len());
-        let busy = u32::try_from(busy).unwrap_or(u32::MAX);
-        PACE.max(COST.saturating_mul(busy))
+        PACE.max(COST * self.count(false))
+    }
+
+    /// How many VTEPs are idle, or how many aren't.
+    fn count(&self, idle: bool) -> u32 {
+        let count = match idle {
+            true => self.idle.len(),
+            false => self.targets.len().saturating_sub(self.idle.len()),
+        };
+        u32::try_from(count).unwrap_or(u32::MAX)
     }
 
     /// When [`ProbeSchedule::poll`] must be called again at the latest.
@@ -313,7 +353,10 @@ pub fn headers(to: IpAddr) -> u32 {
     (ip + UDP_LEN) as u32
 }
 
-fn told(target: &ProbeTarget) -> (DataPath, bool, Option<u32>, ChecksumState) {
+/// The path's state, whether the host is dead, the MTU, and the checksums' state.
+type Told = (DataPath, bool, Option<u32>, ChecksumState);
+
+fn told(target: &ProbeTarget) -> Told {
     let checksums = target.sums.state();
     (target.path, target.dead, target.mtu.mtu(), checksums)
 }

@@ -32,7 +32,7 @@ const REMEMBERED: usize = 16;
 /// Why a probe was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeKind {
-    /// Measures latency and loss, and shows whether the VTEP answers. Every second one is as large
+    /// Measures latency and loss, and shows whether the VTEP answers. Some are as large
     /// as packets may be.
     Regular,
     /// Tries a size for the MTU search.
@@ -73,6 +73,7 @@ pub struct ProbeTarget {
     /// When the next regular probe is due.
     pub due: Duration,
     large_next: bool,
+    large_due: Option<Duration>,
     misses: u8,
     quick: Option<Quick>,
     /// Whether its host is said to be down.
@@ -105,6 +106,7 @@ impl ProbeTarget {
             sent: Vec::with_capacity(REMEMBERED),
             due,
             large_next: false,
+            large_due: None,
             misses: 0,
             quick: None,
             suspect: false,
@@ -156,11 +158,25 @@ impl ProbeTarget {
         }
     }
 
-    /// The size of the next regular probe. Every second one is large. `None` stands for a small
-    /// one.
-    pub fn regular(&mut self) -> Option<u32> {
-        self.large_next = !self.large_next;
-        (!self.large_next).then(|| self.mtu.size())
+    /// The size of the next regular probe; `None` stands for a small one. Every second one is large,
+    /// but only one in `large_pace`. `random` spreads those to different VTEPs over that time.
+    pub fn regular(&mut self, now: Duration, large_pace: Duration, random: u64) -> Option<u32> {
+        let first = || now + large_pace * (random % 1000) as u32 / 1000;
+        let due = self.large_due.get_or_insert_with(first);
+        // The pace may have been slower before.
+        *due = (*due).min(now + large_pace);
+        let is_large = self.large_next && now >= *due;
+        self.large_next = !is_large;
+        if is_large {
+            *due = now + large_pace;
+        }
+        is_large.then(|| self.mtu.size())
+    }
+
+    /// Makes a large probe due.
+    pub fn check_size(&mut self, now: Duration) {
+        self.due = self.due.min(now);
+        (self.large_next, self.large_due) = (true, Some(now));
     }
 
     /// The next probe of the MTU search.

@@ -395,3 +395,28 @@ fn who_exchanges_no_frames_is_probed_seldom() {
     world.core.set_idle([].into(), world.now);
     assert!(sent(&mut world, 10) >= 9);
 }
+
+#[test]
+fn thousands_of_vteps_cost_little_and_one_narrower_path_has_all_checked() {
+    let mut world = World::new(GOOD);
+    let vteps = (0..5000).map(|n| IpAddr::V4(Ipv4Addr::from(0x0a00_0000 + n)));
+    for vtep in vteps.clone() {
+        world.core.watch(vtep, 1500, world.now);
+    }
+    world
+        .core
+        .set_idle(vteps.clone().skip(13).collect(), world.now);
+    let all_have = |world: &World, mtu| {
+        let mut reports = vteps.clone().filter_map(|vtep| world.core.report(vtep));
+        reports.all(|report| report.mtu == Some(mtu))
+    };
+    world.run(ms(400_000));
+    assert!(all_have(&world, 1500));
+    world.sent.clear();
+    world.run(ms(3_000_000));
+    let bytes: u32 = world.sent.iter().map(|(_, probe)| probe.size).sum();
+    assert!(bytes / 3000 < 2100, "{} bytes in a second", bytes / 3000);
+    world.path.mtu = 1499;
+    world.run(ms(1_800_000));
+    assert!(all_have(&world, 1499));
+}
