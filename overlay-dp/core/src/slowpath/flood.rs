@@ -21,8 +21,13 @@ use super::floating::Holders;
 use super::limit::Limiter;
 use super::port::FromPort;
 use super::snoop::{LEARNING, Said, Snooper, parse};
+use crate::cluster_state::MAX_MESH;
 use crate::model::Multicast;
 use crate::multicast::Group;
+
+/// The first and the last ICMPv6 type of neighbour discovery.
+const ROUTER_SOLICITATION: u8 = 133;
+const REDIRECT: u8 = 137;
 
 impl FromPort<'_> {
     /// Copies a frame with a group MAC to everyone who needs it.
@@ -105,7 +110,23 @@ impl FromPort<'_> {
                 sink.send_to_port(ifindex, vni, self.inner, None);
             }
         }
-        self.to_vteps(self.tables.flood_vteps(vni), sink);
+        match self.skips_other_hosts() {
+            true => self.to_vteps(self.tables.static_vteps(vni), sink),
+            false => self.to_vteps(self.tables.flood_vteps(vni), sink),
+        }
+    }
+
+    /// Whether this is a router solicitation in a network of many hosts. Each container keeps sending
+    /// them as long as nobody answers, and their copies would grow with the square of the hosts.
+    fn skips_other_hosts(&self) -> bool {
+        let packet = self.inner.get(ETH_LEN..).unwrap_or_default();
+        icmpv6_type(self.ethertype, packet) == Some(ROUTER_SOLICITATION)
+            && self.network.multicast_mode() != Multicast::Flood
+            && self
+                .tables
+                .flood_vteps(self.port.vni)
+                .nth(MAX_MESH - 1)
+                .is_some()
     }
 
     fn to_vteps<'t>(
@@ -186,13 +207,16 @@ fn to_ports(
 
 /// Whether everyone needs the packet on any network: ARP, and neighbour discovery (RFC 4861).
 fn is_essential(ethertype: u16, packet: &[u8]) -> bool {
-    match ethertype {
-        ETH_P_ARP => true,
-        ETH_P_IPV6 => {
-            packet.get(6) == Some(&PROTO_ICMPV6) && matches!(packet.get(IPV6_LEN), Some(133..=137))
-        }
-        _ => false,
-    }
+    ethertype == ETH_P_ARP
+        || matches!(
+            icmpv6_type(ethertype, packet),
+            Some(ROUTER_SOLICITATION..=REDIRECT)
+        )
+}
+
+fn icmpv6_type(ethertype: u16, packet: &[u8]) -> Option<u8> {
+    let is_icmp = ethertype == ETH_P_IPV6 && packet.get(6) == Some(&PROTO_ICMPV6);
+    packet.get(IPV6_LEN).copied().filter(|_| is_icmp)
 }
 
 /// The group whose members need a packet; `None` if everyone does.

@@ -137,6 +137,18 @@ fn what_all_need_goes_to_all() {
         &[133, 0, 0, 0],
     );
     rig.port(Reason::Flood, &solicit).flooded(&all, &solicit);
+
+    // With many hosts, that one only goes to the VTEP outside the cluster.
+    for last in 100..140 {
+        let vtep = [192, 0, 2, last].into();
+        rig.tables.vtep_add(vtep).unwrap();
+        rig.tables.endpoint_up(vtep, &endpoint(1, last)).unwrap();
+    }
+    let few = [To::Port(12), To::Vtep(C)];
+    rig.port(Reason::Flood, &solicit).flooded(&few, &solicit);
+    rig.port(Reason::UnknownNeighbour, &ask).flooded(&all, &ask);
+    rig.multicast(Some(Multicast::Flood));
+    rig.port(Reason::Flood, &solicit).flooded(&all, &solicit);
 }
 
 #[test]
