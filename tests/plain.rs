@@ -242,3 +242,13 @@ fn gone(host: &Host, name: &str) -> Result<()> {
             .is_ok_and(|list| !list.contains(&format!("\"name\": \"{name}\"")))
     })
 }
+
+#[test]
+fn maps_are_small_if_asked_for() {
+    test(BIN, LabSpec::default(), |lab| {
+        let agent = lab.start_agent(1, "--small-maps")?;
+        let fdb = lab.host(1).bpf_map("show", "OVL_FDB", "")?;
+        ensure!(fdb.contains(r#""max_entries":131072,"#), "{fdb}");
+        Ok(agent)
+    });
+}

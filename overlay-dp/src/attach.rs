@@ -78,6 +78,7 @@ fn options(instance: &Instance, args: AttachArgs, group: Option<u32>) -> Result<
         metrics_names: args.metrics_names,
         metrics_containers: args.metrics_containers,
         bpf_log: args.bpf_log,
+        small_maps: args.small_maps,
         connect: args.connect,
         on_exit: args.on_exit,
         group,

@@ -110,6 +110,9 @@ pub struct AttachArgs {
     /// Log packets that the eBPF programs drop or pass to the agent (slow)
     #[arg(long)]
     pub bpf_log: bool,
+    /// Save 80 MB of kernel memory, with room for an eighth of the endpoints, VIPs and connections
+    #[arg(long, env = "OVERLAY_DP_SMALL_MAPS", value_parser = clap::builder::BoolishValueParser::new())]
+    pub small_maps: bool,
     /// Docker's plugin
     #[command(flatten)]
     pub docker: DockerArgs,

@@ -55,6 +55,8 @@ impl AgentProc {
             .args(args.split_whitespace())
             .env("PATH", search_path())
             .env("OVERLAY_DP_INSTANCE", &host.instance)
+            // Not the option, which the released agent would refuse.
+            .env("OVERLAY_DP_SMALL_MAPS", host.small_maps.to_string())
             // The log is a file, and ends up in test reports.
             .env("NO_COLOR", "1")
             .stdin(Stdio::null())

@@ -35,6 +35,7 @@ pub fn test<T>(bin: &str, spec: LabSpec, body: impl FnOnce(&Lab) -> Result<T>) {
         return;
     }
     let lab = Lab::new(&spec, Path::new(bin)).unwrap_or_else(|error| panic!("{error:?}"));
+    let lab = lab.with_small_maps();
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         let _agents = body(&lab)?;
         // After every test, the cluster state, gossip, the BPF maps and the kernel must agree.

@@ -49,6 +49,7 @@ pub struct Host {
     pub instance: String,
     bin: Arc<RwLock<PathBuf>>,
     pub(crate) log: PathBuf,
+    pub(crate) small_maps: bool,
 }
 
 impl Host {
@@ -193,6 +194,7 @@ impl Lab {
                     instance: format!("{id}-host{number}"),
                     bin: Arc::new(RwLock::new(bin.to_owned())),
                     log: dir.join(format!("host{number}.log")),
+                    small_maps: false,
                 };
                 connect(&router, &host, spec.mtu)?;
                 Ok(host)
@@ -211,6 +213,15 @@ impl Lab {
             _lock: lock,
             kept: false,
         })
+    }
+
+    /// Gives small maps to the agents that this lab starts. Creating, verifying and freeing large
+    /// ones would take a good part of a test's time.
+    pub fn with_small_maps(mut self) -> Lab {
+        for host in &mut self.hosts {
+            host.small_maps = true;
+        }
+        self
     }
 
     /// The prefix of all names in this lab.

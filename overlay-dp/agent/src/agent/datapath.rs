@@ -102,7 +102,11 @@ pub async fn prepare(
     inner_mtu: u32,
 ) -> Result<Prepared> {
     let plan = Plan::new(options, uplink)?;
-    let mut bpf = Bpf::load(&options.instance.pin_dir(), options.bpf_log)?;
+    let mut bpf = Bpf::load(
+        &options.instance.pin_dir(),
+        options.bpf_log,
+        options.small_maps,
+    )?;
     if options.datapath == Datapath::Xdp {
         tracing::warn!("--datapath xdp: {XDP_COSTS}");
     }

@@ -54,6 +54,8 @@ pub struct Options {
     pub metrics_containers: bool,
     /// Whether the BPF programs log.
     pub bpf_log: bool,
+    /// Whether new BPF maps are as small as on a machine with little memory.
+    pub small_maps: bool,
     /// Networks that get a router on this host even without containers here.
     pub connect: Vec<String>,
     /// What happens to the data path at exit.

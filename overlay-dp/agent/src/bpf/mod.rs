@@ -76,11 +76,11 @@ struct Maps {
 
 impl Bpf {
     /// Loads the BPF object. Takes over the maps that are pinned below `pin_dir`, and creates and
-    /// pins the missing ones.
+    /// pins the missing ones: `small` ones, or as large as this machine allows.
     ///
     /// # Errors
     /// Fails if the kernel refuses the object or a map.
-    pub fn load(pin_dir: &Path, log: bool) -> Result<Bpf> {
+    pub fn load(pin_dir: &Path, log: bool, small: bool) -> Result<Bpf> {
         let maps_dir = maps_dir(pin_dir);
         let links = pin_dir.join(LAYOUT_VERSION).join(LINKS);
         for dir in [&maps_dir, &links] {
@@ -91,7 +91,7 @@ impl Bpf {
         let level: u8 = if log { 5 } else { 0 };
         let single_udp = u8::from(!overlay_host::kernel::has_udp_super_packets()?);
         let mut loader = EbpfLoader::new();
-        for (name, entries) in sizes::here() {
+        for (name, entries) in sizes::here(small) {
             loader.map_max_entries(name, entries);
         }
         let mut ebpf = loader

@@ -18,11 +18,14 @@ const LARGEST: [(&str, u32); 6] = [
     (names::BEGUN, sizes::BEGUN),
 ];
 
-/// The largest maps, with the numbers of entries that they get on this machine. One that is pinned
-/// already keeps its size.
-pub(super) fn here() -> impl Iterator<Item = (&'static str, u32)> {
+/// The largest maps, with the numbers of entries that they get on this machine, or with `small` on
+/// the smallest. One that is pinned already keeps its size.
+pub(super) fn here(small: bool) -> impl Iterator<Item = (&'static str, u32)> {
     let system = rustix::system::sysinfo();
-    let memory = system.totalram as u64 * u64::from(system.mem_unit);
+    let memory = match small {
+        true => ENOUGH / MOST,
+        false => system.totalram as u64 * u64::from(system.mem_unit),
+    };
     LARGEST
         .into_iter()
         .map(move |(name, full)| (name, fitting(full, memory)))
