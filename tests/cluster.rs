@@ -10,6 +10,8 @@
 mod addresses;
 #[path = "cluster/crashes.rs"]
 mod crashes;
+#[path = "cluster/far.rs"]
+mod far;
 #[path = "cluster/pains.rs"]
 mod pains;
 #[path = "cluster/quorum.rs"]

@@ -17,6 +17,7 @@
 mod agent;
 mod cluster;
 mod debian;
+mod distance;
 mod docker;
 mod fixture;
 mod iperf;
@@ -38,6 +39,7 @@ mod wire;
 pub use agent::AgentProc;
 pub use cluster::{Cluster, join_args, token};
 pub use debian::Debian;
+pub use distance::Distance;
 pub use docker::{Dockerd, IMAGE};
 pub use fixture::{Container, Overlay, all_reach_each_other, released, test, wait_checksums};
 pub use iperf::{Load, Traffic, iperf3, least};
