@@ -58,13 +58,15 @@ fn patient(timeout: Duration) -> Duration {
 /// error what was waited for.
 pub fn wait_until(what: &str, timeout: Duration, mut yes: impl FnMut() -> bool) -> Result<()> {
     let timeout = patient(timeout);
-    let deadline = Instant::now() + timeout;
+    let began = Instant::now();
     while !yes() {
         check_signals()?;
-        if Instant::now() > deadline {
+        if began.elapsed() > timeout {
             bail!("{what}: not within {} s", timeout.as_secs_f32());
         }
-        thread::sleep(Duration::from_millis(20));
+        // Most questions start a program, so long waits ask less often.
+        let pause = began.elapsed() / 16;
+        thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(200)));
     }
     Ok(())
 }
