@@ -123,12 +123,16 @@ impl<'a> Bench<'a> {
         Bench::populate(lab, Cluster::start(lab, MANAGERS, "")?)
     }
 
-    /// Adds a container on each of the first [`HOSTS`] hosts.
+    /// Adds a container on each host. Those of the first [`HOSTS`] take part in measurements.
     fn populate(lab: &'a Lab, cluster: Cluster<'a>) -> Result<Bench<'a>> {
-        lab.host(1).overlay("network create uber-net")?;
-        let containers = (1..=HOSTS)
+        lab.host(1)
+            .overlay("network create uber-net --subnet 10.0.0.0/16")?;
+        let mut containers = (1..=lab.hosts().len())
             .map(|number| Container::add(lab, number, lab.c(number), &format!("c{number}")))
             .collect::<Result<Vec<_>>>()?;
+        for other in containers.split_off(HOSTS) {
+            other.wait_reaches(&containers[HOSTS - 1], PATIENCE)?;
+        }
         all_reach_each_other(&containers, PATIENCE)?;
         Ok(Bench {
             lab,

@@ -1,7 +1,8 @@
 //! `--hosts N`: what the hosts of a large cluster cost, and how soon they know of changes.
 //!
-//! The managers start first, then all others at once. Hosts are asked one after the other, so that takes part of the
-//! time until all are seen to know something; a row of its own says how much.
+//! The managers start first, then all others at once. Each gets a container in the same network, as in Kubernetes.
+//! Hosts are asked one after the other, so that takes part of the time until all are seen to know something;
+//! a row of its own says how much.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -33,10 +34,10 @@ pub fn measure(hosts: usize) -> Result<()> {
     };
     let spec = LabSpec {
         hosts,
-        containers: HOSTS,
+        containers: hosts,
         ..LabSpec::default()
     };
-    let lab = Lab::new(&spec, BIN.as_ref())?;
+    let lab = Lab::new(&spec, BIN.as_ref())?.with_small_maps();
     eprintln!("The lab is there.");
     let many = Many {
         lab: &lab,
@@ -47,12 +48,13 @@ pub fn measure(hosts: usize) -> Result<()> {
     let mut cluster = Cluster::start_on(&lab, MANAGERS, MANAGERS, "")?;
     let joined = many.join(&mut cluster)?;
     eprintln!("All have joined after {:.1} s.", joined.as_secs_f64());
-    let usage = many.usage(&cluster, idle)?;
-    let news = many.news(rounds)?;
     let mut bench = Bench::populate(&lab, cluster)?;
+    eprintln!("Each has a container.");
+    let usage = many.usage(&bench.cluster, idle)?;
+    let news = many.news(rounds)?;
     let (added, attached) = bench.attaches(HOSTS * rounds)?;
     let withdrawn = Values::ms([bench.dead_host()?]);
-    drop(bench);
+    let stopped = many.stop(bench.cluster)?;
 
     Values::print_heads(&format!("{hosts} hosts"));
     for (role, managers) in [("worker", false), ("manager", true)] {
@@ -62,6 +64,7 @@ pub fn measure(hosts: usize) -> Result<()> {
         };
         of(|usage| usage.memory).print(&format!("{role}: memory (RSS), MiB"));
         of(|usage| usage.cpu).print(&format!("{role}: CPU time while idle, % of a core"));
+        of(|usage| usage.sent).print(&format!("{role}: sent while idle, kB/s"));
         of(|usage| usage.peers).print(&format!("{role}: connected hosts"));
     }
     Values::print_heads("Milliseconds");
@@ -73,6 +76,7 @@ pub fn measure(hosts: usize) -> Result<()> {
     added.print("container add");
     attached.print("  … returned → reached from other hosts");
     withdrawn.print("host dead → its containers withdrawn everywhere");
+    stopped.print("SIGTERM → the agent has ended");
     Ok(())
 }
 
@@ -83,6 +87,8 @@ struct Usage {
     memory: f64,
     /// Percent of a core.
     cpu: f64,
+    /// Everything on its uplink, in kB/s.
+    sent: f64,
     /// Hosts that it has a connection with.
     peers: f64,
 }
@@ -138,30 +144,46 @@ impl Many<'_> {
         let pids: Vec<(usize, String)> = running
             .filter_map(|number| Some((number, cluster.pid(number)?.to_string())))
             .collect();
-        let used = || -> Result<Vec<(Instant, Duration)>> {
+        let used = || -> Result<Vec<(Instant, Duration, u64)>> {
             pids.iter()
-                .map(|(_, pid)| Ok((Instant::now(), cpu(pid)?)))
+                .map(|(_, pid)| Ok((Instant::now(), cpu(pid)?, sent(pid)?)))
                 .collect()
         };
         // What the last ones have caused by joining is over then.
-        rest(idle / 3)?;
+        rest(2 * idle)?;
         let before = used()?;
         rest(idle)?;
         let after = used()?;
         let times = before.into_iter().zip(after);
         pids.iter()
             .zip(times)
-            .map(|((number, pid), ((began, before), (ended, after)))| {
-                let busy = after.saturating_sub(before).as_secs_f64();
-                let rows: Vec<HostInfo> = self.get(self.lab.host(*number), "/v1/hosts")?;
-                Ok(Usage {
-                    manager: *number <= MANAGERS,
-                    memory: memory(pid)? as f64 / f64::from(1 << 20),
-                    cpu: 100.0 * busy / (ended - began).as_secs_f64(),
-                    peers: rows.iter().filter(|row| row.rtt_us.is_some()).count() as f64,
-                })
-            })
+            .map(
+                |((number, pid), ((began, before, had_sent), (ended, after, has_sent)))| {
+                    let busy = after.saturating_sub(before).as_secs_f64();
+                    let rows: Vec<HostInfo> = self.get(self.lab.host(*number), "/v1/hosts")?;
+                    Ok(Usage {
+                        manager: *number <= MANAGERS,
+                        memory: memory(pid)? as f64 / f64::from(1 << 20),
+                        cpu: 100.0 * busy / (ended - began).as_secs_f64(),
+                        sent: (has_sent - had_sent) as f64 / 1e3 / (ended - began).as_secs_f64(),
+                        peers: rows.iter().filter(|row| row.rtt_us.is_some()).count() as f64,
+                    })
+                },
+            )
             .collect()
+    }
+
+    /// Stops the agents, the managers last, and returns how long each took.
+    fn stop(&self, mut cluster: Cluster) -> Result<Values> {
+        let mut times = Vec::new();
+        for number in (1..=self.lab.hosts().len()).rev() {
+            if let Some(agent) = cluster.take(number) {
+                let began = Instant::now();
+                ensure!(agent.stop()?.success(), "host{number} has failed to stop");
+                times.push(began.elapsed());
+            }
+        }
+        Ok(Values::ms(times))
     }
 
     /// Creates and removes a network on the last host.
@@ -203,6 +225,16 @@ impl Many<'_> {
         }
         Ok(began.elapsed())
     }
+}
+
+/// The bytes that the uplink of a process's host has sent.
+fn sent(pid: &str) -> Result<u64> {
+    let all = std::fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
+    let mut counters = all
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("eth0:"));
+    let sent = counters.find_map(|counters| counters.split_whitespace().nth(8));
+    Ok(sent.context("no counters of eth0")?.parse()?)
 }
 
 /// Sleeps, unless a signal comes.
