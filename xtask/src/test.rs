@@ -1,7 +1,9 @@
 //! `test` and `ci`: everything that a change must pass.
 
+use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
+use std::thread;
 
 use anyhow::{Context, Result, bail};
 
@@ -23,10 +25,6 @@ pub fn all(strict: bool) -> Result<ExitCode> {
             bail!("end-to-end tests need root, and CI=true forbids to skip them");
         }
         step("NOT ROOT: all end-to-end tests and those that load BPF programs ARE SKIPPED");
-    } else {
-        // One test builds a package, and installs it in a copy of this system.
-        packages::ensure(&[&packages::LAB, &packages::TESTS, &packages::DEB])?;
-        dist::cargo_deb()?;
     }
     ensure_component("rustfmt", "fmt")?;
     ensure_component("clippy", "clippy")?;
@@ -35,7 +33,49 @@ pub fn all(strict: bool) -> Result<ExitCode> {
     } else {
         ebpf::build()?;
     }
+    // Installing mostly waits, for downloads and for the disk, so the compiler works meanwhile.
+    let (previous, engines) = thread::scope(|scope| {
+        let installing = scope.spawn(|| if is_root() { install(strict) } else { Ok(None) });
+        let previous = lint().and_then(|()| {
+            if is_root() {
+                previous::build()
+            } else {
+                Ok(None)
+            }
+        });
+        (
+            previous,
+            installing
+                .join()
+                .unwrap_or_else(|panic| resume_unwind(panic)),
+        )
+    });
+    let (previous, engines) = (previous?, engines?);
+    if strict && previous.is_none() {
+        bail!("CI=true forbids to skip the upgrades from the release: clone the whole history");
+    }
+    step("building and running the tests");
+    let variables = [(previous::VARIABLE, previous), (engines::VARIABLE, engines)];
+    tests(
+        &["--workspace", "--lib", "--bins", "--tests"],
+        strict,
+        &variables,
+    )
+}
 
+/// Runs the unit tests.
+///
+/// # Errors
+/// Returns an error if the eBPF programs, which the agent includes, have changed and don't
+/// compile.
+pub fn quick() -> Result<ExitCode> {
+    ebpf::build()?;
+    step("building and running the unit tests");
+    tests(&["--workspace", "--lib", "--bins"], false, &[])
+}
+
+/// Checks format, lints and docs.
+fn lint() -> Result<()> {
     step("checking the format");
     run(cargo().args(["fmt", "--all", "--check"]))?;
     run(cargo()
@@ -57,47 +97,27 @@ pub fn all(strict: bool) -> Result<ExitCode> {
         .args(["--lib", "--bins", "--examples"])
         .env("RUSTDOCFLAGS", "-D warnings"))?;
     step("doc tests");
-    run(cargo().args(["test", "--quiet", "--workspace", "--doc"]))?;
-    let previous = if is_root() { previous::build()? } else { None };
-    if strict && previous.is_none() {
-        bail!("CI=true forbids to skip the upgrades from the release: clone the whole history");
-    }
-    if is_root()
-        && let Err(error) = packages::ensure(&[&packages::KERNELS])
-    {
-        if strict {
-            return Err(error);
-        }
-        step(format!(
-            "NO QEMU ({error:#}): LINUX 6.1 AND 6.12 ARE NOT TRIED"
-        ));
-    }
-    let engines = match is_root().then(engines::build).transpose() {
-        Ok(tree) => tree,
-        Err(error) if strict => return Err(error),
-        Err(error) => {
-            step(format!("TODAY'S ENGINES ({error:#}) ARE NOT TRIED"));
-            None
-        }
-    };
-    step("building and running the tests");
-    let variables = [(previous::VARIABLE, previous), (engines::VARIABLE, engines)];
-    tests(
-        &["--workspace", "--lib", "--bins", "--tests"],
-        strict,
-        &variables,
-    )
+    run(cargo().args(["test", "--quiet", "--workspace", "--doc"]))
 }
 
-/// Runs the unit tests.
-///
-/// # Errors
-/// Returns an error if the eBPF programs, which the agent includes, have changed and don't
-/// compile.
-pub fn quick() -> Result<ExitCode> {
-    ebpf::build()?;
-    step("building and running the unit tests");
-    tests(&["--workspace", "--lib", "--bins"], false, &[])
+/// Installs what the tests that need root run. Returns the tree with today's container engines.
+fn install(strict: bool) -> Result<Option<PathBuf>> {
+    // One test builds a package, and installs it in a copy of this system.
+    packages::ensure(&[&packages::LAB, &packages::TESTS, &packages::DEB])?;
+    dist::cargo_deb()?;
+    match packages::ensure(&[&packages::KERNELS]) {
+        Err(error) if !strict => step(format!(
+            "NO QEMU ({error:#}): LINUX 6.1 AND 6.12 ARE NOT TRIED"
+        )),
+        installed => installed?,
+    }
+    match engines::build() {
+        Err(error) if !strict => {
+            step(format!("TODAY'S ENGINES ({error:#}) ARE NOT TRIED"));
+            Ok(None)
+        }
+        tree => tree.map(Some),
+    }
 }
 
 fn cores() -> usize {
