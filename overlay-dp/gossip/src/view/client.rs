@@ -1,6 +1,7 @@
 //! Large networks on a worker. It isn't connected with most of their hosts, and hears of them from
 //! one manager, its reflector. Where no reflector helps, it connects with them after all.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -89,7 +90,12 @@ impl ClusterView {
         match news {
             Reflected::StartOver => self.ask_reflector_for_all(),
             Reflected::Lost(host) if self.is_reflected(host) => {
-                self.client.lost.entry(host).or_insert(now);
+                if let Entry::Vacant(place) = self.client.lost.entry(host) {
+                    place.insert(now);
+                    // This may be left from an earlier subscription, while the present one has told
+                    // the reflector that the host is up here.
+                    self.ask_reflector(host);
+                }
                 if !self.is_neighbour(host) {
                     self.down(host, now);
                 }

@@ -137,7 +137,8 @@ fn a_network_becomes_large_and_small_again() {
 #[test]
 fn chaos_ends() {
     let seeds = std::env::var("OVERLAY_DP_SEEDS").map_or(2, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
+    // With 3, a worker returns to a reflector whose old messages are still on their way.
+    for seed in (3..).take(seeds) {
         let spec = Spec {
             link: Link::lossy([0.0, 0.05][seed as usize % 2]),
             ..Spec::new(HOSTS, seed)
