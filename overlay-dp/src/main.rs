@@ -38,12 +38,12 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> Result<ExitCode> {
     let instance = Instance::new(&cli.instance).context("--instance")?;
-    let group = match &cli.command {
-        Command::Attach(args) => attach::reduce_privileges(args)?,
-        _ => None,
+    let (group, threads) = match &cli.command {
+        Command::Attach(args) => (attach::reduce_privileges(args)?, args.threads),
+        _ => (None, 2),
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
+        .worker_threads(threads.into())
         .enable_all()
         .build()?;
     runtime.block_on(async {

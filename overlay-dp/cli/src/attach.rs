@@ -113,6 +113,9 @@ pub struct AttachArgs {
     /// Save 80 MB of kernel memory, with room for an eighth of the endpoints, VIPs and connections
     #[arg(long, env = "OVERLAY_DP_SMALL_MAPS", value_parser = clap::builder::BoolishValueParser::new())]
     pub small_maps: bool,
+    /// Threads for the control plane: 1 saves CPU time, and managers of thousands of hosts need more
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
+    pub threads: u8,
     /// Docker's plugin
     #[command(flatten)]
     pub docker: DockerArgs,
