@@ -13,6 +13,7 @@ use overlay_api::admin::HostInfo;
 use overlay_api::client::call;
 use overlay_api::{Instance, NetworkInfo};
 use overlay_lab::{Cluster, Host, Lab, LabSpec, check_signals, join_args, wait_until};
+use rustix::process::{Pid, Signal, kill_process, setpriority_pgrp};
 use serde::de::DeserializeOwned;
 use tokio::runtime::{self, Runtime};
 
@@ -30,7 +31,7 @@ const KNOWN: Duration = Duration::from_secs(60);
 pub fn measure(hosts: usize) -> Result<()> {
     let (rounds, idle) = match test_mode() {
         true => (1, Duration::from_secs(5)),
-        false => (20, Duration::from_secs(30)),
+        false => (4, Duration::from_secs(30)),
     };
     let spec = LabSpec {
         hosts,
@@ -46,15 +47,15 @@ pub fn measure(hosts: usize) -> Result<()> {
             .build()?,
     };
     let mut cluster = Cluster::start_on(&lab, MANAGERS, MANAGERS, "")?;
+    // They answer all workers, which takes more than one worker's share of this machine.
+    for group in (1..=MANAGERS).filter_map(|number| cluster.pid(number)) {
+        setpriority_pgrp(Some(pid(group)?), -15)?;
+    }
     let joined = many.join(&mut cluster)?;
     eprintln!("All have joined after {:.1} s.", joined.as_secs_f64());
     let mut bench = Bench::populate(&lab, cluster)?;
     eprintln!("Each has a container.");
     let usage = many.usage(&bench.cluster, idle)?;
-    let news = many.news(rounds)?;
-    let (added, attached) = bench.attaches(HOSTS * rounds)?;
-    let withdrawn = Values::ms([bench.dead_host()?]);
-    let stopped = many.stop(bench.cluster)?;
 
     Values::print_heads(&format!("{hosts} hosts"));
     for (role, managers) in [("worker", false), ("manager", true)] {
@@ -67,6 +68,9 @@ pub fn measure(hosts: usize) -> Result<()> {
         of(|usage| usage.sent).print(&format!("{role}: sent while idle, kB/s"));
         of(|usage| usage.peers).print(&format!("{role}: connected hosts"));
     }
+    let news = many.news(rounds)?;
+    let (added, attached) = bench.attaches(HOSTS * rounds)?;
+    let withdrawn = Values::ms([bench.dead_host()?]);
     Values::print_heads("Milliseconds");
     Values::ms([joined]).print("all start → each knows that all are alive");
     news.created
@@ -76,7 +80,7 @@ pub fn measure(hosts: usize) -> Result<()> {
     added.print("container add");
     attached.print("  … returned → reached from other hosts");
     withdrawn.print("host dead → its containers withdrawn everywhere");
-    stopped.print("SIGTERM → the agent has ended");
+    Values::ms([many.stop(bench.cluster)?]).print("SIGTERM to all → all have ended");
     Ok(())
 }
 
@@ -117,7 +121,7 @@ impl Many<'_> {
     /// Starts all but the managers, and returns how long it takes until each host sees all others alive.
     fn join(&self, cluster: &mut Cluster) -> Result<Duration> {
         let hosts = self.lab.hosts();
-        let join = join_args(self.lab.host(1), false)?;
+        let join = join_args(self.lab.host(1), false)? + " --threads 1";
         let patience = JOIN * u32::try_from(hosts.len())?;
         let began = Instant::now();
         cluster.join_all(MANAGERS + 1..=hosts.len(), &join)?;
@@ -150,7 +154,7 @@ impl Many<'_> {
                 .collect()
         };
         // What the last ones have caused by joining is over then.
-        rest(2 * idle)?;
+        rest(idle)?;
         let before = used()?;
         rest(idle)?;
         let after = used()?;
@@ -173,17 +177,23 @@ impl Many<'_> {
             .collect()
     }
 
-    /// Stops the agents, the managers last, and returns how long each took.
-    fn stop(&self, mut cluster: Cluster) -> Result<Values> {
-        let mut times = Vec::new();
-        for number in (1..=self.lab.hosts().len()).rev() {
-            if let Some(agent) = cluster.take(number) {
-                let began = Instant::now();
-                ensure!(agent.stop()?.success(), "host{number} has failed to stop");
-                times.push(began.elapsed());
-            }
+    /// Stops all agents at once, and returns how long that takes.
+    fn stop(&self, mut cluster: Cluster) -> Result<Duration> {
+        let began = Instant::now();
+        let numbers = 1..=self.lab.hosts().len();
+        let mut agents: Vec<_> = numbers.filter_map(|number| cluster.take(number)).collect();
+        for agent in &agents {
+            kill_process(pid(agent.pid())?, Signal::TERM)?;
         }
-        Ok(Values::ms(times))
+        wait_until(
+            "all have ended",
+            JOIN * u32::try_from(agents.len())?,
+            || !agents.iter_mut().any(|agent| agent.is_running()),
+        )?;
+        for mut agent in agents {
+            ensure!(agent.ended()?.success(), "{}", agent.log());
+        }
+        Ok(began.elapsed())
     }
 
     /// Creates and removes a network on the last host.
@@ -225,6 +235,10 @@ impl Many<'_> {
         }
         Ok(began.elapsed())
     }
+}
+
+fn pid(number: u32) -> Result<Pid> {
+    Pid::from_raw(number.try_into()?).context("no process")
 }
 
 /// The bytes that the uplink of a process's host has sent.
