@@ -11,7 +11,7 @@ use crate::process::{cargo, find_program, is_root, output, root, run, step};
 use crate::{dist, ebpf, engines, packages, previous};
 
 /// Labs can outnumber the CPUs, because they mostly wait.
-const LABS_FOR_EACH_CORE: usize = 3;
+const LABS_FOR_EACH_CORE: usize = 4;
 
 /// Checks format, lints and docs, and runs all tests. With `strict`, it fails if something
 /// would be skipped.
