@@ -34,6 +34,13 @@ async fn workers_that_are_not_connected_hear_of_each_other() {
     two.events_until(|event| *event == up(id1, &early)).await;
     one.events_until(|event| *event == up(id2, &late)).await;
 
+    assert_eq!(
+        manager.cluster.endpoints(vni),
+        [],
+        "it has no container there"
+    );
+    assert_eq!(manager.cluster.look_up(vni).await.len(), 2);
+
     two.cluster.withdraw(vni, "late");
     one.events_until(|event| *event == down(id2, &late)).await;
     let cluster = one.cluster.clone();

@@ -166,18 +166,16 @@ impl ClusterView {
     /// All endpoints in a network that this host is interested in, including its own.
     pub fn endpoints(&self, vni: Vni) -> Vec<(HostId, Endpoint)> {
         let own = self.own.endpoints(vni).map(|e| (self.me, e.clone()));
-        let others = self.peers.iter().flat_map(|(id, peer)| {
-            let log = peer.logs.get(&vni).into_iter();
-            log.flat_map(PeerLog::visible)
-                .map(|endpoint| (*id, Endpoint::clone(endpoint)))
+        let others = self.logs(vni).flat_map(|(id, log)| {
+            log.visible()
+                .map(move |endpoint| (id, Endpoint::clone(endpoint)))
         });
         own.chain(others).collect()
     }
 
     /// The other hosts with multicast group members in a network of interest, and their groups.
     pub fn groups(&self, vni: Vni) -> Vec<(HostId, BTreeSet<Group>)> {
-        let logs = self.peers.iter();
-        let logs = logs.filter_map(|(id, peer)| Some((*id, peer.logs.get(&vni)?.groups())));
+        let logs = self.logs(vni).map(|(id, log)| (id, log.groups()));
         let some = logs.filter(|(_, groups)| !groups.is_empty());
         some.map(|(id, groups)| (id, groups.clone())).collect()
     }
@@ -188,37 +186,34 @@ impl ClusterView {
         if self.own.named(vni, name).is_some() {
             return Some(self.me);
         }
-        let has = |peer: &Peer| {
-            peer.logs
-                .get(&vni)
-                .and_then(|log| log.named(name))
-                .is_some()
-        };
-        let mut peers = self.peers.iter();
-        if let Some((id, _)) = peers.find(|(_, peer)| has(peer)) {
-            return Some(*id);
+        if let Some((id, _)) = self.logs(vni).find(|(_, log)| log.named(name).is_some()) {
+            return Some(id);
         }
         // DNS names are case-insensitive.
         let same = |endpoint: &Endpoint| endpoint.name.eq_ignore_ascii_case(name);
         if self.own.endpoints(vni).any(&same) {
             return Some(self.me);
         }
-        let has = |peer: &Peer| {
-            let log = peer.logs.get(&vni);
-            log.is_some_and(|log| log.visible().any(|endpoint| same(endpoint)))
-        };
-        let mut peers = self.peers.iter();
-        peers.find(|(_, peer)| has(peer)).map(|(id, _)| *id)
+        let has = |log: &PeerLog| log.visible().any(|endpoint| same(endpoint));
+        self.logs(vni).find(|(_, log)| has(log)).map(|(id, _)| id)
     }
 
     /// The hosts that take part in a network of interest, but haven't yet said what they have
     /// there.
     pub fn unheard(&self, vni: Vni) -> Vec<HostId> {
-        let silent = self.peers.iter().filter(|(_, peer)| {
-            let log = peer.logs.get(&vni);
-            log.is_some_and(|log| log.have() == Position::default())
-        });
-        silent.map(|(id, _)| *id).collect()
+        let silent = self
+            .logs(vni)
+            .filter(|(_, log)| log.have() == Position::default());
+        silent.map(|(id, _)| id).collect()
+    }
+
+    /// The other hosts' logs of a network of interest. What a manager only keeps to reflect it is
+    /// not in its agent's tables, and must not get there.
+    fn logs(&self, vni: Vni) -> impl Iterator<Item = (HostId, &PeerLog)> {
+        let peers = self.is_of_interest(vni).then_some(&self.peers).into_iter();
+        peers
+            .flatten()
+            .filter_map(move |(id, peer)| Some((*id, peer.logs.get(&vni)?)))
     }
 
     /// Sets the networks whose endpoints are reported to the agent. Endpoints in networks that are
@@ -264,10 +259,13 @@ impl ClusterView {
         }
     }
 
+    fn is_of_interest(&self, vni: Vni) -> bool {
+        self.attached.contains(&vni) || self.looked.contains_key(&vni)
+    }
+
+    /// Whether the hosts of a network are followed.
     fn wants(&self, vni: Vni) -> bool {
-        self.attached.contains(&vni)
-            || self.looked.contains_key(&vni)
-            || self.reflector.networks.contains(&vni)
+        self.is_of_interest(vni) || self.reflector.networks.contains(&vni)
     }
 
     /// Starts following all hosts that take part in a network.
