@@ -98,7 +98,7 @@ pub struct Keys {
     /// Whether this host receives encrypted frames.
     active: bool,
     peers: BTreeMap<HostId, Peer>,
-    /// Hosts that are answered, but not asked.
+    /// See [`Keys::set_idle`].
     idle: BTreeSet<HostId>,
     changed: bool,
 }
@@ -134,10 +134,21 @@ impl Keys {
         self.changed |= peer.is_at(vtep);
     }
 
-    /// Sets the hosts with which no encrypted frames are exchanged. They are answered, but not
-    /// asked.
+    /// Sets the hosts with which no encrypted frames are exchanged. The secrets that they were given
+    /// are void, and they aren't asked until they have asked for another one.
     pub fn set_idle(&mut self, idle: BTreeSet<HostId>) {
+        for host in idle.difference(&self.idle) {
+            if let Some(peer) = self.peers.get_mut(host) {
+                peer.forget_inbound();
+                self.changed = true;
+            }
+        }
         self.idle = idle;
+    }
+
+    /// Whether a host is asked. One that has a secret is, so that it is replaced in time.
+    fn is_asked(&self, host: &HostId, peer: &Peer) -> bool {
+        self.active && (!self.idle.contains(host) || peer.spis().next().is_some())
     }
 
     /// Removes a host: from now on nothing is accepted from it or sent to it.
@@ -157,11 +168,8 @@ impl Keys {
         for peer in self.peers.values_mut() {
             self.changed |= peer.expire(now);
         }
-        if !self.active {
-            return None;
-        }
         let mut peers = self.peers.iter();
-        let due = peers.find(|(host, peer)| peer.is_due(now) && !self.idle.contains(host));
+        let due = peers.find(|(host, peer)| peer.is_due(now) && self.is_asked(host, peer));
         let host = *due?.0;
         let taken = self.spis();
         let peer = self.peers.get_mut(&host)?;
@@ -173,10 +181,9 @@ impl Keys {
 
     /// When to call [`Keys::poll`] next.
     pub fn wake_at(&self) -> Option<Duration> {
-        let is_asked = |host| self.active && !self.idle.contains(host);
         self.peers
             .iter()
-            .filter_map(|(host, peer)| peer.wake_at(is_asked(host)))
+            .filter_map(|(host, peer)| peer.wake_at(self.is_asked(host, peer)))
             .min()
     }
 

@@ -104,15 +104,19 @@ impl Pair {
 }
 
 #[test]
-fn an_idle_host_is_answered_but_not_asked() {
+fn idle_hosts_have_no_keys_until_one_of_them_asks() {
     let mut pair = Pair::new([true, true]);
-    pair.keys[0].set_idle([id(1)].into());
-    assert!(!pair.talk(0, [true; 2]));
-    assert_eq!(pair.keys[0].wake_at(), None);
     pair.settle(second(1));
-    assert!(pair.sends(0).is_some() && pair.sends(1).is_some());
+    for n in 0..2 {
+        pair.keys[n].set_idle([id(1 - n)].into());
+        assert!(!pair.talk(n, [true; 2]));
+        assert_eq!((pair.keys[n].wake_at(), pair.sends(1 - n)), (None, None));
+    }
     pair.keys[0].set_idle([].into());
-    assert!(pair.talk(0, [true; 2]));
+    pair.settle(second(1));
+    let first = [0, 1].map(|n| pair.sends(n).unwrap());
+    pair.settle(LIFETIME + second(30));
+    assert!((0..2).all(|n| pair.sends(n).unwrap() != first[n]));
 }
 
 #[test]
