@@ -31,6 +31,7 @@ fn a_capture_has_every_packet_of_containers_and_tunnels() {
             drops_say_why(lab, &overlay)?;
             if datapath == "tcx" {
                 filters_and_ends(lab, &overlay)?;
+                a_slow_reader_misses_nothing(lab, &overlay)?;
                 without_an_agent_and_after_a_crash(lab, overlay)
             } else {
                 Ok(overlay)
@@ -216,6 +217,28 @@ fn both_sides_of_a_ping(lab: &Lab, overlay: &Overlay) -> Result<()> {
         let late = now.as_nanos().abs_diff(packets[0].nanoseconds);
         ensure!(late < 60_000_000_000, "the time is off by {late} ns");
     }
+    Ok(())
+}
+
+/// Packets pass, and Ctrl-C comes, while the capture waits for room in a pipe.
+fn a_slow_reader_misses_nothing(lab: &Lab, overlay: &Overlay) -> Result<()> {
+    let (host, from, to) = (lab.host(1), overlay.c(1), overlay.c(2));
+    let path = lab.dir().join("capture.pipe");
+    host.ns.run(&format!("mkfifo {}", path.display()))?;
+    let idle_reader = fs::File::options().read(true).write(true).open(&path)?;
+    let mut running = start(host, &path, "icmp")?;
+    let mut reader = fs::File::open(&path)?;
+    drop(idle_reader);
+    // More than a pipe holds, and then longer than the programs copy for a capture that has died.
+    ping(&from.ns, to.ip, 40, 1400, false)?;
+    std::thread::sleep(Duration::from_millis(3500));
+    ping(&from.ns, to.ip, 5, 56, false)?;
+    running.signal(Signal::INT);
+    std::thread::sleep(Duration::from_millis(200));
+    let file = lab.dir().join("piped.pcapng");
+    std::io::copy(&mut reader, &mut fs::File::create(&file)?)?;
+    let done = running.finish(Duration::from_secs(10))?;
+    ensure!(read(&file)?.len() == 90, "{}", done.stderr);
     Ok(())
 }
 

@@ -17,11 +17,9 @@ use overlay_core::model::{MacAddr, Vni};
 
 use super::file::PcapngFile;
 use super::filter::Filter;
-use super::tap::{self, CapturedFrame, Tap};
+use super::tap::{CapturedFrame, Tap};
 
-/// How long the programs go on copying after this process has died.
-const HOLD: Duration = Duration::from_secs(3);
-/// How often that deadline is extended, and new copies are written.
+/// The longest wait for copies, before it is checked whether the capture is over.
 const TURN: Duration = Duration::from_millis(200);
 
 /// Enough bytes for the headers of a tunnel packet and of the packet inside.
@@ -87,7 +85,7 @@ pub fn record<W: Write>(
     let mut file = begin()?;
     let places = [(wanted.inner, INNER), (wanted.outer, OUTER)];
     let places = places.iter().filter(|(is_wanted, _)| *is_wanted);
-    let mut control = Control {
+    let control = Control {
         places: places.fold(0, |all, (_, some)| all | some),
         // Filters need the headers, even if fewer bytes are kept.
         snap: wanted.snap.clamp(HEADERS, MAX_SNAP),
@@ -101,12 +99,15 @@ pub fn record<W: Write>(
     let is_over = |summary: &Summary| {
         stop.load(Ordering::Relaxed)
             || end.is_some_and(|end| Instant::now() >= end)
-            || wanted.count.is_some_and(|count| summary.written >= count)
+            || is_full(summary, wanted)
     };
-    while !is_over(&summary) {
-        control.until_ns = tap::now_ns().saturating_add(HOLD.as_nanos() as u64);
-        tap.set(control)?;
-        let wait = end.map_or(TURN, |end| TURN.min(end - Instant::now().min(end)));
+    let mut copying = Some(tap.copy(control)?);
+    while copying.is_some() {
+        let mut wait = end.map_or(TURN, |end| TURN.min(end - Instant::now().min(end)));
+        if is_over(&summary) {
+            // One more turn, for what is still in the buffers.
+            (copying, wait) = (None, Duration::ZERO);
+        }
         let (copies, lost) = tap.read(wait)?;
         summary.lost += lost;
         for copy in copies {
@@ -129,7 +130,6 @@ pub fn record<W: Write>(
         }
         file.flush()?;
     }
-    tap.set(Control::default())?;
     Ok(summary)
 }
 

@@ -1,6 +1,9 @@
 //! Reads the copies of frames that the eBPF programs make.
 
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
@@ -16,6 +19,10 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// Size of each CPU's buffer, in pages: 2 MiB.
 const PAGES: usize = 512;
+/// How long the programs go on copying after this process has died.
+const HOLD: Duration = Duration::from_secs(3);
+/// How often that deadline is extended.
+const RENEWAL: Duration = Duration::from_millis(200);
 
 /// A copy of a frame.
 #[derive(Clone, Debug)]
@@ -43,15 +50,15 @@ impl CapturedFrame {
 }
 
 /// The monotonic clock, in nanoseconds.
-pub fn now_ns() -> u64 {
+fn now_ns() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
     seconds * 1_000_000_000 + u64::try_from(now.tv_nsec).unwrap_or(0)
 }
 
-/// The open tap. Copying ends when it is dropped.
+/// The open tap.
 pub struct Tap {
-    control: Array<MapData, Control>,
+    maps: PathBuf,
     buffers: Vec<PerfEventArrayBuffer<MapData>>,
     to_wall: Duration,
     _lock: OwnedFd,
@@ -65,17 +72,13 @@ impl Tap {
     pub fn open(instance: &Instance) -> Result<Tap> {
         overlay_host::caps::check_privileges()?;
         let maps = maps_dir(&instance.pin_dir());
-        let pin = |name: &str| {
-            MapData::from_pin(maps.join(name)).with_context(|| {
-                format!(
-                    "there is no data path to capture from (instance '{}'): start one with \
-                     'overlay-dp attach'",
-                    instance.name()
-                )
-            })
-        };
-        let control = Array::try_from(Map::Array(pin(names::CAPTURE)?))?;
-        let captured = pin(names::CAPTURED)?;
+        let captured = MapData::from_pin(maps.join(names::CAPTURED)).with_context(|| {
+            format!(
+                "there is no data path to capture from (instance '{}'): start one with \
+                 'overlay-dp attach'",
+                instance.name()
+            )
+        })?;
         let lock = lock(instance)?;
         let mut captured = PerfEventArray::try_from(Map::PerfEventArray(captured))?;
         let cpus = aya::util::online_cpus().map_err(|(what, error)| {
@@ -88,7 +91,7 @@ impl Tap {
         }
         let wall = SystemTime::now().duration_since(UNIX_EPOCH);
         Ok(Tap {
-            control,
+            maps,
             buffers,
             to_wall: wall
                 .unwrap_or_default()
@@ -97,12 +100,31 @@ impl Tap {
         })
     }
 
-    /// Tells the programs what to copy.
+    /// Has the programs copy what `control` says, until the result is dropped.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses.
-    pub fn set(&mut self, control: Control) -> Result<()> {
-        Ok(self.control.set(0, control, 0)?)
+    pub fn copy(&self, mut control: Control) -> Result<Copying> {
+        let map = MapData::from_pin(self.maps.join(names::CAPTURE))?;
+        let mut map = Array::try_from(Map::Array(map))?;
+        let mut renew = move |map: &mut Array<MapData, Control>| {
+            control.until_ns = now_ns().saturating_add(HOLD.as_nanos() as u64);
+            map.set(0, control, 0)
+        };
+        renew(&mut map)?;
+        let (end, ended) = mpsc::channel();
+        // In a thread of its own, because whoever reads the capture can hold up the one that writes it.
+        let renewing = thread::Builder::new().spawn(move || {
+            while ended.recv_timeout(RENEWAL) == Err(RecvTimeoutError::Timeout)
+                && renew(&mut map).is_ok()
+            {}
+            // If this fails, copying ends at the deadline.
+            let _ = map.set(0, Control::default(), 0);
+        })?;
+        Ok(Copying {
+            end,
+            renewing: Some(renewing),
+        })
     }
 
     /// Offset from the monotonic clock to the wall clock.
@@ -140,10 +162,18 @@ impl Tap {
     }
 }
 
-impl Drop for Tap {
+/// The programs copy frames as long as this exists.
+pub struct Copying {
+    end: mpsc::Sender<()>,
+    renewing: Option<JoinHandle<()>>,
+}
+
+impl Drop for Copying {
     fn drop(&mut self) {
-        // If this fails, copying ends at the time set in `Control::until_ns`.
-        let _ = self.set(Control::default());
+        let _ = self.end.send(());
+        if let Some(renewing) = self.renewing.take() {
+            let _ = renewing.join();
+        }
     }
 }
 
