@@ -71,6 +71,14 @@ pub enum Error {
         /// The underlying problem.
         problem: String,
     },
+    /// A manager answers, but can't admit this host.
+    #[error("can't join at {addr}/udp: {problem}")]
+    NotAdmitted {
+        /// The manager's address.
+        addr: SocketAddr,
+        /// The cause, and the remedy.
+        problem: &'static str,
+    },
     /// The cluster state doesn't allow it.
     #[error(transparent)]
     Refused(Refusal),

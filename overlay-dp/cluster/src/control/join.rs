@@ -27,6 +27,10 @@ const CROWDED: Duration = Duration::from_secs(30);
 /// How long a host that doesn't answer as a manager has to prove that it is a worker.
 const WORKER_PATIENCE: Duration = Duration::from_secs(2);
 
+/// What is said of an answer that no manager should give.
+const SENSELESS: &str =
+    "the manager's answer makes no sense; see its log, or join at another manager";
+
 /// The result of a join.
 pub struct Joined {
     pub id: HostId,
@@ -55,13 +59,12 @@ pub async fn join(
     let mut addr = given;
     loop {
         let (ca, answer) = call_stranger(endpoint, addr, token, &ask, info.gossip_port).await?;
-        let problem = |problem: &str| Error::Join {
-            addr,
-            problem: problem.to_owned(),
-        };
+        let problem = |problem| Error::NotAdmitted { addr, problem };
         let Some(answer) = answer else {
             if begun.elapsed() > CROWDED {
-                return Err(problem("the manager admits too many other hosts"));
+                return Err(problem(
+                    "too many other hosts are joining; try again in a minute",
+                ));
             }
             let pause = rand::rng().random_range(0.1..0.5);
             sleep(Duration::from_secs_f64(pause)).await;
@@ -70,12 +73,12 @@ pub async fn join(
         let leader = match answer {
             Response::Joined { id, cert, news } => {
                 let StateUpdate::Snapshot(state) = news else {
-                    return Err(problem("the manager's answer is incomplete"));
+                    return Err(problem(SENSELESS));
                 };
                 let identity = pki::Identity::new(ca, cert, key);
                 identity.check(id)?;
                 if state.host(id).is_none() {
-                    return Err(problem("the manager's answer is inconsistent"));
+                    return Err(problem(SENSELESS));
                 }
                 return Ok(Joined {
                     id,
@@ -88,10 +91,13 @@ pub async fn join(
             Response::NoQuorum | Response::Unknown | Response::Broken(_) => None,
             Response::Refused(refusal) => return Err(Error::Refused(refusal)),
             Response::Denied(text) => return Err(Error::Denied(text)),
-            _ => return Err(problem("unexpected answer from the manager")),
+            _ => return Err(problem(SENSELESS)),
         };
         if searching.get_or_insert_with(Instant::now).elapsed() > SEARCH {
-            return Err(problem("the cluster's managers have no quorum"));
+            return Err(problem(
+                "the cluster's managers have no quorum; start those that 'overlay-dp host ls' \
+                 shows as down there, and try again",
+            ));
         }
         match leader {
             Some(Leader { addr: leads, .. }) if leads != addr => addr = leads,
