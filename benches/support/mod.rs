@@ -21,7 +21,7 @@ use aya::programs::{Program, TestRun, TestRunOptions};
 use criterion::Criterion;
 use etherparse::{ArpHardwareId, ArpOperation, ArpPacket, EtherType, PacketBuilder};
 use overlay_agent::bpf::Bpf;
-use overlay_common::layout::Config;
+use overlay_common::layout::{Config, CryptFar};
 use overlay_common::outer::OuterV4;
 use overlay_common::wire::{Mac, map_v4};
 use overlay_core::model::{Endpoint, MacAddr, Multicast, Network, Vni};
@@ -158,7 +158,7 @@ impl Programs {
     pub fn load(tables: &mut Tables) -> Result<Programs> {
         overlay_host::bpffs::ensure_mounted(Path::new("/sys/fs/bpf"))?;
         let pins = PathBuf::from(format!("/sys/fs/bpf/ovl-bench-{}", std::process::id()));
-        let bpf = Bpf::load(&pins, false, false);
+        let bpf = Bpf::load(&pins, false, false, CryptFar::NONE);
         // The maps live as long as they are open, so nothing is left behind, however this process ends.
         Bpf::unpin_all(&pins)?;
         let mut programs = Programs { bpf: bpf? };

@@ -15,6 +15,7 @@ use overlay_common::wire::{
 };
 
 use crate::capture::{self, Mirror};
+use crate::crypt::Open;
 use crate::decap::Decap;
 use crate::encap::{Encap, Kept};
 use crate::maps::Maps;
@@ -28,8 +29,8 @@ use crate::{done, ended, log};
 static OVL_SINGLE_UDP: u8 = 0;
 
 /// Everything that hooks can do with a frame.
-pub trait Hook: Encap + Decap + Rewrite + Mirror {}
-impl<P: Encap + Decap + Rewrite + Mirror> Hook for P {}
+pub trait Hook: Encap + Decap + Rewrite + Mirror + Open {}
+impl<P: Encap + Decap + Rewrite + Mirror + Open> Hook for P {}
 
 /// What has become of a frame to a VIP.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,8 +72,10 @@ global_functions! {
             if is_to_be_cut(packet, kind) {
                 return packet.redirect(config.punt_ifindex);
             }
-            let stat = if matches!(kind, Kind::ToSeal) { Stat::ToSeal } else { Stat::ToOpen };
-            done(packet.redirect(config.crypt_ifindex), stat)
+            match kind {
+                Kind::ToSeal => done(packet.redirect(config.crypt_ifindex), Stat::ToSeal),
+                _ => done(packet.have_opened(config), Stat::ToOpen),
+            }
         });
         ended(packet, given)
     }

@@ -9,6 +9,7 @@ mod aside;
 mod atomic;
 mod cache;
 mod capture;
+mod crypt;
 mod decap;
 mod encap;
 mod log;

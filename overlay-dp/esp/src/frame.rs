@@ -33,7 +33,11 @@ impl Outer {
     /// Reads the IP header of a UDP datagram. Refuses options, extension headers and fragments.
     fn read(frame: &[u8]) -> Option<Outer> {
         let eth: &[u8; ETH_LEN] = frame.first_chunk()?;
-        let ethertype = punt::ethertype(eth);
+        let ethertype = match (punt::ethertype(eth), frame.get(ETH_LEN)? >> 4) {
+            (punt::ETH_P_TO_OPEN, 4) => ETH_P_IP,
+            (punt::ETH_P_TO_OPEN, _) => ETH_P_IPV6,
+            (ethertype, _) => ethertype,
+        };
         match ethertype {
             ETH_P_IP => {
                 let ip: &[u8; IPV4_LEN] = frame.get(ETH_LEN..)?.first_chunk()?;

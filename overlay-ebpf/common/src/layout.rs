@@ -85,6 +85,8 @@ pub mod names {
     /// A constant of the programs. Not 0 if the kernel's packet sockets don't support UDP
     /// super-packets.
     pub const SINGLE_UDP: &str = "OVL_SINGLE_UDP";
+    /// A constant of the programs: a [`CryptFar`](super::CryptFar).
+    pub const CRYPT_FAR: &str = "OVL_CRYPT_FAR";
 }
 
 /// What the programs must know about this host.
@@ -103,6 +105,26 @@ pub struct Config {
     pub esp_port: u16,
 }
 pod!(Config, 28);
+
+/// The far end of the crypt link. It is no part of [`Config`], so that agents can take over the
+/// maps of release 0.1.0 as they are.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CryptFar {
+    /// Its ifindex.
+    pub ifindex: u32,
+    /// How many receive queues it has.
+    pub queues: u32,
+}
+pod!(CryptFar, 8);
+
+impl CryptFar {
+    /// For programs that have no crypt link. Their ESP packets are lost.
+    pub const NONE: CryptFar = CryptFar {
+        ifindex: 0,
+        queues: 0,
+    };
+}
 
 /// A port's flag: the host itself is behind it, so frames from it may have any source IP.
 pub const PORT_ROUTER: u32 = 1;

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::Result;
 use overlay_api::datapath::{Datapath, Hook, HookKind};
-use overlay_common::layout::Config;
+use overlay_common::layout::{Config, CryptFar};
 use overlay_common::punt;
 use overlay_core::tables::{LocalVtep, Tables};
 use overlay_host::offload::{self, Offload};
@@ -102,10 +102,16 @@ pub async fn prepare(
     inner_mtu: u32,
 ) -> Result<Prepared> {
     let plan = Plan::new(options, uplink)?;
+    let owner = options.instance.owner();
+    let crypt = crypt_link(host, &owner).await?;
     let mut bpf = Bpf::load(
         &options.instance.pin_dir(),
         options.bpf_log,
         options.small_maps,
+        CryptFar {
+            ifindex: crypt.far_ifindex,
+            queues: crypt.queues,
+        },
     )?;
     if options.datapath == Datapath::Xdp {
         tracing::warn!("--datapath xdp: {XDP_COSTS}");
@@ -120,11 +126,9 @@ pub async fn prepare(
         (Site::PuntFar, HookKind::Xdp),
         (Site::CryptFar, HookKind::Tcx),
     ])?;
-    let owner = options.instance.owner();
     let punt = host
         .create_punt_pair(PUNT_NEAR, PUNT_FAR, punt::MTU, 1, &owner)
         .await?;
-    let crypt = crypt_link(host, &owner).await?;
     // An AF_XDP socket only sees bytes, so the kernel must compute offloaded checksums before
     // frames get there. It also segments super-packets, as a veth does if its other end runs an XDP
     // program.

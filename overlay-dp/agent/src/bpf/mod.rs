@@ -22,8 +22,8 @@ use aya::{Ebpf, EbpfLoader, Pod};
 use overlay_api::instance::{LAYOUT_VERSION, maps_dir};
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::layout::{
-    Config, FDB_BACKEND, FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey, NetworkEntry,
-    PortEntry, VtepEntry, names,
+    Config, CryptFar, FDB_BACKEND, FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey,
+    NetworkEntry, PortEntry, VtepEntry, names,
 };
 use overlay_common::policy::PolicyEntry;
 use overlay_common::service::{Peer, SlotKey};
@@ -80,7 +80,7 @@ impl Bpf {
     ///
     /// # Errors
     /// Fails if the kernel refuses the object or a map.
-    pub fn load(pin_dir: &Path, log: bool, small: bool) -> Result<Bpf> {
+    pub fn load(pin_dir: &Path, log: bool, small: bool, crypt: CryptFar) -> Result<Bpf> {
         let maps_dir = maps_dir(pin_dir);
         let links = pin_dir.join(LAYOUT_VERSION).join(LINKS);
         for dir in [&maps_dir, &links] {
@@ -98,6 +98,7 @@ impl Bpf {
             .default_map_pin_directory(&maps_dir)
             .override_global("AYA_LOG_LEVEL", &level, true)
             .override_global(names::SINGLE_UDP, &single_udp, true)
+            .override_global(names::CRYPT_FAR, &crypt, true)
             .load(OBJECT)
             .context("the kernel rejected the eBPF programs")?;
         drop(loader);
