@@ -31,6 +31,7 @@ pub struct SuperPacket {
     flow: Option<Flow>,
     /// Whether the kernel accepts UDP super-packets.
     joins_udp: bool,
+    pushed: u64,
 }
 
 /// What the next packet must match to be merged.
@@ -52,6 +53,7 @@ impl SuperPacket {
             len: 0,
             flow: None,
             joins_udp,
+            pushed: 0,
         }
     }
 
@@ -91,7 +93,24 @@ impl SuperPacket {
             }
         }
         self.len += payload.len();
+        self.pushed += 1;
         true
+    }
+
+    /// How many frames were ever added.
+    pub fn pushed(&self) -> u64 {
+        self.pushed
+    }
+
+    /// Whether another packet could be merged with what is there.
+    pub fn can_grow(&self) -> bool {
+        self.flow.as_ref().is_some_and(|flow| !flow.ended)
+    }
+
+    /// Whether the next packet is probably on its way: TCP marks the last one that it sends at once.
+    pub fn expects_more(&self) -> bool {
+        let is_tcp = |flow: &Flow| flow.first.protocol != GsoType::Udp;
+        self.can_grow() && self.flow.as_ref().is_some_and(is_tcp)
     }
 
     fn is_followed(&self, flow: &Flow, segment: &Segment, frame: &[u8]) -> bool {

@@ -1,12 +1,10 @@
 //! Packet sockets that exchange super-packets with the kernel. Only this file contains unsafe code.
 #![allow(unsafe_code)]
 
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
 
-use rustix::io::Errno;
-
-use crate::offload::{OFFLOAD_LEN, Offload};
+use crate::batch::{Batch, FRAMES};
 
 /// Size of the receive buffer and of the send buffer, in bytes. The kernel doubles it, because it
 /// also counts its own overhead for each frame.
@@ -82,27 +80,36 @@ impl PacketSocket {
         Ok(socket)
     }
 
-    /// Reads a frame. Returns its length and the work that the kernel has left to do, or `None` if
-    /// no frame is waiting.
+    /// Replaces the frames in `batch` by some of those that are waiting, or by none.
     ///
     /// # Errors
-    /// Returns an error if the interface went down or is gone, or if the frame is of a kind that
-    /// can't be described by an [`Offload`]. That frame is lost.
-    pub fn receive(&self, frame: &mut [u8]) -> io::Result<Option<(Offload, usize)>> {
-        let mut about = [0; OFFLOAD_LEN];
-        let mut parts = [IoSliceMut::new(&mut about), IoSliceMut::new(frame)];
-        let len = match rustix::io::readv(&self.0, &mut parts) {
-            Ok(len) => len.saturating_sub(OFFLOAD_LEN),
-            Err(Errno::AGAIN) => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
-        match Offload::read(&about) {
-            Some(offload) => Ok(Some((offload, len))),
-            None => Err(io::ErrorKind::InvalidData.into()),
+    /// Returns an error if the interface went down or is gone, or if the kernel can't describe a
+    /// frame. That frame is lost, and `batch` is empty.
+    pub fn receive(&self, batch: &mut Batch) -> io::Result<()> {
+        // SAFETY: both are made of numbers and raw pointers, for which zeros are valid.
+        let (mut parts, mut messages): ([libc::iovec; FRAMES], [libc::mmsghdr; FRAMES]) =
+            unsafe { std::mem::zeroed() };
+        let mut wanted = 0;
+        for ((room, part), message) in batch.rooms().iter_mut().zip(&mut parts).zip(&mut messages) {
+            (part.iov_len, part.iov_base) = (room.len(), room.as_mut_ptr().cast());
+            message.msg_hdr.msg_iov = part;
+            message.msg_hdr.msg_iovlen = 1;
+            wanted += 1;
+        }
+        let (fd, no_timeout) = (self.0.as_raw_fd(), std::ptr::null_mut());
+        // SAFETY: each of the first `wanted` messages leads to a part, and that to a room of the
+        // length that it says. All outlive the call, and nothing else uses them meanwhile.
+        let count = unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), wanted, 0, no_timeout) };
+        let result = done(count);
+        let read = messages.iter().take(count.try_into().unwrap_or(0));
+        batch.filled(read.map(|message| message.msg_len as usize));
+        match result {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
+            other => other,
         }
     }
 
-    /// Sends a frame, which must have its [`Offload`] in front.
+    /// Sends a frame, which must have its [`Offload`](crate::offload::Offload) in front.
     ///
     /// # Errors
     /// Returns an error if the kernel doesn't accept the frame: `WouldBlock` if the send buffer is

@@ -179,3 +179,17 @@ fn the_kernels_limits_for_udp() {
     assert!(single.push(&packet, ETH_LEN));
     assert!(!single.push(&packet, ETH_LEN), "Linux 6.1 knows none");
 }
+
+#[test]
+fn only_tcp_is_waited_for_and_only_until_its_last_packet() {
+    for kind in Kind::all() {
+        let mut joined = SuperPacket::new(true);
+        assert!(!joined.can_grow() && !joined.expects_more());
+        assert!(joined.push(&kind.packet(0, SIZE, false), kind.ip_at()));
+        assert!(joined.can_grow());
+        assert_eq!(joined.expects_more(), kind.is_tcp);
+        assert!(joined.push(&kind.packet(1, SIZE, true), kind.ip_at()));
+        assert_eq!(joined.can_grow(), !kind.is_tcp);
+        assert!(!joined.expects_more());
+    }
+}

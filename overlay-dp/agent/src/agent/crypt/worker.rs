@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use overlay_common::counters::DropReason;
 use overlay_common::punt::{self, Kind};
@@ -11,6 +12,7 @@ use overlay_common::wire::{
 };
 use overlay_esp::frame;
 use overlay_esp::sa::Sas;
+use overlay_gso::batch::Batch;
 use overlay_gso::coalesce::SuperPacket;
 use overlay_gso::offload::{Checksum, Offload};
 use overlay_gso::segment::{finish_checksum, segment};
@@ -18,18 +20,17 @@ use overlay_gso::socket::PacketSocket;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
+use super::spin::SpinBudget;
 use super::{CryptState, Stop};
 
-/// Number of frames that are read before the results are sent, even if more are waiting.
-const BATCH: usize = 64;
-/// Buffer size for the largest super-packet, including its outer headers.
-const LARGEST: usize = 1 << 17;
+/// How long a spinning worker waits for the rest of a TCP super-packet. Each part that it sends
+/// alone wakes the receiver, and is acknowledged.
+const REST_OF_TCP: Duration = Duration::from_micros(30);
 /// Buffer size for a single packet. Those of an encrypted network are smaller.
 const LARGEST_PACKET: usize = 1 << 16;
 
 /// A worker with all its buffers.
 pub struct CryptWorker {
-    frame: Box<[u8]>,
     output: Output,
     sealed: SuperPacket,
     opened: SuperPacket,
@@ -47,7 +48,6 @@ impl CryptWorker {
     /// `joins_udp` says whether the kernel accepts UDP super-packets.
     pub fn new(socket: PacketSocket, shared: Arc<CryptState>, joins_udp: bool) -> CryptWorker {
         CryptWorker {
-            frame: vec![0; LARGEST].into(),
             output: Output {
                 socket,
                 sas: shared.sas(),
@@ -61,53 +61,77 @@ impl CryptWorker {
 
     /// Runs until it is told to stop.
     pub(super) fn run(mut self, stop: &Stop) {
+        let (mut batch, mut budget) = (Batch::default(), SpinBudget::new());
+        let mut now = Instant::now();
+        let mut lap = || {
+            let before = std::mem::replace(&mut now, Instant::now());
+            now - before
+        };
+        let mut idle = Duration::ZERO;
         // This is checked after every batch, so that a flood can't delay the stop.
         while !stop.asked.load(Ordering::Acquire) {
-            if self.batch() {
+            if let Err(error) = self.output.socket.receive(&mut batch) {
+                tracing::debug!(%error, "a frame for a crypt worker is lost");
+                self.output.shared.count_drop(DropReason::NotPunted);
+            }
+            if !batch.is_empty() {
+                self.pass_all(&mut batch);
+                budget.worked(lap());
+                idle = Duration::ZERO;
+            }
+            if batch.is_full() {
                 continue;
             }
-            let socket = PollFd::new(&self.output.socket, PollFlags::IN);
-            let event = PollFd::new(&stop.event, PollFlags::IN);
-            match poll(&mut [socket, event], None) {
-                Ok(_) | Err(Errno::INTR) => {}
-                Err(error) => {
-                    tracing::error!(%error, "a crypt worker ends: it can't wait for frames");
-                    return;
-                }
+            if !(budget.is_left() && self.opened.expects_more() && idle < REST_OF_TCP) {
+                self.output.send(&mut self.opened);
             }
+            if budget.is_left() {
+                std::thread::yield_now();
+            } else if let Err(error) = self.sleep(stop) {
+                tracing::error!(%error, "a crypt worker ends: it can't wait for frames");
+                return;
+            }
+            let pause = lap();
+            budget.paused(pause);
+            idle += pause;
         }
     }
 
-    /// Handles the waiting frames, up to [`BATCH`]. Returns whether there may be more.
-    fn batch(&mut self) -> bool {
+    /// Waits for a frame, or to be stopped.
+    fn sleep(&self, stop: &Stop) -> Result<(), Errno> {
+        let socket = PollFd::new(&self.output.socket, PollFlags::IN);
+        let event = PollFd::new(&stop.event, PollFlags::IN);
+        match poll(&mut [socket, event], None) {
+            Ok(_) | Err(Errno::INTR) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Handles the frames that were read, and sends the results, except for decrypted packets that
+    /// the next batch may continue.
+    fn pass_all(&mut self, batch: &mut Batch) {
         self.output.sas = self.output.shared.sas();
-        let mut is_more = true;
-        for _ in 0..BATCH {
-            match self.output.socket.receive(&mut self.frame) {
-                Ok(Some((offload, len))) => {
-                    if self.pass(&offload, len).is_none() {
-                        self.output.shared.count_drop(DropReason::NotPunted);
-                    }
-                }
-                Ok(None) => {
-                    is_more = false;
-                    break;
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "a frame for a crypt worker is lost");
-                    self.output.shared.count_drop(DropReason::NotPunted);
-                }
+        let opened_before = self.opened.pushed();
+        for frame in batch.frames() {
+            let passed = frame.and_then(|(offload, frame)| self.pass(&offload, frame));
+            if passed.is_none() {
+                self.output.shared.count_drop(DropReason::NotPunted);
+            }
+            // Acknowledgements in particular must not wait while super-packets are encrypted.
+            if !self.opened.can_grow() {
+                self.output.send(&mut self.opened);
             }
         }
         self.output.send(&mut self.sealed);
-        self.output.send(&mut self.opened);
-        is_more
+        if self.opened.pushed() == opened_before {
+            self.output.send(&mut self.opened);
+        }
     }
 
-    /// Encrypts or decrypts all packets of the frame that was read. Returns `None` if it isn't a
-    /// frame for the workers, or if its headers and `offload` don't agree.
-    fn pass(&mut self, offload: &Offload, len: usize) -> Option<()> {
-        let (output, frame) = (&mut self.output, self.frame.get_mut(..len)?);
+    /// Encrypts or decrypts all packets of a frame. Returns `None` if it isn't a frame for the
+    /// workers, or if its headers and `offload` don't agree.
+    fn pass(&mut self, offload: &Offload, frame: &mut [u8]) -> Option<()> {
+        let output = &mut self.output;
         let marker = punt::decode(frame.first_chunk()?)?;
         let ip_at = inner_ip_at(frame)?;
         match marker.kind {
@@ -126,7 +150,12 @@ impl CryptWorker {
                     output.add(&mut self.sealed, ETH_LEN, |sas, ports, out| {
                         frame::seal(sas, ports, packet, out)
                     });
-                })
+                })?;
+                // The receiver waits for the end of a super-packet.
+                if offload.segments.is_some() {
+                    output.send(&mut self.sealed);
+                }
+                Some(())
             }
             Kind::ToOpen => segment(frame, offload, ETH_LEN, |packet| {
                 output.add(&mut self.opened, ip_at, |sas, ports, out| {
