@@ -1,6 +1,7 @@
 //! Actions that most frames don't need. They are global functions, so that the verifier has less to
 //! check: see [`global_functions`].
 
+use aya_ebpf::helpers::bpf_get_smp_processor_id;
 use overlay_common::capture::Place;
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::echo;
@@ -296,7 +297,12 @@ fn mark<P: Packet>(
     reason: Option<Reason>,
 ) -> Result<&'static Config, DropReason> {
     let config = Maps.config().ok_or(DropReason::NoAgent)?;
-    let marker = punt::encode(kind, reason, packet.ifindex(), ETH_P_IP);
+    let from = match kind {
+        // SAFETY: the helper takes no arguments.
+        Kind::ToSeal | Kind::ToOpen => unsafe { bpf_get_smp_processor_id() },
+        _ => packet.ifindex(),
+    };
+    let marker = punt::encode(kind, reason, from, ETH_P_IP);
     let addresses: &[u8; 12] = marker.first_chunk().ok_or(DropReason::Helper)?;
     packet.store(0, addresses)?;
     Ok(config)

@@ -12,7 +12,7 @@ use super::world::*;
 use crate::object;
 
 /// Pins this thread to its CPU, so that all its frames use the same cache.
-fn stay_on_this_cpu() {
+pub fn stay_on_this_cpu() {
     let mut cpus = CpuSet::new();
     cpus.set(sched_getcpu());
     sched_setaffinity(None, &cpus).unwrap();

@@ -242,6 +242,8 @@ fn agree(mut tables: Memory, family: Family) {
     let Some(mut object) = Object::load(&tables) else {
         return;
     };
+    // Frames for the crypt workers name it.
+    super::cache::stay_on_this_cpu();
     for hook in [
         Hook::PortXdp,
         Hook::PortTc,

@@ -222,7 +222,8 @@ impl Run<'_> {
     }
 
     fn give_to_crypt(&mut self, kind: Kind, stat: Stat) -> Result<(), DropReason> {
-        let marker = punt::encode(kind, None, PORT_A, 0x0800);
+        let cpu = rustix::thread::sched_getcpu() as u32;
+        let marker = punt::encode(kind, None, cpu, 0x0800);
         self.outcome.bytes[..12].copy_from_slice(&marker[..12]);
         if kind == Kind::ToOpen && !self.hook.is_xdp() {
             self.outcome.bytes[12..14].copy_from_slice(&[0x88, 0xb5]);

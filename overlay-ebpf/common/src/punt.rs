@@ -10,7 +10,7 @@
 //!
 //! The crypt link is another such pair of interfaces, between the programs and the workers that
 //! encrypt and decrypt frames of encrypted networks ([`esp`](crate::esp)). Frames there have the
-//! same markers.
+//! same markers. On the way to a worker, a [CPU](Marker::cpu) takes the place of the ifindex.
 //!
 //! The lengths in a punted frame's outer headers have no meaning, because the frame may have been
 //! segmented since. Only the frame's real length counts.
@@ -127,6 +127,11 @@ pub struct Marker {
 }
 
 impl Marker {
+    /// For a frame that has reached a crypt worker: the CPU on which a program has handed it over.
+    pub const fn cpu(&self) -> u32 {
+        self.ifindex
+    }
+
     /// Whether a port's program has encapsulated the frame itself, and only sent it over the punt
     /// link and back to have it segmented. The agent hasn't seen it.
     #[inline(always)]

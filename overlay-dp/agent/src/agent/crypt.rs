@@ -6,6 +6,7 @@
 //! The workers know nothing about networks and make no decisions about frames. The BPF programs
 //! hand them the packets to encrypt, and check decrypted packets like all others from the underlay.
 
+mod placement;
 mod spin;
 mod worker;
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use overlay_common::counters::DropReason;
-use overlay_common::punt::{self, Kind};
+use overlay_common::punt::{self, Kind, Marker};
 use overlay_common::wire::{
     ETH_LEN, IPV6_LEN, OUTER_V4_LEN, OUTER_V6_LEN, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
 };
@@ -20,6 +20,7 @@ use overlay_gso::socket::PacketSocket;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
+use super::placement::Placement;
 use super::spin::SpinBudget;
 use super::{CryptState, Stop};
 
@@ -62,6 +63,7 @@ impl CryptWorker {
     /// Runs until it is told to stop.
     pub(super) fn run(mut self, stop: &Stop) {
         let (mut batch, mut budget) = (Batch::default(), SpinBudget::new());
+        let mut placement = Placement::new();
         let mut now = Instant::now();
         let mut lap = || {
             let before = std::mem::replace(&mut now, Instant::now());
@@ -75,7 +77,9 @@ impl CryptWorker {
                 self.output.shared.count_drop(DropReason::NotPunted);
             }
             if !batch.is_empty() {
+                let lone = lone_packet(&mut batch);
                 self.pass_all(&mut batch);
+                placement.follow(lone);
                 budget.worked(lap());
                 idle = Duration::ZERO;
             }
@@ -123,7 +127,8 @@ impl CryptWorker {
             }
         }
         self.output.send(&mut self.sealed);
-        if self.opened.pushed() == opened_before {
+        let may_go_on = batch.is_full() || self.opened.expects_more();
+        if !may_go_on || self.opened.pushed() == opened_before {
             self.output.send(&mut self.opened);
         }
     }
@@ -203,6 +208,14 @@ impl Output {
             self.shared.count_drop(DropReason::PuntQueueFull);
         }
     }
+}
+
+/// The marker of the batch's packet, if it has only one.
+fn lone_packet(batch: &mut Batch) -> Option<Marker> {
+    let mut frames = batch.frames();
+    let (offload, frame) = frames.next()??;
+    let is_alone = offload.segments.is_none() && frames.next().is_none();
+    punt::decode(frame.first_chunk()?).filter(|_| is_alone)
 }
 
 /// Where the inner IP header of a VXLAN frame is, for the IP version of its outer header.
