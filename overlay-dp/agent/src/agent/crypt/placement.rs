@@ -57,12 +57,8 @@ impl Placement {
                     self.election.back_off();
                 }
             }
-            (None, Some(_)) => {
-                // If this fails, the next call tries again.
-                if allowed().is_some_and(|all| sched_setaffinity(None, &all).is_ok()) {
-                    self.pinned = None;
-                }
-            }
+            // If this fails, the next call tries again.
+            (None, Some(_)) if unpin() => self.pinned = None,
             _ => {}
         }
     }
@@ -106,6 +102,11 @@ fn allowed() -> Option<CpuSet> {
     sched_getaffinity(Some(getpid())).ok()
 }
 
+/// Lets this thread run on all of them. Returns whether it has worked.
+fn unpin() -> bool {
+    allowed().is_some_and(|all| sched_setaffinity(None, &all).is_ok())
+}
+
 /// Finds the CPU that most frames come from (Boyer and Moore's majority vote).
 #[derive(Default)]
 struct Election {
@@ -124,13 +125,19 @@ impl Election {
             return;
         };
         // Between the CPU of a container and that of the uplink, which brings as many answers, the container's wins.
-        let votes = if marker.kind == Kind::ToSeal { 2 } else { 1 };
-        if self.lead == 0 {
-            self.candidate = marker.cpu();
+        if marker.kind == Kind::ToSeal {
+            self.count(marker.cpu());
         }
-        self.lead = match marker.cpu() == self.candidate {
-            true => LEAD.min(self.lead + votes),
-            false => self.lead.saturating_sub(votes),
+        self.count(marker.cpu());
+    }
+
+    fn count(&mut self, cpu: u32) {
+        if self.lead == 0 {
+            self.candidate = cpu;
+        }
+        self.lead = match cpu == self.candidate {
+            true => LEAD.min(self.lead + 1),
+            false => self.lead - 1,
         };
         match self.lead {
             0 => self.winner = None,
