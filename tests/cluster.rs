@@ -12,6 +12,8 @@ mod addresses;
 mod crashes;
 #[path = "cluster/far.rs"]
 mod far;
+#[path = "cluster/large.rs"]
+mod large;
 #[path = "cluster/pains.rs"]
 mod pains;
 #[path = "cluster/quorum.rs"]
