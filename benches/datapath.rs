@@ -9,13 +9,12 @@
 //!
 //! After each case, the programs' counters must have counted every packet as the case's name says.
 
-mod support;
-
 use anyhow::Result;
 use criterion::{BenchmarkGroup, BenchmarkId};
+use overlay_bench::*;
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::layout::names;
-use support::*;
+use overlay_lab::require_root;
 
 /// One kind of frame.
 struct Case {
@@ -82,7 +81,7 @@ fn cases() -> Vec<Case> {
 }
 
 fn main() -> Result<()> {
-    if !is_root() {
+    if !require_root() {
         return Ok(());
     }
     pin_to_cpu(0);

@@ -1,5 +1,5 @@
 //! Gossip in a cluster as large as it may become, in virtual time: the agent's code on a simulated
-//! network (see overlay-dp/gossip/tests/sim). Prints
+//! network (see tests/support/gossip-sim). Prints
 //!
 //! - how long it takes until a starting host knows everything, and until a change is known everywhere,
 //! - how long it takes until all others know that a host is dead,
@@ -11,15 +11,12 @@
 //! [--seed N]`. The default is 1,000 hosts with 1,000,000 endpoints in 4,000 networks of 10 hosts each. 5 % of the endpoints are replaced each
 //! minute. Everything but its own run time is determined by the seed. Fails if a promise is broken, see `Promises`.
 
-#[path = "../overlay-dp/gossip/tests/sim/mod.rs"]
-mod sim;
-
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use overlay_gossip_sim::{Link, Nanos, Spec, World, nanos};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
-use sim::{Link, Nanos, Spec, World, nanos};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Share of the endpoints that are replaced in a second.

@@ -4,8 +4,6 @@
 //! destination, in random order, so that large tables are as cold in the caches as in practice. `lookup` and
 //! `slow-path` time the agent's code from outside; the slow path's frames are written to memory, and not sent.
 
-mod support;
-
 use std::fs;
 use std::hint::black_box;
 use std::net::Ipv4Addr;
@@ -13,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use criterion::{BenchmarkId, Criterion};
-use etherparse::PacketBuilder;
+use overlay_bench::*;
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::layout::{Config, FdbEntry, FdbKey, names};
 use overlay_common::outer::OuterV4;
@@ -21,14 +19,15 @@ use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::wire::{ETH_P_IP, map_v4};
 use overlay_core::slowpath::{DnsClient, FloodLimit, Output, SlowPath};
 use overlay_core::tables::{MapUpdate, Tables};
-use support::*;
+use overlay_frames::{BROADCAST, Ends};
+use overlay_lab::require_root;
 
 fn main() -> Result<()> {
     pin_to_cpu(0);
     let mut criterion = criterion();
     lookups(&mut criterion)?;
     slow_path(&mut criterion)?;
-    if is_root() {
+    if require_root() {
         encap(&mut criterion)?;
     }
     criterion.final_summary();
@@ -135,13 +134,7 @@ fn punted(reason: Reason, inner: &[u8]) -> Vec<u8> {
 
 /// A broadcast like a DHCP discovery, with 300 bytes of UDP payload.
 fn broadcast() -> Vec<u8> {
-    let mut frame = Vec::new();
-    PacketBuilder::ethernet2(mac(OWN), [0xff; 6])
-        .ipv4(OWN.octets(), Ipv4Addr::BROADCAST.octets(), 64)
-        .udp(68, 67)
-        .write(&mut frame, &[0x5a; 300])
-        .expect("room in a Vec");
-    frame
+    Ends::new((mac(OWN), OWN), (BROADCAST, Ipv4Addr::BROADCAST)).udp_frame((68, 67), &[0x5a; 300])
 }
 
 fn slow_path(criterion: &mut Criterion) -> Result<()> {
@@ -157,6 +150,8 @@ fn slow_path(criterion: &mut Criterion) -> Result<()> {
         service: None,
         router: false,
         unready: false,
+        network_id: None,
+        swarm_vip: None,
     };
     tables.port_up(THIRD_PORT, &third)?;
     let tables: Tables = tables;

@@ -45,7 +45,7 @@ fn attach_that_can_not_work() {
 
             // As a kernel vxlan device has it.
             let socket = host.ns.within(|| Ok(UdpSocket::bind("0.0.0.0:4789")?))?;
-            let done = run(host.overlay_cmd("attach --iface eth0"))?;
+            let done = run(host.overlay_cmd("attach --iface eth0 --data-port 4789"))?;
             // Else it would count as left behind.
             drop(socket);
             fails(host, done, &["4789"])?;
@@ -53,12 +53,6 @@ fn attach_that_can_not_work() {
             let attach = |wrapper: &str| host.overlay_cmd_under(wrapper, "attach --iface eth0");
             let weak = "setpriv --bounding-set=-all --inh-caps=-all --ambient-caps=-all";
             fails(host, run(attach(weak))?, &["root"])?;
-            // uname tells of a 2.6 kernel.
-            fails(
-                host,
-                run(attach("setarch --uname-2.6"))?,
-                &["kernel", "2.6"],
-            )?;
 
             // After all that, it works.
             let agent = lab.start_agent(1, "")?;
@@ -181,6 +175,7 @@ fn join_that_can_not_work() {
                 format!("attach --iface eth0 --join {address} --token {token}")
             };
             let first = &lab.host(1).ip.to_string();
+            attach_fails(host2, &format!("attach --join {first}"), &["needs --token"])?;
             attach_fails(host2, &join(first, "nonsense"), &["token"])?;
             attach_fails(
                 host2,

@@ -12,9 +12,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use overlay_frames::{ETH_ARP, Ends, VXLAN_PORT, eth, vxlan_payload};
 use overlay_lab::{
-    Container, Host, Lab, LabSpec, Ns, Overlay, PacketSocket, PingRun, ping, start_ping, test,
-    wait_until,
+    Container, Host, Lab, LabSpec, Ns, Overlay, PacketSocket, PingRun, parse_mac, ping, start_ping,
+    test, wait_until,
 };
 use serde_json::Value;
 
@@ -102,7 +103,7 @@ fn floods_from_the_underlay(datapath: &str) {
         let host = lab.host(1);
         let wire = PacketSocket::open(lab.router(), "to-host1")?;
         let to = Wire {
-            dst_mac: mac_of(&host.ns)?,
+            dst_mac: host.ns.mac("eth0")?,
             vni: u32::try_from(overlay.network["vni"].as_u64().context("no vni")?)?,
             dst: host.ip.octets(),
         };
@@ -257,48 +258,20 @@ impl Who {
             anyhow::bail!("no IPv4 address");
         };
         Ok(Who {
-            mac: mac(&container.mac)?,
+            mac: parse_mac(&container.mac)?,
             ip: ip.octets(),
         })
     }
 }
 
-fn mac(text: &str) -> Result<Mac> {
-    let bytes: Vec<u8> = text
-        .split(':')
-        .map(|byte| u8::from_str_radix(byte, 16))
-        .collect::<Result<_, _>>()?;
-    bytes.try_into().ok().context("no MAC address")
-}
-
-fn mac_of(ns: &Ns) -> Result<Mac> {
-    let text = ns.run("ip -j link show dev eth0")?;
-    let links: Value = serde_json::from_str(&text)?;
-    mac(links[0]["address"].as_str().context("no address")?)
-}
-
 /// A datagram, and who it says it is from.
 fn datagram(from: Who, to: Who, src: [u8; 4], port: u16) -> Vec<u8> {
-    let mut frame = Vec::new();
-    etherparse::PacketBuilder::ethernet2(from.mac, to.mac)
-        .ipv4(src, to.ip, 64)
-        .udp(port, 9)
-        .write(&mut frame, &[7; 20])
-        .expect("a vector takes it");
-    frame
+    Ends::new((from.mac, src), (to.mac, to.ip)).udp_frame((port, 9), &[7; 20])
 }
 
-fn arp(dst: Mac, op: u8, sender: (Mac, [u8; 4]), target: (Mac, [u8; 4])) -> Vec<u8> {
-    [
-        &dst[..],
-        &sender.0,
-        &[8, 6, 0, 1, 8, 0, 6, 4, 0, op],
-        &sender.0,
-        &sender.1,
-        &target.0,
-        &target.1,
-    ]
-    .concat()
+fn arp(dst: Mac, op: u16, sender: (Mac, [u8; 4]), target: (Mac, [u8; 4])) -> Vec<u8> {
+    let packet = overlay_frames::arp(op, sender.0, sender.1, target.0, target.1);
+    eth(dst, sender.0, ETH_ARP, &packet)
 }
 
 fn request(who: Who, ip: [u8; 4]) -> Vec<u8> {
@@ -320,14 +293,7 @@ struct Wire {
 impl Wire {
     /// In a tunnel from that sender.
     fn frame(&self, src: [u8; 4], inner: &[u8]) -> Vec<u8> {
-        let [_, a, b, c] = self.vni.to_be_bytes();
-        let payload = [&[8, 0, 0, 0, a, b, c, 0], inner].concat();
-        let mut frame = Vec::new();
-        etherparse::PacketBuilder::ethernet2([2, 0, 0, 0, 0, 1], self.dst_mac)
-            .ipv4(src, self.dst, 64)
-            .udp(50_000, 4789)
-            .write(&mut frame, &payload)
-            .expect("a vector takes it");
-        frame
+        let vteps = Ends::new(([2, 0, 0, 0, 0, 1], src), (self.dst_mac, self.dst));
+        vteps.udp_frame((50_000, VXLAN_PORT), &vxlan_payload(self.vni, inner))
     }
 }

@@ -61,8 +61,8 @@ fn one_cluster_is_of_one_family() {
         let status = host.overlay("status")?;
         ensure!(status.contains("2001:db8:1::5"), "{status}");
         let token = token(lab)?;
-        // Host2 has an IPv4 address, which it takes by itself.
-        let join = format!("attach --iface eth0 --join 2001:db8:1::5 --token {token}");
+        let join =
+            format!("attach --advertise-addr 192.168.1.5 --join 2001:db8:1::5 --token {token}");
         let done = lab.host(2).overlay_any(&join)?;
         ensure!(!done.status.success(), "joined");
         ensure!(

@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use overlay_lab::skip;
+
 #[test]
 fn linux_6_1() {
     on("6.1");
@@ -14,18 +16,13 @@ fn linux_6_12() {
 }
 
 fn on(series: &str) {
-    let ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     let ready = rustix::process::geteuid().is_root()
         && Command::new("qemu-system-x86_64")
             .arg("--version")
             .output()
             .is_ok();
     if !ready {
-        assert!(
-            !ci,
-            "CI=true forbids to skip Linux {series}: this needs root and QEMU"
-        );
-        eprintln!("SKIPPED: Linux {series} needs root and QEMU");
+        skip(format!("Linux {series} needs root and QEMU"));
         return;
     }
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

@@ -16,6 +16,8 @@ use overlay_lab::{
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
 /// From the first contact on; a host whose agent was killed has to be found again first.
 const NOTICED: Duration = Duration::from_secs(10);
+/// The time between regular checksum probes. A new host is probed at once.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 #[test]
 fn tcx_and_xdp_carry_everything_and_offload_comes_back() {
@@ -38,7 +40,7 @@ fn tcx_and_xdp_carry_everything_and_offload_comes_back() {
         wait_checksums(host1, "broken")?;
         wait_offload(host1, false)?;
         ensure!(
-            begin.elapsed() < Duration::from_secs(3),
+            begin.elapsed() < PROBE_INTERVAL / 2,
             "{:?}",
             begin.elapsed()
         );

@@ -169,6 +169,9 @@ fn policies_are_enforced() {
         by_name(&bed)?;
         services_and_names(&bed)?;
 
+        // The agent must have removed the service's VIP. Its successor would only do that in its
+        // first sweep, after half a minute.
+        lab.verify_clean(SOON)?;
         // Without an agent it holds as well, and while the next one starts.
         bed.agents.remove(0).kill();
         bed.only_api_gets_in()?;
@@ -216,6 +219,22 @@ fn policies_are_enforced() {
         }
         by_default(&mut bed)?;
         Ok(bed.agents)
+    });
+}
+
+#[test]
+fn a_new_policy_survives_a_crash() {
+    test(BIN, spec(), |lab| {
+        let mut bed = Bed::start(lab, "tcx")?;
+        // Other changes are saved at most once a second, so the policy is the second change.
+        bed.asked().overlay("network create spare")?;
+        bed.asked()
+            .overlay("policy add closed --network uber-net --to container:c3 --action deny")?;
+        bed.agents.drain(..).rev().for_each(AgentProc::kill);
+        // Without the manager, the worker only has what it has saved.
+        let worker = lab.start_agent(2, &bed.args)?;
+        is_silent(&bed.api.ns, (bed.other.ip, 53).into())?;
+        Ok([worker, lab.start_agent(1, &bed.args)?])
     });
 }
 
@@ -281,8 +300,11 @@ fn services_and_names(bed: &Bed<'_>) -> Result<()> {
     is_silent(&bed.other.ns, (vip, 80).into())?;
     // The task itself may get its own.
     passes(&bed.web.ns, (vip, 80).into())?;
-    let answer = bed.web.ns.run("dig @10.0.0.1 +time=2 +tries=2 +short c2")?;
-    ensure!(answer.trim() == bed.api.ip.to_string(), "{answer}");
+    for transport in ["+notcp", "+tcp"] {
+        let dig = format!("dig @10.0.0.1 {transport} +time=2 +tries=2 +short c2");
+        let answer = bed.web.ns.run(&dig)?;
+        ensure!(answer.trim() == bed.api.ip.to_string(), "{answer}");
+    }
     bed.asked().overlay("service rm web").map(drop)
 }
 

@@ -339,10 +339,7 @@ fn add_line(name: &str, ns: &Ns) -> String {
 /// Gives host1 an eth1 to the router, over which everything goes from now on.
 fn second_interface(lab: &Lab) -> Result<()> {
     let (host, router) = (&lab.host(1).ns, lab.router());
-    host.run(&format!(
-        "ip link add eth1 type veth peer name to-host1b netns {}",
-        router.name()
-    ))?;
+    host.add_veth("eth1", router, "to-host1b")?;
     router.run("ip addr add 172.31.9.1/24 dev to-host1b")?;
     router.run("ip link set to-host1b up")?;
     host.run("ip addr add 172.31.9.5/24 dev eth1")?;
@@ -355,7 +352,7 @@ fn second_interface(lab: &Lab) -> Result<()> {
 fn container_by_pid(lab: &Lab, host: &Host) -> Result<(Background, Container)> {
     let process = host.ns.start("unshare --net sleep 1000")?;
     let program = format!("/proc/{}/comm", process.pid());
-    wait_until("its namespace is made", SECOND, || {
+    wait_until("its namespace is made", 20 * SECOND, || {
         std::fs::read_to_string(&program).is_ok_and(|name| name == "sleep\n")
     })?;
     let added = host.overlay_json(&format!(

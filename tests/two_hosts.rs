@@ -112,6 +112,8 @@ fn check_hooks(host: &Host, expected: &str) -> Result<()> {
         ensure!(of_site.peek().is_some(), "no {site} hook: {status:#}");
         for hook in of_site {
             let attached = hook["attached"].as_str().unwrap_or_default();
+            let is_router = hook["why"] == "XDP sees no packet marks";
+            let expected = if is_router { "ingress" } else { expected };
             ensure!(attached.contains(expected), "{hook}, not {expected}");
         }
     }

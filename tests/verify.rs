@@ -49,6 +49,8 @@ fn damage_is_found_and_mended(datapath: &str) {
         if datapath == "tcx" {
             bed.container()?;
             bed.interfaces()?;
+        } else {
+            bed.network_service_restarts()?;
         }
         Ok(overlay)
     });
@@ -169,6 +171,8 @@ impl Bed<'_> {
         let down = format!("ip link set {} down", port.context("no port")?);
         for (inside, line, what) in [
             (true, "ip addr del 10.0.0.2/24 dev eth0", "lacks 10.0.0.2"),
+            (true, "ip route del default", "no default route"),
+            (true, "ip route del 10.0.0.0/24", "no route to 10.0.0.0/24"),
             (true, "ip link set eth0 down", "is down"),
             (true, "ip link set eth0 mtu 1400", "MTU of 1400"),
             (true, "ip link set eth0 address 02:99:00:00:00:01", "MAC"),
@@ -200,9 +204,32 @@ impl Bed<'_> {
                 .map(drop)
         })?;
         ensure!(!ns.run("ip -br link")?.contains("lost"), "its peer is left");
-        self.damage("nftables", "kernel", "ways out", || {
-            ns.run("nft flush ruleset").map(drop)
-        })
+        Ok(())
+    }
+
+    /// A restart of the host's network service takes down and flushes the interfaces that it doesn't
+    /// know. The agent restores them without `--repair`.
+    fn network_service_restarts(&self) -> Result<()> {
+        let ns = &self.host.ns;
+        let links = ns.run("ip -br link")?;
+        let names = links.lines().filter_map(|it| it.split([' ', '@']).next());
+        let mut restart = Vec::new();
+        for name in names.filter(|name| name.starts_with("ov")) {
+            restart.push(format!("ip link set {name} down"));
+            restart.push(format!("ip addr flush dev {name}"));
+        }
+        ensure!(restart.len() >= 2 * 8, "{links}");
+        let route = vec!["ip route del 10.0.0.0/24 dev ovr-4096".to_owned()];
+        for lines in [route, restart] {
+            lines.iter().try_for_each(|line| ns.run(line).map(drop))?;
+            let is_restored = || self.host.differences().is_ok_and(|it| it.is_empty());
+            // The agent waits longer after each repair.
+            wait_until("the agent restores its interfaces", 3 * SOON, is_restored)
+                .with_context(|| format!("after {lines:?}: {:?}", self.host.differences()))?;
+            wait_until("they reach each other", SOON, || self.c1.reaches(self.c2))?;
+            ns.run(&format!("ping -c1 -w10 {}", self.c2.ip))?;
+        }
+        Ok(())
     }
 
     /// Damages something: `verify` finds it at that place, in these words; `--repair` mends it and
@@ -212,9 +239,22 @@ impl Bed<'_> {
         what: &str,
         place: &str,
         words: &str,
-        inflict: impl FnOnce() -> Result<()>,
+        inflict: impl Fn() -> Result<()>,
     ) -> Result<()> {
-        inflict().with_context(|| format!("damaging {what}"))?;
+        // The agent repairs some damage by itself, and may get there first. It waits twice as long
+        // each time before it restores an interface.
+        let mut tries = 8;
+        loop {
+            inflict().with_context(|| format!("damaging {what}"))?;
+            tries -= 1;
+            let repaired = self.is_found_and_repaired(what, place, words);
+            if repaired.is_ok() || tries == 0 || !self.host.differences()?.is_empty() {
+                return repaired;
+            }
+        }
+    }
+
+    fn is_found_and_repaired(&self, what: &str, place: &str, words: &str) -> Result<()> {
         let found = self.host.differences()?;
         let is_it = |line: &String| line.starts_with(place) && line.contains(words);
         ensure!(

@@ -12,13 +12,13 @@ use hyper::Method;
 use overlay_api::admin::HostInfo;
 use overlay_api::client::call;
 use overlay_api::{Instance, NetworkInfo};
+use overlay_bench::process::{cpu, memory};
+use overlay_bench::test_mode;
 use overlay_lab::{Cluster, Host, Lab, LabSpec, check_signals, join_args, wait_until};
 use rustix::process::{Pid, Signal, kill_process, setpriority_pgrp};
 use serde::de::DeserializeOwned;
 use tokio::runtime::{self, Runtime};
 
-use crate::support::process::{cpu, memory};
-use crate::support::test_mode;
 use crate::values::Values;
 use crate::{BIN, Bench, HOSTS, MANAGERS};
 

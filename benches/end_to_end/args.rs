@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Parser;
+use overlay_bench::cargo::CargoArgs;
+use overlay_bench::test_mode;
 use overlay_lab::Wire;
 
 use crate::bed::Peer;
-use crate::support::cargo::CargoArgs;
-use crate::support::test_mode;
 
 /// Measures overlay-dp from container to container, in turns with its peers.
 #[derive(Parser)]
@@ -21,7 +21,7 @@ pub struct Args {
     #[arg(long, value_delimiter = ',', value_name = "WORDS")]
     only: Vec<String>,
     /// What the cables do with super-packets
-    #[arg(long = "wire", value_delimiter = ',', default_values = ["gso", "mtu", "mtu+gro"])]
+    #[arg(long = "wire", value_delimiter = ',', default_values = ["gso", "mtu", "mtu+gro", "tun"])]
     pub wires: Vec<Wire>,
     /// Who takes part
     #[arg(long = "peer", value_delimiter = ',', default_values = Peer::UNASKED)]

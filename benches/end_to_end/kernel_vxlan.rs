@@ -12,15 +12,12 @@ pub fn build(lab: &Lab) -> Result<[IpAddr; 2]> {
     for (number, other) in [(1, 2), (2, 1)] {
         let (host, container) = (lab.host(number), lab.c(number));
         let remote = lab.host(other).ip;
+        host.ns.add_veth_with_mtu("port", container, "eth0", 1450)?;
         for line in [
             "ip link add br0 type bridge".to_owned(),
             format!(
                 "ip link add vx0 mtu 1450 type vxlan id {VNI} local {} remote {remote} dstport 4789",
                 host.ip
-            ),
-            format!(
-                "ip link add port mtu 1450 type veth peer name eth0 mtu 1450 netns {}",
-                container.name()
             ),
             "ip link set vx0 master br0".to_owned(),
             "ip link set port master br0".to_owned(),

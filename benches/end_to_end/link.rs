@@ -1,7 +1,7 @@
 //! Interfaces of a lab, as needed for live frames.
 
 use anyhow::{Context, Result};
-use overlay_lab::Ns;
+use overlay_lab::{Ns, parse_mac};
 use serde_json::Value;
 
 /// An interface.
@@ -36,17 +36,12 @@ impl Link {
     /// Returns `None` if it isn't an Ethernet interface.
     fn parse(ns: &Ns, row: &Value) -> Option<Link> {
         let number = |field: &str| u32::try_from(row[field].as_u64()?).ok();
-        let mut mac = [0; 6];
-        let mut digits = row["address"].as_str()?.split(':');
-        for byte in &mut mac {
-            *byte = u8::from_str_radix(digits.next()?, 16).ok()?;
-        }
         Some(Link {
             ns: ns.clone(),
             name: row["ifname"].as_str()?.to_owned(),
             index: number("ifindex")?,
             other: number("link_index"),
-            mac,
+            mac: parse_mac(row["address"].as_str()?).ok()?,
         })
     }
 

@@ -11,15 +11,16 @@
 //! A NIC would take either as it is.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
-use etherparse::PacketBuilder;
+use anyhow::{Context, Result, ensure};
+use overlay_bench::pin_to_cpu;
 use overlay_common::outer::OuterV4;
 use overlay_common::wire::OUTER_V4_LEN;
+use overlay_frames::Ends;
 use overlay_lab::Ns;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
@@ -27,7 +28,6 @@ use crate::bed::{Bed, Peer};
 use crate::bpf::{Hook, Sender, Sink, yield_to_softirqs};
 use crate::link::Link;
 use crate::run::{Carried, Probe};
-use crate::support::pin_to_cpu;
 
 const PAYLOAD: [u8; 64] = [0x5a; 64];
 const PORT: u16 = 9;
@@ -270,18 +270,6 @@ fn watch(mut look: impl FnMut() -> Result<u64>, cpu: usize, stop: &AtomicBool) -
 /// A datagram from c1 to c2.
 fn inner_frame(bed: &Bed) -> Result<Vec<u8>> {
     let (c1, c2) = (Link::of(bed.c1(), "eth0")?, Link::of(bed.c2(), "eth0")?);
-    let (from, to) = (v4(bed.from)?, v4(bed.to)?);
-    let builder = PacketBuilder::ethernet2(c1.mac, c2.mac)
-        .ipv4(from.octets(), to.octets(), 64)
-        .udp(40_000, PORT);
-    let mut frame = Vec::new();
-    builder.write(&mut frame, &PAYLOAD)?;
-    Ok(frame)
-}
-
-fn v4(ip: IpAddr) -> Result<Ipv4Addr> {
-    match ip {
-        IpAddr::V4(ip) => Ok(ip),
-        IpAddr::V6(ip) => bail!("{ip} is no IPv4 address"),
-    }
+    let ends = Ends::new((c1.mac, bed.from), (c2.mac, bed.to));
+    Ok(ends.udp_frame((40_000, PORT), &PAYLOAD))
 }

@@ -96,7 +96,7 @@ impl Metric {
         }
     }
 
-    /// The goals in overlay-dp/docs/benchmarks.md.
+    /// The ratios that `--strict` demands.
     pub fn goal(self, wire: Option<Wire>) -> Goal {
         let goal = |kernel, bare| Goal {
             kernel,
@@ -113,6 +113,7 @@ impl Metric {
                 Some(Wire::Gso) => goal(Some(1.10), Some(0.95)),
                 Some(Wire::Mtu) => goal(Some(1.15), Some(1.30)),
                 Some(Wire::MtuGro) => goal(Some(1.05), Some(0.97)),
+                Some(Wire::Tun) => goal(Some(1.0), None),
             },
             Metric::StreamCpu => goal(Some(0.90), Some(1.05)),
             Metric::ToSocket => goal(Some(2.3), None),

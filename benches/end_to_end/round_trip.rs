@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use hdrhistogram::Histogram;
+use overlay_bench::pin_to_cpu;
 
 use crate::bed::Bed;
 use crate::run::{Carried, Probe};
-use crate::support::pin_to_cpu;
 
 const MESSAGE: [u8; 64] = [0x5a; 64];
 const LOST: Duration = Duration::from_secs(2);

@@ -10,12 +10,9 @@ use overlay_lab::{Lab, ping, wait_until};
 pub fn build(lab: &Lab) -> Result<[IpAddr; 2]> {
     for number in [1, 2] {
         let (host, container) = (lab.host(number), lab.c(number));
+        host.ns.add_veth("port", container, "eth0")?;
         for line in [
             "sysctl -qw net.ipv4.ip_forward=1".to_owned(),
-            format!(
-                "ip link add port type veth peer name eth0 netns {}",
-                container.name()
-            ),
             format!("ip addr add 10.0.{number}.1/24 dev port"),
             "ip link set port up".to_owned(),
         ] {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
+use overlay_bench::test_mode;
 use overlay_lab::{Wire, check_signals};
 
 use crate::args::Args;
@@ -14,7 +15,6 @@ use crate::metric::Case;
 use crate::report::{Line, Series};
 use crate::round_trip::{Protocol, RoundTrips};
 use crate::stream::Stream;
-use crate::support::test_mode;
 use crate::udp_rate::UdpRate;
 
 /// A measurement between a lab's containers that runs in slices.

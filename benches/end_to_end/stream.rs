@@ -6,13 +6,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
+use overlay_bench::pin_to_cpu;
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
 use crate::bed::Bed;
 use crate::cpu::IdleTime;
 use crate::run::{Carried, Probe};
-use crate::support::pin_to_cpu;
 
 const CHUNK: usize = 128 << 10;
 const STUCK: Duration = Duration::from_secs(5);

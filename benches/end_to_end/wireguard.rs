@@ -50,13 +50,11 @@ impl Wireguard {
                 lab.host(other).ip
             );
             configure(&device, &settings)?;
+            host.ns
+                .add_veth_with_mtu("port", container, "eth0", MTU.into())?;
             for line in [
                 "sysctl -qw net.ipv4.ip_forward=1".to_owned(),
                 format!("ip link set {device} mtu {MTU} up"),
-                format!(
-                    "ip link add port mtu {MTU} type veth peer name eth0 mtu {MTU} netns {}",
-                    container.name()
-                ),
                 format!("ip addr add 10.0.{number}.1/24 dev port"),
                 "ip link set port up".to_owned(),
                 format!("ip route add 10.0.{other}.0/24 dev {device}"),

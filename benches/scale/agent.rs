@@ -6,14 +6,13 @@ use anyhow::{Context, Result};
 use hyper::Method;
 use overlay_api::client::{agent_runs, call};
 use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove, Instance, NetnsSpec};
+use overlay_bench::process::{cpu, memory};
 use overlay_core::cluster_state::NetworkSpec;
 use overlay_lab::{AgentProc, Host, Lab, LabSpec, Ns};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::runtime::Runtime;
-
-use crate::support::process::{cpu, memory};
 
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
 /// Number of ports in one namespace.
@@ -101,24 +100,13 @@ impl Bench {
 
     /// Attaches container `number`, and returns how long that took.
     pub fn attach(&self, spaces: &[Ns], network: &str, number: usize) -> Result<Duration> {
-        let body = ContainerAdd {
-            name: Some(format!("c{number}")),
-            network: network.to_owned(),
-            netns: NetnsSpec::Name(spaces[number / PORTS_PER_NS].name().to_owned()),
-            aliases: Vec::new(),
-            service: None,
-            resolv_conf: false,
-            ip: None,
-            mac: None,
-            ifname: format!("p{number}"),
-            attachment: None,
-            publish: Vec::new(),
-            limit: None,
-            allow_ips: Vec::new(),
-            pod: None,
-        };
+        self.add(&container(&spaces[number / PORTS_PER_NS], network, number))
+    }
+
+    /// Attaches a container, and returns how long that took.
+    pub fn add(&self, container: &ContainerAdd) -> Result<Duration> {
         let begin = Instant::now();
-        let _: ContainerInfo = self.ask(Method::POST, "/v1/containers", Some(&body))?;
+        let _: ContainerInfo = self.ask(Method::POST, "/v1/containers", Some(container))?;
         Ok(begin.elapsed())
     }
 
@@ -154,5 +142,26 @@ impl Bench {
         Ok(lines
             .filter_map(|line| Some(line.split_once("took=")?.1.to_owned()))
             .collect())
+    }
+}
+
+/// The request for container `number`, without any options.
+pub fn container(ns: &Ns, network: &str, number: usize) -> ContainerAdd {
+    ContainerAdd {
+        name: Some(format!("c{number}")),
+        network: network.to_owned(),
+        netns: NetnsSpec::Name(ns.name().to_owned()),
+        aliases: Vec::new(),
+        service: None,
+        resolv_conf: false,
+        ip: None,
+        mac: None,
+        ifname: format!("p{number}"),
+        attachment: None,
+        publish: Vec::new(),
+        limit: None,
+        allow_ips: Vec::new(),
+        allow_prefixes: Vec::new(),
+        pod: None,
     }
 }

@@ -5,11 +5,11 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use overlay_bench::process::memory;
+use overlay_bench::*;
 use overlay_common::layout::names;
 use overlay_core::tables::Tables;
 
-use crate::support::process::memory;
-use crate::support::*;
 use crate::table::{Table, quantile};
 
 const PART: &str = "maps";

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use criterion::{Criterion, Throughput};
+use overlay_bench::*;
 use overlay_common::counters::DropReason;
 use overlay_common::outer::OuterV4;
 use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::wire::ETH_P_IP;
 use overlay_core::slowpath::{DnsClient, FloodLimit, Output, SlowPath};
 use overlay_core::tables::{MapUpdate, Tables};
-
-use crate::support::*;
 
 /// Output for answers. It reuses the same memory, as the TX ring soon does.
 struct Room {

@@ -8,6 +8,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use overlay_bench::{pin_to_cpu, test_mode};
 use overlay_lab::{AgentProc, Lab, LabSpec, Overlay, check_signals};
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_setaffinity};
@@ -15,7 +16,6 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 use crate::BIN;
 use crate::inject::Injector;
 use crate::sink::Sink;
-use crate::support::{pin_to_cpu, test_mode};
 
 const CPU: usize = 1;
 /// Enough for a million frames.

@@ -1,12 +1,11 @@
 //! Sends frames to a running agent's uplink as fast as a CPU can: over AF_XDP, from the router's end of the cable.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
-use overlay_common::outer::OuterV4;
-use overlay_common::wire::Mac;
-use overlay_lab::{Container, Host, Lab};
+use anyhow::{Context, Result};
+use overlay_frames::{BROADCAST, Ends};
+use overlay_lab::{Container, Host, Lab, parse_mac};
 use overlay_xsk::{Xsk, XskConfig};
 
 /// Frames per system call.
@@ -60,27 +59,10 @@ impl Injector {
 
 /// A broadcast datagram in a frame of 64 bytes, in VXLAN.
 fn broadcast(to: Ipv4Addr, vtep: Ipv4Addr, vni: u32, from: &Container) -> Result<Vec<u8>> {
-    let IpAddr::V4(ip) = from.ip else {
-        bail!("{} is no IPv4 address", from.ip);
-    };
-    let mut mac: Mac = [0; 6];
-    for (byte, text) in mac.iter_mut().zip(from.mac.split(':')) {
-        *byte = u8::from_str_radix(text, 16)?;
-    }
-    let builder = etherparse::PacketBuilder::ethernet2(mac, [0xff; 6])
-        .ipv4(ip.octets(), Ipv4Addr::BROADCAST.octets(), 64)
-        .udp(9, 9);
-    let mut inner = Vec::new();
-    builder.write(&mut inner, &[0x5a; 22])?;
-    let outer = OuterV4 {
-        dst_mac: [2; 6],
-        src_mac: [4; 6],
-        src: vtep.octets(),
-        dst: to.octets(),
-        tos: 0,
-        src_port: 50_000,
-        dst_port: 4789,
-        vni,
-    };
-    Ok([&outer.to_bytes(u32::try_from(inner.len())?)[..], &inner].concat())
+    let ends = Ends::new(
+        (parse_mac(&from.mac)?, from.ip),
+        (BROADCAST, Ipv4Addr::BROADCAST),
+    );
+    let inner = ends.udp_frame((9, 9), &[0x5a; 22]);
+    Ok(Ends::new(([4; 6], vtep), ([2; 6], to)).vxlan_frame(0, vni, &inner))
 }

@@ -9,10 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use overlay_bench::{pin_to_cpu, test_mode};
 use overlay_lab::{Background, Lab, LabSpec, Ns, Overlay, check_signals, wait_until};
 
 use crate::BIN;
-use crate::support::{pin_to_cpu, test_mode};
 
 const CPU: usize = 0;
 const MESSAGE: [u8; 64] = [0x5a; 64];

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use aya::programs::{SchedClassifier, TcAttachType};
-use overlay_agent::bpf::Bpf;
+use overlay_bpf::Bpf;
 use overlay_common::counters::DropReason;
 use overlay_common::layout::{CryptFar, names};
 use overlay_lab::Ns;

@@ -1,21 +1,18 @@
 //! `attach`: runs the agent with the options of the command line.
 
-use std::path::{Path, PathBuf, absolute};
+use std::path::absolute;
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result};
-use overlay_agent::agent::{self, Expelled, Options};
-use overlay_agent::{docker, privileges};
+use anyhow::{Context as _, Result, anyhow};
+use overlay_agent::{DataPortTaken, Expelled, Options, UdpPorts, privileges};
 use overlay_api::Instance;
 use overlay_cli::attach::{AttachArgs, default_host_name};
 use overlay_cli::token_arg;
 use overlay_core::slowpath::FloodLimit;
 use overlay_kubernetes::join_secret::JoinSecret;
 
+use crate::front_ends::{Servers, docker_options};
 use crate::log;
-
-/// Where Docker finds its plugins.
-const PLUGIN: &str = "/run/docker/plugins/overlay-dp.sock";
 
 /// Gives up what the agent doesn't need, and returns the group that may use its API. The process must
 /// have only one thread.
@@ -34,36 +31,57 @@ pub async fn attach(
     group: Option<u32>,
 ) -> ExitCode {
     log::to_stderr(args.bpf_log);
-    let run = async { agent::run(options(instance, args, group)?).await };
-    let Err(error) = run.await else {
+    let Err(error) = run(instance, &args, group).await else {
         return ExitCode::SUCCESS;
     };
     overlay_cli::complain(json, &error);
-    agent::rest_after_failure(instance, &error).await;
+    overlay_agent::rest_after_failure(instance, &error).await;
     match error.is::<Expelled>() {
         true => ExitCode::from(Expelled::EXIT_STATUS),
         false => ExitCode::FAILURE,
     }
 }
 
-fn options(instance: &Instance, args: AttachArgs, group: Option<u32>) -> Result<Options> {
-    let token = args.token.map(|token| token.parse()).transpose();
-    let secret = args.join_secret.map(|name| JoinSecret::of_pod(&name));
+async fn run(instance: &Instance, args: &AttachArgs, group: Option<u32>) -> Result<()> {
+    let docker = docker_options(instance, args)?;
+    let is_in_swarm = || overlay_docker::is_in_swarm(&docker);
+    let given = UdpPorts {
+        data: args.data_port,
+        gossip: args.gossip_port,
+    };
+    // Kubernetes nodes can't tell each other about their choice.
+    let is_founder =
+        args.join.is_none() && args.join_secret.is_none() && !instance.restore_file().exists();
+    let ports = UdpPorts::choose(instance, given, is_founder, is_in_swarm()).await;
+    let options = options(instance, args, ports)?;
+    let mut servers = Servers::new(&options, args, group)?;
+    let Err(error) = overlay_agent::run(options, &mut servers).await else {
+        return Ok(());
+    };
+    match error.downcast_ref::<DataPortTaken>() {
+        Some(taken) if is_in_swarm().await => Err(anyhow!(taken.by_swarm())),
+        _ => Err(error),
+    }
+}
+
+fn options(instance: &Instance, args: &AttachArgs, ports: UdpPorts) -> Result<Options> {
+    let token = args.token.as_ref().map(|token| token.parse()).transpose();
+    let secret = args.join_secret.as_deref().map(JoinSecret::of_pod);
     Ok(Options {
         instance: instance.clone(),
-        iface: args.iface,
-        join: args.join,
+        iface: args.iface.clone(),
+        join: args.join.clone(),
         token: token.context("--token")?,
-        host_name: args.host_name.unwrap_or_else(default_host_name),
-        docker: docker::Options {
-            plugin: docker_plugin(instance, args.docker.docker_plugin)?,
-            daemon: absolute(args.docker.docker_socket).context("--docker-socket")?,
-        },
+        host_name: args
+            .host_name
+            .clone()
+            .unwrap_or_else(default_host_name)
+            .into(),
         join_secret: secret.transpose().context("--join-secret")?,
         datapath: args.datapath,
         mtu: args.mtu,
         advertise: args.advertise_addr,
-        data_port: args.data_port,
+        data_port: ports.data,
         esp_port: args.esp_port,
         key_lifetime: args.key_lifetime,
         encrypt_networks: args.encrypt_networks,
@@ -72,24 +90,11 @@ fn options(instance: &Instance, args: AttachArgs, group: Option<u32>) -> Result<
             bytes: args.flood_limit_bytes,
         },
         control_port: args.control_port,
-        gossip_port: args.gossip_port,
-        resolv_conf: absolute(args.resolv_conf).context("--resolv-conf")?,
-        metrics: args.metrics,
-        metrics_names: args.metrics_names,
-        metrics_containers: args.metrics_containers,
+        gossip_port: ports.gossip,
+        resolv_conf: absolute(&args.resolv_conf).context("--resolv-conf")?,
         bpf_log: args.bpf_log,
         small_maps: args.small_maps,
-        connect: args.connect,
+        connect: args.connect.clone(),
         on_exit: args.on_exit,
-        group,
     })
-}
-
-/// The socket for Docker's plugin. By default, only the default instance has one.
-fn docker_plugin(instance: &Instance, given: Option<PathBuf>) -> Result<Option<PathBuf>> {
-    match given {
-        Some(path) if path == Path::new("off") => Ok(None),
-        Some(path) => absolute(path).map(Some).context("--docker-plugin"),
-        None => Ok(instance.is_default().then(|| PathBuf::from(PLUGIN))),
-    }
 }

@@ -8,13 +8,21 @@ use tracing_subscriber::fmt;
 use tracing_subscriber::prelude::*;
 
 /// The log levels of libraries, if `RUST_LOG` isn't set.
-const LIBRARIES: [(&str, LevelFilter); 6] = [
-    ("foca", LevelFilter::WARN),
+const LIBRARIES: [(&str, LevelFilter); 5] = [
     ("openraft", LevelFilter::OFF),
     ("quinn", LevelFilter::WARN),
     ("quinn_udp", LevelFilter::ERROR),
     ("aya", LevelFilter::WARN),
     ("netlink_proto", LevelFilter::WARN),
+];
+
+/// The crates that the agent consists of.
+const PARTS: [&str; 5] = [
+    "overlay_agent",
+    "overlay_bpf",
+    "overlay_docker",
+    "overlay_kubernetes",
+    "overlay_server",
 ];
 
 /// Logs to standard error: what `RUST_LOG` says, or else what people want to know. With `programs`,
@@ -45,9 +53,7 @@ fn with_parts(rules: &str) -> String {
     // An empty rule would mean "error".
     let rules = rules.split(',').filter(|rule| !rule.is_empty());
     let ours = rules.clone().filter(|rule| rule.starts_with("overlay_dp"));
-    let same = ours.flat_map(|rule| {
-        ["overlay_agent", "overlay_kubernetes"].map(|part| rule.replacen("overlay_dp", part, 1))
-    });
+    let same = ours.flat_map(|rule| PARTS.map(|part| rule.replacen("overlay_dp", part, 1)));
     let all: Vec<String> = same.chain(rules.map(str::to_owned)).collect();
     all.join(",")
 }
@@ -89,11 +95,13 @@ mod tests {
             ("info,overlay_core=debug,", "info,overlay_core=debug"),
             (
                 "warn,overlay_dp=debug",
-                "overlay_agent=debug,overlay_kubernetes=debug,warn,overlay_dp=debug",
+                "overlay_agent=debug,overlay_bpf=debug,overlay_docker=debug,overlay_kubernetes=debug,\
+                 overlay_server=debug,warn,overlay_dp=debug",
             ),
             (
-                "overlay_dp::bpf=off",
-                "overlay_agent::bpf=off,overlay_kubernetes::bpf=off,overlay_dp::bpf=off",
+                "overlay_dp::dns=off",
+                "overlay_agent::dns=off,overlay_bpf::dns=off,overlay_docker::dns=off,\
+                 overlay_kubernetes::dns=off,overlay_server::dns=off,overlay_dp::dns=off",
             ),
         ] {
             assert_eq!(with_parts(rules), wanted);

@@ -4,12 +4,12 @@
 //! ask the running agent, and are in `overlay_cli`.
 
 mod attach;
+mod front_ends;
 mod log;
 
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
-use overlay_agent::agent;
 use overlay_api::Instance;
 use overlay_api::client::agent_runs;
 use overlay_cli::args::{Cli, Command};
@@ -17,14 +17,14 @@ use overlay_cli::{plugins, usage};
 
 /// Errors are one line on standard error.
 fn main() -> ExitCode {
-    if let Some(done) = plugins::called() {
+    if let Some(done) = overlay_docker::relay::called().or_else(plugins::called) {
         return done;
     }
     let cli = match overlay_cli::parse() {
         Ok(cli) => cli,
         Err(error) => {
             if error.use_stderr() {
-                agent::tell_service_manager(&usage::in_one_line(&error));
+                overlay_agent::tell_service_manager(&usage::in_one_line(&error));
             }
             return usage::say(&error);
         }
@@ -50,7 +50,8 @@ fn run(cli: Cli) -> Result<ExitCode> {
         match cli.command {
             Command::Attach(args) => Ok(attach::attach(&instance, cli.json, *args, group).await),
             Command::Detach(_) if !agent_runs(&instance).await => {
-                let detached = agent::clean_up_after_dead_agent(&instance).await?;
+                let plugins = Box::pin(front_ends::uninstall(&instance));
+                let detached = overlay_agent::clean_up_after_dead_agent(&instance, plugins).await?;
                 overlay_cli::print_detached(cli.json, &detached)?;
                 Ok(ExitCode::SUCCESS)
             }

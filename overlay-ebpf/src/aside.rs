@@ -3,6 +3,7 @@
 
 use aya_ebpf::helpers::bpf_get_smp_processor_id;
 use overlay_common::capture::Place;
+use overlay_common::conntrack::{self, Scratch};
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::echo;
 use overlay_common::layout::Config;
@@ -16,13 +17,15 @@ use overlay_common::wire::{
 };
 
 use crate::capture::{self, Mirror};
+use crate::conntrack::Admission;
 use crate::crypt::Open;
 use crate::decap::Decap;
 use crate::encap::{Encap, Kept};
-use crate::maps::Maps;
+use crate::maps::{Maps, lent};
+use crate::nat::{self, End, Rewrite};
 use crate::packet::{Buffer, Packet, global_functions};
-use crate::service::{self, Rewrite};
-use crate::{done, ended, log};
+use crate::underlay::{self, Underlaid};
+use crate::{done, ended, ingress, log, service};
 
 /// See [`names::SINGLE_UDP`](overlay_common::layout::names::SINGLE_UDP).
 // SAFETY: nothing else has this name.
@@ -30,8 +33,8 @@ use crate::{done, ended, log};
 static OVL_SINGLE_UDP: u8 = 0;
 
 /// Everything that hooks can do with a frame.
-pub trait Hook: Encap + Decap + Rewrite + Mirror + Open {}
-impl<P: Encap + Decap + Rewrite + Mirror + Open> Hook for P {}
+pub trait Hook: Encap + Decap + Rewrite + Mirror + Open + Underlaid {}
+impl<P: Encap + Decap + Rewrite + Mirror + Open + Underlaid> Hook for P {}
 
 /// What has become of a frame to a VIP.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,6 +48,10 @@ pub enum Balanced {
     No,
     /// The kernel refused to change it.
     Failed,
+    /// See [`DropReason::ConntrackFull`].
+    Full,
+    /// See [`DropReason::ConntrackQuota`].
+    OverQuota,
 }
 
 global_functions! {
@@ -79,6 +86,16 @@ global_functions! {
             }
         });
         ended(packet, given)
+    }
+
+    /// See [`Underlaid::route`]. Returns [`Packet::DROP`] if that fails.
+    fn route_by_kernel(packet: &mut P, ifindex: u32) -> i32 {
+        packet.route(ifindex).unwrap_or(P::DROP)
+    }
+
+    /// See [`underlay::is_on_path`].
+    fn is_on_path(packet: &mut P) -> bool {
+        underlay::is_on_path(packet)
     }
 
     /// Makes the kernel take the outer headers of a decrypted super-packet for mere bytes. As it
@@ -131,40 +148,52 @@ global_functions! {
     /// Whether the policies of the endpoint behind `port` admit the frame. Its Ethernet header is
     /// at `at`.
     fn admitted(packet: &mut P, at: u32, vni: u32, port: u32) -> bool {
-        // The verifier must know the offset of each read.
-        let at = match at as usize {
-            OUTER_V4_LEN => OUTER_V4_LEN,
-            OUTER_V6_LEN => OUTER_V6_LEN,
-            _ => 0,
-        };
-        policy::judge(packet, at, &Maps, vni, port).is_ok()
+        policy::judge(packet, at as usize, &Maps, vni, port).is_ok()
     }
 
-    /// See [`policy::note_begun`].
-    fn begun(packet: &mut P, vni: u32) -> u32 {
-        policy::note_begun(packet, &Maps, vni);
-        0
-    }
-
-    /// See [`verdict::note_entrance`].
-    fn note_entrance(packet: &mut P, family: Family) -> u32 {
-        // The verifier must know the offset of each read.
-        match family {
-            Family::V4 => verdict::note_entrance(packet, &Maps, Family::V4),
-            Family::V6 => verdict::note_entrance(packet, &Maps, Family::V6),
+    /// See [`conntrack::parse`].
+    fn parse_flow(packet: &mut P, scratch: *mut Scratch, at: u32, vni: u32) -> u32 {
+        if let Some(scratch) = lent(scratch) {
+            conntrack::parse(packet, &Maps, scratch, at as usize, vni);
         }
         0
     }
 
-    /// See [`verdict::renew_entrance`].
-    fn renew_entrance(packet: &mut P, vni: u32) -> u32 {
-        verdict::renew_entrance(packet, &Maps, vni);
-        0
+    /// See [`policy::note_begun`].
+    fn begun(packet: &mut P, vni: u32, port: u32) -> Admission {
+        Admission::of(policy::note_begun(packet, &Maps, vni, port))
+    }
+
+    /// See [`ingress::enter`].
+    fn track_ingress(packet: &mut P, vni: u32, port: u32, local: bool) -> Admission {
+        Admission::of(ingress::enter(packet, vni, port, local))
+    }
+
+    /// See [`verdict::entrance`]. Returns the router's MAC as a [`number`], or 0. [`ALIASED`] may be
+    /// set in it.
+    fn find_entrance(packet: &mut P, vni: u32, port: u32) -> u64 {
+        let entrance = verdict::entrance(packet, &Maps, vni, port);
+        entrance.map_or(0, |it| number(it.mac) | (u64::from(it.aliased) * ALIASED))
+    }
+
+    /// See [`ingress::restore_port`]. Returns false if that fails.
+    fn restore_port(packet: &mut P) -> bool {
+        ingress::restore_port(packet).is_ok()
+    }
+
+    /// See [`nat::translate`]. Returns false if the kernel refused to change the frame.
+    fn translate(packet: &mut P, scratch: *mut Scratch, end: End) -> bool {
+        lent(scratch).is_some_and(|scratch| nat::translate(packet, scratch, end).is_ok())
     }
 
     /// See [`service::balance`].
     fn balance(packet: &mut P, vni: u32) -> Balanced {
-        service::balance(packet, vni).unwrap_or(Balanced::Failed)
+        match service::balance(packet, vni) {
+            Ok(balanced) => balanced,
+            Err(DropReason::ConntrackFull) => Balanced::Full,
+            Err(DropReason::ConntrackQuota) => Balanced::OverQuota,
+            Err(_) => Balanced::Failed,
+        }
     }
 
     /// See [`service::answer`]. Returns 0 if the kernel refused to change the frame.
@@ -173,9 +202,8 @@ global_functions! {
     }
 
     /// See [`service::note_redirected`].
-    fn redirected(packet: &mut P, vni: u32) -> u32 {
-        service::note_redirected(packet, vni);
-        0
+    fn redirected(packet: &mut P, vni: u32) -> Admission {
+        Admission::of(service::note_redirected(packet, vni))
     }
 
     /// See [`service::keep_apart`].
@@ -191,6 +219,10 @@ global_functions! {
     }
 }
 
+/// A bit that no MAC's [`number`] has. It stands for
+/// [`Entrance::aliased`](overlay_common::ingress::Entrance::aliased).
+pub const ALIASED: u64 = u64::from_ne_bytes([0, 0, 0, 0, 0, 0, 1, 0]);
+
 /// A MAC as a number, to be an argument of a global function.
 #[inline(always)]
 pub fn number([a, b, c, d, e, f]: Mac) -> u64 {
@@ -199,7 +231,7 @@ pub fn number([a, b, c, d, e, f]: Mac) -> u64 {
 
 /// The MAC from such a number.
 #[inline(always)]
-fn mac_of(number: u64) -> Mac {
+pub fn mac_of(number: u64) -> Mac {
     let [a, b, c, d, e, f, _, _] = number.to_ne_bytes();
     [a, b, c, d, e, f]
 }
@@ -291,7 +323,7 @@ pub fn fits<P: Packet>(packet: &P, room: usize) -> Result<(), DropReason> {
 /// Writes a marker over the outer Ethernet addresses. The EtherType remains that of the outer
 /// headers.
 #[inline(always)]
-fn mark<P: Packet>(
+pub fn mark<P: Packet>(
     packet: &mut P,
     kind: Kind,
     reason: Option<Reason>,

@@ -41,3 +41,20 @@ pub unsafe fn exchange(word: *mut u64, new: u64) -> u64 {
     }
     old
 }
+
+/// Adds `change` to a word.
+///
+/// # Safety
+/// `word` must point to an aligned i64 in a map.
+#[inline(always)]
+pub unsafe fn add(word: *mut i64, change: i64) {
+    // SAFETY: one instruction, which reads and writes the word, as the caller promises.
+    unsafe {
+        asm!(
+            "lock *(u64 *)({word} + 0) += {change}",
+            word = in(reg) word,
+            change = in(reg) change,
+            options(nostack),
+        );
+    }
+}

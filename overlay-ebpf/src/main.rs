@@ -9,13 +9,17 @@ mod aside;
 mod atomic;
 mod cache;
 mod capture;
+mod conntrack;
 mod crypt;
 mod decap;
 mod encap;
+mod ingress;
 mod log;
 mod maps;
+mod nat;
 mod packet;
 mod service;
+mod underlay;
 
 use core::hint::black_box;
 use core::mem::MaybeUninit;
@@ -50,7 +54,11 @@ pub fn ovl_port_xdp(ctx: XdpContext) -> u32 {
 /// XDP on the uplink: frames from the underlay.
 #[xdp(frags)]
 pub fn ovl_uplink_xdp(ctx: XdpContext) -> u32 {
-    uplink(Xdp::new(ctx.ctx)) as u32
+    let mut packet = Xdp::new(ctx.ctx);
+    match underlay::strip_priority_tag(&mut packet) {
+        Ok(()) => uplink(packet) as u32,
+        Err(reason) => ended(&packet, Err(reason)) as u32,
+    }
 }
 
 /// tcx ingress on a port: frames from a container.
@@ -62,7 +70,11 @@ pub fn ovl_port_tc(ctx: TcContext) -> i32 {
 /// tcx ingress on the uplink: frames from the underlay.
 #[classifier]
 pub fn ovl_uplink_tc(ctx: TcContext) -> i32 {
-    uplink(Skb::new(ctx.skb.skb))
+    let packet = Skb::new(ctx.skb.skb);
+    match underlay::has_ethernet(&packet) {
+        true => uplink(packet),
+        false => Skb::PASS,
+    }
 }
 
 /// tcx ingress on the near ends of the punt link and the crypt link: frames from the agent.
@@ -178,6 +190,8 @@ fn port<P: Aside>(mut packet: P) -> i32 {
             }
             Balanced::No => {}
             Balanced::Failed => decided = Err(DropReason::Helper),
+            Balanced::Full => decided = Err(DropReason::ConntrackFull),
+            Balanced::OverQuota => decided = Err(DropReason::ConntrackQuota),
         }
     }
     // SAFETY: whatever has set `decided` to Ok has written it.
@@ -200,6 +214,7 @@ fn uplink<P: Aside>(mut packet: P) -> i32 {
         return P::PASS;
     }
     count(Stat::UplinkFrames);
+    let verdict = verdict.and_then(|verdict| underlay::accept(&mut packet).map(|()| verdict));
     capture::decided(&packet, Place::Arrived, verdict);
     finish::<P, false>(&mut packet, verdict, Origin::Uplink)
 }
@@ -281,11 +296,14 @@ fn finish<P: Aside, const PORT: bool>(
         if vni != 0 && !packet.admitted(at as u32, vni, port) {
             return Err(DropReason::Policy);
         }
-        match *verdict {
+        let call = Call::new();
+        let done = match *verdict {
             // Most frames take this path, so there is no further call in between.
-            Verdict::Encap { .. } if PORT => send(packet, verdict, origin, Call::new()),
-            _ => carry_out::<P, PORT>(packet, verdict, origin, Call::new()),
-        }
+            Verdict::Encap { .. } if PORT => send(packet, verdict, origin, call),
+            _ => carry_out::<P, PORT>(packet, verdict, origin, call),
+        };
+        call.tell_apart();
+        done
     });
     ended(packet, done)
 }
@@ -332,7 +350,10 @@ fn carry_out<P: Aside, const PORT: bool>(
         Verdict::Decap { .. } | Verdict::EchoReply { .. } | Verdict::Forward { .. } if PORT => {
             Err(DropReason::Helper)
         }
-        Verdict::Return { ref mac, .. } => {
+        Verdict::Return {
+            ref mac, aliased, ..
+        } => {
+            restore_port(packet, aliased)?;
             packet.store(0, mac)?;
             send(packet, verdict, origin, call)
         }
@@ -354,7 +375,7 @@ fn carry_out<P: Aside, const PORT: bool>(
             ifindex, vni, task, ..
         } => {
             keep_apart(packet, task, origin);
-            packet.renew_entrance(vni);
+            packet.track_ingress(vni, ifindex, true).result()?;
             capture::goes(packet, Place::Delivered, ifindex);
             done(packet.deliver(ifindex), Stat::Switched)
         }
@@ -363,7 +384,9 @@ fn carry_out<P: Aside, const PORT: bool>(
             ifindex,
             ref mac,
             answer,
+            aliased,
         } => {
+            restore_port(packet, aliased)?;
             answer_from(packet, answer, ifindex)?;
             packet.store(0, mac)?;
             capture::goes(packet, Place::Delivered, ifindex);
@@ -384,12 +407,12 @@ fn carry_out<P: Aside, const PORT: bool>(
             entered,
             ..
         } => {
-            if entered {
-                packet.note_entrance(family);
-            }
             match family {
                 Family::V4 => decap(packet, Family::V4, ecn)?,
                 Family::V6 => decap_v6(packet, ecn)?,
+            }
+            if entered != 0 {
+                packet.track_ingress(entered, ifindex, false).result()?;
             }
             let port = answer_from(packet, answer, ifindex)?;
             capture::goes(packet, Place::Delivered, port);
@@ -410,7 +433,7 @@ fn carry_out<P: Aside, const PORT: bool>(
             packet.store(0, dst_mac)?;
             packet.store(6, src_mac)?;
             capture::goes(packet, Place::Left, ifindex);
-            let sent = packet.redirect(ifindex);
+            let sent = underlay::send(packet, ifindex);
             match origin {
                 Origin::Agent => done(sent, Stat::AgentToVtep),
                 _ => sent, // counted when it was encapsulated
@@ -452,6 +475,15 @@ fn answer_from<P: Aside>(packet: &P, vni: u32, port: u32) -> Result<u32, DropRea
     match packet.answer(vni, port) {
         0 => Err(DropReason::Helper),
         port => Ok(port),
+    }
+}
+
+/// Restores the client's port if the frame is a reply to an alias.
+#[inline(always)]
+fn restore_port<P: Aside>(packet: &P, aliased: bool) -> Result<(), DropReason> {
+    match aliased && !packet.restore_port() {
+        true => Err(DropReason::Helper),
+        false => Ok(()),
     }
 }
 
@@ -499,7 +531,7 @@ fn send<P: Aside>(
         Ok(()) if seal => Ok(packet.to_crypt(Kind::ToSeal)),
         Ok(()) => {
             capture::goes(packet, Place::Left, vtep.ifindex);
-            done(packet.redirect(vtep.ifindex), Stat::Encapsulated)
+            done(underlay::send(packet, vtep.ifindex), Stat::Encapsulated)
         }
         Err(EncapError::Unable) => Ok(packet.have_cut()),
         Err(EncapError::Failed(reason)) => Err(reason),

@@ -4,22 +4,25 @@
 //! They are pinned by name, so that the next agent's programs see what the last agent has written.
 //! The hash maps aren't preallocated, so an idle host only pays for their buckets.
 
+use core::arch::asm;
 use core::hint::assert_unchecked;
 
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
 use aya_ebpf::helpers::bpf_ktime_get_ns;
 use aya_ebpf::macros::map;
-use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray, XskMap};
+use aya_ebpf::maps::lpm_trie::Key;
+use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, XskMap};
 use overlay_common::bulk::Bulk;
+use overlay_common::conntrack::{Conntrack, Scratch};
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::layout::{
-    Config, EntranceEntry, EntranceKey, FdbEntry, FdbKey, FloatingKey, NeighbourEntry,
-    NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
+    Config, FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry,
+    VtepEntry,
 };
-use overlay_common::policy::{PolicyEntry, Seen};
+use overlay_common::policy::PolicyEntry;
+use overlay_common::prefix::{self, PrefixKey};
 use overlay_common::punt::CRYPT_QUEUES;
 use overlay_common::rate;
-use overlay_common::service;
 use overlay_common::sizes;
 use overlay_common::verdict::Tables;
 use overlay_common::wire::{Ip16, words};
@@ -40,21 +43,15 @@ static OVL_NEIGHBOURS: HashMap<NeighbourKey, NeighbourEntry> =
     HashMap::pinned(sizes::NEIGHBOURS, BPF_F_NO_PREALLOC);
 #[map]
 static OVL_FLOATING: HashMap<FloatingKey, u32> = HashMap::pinned(1 << 16, BPF_F_NO_PREALLOC);
+/// The key that the helper takes is a [`PrefixKey`].
+#[map]
+static OVL_PREFIXES: LpmTrie<[u32; 5], u32> = LpmTrie::pinned(1 << 18, BPF_F_NO_PREALLOC);
 #[map]
 static OVL_VTEPS: HashMap<Ip16, VtepEntry> = HashMap::pinned(1 << 16, BPF_F_NO_PREALLOC);
 #[map]
 static OVL_SPIS: HashMap<u32, u32> = HashMap::pinned(1 << 16, BPF_F_NO_PREALLOC);
-/// Written by the programs. Remembers for this many flows from outside where their replies must go.
-/// When the map is full, the flows that have been idle longest are dropped. Entries don't expire.
-#[map]
-static OVL_ENTRANCES: LruHashMap<EntranceKey, EntranceEntry> =
-    LruHashMap::pinned(sizes::ENTRANCES, 0);
 #[map]
 static OVL_POLICIES: HashMap<u32, PolicyEntry> = HashMap::pinned(4096, BPF_F_NO_PREALLOC);
-/// Written by the programs: flows that policed endpoints have started, also as the host has redirected
-/// them. These don't expire either.
-#[map]
-static OVL_BEGUN: LruHashMap<service::FlowKey, u32> = LruHashMap::pinned(sizes::BEGUN, 0);
 /// Written by the programs: for each ifindex, until when the port's traffic so far has used up its
 /// rate. There is room for more ports than can exist, so that none is dropped for another.
 #[map]
@@ -66,9 +63,9 @@ static OVL_STATS: PerCpuArray<u64> = PerCpuArray::pinned(Stat::COUNT as u32, 0);
 #[map]
 pub static OVL_XSKS: XskMap = XskMap::pinned(1 + CRYPT_QUEUES, 0);
 
-/// What policies see of the current frame. It is here because the stack has no room for it.
+/// What conntrack and policies work on. It is here because the stack has no room for it.
 #[map]
-static OVL_SEEN: PerCpuArray<Seen> = PerCpuArray::with_max_entries(1, 0);
+static OVL_SCRATCH: PerCpuArray<Scratch> = PerCpuArray::with_max_entries(1, 0);
 
 /// Indexed by ifindex. Ports may share a slot, which does no harm, but makes some take the longer
 /// way. This isn't pinned, because the next agent's programs have no use for these counts.
@@ -106,6 +103,36 @@ pub fn aligned<T>(entry: &T) -> &T {
     // SAFETY: a reference's address is a multiple of its type's alignment.
     unsafe { assert_unchecked((&raw const *entry).is_aligned()) };
     entry
+}
+
+/// The [`Scratch`] that the caller of a global function has passed to it.
+///
+/// Linux 6.1 doesn't accept such an argument as a map's key. So this looks the same memory up
+/// again. The argument only tells the compiler that the call reads and writes it.
+#[inline(always)]
+pub fn lent<'s>(scratch: *mut Scratch) -> Option<&'s mut Scratch> {
+    // SAFETY: no instruction. It exposes the pointer.
+    unsafe { asm!("/* {} */", in(reg) scratch, options(nostack)) };
+    own_scratch()
+}
+
+#[inline(always)]
+fn own_scratch<'s>() -> Option<&'s mut Scratch> {
+    let scratch = OVL_SCRATCH.get_ptr_mut(0)?;
+    // SAFETY: this is the CPU's own element, which is aligned and outlives the program's run. It
+    // contains zeros or what was written here, which is a valid `Scratch`. Nothing else uses it
+    // meanwhile: programs run one after the other, with bottom halves disabled, calls of
+    // `with_scratch` are never nested, and a caller doesn't use what it has lent.
+    unsafe {
+        assert_unchecked(scratch.is_aligned());
+        Some(&mut *scratch)
+    }
+}
+
+/// Whether a port exists. Unlike [`Tables::port`], this leaves the cache as it is.
+#[inline(always)]
+pub fn has_port(ifindex: u32) -> bool {
+    OVL_PORTS.get_ptr(ifindex).is_some()
 }
 
 /// The maps, as the verdict functions see them.
@@ -173,26 +200,15 @@ impl Tables for Maps {
     }
 
     #[inline(always)]
+    fn may_route(&self, port: u32, ip: &Ip16) -> bool {
+        let [a, b, c, d] = words(ip);
+        ovl_may_route(port, a, b, c, d)
+    }
+
+    #[inline(always)]
     fn has_spi(&self, spi: u32) -> bool {
         // SAFETY: nothing is read through it.
         unsafe { OVL_SPIS.get(spi) }.is_some()
-    }
-
-    // Unlike the others, this map keeps memory for all its elements, and reuses it. If an entry is
-    // reused for another flow while it is read, the MAC may be wrong, and this one frame goes
-    // astray.
-
-    #[inline(always)]
-    fn entrance(&self, flow: &EntranceKey) -> Option<&EntranceEntry> {
-        // SAFETY: the map's memory outlives the program's run, and any bytes are a valid entry.
-        unsafe { OVL_ENTRANCES.get(flow) }
-    }
-
-    #[inline(always)]
-    fn set_entrance(&self, flow: &EntranceKey, entry: &EntranceEntry) {
-        // This only fails if other CPUs hold all elements that could be reused. The next packet
-        // tries again.
-        let _ = OVL_ENTRANCES.insert(flow, entry, 0);
     }
 
     #[inline(always)]
@@ -202,25 +218,13 @@ impl Tables for Maps {
     }
 
     #[inline(always)]
-    fn has_begun(&self, flow: &service::FlowKey) -> bool {
-        // SAFETY: nothing is read through it.
-        unsafe { OVL_BEGUN.get(flow) }.is_some()
+    fn conntrack(&self) -> &impl Conntrack {
+        self
     }
 
     #[inline(always)]
-    fn with_seen<R>(&self, then: impl FnOnce(&mut Seen) -> R) -> Option<R> {
-        let seen = OVL_SEEN.get_ptr_mut(0)?;
-        // SAFETY: this is the CPU's own element, which outlives the program's run. It contains
-        // zeros or what was written here, which is a valid `Seen`. Nothing else uses it meanwhile:
-        // programs run one after the other, with bottom halves disabled, and calls of this function
-        // are never nested.
-        Some(then(unsafe { &mut *seen }))
-    }
-
-    #[inline(always)]
-    fn set_begun(&self, flow: &service::FlowKey) {
-        // If this fails, the next packet tries again, as for entrances.
-        let _ = OVL_BEGUN.insert(flow, 1, 0);
+    fn with_scratch<R>(&self, then: impl FnOnce(&mut Scratch) -> R) -> Option<R> {
+        Some(then(own_scratch()?))
     }
 
     #[inline(always)]
@@ -238,6 +242,21 @@ extern "C" fn ovl_may_use(port: u32, a: u32, b: u32, c: u32, d: u32) -> bool {
     let key = FloatingKey::of(port, [a, b, c, d]);
     // SAFETY: nothing is read through it.
     unsafe { OVL_FLOATING.get(key) }.is_some()
+}
+
+/// Whether a port may send from the address with these words as a router. This is a global
+/// function: see [`global_functions`](crate::packet::global_functions).
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_may_route(port: u32, a: u32, b: u32, c: u32, d: u32) -> bool {
+    let has = |owner| {
+        let key = PrefixKey::address(owner, [a, b, c, d]);
+        // SAFETY: both types are six words, of which the first is the length.
+        let key = unsafe { &*(&raw const key).cast::<Key<[u32; 5]>>() };
+        OVL_PREFIXES.get(key).is_some()
+    };
+    has(port) && !has(prefix::RESERVED)
 }
 
 /// Charges a port for a frame of `len` bytes. Returns false if the port has used up its rate. This

@@ -12,14 +12,17 @@ use aya_ebpf::bindings::{
 use aya_ebpf::helpers::{
     bpf_ktime_get_coarse_ns, bpf_redirect, bpf_redirect_peer, bpf_skb_change_tail,
     bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes, bpf_xdp_adjust_tail,
-    bpf_xdp_get_buff_len,
+    bpf_xdp_get_buff_len, bpf_xdp_store_bytes,
 };
 use overlay_common::bulk::{self, Segment};
+use overlay_common::conntrack::Scratch;
 use overlay_common::counters::DropReason;
+use overlay_common::ingress::Entrance;
+use overlay_common::layout::MARK_ADMITTED;
 use overlay_common::verdict::{Frame, Tables};
-use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, PROTO_TCP, be16};
+use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, PROTO_TCP, VLAN_ID_MASK, be16};
 
-use crate::aside::Aside as _;
+use crate::aside::{ALIASED, Aside as _, mac_of};
 use crate::maps::{BULK_SLOTS, OVL_BULK};
 
 /// A frame in a hook, which can also be changed and sent. Errors are always [`DropReason::Helper`].
@@ -43,6 +46,16 @@ pub trait Packet: Frame {
     /// Overwrites `N` bytes at `offset`.
     fn store<const N: usize>(&mut self, offset: usize, bytes: &[u8; N]) -> Result<(), DropReason>;
 
+    /// The same at an offset that needn't be a constant.
+    #[inline(always)]
+    fn store_at<const N: usize>(
+        &mut self,
+        offset: usize,
+        bytes: &[u8; N],
+    ) -> Result<(), DropReason> {
+        self.store(offset, bytes)
+    }
+
     /// Shortens the frame to `len` bytes, which must be fewer than it has.
     fn cut(&mut self, len: u32) -> Result<(), DropReason>;
 
@@ -58,8 +71,8 @@ pub trait Packet: Frame {
 /// function may return any number. Other functions are checked again for every caller, and for
 /// every state that is possible there.
 ///
-/// Arguments and results are numbers, and there may be up to four arguments. Each function becomes
-/// a method of both kinds of frames.
+/// Results are numbers. There may be up to four arguments, numbers or pointers to structs. Each
+/// function becomes a method of both kinds of frames.
 macro_rules! global_functions {
     (pub trait $Trait:ident: $Hook:ident; $(
         $(#[$doc:meta])*
@@ -101,11 +114,12 @@ macro_rules! global_functions {
 pub(crate) use global_functions;
 
 /// An argument for functions whose branches depend on data in their caller's stack frame. They must
-/// start with [`Call::tell_apart`].
+/// start with [`Call::tell_apart`], and their caller must repeat it when they have returned.
 ///
 /// Before Linux 6.8, the verifier doesn't see that the branches depend on this data. It takes calls
 /// for identical if nothing else differs, and removes all branches but those of the first call. But
 /// if a jump depends on a constant argument, it distinguishes calls by everything that it knows.
+/// That only holds for states that it has saved before the last call or return, hence the second jump.
 #[derive(Clone, Copy)]
 pub struct Call(u64);
 
@@ -222,6 +236,42 @@ unsafe fn read_4(from: *const u8) -> u32 {
     word as u32
 }
 
+/// Fills `to`, whose length must be a small even constant, with the bytes at `offset` of a packet's
+/// linear part. Returns false if that ends before. Headers start within the first 256 bytes.
+///
+/// # Safety
+/// `data` and `end` must be the fields of the program's context.
+#[inline(always)]
+unsafe fn copy_linear(data: u32, end: u32, offset: usize, to: &mut [u8]) -> bool {
+    let mut from = data as usize as *const u8;
+    // The verifier must see a bound of the offset, and a check of the very pointer that is read.
+    // SAFETY: two instructions, which only change these registers.
+    unsafe {
+        asm!(
+            "{offset} &= 255",
+            "{from} += {offset}",
+            from = inout(reg) from,
+            offset = inout(reg) offset => _,
+            options(pure, nomem, nostack),
+        );
+    }
+    if from as usize + to.len() > end as usize {
+        return false;
+    }
+    let (words, rest) = to.as_chunks_mut::<4>();
+    // SAFETY: the bytes lie before `end`, as just seen. All offsets in frames are even.
+    unsafe {
+        for word in words {
+            *word = read_4(from).to_ne_bytes();
+            from = from.add(4);
+        }
+        if let Some(half) = rest.first_chunk_mut() {
+            *half = from.cast::<u16>().read().to_ne_bytes();
+        }
+    }
+    true
+}
+
 /// Reads the word at `$field` of a program's context. The compiler might compute the address once
 /// for several reads, but the kernel only accepts the context's own pointer with a constant offset.
 macro_rules! context_word {
@@ -239,6 +289,37 @@ macro_rules! context_word {
         }
         word as u32
     }};
+}
+
+/// Implements the methods of [`Frame`] that are global functions in the programs.
+macro_rules! conntrack_hooks {
+    () => {
+        #[inline(always)]
+        fn parse<T: Tables>(&self, _: &T, scratch: &mut Scratch, at: usize, vni: u32) {
+            self.parse_flow(scratch, at as u32, vni);
+        }
+
+        #[inline(always)]
+        fn note_begun<T: Tables>(&self, _: &T, vni: u32, port: u32) -> Result<(), DropReason> {
+            self.begun(vni, port).result()
+        }
+
+        #[inline(always)]
+        fn note_redirected(&self, vni: u32) -> Result<(), DropReason> {
+            self.redirected(vni).result()
+        }
+
+        #[inline(always)]
+        fn entrance<T: Tables>(&self, _: &T, vni: u32, port: u32) -> Option<Entrance> {
+            match self.find_entrance(vni, port) {
+                0 => None,
+                number => Some(Entrance {
+                    mac: mac_of(number),
+                    aliased: number & ALIASED != 0,
+                }),
+            }
+        }
+    };
 }
 
 /// A frame in native XDP.
@@ -292,14 +373,13 @@ impl Frame for Xdp {
     }
 
     #[inline(always)]
-    fn note_begun<T: Tables>(&self, _: &T, vni: u32) {
-        self.begun(vni);
+    fn read_into(&self, offset: usize, to: &mut [u8]) -> bool {
+        // SAFETY: `ctx` is the program's own context. The kernel turns these two reads into
+        // pointers.
+        unsafe { copy_linear((*self.ctx).data, (*self.ctx).data_end, offset, to) }
     }
 
-    #[inline(always)]
-    fn note_redirected(&self, vni: u32) {
-        self.redirected(vni);
-    }
+    conntrack_hooks!();
 }
 
 impl Packet for Xdp {
@@ -343,6 +423,20 @@ impl Packet for Xdp {
             unsafe { to.add(i).write(bytes[i]) };
         }
         Ok(())
+    }
+
+    #[inline(always)]
+    fn store_at<const N: usize>(
+        &mut self,
+        offset: usize,
+        bytes: &[u8; N],
+    ) -> Result<(), DropReason> {
+        let from = bytes.as_ptr().cast_mut().cast();
+        // SAFETY: the source is N bytes, which the helper only reads; it checks offset and length.
+        match unsafe { bpf_xdp_store_bytes(self.ctx, offset as u32, from, N as u32) } {
+            0 => Ok(()),
+            _ => Err(DropReason::Helper),
+        }
     }
 
     #[inline(always)]
@@ -471,8 +565,13 @@ impl Frame for Skb {
 
     #[inline(always)]
     fn has_vlan_aside(&self) -> bool {
-        // SAFETY: `ctx` is the program's own context.
-        unsafe { (*self.ctx).vlan_present != 0 }
+        context_word!(self.ctx, __sk_buff, vlan_present) != 0
+    }
+
+    #[inline(always)]
+    fn is_of_vlan(&self) -> bool {
+        self.has_vlan_aside()
+            && context_word!(self.ctx, __sk_buff, vlan_tci) as u16 & VLAN_ID_MASK != 0
     }
 
     #[inline(always)]
@@ -481,14 +580,23 @@ impl Frame for Skb {
     }
 
     #[inline(always)]
-    fn note_begun<T: Tables>(&self, _: &T, vni: u32) {
-        self.begun(vni);
+    fn is_admitted(&self) -> bool {
+        context_word!(self.ctx, __sk_buff, mark) & MARK_ADMITTED != 0
     }
 
     #[inline(always)]
-    fn note_redirected(&self, vni: u32) {
-        self.redirected(vni);
+    fn read_into(&self, offset: usize, to: &mut [u8]) -> bool {
+        // SAFETY: `ctx` is the program's own context. The kernel turns these two reads into
+        // pointers.
+        if unsafe { copy_linear((*self.ctx).data, (*self.ctx).data_end, offset, to) } {
+            return true;
+        }
+        let (len, to) = (to.len() as u32, to.as_mut_ptr().cast());
+        // SAFETY: the destination is `len` writable bytes; the helper checks offset and length.
+        unsafe { bpf_skb_load_bytes(self.ctx.cast(), offset as u32, to, len) == 0 }
     }
+
+    conntrack_hooks!();
 }
 
 impl Packet for Skb {

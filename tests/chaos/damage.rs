@@ -17,7 +17,7 @@ pub struct Damage {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Down {
+pub enum Down {
     /// The data path runs on.
     Agent,
     /// Nothing comes through, but all is there.
@@ -39,28 +39,34 @@ impl Chaos<'_> {
                 self.cluster.kill(host);
                 self.cluster.restart(host)
             }
-            Some(2) if may_go_down => {
-                self.note(&format!("host{host}'s agent is killed"));
-                self.cluster.kill(host);
-                self.damage.down.push((host, Down::Agent));
-                Ok(())
-            }
-            Some(3) if may_go_down => {
-                self.note(&format!("host{host} is dead"));
-                self.cluster.die(host)?;
-                self.damage.down.push((host, Down::Unplugged));
-                Ok(())
-            }
-            Some(4) if may_go_down => {
-                self.note(&format!("host{host} is powered off"));
-                self.cluster.power_off(host)?;
-                self.ledger.powered_off(host)?;
-                self.damage.down.push((host, Down::PoweredOff));
-                Ok(())
-            }
+            Some(2) if may_go_down => self.take_down(host, Down::Agent),
+            Some(3) if may_go_down => self.take_down(host, Down::Unplugged),
+            Some(4) if may_go_down => self.take_down(host, Down::PoweredOff),
             Some(5..) if !self.damage.cut => self.cut(host),
             _ => Ok(()),
         }
+    }
+
+    /// The host stays down until it is mended.
+    pub fn take_down(&mut self, host: usize, down: Down) -> Result<()> {
+        self.note(&format!("host{host} goes down ({down:?})"));
+        match down {
+            Down::Agent => self.cluster.kill(host),
+            Down::Unplugged => self.cluster.die(host)?,
+            Down::PoweredOff => {
+                self.cluster.power_off(host)?;
+                self.ledger.powered_off(host)?;
+                self.check_guards()?;
+            }
+        }
+        self.damage.down.push((host, down));
+        Ok(())
+    }
+
+    /// Powers on a host that is off, without starting its agent.
+    pub fn boot(&mut self, host: usize) -> Result<()> {
+        self.damage.down.retain(|(other, _)| *other != host);
+        self.lab.power_on(host)
     }
 
     /// One host alone, two hosts alone, or one way only.
@@ -97,7 +103,9 @@ impl Chaos<'_> {
     }
 
     pub fn mend_all(&mut self) -> Result<()> {
-        self.heal()?;
+        if self.damage.cut {
+            self.heal()?;
+        }
         while !self.damage.down.is_empty() {
             self.mend(0)?;
         }

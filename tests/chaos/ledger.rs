@@ -68,6 +68,28 @@ impl Ledger {
         sure.map(|(name, _)| name.clone()).collect()
     }
 
+    /// A merge with an earlier state may bring back the networks that it had.
+    pub fn may_come_back(&mut self, networks: &[String]) {
+        for (name, exists) in &mut self.networks {
+            if *exists == Exists::No && networks.contains(name) {
+                *exists = Exists::Doubt;
+            }
+        }
+    }
+
+    /// The hosts that are managers without a doubt.
+    pub fn sure_managers(&self) -> Vec<usize> {
+        let sure = self.managers.iter().filter(|(_, is)| **is == Some(true));
+        sure.map(|(host, _)| *host).collect()
+    }
+
+    /// Records that these hosts are the only managers.
+    pub fn set_managers(&mut self, managers: &[usize]) {
+        for (host, role) in &mut self.managers {
+            *role = Some(managers.contains(host));
+        }
+    }
+
     /// Networks that are there and that nothing is known to use.
     pub fn unused_networks(&self) -> Vec<String> {
         let used: BTreeSet<&str> = self

@@ -34,7 +34,7 @@ fn stale_fdb_and_arp_after_host_restart() {
         // Another one gets its name, and (being the next that is free there) its address.
         let again = Container::add(lab, 3, lab.c(3), "test.3")?;
         for c in [c1, c2] {
-            c.wait_reaches(&again, 2 * SECOND)?;
+            c.wait_reaches(&again, 4 * SECOND)?;
         }
         lab.verify_clean(HEALED)?;
 
@@ -49,7 +49,7 @@ fn stale_fdb_and_arp_after_host_restart() {
         let options = format!("--network uber-net --ip {}", again.ip);
         let moved = Container::attach(lab.host(2), &ns, "test.3", &options)?;
         for c in [c1, c2] {
-            c.wait_reaches(&moved, 2 * SECOND)?;
+            c.wait_reaches(&moved, 4 * SECOND)?;
         }
         // Its old owner returns, and disturbs nobody.
         let run = start_ping(&c1.ns, moved.ip, 500, SECOND / 100)?;

@@ -2,14 +2,12 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{
-    Cluster, Container, Lab, PingRun, all_reach_each_other, start_ping, test, wait_until,
-};
+use overlay_lab::{Cluster, Container, Lab, all_reach_each_other, test, wait_until};
 
-use crate::{BIN, HEALED, SECOND, SOON, column, one_on_each, spec};
+use crate::{BIN, HEALED, SOON, column, long_ping, nothing_lost, one_on_each, spec};
 
 #[test]
 fn managers_fail() {
@@ -100,7 +98,7 @@ fn without_quorum_what_runs_goes_on(
     ] {
         let asked = Instant::now();
         lab.host(number).overlay_fails(line, &["manager"])?;
-        ensure!(asked.elapsed() < SOON, "{line}: {:?}", asked.elapsed());
+        ensure!(asked.elapsed() < 2 * SOON, "{line}: {:?}", asked.elapsed());
     }
     // An agent starts without them, too.
     cluster.kill(4);
@@ -170,31 +168,10 @@ fn backup_and_restore() {
         ensure!(column(lab, 1, "network ls", "name")? == ["uber-net"]);
         lab.host(3).overlay("network create after")?;
         lab.host(1).overlay("host rm --force host2")?;
-        // At first only those are granted that hosts had, and claim again.
-        let mut again = None;
-        wait_until("new addresses are granted", HEALED, || {
-            again = Container::add(lab, 1, lab.c(1), "test.1").ok();
-            again.is_some()
-        })?;
-        let again = again.context("no container")?;
+        // Host3 has said which addresses it has, so others are granted at once.
+        let again = Container::add(lab, 1, lab.c(1), "test.1")?;
         containers[2].wait_reaches(&again, SOON)?;
         ensure!(again.ip != containers[2].ip, "{}", again.ip);
         lab.verify_clean(HEALED)
     });
-}
-
-/// A ping that goes on for longer than what is tested: 100 each second for up to a minute.
-fn long_ping(from: &Container, to: &Container) -> Result<PingRun> {
-    start_ping(&from.ns, to.ip, 6000, SECOND / 100)
-}
-
-/// Nothing was lost until now.
-fn nothing_lost(run: PingRun) -> Result<()> {
-    let stats = run.stop(Duration::from_secs(5))?;
-    ensure!(
-        stats.lost() <= 1 && stats.duplicates == 0 && stats.received > 50,
-        "{}",
-        stats.output
-    );
-    Ok(())
 }

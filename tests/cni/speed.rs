@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use overlay_lab::cni::{Runtime, conf};
 use overlay_lab::{LabSpec, test};
 use serde_json::json;
 
 use super::BIN;
-use super::runtime::{Runtime, conf};
 
 /// Pods that are attached one after the other.
 const ALONE: usize = 10;

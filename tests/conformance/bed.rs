@@ -12,11 +12,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use overlay_lab::{AgentProc, Container, Host, Lab, Ns, PacketSocket, wait_until};
+use anyhow::{Context, Result};
+use overlay_frames::{Ends, Ip, Mac};
+use overlay_lab::{AgentProc, Container, Host, Lab, Ns, PacketSocket, parse_mac, wait_until};
 use serde_json::Value;
 
-use super::frames::{Ends, Ip, Mac, Outer, Sum};
+use super::frames::{Marked, Outer, Sum};
 use super::table::Family;
 
 pub const PEER_MAC: &str = "02:42:0a:00:00:c8";
@@ -178,12 +179,12 @@ impl<'a> Place<'a> {
             vni: bed.vni,
             mtu: usize::try_from(link(ns, "eth0")?["mtu"].as_u64().context("no MTU")?)?,
             host,
-            host_mac: mac_of(&of.ns, "eth0")?,
-            router_mac: mac_of(lab.router(), &port)?,
+            host_mac: of.ns.mac("eth0")?,
+            router_mac: lab.router().mac(&port)?,
             vtep: vtep(bed.family, number, of),
             peer: peer(bed.family),
-            peer_mac: mac(PEER_MAC)?,
-            mac: mac_of(ns, "eth0")?,
+            peer_mac: parse_mac(PEER_MAC)?,
+            mac: ns.mac("eth0")?,
             ip,
         })
     }
@@ -287,18 +288,6 @@ fn link(ns: &Ns, name: &str) -> Result<Value> {
     let text = ns.run(&format!("ip -j link show dev {name}"))?;
     let mut links: Value = serde_json::from_str(&text)?;
     Ok(links[0].take())
-}
-
-fn mac_of(ns: &Ns, name: &str) -> Result<Mac> {
-    let link = link(ns, name)?;
-    mac(link["address"].as_str().context("no address")?)
-}
-
-fn mac(text: &str) -> Result<Mac> {
-    let bytes = text.split(':').map(|byte| u8::from_str_radix(byte, 16));
-    let bytes: Vec<u8> = bytes.collect::<Result<_, _>>()?;
-    ensure!(bytes.len() == 6, "not a MAC address: {text}");
-    Ok(std::array::from_fn(|index| bytes[index]))
 }
 
 /// The link-local address that Linux derives from the MAC (RFC 4291 appendix A).

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use overlay_frames::{Ip, ecn, with_ecn};
 
 use super::bed::{Place, contains};
-use super::frames::{Ip, Outer, ecn};
+use super::frames::{Marked, Outer};
 use super::table::Claim;
 
 /// How often each frame is sent.
@@ -182,7 +183,7 @@ fn describe(frame: &[u8], inner: &[u8]) -> String {
         return format!("arrives with {} bytes more", frame.len() - inner.len());
     }
     let ecn = ecn(frame);
-    if frame == super::frames::with_ecn(inner, ecn) {
+    if frame == with_ecn(inner, ecn) {
         return format!("arrives as {}", ECN[usize::from(ecn)]);
     }
     "arrives changed".to_owned()

@@ -2,8 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use overlay_frames::{BROADCAST, Ip, fix_ipv4_checksum, tagged, with_ecn};
+
 use super::bed::Place;
-use super::frames::{BROADCAST, Ip, Outer, Sum, sum_again, tagged, with_ecn};
+use super::frames::{Marked, Outer, Sum};
 use super::receive::{ECN, Given, Row, inside, outer, outers, row, wire};
 use super::table::{Claim, Family, Section};
 
@@ -217,7 +219,7 @@ fn lengths() -> Vec<Row> {
             let old = u16::from_be_bytes([frame[at], frame[at + 1]]);
             frame[at..at + 2].copy_from_slice(&change(old).to_be_bytes());
             if place.family == Family::V4 {
-                sum_again(&mut frame);
+                fix_ipv4_checksum(&mut frame[14..]);
             }
             vec![frame]
         }

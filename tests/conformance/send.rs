@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use overlay_frames::Ip;
 
 use super::bed::{Place, contains};
-use super::frames::Ip;
+use super::frames::Marked;
 use super::table::{Claim, Family};
 
 const HANG: Duration = Duration::from_secs(30);

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use overlay_frames::{BROADCAST, Ip, tagged, with_ecn};
+
 use super::bed::{Place, VXLAN_PORT};
-use super::frames::{BROADCAST, Ip, tagged, with_ecn};
+use super::frames::Marked;
 use super::receive::ECN;
 use super::send::{OnWire, Row, Seen, row};
 use super::table::{Claim, Family, Section};

@@ -159,10 +159,8 @@ fn device(lab: &Lab, kind: &Kind, mode: Mode, c1: &Container, c2: &Ns) -> Result
         kind.vni, host.ip, kind.port
     ))?;
     ns.run(&format!("ip link add br0 mtu {mtu} type bridge"))?;
-    ns.run(&format!(
-        "ip link add ve mtu {mtu} type veth peer name eth0 address {KERNEL_MAC} mtu {mtu} netns {}",
-        c2.name()
-    ))?;
+    ns.add_veth_with_mtu("ve", c2, "eth0", mtu)?;
+    c2.run(&format!("ip link set eth0 address {KERNEL_MAC}"))?;
     for port in ["vx", "ve"] {
         ns.run(&format!("ip link set {port} master br0 up"))?;
     }

@@ -5,7 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{AgentProc, Debian, Dockerd, Host, Lab, LabSpec, join_args, test, wait_until};
+use overlay_lab::{
+    AgentProc, Debian, Dockerd, Host, Lab, LabSpec, join_args, skip, test, wait_until,
+};
 
 use super::BIN;
 
@@ -104,9 +106,7 @@ pub fn with_dockers_of(
     body: impl FnOnce(&Lab, &mut Bed) -> Result<()>,
 ) {
     if let Err(error) = Dockerd::check_installed() {
-        let ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
-        assert!(!ci, "CI=true forbids to skip: {error}");
-        eprintln!("SKIPPED: {error}");
+        skip(error);
         return;
     }
     let spec = LabSpec {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{AgentProc, Dockerd, LabSpec, test, wait_until};
+use overlay_lab::{AgentProc, Dockerd, Host, LabSpec, test, wait_until};
 use serde_json::{Value, json};
 
 use super::BIN;
@@ -256,8 +256,31 @@ fn what_is_malformed_or_unknown_is_refused_and_harms_nothing() {
             lab.host(1).overlay_json("network ls")? == json!([]),
             "a network was left"
         );
+        unusual_networks_are_as_asked(lab.host(1), &plugin)?;
         Ok(agent)
     });
+}
+
+fn unusual_networks_are_as_asked(host: &Host, plugin: &Plugin) -> Result<()> {
+    host.ns.run("ip route add 10.0.0.0/8 dev eth0 table 52")?;
+    let pool = plugin.good("IpamDriver.RequestPool", json!({}))?;
+    ensure!(pool["Pool"] == "172.16.0.0/24", "{pool}");
+    host.ns.run("ip route flush table 52")?;
+    let encrypted = |value: &str| {
+        let mut ask = network("n1", "blue", &[&pool]);
+        ask["Options"]["com.docker.network.generic"]["encrypted"] = value.into();
+        ask
+    };
+    let create = "NetworkDriver.CreateNetwork";
+    plugin.bad(create, encrypted("ture"), &["true or false"])?;
+    plugin.good(create, encrypted("True"))?;
+    // Another spelling joins the same network.
+    let named = json!({"Options": {"overlay-dp.network": "Blue"}});
+    let same = plugin.good("IpamDriver.RequestPool", named)?;
+    plugin.create("n2", "BLUE", &same)?;
+    let all = host.overlay_json("network ls")?;
+    ensure!(all[0]["encrypted"] == true && all[1].is_null(), "{all}");
+    Ok(())
 }
 
 #[test]

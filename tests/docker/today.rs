@@ -2,7 +2,7 @@
 //! namespace, and makes a container's namespace before it asks for its network.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Dockerd, IMAGE, wait_until};
+use overlay_lab::{Dockerd, IMAGE, NameServer, Outside, Teller, wait_until};
 
 use super::bed::{SOON, args, pings, with_todays_dockers};
 
@@ -44,9 +44,30 @@ fn names_of_all_networks() {
         pings(two, "inside", "on-night")?;
         pings(two, "inside", "on-dark")?;
 
+        let outside = Outside::connect(lab)?;
+        Teller::serve(&outside.ns, 7000, "outside")?;
+        super::bridge::ports_that_docker_chooses(lab, one, &outside)?;
+
+        outside_names_come_from_docker(lab, two)?;
         the_agent_is_away(lab, &mut bed.agents, two)?;
         users_rules_come_first(two)
     });
+}
+
+/// Large answers arrive whole, and queries that the host's resolver ignores hold up no others.
+fn outside_names_come_from_docker(lab: &overlay_lab::Lab, docker: &Dockerd) -> Result<()> {
+    let resolver = NameServer::start(&docker.host().ns, "127.0.0.53")?;
+    docker.run("asking", "--network blue")?;
+    let (ns, _) = docker.adopt(lab, "asking", "blue")?;
+    let dig = |query: &str| ns.run(&format!("dig @127.0.0.11 +short +tries=1 {query}"));
+    let texts = dig("example.test TXT")?.lines().count();
+    ensure!(texts == NameServer::TEXTS, "{texts} records");
+    resolver.leave_unanswered(&ns, "127.0.0.11", 1024)?;
+    for query in ["on-blue", "+tcp on-blue"] {
+        let answer = dig(query)?;
+        ensure!(answer.starts_with("10."), "{query}: {answer}");
+    }
+    Ok(())
 }
 
 /// Docker answers for itself then, and the next agent for the others again.

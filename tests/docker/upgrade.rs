@@ -43,8 +43,10 @@ fn containers_of_the_release_go_on() {
             lab.host(number).install(Path::new(BIN));
             agents.push(lab.start_agent(number, &args(lab, number))?);
             all_by_name(one, two)?;
-            // What Docker asks now is about what it was told before.
             let docker = if number == 1 { &*one } else { &*two };
+            // A restart may change it: a host returns its addresses when its last container stops.
+            ensure!(addresses[number - 1] == ip(docker, &format!("test.{number}"), "uber-net")?);
+            // What Docker asks now is about what it was told before.
             docker.docker(&format!("restart -t 0 test.{number}"))?;
             docker.run("new", "--network uber-net")?;
             docker.run("shared", "--network common")?;
@@ -52,7 +54,6 @@ fn containers_of_the_release_go_on() {
             pings(docker, "new", "first")?;
             docker.docker("rm -f new shared")?;
         }
-        ensure!(addresses[1] == ip(two, "test.2", "uber-net")?);
         one.docker("rm -f test.1")?;
         two.docker("rm -f test.2")?;
         for docker in [&*one, &*two] {

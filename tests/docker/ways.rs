@@ -18,7 +18,7 @@ fn create(docker: &Dockerd, name: &str, options: &str) -> Result<()> {
 }
 
 /// Has a container tell whom it sees, at port 80. Each has a label of its own.
-fn serve(lab: &Lab, docker: &Dockerd, container: &str, label: &str) -> Result<Ns> {
+pub fn serve(lab: &Lab, docker: &Dockerd, container: &str, label: &str) -> Result<Ns> {
     let pid = docker.inspect(container, ".State.Pid")?.parse()?;
     let ns = lab.adopt(label, pid)?;
     Teller::serve(&ns, 80, container)?;
@@ -107,6 +107,7 @@ fn published_ports_and_ways_out() {
         ensure!(shown.contains("8080:80/tcp"), "{shown}");
 
         refusals(one)?;
+        super::bridge::ports_that_docker_chooses(lab, one, &outside)?;
         restarts(lab, bed, &outside)?;
 
         let [one, two] = &bed.dockers;
@@ -131,12 +132,8 @@ fn published_ports_and_ways_out() {
 /// What can't be published is an error of `docker run`, which says what to do.
 fn refusals(docker: &Dockerd) -> Result<()> {
     for (options, words) in [
-        ("-p 80", &["the host's port", "-p 80:80/tcp"][..]),
-        ("--expose 81 -P", &["the host's port"]),
-        ("-p 8000-8001:80", &["8000 to 8001"]),
-        ("-p 8080:81", &["8080/tcp", "'web'"]),
+        ("-p 8080:81", &["8080/tcp", "'web'"][..]),
         ("-p 127.0.0.1:8080:81", &["8080/tcp", "'web'"]),
-        ("-p 8099:80/sctp", &["sctp", "only tcp and udp"]),
         ("-p 192.0.2.7:8099:80", &["192.0.2.7"]),
     ] {
         refused(docker, &format!("--network uber-net {options}"), words)?;
@@ -285,7 +282,12 @@ fn ipv6_leads_out_and_in_too() {
             "{told:?}"
         );
         ensure!(Told::connect(&outside.ns, at(lab.host(2), 8081)).is_err());
-        one.docker("rm -f web")?;
+        // Docker's bridge has no IPv6, so that still leaves through the network.
+        one.run("any", "--network dual -p 80")?;
+        let any = serve(lab, one, "any", "any")?;
+        let told = Told::connect(&any, SocketAddr::from((outside.ip6, 7000)))?;
+        ensure!(told.client == host1, "{told:?}");
+        one.docker("rm -f web any")?;
         two.docker("rm -f shop")?;
         for docker in [one, two] {
             docker.docker("network rm dual")?;

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use overlay_lab::Ns;
+use overlay_lab::strangers::{GOSSIP, GOSSIP_PORT, Identity, client_config};
 use quinn::{Endpoint, EndpointConfig};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
-
-use super::strangers::{GOSSIP, GOSSIP_PORT, Identity, client_config};
 
 /// The first byte of a stream with a request to another host's agent.
 const ASK_PEER: u8 = 2;

@@ -5,7 +5,8 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Lab, LabSpec, Ns, ping, test, wait_until};
+use overlay_frames::{Ends, Ip, UDP, udp, vxlan_payload};
+use overlay_lab::{Lab, LabSpec, Ns, parse_mac, ping, test, wait_until};
 
 use super::wire::Tap;
 use super::{BIN, Secret, at, counted, spec};
@@ -64,7 +65,12 @@ fn only_sealed_frames_are_taken(datapath: &str) {
             ),
         ] {
             let before = secret.counted(1, reason)?;
-            send(from, at(lab.host(1).ip, 4789), &vxlan(vni, inner), 10)?;
+            send(
+                from,
+                at(lab.host(1).ip, 4789),
+                &vxlan_payload(vni, inner),
+                10,
+            )?;
             wait_counted(lab.host(1), reason, before + 10).with_context(|| what.to_owned())?;
         }
 
@@ -152,27 +158,11 @@ fn send(from: &Ns, to: (std::net::IpAddr, u16), payload: &[u8], times: usize) ->
     })
 }
 
-fn vxlan(vni: u32, inner: &[u8]) -> Vec<u8> {
-    let [_, v0, v1, v2] = vni.to_be_bytes();
-    [&[8, 0, 0, 0, v0, v1, v2, 0], inner].concat()
-}
-
 /// A UDP packet from 10.0.0.3 to port 9999 of 10.0.0.2.
 fn frame(dst: &str, src: &str) -> Result<Vec<u8>> {
-    let mac = |text: &str| -> Result<Vec<u8>> {
-        let bytes = text.split(':').map(|byte| u8::from_str_radix(byte, 16));
-        Ok(bytes.collect::<Result<_, _>>()?)
-    };
-    let mut ip = [
-        0x45, 0, 0, 33, 0, 0, 0x40, 0, 64, 17, 0, 0, 10, 0, 0, 3, 10, 0, 0, 2,
-    ];
-    let sum: u32 = ip
-        .chunks(2)
-        .map(|word| u32::from(word[0]) << 8 | u32::from(word[1]))
-        .sum();
-    let sum = !((sum & 0xffff) + (sum >> 16)) as u16;
-    ip[10..12].copy_from_slice(&sum.to_be_bytes());
-    let udp = [0x30, 0x39, 0x27, 0x0f, 0, 13, 0, 0];
-    let parts: [&[u8]; 6] = [&mac(dst)?, &mac(src)?, &[8, 0], &ip, &udp, b"hello"];
-    Ok(parts.concat())
+    let ends = Ends::new(
+        (parse_mac(src)?, [10, 0, 0, 3]),
+        (parse_mac(dst)?, [10, 0, 0, 2]),
+    );
+    Ok(ends.frame(Ip::ATOMIC, UDP, &udp(12345, 9999, b"hello")))
 }

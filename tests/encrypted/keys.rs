@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{test, wait_until};
+use overlay_lab::{SteadyLoad, test, wait_until};
 use serde_json::Value;
 
-use super::load::Load;
 use super::wire::Tap;
 use super::{BIN, Secret, spec, wait_reaches};
 
@@ -15,7 +14,7 @@ fn rotation_loses_nothing() {
     test(BIN, spec(), |lab| {
         let secret = Secret::start(lab, "tcx")?;
         let (c1, c2) = (secret.c(1), secret.c(2));
-        let load = Load::start(&c1.ns, &c2.ns, c2.ip)?;
+        let load = SteadyLoad::start(&c1.ns, &c2.ns, c2.ip)?;
         let mut before = spis(&secret, 1)?;
         for round in 0..5 {
             let rotated = lab.host(round % 2 + 1).overlay("key rotate")?;
@@ -94,7 +93,7 @@ fn a_removed_host_has_no_keys() {
             keys.as_array().is_some_and(|keys| keys.len() == 1),
             "{keys}"
         );
-        let second = secret.agents.remove(1);
+        let mut second = secret.agents.remove(1);
         lab.host(1).overlay("host rm --force host2")?;
         wait_until("its keys are gone", Duration::from_secs(30), || {
             lab.host(1)
@@ -102,7 +101,7 @@ fn a_removed_host_has_no_keys() {
                 .is_ok_and(|keys| keys.as_array().is_some_and(Vec::is_empty))
         })?;
         ensure!(!secret.c(1).reaches(secret.c(2)), "it is still reached");
-        second.kill();
+        second.ended()?;
         Ok(secret.agents)
     });
 }

@@ -13,13 +13,13 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use overlay_lab::strangers::Identity;
 use overlay_lab::{Lab, LabSpec, Load, Ns, checksum_errors, iperf3, least, ping, test, wait_until};
 use serde_json::json;
 
 use super::agreement::ask_agent;
 use super::encap::take_esp;
 use super::linux_frames::nothing_was_refused;
-use super::strangers::Identity;
 use super::{BIN, MTU, Secret, spec};
 
 /// What the other host is to encrypt with: an SPI, a key and a salt. They needn't be secret here.

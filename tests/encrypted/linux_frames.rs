@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use etherparse::{NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
+use etherparse::{IcmpEchoHeader, Icmpv4Type, NetSlice, SlicedPacket, TransportSlice};
 use overlay_common::wire::ip16;
 use overlay_esp::frame::{Ports, open, seal};
 use overlay_esp::sa::{Inbound, Outbound, Sas};
 use overlay_esp::secret::Secret;
+use overlay_frames::{Ends, ICMP, Ip, icmp4, vxlan_payload};
 use overlay_lab::{Lab, LabSpec, Ns, PacketSocket, test};
 
 use super::linux::{GIVEN, be_linux};
@@ -90,8 +91,8 @@ impl Wire {
         sas.outbound.insert(vtep, Arc::new(outbound));
         sas.inbound.insert(inbound.spi(), Arc::new(inbound));
         let mut macs = [0; 12];
-        macs[..6].copy_from_slice(&mac(lab.router(), "to-host1")?);
-        macs[6..].copy_from_slice(&mac(&lab.host(1).ns, "eth0")?);
+        macs[..6].copy_from_slice(&lab.router().mac("to-host1")?);
+        macs[6..].copy_from_slice(&lab.host(1).ns.mac("eth0")?);
         Ok(Wire {
             socket: PacketSocket::open(&lab.host(1).ns, "eth0")?,
             sas,
@@ -102,14 +103,8 @@ impl Wire {
 
     /// Encrypts and sends a container's frame.
     fn send(&self, inner: &[u8]) -> Result<()> {
-        let mut vxlan = vec![8, 0, 0, 0];
-        vxlan.extend((VNI << 8).to_be_bytes());
-        vxlan.extend(inner);
-        let mut frame = Vec::new();
-        PacketBuilder::ethernet2([0; 6], [0; 6])
-            .ipv4(self.ends.0, self.ends.1, 64)
-            .udp(50_000, PORTS.data)
-            .write(&mut frame, &vxlan)?;
+        let vteps = Ends::new(([0; 6], self.ends.0), ([0; 6], self.ends.1));
+        let frame = vteps.udp_frame((50_000, PORTS.data), &vxlan_payload(VNI, inner));
         let mut out = vec![0; 2048];
         let len = seal(&self.sas, PORTS, &frame, &mut out);
         let len = len.map_err(|reason| anyhow::anyhow!("not sealed: {reason:?}"))?;
@@ -143,14 +138,18 @@ impl Wire {
     }
 }
 
+fn to_linux() -> Ends {
+    Ends::new((OURS.1, OURS.2), (LINUX.1, LINUX.2))
+}
+
 /// Pings Linux, and compares the reply byte by byte.
 fn pinged(wire: &Wire, payload: &[u8]) -> Result<()> {
-    let mut inner = Vec::new();
-    PacketBuilder::ethernet2(OURS.1, LINUX.1)
-        .ipv4(OURS.2, LINUX.2, 64)
-        .icmpv4_echo_request(7, payload.len() as u16)
-        .write(&mut inner, payload)?;
-    wire.send(&inner)?;
+    let echo = IcmpEchoHeader {
+        id: 7,
+        seq: payload.len() as u16,
+    };
+    let request = icmp4(Icmpv4Type::EchoRequest(echo), payload);
+    wire.send(&to_linux().frame(Ip::ATOMIC, ICMP, &request))?;
     let answer = wire.receive(1)?;
     let total = usize::from(u16::from_be_bytes([answer[16], answer[17]]));
     ensure!(answer[34] == 0, "no echo reply");
@@ -163,12 +162,7 @@ fn pinged(wire: &Wire, payload: &[u8]) -> Result<()> {
 
 /// Sends UDP datagrams in both directions.
 fn datagrams(wire: &Wire, inbox: &UdpSocket, payload: &[u8]) -> Result<()> {
-    let mut inner = Vec::new();
-    PacketBuilder::ethernet2(OURS.1, LINUX.1)
-        .ipv4(OURS.2, LINUX.2, 64)
-        .udp(7001, 7000)
-        .write(&mut inner, payload)?;
-    wire.send(&inner)?;
+    wire.send(&to_linux().udp_frame((7001, 7000), payload))?;
     let mut got = [0; 2048];
     let (len, from) = inbox.recv_from(&mut got)?;
     ensure!(got[..len] == *payload, "another datagram");
@@ -199,16 +193,4 @@ pub fn nothing_was_refused(linux: &Ns) -> Result<()> {
 /// Parses the hexadecimal digits of an SPI, a key and a salt.
 fn secret(digits: &str) -> Result<Secret> {
     Ok(serde_json::from_value(digits.into())?)
-}
-
-fn mac(ns: &Ns, link: &str) -> Result<[u8; 6]> {
-    let text = ns.run(&format!("ip -o link show dev {link}"))?;
-    let mut words = text.split_whitespace();
-    words.find(|word| *word == "link/ether");
-    let mut bytes = words.next().context("no MAC")?.split(':');
-    let mut mac = [0; 6];
-    for byte in &mut mac {
-        *byte = u8::from_str_radix(bytes.next().context("a short MAC")?, 16)?;
-    }
-    Ok(mac)
 }

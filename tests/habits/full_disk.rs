@@ -14,9 +14,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use overlay_lab::http::get;
 use overlay_lab::{Background, Cluster, Host, LabSpec, test, wait_until};
 
-use crate::http::get;
 use crate::{BIN, SOON, unreachable};
 
 /// How long recovery from a failure may take.
@@ -43,6 +43,7 @@ fn hosts_with_a_full_disk_a_nat_and_a_firewall() {
             unreachable::are_told(lab, &joined)
         })?;
         takes_part_again(lab.host(1))?;
+        unreachable::are_shown_until_repaired(lab)?;
         cluster.check_running()?;
         // This needs the agents to be still running.
         lab.verify_clean(HEALED)

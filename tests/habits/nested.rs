@@ -18,10 +18,7 @@ const MSS: u16 = 1450 - 40;
 
 pub fn get_segments_that_fit(lab: &Lab, c1: &Ns, outside: &Outside) -> Result<()> {
     let inner = lab.add_container("inner")?;
-    inner.run(&format!(
-        "ip link add eth0 type veth peer name inner0 netns {}",
-        c1.name()
-    ))?;
+    inner.add_veth("eth0", c1, "inner0")?;
     inner.run("ip addr add 172.20.0.2/24 dev eth0")?;
     inner.run("ip link set eth0 up")?;
     inner.run("ip route add default via 172.20.0.1")?;

@@ -1,5 +1,5 @@
 //! Clients that use a service in unusual ways: they connect to its task directly from the same
-//! port, or send datagrams that need fragments.
+//! port.
 //!
 //! ```text
 //!   c1 ── host1 ── router ── host2 ── task of 'logs', port 80
@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Container, Host, Lab, Ns, Teller, ask_udp, wait_until};
+use overlay_lab::{Container, Lab, Ns, Teller, ask_udp, wait_until};
 use rustix::net::{AddressFamily, SocketType, bind, connect, socket, sockopt};
 
 use crate::SOON;
@@ -30,8 +30,7 @@ pub fn serve_unusual_clients(lab: &Lab, client: &Ns) -> Result<()> {
     wait_until("the service answers", SOON, || {
         ask_udp(client, (vip, PORT)).is_ok()
     })?;
-    keeps_connections_apart(client, vip, task.ip)?;
-    counts_fragments(host, client, vip, task.ip)
+    keeps_connections_apart(client, vip, task.ip)
 }
 
 /// What a host remembers about a connection to the service must not change a later one to the task
@@ -62,34 +61,5 @@ fn connect_from_one_port(to: SocketAddr) -> Result<()> {
     connect(&socket, &to)?;
     let told = std::io::Read::read(&mut TcpStream::from(socket), &mut [0; 64])?;
     ensure!(told > 0, "nothing is told");
-    Ok(())
-}
-
-/// Only the first fragment has the ports, so all fragments are dropped. They are counted, so that
-/// people can find out why.
-fn counts_fragments(host: &Host, client: &Ns, vip: IpAddr, task: IpAddr) -> Result<()> {
-    let socket = client.within(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
-    let counted = || {
-        let status = host.overlay_json("status")?;
-        let count = status["drops"]["fragment-to-service"].as_u64();
-        count.with_context(|| format!("not counted: {}", status["drops"]))
-    };
-    ensure!(counted()? == 0);
-    for _ in 0..3 {
-        socket.send_to(&[0; 8000], (vip, PORT))?;
-    }
-    // Each datagram makes six fragments, because the network's MTU is 1450.
-    let mut last = 0;
-    wait_until("18 fragments are counted", SOON, || {
-        last = counted().unwrap_or_default();
-        last == 18
-    })
-    .with_context(|| format!("last: {last}"))?;
-    // Fragments to the task's own address can be delivered without knowing the ports.
-    socket.set_read_timeout(Some(SOON))?;
-    socket.send_to(&[0; 8000], (task, PORT))?;
-    let (_, from) = socket.recv_from(&mut [0; 64])?;
-    ensure!(from.ip() == task, "{from}");
-    ensure!(counted()? == 18);
     Ok(())
 }

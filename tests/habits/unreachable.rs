@@ -51,3 +51,19 @@ pub fn are_told(lab: &Lab, agents: &[AgentProc]) -> Result<()> {
     ensure!(told == agents.len(), "told {told} times, also to others");
     Ok(())
 }
+
+/// `verify` and `host ls` name a live host whose data path is silent. Then opens the way to both.
+pub fn are_shown_until_repaired(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    let line = "host4: its agent answers, but its data path does not: allow 4789/udp";
+    wait_until("verify names the host", READY, || {
+        host.differences()
+            .is_ok_and(|found| found.concat().contains(line))
+    })?;
+    let hosts = host.overlay("host ls")?;
+    ensure!(
+        hosts.contains(line) && !hosts.contains("host2: its agent"),
+        "{hosts}"
+    );
+    lab.router().run("nft delete table ip lab").map(drop)
+}

@@ -76,7 +76,13 @@ impl Census {
             keys::<Ip16, VtepEntry>(map(names::VTEPS)?)?,
         );
         things("slots in maps", keys::<SlotKey, Peer>(map(names::SLOTS)?)?);
-        let maps = pinned.iter().filter_map(|pin| MapInfo::from_pin(pin).ok());
+        // A link's pin would be read as a map too, and its id may be that of another test's map.
+        let is_map = |pin: &&PathBuf| {
+            let name = pin.file_name().and_then(|name| name.to_str());
+            name.is_some_and(|name| name.starts_with("OVL_"))
+        };
+        let maps = pinned.iter().filter(is_map);
+        let maps = maps.filter_map(|pin| MapInfo::from_pin(pin).ok());
         let ours: HashSet<u32> = maps.map(|map| map.id()).collect();
         let [programs, maps, links] = loaded(&ours);
         for (what, count) in [

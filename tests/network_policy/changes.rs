@@ -5,6 +5,7 @@ use overlay_lab::{AgentProc, Lab, Teller, wait_until};
 use serde_json::json;
 
 use super::api_server::ApiServer;
+use super::differences::wait_for_difference;
 use super::pods::{Pod, know, only, who};
 use super::{ATTACH, Policies, SOON, app};
 
@@ -44,6 +45,7 @@ pub fn the_api_server_may_be_away(
     all: &[Pod],
 ) -> Result<()> {
     server.go_away(true);
+    wait_for_difference(lab.host(1), "can't ask Kubernetes' API server")?;
     agents.remove(0).kill();
     agents.insert(0, lab.start_agent(1, ATTACH)?);
     for _ in 0..5 {

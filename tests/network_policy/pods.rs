@@ -4,12 +4,12 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use overlay_lab::cni::{Runtime, conf};
 use overlay_lab::{Host, Ns, wait_until};
 use serde_json::{Value, json};
 
 use super::SOON;
 use super::api_server::ApiServer;
-use super::runtime::{Runtime, conf};
 
 /// A connection that takes longer is being dropped.
 const PATIENCE: Duration = Duration::from_millis(200);

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use overlay_lab::skip;
 
-use super::{root, skipped};
+use super::root;
 
 /// Run in a mount namespace of its own, with which all goes that podman mounts. Its arguments: a
 /// directory, a package, a Debian for the base image, and the Containerfile. As the base has no list
@@ -33,11 +34,11 @@ chroot "$(podman image mount overlay-dp)" sh -exc '
 pub fn is_built(deb: &Path) -> Result<()> {
     let found = |program: &&str| overlay_lab::program(program).is_some();
     if !["podman", "runc"].iter().all(found) {
-        skipped("building an image needs podman and runc");
+        skip("building an image needs podman and runc");
         return Ok(());
     }
     let Some(debian) = std::env::var_os("OVERLAY_DP_ENGINES") else {
-        skipped("no Debian for the image: 'cargo xtask build-engines' says how to get one");
+        skip("no Debian for the image: 'cargo xtask build-engines' says how to get one");
         return Ok(());
     };
     let dir = tempfile::tempdir_in("/var/tmp")?;

@@ -6,7 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use overlay_lab::{Background, Container, Host, LabSpec, join_args, program, test, wait_until};
+use overlay_lab::{
+    Background, Container, Host, LabSpec, join_args, program, skip, test, wait_until,
+};
 use rustix::process::Signal;
 
 use super::BIN;
@@ -86,6 +88,7 @@ fn the_agent_needs_no_more_than_the_unit_leaves_it() {
             let c2 = Container::from_json(&added, lab.c(2))?;
             c1.wait_reaches(&c2, SOON)?;
             lab.c(1).run("dig +short +time=2 @10.0.0.1 test.2")?;
+            lab.c(1).run("dig +tcp +short +time=2 @10.0.0.1 test.2")?;
 
             // As `systemctl restart` does it.
             let first = stop_and_start(lab.host(1), first, &only, &args)?;
@@ -189,10 +192,8 @@ fn an_agent_that_is_not_to_come_back_says_so() {
 
 #[test]
 fn the_unit_is_sound() -> Result<()> {
-    let ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     if program("systemd-analyze").is_none() {
-        ensure!(!ci, "no systemd-analyze, and CI=true forbids to skip this");
-        eprintln!("SKIPPED: no systemd-analyze here");
+        skip("needs systemd-analyze");
         return Ok(());
     }
     // With a program that is there, and a manual that is not asked for.

@@ -111,10 +111,10 @@ fn what_fails_again_leaves_its_reason_to_be_read() {
     test(BIN, ONE_HOST, |lab| {
         let host = lab.host(1);
         let taken = host.ns.within(|| Ok(UdpSocket::bind("0.0.0.0:4789")?))?;
-        let (mut manager, agent) = Manager::start(lab, "")?;
+        let (mut manager, agent) = Manager::start(lab, "--data-port 4789")?;
         agent.finish(SOON)?.fails_with(&["4789"])?;
         manager.is_told("STATUS=port 4789/udp is in use")?;
-        let (mut manager, mut agent) = Manager::start(lab, "")?;
+        let (mut manager, mut agent) = Manager::start(lab, "--data-port 4789")?;
         manager.is_told("STATUS=port 4789/udp is in use")?;
         std::thread::sleep(Duration::from_secs(1));
         ensure!(agent.is_running(), "the service manager has its say");

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Background, Debian, Done, Host, Lab, program};
+use overlay_lab::{Background, Debian, Done, Host, Lab, program, skip};
 
 use super::BIN;
 
@@ -31,9 +31,7 @@ pub fn is_installed() -> bool {
     if missing.is_empty() {
         return true;
     }
-    let ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
-    assert!(!ci, "no {missing:?}, and CI=true forbids to skip this");
-    eprintln!("SKIPPED: needs {missing:?}");
+    skip(format!("needs {missing:?}"));
     false
 }
 

@@ -6,11 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use overlay_lab::http::get;
 use overlay_lab::{Background, Lab, Ns, wait_until};
 use serde_json::{Value, json};
 use tungstenite::{Message, WebSocket};
-
-use crate::http::get;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 

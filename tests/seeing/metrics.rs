@@ -6,10 +6,10 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use overlay_lab::http::{get, send};
 use overlay_lab::{Container, Host, Lab, LabSpec, Ns, Overlay, ping, test, wait_until};
 use serde_json::Value;
 
-use crate::http::{ask, get};
 use crate::{BIN, WEB, need};
 
 #[test]
@@ -216,7 +216,7 @@ fn a_taken_port_is_said_before_anything_is_changed(host: &Host) -> Result<()> {
 
 fn refuses_what_is_not_meant(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
-    let status = |request: &str| Ok::<_, anyhow::Error>(ask(&host.ns, WEB, request)?.status);
+    let status = |request: &str| Ok::<_, anyhow::Error>(send(&host.ns, WEB, request)?.status);
     let post = "POST /metrics HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
     ensure!(status(post)? == 405);
     ensure!(get(&host.ns, WEB, "/v1/status")?.status == 404);
@@ -224,7 +224,7 @@ fn refuses_what_is_not_meant(lab: &Lab) -> Result<()> {
     // DNS rebinding: another site's name that leads here.
     let rebound = "GET /api/overview HTTP/1.1\r\nHost: evil.example\r\nConnection: close\r\n\r\n";
     ensure!(status(rebound)? == 421);
-    ensure!(ask(&host.ns, WEB, "nonsense\r\n\r\n")?.status == 400);
+    ensure!(send(&host.ns, WEB, "nonsense\r\n\r\n")?.status == 400);
     for path in ["/", "/api/overview", "/metrics", "/none"] {
         let head = get(&host.ns, WEB, path)?.head;
         ensure!(

@@ -17,6 +17,11 @@ fn a_trace_follows_a_packet_to_its_end() {
         };
         test(BIN, spec, |lab| {
             let overlay = Overlay::start(lab, &format!("--datapath {datapath}"))?;
+            // Its router solicitations would restore the entry that is deleted below.
+            overlay
+                .c(1)
+                .ns
+                .run("sysctl -qw net.ipv6.conf.eth0.accept_ra=0")?;
             it_arrives(lab, datapath)?;
             nobody_has_that_address(lab.host(1))?;
             it_arrives_elsewhere(lab)?;
@@ -92,11 +97,19 @@ fn it_arrives(lab: &Lab, datapath: &str) -> Result<()> {
                 .is_some_and(|last| last == "host1 container test.3"),
         "{local:#}"
     );
-    let text = lab.host(1).overlay("trace test.2 test.1")?;
-    ensure!(
-        text.contains("It arrives.") && text.contains("encapsulated for VTEP 172.31.1.5"),
-        "{text}"
-    );
+    // The underlay counts as checked once the first probe has been answered.
+    let mut text = String::new();
+    wait_until(
+        "the trace has checked everything",
+        Duration::from_secs(10),
+        || {
+            let traced = lab.host(1).overlay("trace test.2 test.1");
+            text = traced.unwrap_or_else(|error| format!("{error:#}"));
+            text.contains("It arrives.")
+        },
+    )
+    .with_context(|| text.clone())?;
+    ensure!(text.contains("encapsulated for VTEP 172.31.1.5"), "{text}");
     Ok(())
 }
 
@@ -126,6 +139,25 @@ fn it_arrives_elsewhere(lab: &Lab) -> Result<()> {
         );
     }
     host.overlay("service rm web")?;
+    let text = host.overlay(&format!("trace test.1 {way_out}"))?;
+    ensure!(
+        text.contains("Not checked:") && !text.contains("It arrives"),
+        "{text}"
+    );
+    host.overlay("network create apart")?;
+    let apart = Container::attach(
+        host,
+        &lab.add_container("apart")?,
+        "apart",
+        "--network apart",
+    )?;
+    let stopped = trace(host, &format!("test.1 {}", apart.ip))?;
+    ensure!(
+        stopped["arrives"] == false && stopped.to_string().contains("don't reach each other"),
+        "{stopped:#}"
+    );
+    apart.detach(host)?;
+    host.overlay("network rm apart")?;
     host.overlay("network create closed --internal")?;
     let shut = lab.add_container("shut")?;
     let shut = Container::attach(host, &shut, "shut", "--network closed")?;
@@ -200,6 +232,8 @@ fn an_interface_is_down(host: &Host, from: &Container, to: &Container) -> Result
     to.ns.run("ip link set eth0 down")?;
     let down = trace(host, "test.1 test.2")?;
     to.ns.run("ip link set eth0 up")?;
+    // The kernel has removed it with the link.
+    to.ns.run("ip route add default via 10.0.0.1")?;
     ensure!(
         down["arrives"] == false
             && places(&down)

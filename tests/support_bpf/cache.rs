@@ -86,7 +86,9 @@ fn more_than_there_is_room_for_is_all_found() {
         all.fdb
             .insert(FdbKey::new(VNI, mac(ip)), FdbEntry::remote(map_v4(vtep)));
     }
-    let Some(mut object) = Object::load_with(&all, 0, &[(names::FDB, 2 * u32::from(MANY))]) else {
+    let Some(mut object) = Object::load_with(&all, 0, |loader| {
+        loader.map_max_entries(names::FDB, 2 * u32::from(MANY));
+    }) else {
         return;
     };
     for hook in PORT {

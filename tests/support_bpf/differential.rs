@@ -1,8 +1,9 @@
 //! The differential test: thousands of damaged frames, each passed to a program and to the native
 //! verdict function, which must agree.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use overlay_common::layout::{FDB_ROUTER, FdbEntry, FdbKey, PORT_ROUTER};
 use overlay_common::policy::{DENY, Rule};
@@ -238,12 +239,13 @@ fn programs_and_native_verdicts_agree_about_policies() {
     agree(tables, Family::V4);
 }
 
-fn agree(mut tables: Memory, family: Family) {
+fn agree(tables: Memory, family: Family) {
     let Some(mut object) = Object::load(&tables) else {
         return;
     };
     // Frames for the crypt workers name it.
     super::cache::stay_on_this_cpu();
+    let refreshed = Cell::new(Instant::now());
     for hook in [
         Hook::PortXdp,
         Hook::PortTc,
@@ -252,8 +254,6 @@ fn agree(mut tables: Memory, family: Family) {
         Hook::AgentTc,
     ] {
         let templates = templates(hook, family);
-        // Flows that one frame makes the programs remember must be found by the next.
-        let tables = RefCell::new(&mut tables);
         let object = RefCell::new(&mut object);
         let seen = RefCell::new(HashMap::<String, u32>::new());
         let mut runner = TestRunner::new(Config {
@@ -275,6 +275,11 @@ fn agree(mut tables: Memory, family: Family) {
                 if let Some(cut) = damage.cut {
                     frame.truncate(14 + cut.index(frame.len() - 14));
                 }
+                // The model's entries don't expire, however slow the machine is.
+                if refreshed.get().elapsed() > Duration::from_secs(10) {
+                    object.borrow_mut().refresh_connections();
+                    refreshed.set(Instant::now());
+                }
                 let beside = Beside::default();
                 let result = object.borrow_mut().run_with(hook, &frame, beside);
                 let Ok(mut outcome) = result else {
@@ -283,10 +288,7 @@ fn agree(mut tables: Memory, family: Family) {
                     prop_assert!(!hook.is_xdp() && frame.len() < 54);
                     return Ok(());
                 };
-                let mut tables = tables.borrow_mut();
                 let expected = model::outcome(hook, &frame, beside, &tables);
-                let noted: Vec<_> = tables.noted.borrow_mut().drain(..).collect();
-                tables.entrances.extend(noted);
                 let class = format!("{:?}{:?}", expected.drops, expected.stats.last());
                 *seen.borrow_mut().entry(class).or_default() += 1;
                 // Old kernels pad short frames that are taken out of IPv6, as an Ethernet card

@@ -330,7 +330,10 @@ fn all_else_on_vni_0_is_dropped() {
             drop(DropReason::MalformedEcho, &malformed);
         }
         drop(DropReason::OuterLength, &good[..good.len() - 1]);
-        let beside = Beside { gso_size: 30 };
+        let beside = Beside {
+            gso_size: 30,
+            ..Beside::default()
+        };
         let outcome = object.run_with(Hook::UplinkTc, &good, beside).unwrap();
         assert_eq!(outcome.drops, [DropReason::MalformedEcho], "a super-packet");
     }

@@ -1,74 +1,120 @@
-//! Full maps. Those that packets can fill are LRU maps: they drop the entry that has been idle
-//! longest, and keep those in use, however many come. Only the agent fills the other maps.
+//! The agent's side of the maps: writes for which there is no room, and maps of an earlier release.
 
-use overlay_common::layout::{EntranceEntry, EntranceKey, FDB_ROUTER, FdbKey, names};
+use std::collections::HashMap;
+use std::path::PathBuf;
+
+use aya::EbpfLoader;
+use aya::maps::{PerCpuArray, PerCpuValues};
+use overlay_api::instance::maps_dir;
+use overlay_bpf::Bpf;
+use overlay_common::counters::DropReason;
+use overlay_common::layout::{CryptFar, names};
+use overlay_common::service::{Peer, RESERVED_SLOTS, SLOTS, SlotKey};
 use overlay_common::wire::map_v4;
+use overlay_core::tables::MapUpdate;
 
-use super::checks::*;
-use super::frames::*;
-use super::object::{Object, UPLINK};
+use super::object::{Pins, object_file};
 use super::world::*;
 
-/// Capacity of the map in this test. The real one has room for 131,072 flows.
-const ROOM: u32 = 1024;
-/// Number of other flows.
-const OTHERS: u32 = 20 * ROOM;
-
-/// Flows from outside that come through another host's router. The programs remember which one.
-#[test]
-fn a_flow_that_is_used_outlives_any_number_of_others() {
-    let mut tables = tables();
-    let network = tables.networks.get_mut(&VNI).unwrap();
-    (network.net4, network.mask4) = ([10, 0, 0, 0], [255, 255, 255, 0]);
-    let router = FdbKey::new(VNI, mac(R));
-    let entry = tables.fdb.get_mut(&router).unwrap();
-    *entry = entry.with(FDB_ROUTER);
-    let from = |outside: [u8; 4], port: u16| {
-        let segment = tcp(port, 80, b"hello");
-        from_r(&eth(
-            mac(A),
-            mac(R),
-            IP,
-            &ipv4(outside, A, 0, TCP, &segment),
-        ))
-    };
-    for hook in UPLINK {
-        let Some(mut object) = Object::load_with(&tables, 0, &[(names::ENTRANCES, ROOM)]) else {
-            return;
-        };
-        let live = ([203, 0, 113, 9], 40_000);
-        object.run(hook, &from(live.0, live.1));
-        for other in 0..OTHERS {
-            let [_, a, b, c] = other.to_be_bytes();
-            object.run(hook, &from([198, a, b, c], 1000));
-            if other % 32 == 0 {
-                object.run(hook, &from(live.0, live.1));
-            }
-        }
-        let kept = object.keys::<EntranceKey, EntranceEntry>(names::ENTRANCES);
-        assert!(
-            kept.len() <= ROOM as usize,
-            "{hook:?}: {} flows",
-            kept.len()
-        );
-        let of = |ip: [u8; 4], port: u16| {
-            let outside = (map_v4(ip), port.to_be_bytes());
-            let inside = (map_v4(A), 80_u16.to_be_bytes());
-            kept.contains(&EntranceKey::new(VNI, inside, outside, TCP))
-        };
-        assert!(
-            of(live.0, live.1),
-            "{hook:?}: the flow in use was forgotten"
-        );
-        // The first of the other flows has been idle for long, and the last has only just come.
-        assert!(
-            !of([198, 0, 0, 0], 1000),
-            "{hook:?}: the oldest is still there"
-        );
-        let [_, a, b, c] = (OTHERS - 1).to_be_bytes();
-        assert!(
-            of([198, a, b, c], 1000),
-            "{hook:?}: the newest was not taken"
-        );
+/// Loads the agent's maps, after an earlier agent has pinned them with these sizes.
+fn take_over(sizes: &[(&str, u32)], earlier: impl FnOnce(&mut aya::Ebpf)) -> Option<(Bpf, Pins)> {
+    let (object, pins) = (object_file()?, Pins::create());
+    let maps: PathBuf = maps_dir(&pins.0);
+    std::fs::create_dir_all(&maps).unwrap();
+    let mut loader = EbpfLoader::new();
+    for (name, size) in sizes {
+        loader.map_max_entries(name, *size);
     }
+    let loader = loader.default_map_pin_directory(&maps);
+    earlier(&mut loader.load(&object).unwrap());
+    let bpf = Bpf::load(&pins.0, false, true, CryptFar::NONE).unwrap();
+    Some((bpf, pins))
+}
+
+#[test]
+fn a_failed_write_is_reported_and_retried_unless_it_is_outdated() {
+    let Some((mut bpf, _pins)) = take_over(&[(names::PORTS, 1)], |_| {}) else {
+        return;
+    };
+    let entry = tables().ports[&PORT_A];
+    bpf.apply(MapUpdate::SetPort(1, entry)).unwrap();
+    for ifindex in [2, 3] {
+        let error = bpf.apply(MapUpdate::SetPort(ifindex, entry)).unwrap_err();
+        assert!(error.to_string().contains(names::PORTS), "{error}");
+    }
+    bpf.retry();
+    assert_eq!(bpf.backlog(), 2);
+    for ifindex in [2, 1] {
+        bpf.apply(MapUpdate::DelPort(ifindex)).unwrap();
+    }
+    assert_eq!(bpf.backlog(), 0);
+    assert!(
+        bpf.map_inspector()
+            .unwrap()
+            .contents()
+            .unwrap()
+            .ports
+            .into_keys()
+            .eq([3])
+    );
+}
+
+#[test]
+fn every_vip_gets_its_reserved_slots_and_the_rest_when_there_is_room() {
+    let Some((mut bpf, _pins)) = take_over(&[(names::SLOTS, SLOTS)], |_| {}) else {
+        return;
+    };
+    let table = |vip: u8| {
+        let key = move |slot| SlotKey::new(VNI, map_v4([10, 0, 1, vip]), slot);
+        let peer = Peer {
+            mac: [vip; 6],
+            ..Peer::default()
+        };
+        (0..SLOTS).map(move |slot| (key(slot), peer))
+    };
+    for (key, peer) in (1..=3).flat_map(table) {
+        bpf.apply(MapUpdate::SetSlot(key, peer)).unwrap();
+    }
+    assert_eq!(bpf.backlog(), 2 * SLOTS as usize);
+    let slots = bpf.map_inspector().unwrap().contents().unwrap().slots;
+    for (key, peer) in (1..=3).flat_map(|vip| table(vip).take(RESERVED_SLOTS as usize)) {
+        assert_eq!(slots.get(&key), Some(&peer));
+    }
+    for (key, _) in (2..=3).flat_map(table) {
+        bpf.apply(MapUpdate::DelSlot(key)).unwrap();
+    }
+    assert_eq!(bpf.backlog(), 0);
+    let slots: HashMap<_, _> = bpf
+        .map_inspector()
+        .unwrap()
+        .contents()
+        .unwrap()
+        .slots
+        .into_iter()
+        .collect();
+    assert_eq!(slots, table(1).collect());
+}
+
+#[test]
+fn counters_and_conntrack_outlive_their_agent() {
+    let sizes = [
+        (names::DROPS, DropReason::ConntrackFull as u32),
+        (names::CT_TCP, 200),
+    ];
+    let cpus = aya::util::nr_cpus().unwrap();
+    let count = |earlier: &mut aya::Ebpf| {
+        let drops = earlier.map_mut(names::DROPS).unwrap();
+        let ones = PerCpuValues::try_from(vec![1_u64; cpus]).unwrap();
+        let mut drops = PerCpuArray::try_from(drops).unwrap();
+        drops.set(DropReason::Policy as u32, ones, 0).unwrap();
+    };
+    let Some((bpf, pins)) = take_over(&sizes, count) else {
+        return;
+    };
+    let drops = bpf.drops().unwrap();
+    assert!(drops.contains(&(DropReason::Policy, cpus as u64)));
+    assert!(drops.contains(&(DropReason::ConntrackQuota, 0)));
+    assert_eq!(bpf.conntrack().unwrap().capacity, 100);
+    // Release 0.2.0 would use a pinned placeholder after a rollback.
+    assert!(!maps_dir(&pins.0).join(names::FLOWS).exists());
 }

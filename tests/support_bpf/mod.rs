@@ -2,15 +2,19 @@
 
 mod cache;
 pub mod checks;
+mod conntrack;
 mod differential;
 mod echo;
 pub mod frames;
 mod full_maps;
+mod ingress;
 mod model;
 pub mod object;
 mod over_ipv6;
 mod policy;
 mod port;
+mod router;
 mod service;
+mod translation;
 mod uplink;
 pub mod world;

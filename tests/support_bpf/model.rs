@@ -2,13 +2,14 @@
 //! functions are the same that the programs use. Everything else is written here once more, from
 //! the formats.
 
+use overlay_common::conntrack::{Scratch, parse};
 use overlay_common::counters::{DropReason, Stat};
+use overlay_common::ingress;
 use overlay_common::outer::{OuterV4, OuterV6};
 use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::verdict::testing::{Memory, Slice};
 use overlay_common::verdict::{
-    Frame, Verdict, Way, from_agent, from_port, from_uplink, leave, neighbour, note_entrance,
-    renew_entrance,
+    Frame, Verdict, Way, from_agent, from_port, from_uplink, leave, neighbour,
 };
 use overlay_common::wire::{Family, be16};
 
@@ -116,8 +117,8 @@ impl Run<'_> {
                 Stat::Encapsulated
             }
             Verdict::Switch { .. } => Stat::Switched,
-            Verdict::Enter { vni, .. } => {
-                renew_entrance(&Slice::new(bytes), self.tables, vni);
+            Verdict::Enter { vni, ifindex, .. } => {
+                enter(bytes, self.tables, vni, ifindex, true)?;
                 Stat::Switched
             }
             Verdict::Leave(_) => panic!("it was decided about"),
@@ -132,6 +133,7 @@ impl Run<'_> {
                 vni,
                 mac,
                 seal,
+                ..
             } => {
                 bytes[..6].copy_from_slice(&mac);
                 return self.carry_out(Verdict::Encap {
@@ -158,11 +160,9 @@ impl Run<'_> {
                 family,
                 router,
                 entered,
+                ifindex,
                 ..
             } => {
-                if entered {
-                    note_entrance(&Slice::new(bytes), self.tables, family);
-                }
                 let outer = family.outer_len();
                 let ethertype = be16(bytes[outer + 12], bytes[outer + 13]);
                 let kept = match (family, ethertype) {
@@ -181,6 +181,9 @@ impl Run<'_> {
                     bytes.resize(least, 0);
                 }
                 bytes.drain(..outer);
+                if entered != 0 {
+                    enter(bytes, self.tables, entered, ifindex, false)?;
+                }
                 match self.hook {
                     Hook::AgentTc if !self.opened => Stat::AgentToPort,
                     _ if router => Stat::Routed,
@@ -264,6 +267,19 @@ impl Run<'_> {
         self.outcome.stats.push(Stat::Punted);
         Ok(())
     }
+}
+
+/// Tracks a frame from a router. There are no tasks here, so no connection gets an alias.
+fn enter(
+    frame: &[u8],
+    tables: &Memory,
+    vni: u32,
+    port: u32,
+    local: bool,
+) -> Result<(), DropReason> {
+    let mut scratch = Scratch::default();
+    parse(&Slice::new(frame), tables, &mut scratch, 0, vni);
+    ingress::track(tables, &mut scratch, port, local).map(|aliased| assert!(!aliased))
 }
 
 /// Whether the frame is marked as decrypted by a crypt worker.

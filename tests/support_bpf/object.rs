@@ -9,9 +9,14 @@ use std::time::{Duration, Instant};
 use aya::maps::{Array, HashMap, MapData, PerCpuArray, RingBuf};
 use aya::programs::{Program, TestRun, TestRunOptions};
 use aya::{Ebpf, EbpfLoader, Pod};
+use overlay_common::conntrack::{Entry, Key, State};
 use overlay_common::counters::{DropReason, Stat};
-use overlay_common::layout::{Config, FdbKey, names};
+use overlay_common::layout::{Config, FdbKey, MARK_ADMITTED, names};
+use overlay_common::sizes;
 use overlay_common::verdict::testing::Memory;
+
+/// The size of the LRU maps with [`Object::load_tracking`].
+pub const LRU_ROOM: u32 = 1024;
 
 /// A program, by where it is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +80,8 @@ pub struct Outcome {
 #[derive(Clone, Copy, Default)]
 pub struct Beside {
     pub gso_size: u32,
+    /// Whether it lacks [`MARK_ADMITTED`].
+    pub unmarked: bool,
 }
 
 /// The cost of loading a program.
@@ -91,64 +98,69 @@ pub struct Object {
     bpf: Ebpf,
     drops: Vec<u64>,
     stats: Vec<u64>,
+    /// Whether counters are only read after a drop. Reading them takes most of a run's time.
+    pub only_counts_drops: bool,
     _pins: Pins,
 }
 
 impl Object {
     /// Loads the object with `tables` in its maps. Returns `None`, and prints why, if that
-    /// isn't possible here. With CI set, this is a failure instead.
+    /// isn't possible here. With `CI=true`, this is a failure instead.
     pub fn load(tables: &Memory) -> Option<Object> {
         Object::load_logging(tables, 0)
     }
 
     /// Like [`Object::load`], with the programs' log lines up to `level` (5 is all).
     pub fn load_logging(tables: &Memory, level: u8) -> Option<Object> {
-        Object::load_with(tables, level, &[])
+        Object::load_with(tables, level, |_| {})
     }
 
-    /// Like [`Object::load_logging`], with other sizes for some maps.
-    pub fn load_with(tables: &Memory, level: u8, sizes: &[(&str, u32)]) -> Option<Object> {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../overlay-ebpf/overlay-ebpf.o");
-        let missing = if !rustix::process::geteuid().is_root() {
-            Some("not root".to_owned())
-        } else if !path.is_file() {
-            Some(format!(
-                "no {}: run `cargo xtask build-ebpf`",
-                path.display()
-            ))
-        } else {
-            None
-        };
-        if let Some(missing) = missing {
-            assert!(std::env::var_os("CI").is_none(), "required here: {missing}");
-            eprintln!("SKIPPED, NOTHING WAS TESTED: {missing}");
-            return None;
-        }
-        overlay_host::bpffs::ensure_mounted(Path::new("/sys/fs/bpf")).unwrap();
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let pins = PathBuf::from(format!(
-            "/sys/fs/bpf/ovl-test-{}-{}",
-            std::process::id(),
-            COUNT.fetch_add(1, Ordering::Relaxed)
-        ));
-        fs::create_dir(&pins).unwrap();
-        let pins = Pins(pins);
+    /// Like [`Object::load`], with room for `capacity` established connections, LRU maps of
+    /// [`LRU_ROOM`], and the maps of release 0.2.0.
+    pub fn load_tracking(tables: &Memory, capacity: &'static u32) -> Option<Object> {
+        Object::load_with(tables, 0, |loader| {
+            loader
+                .override_global(names::CT_CAPACITY, capacity, true)
+                .override_global(names::CT_LEGACY, &1_u8, true)
+                .map_max_entries(names::CT_TCP, sizes::established(*capacity))
+                .map_max_entries(names::CT_SWEEP, sizes::sweep_queue(*capacity));
+            let legacy = [names::FLOWS, names::ENTRANCES, names::BEGUN];
+            for name in [names::CT_TRANSIENT, names::CT_ANSWERED]
+                .iter()
+                .chain(&legacy)
+            {
+                loader.map_max_entries(name, LRU_ROOM);
+            }
+        })
+    }
+
+    /// Like [`Object::load_logging`], with other sizes or constants.
+    pub fn load_with(
+        tables: &Memory,
+        level: u8,
+        configure: impl FnOnce(&mut EbpfLoader<'_>),
+    ) -> Option<Object> {
+        let (object, pins) = (object_file()?, Pins::create());
         let mut loader = EbpfLoader::new();
-        for (name, size) in [(names::FDB, 1024), (names::NEIGHBOURS, 1024)]
-            .iter()
-            .chain(sizes)
-        {
-            loader.map_max_entries(name, *size);
+        for name in [
+            names::FDB,
+            names::NEIGHBOURS,
+            names::CT_TCP,
+            names::CT_SWEEP,
+        ] {
+            loader.map_max_entries(name, 1024);
         }
+        configure(&mut loader);
         let bpf = loader
             .default_map_pin_directory(&pins.0)
             .override_global("AYA_LOG_LEVEL", &level, true)
-            .load(&fs::read(&path).unwrap())
+            .load(&object)
             .unwrap();
         let mut object = Object {
             bpf,
             drops: vec![0; DropReason::COUNT],
             stats: vec![0; Stat::COUNT],
+            only_counts_drops: false,
             _pins: pins,
         };
         object.fill(tables);
@@ -218,17 +230,43 @@ impl Object {
         map.set(0, count + 1, 0).unwrap();
     }
 
-    /// Removes all entries of a map.
-    pub fn forget<K: Pod, V: Pod>(&mut self, name: &str) {
-        for key in self.keys::<K, V>(name) {
-            self.remove_silently::<K, V>(name, &key);
+    /// The number of established connections.
+    pub fn connections(&self) -> i64 {
+        let map = self.bpf.map(names::CT_COUNT).unwrap();
+        Array::try_from(map).unwrap().get(&0, 0).unwrap()
+    }
+
+    /// Makes all conntrack entries older.
+    pub fn age_connections(&mut self, seconds: u32) {
+        for name in [names::CT_TCP, names::CT_ANSWERED, names::CT_TRANSIENT] {
+            self.change_connections(name, |entry| {
+                entry.last_seen = entry.last_seen.wrapping_sub(seconds);
+            });
         }
     }
 
-    /// All keys of a map.
-    pub fn keys<K: Pod, V: Pod>(&mut self, name: &str) -> Vec<K> {
-        let map = self.map::<K, V>(name);
-        map.keys().collect::<Result<_, _>>().unwrap()
+    /// Keeps the conntrack entries from expiring.
+    pub fn refresh_connections(&mut self) {
+        for name in [names::CT_TCP, names::CT_ANSWERED, names::CT_TRANSIENT] {
+            self.change_connections(name, |entry| entry.last_seen = now());
+        }
+    }
+
+    /// Makes the next packet of each unanswered connection establish it.
+    pub fn establish_transient(&mut self) {
+        self.change_connections(names::CT_TRANSIENT, |entry| {
+            entry.state = State::ESTABLISHED;
+            entry.last_seen = entry.last_seen.wrapping_sub(1);
+        });
+    }
+
+    fn change_connections(&mut self, name: &str, change: impl Fn(&mut Entry)) {
+        let mut map = self.map::<Key, Entry>(name);
+        let entries: Vec<_> = map.iter().map(Result::unwrap).collect();
+        for (key, mut entry) in entries {
+            change(&mut entry);
+            map.insert(key, entry, 0).unwrap();
+        }
     }
 
     fn map<K: Pod, V: Pod>(&mut self, name: &str) -> HashMap<&mut MapData, K, V> {
@@ -250,13 +288,17 @@ impl Object {
         frame: &[u8],
         beside: Beside,
     ) -> Result<Outcome, aya::programs::ProgramError> {
-        /// The kernel's `struct __sk_buff`: its size, and the offset of `gso_size`.
+        /// The kernel's `struct __sk_buff`: its size, and the offsets of two fields.
         const SK_BUFF: usize = 192;
+        const MARK: usize = 8;
         const GSO_SIZE: usize = 176;
 
         let mut out = vec![0; frame.len() + 256];
         let mut context = [0; SK_BUFF];
         context[GSO_SIZE..GSO_SIZE + 4].copy_from_slice(&beside.gso_size.to_ne_bytes());
+        if !beside.unmarked {
+            context[MARK..MARK + 4].copy_from_slice(&MARK_ADMITTED.to_ne_bytes());
+        }
         let options = TestRunOptions {
             data_in: Some(frame),
             data_out: Some(&mut out),
@@ -271,12 +313,17 @@ impl Object {
             _ => unreachable!(),
         }?;
         out.truncate(result.data_size_out as usize);
-        Ok(Outcome {
+        let mut outcome = Outcome {
             action: hook.action(result.return_value),
             bytes: out,
-            drops: advance(&self.bpf, names::DROPS, DropReason::ALL, &mut self.drops),
-            stats: advance(&self.bpf, names::STATS, Stat::ALL, &mut self.stats),
-        })
+            drops: Vec::new(),
+            stats: Vec::new(),
+        };
+        if outcome.action == Action::Drop || !self.only_counts_drops {
+            outcome.drops = advance(&self.bpf, names::DROPS, DropReason::ALL, &mut self.drops);
+            outcome.stats = advance(&self.bpf, names::STATS, Stat::ALL, &mut self.stats);
+        }
+        Ok(outcome)
     }
 
     /// What the programs have logged, as records in aya-log's format.
@@ -289,6 +336,11 @@ impl Object {
         }
         records
     }
+}
+
+/// The time in conntrack entries.
+pub fn now() -> u32 {
+    rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec as u32
 }
 
 /// Reads counters, and returns those that have grown since `last`, once for each event.
@@ -305,8 +357,29 @@ fn advance<C: Copy>(bpf: &Ebpf, name: &str, all: &[C], last: &mut [u64]) -> Vec<
     grown
 }
 
+/// The object's bytes. Returns `None`, and prints why, if it can't be loaded here. With `CI=true`, this
+/// is a failure instead.
+pub fn object_file() -> Option<Vec<u8>> {
+    if !overlay_lab::require_root() {
+        return None;
+    }
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../overlay-ebpf/overlay-ebpf.o");
+    Some(fs::read(path).unwrap())
+}
+
 /// The directory with the object's pinned maps. Dropping this removes it.
-struct Pins(PathBuf);
+pub struct Pins(pub PathBuf);
+
+impl Pins {
+    pub fn create() -> Pins {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        overlay_host::bpffs::ensure_mounted(Path::new("/sys/fs/bpf")).unwrap();
+        let (process, count) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let pins = PathBuf::from(format!("/sys/fs/bpf/ovl-test-{process}-{count}"));
+        fs::create_dir(&pins).unwrap();
+        Pins(pins)
+    }
+}
 
 impl Drop for Pins {
     fn drop(&mut self) {

@@ -19,6 +19,7 @@ pub const OF_A: u32 = 78;
 pub const ANY: Rule = Rule {
     ip: [0; 16],
     mask: [0; 16],
+    family: None,
     identity: 0,
     first_port: 0,
     last_port: u16::MAX,
@@ -219,6 +220,69 @@ fn what_hides_its_ports_is_denied_if_anything_like_it_is() {
         is_denied(&mut object, &fragment(0x2001));
         is_denied(&mut object, &options);
     }
+}
+
+#[test]
+fn a_rule_for_one_ip_version_matches_no_other() {
+    let over_v6 = |src| {
+        let packet = ipv6(src, ip6(A), 0, UDP, 64, &udp(1000, 80, b"abc"));
+        eth(mac(A), mac(R), IP6, &packet)
+    };
+    let frames = [
+        (Some(Family::V4), datagram(R, A, (1000, 80))),
+        (Some(Family::V6), over_v6(ip6(R))),
+        (Some(Family::V6), over_v6(map_v4(R))),
+        (None, eth(mac(A), mac(R), 0x88b5, &[0; 46])),
+    ];
+    let Some(mut object) = policed(true, &[]) else {
+        return;
+    };
+    for family in [Some(Family::V4), Some(Family::V6)] {
+        for action in [ALLOW, DENY] {
+            let rule = Rule {
+                family,
+                action,
+                ..ANY
+            };
+            let entry = PolicyEntry::new(action == ALLOW, [rule]);
+            object.insert(names::POLICIES, &[(PORT_A, entry)].into());
+            for (version, frame) in &frames {
+                match (*version == family) == (action == ALLOW) {
+                    true => comes_in(&mut object, frame),
+                    false => is_denied(&mut object, frame),
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn ipv6_fragments_are_filtered_by_the_first_one() {
+    let udp80 = Rule {
+        protocol: UDP,
+        first_port: 80,
+        last_port: 80,
+        ..ANY
+    };
+    let Some(mut object) = policed(true, &[udp80]) else {
+        return;
+    };
+    let fragment = |next: u8, offset: u8, port| {
+        let header = [next, 0, 0, offset << 3 | 1, 0, 0, 0, 7];
+        let payload = [&header[..], &udp(1000, port, &[0; 8])].concat();
+        eth(
+            mac(A),
+            mac(R),
+            IP6,
+            &ipv6(ip6(R), ip6(A), 0, 44, 64, &payload),
+        )
+    };
+    comes_in(&mut object, &fragment(UDP, 0, 80));
+    comes_in(&mut object, &fragment(UDP, 2, 81));
+    is_denied(&mut object, &fragment(UDP, 0, 81));
+    is_denied(&mut object, &fragment(UDP, 1, 80));
+    // Destination options hide what follows them.
+    is_denied(&mut object, &fragment(60, 0, 80));
 }
 
 #[test]

@@ -344,7 +344,10 @@ fn super_packets_count_by_their_segments() {
     let mut object = object!();
     let frame = to(R, &ipv4(A, R, 0, TCP, &tcp(1, 2, &[0; 3000])));
     let mut run = |frame: &[u8], gso_size| {
-        let beside = Beside { gso_size };
+        let beside = Beside {
+            gso_size,
+            ..Beside::default()
+        };
         object.run_with(Hook::PortTc, frame, beside).unwrap()
     };
     // (A super-packet in BPF_PROG_TEST_RUN has no GSO type, so the kernel can't tunnel it.)

@@ -4,25 +4,28 @@
 use std::collections::HashMap;
 
 use etherparse::{TcpHeader, UdpHeader};
+use overlay_common::checksum;
+use overlay_common::conntrack::{self, Entry, FlowKey, Key};
 use overlay_common::counters::Stat;
 use overlay_common::layout::{
-    FDB_BACKEND, FDB_ROUTER, FdbEntry, FdbKey, PORT_BACKEND, PORT_REDIRECTS, PORT_ROUTER, names,
+    FDB_BACKEND, FDB_ROUTER, FDB_UNREACHABLE, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey,
+    PORT_BACKEND, PORT_REDIRECTS, PORT_ROUTER, names,
 };
 use overlay_common::punt::{Kind, Reason};
-use overlay_common::service::{FlowKey, Peer, SLOTS, SlotKey};
+use overlay_common::service::{Peer, RESERVED_SLOTS, SLOTS, SlotKey};
 use overlay_common::verdict::testing::Memory;
-use overlay_common::wire::{Ip16, Mac, map_v4};
+use overlay_common::wire::{Ip16, Mac, be16, map_v4};
 
 use super::checks::*;
 use super::frames::*;
-use super::object::{Action, Hook, Object, PORT, UPLINK};
+use super::object::{Action, Hook, Object, PORT, UPLINK, now};
 use super::world::*;
 
-const VIP: Ip4 = [10, 0, 0, 200];
+pub const VIP: Ip4 = [10, 0, 0, 200];
 
 /// Kinds of packets, all with correct checksums.
 #[derive(Clone, Copy, Debug)]
-enum Packet {
+pub enum Packet {
     Tcp4,
     Udp4,
     /// UDP over IPv4 without a checksum, which is allowed.
@@ -31,7 +34,7 @@ enum Packet {
     Udp6,
 }
 
-const PACKETS: [Packet; 5] = [
+pub const PACKETS: [Packet; 5] = [
     Packet::Tcp4,
     Packet::Udp4,
     Packet::Unsummed4,
@@ -40,7 +43,7 @@ const PACKETS: [Packet; 5] = [
 ];
 
 impl Packet {
-    fn frame(
+    pub fn frame(
         self,
         (src_mac, src): (Mac, Ip4),
         (dst_mac, dst): (Mac, Ip4),
@@ -87,44 +90,139 @@ impl Packet {
     }
 }
 
-fn end(ip: Ip4) -> (Mac, Ip4) {
+pub fn end(ip: Ip4) -> (Mac, Ip4) {
     (mac(ip), ip)
 }
 
-/// The world with a service whose only backend is `backend`.
-fn object(backend: Option<Ip4>) -> Option<Object> {
-    let mut tables: Memory = tables();
-    let mut flag = |ip: Ip4, change: &dyn Fn(FdbEntry) -> FdbEntry| {
-        let key = FdbKey::new(VNI, mac(ip));
-        let entry = tables.fdb.get(&key).copied().unwrap_or(FdbEntry::service());
-        tables.fdb.insert(key, change(entry));
-    };
-    flag(VIP, &|entry| entry);
+/// The world with a service, of which R and B are tasks.
+pub fn service_tables() -> Memory {
+    let mut tables = tables();
+    let key = |ip| FdbKey::new(VNI, mac(ip));
+    tables
+        .fdb
+        .insert(key(VIP), FdbEntry::service().identified(1));
     for ip in [R, B] {
-        flag(ip, &|entry| entry.with(FDB_BACKEND).identified(1));
+        let entry = tables.fdb[&key(ip)].with(FDB_BACKEND).identified(1);
+        tables.fdb.insert(key(ip), entry);
     }
     for (ifindex, port) in &mut tables.ports {
         port.ip6[0] = ip6(if *ifindex == PORT_A { A } else { B });
     }
     tables.ports.get_mut(&PORT_B).unwrap().flags = PORT_BACKEND;
-    let mut object = Object::load(&tables)?;
-    if let Some(backend) = backend {
-        let vips: [(Ip16, Ip16); 2] = [(map_v4(VIP), map_v4(backend)), (ip6(VIP), ip6(backend))];
-        let mut slots = HashMap::new();
-        for (vip, ip) in vips {
-            for slot in 0..SLOTS {
-                let peer = Peer {
-                    ip,
-                    mac: mac(backend),
-                    port: [0; 2],
-                };
-                slots.insert(SlotKey::new(VNI, vip, slot), peer);
-            }
+    tables
+}
+
+/// Distributes the first `count` slots of the VIPs over these backends.
+fn set_slots(object: &mut Object, backends: &[Ip4], count: u32) {
+    let mut slots = HashMap::new();
+    for (slot, backend) in (0..count).zip(backends.iter().cycle()) {
+        for address in [map_v4 as fn(Ip4) -> Ip16, ip6] {
+            let peer = Peer {
+                ip: address(*backend),
+                mac: mac(*backend),
+                port: [0; 2],
+            };
+            slots.insert(SlotKey::new(VNI, address(VIP), slot), peer);
         }
-        object.insert(names::SLOTS, &slots);
     }
+    object.insert(names::SLOTS, &slots);
+}
+
+pub fn set_backends(object: &mut Object, backends: &[Ip4]) {
+    set_slots(object, backends, SLOTS);
+}
+
+/// That world, in which only `backend` gets new connections.
+pub fn object(backend: Option<Ip4>) -> Option<Object> {
+    let mut tables = service_tables();
+    if backend == Some(A) {
+        let entry = FdbEntry::local(PORT_A).with(FDB_BACKEND).identified(1);
+        tables.fdb.insert(FdbKey::new(VNI, mac(A)), entry);
+    }
+    let mut object = Object::load(&tables)?;
+    set_backends(&mut object, backend.as_slice());
     Some(object)
 }
+
+/// The last byte of the backend's address that a frame to the VIP gets.
+fn backend_of(object: &mut Object, frame: &[u8]) -> u8 {
+    let bytes = object.run(Hook::PortTc, frame).bytes;
+    bytes[bytes.len() - frame.len() + 5]
+}
+
+#[test]
+fn a_connection_stays_with_its_backend_and_a_new_one_is_balanced_anew() {
+    let Some(mut object) = object(None) else {
+        return;
+    };
+    let syns = (40_000..40_100).map(|port| Packet::Tcp4.frame(end(A), end(VIP), (port, 80)));
+    // These slots are enough, as in a full map.
+    set_slots(&mut object, &[R, B], RESERVED_SLOTS);
+    let first: Vec<u8> = syns
+        .clone()
+        .map(|syn| backend_of(&mut object, &syn))
+        .collect();
+    for backend in [R, B] {
+        assert!(first.iter().filter(|it| **it == backend[3]).count() > 30);
+    }
+    set_backends(&mut object, &[B]);
+    for (syn, first) in syns.zip(first) {
+        assert_eq!(backend_of(&mut object, &later(syn.clone())), first);
+        assert_eq!(backend_of(&mut object, &syn), B[3]);
+    }
+}
+
+#[test]
+fn a_flow_never_leads_to_a_later_owner_of_its_backends_address() {
+    let Some(mut object) = object(None) else {
+        return;
+    };
+    let far = FdbEntry::remote(map_v4(VTEP_R)).with(FDB_BACKEND);
+    let place = |ip, entry| HashMap::from([(FdbKey::new(VNI, mac(ip)), entry)]);
+    let moved = |ip| {
+        let entry = NeighbourEntry {
+            mac: mac(NOBODY),
+            _zero: [0; 2],
+        };
+        (NeighbourKey::new(VNI, ip), entry)
+    };
+    let changes: [(&str, Change<'_>); 5] = [
+        ("no task", &|it| it.insert(names::FDB, &place(R, far))),
+        ("a task of another service", &|it| {
+            it.insert(names::FDB, &place(R, far.identified(2)))
+        }),
+        ("another MAC", &|it| {
+            it.insert(names::NEIGHBOURS, &[map_v4(R), ip6(R)].map(moved).into())
+        }),
+        ("the VIP of another service", &|it| {
+            it.insert(names::FDB, &place(VIP, FdbEntry::service().identified(2)))
+        }),
+        ("unreachable", &|it| {
+            it.insert(
+                names::FDB,
+                &place(R, far.identified(1).with(FDB_UNREACHABLE)),
+            )
+        }),
+    ];
+    for (port, (what, change)) in (40_000..).zip(changes) {
+        let frames = PACKETS.map(|packet| packet.frame(end(A), end(VIP), (port, 80)));
+        object.fill(&service_tables());
+        set_backends(&mut object, &[R]);
+        for frame in &frames {
+            assert_eq!(backend_of(&mut object, frame), R[3]);
+        }
+        set_backends(&mut object, &[B]);
+        change(&mut object);
+        for (packet, frame) in PACKETS.into_iter().zip(frames) {
+            let waits = what == "unreachable" && matches!(packet, Packet::Tcp4 | Packet::Tcp6);
+            let expected = if waits { R } else { B };
+            let backend = backend_of(&mut object, &later(frame));
+            assert_eq!(backend, expected[3], "{what}: {packet:?}");
+        }
+    }
+}
+
+type Change<'a> = &'a dyn Fn(&mut Object);
 
 #[test]
 fn a_far_backend_gets_it_and_its_answer_comes_from_the_service() {
@@ -143,8 +241,8 @@ fn a_far_backend_gets_it_and_its_answer_comes_from_the_service() {
             );
             let expected = packet.frame(end(A), end(R), (40_001, 80));
             assert_eq!(outcome.bytes[50..], expected, "{what}");
-            let answer = packet.frame(end(R), end(A), (80, 40_001));
-            let translated = packet.frame(end(VIP), end(A), (80, 40_000));
+            let answer = later(packet.frame(end(R), end(A), (80, 40_001)));
+            let translated = later(packet.frame(end(VIP), end(A), (80, 40_000)));
             let outcome = object.run(uplink, &from_r(&answer));
             assert_eq!(
                 outcome.stats,
@@ -153,14 +251,14 @@ fn a_far_backend_gets_it_and_its_answer_comes_from_the_service() {
             );
             assert_eq!(outcome.bytes, translated, "{what}");
             // Packets that the backend sends on its own account keep its address.
-            let other = packet.frame(end(R), end(A), (81, 40_001));
+            let other = later(packet.frame(end(R), end(A), (81, 40_001)));
             assert_eq!(object.run(uplink, &from_r(&other)).bytes, other, "{what}");
             // So do its replies to a direct connection from the client's port. A direct
             // connection from the port next to it looks the same to the backend as the one
             // through the VIP, which therefore ends.
             for (from, ends) in [(40_000, false), (40_001, true)] {
                 object.run(port, &packet.frame(end(A), end(R), (from, 80)));
-                let direct = packet.frame(end(R), end(A), (80, from));
+                let direct = later(packet.frame(end(R), end(A), (80, from)));
                 assert_eq!(object.run(uplink, &from_r(&direct)).bytes, direct, "{what}");
                 let through = object.run(uplink, &from_r(&answer)).bytes;
                 assert_eq!(through == translated, !ends, "{what}");
@@ -201,10 +299,14 @@ fn a_backend_on_the_same_host_and_one_that_asks_itself() {
     }
 }
 
-/// Makes a segment that opens a connection one of an open connection.
-fn later(mut frame: Vec<u8>) -> Vec<u8> {
-    let tcp = if frame[12] == 8 { 34 } else { 54 };
-    frame[tcp + 13] |= 0x10;
+/// Makes a segment that opens a connection one of an open connection. UDP stays as it is.
+pub fn later(mut frame: Vec<u8>) -> Vec<u8> {
+    let (protocol, tcp) = if frame[12] == 8 { (23, 34) } else { (20, 54) };
+    if frame[protocol] == TCP {
+        frame[tcp + 13] |= 0x10;
+        let sum = checksum::update(be16(frame[tcp + 16], frame[tcp + 17]), 0, 0x10);
+        frame[tcp + 16..tcp + 18].copy_from_slice(&sum.to_be_bytes());
+    }
     frame
 }
 
@@ -229,8 +331,7 @@ fn what_the_host_has_redirected_is_answered_by_way_of_the_host() {
         for (port_hook, uplink) in PORT.into_iter().zip(UPLINK) {
             let what = format!("{packet:?} {port_hook:?}");
             let asked = packet.frame((mac(A), B), end(R), (port, 80));
-            let answer = packet.frame(end(R), end(B), (80, port));
-            let answer = if is_tcp { later(answer) } else { answer };
+            let answer = later(packet.frame(end(R), end(B), (80, port)));
             let direct = (Stat::Decapsulated, answer.clone());
             assert_eq!(arrives(&mut object, uplink, &answer), direct, "{what}");
             let outcome = object.run(port_hook, &asked);
@@ -247,7 +348,10 @@ fn what_the_host_has_redirected_is_answered_by_way_of_the_host() {
             let other = packet.frame(end(R), end(B), (80, port + 1000));
             let direct = (Stat::Decapsulated, other.clone());
             assert_eq!(arrives(&mut object, uplink, &other), direct, "{what}");
-            object.forget::<FlowKey, Peer>(names::FLOWS);
+            // The server opens a connection of its own from that port.
+            let syn = packet.frame(end(R), end(B), (80, port));
+            assert_eq!(arrives(&mut object, uplink, &syn).1, syn, "{what}");
+            assert_eq!(arrives(&mut object, uplink, &answer).1, answer, "{what}");
         }
     }
 }
@@ -270,7 +374,15 @@ fn what_the_host_has_redirected_to_a_neighbour_is_answered_by_way_of_the_host() 
         dst: map_v4(NOBODY),
         ports: [0, 80, 0x13, 0x88],
     };
-    object.insert(names::FLOWS, &HashMap::from([(flow, Peer::router(mac(B)))]));
+    let key = Key {
+        port: PORT_C,
+        kind: conntrack::Kind::REPLY,
+        flow,
+    };
+    let mut entry = Entry::default();
+    entry.peer.set_router(&mac(B));
+    entry.last_seen = now();
+    object.insert(names::CT_TRANSIENT, &HashMap::from([(key, entry)]));
     for hook in PORT {
         for (port, to, stat) in [(5000, B, Stat::Routed), (5001, NOBODY, Stat::Switched)] {
             let answer = later(Packet::Tcp4.frame(end(A), end(NOBODY), (80, port)));

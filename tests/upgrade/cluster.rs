@@ -1,19 +1,29 @@
 //! A cluster is upgraded host by host, and is used all the while.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use overlay_core::format::Format;
 use overlay_lab::{
-    Cluster, Container, Host, Lab, LabSpec, Ns, all_reach_each_other, released, test, wait_until,
+    Cluster, Container, Host, Lab, LabSpec, Ns, SteadyLoad, all_reach_each_other, released, test,
+    wait_until,
 };
 
-use super::load::Load;
-use super::offered::offered;
+use super::offered::{offered, recorded};
 use super::{BIN, NOTICED};
 
 /// Managers and workers in turn: host 1 made the cluster.
 const ORDER: [usize; 5] = [4, 2, 1, 5, 3];
+/// The release that knows no labels.
+const FIRST: &str = Format::FIRST.release();
+const LABELLED: &str = "network create shop --label team=red";
+/// What no host of release 0.2.0 may be left for.
+const SINCE_FORMAT_8: [&str; 2] = [
+    "service create ftp --network uber-net --publish 21000-21099:21000-21099",
+    "service update web --publish-add 8443:443",
+];
 
 /// Hosts of both versions agree, tell each other what they have, and carry each other's traffic. Whatever a host
 /// of one of them makes, one of the other can use and remove.
@@ -46,19 +56,34 @@ fn hosts_of_both_versions_are_one_cluster() {
         all_reach_each_other(&containers, NOTICED)?;
         all_reach_each_other(&sealed, NOTICED)?;
         let spare = [lab.add_container("m1")?, lab.add_container("m2")?];
-        let load = Load::start(&containers[1].ns, &containers[4].ns, containers[4].ip)?;
+        let load = SteadyLoad::start(&containers[1].ns, &containers[4].ns, containers[4].ip)?;
 
-        let before = offered(first)?;
-        println!("{} things are offered", before.len());
-        // With the next one, which is still old; the last one has none.
-        let next = ORDER.into_iter().skip(1).chain([1]);
-        for (number, old) in ORDER.into_iter().zip(next) {
+        // `verify` is one of the commands, and must succeed.
+        lab.verify_clean(NOTICED)?;
+        let shown = first.overlay("--version")?;
+        let version = shown.split_whitespace().nth(1).context("no version")?;
+        let mut before = offered(first)?;
+        // This is the record to put into tests/released.
+        let record = format!("{}/interface-{version}.txt", env!("CARGO_TARGET_TMPDIR"));
+        fs::write(record, Vec::from_iter(before.clone()).join("\n") + "\n")?;
+        before.extend(recorded()?);
+
+        for (done, number) in (1..).zip(ORDER) {
+            let old = &ORDER[done..];
             replace(&mut cluster, number, Path::new(BIN))?;
-            both_are_used(lab, &spare, number, old)?;
+            // With the next one, which is still old; the last one has none.
+            both_are_used(lab, &spare, number, *old.first().unwrap_or(&1))?;
             lab.verify_clean(NOTICED)?;
-            // The last one may be about to go back.
-            if released != BIN && number != ORDER[4] {
-                who_holds_back(lab.host(number), old)?;
+            versions_are_shown(lab.host(number), old, version)?;
+            if let (FIRST, Some(old)) = (version, old.first()) {
+                let words = ["upgrade", &format!("host{old}")];
+                lab.host(number).overlay_fails(LABELLED, &words)?;
+            }
+            if let Some(old) = old.first().filter(|_| version != Format::LATEST.release()) {
+                let words = ["0.3.0", "first upgrade", &format!("host{old}")];
+                for line in SINCE_FORMAT_8 {
+                    lab.host(number).overlay_fails(line, &words)?;
+                }
             }
         }
         let mut gone = BTreeSet::new();
@@ -68,14 +93,21 @@ fn hosts_of_both_versions_are_one_cluster() {
             gone.is_empty()
         })
         .with_context(|| format!("{gone:#?}"))?;
-        // For who finds out that the new version is not what was hoped for.
+        // A manager is rolled back, and upgraded again.
+        if version != FIRST {
+            first.overlay(LABELLED)?;
+        }
         for (number, bin) in [(2, released.as_str()), (2, BIN)] {
             replace(&mut cluster, number, Path::new(bin))?;
             both_are_used(lab, &spare, number, 1)?;
             lab.verify_clean(NOTICED)?;
+            if version != FIRST {
+                has_labels(lab.host(number))?;
+            }
         }
-        if released != BIN {
-            who_holds_back(lab.host(2), 0)?;
+        if version == FIRST {
+            versions_are_shown(lab.host(2), &[], version)?;
+            lab.host(2).overlay(LABELLED)?;
             no_way_back(&mut cluster, Path::new(&released))?;
         }
         let report = load.finish()?;
@@ -89,55 +121,43 @@ fn hosts_of_both_versions_are_one_cluster() {
     });
 }
 
-/// A host that was upgraded says which are not, and that what those can't know must wait.
-fn who_holds_back(host: &Host, old: usize) -> Result<()> {
+/// An upgraded host shows that the hosts `old` run `release`, and whether that holds back features.
+fn versions_are_shown(host: &Host, old: &[usize], release: &str) -> Result<()> {
+    let is_outdated = ![Format::LATEST.release(), env!("CARGO_PKG_VERSION")].contains(&release);
+    let is_right = |row: &serde_json::Value| {
+        let is_old = old.iter().any(|n| row["name"] == *format!("host{n}"));
+        let version = if is_old {
+            release
+        } else {
+            env!("CARGO_PKG_VERSION")
+        };
+        row["version"] == version && (row["outdated"] == true) == (is_old && is_outdated)
+    };
     let mut hosts = serde_json::Value::Null;
     wait_until("all hosts have said what they run", NOTICED, || {
         hosts = host.overlay_json("host ls").unwrap_or_default();
-        let all = hosts.as_array();
-        all.is_some_and(|all| all.iter().all(|host| !host["version"].is_null()))
-    })?;
-    let hosts = hosts.as_array().context("no list")?;
-    let outdated = |host: &&serde_json::Value| host["outdated"] == true;
-    for other in hosts {
-        let version = match outdated(&other) {
-            true => "0.1.0",
-            false => env!("CARGO_PKG_VERSION"),
-        };
-        ensure!(other["version"] == version, "{other}");
-    }
-    let outdated: Vec<_> = hosts.iter().filter(outdated).collect();
-    if outdated.is_empty() {
-        host.overlay("network create shop --label team=red")?;
-        let found = host.overlay_json("network ls --label team")?;
-        ensure!(found[0]["labels"]["team"] == "red", "{found}");
-        return Ok(());
-    }
-    let old = format!("host{old}");
-    ensure!(outdated.iter().any(|host| host["name"] == *old));
-    host.overlay_fails("network create shop --label team=red", &["upgrade", &old])
+        let rows = hosts.as_array();
+        rows.is_some_and(|rows| rows.len() == ORDER.len() && rows.iter().all(is_right))
+    })
+    .with_context(|| format!("{hosts:#}"))
+}
+
+fn has_labels(host: &Host) -> Result<()> {
+    let found = host.overlay_json("network ls --label team=red")?;
+    ensure!(found[0]["name"] == "shop", "{found}");
+    Ok(())
 }
 
 /// What the release can't know is on disk: it says so, and leaves all as it is.
 fn no_way_back(cluster: &mut Cluster, released: &Path) -> Result<()> {
     for number in [2, 4] {
-        let state = format!(
-            "/var/lib/overlay-dp/{}/cluster",
-            cluster.host(number).instance
-        );
-        let state = Path::new(&state).join("state.json");
         let Err(refused) = replace(cluster, number, released) else {
             anyhow::bail!("host{number} runs the release");
         };
         let line = format!("{refused:#}");
         ensure!(line.contains("has format 7"), "{line}");
-        let kept = std::fs::read(&state)?;
         replace(cluster, number, Path::new(BIN))?;
-        ensure!(kept.len() > 1000);
-        let found = cluster
-            .host(number)
-            .overlay_json("network ls --label team=red")?;
-        ensure!(found[0]["name"] == "shop", "{found}");
+        has_labels(cluster.host(number))?;
     }
     Ok(())
 }

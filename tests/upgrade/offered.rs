@@ -1,8 +1,7 @@
 //! What people and their scripts use of a version: commands, options, fields of `--json`, metrics.
 
 use std::collections::BTreeSet;
-use std::io::{Read as _, Write as _};
-use std::os::unix::net::UnixStream;
+use std::fs;
 
 use anyhow::{Context, Result};
 use overlay_lab::Host;
@@ -43,6 +42,18 @@ pub fn offered(host: &Host) -> Result<BTreeSet<String>> {
     Ok(all)
 }
 
+/// What [`offered`] has returned for each release, so that none of them has to be built to be compared.
+pub fn recorded() -> Result<BTreeSet<String>> {
+    let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
+    let mut all = BTreeSet::new();
+    for release in fs::read_dir(releases)? {
+        let file = release?.path().join("interface.txt");
+        let text = fs::read_to_string(&file).with_context(|| file.display().to_string())?;
+        all.extend(text.lines().map(str::to_owned));
+    }
+    Ok(all)
+}
+
 /// The commands, their options, and the values that those take, as the completion script has them.
 fn options(script: &str, all: &mut BTreeSet<String>) {
     let (mut command, mut option) = ("", "");
@@ -80,12 +91,7 @@ fn fields(at: &str, value: &Value, all: &mut BTreeSet<String>) {
 
 /// Their names and those of their labels.
 fn metrics(host: &Host, all: &mut BTreeSet<String>) -> Result<()> {
-    let socket = format!("/run/overlay-dp/{}/api.sock", host.instance);
-    let mut stream = UnixStream::connect(&socket).context(socket)?;
-    stream.write_all(b"GET /v1/metrics HTTP/1.0\r\n\r\n")?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
-    let (_, body) = text.split_once("\r\n\r\n").context("no head")?;
+    let body = host.metrics()?;
     for line in body.lines().filter(|line| !line.starts_with('#')) {
         let (name, labels) = line.split_once('{').unwrap_or((line, ""));
         let name = name.split(' ').next().unwrap_or_default();

@@ -40,13 +40,15 @@ struct Tests {
 /// [`Tests::only_on`] for no kernel.
 const ASKED: Option<&str> = Some("");
 
-const TESTS: [Tests; 8] = [
+const TESTS: [Tests; 10] = [
     Tests {
         target: "bpf_programs",
         chosen: &[],
         emulated: &[
             "the_verifier",
             "agree_over_ipv6",
+            "entries_expire",
+            "icmp_errors",
             "agree_about_policies",
             "only_marked",
         ],
@@ -77,9 +79,21 @@ const TESTS: [Tests; 8] = [
         only_on: None,
     },
     Tests {
+        target: "uplinks",
+        chosen: &["--ignored"],
+        emulated: &["--ignored"],
+        only_on: ASKED,
+    },
+    Tests {
         target: "network_policy",
         chosen: &["ipvs", "--ignored"],
         emulated: &["ipvs", "--ignored"],
+        only_on: ASKED,
+    },
+    Tests {
+        target: "egress",
+        chosen: &["forwarding::", "reload::"],
+        emulated: &["forwarding::", "reload::"],
         only_on: ASKED,
     },
     Tests {

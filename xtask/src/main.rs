@@ -23,8 +23,12 @@ use clap::{Args, Parser};
 enum Task {
     /// Compile overlay-ebpf into overlay-ebpf/overlay-ebpf.o when its sources have changed, installing the toolchain if it is missing
     BuildEbpf,
-    /// Compile the released agent, which upgrades are tested from
-    BuildPrevious,
+    /// Compile a released agent, which upgrades are tested from
+    BuildPrevious {
+        /// Which release
+        #[arg(value_enum, default_value_t)]
+        release: previous::Release,
+    },
     /// Unpack today's Docker and podman, which some tests run
     BuildEngines,
     /// Build all, run two hosts with an overlay network on this machine, check it, remove it
@@ -105,7 +109,7 @@ struct TestArgs {
 fn main() -> ExitCode {
     let outcome = match Task::parse() {
         Task::BuildEbpf => ebpf::build().map(|_| ExitCode::SUCCESS),
-        Task::BuildPrevious => previous::build().map(|binary| {
+        Task::BuildPrevious { release } => previous::build(release).map(|binary| {
             if let Some(binary) = binary {
                 println!("export {}={}", previous::VARIABLE, binary.display());
             }

@@ -7,6 +7,9 @@ use anyhow::{Result, bail};
 
 use crate::process::{find_program, is_root, run, step};
 
+/// A link to /dev/null here keeps systemd from starting firewalld.
+const FIREWALLD_MASK: &str = "/etc/systemd/system/firewalld.service";
+
 /// A Debian package, and how to check that it provides what we need.
 #[derive(Clone, Copy)]
 pub struct Package {
@@ -43,10 +46,11 @@ pub const EBPF_LINKER: [Package; 2] = [
 ];
 
 /// Programs that the lab and the demo's checks run.
-pub const LAB: [Package; 7] = [
+pub const LAB: [Package; 8] = [
     package("iproute2", "nstat", "namespaces, links, kernel counters"),
     package("iputils-ping", "ping", "checks round trips and MTU"),
     package("iperf3", "iperf3", "TCP and UDP load"),
+    package("socat", "socat", "connects TUN devices"),
     package(
         "traceroute",
         "traceroute",
@@ -57,12 +61,19 @@ pub const LAB: [Package; 7] = [
     package(
         "nftables",
         "nft",
-        "ways out of networks, and published ports",
+        "network policies, and the firewalls of labs",
     ),
 ];
 
 /// Programs that the tests need in addition to [`LAB`].
-pub const TESTS: [Package; 16] = [
+pub const TESTS: [Package; 19] = [
+    package(
+        "firewalld",
+        "firewalld",
+        "a host's firewall, run only in labs",
+    ),
+    package("dbus-daemon", "dbus-daemon", "the bus of that firewalld"),
+    package("ufw", "ufw", "a host's firewall, enabled only in labs"),
     package("iputils-arping", "/usr/bin/arping", "checks ARP"),
     package("bind9-dnsutils", "dig", "asks for names"),
     package(
@@ -103,12 +114,13 @@ pub const TESTS: [Package; 16] = [
 ];
 
 /// Programs that boot other kernels. The guests also get those of [`LAB`].
-pub const KERNELS: [Package; 4] = [
+pub const KERNELS: [Package; 5] = [
     package(
         "qemu-system-x86",
         "qemu-system-x86_64",
         "boots the kernels that the data path is tested on",
     ),
+    package("wireguard-tools", "wg", "sets up WireGuard there"),
     package("kmod", "depmod", "loads those kernels' modules"),
     package("binutils", "strip", "makes the tests fit into a guest"),
     package(
@@ -205,6 +217,17 @@ pub fn install(packages: &[Package]) -> Result<()> {
     }
     step("installing Debian packages with apt-get:");
     list(packages);
+    if names.contains(&"firewalld") {
+        // The package would start it, and so change this machine's firewall.
+        step(format!(
+            "masking firewalld.service: remove {FIREWALLD_MASK} to undo that"
+        ));
+        let mask = Path::new(FIREWALLD_MASK);
+        std::fs::create_dir_all(mask.parent().unwrap_or(mask))?;
+        if !mask.is_symlink() {
+            std::os::unix::fs::symlink("/dev/null", mask)?;
+        }
+    }
     run(apt_get().arg("update").arg("-qq"))?;
     run(apt_get()
         .args(["install", "-y", "-qq", "--no-install-recommends"])

@@ -38,7 +38,7 @@ pub fn all(strict: bool) -> Result<ExitCode> {
         let installing = scope.spawn(|| if is_root() { install(strict) } else { Ok(None) });
         let previous = lint().and_then(|()| {
             if is_root() {
-                previous::build()
+                previous::build(previous::Release::Last)
             } else {
                 Ok(None)
             }

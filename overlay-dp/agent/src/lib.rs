@@ -1,14 +1,61 @@
-//! The agent of overlay-dp.
+//! The agent of overlay-dp: one event loop, and the components that own this host's state.
 //!
-//! It is one event loop ([`agent`]). It owns the forwarding tables, is the only writer of
-//! the BPF maps ([`bpf`]), and answers the local API. Frames that the BPF programs can't decide go
-//! to a separate thread, the slow path. `overlay-core` makes the decisions, `overlay-cluster` talks
-//! to other hosts, and `overlay-host` sets up interfaces and routes.
+//! ```text
+//!   front ends (API server, Docker plugin)       know only an AgentHandle
+//!   agent                                        the event loop, which routes events
+//!   reconciler, verify                           apply and check the desired state
+//!   ports | underlay | egress | services | policies | dns | encryption
+//!   desired | datapath | addresses
+//!   local                                        the ports and static entries, and their journal
+//! ```
+//!
+//! Dependencies point down only. The loop is the only writer of the forwarding tables and the BPF
+//! maps. It never waits for a disk, a child process, another host or `verify`.
 
-pub mod agent;
-mod api;
-pub mod bpf;
-pub mod docker;
+mod addresses;
+mod agent;
+mod datapath;
+mod desired;
+mod dns;
+mod egress;
+mod encryption;
+mod fdb;
+mod ifnames;
+mod join;
+mod json_file;
+mod local;
+mod multicast;
+mod options;
+pub mod peer;
+mod policies;
+mod ports;
+mod process;
+mod reconciler;
+mod report;
+mod services;
+mod steps;
+mod subnets;
+mod udp_ports;
+mod underlay;
+mod verify;
+
+pub use addresses::{AddressRequest, Addresses, AssignedAddresses, refuse_swarm};
+pub use agent::{AgentHandle, FrontEnds, clean_up_after_dead_agent, run};
+pub use datapath::{
+    Encapsulation, Evidence, ProgramOutcome, TableOutcome, TestRun, TestRunResult,
+    UplinkHookRequest, XdpLoss,
+};
+pub use encryption::KeyBook;
+pub use join::{join_address, join_command};
+pub use json_file::JsonFile;
 #[doc(hidden)]
-pub mod fuzzing;
-pub mod privileges;
+pub use local::fuzzing;
+pub use local::{Bridge, BridgeIps, ContainerPort};
+pub use options::Options;
+pub use ports::{Attach, DockerName, Placement, SwarmTask};
+pub use process::service_manager::{failed as rest_after_failure, status as tell_service_manager};
+pub use process::{Expelled, privileges};
+pub use steps::Steps;
+pub use subnets::Routes;
+pub use udp_ports::UdpPorts;
+pub use underlay::{DataPortTaken, echo};

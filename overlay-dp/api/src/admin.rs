@@ -48,6 +48,9 @@ pub struct HostInfo {
     /// Whether that version is too old for newer features, which wait until all hosts support them.
     #[serde(default)]
     pub outdated: bool,
+    /// Its faults, as far as the host that answers this request knows them.
+    #[serde(default)]
+    pub problems: Vec<String>,
 }
 
 /// A host with its addresses and containers.
@@ -121,6 +124,12 @@ pub struct ClusterInfo {
     /// reason. They count as failed.
     #[serde(default)]
     pub broken: BTreeMap<String, String>,
+    /// The hosts whose cluster state the managers' history doesn't include.
+    #[serde(default)]
+    pub conflicts: Vec<Conflict>,
+    /// What the last restore or recovery on this host has done, since its agent started.
+    #[serde(default)]
+    pub last_recovery: Option<Recovery>,
     /// Version of this host's copy of the cluster state: `epoch.index`.
     pub version: String,
     /// Number of hosts.
@@ -129,6 +138,53 @@ pub struct ClusterInfo {
     pub networks: usize,
     /// The managers.
     pub managers: Vec<HostInfo>,
+}
+
+/// A host whose cluster state the managers' history doesn't include.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conflict {
+    /// The host's name, or its address if the managers don't know it.
+    pub host: String,
+    /// What is wrong, and the remedy.
+    pub problem: String,
+    /// Whether the managers refuse all changes because of it.
+    pub blocks: bool,
+}
+
+/// A request to recover the cluster on this host.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RecoverRequest {
+    /// Without this, nothing is changed, and the answer says what would be.
+    #[serde(default)]
+    pub force: bool,
+    /// Names or ids of hosts whose state is taken in even without the managers' signature.
+    #[serde(default)]
+    pub trust: Vec<String>,
+}
+
+/// What a restore or recovery has done, or would do. Each entry of a list is one line.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Recovery {
+    /// False if the cluster is whole, so that nothing is done.
+    pub needed: bool,
+    /// Whether it was carried out.
+    pub done: bool,
+    /// Whether the cluster gets a new CA, which the other hosts must join.
+    pub new_ca: bool,
+    /// The command with which they do. Only in the answer to the request that has created the CA.
+    pub join_command: Option<String>,
+    /// The names of the managers afterwards.
+    pub managers: Vec<String>,
+    /// The names of the managers that become workers.
+    pub demoted: Vec<String>,
+    /// What only other hosts knew.
+    pub taken_in: Vec<String>,
+    /// What this host had, but the other hosts' later state didn't.
+    pub brought_back: Vec<String>,
+    /// What was dropped or altered, and why.
+    pub dropped: Vec<String>,
+    /// The hosts whose state could not be taken in, and why.
+    pub unheard: Vec<String>,
 }
 
 /// A request to verify this host.

@@ -18,14 +18,24 @@ pub async fn send<B: Serialize>(
     request: request::Builder,
     body: Option<&B>,
 ) -> Result<Response<Incoming>> {
+    let json = body.map(serde_json::to_vec).transpose()?;
+    let request = request.header(header::CONTENT_TYPE, "application/json");
+    send_bytes(stream, request, json.unwrap_or_default().into()).await
+}
+
+/// Same as [`send`], for a body of any type.
+///
+/// # Errors
+/// Same as [`send`].
+pub async fn send_bytes(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: request::Builder,
+    body: Bytes,
+) -> Result<Response<Incoming>> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
-    let json = body.map(serde_json::to_vec).transpose()?;
-    let request = request
-        .header(header::CONTENT_TYPE, "application/json")
-        .body(Full::new(Bytes::from(json.unwrap_or_default())))?;
-    Ok(sender.send_request(request).await?)
+    Ok(sender.send_request(request.body(Full::new(body))?).await?)
 }
 
 /// Reads a response of at most `limit` bytes. `whose` is for the error message, such as `Docker's`.

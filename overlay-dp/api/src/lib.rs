@@ -49,7 +49,7 @@ use serde::{Deserialize, Serialize};
 
 pub use attachments::{Attachment, AttachmentRef};
 pub use instance::Instance;
-pub use publish::{Protocol, Publish};
+pub use publish::{PortCount, Protocol, Publish, split_protocol};
 pub use unavailable::Unavailable;
 pub use vteps::{ChecksumState, DataPath, LatencyInfo, VtepInfo};
 
@@ -173,6 +173,9 @@ pub struct LocalContainer {
     /// Floating addresses that it may have besides its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow_ips: Vec<IpAddr>,
+    /// Prefixes outside the cluster's networks that it may send from, as a router.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow_prefixes: Vec<IpNetwork>,
 }
 
 /// A network namespace, named in one of three ways.
@@ -223,6 +226,9 @@ pub struct ContainerAdd {
     /// Floating addresses that it may have besides its own.
     #[serde(default)]
     pub allow_ips: Vec<IpAddr>,
+    /// Prefixes outside the cluster's networks that it may send from, as a router.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow_prefixes: Vec<IpNetwork>,
     /// The Kubernetes pod that it is of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Pod>,
@@ -363,6 +369,29 @@ pub struct Status {
     /// What became of questions for names since the agent started.
     #[serde(default)]
     pub names: BTreeMap<String, u64>,
+    /// How full the data path's conntrack table is.
+    #[serde(default)]
+    pub conntrack: ConntrackStatus,
+    /// Writes to BPF maps that have failed, and are tried again.
+    #[serde(default)]
+    pub map_backlog: usize,
+    /// The hosts whose cluster state the managers' history doesn't include.
+    #[serde(default)]
+    pub conflicts: Vec<admin::Conflict>,
+    /// What keeps Docker Swarm on this host from working with the cluster, each with its remedy.
+    #[serde(default)]
+    pub swarm_problems: Vec<String>,
+}
+
+/// The established TCP connections that the data path tracks.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct ConntrackStatus {
+    /// How many there are, including expired ones that haven't been reclaimed yet.
+    pub established: u32,
+    /// How many the host has room for.
+    pub capacity: u32,
+    /// How many of one kind a container may have.
+    pub quota: u32,
 }
 
 /// The underlay interface.
@@ -374,6 +403,9 @@ pub struct UplinkStatus {
     pub driver: String,
     /// What is wrong with it, if anything.
     pub problem: Option<String>,
+    /// Whether it has tc ingress filters, which tunnel packets bypass.
+    #[serde(default)]
+    pub has_ingress_filters: bool,
     /// This host's VTEP address.
     pub address: IpAddr,
     /// Its MTU.

@@ -1,37 +1,85 @@
-//! Published ports: `[HOSTIP:]HOSTPORT:PORT[/PROTOCOL]`, as in Docker.
+//! Published ports: `[HOSTIP:]HOSTPORT:PORT[/PROTOCOL]`, as in Docker. Both ports may be ranges.
 
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use anyhow::{Context, Error, Result, bail};
-pub use overlay_core::model::Protocol;
+use anyhow::{Context, Error, Result, bail, ensure};
+use overlay_core::model::ServicePort;
+pub use overlay_core::model::{PortCount, Protocol};
+use overlay_core::policy::PortRange;
 use serde::{Deserialize, Serialize};
 
-/// Forwards a port of the host to a port of a container.
+/// Forwards a port of the host to a port of a container, or a range of ports to another.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Publish {
     /// The host's address; all its addresses if absent.
     #[serde(default)]
     pub host_ip: Option<IpAddr>,
-    /// The host's port.
+    /// The host's first port.
     pub host_port: u16,
-    /// The container's port.
+    /// The container's first port.
     pub port: u16,
     /// TCP or UDP.
     #[serde(default)]
     pub protocol: Protocol,
+    /// The number of consecutive ports, on both sides; one if absent.
+    #[serde(default)]
+    pub count: PortCount,
 }
 
 impl Publish {
-    /// Whether both need the same port at the same address.
-    pub fn conflicts_with(&self, other: &Publish) -> bool {
+    /// The ports without the host's address.
+    pub const fn mapping(&self) -> ServicePort {
+        ServicePort {
+            host_port: self.host_port,
+            port: self.port,
+            protocol: self.protocol,
+            count: self.count,
+        }
+    }
+
+    /// The host's ports.
+    pub const fn host_ports(&self) -> PortRange {
+        self.mapping().host_ports()
+    }
+
+    /// Whether this is more than one port.
+    pub const fn is_range(&self) -> bool {
+        self.count.get() > 1
+    }
+
+    /// Checks what the types don't.
+    ///
+    /// # Errors
+    /// Returns an error if a port is 0, or a range goes beyond 65535.
+    pub fn check(&self) -> Result<()> {
+        let (host_port, port, count) = (self.host_port, self.port, self.count.get());
+        ensure!(
+            self.mapping().is_valid(),
+            "{host_port}:{port} with a count of {count} can't be published: use ports from 1 to 65535"
+        );
+        Ok(())
+    }
+
+    /// The lowest port that both need at the same address.
+    pub fn conflict(&self, other: &Publish) -> Option<u16> {
         let any = |ip: &Option<IpAddr>| ip.filter(|ip| !ip.is_unspecified()).is_none();
-        let same_ip = match (any(&self.host_ip), any(&other.host_ip)) {
-            (false, false) => self.host_ip == other.host_ip,
-            _ => true,
-        };
-        same_ip && (self.host_port, self.protocol) == (other.host_port, other.protocol)
+        let same_ip = any(&self.host_ip) || any(&other.host_ip) || self.host_ip == other.host_ip;
+        let shared = self.mapping().conflict(&other.mapping());
+        shared.filter(|_| same_ip)
+    }
+}
+
+impl From<ServicePort> for Publish {
+    fn from(port: ServicePort) -> Publish {
+        Publish {
+            host_ip: None,
+            host_port: port.host_port,
+            port: port.port,
+            protocol: port.protocol,
+            count: port.count,
+        }
     }
 }
 
@@ -42,13 +90,7 @@ impl fmt::Display for Publish {
             Some(IpAddr::V6(ip)) => write!(f, "[{ip}]:")?,
             None => {}
         }
-        write!(
-            f,
-            "{}:{}/{}",
-            self.host_port,
-            self.port,
-            self.protocol.name()
-        )
+        self.mapping().fmt(f)
     }
 }
 
@@ -59,16 +101,10 @@ impl FromStr for Publish {
         let bad = || {
             format!(
                 "'{text}' is not a published port: use [HOSTIP:]HOSTPORT:PORT[/udp], such as \
-                     8080:80"
+                     8080:80 or 5000-5099:5000-5099"
             )
         };
-        let (ports, protocol) = match text.rsplit_once('/') {
-            None => (text, Protocol::Tcp),
-            Some((ports, "tcp")) => (ports, Protocol::Tcp),
-            Some((ports, "udp")) => (ports, Protocol::Udp),
-            Some((_, other)) => bail!("'{other}' can't be published: only tcp and udp can"),
-        };
-        let number = |text: &str| text.parse().ok().filter(|port: &u16| *port != 0);
+        let (ports, protocol) = split_protocol(text)?;
         let (front, port) = ports.rsplit_once(':').with_context(bad)?;
         let (host_ip, host_port) = match front.rsplit_once(':') {
             None => (None, front),
@@ -80,12 +116,34 @@ impl FromStr for Publish {
                 )
             }
         };
+        let range = |text: &str| text.parse::<PortRange>().ok().with_context(bad);
+        let (host_ports, ports) = (range(host_port)?, range(port)?);
+        let count = PortCount::of(host_ports);
+        ensure!(
+            count == PortCount::of(ports),
+            "'{text}' has a different number of ports on each side: use ranges of the same length, \
+             such as {host_ports}:{host_ports}"
+        );
         Ok(Publish {
             host_ip,
-            host_port: number(host_port).with_context(bad)?,
-            port: number(port).with_context(bad)?,
+            host_port: host_ports.first,
+            port: ports.first,
             protocol,
+            count,
         })
+    }
+}
+
+/// Splits off `/tcp` or `/udp`, in any case. Without either, the protocol is TCP.
+///
+/// # Errors
+/// Returns an error for any other protocol.
+pub fn split_protocol(text: &str) -> Result<(&str, Protocol)> {
+    let (ports, name) = text.rsplit_once('/').unwrap_or((text, "tcp"));
+    match name.to_ascii_lowercase().as_str() {
+        "tcp" => Ok((ports, Protocol::Tcp)),
+        "udp" => Ok((ports, Protocol::Udp)),
+        _ => bail!("'{name}' can't be published: only tcp and udp can"),
     }
 }
 
@@ -95,12 +153,23 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read() {
-        for text in ["8080:80/tcp", "127.0.0.1:53:5353/udp", "[::1]:1:65535/tcp"] {
+        for text in [
+            "8080:80/tcp",
+            "127.0.0.1:53:5353/udp",
+            "[::1]:1:65535/tcp",
+            "1-65535:1-65535/udp",
+            "[::1]:5000-5009:6000-6009/tcp",
+        ] {
             let publish: Publish = text.parse().unwrap();
             assert_eq!(publish.to_string(), text);
         }
-        let short: Publish = "8080:80".parse().unwrap();
-        assert_eq!(short, "8080:80/tcp".parse().unwrap());
+        for text in ["8080:80", "8080:80/TCP", "8080-8080:80"] {
+            assert_eq!(text.parse::<Publish>().unwrap().to_string(), "8080:80/tcp");
+        }
+        for text in ["80-81:80", "80:80-81", "80-82:80-81"] {
+            let error = text.parse::<Publish>().unwrap_err().to_string();
+            assert!(error.contains("the same length"), "{text}: {error}");
+        }
         for bad in [
             "",
             "80",
@@ -113,6 +182,10 @@ mod tests {
             "80:80/sctp",
             "-1:80",
             "1:2:3:4",
+            "81-80:81-80",
+            "0-1:1-2",
+            "80-:80-",
+            "65535-65536:1-2",
         ] {
             let error = bad.parse::<Publish>().unwrap_err().to_string();
             assert!(
@@ -126,13 +199,28 @@ mod tests {
     fn conflicts() {
         let conflict = |a: &str, b: &str| {
             let (a, b): (Publish, Publish) = (a.parse().unwrap(), b.parse().unwrap());
-            assert_eq!(a.conflicts_with(&b), b.conflicts_with(&a));
-            a.conflicts_with(&b)
+            assert_eq!(a.conflict(&b), b.conflict(&a));
+            a.conflict(&b).is_some()
         };
         assert!(conflict("80:1", "80:2"));
         assert!(conflict("10.0.0.1:80:1", "80:2"));
         assert!(conflict("0.0.0.0:80:1", "10.0.0.1:80:2"));
         assert!(!conflict("10.0.0.1:80:1", "10.0.0.2:80:2"));
         assert!(!conflict("80:1/udp", "80:1/tcp"));
+        assert!(conflict("70-80:70-80", "80-90:1-11"));
+        assert!(conflict("70-90:70-90", "10.0.0.1:80:1"));
+        assert!(!conflict("70-79:70-79", "80-90:70-80"));
+    }
+
+    #[test]
+    fn json_without_a_count_is_one_port_and_others_are_checked() {
+        let read = |more: &str| {
+            let json = format!(r#"{{"host_port":65534,"port":80{more}}}"#);
+            let publish: Publish = serde_json::from_str(&json)?;
+            publish.check().map(|()| publish.to_string())
+        };
+        assert_eq!(read("").unwrap(), "65534:80/tcp");
+        assert_eq!(read(r#","count":2"#).unwrap(), "65534-65535:80-81/tcp");
+        assert!(read(r#","count":3"#).is_err() && read(r#","count":0"#).is_err());
     }
 }

@@ -5,17 +5,18 @@
 //! | `GET /v1/services` | | list of [`ServiceDetail`] |
 //! | `POST /v1/services` | [`ServiceSpec`] | [`ServiceInfo`] |
 //! | `GET /v1/services/{name}` | | [`ServiceDetail`] |
+//! | `POST /v1/services/{name}/update` | [`ServiceUpdate`] | [`ServiceInfo`] |
 //! | `DELETE /v1/services/{name}` | | [`ServiceInfo`] |
 
 use std::net::IpAddr;
 
 #[cfg(doc)]
-use overlay_core::cluster_state::ServiceSpec;
+use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
 use overlay_core::health::HealthCheck;
 use overlay_core::model::{EndpointMode, ServicePort, Vni};
 use serde::{Deserialize, Serialize};
 
-use crate::{ContainerInfo, Publish};
+use crate::ContainerInfo;
 
 /// A service.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -44,15 +45,4 @@ pub struct ServiceDetail {
     pub service: ServiceInfo,
     /// Its containers, on all hosts.
     pub tasks: Vec<ContainerInfo>,
-}
-
-impl From<ServicePort> for Publish {
-    fn from(port: ServicePort) -> Publish {
-        Publish {
-            host_ip: None,
-            host_port: port.host_port,
-            port: port.port,
-            protocol: port.protocol,
-        }
-    }
 }

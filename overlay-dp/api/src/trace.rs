@@ -31,7 +31,7 @@ pub struct Trace {
     pub packet: String,
     /// The places it passes, in order.
     pub steps: Vec<Step>,
-    /// Whether it reaches its destination.
+    /// Whether nothing stops it. Steps name what was [not checked](Step::unchecked).
     pub arrives: bool,
 }
 
@@ -50,6 +50,9 @@ pub struct Step {
     pub details: Vec<String>,
     /// What to do if the packet is lost here.
     pub advice: Option<String>,
+    /// What could stop the packet here or later, but was not checked.
+    #[serde(default)]
+    pub unchecked: Vec<String>,
 }
 
 impl Step {
@@ -62,12 +65,19 @@ impl Step {
             good,
             details: Vec::new(),
             advice: None,
+            unchecked: Vec::new(),
         }
     }
 
     /// Adds a line of details.
     pub fn detail(mut self, line: impl Into<String>) -> Step {
         self.details.push(line.into());
+        self
+    }
+
+    /// Names something that was not checked.
+    pub fn unchecked(mut self, what: impl Into<String>) -> Step {
+        self.unchecked.push(what.into());
         self
     }
 

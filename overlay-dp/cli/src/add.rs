@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use anyhow::Result;
 use clap::Args;
 use overlay_api::{ContainerAdd, NetnsSpec, Publish};
-use overlay_core::model::MacAddr;
+use overlay_core::model::{AllowedIp, MacAddr};
 
 use super::args::parse_netns;
 use super::limit::LimitArgs;
@@ -57,16 +57,16 @@ pub struct AddArgs {
     /// the network's names
     #[arg(long, conflicts_with = "pid")]
     resolv_conf: bool,
-    /// Publish a port on this host; repeatable
-    #[arg(long, value_name = "[HOSTIP:]HOSTPORT:PORT[/udp]")]
+    /// Publish a port, or a range such as 5000-5099:5000-5099, on this host; repeatable
+    #[arg(short, long, value_name = "[HOSTIP:]HOSTPORT:PORT[/udp]")]
     publish: Vec<Publish>,
     /// How much it may send
     #[command(flatten)]
     limit: LimitArgs,
-    /// Floating address that it may have besides its own, and take over from other containers
-    /// with this option; repeatable
+    /// Floating address that it may take over from other containers with this option, or a prefix
+    /// outside the cluster's networks for which it is a router; repeatable
     #[arg(long = "allow-ip", value_name = "IP")]
-    allow_ips: Vec<IpAddr>,
+    allow_ips: Vec<AllowedIp>,
 }
 
 impl AddArgs {
@@ -77,6 +77,7 @@ impl AddArgs {
             (None, Some(pid)) => NetnsSpec::Pid(pid),
             (None, None) => unreachable!("the command line asks for one of them"),
         };
+        let (allow_ips, allow_prefixes) = AllowedIp::split(&self.allow_ips);
         Ok(ContainerAdd {
             name: self.name,
             network: self.network,
@@ -90,7 +91,8 @@ impl AddArgs {
             attachment: None,
             publish: self.publish,
             limit: self.limit.limit(),
-            allow_ips: self.allow_ips,
+            allow_ips,
+            allow_prefixes,
             pod: None,
         })
     }

@@ -8,13 +8,15 @@ use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use hyper::Method;
 use overlay_api::admin::{
-    ClusterInfo, Finding, HostDetail, HostInfo, HostRemove, Role, TokenRequest, VerifyRequest,
+    ClusterInfo, Finding, HostDetail, HostInfo, HostRemove, RecoverRequest, Recovery, Role,
+    TokenRequest, VerifyRequest,
 };
 use overlay_api::client::{agent_runs, call, fetch};
 use overlay_api::{Instance, TokenInfo};
 use tempfile::NamedTempFile;
 
 use super::batch::Batch;
+use super::listing::Listing;
 use super::{lines, path_part, print, render};
 
 /// `host`
@@ -24,7 +26,7 @@ pub enum HostCommand {
     #[command(after_help = "Examples:
   overlay-dp host ls
   overlay-dp host ls --json | jq -r '.[] | select(.manager) | .name'")]
-    Ls,
+    Ls(Listing),
     /// Show details of hosts
     #[command(after_help = "Examples:
   overlay-dp host inspect host2
@@ -124,9 +126,9 @@ Example:
     /// Restore a backup: the next 'attach' on this host starts the cluster from it, as its only
     /// manager
     #[command(
-        after_help = "Use this when a majority of the managers is lost for good. The agent must not be running on \
-    this host. The other hosts find this one by themselves and become its workers; hosts that joined after the \
-    backup was taken have to join again. Promote other managers afterwards.
+        after_help = "Use this when all managers are lost. The agent must not be running on this host. When it \
+    starts, it merges the backup with what the other hosts know, and 'cluster status' lists the result. They become \
+    its workers by themselves. Promote other managers afterwards.
 
 Example:
   overlay-dp detach --force && overlay-dp cluster restore /root/overlay-dp.backup && overlay-dp attach"
@@ -135,15 +137,33 @@ Example:
         /// Backup file
         file: PathBuf,
     },
+    /// Make the cluster whole after managers were lost or put back to a snapshot
+    #[command(
+        after_help = "Run this on a manager, with its agent running. It takes in what the hosts that answer know, \
+    and demotes the managers that don't answer. Containers keep running. If no manager and no backup is left, run it \
+    on a worker: the cluster then gets a new CA, and the other hosts have to join it.
+
+Examples:
+  overlay-dp cluster recover            # prints what it would do
+  overlay-dp cluster recover --force"
+    )]
+    Recover {
+        /// Carry it out
+        #[arg(long)]
+        force: bool,
+        /// Take in this host's state even though no manager has signed it, as after an upgrade from 0.2.0
+        #[arg(long, value_name = "HOST")]
+        trust: Vec<String>,
+    },
 }
 
 pub(super) async fn host(instance: &Instance, json: bool, command: HostCommand) -> Result<()> {
     let none = None::<&()>;
     let path = |host: &str| format!("/v1/hosts/{}", path_part(host));
     match command {
-        HostCommand::Ls => {
+        HostCommand::Ls(listing) => {
             let hosts: Vec<HostInfo> = call(instance, Method::GET, "/v1/hosts", none).await?;
-            print(json, &hosts, || render::admin::hosts(&hosts))
+            listing.print(json, &hosts, |it| it.name.clone(), render::admin::hosts)
         }
         HostCommand::Inspect { hosts } => {
             let ask = async |host: &String| call(instance, Method::GET, &path(host), none).await;
@@ -212,6 +232,11 @@ pub(super) async fn cluster(
             })
         }
         ClusterCommand::Restore { file } => restore(instance, json, &file).await,
+        ClusterCommand::Recover { force, trust } => {
+            let ask = Some(&RecoverRequest { force, trust });
+            let done: Recovery = call(instance, Method::POST, "/v1/cluster/recover", ask).await?;
+            print(json, &done, || render::recovery::result(&done))
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use overlay_core::model::{MacAddr, Multicast, Vni};
 use super::admin::{ClusterCommand, HostCommand, TokenCommand};
 use super::attach::{AttachArgs, DetachArgs};
 use super::key::KeyCommand;
+use super::listing::Listing;
 use super::mdb::MdbCommand;
 use super::service::ServiceCommand;
 
@@ -82,7 +83,7 @@ pub enum Command {
     #[command(subcommand)]
     Datapath(super::datapath::DatapathCommand),
     /// Manage the cluster's hosts
-    #[command(subcommand)]
+    #[command(subcommand, visible_alias = "node")]
     Host(HostCommand),
     /// Manage the keys of encrypted networks
     #[command(subcommand)]
@@ -90,7 +91,7 @@ pub enum Command {
     /// Manage join tokens
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Show the managers' quorum, back up and restore the cluster
+    /// Show the managers' quorum; back up, restore and recover the cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Check the BPF maps and the kernel against the cluster state, and print every difference
@@ -111,6 +112,10 @@ pub enum Command {
   overlay-dp status
   overlay-dp status --json | jq .drops")]
     Status,
+    /// Show the versions of this program and of the running agent
+    #[command(after_help = "Example:
+  overlay-dp version")]
+    Version,
     /// Print a shell completion script
     Completion(super::docs::CompletionArgs),
     /// Write the manual pages
@@ -135,7 +140,7 @@ pub enum NetworkCommand {
     Create {
         /// Name of the network
         name: String,
-        /// Subnet, IPv4 or IPv6; repeat it for both [default: the next free /24 of 10.0.0.0/8]
+        /// Subnet, IPv4 or IPv6; repeat it for both [default: the next free private /24]
         #[arg(long = "subnet", value_name = "CIDR")]
         subnets: Vec<IpNetwork>,
         /// Gateway of each subnet [default: its first address]
@@ -156,6 +161,9 @@ pub enum NetworkCommand {
         /// Encrypt traffic between hosts (ESP, AES-256-GCM)
         #[arg(long)]
         encrypted: bool,
+        /// Docker's spelling of --encrypted: -o encrypted
+        #[arg(short = 'o', long = "opt", value_name = "encrypted[=BOOL]", value_parser = parse_option)]
+        encrypted_options: Vec<bool>,
         /// How to handle broadcast and multicast: 'snoop' sends multicast to group members only,
         /// 'flood' sends both to every container, 'off' drops both; ARP and neighbour discovery
         /// always work [default: snoop, or off for subnets with more than 4096 addresses]
@@ -174,6 +182,9 @@ pub enum NetworkCommand {
         /// Only networks with this label, with any value if none is given; repeatable
         #[arg(long = "label", value_name = "NAME[=VALUE]")]
         labels: Vec<String>,
+        /// How to print the list
+        #[command(flatten)]
+        listing: Listing,
     },
     /// Show details of networks
     #[command(after_help = "Examples:
@@ -245,6 +256,9 @@ pub enum ContainerCommand {
         /// Only those on this host
         #[arg(long)]
         local: bool,
+        /// How to print the list
+        #[command(flatten)]
+        listing: Listing,
     },
 }
 
@@ -262,6 +276,9 @@ pub enum FdbCommand {
         /// Only entries of this network
         #[arg(long)]
         network: Option<String>,
+        /// How to print the list
+        #[command(flatten)]
+        listing: Listing,
     },
     /// Add a MAC behind a VTEP outside the cluster, such as a Linux vxlan device
     #[command(
@@ -318,7 +335,7 @@ Examples:
   overlay-dp vtep ls
   overlay-dp vtep ls --json | jq '.[] | {address, path_mtu}'"
     )]
-    Ls,
+    Ls(Listing),
 }
 
 /// The namespace that `--netns` names: what has a slash is a path, made absolute here, because
@@ -335,6 +352,17 @@ pub fn parse_netns(text: &str) -> anyhow::Result<overlay_api::NetnsSpec> {
 
 fn parse_multicast(text: &str) -> Result<Multicast, String> {
     Multicast::named(text).ok_or_else(|| "expected snoop, flood or off".to_owned())
+}
+
+/// Parses the only driver option of Docker's that applies here. Returns whether to encrypt.
+fn parse_option(text: &str) -> Result<bool, String> {
+    match text {
+        "encrypted" | "encrypted=" | "encrypted=true" | "encrypted=1" => Ok(true),
+        "encrypted=false" | "encrypted=0" => Ok(false),
+        _ => Err(
+            "expected encrypted[=true|false]: other settings have options of their own".to_owned(),
+        ),
+    }
 }
 
 /// As Docker's: without a value it is empty.
@@ -396,14 +424,55 @@ mod tests {
     }
 
     #[test]
-    fn join_needs_a_token_and_a_container_needs_one_namespace() {
+    fn dockers_spellings_are_understood() {
+        let parse = |line: &str| {
+            let words = ["overlay-dp"].into_iter().chain(line.split(' '));
+            format!("{:?}", Cli::try_parse_from(words).unwrap())
+        };
+        for (dockers, ours) in [
+            ("node ls", "host ls"),
+            (
+                "run --name a --network n -p 1:2/TCP -- sh",
+                "run --name a --network n --publish 1:2 -- sh",
+            ),
+            (
+                "container add a --network n --pid 1 -p 1:2",
+                "container add a --network n --pid 1 --publish 1:2",
+            ),
+            (
+                "service create a --network n -p 1:2",
+                "service create a --network n --publish 1:2",
+            ),
+            (
+                "service update a --health-timeout 1m",
+                "service update a --health-timeout 60",
+            ),
+        ] {
+            assert_eq!(parse(dockers), parse(ours));
+        }
+        let mut listed = 0;
+        leaves(&mut Cli::command(), "", &mut |name, command| {
+            if command.get_name_and_visible_aliases().contains(&"ls") {
+                assert!(parse(&format!("{} -q", name.trim())).contains("quiet: true"));
+                listed += 1;
+            }
+        });
+        assert!(listed >= 9, "{listed}");
+    }
+
+    #[test]
+    fn options_that_are_missing_or_contradict_each_other_are_refused() {
         for bad in [
-            "overlay-dp attach --iface eth0 --join 10.0.0.1",
             "overlay-dp container add a --network n",
             "overlay-dp container add a --network n --netns c1 --pid 1",
             "overlay-dp container add --network n --netns c1",
             "overlay-dp container add a --network n --pid 1 --resolv-conf",
             "overlay-dp network create n --vni 0",
+            "overlay-dp network create n -o encrypt",
+            "overlay-dp service create s --network n --health-retries 1",
+            "overlay-dp service update s",
+            "overlay-dp service update s --no-healthcheck --check tcp:80",
+            "overlay-dp service update s --no-healthcheck --health-retries 1",
             "overlay-dp network create n --multicast some",
             "overlay-dp attach --iface eth0 --data-port 0",
         ] {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use overlay_api::datapath::{Datapath, OnExit};
+use overlay_core::model::Name;
 use overlay_core::slowpath::FloodLimit;
 
 use super::docker::DockerArgs;
@@ -25,6 +26,7 @@ Examples:
   overlay-dp attach --join 172.31.1.5 --token OVTKN-1-…
   overlay-dp attach                                    # later: resume membership
   overlay-dp attach --iface eth1                       # the other hosts are not behind the default route
+  overlay-dp attach --advertise-addr 198.51.100.1      # a cloud server's public address
   overlay-dp attach --on-exit keep                     # under systemd: restarts don't stop traffic"
 )]
 pub struct AttachArgs {
@@ -32,8 +34,9 @@ pub struct AttachArgs {
     /// interface with the route to --join, or with the default route]
     #[arg(long, value_name = "NAME")]
     pub iface: Option<String>,
-    /// Manager of the cluster to join: ADDRESS or ADDRESS:PORT
-    #[arg(long, value_name = "ADDRESS", requires = "token")]
+    /// Manager of the cluster to join: its address or DNS name, with or without :PORT; a member needs
+    /// no token, and finds managers that have moved by this
+    #[arg(long, value_name = "ADDRESS")]
     pub join: Option<String>,
     /// Kubernetes Secret that says where to join, in the agent's pod's namespace: while it is empty,
     /// the first host creates the cluster and fills it in
@@ -53,12 +56,14 @@ pub struct AttachArgs {
     /// Upper limit of the containers' MTU [default: the uplink's minus 50, or 70 over IPv6]
     #[arg(long, value_name = "BYTES")]
     pub mtu: Option<u32>,
-    /// VTEP address, IPv4 or IPv6, if the uplink has several
+    /// VTEP address, IPv4 or IPv6: one of any interface, or the public address of a 1:1 NAT [default:
+    /// the previous one; else a stable one of the uplink]
     #[arg(long, value_name = "IP")]
     pub advertise_addr: Option<IpAddr>,
-    /// UDP port for VXLAN; the same on all hosts
-    #[arg(long, default_value_t = 4789, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
-    pub data_port: u16,
+    /// UDP port for VXLAN; the same on all hosts [default: the cluster's; for a new one 4789, or
+    /// 4790 beside Docker Swarm]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub data_port: Option<u16>,
     /// UDP port for ESP, for encrypted networks; the same on all hosts
     #[arg(long, default_value_t = 4500, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub esp_port: u16,
@@ -77,12 +82,13 @@ pub struct AttachArgs {
     /// UDP port for joining, and between managers
     #[arg(long, default_value_t = 2377, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub control_port: u16,
-    /// UDP port for gossip
-    #[arg(long, default_value_t = 7946, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
-    pub gossip_port: u16,
+    /// UDP port for gossip [default: as at the last start; at first 7946, or 7947 beside Docker
+    /// Swarm]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub gossip_port: Option<u16>,
     /// Name of this host in the cluster [default: its hostname]
     #[arg(long, value_name = "NAME")]
-    pub host_name: Option<String>,
+    pub host_name: Option<Name>,
     /// Networks that this host itself reaches, also while it has no container there; repeat it, or
     /// separate them by commas
     #[arg(long, value_name = "NETWORK", value_delimiter = ',')]
@@ -137,17 +143,18 @@ pub struct DetachArgs {
     pub force: bool,
 }
 
-/// The hostname, or `host` if the cluster doesn't allow the hostname as a name.
-pub fn default_host_name() -> String {
-    let name = rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .into_owned();
-    if overlay_core::model::check_name(&name).is_ok() {
+/// The hostname. If that is not a valid name, derives one from it, and says so on standard error.
+pub fn default_host_name() -> Name {
+    let system = rustix::system::uname();
+    let text = system.nodename().to_string_lossy();
+    text.parse().unwrap_or_else(|_| {
+        let name = Name::derived_from(system.nodename().to_bytes());
+        eprintln!(
+            "warning: the hostname {text:?} is not a valid name, so this host is called '{name}': \
+             --host-name sets another"
+        );
         name
-    } else {
-        "host".to_owned()
-    }
+    })
 }
 
 /// `90s`, `30m`, `12h`.

@@ -47,9 +47,17 @@ impl<T: Serialize> Batch<T> {
     ///
     /// # Errors
     /// Returns the last error, for the caller to print.
-    pub fn print(mut self, json: bool, text: impl FnOnce(&[T]) -> String) -> Result<()> {
-        if json || !self.done.is_empty() {
-            print(json, &self.done, || text(&self.done))?;
+    pub fn print(self, json: bool, text: impl FnOnce(&[T]) -> String) -> Result<()> {
+        self.print_with(json, |done| print(json, &done, || text(done)))
+    }
+
+    /// Same as [`Batch::print`], with a function that prints what was done.
+    ///
+    /// # Errors
+    /// Same as [`Batch::print`].
+    pub fn print_with(mut self, json: bool, print: impl FnOnce(&[T]) -> Result<()>) -> Result<()> {
+        if json || !self.done.is_empty() || self.failed.is_empty() {
+            print(&self.done)?;
         }
         let last = self.failed.pop();
         for error in &self.failed {

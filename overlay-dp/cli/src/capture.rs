@@ -87,7 +87,7 @@ pub async fn capture(instance: &Instance, json: bool, args: CaptureArgs) -> Resu
     let wanted = wanted(instance, &args).await?;
     let host = match agent_runs(instance).await {
         true => status(instance).await?.host_name,
-        false => default_host_name(),
+        false => default_host_name().into(),
     };
     let stop = Arc::new(AtomicBool::new(false));
     stop_on_signals(&stop)?;

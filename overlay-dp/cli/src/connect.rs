@@ -7,7 +7,7 @@ use clap::Args;
 use hyper::Method;
 use overlay_api::client::call;
 use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove, Instance, NetnsSpec};
-use overlay_core::model::is_same_name;
+use overlay_core::model::{AllowedIp, is_same_name};
 
 use super::args::parse_netns;
 
@@ -27,10 +27,10 @@ pub struct ConnectArgs {
     /// Additional DNS name on that network; repeatable
     #[arg(long = "alias", value_name = "NAME")]
     pub aliases: Vec<String>,
-    /// Floating address that it may have besides its own, and take over from other containers with
-    /// this option; repeatable
+    /// Floating address that it may take over from other containers with this option, or a prefix
+    /// outside the cluster's networks for which it is a router; repeatable
     #[arg(long = "allow-ip", value_name = "IP")]
-    pub allow_ips: Vec<IpAddr>,
+    pub allow_ips: Vec<AllowedIp>,
 }
 
 /// Gives the container one more interface.
@@ -51,6 +51,7 @@ pub async fn connect(instance: &Instance, args: ConnectArgs) -> Result<Container
     let taken: Vec<&str> = inside.map(|(_, other)| other.ifname.as_str()).collect();
     let mut names = (0..).map(|n| format!("eth{n}"));
     let ifname = names.find(|ifname| !taken.contains(&ifname.as_str()));
+    let (allow_ips, allow_prefixes) = AllowedIp::split(&args.allow_ips);
     let request = ContainerAdd {
         name: Some(container.name.clone()),
         network: args.network,
@@ -64,7 +65,8 @@ pub async fn connect(instance: &Instance, args: ConnectArgs) -> Result<Container
         attachment: None,
         publish: Vec::new(),
         limit: None,
-        allow_ips: args.allow_ips,
+        allow_ips,
+        allow_prefixes,
         pod: None,
     };
     call(instance, Method::POST, "/v1/containers", Some(&request)).await

@@ -7,6 +7,7 @@ use overlay_api::Instance;
 use overlay_api::client::call;
 use overlay_api::keys::{KeyInfo, SaInfo};
 
+use super::listing::Listing;
 use super::print;
 use super::render::table;
 
@@ -23,7 +24,7 @@ Examples:
   overlay-dp key ls
   overlay-dp key ls --json"
     )]
-    Ls,
+    Ls(Listing),
     /// Negotiate new keys with all hosts now, without losing packets
     #[command(after_help = "Example:
   overlay-dp key rotate")]
@@ -33,9 +34,9 @@ Examples:
 pub(super) async fn key(instance: &Instance, json: bool, command: KeyCommand) -> Result<()> {
     let none = None::<&()>;
     match command {
-        KeyCommand::Ls => {
+        KeyCommand::Ls(listing) => {
             let all: Vec<KeyInfo> = call(instance, Method::GET, "/v1/keys", none).await?;
-            print(json, &all, || rows(&all))
+            listing.print(json, &all, |it| it.host_name.clone(), rows)
         }
         KeyCommand::Rotate => {
             let path = "/v1/keys/rotate";

@@ -13,6 +13,7 @@ mod docker;
 mod docs;
 mod key;
 mod limit;
+mod listing;
 mod mdb;
 pub mod plugins;
 mod policy;
@@ -25,6 +26,7 @@ pub mod token_arg;
 mod top;
 mod trace;
 pub mod usage;
+mod version;
 pub mod visible;
 
 use std::process::ExitCode;
@@ -84,6 +86,7 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
             let status: Status = call(instance, get, "/v1/status", none).await?;
             print(json, &status, || render::status(&status))
         }
+        Command::Version => version::version(instance, json).await,
         Command::Capture(args) => capture::capture(instance, json, *args).await,
         Command::Top(args) => top::top(instance, json, args).await,
         Command::Trace(args) => trace::trace(instance, json, args).await,
@@ -91,9 +94,9 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
         Command::Token(command) => admin::token(instance, json, command).await,
         Command::Cluster(command) => admin::cluster(instance, json, command).await,
         Command::Verify { repair } => admin::verify(instance, json, repair).await,
-        Command::Vtep(VtepCommand::Ls) => {
+        Command::Vtep(VtepCommand::Ls(listing)) => {
             let vteps: Vec<VtepInfo> = call(instance, get, "/v1/vteps", none).await?;
-            print(json, &vteps, || render::vteps(&vteps))
+            listing.print(json, &vteps, |it| it.address, render::vteps)
         }
         Command::Network(command) => network(instance, json, command).await,
         Command::Datapath(command) => datapath::datapath(instance, json, command).await,
@@ -136,6 +139,7 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
             vni,
             internal,
             encrypted,
+            encrypted_options,
             multicast,
             labels,
         } => {
@@ -147,7 +151,7 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
                 ipv6,
                 vni,
                 internal,
-                encrypted,
+                encrypted: encrypted || encrypted_options.contains(&true),
                 multicast,
                 labels: labels.into_iter().collect(),
             };
@@ -161,11 +165,11 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
                 format!("{}: {families}VNI {}", made.name, made.vni)
             })
         }
-        NetworkCommand::Ls { labels } => {
+        NetworkCommand::Ls { labels, listing } => {
             let mut networks: Vec<NetworkInfo> =
                 call(instance, Method::GET, "/v1/networks", none).await?;
             networks.retain(|network| labels.iter().all(|label| has_label(network, label)));
-            print(json, &networks, || render::networks(&networks))
+            listing.print(json, &networks, |it| it.name.clone(), render::networks)
         }
         NetworkCommand::Inspect { names } => {
             let ask = async |name: &String| network_detail(instance, name).await;
@@ -232,28 +236,32 @@ async fn container(instance: &Instance, json: bool, command: ContainerCommand) -
             let found = Batch::of(&names, ask).await.concat();
             found.print(json, render::container_details)
         }
-        ContainerCommand::Ls { network, local } => {
+        ContainerCommand::Ls {
+            network,
+            local,
+            listing,
+        } => {
             let mut all: Vec<ContainerInfo> = match network {
                 // A network that is not there is an error, and not an empty one.
                 Some(name) => network_detail(instance, &name).await?.containers,
                 None => call(instance, Method::GET, "/v1/containers", None::<&()>).await?,
             };
             all.retain(|c| !local || c.local.is_some());
-            print(json, &all, || render::containers(&all))
+            listing.print(json, &all, |it| it.name.clone(), render::containers)
         }
     }
 }
 
 async fn fdb(instance: &Instance, json: bool, command: FdbCommand) -> Result<()> {
     match command {
-        FdbCommand::Show { network } => {
+        FdbCommand::Show { network, listing } => {
             let mut rows: Vec<FdbRow> = call(instance, Method::GET, "/v1/fdb", None::<&()>).await?;
             if let Some(name) = network {
                 // One that is not there is an error, and not an empty one.
                 let network = plugins::network::find(instance, &name).await?;
                 rows.retain(|row| row.network == network.name);
             }
-            print(json, &rows, || render::fdb(&rows))
+            listing.print(json, &rows, |it| it.mac, render::fdb)
         }
         FdbCommand::Add {
             mac,

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
+use overlay_common::rate::MAX_BURST_NS;
 use overlay_core::policy::RateLimit;
 
 /// How much a container may send.
@@ -20,8 +21,28 @@ pub struct LimitArgs {
 impl LimitArgs {
     /// Converts to the API's type.
     pub fn limit(self) -> Option<RateLimit> {
-        RateLimit::new(self.rate?, self.burst)
+        enforceable(self.rate?, self.burst)
     }
+}
+
+/// The limit for a rate in bytes per second and a burst in bytes; `None` if the rate is 0. Says on
+/// standard error if the data path needs another burst. That is no error, because earlier releases
+/// accepted any burst.
+pub fn enforceable(rate: u64, burst: Option<u64>) -> Option<RateLimit> {
+    let mut limit = RateLimit::new(rate, burst)?;
+    let most = u128::from(rate) * u128::from(MAX_BURST_NS) / 1_000_000_000;
+    limit.burst = limit.burst.min(most.try_into().unwrap_or(u64::MAX));
+    if let Some(asked) = burst.filter(|asked| *asked != limit.burst) {
+        let why = match asked < limit.burst {
+            true => "GSO packets would not fit in a smaller one",
+            false => "that is the most for this rate",
+        };
+        eprintln!(
+            "warning: the burst is {} bytes, not {asked}: {why}",
+            limit.burst
+        );
+    }
+    Some(limit)
 }
 
 /// Returns bytes per second.
@@ -78,6 +99,13 @@ mod tests {
         assert_eq!(parse_size("4096").unwrap(), 4096);
         for text in ["", "fast", "-1mbit", "10", "1e30gbit", "nan"] {
             assert!(parse_rate(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_burst_is_the_one_that_is_enforced() {
+        for (asked, burst) in [(1000, 128 << 10), (1 << 20, 1 << 20), (4 << 20, 1_099_511)] {
+            assert_eq!(enforceable(1000, Some(asked)).unwrap().burst, burst);
         }
     }
 }

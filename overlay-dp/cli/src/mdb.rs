@@ -7,7 +7,7 @@ use overlay_api::Instance;
 use overlay_api::client::call;
 use overlay_api::mdb::MdbRow;
 
-use super::print;
+use super::listing::Listing;
 use super::render::table;
 
 /// Subcommands of `mdb`.
@@ -28,27 +28,32 @@ Examples:
         /// Only groups of this network
         #[arg(long)]
         network: Option<String>,
+        /// How to print the list
+        #[command(flatten)]
+        listing: Listing,
     },
 }
 
 pub(super) async fn mdb(instance: &Instance, json: bool, command: MdbCommand) -> Result<()> {
-    let MdbCommand::Show { network } = command;
+    let MdbCommand::Show { network, listing } = command;
     let mut rows: Vec<MdbRow> = call(instance, Method::GET, "/v1/mdb", None::<&()>).await?;
     rows.retain(|row| network.as_ref().is_none_or(|name| *name == row.network));
-    print(json, &rows, || {
-        let cells = rows.iter().map(|row| {
-            let or_none = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
-            [
-                row.network.clone(),
-                row.group.to_string(),
-                or_none(&row.container),
-                or_none(&row.port),
-                or_none(&row.host_name),
-                row.vtep
-                    .map_or_else(|| "-".to_owned(), |vtep| vtep.to_string()),
-            ]
-        });
-        let header = ["NETWORK", "GROUP", "CONTAINER", "PORT", "HOST", "VTEP"];
-        table(header, cells)
-    })
+    listing.print(json, &rows, |it| it.group, groups)
+}
+
+fn groups(rows: &[MdbRow]) -> String {
+    let cells = rows.iter().map(|row| {
+        let or_none = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
+        [
+            row.network.clone(),
+            row.group.to_string(),
+            or_none(&row.container),
+            or_none(&row.port),
+            or_none(&row.host_name),
+            row.vtep
+                .map_or_else(|| "-".to_owned(), |vtep| vtep.to_string()),
+        ]
+    });
+    let header = ["NETWORK", "GROUP", "CONTAINER", "PORT", "HOST", "VTEP"];
+    table(header, cells)
 }

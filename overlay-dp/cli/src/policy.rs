@@ -6,9 +6,11 @@ use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::client::call;
 use overlay_api::policies::{PolicyAdd, PolicyDefault, PolicyInfo};
+use overlay_core::model::is_same_name;
 use overlay_core::policy::{self, PolicyProtocol, PolicyRule, PortRange, Selector};
 
 use super::batch::Batch;
+use super::listing::Listing;
 use super::render::table;
 use super::{lines, path_part, print};
 
@@ -65,6 +67,9 @@ Examples:
         /// Only those on this network
         #[arg(long)]
         network: Option<String>,
+        /// How to print the list
+        #[command(flatten)]
+        listing: Listing,
     },
     /// Show policies
     #[command(after_help = "Examples:
@@ -167,11 +172,12 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
                 format!("{} on {}: {}", added.name, added.network, says(&added))
             })
         }
-        PolicyCommand::Ls { network } => {
+        PolicyCommand::Ls { network, listing } => {
             let mut all: Vec<PolicyInfo> =
                 call(instance, Method::GET, "/v1/policies", none).await?;
-            all.retain(|p| network.as_ref().is_none_or(|network| p.network == *network));
-            print(json, &all, || rows(&all))
+            let is_on = |p: &PolicyInfo, name: &String| is_same_name(&p.network, name);
+            all.retain(|p| network.as_ref().is_none_or(|name| is_on(p, name)));
+            listing.print(json, &all, |it| it.name.clone(), rows)
         }
         PolicyCommand::Inspect { names } => {
             let ask = async |name: &String| call(instance, Method::GET, &path(name), none).await;

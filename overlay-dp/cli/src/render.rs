@@ -1,6 +1,7 @@
 //! Tables for people, in the style of `ip`, `bridge` and `docker network`.
 
 pub mod admin;
+pub mod recovery;
 #[cfg(test)]
 mod tests;
 
@@ -208,6 +209,9 @@ pub fn container_details(containers: &[ContainerInfo]) -> String {
             if !local.allow_ips.is_empty() {
                 rows.push(("floating", list(&local.allow_ips)));
             }
+            if !local.allow_prefixes.is_empty() {
+                rows.push(("routes", list(&local.allow_prefixes)));
+            }
         }
         let rows = rows.iter().map(|(what, is)| format!("\n  {what:<9} {is}"));
         format!("{}{}", c.name, rows.collect::<String>())
@@ -328,14 +332,20 @@ pub fn status(s: &Status) -> String {
     let role = if s.manager { "manager" } else { "worker" };
     let up = &s.uplink;
     let problem = up.problem.as_ref();
-    let problem = problem.map_or(String::new(), |what| format!("\n  PROBLEM: {what}"));
+    let mut problem = problem.map_or(String::new(), |what| format!("\n  PROBLEM: {what}"));
+    if up.has_ingress_filters {
+        problem += "\n  tunnel packets bypass its tc ingress filters, and so ingress shaping";
+    }
     let page = s
         .metrics
         .map_or(String::new(), |at| format!("\nstatus page http://{at}/"));
+    let conflicts = recovery::conflicts(&s.conflicts);
+    let swarm = s.swarm_problems.iter();
+    let swarm: String = swarm.map(|it| format!("\nDocker Swarm: {it}")).collect();
     let head = format!(
         "{} ({role}, id {}), overlay-dp {}, pid {}, up {} s\n\
          uplink {} ({}): VTEP {}, port {}/udp, MTU {}, containers {}{problem}\n\
-         containers {}, networks {}{page}",
+         containers {}, networks {}{page}{swarm}{conflicts}",
         s.host_name,
         s.host,
         s.version,
@@ -371,7 +381,11 @@ pub fn status(s: &Status) -> String {
                 v.address.to_string(),
                 v.host_name.clone(),
                 v.state.clone(),
-                v.next_hop.map_or("unresolved".into(), |m| m.to_string()),
+                match (v.next_hop, v.ifindex) {
+                    (Some(mac), _) => mac.to_string(),
+                    (None, Some(_)) => "-".into(),
+                    (None, None) => "unresolved".into(),
+                },
                 v.mtu.map_or("-".into(), |m| m.to_string()),
             ]
         }),

@@ -15,7 +15,7 @@ use overlay_api::client::call;
 use overlay_api::{
     ContainerAdd, ContainerInfo, ContainerRemove, Instance, NetnsSpec, Publish, resolv_conf,
 };
-use overlay_core::model::MacAddr;
+use overlay_core::model::{AllowedIp, MacAddr};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
@@ -75,15 +75,15 @@ pub struct RunArgs {
     /// Service that the container is a task of
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
-    /// Publish a port on this host; repeatable
-    #[arg(long, value_name = "[HOSTIP:]HOSTPORT:PORT[/udp]")]
+    /// Publish a port, or a range such as 5000-5099:5000-5099, on this host; repeatable
+    #[arg(short, long, value_name = "[HOSTIP:]HOSTPORT:PORT[/udp]")]
     publish: Vec<Publish>,
     #[command(flatten)]
     limit: LimitArgs,
-    /// Floating address that it may have besides its own, and take over from other containers with
-    /// this option; repeatable
+    /// Floating address that it may take over from other containers with this option, or a prefix
+    /// outside the cluster's networks for which it is a router; repeatable
     #[arg(long = "allow-ip", value_name = "IP")]
-    allow_ips: Vec<IpAddr>,
+    allow_ips: Vec<AllowedIp>,
     /// Command and arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -94,6 +94,7 @@ pub async fn run(instance: &Instance, args: RunArgs) -> Result<ExitCode> {
     // From now on none ends this process before the container is gone.
     let mut signals = listen()?;
     let inside = Namespaces::make()?;
+    let (allow_ips, allow_prefixes) = AllowedIp::split(&args.allow_ips);
     let request = ContainerAdd {
         name: args.name,
         network: args.network,
@@ -107,7 +108,8 @@ pub async fn run(instance: &Instance, args: RunArgs) -> Result<ExitCode> {
         attachment: None,
         publish: args.publish,
         limit: args.limit.limit(),
-        allow_ips: args.allow_ips,
+        allow_ips,
+        allow_prefixes,
         pod: None,
     };
     let added: ContainerInfo =

@@ -1,19 +1,25 @@
 //! `service`
 
+mod options;
+mod render;
+
 use std::net::IpAddr;
 
-use anyhow::{Result, bail};
-use clap::{Subcommand, ValueEnum};
+use anyhow::Result;
+use clap::{ArgGroup, Subcommand, ValueEnum};
 use hyper::Method;
+use overlay_api::Instance;
 use overlay_api::client::call;
 use overlay_api::services::{ServiceDetail, ServiceInfo};
-use overlay_api::{ContainerInfo, Instance, Publish};
-use overlay_core::cluster_state::ServiceSpec;
-use overlay_core::health::{HealthCheck, Probe};
-use overlay_core::model::{EndpointMode, ServicePort};
+use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
+use overlay_core::health::CheckUpdate;
+use overlay_core::model::{EndpointMode, PortSelector, ServicePort};
+
+use options::{CheckArgs, parse_port, parse_selector};
+use render::{one, rows, tasks};
 
 use super::batch::Batch;
-use super::render::{list, table};
+use super::listing::Listing;
 use super::{lines, path_part, print};
 
 /// Subcommands of `service`.
@@ -21,6 +27,7 @@ use super::{lines, path_part, print};
 pub enum ServiceCommand {
     /// Create a service on all hosts
     #[command(
+        group = ArgGroup::new("tuning").multiple(true).args(CheckArgs::TUNING).requires("check"),
         after_help = "Containers added to the network with '--service NAME' are the service's tasks. Containers on \
     the network reach it by name at a virtual IP (VIP): every TCP connection, and every client port of UDP, is \
     assigned to one task and stays with it as long as the task exists. 'tasks.NAME' resolves to the tasks' own \
@@ -32,6 +39,7 @@ Examples:
   overlay-dp service create db --network uber-net --ip 10.0.0.53
   overlay-dp service create cache --network uber-net --endpoint-mode dnsrr
   overlay-dp service create web --network uber-net --publish 8080:80
+  overlay-dp service create ftp --network uber-net -p 21:21 -p 21000-21099:21000-21099
   overlay-dp service create api --network uber-net --check http:8080/healthz --health-interval 2
   overlay-dp service create dns --network uber-net --publish 53:53/udp --publish 53:53"
     )]
@@ -41,8 +49,8 @@ Examples:
         /// Network
         #[arg(long)]
         network: String,
-        /// Publish a port of the tasks on every host; repeatable
-        #[arg(long, value_name = "HOSTPORT:PORT[/udp]", value_parser = parse_port)]
+        /// Publish a port of the tasks, or a range of ports, on every host; repeatable
+        #[arg(short, long, value_name = "HOSTPORT:PORT[/udp]", value_parser = parse_port)]
         publish: Vec<ServicePort>,
         /// What the service's name resolves to
         #[arg(long, value_name = "MODE", default_value = "vip")]
@@ -50,25 +58,57 @@ Examples:
         /// Virtual IP [default: the next free address]
         #[arg(long, value_name = "ADDR")]
         ip: Option<IpAddr>,
-        /// Health check: prefer tasks that accept a TCP connection, or answer an HTTP request with
-        /// a status below 400
-        #[arg(long, value_name = "tcp:PORT|http:PORT/PATH")]
-        check: Option<Probe>,
-        /// Seconds between health checks of a task (at most 1 while it fails)
-        #[arg(long, value_name = "SECONDS", default_value = "5", requires = "check", value_parser = parse_seconds)]
-        health_interval: u32,
-        /// Timeout of a health check in seconds
-        #[arg(long, value_name = "SECONDS", default_value = "3", requires = "check", value_parser = parse_seconds)]
-        health_timeout: u32,
-        /// Failed checks in a row before a task is considered unhealthy
-        #[arg(long, value_name = "NUMBER", default_value = "3", requires = "check")]
-        health_retries: u32,
+        /// The health check
+        #[command(flatten)]
+        check: CheckArgs,
+    },
+    /// Change the published ports or the health check of a service, and keep its VIP
+    #[command(
+        override_usage = "overlay-dp service update [OPTIONS] <NAME>",
+        group = ArgGroup::new("change").required(true).multiple(true)
+            .args(["publish_add", "publish_rm", "no_healthcheck", "check"]).args(CheckArgs::TUNING),
+        after_help = "Connections stay open, except those to a published port that is removed or leads to \
+    another port afterwards. All changes of one command take effect together.
+
+Examples:
+  overlay-dp service update web --publish-add 8443:443 --publish-rm 80
+  overlay-dp service update sip --publish-rm 10000-10999/udp --publish-add 10000-19999:10000-19999/udp
+  overlay-dp service update api --check http:8080/ready --health-interval 2s
+  overlay-dp service update api --no-healthcheck"
+    )]
+    Update {
+        /// Name
+        name: String,
+        /// Publish a further port or range; repeatable
+        #[arg(long, value_name = "HOSTPORT:PORT[/udp]", value_parser = parse_port)]
+        publish_add: Vec<ServicePort>,
+        /// Stop publishing a port or range of the tasks; repeatable
+        #[arg(long, value_name = "[HOSTPORT:]PORT[/udp]", value_parser = parse_selector)]
+        publish_rm: Vec<PortSelector>,
+        /// The changes to the health check
+        #[command(flatten)]
+        check: CheckArgs,
+        /// Remove the health check, which makes all tasks ready
+        #[arg(long, conflicts_with = "check", conflicts_with_all = CheckArgs::TUNING)]
+        no_healthcheck: bool,
     },
     /// List services
     #[command(after_help = "Examples:
   overlay-dp service ls
   overlay-dp service ls --json")]
-    Ls,
+    Ls(Listing),
+    /// List the tasks of services
+    #[command(after_help = "Examples:
+  overlay-dp service ps web
+  overlay-dp service ps -q web db")]
+    Ps {
+        /// Names
+        #[arg(required = true)]
+        names: Vec<String>,
+        /// How to print the list
+        #[command(flatten)]
+        listing: Listing,
+    },
     /// Show services and their tasks
     #[command(after_help = "Examples:
   overlay-dp service inspect web
@@ -110,19 +150,6 @@ impl From<Mode> for EndpointMode {
     }
 }
 
-/// Parses a port to publish on every host, at all its addresses.
-fn parse_port(text: &str) -> Result<ServicePort> {
-    let publish: Publish = text.parse()?;
-    if publish.host_ip.is_some() {
-        bail!("services are published on all addresses of every host: use HOSTPORT:PORT");
-    }
-    Ok(ServicePort {
-        host_port: publish.host_port,
-        port: publish.port,
-        protocol: publish.protocol,
-    })
-}
-
 pub(super) async fn service(
     instance: &Instance,
     json: bool,
@@ -130,6 +157,9 @@ pub(super) async fn service(
 ) -> Result<()> {
     let none = None::<&()>;
     let path = |name: &str| format!("/v1/services/{}", path_part(name));
+    let detail = async |name: &String| -> Result<ServiceDetail> {
+        call(instance, Method::GET, &path(name), none).await
+    };
     match command {
         ServiceCommand::Create {
             name,
@@ -138,35 +168,49 @@ pub(super) async fn service(
             endpoint_mode,
             ip,
             check,
-            health_interval,
-            health_timeout,
-            health_retries,
         } => {
-            let check = check.map(|probe| HealthCheck {
-                probe,
-                interval_ms: health_interval,
-                timeout_ms: health_timeout,
-                retries: health_retries,
-            });
             let spec = ServiceSpec {
                 name,
                 network,
                 publish,
                 mode: endpoint_mode.into(),
                 ip,
-                check,
+                check: CheckUpdate::from(check).apply(None),
             };
             let made: ServiceInfo =
                 call(instance, Method::POST, "/v1/services", Some(&spec)).await?;
             print(json, &made, || one(&made))
         }
-        ServiceCommand::Ls => {
+        ServiceCommand::Update {
+            name,
+            publish_add,
+            publish_rm,
+            check,
+            no_healthcheck,
+        } => {
+            let update = ServiceUpdate {
+                publish_rm,
+                publish_add,
+                no_check: no_healthcheck,
+                check: check.into(),
+            };
+            let path = format!("{}/update", path(&name));
+            let updated: ServiceInfo = call(instance, Method::POST, &path, Some(&update)).await?;
+            print(json, &updated, || one(&updated))
+        }
+        ServiceCommand::Ls(listing) => {
             let all: Vec<ServiceDetail> = call(instance, Method::GET, "/v1/services", none).await?;
-            print(json, &all, || rows(&all))
+            listing.print(json, &all, |it| it.service.name.clone(), rows)
+        }
+        ServiceCommand::Ps { names, listing } => {
+            let ask = async |name: &String| Ok(detail(name).await?.tasks);
+            let found = Batch::of(&names, ask).await.concat();
+            found.print_with(json, |all| {
+                listing.print(json, all, |it| it.name.clone(), tasks)
+            })
         }
         ServiceCommand::Inspect { names } => {
-            let ask = async |name: &String| call(instance, Method::GET, &path(name), none).await;
-            let found: Batch<ServiceDetail> = Batch::of(&names, ask).await;
+            let found = Batch::of(&names, detail).await;
             found.print(json, |found| {
                 let each = found
                     .iter()
@@ -180,84 +224,4 @@ pub(super) async fn service(
             gone.print(json, |gone| lines(gone, |service| service.name.clone()))
         }
     }
-}
-
-/// Returns milliseconds.
-fn parse_seconds(text: &str) -> Result<u32> {
-    let seconds: f64 = text.parse()?;
-    if !(0.1..=3600.0).contains(&seconds) {
-        bail!("expected 0.1 to 3600 seconds");
-    }
-    Ok((seconds * 1000.0).round() as u32)
-}
-
-fn tasks(tasks: &[ContainerInfo]) -> String {
-    table(
-        ["TASK", "IP", "HOST", "READY"],
-        tasks.iter().map(|task| {
-            [
-                task.name.clone(),
-                list(&task.ips),
-                task.host_name.clone(),
-                if task.ready { "yes" } else { "no" }.to_owned(),
-            ]
-        }),
-    )
-}
-
-fn published(service: &ServiceInfo) -> String {
-    let ports = service.publish.iter().map(|port| Publish::from(*port));
-    or_none(list(&ports.collect::<Vec<_>>()))
-}
-
-fn or_none(text: String) -> String {
-    match text.is_empty() {
-        true => "-".to_owned(),
-        false => text,
-    }
-}
-
-fn one(service: &ServiceInfo) -> String {
-    format!(
-        "{}\n  network    {}\n  mode       {}\n  VIP        {}\n  published  {}\n  check      {}",
-        service.name,
-        service.network,
-        service.mode.name(),
-        or_none(list(&service.vips)),
-        published(service),
-        service.check.as_ref().map_or("-".to_owned(), check),
-    )
-}
-
-fn check(check: &HealthCheck) -> String {
-    let seconds = |ms: u32| f64::from(ms) / 1000.0;
-    format!(
-        "{} every {} s, timeout {} s, {} retries",
-        check.probe,
-        seconds(check.interval_ms),
-        seconds(check.timeout_ms),
-        check.retries
-    )
-}
-
-/// Ready tasks and all tasks, such as `2/3`.
-fn ready(tasks: &[ContainerInfo]) -> String {
-    let ready = tasks.iter().filter(|task| task.ready).count();
-    format!("{ready}/{}", tasks.len())
-}
-
-fn rows(services: &[ServiceDetail]) -> String {
-    table(
-        ["NAME", "NETWORK", "MODE", "VIP", "TASKS", "PUBLISHED"],
-        services.iter().map(|ServiceDetail { service, tasks }| {
-            [
-                service.name.clone(),
-                service.network.clone(),
-                service.mode.name().to_owned(),
-                or_none(list(&service.vips)),
-                ready(tasks),
-                published(service),
-            ]
-        }),
-    )
 }

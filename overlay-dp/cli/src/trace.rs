@@ -14,7 +14,7 @@ use super::print;
 #[command(
     after_help = "Runs a packet, built as the container would send it, through the programs and tables of both \
     hosts; nothing is sent. This works from any host of the cluster. The data path's counters include the packet. \
-    The exit status is 0 if the packet arrives, and 1 if it does not.
+    The exit status is 1 if something stops the packet, and 0 otherwise; the last lines name what was not checked.
 
 Examples:
   overlay-dp trace test.1 test.2
@@ -79,9 +79,12 @@ fn render(trace: &Trace) -> String {
             text += &format!("\n     -> {advice}");
         }
     }
-    text += match trace.arrives {
-        true => "\n\nIt arrives.",
-        false => "\n\nIt does not arrive.",
+    let unchecked = trace.steps.iter().flat_map(|step| &step.unchecked);
+    let unchecked: String = unchecked.map(|what| format!("\n  - {what}")).collect();
+    text += &match (trace.arrives, unchecked.is_empty()) {
+        (true, true) => "\n\nIt arrives.".to_owned(),
+        (true, false) => format!("\n\nNothing that was checked stops it. Not checked:{unchecked}"),
+        (false, _) => "\n\nIt does not arrive.".to_owned(),
     };
     text
 }

@@ -17,13 +17,16 @@ use crate::wire::HostInfo;
 /// This host's settings, and where it keeps its state.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Holds `state.json`, `state.journal` and, on managers, the directory `raft`. Created if absent.
+    /// Holds `state.json`, `state.journal`, `peers.json` and, on managers, the directory `raft`.
+    /// Created if absent.
     pub state_dir: PathBuf,
     /// The name that people see.
     pub host_name: String,
-    /// The VTEP address that other hosts send tunnel traffic to. The control and gossip sockets are
-    /// bound to it too.
+    /// The VTEP address that other hosts send tunnel traffic to.
     pub vtep: IpAddr,
+    /// The address that the control and gossip sockets are bound to. It is `vtep`, unless a 1:1 NAT
+    /// translates between the two.
+    pub local: IpAddr,
     /// UDP port for tunnel traffic. Only announced to other hosts here.
     pub data_port: u16,
     /// UDP port for ESP. Only announced to other hosts here.
@@ -47,6 +50,7 @@ impl Config {
             state_dir: state_dir.into(),
             host_name: host_name.into(),
             vtep,
+            local: vtep,
             data_port: 4789,
             esp_port: 4500,
             control_port: control::DEFAULT_PORT,
@@ -74,16 +78,50 @@ pub enum Start {
     New,
     /// Joins an existing cluster.
     Join {
-        /// A manager's IP address, `ip:port` or host name.
+        /// A manager's IP address or DNS name, with or without a port. A name is kept, and resolved
+        /// again whenever most managers are out of reach.
         addr: String,
         /// The join token. It also decides whether this host becomes a manager.
         token: Token,
     },
     /// Resumes with the cluster in the state directory.
     Resume,
+    /// Resumes, and contacts a manager that this host may not know, or not at this address. See
+    /// [`Start::Join`].
+    ResumeAt(String),
+    /// Same as [`Start::ResumeAt`], with a token. If the token's cluster was
+    /// recovered from this host's with a new CA, the host moves there with all that it has. Same as
+    /// [`Start::Join`] if this host is no member of any cluster.
+    Rejoin {
+        /// See [`Start::Join`].
+        addr: String,
+        /// See [`Start::Join`].
+        token: Token,
+    },
     /// Restores a cluster from a [`Cluster::backup`](crate::Cluster::backup), with this host as its
-    /// only manager. The other hosts are found and continue as workers without any action on them.
+    /// only manager. The backup is merged with what the other hosts know. They continue as workers
+    /// without any action on them.
     Restore(Vec<u8>),
+}
+
+impl Start {
+    /// Whether this is for a host that is a member already.
+    pub fn resumes(&self) -> bool {
+        matches!(
+            self,
+            Start::Resume | Start::ResumeAt(_) | Start::Rejoin { .. }
+        )
+    }
+
+    /// The manager that the user has named.
+    pub(crate) fn manager(&self) -> Option<&str> {
+        match self {
+            Start::Join { addr, .. } | Start::Rejoin { addr, .. } | Start::ResumeAt(addr) => {
+                Some(addr)
+            }
+            Start::New | Start::Resume | Start::Restore(_) => None,
+        }
+    }
 }
 
 /// The cluster that [`stored`] found.
@@ -97,6 +135,10 @@ pub struct StoredSummary {
     pub managers: Vec<SocketAddr>,
     /// Number of hosts in the cluster, as last known.
     pub hosts: usize,
+    /// The addresses of the other hosts as last known, the managers' first.
+    pub peers: Vec<IpAddr>,
+    /// This host with its ports, as last known.
+    pub host: Option<Host>,
     ca: Fingerprint,
 }
 
@@ -121,9 +163,18 @@ pub fn stored(state_dir: &Path) -> Result<Option<StoredSummary>, Error> {
             .map(|host| SocketAddr::new(host.vtep, host.control_port))
             .collect(),
         hosts: stored.state.hosts().count(),
+        peers: peers(&stored),
+        host: stored.state.host(stored.id).cloned(),
         ca: fingerprint(&stored.identity.ca),
     };
     Ok(state::load(state_dir)?.map(summary))
+}
+
+fn peers(stored: &Stored) -> Vec<IpAddr> {
+    let mut hosts: Vec<&Host> = stored.state.hosts().collect();
+    hosts.retain(|host| host.id != stored.id);
+    hosts.sort_by_key(|host| !host.manager);
+    hosts.iter().map(|host| host.vtep).collect()
 }
 
 /// What this host knows about the managers.
@@ -154,8 +205,11 @@ pub enum MemberState {
 /// A host of the cluster, as seen from this one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The host's record in the cluster state.
+    /// The host's record in the cluster state, but with the address that this host uses for it as
+    /// its VTEP. [`Event::MemberUp`] has the same.
     pub host: Host,
+    /// The VTEP in the cluster state. Hosts of one VPC use their private addresses instead.
+    pub advertised: IpAddr,
     /// Whether it is alive. One that isn't a neighbour counts as alive while nobody asks it.
     pub state: MemberState,
     /// Whether this host needs a connection with it. It does with managers, with hosts that have

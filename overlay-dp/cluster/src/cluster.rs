@@ -3,13 +3,15 @@
 mod endpoints;
 mod membership;
 mod networks;
+mod recover;
 mod secrets;
 
 use std::future::Future;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_core::cluster_state::ClusterState;
+use overlay_core::cluster_state::{ClusterState, StateUpdate, Version};
 use overlay_core::model::{Host, HostId};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -42,9 +44,25 @@ impl Cluster {
         self.node.host()
     }
 
+    /// See [`Config::local`](crate::Config::local).
+    pub fn local_addr(&self) -> IpAddr {
+        self.node.local()
+    }
+
     /// All hosts of the cluster, including this one.
     pub fn members(&self) -> Vec<Member> {
-        self.node.gossip.members(self.node.me)
+        let members = self.node.gossip.members(self.node.me).into_iter();
+        let resolved = members.map(|member| Member {
+            host: self.node.addresses.resolve(member.host),
+            ..member
+        });
+        resolved.collect()
+    }
+
+    /// The VTEP of a host, as in [`Member::host`].
+    pub fn vtep_of(&self, host: HostId) -> Option<IpAddr> {
+        let advertised = self.state(|state| state.host(host).map(|host| host.vtep))?;
+        Some(self.node.addresses.get(host).unwrap_or(advertised))
     }
 
     /// Why this manager can't store changes, if it is one and can't.
@@ -60,6 +78,13 @@ impl Cluster {
     /// Reads this host's copy of the cluster state.
     pub fn state<R>(&self, look: impl FnOnce(&ClusterState) -> R) -> R {
         self.node.state(look)
+    }
+
+    /// The cluster state, and how it has changed since this host had version `have`. Drop the state
+    /// soon: while it is held, a change has to copy it.
+    pub fn changes_since(&self, have: Version) -> (Arc<ClusterState>, StateUpdate) {
+        self.node
+            .view(|view| (Arc::clone(view.state()), view.changes_since(have)))
     }
 
     /// Returns once the current cluster state is on disk. Without this call it gets there within
@@ -148,7 +173,8 @@ impl Cluster {
         ask(&self.node, Request::ClusterState).await.map(|_| ())
     }
 
-    /// Asks another host's agent, which gets the question from [`Cluster::peer_asks`].
+    /// Asks another host's agent, which gets the question from [`Cluster::peer_asks`]. It may get it
+    /// twice if the connection is replaced meanwhile.
     ///
     /// # Errors
     /// Returns an error if there is no connection to that host, or if its agent doesn't answer
@@ -159,7 +185,20 @@ impl Cluster {
         question: &[u8],
         patience: Duration,
     ) -> Result<Vec<u8>, Error> {
-        peers::ask(&self.node, host, question, patience).await
+        peers::ask(&self.node, host, question, patience, true).await
+    }
+
+    /// Same as [`Cluster::ask_host`], but never sends the question again.
+    ///
+    /// # Errors
+    /// Also fails if the connection is replaced meanwhile.
+    pub async fn ask_host_once(
+        &self,
+        host: HostId,
+        question: &[u8],
+        patience: Duration,
+    ) -> Result<Vec<u8>, Error> {
+        peers::ask(&self.node, host, question, patience, false).await
     }
 
     /// Receives the questions of other hosts' agents from now on. Any earlier receiver gets no

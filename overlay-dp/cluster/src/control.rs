@@ -4,12 +4,13 @@
 mod admit;
 mod client;
 mod join;
+mod resolve;
 mod server;
 
-pub use admit::certify_self;
-pub use client::{ask, exchange, leader, reach, voters};
-pub use join::join;
-pub use server::{accepted, answer};
+pub use client::{ask, connect, exchange, exchange_on, leader, nonsense, reach, voters};
+pub use join::{join, rejoin};
+pub use resolve::{literal, resolve, resolve_for};
+pub use server::{RequestError, accepted, answer};
 
 /// The port of a manager's address that doesn't name one.
 pub const DEFAULT_PORT: u16 = 2377;

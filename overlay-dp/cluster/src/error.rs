@@ -85,6 +85,17 @@ pub enum Error {
     /// A manager refused the request, with this message.
     #[error("{0}")]
     Denied(String),
+    /// The managers' state conflicts with that of a host. The text has the remedy.
+    #[error("{0}")]
+    Conflict(String),
+    /// The cluster can't be recovered as asked. The text has the remedy.
+    #[error("{0}")]
+    Recovery(String),
+    /// The token is of another cluster, which was not recovered from this host's.
+    #[error(
+        "this host is a member of another cluster ({0}): leave it first with 'overlay-dp detach', or omit --join to resume"
+    )]
+    OtherMembership(String),
     /// Some hosts run a version that doesn't support this yet.
     #[error("this needs overlay-dp {release} on all hosts: first upgrade {hosts}")]
     Older {

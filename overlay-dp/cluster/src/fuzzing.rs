@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use overlay_core::cluster_state::{LeaseRequest, NetworkSpec, Version};
+use overlay_core::cluster_state::{ClusterState, LeaseRequest, NetworkSpec, Version, Witness};
 use overlay_core::format::{Format, encode};
 use overlay_core::model::{HostId, Vni};
 
@@ -11,11 +11,13 @@ use crate::state;
 use crate::transport::decode;
 use crate::wire::{HostInfo, Request, RequestEnvelope, Response};
 
-/// Parses a control port message as a request and as an answer. Certificate requests are also
+/// Parses a control port message as a request, as an answer, and as the answer to a survey.
+/// Certificate requests are also
 /// certified, as a manager would.
 pub fn message(bytes: &[u8]) {
     for format in Format::all() {
         let _ = decode::<Response>(format, bytes);
+        let _ = decode::<(Witness, Option<ClusterState>)>(format, bytes);
         if let Ok(ask) = decode(format, bytes) {
             look_at(ask);
         }
@@ -23,6 +25,12 @@ pub fn message(bytes: &[u8]) {
 }
 
 fn look_at(ask: RequestEnvelope) {
+    if let Request::Rejoin {
+        csr, former_cert, ..
+    } = &ask.request
+    {
+        let _ = pki::former_host(former_cert, former_cert, csr);
+    }
     if let Request::Join { csr, .. } | Request::Renew { csr } = ask.request {
         thread_local! {
             static CA: Option<Authority> = Authority::new().ok();

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_core::cluster_state::{ClusterState, StateUpdate, Version};
+use overlay_core::cluster_state::{ClusterState, SignedUpdate, StateId};
 use overlay_core::model::{Endpoint, Host, HostId, Vni};
 use overlay_gossip::swim::{Id, Liveness, Output};
 use overlay_gossip::{ClusterView, Swim};
@@ -19,6 +19,7 @@ use tokio::time::{sleep, sleep_until};
 
 use crate::api::{Event, Member, MemberState};
 use crate::node::{Node, count};
+use crate::state::{Stored, Unsaved};
 use crate::transport::CloseReason;
 
 mod connections;
@@ -29,8 +30,8 @@ mod stream;
 mod tests;
 
 pub use connections::accepted;
-pub use neighbours::{keep_all, reach};
-pub use stream::ASK_PEER;
+pub use neighbours::{keep, keep_all, reach};
+pub use stream::{ASK_PEER, OFFER_ADDRESS};
 
 use releases::Releases;
 
@@ -67,10 +68,12 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    pub fn new(me: HostId, state: ClusterState, incarnation: u64, retention: Duration) -> Gossip {
+    pub fn new(stored: Stored, retention: Duration) -> Gossip {
+        let (me, incarnation) = (stored.id, stored.incarnation);
         let rng = StdRng::from_rng(&mut rand::rng());
         let now = Instant::now();
-        let view = ClusterView::new(me, Arc::new(state), incarnation, retention, now);
+        let mut view = ClusterView::new(me, Arc::new(stored.state), incarnation, retention, now);
+        view.resume(stored.signature, &stored.removed);
         Gossip {
             swim: Mutex::new(Swim::new(Id::new(me, incarnation), rng)),
             view: Mutex::new(view),
@@ -91,9 +94,18 @@ impl Gossip {
         look(&state)
     }
 
+    pub fn state_id(&self) -> StateId {
+        self.view.lock().state_id()
+    }
+
     /// See [`ClusterView::state_since`].
-    pub fn state_since(&self, have: Version) -> StateUpdate {
-        self.view.lock().state_since(have)
+    pub fn state_since(&self, have: StateId) -> Unsaved {
+        let view = self.view.lock();
+        Unsaved {
+            update: view.state_since(have),
+            signature: view.state_id().signature,
+            removed: view.removed().collect(),
+        }
     }
 
     /// Drops the handles of all connections.
@@ -206,6 +218,7 @@ impl Gossip {
                 outdated: self.releases.is_outdated(host.id),
                 state: states.get(&host.id).copied().unwrap_or(unheard),
                 neighbour,
+                advertised: host.vtep,
                 host,
                 rtt,
                 version,
@@ -226,7 +239,7 @@ impl Node {
             }
             match event {
                 Event::Expelled => self.expel(),
-                event => self.tell(event),
+                event => self.tell(self.with_addresses(&view, event)),
             }
         }
         if view.has_new_neighbours() {
@@ -343,21 +356,24 @@ impl Drop for NetworkSubscription {
     }
 }
 
-/// Applies an update of the cluster state, from a manager or from this host's own Raft.
-pub fn take_news(node: &Arc<Node>, news: StateUpdate) {
-    match node.view(|view| view.take_state(news, Instant::now())) {
+/// Applies an update of the cluster state, from a manager or from this host's own Raft. Returns
+/// false if it was made for another state than this host has now.
+pub fn take_news(node: &Arc<Node>, news: SignedUpdate) -> bool {
+    let taken = node.view(|view| view.take_state(news, Instant::now()));
+    match taken {
         Ok(true) => state_changed(node),
         Ok(false) => {}
         // A manager's gossip stream will bring what is missing.
         Err(gap) => tracing::debug!(%gap, "cluster state"),
     }
+    taken.is_ok()
 }
 
 /// Acts on a new cluster state. Hosts that are no longer members are cut off at once.
 fn state_changed(node: &Node) {
     let left = std::mem::take(&mut *node.gossip.left.lock());
     for host in left {
-        node.swim(|swim, now| swim.forget(host, now));
+        node.swim(|swim, _| swim.forget(host));
         let links = node.gossip.links.lock().remove(&host);
         for link in links.unwrap_or_default() {
             CloseReason::NotAMember.say(&link);

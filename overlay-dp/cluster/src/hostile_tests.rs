@@ -17,6 +17,10 @@ use crate::{Cluster, Config, Event, Start};
 
 mod harmless;
 
+/// A connection that is closed on purpose ends sooner than one that times out: that takes 8 s from
+/// the last keep-alive, which is up to 2 s old.
+const BEFORE_IDLE_TIMEOUT: Duration = Duration::from_secs(6);
+
 struct Host {
     _dir: TempDir,
     cluster: Cluster,
@@ -25,16 +29,9 @@ struct Host {
 
 async fn host(test: u8, n: u8, start: Start) -> Host {
     let dir = TempDir::new().unwrap();
-    let vtep = IpAddr::V4(Ipv4Addr::new(127, test, 0, n));
-    let free = || {
-        let socket = std::net::UdpSocket::bind((vtep, 0)).unwrap();
-        socket.local_addr().unwrap().port()
-    };
-    let config = Config {
-        control_port: free(),
-        gossip_port: free(),
-        ..Config::new(dir.path(), format!("host{n}"), vtep)
-    };
+    // No other test has this address, and the default ports are below those that the kernel assigns.
+    let vtep = IpAddr::V4(Ipv4Addr::new(127, test, 1, n));
+    let config = Config::new(dir.path(), format!("host{n}"), vtep);
     let (cluster, events) = Cluster::start(config, start).await.unwrap();
     Host {
         _dir: dir,
@@ -112,6 +109,8 @@ fn endpoint(network: &Network, name: &str, offset: u32) -> Endpoint {
         service: None,
         router: false,
         unready: false,
+        network_id: None,
+        swarm_vip: None,
     }
 }
 
@@ -358,9 +357,9 @@ async fn certificates_of_the_past_open_nothing() {
         victim.cluster.node.gossip.link(removed).is_none()
     })
     .await;
-    assert!(began.elapsed() < Duration::from_secs(1));
+    assert!(began.elapsed() < BEFORE_IDLE_TIMEOUT);
     loop {
-        let event = tokio::time::timeout(Duration::from_secs(1), gone.events.recv()).await;
+        let event = tokio::time::timeout(BEFORE_IDLE_TIMEOUT, gone.events.recv()).await;
         if event.unwrap().unwrap() == Event::Expelled {
             break;
         }
@@ -398,7 +397,7 @@ async fn a_manager_of_before_can_not_bring_the_past_back() {
     let version = victim.cluster.control().version;
     // An older state of the same epoch changes nothing, and neither do changes with a gap before
     // them.
-    crate::gossip::take_news(&worker.cluster.node, StateUpdate::Snapshot(state));
+    crate::gossip::take_news(&worker.cluster.node, StateUpdate::Snapshot(state).into());
     let news = StateUpdate::Changes {
         after: Version {
             epoch: version.epoch + 1,
@@ -410,7 +409,7 @@ async fn a_manager_of_before_can_not_bring_the_past_back() {
         },
         changes: Vec::new(),
     };
-    crate::gossip::take_news(&worker.cluster.node, news);
+    crate::gossip::take_news(&worker.cluster.node, news.into());
     until("the network is known", || {
         worker.cluster.control().version == version
     })

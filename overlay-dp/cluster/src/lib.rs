@@ -19,6 +19,7 @@
 //! the cluster state have to wait.
 #![forbid(unsafe_code)]
 
+mod addresses;
 mod api;
 mod cluster;
 mod control;
@@ -33,6 +34,7 @@ mod managers;
 mod node;
 mod peers;
 mod pki;
+mod recovery;
 mod start;
 mod state;
 mod token;
@@ -43,10 +45,12 @@ pub use api::{
     Config, ControlStatus, Counters, Event, Member, MemberState, Start, StoredSummary, stored,
 };
 pub use cluster::Cluster;
+pub use control::{literal, resolve};
 pub use error::Error;
 pub use file::replace as replace_file;
 pub use journal::Journal;
 pub use peers::PeerRequest;
+pub use recovery::{Conflict, RecoverOptions, RecoveryReport};
 pub use start::describe_backup;
 pub use token::{Token, TokenError};
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use tokio::time::sleep;
 
@@ -13,6 +14,7 @@ use crate::error::Error;
 use crate::gossip;
 use crate::node::Node;
 use crate::pki;
+use crate::recovery;
 use crate::state;
 use crate::transport;
 use crate::wire::{Request, Response};
@@ -66,7 +68,10 @@ async fn raft_stops(node: &Node) {
 /// Tries to start Raft again. It stops when its store can't be written, for example because the
 /// disk is full.
 async fn reopen(node: &Arc<Node>) {
-    let Some(stopped) = node.raft() else { return };
+    let _role = node.role.lock().await;
+    // A recovery may have replaced it in the meantime.
+    let stopped = node.raft().filter(|raft| raft.status().stopped.is_some());
+    let Some(stopped) = stopped else { return };
     stopped.shutdown().await;
     match open_served(node).await {
         Ok(raft) => {
@@ -79,6 +84,7 @@ async fn reopen(node: &Arc<Node>) {
 
 /// Returns whether the role is as the cluster state says.
 async fn step(node: &Arc<Node>) -> Result<bool, Error> {
+    let _role = node.role.lock().await;
     let (epoch, role) = node.state(|state| {
         let role = state.host(node.me).map(|host| host.manager);
         (state.version().epoch, role)
@@ -90,13 +96,22 @@ async fn step(node: &Arc<Node>) -> Result<bool, Error> {
         None if role == Some(true) => promote(node).await?,
         None => {}
         Some(raft) => {
-            // After a restore from a backup, an older store is obsolete for good.
             let own = raft.read(|state| state.state().version().epoch);
-            let void = own.is_some_and(|own| own < epoch);
-            if void || role != Some(true) && is_out(node, &raft).await {
-                dismiss(node).await?;
-            } else if role != Some(true) {
+            // This host has recovered the cluster, and its copy of the state is about to follow.
+            if own > Some(epoch) {
                 return Ok(false);
+            }
+            // After a recovery, an older store is obsolete for good. If this host is still a
+            // manager, it starts over with an empty one.
+            if own.is_some_and(|own| own < epoch) {
+                dismiss(node).await?;
+                return Ok(false);
+            }
+            if role != Some(true) {
+                if !is_out(node, &raft).await {
+                    return Ok(false);
+                }
+                dismiss(node).await?;
             }
         }
     }
@@ -177,26 +192,27 @@ async fn dismiss(node: &Arc<Node>) -> Result<(), Error> {
 /// Gets a new key and certificate, and saves them before they are used. Existing connections stay
 /// open.
 pub async fn renew(node: &Arc<Node>) -> Result<(), Error> {
-    let (key, csr) = pki::new_request()?;
-    let own = node.raft().and_then(|raft| {
-        let known = raft.read(|state| {
+    // A manager has the CA's key, so it needs no answer from any other.
+    let authority = node.raft().and_then(|raft| {
+        raft.read(|state| {
             let me = state.state().host(node.me);
             me.is_some_and(|me| me.manager)
-        });
-        known
-            .unwrap_or(false)
-            .then(|| control::certify_self(&raft, &csr, node.me))
-            .flatten()
+                .then(|| pki::Authority::of(state.secrets()))
+        })?
     });
-    let cert = match own {
-        Some(cert) => cert,
-        None => match control::exchange(node, Request::Renew { csr }).await? {
-            Response::Renewed { cert } => cert,
-            _ => return Err(Error::Crypto("can't renew a certificate".into())),
-        },
+    let identity = match authority {
+        Some(authority) => authority.manager_identity(node.me)?,
+        None => {
+            let (key, csr) = pki::new_request()?;
+            let Response::Renewed { cert } =
+                control::exchange(node, Request::Renew { csr }).await?
+            else {
+                return Err(Error::Crypto("can't renew a certificate".into()));
+            };
+            let ca = node.identity(|identity| identity.ca.clone());
+            pki::Identity::new(ca, cert, key)
+        }
     };
-    let ca = node.identity(|identity| identity.ca.clone());
-    let identity = pki::Identity::new(ca, cert, key);
     identity.check(node.me)?;
     node.set_identity(identity).await
 }
@@ -206,14 +222,20 @@ pub async fn follow(node: Arc<Node>, raft: Raft) {
     let mut applied = raft.applied();
     loop {
         applied.borrow_and_update();
-        let have = node.version();
-        if let Some(news) = raft.read(|state| state.since(have)) {
-            gossip::take_news(&node, news);
-        }
+        while !sync_view(&node, &raft) {}
         if applied.changed().await.is_err() {
             return;
         }
     }
+}
+
+/// Brings the view up to this manager's own Raft state, unless that lacks something in the view.
+/// Returns false if the view has changed in the meantime, so that this must be repeated.
+pub fn sync_view(node: &Arc<Node>, raft: &Raft) -> bool {
+    let have = node.state_id();
+    recovery::note_claim(node, node.as_sender(), have);
+    let news = raft.read(|state| state.update_for(have, Format::LATEST));
+    news.is_none_or(|news| gossip::take_news(node, news)) || node.state_id() == have
 }
 
 /// Tells the managers this host's name and addresses whenever the cluster state has others.

@@ -2,27 +2,30 @@
 //! across an await.
 
 use std::future::Future;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use overlay_core::cluster_state::{ClusterState, StateUpdate, Version};
+use overlay_core::cluster_state::{ClusterState, StateId, Version};
+use overlay_core::format::Format;
 use overlay_core::model::{Host, HostId};
 use parking_lot::Mutex;
 use quinn::{ClientConfig, Endpoint};
 use tokio::sync::{Semaphore, mpsc, watch};
 
+use crate::addresses::{Addresses, private};
 use crate::api::{Counters, Event};
 use crate::error::Error;
 use crate::gossip::Gossip;
 use crate::managers::{self, Raft};
 use crate::pki::Identity;
-use crate::state::Store;
-use crate::transport;
+use crate::recovery::Recovery;
+use crate::state::{Store, Unsaved};
+use crate::transport::{self, Sender};
 use crate::wire::HostInfo;
-use crate::{control, gossip, peers};
+use crate::{control, gossip, peers, recovery};
 
 mod sockets;
 
@@ -31,8 +34,6 @@ pub use sockets::Sockets;
 /// Maximum number of events that may wait for the agent. Beyond that, nothing more is read from
 /// other hosts.
 const MAX_BACKLOG: usize = 100_000;
-/// How long after a restore hosts can only reclaim addresses that they already use.
-const CLAIMS_FIRST: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent requests without a certificate.
 const JOINS: usize = 16;
 
@@ -42,6 +43,8 @@ pub struct Node {
     pub dir: PathBuf,
     /// The name, address and ports that this host announces.
     info: Mutex<HostInfo>,
+    /// The address that its sockets are bound to.
+    local: Mutex<IpAddr>,
     store: Store,
     tls: Mutex<Tls>,
     pub sockets: Mutex<Sockets>,
@@ -49,9 +52,11 @@ pub struct Node {
     raft: Mutex<Option<Raft>>,
     /// The manager that last carried out what only the leader can.
     leader: Mutex<Option<HostId>>,
-    /// Until then, hosts only get addresses that they ask for explicitly.
-    claims_until: Option<Instant>,
+    /// Held while `raft` is opened, closed or replaced.
+    pub role: tokio::sync::Mutex<()>,
+    pub recovery: Recovery,
     pub gossip: Gossip,
+    pub addresses: Addresses,
     /// Questions from other hosts' agents to this one's.
     pub peers: peers::PeerRequests,
     /// Signals that the cluster state or this host's own info has changed.
@@ -74,6 +79,7 @@ struct Tls {
     identity: Identity,
     gossip: ClientConfig,
     control: ClientConfig,
+    path: ClientConfig,
 }
 
 impl Tls {
@@ -81,6 +87,7 @@ impl Tls {
         Ok(Tls {
             gossip: transport::gossip_client(identity.client(transport::GOSSIP)?),
             control: transport::control_client(identity.client(transport::CONTROL)?),
+            path: transport::gossip_client(identity.client(transport::PATH)?),
             identity,
         })
     }
@@ -104,11 +111,11 @@ pub struct Parts {
     pub me: HostId,
     pub dir: PathBuf,
     pub info: HostInfo,
+    pub local: IpAddr,
     pub identity: Identity,
     pub store: Store,
-    /// Whether the cluster was just restored from a backup.
-    pub restored: bool,
     pub gossip: Gossip,
+    pub addresses: Addresses,
     pub events: mpsc::UnboundedSender<Event>,
     pub backlog: Arc<AtomicUsize>,
 }
@@ -119,13 +126,16 @@ impl Node {
             me: parts.me,
             dir: parts.dir,
             info: Mutex::new(parts.info),
+            local: Mutex::new(parts.local),
             store: parts.store,
             tls: Mutex::new(Tls::new(parts.identity)?),
             sockets: Mutex::default(),
             raft: Mutex::default(),
             leader: Mutex::new(None),
-            claims_until: parts.restored.then(|| Instant::now() + CLAIMS_FIRST),
+            role: tokio::sync::Mutex::default(),
+            recovery: Recovery::default(),
             gossip: parts.gossip,
+            addresses: parts.addresses,
             peers: peers::PeerRequests::default(),
             changed: watch::Sender::new(()),
             counted: Counted::default(),
@@ -161,10 +171,17 @@ impl Node {
         self.gossip.clear();
         let sockets = std::mem::take(&mut *self.sockets.lock());
         sockets.close().await;
+        if let Err(error) = self.save_addresses().await {
+            tracing::debug!(%error, "can't save the addresses of other hosts");
+        }
         // This fails after leaving, when the state file is gone.
         if let Err(error) = self.keep_whole_state().await {
             tracing::debug!(%error, "can't save the cluster state");
         }
+    }
+
+    pub fn is_shut_down(&self) -> bool {
+        *self.stop.borrow()
     }
 
     /// Sends an event to the agent.
@@ -194,8 +211,13 @@ impl Node {
         self.info.lock().clone()
     }
 
-    pub fn set_info(&self, change: impl FnOnce(&mut HostInfo)) {
-        change(&mut self.info.lock());
+    pub fn local(&self) -> IpAddr {
+        *self.local.lock()
+    }
+
+    pub fn set_addresses(&self, vtep: IpAddr, local: IpAddr) {
+        *self.local.lock() = local;
+        self.info.lock().vtep = vtep;
         self.changed.send_replace(());
     }
 
@@ -218,6 +240,11 @@ impl Node {
         self.state(ClusterState::version)
     }
 
+    /// The identity of this host's copy of the cluster state.
+    pub fn state_id(&self) -> StateId {
+        self.gossip.state_id()
+    }
+
     pub fn is_manager(&self, host: HostId) -> bool {
         self.state(|state| state.host(host).is_some_and(|host| host.manager))
     }
@@ -232,7 +259,7 @@ impl Node {
         self.store.keep_whole(|have| self.state_since(have)).await
     }
 
-    fn state_since(&self, have: Version) -> StateUpdate {
+    fn state_since(&self, have: StateId) -> Unsaved {
         self.gossip.state_since(have)
     }
 
@@ -242,6 +269,7 @@ impl Node {
 
     /// Saves another certificate, then uses it for new connections. Existing ones stay open.
     pub async fn set_identity(&self, identity: Identity) -> Result<(), Error> {
+        let identity = self.identity(|previous| identity.after(previous));
         let tls = Tls::new(identity.clone())?;
         let kept = identity.clone();
         self.store
@@ -260,14 +288,26 @@ impl Node {
         self.tls.lock().control.clone()
     }
 
+    pub fn path_client(&self) -> ClientConfig {
+        self.tls.lock().path.clone()
+    }
+
     /// The gossip socket, from which all outgoing connections are made.
     pub fn gossip_socket(&self) -> Option<Endpoint> {
         self.sockets.lock().gossip.clone()
     }
 
     pub fn control_addr(&self) -> SocketAddr {
-        let info = self.info.lock();
-        SocketAddr::new(info.vtep, info.control_port)
+        SocketAddr::new(self.local(), self.info.lock().control_port)
+    }
+
+    /// This host as the sender of a request to itself.
+    pub fn as_sender(&self) -> Sender {
+        Sender {
+            host: self.me,
+            addr: SocketAddr::new(self.local(), self.info.lock().gossip_port),
+            format: Format::LATEST,
+        }
     }
 
     /// Serves a gossip socket in place of the previous one, which is returned.
@@ -275,7 +315,11 @@ impl Node {
         self.identity(|identity| sockets::certify_gossip(&socket, identity))?;
         let before = self.sockets.lock().gossip.replace(socket.clone());
         let served = self.clone();
-        let serve = move |connection| gossip::accepted(&served, connection);
+        let serve = move |connection| match transport::SURVEY.is_of(&connection) {
+            true => recovery::accepted(&served, connection),
+            false if transport::PATH.is_of(&connection) => private::accepted(&served, connection),
+            false => gossip::accepted(&served, connection),
+        };
         self.spawn(transport::accept(socket, serve));
         Ok(before)
     }
@@ -308,12 +352,6 @@ impl Node {
             self.spawn(managers::follow(self.clone(), raft));
         }
         std::mem::replace(&mut *self.raft.lock(), raft)
-    }
-
-    /// After a restore, how long it takes until new addresses are granted. `None` if they are.
-    pub fn claims_first(&self) -> Option<Duration> {
-        let left = self.claims_until?.checked_duration_since(Instant::now())?;
-        (!left.is_zero()).then_some(left)
     }
 
     pub fn leader(&self) -> Option<HostId> {

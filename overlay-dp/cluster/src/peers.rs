@@ -7,7 +7,7 @@ use std::time::Duration;
 use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use parking_lot::Mutex;
-use quinn::{RecvStream, SendStream};
+use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -102,12 +102,14 @@ pub async fn serve(
     Ok(())
 }
 
-/// Asks another host's agent.
+/// Asks another host's agent. If two hosts call each other at once, one of the two connections is
+/// closed. With `may_repeat`, a question that was under way there is sent again on the other.
 pub async fn ask(
     node: &Arc<Node>,
     host: HostId,
     question: &[u8],
     patience: Duration,
+    may_repeat: bool,
 ) -> Result<Vec<u8>, Error> {
     let silent = |problem: String| Error::HostSilent {
         name: node.state(|state| {
@@ -123,16 +125,25 @@ pub async fn ask(
         .flatten()
         .ok_or_else(|| silent("not connected to it".into()))?;
     let asked = async {
-        let (mut out, mut inward) = connection.open_bi().await?;
-        let format = transport::format(&connection);
-        out.write_all(&[ASK_PEER]).await?;
-        send(&mut out, format, &question, MAX_QUESTION).await?;
-        let _ = out.finish();
-        receive(&mut inward, format, MAX_ANSWER).await
+        let answer = exchange(&connection, question).await;
+        let is_lost = answer.is_err() && connection.close_reason().is_some();
+        match node.gossip.link(host) {
+            Some(other) if may_repeat && is_lost => exchange(&other, question).await,
+            _ => answer,
+        }
     };
     match timeout_at(deadline, asked).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(error)) => Err(silent(error.to_string())),
         Err(_) => Err(silent(StreamError::Timeout(patience).to_string())),
     }
+}
+
+async fn exchange(connection: &Connection, question: &[u8]) -> Result<Vec<u8>, StreamError> {
+    let (mut out, mut inward) = connection.open_bi().await?;
+    let format = transport::format(connection);
+    out.write_all(&[ASK_PEER]).await?;
+    send(&mut out, format, &question, MAX_QUESTION).await?;
+    let _ = out.finish();
+    receive(&mut inward, format, MAX_ANSWER).await
 }

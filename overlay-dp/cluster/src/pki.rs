@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use overlay_core::cluster_state::Secrets;
 use overlay_core::model::HostId;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rand::RngExt;
@@ -31,8 +32,10 @@ use crate::error::Error;
 use crate::hex;
 use crate::transport::{CONTROL, Protocol};
 
+mod former;
 mod joiner;
 
+pub use former::{former_host, request_for};
 pub use joiner::{Presented, joiner};
 
 /// A name that only managers' certificates have. A joiner sends its secret to nobody else.
@@ -87,6 +90,21 @@ impl Authority {
             cert: cert.der().to_vec(),
             key: key.serialize_der(),
         })
+    }
+
+    /// The CA that the managers agree on.
+    pub fn of(secrets: &Secrets) -> Authority {
+        Authority {
+            cert: secrets.ca_cert.clone(),
+            key: secrets.ca_key.clone(),
+        }
+    }
+
+    /// Creates a key and a certificate for the manager `id`.
+    pub fn manager_identity(self, id: HostId) -> Result<Identity, Error> {
+        let (key, csr) = new_request()?;
+        let cert = self.certify(&csr, id, true)?;
+        Ok(Identity::new(self.cert, cert, key))
     }
 
     /// Certifies the public key in `csr` for host `id`. Anything else that the request asks for is
@@ -204,6 +222,10 @@ pub struct Identity {
     pub key: Vec<u8>,
     /// When this host got the certificate, in seconds since 1970 by its own clock.
     certified: u64,
+    /// The CA that this host trusted before the cluster was recovered without its key. Empty if
+    /// there was none. The host's configuration may still have a token of that one.
+    #[serde(default, with = "hex", skip_serializing_if = "Vec::is_empty")]
+    pub former_ca: Vec<u8>,
 }
 
 impl Identity {
@@ -215,7 +237,18 @@ impl Identity {
             cert,
             key,
             certified,
+            former_ca: Vec::new(),
         }
+    }
+
+    /// This identity as the successor of `previous`.
+    #[must_use]
+    pub fn after(self, previous: &Identity) -> Identity {
+        let former_ca = match previous.ca == self.ca {
+            true => previous.former_ca.clone(),
+            false => previous.ca.clone(),
+        };
+        Identity { former_ca, ..self }
     }
 
     /// Checks that certificate, key and CA belong together, so that a state file assembled from two
@@ -291,7 +324,7 @@ impl Identity {
             .with_client_cert_verifier(callers)
             .with_single_cert(self.chain(), self.private_key())
             .map_err(crypto)?;
-        config.alpn_protocols = protocol.names();
+        config.alpn_protocols = protocol.served_names();
         // A resumed session would skip the check of certificates.
         config.send_tls13_tickets = 0;
         QuicServerConfig::try_from(config).map_err(crypto)

@@ -5,21 +5,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use overlay_core::cluster_state::{Secrets, StateMachine};
+use overlay_core::cluster_state::{Secrets, SignedUpdate, StateMachine};
+use overlay_core::format::Format;
 use overlay_core::model::{HostId, check_name};
 use quinn::Endpoint;
 use rand::RngExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::addresses::{self, Addresses, Kept};
 use crate::api::{Config, Event, Start};
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::gossip::{self, Gossip};
 use crate::managers::{self, Raft, RaftTransport};
 use crate::node::{self, Node, Parts};
+use crate::recovery::{self, Outcome};
 use crate::state::{self, Store, Stored};
-use crate::token::new_secret;
+use crate::token::{Token, fingerprint, new_secret};
 use crate::transport::CloseReason;
 use crate::{control, pki, transport};
 
@@ -30,8 +33,8 @@ const EVENTS: usize = 1024;
 const ORIGINAL: Duration = Duration::from_secs(4);
 
 impl Cluster {
-    /// Starts this host's part of the cluster. If anything but [`Start::Resume`] fails, nothing is
-    /// kept in the state directory.
+    /// Starts this host's part of the cluster. If this fails for a host that was no member,
+    /// nothing is kept in the state directory.
     ///
     /// # Errors
     /// Returns an error if a port is in use, if the state directory, token or backup can't be used,
@@ -48,23 +51,25 @@ impl Cluster {
             Some(_) => state::keep_new_raft(&dir)?,
             None => state::check_no_raft(&dir)?,
         }
-        if kept.is_some() && !matches!(start, Start::Resume) {
+        if kept.is_some() && !start.resumes() {
             return Err(Error::AlreadyMember(state::path(&dir)));
         }
+        let manager = start.manager().map(str::to_owned);
         // Bind the socket first, so that other hosts never hear of one that can't run.
-        let info = config.info();
-        let gossip_addr = SocketAddr::new(info.vtep, info.gossip_port);
+        let gossip_addr = SocketAddr::new(config.local, config.gossip_port);
         let gossip = transport::bind(gossip_addr, "--gossip-port")?;
         let wire = RaftTransport::new();
         let resumes = kept.is_some();
-        let restored = matches!(start, Start::Restore(_));
         let beginning = match (kept, start) {
+            (Some(stored), Start::Rejoin { addr, token }) => {
+                rejoin(&config, stored, addr, &token, &gossip, &wire).await
+            }
             (Some(stored), _) => resume(&config, stored, &gossip, &wire).await,
-            (None, Start::Resume) => Err(Error::NoCluster(state::path(&dir))),
+            (None, Start::Resume | Start::ResumeAt(_)) => Err(Error::NoCluster(state::path(&dir))),
             (None, start) => begin(&config, start, &gossip, &wire).await,
         };
         let started = match beginning {
-            Ok(beginning) => run(config, beginning, restored, &gossip, &wire).await,
+            Ok(beginning) => run(config, beginning, manager, &gossip, &wire).await,
             Err(error) => Err(error),
         };
         if started.is_err() {
@@ -84,6 +89,42 @@ impl Cluster {
 struct Beginning {
     stored: Stored,
     raft: Option<Raft>,
+    origin: Origin,
+}
+
+/// Where the cluster state of a [`Beginning`] has come from.
+enum Origin {
+    /// From the managers, just now.
+    Managers,
+    /// From the state directory, so it may be outdated.
+    Disk,
+    /// From a backup.
+    Backup(Outcome),
+}
+
+/// Resumes, with a certificate of the token's cluster if that has replaced this host's.
+async fn rejoin(
+    config: &Config,
+    mut stored: Stored,
+    addr: String,
+    token: &Token,
+    gossip: &Endpoint,
+    wire: &Arc<RaftTransport>,
+) -> Result<Beginning, Error> {
+    let is_of = |ca: &[u8]| fingerprint(ca) == token.ca;
+    if is_of(&stored.identity.former_ca) {
+        return resume(config, stored, gossip, wire).await;
+    }
+    if !is_of(&stored.identity.ca) {
+        if state::has_raft(&config.state_dir) {
+            return Err(Error::OtherMembership("it is a manager there".to_owned()));
+        }
+        check_copy(config, &stored, gossip).await?;
+        let identity = control::rejoin(gossip, &addr, token, &config.info(), &stored).await;
+        stored.identity = identity.map_err(|error| Error::OtherMembership(error.to_string()))?;
+        tracing::info!("this host has joined the cluster that was recovered from its own");
+    }
+    resume(config, stored, gossip, wire).await
 }
 
 async fn resume(
@@ -113,24 +154,31 @@ async fn resume(
     };
     // The state file may be about a second older than Raft's store.
     let newer = raft.as_ref().and_then(|raft| {
-        let state = raft.read(|machine| machine.state().clone());
-        state.filter(|state| state.version() > stored.state.version())
+        raft.read(|machine| machine.update_for(stored.state_id(), Format::LATEST))
     });
-    stored.state = newer.unwrap_or(stored.state);
+    if let Some(SignedUpdate { update, proof }) = newer {
+        // This update was made for the stored state, so there is no gap.
+        let _ = stored.update(update, proof.map(|proof| proof.signature));
+    }
     match (stored.identity.check_today(stored.id), &raft) {
         (Err(error), None) => return Err(error),
         // A manager can certify itself again.
         (Err(error), Some(_)) => tracing::warn!("{error}"),
         (Ok(()), _) => {}
     }
-    Ok(Beginning { stored, raft })
+    Ok(Beginning {
+        stored,
+        raft,
+        origin: Origin::Disk,
+    })
 }
 
 /// Fails if the state directory is a copy, for example of a virtual machine. That is so if this
 /// host's address has changed and another host still uses its certificate at the old one.
 async fn check_copy(config: &Config, stored: &Stored, gossip: &Endpoint) -> Result<(), Error> {
     let before = stored.state.host(stored.id);
-    let Some(before) = before.filter(|before| before.vtep != config.vtep) else {
+    let Some(before) = before.filter(|before| ![config.vtep, config.local].contains(&before.vtep))
+    else {
         return Ok(());
     };
     let client = transport::gossip_client(stored.identity.client(transport::GOSSIP)?);
@@ -167,65 +215,74 @@ async fn begin(
         path: raft_dir.clone(),
         problem: error.to_string(),
     };
-    let me = HostId(rand::rng().random_range(1..=u64::MAX));
-    let timings = overlay_raft::Timings::default();
-    let raft = match start {
-        Start::Join { addr, token } => {
+    let new_id = HostId(rand::rng().random_range(1..=u64::MAX));
+    let (me, machine, origin) = match start {
+        Start::Join { addr, token } | Start::Rejoin { addr, token } => {
             // If the token makes it a manager, it becomes one once it runs.
-            let joined = control::join(gossip, &addr, &token, &info).await?;
-            let stored = Stored::new(joined.id, joined.identity, joined.state);
-            return Ok(Beginning { stored, raft: None });
+            return Ok(Beginning {
+                stored: control::join(gossip, &addr, &token, &info).await?,
+                raft: None,
+                origin: Origin::Managers,
+            });
         }
         Start::Restore(backup) => {
-            let host = info.host(me, true);
-            Raft::restore(&raft_dir, host, &backup, wire.clone(), timings).await
+            let host = info.host(new_id, true);
+            let (me, machine, outcome) =
+                recovery::restore(read_backup(&backup)?, host, gossip).await?;
+            (me, machine, Origin::Backup(outcome))
         }
-        Start::New | Start::Resume => {
-            let authority = pki::Authority::new()?;
-            let secrets = Secrets {
-                ca_cert: authority.cert,
-                ca_key: authority.key,
-                worker_token: new_secret().to_vec(),
-                manager_token: new_secret().to_vec(),
-            };
-            let mut ula: [u8; 6] = rand::rng().random();
-            ula[0] = 0xfd;
-            let machine = StateMachine::new(info.host(me, true), secrets, ula, 1);
-            Raft::bootstrap(&raft_dir, me, machine, wire.clone(), timings).await
+        Start::New | Start::Resume | Start::ResumeAt(_) => {
+            let (secrets, ula) = new_secrets()?;
+            let machine = StateMachine::new(info.host(new_id, true), secrets, ula, 1);
+            (new_id, machine, Origin::Managers)
         }
     };
-    let raft = raft.map_err(problem)?;
-    let (key, csr) = pki::new_request()?;
-    let certified = raft.read(|machine| {
-        let secrets = machine.secrets();
-        let authority = pki::Authority {
-            cert: secrets.ca_cert.clone(),
-            key: secrets.ca_key.clone(),
-        };
-        let cert = authority.certify(&csr, me, true)?;
-        let identity = pki::Identity::new(authority.cert, cert, key);
-        Ok::<_, Error>((identity, machine.state().clone()))
-    });
-    let (identity, state) =
-        certified.ok_or_else(|| Error::Crypto("Raft's store is empty".into()))??;
+    let identity = pki::Authority::of(machine.secrets()).manager_identity(me)?;
+    let stored = Stored {
+        signature: machine.id().signature,
+        ..Stored::new(me, identity, machine.state().clone())
+    };
+    let timings = overlay_raft::Timings::default();
+    let raft = Raft::bootstrap(&raft_dir, me, machine, wire.clone(), timings).await;
     Ok(Beginning {
-        stored: Stored::new(me, identity, state),
-        raft: Some(raft),
+        stored,
+        raft: Some(raft.map_err(problem)?),
+        origin,
     })
 }
 
+/// A new CA, new tokens and a new IPv6 prefix.
+pub fn new_secrets() -> Result<(Secrets, [u8; 6]), Error> {
+    let authority = pki::Authority::new()?;
+    let secrets = Secrets {
+        ca_cert: authority.cert,
+        ca_key: authority.key,
+        worker_token: new_secret().to_vec(),
+        manager_token: new_secret().to_vec(),
+        former_ca: None,
+    };
+    let mut ula: [u8; 6] = rand::rng().random();
+    ula[0] = 0xfd;
+    Ok((secrets, ula))
+}
+
+/// `manager` is the one that the user has named.
 async fn run(
     config: Config,
     beginning: Beginning,
-    restored: bool,
+    manager: Option<String>,
     gossip: &Endpoint,
     wire: &Arc<RaftTransport>,
 ) -> Result<(Cluster, mpsc::Receiver<Event>), Error> {
-    let Beginning { mut stored, raft } = beginning;
+    let Beginning {
+        mut stored,
+        raft,
+        origin,
+    } = beginning;
     let info = config.info();
     let control = match &raft {
         Some(_) => {
-            let addr = SocketAddr::new(info.vtep, info.control_port);
+            let addr = SocketAddr::new(config.local, info.control_port);
             Some(transport::bind(addr, "--control-port")?)
         }
         None => None,
@@ -233,6 +290,8 @@ async fn run(
     stored.incarnation = wall_clock().max(stored.incarnation + 1);
     let store = Store::create(&config.state_dir, &stored)?;
     state::keep_new_raft(&config.state_dir)?;
+    let resumes = matches!(origin, Origin::Disk);
+    let kept = Kept::open(&config.state_dir, resumes, manager.as_deref())?;
     let (events, mut pending) = mpsc::unbounded_channel();
     let (out, receiver) = mpsc::channel(EVENTS);
     let backlog = Arc::new(AtomicUsize::new(0));
@@ -240,15 +299,11 @@ async fn run(
         me: stored.id,
         dir: config.state_dir,
         info,
-        identity: stored.identity,
+        local: config.local,
+        identity: stored.identity.clone(),
         store,
-        restored,
-        gossip: Gossip::new(
-            stored.id,
-            stored.state,
-            stored.incarnation,
-            config.retention,
-        ),
+        addresses: Addresses::new(kept.clone(), &stored.state),
+        gossip: Gossip::new(stored, config.retention),
         events,
         backlog: backlog.clone(),
     })?;
@@ -274,6 +329,18 @@ async fn run(
     node.spawn(managers::keep_role(node.clone()));
     node.spawn(managers::announce(node.clone()));
     node.spawn(node::keep(node.clone()));
+    node.spawn(addresses::keep(node.clone()));
+    node.spawn(recovery::watch(node.clone()));
+    let given = manager.filter(|_| resumes);
+    node.spawn(recovery::find_managers(node.clone(), given, kept.join_name));
+    match origin {
+        Origin::Managers => node.recovery.set_synced(),
+        Origin::Disk => node.spawn(recovery::first_sync(node.clone())),
+        Origin::Backup(outcome) => {
+            node.recovery.finish(outcome);
+            node.recovery.set_synced();
+        }
+    }
     Ok((Cluster { node }, receiver))
 }
 
@@ -290,12 +357,16 @@ fn wall_clock() -> u64 {
 /// # Errors
 /// Returns an error if the backup can't be restored.
 pub fn describe_backup(backup: &[u8]) -> Result<String, Error> {
-    let state =
-        overlay_raft::state_of_backup(backup).map_err(|error| Error::Backup(error.to_string()))?;
+    let machine = read_backup(backup)?;
+    let state = machine.state();
     let (hosts, networks) = (state.hosts().count(), state.networks().count());
     let managers: Vec<&str> = state.managers().map(|host| host.name.as_str()).collect();
     Ok(format!(
         "{hosts} hosts, {networks} networks; its managers were {}",
         managers.join(", ")
     ))
+}
+
+fn read_backup(backup: &[u8]) -> Result<StateMachine, Error> {
+    overlay_raft::read_backup(backup).map_err(|error| Error::Backup(error.to_string()))
 }

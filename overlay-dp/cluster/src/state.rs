@@ -7,7 +7,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use overlay_core::cluster_state::ClusterState;
+use overlay_core::cluster_state::{Change, ClusterState, Gap, Signature, StateId, StateUpdate};
 use overlay_core::format::{Format, unpack};
 use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
@@ -17,10 +17,11 @@ use crate::hex;
 use crate::pki::Identity;
 
 mod changes;
+mod signature;
 mod store;
 
 pub use changes::fuzzing;
-pub use store::Store;
+pub use store::{Store, Unsaved};
 
 const FILE: &str = "state.json";
 const RAFT: &str = "raft";
@@ -36,6 +37,10 @@ pub struct Stored {
     pub identity: Identity,
     /// The last known cluster state. It has the managers' addresses, so they can be found again.
     pub state: ClusterState,
+    /// The managers' signature of `state`.
+    pub signature: Option<Signature>,
+    /// The hosts that this one has seen being removed, oldest first.
+    pub removed: Vec<HostId>,
 }
 
 /// The file's format of [`Stored`].
@@ -49,6 +54,11 @@ struct Written<'a> {
     /// Packed as bytes, because JSON has no maps with such keys.
     #[serde(rename = "facts", with = "hex")]
     state: Vec<u8>,
+    /// Beside `state` and not in it, so that earlier releases can read the file.
+    #[serde(default, with = "signature", skip_serializing_if = "Option::is_none")]
+    signature: Option<Signature>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    removed: Vec<HostId>,
 }
 
 /// The part that says how to read the rest.
@@ -64,7 +74,41 @@ impl Stored {
             incarnation: 0,
             identity,
             state,
+            signature: None,
+            removed: Vec::new(),
         }
+    }
+
+    /// The identity of the cluster state.
+    pub fn state_id(&self) -> StateId {
+        StateId {
+            version: self.state.version(),
+            signature: self.signature,
+        }
+    }
+
+    /// Applies an update, and notes the hosts that it removes. Fails if changes in between are
+    /// missing.
+    pub fn update(&mut self, update: StateUpdate, signature: Option<Signature>) -> Result<(), Gap> {
+        let removed: Vec<HostId> = match &update {
+            StateUpdate::Nothing => return Ok(()),
+            StateUpdate::Changes { changes, .. } => {
+                let gone = changes.iter().filter_map(|change| match change {
+                    Change::HostGone(host) => Some(*host),
+                    _ => None,
+                });
+                gone.collect()
+            }
+            StateUpdate::Snapshot(state) => {
+                let hosts = self.state.hosts().map(|host| host.id);
+                hosts.filter(|host| state.host(*host).is_none()).collect()
+            }
+        };
+        if self.state.update(update)? {
+            self.signature = signature;
+            self.removed.extend(removed);
+        }
+        Ok(())
     }
 }
 
@@ -175,6 +219,8 @@ pub fn parse(path: &Path, bytes: &[u8]) -> Result<Stored, Error> {
         incarnation: written.incarnation,
         identity: written.identity.into_owned(),
         state: state.0,
+        signature: written.signature,
+        removed: written.removed,
     };
     stored.identity.check(stored.id).map_err(|e| {
         error(format!(
@@ -184,10 +230,11 @@ pub fn parse(path: &Path, bytes: &[u8]) -> Result<Stored, Error> {
     Ok(stored)
 }
 
-/// Removes the state file and its journal.
+/// Removes the state file, its journal, and the addresses of other hosts.
 pub fn remove(dir: &Path) -> Result<(), Error> {
     // A journal that stays behind does no harm.
     let _ = fs::remove_file(changes::path(dir));
+    crate::addresses::remove(dir);
     let path = path(dir);
     fs::remove_file(&path).map_err(|e| {
         let problem = format!("can't be removed ({e}): remove it before joining again");

@@ -27,29 +27,69 @@ use crate::pki::host_of;
 
 /// The protocol of a port. Its ALPN name ends with the number of the format that messages use.
 #[derive(Clone, Copy)]
-pub struct Protocol(&'static str);
+pub struct Protocol {
+    prefix: &'static str,
+    /// The first format that has this protocol.
+    since: Format,
+    /// Other protocols that the same port serves.
+    companions: &'static [Protocol],
+}
 
 /// Joins, and requests to managers.
-pub const CONTROL: Protocol = Protocol("overlay-dp/control/");
+pub const CONTROL: Protocol = Protocol {
+    prefix: "overlay-dp/control/",
+    since: Format::FIRST,
+    companions: &[],
+};
 /// Gossip about membership, endpoints and the cluster state.
-pub const GOSSIP: Protocol = Protocol("overlay-dp/gossip/");
+pub const GOSSIP: Protocol = Protocol {
+    prefix: "overlay-dp/gossip/",
+    since: Format::FIRST,
+    companions: &[SURVEY, PATH],
+};
+/// Queries of a host that recovers the cluster. They don't depend on the state that either side has.
+pub const SURVEY: Protocol = Protocol {
+    prefix: "overlay-dp/survey/",
+    since: Format::SIGNED,
+    companions: &[],
+};
+/// Proves that two hosts reach each other at their private addresses.
+pub const PATH: Protocol = Protocol {
+    prefix: "overlay-dp/path/",
+    since: Format::SIGNED,
+    companions: &[],
+};
 
 impl Protocol {
     /// The ALPN names for all formats that this version knows, latest first. The server picks the
     /// first of its own that the client offers too.
     pub fn names(self) -> Vec<Vec<u8>> {
-        let name = |format| format!("{}{format}", self.0).into_bytes();
-        Format::all().map(name).collect()
+        let name = |format| format!("{}{format}", self.prefix).into_bytes();
+        let formats = Format::all().filter(|format| *format >= self.since);
+        formats.map(name).collect()
+    }
+
+    /// The ALPN names that this protocol's port accepts.
+    pub fn served_names(self) -> Vec<Vec<u8>> {
+        let companions = self.companions.iter().flat_map(|it| it.names());
+        self.names().into_iter().chain(companions).collect()
+    }
+
+    /// Whether this is the protocol of a connection.
+    pub fn is_of(self, connection: &Connection) -> bool {
+        alpn(connection).is_some_and(|name| name.starts_with(self.prefix))
     }
 }
 
 /// The message format negotiated for a connection.
 pub fn format(connection: &Connection) -> Format {
-    let data = connection.handshake_data();
-    let data = data.and_then(|data| data.downcast::<HandshakeData>().ok());
-    let name = data.and_then(|data| String::from_utf8(data.protocol?).ok());
-    let number = name.and_then(|name| name.rsplit_once('/')?.1.parse().ok());
+    let number = alpn(connection).and_then(|name| name.rsplit_once('/')?.1.parse().ok());
     number.and_then(Format::known).unwrap_or(Format::FIRST)
+}
+
+fn alpn(connection: &Connection) -> Option<String> {
+    let data = connection.handshake_data()?.downcast::<HandshakeData>();
+    String::from_utf8(data.ok()?.protocol?).ok()
 }
 
 /// Maximum size of a message from a member, in bytes.
@@ -245,6 +285,27 @@ async fn handshake(incoming: Incoming, _slot: OwnedSemaphorePermit) -> Option<Co
             None
         }
         Err(_) => None,
+    }
+}
+
+/// The authenticated host at the other end of a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Sender {
+    pub host: HostId,
+    /// The address of its gossip port, from which it makes all connections.
+    pub addr: SocketAddr,
+    /// The latest format that both hosts know.
+    pub format: Format,
+}
+
+impl Sender {
+    /// `host` must be the one that the connection's certificate names.
+    pub fn of(host: HostId, connection: &Connection) -> Sender {
+        Sender {
+            host,
+            addr: connection.remote_address(),
+            format: format(connection),
+        }
     }
 }
 

@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 use overlay_core::cluster_state::{
-    self, LeaseRequest, NetworkSpec, OffsetRange, PolicySpec, Refusal, ServiceSpec, StateUpdate,
-    Version,
+    self, LeaseRequest, NetworkSpec, OffsetRange, PolicySpec, Refusal, ServiceSpec, ServiceUpdate,
+    SignedUpdate, StateId, Version,
 };
-use overlay_core::format::Hint;
+use overlay_core::format::{Hint, Only};
 use overlay_core::model::{Host, HostId, MacAddr, Vni};
 use overlay_raft::RequestId;
 use serde::{Deserialize, Serialize};
@@ -44,8 +44,8 @@ impl HostInfo {
 /// A request with its metadata. Each stream carries one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RequestEnvelope {
-    /// Version of the cluster state that the sender has. The answer brings it up to date.
-    pub have: Version,
+    /// The cluster state that the sender has. The answer brings it up to date.
+    pub have: StateId,
     pub request: Request,
     /// Identifies a request that changes something, so that it isn't carried out twice.
     #[serde(default, with = "Hint::<7>")]
@@ -58,9 +58,9 @@ pub struct RequestEnvelope {
 
 impl RequestEnvelope {
     /// A request without an id, which changes nothing or does no harm if it is carried out twice.
-    pub fn new(have: Version, request: Request) -> RequestEnvelope {
+    pub fn new(have: impl Into<StateId>, request: Request) -> RequestEnvelope {
         RequestEnvelope {
-            have,
+            have: have.into(),
             request,
             id: None,
             again: false,
@@ -71,7 +71,7 @@ impl RequestEnvelope {
 /// The sender is always taken from its certificate, never from the request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// The only request that needs no certificate.
+    /// Needs no certificate.
     Join {
         secret: Secret,
         csr: Vec<u8>,
@@ -146,6 +146,24 @@ pub enum Request {
         network: String,
         deny: bool,
     },
+    /// Same as [`Request::Join`], from a host of the former CA, which keeps its identity. The answer
+    /// is [`Response::Renewed`].
+    Rejoin {
+        secret: Secret,
+        /// For the key of `former_cert`, which proves that the sender has it.
+        csr: Vec<u8>,
+        former_cert: Vec<u8>,
+        info: HostInfo,
+        since: Only<8>,
+    },
+    ServiceUpdate {
+        name: String,
+        update: ServiceUpdate,
+        since: Only<8>,
+    },
+    /// Asks where managers were seen, if the cluster state has other addresses. Only managers may
+    /// send this.
+    MovedManagers(Only<8>),
 }
 
 /// A manager's answer to a [`Request`].
@@ -154,7 +172,7 @@ pub enum Response {
     Joined {
         id: HostId,
         cert: Vec<u8>,
-        news: StateUpdate,
+        news: SignedUpdate,
     },
     Renewed {
         cert: Vec<u8>,
@@ -162,7 +180,7 @@ pub enum Response {
     /// Includes an update of the cluster state, so that the sender sees its own change at once.
     Done {
         reply: cluster_state::Reply,
-        news: StateUpdate,
+        news: SignedUpdate,
     },
     Voters(Vec<HostId>),
     Leader(HostId),
@@ -180,6 +198,9 @@ pub enum Response {
     Refused(Refusal),
     /// The request was refused, for this reason.
     Denied(String),
+    /// The managers' state conflicts with that of a host. The text has the remedy.
+    Conflict(String, Only<8>),
+    MovedManagers(Vec<(HostId, IpAddr)>, Only<8>),
 }
 
 /// The leader's id and address, which a joiner can't look up in the cluster state.

@@ -7,11 +7,20 @@
 
 mod common;
 
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use common::*;
 use overlay_cluster::{Cluster, Config, Error, Event, MemberState, Start, stored};
 use overlay_core::cluster_state::{ClusterState, LeaseRequest, Refusal};
+
+/// An update that is pushed arrives sooner than one that waits for the next digest, which is due 5 s
+/// after the last update.
+const BEFORE_DIGEST: Duration = Duration::from_secs(4);
+/// Probes find a dead host sooner than its connection times out: that takes 8 s from the last
+/// keep-alive, which is up to 2 s old.
+const BEFORE_IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 
 fn member_up(id: overlay_core::model::HostId) -> impl Fn(&Event) -> bool {
     move |event| matches!(event, Event::MemberUp(host) if host.id == id)
@@ -39,11 +48,7 @@ async fn two_hosts_share_networks_addresses_and_endpoints() {
     let a = one.attach(network.vni, "test.1").await;
     let began = Instant::now();
     two.events_until(|event| *event == up(one.id(), &a)).await;
-    assert!(
-        began.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        began.elapsed()
-    );
+    assert!(began.elapsed() < BEFORE_DIGEST, "{:?}", began.elapsed());
     one.events_until(|event| *event == up(two.id(), &b)).await;
     assert_eq!(
         (b.ips[0].to_string(), a.ips[0].to_string()),
@@ -164,13 +169,15 @@ async fn a_host_hears_of_its_own_networks_and_can_look_at_others() {
     two.cluster.forget_host(three.id());
     two.events_until(|event| *event == down(three.id(), &c))
         .await;
-    let began = Instant::now();
-    assert_eq!(two.cluster.look_up(network.vni).await, vec![]);
-    assert!(
-        began.elapsed() < Duration::from_millis(1500),
-        "{:?}",
-        began.elapsed()
-    );
+    until("the live hosts have answered", || {
+        let unheard = two.cluster.unheard(network.vni);
+        unheard.iter().all(|host| *host == three.id())
+    })
+    .await;
+    // The look-up is complete at its first poll, so it has waited for nobody.
+    let polled =
+        pin!(two.cluster.look_up(network.vni)).poll(&mut Context::from_waker(Waker::noop()));
+    assert_eq!(polled, Poll::Ready(vec![]));
     let three = three.restart().await;
     three.cluster.publish(c.clone()).unwrap();
     two.events_until(|event| *event == up(three.id(), &c)).await;
@@ -280,7 +287,7 @@ async fn without_the_manager_only_agreements_wait() {
         .events_until(|event| *event == Event::MemberDown(one.id()))
         .await;
     assert!(
-        began.elapsed() < Duration::from_secs(3),
+        began.elapsed() < BEFORE_IDLE_TIMEOUT,
         "{:?}",
         began.elapsed()
     );
@@ -290,7 +297,7 @@ async fn without_the_manager_only_agreements_wait() {
     let began = Instant::now();
     two.events_until(|event| *event == down(three.id(), &c))
         .await;
-    assert!(began.elapsed() < Duration::from_secs(1));
+    assert!(began.elapsed() < BEFORE_DIGEST, "{:?}", began.elapsed());
     let spec = overlay_core::cluster_state::NetworkSpec {
         name: "x".into(),
         ..Default::default()
@@ -344,7 +351,7 @@ async fn a_host_that_moved_is_found() {
     // Without a stop, too: nothing goes down for it.
     one.events_now();
     let vtep = "127.6.0.23".parse().unwrap();
-    two.cluster.set_vtep(vtep).await.unwrap();
+    two.cluster.set_vtep(vtep, vtep).await.unwrap();
     assert_eq!(two.cluster.me().vtep, vtep);
     let moved = |event: &Event| matches!(event, Event::MemberUp(host) if host.vtep == vtep);
     let seen = one.events_until(moved).await;
@@ -359,7 +366,7 @@ async fn a_host_that_moved_is_found() {
 
     // The manager itself moves: it calls the others, who learn where it is.
     let vtep = "127.6.0.11".parse().unwrap();
-    one.cluster.set_vtep(vtep).await.unwrap();
+    one.cluster.set_vtep(vtep, vtep).await.unwrap();
     until("the manager's new address is known", || {
         let members = two.cluster.members();
         members
@@ -370,12 +377,17 @@ async fn a_host_that_moved_is_found() {
     two.network("after").await;
 }
 
-/// `tests/released` has what the program of commit bed39b3 left on a manager's and a worker's host.
+/// `tests/released` has what each release left on a manager's and a worker's host.
 #[test]
-fn what_the_released_version_stored_is_read() {
-    for (host, manager) in [("h1", true), ("h2", false)] {
-        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/bed39b3");
-        let dir = std::path::Path::new(dir).join(host).join("cluster");
+fn what_the_released_versions_stored_is_read() {
+    let released = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released");
+    for (host, manager) in [
+        ("bed39b3/h1", true),
+        ("bed39b3/h2", false),
+        ("3c76982/h1", true),
+        ("3c76982/h2", false),
+    ] {
+        let dir = std::path::Path::new(released).join(host).join("cluster");
         let stored = stored(&dir).unwrap().unwrap();
         assert_eq!((stored.manager, stored.hosts), (manager, 2));
         assert_eq!(stored.managers, ["172.31.1.5:2377".parse().unwrap()]);

@@ -14,6 +14,11 @@ use overlay_cluster::{Cluster, Error, Event, MemberState, Start, describe_backup
 use overlay_core::cluster_state::{LeaseRequest, NetworkSpec};
 use tempfile::TempDir;
 
+/// How long a request waits for a dead manager before it tries the next one.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a request waits for an election. Without a majority it gives up after a third of that.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+
 async fn three(test: u8) -> [TestHost; 3] {
     log();
     let one = first(test).await;
@@ -45,19 +50,21 @@ async fn a_lost_manager_is_hardly_noticed() {
     let at = hosts.iter().position(leads).expect("a leader");
     let gone = hosts.remove(at);
     gone.cluster.clone().shutdown().await;
-    let began = Instant::now();
+    // The request waits for the election.
     let network = worker.network("after").await;
-    assert!(
-        began.elapsed() < Duration::from_secs(3),
-        "{:?}",
-        began.elapsed()
-    );
     worker
         .events_until(|event| *event == Event::MemberDown(gone.id()))
         .await;
-    let began = Instant::now();
+    // Trying the dead manager first would delay every request. A busy machine delays only some.
+    let mut fastest = Duration::MAX;
+    for _ in 0..5 {
+        let began = Instant::now();
+        let request = LeaseRequest::Addresses(1);
+        worker.cluster.grant(network.vni, request).await.unwrap();
+        fastest = fastest.min(began.elapsed());
+    }
+    assert!(fastest < CONNECT_TIMEOUT, "{fastest:?}");
     let a = worker.attach(network.vni, "a").await;
-    assert!(began.elapsed() < Duration::from_secs(1));
     for host in &hosts {
         until("all know it", || {
             host.cluster.state(|state| {
@@ -116,11 +123,8 @@ async fn without_a_majority_reads_gossip_and_publishing_go_on() {
         let error = refused.unwrap_err();
         assert!(matches!(error, Error::NoManager { .. }), "{error}");
         assert!(error.to_string().contains("continue to work"), "{error}");
-        assert!(
-            began.elapsed() < Duration::from_secs(7),
-            "{:?}",
-            began.elapsed()
-        );
+        // A minority is not given the time for an election.
+        assert!(began.elapsed() < ELECTION_TIMEOUT, "{:?}", began.elapsed());
     }
     // One more, and they agree again.
     let _two = start(two.dir, two.config, Start::Resume).await;
@@ -220,20 +224,15 @@ async fn a_restored_cluster_is_found_by_the_other_hosts() {
         of(&worker).managers == vec![restored.id()] && of(&three).managers == vec![restored.id()]
     })
     .await;
-    // What came after the backup is void, until the worker claims it again.
-    let down = worker
-        .cluster
-        .state(|f| f.check(worker.id(), &new).is_err());
-    assert!(down && worker.cluster.state(|f| f.check(worker.id(), &old).is_ok()));
+    // The lease that came after the backup holds, and nothing has to wait.
+    for endpoint in [&old, &new] {
+        let checked = restored.cluster.state(|f| f.check(worker.id(), endpoint));
+        checked.unwrap();
+    }
     let more = restored
         .cluster
         .grant(network.vni, LeaseRequest::Addresses(1));
-    let error = more.await.unwrap_err().to_string();
-    assert!(error.contains("claim"), "{error}");
-    let claim = worker
-        .cluster
-        .grant(network.vni, LeaseRequest::Ip(new.ips[0]));
-    claim.await.unwrap();
+    more.await.unwrap();
     let found = restored.cluster.look_up(network.vni).await;
     assert_eq!(found.len(), 2, "{found:?}");
     assert!(!worker.events_now().contains(&Event::Expelled));

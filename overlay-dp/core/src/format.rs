@@ -33,6 +33,7 @@ use std::cell::Cell;
 use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwned, ser};
+use sha2::{Digest, Sha256};
 
 /// The version of the encoding, which determines the fields of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,8 +42,10 @@ pub struct Format(u16);
 impl Format {
     /// The format of release 0.1.0.
     pub const FIRST: Format = Format(6);
+    /// The first format in which managers sign the cluster state.
+    pub const SIGNED: Format = Format(8);
     /// The latest format.
-    pub const LATEST: Format = Format(7);
+    pub const LATEST: Format = Format(8);
 
     /// Returns `None` if this version of the program doesn't know the format.
     pub fn known(number: u16) -> Option<Format> {
@@ -66,7 +69,8 @@ impl Format {
     pub const fn release(self) -> &'static str {
         match self.0 {
             ..=6 => "0.1.0",
-            _ => "0.2.0",
+            7 => "0.2.0",
+            _ => "0.3.0",
         }
     }
 }
@@ -177,6 +181,18 @@ pub fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), postcard:
 /// The oldest format that loses nothing of a record but hints.
 pub fn needed<T: Serialize + ?Sized>(record: &T) -> Format {
     pack(record).map_or(Format::LATEST, |(format, _)| format)
+}
+
+/// A hash of a record that is the same in all versions that can express the record.
+pub fn fingerprint<T: Serialize + ?Sized>(record: &T) -> u64 {
+    let hash: [u8; 32] = Sha256::digest(canonical(record)).into();
+    u64::from_le_bytes(std::array::from_fn(|at| hash[at]))
+}
+
+/// The bytes of a record for hashing. Later formats don't change them.
+pub(crate) fn canonical<T: Serialize + ?Sized>(record: &T) -> Vec<u8> {
+    // postcard only fails for types that no record contains.
+    pack(record).map(|(_, bytes)| bytes).unwrap_or_default()
 }
 
 /// For `#[serde(with = "Since::<7>")]`: a field that was added in this format, and that older

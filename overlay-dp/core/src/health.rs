@@ -20,6 +20,32 @@ pub struct HealthCheck {
     pub retries: u32,
 }
 
+/// A user's changes to a health check. What is absent stays, or has its default in a new check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckUpdate {
+    /// See [`HealthCheck::probe`].
+    pub probe: Option<Probe>,
+    /// See [`HealthCheck::interval_ms`]. The default is 5 s.
+    pub interval_ms: Option<u32>,
+    /// See [`HealthCheck::timeout_ms`]. The default is 3 s.
+    pub timeout_ms: Option<u32>,
+    /// See [`HealthCheck::retries`]. The default is 3.
+    pub retries: Option<u32>,
+}
+
+impl CheckUpdate {
+    /// The check after these changes. Returns `None` if neither has a probe.
+    pub fn apply(&self, old: Option<&HealthCheck>) -> Option<HealthCheck> {
+        let pick = |new: Option<u32>, field: fn(&HealthCheck) -> u32| new.or(old.map(field));
+        Some(HealthCheck {
+            probe: self.probe.as_ref().or(old.map(|it| &it.probe))?.clone(),
+            interval_ms: pick(self.interval_ms, |it| it.interval_ms).unwrap_or(5000),
+            timeout_ms: pick(self.timeout_ms, |it| it.timeout_ms).unwrap_or(3000),
+            retries: pick(self.retries, |it| it.retries).unwrap_or(3),
+        })
+    }
+}
+
 /// What a task must respond to if it is ready.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
@@ -27,7 +53,23 @@ pub enum Probe {
     /// A TCP connection to this port.
     Tcp(u16),
     /// An HTTP request to this port and path. A status below 400 is a success.
-    Http(u16, String),
+    Http(u16, HttpPath),
+}
+
+/// The path and query of an HTTP probe, as the user wrote them: a `/` and printable ASCII.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct HttpPath(String);
+
+impl HttpPath {
+    /// The request target (RFC 9112 section 3.2): the path with those characters percent-encoded
+    /// that HTTP libraries refuse or cut off. Existing escapes stay.
+    pub fn target(&self) -> String {
+        let encode = |c: char| match c {
+            '"' | '#' | '<' | '>' | '`' => format!("%{:02X}", u32::from(c)),
+            _ => c.to_string(),
+        };
+        self.0.chars().map(encode).collect()
+    }
 }
 
 /// Why a health check is invalid.
@@ -74,8 +116,8 @@ impl FromStr for Probe {
         let port = port.filter(|_| is_path).ok_or_else(bad)?;
         match (kind, path) {
             ("tcp", "") => Ok(Probe::Tcp(port)),
-            ("http", "") => Ok(Probe::Http(port, "/".to_owned())),
-            ("http", path) => Ok(Probe::Http(port, path.to_owned())),
+            ("http", "") => Ok(Probe::Http(port, HttpPath("/".to_owned()))),
+            ("http", path) => Ok(Probe::Http(port, HttpPath(path.to_owned()))),
             _ => Err(bad()),
         }
     }
@@ -85,7 +127,7 @@ impl fmt::Display for Probe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Probe::Tcp(port) => write!(f, "tcp:{port}"),
-            Probe::Http(port, path) => write!(f, "http:{port}{path}"),
+            Probe::Http(port, HttpPath(path)) => write!(f, "http:{port}{path}"),
         }
     }
 }
@@ -176,7 +218,7 @@ mod tests {
         for text in ["tcp:80", "http:8080/", "http:1/a?b=c"] {
             assert_eq!(text.parse::<Probe>().unwrap().to_string(), text);
         }
-        assert_eq!("http:80".parse(), Ok(Probe::Http(80, "/".into())));
+        assert_eq!("http:80".parse(), "http:80/".parse::<Probe>());
         let long = format!("http:80/{}", "a".repeat(MAX_PATH));
         for bad in [
             "",
@@ -200,6 +242,15 @@ mod tests {
             ..check()
         };
         assert!(check().check().is_ok() && never.check().is_err() && hasty.check().is_err());
+    }
+
+    #[test]
+    fn paths_are_stored_as_written_and_sent_encoded() {
+        let text = "http:80/a`b%20c?up>0&name=\"db\"#<";
+        let probe: Probe = text.parse().unwrap();
+        assert_eq!(probe.to_string(), text);
+        let sent = "/a%60b%20c?up%3E0&name=%22db%22%23%3C";
+        assert!(matches!(probe, Probe::Http(_, path) if path.target() == sent));
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! arguments.
 #![forbid(unsafe_code)]
 
+pub mod backends;
 pub mod cluster_state;
 pub mod format;
 pub mod health;

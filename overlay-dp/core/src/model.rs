@@ -1,6 +1,11 @@
 //! The types that hosts exchange: networks, endpoints, services and hosts.
 
+mod address;
+mod allowed_ip;
 mod ids;
+mod name;
+mod service;
+mod swarm;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,10 +14,14 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_state::OffsetRange;
-use crate::format::Since;
-use crate::health::HealthCheck;
+use crate::format::{self, Hint, Since};
 
-pub use ids::{HostId, MacAddr, Vni};
+pub use address::is_public;
+pub use allowed_ip::AllowedIp;
+pub use ids::{HostId, MacAddr, NetworkId, Vni};
+pub use name::{Name, check_name, check_new_name, is_same_name};
+pub use service::{EndpointMode, PortCount, PortSelector, Protocol, Service, ServicePort};
+pub use swarm::SWARM_LABEL;
 
 /// A network: one L2 segment. Every host of the cluster knows all networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +129,12 @@ impl Subnet {
 }
 
 impl Network {
+    /// The network's identity. A network never changes, so its definition identifies it.
+    pub fn id(&self) -> NetworkId {
+        // As a number, it would take nine or ten bytes in each endpoint.
+        NetworkId(format::fingerprint(self).to_be_bytes())
+    }
+
     /// The network's subnets, one or two, IPv4 first.
     pub fn subnets(&self) -> impl Iterator<Item = Subnet> {
         let first = Subnet {
@@ -243,88 +258,22 @@ pub struct Endpoint {
     /// goes to other tasks, if there are any.
     #[serde(default)]
     pub unready: bool,
+    /// The network's identity: after a recovery, another network may have its VNI. Releases up to
+    /// 0.2.0 don't set it.
+    #[serde(default, with = "Hint::<8>")]
+    pub network_id: Option<NetworkId>,
+    /// The VIP that Docker Swarm has given to this task's service. Such a VIP is not part of the
+    /// cluster state: it exists while a task announces it.
+    #[serde(default, with = "Hint::<8>")]
+    pub swarm_vip: Option<IpAddr>,
 }
 
-/// A transport protocol whose ports can be published.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize,
-)]
-#[serde(rename_all = "lowercase")]
-pub enum Protocol {
-    /// TCP.
-    #[default]
-    Tcp,
-    /// UDP.
-    Udp,
-}
-
-impl Protocol {
-    /// The name in commands and output.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Protocol::Tcp => "tcp",
-            Protocol::Udp => "udp",
-        }
+impl Endpoint {
+    /// Whether the endpoint names this service, in any case.
+    pub fn is_task_of(&self, service: &str) -> bool {
+        let own = self.service.as_deref();
+        own.is_some_and(|own| is_same_name(own, service))
     }
-}
-
-/// A service. Its tasks are the endpoints on its network that name it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Service {
-    /// The service's name, unique in the cluster: see [`check_name`].
-    pub name: String,
-    /// The network's VNI.
-    pub vni: Vni,
-    /// The ports that every host publishes for the service.
-    pub publish: Vec<ServicePort>,
-    /// The offset of the service's virtual IP (VIP) in the network. `None` if DNS returns the
-    /// addresses of the tasks instead.
-    pub vip: Option<u32>,
-    /// The health check of the tasks. Without one they are always ready.
-    pub check: Option<HealthCheck>,
-}
-
-/// What DNS returns for a service's name.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum EndpointMode {
-    /// The service's virtual IP (VIP). Each connection to it goes to one of the tasks.
-    #[default]
-    Vip,
-    /// The addresses of the ready tasks, in random order.
-    Dnsrr,
-}
-
-impl EndpointMode {
-    /// The name in commands and output.
-    pub const fn name(self) -> &'static str {
-        match self {
-            EndpointMode::Vip => "vip",
-            EndpointMode::Dnsrr => "dnsrr",
-        }
-    }
-}
-
-impl Service {
-    /// What DNS returns for the service's name.
-    pub const fn mode(&self) -> EndpointMode {
-        match self.vip {
-            Some(_) => EndpointMode::Vip,
-            None => EndpointMode::Dnsrr,
-        }
-    }
-}
-
-/// A port that every host publishes for a service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServicePort {
-    /// The port on the hosts, unique in the cluster for each protocol.
-    pub host_port: u16,
-    /// The port on the tasks.
-    pub port: u16,
-    /// The transport protocol.
-    #[serde(default)]
-    pub protocol: Protocol,
 }
 
 /// A host of the cluster.
@@ -371,43 +320,6 @@ pub enum ModelError {
     EmptyLabel(String),
 }
 
-/// Checks a name of a host, network, endpoint, service or policy. It must have 1 to 63 of the
-/// characters `[A-Za-z0-9._-]`, and begin with a letter or digit. This is Docker's rule with the
-/// maximum length of a DNS label.
-///
-/// # Errors
-/// Returns [`ModelError::Name`] if the name is invalid.
-pub fn check_name(name: &str) -> Result<(), ModelError> {
-    let ok = (1..=63).contains(&name.len())
-        && name.as_bytes()[0].is_ascii_alphanumeric()
-        && name
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
-    if ok {
-        Ok(())
-    } else {
-        Err(ModelError::Name(name.to_owned()))
-    }
-}
-
-/// Whether two names are one for DNS, which ignores case.
-pub const fn is_same_name(one: &str, other: &str) -> bool {
-    one.eq_ignore_ascii_case(other)
-}
-
-/// Same as [`check_name`], but also refuses names that DNS can't look up. Only for new names,
-/// because older clusters may have such names.
-///
-/// # Errors
-/// Returns [`ModelError::Name`] or [`ModelError::EmptyLabel`] if the name is invalid.
-pub fn check_new_name(name: &str) -> Result<(), ModelError> {
-    check_name(name)?;
-    match name.split('.').any(str::is_empty) {
-        true => Err(ModelError::EmptyLabel(name.to_owned())),
-        false => Ok(()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -435,15 +347,5 @@ mod tests {
             assert!(bad.parse::<MacAddr>().is_err(), "{bad}");
         }
         assert_eq!(mac.link_local().to_string(), "fe80::42:aff:fe00:2");
-    }
-
-    #[test]
-    fn names() {
-        for good in ["a", "test.1", "uber-net", "0_x"] {
-            assert_eq!(check_name(good), Ok(()));
-        }
-        for bad in ["", ".a", "-a", "a b", "ü", &"x".repeat(64)] {
-            assert!(check_name(bad).is_err(), "{bad}");
-        }
     }
 }

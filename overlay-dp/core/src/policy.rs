@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 use overlay_common::policy::{ALLOW, DENY, PROTO_ICMP, Rule};
-use overlay_common::wire::{PROTO_TCP, PROTO_UDP, UNSPECIFIED, ip16};
+use overlay_common::wire::{Family, PROTO_TCP, PROTO_UDP, UNSPECIFIED, ip16};
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::format;
@@ -71,8 +71,8 @@ pub enum PolicyProtocol {
     Icmp,
 }
 
-/// A range of destination ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A range of TCP or UDP ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct PortRange {
     /// The first port.
@@ -161,6 +161,16 @@ impl Policy {
     }
 }
 
+impl Selector {
+    /// The range of addresses that this selects, if it selects by address.
+    pub fn addresses(&self) -> Option<IpNetwork> {
+        match self {
+            Selector::Addresses(net) => Some(canonical(net)),
+            _ => None,
+        }
+    }
+}
+
 impl PolicyRule {
     /// Checks that the rule is valid.
     ///
@@ -202,9 +212,9 @@ impl PolicyRule {
     ) -> bool {
         match &self.to {
             Selector::Any => true,
-            Selector::Service(name) => service == Some(name),
+            Selector::Service(name) => service.is_some_and(|service| is_same_name(service, name)),
             Selector::Container(other) => is_same_name(name, other),
-            Selector::Addresses(net) => { ips }.any(|ip| net.contains(ip)),
+            Selector::Addresses(net) => { ips }.any(|ip| canonical(net).contains(ip)),
             Selector::Outside => false,
         }
     }
@@ -225,13 +235,14 @@ impl PolicyRule {
             first: 0,
             last: u16::MAX,
         });
-        let (ip, mask) = match &self.from {
-            Selector::Addresses(net) => (ip16(net.network()), mask(net)),
-            _ => (UNSPECIFIED, UNSPECIFIED),
-        };
+        let net = self.from.addresses();
         Rule {
-            ip,
-            mask,
+            ip: net.map_or(UNSPECIFIED, |net| ip16(net.network())),
+            mask: net.as_ref().map_or(UNSPECIFIED, mask),
+            family: net.map(|net| match net {
+                IpNetwork::V4(_) => Family::V4,
+                IpNetwork::V6(_) => Family::V6,
+            }),
             identity: match &self.from {
                 Selector::Service(name) => identity(name),
                 _ => 0,
@@ -259,7 +270,18 @@ impl PolicyRule {
 pub fn identity(service: &str) -> u32 {
     // FNV-1a.
     let step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    service.bytes().fold(0x811c_9dc5, step).max(1)
+    let folded = service.bytes().map(|byte| byte.to_ascii_lowercase());
+    folded.fold(0x811c_9dc5, step).max(1)
+}
+
+/// A range of IPv4-mapped addresses as the IPv4 range that it stands for. Other ranges stay as they
+/// are.
+fn canonical(net: &IpNetwork) -> IpNetwork {
+    let prefix = net.prefix().checked_sub(96);
+    match (net.network().to_canonical(), prefix) {
+        (ip @ IpAddr::V4(_), Some(prefix)) => IpNetwork::new(ip, prefix).unwrap_or(*net),
+        _ => *net,
+    }
 }
 
 /// The netmask of a subnet, for addresses in IPv6 or IPv4-mapped form.
@@ -318,6 +340,27 @@ impl TryFrom<String> for Selector {
 
     fn try_from(text: String) -> Result<Selector, PolicyError> {
         text.parse()
+    }
+}
+
+impl PortRange {
+    /// The range of a single port.
+    pub const fn one(port: u16) -> PortRange {
+        PortRange {
+            first: port,
+            last: port,
+        }
+    }
+
+    /// Whether a port is in the range.
+    pub const fn contains(self, port: u16) -> bool {
+        self.first <= port && port <= self.last
+    }
+
+    /// The lowest port that is in both ranges.
+    pub fn first_shared(self, other: PortRange) -> Option<u16> {
+        let first = self.first.max(other.first);
+        (first <= self.last.min(other.last)).then_some(first)
     }
 }
 
@@ -473,6 +516,8 @@ mod tests {
             service: None,
             router: false,
             unready: false,
+            network_id: None,
+            swarm_vip: None,
         };
         let sources = |policy: &Policy, endpoints: &[Endpoint]| {
             let resolved = policy.resolved(endpoints).into_iter();
@@ -495,5 +540,28 @@ mod tests {
         assert_eq!(rule("any", "::/0", None).unwrap().compiled().mask, [0; 16]);
         assert_eq!(identity("web"), identity("web"));
         assert_ne!(identity("web"), identity("api"));
+    }
+
+    #[test]
+    fn an_address_range_stands_for_one_ip_version() {
+        let compiled = |from| rule("any", from, None).unwrap().compiled();
+        assert_eq!(compiled("any").family, None);
+        assert_eq!(compiled("0.0.0.0/0").family, Some(Family::V4));
+        for range in ["::/0", "::/80"] {
+            assert_eq!(compiled(range).family, Some(Family::V6), "{range}");
+        }
+        assert_eq!(compiled("::ffff:10.0.0.0/104"), compiled("10.0.0.0/8"));
+        let is_about = |to| {
+            let ips = std::iter::once(Ipv4Addr::new(10, 0, 0, 2).into());
+            rule(to, "any", None).unwrap().is_about("c1", None, ips)
+        };
+        assert!(is_about("::ffff:10.0.0.0/104") && !is_about("::/0"));
+    }
+
+    #[test]
+    fn service_names_ignore_case() {
+        let rule = rule("service:web", "service:API", None).unwrap();
+        assert!(rule.is_about("task", Some("Web"), std::iter::empty()));
+        assert_eq!(rule.compiled().identity, identity("api"));
     }
 }

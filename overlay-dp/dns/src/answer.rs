@@ -2,17 +2,16 @@
 
 use std::net::IpAddr;
 
-use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::{A, AAAA, HINFO, PTR, SOA, SRV};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use overlay_core::model::{Endpoint, Vni};
+use overlay_core::backends::{BackendSet, Health};
+use overlay_core::model::{Endpoint, ServicePort, Vni};
 
-use crate::find::{Fit, Found, find};
+use crate::encode;
+use crate::find::{Fit, Found, find_in_all};
 use crate::names::{Key, Names, Zone};
-use crate::question::{Question, Unfit};
-
-/// No answer has room for more records than this.
-const MOST: usize = 128;
+use crate::question::{Question, Transport, Unfit};
 
 /// What to do with a message.
 #[derive(Debug)]
@@ -41,16 +40,19 @@ pub enum Outcome {
 
 /// Answers a message from a client on these networks. The first network that has the name decides.
 /// `seed` is random, and selects which of many addresses come first.
-pub fn answer(names: &Names, networks: &[Vni], message: &[u8], seed: u64) -> Outcome {
-    let question = match Question::parse(message) {
+pub fn answer(
+    names: &Names,
+    networks: &[Vni],
+    message: &[u8],
+    transport: Transport,
+    seed: u64,
+) -> Outcome {
+    let question = match Question::parse(message, transport) {
         Ok(question) => question,
         Err(Unfit::Ignore) => return Outcome::Ignore,
         Err(Unfit::Reply(reply)) => return Outcome::Unfit(reply),
     };
-    let found = |vni: &Vni| Some((names.zone(*vni)?, find(names, *vni, question.query.name())?));
-    let all: Vec<_> = networks.iter().filter_map(found).collect();
-    let known = all.iter().find(|(_, found)| found.exists());
-    let Some((zone, found)) = known.or(all.first()) else {
+    let Some((zone, found)) = find_in_all(names, networks, question.query.name()) else {
         return Outcome::Forward(Box::new(question));
     };
     let answering = Answering {
@@ -59,10 +61,10 @@ pub fn answer(names: &Names, networks: &[Vni], message: &[u8], seed: u64) -> Out
         question: &question,
         seed,
     };
-    let bytes = answering.encode(found);
+    let bytes = answering.encode(&found);
     let is_elsewhere = match found {
         Found::Apex => question.query.query_type() != RecordType::SOA,
-        found => *found == Found::Elsewhere,
+        _ => found == Found::Elsewhere,
     };
     match is_elsewhere {
         true => Outcome::Unknown {
@@ -108,16 +110,12 @@ impl Answering<'_> {
         message.metadata.authoritative = true;
         message.metadata.checking_disabled = false;
         let (records, additional) = self.records(found);
-        message.add_answers(records.into_iter().map(|data| self.record(data)));
-        message.add_additionals(additional);
-        if message.answers.is_empty() {
+        if records.is_empty() {
             message.add_authority(self.soa());
+            return encode::shorten(message, self.question);
         }
-        self.fit(message)
-    }
-
-    fn record(&self, data: RData) -> Record {
-        Record::from_rdata(self.question.query.name().clone(), 0, data)
+        let bytes = encode::with_answers(&message, &records, &additional, self.question.limit());
+        bytes.unwrap_or_else(|| self.question.failure())
     }
 
     /// The records that answer the question, and additional ones.
@@ -129,8 +127,9 @@ impl Answering<'_> {
                 vec![RData::HINFO(HINFO::new("RFC8482".into(), String::new()))]
             }
             (RecordType::A | RecordType::AAAA, Found::Endpoints(keys)) => self
-                .some_of(keys)
+                .shuffled(keys)
                 .flat_map(|endpoint| endpoint.ips.iter().filter_map(|ip| self.address(*ip)))
+                .take(encode::too_many(self.question))
                 .collect(),
             (RecordType::A | RecordType::AAAA, Found::Vips(vips)) => {
                 vips.ips.iter().filter_map(|ip| self.address(*ip)).collect()
@@ -142,7 +141,7 @@ impl Answering<'_> {
             (RecordType::PTR, Found::Address(keys)) => {
                 let names = keys.iter().filter_map(|key| self.zone.endpoint(key));
                 let names = names.filter_map(|endpoint| self.full_name(&endpoint.name));
-                names.take(MOST).map(|name| RData::PTR(PTR(name))).collect()
+                names.map(|name| RData::PTR(PTR(name))).collect()
             }
             (RecordType::PTR, Found::VipAddress(vips)) => {
                 let name = self.full_name(&vips.name);
@@ -167,7 +166,10 @@ impl Answering<'_> {
     /// One record for each port of each task, and the tasks' addresses.
     fn tasks(&self, keys: &[Key], fit: Option<Fit>) -> (Vec<RData>, Vec<Record>) {
         let (mut records, mut additional) = (Vec::new(), Vec::new());
-        for endpoint in self.some_of(keys) {
+        for endpoint in self.shuffled(keys) {
+            if records.len() >= encode::too_many(self.question) {
+                break;
+            }
             let ports = self.ports(endpoint, fit);
             let Some(name) = self.full_name(&endpoint.name).filter(|_| !ports.is_empty()) else {
                 continue;
@@ -188,12 +190,13 @@ impl Answering<'_> {
     /// one: then it is port 0, for unknown. What is no task has a port only if the question names a protocol.
     fn ports(&self, endpoint: &Endpoint, fit: Option<Fit>) -> Vec<u16> {
         let published = self.names.published_of(endpoint).iter();
-        let fitting = published.filter(|port| {
-            fit.is_none_or(|fit| {
-                fit.protocol == port.protocol && fit.port.is_none_or(|number| number == port.port)
-            })
-        });
-        let mut ports: Vec<u16> = fitting.map(|port| port.port).collect();
+        let fitting = published.filter(|it| fit.is_none_or(|fit| fit.protocol == it.protocol));
+        // A response has no room for all ports of a range, so the first stands for them.
+        let port = |it: &ServicePort| match fit.and_then(|fit| fit.port) {
+            Some(asked) => it.ports().contains(asked).then_some(asked),
+            None => Some(it.port),
+        };
+        let mut ports: Vec<u16> = fitting.filter_map(port).collect();
         ports.sort_unstable();
         ports.dedup();
         if ports.is_empty() && (fit.is_some() || endpoint.service.is_some()) {
@@ -214,20 +217,12 @@ impl Answering<'_> {
         }
     }
 
-    /// As many endpoints as may fit, in random order, and starting anywhere if there are more.
-    /// Tasks that aren't ready are left out, unless none is.
-    fn some_of<'a>(&'a self, keys: &'a [Key]) -> impl Iterator<Item = &'a Endpoint> {
+    /// The endpoints in random order. Draining tasks are left out.
+    fn shuffled<'a>(&'a self, keys: &'a [Key]) -> impl Iterator<Item = &'a Endpoint> {
         let mut random = Random(self.seed);
-        let is_ready = |key: &&Key| self.zone.endpoint(key).is_some_and(|e| !e.unready);
-        let mut ready: Vec<&Key> = keys.iter().filter(is_ready).collect();
-        if ready.is_empty() {
-            ready = keys.iter().collect();
-        }
-        let keys = ready;
-        let begin = random.below(keys.len());
-        let round = keys.iter().copied().cycle().skip(begin);
-        let round = round.take(keys.len().min(MOST));
-        let mut chosen: Vec<&Key> = round.collect();
+        let health = |key: &'a Key| Some((key, Health::of(self.zone.endpoint(key)?)));
+        let all: BackendSet<&Key> = keys.iter().filter_map(health).collect();
+        let mut chosen: Vec<&Key> = all.ready().copied().collect();
         for last in (1..chosen.len()).rev() {
             chosen.swap(last, random.below(last + 1));
         }
@@ -252,28 +247,6 @@ impl Answering<'_> {
         let people = self.full_name("hostmaster").unwrap_or_else(Name::root);
         let soa = SOA::new(primary, people, self.names.serial(), 0, 0, 0, 0);
         Record::from_rdata(apex.unwrap_or_else(|| name.clone()), 0, RData::SOA(soa))
-    }
-
-    /// Encodes the message, with as many records as the client accepts. It isn't marked as
-    /// truncated: there is no other way to ask for the rest, and one address is as good as another.
-    fn fit(&self, mut message: Message) -> Vec<u8> {
-        let limit = self.question.limit();
-        loop {
-            let bytes = message.to_vec().unwrap_or_default();
-            if !bytes.is_empty() && bytes.len() <= limit {
-                return bytes;
-            }
-            let records = match message.additionals.is_empty() {
-                false => &mut message.additionals,
-                true => &mut message.answers,
-            };
-            if records.is_empty() {
-                return self.question.failure();
-            }
-            // First drops to about as many as fit, then one by one.
-            let most = (records.len() * limit / bytes.len().max(1)).min(records.len() - 1);
-            records.truncate(most);
-        }
     }
 }
 

@@ -50,9 +50,34 @@ pub(crate) struct Fit {
     pub port: Option<u16>,
 }
 
-/// What `name` stands for when asked through the network `vni`; `None` if it isn't ours to answer.
-pub(crate) fn find<'a>(names: &'a Names, vni: Vni, name: &Name) -> Option<Found<'a>> {
-    let zone = names.zone(vni)?;
+/// What `name` stands for to a client on these networks; `None` if it isn't ours to answer. The
+/// first network that has records for it decides.
+pub(crate) fn find_in_all<'a>(
+    names: &'a Names,
+    networks: &[Vni],
+    name: &Name,
+) -> Option<(&'a Zone, Found<'a>)> {
+    let zones = || networks.iter().filter_map(|vni| names.zone(*vni));
+    let all = zones().filter_map(|zone| Some((zone, find(names, zone, name)?)));
+    let (zone, found) = all.min_by_key(|(_, found)| match found {
+        Found::Apex | Found::Parent => 1,
+        Found::Nothing | Found::Elsewhere => 2,
+        _ => 0,
+    })?;
+    // A client that tries its search domains asks for `db.front` before `db.back`. That must not
+    // wait for the host's resolvers.
+    if found == Found::Elsewhere
+        && !zone.apex.contains('.')
+        && let Some((short, _)) = text(name).rsplit_once('.')
+        && zones().any(|other| other.below(short).is_some())
+    {
+        return Some((zone, Found::Nothing));
+    }
+    Some((zone, found))
+}
+
+/// What `name` stands for in one network.
+fn find<'a>(names: &'a Names, zone: &'a Zone, name: &Name) -> Option<Found<'a>> {
     if let Ok(prefix) = name.parse_arpa_name() {
         let prefix = IpNetwork::new(prefix.addr(), prefix.prefix_len()).ok()?;
         return reverse(names, zone, prefix);

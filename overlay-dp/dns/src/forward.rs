@@ -1,33 +1,38 @@
 //! Forwards questions to the host's resolvers.
 
-use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use tokio::time::{timeout, timeout_at};
 
 use crate::question::Question;
-use crate::resolv::ResolvConf;
-use crate::upstream;
+use crate::resolv::{ResolvConf, Settings};
+use crate::silence::{Plan, Silence};
+use crate::upstream::{self, Reply};
 
-/// Maximum number of questions that wait for resolvers.
-const PLACES: usize = 256;
-/// The same for one container.
-const PLACES_EACH: usize = 64;
+/// How long a resolver is the only one that is asked. Its reply is still accepted after that.
+const HEAD_START: Duration = Duration::from_secs(2);
 
 /// Asks the host's resolvers.
 #[derive(Debug)]
 pub struct Forwarder {
     conf: ResolvConf,
     port: u16,
-    taken: Mutex<Taken>,
+    silence: Arc<Mutex<Silence>>,
 }
 
-#[derive(Debug, Default)]
-struct Taken {
-    all: usize,
-    by_asker: HashMap<u32, usize>,
+/// How a question is forwarded.
+#[derive(Clone, Copy, Debug)]
+pub struct ForwardOptions {
+    /// Whether a name without dots is first looked up in the host's search domains.
+    pub search: bool,
+    /// How long all resolvers together may take.
+    pub timeout: Duration,
 }
 
 /// What became of a forwarded question.
@@ -39,78 +44,116 @@ pub enum ForwardResult {
     Failure(Vec<u8>),
 }
 
+/// The lookups for one question of a client.
+struct Lookup<'a> {
+    silence: &'a Arc<Mutex<Silence>>,
+    servers: Vec<SocketAddr>,
+    tcp_only: bool,
+    deadline: Instant,
+}
+
 impl Forwarder {
     /// Uses the resolvers in the resolv.conf at `conf`, on this port.
-    pub fn new(conf: PathBuf, port: u16) -> Arc<Forwarder> {
-        Arc::new(Forwarder {
+    pub fn new(conf: PathBuf, port: u16) -> Forwarder {
+        Forwarder {
             conf: ResolvConf::new(conf),
             port,
-            taken: Mutex::default(),
-        })
-    }
-
-    /// Reserves a place for one of this client's questions; `None` if too many are waiting, of this
-    /// client or in total.
-    pub fn place(self: &Arc<Self>, asker: u32) -> Option<ForwardPermit> {
-        let mut taken = self.taken.lock();
-        let its = taken.by_asker.get(&asker).copied().unwrap_or_default();
-        if taken.all >= PLACES || its >= PLACES_EACH {
-            return None;
+            silence: Arc::default(),
         }
-        taken.by_asker.insert(asker, its + 1);
-        taken.all += 1;
-        drop(taken);
-        Some(ForwardPermit {
-            forwarder: Arc::clone(self),
-            asker,
-        })
     }
 
-    /// Asks the resolvers, one after another. Skips addresses for which `is_ours` is true: they
-    /// would ask us.
-    async fn ask(&self, question: &Question, is_ours: impl Fn(IpAddr) -> bool) -> ForwardResult {
-        let mut servers = self.conf.servers();
-        servers.retain(|server| !is_ours(*server));
+    /// Asks the resolvers. Skips addresses for which `is_ours` is true: they would ask us.
+    pub async fn ask(
+        &self,
+        question: &Question,
+        options: ForwardOptions,
+        is_ours: impl Fn(IpAddr) -> bool,
+    ) -> ForwardResult {
+        let settings = self.conf.settings();
+        let servers = settings.addresses(self.port);
+        let lookup = Lookup {
+            silence: &self.silence,
+            servers: servers.filter(|server| !is_ours(server.ip())).collect(),
+            tcp_only: settings.tcp_only,
+            deadline: Instant::now() + options.timeout,
+        };
+        if options.search
+            && let Some(result) = lookup.search(question, &settings).await
+        {
+            return result;
+        }
+        match lookup.ask(question).await {
+            Some(reply) if reply.is_answer() => ForwardResult::Answer(reply.deliver(question)),
+            Some(refusal) => ForwardResult::Failure(refusal.deliver(question)),
+            None => ForwardResult::Failure(question.failure()),
+        }
+    }
+}
+
+impl Lookup<'_> {
+    /// Does what the host's C library does with a short name. Containers have `ndots:0`, so that
+    /// their own names never wait for a resolver, and with that musl uses no search domains.
+    async fn search(&self, question: &Question, settings: &Settings) -> Option<ForwardResult> {
+        let domains = settings.search.iter();
+        for expanded in domains.filter_map(|domain| question.in_domain(domain)) {
+            let Some(reply) = self.ask(&expanded).await else {
+                return Some(ForwardResult::Failure(question.failure()));
+            };
+            if reply.has_name() {
+                let alias = reply.deliver_as_alias(question, &expanded);
+                return Some(ForwardResult::Answer(alias));
+            }
+        }
+        None
+    }
+
+    /// The first answer, or else the last refusal. The next resolver is asked when one fails or has
+    /// used up its head start.
+    async fn ask(&self, question: &Question) -> Option<Reply> {
+        let Plan { order, probes } = self.silence.lock().plan(&self.servers, Instant::now());
+        for server in probes {
+            tokio::spawn(timeout_at(
+                self.deadline.into(),
+                self.ask_one(server, question),
+            ));
+        }
+        let (mut order, mut pending) = (order.into_iter(), FuturesUnordered::new());
         let mut refusal = None;
-        for server in servers {
-            match upstream::ask(SocketAddr::new(server, self.port), question).await {
-                Ok(reply) if reply.is_answer() => {
-                    return ForwardResult::Answer(reply.deliver(question));
+        let asking = async {
+            loop {
+                pending.extend(order.next().map(|server| self.ask_one(server, question)));
+                match timeout(HEAD_START, pending.next()).await {
+                    Ok(Some(Some(reply))) if reply.is_answer() => return Some(reply),
+                    Ok(Some(Some(reply))) => refusal = Some(reply),
+                    Ok(Some(None)) | Err(_) => {}
+                    Ok(None) => return None,
                 }
-                Ok(reply) => refusal = Some(reply),
-                Err(_) => {}
             }
-        }
-        ForwardResult::Failure(match refusal {
-            Some(reply) => reply.deliver(question),
-            None => question.failure(),
-        })
+        };
+        let answer = timeout_at(self.deadline.into(), asking).await;
+        answer.ok().flatten().or(refusal)
     }
-}
 
-/// Permission to ask one question.
-#[derive(Debug)]
-pub struct ForwardPermit {
-    forwarder: Arc<Forwarder>,
-    asker: u32,
-}
-
-impl ForwardPermit {
-    /// Asks the question. Takes a few seconds at most.
-    pub async fn ask(self, question: &Question, is_ours: impl Fn(IpAddr) -> bool) -> ForwardResult {
-        self.forwarder.ask(question, is_ours).await
-    }
-}
-
-impl Drop for ForwardPermit {
-    fn drop(&mut self) {
-        let mut taken = self.forwarder.taken.lock();
-        taken.all = taken.all.saturating_sub(1);
-        if let Some(its) = taken.by_asker.get_mut(&self.asker) {
-            *its = its.saturating_sub(1);
-            if *its == 0 {
-                taken.by_asker.remove(&self.asker);
-            }
+    /// Asks one resolver, and records whether it is silent.
+    fn ask_one(
+        &self,
+        server: SocketAddr,
+        question: &Question,
+    ) -> impl Future<Output = Option<Reply>> + use<> {
+        let (silence, question) = (Arc::clone(self.silence), question.clone());
+        let (tcp_only, sent) = (self.tcp_only, Instant::now());
+        async move {
+            let mut asking = std::pin::pin!(upstream::ask(server, &question, tcp_only));
+            let reply = match timeout_at((sent + HEAD_START).into(), &mut asking).await {
+                Ok(reply) => reply,
+                Err(_) => {
+                    silence.lock().overdue(server, sent);
+                    asking.await
+                }
+            };
+            let reply = reply.ok()?;
+            silence.lock().replied(server, Instant::now());
+            Some(reply)
         }
     }
 }

@@ -11,13 +11,11 @@ pub fn reply(question: &Question, message: &[u8]) {
     if let (Some(to), Some(id)) = (message.get_mut(..2), request.get(..2)) {
         to.copy_from_slice(id);
     }
-    if let Some(reply) = Reply::to(&request, &message) {
-        let _ = reply.is_answer();
-        let delivered = reply.deliver(question);
-        assert!(
-            delivered.len() <= question.limit(),
-            "{} bytes",
-            delivered.len()
-        );
+    let reply = || Reply::to(&request, &message);
+    let plain = reply().map(|reply| reply.deliver(question));
+    let found = reply().filter(Reply::has_name);
+    let alias = found.map(|reply| reply.deliver_as_alias(question, question));
+    for len in plain.iter().chain(&alias).map(Vec::len) {
+        assert!(len <= question.limit(), "{len} bytes");
     }
 }

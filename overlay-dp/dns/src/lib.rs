@@ -4,6 +4,7 @@
 //! - [`Names`] knows the names of each network's endpoints, and [`answer`] makes DNS messages of
 //!   them. Neither uses sockets, clocks or random number generators: randomness is an argument.
 //! - [`Forwarder`] asks the host's resolvers about names that aren't ours.
+//! - [`serve_stream`] speaks DNS over TCP, and a [`Quota`] limits the sockets held for a client.
 //!
 //! What a container can ask, with `uber-net` as the network that it asks through:
 //!
@@ -19,24 +20,31 @@
 //! | anything else, even in a domain called `uber-net` | what the host's resolvers say |
 //!
 //! The port in an SRV record is one that the service publishes for its tasks, or 0 if there is
-//! none: nothing else says where they listen. A container only sees the names of the network that
-//! it asks through. Names are case-insensitive, and a container's own name takes precedence over
+//! none: nothing else says where they listen. A container only sees the names of the networks that
+//! it is on. Names are case-insensitive, and a container's own name takes precedence over
 //! others' aliases. All our answers have a TTL of 0.
 #![forbid(unsafe_code)]
 
 mod answer;
+mod encode;
 mod find;
 mod forward;
 #[doc(hidden)]
 pub mod fuzzing;
 mod names;
 mod question;
+mod quota;
 mod resolv;
+mod silence;
+mod stream;
 mod upstream;
 mod wire;
 
 pub use answer::{Outcome, answer, is_empty_handed};
-pub use forward::{ForwardPermit, ForwardResult, Forwarder};
+pub use forward::{ForwardOptions, ForwardResult, Forwarder};
 pub use names::Names;
-pub use question::Question;
+pub use question::{Question, Transport};
+pub use quota::{Pool, Quota, Slot};
 pub use resolv::search_domains;
+pub use stream::{IDLE_TIMEOUT, exchange_tcp, serve_stream};
+pub use upstream::receive_udp;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
-use overlay_core::model::{Endpoint, HostId, Network, Service, ServicePort, Vni};
+use overlay_core::model::{Endpoint, HostId, Network, ServicePort, Vni};
 
 /// The names in all networks whose endpoints this host knows.
 ///
@@ -127,17 +127,14 @@ impl Names {
         zone.vips.insert(inverted(name), vips);
     }
 
-    /// Sets the full list of services. Only the ports that they publish are known of their tasks.
-    pub fn services_set(&mut self, services: &[Service]) {
-        let publish = |service: &Service| {
-            let key = (service.vni, service.name.to_ascii_lowercase());
-            (!service.publish.is_empty()).then(|| (key, service.publish.clone()))
+    /// Sets the ports that a service publishes. Only these are known of its tasks.
+    pub fn service_ports_set(&mut self, vni: Vni, name: &str, ports: &[ServicePort]) {
+        self.changed();
+        let key = (vni, name.to_ascii_lowercase());
+        match ports {
+            [] => self.published.remove(&key),
+            ports => self.published.insert(key, ports.to_vec()),
         };
-        let published: BTreeMap<_, _> = services.iter().filter_map(publish).collect();
-        if published != self.published {
-            self.published = published;
-            self.changed();
-        }
     }
 
     /// The number of endpoints with names here.

@@ -1,12 +1,29 @@
 //! Parses questions, and encodes what depends on them.
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::RecordType;
+use hickory_proto::rr::{Name, RecordType};
 
 /// Maximum size of an answer without EDNS, in bytes (RFC 1035 section 4.2.1).
 const PLAIN_LIMIT: u16 = 512;
-/// Maximum size of any answer, in bytes, so that none is fragmented (DNS flag day 2020).
+/// Maximum size of any answer over UDP, in bytes, so that none is fragmented (DNS flag day 2020).
 pub(crate) const LIMIT: u16 = 1232;
+
+/// How a question has come, which limits the size of its answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// In a datagram.
+    Udp {
+        /// The largest payload that reaches the client unfragmented, in bytes.
+        max_payload: u16,
+    },
+    /// On a connection.
+    Tcp,
+}
+
+impl Transport {
+    /// UDP where the MTU is no limit.
+    pub const UDP: Transport = Transport::Udp { max_payload: LIMIT };
+}
 
 /// A question that can be answered or forwarded.
 #[derive(Clone, Debug)]
@@ -19,6 +36,7 @@ pub struct Question {
     /// The DO bit, if the question has EDNS.
     edns: Option<bool>,
     limit: u16,
+    pub(crate) transport: Transport,
 }
 
 /// A message without a question that could be answered.
@@ -32,8 +50,8 @@ pub(crate) enum Unfit {
 
 impl Question {
     /// Parses a message from a container.
-    pub(crate) fn parse(message: &[u8]) -> Result<Question, Unfit> {
-        let [i0, i1, f0, f1, q0, q1, a0, a1, n0, n1, ..] = message else {
+    pub(crate) fn parse(message: &[u8], transport: Transport) -> Result<Question, Unfit> {
+        let [i0, i1, f0, _, q0, q1, a0, a1, n0, n1, ..] = message else {
             return Err(Unfit::Ignore);
         };
         // Answering an answer could go on forever.
@@ -49,7 +67,6 @@ impl Question {
         if (f0 >> 3) & 0xf != 0 {
             return Err(unfit(ResponseCode::NotImp));
         }
-        let _ = f1;
         if [*q0, *q1] != [0, 1] || [*a0, *a1, *n0, *n1] != [0; 4] {
             return Err(unfit(ResponseCode::FormErr));
         }
@@ -65,9 +82,14 @@ impl Question {
             checking_disabled: parsed.metadata.checking_disabled,
             authentic_data: parsed.metadata.authentic_data,
             edns: edns.map(|edns| edns.flags().dnssec_ok),
-            limit: edns.map_or(PLAIN_LIMIT, |edns| {
-                edns.max_payload().clamp(PLAIN_LIMIT, LIMIT)
-            }),
+            limit: match transport {
+                Transport::Udp { max_payload } => {
+                    let offered = edns.map_or(PLAIN_LIMIT, Edns::max_payload);
+                    offered.min(max_payload).clamp(PLAIN_LIMIT, LIMIT)
+                }
+                Transport::Tcp => u16::MAX,
+            },
+            transport,
         };
         if edns.is_some_and(|edns| edns.version() != 0) {
             return Err(Unfit::Reply(question.error(ResponseCode::BADVERS)));
@@ -88,6 +110,19 @@ impl Question {
 
     pub(crate) fn id(&self) -> u16 {
         self.id
+    }
+
+    /// The same question in a search domain. `None` unless it asks for the addresses of a name
+    /// without dots: other types may well be about a top-level domain.
+    pub(crate) fn in_domain(&self, domain: &str) -> Option<Question> {
+        let name = self.query.name();
+        if name.iter().count() != 1 || !self.query.query_type().is_ip_addr() {
+            return None;
+        }
+        let labels = name.iter().chain(domain.split('.').map(str::as_bytes));
+        let mut expanded = self.clone();
+        expanded.query.set_name(Name::from_labels(labels).ok()?);
+        Some(expanded)
     }
 
     /// An answer without records.

@@ -1,37 +1,41 @@
-//! The host's resolvers, as currently listed in resolv.conf.
+//! The host's resolv.conf, read as the C library reads it (resolv.conf(5)).
 
 use std::fs::Metadata;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use nix::net::if_::if_nametoindex;
 use parking_lot::Mutex;
 
 /// The C library doesn't ask more resolvers either.
-const MOST: usize = 3;
+const MAX_SERVERS: usize = 3;
 
 /// The search domains in a resolv.conf. The last line with any counts.
 pub fn search_domains(path: &Path) -> Vec<String> {
-    let text = std::fs::read(path).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    let mut lines = text.lines().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        let is_search = matches!(words.next()?, "search" | "domain");
-        is_search.then(|| words.map(|name| name.trim_end_matches('.').to_owned()))
-    });
-    let domains = lines.next_back().into_iter().flatten();
-    domains.filter(|name| !name.is_empty()).collect()
+    Settings::read(path).search
 }
 
 /// The file, which is read again when it has changed.
 #[derive(Debug)]
 pub(crate) struct ResolvConf {
     path: PathBuf,
-    read: Mutex<(Option<Stamp>, Vec<IpAddr>)>,
+    read: Mutex<(Option<Stamp>, Arc<Settings>)>,
 }
 
 /// Device, inode, size and modification time, which show a change.
 type Stamp = (u64, u64, u64, i64, i64);
+
+/// What the file says.
+#[derive(Debug, Default)]
+pub(crate) struct Settings {
+    /// The resolvers, each with its zone if it has one, as in `fe80::1%eth0`.
+    servers: Vec<(IpAddr, Option<String>)>,
+    pub search: Vec<String>,
+    /// Whether the file has `options use-vc`.
+    pub tcp_only: bool,
+}
 
 impl ResolvConf {
     pub fn new(path: PathBuf) -> ResolvConf {
@@ -41,16 +45,62 @@ impl ResolvConf {
         }
     }
 
-    /// The resolvers in the file; none if it can't be read.
-    pub fn servers(&self) -> Vec<IpAddr> {
+    /// The current settings. A file that can't be read counts as empty.
+    pub fn settings(&self) -> Arc<Settings> {
         let stamp = std::fs::metadata(&self.path).ok().map(stamp);
         let mut read = self.read.lock();
         if stamp.is_none() || read.0 != stamp {
-            let bytes = std::fs::read(&self.path).unwrap_or_default();
-            *read = (stamp, parse(&String::from_utf8_lossy(&bytes)));
+            *read = (stamp, Arc::new(Settings::read(&self.path)));
         }
-        read.1.clone()
+        Arc::clone(&read.1)
     }
+}
+
+impl Settings {
+    /// The resolvers' addresses. Zones are looked up each time, because an interface that is
+    /// created again has another index.
+    pub fn addresses(&self, port: u16) -> impl Iterator<Item = SocketAddr> {
+        self.servers.iter().map(move |server| match server {
+            (IpAddr::V6(ip), Some(zone)) => {
+                let index = if_nametoindex(zone.as_str()).or_else(|_| zone.parse());
+                SocketAddrV6::new(*ip, port, 0, index.unwrap_or(0)).into()
+            }
+            (ip, _) => SocketAddr::new(*ip, port),
+        })
+    }
+
+    fn read(path: &Path) -> Settings {
+        let bytes = std::fs::read(path).unwrap_or_default();
+        Settings::parse(&String::from_utf8_lossy(&bytes))
+    }
+
+    fn parse(text: &str) -> Settings {
+        let mut settings = Settings::default();
+        for line in text.lines() {
+            let line = line.split(['#', ';']).next().unwrap_or_default();
+            let mut words = line.split_whitespace();
+            match words.next() {
+                Some("nameserver") => settings.servers.extend(words.next().and_then(server)),
+                Some("search" | "domain") => {
+                    let names = words.map(|name| name.trim_end_matches('.'));
+                    let names = names.filter(|name| !name.is_empty());
+                    settings.search = names.map(str::to_owned).collect();
+                }
+                Some("options") => settings.tcp_only |= words.any(|word| word == "use-vc"),
+                _ => {}
+            }
+        }
+        settings.servers.truncate(MAX_SERVERS);
+        if settings.servers.is_empty() {
+            settings.servers.push((Ipv4Addr::LOCALHOST.into(), None));
+        }
+        settings
+    }
+}
+
+fn server(word: &str) -> Option<(IpAddr, Option<String>)> {
+    let mut parts = word.splitn(2, '%');
+    Some((parts.next()?.parse().ok()?, parts.next().map(str::to_owned)))
 }
 
 fn stamp(file: Metadata) -> Stamp {
@@ -63,49 +113,44 @@ fn stamp(file: Metadata) -> Stamp {
     )
 }
 
-/// The addresses in `nameserver` lines, except those with a zone (`fe80::1%eth0`).
-fn parse(text: &str) -> Vec<IpAddr> {
-    let servers = text.lines().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        let keyword = words.next()?;
-        (keyword == "nameserver").then(|| words.next()?.parse().ok())?
-    });
-    servers.take(MOST).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn search_domains_are_those_of_the_last_line() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("resolv.conf");
-        assert!(search_domains(&path).is_empty());
-        std::fs::write(
-            &path,
-            "domain old\nsearch corp.example. lan\nnameserver ::1\n",
-        )
-        .unwrap();
-        assert_eq!(search_domains(&path), ["corp.example", "lan"]);
-        std::fs::write(&path, "search .\n").unwrap();
-        assert!(search_domains(&path).is_empty());
+    fn addresses(settings: &Settings) -> Vec<String> {
+        settings.addresses(53).map(|it| it.to_string()).collect()
     }
 
     #[test]
-    fn is_read_anew_when_it_has_changed() {
+    fn search_domains_are_those_of_the_last_line() {
+        let search = |text| Settings::parse(text).search;
+        let text = "domain old\nsearch corp.example. lan # ours\nnameserver ::1\n";
+        assert_eq!(search(text), ["corp.example", "lan"]);
+        assert!(search("search old\nsearch .\n").is_empty());
+    }
+
+    #[test]
+    fn the_first_three_valid_resolvers_count_with_their_zones() {
+        let text = "# nameserver 192.0.2.7\n nameserver 192.0.2.1 # first\nnameserver bad\nnameserver\n\
+                    nameserver fe80::1%lo\nnameserver fe80::2%77\nnameserver 192.0.2.4\n";
+        let wanted = ["192.0.2.1:53", "[fe80::1%1]:53", "[fe80::2%77]:53"];
+        assert_eq!(addresses(&Settings::parse(text)), wanted);
+    }
+
+    #[test]
+    fn the_file_is_read_again_and_without_resolvers_means_the_local_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
         let conf = ResolvConf::new(path.clone());
-        assert!(conf.servers().is_empty());
-        let text = "# nameserver 1.1.1.1\nsearch x\n nameserver 192.0.2.1 # first\nnameserver bad\n\
-                    nameserver 2001:db8::1\nnameserver fe80::1%eth0\nnameserver";
-        std::fs::write(&path, text).unwrap();
-        let first: [IpAddr; 2] = ["192.0.2.1".parse().unwrap(), "2001:db8::1".parse().unwrap()];
-        assert_eq!(conf.servers(), first);
-        std::fs::write(&path, "nameserver 192.0.2.9\n").unwrap();
-        assert_eq!(conf.servers(), ["192.0.2.9".parse::<IpAddr>().unwrap()]);
+        for (text, wanted) in [
+            ("nameserver 192.0.2.9\n", "192.0.2.9:53"),
+            ("search x\n", "127.0.0.1:53"),
+            ("nameserver ::1\n", "[::1]:53"),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            assert_eq!(addresses(&conf.settings()), [wanted]);
+        }
         std::fs::remove_file(&path).unwrap();
-        assert!(conf.servers().is_empty());
+        assert_eq!(addresses(&conf.settings()), ["127.0.0.1:53"]);
     }
 }

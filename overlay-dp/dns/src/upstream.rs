@@ -5,19 +5,19 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, ResponseCode};
-use hickory_proto::rr::RecordType;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use hickory_proto::rr::rdata::CNAME;
+use hickory_proto::rr::{RData, Record};
+use tokio::io::Interest;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use crate::question::Question;
-use crate::wire::{HEADER, forget_soon, skip_name};
+use crate::encode::shorten;
+use crate::question::{Question, Transport};
+use crate::stream::exchange_tcp;
+use crate::wire::{HEADER, TRUNCATED, forget_soon, skip_name};
 
-/// How long one resolver may take, by UDP and by TCP each.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Maximum size of a datagram that is read, in bytes: more than we ever ask for.
-const DATAGRAM: usize = 4096;
-const TRUNCATED: u8 = 0x02;
+/// How long a client that asks over UDP waits for the rest of a truncated reply.
+const TCP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A resolver's reply.
 pub(crate) struct Reply {
@@ -31,18 +31,45 @@ pub(crate) struct Reply {
 /// doesn't fit in a datagram.
 ///
 /// # Errors
-/// Returns an error if the resolver can't be reached, or doesn't answer in time.
-pub(crate) async fn ask(server: SocketAddr, question: &Question) -> io::Result<Reply> {
+/// Returns an error if the resolver can't be reached. The caller limits the time.
+pub(crate) async fn ask(
+    server: SocketAddr,
+    question: &Question,
+    tcp_only: bool,
+) -> io::Result<Reply> {
     let request = question.upstream(rand::random());
-    let reply = timeout(PATIENCE, by_udp(server, &request)).await??;
+    if tcp_only {
+        return by_tcp(server, &request).await;
+    }
+    let reply = by_udp(server, &request).await?;
     if reply.message[2] & TRUNCATED == 0 {
         return Ok(reply);
     }
-    match timeout(PATIENCE, by_tcp(server, &request)).await {
+    let whole = by_tcp(server, &request);
+    if question.transport == Transport::Tcp {
+        return whole.await;
+    }
+    // A truncated reply may have no records at all, and not every client can use TCP itself.
+    match timeout(TCP_TIMEOUT, whole).await {
         Ok(Ok(whole)) => Ok(whole),
-        // The truncated reply is better than nothing, and says that it is truncated.
         Ok(Err(_)) | Err(_) => Ok(reply),
     }
+}
+
+/// Waits for a datagram on a connected socket. Holds no buffer meanwhile, because thousands of
+/// queries may wait at once.
+///
+/// # Errors
+/// Returns an error if the peer can't be reached.
+pub async fn receive_udp(socket: &UdpSocket) -> io::Result<Vec<u8>> {
+    let receive = || {
+        let mut message = Vec::with_capacity(u16::MAX.into());
+        rustix::io::read(socket, rustix::buffer::spare_capacity(&mut message))?;
+        message.shrink_to_fit();
+        Ok(message)
+    };
+    let interest = Interest::READABLE | Interest::ERROR;
+    socket.async_io(interest, receive).await
 }
 
 async fn by_udp(server: SocketAddr, request: &[u8]) -> io::Result<Reply> {
@@ -54,23 +81,15 @@ async fn by_udp(server: SocketAddr, request: &[u8]) -> io::Result<Reply> {
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(request).await?;
-    let mut buffer = vec![0; DATAGRAM];
     loop {
-        let len = socket.recv(&mut buffer).await?;
-        if let Some(reply) = Reply::to(request, &buffer[..len]) {
+        if let Some(reply) = Reply::to(request, &receive_udp(&socket).await?) {
             return Ok(reply);
         }
     }
 }
 
 async fn by_tcp(server: SocketAddr, request: &[u8]) -> io::Result<Reply> {
-    let mut stream = TcpStream::connect(server).await?;
-    let len = u16::try_from(request.len()).map_err(io::Error::other)?;
-    stream
-        .write_all(&[&len.to_be_bytes(), request].concat())
-        .await?;
-    let mut message = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut message).await?;
+    let message = exchange_tcp(TcpStream::connect(server).await?, request).await?;
     Reply::to(request, &message).ok_or_else(|| io::Error::other("an answer to something else"))
 }
 
@@ -108,6 +127,27 @@ impl Reply {
             && self.questions_end > HEADER
     }
 
+    /// Whether the name exists, even if it has no records of this type.
+    pub fn has_name(&self) -> bool {
+        self.is_answer() && ResponseCode::from_low(self.message[3] & 0xf) == ResponseCode::NoError
+    }
+
+    /// The reply to `expanded` for a client that has asked `question`: its name is an alias.
+    pub fn deliver_as_alias(mut self, question: &Question, expanded: &Question) -> Vec<u8> {
+        forget_soon(&mut self.message);
+        let Ok(reply) = Message::from_vec(&self.message) else {
+            return question.failure();
+        };
+        let mut message = question.response(ResponseCode::NoError);
+        message.metadata.truncation = reply.truncation;
+        let target = RData::CNAME(CNAME(expanded.query.name().clone()));
+        // A container may get this name at any moment, so nobody may cache the alias.
+        message.add_answer(Record::from_rdata(question.query.name().clone(), 0, target));
+        message.add_answers(reply.answers);
+        message.add_authorities(reply.authorities);
+        shorten(message, question)
+    }
+
     /// The reply for the client, with the id and spelling of its question.
     pub fn deliver(mut self, question: &Question) -> Vec<u8> {
         let asked = question.upstream(question.id());
@@ -121,34 +161,10 @@ impl Reply {
         if self.message.len() <= question.limit() {
             return self.message;
         }
-        shorten(&self.message, question)
-    }
-}
-
-/// Shortens a message to what the client accepts. The gateway has no TCP port to ask for the rest.
-/// For a name's addresses, some are as good as all, so only other answers are marked as truncated.
-fn shorten(message: &[u8], question: &Question) -> Vec<u8> {
-    let Ok(mut message) = Message::from_vec(message) else {
-        return question.failure();
-    };
-    let kind = question.query.query_type();
-    message.additionals.clear();
-    if !message.answers.is_empty() {
-        message.authorities.clear();
-    }
-    loop {
-        match message.to_vec() {
-            Ok(bytes) if bytes.len() <= question.limit() => return bytes,
-            Ok(_) => {}
-            Err(_) => return question.failure(),
+        match Message::from_vec(&self.message) {
+            Ok(message) => shorten(message, question),
+            Err(_) => question.failure(),
         }
-        let last = message.answers.pop().or_else(|| message.authorities.pop());
-        if last.is_none() {
-            return question.failure();
-        }
-        let some = message.answers.iter().any(|r| r.record_type() == kind);
-        let enough = some && matches!(kind, RecordType::A | RecordType::AAAA);
-        message.metadata.truncation = !enough;
     }
 }
 
@@ -156,7 +172,7 @@ fn shorten(message: &[u8], question: &Question) -> Vec<u8> {
 mod tests {
     use hickory_proto::op::{OpCode, Query};
     use hickory_proto::rr::rdata::{A, TXT};
-    use hickory_proto::rr::{Name, RData, Record};
+    use hickory_proto::rr::{Name, RecordType};
     use proptest::prelude::*;
 
     use super::*;
@@ -165,7 +181,7 @@ mod tests {
         let mut message = Message::new(7, hickory_proto::op::MessageType::Query, OpCode::Query);
         let name = Name::from_ascii("WWW.Example.com.").unwrap();
         message.add_query(Query::query(name, kind));
-        Question::parse(&message.to_vec().unwrap()).unwrap()
+        Question::parse(&message.to_vec().unwrap(), Transport::UDP).unwrap()
     }
 
     fn reply(question: &Question, records: impl Iterator<Item = RData>) -> Reply {
@@ -206,12 +222,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_is_shortened() {
+    fn what_is_too_long_is_shortened_and_marked() {
         let addresses = (0..100).map(|n| RData::A(A::new(192, 0, 2, n)));
         let asked = question(RecordType::A);
         let bytes = reply(&asked, addresses).deliver(&asked);
         let message = Message::from_vec(&bytes).unwrap();
-        assert!(bytes.len() <= 512 && message.answers.len() >= 28 && !message.truncation);
+        assert!(bytes.len() <= 512 && message.answers.len() >= 28 && message.truncation);
 
         let texts = (0..10).map(|n| RData::TXT(TXT::new(vec![n.to_string().repeat(100)])));
         let asked = question(RecordType::TXT);
@@ -232,6 +248,9 @@ mod tests {
             message.extend_from_slice(&bytes);
             if let Some(reply) = Reply::to(&request, &message) {
                 prop_assert!(reply.deliver(&question).len() <= 512);
+            }
+            if let Some(reply) = Reply::to(&request, &message) {
+                prop_assert!(reply.deliver_as_alias(&question, &question).len() <= 512);
             }
         }
     }

@@ -2,6 +2,8 @@
 
 /// Length of the header, in bytes.
 pub(crate) const HEADER: usize = 12;
+/// The TC bit, in the third byte of the header.
+pub(crate) const TRUNCATED: u8 = 0x02;
 const SOA: [u8; 2] = [0, 6];
 
 /// Clears the TTL of a negative answer, so that nobody caches it: the name may become ours at any

@@ -13,9 +13,9 @@ use std::net::IpAddr;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, RecordType};
 use overlay_core::model::{
-    Endpoint, HostId, MacAddr, Network, Protocol, Service, ServicePort, Subnet, Vni,
+    Endpoint, HostId, MacAddr, Network, PortCount, Protocol, Service, ServicePort, Subnet, Vni,
 };
-use overlay_dns::{Names, Outcome, answer};
+use overlay_dns::{Names, Outcome, Transport};
 use proptest::prelude::*;
 
 const A: HostId = HostId(1);
@@ -50,6 +50,8 @@ fn endpoint(number: u32, name: &str, ips: &[&str]) -> Endpoint {
         service: None,
         router: false,
         unready: false,
+        network_id: None,
+        swarm_vip: None,
     }
 }
 
@@ -92,6 +94,11 @@ fn question(name: &str, kind: RecordType, edns: Option<u16>) -> Vec<u8> {
         message.set_edns(edns);
     }
     message.to_vec().unwrap()
+}
+
+/// The outcome of a query over UDP.
+fn answer(names: &Names, networks: &[Vni], message: &[u8], seed: u64) -> Outcome {
+    overlay_dns::answer(names, networks, message, Transport::UDP, seed)
 }
 
 /// The answer to a question that is ours to answer.
@@ -393,6 +400,7 @@ fn service(name: &str, number: u32, publish: &[(u16, u16, Protocol)]) -> Service
             host_port: *host_port,
             port: *port,
             protocol: *protocol,
+            count: PortCount::ONE,
         });
     Service {
         name: name.into(),
@@ -416,7 +424,9 @@ fn srv_records_have_the_ports_that_the_service_publishes() {
     ];
     // The service of that name in another network is a different one.
     let all = [service("Web", 1, &ports), service("web", 2, &[(1, 1, Tcp)])];
-    names.services_set(&all);
+    for it in &all {
+        names.service_ports_set(it.vni, &it.name, &it.publish);
+    }
     let of = |names: &Names, name: &str| data(names, name, RecordType::SRV);
     let tasks = |ports: &[u16]| -> BTreeSet<String> {
         let each = |port: &u16| [1, 2, 3].map(|n| format!("0 1 {port} web.{n}.uber-net."));
@@ -452,7 +462,16 @@ fn srv_records_have_the_ports_that_the_service_publishes() {
     assert_eq!(of(&names, "_db._tcp"), set(["0 1 0 test.1.uber-net."]));
     assert_eq!(of(&names, "test.1"), set([]));
 
-    names.services_set(&[]);
+    let range = ServicePort {
+        count: PortCount::new(1000).unwrap(),
+        ..all[0].publish[0]
+    };
+    names.service_ports_set(all[0].vni, "web", &[range]);
+    for (name, port) in [("web", 80), ("_1079._tcp.web", 1079), ("_1080._tcp.web", 0)] {
+        assert_eq!(of(&names, name), tasks(&[port]), "{name}");
+    }
+
+    names.service_ports_set(all[0].vni, "web", &[]);
     assert_eq!(of(&names, "_web._tcp"), tasks(&[0]));
     assert_eq!(of(&names, "web"), tasks(&[0]));
 }
@@ -515,51 +534,82 @@ fn what_is_no_question_is_said_to_be_or_ignored() {
     assert_eq!(version, Some(u16::from(ResponseCode::BADVERS)));
 }
 
-#[test]
-fn many_addresses_are_some_of_them_in_any_order() {
+/// A service `many` with so many tasks, named as the agent names them.
+fn many_tasks(count: u32) -> Names {
     let mut names = names();
-    for n in 1..=2000_u32 {
+    for n in 1..=count {
         let ip = std::net::Ipv4Addr::from_bits(0x0a00_1000 + n).to_string();
-        let mut many = endpoint(1, &format!("many.{n}"), &[&ip]);
-        many.service = Some("many".into());
-        names.endpoint_up(A, &many);
+        let mut task = endpoint(1, &format!("many.{n}.0123456789ab"), &[&ip]);
+        task.service = Some("many".into());
+        names.endpoint_up(A, &task);
     }
-    let (mut first, mut seen) = (BTreeSet::new(), BTreeSet::new());
-    for seed in 0..500 {
-        for (edns, limit, least) in [
-            (None, 512, 28),
-            (Some(1232), 1232, 70),
-            (Some(65535), 1232, 70),
+    names
+}
+
+#[test]
+fn an_answer_is_complete_or_marked_as_truncated() {
+    let narrow = Transport::Udp { max_payload: 1000 };
+    for count in [1, 9, 28, 29, 30, 40, 74, 75, 1000, 5000] {
+        let names = many_tasks(count);
+        for (name, kind) in [
+            ("tasks.many.uber-net", RecordType::A),
+            ("_many._tcp.uber-net", RecordType::SRV),
         ] {
-            let asked = question("many", RecordType::A, edns);
-            let Outcome::Answer { bytes, .. } = answer(&names, &[vni(1)], &asked, seed) else {
-                panic!()
-            };
-            assert!(bytes.len() <= limit);
-            let message = Message::from_vec(&bytes).unwrap();
-            assert_eq!(message.edns.is_some(), edns.is_some());
-            assert!(!message.truncation && message.answers.len() >= least);
-            let addresses = message.answers.iter().map(|r| r.data.to_string());
-            let addresses: Vec<String> = addresses.collect();
-            first.insert(addresses[0].clone());
-            let some: BTreeSet<String> = addresses.into_iter().collect();
-            assert_eq!(some.len(), message.answers.len(), "each once");
-            seen.extend(some);
+            for (transport, edns, limit) in [
+                (Transport::UDP, None, 512),
+                (Transport::UDP, Some(4096), 1232),
+                (narrow, Some(4096), 1000),
+                (Transport::Tcp, None, 65535),
+                (Transport::Tcp, Some(512), 65535),
+            ] {
+                let case = format!("{count} {kind} {transport:?} {edns:?}");
+                let asked = question(name, kind, edns);
+                let outcome = overlay_dns::answer(&names, &[vni(1)], &asked, transport, 7);
+                let Outcome::Answer { bytes, .. } = outcome else {
+                    panic!("{case}")
+                };
+                let message = Message::from_vec(&bytes).unwrap();
+                assert_eq!(message.edns.is_some(), edns.is_some(), "{case}");
+                let distinct = message.answers.iter().map(|r| r.data.to_string());
+                let is_complete = distinct.collect::<BTreeSet<_>>().len() == count as usize;
+                assert_eq!(message.truncation, !is_complete, "{case}");
+                // What is truncated has no room for another record.
+                let is_full = bytes.len() + 52 > limit;
+                assert!(bytes.len() <= limit && (is_complete || is_full), "{case}");
+                assert!(
+                    is_complete || transport != Transport::Tcp || count > 1000,
+                    "{case}"
+                );
+            }
         }
     }
-    assert!(
-        first.len() > 300 && seen.len() == 2000,
-        "{} {}",
-        first.len(),
-        seen.len()
-    );
-    // SRV records are longer, and the addresses that come with them are dropped first.
-    let asked = question("_many._tcp", RecordType::SRV, None);
-    let Outcome::Answer { bytes, .. } = answer(&names, &[vni(1)], &asked, 7) else {
-        panic!()
+}
+
+#[test]
+fn a_client_sees_the_names_of_all_its_networks() {
+    let mut names = names();
+    names.endpoint_up(A, &endpoint(2, "db", &["10.1.0.4"]));
+    names.endpoint_up(A, &endpoint(2, "uber-net", &["10.1.0.5"]));
+    let ask = |name: &str, kind| {
+        let outcome = answer(&names, &[vni(1), vni(2)], &question(name, kind, None), 7);
+        let Outcome::Answer { bytes, .. } = outcome else {
+            panic!("{name} would wait for the host's resolvers")
+        };
+        let answers = Message::from_vec(&bytes).unwrap().answers;
+        answers.first().map(|record| record.data.to_string())
     };
-    let message = Message::from_vec(&bytes).unwrap();
-    assert!(bytes.len() <= 512 && message.answers.len() >= 10);
+    for (name, wanted) in [
+        ("other", Some("10.1.0.2")),
+        ("db", Some("10.0.0.2")),
+        ("db.blue", Some("10.1.0.4")),
+        ("uber-net", Some("10.1.0.5")),
+        // What a client tries first that has both networks as search domains.
+        ("other.uber-net", None),
+    ] {
+        assert_eq!(ask(name, RecordType::A).as_deref(), wanted, "{name}");
+    }
+    let reverse = ask("2.0.1.10.in-addr.arpa", RecordType::PTR);
+    assert_eq!(reverse.as_deref(), Some("other.blue."));
 }
 
 /// A service's tasks take turns at coming first, whatever the seeds are.

@@ -3,34 +3,31 @@
 use std::io::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use overlay_core::model::{Network, Vni};
-use overlay_dns::{ForwardResult, Forwarder, Names, Outcome, Question, answer};
+use overlay_dns::{
+    ForwardOptions, ForwardResult, Forwarder, Names, Outcome, Question, Transport, answer,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 
+const OPTIONS: ForwardOptions = ForwardOptions {
+    search: true,
+    timeout: Duration::from_secs(30),
+};
+
 fn question(kind: RecordType) -> Question {
-    let mut names = Names::new();
-    let vni = Vni::new(1).unwrap();
-    names.network_set(Network {
-        name: "n".into(),
-        vni,
-        subnet: "10.0.0.0/24".parse().unwrap(),
-        gateway: "10.0.0.1".parse().unwrap(),
-        ipv6: None,
-        internal: false,
-        encrypted: false,
-        multicast: None,
-        labels: Default::default(),
-    });
+    question_about("example.com.", kind, Transport::UDP)
+}
+
+fn question_about(name: &str, kind: RecordType, transport: Transport) -> Question {
     let mut message = Message::new(7, MessageType::Query, OpCode::Query);
-    let name: Name = "example.com.".parse().unwrap();
-    message.add_query(Query::query(name, kind));
-    match answer(&names, &[vni], &message.to_vec().unwrap(), 0) {
+    message.add_query(Query::query(name.parse::<Name>().unwrap(), kind));
+    match answer(&Names::new(), &[], &bytes(&message), transport, 0) {
         Outcome::Forward(question) => *question,
         other => panic!("{other:?}"),
     }
@@ -84,14 +81,13 @@ impl Conf {
         Conf(file)
     }
 
-    fn forwarder(&self, port: u16) -> Arc<Forwarder> {
+    fn forwarder(&self, port: u16) -> Forwarder {
         Forwarder::new(self.0.path().to_owned(), port)
     }
 }
 
-async fn ask(forwarder: &Arc<Forwarder>, question: &Question) -> ForwardResult {
-    let nobody = |_: IpAddr| false;
-    forwarder.place(1).unwrap().ask(question, nobody).await
+async fn ask(forwarder: &Forwarder, question: &Question) -> ForwardResult {
+    forwarder.ask(question, OPTIONS, |_| false).await
 }
 
 #[track_caller]
@@ -171,7 +167,8 @@ async fn ids_and_ports_differ() {
 
 #[tokio::test]
 async fn the_next_one_is_asked_when_one_refuses_is_silent_or_not_there() {
-    let port = resolver("127.0.0.3", 0, |query| vec![bytes(&address(query, 3))]).await;
+    // Below the ports that the kernel assigns, so it is free on all these addresses.
+    let port = resolver("127.0.0.3", 15353, |query| vec![bytes(&address(query, 3))]).await;
     resolver("127.0.0.2", port, |query| {
         let mut reply = query.into_response();
         reply.metadata.response_code = ResponseCode::Refused;
@@ -180,43 +177,107 @@ async fn the_next_one_is_asked_when_one_refuses_is_silent_or_not_there() {
     .await;
     // Nobody listens on 127.0.0.1, which the kernel reports at once.
     let conf = Conf::new(&["127.0.0.1", "127.0.0.2", "127.0.0.3"]);
-    let begin = Instant::now();
     let forwarder = conf.forwarder(port);
     let verdict = ask(&forwarder, &question(RecordType::A)).await;
     assert_eq!(addresses(verdict), ["192.0.2.3"]);
-    assert!(begin.elapsed() < Duration::from_secs(1));
     // Without an answer, the client gets the last refusal.
     let conf = Conf::new(&["127.0.0.2", "127.0.0.1"]);
     let verdict = ask(&conf.forwarder(port), &question(RecordType::A)).await;
     assert_eq!(code(verdict), ResponseCode::Refused);
 
-    resolver("127.0.0.4", port, |_| Vec::new()).await;
+    let silent = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&silent);
+    resolver("127.0.0.4", port, move |_| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        Vec::new()
+    })
+    .await;
     let conf = Conf::new(&["127.0.0.4", "127.0.0.3"]);
-    let begin = Instant::now();
-    let verdict = ask(&conf.forwarder(port), &question(RecordType::A)).await;
-    assert_eq!(addresses(verdict), ["192.0.2.3"]);
-    assert!((2.0..3.0).contains(&begin.elapsed().as_secs_f64()));
+    let forwarder = conf.forwarder(port);
+    for _ in 0..20 {
+        let verdict = ask(&forwarder, &question(RecordType::A)).await;
+        assert_eq!(addresses(verdict), ["192.0.2.3"]);
+    }
+    // After the first query, it only gets probes.
+    assert!(
+        (1..10).contains(&silent.load(Ordering::Relaxed)),
+        "{silent:?}"
+    );
+
     let conf = Conf::new(&["127.0.0.4"]);
-    let verdict = ask(&conf.forwarder(port), &question(RecordType::A)).await;
+    let timeout = Duration::from_millis(10);
+    let (forwarder, options) = (conf.forwarder(port), ForwardOptions { timeout, ..OPTIONS });
+    let verdict = forwarder
+        .ask(&question(RecordType::A), options, |_| false)
+        .await;
     assert_eq!(code(verdict), ResponseCode::ServFail);
+}
+
+#[tokio::test]
+async fn a_slow_resolver_is_still_heard_after_the_next_one_has_been_asked() {
+    let slow = UdpSocket::bind("127.0.0.1:15355").await.unwrap();
+    let next = UdpSocket::bind("127.0.0.2:15355").await.unwrap();
+    tokio::spawn(async move {
+        let mut buffer = [0; 2000];
+        next.recv(&mut buffer).await.unwrap();
+        let (len, from) = slow.recv_from(&mut buffer).await.unwrap();
+        let reply = address(Message::from_vec(&buffer[..len]).unwrap(), 1);
+        slow.send_to(&bytes(&reply), from).await.unwrap();
+    });
+    let conf = Conf::new(&["127.0.0.1", "127.0.0.2"]);
+    let verdict = ask(&conf.forwarder(15355), &question(RecordType::A)).await;
+    assert_eq!(addresses(verdict), ["192.0.2.1"]);
+}
+
+#[tokio::test]
+async fn only_the_addresses_of_a_short_name_are_searched_for() {
+    let port = resolver("127.0.0.1", 0, |query| {
+        let mut reply = match query.queries[0].name().to_string().as_str() {
+            "files.b.test." => return vec![bytes(&address(query, 2))],
+            "files." | "bare." | "files.x." => return vec![bytes(&address(query, 9))],
+            "files.c.test." | "files.x.b.test." => return vec![bytes(&address(query, 3))],
+            _ => query.into_response(),
+        };
+        reply.metadata.response_code = ResponseCode::NXDomain;
+        vec![bytes(&reply)]
+    })
+    .await;
+    let mut conf = Conf::new(&["127.0.0.1"]);
+    writeln!(conf.0, "search a.test b.test c.test").unwrap();
+    let forwarder = conf.forwarder(port);
+    for (name, kind, search, wanted) in [
+        (
+            "files.",
+            RecordType::A,
+            true,
+            &["files.b.test.", "192.0.2.2"][..],
+        ),
+        ("files.", RecordType::A, false, &["192.0.2.9"]),
+        ("files.", RecordType::NS, true, &["192.0.2.9"]),
+        ("files.x.", RecordType::A, true, &["192.0.2.9"]),
+        ("bare.", RecordType::A, true, &["192.0.2.9"]),
+    ] {
+        let question = question_about(name, kind, Transport::UDP);
+        let options = ForwardOptions { search, ..OPTIONS };
+        let verdict = forwarder.ask(&question, options, |_| false).await;
+        assert_eq!(addresses(verdict), wanted, "{name} {kind} {search}");
+    }
 }
 
 #[tokio::test]
 async fn gateways_are_never_asked() {
     let port = resolver("127.0.0.1", 0, |query| vec![bytes(&address(query, 1))]).await;
     let conf = Conf::new(&["127.0.0.1"]);
-    let place = conf.forwarder(port).place(1).unwrap();
+    let forwarder = conf.forwarder(port);
     let ours = |ip: IpAddr| ip == IpAddr::from([127, 0, 0, 1]);
-    let verdict = place.ask(&question(RecordType::A), ours).await;
-    assert_eq!(code(verdict), ResponseCode::ServFail);
-    let conf = Conf::new(&[]);
-    let verdict = ask(&conf.forwarder(port), &question(RecordType::A)).await;
+    let verdict = forwarder.ask(&question(RecordType::A), OPTIONS, ours).await;
     assert_eq!(code(verdict), ResponseCode::ServFail);
 }
 
 #[tokio::test]
 async fn what_is_truncated_is_asked_again_by_tcp() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // Below the ports that the kernel assigns, so it is free for UDP, too.
+    let listener = TcpListener::bind("127.0.0.1:15354").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     resolver("127.0.0.1", port, |query| {
         let mut reply = query.into_response();
@@ -224,9 +285,14 @@ async fn what_is_truncated_is_asked_again_by_tcp() {
         vec![bytes(&reply)]
     })
     .await;
+    let tcp_only = TcpListener::bind(("127.0.0.2", port)).await.unwrap();
     tokio::spawn(async move {
         loop {
-            let (mut stream, _): (_, SocketAddr) = listener.accept().await.unwrap();
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                accepted = tcp_only.accept() => accepted,
+            };
+            let (mut stream, _): (_, SocketAddr) = accepted.unwrap();
             let mut query = vec![0; stream.read_u16().await.unwrap().into()];
             stream.read_exact(&mut query).await.unwrap();
             let query = Message::from_vec(&query).unwrap();
@@ -247,29 +313,19 @@ async fn what_is_truncated_is_asked_again_by_tcp() {
     });
     let conf = Conf::new(&["127.0.0.1"]);
     let forwarder = conf.forwarder(port);
-    // Some of 60 addresses are as good as all, but some lines of text aren't.
-    for (kind, truncated) in [(RecordType::A, false), (RecordType::TXT, true)] {
+    for kind in [RecordType::A, RecordType::TXT] {
         let ForwardResult::Answer(bytes) = ask(&forwarder, &question(kind)).await else {
             panic!()
         };
         let message = Message::from_vec(&bytes).unwrap();
-        assert!(bytes.len() <= 512 && message.answers.len() > 5);
-        assert_eq!(message.truncation, truncated, "{kind}");
+        assert!(bytes.len() <= 512 && message.answers.len() > 5 && message.truncation);
+        let over_tcp = question_about("example.com.", kind, Transport::Tcp);
+        assert_eq!(addresses(ask(&forwarder, &over_tcp).await).len(), 60);
     }
-}
 
-#[tokio::test]
-async fn places_are_bounded_for_each_and_for_all() {
-    let conf = Conf::new(&[]);
-    let forwarder = conf.forwarder(53);
-    let mut places = Vec::new();
-    for asker in 0..10 {
-        let before = places.len();
-        while let Some(place) = forwarder.place(asker) {
-            places.push(place);
-        }
-        assert_eq!(places.len() - before, if asker < 4 { 64 } else { 0 });
-    }
-    places.truncate(10);
-    assert!(forwarder.place(9).is_some());
+    // This resolver has no UDP port.
+    let mut conf = Conf::new(&["127.0.0.2"]);
+    writeln!(conf.0, "options ndots:1 use-vc").unwrap();
+    let verdict = ask(&conf.forwarder(port), &question(RecordType::A)).await;
+    assert!(!addresses(verdict).is_empty());
 }

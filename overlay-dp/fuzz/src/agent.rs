@@ -1,7 +1,6 @@
 //! Input from users, container engines and their files, to the agent and its command
 //! line.
 
-use overlay_agent::fuzzing;
 use overlay_api::admin::{HostRemove, Role, TokenRequest, VerifyRequest};
 use overlay_api::attachments::{AttachmentCheck, AttachmentRef};
 use overlay_api::docker::DockerCreate;
@@ -52,7 +51,7 @@ pub fn api_seeds() -> Vec<Vec<u8>> {
 
 /// Parses a request from Docker as every type that there is.
 pub fn docker(input: &[u8]) {
-    fuzzing::docker(input);
+    overlay_docker::fuzzing::request(input);
 }
 
 pub fn docker_seeds() -> Vec<Vec<u8>> {

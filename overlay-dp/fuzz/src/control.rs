@@ -56,7 +56,7 @@ pub fn disk(input: &[u8]) {
         1 => overlay_agent::fuzzing::journal(bytes),
         3 => cluster::state_journal(bytes),
         _ => {
-            let _ = overlay_raft::state_of_backup(bytes);
+            let _ = overlay_raft::read_backup(bytes);
         }
     }
 }

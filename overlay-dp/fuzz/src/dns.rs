@@ -3,7 +3,7 @@
 
 use hickory_proto::op::Message;
 use overlay_core::model::{Endpoint, HostId, MacAddr, Network, Vni};
-use overlay_dns::{Names, Outcome, answer, fuzzing};
+use overlay_dns::{Names, Outcome, Transport, answer, fuzzing};
 
 const VNI: Vni = match Vni::new(4096) {
     Some(vni) => vni,
@@ -35,6 +35,8 @@ fn names() -> Names {
                 service: Some("web".to_owned()),
                 router: false,
                 unready: false,
+                network_id: None,
+                swarm_vip: None,
             },
         );
     }
@@ -51,7 +53,13 @@ pub fn run(input: &[u8]) {
     };
     let len = usize::from(u16::from_be_bytes(*len)).min(rest.len());
     let (message, reply) = rest.split_at(len);
-    let outcome = NAMES.with(|names| answer(names, &[VNI], message, 7));
+    for transport in [Transport::UDP, Transport::Tcp] {
+        let outcome = NAMES.with(|names| answer(names, &[VNI], message, transport, 7));
+        check(outcome, reply);
+    }
+}
+
+fn check(outcome: Outcome, reply: &[u8]) {
     match outcome {
         Outcome::Answer { bytes, .. } | Outcome::Unfit(bytes) => well_formed(&bytes),
         Outcome::Unknown { bytes, question } => {
@@ -67,7 +75,7 @@ pub fn run(input: &[u8]) {
 }
 
 fn well_formed(message: &[u8]) {
-    assert!(message.len() <= 4096, "{} bytes", message.len());
+    assert!(message.len() <= 65535, "{} bytes", message.len());
     Message::from_vec(message).expect("what we answer is DNS");
 }
 

@@ -1,15 +1,13 @@
 //! Passes frames to the verdict functions, which is the same code that the BPF programs run.
 
+use overlay_common::conntrack::{Scratch, parse};
+use overlay_common::ingress;
 use overlay_common::punt::{self, Kind};
-use overlay_common::service::Flow;
 use overlay_common::verdict::testing::{Memory, Slice};
-use overlay_common::verdict::{
-    Verdict, Way, from_agent, from_port, from_uplink, leave, neighbour, note_entrance,
-    renew_entrance,
-};
+use overlay_common::verdict::{Verdict, Way, from_agent, from_port, from_uplink, leave, neighbour};
 use overlay_common::wire::ETH_LEN;
 
-use crate::world::{A, B, R, VNI, VTEP, VTEP_NARROW, VTEP_R, inner, tables, vxlan};
+use crate::world::{A, B, R, VNI, VTEP, VTEP_NARROW, VTEP_R, entered_flow, inner, tables, vxlan};
 
 /// The ifindexes of the ports in [`tables`].
 const PORTS: [u32; 3] = [1, 7, 9];
@@ -36,7 +34,11 @@ pub fn run(input: &[u8]) {
             1 => uplink(&frame, tables),
             _ => agent(&frame, tables),
         }
-        tables.noted.borrow_mut().clear();
+        tables
+            .connections
+            .borrow_mut()
+            .retain(|key, _| *key == entered_flow());
+        tables.fragments.borrow_mut().clear();
     });
 }
 
@@ -63,16 +65,21 @@ fn port(frame: &Slice<'_>, tables: &Memory, ifindex: u32) {
             let answer = bytes.first_chunk_mut().expect("a whole solicitation");
             neighbour::nd_reply(answer, &mac);
         }
-        Verdict::Balance { vni } => {
-            let _ = Flow::of(frame, vni);
-        }
-        Verdict::Enter { vni, .. } => renew_entrance(frame, tables, vni),
+        Verdict::Balance { vni } => parse(frame, tables, &mut Scratch::default(), 0, vni),
+        Verdict::Enter { vni, ifindex, .. } => enter(frame, tables, 0, vni, ifindex, true),
         Verdict::Switch { ifindex: to, .. } => assert!(to != ifindex, "back to the sender"),
         Verdict::Decap { .. } | Verdict::EchoReply { .. } | Verdict::Forward { .. } => {
             panic!("{verdict:?} is nothing for a port");
         }
         _ => {}
     }
+}
+
+/// Tracks a frame from a router, whose Ethernet header is at `at`.
+fn enter(frame: &Slice<'_>, tables: &Memory, at: usize, vni: u32, port: u32, local: bool) {
+    let mut scratch = Scratch::default();
+    parse(frame, tables, &mut scratch, at, vni);
+    assert!(ingress::track(tables, &mut scratch, port, local).is_ok());
 }
 
 fn uplink(frame: &Slice<'_>, tables: &Memory) {
@@ -88,8 +95,8 @@ fn uplink(frame: &Slice<'_>, tables: &Memory) {
             let needed = outer + ETH_LEN + if ecn.is_some() { 12 } else { 0 };
             assert!(frame.bytes.len() >= needed.min(outer + ETH_LEN + 2));
             assert!(tables.ports.contains_key(&ifindex));
-            if entered {
-                note_entrance(frame, tables, family);
+            if entered != 0 {
+                enter(frame, tables, outer, entered, ifindex, false);
             }
         }
         // The request is turned into the reply in place, up to the end of the message.

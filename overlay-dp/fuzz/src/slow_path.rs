@@ -85,6 +85,8 @@ fn build() -> Result<Tables, overlay_core::tables::Error> {
         service: None,
         router: false,
         unready: false,
+        network_id: None,
+        swarm_vip: None,
     };
     for (ifindex, last) in [(1, A), (7, B)] {
         tables.port_up(ifindex, &endpoint(last))?;

@@ -7,13 +7,22 @@
 //!   gateway (10.0.0.1) and router on port 9, a service at 10.0.0.9
 //! ```
 
+use std::net::IpAddr;
+
+use overlay_common::conntrack::{self, Entry, FlowKey, Key};
 use overlay_common::layout::{
-    Config, EntranceEntry, EntranceKey, FDB_BACKEND, FDB_ROUTER, FdbEntry, FdbKey, NeighbourEntry,
-    NeighbourKey, NetworkEntry, PORT_BACKEND, PORT_INTERCEPT_DNS, PORT_ROUTER, PortEntry,
-    VtepEntry,
+    Config, FDB_BACKEND, FDB_ROUTER, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, NetworkEntry,
+    PORT_BACKEND, PORT_INTERCEPT_DNS, PORT_ROUTER, PortEntry, VtepEntry,
 };
 use overlay_common::verdict::testing::Memory;
 use overlay_common::wire::{Ip16, Mac, UNSPECIFIED, map_v4};
+use overlay_frames::{
+    ETH_ARP, ETH_IPV4, ETH_IPV6, Ends, arp_request, eth, udp, with_icmp6_checksum,
+    with_igmp_checksum,
+};
+
+/// The ECN field of the inner packets.
+const ECT_0: u8 = 2;
 
 pub const VNI: u32 = 4096;
 pub const A: u8 = 2;
@@ -111,51 +120,33 @@ pub fn tables(v6: bool) -> Memory {
             },
         );
     }
-    let flow = EntranceKey::new(
-        VNI,
-        (map_v4(ip4(A)), [0, 80]),
-        (map_v4([8, 8, 8, 8]), [0x9c, 0x40]),
-        6,
-    );
-    let entrance = EntranceEntry {
-        mac: mac(5),
-        _zero: [0; 2],
-    };
-    tables.entrances.insert(flow, entrance);
+    let mut entry = Entry::default();
+    entry.peer.set_router(&mac(5));
+    tables.connections.get_mut().insert(entered_flow(), entry);
     tables
 }
 
-fn ethernet(dst: Mac, src: Mac, ethertype: u16, payload: &[u8]) -> Vec<u8> {
-    [&dst[..], &src, &ethertype.to_be_bytes(), payload].concat()
+/// A connection from outside to A, which came through another host's router.
+pub fn entered_flow() -> Key {
+    Key {
+        port: 1,
+        kind: conntrack::Kind::INGRESS,
+        flow: FlowKey {
+            vni: VNI,
+            protocol: 6,
+            src: map_v4(ip4(A)),
+            dst: map_v4([8, 8, 8, 8]),
+            ports: [0, 80, 0x9c, 0x40],
+        },
+    }
 }
 
 fn ipv4(src: [u8; 4], dst: [u8; 4], protocol: u8, payload: &[u8]) -> Vec<u8> {
-    let [hi, lo] = (20 + payload.len() as u16).to_be_bytes();
-    let head = [0x45, 2, hi, lo, 0, 0, 0x40, 0, 64, protocol, 0, 0];
-    let mut packet = [&head[..], &src, &dst, payload].concat();
-    let mut header = [0; 20];
-    header.copy_from_slice(&packet[..20]);
-    let sum = !overlay_common::checksum::fold(overlay_common::checksum::sum(&header));
-    packet[10..12].copy_from_slice(&sum.to_be_bytes());
-    packet
+    overlay_frames::ipv4(src, dst, ECT_0, protocol, payload)
 }
 
 fn ipv6(src: Ip16, dst: Ip16, next: u8, payload: &[u8]) -> Vec<u8> {
-    let [hi, lo] = (payload.len() as u16).to_be_bytes();
-    [
-        &[0x60, 0x20, 0, 0, hi, lo, next, 255],
-        &src[..],
-        &dst,
-        payload,
-    ]
-    .concat()
-}
-
-fn udp(src: u16, dst: u16, payload: &[u8]) -> Vec<u8> {
-    let [s0, s1] = src.to_be_bytes();
-    let [d0, d1] = dst.to_be_bytes();
-    let [l0, l1] = (8 + payload.len() as u16).to_be_bytes();
-    [&[s0, s1, d0, d1, l0, l1, 0, 0], payload].concat()
+    overlay_frames::ipv6(src, dst, ECT_0, next, 255, payload)
 }
 
 /// Packets that one endpoint may send to another.
@@ -166,64 +157,50 @@ pub fn inner(src: u8, dst: u8) -> Vec<Vec<u8>> {
         &[0, 0, 0, 1, 0, 0, 0, 0, 0x50, 2, 4, 0, 0, 0, 0, 0],
     ];
     let tcp = tcp.concat();
-    let arp = |dst_ip: [u8; 4]| {
-        let head = [0, 1, 8, 0, 6, 4, 0, 1];
-        [&head[..], &from, &ip4(src), &[0; 6], &dst_ip].concat()
-    };
+    let arp = |dst_ip| arp_request(from, ip4(src), dst_ip);
     let solicit = [&[135, 0, 0, 0, 0, 0, 0, 0][..], &ip6(dst), &[1, 1], &from].concat();
     let echo = [8, 0, 0, 0, 0, 1, 0, 1, 7, 7, 7, 7];
     let query = b"\x00\x07\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03web\x00\x00\x01\x00\x01";
     let mut first = ipv4(ip4(src), ip4(dst), 17, &udp(1, 2, &[9; 40]));
     first[6] = 0x20;
     vec![
-        ethernet(
+        eth(
             to,
             from,
-            0x0800,
+            ETH_IPV4,
             &ipv4(ip4(src), ip4(dst), 17, &udp(1, 2, b"hello")),
         ),
-        ethernet(to, from, 0x0800, &ipv4(ip4(src), ip4(dst), 6, &tcp)),
-        ethernet(to, from, 0x0800, &ipv4(ip4(src), ip4(dst), 1, &echo)),
-        ethernet(to, from, 0x0800, &ipv4(ip4(src), [8, 8, 8, 8], 6, &tcp)),
-        ethernet(to, from, 0x0800, &ipv4([8, 8, 8, 8], ip4(dst), 6, &tcp)),
-        ethernet(
+        eth(to, from, ETH_IPV4, &ipv4(ip4(src), ip4(dst), 6, &tcp)),
+        eth(to, from, ETH_IPV4, &ipv4(ip4(src), ip4(dst), 1, &echo)),
+        eth(to, from, ETH_IPV4, &ipv4(ip4(src), [8, 8, 8, 8], 6, &tcp)),
+        eth(to, from, ETH_IPV4, &ipv4([8, 8, 8, 8], ip4(dst), 6, &tcp)),
+        eth(
             to,
             from,
-            0x0800,
+            ETH_IPV4,
             &ipv4(ip4(src), ip4(dst), 17, &udp(999, 53, query)),
         ),
-        ethernet(to, from, 0x0800, &first),
-        ethernet(to, from, 0x86dd, &ipv6(ip6(src), ip6(dst), 6, &tcp)),
-        ethernet(to, from, 0x86dd, &ipv6(ip6(src), ip6(dst), 58, &solicit)),
-        ethernet([0xff; 6], from, 0x0806, &arp(ip4(dst))),
-        ethernet([0xff; 6], from, 0x0806, &arp(ip4(77))),
+        eth(to, from, ETH_IPV4, &first),
+        eth(to, from, ETH_IPV6, &ipv6(ip6(src), ip6(dst), 6, &tcp)),
+        eth(to, from, ETH_IPV6, &ipv6(ip6(src), ip6(dst), 58, &solicit)),
+        eth([0xff; 6], from, ETH_ARP, &arp(ip4(dst))),
+        eth([0xff; 6], from, ETH_ARP, &arp(ip4(77))),
     ]
 }
 
 /// IGMP and MLD messages that an endpoint may send, and a packet to a multicast group.
 pub fn memberships(src: u8) -> Vec<Vec<u8>> {
-    use overlay_common::checksum::fold;
     let (from, group4, all4) = (mac(src), [239, 1, 2, 3], [0x01, 0, 0x5e, 1, 2, 3]);
     let group6: Ip16 = [0xff, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 3];
-    let sum = |bytes: &[u8]| -> u32 {
-        let word =
-            |word: &[u8]| u32::from(word[0]) << 8 | u32::from(word.get(1).copied().unwrap_or(0));
-        bytes.chunks(2).map(word).sum()
-    };
     let igmp = |message: &[u8]| {
-        let mut message = message.to_vec();
-        let sum = !fold(sum(&message));
-        message[2..4].copy_from_slice(&sum.to_be_bytes());
-        ethernet(all4, from, 0x0800, &ipv4(ip4(src), group4, 2, &message))
+        let packet = ipv4(ip4(src), group4, 2, &with_igmp_checksum(message));
+        eth(all4, from, ETH_IPV4, &packet)
     };
     let mld = |message: &[u8]| {
-        let mut message = message.to_vec();
-        let ends = sum(&ip6(src)) + sum(&group6) + message.len() as u32 + 58;
-        let sum = !fold(u32::from(fold(sum(&message))) + u32::from(fold(ends)));
-        message[2..4].copy_from_slice(&sum.to_be_bytes());
+        let message = with_icmp6_checksum(ip6(src), group6, message);
         let alert = [58, 0, 5, 2, 0, 0, 1, 0];
         let packet = ipv6(ip6(src), group6, 0, &[&alert[..], &message].concat());
-        ethernet([0x33, 0x33, 0, 1, 0, 3], from, 0x86dd, &packet)
+        eth([0x33, 0x33, 0, 1, 0, 3], from, ETH_IPV6, &packet)
     };
     let four = |head: [u8; 4], rest: &[u8]| [&head[..], &group4, rest].concat();
     let six = |head: [u8; 8], rest: &[u8]| [&head[..], &group6, rest].concat();
@@ -246,25 +223,15 @@ pub fn memberships(src: u8) -> Vec<Vec<u8>> {
         mld(&six([131, 0, 0, 0, 0, 0, 0, 0], &[])),
         mld(&six([132, 0, 0, 0, 0, 0, 0, 0], &[])),
         mld(&report6),
-        ethernet(all4, from, 0x0800, &to_all),
+        eth(all4, from, ETH_IPV4, &to_all),
     ]
 }
 
 /// A frame in VXLAN, from the VTEP `src` to `dst`.
 pub fn vxlan(src: [u8; 4], dst: [u8; 4], tos: u8, inner: &[u8], v6: bool) -> Vec<u8> {
-    let [_, a, b, c] = VNI.to_be_bytes();
-    let datagram = udp(50_000, 4789, &[&[8, 0, 0, 0, a, b, c, 0], inner].concat());
-    if v6 {
-        let mut packet = ipv6(vtep6(src), vtep6(dst), 17, &datagram);
-        packet[0] |= tos >> 4;
-        packet[1] = tos << 4;
-        return ethernet([2; 6], [4; 6], 0x86dd, &packet);
-    }
-    let mut packet = ipv4(src, dst, 17, &datagram);
-    // Adjusts the header checksum to the new TOS byte (RFC 1624).
-    let sum = u32::from(u16::from_be_bytes([packet[10], packet[11]]));
-    let sum = (sum + 0xffff + u32::from(packet[1]) - u32::from(tos)) % 0xffff;
-    packet[1] = tos;
-    packet[10..12].copy_from_slice(&(sum as u16).to_be_bytes());
-    ethernet([2; 6], [4; 6], 0x0800, &packet)
+    let (src, dst): (IpAddr, IpAddr) = match v6 {
+        true => (vtep6(src).into(), vtep6(dst).into()),
+        false => (src.into(), dst.into()),
+    };
+    Ends::new(([4; 6], src), ([2; 6], dst)).vxlan_frame(tos, VNI, inner)
 }

@@ -37,6 +37,15 @@ pub enum Event {
     MemberUp(Host),
     /// A host doesn't answer. Its endpoints stay for a while, since its data path may still work.
     MemberDown(HostId),
+    /// A host can't be reached any more. Its endpoints go down next, though it may still have them.
+    MemberUnreachable(HostId),
+    /// A host that was unreachable has announced all the endpoints that it has in a network now.
+    MemberResynced {
+        /// The host that is back.
+        host: HostId,
+        /// The network in which it had endpoints.
+        vni: Vni,
+    },
     /// A host was removed from the cluster. Its endpoints went down first.
     MemberLeft(HostId),
     /// A network was created.
@@ -50,8 +59,15 @@ pub enum Event {
         /// Its current state.
         endpoint: Endpoint,
     },
-    /// Another host no longer has an endpoint. One that changed goes down in its old state, then
-    /// comes up in its new one.
+    /// An endpoint of another host has changed, but has kept its MAC and addresses.
+    EndpointChanged {
+        /// The endpoint's owner.
+        host: HostId,
+        /// Its current state.
+        endpoint: Endpoint,
+    },
+    /// Another host no longer has an endpoint. One whose MAC or addresses changed goes down in its
+    /// old state, then comes up in its new one.
     EndpointDown {
         /// The endpoint's owner.
         host: HostId,

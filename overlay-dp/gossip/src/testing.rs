@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use overlay_core::cluster_state::{
     Command, LeaseRequest, NetworkSpec, OffsetRange, Reply, Secrets, StateMachine,
 };
+use overlay_core::format::Format;
 use overlay_core::model::{Endpoint, Host, HostId, Network, Vni};
 
 use crate::wire::Position;
@@ -72,7 +73,9 @@ impl World {
     }
 
     pub fn hear(&mut self) {
-        let news = self.managers.since(self.view.state().version());
+        let news = self
+            .managers
+            .update_for(self.view.state_id(), Format::LATEST);
         self.view.take_state(news, self.now).unwrap();
         assert_eq!(**self.view.state(), *self.managers.state());
     }
@@ -149,5 +152,7 @@ pub fn endpoint(network: &Network, offset: u32) -> Endpoint {
         service: None,
         router: false,
         unready: false,
+        network_id: None,
+        swarm_vip: None,
     }
 }

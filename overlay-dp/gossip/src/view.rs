@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_core::cluster_state::{ClusterState, History, StateUpdate, Version};
+use overlay_core::cluster_state::{ClusterState, History, Signature};
 use overlay_core::model::{Endpoint, Host, HostId, Vni};
 use overlay_core::multicast::Group;
 
@@ -25,6 +25,7 @@ mod client;
 mod logs;
 mod neighbours;
 mod reflector;
+mod signed;
 mod state;
 
 use client::Client;
@@ -56,6 +57,10 @@ pub struct ClusterView {
     me: HostId,
     retention: Duration,
     state: Arc<ClusterState>,
+    /// The managers' signature of `state`.
+    signature: Option<Signature>,
+    /// The hosts that this one has seen being removed, oldest first.
+    removed: VecDeque<HostId>,
     /// For the copy on disk.
     history: History,
     /// This host's endpoints.
@@ -76,6 +81,8 @@ pub struct ClusterView {
     state_refused: u64,
     /// Where the agent knows of multicast group members.
     with_groups: BTreeSet<(HostId, Vni)>,
+    /// Where the agent awaits an [`Event::MemberResynced`].
+    unsynced: BTreeSet<(HostId, Vni)>,
     events: VecDeque<Event>,
 }
 
@@ -93,6 +100,8 @@ impl ClusterView {
             me,
             retention,
             state: Arc::default(),
+            signature: None,
+            removed: VecDeque::new(),
             history: History::default(),
             own: OwnLogs::new(incarnation),
             peers: BTreeMap::new(),
@@ -105,6 +114,7 @@ impl ClusterView {
             expelled: false,
             state_refused: 0,
             with_groups: BTreeSet::new(),
+            unsynced: BTreeSet::new(),
             events: VecDeque::new(),
         };
         view.replace_state(state, now);
@@ -129,11 +139,6 @@ impl ClusterView {
     /// The cluster state, as far as this host has heard.
     pub fn state(&self) -> &Arc<ClusterState> {
         &self.state
-    }
-
-    /// What a copy of the cluster state of version `have` needs to become current.
-    pub fn state_since(&self, have: Version) -> StateUpdate {
-        self.history.since(&self.state, have)
     }
 
     /// Whether `host` is another member.
@@ -229,6 +234,7 @@ impl ClusterView {
                 endpoint,
             });
             self.tell_all_groups(*vni, |_| BTreeSet::new());
+            self.unsynced.retain(|(_, other)| other != vni);
             self.drop_unwanted(*vni);
         }
         for vni in self.attached.clone().difference(&before) {
@@ -337,7 +343,14 @@ impl ClusterView {
         for (vni, log) in &mut peer.logs {
             gone.push((*vni, log.forget(&mut peer.account)));
         }
+        let mut is_told = false;
         for (vni, diffs) in gone {
+            if !diffs.is_empty() && self.attached.contains(&vni) {
+                self.unsynced.insert((host, vni));
+                if !std::mem::replace(&mut is_told, true) {
+                    self.events.push_back(Event::MemberUnreachable(host));
+                }
+            }
             self.tell(host, vni, diffs);
         }
         if self.is_up(host) {

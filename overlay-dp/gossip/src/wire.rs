@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use overlay_core::cluster_state::Version;
+use overlay_core::cluster_state::StateId;
 use overlay_core::format::{self, Format, Hint, Only};
 use overlay_core::model::{Endpoint, HostId, Vni};
 use overlay_core::multicast::Group;
@@ -46,7 +46,7 @@ pub(crate) enum FollowerMessage {
     /// The first message: who follows, and which cluster state it has.
     Hello {
         swim: swim::Id,
-        state: Version,
+        state: StateId,
         /// The follower's overlay-dp release.
         #[serde(default, with = "Hint::<7>")]
         release: String,
@@ -55,8 +55,8 @@ pub(crate) enum FollowerMessage {
     Subscribe(Vec<(Vni, Position)>),
     /// The follower no longer wants these networks.
     Unsubscribe(Vec<Vni>),
-    /// The follower has this version, and the last update didn't apply to it.
-    ClusterState(Version),
+    /// The follower has this state, and the last update didn't apply to it.
+    ClusterState(StateId),
     /// To a manager: the follower wants to hear of all hosts in a large network, and knows this
     /// much of these hosts' logs. The positions of the largest cluster fit in a frame.
     Reflect(Vni, Vec<(HostId, Position)>, Only<7>),
@@ -90,7 +90,7 @@ pub(crate) enum LeaderMessage {
     },
     /// Sent every few seconds: the [`digest`] of where the receiver should be by now.
     Digest(u64),
-    /// Only from managers: part of an encoded `StateUpdate`.
+    /// Only from managers: part of an encoded `SignedUpdate`.
     ClusterState { part: Vec<u8>, last: bool },
     /// Only from managers: part of an encoded list of [`Reflected`].
     Reflected {

@@ -2,15 +2,15 @@
 //! and on the way no agent is told of one address at two hosts, of an endpoint twice, or of the end
 //! of one that never came up.
 
+mod disasters;
 mod large;
-mod sim;
 
 use std::time::Duration;
 
 use overlay_core::cluster_state::Command;
 use overlay_core::model::Vni;
+use overlay_gossip_sim::{Link, Spec, State, World, nanos};
 use rand::RngExt;
-use sim::{Link, Spec, State, World, nanos};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Once everything works again, all hosts must agree within this time: the longest pause between
@@ -450,7 +450,8 @@ fn one_manager_tells_each_host_what_has_changed() {
     for hosts in [20, 100] {
         let (frames, bytes) = told(hosts);
         println!("{hosts} hosts: {frames:.2} frames and {bytes:.0} bytes for each host");
-        // The other two managers check it once a second or two.
-        assert!(frames < 1.5 && bytes < 250.0);
+        // The other two managers check it once a second or two. The signatures of base and
+        // result take 70 bytes.
+        assert!(frames < 1.5 && bytes < 320.0);
     }
 }

@@ -3,12 +3,13 @@
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
+use ipnetwork::IpNetwork;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage};
 
 use crate::host::drive;
-use crate::routes::ip;
+use crate::routes::{destination, ip};
 use crate::{Error, Netlink, Netns, Result};
 
 /// The state of an interface in a container.
@@ -43,6 +44,19 @@ impl Netlink {
             })
         })
         .await
+    }
+
+    /// The destinations in a container's main routing table, over any interface.
+    ///
+    /// # Errors
+    /// Returns an error if the container is gone.
+    pub async fn container_routes(&self, netns: &Netns) -> Result<Vec<IpNetwork>> {
+        let (inside, connection) = Netlink::inside(netns)?;
+        let routes = drive(connection, inside.route_messages()).await?;
+        let main = routes
+            .iter()
+            .filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
+        Ok(main.filter_map(destination).collect())
     }
 
     /// Deletes a veth pair, and thus the port, by its end in a container. Returns false if there

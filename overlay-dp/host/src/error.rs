@@ -4,6 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use overlay_common::wire::Family;
 use rtnetlink::packet_core::ErrorMessage;
 
 /// A result with this crate's [`Error`].
@@ -103,6 +104,33 @@ pub enum Error {
         "interface {0} has no address to be reached at: add one with 'ip address add ADDRESS/LEN dev {0}'"
     )]
     NoAddress(String),
+    /// The interface has only addresses of the other family.
+    #[error(
+        "interface {name} has no {} address, which this cluster's hosts use: add one, or choose \
+         another address with --advertise-addr",
+        if *.family == Family::V4 { "IPv4" } else { "stable IPv6" }
+    )]
+    NoAddressOfFamily {
+        /// The interface.
+        name: String,
+        /// The cluster's family.
+        family: Family,
+    },
+    /// The VPN interface that had this host's address is gone, or no longer has it.
+    #[error(
+        "this host's address was on the VPN {0}, and is not used outside of it: start the VPN, or \
+         choose another uplink with --iface"
+    )]
+    VpnGone(String),
+    /// The public address to advertise was on an interface, and no longer is.
+    #[error(
+        "{0} was an address of this host, and no longer is: add it again, or if a NAT has it now, \
+         start once without --advertise-addr"
+    )]
+    AddressGone(IpAddr),
+    /// The address is on `lo`, and no other interface works.
+    #[error("this host's address is on {0}, and no interface leads to other hosts: bring one up")]
+    NoWayOut(String),
     /// The address to advertise is link-local.
     #[error("{0} is valid on its own link only: advertise a global or unique local address")]
     LinkLocal(IpAddr),
@@ -127,9 +155,9 @@ pub enum Error {
         /// Its addresses.
         has: Vec<String>,
     },
-    /// Not an Ethernet interface.
-    #[error("interface {0} is not an Ethernet interface: choose another one")]
-    NotEthernet(String),
+    /// The interface has [`Framing::Other`](crate::Framing::Other).
+    #[error("interface {0} is neither Ethernet nor plain IP: choose another one")]
+    LinkType(String),
     /// The uplink's MTU is too small for QUIC between the hosts.
     #[error(
         "the MTU of {name} is {mtu}, and QUIC between the hosts needs {}: \
@@ -163,7 +191,7 @@ pub enum Error {
     /// No route leads to this address.
     #[error("no route to {0}: add one with 'ip route add {0} via GATEWAY', or check the uplink")]
     NoRoute(IpAddr),
-    /// The route to a VTEP leads over an interface without Ethernet, such as a VPN's.
+    /// The route to a VTEP leads over an interface with [`Framing::Other`](crate::Framing::Other).
     #[error(
         "the route to {vtep} leads over {interface}, which can't carry tunnels: add one over the uplink, as in \
          'ip route add {vtep} via GATEWAY'"
@@ -173,6 +201,19 @@ pub enum Error {
         vtep: IpAddr,
         /// The interface.
         interface: String,
+    },
+    /// This host's VTEP address is on a VPN, but the route to another VTEP is not.
+    #[error(
+        "the route to {vtep} leads over {interface}, outside the VPN {vpn} that has this host's address: \
+         add one with 'ip route add {vtep} dev {vpn}'"
+    )]
+    OutsideVpn {
+        /// The VTEP.
+        vtep: IpAddr,
+        /// The route's interface.
+        interface: String,
+        /// The uplink.
+        vpn: String,
     },
     /// The address is one of this host's own.
     #[error("{0} is an address of this host: a VTEP must be another host's")]
@@ -195,14 +236,6 @@ pub enum Error {
     /// Missing capabilities.
     #[error("missing {}: run as root, or give the program these capabilities", list(.0))]
     Privileges(Vec<String>),
-    /// The kernel is too old.
-    #[error("kernel {}.{} is too old: use Linux {}.{} or newer", .have.0, .have.1, .need.0, .need.1)]
-    KernelTooOld {
-        /// The running kernel's major and minor version.
-        have: (u32, u32),
-        /// The oldest supported version.
-        need: (u32, u32),
-    },
     /// There is no BPF file system at `path`, and mounting one failed.
     #[error(
         "cannot mount a BPF file system at {}: {cause}; run as root, or \
@@ -246,6 +279,10 @@ impl Error {
                 | Error::Down(_)
                 | Error::NoCarrier(_)
                 | Error::NoAddress(_)
+                | Error::NoAddressOfFamily { .. }
+                | Error::VpnGone(_)
+                | Error::AddressGone(_)
+                | Error::NoWayOut(_)
                 | Error::UnusableAddress { .. }
                 | Error::NotAddressOf { .. }
                 | Error::NotOurAddress(_)

@@ -4,10 +4,6 @@ use std::io;
 
 use crate::{Error, Result};
 
-/// The oldest kernel that is supported, as major and minor.
-pub const MINIMUM: (u32, u32) = (6, 1);
-/// The first kernel with tcx links.
-const TCX: (u32, u32) = (6, 6);
 /// The first kernel whose `virtio_net_hdr` knows super-packets of UDP.
 const UDP_SUPER_PACKETS: (u32, u32) = (6, 2);
 
@@ -31,38 +27,13 @@ pub fn kernel_release() -> Result<(u32, u32)> {
     })
 }
 
-/// Checks that the kernel is [`MINIMUM`] or newer.
-///
-/// # Errors
-/// Returns [`Error::KernelTooOld`] if it is older.
-pub fn require_kernel() -> Result<()> {
-    require(kernel_release()?)
-}
-
-/// Whether the kernel has tcx links.
-///
-/// # Errors
-/// Same as [`kernel_release`].
-pub fn tcx_supported() -> Result<bool> {
-    Ok(kernel_release()? >= TCX)
-}
-
 /// Whether packet sockets exchange super-packets of UDP with the kernel, and not only of TCP.
+/// Trying it would send a packet. A kernel with a backport merely takes the slower way.
 ///
 /// # Errors
 /// Same as [`kernel_release`].
 pub fn has_udp_super_packets() -> Result<bool> {
     Ok(kernel_release()? >= UDP_SUPER_PACKETS)
-}
-
-fn require(have: (u32, u32)) -> Result<()> {
-    if have < MINIMUM {
-        return Err(Error::KernelTooOld {
-            have,
-            need: MINIMUM,
-        });
-    }
-    Ok(())
 }
 
 fn parse(release: &str) -> Option<(u32, u32)> {
@@ -75,14 +46,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn releases_are_parsed_and_compared() {
+    fn releases_are_parsed() {
         assert_eq!(parse("6.18.44-fc-v595"), Some((6, 18)));
         assert_eq!(parse("6.1-rc3"), Some((6, 1)));
         assert_eq!(parse("linux"), None);
-        assert!(require((6, 1)).is_ok());
-        assert_eq!(
-            require((5, 15)).unwrap_err().to_string(),
-            "kernel 5.15 is too old: use Linux 6.1 or newer"
-        );
     }
 }

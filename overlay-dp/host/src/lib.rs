@@ -5,6 +5,7 @@
 //! [`Netns`], which holds no file descriptor between calls.
 #![deny(unsafe_code)]
 
+mod addresses;
 pub mod bpffs;
 pub mod caps;
 mod default_uplink;
@@ -16,6 +17,8 @@ pub mod container;
 mod ethtool;
 mod headroom;
 mod host;
+mod ifname;
+mod ingress_filters;
 pub mod ipsec;
 pub mod kernel;
 pub mod link;
@@ -30,9 +33,13 @@ pub mod outer_gro;
 pub mod paths;
 pub mod policy_routing;
 pub mod port;
+mod private_stack;
 pub mod punt;
+mod route_lookup;
 pub mod routes;
+pub mod sockets;
 pub mod stats;
+mod subnet_rules;
 mod sysctl;
 pub mod uplink;
 
@@ -42,7 +49,8 @@ pub use echo_socket::{echo_socket, set_udp_checksums};
 pub use error::{Error, Result};
 pub use ethtool::Driver;
 pub use host::Netlink;
-pub use link::{LinkInfo, XdpAttachment, XdpMode};
+pub use ifname::InterfaceNames;
+pub use link::{Framing, LinkInfo, XdpAttachment, XdpMode};
 pub use monitor::{HostEvent, Monitor};
 pub use netdev::{XdpFeatures, xdp_features};
 pub use netns::{Netns, NetnsRef};
@@ -50,6 +58,9 @@ pub use nexthop::NextHop;
 pub use paths::{Neighbour, UnderlayPath};
 pub use policy_routing::Published;
 pub use port::{PortSpec, VethPort};
+pub use private_stack::PrivateStack;
 pub use punt::PuntPair;
+pub use route_lookup::Routed;
+pub use routes::HostRoutes;
 pub use stats::LinkStats;
-pub use uplink::Uplink;
+pub use uplink::{PreviousUplink, Uplink, UplinkSpec};

@@ -26,6 +26,8 @@ pub struct LinkInfo {
     pub name: String,
     /// MAC address; `None` if this is not an Ethernet interface.
     pub mac: Option<MacAddr>,
+    /// What precedes the IP header.
+    pub framing: Framing,
     /// In bytes, without the Ethernet header.
     pub mtu: u32,
     /// Administratively up (`IFF_UP`).
@@ -47,6 +49,31 @@ pub struct LinkInfo {
     pub link_netnsid: Option<i32>,
     /// The attached XDP program, if any.
     pub xdp: Option<XdpAttachment>,
+}
+
+/// What precedes the IP header of an interface's packets, as tc programs see them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Framing {
+    /// An Ethernet header.
+    Ethernet,
+    /// Nothing, on a line to a provider: PPP, or a modem in raw IP mode.
+    Line,
+    /// Nothing, in a tunnel such as TUN, WireGuard or IPIP.
+    Tunnel,
+    /// Anything else, which the programs can't handle.
+    Other,
+}
+
+impl Framing {
+    fn of(link: LinkLayerType) -> Framing {
+        use LinkLayerType as Type;
+        match link {
+            Type::Ether => Framing::Ethernet,
+            Type::Ppp | Type::Rawip => Framing::Line,
+            Type::None | Type::Tunnel | Type::Tunnel6 | Type::Sit => Framing::Tunnel,
+            _ => Framing::Other,
+        }
+    }
 }
 
 /// An XDP program on an interface.
@@ -83,6 +110,7 @@ impl LinkInfo {
             index: message.header.index,
             name: String::new(),
             mac: None,
+            framing: Framing::of(message.header.link_layer_type),
             mtu: 0,
             up: flags.contains(LinkFlags::Up),
             carrier: flags.contains(LinkFlags::LowerUp),
@@ -94,7 +122,7 @@ impl LinkInfo {
             link_netnsid: None,
             xdp: None,
         };
-        let ethernet = message.header.link_layer_type == LinkLayerType::Ether;
+        let ethernet = link.framing == Framing::Ethernet;
         for attribute in &message.attributes {
             match attribute {
                 LinkAttribute::IfName(name) => link.name.clone_from(name),
@@ -113,6 +141,12 @@ impl LinkInfo {
             }
         }
         (!link.name.is_empty()).then_some(link)
+    }
+
+    /// Whether it is a tunnel whose packets may be protected, so that they must not take another
+    /// route. OpenVPN and ZeroTier also have such interfaces with Ethernet.
+    pub fn is_vpn(&self) -> bool {
+        self.framing == Framing::Tunnel || self.kind == "tun"
     }
 
     pub(crate) fn is_owned_by(&self, owner: &str) -> bool {

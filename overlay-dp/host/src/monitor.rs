@@ -14,9 +14,9 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::proto::sys::AsyncSocket;
 use tokio::sync::mpsc::{self, Receiver, Sender, error::TrySendError};
 
+use crate::addresses::address;
 use crate::nexthop::usable_mac;
 use crate::routes::ip;
-use crate::uplink::address;
 use crate::{Error, LinkInfo, Result};
 
 /// Events queued for the receiver. When there are more, it gets [`HostEvent::Overrun`] instead.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use rustix::fs::{Mode, OFlags};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
 use crate::{Error, Result};
 
@@ -134,22 +134,29 @@ impl Netns {
         self.run_in(self.reopen()?, work)
     }
 
+    /// Runs `work` on a new thread in a new, empty network namespace, which ends with it.
+    ///
+    /// # Errors
+    /// Fails without CAP_SYS_ADMIN, or at the limit for threads or namespaces.
+    ///
+    /// # Panics
+    /// Panics if `work` does.
+    pub fn run_in_empty<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+        let enter = || {
+            // SAFETY: only `FILES` can invalidate other threads' descriptors, and it isn't set.
+            #[allow(unsafe_code, reason = "rustix has no safe unshare")]
+            let unshared = unsafe { unshare_unsafe(UnshareFlags::NEWNET) };
+            Ok(unshared?)
+        };
+        on_thread(enter, work)
+    }
+
     fn run_in<T: Send>(&self, fd: OwnedFd, work: impl FnOnce() -> T + Send) -> Result<T> {
-        let enter = |cause: io::Error| enter_error(&self.reference, cause);
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new()
-                .name("netns".to_owned())
-                .spawn_scoped(scope, move || -> io::Result<T> {
-                    move_into_link_name_space(fd.as_fd(), Some(LinkNameSpaceType::Network))?;
-                    drop(fd);
-                    Ok(work())
-                })
-                .map_err(enter)?;
-            match thread.join() {
-                Ok(done) => done.map_err(enter),
-                Err(panic) => std::panic::resume_unwind(panic),
-            }
-        })
+        let enter = move || {
+            let kind = Some(LinkNameSpaceType::Network);
+            Ok(move_into_link_name_space(fd.as_fd(), kind)?)
+        };
+        on_thread(enter, work).map_err(|cause| enter_error(&self.reference, cause))
     }
 
     /// Opens the namespace for one call, and checks that it is still the same one: its PID or name
@@ -162,6 +169,20 @@ impl Netns {
             _ => Err(gone()),
         }
     }
+}
+
+/// Runs `work` on a new thread, after `enter` has moved that thread to another namespace.
+fn on_thread<T: Send>(
+    enter: impl FnOnce() -> io::Result<()> + Send,
+    work: impl FnOnce() -> T + Send,
+) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new()
+            .name("netns".to_owned())
+            .spawn_scoped(scope, move || enter().map(|()| work()))?;
+        let done = thread.join();
+        done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 fn open_name(name: &str) -> Result<(PathBuf, OwnedFd)> {

@@ -16,7 +16,7 @@ use crate::error::errno;
 use crate::link::mac;
 use crate::paths::Neighbour;
 use crate::routes::ip;
-use crate::{Error, Netlink, Result};
+use crate::{Error, Framing, Netlink, Result};
 
 /// The next hop on the way to a VTEP.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,8 +25,8 @@ pub struct NextHop {
     pub ifindex: u32,
     /// IP address of the next hop: a gateway, or the VTEP itself.
     pub gateway_or_dst: IpAddr,
-    /// MAC address of that interface.
-    pub src_mac: MacAddr,
+    /// MAC address of that interface, if it has one.
+    pub src_mac: Option<MacAddr>,
     /// MAC address of the next hop. `None` while the kernel is resolving it; a
     /// [`HostEvent::Neighbour`](crate::HostEvent) reports the result.
     pub dst_mac: Option<MacAddr>,
@@ -41,8 +41,8 @@ impl Netlink {
     /// the kernel resolve it.
     ///
     /// # Errors
-    /// Returns [`Error::NoRoute`], [`Error::LocalDestination`], [`Error::NotOurAddress`] for `src`,
-    /// or [`Error::NotEthernet`] for the interface.
+    /// Returns [`Error::NoRoute`], [`Error::LocalDestination`], [`Error::NoTunnels`], or
+    /// [`Error::NotOurAddress`] for `src`.
     pub async fn resolve(&self, dst: IpAddr, src: IpAddr) -> Result<NextHop> {
         let route = self.route(dst, src).await?;
         match route.header.kind {
@@ -57,12 +57,18 @@ impl Netlink {
             .link_by_index(ifindex)
             .await?
             .ok_or(Error::NoRoute(dst))?;
-        let src_mac = link.mac.ok_or(Error::NotEthernet(link.name))?;
+        if link.framing == Framing::Other {
+            return Err(Error::NoTunnels {
+                vtep: dst,
+                interface: link.name,
+            });
+        }
+        let src_mac = link.mac;
         let dst_mac = match self.neighbour_of(gateway_or_dst, ifindex).await? {
             Neighbour::Usable(mac) => Some(mac),
             Neighbour::Unknown | Neighbour::Failed => None,
         };
-        if dst_mac.is_none() {
+        if src_mac.is_some() && dst_mac.is_none() {
             self.keep_fresh(gateway_or_dst, ifindex).await?;
         }
         Ok(NextHop {

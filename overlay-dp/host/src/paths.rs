@@ -34,6 +34,8 @@ pub struct UnderlayPath {
     /// The MTU configured on the route, in bytes. Not one that the kernel has learnt from ICMP
     /// errors, which anyone can send, unless the route only refers to a next hop object.
     pub mtu: Option<u32>,
+    /// Whether the kernel avoids it, because its link is down.
+    pub is_dead: bool,
 }
 
 /// What the kernel knows about a neighbour.
@@ -48,14 +50,13 @@ pub enum Neighbour {
 }
 
 impl Netlink {
-    /// The paths from `src` to `dst`. Those that the kernel considers dead are included only if
-    /// there are no others.
+    /// The paths from `src` to `dst`.
     ///
     /// # Errors
     /// Same as [`Netlink::resolve`].
     pub async fn paths(&self, dst: IpAddr, src: IpAddr) -> Result<Vec<UnderlayPath>> {
         if let Some(route) = self.matching_route(dst, src).await {
-            let paths = live(&route, dst);
+            let paths = paths_of(&route, dst);
             if route.header.kind == RouteType::Unicast && !paths.is_empty() {
                 return Ok(paths);
             }
@@ -67,6 +68,7 @@ impl Netlink {
             gateway_or_dst: hop.gateway_or_dst,
             weight: 1,
             mtu: hop.route_mtu,
+            is_dead: false,
         }])
     }
 
@@ -158,8 +160,7 @@ fn state_of(message: &NeighbourMessage) -> Neighbour {
     }
 }
 
-/// The paths of a route, without dead ones unless all are dead.
-fn live(route: &RouteMessage, dst: IpAddr) -> Vec<UnderlayPath> {
+fn paths_of(route: &RouteMessage, dst: IpAddr) -> Vec<UnderlayPath> {
     let gateway = |attributes: &[RouteAttribute]| {
         attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::Gateway(address) => ip(address),
@@ -184,25 +185,24 @@ fn live(route: &RouteMessage, dst: IpAddr) -> Vec<UnderlayPath> {
         gateway_or_dst: gateway(attributes).unwrap_or(dst),
         weight,
         mtu,
+        is_dead: false,
     };
-    let mut alive = Vec::new();
-    let mut dead = Vec::new();
+    let mut paths = Vec::new();
     for attribute in &route.attributes {
         match attribute {
-            RouteAttribute::Oif(index) => alive.push(path(*index, &route.attributes, 1)),
+            RouteAttribute::Oif(index) => paths.push(path(*index, &route.attributes, 1)),
             RouteAttribute::MultiPath(hops) => {
                 for hop in hops {
                     let gone = RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown;
-                    let list = match hop.flags.intersects(gone) {
-                        true => &mut dead,
-                        false => &mut alive,
-                    };
                     let weight = u16::from(hop.hops) + 1;
-                    list.push(path(hop.interface_index, &hop.attributes, weight));
+                    paths.push(UnderlayPath {
+                        is_dead: hop.flags.intersects(gone),
+                        ..path(hop.interface_index, &hop.attributes, weight)
+                    });
                 }
             }
             _ => {}
         }
     }
-    if alive.is_empty() { dead } else { alive }
+    paths
 }

@@ -9,8 +9,8 @@
 //! A UDP server that is bound to any address leaves it to the kernel from which address it answers.
 //! On its published ports, this must be the one that was asked.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RulePortRange};
@@ -44,7 +44,7 @@ pub struct Published<'a> {
     /// The network's gateways, at most one per address family.
     pub gateways: &'a [IpAddr],
     /// The container's published UDP ports.
-    pub udp_ports: &'a BTreeSet<u16>,
+    pub udp_ports: &'a [RangeInclusive<u16>],
 }
 
 /// The packets that a rule is for.
@@ -54,8 +54,8 @@ enum Packets {
     All { ipv6: bool },
     /// Those from an address.
     From(IpAddr),
-    /// What is sent from a UDP port by sockets without an address. They get this one.
-    Unbound(u16, IpAddr),
+    /// What is sent from a range of UDP ports by sockets without an address. They get this one.
+    Unbound(RulePortRange, IpAddr),
 }
 
 impl Netlink {
@@ -74,8 +74,8 @@ impl Netlink {
                 if let Some(ip) = of_family(published.addrs, *gateway) {
                     inside.route_replies(link.index, ip, *gateway).await?;
                     let table = TABLES + link.index;
-                    for port in published.udp_ports {
-                        let packets = Packets::Unbound(*port, ip);
+                    for ports in published.udp_ports.iter().filter_map(rule_ports) {
+                        let packets = Packets::Unbound(ports, ip);
                         inside.rule(UNBOUND, table, packets).await?;
                     }
                 }
@@ -128,11 +128,7 @@ impl Netlink {
                 (ipv6, None)
             }
             Packets::From(ip) => (ip.is_ipv6(), Some(ip)),
-            Packets::Unbound(port, ip) => {
-                let range = RulePortRange {
-                    start: port,
-                    end: port,
-                };
+            Packets::Unbound(range, ip) => {
                 message.attributes.extend([
                     RuleAttribute::IpProtocol(IpProtocol::Udp),
                     RuleAttribute::SourcePortRange(range),
@@ -157,6 +153,12 @@ impl Netlink {
         }
         present_is_fine(rule.execute().await, || "add a routing rule".to_owned())
     }
+}
+
+/// The part of a range that a rule can match. The kernel refuses port 65535.
+fn rule_ports(ports: &RangeInclusive<u16>) -> Option<RulePortRange> {
+    let (start, end) = (*ports.start(), (*ports.end()).min(u16::MAX - 1));
+    (start <= end).then_some(RulePortRange { start, end })
 }
 
 /// The first address of the same family as the gateway.

@@ -7,6 +7,7 @@ use ipnetwork::IpNetwork;
 use overlay_core::model::MacAddr;
 use rtnetlink::packet_route::address::AddressHeaderFlags;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
+use rtnetlink::packet_route::route::{RouteProtocol, RouteScope};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
 use crate::error::errno;
@@ -116,6 +117,10 @@ impl Netlink {
                     inside.add_address(peer.index, *ip, *prefix).await?;
                 }
             }
+            inside.set_up(spec.container_ifname).await?;
+            for (ip, prefix) in spec.addrs {
+                inside.add_subnet_route(peer.index, *ip, *prefix).await?;
+            }
             self.start(&inside, spec, peer.index).await.map(drop)
         })
         .await
@@ -212,7 +217,7 @@ impl Netlink {
         Ok(default_route)
     }
 
-    async fn add_address(&self, index: u32, ip: IpAddr, prefix: u8) -> Result<()> {
+    pub(crate) async fn add_address(&self, index: u32, ip: IpAddr, prefix: u8) -> Result<()> {
         let mut request = self.handle.address().add(index, ip, prefix);
         if ip.is_ipv6() {
             // The agent has given this address to nobody else, so duplicate address detection is unnecessary.
@@ -224,8 +229,38 @@ impl Netlink {
             .map_err(|e| Error::netlink(format!("add address {ip}/{prefix}"), e))
     }
 
+    /// Adds the route that the kernel adds with an address, unless it exists.
+    async fn add_subnet_route(&self, index: u32, ip: IpAddr, prefix: u8) -> Result<()> {
+        const IPV6_METRIC: u32 = 256;
+        let Ok(subnet) = IpNetwork::new(ip, prefix) else {
+            return Ok(());
+        };
+        let message = match (subnet, ip) {
+            (IpNetwork::V4(subnet), IpAddr::V4(ip)) => RouteMessageBuilder::<Ipv4Addr>::new()
+                .destination_prefix(subnet.network(), prefix)
+                .pref_source(ip)
+                .scope(RouteScope::Link)
+                .protocol(RouteProtocol::Kernel)
+                .output_interface(index)
+                .build(),
+            (IpNetwork::V6(subnet), _) => RouteMessageBuilder::<Ipv6Addr>::new()
+                .destination_prefix(subnet.network(), prefix)
+                .priority(IPV6_METRIC)
+                .protocol(RouteProtocol::Kernel)
+                .output_interface(index)
+                .build(),
+            (IpNetwork::V4(_), IpAddr::V6(_)) => return Ok(()),
+        };
+        match self.handle.route().add(message).execute().await {
+            Err(e) if errno(&e) != Some(libc::EEXIST) => {
+                Err(Error::netlink(format!("add the route to {subnet}"), e))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns false if there already is a default route.
-    async fn add_default_route(&self, index: u32, gateway: IpAddr) -> Result<bool> {
+    pub(crate) async fn add_default_route(&self, index: u32, gateway: IpAddr) -> Result<bool> {
         let message = match gateway {
             IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new()
                 .gateway(ip)

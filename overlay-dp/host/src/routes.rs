@@ -5,16 +5,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures_util::TryStreamExt;
 use ipnetwork::IpNetwork;
-use overlay_core::model::overlap;
-use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType,
 };
 
-use crate::uplink::address;
-use crate::{Error, Netlink, Result};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
+use rtnetlink::{IpVersion, RouteMessageBuilder};
+
+use crate::addresses::address;
+use crate::{Error, InterfaceNames, Netlink, Result};
 
 /// Routes with shorter prefixes than this count as default routes, such as the halves and quarters
 /// of the address space that a VPN sets.
@@ -22,24 +23,51 @@ const WIDE_V4: u8 = 8;
 /// The same for IPv6.
 const WIDE_V6: u8 = 16;
 
+/// What a host routes, without default routes and their equivalents.
+#[derive(Debug, Default)]
+pub struct HostRoutes {
+    /// The main table's unicast routes, as destinations and interfaces. A route over several
+    /// interfaces appears once for each.
+    pub main: Vec<(IpNetwork, String)>,
+    /// The destinations of all tables, and of rules that lead to another table than main.
+    pub all: Vec<IpNetwork>,
+}
+
 impl Netlink {
-    /// The main table's unicast routes as destinations and interfaces, without default routes and
-    /// their equivalents. A route over several interfaces appears once for each.
+    /// Reads the routes, except those over interfaces whose names start with `except`.
     ///
     /// # Errors
     /// Returns an error if the kernel can't be queried.
-    pub async fn host_routes(&self) -> Result<Vec<(IpNetwork, String)>> {
-        let names = self.names().await?;
-        let mut routes = Vec::new();
+    pub async fn host_routes(&self, except: &str) -> Result<HostRoutes> {
+        let mut names = InterfaceNames::new()?;
+        let (mut main, mut all) = (Vec::new(), Vec::new());
         for route in &self.route_messages().await? {
-            let Some(destination) = main_unicast(route).filter(|to| !is_wide(*to)) else {
+            let is_routed = matches!(route.header.kind, RouteType::Unicast | RouteType::Local);
+            let Some(to) = destination(route).filter(|to| is_routed && !is_wide(*to)) else {
                 continue;
             };
-            for name in interfaces(route).filter_map(|index| names.get(&index)) {
-                routes.push((destination, name.clone()));
+            let mut is_excepted = false;
+            for index in interfaces(route) {
+                match names.get(index)? {
+                    Some(name) if name.starts_with(except) => is_excepted = true,
+                    Some(name) => main.extend(main_unicast(route).map(|to| (to, name.to_owned()))),
+                    None => {}
+                }
             }
+            all.extend((!is_excepted).then_some(to));
         }
-        Ok(routes)
+        for family in [IpVersion::V4, IpVersion::V6] {
+            let rules = self.handle.rule().get(family).execute();
+            let rules: Vec<RuleMessage> = rules
+                .try_collect()
+                .await
+                .map_err(|e| Error::netlink("list the routing rules", e))?;
+            all.extend(rules.iter().filter_map(diverted));
+        }
+        all.retain(|prefix| !is_wide(*prefix));
+        all.sort_unstable();
+        all.dedup();
+        Ok(HostRoutes { main, all })
     }
 
     /// The subnets of this host's addresses, with their interfaces.
@@ -47,7 +75,7 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel can't be queried.
     pub async fn lans(&self) -> Result<Vec<(IpNetwork, String)>> {
-        let names = self.names().await?;
+        let mut names = InterfaceNames::new()?;
         let addresses = self.handle.address().get().execute();
         let addresses: Vec<AddressMessage> = addresses
             .try_collect()
@@ -59,15 +87,9 @@ impl Netlink {
             let alone = if ip.is_ipv4() { 32 } else { 128 };
             let network = IpNetwork::new(ip, prefix).ok().filter(|_| prefix < alone)?;
             let network = IpNetwork::new(network.network(), prefix).ok()?;
-            Some((network, names.get(&message.header.index)?.clone()))
+            Some((network, names.get(message.header.index).ok()??.to_owned()))
         };
         Ok(addresses.iter().filter_map(lan).collect())
-    }
-
-    /// Interface names by index.
-    async fn names(&self) -> Result<HashMap<u32, String>> {
-        let links = self.links().await?.into_iter();
-        Ok(links.map(|link| (link.index, link.name)).collect())
     }
 
     /// All routes, of both address families.
@@ -116,24 +138,22 @@ impl Netlink {
         }
         Ok(removed)
     }
-
-    /// Finds one of the host's routes that overlaps `subnet`.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel can't be queried.
-    pub async fn find_overlap(&self, subnet: IpNetwork) -> Result<Option<(IpNetwork, String)>> {
-        let routes = self.host_routes().await?;
-        Ok(routes.into_iter().find(|(r, _)| overlap(*r, subnet)))
-    }
 }
 
-fn is_wide(route: IpNetwork) -> bool {
+/// Whether a route is a default route, or a part of one.
+pub(crate) fn is_wide(route: IpNetwork) -> bool {
     route.prefix() < if route.is_ipv4() { WIDE_V4 } else { WIDE_V6 }
 }
 
 /// The destination, if this is a unicast route of the main table.
 pub(crate) fn main_unicast(route: &RouteMessage) -> Option<IpNetwork> {
-    let mut table = u32::from(route.header.table);
+    // The header has a placeholder for tables above 255, so it never says main by mistake.
+    let header = &route.header;
+    let wanted = header.kind == RouteType::Unicast && header.table == RouteHeader::RT_TABLE_MAIN;
+    destination(route).filter(|_| wanted)
+}
+
+pub(crate) fn destination(route: &RouteMessage) -> Option<IpNetwork> {
     // A default route has no destination attribute.
     let mut destination = match route.header.address_family {
         AddressFamily::Inet => Some(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
@@ -141,16 +161,27 @@ pub(crate) fn main_unicast(route: &RouteMessage) -> Option<IpNetwork> {
         _ => None,
     };
     for attribute in &route.attributes {
-        match attribute {
-            RouteAttribute::Table(id) => table = *id,
-            RouteAttribute::Destination(address) => destination = ip(address),
-            _ => {}
+        if let RouteAttribute::Destination(address) = attribute {
+            destination = ip(address);
         }
     }
-    let wanted =
-        route.header.kind == RouteType::Unicast && table == RouteHeader::RT_TABLE_MAIN.into();
-    let prefix = route.header.destination_prefix_length;
-    IpNetwork::new(destination.filter(|_| wanted)?, prefix).ok()
+    IpNetwork::new(destination?, route.header.destination_prefix_length).ok()
+}
+
+/// The destination that a rule sends to another table than main, if it names one.
+fn diverted(rule: &RuleMessage) -> Option<IpNetwork> {
+    let header = &rule.header;
+    let diverts = header.action == RuleAction::ToTable
+        && header.table != RouteHeader::RT_TABLE_MAIN
+        && !header.flags.contains(RuleFlags::Invert);
+    let to = rule
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RuleAttribute::Destination(ip) if diverts => Some(*ip),
+            _ => None,
+        });
+    IpNetwork::new(to?, header.dst_len).ok()
 }
 
 pub(crate) fn interfaces(route: &RouteMessage) -> impl Iterator<Item = u32> {
@@ -174,6 +205,8 @@ pub(crate) fn ip(address: &RouteAddress) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use overlay_core::model::overlap;
+
     use super::*;
 
     #[test]

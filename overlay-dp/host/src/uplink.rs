@@ -1,15 +1,15 @@
-//! The underlay interface.
+//! The underlay interface, and this host's address on the underlay.
+
+mod choice;
 
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
-use overlay_common::wire::Family;
+use overlay_common::wire::{Family, ip16};
 use overlay_core::model::MacAddr;
-use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
-};
+use serde::{Deserialize, Serialize};
 
-use crate::{Driver, Error, LinkInfo, Netlink, Result, offload};
+use crate::{Driver, Error, Framing, LinkInfo, Netlink, Result, offload};
+use choice::{Choice, Interface};
 
 /// The smallest MTU for containers, in bytes: the datagram size that every IPv4 host must accept
 /// (RFC 791 section 3.2).
@@ -17,10 +17,8 @@ pub const MIN_CONTAINER_MTU: u32 = 576;
 /// The smallest MTU for an uplink, in bytes. QUIC between the hosts sends UDP payloads of at least
 /// 1200 bytes and never fragments them (RFC 9000 section 14), so it relies on IPv6's minimum MTU.
 pub const MIN_UPLINK_MTU: u32 = 1280;
-/// Flags of IPv6 addresses that must not be advertised.
-const UNUSABLE: AddressHeaderFlags = AddressHeaderFlags::Tentative
-    .union(AddressHeaderFlags::Dadfailed)
-    .union(AddressHeaderFlags::Deprecated);
+/// The index of `lo`, in every network namespace.
+const LOOPBACK: u32 = 1;
 /// Name prefixes of interfaces that lead to containers, ours and Docker's. None of them is an uplink.
 const FOR_CONTAINERS: [&str; 6] = ["ovp-", "ovc-", "ovr-", "ovl-", "docker", "veth"];
 
@@ -31,104 +29,150 @@ pub struct Uplink {
     pub name: String,
     /// Interface index.
     pub ifindex: u32,
-    /// MAC address.
-    pub mac: MacAddr,
+    /// MAC address. `None` for a layer-3 interface.
+    pub mac: Option<MacAddr>,
+    /// Whether `addr` is on a VPN: see [`LinkInfo::is_vpn`].
+    pub is_vpn: bool,
     /// Its MTU, in bytes.
     pub mtu: u32,
-    /// This host's VTEP: the address that other hosts send tunnel packets to.
+    /// This host's VTEP: the address that tunnel packets have when they leave and arrive here.
     pub addr: IpAddr,
+    /// The interface that has `addr`. That is this one, or else `lo` or a dummy.
+    pub holder: String,
+    /// The address that a 1:1 NAT translates `addr` to, if there is one.
+    pub public: Option<IpAddr>,
     /// The driver, as ethtool reports it.
     pub driver: Driver,
     /// Whether it has a carrier. An uplink is always administratively up.
     pub up: bool,
 }
 
+/// What decides the uplink and its address.
+#[derive(Clone, Debug, Default)]
+pub struct UplinkSpec {
+    /// The interface that the user has named.
+    pub iface: Option<String>,
+    /// The address that the user has chosen.
+    pub advertise: Option<IpAddr>,
+    /// The family of the cluster's addresses, if it is known.
+    pub family: Option<Family>,
+    /// What was chosen before.
+    pub previous: Option<PreviousUplink>,
+    /// The [`Uplink::name`] that was chosen before.
+    pub previous_name: Option<String>,
+    /// Addresses of a few other hosts. For an address on `lo` or a dummy, their routes name the uplink.
+    pub peers: Vec<IpAddr>,
+}
+
+/// The fields of an [`Uplink`] that later choices keep to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreviousUplink {
+    /// See [`Uplink::holder`].
+    pub holder: String,
+    /// See [`Uplink::addr`].
+    pub addr: IpAddr,
+    /// See [`Uplink::public`].
+    pub public: Option<IpAddr>,
+    /// See [`Uplink::is_vpn`].
+    pub is_vpn: bool,
+}
+
 impl Uplink {
-    /// Reads interface `ifname`. Uses the address `advertise`, or else the first global IPv4
-    /// address, or else the first global or unique local IPv6 address.
+    /// Finds the address and the uplink. The address is the one to advertise, or else the previous
+    /// one, or else the named or previous interface's best: IPv4 before IPv6, and never a temporary
+    /// one. Returns `None` if the spec leads to no interface: see [`Netlink::default_uplink`].
     ///
     /// # Errors
-    /// Returns an error if the interface doesn't exist, is down, is not Ethernet or has too small
-    /// an MTU, if it has no usable address, or if it lacks or can't use the one to advertise.
-    pub async fn discover(
-        host: &Netlink,
-        ifname: &str,
-        advertise: Option<IpAddr>,
-    ) -> Result<Uplink> {
-        let Some(link) = host.link(ifname).await? else {
-            return Err(Error::NoInterface {
-                name: ifname.to_owned(),
-                known: candidates(host.links().await?),
-            });
+    /// Returns an error if the interface doesn't exist, is down, has an unsupported link type or
+    /// too small an MTU, if it has no usable address, or if it lacks or can't use the one to advertise.
+    pub async fn find(host: &Netlink, spec: &UplinkSpec) -> Result<Option<Uplink>> {
+        let interfaces = host.interfaces_for(spec).await?;
+        let choice = match choice::choose(spec, &interfaces) {
+            Err(Error::NoInterface { name, .. }) => {
+                let known = candidates(host.links().await?);
+                return Err(Error::NoInterface { name, known });
+            }
+            choice => choice?,
         };
-        if !link.up {
-            return Err(Error::Down(link.name));
-        }
-        let Some(mac) = link.mac else {
-            return Err(Error::NotEthernet(link.name));
+        let Some(Choice {
+            holder,
+            addr,
+            public,
+        }) = choice
+        else {
+            return Ok(None);
         };
-        let addresses = host.global_addresses(link.index).await?;
-        if addresses.is_empty() && !link.carrier {
-            return Err(Error::NoCarrier(link.name));
-        }
-        let addr = choose(&link.name, &addresses, advertise)?;
+        let link = match holds_only(holder) {
+            true => host.way_out(holder, addr, spec).await?,
+            false => holder.clone(),
+        };
         if link.mtu < MIN_UPLINK_MTU {
             return Err(Error::MtuTooSmall {
                 name: link.name,
                 mtu: link.mtu,
             });
         }
-        Ok(Uplink {
+        Ok(Some(Uplink {
             driver: offload::driver(&link.name)?,
+            is_vpn: holder.is_vpn(),
             name: link.name,
             ifindex: link.index,
-            mac,
+            mac: link.mac,
             mtu: link.mtu,
             addr,
+            holder: holder.name.clone(),
+            public,
             up: link.carrier,
-        })
+        }))
+    }
+
+    /// Same as [`Uplink::find`], given only an interface and maybe an address.
+    ///
+    /// # Errors
+    /// Same as [`Uplink::find`].
+    pub async fn discover(
+        host: &Netlink,
+        ifname: &str,
+        advertise: Option<IpAddr>,
+    ) -> Result<Uplink> {
+        let spec = UplinkSpec {
+            iface: Some(ifname.to_owned()),
+            advertise,
+            ..UplinkSpec::default()
+        };
+        let found = Uplink::find(host, &spec).await?;
+        found.ok_or_else(|| Error::NoAddress(ifname.to_owned()))
+    }
+
+    /// The address that the cluster knows this host by.
+    pub fn advertised(&self) -> IpAddr {
+        self.public.unwrap_or(self.addr)
+    }
+
+    /// What the next choice keeps to.
+    pub fn as_previous(&self) -> PreviousUplink {
+        PreviousUplink {
+            holder: self.holder.clone(),
+            addr: self.addr,
+            public: self.public,
+            is_vpn: self.is_vpn,
+        }
     }
 
     /// The MTU for containers on this uplink, in bytes.
     pub fn container_mtu(&self) -> u32 {
-        let family = match self.addr.to_canonical() {
-            IpAddr::V4(_) => Family::V4,
-            IpAddr::V6(_) => Family::V6,
-        };
-        self.mtu - family.overhead()
+        self.mtu - family_of(self.addr).overhead()
     }
 }
 
-fn choose(name: &str, addresses: &[Address], advertise: Option<IpAddr>) -> Result<IpAddr> {
-    let Some(wanted) = advertise else {
-        let usable = || addresses.iter().filter(|a| a.usable).map(|a| a.ip);
-        let first = usable().find(IpAddr::is_ipv4).or_else(|| usable().next());
-        return first.ok_or_else(|| Error::NoAddress(name.to_owned()));
-    };
-    match addresses.iter().find(|a| a.ip == wanted) {
-        Some(found) if found.usable => Ok(wanted),
-        Some(_) => Err(Error::UnusableAddress {
-            address: wanted,
-            name: name.to_owned(),
-        }),
-        None if is_link_local(wanted) => Err(Error::LinkLocal(wanted)),
-        None => Err(Error::NotAddressOf {
-            address: wanted,
-            name: name.to_owned(),
-            has: addresses.iter().map(|a| a.ip.to_string()).collect(),
-        }),
-    }
+/// The family of an address.
+pub fn family_of(ip: IpAddr) -> Family {
+    Family::of(&ip16(ip))
 }
 
-fn is_link_local(ip: IpAddr) -> bool {
-    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
-}
-
-/// An address of global scope. Unique local addresses have that scope too.
-struct Address {
-    ip: IpAddr,
-    /// Neither tentative nor a duplicate nor deprecated (RFC 4862).
-    usable: bool,
+/// Whether an interface only holds addresses, and carries no packets to other hosts.
+fn holds_only(link: &LinkInfo) -> bool {
+    link.index == LOOPBACK || link.kind == "dummy"
 }
 
 /// Interfaces that the user may have meant, for error messages.
@@ -148,102 +192,69 @@ pub(crate) fn is_for_containers(name: &str) -> bool {
 }
 
 impl Netlink {
-    /// Finds the interface that has an address.
-    ///
-    /// # Errors
-    /// Returns an error if there is none.
-    pub async fn interface_with(&self, address: IpAddr) -> Result<String> {
-        for link in self.links().await? {
-            let addresses = self.global_addresses(link.index).await?;
-            if addresses.iter().any(|has| has.ip == address) {
-                return Ok(link.name);
+    /// The interfaces that matter for the choice. A host with many containers has thousands of others.
+    async fn interfaces_for(&self, spec: &UplinkSpec) -> Result<Vec<Interface>> {
+        let (addresses, previous) = (self.global_addresses().await?, spec.previous.as_ref());
+        let mut links: Vec<LinkInfo> = Vec::new();
+        for name in spec.iface.iter().chain(previous.map(|it| &it.holder)) {
+            if links.iter().all(|link| link.name != *name) {
+                links.extend(self.link(name).await?);
             }
         }
-        Err(Error::NotOurAddress(address))
+        let wanted = [spec.advertise, previous.map(|it| it.addr)];
+        for address in addresses.iter().filter(|it| wanted.contains(&Some(it.ip))) {
+            if links.iter().all(|link| link.index != address.ifindex) {
+                links.extend(self.link_by_index(address.ifindex).await?);
+            }
+        }
+        let interface = |link: LinkInfo| {
+            let own = addresses.iter().filter(|it| it.ifindex == link.index);
+            let addresses = own.copied().collect();
+            Interface { link, addresses }
+        };
+        Ok(links.into_iter().map(interface).collect())
     }
 
-    /// An interface's addresses of global scope, in the kernel's order: primary ones first.
-    async fn global_addresses(&self, index: u32) -> Result<Vec<Address>> {
-        let messages: Vec<AddressMessage> = self
-            .handle
-            .address()
-            .get()
-            .set_link_index_filter(index)
-            .execute()
-            .try_collect()
-            .await
-            .map_err(|e| Error::netlink("list the addresses", e))?;
-        Ok(messages
-            .iter()
-            .filter(|message| message.header.scope == AddressScope::Universe)
-            .filter_map(|message| {
-                Some(Address {
-                    ip: address(message)?,
-                    usable: !message.header.flags.intersects(UNUSABLE),
-                })
-            })
-            .collect())
+    /// An interface that leads from an address on `holder` to the other hosts: the named one if it
+    /// works, and the previous one for as long as a route uses it.
+    async fn way_out(
+        &self,
+        holder: &LinkInfo,
+        addr: IpAddr,
+        spec: &UplinkSpec,
+    ) -> Result<LinkInfo> {
+        let working = async |name: &Option<String>| match name {
+            Some(name) => Ok::<_, Error>(self.link(name).await?.filter(carries)),
+            None => Ok(None),
+        };
+        if let Some(named) = working(&spec.iface).await? {
+            return Ok(named);
+        }
+        let previous = working(&spec.previous_name).await?;
+        let mut routed = None;
+        for peer in &spec.peers {
+            // The routes to one host may be missing.
+            for path in self.paths(*peer, addr).await.unwrap_or_default() {
+                if let Some(link) = previous.as_ref().filter(|it| it.index == path.ifindex) {
+                    return Ok(link.clone());
+                }
+                if routed.is_none() {
+                    routed = self.link_by_index(path.ifindex).await?.filter(carries);
+                }
+            }
+        }
+        if let Some(link) = routed.or(previous) {
+            return Ok(link);
+        }
+        // A single host needs no way out, but the programs need an interface.
+        let own = Some(holder.clone()).filter(|it| it.framing == Framing::Ethernet);
+        let any = self.any_uplink(carries).await?.or(own);
+        any.ok_or_else(|| Error::NoWayOut(holder.name.clone()))
     }
 }
 
-/// The interface's own address. On a point-to-point link, `Address` is the peer's and `Local` is ours.
-pub(crate) fn address(message: &AddressMessage) -> Option<IpAddr> {
-    let mut found = None;
-    for attribute in &message.attributes {
-        match attribute {
-            AddressAttribute::Local(ip) => return Some(*ip),
-            AddressAttribute::Address(ip) => found = Some(*ip),
-            _ => {}
-        }
-    }
-    found
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_first_usable_address_is_chosen_ipv4_before_ipv6() {
-        let of = |texts: &[&str]| -> Vec<Address> {
-            let parse = |text: &&str| Address {
-                ip: text.trim_end_matches('!').parse().unwrap(),
-                usable: !text.ends_with('!'),
-            };
-            texts.iter().map(parse).collect()
-        };
-        let ip = |text: &str| Some(text.parse::<IpAddr>().unwrap());
-        let chosen = |texts: &[&str], advertise| {
-            let chosen = choose("e", &of(texts), advertise);
-            chosen.map_err(|error| error.to_string())
-        };
-        let all = ["2001:db8::1", "192.0.2.1", "192.0.2.2"];
-        assert_eq!(chosen(&all, None).ok(), ip("192.0.2.1"));
-        for each in all {
-            assert_eq!(chosen(&all, ip(each)).ok(), ip(each));
-        }
-        let six = ["2001:db8::9!", "fd00::1", "2001:db8::1"];
-        assert_eq!(chosen(&six, None).ok(), ip("fd00::1"));
-        let none = "interface e has no address to be reached at: \
-                    add one with 'ip address add ADDRESS/LEN dev e'";
-        assert_eq!(chosen(&[], None), Err(none.to_owned()));
-        assert_eq!(chosen(&six[..1], None), Err(none.to_owned()));
-        for (advertise, problem) in [
-            (
-                "192.0.2.2",
-                "192.0.2.2 is not an address of interface e: e has 2001:db8::9, fd00::1",
-            ),
-            (
-                "2001:db8::9",
-                "2001:db8::9 on interface e can't be used: it is tentative, deprecated or a \
-                 duplicate (see 'ip -6 address show dev e')",
-            ),
-            (
-                "fe80::1",
-                "fe80::1 is valid on its own link only: advertise a global or unique local address",
-            ),
-        ] {
-            assert_eq!(chosen(&six[..2], ip(advertise)), Err(problem.to_owned()));
-        }
-    }
+/// Whether an interface can carry tunnels now.
+fn carries(link: &LinkInfo) -> bool {
+    let is_real = link.framing != Framing::Other && !holds_only(link);
+    link.up && link.carrier && is_real && !is_for_containers(&link.name)
 }

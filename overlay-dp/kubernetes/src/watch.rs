@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use http_body_util::BodyExt as _;
+use hyper::body::{Body, Bytes};
 use hyper::{Method, StatusCode};
 use overlay_api::http;
 use serde::Deserialize;
@@ -17,10 +18,16 @@ use super::server::{ApiServer, OBJECT};
 const PAGE: usize = 1000;
 /// Maximum size of a page, and of one change, in bytes.
 const LIMIT: usize = 256 << 20;
-/// How long a page may take, and how long the start of a watch.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Seconds after which the server ends a watch. The next one continues where it ended.
-const WATCH: u32 = 600;
+/// How long a page may take.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the server may take to start a watch.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Seconds after which the server ends a watch. The next one continues where it ended. This is
+/// short because HTTP/1.1 has no ping, and a load balancer answers TCP keepalives even if the
+/// server behind it hangs: the end of a watch is the only regular sign of life.
+const WATCH: u64 = 30;
+/// A watch that is silent for this long has missed its end, so its server hangs.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH + 5);
 /// A request that lasted longer than this resets the pause to its minimum.
 const STEADY: Duration = Duration::from_secs(5);
 /// The first and the longest pause between requests. Each pause is twice as long as the last.
@@ -48,6 +55,8 @@ pub enum WatchEvent<T> {
     Gone(T),
     /// A watch has started: changes are reported from now on.
     Following,
+    /// Changes were missed. [`WatchEvent::All`] follows.
+    Expired,
     /// The API server can't be asked, for this reason.
     Away(String),
     /// The service account may not list or watch these objects.
@@ -183,7 +192,10 @@ pub async fn follow<S, U>(
         };
         match end {
             Ok(()) => {}
-            Err(End::Expired) => version = None,
+            Err(End::Expired) => {
+                tell(WatchEvent::Expired);
+                version = None;
+            }
             Err(End::Refused) => tell(WatchEvent::Refused),
             Err(End::Failed(error)) => tell(WatchEvent::Away(format!("{error:#}"))),
         }
@@ -213,7 +225,7 @@ async fn list<T: DeserializeOwned>(
             check(status, &bytes)?;
             Ok::<_, End>(Page::parse(&bytes, kind)?)
         };
-        let page = timeout(PATIENCE, page).await;
+        let page = timeout(PAGE_TIMEOUT, page).await;
         let Page { metadata, items } = page.map_err(|_| anyhow!("no answer in time"))??;
         all.extend(items.into_iter().flatten());
         if metadata.next.is_empty() {
@@ -249,17 +261,31 @@ where
         "{}?watch=1&allowWatchBookmarks=true&timeoutSeconds={WATCH}&resourceVersion={version}{}",
         kind.path, kind.only
     );
-    let response = timeout(PATIENCE, server.open(Method::GET, &path, OBJECT, None)).await;
+    let response = timeout(START_TIMEOUT, server.open(Method::GET, &path, OBJECT, None)).await;
     let response = response.map_err(|_| anyhow!("no answer in time"))??;
     if !response.status().is_success() {
         let status = response.status();
-        let answer = http::read(response, LIMIT, "its").await?;
-        return check(status, &answer);
+        let answer = timeout(START_TIMEOUT, http::read(response, LIMIT, "its")).await;
+        return check(status, &answer.map_err(|_| anyhow!("no answer in time"))??);
     }
     tell(WatchEvent::Following);
-    let mut body = response.into_body();
+    read_events(response.into_body(), IDLE_TIMEOUT, kind, version, tell).await
+}
+
+/// Reports the events of a watch until it ends. Fails if nothing arrives for the time `idle`.
+async fn read_events<S, U>(
+    mut body: impl Body<Data = Bytes, Error = hyper::Error> + Unpin,
+    idle: Duration,
+    kind: Resource,
+    version: &mut String,
+    tell: &mut impl FnMut(WatchEvent<Object<S, U>>),
+) -> Result<(), End>
+where
+    Object<S, U>: DeserializeOwned,
+{
+    let silent = |_| anyhow!("the watch has been silent for {} s", idle.as_secs());
     let mut line = Vec::new();
-    while let Some(frame) = body.frame().await {
+    while let Some(frame) = timeout(idle, body.frame()).await.map_err(silent)? {
         let Ok(data) = frame?.into_data() else {
             continue;
         };
@@ -323,6 +349,9 @@ where
 
 #[cfg(test)]
 mod tests {
+    use futures_util::{StreamExt as _, stream};
+    use http_body_util::StreamBody;
+    use hyper::body::Frame;
     use serde::de::IgnoredAny;
 
     use super::*;
@@ -378,5 +407,19 @@ mod tests {
         see("{").unwrap_err();
         assert_eq!(told, ["set a", "set a", "gone a"]);
         assert_eq!(version, "10");
+    }
+
+    #[tokio::test]
+    async fn a_silent_watch_fails_and_keeps_its_version() {
+        let line =
+            "{\"type\":\"BOOKMARK\",\"object\":{\"metadata\":{\"resourceVersion\":\"7\"}}}\n";
+        let frames = stream::iter([Ok(Frame::data(Bytes::from(line)))]);
+        let body = StreamBody::new(frames.chain(stream::pending()));
+        let mut version = "1".to_owned();
+        let mut ignore = |_: WatchEvent<Object<IgnoredAny>>| {};
+        let idle = Duration::from_millis(10);
+        let end = read_events(body, idle, PODS, &mut version, &mut ignore).await;
+        assert!(matches!(end, Err(End::Failed(why)) if why.to_string().contains("silent")));
+        assert_eq!(version, "7");
     }
 }

@@ -6,7 +6,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use overlay_core::cluster_state::StateMachine;
+use overlay_core::cluster_state::{StateMachine, Takeover};
 use overlay_core::format::{EncodeError, pack};
 use overlay_core::model::Host;
 use sha2::{Digest, Sha256};
@@ -48,12 +48,14 @@ pub(crate) fn read(backup: &[u8]) -> Result<(StateMachine, u64), BackupError> {
     Ok((machine, u64::from_le_bytes(*index)))
 }
 
-/// `machine` as the first state of a new epoch, whose only manager is `host`.
-pub(crate) fn new_epoch(machine: StateMachine, host: Host) -> StateMachine {
-    // Taken from the clock, so that restoring the same backup again gives another epoch. A wrong
-    // clock does no harm: the epoch is always later than the backup's.
+/// A takeover by `host` with an epoch from the clock, so that two takeovers from the same state
+/// differ. A wrong clock does no harm: the epoch is always later than all that are merged.
+pub fn takeover_now(host: Host) -> Takeover {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    machine.restored_at(host, now.map_or(0, |since| since.as_secs()))
+    Takeover {
+        epoch: now.map_or(0, |since| since.as_secs()),
+        ..Takeover::by(host)
+    }
 }
 
 fn sum(head: &[u8], body: &[u8]) -> [u8; SUM] {

@@ -1,11 +1,11 @@
 //! When a manager may stand for election. openraft decides that by timeouts for a LAN, and gets
 //! here how much longer managers wait that are far apart: the leader's messages take longer to
-//! repeat, and so do votes. Near ones wait no longer.
+//! repeat, and so do votes. The same goes for managers that [lag](crate::lag). Others wait no longer.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use crate::raft::Core;
 use crate::types::Vote;
@@ -33,12 +33,17 @@ impl Core {
             let heard = self.heard.lock().map(|(when, _)| when);
             let (now, random) = (Instant::now(), rand::random());
             let over = patience.is_over(metrics.vote, heard, farthest, now, random);
-            let elect = over && self.may_lead(&metrics);
+            // Elections are off while the leader is heard from. So after this process has stalled,
+            // openraft can't start one before the stall has been recorded as lag.
+            let silent = heard.is_none_or(|heard| now >= heard + self.timings.election.0);
+            let elect = over && silent && self.may_lead(&metrics);
             self.raft.runtime_config().elect(elect);
             if metrics.running_state.is_err() {
                 return;
             }
-            sleep(self.timings.heartbeat / 4).await;
+            let due = Instant::now() + self.timings.heartbeat / 4;
+            sleep_until(due).await;
+            self.peers.lag.record(due.elapsed(), Instant::now());
         }
     }
 }

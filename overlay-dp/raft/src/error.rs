@@ -57,9 +57,6 @@ pub enum OpenError {
         /// The format's number.
         format: u16,
     },
-    /// The backup can't be used.
-    #[error(transparent)]
-    Backup(#[from] BackupError),
     /// Invalid [`Timings`](crate::Timings).
     #[error(
         "invalid timings: {0}; the election timeout must be longer than the heartbeat interval"

@@ -16,6 +16,7 @@ mod file;
 mod format;
 #[doc(hidden)]
 pub mod fuzzing;
+mod lag;
 mod log;
 mod machine;
 mod members;
@@ -30,6 +31,7 @@ mod timings;
 mod types;
 mod wire;
 
+pub use backup::takeover_now;
 pub use error::{BackupError, OpenError, ProposeError, Unreachable};
 pub use network::Transport;
 pub use propose::RequestId;
@@ -42,12 +44,12 @@ pub fn has_file(dir: &std::path::Path) -> bool {
     file::path(dir).exists()
 }
 
-/// The cluster state in a backup, to be inspected before it is restored.
+/// The managers' state in a backup.
 ///
 /// # Errors
 /// Returns an error if the backup can't be restored.
-pub fn state_of_backup(
+pub fn read_backup(
     backup: &[u8],
-) -> Result<overlay_core::cluster_state::ClusterState, BackupError> {
-    backup::read(backup).map(|(machine, _)| machine.state().clone())
+) -> Result<overlay_core::cluster_state::StateMachine, BackupError> {
+    backup::read(backup).map(|(machine, _)| machine)
 }

@@ -21,6 +21,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 use crate::error::Unreachable;
+use crate::lag::Lag;
 use crate::machine::Applied;
 use crate::timings::Timings;
 use crate::types::{Snapshot, StoreId, Types, Vote};
@@ -61,6 +62,9 @@ pub(crate) struct Peers {
     pub replaced: Mutex<BTreeMap<u64, StoreId>>,
     /// When each manager last gave an answer other than a refusal.
     pub answered: Mutex<BTreeMap<u64, Instant>>,
+    /// How many calls in a row to each manager have timed out.
+    timeouts: Mutex<BTreeMap<u64, u32>>,
+    pub lag: Lag,
 }
 
 impl<T> Clone for Sender<T> {
@@ -79,7 +83,7 @@ impl<T> Clone for Sender<T> {
 pub(crate) trait Call: Send + Sync {
     fn call(&self, to: u64, store: StoreId, request: Request) -> Answer<'_>;
 
-    /// See [`Transport::round_trip`].
+    /// [`Transport::round_trip`], plus an allowance for the managers' [`Lag`].
     fn round_trip(&self, to: u64) -> Duration;
 }
 
@@ -91,7 +95,7 @@ impl<T: Transport> Call for Sender<T> {
     }
 
     fn round_trip(&self, to: u64) -> Duration {
-        self.transport.round_trip(HostId(to))
+        self.transport.round_trip(HostId(to)) + self.peers.lag.round_trip(Instant::now())
     }
 }
 
@@ -130,10 +134,24 @@ impl<T: Transport> Sender<T> {
         };
         let encode = |format| encode_request(format, &envelope, request, tail);
         let answer = self.transport.call(HostId(to), encode);
-        let limit = self.timings.answer(request, self.round_trip(to));
-        let answer = tokio::time::timeout(limit, answer).await;
-        let response = decode_response(&answer.map_err(|_| CallError::Timeout)??)?;
-        match response {
+        let timeouts = self.peers.timeouts.lock().get(&to).copied().unwrap_or(0);
+        let limit = self.timings.answer(request, self.round_trip(to), timeouts);
+        let sent = Instant::now();
+        let Ok(answer) = tokio::time::timeout(limit, answer).await else {
+            let timeouts = timeouts.saturating_add(1);
+            self.peers.timeouts.lock().insert(to, timeouts);
+            return Err(CallError::Timeout);
+        };
+        self.peers.timeouts.lock().remove(&to);
+        let answer = answer?;
+        // Other requests take longer by their nature.
+        if matches!(request, Request::Append(_) | Request::Vote(_)) {
+            let late = sent
+                .elapsed()
+                .saturating_sub(self.transport.round_trip(HostId(to)));
+            self.peers.lag.record(late, Instant::now());
+        }
+        match decode_response(&answer)? {
             Response::Refused(fault) => {
                 if let Fault::Store(actual) = fault {
                     self.peers.replaced.lock().insert(to, actual);

@@ -10,7 +10,7 @@ use openraft::ServerState;
 use openraft::error::{CheckIsLeaderError, RaftError};
 use overlay_core::cluster_state::{StateMachine, Version};
 use overlay_core::format::pack;
-use overlay_core::model::{Host, HostId};
+use overlay_core::model::HostId;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -47,10 +47,12 @@ pub(crate) struct Core {
     pub versions: watch::Receiver<Version>,
     pub peers: Arc<Peers>,
     pub call: Arc<dyn Call>,
-    /// How long a packet takes to the farthest member and back.
+    /// How long a message takes to the farthest member and back, with the allowance for lag.
     pub distance: Mutex<Duration>,
     /// When the leader was last heard from, and whether it said that it leads a majority.
     pub heard: Mutex<Option<(Instant, bool)>>,
+    /// The vote in a leader's last message, and when that came.
+    pub last_message: Mutex<Option<(Vote, Instant)>>,
     pub incoming: Mutex<Option<Incoming>>,
     /// When there last was a leader with a majority, and who. The cluster state here was fresh
     /// then.
@@ -95,7 +97,7 @@ impl Raft {
         transport: Arc<T>,
         timings: Timings,
     ) -> Result<Raft, OpenError> {
-        seed(dir, me, &machine, 1)?;
+        RaftFile::create(dir, me, &first(me, &machine, 1)?)?;
         Raft::open(dir, me, transport, timings).await
     }
 
@@ -152,6 +154,7 @@ impl Raft {
             call: Arc::new(sender),
             distance: Mutex::default(),
             heard: Mutex::default(),
+            last_message: Mutex::default(),
             incoming: Mutex::default(),
             led: Mutex::default(),
             asked: Mutex::default(),
@@ -167,24 +170,19 @@ impl Raft {
         })
     }
 
-    /// Creates a cluster whose only manager is `host`, with the cluster state of a backup, and
-    /// starts it. It has a new epoch: what the former managers have agreed on since the backup is
-    /// void, and they are no longer managers.
+    /// Replaces what is in `dir`, atomically, by a cluster whose only voter is `me`, and starts it.
+    /// `machine` is the first state of a new epoch, so the former managers' logs are void.
     ///
     /// # Errors
-    /// Returns [`OpenError::Backup`] if the backup can't be used, or an error of
-    /// [`Raft::bootstrap`].
-    pub async fn restore<T: Transport>(
+    /// Returns an error if the file can't be written, or an error of [`Raft::open`].
+    pub async fn reseed<T: Transport>(
         dir: &Path,
-        host: Host,
-        backup: &[u8],
+        me: HostId,
+        machine: &StateMachine,
         transport: Arc<T>,
         timings: Timings,
     ) -> Result<Raft, OpenError> {
-        let (machine, last) = backup::read(backup)?;
-        let me = host.id;
-        let index = last.max(machine.state().version().index);
-        seed(dir, me, &backup::new_epoch(machine, host), index + 1)?;
+        RaftFile::replace(dir, me, &first(me, machine, 1)?)?;
         Raft::open(dir, me, transport, timings).await
     }
 
@@ -446,12 +444,7 @@ impl Core {
     }
 }
 
-/// Creates the file of a cluster whose only voter is `me`.
-fn seed(dir: &Path, me: HostId, machine: &StateMachine, index: u64) -> Result<(), OpenError> {
-    RaftFile::create(dir, me, &first(me, machine, index)?)
-}
-
-/// The contents of that file: `machine`, as of entry `index`.
+/// The contents of the file of a cluster whose only voter is `me`: `machine`, as of entry `index`.
 pub(crate) fn first(me: HostId, machine: &StateMachine, index: u64) -> Result<Seed, OpenError> {
     let (format, data) = pack(machine).map_err(|error| OpenError::Stopped(error.to_string()))?;
     let store = StoreId(rand::random());

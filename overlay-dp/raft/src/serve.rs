@@ -106,7 +106,15 @@ impl Core {
     /// A leader's message only counts while no later vote is known.
     fn hear(&self, envelope: &Envelope, vote: Vote) {
         if self.metrics().vote <= vote {
-            *self.heard.lock() = Some((Instant::now(), envelope.leads));
+            let now = Instant::now();
+            *self.heard.lock() = Some((now, envelope.leads));
+            // The gap before a new leader's first message is an election, not lag.
+            if let Some((before, last)) = self.last_message.lock().replace((vote, now))
+                && before == vote
+            {
+                let late = (now - last).saturating_sub(self.timings.heartbeat * 3 / 2);
+                self.peers.lag.record(late, now);
+            }
             if envelope.leads {
                 *self.led.lock() = Some((Instant::now(), envelope.from));
             }

@@ -11,10 +11,12 @@ use crate::wire::Request;
 /// Round trips that an answer may take, in addition to what suits a LAN. One lost packet doesn't
 /// take that long to repeat.
 const PATIENCE: u32 = 4;
+/// The longest wait for an answer on a LAN, in maximum election timeouts.
+const MAX_BACKOFF: u32 = 4;
 
 /// How long managers wait for each other if they are close, and how long the log gets. Must be the
 /// same on all of them. Managers that are far apart wait longer, by several
-/// [round trips](crate::Transport::round_trip).
+/// [round trips](crate::Transport::round_trip). So do managers that have been slow recently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timings {
     /// A leader is heard from at least once in one and a half of these.
@@ -61,11 +63,22 @@ impl Timings {
         self.propose.max(self.election.1) + round_trip * PATIENCE
     }
 
-    /// When to give up a request. openraft repeats what it still needs.
-    pub(crate) fn answer(&self, request: &Request, round_trip: Duration) -> Duration {
+    /// When to give up a request, after so many `timeouts` in a row. openraft repeats what it still
+    /// needs. The limit doubles with each timeout, as TCP's does (RFC 6298, 5.5): otherwise a slow
+    /// manager's answer would never be seen.
+    pub(crate) fn answer(
+        &self,
+        request: &Request,
+        round_trip: Duration,
+        timeouts: u32,
+    ) -> Duration {
+        let backoff = |first: Duration| {
+            let doubled = first.saturating_mul(2_u32.saturating_pow(timeouts));
+            doubled.min(self.election.1 * MAX_BACKOFF) + round_trip * PATIENCE
+        };
         match request {
-            Request::Append(_) => self.heartbeat + round_trip * PATIENCE,
-            Request::Vote(_) => self.election.0 + round_trip * PATIENCE,
+            Request::Append(_) => backoff(self.heartbeat),
+            Request::Vote(_) => backoff(self.election.0),
             Request::Hello | Request::Snapshot { .. } | Request::ReadIndex => self.call(round_trip),
         }
     }

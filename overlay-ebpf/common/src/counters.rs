@@ -113,6 +113,15 @@ counters! {
         Policy => "policy",
         /// A container sent more than its rate allows.
         RateLimit => "rate-limit",
+        /// A new connection, while the conntrack table is full of established ones.
+        ConntrackFull => "conntrack-full",
+        /// A new connection of a container that has its quota of established ones.
+        ConntrackQuota => "conntrack-quota",
+        /// A packet that the host has forwarded into a network without our nftables table admitting
+        /// it, or one from a network to the host's loopback addresses.
+        NotAdmitted => "not-admitted",
+        /// A tunnel packet on an interface by which this host doesn't reach its sender.
+        WrongInterface => "wrong-interface",
     }
 }
 

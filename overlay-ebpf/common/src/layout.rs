@@ -1,5 +1,5 @@
 //! Keys and values of the BPF maps. They have no padding, so every byte is defined. Only the agent
-//! writes these maps, except for the LRU maps and the counters, which the programs write.
+//! writes these maps, except for conntrack, rates and counters, which the programs write.
 
 use crate::esp;
 use crate::wire::{Ip16, Mac, MacHalves, UNSPECIFIED, ip_eq, words};
@@ -18,9 +18,9 @@ macro_rules! pod {
 }
 pub(crate) use pod;
 
-/// The names of maps and programs in the BPF object. Maps that programs write (`ENTRANCES`,
-/// `FLOWS`, `BEGUN`) are shared by name with programs of other releases. So if their layout
-/// changes, their name must change, too.
+/// The names of maps and programs in the BPF object. The conntrack maps, which programs write, are
+/// shared by name with programs of other releases. So if their layout changes, their name must
+/// change, too.
 pub mod names {
     /// `Array<u64>` with one entry: a counter that the agent increments after it has written to
     /// `PORTS`, `FDB` or `VTEPS`. Programs may cache entries of these maps until it changes. While
@@ -39,8 +39,12 @@ pub mod names {
     /// `HashMap<FloatingKey, u32>`: the floating addresses that ports may use. The value has no
     /// meaning.
     pub const FLOATING: &str = "OVL_FLOATING";
-    /// `LruHashMap<EntranceKey, EntranceEntry>`.
-    pub const ENTRANCES: &str = "OVL_ENTRANCES";
+    /// `LpmTrie<PrefixKey, u32>`: see [`crate::prefix`]. The value has no meaning.
+    pub const PREFIXES: &str = "OVL_PREFIXES";
+    /// `HashMap<PathKey, u32>`: see [`crate::underlay`]. The value has no meaning.
+    pub const PATHS: &str = "OVL_PATHS";
+    /// `Array<Underlay>` with one entry: see [`crate::underlay`].
+    pub const UNDERLAY: &str = "OVL_UNDERLAY";
     /// `HashMap<Ip16, VtepEntry>`.
     pub const VTEPS: &str = "OVL_VTEPS";
     /// `HashMap<u32 SPI as on the wire, u32>`: the SPIs with which other hosts encrypt for this
@@ -59,11 +63,29 @@ pub mod names {
     pub const XSKS: &str = "OVL_XSKS";
     /// `HashMap<SlotKey, Peer>`: see [`crate::service`].
     pub const SLOTS: &str = "OVL_SLOTS";
-    /// `LruHashMap<FlowKey, Peer>`: see [`crate::service`].
-    pub const FLOWS: &str = "OVL_FLOWS";
     /// `HashMap<u32 ifindex, PolicyEntry>`: see [`crate::policy`].
     pub const POLICIES: &str = "OVL_POLICIES";
-    /// `LruHashMap<service::FlowKey, u32>`: see [`crate::policy::note_begun`].
+
+    /// `HashMap<Key, Entry>`: established TCP connections. See [`crate::conntrack`].
+    pub const CT_TCP: &str = "OVL_CT_TCP";
+    /// `LruHashMap<Key, Entry>`: answered flows of other protocols.
+    pub const CT_ANSWERED: &str = "OVL_CT_ANSWERED";
+    /// `LruHashMap<Key, Entry>`: unanswered flows and closed connections.
+    pub const CT_TRANSIENT: &str = "OVL_CT_TRANSIENT";
+    /// `Queue`: the keys of [`CT_TCP`], in the order in which they are checked for expiry.
+    pub const CT_SWEEP: &str = "OVL_CT_SWEEP";
+    /// `Array<u64>` with one entry: the number of connections in [`CT_TCP`].
+    pub const CT_COUNT: &str = "OVL_CT_COUNT";
+    /// `LruHashMap<u32 ifindex, [i64; 3]>`: the same number for each quota of a port.
+    pub const CT_QUOTAS: &str = "OVL_CT_QUOTAS";
+    /// `LruHashMap<FragmentKey, [u8; 4]>`: the ports of fragmented datagrams.
+    pub const CT_FRAGMENTS: &str = "OVL_CT_FRAGMENTS";
+
+    /// `LruHashMap<FlowKey, Peer>`: connections through VIPs, as releases up to 0.2.0 have left them.
+    pub const FLOWS: &str = "OVL_FLOWS";
+    /// `LruHashMap<EntranceKey, EntranceEntry>`: connections from outside, likewise.
+    pub const ENTRANCES: &str = "OVL_ENTRANCES";
+    /// `LruHashMap<FlowKey, u32>`: connections of containers with policies, likewise.
     pub const BEGUN: &str = "OVL_BEGUN";
 
     /// XDP on ports.
@@ -87,6 +109,10 @@ pub mod names {
     pub const SINGLE_UDP: &str = "OVL_SINGLE_UDP";
     /// A constant of the programs: a [`CryptFar`](super::CryptFar).
     pub const CRYPT_FAR: &str = "OVL_CRYPT_FAR";
+    /// A constant of the programs, a `u32`: how many connections [`CT_TCP`] has room for.
+    pub const CT_CAPACITY: &str = "OVL_CT_CAPACITY";
+    /// A constant of the programs. Not 0 if [`FLOWS`], [`ENTRANCES`] and [`BEGUN`] may have entries.
+    pub const CT_LEGACY: &str = "OVL_CT_LEGACY";
 }
 
 /// What the programs must know about this host.
@@ -126,7 +152,12 @@ impl CryptFar {
     };
 }
 
-/// A port's flag: the host itself is behind it, so frames from it may have any source IP.
+/// The bit of the packet mark with which our nftables table admits a packet into a network. So
+/// networks stay closed while that table is gone.
+pub const MARK_ADMITTED: u32 = 0x1000;
+
+/// A port's flag: the host itself is behind it, so frames from it may have any source IP, if they
+/// have [`MARK_ADMITTED`].
 pub const PORT_ROUTER: u32 = 1;
 /// A port's flag: the agent answers all DNS queries that the container sends to the gateway's MAC,
 /// for whatever resolver (UDP port 53).
@@ -242,7 +273,7 @@ impl NetworkEntry {
 /// A MAC on a network. The key has twelve bytes instead of nine, because the kernel hashes whole
 /// words faster.
 #[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FdbKey {
     vni: u32,
     mac: MacHalves,
@@ -308,6 +339,9 @@ pub const FDB_GATEWAY: u32 = 8;
 pub const FDB_ENCRYPTED: u32 = 16;
 /// A MAC's flag: an endpoint on this host to which policies apply. See [`crate::policy`].
 pub const FDB_POLICED: u32 = 32;
+/// A MAC's flag: its host is unreachable, and the entry only stays so that TCP connections survive
+/// the outage.
+pub const FDB_UNREACHABLE: u32 = 64;
 
 impl FdbEntry {
     /// A MAC behind the VTEP with this address.
@@ -387,7 +421,13 @@ impl FdbEntry {
         self.flags & FDB_POLICED != 0
     }
 
-    /// The number of the endpoint's service, or 0 if it belongs to none.
+    /// Whether it has [`FDB_UNREACHABLE`].
+    #[inline(always)]
+    pub const fn is_unreachable(&self) -> bool {
+        self.flags & FDB_UNREACHABLE != 0
+    }
+
+    /// The number of the service that the endpoint or VIP belongs to, or 0 if there is none.
     #[inline(always)]
     pub const fn identity(&self) -> u32 {
         self.identity
@@ -443,7 +483,7 @@ impl FdbEntry {
 
 /// An IP address on a network.
 #[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NeighbourKey {
     vni: u32,
     ip: Ip16,
@@ -481,7 +521,7 @@ pod!(NeighbourEntry, 8);
 
 /// A port, and a floating address that it may use besides its own addresses.
 #[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FloatingKey {
     ifindex: u32,
     /// The address's words, as they are in memory.
@@ -502,7 +542,7 @@ impl FloatingKey {
     }
 }
 
-/// A flow between a container and an address outside of its network.
+/// A flow between a container and an address outside of its network, in [`names::ENTRANCES`].
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct EntranceKey {
@@ -512,42 +552,14 @@ pub struct EntranceKey {
     pub inside: Ip16,
     /// The address outside.
     pub outside: Ip16,
-    inside_port: [u8; 2],
-    outside_port: [u8; 2],
+    /// The container's port and the port outside, as on the wire.
+    pub ports: [u8; 4],
     /// The IP protocol. 0 if the key is for all flows between the two addresses.
     pub protocol: u8,
-    _zero: [u8; 3],
+    /// Zero.
+    pub _zero: [u8; 3],
 }
 pod!(EntranceKey, 44);
-
-impl EntranceKey {
-    /// The key of a flow on the network `vni` (host order). Ports are in wire order.
-    #[inline(always)]
-    pub const fn new(
-        vni: u32,
-        (inside, inside_port): (Ip16, [u8; 2]),
-        (outside, outside_port): (Ip16, [u8; 2]),
-        protocol: u8,
-    ) -> EntranceKey {
-        EntranceKey {
-            vni,
-            inside,
-            outside,
-            inside_port,
-            outside_port,
-            protocol,
-            _zero: [0; 3],
-        }
-    }
-
-    /// Makes this the key for all flows between the two addresses.
-    #[inline(always)]
-    pub const fn forget_ports(&mut self) {
-        self.inside_port = [0; 2];
-        self.outside_port = [0; 2];
-        self.protocol = 0;
-    }
-}
 
 /// The router through which a flow has entered the network.
 #[repr(C)]
@@ -573,7 +585,7 @@ pub struct VtepEntry {
     pub mtu: u32,
     /// Outer source MAC.
     pub src_mac: Mac,
-    /// Outer destination MAC, which is the next hop's.
+    /// Outer destination MAC, which is the next hop's. Both are zero on a layer-3 interface.
     pub dst_mac: Mac,
 }
 pod!(VtepEntry, 36);

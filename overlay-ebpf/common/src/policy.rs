@@ -4,31 +4,32 @@
 //! [`FDB_POLICED`](crate::layout::FDB_POLICED). For others, only this bit is checked. If a matching
 //! rule denies a frame, it is dropped. Otherwise, it is admitted if a matching rule allows it. If
 //! no rule matches, [`PolicyEntry::otherwise`] decides. Replies to traffic that the endpoint itself
-//! has started are always admitted: [`note_begun`] remembers what it starts.
+//! has started are always admitted: [`note_begun`] tracks what it starts.
 //!
 //! The sender is identified by its MAC, which is bound to its port or its VTEP. Its address must
 //! not belong to another MAC.
 
 use core::hint::black_box;
 
+use crate::conntrack::{Conntrack, Direction, Headers, Kind, Part, Scratch};
 use crate::counters::DropReason;
 use crate::layout::{FdbEntry, FdbKey, NeighbourKey, pod};
-use crate::service::FlowKey;
 use crate::verdict::{Frame, Tables};
-use crate::wire::{
-    ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Ip16, Mac, PROTO_ICMPV6,
-    PROTO_TCP, PROTO_UDP, UNSPECIFIED, be16, mac_eq, map_v4, words,
-};
+use crate::wire::{self, Family, Ip16, UNSPECIFIED, be16, mac_eq, words};
 
 /// The maximum number of rules for an endpoint. The verifier follows each of them in more than one
 /// way. With twice as many, it would come close to its limit.
 pub const MAX_RULES: usize = 32;
 /// [`Rule::protocol`] of ICMP, for IPv4 and IPv6.
-pub const PROTO_ICMP: u8 = 1;
+pub const PROTO_ICMP: u8 = wire::PROTO_ICMP;
 /// [`Rule::action`]: admit the frame, unless another rule denies it.
 pub const ALLOW: u32 = 1;
 /// [`Rule::action`]: drop the frame.
 pub const DENY: u32 = 2;
+/// In [`RuleEntry::action`]: the rule only matches IPv4.
+const ONLY_V4: u32 = 4;
+/// In [`RuleEntry::action`]: the rule only matches IPv6.
+const ONLY_V6: u32 = 8;
 /// Clients' ports start here (the default of Linux's `ip_local_port_range`).
 pub const EPHEMERAL: u16 = 32768;
 
@@ -39,6 +40,9 @@ pub struct Rule {
     pub ip: Ip16,
     /// The bits of `ip` that must match.
     pub mask: Ip16,
+    /// The IP version of the packet, or `None` for any frame. Addresses alone don't tell it, because
+    /// `::/0` contains the mapped IPv4 addresses.
+    pub family: Option<Family>,
     /// The sender's [`FdbEntry::identity`](crate::layout::FdbEntry::identity), or 0 for any.
     pub identity: u32,
     /// The lowest destination port.
@@ -73,6 +77,8 @@ pub struct RuleEntry {
     /// All ones if the rule denies. It then also matches frames whose protocol and ports can't be
     /// seen.
     deny_mask: u32,
+    /// [`Rule::action`], and the bit for [`Rule::family`]. Programs of releases up to 0.2.0 share
+    /// this map during an upgrade, and ignore that bit.
     action: u32,
 }
 pod!(RuleEntry, 68);
@@ -91,7 +97,11 @@ impl From<Rule> for RuleEntry {
             last_port: rule.last_port.into(),
             outside: mask(rule.outside),
             deny_mask: mask(rule.action == DENY),
-            action: rule.action,
+            action: match rule.family {
+                None => rule.action,
+                Some(Family::V4) => rule.action | ONLY_V4,
+                Some(Family::V6) => rule.action | ONLY_V6,
+            },
         }
     }
 }
@@ -158,7 +168,7 @@ impl PolicyEntry {
 
     /// Whether the rules admit a frame. Replies are not considered here.
     #[inline(always)]
-    fn allows(&self, seen: &Seen) -> bool {
+    fn allows(&self, scratch: &Scratch) -> bool {
         // The actions are read from memory, so the verifier doesn't distinguish which rules have
         // matched.
         let mut acted = self.otherwise;
@@ -168,7 +178,7 @@ impl PolicyEntry {
                 break;
             }
             let rule = &self.rules[i];
-            if rule.difference(seen) == 0 {
+            if rule.difference(scratch) == 0 {
                 acted |= rule.action;
             }
             i += 1;
@@ -180,46 +190,30 @@ impl PolicyEntry {
 impl RuleEntry {
     /// 0 if all conditions are met.
     #[inline(always)]
-    fn difference(&self, seen: &Seen) -> u32 {
-        let (src, ip, mask) = (words(&seen.key.src), words(&self.ip), words(&self.mask));
+    fn difference(&self, scratch: &Scratch) -> u32 {
+        let (flow, seen) = (&scratch.flow, &scratch.seen);
+        let (src, ip, mask) = (words(&flow.src), words(&self.ip), words(&self.mask));
         let address = ((src[0] ^ ip[0]) & mask[0])
             | ((src[1] ^ ip[1]) & mask[1])
             | ((src[2] ^ ip[2]) & mask[2])
             | ((src[3] ^ ip[3]) & mask[3]);
         let who = ((seen.identity ^ self.identity) & self.identity_mask)
             | (self.outside & !seen.outside)
+            | (self.action & seen.other_families)
             | address;
         // Negative if the port is out of range.
         let port = seen.port.wrapping_sub(self.first_port) | self.last_port.wrapping_sub(seen.port);
-        let what =
-            ((seen.key.protocol ^ self.protocol) & self.protocol_mask) | (port & 0x8000_0000);
+        let what = ((flow.protocol ^ self.protocol) & self.protocol_mask) | (port & 0x8000_0000);
         // If protocol and ports can't be seen, they may be the denied ones, but don't count as
         // allowed.
         who | (what & !(seen.hidden & self.deny_mask))
     }
 }
 
-/// How policies treat a frame.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-#[repr(u32)]
-enum Kind {
-    /// It needs no rule: ARP, neighbour discovery, ICMP errors and replies, and fragments after the
-    /// first one, to which the rules apply.
-    #[default]
-    Free,
-    /// It opens a TCP connection.
-    Opening,
-    /// Anything else.
-    Other,
-}
-
-/// What rules see of a frame.
+/// What rules see of a frame, besides its flow.
 #[derive(Default)]
 #[repr(C)]
 pub struct Seen {
-    /// The protocol is 0 if it can't be seen, and [`PROTO_ICMP`] for ICMP over IPv4 and IPv6.
-    key: FlowKey,
-    kind: Kind,
     identity: u32,
     /// All ones if the frame comes through a host's router.
     outside: u32,
@@ -227,142 +221,72 @@ pub struct Seen {
     port: u32,
     /// All ones if the protocol can't be seen.
     hidden: u32,
+    /// Those of [`ONLY_V4`] and [`ONLY_V6`] that exclude the frame.
+    other_families: u32,
 }
 
-impl Seen {
-    /// Reads the frame whose Ethernet header is at `at`. Returns `None` if it must be dropped.
-    #[inline(always)]
-    fn read<F: Frame>(&mut self, frame: &F, at: usize, vni: u32) -> Option<()> {
-        let nowhere = nowhere();
-        self.key.vni = vni;
-        self.key.protocol = 0;
-        self.key.src = nowhere;
-        self.key.dst = nowhere;
-        self.key.ports = [0; 4];
-        self.kind = Kind::Other;
-        let [t0, t1] = frame.load(at + ETH_LEN - 2)?;
-        let ip = at + ETH_LEN;
-        match be16(t0, t1) {
-            ETH_P_ARP => {
-                self.kind = Kind::Free;
-                Some(())
-            }
-            ETH_P_IP => {
-                let h: [u8; IPV4_LEN] = frame.load(ip)?;
-                self.key.src = map_v4([h[12], h[13], h[14], h[15]]);
-                self.key.dst = map_v4([h[16], h[17], h[18], h[19]]);
-                let offset = be16(h[6], h[7]) & 0x1fff;
-                if offset != 0 {
-                    // A fragment at offset 1 could overwrite the flags in the first fragment's TCP
-                    // header (RFC 3128).
-                    self.kind = Kind::Free;
-                    return (offset != 1).then_some(());
-                }
-                if h[0] != 0x45 {
-                    return Some(());
-                }
-                self.look(frame, ip + IPV4_LEN, h[9], PROTO_ICMP)
-            }
-            ETH_P_IPV6 => {
-                let [next] = frame.load(ip + 6)?;
-                self.key.src = frame.load(ip + 8)?;
-                self.key.dst = frame.load(ip + 24)?;
-                self.look(frame, ip + IPV6_LEN, next, PROTO_ICMPV6)
-            }
-            _ => Some(()),
-        }
-    }
-
-    /// Reads the header at `l4`, which is of `protocol`. `icmp` is the ICMP protocol number of this
-    /// IP version.
-    #[inline(always)]
-    fn look<F: Frame>(&mut self, frame: &F, l4: usize, protocol: u8, icmp: u8) -> Option<()> {
-        match protocol {
-            PROTO_TCP => {
-                let h: [u8; 14] = frame.load(l4)?;
-                self.key.ports = [h[0], h[1], h[2], h[3]];
-                const RST: u8 = 4;
-                const ACK: u8 = 16;
-                // All later segments of a connection have one of these flags.
-                if h[13] & (RST | ACK) == 0 {
-                    self.kind = Kind::Opening;
-                }
-            }
-            PROTO_UDP => self.key.ports = frame.load(l4)?,
-            // Extension headers hide what follows them.
-            0 | 43 | 44 | 51 | 60 => return Some(()),
-            _ if protocol == icmp => {
-                let [kind] = frame.load(l4)?;
-                let free = match icmp {
-                    PROTO_ICMP => matches!(kind, 0 | 3 | 11 | 12),
-                    _ => kind < 128 || matches!(kind, 129..=137 | 143),
-                };
-                if free {
-                    self.kind = Kind::Free;
-                }
-                self.key.protocol = PROTO_ICMP as u32;
-                return Some(());
-            }
-            // The other IP version's ICMP isn't valid here.
-            PROTO_ICMP | PROTO_ICMPV6 => return None,
-            _ => {}
-        }
-        self.key.protocol = protocol as u32;
-        Some(())
-    }
-
-    #[inline(always)]
-    fn src_port(&self) -> u16 {
-        be16(self.key.ports[0], self.key.ports[1])
-    }
-
-    #[inline(always)]
-    fn dst_port(&self) -> u16 {
-        be16(self.key.ports[2], self.key.ports[3])
-    }
-
-    /// Whether the sender starts something with this frame, so that the replies must be admitted.
-    #[inline(always)]
-    fn begins(&self) -> bool {
-        if matches!(self.kind, Kind::Free) {
-            return false;
-        }
-        let (src, dst) = (self.src_port(), self.dst_port());
-        const TCP: u32 = PROTO_TCP as u32;
-        const ICMP: u32 = PROTO_ICMP as u32;
-        match self.key.protocol {
-            TCP => matches!(self.kind, Kind::Opening) || (src >= EPHEMERAL && dst < EPHEMERAL),
-            // Either the protocol can't be seen, or the replies are recognized as such.
-            0 | ICMP => false,
-            _ => src >= EPHEMERAL || dst < EPHEMERAL,
-        }
-    }
-
-    /// Looks up the sender. Returns `None` if it uses another endpoint's address.
-    ///
-    /// Its own host has checked the address. But a container with `CAP_NET_RAW` can leave a checksum
-    /// to the kernel or the card, and have it written over the address after that check.
-    #[inline(always)]
-    fn identify<F: Frame, T: Tables>(&mut self, frame: &F, at: usize, tables: &T) -> Option<()> {
-        let mac: Mac = frame.load(at + 6)?;
-        let all_ones = |is: bool| if is { u32::MAX } else { 0 };
-        let source = tables.sender(&FdbKey::new(self.key.vni, mac));
-        self.identity = source.map_or(0, FdbEntry::identity);
-        self.outside = all_ones(source.is_some_and(FdbEntry::is_router));
-        self.port = self.dst_port() as u32;
-        self.hidden = all_ones(self.key.protocol == 0);
-        let owner = tables.neighbour(&NeighbourKey::new(self.key.vni, self.key.src));
-        let own = owner.is_none_or(|owner| mac_eq(&owner.mac, &mac));
-        (own || self.outside != 0).then_some(())
-    }
-}
-
-/// [`UNSPECIFIED`], as words whose value the compiler doesn't know. If it knew that they are zero,
-/// it would call a function to write them, and the stack has no room for that function's frame.
+/// Whether a frame needs no rule: ARP, neighbour discovery, ICMP errors and replies, and fragments
+/// after the first one, to which the rules apply.
 #[inline(always)]
-pub(crate) fn nowhere() -> Ip16 {
-    let [a, b, c, d] = black_box(0_u32).to_ne_bytes();
-    [a, b, c, d, a, b, c, d, a, b, c, d, a, b, c, d]
+fn needs_no_rule(packet: &Headers) -> bool {
+    match packet.part {
+        Part::Arp | Part::Orphan | Part::Fragment | Part::Error => true,
+        Part::Header if packet.flow.protocol == PROTO_ICMP as u32 => match packet.is_v4() {
+            true => matches!(packet.icmp_type(), 0 | 3 | 11 | 12),
+            false => matches!(packet.icmp_type(), 0..=127 | 129..=137 | 143),
+        },
+        Part::Header | Part::Hidden | Part::NotIp | Part::Invalid => false,
+    }
+}
+
+/// Whether a packet is of a flow that is tracked for policies. ICMP's replies are recognized as
+/// such.
+#[inline(always)]
+fn is_tracked(packet: &Headers) -> bool {
+    packet.has_header() && packet.flow.protocol != PROTO_ICMP as u32
+}
+
+/// Whether the sender starts something with a packet that has no entry: see [`note_begun`].
+#[inline(always)]
+fn begins(packet: &Headers) -> bool {
+    let [s0, s1, d0, d1] = packet.flow.ports;
+    let (src, dst) = (be16(s0, s1), be16(d0, d1));
+    match packet.flow.is_tcp() {
+        true => packet.is_syn() || (src >= EPHEMERAL && dst < EPHEMERAL),
+        false => src >= EPHEMERAL || dst < EPHEMERAL,
+    }
+}
+
+/// Looks up the sender of the parsed frame. Returns false if the frame is invalid, or uses another
+/// endpoint's address.
+///
+/// Its own host has checked the address. But a container with `CAP_NET_RAW` can leave a checksum
+/// to the kernel or the card, and have it written over the address after that check.
+#[inline(always)]
+fn identify<T: Tables>(tables: &T, scratch: &mut Scratch) -> bool {
+    let Scratch {
+        macs: [_, mac],
+        flow,
+        packet,
+        seen,
+        ..
+    } = scratch;
+    if packet.part == Part::Invalid {
+        return false;
+    }
+    let all_ones = |is: bool| if is { u32::MAX } else { 0 };
+    let source = tables.sender(&FdbKey::new(flow.vni, *mac));
+    seen.identity = source.map_or(0, FdbEntry::identity);
+    seen.outside = all_ones(source.is_some_and(FdbEntry::is_router));
+    seen.port = be16(flow.ports[2], flow.ports[3]).into();
+    seen.hidden = all_ones(flow.protocol == 0);
+    seen.other_families = match packet.version {
+        4 => ONLY_V6,
+        6 => ONLY_V4,
+        _ => ONLY_V4 | ONLY_V6,
+    };
+    let owner = tables.neighbour(&NeighbourKey::new(flow.vni, flow.src));
+    owner.is_none_or(|owner| mac_eq(&owner.mac, mac)) || seen.outside != 0
 }
 
 /// Applies the policies of the endpoint behind `port` to a frame for it, on the network `vni`. The
@@ -380,28 +304,29 @@ pub fn judge<F: Frame, T: Tables>(
 ) -> Result<(), DropReason> {
     const DENIED: DropReason = DropReason::Policy;
     let entry = tables.policy(port).ok_or(DENIED)?;
-    let comes_in = tables.with_seen(|seen| {
-        if seen.read(frame, at, vni).is_none() {
-            return false;
-        }
-        if matches!(seen.kind, Kind::Free) {
+    let table = tables.conntrack();
+    let comes_in = tables.with_scratch(|scratch| {
+        frame.parse(tables, scratch, at, vni);
+        if needs_no_rule(&scratch.packet) {
             return true;
         }
-        if seen.identify(frame, at, tables).is_none() {
+        if !identify(tables, scratch) {
             return false;
+        }
+        // Replies are tracked even if a rule admits them, because the rule may go.
+        if is_tracked(&scratch.packet) && !scratch.packet.is_syn() {
+            scratch.select_reversed(port, Kind::POLICY);
+            if table.find(scratch) {
+                scratch.update(table, Direction::Reply);
+                return true;
+            }
+            if tables.has_begun(&scratch.key.flow) {
+                return true;
+            }
         }
         // From here on, the verifier knows nothing about the frame. So there is only one path
         // through the rules, and not one for each kind of frame.
-        let seen = black_box(seen);
-        if entry.allows(seen) {
-            return true;
-        }
-        if matches!(seen.kind, Kind::Opening) {
-            return false;
-        }
-        // The key of the frame to which this one may be a reply.
-        seen.key.turn();
-        tables.has_begun(&seen.key)
+        entry.allows(black_box(scratch))
     });
     match comes_in {
         Some(true) => Ok(()),
@@ -419,30 +344,63 @@ pub fn deciding<F: Frame, T: Tables>(
     port: u32,
 ) -> Option<usize> {
     let entry = tables.policy(port)?;
-    let mut seen = Seen::default();
-    seen.read(frame, at, vni)?;
-    if matches!(seen.kind, Kind::Free) {
+    let mut scratch = Scratch::default();
+    frame.parse(tables, &mut scratch, at, vni);
+    if needs_no_rule(&scratch.packet) || !identify(tables, &mut scratch) {
         return None;
     }
-    seen.identify(frame, at, tables)?;
-    let matching = |action| {
+    let matching = |action: u32| {
         let rules = &mut entry.used().iter();
-        rules.position(|rule| rule.action == action && rule.difference(&seen) == 0)
+        rules.position(|rule| rule.action & action != 0 && rule.difference(&scratch) == 0)
     };
     matching(DENY).or_else(|| matching(ALLOW))
 }
 
-/// Remembers what a policed endpoint starts with a frame that it sends, so that the replies are
-/// admitted.
+/// Tracks what the policed endpoint behind `port` starts with a frame that it sends, so that the
+/// replies are admitted.
 ///
-/// In TCP, this is the first segment. A connection may also be older than the policy, or have been
-/// forgotten. So later TCP segments count, too, if they go from a client's port to a server's port.
-/// UDP datagrams count unless they go from a server's port to a client's port.
+/// In TCP, this is the first segment. A connection may also be older than the policy. So later TCP
+/// segments count, too, if they go from a client's port to a server's port. UDP datagrams count
+/// unless they go from a server's port to a client's port.
+///
+/// # Errors
+/// Refuses a new connection for which conntrack has no room.
 #[inline(always)]
-pub fn note_begun<F: Frame, T: Tables>(frame: &F, tables: &T, vni: u32) {
-    tables.with_seen(|seen| {
-        if seen.read(frame, 0, vni).is_some() && seen.begins() && !tables.has_begun(&seen.key) {
-            tables.set_begun(&seen.key);
+pub fn note_begun<F: Frame, T: Tables>(
+    frame: &F,
+    tables: &T,
+    vni: u32,
+    port: u32,
+) -> Result<(), DropReason> {
+    let tracked = tables.with_scratch(|scratch| {
+        frame.parse(tables, scratch, 0, vni);
+        if !is_tracked(&scratch.packet) {
+            return Ok(());
         }
+        track_begun(tables.conntrack(), scratch, port, begins(&scratch.packet))
     });
+    tracked.unwrap_or(Ok(()))
+}
+
+/// Tracks the parsed frame as one that the endpoint behind `port` has sent. `begins` says whether
+/// it gets an entry if it has none.
+#[inline(always)]
+pub(crate) fn track_begun<C: Conntrack>(
+    table: &C,
+    scratch: &mut Scratch,
+    port: u32,
+    begins: bool,
+) -> Result<(), DropReason> {
+    scratch.select(port, Kind::POLICY);
+    if table.find(scratch) {
+        if !scratch.packet.is_syn() {
+            scratch.update(table, Direction::Original);
+            return Ok(());
+        }
+        table.remove(scratch);
+    }
+    if !begins {
+        return Ok(());
+    }
+    scratch.create(table)
 }

@@ -7,10 +7,19 @@ pub const FDB: u32 = 1 << 20;
 pub const NEIGHBOURS: u32 = 1 << 20;
 /// `OVL_SLOTS`: [`SLOTS`](crate::service::SLOTS) for each VIP.
 pub const SLOTS: u32 = 1 << 20;
-/// `OVL_FLOWS`: two for each connection through a VIP, and one for the answers of each that the
-/// host has redirected.
-pub const FLOWS: u32 = 1 << 17;
-/// `OVL_ENTRANCES`: connections from outside, which must be answered through the same host.
-pub const ENTRANCES: u32 = 1 << 17;
-/// `OVL_BEGUN`: connections that containers with policies have begun.
-pub const BEGUN: u32 = 1 << 16;
+/// Established TCP connections that conntrack has room for.
+pub const CONNECTIONS: u32 = 1 << 18;
+/// `OVL_CT_ANSWERED`: answered flows of other protocols. One through a VIP has two entries.
+pub const ANSWERED: u32 = 1 << 17;
+/// `OVL_CT_TRANSIENT`: unanswered flows and closed connections, likewise.
+pub const TRANSIENT: u32 = 1 << 16;
+
+/// `OVL_CT_TCP`, for this many connections. One through a VIP has two entries.
+pub const fn established(connections: u32) -> u32 {
+    2 * connections
+}
+
+/// `OVL_CT_SWEEP`, for this many connections. It also holds closed ones until their turn comes.
+pub const fn sweep_queue(connections: u32) -> u32 {
+    connections + connections / 2
+}

@@ -30,7 +30,11 @@ pub const ETH_P_IPV6: u16 = 0x86dd;
 pub const ETH_P_8021Q: u16 = 0x8100;
 /// EtherType of an 802.1ad tag.
 pub const ETH_P_8021AD: u16 = 0x88a8;
+/// The bits of a VLAN tag that have its ID. A tag with ID 0 only gives a priority (IEEE 802.1Q).
+pub const VLAN_ID_MASK: u16 = 0x0fff;
 
+/// IP protocol number of ICMP.
+pub const PROTO_ICMP: u8 = 1;
 /// IP protocol number of TCP.
 pub const PROTO_TCP: u8 = 6;
 /// IP protocol number of UDP.
@@ -111,6 +115,14 @@ pub type Mac = [u8; 6];
 /// The unspecified address, `::`.
 pub const UNSPECIFIED: Ip16 = [0; 16];
 
+/// [`UNSPECIFIED`], as words whose value the compiler doesn't know. If it knew that they are zero,
+/// it would call a function to write them, and the stack has no room for that function's frame.
+#[inline(always)]
+pub(crate) fn zero_ip() -> Ip16 {
+    let [a, b, c, d] = core::hint::black_box(0_u32).to_ne_bytes();
+    [a, b, c, d, a, b, c, d, a, b, c, d, a, b, c, d]
+}
+
 /// The IPv4-mapped form of `ip`. It is computed as one number, because BPF would fill an array's
 /// zeros in a loop.
 #[inline(always)]
@@ -164,9 +176,43 @@ pub const fn half<const N: usize>(bytes: &[u8; N], at: usize) -> u16 {
     }
 }
 
+/// Writes a [`word`].
+#[inline(always)]
+pub const fn put_word<const N: usize>(bytes: &mut [u8; N], at: usize, word: u32) {
+    if let Some(place) = bytes.split_at_mut(at).1.first_chunk_mut() {
+        *place = word.to_ne_bytes();
+    }
+}
+
+/// Writes a [`half`].
+#[inline(always)]
+pub const fn put_half<const N: usize>(bytes: &mut [u8; N], at: usize, half: u16) {
+    if let Some(place) = bytes.split_at_mut(at).1.first_chunk_mut() {
+        *place = half.to_ne_bytes();
+    }
+}
+
+/// Copies an address in words. For an assignment from memory to memory, the compiler calls a
+/// function that copies single bytes, and whose frame takes room on the BPF stack.
+#[inline(always)]
+pub const fn copy_ip(to: &mut Ip16, from: &Ip16) {
+    put_word(to, 0, word(from, 0));
+    put_word(to, 4, word(from, 4));
+    put_word(to, 8, word(from, 8));
+    put_word(to, 12, word(from, 12));
+}
+
+/// Copies a MAC: see [`copy_ip`].
+#[inline(always)]
+pub const fn copy_mac(to: &mut Mac, from: &Mac) {
+    put_half(to, 0, half(from, 0));
+    put_half(to, 2, half(from, 2));
+    put_half(to, 4, half(from, 4));
+}
+
 /// A [`Mac`] as three pairs of bytes. Programs compare and look up MACs in this form, because they
 /// would move the bytes of a [`Mac`] one by one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(transparent)]
 pub struct MacHalves([u16; 3]);
 

@@ -1,26 +1,35 @@
 //! An `overlay-dp attach` running on a host of the lab.
 
-use std::fs::{self, OpenOptions};
-use std::os::unix::process::CommandExt;
+use std::fs::OpenOptions;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::faults;
 use crate::lab::Host;
-use crate::process::{emulated, search_path, wait_until};
+use crate::process::{emulated, patient, search_path, wait_until};
 
 const READY: Duration = Duration::from_secs(30);
-const STOPPED: Duration = Duration::from_secs(10);
+const STOPPED: Duration = Duration::from_secs(30);
+/// The exit code of an agent whose host was removed from the cluster.
+const REMOVED: i32 = 3;
 
 /// A running agent. Dropping it sends SIGTERM, and SIGKILL if it doesn't exit.
+///
+/// Its test fails if it doesn't exit successfully when it is stopped, dropped or detached, or if it
+/// exits by itself and the test doesn't wait for that with [`AgentProc::ended`].
 #[derive(Debug)]
 pub struct AgentProc {
     child: Child,
     host: Host,
-    left: bool,
+    /// Whether it has answered. Until then it may have no signal handlers.
+    ready: bool,
+    /// Whether its exit has been checked, or it is left running on purpose.
+    done: bool,
 }
 
 impl AgentProc {
@@ -51,7 +60,12 @@ impl AgentProc {
             .arg("nsenter")
             .arg(format!("--net={}", host.ns.path().display()))
             .arg(host.bin())
-            .args(["attach", "--iface", "eth0"])
+            .arg("attach")
+            .args(
+                ["--iface", "eth0"]
+                    .iter()
+                    .filter(|_| !args.contains("--iface")),
+            )
             .args(args.split_whitespace())
             .env("PATH", search_path())
             .env("OVERLAY_DP_INSTANCE", &host.instance)
@@ -66,10 +80,12 @@ impl AgentProc {
             .process_group(0)
             .spawn()
             .context("can't start an agent")?;
+        host.expected_agents().insert(child.id());
         Ok(AgentProc {
             child,
             host: host.clone(),
-            left: false,
+            ready: false,
+            done: false,
         })
     }
 
@@ -85,12 +101,15 @@ impl AgentProc {
         })
         .with_context(|| self.log())?;
         if let Some(status) = ended {
+            // The caller gets a refusal to start as an error, and may expect it. Nobody expects a crash.
+            self.check_exit(status, status.code().is_some(), "while it started");
             bail!(
                 "the agent on {} ended ({status}):\n{}",
                 self.host.ns.label(),
                 self.log()
             );
         }
+        self.ready = true;
         Ok(())
     }
 
@@ -111,7 +130,7 @@ impl AgentProc {
 
     /// The contents of its log file.
     pub fn log(&self) -> String {
-        fs::read_to_string(&self.host.log).unwrap_or_default()
+        self.host.log()
     }
 
     /// Whether it has not ended yet.
@@ -121,23 +140,26 @@ impl AgentProc {
 
     /// Kills it with SIGKILL, as the out-of-memory killer would: it can't clean up.
     pub fn kill(mut self) {
+        self.check_running();
         self.signal(Signal::KILL);
-        let _ = self.child.wait();
+        if let Ok(status) = self.child.wait() {
+            let expected = is_from(status, Signal::KILL) || status.success();
+            self.check_exit(status, expected, "by itself");
+        }
     }
 
     /// Sends SIGTERM, as systemd does, and waits until it has exited.
     ///
     /// # Errors
-    /// Returns an error if it doesn't exit within 10 s; it is killed then.
+    /// Returns an error if it doesn't exit within 30 s; it is killed then.
     pub fn stop(mut self) -> Result<ExitStatus> {
-        self.signal(Signal::TERM);
-        self.ended()
+        self.terminate().with_context(|| self.log())
     }
 
-    /// Waits until it has exited after it was stopped by other means, such as `overlay-dp detach`.
+    /// Waits until it has exited because its host was detached, or removed from the cluster.
     ///
     /// # Errors
-    /// Returns an error if it doesn't exit within 10 s.
+    /// Returns an error if it doesn't exit within 30 s.
     pub fn ended(&mut self) -> Result<ExitStatus> {
         let mut status = None;
         wait_until("the agent ends", STOPPED, || {
@@ -145,11 +167,62 @@ impl AgentProc {
             status.is_some()
         })
         .with_context(|| self.log())?;
-        status.context("it has no exit status")
+        let status = status.context("it has no exit status")?;
+        let expected = matches!(status.code(), Some(0 | REMOVED));
+        self.check_exit(status, expected, "with a failure");
+        Ok(status)
     }
 
     pub(crate) fn leave(mut self) {
-        self.left = true;
+        self.done = true;
+    }
+
+    /// Whether it must be running: its host was neither detached nor powered off.
+    fn is_expected(&self) -> bool {
+        self.host.expected_agents().contains(&self.pid())
+    }
+
+    fn check_running(&mut self) {
+        if self.is_expected()
+            && let Ok(Some(status)) = self.child.try_wait()
+        {
+            self.check_exit(status, false, "by itself");
+        }
+    }
+
+    /// Records an exit that is not `expected` as a fault. Only the first call counts.
+    fn check_exit(&mut self, status: ExitStatus, expected: bool, how: &str) {
+        self.host.expected_agents().remove(&self.pid());
+        if !std::mem::replace(&mut self.done, true) && !expected {
+            let fault = format!("the agent exited {how} ({status})");
+            faults::report(&self.host.instance, fault);
+        }
+    }
+
+    fn terminate(&mut self) -> Result<ExitStatus> {
+        self.check_running();
+        // An agent that is exiting already would take the signal as a request to skip its cleanup.
+        let signalled = self.is_expected();
+        if signalled {
+            self.signal(Signal::TERM);
+        }
+        // `wait_until` doesn't wait after Ctrl-C.
+        let deadline = Instant::now() + patient(STOPPED);
+        while self.is_running() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        let hangs = self.is_running();
+        self.signal(Signal::KILL);
+        let status = self.child.wait()?;
+        if hangs {
+            self.check_exit(status, false, "only when it was killed");
+            bail!("the agent did not exit within {STOPPED:?}");
+        }
+        let powered_off = !signalled && is_from(status, Signal::KILL);
+        let early = !self.ready && is_from(status, Signal::TERM);
+        let expected = status.success() || powered_off || early;
+        self.check_exit(status, expected, "with a failure when it was stopped");
+        Ok(status)
     }
 
     fn signal(&mut self, signal: Signal) {
@@ -162,18 +235,13 @@ impl AgentProc {
 
 impl Drop for AgentProc {
     fn drop(&mut self) {
-        if self.left {
-            return;
+        if !self.done {
+            // A failure has been recorded as a fault.
+            let _ = self.terminate();
         }
-        self.signal(Signal::TERM);
-        // Not `ended`, which doesn't wait after Ctrl-C.
-        for _ in 0..STOPPED.as_millis() / 20 {
-            if !self.is_running() {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        self.signal(Signal::KILL);
-        let _ = self.child.wait();
     }
+}
+
+fn is_from(status: ExitStatus, signal: Signal) -> bool {
+    status.signal() == Some(signal.as_raw())
 }

@@ -177,6 +177,15 @@ impl<'a> Cluster<'a> {
         self.join(number, "")
     }
 
+    /// Stops a running agent as systemd does, and starts it with more arguments.
+    ///
+    /// # Errors
+    /// Returns the errors of [`AgentProc::stop`] and [`Cluster::join`].
+    pub fn restart_with(&mut self, number: usize, args: &str) -> Result<()> {
+        self.take(number).context("no agent runs there")?.stop()?;
+        self.join(number, args)
+    }
+
     /// Lets a host die, as the others see it: kills its agent and pulls its cable.
     ///
     /// # Errors

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use crate::process::{Background, search_path, wait_until};
+use crate::skip::skip;
 
 /// Environment variable with the directory that `cargo xtask build-engines` creates.
 const VARIABLE: &str = "OVERLAY_DP_ENGINES";
@@ -39,12 +40,15 @@ impl Debian {
     /// Enters the tree with current engines. If there is none, prints that and returns `None`.
     ///
     /// # Errors
-    /// Returns an error if it can't be entered, or if there is none and `CI=true`.
+    /// Returns an error if it can't be entered.
+    ///
+    /// # Panics
+    /// Panics if there is none and `CI=true`.
     pub fn with_engines() -> Result<Option<Debian>> {
         let Some(tree) = std::env::var_os(VARIABLE) else {
-            let ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
-            ensure!(!ci, "CI=true forbids to skip this: {VARIABLE} is not set");
-            eprintln!("SKIPPED: run 'cargo xtask build-engines', which says how to set {VARIABLE}");
+            skip(format!(
+                "{VARIABLE} is not set: run 'cargo xtask build-engines'"
+            ));
             return Ok(None);
         };
         let mut enter = Command::new("unshare");

@@ -51,7 +51,8 @@ if [ -e $dir/resolv.conf ]; then
 fi
 hostname $2
 shift 2
-exec dockerd "$@"
+# Swarm's tasks take the image that is there, and ask no registry.
+DOCKER_SERVICE_PREFER_OFFLINE_IMAGE=1 exec dockerd "$@"
 "#;
 
 /// The image that [`Dockerd::load_image`] makes.
@@ -192,9 +193,17 @@ impl Dockerd {
     /// # Errors
     /// Returns an error if it can't be started or doesn't exit.
     pub fn docker_any(&self, line: &str) -> Result<Done> {
-        let words = self.words(line);
-        let command = self.host.ns.cmd(&words[0], &words[1..]);
-        Background::start(command)?.finish(STARTING)
+        self.start_docker(line, &[])?.finish(STARTING)
+    }
+
+    /// Starts `docker …`, with `line` split at blanks, and then `more` as they are.
+    ///
+    /// # Errors
+    /// Returns an error if it can't be started.
+    pub fn start_docker(&self, line: &str, more: &[&str]) -> Result<Background> {
+        let mut words = self.words(line);
+        words.extend(more.iter().copied().map(str::to_owned));
+        Background::start(self.host.ns.cmd(&words[0], &words[1..]))
     }
 
     /// Returns one value of `docker inspect`. `what` is the template for `-f`, without braces.

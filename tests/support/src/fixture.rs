@@ -14,24 +14,20 @@ use crate::lab::{Host, Lab, LabSpec};
 use crate::ns::Ns;
 use crate::probe::ping;
 use crate::process::wait_until;
+use crate::skip::require_root;
 
 /// How long a test's changes may take to reach all hosts.
 const VERIFY_WAIT: Duration = Duration::from_secs(30);
 
 /// Runs an end-to-end test in its own lab. What `body` returns, usually the agents, lives until `overlay-dp
-/// verify` has checked all hosts; a test without agents at its end calls [`Lab::ends_without_agents`]. A
-/// failure shows the agents' logs. Without root the test is skipped, or fails if `CI=true`.
+/// verify` has checked all hosts; a test without agents at its end calls [`Lab::ends_without_agents`]. It
+/// also fails if an agent or a command has panicked, or if an agent has exited unexpectedly: see
+/// [`AgentProc`]. A failure shows the agents' logs. Without root the test is skipped, or fails if `CI=true`.
 ///
 /// # Panics
 /// Panics if the test fails.
 pub fn test<T>(bin: &str, spec: LabSpec, body: impl FnOnce(&Lab) -> Result<T>) {
-    if !rustix::process::geteuid().is_root() {
-        let ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
-        assert!(
-            !ci,
-            "end-to-end tests need root, and CI=true forbids to skip them"
-        );
-        eprintln!("SKIPPED: end-to-end tests need root");
+    if !require_root() {
         return;
     }
     let lab = Lab::new(&spec, Path::new(bin)).unwrap_or_else(|error| panic!("{error:?}"));
@@ -41,13 +37,16 @@ pub fn test<T>(bin: &str, spec: LabSpec, body: impl FnOnce(&Lab) -> Result<T>) {
         // After every test, the cluster state, gossip, the BPF maps and the kernel must agree.
         lab.verify_end(VERIFY_WAIT)
     }));
+    // The agents have been dropped, so their exit statuses are known.
+    let faults = lab.check_faults().err().map(|error| format!("{error}\n"));
+    let faults = faults.unwrap_or_default();
     let logs = lab.logs();
     drop(lab);
     match outcome {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => panic!("{error:?}\n{logs}"),
+        Ok(Ok(())) => assert!(faults.is_empty(), "{faults}{logs}"),
+        Ok(Err(error)) => panic!("{faults}{error:?}\n{logs}"),
         Err(panic) => {
-            eprintln!("{logs}");
+            eprintln!("{faults}{logs}");
             resume_unwind(panic);
         }
     }

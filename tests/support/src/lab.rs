@@ -1,20 +1,20 @@
 //! The lab: its topology, its hosts, and how they run overlay-dp.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 use crate::agent::AgentProc;
 use crate::ns::Ns;
 use crate::process::Done;
-use crate::remove::{LABS, lock_lab, remove_lab, remove_stale};
+use crate::remove::{LABS, LabId};
 
 /// What to build.
 #[derive(Clone, Debug)]
@@ -50,6 +50,8 @@ pub struct Host {
     bin: Arc<RwLock<PathBuf>>,
     pub(crate) log: PathBuf,
     pub(crate) small_maps: bool,
+    /// See [`Host::expected_agents`].
+    pub(crate) agents: Arc<Mutex<BTreeSet<u32>>>,
 }
 
 impl Host {
@@ -99,7 +101,8 @@ impl Host {
             .with_context(|| format!("on {}", self.ns.label()))
     }
 
-    /// Runs `overlay-dp …` and accepts any exit code.
+    /// Runs `overlay-dp …` and accepts any exit code. After a successful `detach`, the agent is
+    /// expected to exit.
     ///
     /// # Errors
     /// Returns an error if it can't be started or takes longer than 30 s.
@@ -109,7 +112,11 @@ impl Host {
             .args(line.split_whitespace())
             .env("OVERLAY_DP_INSTANCE", &self.instance);
         let running = self.ns.start_command(command)?;
-        running.finish(Duration::from_secs(30))
+        let done = running.finish(Duration::from_secs(30))?;
+        if done.status.success() && line.split_whitespace().next() == Some("detach") {
+            self.expected_agents().clear();
+        }
+        Ok(done)
     }
 
     /// Runs `overlay-dp …`, which must fail and say why: see [`Done::fails_with`].
@@ -147,15 +154,12 @@ pub(crate) enum Agents {
 /// The whole lab. Dropping it removes it, with everything that runs in it.
 #[derive(Debug)]
 pub struct Lab {
-    id: String,
+    id: LabId,
     router: Ns,
     hosts: Vec<Host>,
     containers: Vec<Ns>,
     mtu: u32,
     agents: Mutex<Agents>,
-    /// Held while this lab is in use: see [`remove_stale`].
-    _lock: File,
-    kept: bool,
 }
 
 impl Lab {
@@ -165,23 +169,16 @@ impl Lab {
     /// # Errors
     /// Returns an error if this process isn't root, or if a command fails. Nothing is left behind then.
     pub fn new(spec: &LabSpec, bin: &Path) -> Result<Lab> {
-        static COUNT: AtomicUsize = AtomicUsize::new(0);
-        ensure!(
-            rustix::process::geteuid().is_root(),
-            "a lab of network namespaces needs root"
-        );
-        remove_stale();
+        let id = LabId::claim()?;
         let bin = std::env::var_os("OVERLAY_DP_BIN").map_or_else(|| bin.to_owned(), PathBuf::from);
         let bin = bin
             .canonicalize()
             .with_context(|| format!("no binary {}", bin.display()))?;
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let id = format!("odp-{}-{count}", std::process::id());
-        let lock = lock_lab(&id)?;
-        Lab::build(spec, &bin, &id, lock).inspect_err(|_| remove_lab(&id))
+        Lab::build(spec, &bin, id)
     }
 
-    fn build(spec: &LabSpec, bin: &Path, id: &str, lock: File) -> Result<Lab> {
+    fn build(spec: &LabSpec, bin: &Path, lab_id: LabId) -> Result<Lab> {
+        let id = lab_id.as_str();
         let dir = Path::new(LABS).join(id);
         fs::create_dir_all(&dir)?;
         let router = Ns::create(id, "router")?;
@@ -195,6 +192,7 @@ impl Lab {
                     bin: Arc::new(RwLock::new(bin.to_owned())),
                     log: dir.join(format!("host{number}.log")),
                     small_maps: false,
+                    agents: Arc::default(),
                 };
                 connect(&router, &host, spec.mtu)?;
                 Ok(host)
@@ -204,14 +202,12 @@ impl Lab {
             .map(|number| Ns::create(id, &format!("c{number}")))
             .collect::<Result<_>>()?;
         Ok(Lab {
-            id: id.to_owned(),
+            id: lab_id,
             router,
             hosts,
             containers,
             mtu: spec.mtu,
             agents: Mutex::default(),
-            _lock: lock,
-            kept: false,
         })
     }
 
@@ -226,7 +222,7 @@ impl Lab {
 
     /// The prefix of all names in this lab.
     pub fn id(&self) -> &str {
-        &self.id
+        self.id.as_str()
     }
 
     pub(crate) fn mtu(&self) -> u32 {
@@ -263,7 +259,7 @@ impl Lab {
     /// # Errors
     /// Returns an error if the name is taken.
     pub fn add_container(&self, label: &str) -> Result<Ns> {
-        Ns::create(&self.id, label)
+        Ns::create(self.id(), label)
     }
 
     /// Adopts a process's namespace that another program, such as Docker, has created. Removing the
@@ -272,12 +268,12 @@ impl Lab {
     /// # Errors
     /// Returns an error if there is no such process, or if the name is taken.
     pub fn adopt(&self, label: &str, pid: u32) -> Result<Ns> {
-        Ns::adopt(&self.id, label, pid)
+        Ns::adopt(self.id(), label, pid)
     }
 
     /// A directory that is removed with this lab.
     pub fn dir(&self) -> PathBuf {
-        Path::new(LABS).join(&self.id)
+        Path::new(LABS).join(self.id())
     }
 
     /// Runs `overlay-dp attach --iface eth0 <args>` on host `number` and waits until it is ready.
@@ -330,10 +326,9 @@ impl Lab {
     ///
     /// # Errors
     /// Returns an error if its directory can't be written; the lab is removed then.
-    pub fn keep(mut self, agents: Vec<AgentProc>) -> Result<()> {
-        File::create(Path::new(LABS).join(&self.id).join("kept"))?;
+    pub fn keep(self, agents: Vec<AgentProc>) -> Result<()> {
+        self.id.keep()?;
         agents.into_iter().for_each(AgentProc::leave);
-        self.kept = true;
         Ok(())
     }
 }
@@ -342,9 +337,6 @@ impl Drop for Lab {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", self.logs());
-        }
-        if !self.kept {
-            remove_lab(&self.id);
         }
     }
 }
@@ -368,10 +360,7 @@ pub(crate) fn connect(router: &Ns, host: &Host, mtu: u32) -> Result<()> {
     let port = host.router_port();
     let [a, b, c, _] = host.ip.octets();
     let gateway = Ipv4Addr::new(a, b, c, 1);
-    ns.run(&format!(
-        "ip link add eth0 mtu {mtu} type veth peer name {port} mtu {mtu} netns {}",
-        router.name()
-    ))?;
+    ns.add_veth_with_mtu("eth0", router, &port, mtu)?;
     ns.run(&format!("ip addr add {}/24 dev eth0", host.ip))?;
     router.run(&format!("ip addr add {gateway}/24 dev {port}"))?;
     // The kernel drops frames that XDP redirects into a veth unless the peer has NAPI, which GRO turns on.

@@ -56,6 +56,11 @@ impl Host {
             let ours = rules.lines().filter(|line| line.contains("overlay-dp"));
             found.extend(ours.map(|line| format!("iptables {line}")));
         }
+        for family in ["-4", "-6"] {
+            let rules = self.ns.run(&format!("ip {family} rule show"))?;
+            let ours = rules.lines().filter(|line| line.contains("proto 179"));
+            found.extend(ours.map(|line| format!("routing rule {line}")));
+        }
         for dir in ["/sys/fs/bpf/overlay-dp", "/run/overlay-dp"] {
             let dir = Path::new(dir).join(&self.instance);
             found.extend(names_in(&dir).map(|name| format!("{}/{name}", dir.display())));

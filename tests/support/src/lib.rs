@@ -13,17 +13,25 @@
 //! The hosts share the machine's files, PIDs and bpffs; `OVERLAY_DP_INSTANCE` keeps their agents apart. A
 //! lab's namespaces, pins and state are named after its ID, `odp-<pid>-<n>`, and its processes run in its
 //! namespaces. So it can be removed by its ID alone, even after the process that created it has died.
+//!
+//! Tests of single crates use a [`TempNs`] in place of a whole [`Lab`]. The crate `overlay-frames` builds frames.
 
 mod agent;
 mod cluster;
+pub mod cni;
 mod debian;
 mod distance;
 mod docker;
+mod faults;
 mod fixture;
+pub mod http;
 mod iperf;
 mod lab;
 mod leftovers;
+mod link;
+mod name_server;
 mod ns;
+mod observe;
 mod outside;
 mod packet;
 mod partition;
@@ -32,7 +40,14 @@ mod power;
 mod probe;
 mod process;
 mod remove;
+mod skip;
+mod snapshot;
+mod steady_load;
+#[cfg(feature = "quic")]
+pub mod strangers;
 mod stream;
+mod temp_ns;
+mod tun;
 mod verify;
 mod wire;
 
@@ -44,6 +59,8 @@ pub use docker::{Dockerd, IMAGE};
 pub use fixture::{Container, Overlay, all_reach_each_other, released, test, wait_checksums};
 pub use iperf::{Load, Traffic, iperf3, least};
 pub use lab::{Host, Lab, LabSpec};
+pub use link::parse_mac;
+pub use name_server::NameServer;
 pub use ns::Ns;
 pub use outside::{Outside, Teller, Told, ask_udp};
 pub use packet::PacketSocket;
@@ -53,5 +70,9 @@ pub use process::{
     Background, Done, check_signals, emulated, program, stop_on_signals, wait_until,
 };
 pub use remove::{kept_labs, remove_kept, remove_stale};
+pub use skip::{require_root, skip};
+pub use snapshot::Snapshot;
+pub use steady_load::{LoadReport, SteadyLoad};
 pub use stream::stream_bytes;
+pub use temp_ns::TempNs;
 pub use wire::Wire;

@@ -34,7 +34,10 @@ impl Ns {
     }
 
     /// Creates a new namespace with the same name, after [`Ns::delete`].
-    pub(crate) fn create_again(&self) -> Result<()> {
+    ///
+    /// # Errors
+    /// Returns an error if the name is taken.
+    pub fn create_again(&self) -> Result<()> {
         let mut add = Command::new("ip");
         add.args(["netns", "add", &self.name])
             .env("PATH", search_path());

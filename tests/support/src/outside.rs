@@ -31,10 +31,7 @@ impl Outside {
     pub fn connect(lab: &Lab) -> Result<Outside> {
         let ns = lab.add_container("outside")?;
         let router = lab.router();
-        ns.run(&format!(
-            "ip link add eth0 type veth peer name to-outside netns {}",
-            router.name()
-        ))?;
+        ns.add_veth("eth0", router, "to-outside")?;
         ns.run("ip link set lo up")?;
         ns.run("ip addr add 203.0.113.9/24 dev eth0")?;
         router.run("ip addr add 203.0.113.1/24 dev to-outside")?;

@@ -29,6 +29,14 @@ impl PacketSocket {
             .with_context(|| format!("{name} in {}", ns.label()))
     }
 
+    /// Same as [`PacketSocket::open`], in the namespace of the calling thread.
+    ///
+    /// # Errors
+    /// Same as [`PacketSocket::open`].
+    pub fn open_here(name: &str) -> Result<PacketSocket> {
+        bind(name)
+    }
+
     /// Sends a frame, Ethernet header first.
     ///
     /// # Errors

@@ -20,6 +20,7 @@ impl Lab {
         // From now on the host is silent; the rest is cleanup.
         self.router()
             .run(&format!("ip link delete {}", host.router_port()))?;
+        host.expected_agents().clear();
         end_processes(host.ns.name());
         host.ns.delete()?;
         for dir in VOLATILE {

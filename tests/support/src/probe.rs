@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::ns::Ns;
-use crate::process::{Background, emulated};
+use crate::process::{Background, emulated, wait_until};
 
 /// The result of one ping.
 #[derive(Clone, Debug, PartialEq)]
@@ -87,10 +87,48 @@ impl PingStats {
 pub fn ping(ns: &Ns, dst: IpAddr, count: u32, size: u16, df: bool) -> Result<PingStats> {
     let pmtu = if df { "-M do" } else { "-M dont" };
     let (apart, patience) = if emulated() { (0.05, 5) } else { (0.01, 1) };
+    let before = echo_replies(ns, dst)?;
     let done = ns.run_any(&format!(
         "ping -n -i {apart} -W {patience} -c {count} -s {size} {pmtu} {dst}"
     ))?;
-    PingStats::parse(done.stdout + &done.stderr)
+    let mut stats = PingStats::parse(done.stdout + &done.stderr)?;
+    // Once ping has a reply, it ignores -W and waits only two round trips for the last ones. The
+    // kernel still counts those that come later.
+    let is_open = |number: &u32| !stats.output.contains(&format!("icmp_seq={number} "));
+    let open = (1..=stats.sent).rev().take_while(is_open).count() as u64;
+    if stats.received > 0 && open > 0 {
+        let seen = before + u64::from(stats.received + stats.duplicates);
+        let late = || echo_replies(ns, dst).map(|now| now.saturating_sub(seen).min(open));
+        // What has not come by then is lost.
+        let _ = wait_until("the last replies", Duration::from_secs(patience), || {
+            late().is_ok_and(|late| late == open)
+        });
+        stats.received += u32::try_from(late()?)?;
+    }
+    Ok(stats)
+}
+
+/// The number of echo replies that a namespace has received, in the family of `dst`.
+fn echo_replies(ns: &Ns, dst: IpAddr) -> Result<u64> {
+    let file = if dst.is_ipv4() { "snmp" } else { "snmp6" };
+    let path = format!("/proc/thread-self/net/{file}");
+    let text = ns.within(|| Ok(std::fs::read_to_string(&path)?))?;
+    let value = match dst {
+        // One line has the names, and the next one the values.
+        IpAddr::V4(_) => {
+            let mut lines = text.lines().filter(|line| line.starts_with("Icmp:"));
+            let (names, values) = lines.next().zip(lines.next()).unwrap_or_default();
+            let mut columns = names.split(' ').zip(values.split(' '));
+            columns.find_map(|(name, value)| (name == "InEchoReps").then_some(value))
+        }
+        IpAddr::V6(_) => text
+            .lines()
+            .find_map(|line| line.strip_prefix("Icmp6InEchoReplies")),
+    };
+    Ok(value
+        .context("no counter of echo replies")?
+        .trim()
+        .parse()?)
 }
 
 /// A ping that runs while the test changes the network.

@@ -1,6 +1,6 @@
 //! Runs programs with a deadline, and ends them by PID.
 
-use std::io::Read;
+use std::io::{BufRead as _, BufReader, Read};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::faults;
 
 const POLL: Duration = Duration::from_millis(2);
 
@@ -47,7 +49,7 @@ pub fn emulated() -> bool {
 }
 
 /// Extends a timeout if the CPUs are emulated.
-fn patient(timeout: Duration) -> Duration {
+pub(crate) fn patient(timeout: Duration) -> Duration {
     if emulated() { timeout * 6 } else { timeout }
 }
 
@@ -127,12 +129,17 @@ impl Done {
 }
 
 /// A program that runs while the test goes on. Killed when dropped.
+///
+/// If it is `overlay-dp` on a lab's host, a panic fails the lab's test. So does the exit of an agent
+/// that the test has neither signalled nor waited for.
 #[derive(Debug)]
 pub struct Background {
     command: String,
     child: Child,
     stdout: Option<JoinHandle<String>>,
     stderr: Option<JoinHandle<String>>,
+    /// The host's instance, if this is an agent that must not fail yet.
+    agent_of: Option<String>,
 }
 
 impl Background {
@@ -142,6 +149,11 @@ impl Background {
     /// Returns an error if it can't be started.
     pub fn start(mut command: Command) -> Result<Background> {
         let shown = shown(&command);
+        let instance = command
+            .get_envs()
+            .find(|(name, _)| *name == "OVERLAY_DP_INSTANCE")
+            .and_then(|(_, value)| Some(value?.to_str()?.to_owned()));
+        let is_agent = command.get_args().any(|arg| arg == "attach");
         let mut child = command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -149,8 +161,12 @@ impl Background {
             .spawn()
             .with_context(|| format!("can't start {shown}"))?;
         Ok(Background {
-            stdout: child.stdout.take().map(collect),
-            stderr: child.stderr.take().map(collect),
+            stdout: child.stdout.take().map(|pipe| collect(pipe, None)),
+            stderr: child
+                .stderr
+                .take()
+                .map(|pipe| collect(pipe, instance.clone())),
+            agent_of: instance.filter(|_| is_agent),
             command: shown,
             child,
         })
@@ -168,6 +184,12 @@ impl Background {
 
     /// Sends a signal; no error if it has ended.
     pub fn signal(&mut self, signal: Signal) {
+        if let Some(instance) = self.agent_of.take()
+            && let Ok(Some(status)) = self.child.try_wait()
+            && !status.success()
+        {
+            faults::report(&instance, format!("the agent exited by itself ({status})"));
+        }
         if self.is_running() {
             // It is our unreaped child: its PID can't be another process's.
             let _ = kill_process(Pid::from_child(&self.child), signal);
@@ -179,6 +201,8 @@ impl Background {
     /// # Errors
     /// Returns an error if it has not ended after `timeout`, or if a signal comes; it is killed then.
     pub fn finish(mut self, timeout: Duration) -> Result<Done> {
+        // The caller gets the exit status.
+        self.agent_of = None;
         let timeout = patient(timeout);
         let started = Instant::now();
         let status = loop {
@@ -217,12 +241,23 @@ impl Drop for Background {
     }
 }
 
-fn collect(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
+/// Reads a pipe to its end. A panic in it is recorded as a fault of `instance`.
+fn collect(pipe: impl Read + Send + 'static, instance: Option<String>) -> JoinHandle<String> {
     thread::spawn(move || {
-        let mut bytes = Vec::new();
+        let mut pipe = BufReader::new(pipe);
+        let (mut text, mut bytes) = (String::new(), Vec::new());
         // After a read error, the output so far is still useful.
-        let _ = pipe.read_to_end(&mut bytes);
-        String::from_utf8_lossy(&bytes).into_owned()
+        while pipe.read_until(b'\n', &mut bytes).is_ok_and(|len| len > 0) {
+            let line = String::from_utf8_lossy(&bytes);
+            if let Some(instance) = &instance
+                && line.contains(faults::PANIC)
+            {
+                faults::report(instance, line.trim().to_owned());
+            }
+            text += &line;
+            bytes.clear();
+        }
+        text
     })
 }
 

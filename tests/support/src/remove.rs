@@ -2,8 +2,9 @@
 
 use std::fs::{self, File, TryLockError};
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::ns::is_own;
@@ -16,13 +17,55 @@ pub(crate) const LABS: &str = "/run/overlay-lab";
 pub(crate) const VOLATILE: [&str; 2] = ["/sys/fs/bpf/overlay-dp", "/run/overlay-dp"];
 
 /// Where agents keep everything else.
-const DURABLE: &str = "/var/lib/overlay-dp";
+pub(crate) const DURABLE: &str = "/var/lib/overlay-dp";
 
 /// Control groups (v2), or controllers with groups in them (v1).
 const CGROUPS: &str = "/sys/fs/cgroup";
 
+/// The ID of a lab that is in use. Dropping it removes everything that is named after it.
+#[derive(Debug)]
+pub(crate) struct LabId {
+    id: String,
+    /// Protects the lab from [`remove_stale`].
+    _lock: File,
+}
+
+impl LabId {
+    /// Claims a new ID, after removing the labs that dead processes have left behind.
+    pub(crate) fn claim() -> Result<LabId> {
+        static COUNT: AtomicUsize = AtomicUsize::new(0);
+        ensure!(
+            rustix::process::geteuid().is_root(),
+            "a lab of network namespaces needs root"
+        );
+        remove_stale();
+        let count = COUNT.fetch_add(1, Ordering::Relaxed);
+        let id = format!("odp-{}-{count}", std::process::id());
+        let lock = lock_lab(&id)?;
+        Ok(LabId { id, _lock: lock })
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        &self.id
+    }
+
+    /// Makes the lab outlive this ID, until [`remove_kept`].
+    pub(crate) fn keep(&self) -> Result<()> {
+        File::create(Path::new(LABS).join(&self.id).join("kept"))?;
+        Ok(())
+    }
+}
+
+impl Drop for LabId {
+    fn drop(&mut self) {
+        if !is_kept(&self.id) {
+            remove_lab(&self.id);
+        }
+    }
+}
+
 /// Takes a new lab's lock. The kernel releases it when this process dies, however that happens.
-pub(crate) fn lock_lab(id: &str) -> Result<File> {
+fn lock_lab(id: &str) -> Result<File> {
     fs::create_dir_all(LABS).with_context(|| format!("can't make {LABS}"))?;
     // Lock it under another name, so that nobody sees it unlocked.
     let unseen = Path::new(LABS).join(format!(".{id}"));
@@ -71,7 +114,7 @@ fn abandoned_labs() -> Vec<String> {
 /// Kills every process in the lab's namespaces. Then removes the namespaces, the pins, state and
 /// sockets of its instances, and control groups that other programs created for its containers.
 /// Never fails: what is gone already is fine.
-pub(crate) fn remove_lab(id: &str) {
+fn remove_lab(id: &str) {
     let prefix = format!("{id}-");
     let spaces: Vec<String> = names_in("/run/netns")
         .filter(|name| name.starts_with(&prefix))

@@ -15,6 +15,12 @@ impl Host {
         self.overlay_json("status").is_ok()
     }
 
+    /// Whether an agent answers here, or should: a dead or hung one must fail `verify`.
+    fn is_verified(&self) -> bool {
+        let expected = !self.expected_agents().is_empty();
+        expected || self.has_agent()
+    }
+
     /// The differences that `overlay-dp verify` finds, one line each. If it fails, its output counts as one.
     ///
     /// # Errors
@@ -42,7 +48,7 @@ impl Lab {
     /// # Errors
     /// Returns an error with the differences if there still are some after `within`, and if no agent answers.
     pub fn verify_clean(&self, within: Duration) -> Result<()> {
-        let hosts: Vec<&Host> = self.hosts().iter().filter(|h| h.has_agent()).collect();
+        let hosts: Vec<&Host> = self.hosts().iter().filter(|h| h.is_verified()).collect();
         ensure!(!hosts.is_empty(), "no agent answers: nothing is verified");
         let mut shown = String::new();
         wait_until("overlay-dp verify finds nothing", within, || {
@@ -66,7 +72,7 @@ impl Lab {
     /// # Errors
     /// Returns the same errors as [`Lab::verify_clean`], and one if the test has called neither.
     pub(crate) fn verify_end(&self, within: Duration) -> Result<()> {
-        if self.hosts().iter().any(Host::has_agent) {
+        if self.hosts().iter().any(Host::is_verified) {
             return self.verify_clean(within);
         }
         ensure!(

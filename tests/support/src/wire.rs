@@ -1,11 +1,13 @@
 //! How the lab's cables treat GSO packets of up to 64 KiB.
 
 use std::fmt;
+use std::net::Ipv4Addr;
 use std::str::FromStr;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::lab::Lab;
+use crate::lab::{Host, Lab};
 use crate::ns::Ns;
 
 /// Offloads of the uplinks and of the router's ends of their cables.
@@ -17,18 +19,21 @@ pub enum Wire {
     Mtu,
     /// Same as `Mtu`, and the uplinks merge received packets (GRO) as far as they can.
     MtuGro,
+    /// The routes between host1 and host2 use TUN devices, as with a VPN in user space.
+    Tun,
 }
 
 impl Wire {
     /// All kinds.
-    pub const ALL: [Wire; 3] = [Wire::Gso, Wire::Mtu, Wire::MtuGro];
+    pub const ALL: [Wire; 4] = [Wire::Gso, Wire::Mtu, Wire::MtuGro, Wire::Tun];
 
-    /// `gso`, `mtu`, `mtu+gro`.
+    /// `gso`, `mtu`, `mtu+gro`, `tun`.
     pub fn name(self) -> &'static str {
         match self {
             Wire::Gso => "gso",
             Wire::Mtu => "mtu",
             Wire::MtuGro => "mtu+gro",
+            Wire::Tun => "tun",
         }
     }
 
@@ -49,7 +54,7 @@ impl FromStr for Wire {
 
     fn from_str(name: &str) -> Result<Wire> {
         let wire = Wire::ALL.into_iter().find(|wire| wire.name() == name);
-        wire.with_context(|| format!("no wire '{name}': gso, mtu or mtu+gro"))
+        wire.with_context(|| format!("no wire '{name}': gso, mtu, mtu+gro or tun"))
     }
 }
 
@@ -72,8 +77,45 @@ impl Lab {
             self.router()
                 .run(&format!("ip link set {port} gro_max_size {largest}"))?;
         }
+        self.route_over_tun(wire == Wire::Tun)
+    }
+
+    /// Moves all routes that have a gateway to a TUN device, or back.
+    fn route_over_tun(&self, on: bool) -> Result<()> {
+        let exists = self.host(1).ns.run("ip link show wire0").is_ok();
+        if !exists && !on {
+            return Ok(());
+        }
+        if !exists {
+            self.add_tun("wire0", self.mtu())?;
+        }
+        for host in &self.hosts()[..2] {
+            let ns = &host.ns;
+            if !exists {
+                ns.run("ip rule add pref 30000 lookup 100")?;
+            }
+            ns.run_any("ip route flush table 100")?;
+            for route in ns.run("ip route")?.lines().filter(|_| on) {
+                let to = route.split(' ').next().unwrap_or_default();
+                ns.run(
+                    &match route.contains(&format!("via {}", gateway_of(host))) {
+                        true => {
+                            format!("ip route replace {to} dev wire0 src {} table 100", host.ip)
+                        }
+                        false => format!("ip route replace throw {to} table 100"),
+                    },
+                )?;
+            }
+        }
+        // The agents follow the routes.
+        std::thread::sleep(Duration::from_millis(500));
         Ok(())
     }
+}
+
+fn gateway_of(host: &Host) -> Ipv4Addr {
+    let [a, b, c, _] = host.ip.octets();
+    Ipv4Addr::new(a, b, c, 1)
 }
 
 /// Sets whether packets are segmented before they are sent on a link.

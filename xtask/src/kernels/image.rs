@@ -14,7 +14,7 @@ use super::debian::Kernel;
 use crate::process::{find_program, output, root, run};
 
 /// Programs that the tests and the agent run. Busybox provides the others.
-const PROGRAMS: [&str; 22] = [
+const PROGRAMS: [&str; 23] = [
     "arping",
     "bridge",
     "busybox",
@@ -37,6 +37,7 @@ const PROGRAMS: [&str; 22] = [
     "tcpdump",
     "traceroute",
     "unshare",
+    "wg",
 ];
 
 /// The parts of the module tree that concern networks. The kernel loads modules on demand.

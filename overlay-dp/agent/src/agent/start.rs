@@ -1,298 +1,254 @@
-//! Starts the agent: first checks, then the data path, then the cluster, then what the last
-//! agent left.
+//! Starts the agent: first checks, then the data path, then the cluster, then what the last agent
+//! left. Steps that are likely to fail come first, so that the data path of an earlier agent runs on
+//! unchanged for as long as possible.
 
-use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
+use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::Result;
+use futures_util::FutureExt as _;
 use overlay_api::Instance;
-use overlay_api::datapath::HookKind;
-use overlay_cluster::{Cluster, Start};
-use overlay_host::{Monitor, Netlink, Uplink};
-use overlay_kubernetes::join_secret;
+use overlay_api::datapath::OnExit;
+use overlay_bpf::Spis;
+use overlay_cluster::{Cluster, Event, Start};
+use overlay_host::{HostEvent, Monitor, Netlink, Uplink};
+use overlay_kubernetes::join_secret::{self, Controller};
 use tokio::sync::mpsc;
 
-use super::addresses::Addresses;
-use super::answers::Answers;
-use super::checks::Checks;
-use super::checksums::Checksums;
-use super::data_port::{DataPort, echo_socket};
-use super::encryption::Encryption;
-use super::firewall::Firewall;
-use super::leave::Lock;
-use super::names::NameService;
-use super::new_ports::NewPorts;
-use super::next_hops::NextHops;
-use super::probe::Prober;
-use super::publish::BoundPorts;
-use super::rejoin::SavedContainers;
-use super::routers::Routers;
-use super::state::State;
-use super::steps::Steps;
-use super::uplink::UplinkWatch;
-use super::vips::Vips;
-use super::{
-    Agent, DockerSide, Egress, Inputs, Options, Recovery, Request, datapath, find_uplink,
-    service_manager,
-};
-use crate::api::ctx::Ctx;
-use crate::api::server::{self, Api};
-use crate::api::web::{Visitors, Web};
-use crate::bpf::{self, Site, Spis};
-use crate::docker;
+use super::{Agent, AgentHandle, Exit, FrontEnds};
+use crate::addresses::Addresses;
+use crate::datapath::{self, Datapath, Prepared};
+use crate::dns::Dns;
+use crate::egress::Egress;
+use crate::encryption::Encryption;
+use crate::join::{choose_start, join_command};
+use crate::local::{Change, Store, copy};
+use crate::options::Options;
+use crate::policies::Policies;
+use crate::ports::Ports;
+use crate::process::{Lock, service_manager};
+use crate::reconciler::{Components, Reconciler};
+use crate::services::Services;
+use crate::steps::Steps;
+use crate::underlay::{DataPort, Underlay, find_uplink};
 
 /// How long a host that has just joined waits for contact with another one.
 const CONTACT_WAIT: Duration = Duration::from_secs(2);
+/// The number of calls that may wait for the event loop. Further ones wait to be queued.
+const CALLS: usize = 64;
 
-impl Agent {
-    /// Starts everything. Steps that are likely to fail come first, so that the data path of an
-    /// earlier agent runs on unchanged for as long as possible. If a later step fails,
-    /// [`super::leave::Before::restore`] cleans up.
-    pub(super) async fn start(
-        options: Options,
-        lock: Lock,
-    ) -> Result<(Agent, Inputs, Api, mpsc::Receiver<Request>)> {
-        let mut steps = Steps::begin();
-        let host = Netlink::new()?;
-        let uplink = find_uplink::find(&host, &options).await?;
-        check_family(&uplink, options.join.as_deref())?;
-        let inner_mtu = inner_mtu(&uplink, options.mtu)?;
-        let web = match options.metrics {
-            Some(address) => {
-                let search = overlay_dns::search_domains(&options.resolv_conf);
-                let names = options.metrics_names.clone();
-                let containers = options.metrics_containers;
-                let visitors = Visitors::new(&options.host_name, &search, names, containers);
-                Some(Web::bind(address, visitors).await?)
-            }
-            None => None,
-        };
-        let data_port = DataPort::hold(&host, &options, uplink.addr).await?;
-        let start = choose_start(&options)?;
-        let is_member = matches!(start, Start::Resume);
-        let state_dir = options.instance.state_dir();
-        let mut state = State::open(&state_dir)?;
-        overlay_host::bpffs::ensure_mounted(Instance::BPFFS.as_ref())?;
-        steps.done("checks");
-        // Until there are new keys, encrypted networks carry nothing. So if the last agent had any,
-        // they come first, and are negotiated while the kernel checks the programs.
-        let needs_keys = is_member && Spis::are_left(&options.instance.pin_dir());
-        let prepared = match needs_keys {
-            true => None,
-            false => Some(prepare(&options, &host, &uplink, inner_mtu, &mut steps).await?),
-        };
-        service_manager::begins("starting as a member of the cluster");
-        let (monitor, host_events) = Monitor::new()?;
-        tokio::spawn(monitor);
-        let config = overlay_cluster::Config {
-            data_port: options.data_port,
-            esp_port: options.esp_port,
-            control_port: options.control_port,
-            gossip_port: options.gossip_port,
-            ..overlay_cluster::Config::new(
-                options.instance.cluster_dir(),
-                &options.host_name,
-                uplink.addr,
-            )
-        };
-        let begins = matches!(start, Start::New);
-        let (cluster, cluster_events) = match &options.join_secret {
-            Some(secret) if begins => join_secret::start(secret, &config).await,
-            _ => Cluster::start(config, start).await?,
-        };
-        let is_alone = cluster.state(|state| state.hosts().count()) == 1;
-        let is_new = begins && is_alone;
-        steps.done("cluster");
-        let (sender, requests) = mpsc::channel(64);
-        // The last steps. They change what an earlier agent left.
-        let finish = async {
-            let (mut prepared, encryption) = match prepared {
-                Some(prepared) => {
-                    let encryption = Encryption::new(prepared.crypt, &options, &cluster)?;
-                    (prepared, encryption)
-                }
-                None => {
-                    let encryption = Encryption::resume(&host, &options, &cluster).await?;
-                    // If the programs take long, other hosts must not take the containers for gone.
-                    for port in state.ports() {
-                        let _ = cluster.publish(port.endpoint.clone());
-                    }
-                    let prepared = prepare(&options, &host, &uplink, inner_mtu, &mut steps);
-                    (prepared.await?, encryption)
-                }
-            };
-            service_manager::begins("attaching the eBPF programs, and restoring containers");
-            if let Some(old) = state.set_uplink(&uplink.name)?
-                && old != uplink.name
-            {
-                bpf::detach_filter_of(Site::Uplink, &old)?;
-            }
-            let is_restart = state.ports().len() > 0;
-            let (hooks, plan) = datapath::engage(&mut prepared, &uplink)?;
-            let checksums = Checksums::new(&plan);
-            let sums = plan.port != HookKind::Xdp;
-            let firewall = Firewall::start(&options.instance)?;
-            let kept = SavedContainers::of(&options)?;
-            let mut agent = Agent {
-                plan,
-                checksums,
-                docker: DockerSide::default(),
-                hooks,
-                bpf: prepared.bpf,
-                inner_mtu,
-                tables: prepared.tables,
-                slow: prepared.slow,
-                names: NameService::start(prepared.dns, options.resolv_conf.clone(), is_restart),
-                links: [
-                    prepared.punt.near_ifindex,
-                    prepared.punt.far_ifindex,
-                    prepared.crypt.near_ifindex,
-                    prepared.crypt.far_ifindex,
-                ],
-                config: prepared.config,
-                encryption,
-                end: None,
-                recovery: Recovery {
-                    untold: Vec::new(),
-                    all_was_known: false,
-                    sweep_due: true,
-                    stale_kept: true,
-                    settled: false,
-                },
-                is_new,
-                steps,
-                next_hops: NextHops::default(),
-                prober: Prober::start(echo_socket(uplink.addr)?, options.data_port, sums)?,
-                data_port,
-                uplink_watch: UplinkWatch::default(),
-                members: HashMap::new(),
-                started: Instant::now(),
-                metrics: web.as_ref().map(Web::address),
-                options,
-                host,
-                uplink,
-                requests: sender.clone(),
-                egress: Egress {
-                    routers: Routers::new(),
-                    firewall,
-                    bound: BoundPorts::default(),
-                    answers: Answers::new(),
-                    problems: Vec::new(),
-                },
-                vips: Vips::default(),
-                checks: Checks::default(),
-                addresses: Addresses::load(cluster.clone(), &state_dir, is_member)?,
-                cluster: cluster.clone(),
-                state,
-                new_ports: NewPorts::default(),
-                kept,
-                network_policies: None,
-                _lock: lock,
-            };
-            agent.steps.done("hooks");
-            agent.adopt(is_member).await?;
-            agent.take_over().await?;
-            agent.begin_network_policies()?;
-            agent.steps.done("ports");
-            match std::fs::remove_file(agent.options.instance.restore_file()) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(error.into());
-                }
-                _ => {}
-            }
-            if !is_alone && !is_member {
-                first_contact(&cluster).await;
-            }
-            let addresses = Arc::clone(&agent.addresses);
-            let book = docker::Store::open(&state_dir, is_member)?;
-            book.keep(&addresses, |name| {
-                cluster.state(|state| state.network_named(name).cloned())
-            });
-            tokio::spawn(Arc::clone(&addresses).run());
-            let options = &agent.options.docker;
-            let mut ctx = Ctx {
-                resolv_conf: agent.options.resolv_conf.as_path().into(),
-                cluster: cluster.clone(),
-                encrypt_networks: agent.options.encrypt_networks,
-                addresses,
-                agent: sender,
-                keys: Arc::clone(&agent.encryption.keys),
-                echoes: agent.slow.echoes(),
-                policies: agent.network_policies.clone(),
-                docker: None,
-            };
-            if let Some(socket) = &options.plugin {
-                let client = docker::Client::new(options.daemon.clone());
-                let (docker, plugin) = docker::start(socket, client, ctx.clone(), book)?;
-                agent.docker.plugin = Some(docker);
-                ctx.docker = Some(plugin);
-            }
-            let api = server::start(&agent.options.instance, agent.options.group, ctx, web).await?;
-            agent.keep_joined();
-            agent.steps.done("contact");
-            anyhow::Ok((agent, api, requests))
-        };
-        match finish.await {
-            Ok((agent, api, requests)) => {
-                let inputs = Inputs {
-                    cluster: cluster_events,
-                    host: host_events,
-                };
-                Ok((agent, inputs, api, requests))
-            }
-            Err(error) => {
-                // A host that has only just joined must not remain a member.
-                if is_member {
-                    cluster.shutdown().await;
-                } else if let Err(error) = cluster.leave().await {
-                    tracing::warn!(%error, "leaving the cluster again");
-                }
-                Err(error)
-            }
+/// What is ready before this host starts as a member of the cluster.
+struct Checked {
+    options: Options,
+    lock: Lock,
+    host: Netlink,
+    uplink: Uplink,
+    inner_mtu: u32,
+    data_port: DataPort,
+    store: Store,
+    /// Whether this host was a member before.
+    is_member: bool,
+    /// `None` while the programs have to wait for the keys.
+    prepared: Option<Prepared>,
+}
+
+/// Starts everything. If that fails, the caller cleans up the host.
+pub(super) async fn start(
+    options: Options,
+    lock: Lock,
+    front_ends: &mut dyn FrontEnds,
+) -> Result<Agent> {
+    let mut steps = Steps::begin();
+    let host = Netlink::new()?;
+    let uplink = find_uplink::find(&host, &options).await?;
+    find_uplink::check_family(&uplink, options.join.as_deref())?;
+    let inner_mtu = find_uplink::inner_mtu(&uplink, options.mtu)?;
+    let metrics = front_ends.bind().await?;
+    let data_port = DataPort::hold(&host, &options, uplink.addr).await?;
+    let start = choose_start(&options)?;
+    let is_member = start.resumes();
+    let store = Store::open(&options.instance.state_dir())?;
+    overlay_host::bpffs::ensure_mounted(Instance::BPFFS.as_ref())?;
+    steps.done("checks");
+    // Until there are new keys, encrypted networks carry nothing. So if the last agent had any, they
+    // come first, and are negotiated while the kernel checks the programs.
+    let prepared = match is_member && Spis::are_left(&options.instance.pin_dir()) {
+        true => None,
+        false => Some(prepare(&options, &host, &uplink, inner_mtu, &mut steps).await?),
+    };
+
+    service_manager::begins("starting as a member of the cluster");
+    let (monitor, host_events) = Monitor::new()?;
+    tokio::spawn(monitor);
+    let begins = matches!(start, Start::New);
+    let (cluster, cluster_events) = start_cluster(&options, &uplink, start).await?;
+    let is_alone = cluster.state(|state| state.hosts().count()) == 1;
+    steps.done("cluster");
+
+    let checked = Checked {
+        options,
+        lock,
+        host,
+        uplink,
+        inner_mtu,
+        data_port,
+        store,
+        is_member,
+        prepared,
+    };
+    let finish = async {
+        let events = (cluster_events, host_events);
+        let mut agent = take_over(checked, &cluster, events, &mut steps).await?;
+        agent.metrics = metrics;
+        match std::fs::remove_file(agent.options.instance.restore_file()) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
+            _ => {}
+        }
+        if !is_alone && !is_member {
+            first_contact(&cluster).await;
+        }
+        front_ends.start(agent.handle.clone(), is_member)?;
+        tokio::spawn(Arc::clone(&agent.handle.addresses).run());
+        keep_joined(&agent);
+        steps.done("contact");
+        announce(&agent, begins && is_alone, &steps).await;
+        anyhow::Ok(agent)
+    };
+    let started = finish.await;
+    if started.is_err() {
+        // A host that has only just joined must not remain a member.
+        if is_member {
+            cluster.shutdown().await;
+        } else if let Err(error) = cluster.leave().await {
+            tracing::warn!(%error, "leaving the cluster again");
         }
     }
+    started
+}
 
-    /// Fills the tables with what is known at the start: networks, hosts, and the last agent's
-    /// ports and static entries.
-    async fn take_over(&mut self) -> Result<()> {
-        for network in self.cluster.networks() {
-            self.names
-                .change(|names| names.network_set(network.clone()));
-            self.tables.write().network_add(network);
+async fn start_cluster(
+    options: &Options,
+    uplink: &Uplink,
+    start: Start,
+) -> Result<(Cluster, mpsc::Receiver<Event>)> {
+    let config = overlay_cluster::Config {
+        data_port: options.data_port,
+        esp_port: options.esp_port,
+        control_port: options.control_port,
+        gossip_port: options.gossip_port,
+        local: uplink.addr,
+        ..overlay_cluster::Config::new(
+            options.instance.cluster_dir(),
+            &options.host_name,
+            uplink.advertised(),
+        )
+    };
+    Ok(match (&options.join_secret, start) {
+        (Some(secret), Start::New) => join_secret::start(secret, &config).await,
+        (_, start) => Cluster::start(config, start).await?,
+    })
+}
+
+/// Creates the components, and changes what an earlier agent left.
+async fn take_over(
+    checked: Checked,
+    cluster: &Cluster,
+    (cluster_events, host_events): (mpsc::Receiver<Event>, mpsc::Receiver<HostEvent>),
+    steps: &mut Steps,
+) -> Result<Agent> {
+    let Checked {
+        options,
+        host,
+        uplink,
+        mut store,
+        is_member,
+        ..
+    } = checked;
+    let instance = &options.instance;
+    let (prepared, encryption) = match checked.prepared {
+        Some(prepared) => {
+            let encryption = Encryption::new(prepared.crypt, &options, cluster)?;
+            (prepared, encryption)
         }
-        self.fit_vips();
-        self.fit_policies();
-        let mut vteps = Vec::new();
-        for member in self.cluster.members().into_iter().filter(|m| !m.me) {
-            if self.take_vtep(member.host.vtep) {
-                vteps.push(member.host.vtep);
+        None => {
+            let encryption = Encryption::resume(&host, &options, cluster).await?;
+            // If the programs take long, other hosts must not take the containers for gone.
+            for port in store.ports() {
+                let _ = cluster.publish(port.endpoint.clone());
             }
-            self.encryption
-                .keys
-                .set_peer(member.host.id, member.host.vtep);
-            self.members.insert(member.host.id, member.host);
+            let prepared = prepare(&options, &host, &uplink, checked.inner_mtu, steps);
+            (prepared.await?, encryption)
         }
-        for entry in self.state.statics() {
-            self.addresses.keep_reserved(entry.vni, &entry.ips);
-            match self.tables.write().static_add(entry.clone()) {
-                Ok(()) => vteps.push(entry.vtep),
-                Err(error) => {
-                    tracing::warn!(mac = %entry.mac, %error, "can't restore a static entry");
-                }
-            }
-        }
-        vteps.sort_unstable();
-        vteps.dedup();
-        // All at once, so that the kernel is asked only once about a route that many VTEPs
-        // share.
-        self.resolve(vteps).await;
-        self.take_over_ports().await?;
-        self.flush();
-        self.encryption.fit(&self.tables);
-        Ok(())
+    };
+    service_manager::begins("attaching the eBPF programs, and restoring containers");
+    set_uplink(&mut store, &uplink.name).await?;
+    let (queries, is_restart) = (Arc::clone(&prepared.dns), store.ports().len() > 0);
+    let datapath = Datapath::engage(prepared, &options, &uplink)?;
+    steps.done("hooks");
+
+    if options.is_in_kubernetes() {
+        copy::attach(&mut store, instance, cluster, is_member).await?;
     }
+    for network in cluster.networks() {
+        datapath.tables().write().network_add(network);
+    }
+    let addresses = Addresses::load(cluster.clone(), &instance.state_dir(), is_member)?;
+    let ports = Ports::new(store, &options, (cluster, &addresses), &host, &datapath);
+    let attacher = Arc::clone(ports.attacher());
+    let create_router = move |network| Arc::clone(&attacher).attach_router(network).boxed();
+    let mut parts = Components {
+        underlay: Underlay::new(
+            &options,
+            cluster,
+            &host,
+            (uplink, checked.data_port),
+            &datapath,
+        )?,
+        egress: Egress::start(instance, cluster, &host, Box::new(create_router))?,
+        services: Services::new(datapath.tables()),
+        policies: Policies::new(cluster, datapath.tables()),
+        dns: Dns::start(queries, cluster, &options.resolv_conf, is_restart),
+        encryption,
+        ports,
+        datapath,
+    };
+    let mut reconciler = Reconciler::start(&options, cluster, &host, &mut parts).await;
+    parts.statics().load().await;
+    parts.ports.take_over(&mut parts.datapath).await?;
+    if let Some(secret) = &options.join_secret {
+        parts.ports.protect_pods(secret, instance)?;
+    }
+    reconciler.refresh_lans(&mut parts).await;
+    parts.datapath.flush();
+    parts.encryption.reconcile(parts.datapath.tables());
+    steps.done("ports");
+
+    let (sender, calls) = mpsc::channel(CALLS);
+    Ok(Agent {
+        handle: AgentHandle::new(&options, cluster, addresses, &parts, sender),
+        options,
+        cluster: cluster.clone(),
+        host,
+        parts,
+        reconciler,
+        calls,
+        cluster_events,
+        host_events,
+        metrics: None,
+        started: Instant::now(),
+        exit: None,
+        _lock: checked.lock,
+    })
+}
+
+/// Records the uplink.
+async fn set_uplink(store: &mut Store, name: &str) -> Result<()> {
+    if store.uplink() == Some(name) {
+        return Ok(());
+    }
+    let saved = store.change(vec![Change::Uplink(name.to_owned())]);
+    saved.wait().await
 }
 
 /// Loads the programs, and prepares the rest of the data path.
@@ -302,7 +258,7 @@ async fn prepare(
     uplink: &Uplink,
     inner_mtu: u32,
     steps: &mut Steps,
-) -> Result<datapath::Prepared> {
+) -> Result<Prepared> {
     service_manager::begins("loading the eBPF programs");
     let prepared = datapath::prepare(options, host, uplink, inner_mtu).await?;
     steps.done("programs");
@@ -324,106 +280,49 @@ async fn first_contact(cluster: &Cluster) {
     }
 }
 
-/// Checks that the address to join is of the same family as this host's VTEP, as all VTEPs of a
-/// cluster must be. A name is resolved later, to an address of the right family.
-fn check_family(uplink: &Uplink, join: Option<&str>) -> Result<()> {
-    let kind = |v4| if v4 { "IPv4" } else { "IPv6" };
-    let own = uplink.addr.is_ipv4();
-    match join.and_then(literal) {
-        Some(ip) if ip.is_ipv4() != own => bail!(
-            "the cluster at {ip} is reached over {}, and this host at {}, which is {}: choose an {0} address of {} with \
-             --advertise-addr",
-            kind(!own),
-            uplink.addr,
-            kind(own),
-            uplink.name,
-        ),
-        _ => Ok(()),
+/// Starts the task that keeps the Kubernetes Secret up to date, and ends the agent if this host has
+/// to join again.
+fn keep_joined(agent: &Agent) {
+    let Some(secret) = agent.options.join_secret.clone() else {
+        return;
+    };
+    let dir = agent.options.instance.state_dir();
+    let files = ["agent.journal", "cluster/state.json"].map(|file| dir.join(file));
+    let controller = Controller::new(secret, agent.cluster.clone(), files.to_vec());
+    let handle = agent.handle.clone();
+    tokio::spawn(async move { handle.end(Exit::JoinAgain(controller.run().await)).await });
+}
+
+/// Tells people and the service manager that the agent is ready. `is_new` says whether this start
+/// has created the cluster.
+async fn announce(agent: &Agent, is_new: bool, steps: &Steps) {
+    let (me, uplink) = (agent.cluster.me(), agent.parts.underlay.uplink());
+    tracing::info!(
+        host = %me.name, id = %me.id, vtep = %me.vtep, uplink = %uplink.name,
+        mtu = agent.parts.datapath.tables().read().local().mtu, took = %steps, "attached"
+    );
+    for hook in agent.parts.datapath.hooks() {
+        tracing::info!(interface = %hook.interface, site = %hook.site, attached = %hook.attached, why = %hook.why, "hook");
     }
-}
-
-/// The address to join, without the quotes, URL scheme and slashes that people paste with it.
-pub(super) fn address_of(join: &str) -> &str {
-    let join = join.trim().trim_matches(['"', '\'']);
-    let join = join.split_once("://").map_or(join, |(_, rest)| rest);
-    join.trim_end_matches('/').trim()
-}
-
-/// The address of `ADDRESS`, `ADDRESS:PORT` or `[ADDRESS]:PORT`. Returns `None` if it is a name.
-pub(super) fn literal(join: &str) -> Option<IpAddr> {
-    let join = address_of(join);
-    let with_port = || Some(join.parse::<SocketAddr>().ok()?.ip());
-    let alone = join.trim_matches(['[', ']']).parse().ok();
-    alone.or_else(with_port)
-}
-
-fn inner_mtu(uplink: &Uplink, wanted: Option<u32>) -> Result<u32> {
-    let most = uplink.container_mtu();
-    match wanted {
-        None => Ok(most),
-        Some(mtu) if mtu > most => bail!(
-            "--mtu {mtu} is too large: {} has an MTU of {}, which leaves {most} for containers",
-            uplink.name,
-            uplink.mtu
-        ),
-        Some(mtu) if mtu < overlay_host::uplink::MIN_CONTAINER_MTU => {
-            bail!(
-                "--mtu {mtu} is too small: use at least {}",
-                overlay_host::uplink::MIN_CONTAINER_MTU
-            )
+    if let Some(address) = agent.metrics {
+        tracing::info!("status page: http://{address}/, metrics: http://{address}/metrics");
+    }
+    // More people may read the logs than may know the token.
+    if is_new && !std::io::stderr().is_terminal() {
+        tracing::info!("to add a host, run there what 'overlay-dp token show' prints here");
+    } else if is_new {
+        match agent.cluster.token(false).await {
+            Ok(token) => {
+                let command = join_command(&me, &token.to_string());
+                tracing::info!("to add a host, run there: {command}");
+            }
+            Err(error) => tracing::warn!(%error, "no join token yet"),
         }
-        Some(mtu) => Ok(mtu),
     }
-}
-
-/// Decides whether to create, join, restore or resume a cluster.
-fn choose_start(options: &Options) -> Result<Start> {
-    let dir = options.instance.cluster_dir();
-    let stored = overlay_cluster::stored(&dir)?;
-    if let Some(backup) = read_if_there(&options.instance.restore_file())? {
-        if stored.is_some() || options.join.is_some() {
-            bail!(
-                "a backup is waiting to be restored here ({}): remove it to start without it, or \
-                 leave the current cluster with 'overlay-dp detach' and omit --join",
-                options.instance.restore_file().display()
-            );
-        }
-        return Ok(Start::Restore(backup));
+    if std::io::stderr().is_terminal() && agent.options.on_exit != OnExit::Keep {
+        tracing::info!(
+            "Ctrl-C detaches this host's containers; with --on-exit keep, they keep their network"
+        );
     }
-    if options.join_secret.is_some() {
-        return Ok(match stored {
-            Some(_) => Start::Resume,
-            None => Start::New,
-        });
-    }
-    let join = options.join.as_deref().map(address_of);
-    match (stored, &join, &options.token) {
-        (None, None, None) => Ok(Start::New),
-        (None, None, Some(_)) => bail!(
-            "there is a join token, and no host to join: add --join ADDRESS, or omit the token to create a new \
-             cluster"
-        ),
-        (None, Some(addr), Some(token)) => Ok(Start::Join {
-            addr: (*addr).to_owned(),
-            token: token.clone(),
-        }),
-        (Some(_), None, _) => Ok(Start::Resume),
-        (Some(stored), Some(_), Some(token)) if stored.is_of(token) => {
-            tracing::info!("this host is already a member of that cluster: resuming");
-            Ok(Start::Resume)
-        }
-        (Some(_), Some(_), _) => bail!(
-            "this host is a member of another cluster: leave it first with 'overlay-dp detach', or \
-             omit --join to resume"
-        ),
-        (None, Some(_), None) => bail!("--join needs --token"),
-    }
-}
-
-fn read_if_there(path: &std::path::Path) -> Result<Option<Vec<u8>>> {
-    match std::fs::read(path) {
-        Ok(bytes) => Ok(Some(bytes)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("can't read {}", path.display())),
-    }
+    service_manager::attached(&agent.options.instance, &me.name);
 }

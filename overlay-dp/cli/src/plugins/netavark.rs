@@ -15,7 +15,7 @@ use overlay_api::client::{agent_runs, call};
 use overlay_api::{
     Attachment, AttachmentRef, ContainerAdd, ContainerInfo, Instance, NetnsSpec, NetworkInfo,
 };
-use overlay_core::model::MacAddr;
+use overlay_core::model::{MacAddr, Name, is_same_name};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -130,8 +130,8 @@ impl Network {
     }
 
     /// The name of the cluster's network.
-    fn ours(&self) -> &str {
-        self.option("network").unwrap_or(&self.name)
+    fn ours(&self) -> Result<Name> {
+        Ok(self.option("network").unwrap_or(&self.name).parse()?)
     }
 
     /// The agent's instance and socket.
@@ -162,7 +162,8 @@ impl Network {
                          --ip-range' first"
                     );
                 }
-                make.ipv6 = false;
+                // podman also sets this for an IPv6 subnet, which needs no second one.
+                make.ipv6 &= one.subnet.is_ipv4();
                 make.subnet = Some(one.subnet);
                 make.gateway = one.gateway;
             }
@@ -182,7 +183,8 @@ async fn create(mut described: Value) -> Result<Value> {
     if let Some(name) = options.find(|name| !OPTIONS.contains(&name.as_str())) {
         bail!("unknown option '{name}': use {}", OPTIONS.join(", "));
     }
-    let ours = find_or_make(&network.instance()?, network.ours(), &network.make()?).await?;
+    let make = network.make()?;
+    let ours = find_or_make(&network.instance()?, &network.ours()?, &make).await?;
     let wanted = network.subnets.iter().flatten().map(|wanted| wanted.subnet);
     let known = |wanted: &IpNetwork| subnets(&ours).any(|(subnet, _)| subnet == *wanted);
     if let Some(other) = wanted.into_iter().find(|wanted| !known(wanted)) {
@@ -191,6 +193,18 @@ async fn create(mut described: Value) -> Result<Value> {
             ours.name,
             ours.subnet
         );
+    }
+    if let Some(other) = make
+        .gateway
+        .filter(|ip| gateways(&ours).all(|it| it != *ip))
+    {
+        bail!(
+            "the gateway of '{}' is not {other}: omit --gateway",
+            ours.name
+        );
+    }
+    if make.ipv6 && !subnets_have_ipv6(&ours) {
+        bail!("network '{}' has no IPv6: omit --ipv6", ours.name);
     }
     let subnets: Vec<Value> = subnets(&ours)
         .map(|(subnet, gateway)| json!({ "subnet": subnet, "gateway": gateway }))
@@ -248,10 +262,10 @@ impl Exec {
 
 async fn setup(netns: PathBuf, exec: Exec) -> Result<Value> {
     let instance = exec.network.instance()?;
-    let network = find_or_make(&instance, exec.network.ours(), &Make::default()).await?;
+    let network = find_or_make(&instance, &exec.network.ours()?, &Make::default()).await?;
     let options = &exec.network_options;
     let mut aliases = options.aliases.clone().unwrap_or_default();
-    aliases.retain(|alias| *alias != exec.container_name);
+    aliases.retain(|alias| !is_same_name(alias, &exec.container_name));
     let ips = options.static_ips.clone().unwrap_or_default();
     let request = ContainerAdd {
         name: Some(exec.container_name.clone()),
@@ -268,6 +282,7 @@ async fn setup(netns: PathBuf, exec: Exec) -> Result<Value> {
             .map_err(|error| anyhow!("{error}"))?,
         limit: None,
         allow_ips: Vec::new(),
+        allow_prefixes: Vec::new(),
         pod: None,
     };
     let added: ContainerInfo =
@@ -322,6 +337,16 @@ mod tests {
         let command = <crate::args::Cli as clap::CommandFactory>::command();
         for verb in ["create", "setup", "teardown", "info"] {
             assert!(command.find_subcommand(verb).is_none(), "{verb}");
+        }
+    }
+
+    #[test]
+    fn ipv6_is_added_to_an_ipv4_subnet() {
+        for (subnet, is_added) in [("10.9.0.0/24", true), ("fd00:9::/64", false)] {
+            let subnets = json!([{ "subnet": subnet }]);
+            let network = json!({ "name": "n", "ipv6_enabled": true, "subnets": subnets });
+            let network: Network = serde_json::from_value(network).unwrap();
+            assert_eq!(network.make().unwrap().ipv6, is_added, "{subnet}");
         }
     }
 }

@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use hyper::Method;
 use ipnetwork::IpNetwork;
 use overlay_api::client::call;
 use overlay_api::{Instance, NetworkDetail, NetworkInfo};
 use overlay_core::cluster_state::NetworkSpec;
-use overlay_core::model::Multicast;
+use overlay_core::model::{Multicast, Name};
 use serde::Deserialize;
 
 /// How to create the network if it doesn't exist. All hosts may have the same configuration: the
@@ -43,22 +43,43 @@ impl Make {
     pub fn wanted(&self) -> bool {
         self.create || self.subnet.is_some()
     }
+
+    /// Checks that an existing network gives the protection that is asked for.
+    ///
+    /// # Errors
+    /// Fails if it should be internal or encrypted, and isn't.
+    pub fn check(&self, network: &NetworkInfo) -> Result<()> {
+        for (option, is_asked, is_so) in [
+            ("internal", self.internal, network.internal),
+            ("encrypted", self.encrypted, network.encrypted),
+        ] {
+            ensure!(
+                is_so || !is_asked,
+                "network '{}' of the cluster is not {option}: omit '{option}', or choose another name",
+                network.name
+            );
+        }
+        Ok(())
+    }
 }
 
 /// Returns the network with this name. Creates it if it doesn't exist and `make` allows that.
 ///
 /// # Errors
-/// Fails if there is no such network and it can't be created, or if the agent can't be reached.
-pub async fn find_or_make(instance: &Instance, name: &str, make: &Make) -> Result<NetworkInfo> {
-    let missing = match find(instance, name).await {
-        Ok(network) => return Ok(network),
-        Err(error) => error,
+/// Fails if there is no such network and it can't be created, if it fails [`Make::check`], or if
+/// the agent can't be reached.
+pub async fn find_or_make(instance: &Instance, name: &Name, make: &Make) -> Result<NetworkInfo> {
+    let network = match find(instance, name).await {
+        Err(_) if make.wanted() => create(instance, name, make).await?,
+        found => found?,
     };
-    if !make.wanted() {
-        return Err(missing);
-    }
+    make.check(&network)?;
+    Ok(network)
+}
+
+async fn create(instance: &Instance, name: &Name, make: &Make) -> Result<NetworkInfo> {
     let spec = NetworkSpec {
-        name: name.to_owned(),
+        name: name.to_string(),
         subnets: make.subnet.into_iter().collect(),
         gateways: make.gateway.into_iter().collect(),
         ip_range: make.ip_range,
@@ -87,7 +108,7 @@ pub async fn find(instance: &Instance, name: &str) -> Result<NetworkInfo> {
     if let Some(network) = known.into_iter().find(|network| network.name == name) {
         return Ok(network);
     }
-    overlay_core::model::check_name(name)?;
+    let name: Name = name.parse()?;
     let path = format!("/v1/networks/{name}");
     let detail: NetworkDetail = call(instance, Method::GET, &path, None::<&()>).await?;
     Ok(detail.network)

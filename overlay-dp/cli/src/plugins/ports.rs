@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_api::Publish;
+use overlay_api::{PortCount, Publish};
 use serde::Deserialize;
 
 /// A port mapping, in the spelling of CNI (`hostPort`) or netavark (`host_port`).
@@ -24,7 +24,7 @@ pub struct PortMapping {
 }
 
 impl PortMapping {
-    /// Returns one entry for each port and protocol, or none if `host_port` is 0.
+    /// Returns one entry for each protocol, or none if `host_port` is 0.
     ///
     /// # Errors
     /// Fails if a port, the address or a protocol is invalid or can't be published.
@@ -42,20 +42,19 @@ impl PortMapping {
             "" => "tcp",
             names => names,
         };
-        let mut all = Vec::new();
-        for name in names.split(',') {
-            for step in 0..self.range.unwrap_or(1).max(1) {
-                let [host_port, port] = [self.host_port, self.container_port].map(|port| {
-                    let sum = port.checked_add(step).filter(|sum| *sum != 0);
-                    sum.ok_or_else(|| format!("port {port} plus {step} is not a port"))
-                });
-                // Parse the protocol as the command line does.
-                let text = format!("{}:{}/{}", host_port?, port?, name.to_lowercase());
-                let publish: Publish = text.parse().map_err(|e| format!("{e:#}"))?;
-                all.push(Publish { host_ip, ..publish });
-            }
-        }
-        Ok(all)
+        let count = self.range.and_then(PortCount::new).unwrap_or_default();
+        let entry = |name: &str| {
+            // Parse the protocol as the command line does.
+            let text = format!("{}:{}/{name}", self.host_port, self.container_port);
+            let publish = Publish {
+                host_ip,
+                count,
+                ..text.parse()?
+            };
+            publish.check().map(|()| publish)
+        };
+        let all: anyhow::Result<_> = names.split(',').map(entry).collect();
+        all.map_err(|error| format!("{error:#}"))
     }
 }
 
@@ -86,7 +85,7 @@ mod tests {
         let netavark = r#"[{"host_ip":"","host_port":53,"container_port":1053,"protocol":"tcp,udp","range":2}]"#;
         assert_eq!(
             of(netavark).unwrap(),
-            "53:1053/tcp 54:1054/tcp 53:1053/udp 54:1054/udp "
+            "53-54:1053-1054/tcp 53-54:1053-1054/udp "
         );
         for bad in [
             r#"[{"host_port":80,"container_port":80,"protocol":"sctp"}]"#,

@@ -25,6 +25,7 @@ pub fn hosts(hosts: &[HostInfo]) -> String {
             ]
         }),
     );
+    let table = table + &problems(hosts);
     let outdated = hosts.iter().filter(|host| host.outdated);
     let outdated: Vec<&str> = outdated.map(|host| host.name.as_str()).collect();
     match outdated.is_empty() {
@@ -33,6 +34,20 @@ pub fn hosts(hosts: &[HostInfo]) -> String {
             "{table}\n\nNewer features are unavailable until these hosts are upgraded: {}.",
             outdated.join(", ")
         ),
+    }
+}
+
+/// A paragraph with the hosts' faults, if they have any.
+fn problems(hosts: &[HostInfo]) -> String {
+    let lines = hosts.iter().flat_map(|host| {
+        let line = |problem| format!("\n{}: {problem}", host.name);
+        host.problems.iter().map(line)
+    });
+    let lines: String = lines.collect();
+    if lines.is_empty() {
+        lines
+    } else {
+        format!("\n{lines}")
     }
 }
 
@@ -58,7 +73,7 @@ pub fn host_details(details: &[HostDetail]) -> String {
             .map(|a| [a.network.clone(), a.count.to_string(), list(&a.leased)]);
         format!(
             "{}\n  id           {}\n  role         {}\n  state        {}\n  VTEP         {}\n  \
-             version      {}\n  certificate  {}\n  ports        data {}, ESP {}, control {}, gossip {} (udp)\n\n{}\n\n{}",
+             version      {}\n  certificate  {}\n  ports        data {}, ESP {}, control {}, gossip {} (udp){}\n\n{}\n\n{}",
             h.name,
             h.id,
             role(h),
@@ -70,6 +85,7 @@ pub fn host_details(details: &[HostDetail]) -> String {
             d.esp_port,
             d.control_port,
             d.gossip_port,
+            problems(std::slice::from_ref(h)),
             table(["NETWORK", "LEASED", "ADDRESSES"], addresses),
             containers(&d.containers),
         )
@@ -112,8 +128,16 @@ pub fn cluster(c: &ClusterInfo) -> String {
     let broken: String = broken
         .map(|(name, why)| format!("\nBROKEN     {name} can't store changes: {why}"))
         .collect();
+    let conflicts = super::recovery::conflicts(&c.conflicts);
+    let recovery = c.last_recovery.as_ref().map(super::recovery::details);
+    let recovery = recovery.map_or_else(String::new, |details| {
+        format!(
+            "\n\nThe last recovery on this host:\n{}",
+            details.trim_end()
+        )
+    });
     format!(
-        "hosts      {}\nnetworks   {}\nversion    {}\nleader     {}\nquorum     {agree}{broken}\n\n{}",
+        "hosts      {}\nnetworks   {}\nversion    {}\nleader     {}\nquorum     {agree}{broken}{conflicts}\n\n{}{recovery}",
         c.hosts,
         c.networks,
         c.version,

@@ -62,6 +62,7 @@ fn hosts_say_when_their_certificates_end() {
                 this,
                 version: Some("0.2.0".to_owned()),
                 outdated: false,
+                problems: Vec::new(),
             },
             data_port: 4789,
             esp_port: 4500,
@@ -113,6 +114,7 @@ fn hosts_that_hold_others_back_are_named() {
         this: false,
         version: version.map(str::to_owned),
         outdated,
+        problems: Vec::new(),
     };
     let new = host("host1", Some("0.2.0"), false);
     let table = admin::hosts(std::slice::from_ref(&new));

@@ -50,27 +50,36 @@ impl Cluster {
         }
     }
 
-    /// Changes this host's VTEP address: moves its sockets there, and tells the managers.
+    /// Changes this host's VTEP address: moves its sockets to `local`, and tells the managers. See
+    /// [`Config`](crate::Config) for the two addresses.
     ///
     /// # Errors
     /// Returns an error if the new sockets can't be opened, in which case nothing has changed. If
     /// no manager answers, this also returns an error, but the sockets have moved, and the managers
     /// are told as soon as they answer.
-    pub async fn set_vtep(&self, vtep: IpAddr) -> Result<(), Error> {
+    pub async fn set_vtep(&self, vtep: IpAddr, local: IpAddr) -> Result<(), Error> {
         let node = &self.node;
-        let info = node.info();
-        if info.vtep == vtep {
-            return Ok(());
+        match node.local() == local {
+            true => node.set_addresses(vtep, local),
+            false => self.move_sockets(vtep, local).await?,
         }
-        let gossip = transport::bind(SocketAddr::new(vtep, info.gossip_port), "--gossip-port")?;
+        match node.unknown_info() {
+            Some(info) => ask(node, Request::Update(info)).await.map(|_| ()),
+            None => Ok(()),
+        }
+    }
+
+    async fn move_sockets(&self, vtep: IpAddr, local: IpAddr) -> Result<(), Error> {
+        let (node, info) = (&self.node, self.node.info());
+        let gossip = transport::bind(SocketAddr::new(local, info.gossip_port), "--gossip-port")?;
         let control = match node.raft() {
             Some(_) => {
-                let addr = SocketAddr::new(vtep, info.control_port);
+                let addr = SocketAddr::new(local, info.control_port);
                 Some(transport::bind(addr, "--control-port")?)
             }
             None => None,
         };
-        node.set_info(|info| info.vtep = vtep);
+        node.set_addresses(vtep, local);
         let mut old = vec![node.open_gossip(gossip)?];
         if let Some(control) = control {
             old.push(node.open_control(control)?);
@@ -78,7 +87,7 @@ impl Cluster {
         for socket in old.into_iter().flatten() {
             transport::close(socket).await;
         }
-        ask(node, Request::Update(node.info())).await.map(|_| ())
+        Ok(())
     }
 
     /// Leaves the cluster for good. This host's addresses become free, other hosts withdraw its

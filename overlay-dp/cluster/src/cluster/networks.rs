@@ -2,13 +2,15 @@
 
 use ipnetwork::IpNetwork;
 use overlay_core::cluster_state::{
-    LeaseRequest, NetworkSpec, OffsetRange, PolicySpec, Refusal, Reply, ServiceSpec, Version,
+    LeaseRequest, NetworkSpec, OffsetRange, PolicySpec, Refusal, Reply, ServiceSpec, ServiceUpdate,
+    Version,
 };
+use overlay_core::format::Only;
 use overlay_core::model::{MacAddr, Network, Service, Vni};
 use overlay_core::policy::Policy;
 
 use super::Cluster;
-use crate::control::ask;
+use crate::control::{ask, nonsense};
 use crate::error::Error;
 use crate::wire::Request;
 
@@ -108,6 +110,26 @@ impl Cluster {
                 });
                 found.ok_or(Error::Refused(Refusal::ServiceExists(wanted.name)))
             }
+        }
+    }
+
+    /// Changes a service. [`Cluster::state`] includes the result when this returns.
+    ///
+    /// # Errors
+    /// Returns an error if the managers refuse or don't answer.
+    pub async fn service_update(
+        &self,
+        name: &str,
+        update: ServiceUpdate,
+    ) -> Result<Service, Error> {
+        let request = Request::ServiceUpdate {
+            name: name.to_owned(),
+            update,
+            since: Only,
+        };
+        match ask(&self.node, request).await? {
+            Reply::Service(service) => Ok(service),
+            _ => Err(nonsense()),
         }
     }
 

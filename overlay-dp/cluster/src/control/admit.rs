@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_core::cluster_state::{self, Command, Refusal, StateUpdate};
+use overlay_core::cluster_state::{self, Command, Refusal, StateId};
 use overlay_core::format::{self, Format, Only};
 use overlay_core::model::{Host, HostId, check_name};
 use overlay_raft::ProposeError;
@@ -12,18 +12,13 @@ use subtle::ConstantTimeEq;
 use super::server::{RequestError, denied, is_manager, read, too_old};
 use crate::managers::Raft;
 use crate::node::Node;
-use crate::pki::Authority;
+use crate::pki::{self, Authority};
+use crate::recovery;
 use crate::token::Secret;
 use crate::wire::{HostInfo, Response};
 
 fn authority(raft: &Raft) -> Result<Authority, RequestError> {
-    read(raft, |state| {
-        let secrets = state.secrets();
-        Authority {
-            cert: secrets.ca_cert.clone(),
-            key: secrets.ca_key.clone(),
-        }
-    })
+    read(raft, |state| Authority::of(state.secrets()))
 }
 
 fn certify(raft: &Raft, csr: &[u8], id: HostId, manager: bool) -> Result<Vec<u8>, RequestError> {
@@ -38,11 +33,6 @@ pub(super) fn renew(raft: &Raft, host: HostId, csr: &[u8]) -> Result<Response, R
     Ok(Response::Renewed { cert })
 }
 
-/// A manager certifies itself. It has the CA's key, so this works even if no other manager answers.
-pub fn certify_self(raft: &Raft, csr: &[u8], me: HostId) -> Option<Vec<u8>> {
-    certify(raft, csr, me, true).ok()
-}
-
 /// Admits a host in the role that its token gives. `known` is the latest format that both sides
 /// know.
 pub(super) async fn join(
@@ -52,17 +42,10 @@ pub(super) async fn join(
     (secret, csr): (&Secret, &[u8]),
     info: HostInfo,
 ) -> Result<Response, RequestError> {
-    // The tokens may just have been replaced at another manager.
-    raft.ensure_linear().await?;
-    let (worker, manager) = read(raft, |state| {
-        let same = |token: &[u8]| bool::from(token.ct_eq(secret));
-        let secrets = state.secrets();
-        (same(&secrets.worker_token), same(&secrets.manager_token))
-    })?;
-    if !worker && !manager {
-        return Err(denied(
-            "the token is not valid for this cluster: copy the whole token from a manager again",
-        ));
+    let manager = check_token(raft, secret).await?;
+    recovery::check_change(node, raft).await?;
+    if manager {
+        check_can_manage(raft, known)?;
     }
     check_info(&info)?;
     let needed = read(raft, |state| format::needed(state.state()))?;
@@ -84,8 +67,75 @@ pub(super) async fn join(
     let replace = read(raft, same_vtep)?
         .filter(|other| *other != node.me && !node.gossip.live().contains(other));
     add(node, raft, known, info.host(id, manager), replace).await?;
-    let news = read(raft, |state| StateUpdate::Snapshot(state.state().clone()))?;
+    let news = read(raft, |state| state.update_for(StateId::default(), known))?;
     Ok(Response::Joined { id, cert, news })
+}
+
+/// Certifies a host of the former CA, which keeps its identity and its leases.
+pub(super) async fn rejoin(
+    node: &Arc<Node>,
+    raft: &Raft,
+    (secret, csr): (&Secret, &[u8]),
+    former_cert: &[u8],
+    info: HostInfo,
+) -> Result<Response, RequestError> {
+    let manager = check_token(raft, secret).await?;
+    // Only the leader takes in the host's copy of the cluster state.
+    if raft.leader() != Some(node.me) {
+        return Err(ProposeError::NotLeader(raft.leader()).into());
+    }
+    let id = read(raft, |state| {
+        pki::former_host(state.secrets().former_ca.as_ref()?, former_cert, csr)
+    })?;
+    let id = id.ok_or_else(|| denied("the token's cluster was not recovered from it"))?;
+    if read(raft, |state| state.has_removed(id))? {
+        return Err(denied("the token's cluster has removed this host"));
+    }
+    // A host repeats its request if the answer is lost.
+    if is_manager(raft, id)? && !node.recovery.claims.is_vouched_for(id) {
+        return Err(denied(
+            "a manager of the token's cluster has this host's id",
+        ));
+    }
+    check_info(&info)?;
+    let cert = certify(raft, csr, id, manager)?;
+    node.recovery.claims.vouch_for(id);
+    if read(raft, |state| state.state().host(id).is_none())? {
+        add(node, raft, Format::LATEST, info.host(id, false), None).await?;
+    }
+    if manager {
+        raft.propose(Command::SetRole { id, manager }).await?;
+    }
+    Ok(Response::Renewed { cert })
+}
+
+/// Checks a token's secret. Returns whether it is that of managers.
+async fn check_token(raft: &Raft, secret: &Secret) -> Result<bool, RequestError> {
+    // The tokens may just have been replaced at another manager.
+    raft.ensure_linear().await?;
+    let (worker, manager) = read(raft, |state| {
+        let same = |token: &[u8]| bool::from(token.ct_eq(secret));
+        let secrets = state.secrets();
+        (same(&secrets.worker_token), same(&secrets.manager_token))
+    })?;
+    if !worker && !manager {
+        return Err(denied(
+            "the token is not valid for this cluster: copy the whole token from a manager again",
+        ));
+    }
+    Ok(manager)
+}
+
+/// Checks that a host that knows the format `known` can read the managers' state.
+pub(super) fn check_can_manage(raft: &Raft, known: Format) -> Result<(), RequestError> {
+    let needed = read(raft, format::needed)?;
+    match needed > known {
+        true => Err(denied(format!(
+            "the managers of this cluster need overlay-dp {}: upgrade that host first",
+            needed.release()
+        ))),
+        false => Ok(()),
+    }
 }
 
 /// Adds a host. Managers of release 0.1.0 refuse more than [`MAX_FIRST_HOSTS`], so while there are

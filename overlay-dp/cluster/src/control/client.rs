@@ -1,6 +1,7 @@
 //! Sends requests to the managers: one after the other, the last known leader first, until one
 //! carries it out.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +18,6 @@ use super::server;
 use crate::error::Error;
 use crate::gossip;
 use crate::node::Node;
-use crate::pki::host_name;
 use crate::transport::{
     self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, Pulse, StreamError, receive, send,
     while_alive,
@@ -33,6 +33,9 @@ const ANSWER: Duration = Duration::from_secs(2);
 /// How long to keep trying: a base, plus a number of round trips to the farthest manager. Together
 /// they are longer than an election takes.
 const IN_ALL: (Duration, u32) = (Duration::from_secs(5), 12);
+/// How much longer to keep trying if a majority of the managers answers, but has no leader yet. Busy
+/// managers take that long to elect one.
+const ELECTING: Duration = Duration::from_secs(10);
 /// Pause before all managers are tried again.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -62,7 +65,8 @@ pub async fn leader(node: &Arc<Node>) -> Result<HostId, Error> {
     }
 }
 
-fn nonsense() -> Error {
+/// The error for an answer that doesn't fit its request.
+pub fn nonsense() -> Error {
     Error::Denied("unexpected answer from the manager: it runs another version".into())
 }
 
@@ -73,11 +77,11 @@ pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Er
     let managers: Vec<HostId> = node.state(|state| state.managers().map(|host| host.id).collect());
     let distances = managers.iter().map(|id| node.gossip.round_trip(*id));
     let deadline = Instant::now() + IN_ALL.0 + distances.max().unwrap_or_default() * IN_ALL.1;
-    let have = node.version();
+    let have = node.state_id();
     let mut ask = RequestEnvelope {
         id: Some(RequestId {
             number: rand::random(),
-            since: have,
+            since: have.version,
         }),
         ..RequestEnvelope::new(have, request)
     };
@@ -85,6 +89,7 @@ pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Er
     // Whether a manager of release 0.1.0, which doesn't remember requests, may have carried out
     // this one without its answer getting here.
     let mut forgotten = false;
+    let mut electing = BTreeSet::new();
     let mut problems;
     loop {
         problems = Problems::default();
@@ -96,7 +101,12 @@ pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Er
             if node.is_expelled() {
                 return Err(Error::Expelled);
             }
-            match attempt(node, id, addr, &ask).await {
+            let answer = attempt(node, id, addr, &ask).await;
+            if let Ok((_, Response::NotLeader(_) | Response::NoQuorum | Response::Unknown)) = answer
+            {
+                electing.insert(id);
+            }
+            match answer {
                 Ok((_, Response::NotLeader(leader))) => {
                     hint = leader.filter(|leader| leader.id != id);
                     problems.add(id, addr, "has no leader");
@@ -117,12 +127,15 @@ pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Er
                     return done.ok_or(Error::Refused(refusal));
                 }
                 Ok((_, Response::Denied(text))) => return Err(Error::Denied(text)),
+                Ok((_, Response::Conflict(text, _))) => return Err(Error::Conflict(text)),
                 Ok((_, answer)) => {
                     if needs_leader(&ask.request) {
                         node.set_leader(Some(id));
                     }
-                    if let Response::Done { news, .. } = &answer {
-                        gossip::take_news(node, news.clone());
+                    if let Response::Done { news, .. } = &answer
+                        && !gossip::take_news(node, news.clone())
+                    {
+                        catch_up(node, id, addr).await;
                     }
                     return Ok(answer);
                 }
@@ -132,9 +145,13 @@ pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Er
                     problems.add(id, addr, &error.to_string());
                 }
             }
-            ask.have = node.version();
+            ask.have = node.state_id();
         }
-        if Instant::now() + PAUSE >= deadline {
+        let more = match 2 * electing.len() > managers.len() {
+            true => ELECTING,
+            false => Duration::ZERO,
+        };
+        if Instant::now() + PAUSE >= deadline + more {
             // If this host's clock is wrong, it takes all others' certificates for invalid.
             node.identity(|identity| identity.check_today(node.me))?;
             return Err(problems.error());
@@ -143,12 +160,21 @@ pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Er
     }
 }
 
+/// Asks a manager for another update, because this host's state has changed while the last one was
+/// on its way.
+async fn catch_up(node: &Arc<Node>, id: HostId, addr: SocketAddr) {
+    let ask = RequestEnvelope::new(node.state_id(), Request::ClusterState);
+    if let Ok((_, Response::Done { news, .. })) = attempt(node, id, addr, &ask).await {
+        gossip::take_news(node, news);
+    }
+}
+
 /// The answer to a request that a manager of release 0.1.0 may have carried out earlier, if
 /// `refusal` says that the wanted state exists already.
 fn met(request: &Request, refusal: &Refusal) -> Option<Response> {
     let done = Response::Done {
         reply: Reply::Done,
-        news: overlay_core::cluster_state::StateUpdate::Nothing,
+        news: overlay_core::cluster_state::StateUpdate::Nothing.into(),
     };
     match (request, refusal) {
         (Request::NetworkCreate { .. }, Refusal::NetworkExists(_))
@@ -243,7 +269,7 @@ async fn attempt(
             sent = Some(format);
             return Ok((
                 format,
-                server::answer(node, Some(id), format, ask.clone()).await,
+                server::answer(node, Some(node.as_sender()), format, ask.clone()).await,
             ));
         }
         let connection = reach(node, id, addr).await?;
@@ -263,11 +289,9 @@ async fn attempt(
 /// Connects to a manager, and keeps trying while gossip says that it is alive. Each request gets a
 /// new connection, because an old one may lead to a process that has since restarted.
 pub async fn reach(node: &Node, id: HostId, addr: SocketAddr) -> Result<Connection, StreamError> {
-    let socket = node.gossip_socket();
-    let socket = socket.ok_or(StreamError::Protocol("this host has shut down"))?;
-    let connecting = connect(&socket, node.control_client(), addr, &host_name(id))?;
+    let connecting = node.dial(id, addr, node.control_client());
     let lives = || node.gossip.live().contains(&id);
-    Ok(while_alive(CONNECT, lives, connecting).await??)
+    while_alive(CONNECT, lives, connecting).await?
 }
 
 pub fn connect(

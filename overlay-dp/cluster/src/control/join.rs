@@ -3,22 +3,23 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use overlay_core::cluster_state::{ClusterState, StateUpdate, Version};
-use overlay_core::model::HostId;
+use overlay_core::cluster_state::{StateUpdate, Version};
+use overlay_core::format::Only;
 use quinn::Endpoint;
 use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::DEFAULT_PORT;
 use super::client::{connect, exchange_on};
+use super::resolve_for;
 use crate::error::Error;
 use crate::pki::{self, MANAGER_NAME, Presented};
+use crate::state::Stored;
 use crate::token::Token;
 use crate::transport::{self, CONTROL, CloseReason, GOSSIP, PATIENCE, StreamError};
 use crate::wire::{HostInfo, Leader, Request, RequestEnvelope, Response};
 
 /// How long the managers may take to find a leader, from the first answer on.
-const SEARCH: Duration = Duration::from_secs(10);
+const SEARCH: Duration = Duration::from_secs(15);
 
 /// How long to try again while a manager has too many others to admit, as when all hosts of a cluster
 /// start at once.
@@ -31,13 +32,6 @@ const WORKER_PATIENCE: Duration = Duration::from_secs(2);
 const SENSELESS: &str =
     "the manager's answer makes no sense; see its log, or join at another manager";
 
-/// The result of a join.
-pub struct Joined {
-    pub id: HostId,
-    pub identity: pki::Identity,
-    pub state: ClusterState,
-}
-
 /// Makes this host a member of the token's cluster. The secret is only sent to managers of that
 /// cluster, and the private key never leaves this host.
 pub async fn join(
@@ -45,20 +39,92 @@ pub async fn join(
     addr: &str,
     token: &Token,
     info: &HostInfo,
-) -> Result<Joined, Error> {
-    let given = resolve(addr, info).await?;
+) -> Result<Stored, Error> {
     let (key, csr) = pki::new_request()?;
     let request = Request::Join {
         secret: token.secret,
         csr,
         info: info.clone(),
     };
+    let (addr, ca, answer) = ask_admission(endpoint, addr, token, info, request).await?;
+    let problem = SENSELESS;
+    let Response::Joined { id, cert, news } = answer else {
+        return Err(Error::NotAdmitted { addr, problem });
+    };
+    let identity = pki::Identity::new(ca, cert, key);
+    identity.check(id)?;
+    match news.update {
+        StateUpdate::Snapshot(state) if state.host(id).is_some() => Ok(Stored {
+            signature: news.proof.map(|proof| proof.signature),
+            ..Stored::new(id, identity, state)
+        }),
+        _ => Err(Error::NotAdmitted { addr, problem }),
+    }
+}
+
+/// Gets a certificate of the token's cluster for a member of the cluster that it was recovered from.
+pub async fn rejoin(
+    endpoint: &Endpoint,
+    addr: &str,
+    token: &Token,
+    info: &HostInfo,
+    stored: &Stored,
+) -> Result<pki::Identity, Error> {
+    let former = &stored.identity;
+    let request = Request::Rejoin {
+        secret: token.secret,
+        csr: pki::request_for(&former.key)?,
+        former_cert: former.cert.clone(),
+        info: info.clone(),
+        since: Only,
+    };
+    let (addr, ca, answer) = ask_admission(endpoint, addr, token, info, request).await?;
+    let Response::Renewed { cert } = answer else {
+        let problem = SENSELESS;
+        return Err(Error::NotAdmitted { addr, problem });
+    };
+    let identity = pki::Identity::new(ca, cert, former.key.clone()).after(former);
+    identity.check(stored.id)?;
+    Ok(identity)
+}
+
+/// Sends a request without a certificate until a manager has carried it out. Returns that manager's
+/// address, the cluster's CA certificate and the answer.
+async fn ask_admission(
+    endpoint: &Endpoint,
+    addr: &str,
+    token: &Token,
+    info: &HostInfo,
+    request: Request,
+) -> Result<(SocketAddr, Vec<u8>, Response), Error> {
     let ask = RequestEnvelope::new(Version::default(), request);
+    let mut addresses = resolve_for(addr, info.vtep).await?;
+    loop {
+        match ask_admission_at(endpoint, addresses.remove(0), token, info, &ask).await {
+            // A name may also stand for hosts that are down, or no longer managers.
+            Err(error @ (Error::Join { .. } | Error::JoinAtWorker(_) | Error::OtherCluster(_)))
+                if !addresses.is_empty() =>
+            {
+                tracing::warn!("{error}");
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Does that at one address, and at the leader that is named there.
+async fn ask_admission_at(
+    endpoint: &Endpoint,
+    given: SocketAddr,
+    token: &Token,
+    info: &HostInfo,
+    ask: &RequestEnvelope,
+) -> Result<(SocketAddr, Vec<u8>, Response), Error> {
     let begun = Instant::now();
     let mut searching = None;
     let mut addr = given;
     loop {
-        let (ca, answer) = call_stranger(endpoint, addr, token, &ask, info.gossip_port).await?;
+        let (ca, answer) = call_stranger(endpoint, addr, token, ask, info.gossip_port).await?;
         let problem = |problem| Error::NotAdmitted { addr, problem };
         let Some(answer) = answer else {
             if begun.elapsed() > CROWDED {
@@ -71,27 +137,13 @@ pub async fn join(
             continue;
         };
         let leader = match answer {
-            Response::Joined { id, cert, news } => {
-                let StateUpdate::Snapshot(state) = news else {
-                    return Err(problem(SENSELESS));
-                };
-                let identity = pki::Identity::new(ca, cert, key);
-                identity.check(id)?;
-                if state.host(id).is_none() {
-                    return Err(problem(SENSELESS));
-                }
-                return Ok(Joined {
-                    id,
-                    identity,
-                    state,
-                });
-            }
             Response::NotLeader(leader) => leader,
             // It may still take effect. Then the next attempt replaces the host that it has added.
             Response::NoQuorum | Response::Unknown | Response::Broken(_) => None,
             Response::Refused(refusal) => return Err(Error::Refused(refusal)),
             Response::Denied(text) => return Err(Error::Denied(text)),
-            _ => return Err(problem(SENSELESS)),
+            Response::Conflict(text, _) => return Err(Error::Conflict(text)),
+            answer => return Ok((addr, ca, answer)),
         };
         if searching.get_or_insert_with(Instant::now).elapsed() > SEARCH {
             return Err(problem(
@@ -170,32 +222,6 @@ async fn is_worker(endpoint: &Endpoint, addr: SocketAddr, token: &Token, port: u
         let _ = timeout(WORKER_PATIENCE, connecting).await;
     }
     matches!(presented.get(), Some(Presented::Worker))
-}
-
-async fn resolve(addr: &str, info: &HostInfo) -> Result<SocketAddr, Error> {
-    let error = |problem: String| Error::Resolve {
-        addr: addr.to_owned(),
-        problem,
-    };
-    if let Ok(ip) = addr.trim_matches(['[', ']']).parse() {
-        return Ok(SocketAddr::new(ip, DEFAULT_PORT));
-    }
-    let with_port = match addr.rsplit_once(':') {
-        Some(_) => addr.to_owned(),
-        None => format!("{addr}:{DEFAULT_PORT}"),
-    };
-    let found = timeout(PATIENCE, tokio::net::lookup_host(&with_port)).await;
-    let found = found.map_err(|_| error("no answer from the resolver".into()))?;
-    let mut found = found.map_err(|e| error(e.to_string()))?;
-    // The socket is bound to the VTEP address, so it can only reach addresses of the same family.
-    found
-        .find(|addr| addr.is_ipv4() == info.vtep.is_ipv4())
-        .ok_or_else(|| {
-            error(format!(
-                "it has no address of the same kind as {}",
-                info.vtep
-            ))
-        })
 }
 
 #[cfg(test)]

@@ -4,19 +4,21 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use overlay_core::cluster_state::{self, Command, LeaseRequest, Version};
-use overlay_core::format::{EncodeError, Format};
+use overlay_core::format::{EncodeError, Format, Only};
 use overlay_core::model::HostId;
 use overlay_raft::ProposeError;
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::admit::{check_info, join, renew};
+use super::admit::{check_can_manage, check_info, join, rejoin, renew};
 use crate::managers::Raft;
 use crate::node::{Node, count};
+use crate::recovery::{self, Access};
 use crate::token::new_secret;
 use crate::transport::{
-    self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, StreamError, receive_within, send,
+    self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender, StreamError,
+    receive_within, send,
 };
 use crate::wire::{Leader, Request, RequestEnvelope, Response};
 
@@ -29,9 +31,12 @@ const MANAGER_STREAMS: u32 = 64;
 pub fn accepted(node: &Arc<Node>, connection: Connection) {
     let served = node.clone();
     node.spawn(async move {
-        let from = transport::peer(&connection);
+        let from = transport::peer(&connection).map(|host| Sender::of(host, &connection));
+        if let Some(from) = from {
+            served.note_address(from.host, from.addr.ip());
+        }
         let ended = match from {
-            Some(host) if served.is_manager(host) => many(&served, host, &connection).await,
+            Some(from) if served.is_manager(from.host) => many(&served, from, &connection).await,
             _ => one(&served, from, &connection).await,
         };
         if let Err(error) = ended {
@@ -42,9 +47,9 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
 }
 
 /// Serves another manager, which keeps its connection open for Raft.
-async fn many(node: &Arc<Node>, host: HostId, connection: &Connection) -> Result<(), StreamError> {
+async fn many(node: &Arc<Node>, from: Sender, connection: &Connection) -> Result<(), StreamError> {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(MANAGER_STREAMS));
-    let format = transport::format(connection);
+    let Sender { host, format, .. } = from;
     let mut requests = JoinSet::new();
     loop {
         tokio::select! {
@@ -56,7 +61,7 @@ async fn many(node: &Arc<Node>, host: HostId, connection: &Connection) -> Result
                 };
                 let node = node.clone();
                 requests.spawn(async move {
-                    serve(&node, Some(host), format, (out, inward), MAX_FROM_MANAGER).await
+                    serve(&node, Some(from), format, (out, inward), MAX_FROM_MANAGER).await
                 });
             }
             Some(ended) = requests.join_next() => {
@@ -71,7 +76,7 @@ async fn many(node: &Arc<Node>, host: HostId, connection: &Connection) -> Result
 /// Serves one request, which is all that other hosts send on a connection.
 async fn one(
     node: &Arc<Node>,
-    from: Option<HostId>,
+    from: Option<Sender>,
     connection: &Connection,
 ) -> Result<(), StreamError> {
     let (limit, _slot) = match from {
@@ -92,7 +97,7 @@ async fn one(
 
 async fn serve(
     node: &Arc<Node>,
-    from: Option<HostId>,
+    from: Option<Sender>,
     format: Format,
     (mut out, mut inward): (SendStream, RecvStream),
     limit: usize,
@@ -123,10 +128,14 @@ pub(super) fn too_old(needed: Format) -> String {
 }
 
 /// Why a request isn't carried out.
-pub(super) enum RequestError {
+pub enum RequestError {
     Raft(ProposeError),
     Denied(String),
     NotAMember(Version),
+    /// The managers' state conflicts with that of a host.
+    Conflict(String),
+    /// The request may succeed in a moment.
+    NotYet(&'static str),
 }
 
 impl From<ProposeError> for RequestError {
@@ -143,7 +152,7 @@ pub(super) fn denied(text: impl Into<String>) -> RequestError {
 /// latest that both sides know.
 pub async fn answer(
     node: &Arc<Node>,
-    from: Option<HostId>,
+    from: Option<Sender>,
     format: Format,
     ask: RequestEnvelope,
 ) -> Response {
@@ -160,7 +169,15 @@ pub async fn answer(
                 request: Request::Raft(message),
                 ..
             },
-        ) => voter(node, &raft, from, message).await,
+        ) => voter(node, &raft, from.host, message).await,
+        // This needs no quorum, which may depend on it.
+        (
+            Some(from),
+            RequestEnvelope {
+                request: Request::MovedManagers(_),
+                ..
+            },
+        ) if node.is_manager(from.host) => Ok(Response::MovedManagers(node.addresses.seen(), Only)),
         (Some(from), ask) => member(node, &raft, from, ask).await,
         (
             None,
@@ -169,6 +186,20 @@ pub async fn answer(
                 ..
             },
         ) => join(node, &raft, format, (&secret, &csr), info).await,
+        (
+            None,
+            RequestEnvelope {
+                request:
+                    Request::Rejoin {
+                        secret,
+                        csr,
+                        former_cert,
+                        info,
+                        ..
+                    },
+                ..
+            },
+        ) => rejoin(node, &raft, (&secret, &csr), &former_cert, info).await,
         (None, _) => Err(denied("this needs a member's certificate: join first")),
     };
     result.unwrap_or_else(|no| {
@@ -187,7 +218,11 @@ pub async fn answer(
                 Response::Denied(ProposeError::TooLarge(size).to_string())
             }
             RequestError::Raft(error) => Response::Broken(error.to_string()),
-            RequestError::Denied(text) => Response::Denied(text),
+            RequestError::Conflict(text) if format >= Format::SIGNED => {
+                Response::Conflict(text, Only)
+            }
+            RequestError::Denied(text) | RequestError::Conflict(text) => Response::Denied(text),
+            RequestError::NotYet(text) => Response::Broken(text.to_owned()),
             RequestError::NotAMember(version) => Response::NotAMember(version),
         }
     })
@@ -239,7 +274,7 @@ async fn voter(
 async fn member(
     node: &Arc<Node>,
     raft: &Raft,
-    from: HostId,
+    sender: Sender,
     ask: RequestEnvelope,
 ) -> Result<Response, RequestError> {
     let RequestEnvelope {
@@ -248,10 +283,25 @@ async fn member(
         id,
         again,
     } = ask;
+    let from = sender.host;
+    // The update includes the effect of the request.
+    let done = |reply| {
+        let news = read(raft, |state| state.update_for(have, sender.format))?;
+        Ok(Response::Done { reply, news })
+    };
     let is_member = || read(raft, |state| state.state().host(from).is_some());
+    // This comes first: a manager that lacks part of the history must not expel a host.
+    let access = match request {
+        Request::Voters | Request::Leader | Request::Renew { .. } if is_member()? => None,
+        Request::ClusterState => Some(Access::Read),
+        _ => Some(Access::Write),
+    };
+    if let Some(access) = access {
+        recovery::check_request(node, raft, sender, have, access).await?;
+    }
     if !is_member()? {
         if let Request::Leave = request {
-            return done(raft, cluster_state::Reply::Done, Version::default());
+            return done(cluster_state::Reply::Done);
         }
         // It may just have joined at another manager.
         raft.ensure_linear().await?;
@@ -273,11 +323,13 @@ async fn member(
     node.check_known_everywhere(&request)
         .map_err(|error| denied(error.to_string()))?;
     let command = match request {
-        Request::Join { .. } => return Err(denied("this host is already a member")),
-        Request::Raft(_) => return Err(denied("not here")),
+        Request::Join { .. } | Request::Rejoin { .. } => {
+            return Err(denied("this host is already a member"));
+        }
+        Request::Raft(_) | Request::MovedManagers(_) => return Err(denied("not here")),
         Request::ClusterState => {
             raft.ensure_linear().await?;
-            return done(raft, cluster_state::Reply::Done, have);
+            return done(cluster_state::Reply::Done);
         }
         Request::Voters => {
             raft.ensure_linear().await?;
@@ -316,13 +368,22 @@ async fn member(
             spec,
             from: leave.then_some(from),
         },
+        Request::ServiceUpdate {
+            name,
+            update,
+            since,
+        } => Command::ServiceUpdate {
+            name,
+            update,
+            since,
+        },
         Request::ServiceRemove { name } => Command::ServiceRemove { name },
         Request::PolicyAdd { spec } => Command::PolicyAdd { spec },
         Request::PolicyRemove { name } => Command::PolicyRemove { name },
         Request::PolicyDefault { network, deny } => Command::PolicyDefault { network, deny },
         Request::Grant { vni, want } => {
             if let (LeaseRequest::Addresses(_) | LeaseRequest::Spare(_), Some(wait)) =
-                (want, node.claims_first())
+                (want, node.recovery.reclaim_time())
             {
                 return Err(denied(format!(
                     "the cluster was just restored from a backup, and hosts are reclaiming the \
@@ -349,7 +410,12 @@ async fn member(
             seen,
         },
         Request::Unwant { vni } => Command::Unwant { host: from, vni },
-        Request::SetRole { id, manager } => Command::SetRole { id, manager },
+        Request::SetRole { id, manager } => {
+            if let (true, Some(known)) = (manager, node.gossip.releases.format_of(id)) {
+                check_can_manage(raft, known)?;
+            }
+            Command::SetRole { id, manager }
+        }
         Request::HostRemove { id } => {
             if is_manager(raft, id)? {
                 // A host that is removed is cut off at once, but its removal may need its vote.
@@ -370,11 +436,5 @@ async fn member(
         // Release 0.1.0 sends no request id.
         None => raft.propose(command).await?,
     };
-    done(raft, reply, have)
-}
-
-/// Answers with an update from version `have`, which includes the effect of the request.
-fn done(raft: &Raft, reply: cluster_state::Reply, have: Version) -> Result<Response, RequestError> {
-    let news = read(raft, |state| state.since(have))?;
-    Ok(Response::Done { reply, news })
+    done(reply)
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use overlay_core::cluster_state::{StateUpdate, Version};
+use overlay_core::cluster_state::StateUpdate;
 use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use quinn::{Connection, ConnectionError};
@@ -11,9 +11,9 @@ use tokio::time::timeout;
 
 use super::neighbours::{keep, unlinked, unneeded};
 use super::{datagrams, stream};
+use crate::addresses::private;
 use crate::control;
 use crate::node::{Node, count};
-use crate::pki::host_name;
 use crate::transport::{self, CloseReason, PATIENCE, peer};
 use crate::wire::{Request, Response};
 
@@ -27,6 +27,7 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
             CloseReason::NotAMember.say(&connection);
         }
         Some(host) if node.view(|view| view.is_peer(host)) => {
+            node.note_address(host, connection.remote_address().ip());
             serve(node, connection, host);
         }
         Some(host) if transport::is_manager(&connection) => {
@@ -42,17 +43,16 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
 /// Handles a manager that has a certificate from this cluster's CA but isn't in this host's cluster
 /// state. The cluster may have been restored from a backup, which starts a new epoch.
 async fn unknown_manager(node: Arc<Node>, connection: Connection, host: HostId) {
-    let epoch = node.version().epoch;
-    let answer = timeout(PATIENCE, stream::ask(&connection, Version::default())).await;
-    match answer {
-        Ok(Ok(Response::Done {
-            news: StateUpdate::Snapshot(state),
-            ..
-        })) if state.version().epoch > epoch
-            && state.host(host).is_some_and(|host| host.manager) =>
-        {
-            tracing::warn!(manager = %host, "the cluster was restored from a backup");
-            super::take_news(&node, StateUpdate::Snapshot(state));
+    let have = node.state_id();
+    let epoch = have.version.epoch;
+    // An unsigned update doesn't say that it was made for this host's state.
+    let is_restore = |update: &StateUpdate| {
+        matches!(update, StateUpdate::Snapshot(state) if state.version().epoch > epoch
+            && state.host(host).is_some_and(|host| host.manager))
+    };
+    match timeout(PATIENCE, stream::ask(&connection, have)).await {
+        Ok(Ok(Response::Done { news, .. })) if news.proof.is_some() || is_restore(&news.update) => {
+            super::take_news(&node, news);
         }
         Ok(Ok(Response::NotAMember(version))) if version.epoch > epoch => node.expel(),
         _ => {}
@@ -79,13 +79,7 @@ async fn connect(node: &Arc<Node>, host: HostId) -> Option<Connection> {
         let host = state.host(host)?;
         Some(SocketAddr::new(host.vtep, host.gossip_port))
     })?;
-    let client = node.gossip_client();
-    let connecting = node
-        .gossip_socket()?
-        .connect_with(client, addr, &host_name(host))
-        .inspect_err(|error| tracing::debug!(%host, %error, "can't call"))
-        .ok()?;
-    let connection = timeout(PATIENCE, connecting)
+    let connection = timeout(PATIENCE, node.dial(host, addr, node.gossip_client()))
         .await
         .ok()?
         .inspect_err(|error| tracing::debug!(%host, %error, "can't call"))
@@ -98,11 +92,15 @@ async fn connect(node: &Arc<Node>, host: HostId) -> Option<Connection> {
 /// Serves a connection with a member.
 fn serve(node: &Arc<Node>, connection: Connection, host: HostId) {
     node.gossip.add_link(node.me, host, &connection);
+    if node.is_shut_down() {
+        // No task would remove the link, and it would keep the socket bound.
+        return node.gossip.remove_link(host, &connection);
+    }
     if !node.view(|view| view.is_peer(host)) {
         // It was removed just now.
         CloseReason::NotAMember.say(&connection);
     }
-    if transport::format(&connection) < Format::LATEST {
+    if transport::format(&connection) == Format::FIRST {
         keep(node, host);
     }
     node.spawn(run(node.clone(), connection, host));
@@ -110,7 +108,12 @@ fn serve(node: &Arc<Node>, connection: Connection, host: HostId) {
 
 /// Runs all tasks of a connection, until it ends.
 async fn run(node: Arc<Node>, connection: Connection, host: HostId) {
+    let negotiate = async {
+        private::negotiate(&node, &connection, host).await;
+        connection.closed().await
+    };
     let ended = tokio::select! {
+        ended = negotiate => ended,
         ended = connection.closed() => ended,
         ended = datagrams(&node, &connection, host) => ended,
         ended = stream::serve(&node, &connection, host) => ended,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use quinn::Connection;
 use rand::RngExt;
@@ -79,13 +80,14 @@ async fn stay_connected(node: Arc<Node>, host: HostId) {
 }
 
 /// Whether this host needs a connection with another one. Hosts of release 0.1.0 expect one with
-/// everybody.
+/// everybody, and a private address is only checked over one.
 fn needs(node: &Node, host: HostId) -> bool {
     let (neighbour, member) = {
         let view = node.gossip.view.lock();
         (view.is_neighbour(host), view.is_peer(host))
     };
-    neighbour || member && node.gossip.releases.is_outdated(host)
+    let is_old = || node.gossip.releases.format_of(host) == Some(Format::FIRST);
+    neighbour || member && (is_old() || node.addresses.get(host).is_some())
 }
 
 /// Returns once a connection that this host opened is of no use to it any more. If the other host

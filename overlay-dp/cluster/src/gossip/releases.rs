@@ -30,10 +30,13 @@ impl Releases {
 
     /// Whether a host runs a version that doesn't know the latest format.
     pub fn is_outdated(&self, host: HostId) -> bool {
-        let heard = self.0.lock();
-        heard
-            .get(&host)
-            .is_some_and(|(known, _)| *known < Format::LATEST)
+        self.format_of(host)
+            .is_some_and(|known| known < Format::LATEST)
+    }
+
+    /// The latest format that a host knows. `None` if it hasn't been heard from.
+    pub fn format_of(&self, host: HostId) -> Option<Format> {
+        self.0.lock().get(&host).map(|(known, _)| *known)
     }
 }
 

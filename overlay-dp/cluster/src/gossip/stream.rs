@@ -5,8 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_core::cluster_state::{StateUpdate, Version};
-use overlay_core::format::Format;
+use overlay_core::cluster_state::{StateId, StateUpdate};
 use overlay_core::model::HostId;
 use overlay_gossip::{Follower, Leader, MAX_FRAME};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
@@ -15,12 +14,14 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::state_changed;
+use crate::addresses::private;
 use crate::control;
 use crate::node::{Node, count};
 use crate::peers;
+use crate::recovery;
 use crate::transport::{
-    self, Frames, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, StreamError, receive, receive_within,
-    send, send_frame,
+    self, Frames, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender, StreamError, receive,
+    receive_within, send, send_frame,
 };
 use crate::wire::{Request, RequestEnvelope, Response};
 
@@ -30,16 +31,18 @@ const FOLLOW: u8 = 0;
 const ASK: u8 = 1;
 /// The opener's agent has a question for the other host's.
 pub const ASK_PEER: u8 = 2;
+/// The host that opens the stream decides which addresses the two use with each other.
+pub const OFFER_ADDRESS: u8 = 3;
 
 /// Serves the streams that the other host opens.
 pub async fn serve(node: &Arc<Node>, connection: &Connection, host: HostId) -> ConnectionError {
-    let format = transport::format(connection);
+    let from = Sender::of(host, connection);
     let mut streams = JoinSet::new();
     loop {
         tokio::select! {
             stream = connection.accept_bi() => match stream {
                 Ok((out, inward)) => {
-                    streams.spawn(opened(node.clone(), host, format, out, inward));
+                    streams.spawn(opened(node.clone(), from, out, inward));
                 }
                 Err(ended) => return ended,
             },
@@ -78,16 +81,16 @@ fn note(node: &Node, host: HostId, error: &StreamError) {
 
 async fn opened(
     node: Arc<Node>,
-    host: HostId,
-    format: Format,
+    from: Sender,
     mut out: SendStream,
     mut inward: RecvStream,
 ) -> Result<(), StreamError> {
+    let Sender { host, format, .. } = from;
     let mut kind = [0];
     let read = timeout(PATIENCE, inward.read_exact(&mut kind)).await;
     read.map_err(|_| StreamError::Timeout(PATIENCE))??;
     match kind {
-        [FOLLOW] => match lead(&node, host, format, out, inward).await {
+        [FOLLOW] => match lead(&node, from, out, inward).await {
             Ok(never) => match never {},
             Err(error) => Err(error),
         },
@@ -97,18 +100,19 @@ async fn opened(
             let Request::ClusterState = ask.request else {
                 return Err(StreamError::Protocol("a request on the wrong port"));
             };
-            let answer = control::answer(&node, Some(host), format, ask).await;
+            let answer = control::answer(&node, Some(from), format, ask).await;
             send(&mut out, format, &answer, MAX_FROM_MANAGER).await?;
             let _ = out.finish();
             Ok(())
         }
         [ASK_PEER] => peers::serve(&node, host, format, out, inward).await,
+        [OFFER_ADDRESS] => private::follow(&node, host, format, (out, inward)).await,
         _ => Err(StreamError::Protocol("a stream of no known kind")),
     }
 }
 
 /// Asks for the cluster state on a gossip connection, because the host's control port isn't known.
-pub async fn ask(connection: &Connection, have: Version) -> Result<Response, StreamError> {
+pub async fn ask(connection: &Connection, have: StateId) -> Result<Response, StreamError> {
     let (mut out, mut inward) = connection.open_bi().await?;
     out.write_all(&[ASK]).await?;
     let (format, ask) = (
@@ -123,11 +127,11 @@ pub async fn ask(connection: &Connection, have: Version) -> Result<Response, Str
 /// Sends a follower the logs that it wants to follow. Managers also send the cluster state.
 async fn lead(
     node: &Arc<Node>,
-    host: HostId,
-    format: Format,
+    from: Sender,
     mut out: SendStream,
     inward: RecvStream,
 ) -> Result<Infallible, StreamError> {
+    let Sender { host, format, .. } = from;
     let mut frames = Frames::new(inward, MAX_FRAME);
     let mut leader = Leader::new(host, format);
     let mut news = node.gossip.news.subscribe();
@@ -135,15 +139,17 @@ async fn lead(
     let first = timeout(PATIENCE, frames.next()).await;
     let mut frame = Some(first.map_err(|_| StreamError::Timeout(PATIENCE))??);
     loop {
-        if let Some(frame) = frame.take()
-            && let Some(id) = leader.receive(&frame)?
-        {
+        let greeted = frame.take().map(|frame| leader.receive(&frame));
+        if let Some(state) = leader.take_claim() {
+            recovery::note_claim(node, from, state);
+        }
+        if let Some(id) = greeted.transpose()?.flatten() {
             node.gossip.releases.heard(host, format, leader.release());
             node.swim(|swim, now| swim.connected(id, now));
         }
         news.borrow_and_update();
         reflected.borrow_and_update();
-        while let Some(frame) = next_of(node, &mut leader) {
+        while let Some(frame) = next_of(node, from, &mut leader) {
             send_frame(&mut out, &frame).await?;
         }
         let idle = Instant::now() + Duration::from_secs(3600);
@@ -156,14 +162,16 @@ async fn lead(
     }
 }
 
-fn next_of(node: &Node, leader: &mut Leader) -> Option<Vec<u8>> {
+fn next_of(node: &Node, to: Sender, leader: &mut Leader) -> Option<Vec<u8>> {
     let me = node.gossip.swim.lock().me();
     let raft = node.raft();
     let leads = raft.as_ref().and_then(|raft| raft.leader()) == Some(node.me);
-    let since = |version| {
-        let raft = raft.as_ref();
-        let news = raft.and_then(|raft| raft.read(|state| state.since(version)));
-        news.unwrap_or(StateUpdate::Nothing)
+    let since = |have| {
+        let raft = raft
+            .as_ref()
+            .filter(|_| !node.recovery.claims.has_diverged(to.host));
+        let news = raft.and_then(|raft| raft.read(|state| state.update_for(have, to.format)));
+        news.unwrap_or(StateUpdate::Nothing.into())
     };
     let view = node.gossip.view.lock();
     leader.poll(me, &view, leads, since, Instant::now())
@@ -181,6 +189,8 @@ async fn follow_once(
     let mut frames = Frames::new(inward, MAX_FRAME);
     let mut follower = Follower::new(host, transport::format(connection));
     let mut news = node.gossip.news.subscribe();
+    // At most one task, which ends with this stream.
+    let mut asking = JoinSet::new();
     loop {
         news.borrow_and_update();
         let me = node.gossip.swim.lock().me();
@@ -193,13 +203,17 @@ async fn follow_once(
             _ = news.changed() => continue,
         };
         node.room().await;
-        let before = node.version();
+        let before = node.state_id();
         let greeted = node.view(|view| follower.receive(&frame, view, Instant::now()))?;
         if let Some(id) = greeted {
             node.swim(|swim, now| swim.connected(id, now));
         }
-        if node.version() != before {
+        if node.state_id() != before {
             state_changed(node);
+        }
+        if follower.take_ignored_state() && (asking.is_empty() || asking.try_join_next().is_some())
+        {
+            asking.spawn(recovery::ask_new_manager(node.clone(), host));
         }
         node.gossip.heard.send_replace(());
     }

@@ -1,6 +1,6 @@
 //! Each two hosts have one connection with each other.
 
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -49,18 +49,7 @@ async fn a_restarted_host_has_one_connection_with_each_other_one() {
         .zip(&dirs)
         .map(|(n, dir)| {
             let vtep = IpAddr::V4(Ipv4Addr::new(127, 68, 0, n));
-            let free = || {
-                UdpSocket::bind((vtep, 0))
-                    .unwrap()
-                    .local_addr()
-                    .unwrap()
-                    .port()
-            };
-            Config {
-                control_port: free(),
-                gossip_port: free(),
-                ..Config::new(dir.path(), format!("host{n}"), vtep)
-            }
+            Config::new(dir.path(), format!("host{n}"), vtep)
         })
         .collect();
     let mut hosts = vec![start(&configs[0], Start::New).await];

@@ -34,7 +34,11 @@ async fn a_certificate_is_renewed_under_traffic() {
         two.cluster.endpoints(net.vni).len() == 20
     })
     .await;
-    assert!(link.close_reason().is_none(), "nothing was dropped");
+    // The first call of the host with the lower id may have been lost. When it is repeated, it
+    // replaces the other host's.
+    let yields = link.side().is_client() == (one.cluster.me().id > two.cluster.me().id);
+    let closed = link.close_reason();
+    assert!(closed.is_none() || yields, "dropped: {closed:?}");
     let after = [&one, &two].map(|host| host.cluster.node.identity(|own| own.cert.clone()));
     assert!(before[0] != after[0] && before[1] != after[1]);
     while let Ok(event) = two.events.try_recv() {

@@ -6,12 +6,12 @@
 
 use std::path::{Path, PathBuf};
 
-use overlay_core::cluster_state::{ClusterState, StateUpdate};
+use overlay_core::cluster_state::{ClusterState, Signature, StateUpdate};
 use overlay_core::format::{EncodeError, pack, unpack};
 use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
 
-use super::Stored;
+use super::{Stored, signature};
 use crate::hex;
 use crate::journal::Journal;
 
@@ -28,18 +28,28 @@ pub struct SavedUpdate {
     /// A packed [`StateUpdate`].
     #[serde(with = "hex")]
     update: Vec<u8>,
+    /// The managers' signature of the state after the update.
+    #[serde(default, with = "signature", skip_serializing_if = "Option::is_none")]
+    signature: Option<Signature>,
 }
 
 impl SavedUpdate {
-    pub fn new(host: HostId, update: &StateUpdate) -> Result<SavedUpdate, EncodeError> {
+    pub fn new(
+        host: HostId,
+        update: &StateUpdate,
+        signature: Option<Signature>,
+    ) -> Result<SavedUpdate, EncodeError> {
         let (_, update) = pack(update)?;
-        Ok(SavedUpdate { host, update })
+        Ok(SavedUpdate {
+            host,
+            update,
+            signature,
+        })
     }
 
-    fn apply(&self, state: &mut ClusterState) -> Result<(), String> {
-        let (update, _) = unpack::<StateUpdate>(&self.update).map_err(|e| e.to_string())?;
-        state.update(update).map_err(|gap| gap.to_string())?;
-        Ok(())
+    fn unpack(&self) -> Result<StateUpdate, String> {
+        let (update, _) = unpack(&self.update).map_err(|error| error.to_string())?;
+        Ok(update)
     }
 }
 
@@ -49,8 +59,12 @@ pub fn add(dir: &Path, stored: &mut Stored) {
     let added = match Journal::<SavedUpdate>::read(&path) {
         Ok(None) => Ok(()),
         Ok(Some((updates, _))) => {
-            let mut own = updates.iter().filter(|update| update.host == stored.id);
-            own.try_for_each(|update| update.apply(&mut stored.state))
+            let me = stored.id;
+            let mut own = updates.iter().filter(|update| update.host == me);
+            own.try_for_each(|saved| {
+                let updated = stored.update(saved.unpack()?, saved.signature);
+                updated.map_err(|gap| gap.to_string())
+            })
         }
         Err(error) => Err(error.to_string()),
     };
@@ -70,16 +84,16 @@ pub mod fuzzing {
     pub fn journal(bytes: &[u8]) {
         let mut state = ClusterState::default();
         if let Ok((updates, _)) = Journal::<SavedUpdate>::parse(bytes) {
-            let _ = updates
-                .iter()
-                .try_for_each(|update| update.apply(&mut state));
+            for update in updates.iter().filter_map(|saved| saved.unpack().ok()) {
+                let _ = state.update(update);
+            }
         }
     }
 
     /// A valid journal, as a seed.
     pub fn journal_seed() -> Vec<u8> {
         let update = StateUpdate::Snapshot(ClusterState::default());
-        let updates = SavedUpdate::new(HostId(2), &update).into_iter();
+        let updates = SavedUpdate::new(HostId(2), &update, None).into_iter();
         Journal::text(&updates.collect::<Vec<_>>()).unwrap_or_default()
     }
 }

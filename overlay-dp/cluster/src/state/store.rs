@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use overlay_core::cluster_state::{ClusterState, StateUpdate, Version};
+use overlay_core::cluster_state::{Signature, StateId, StateUpdate};
 use overlay_core::format::{self, Format, pack};
 use overlay_core::model::HostId;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
@@ -31,13 +31,22 @@ pub struct Store {
     saved: Arc<Mutex<Option<Saved>>>,
 }
 
+/// What the state on disk lacks.
+pub struct Unsaved {
+    pub update: StateUpdate,
+    /// The managers' signature of the state after the update.
+    pub signature: Option<Signature>,
+    /// See [`Stored::removed`].
+    pub removed: Vec<HostId>,
+}
+
 /// What is on disk.
 struct Saved {
     id: HostId,
     incarnation: u64,
     identity: Identity,
     /// Of the cluster state.
-    version: Version,
+    state: StateId,
     /// Size of the state file, in bytes.
     size: u64,
     /// The format of the cluster state in it.
@@ -55,12 +64,17 @@ impl Store {
             id: stored.id,
             incarnation: stored.incarnation,
             identity: stored.identity.clone(),
-            version: Version::default(),
+            state: StateId::default(),
             size: 0,
             format: Format::FIRST,
             journal: None,
         };
-        let written = saved.replace(dir, stored.identity.clone(), &stored.state);
+        let whole = Unsaved {
+            update: StateUpdate::Snapshot(stored.state.clone()),
+            signature: stored.signature,
+            removed: stored.removed.clone(),
+        };
+        let written = saved.replace(dir, stored.identity.clone(), whole);
         written.map_err(|error| unwritten(dir, &error))?;
         Ok(Store {
             dir: dir.to_owned(),
@@ -68,42 +82,46 @@ impl Store {
         })
     }
 
-    /// Saves what has changed in the cluster state. `since` returns what is newer than a version,
-    /// and the whole state for [`Version::default`].
-    pub async fn keep(&self, since: impl Fn(Version) -> StateUpdate) -> Result<(), Error> {
+    /// Saves what has changed in the cluster state. `since` returns what a saved state lacks, and
+    /// the whole state for [`StateId::default`].
+    pub async fn keep(&self, since: impl Fn(StateId) -> Unsaved) -> Result<(), Error> {
         let saved = self.lock().await?;
-        match since(saved.version) {
+        let Unsaved {
+            update, signature, ..
+        } = since(saved.state);
+        match update {
             StateUpdate::Nothing => Ok(()),
             // Somebody may have deleted the directory.
-            update @ StateUpdate::Changes { version, .. }
+            StateUpdate::Changes { version, .. }
                 if saved.has_room_for(&update) && path(&self.dir).exists() =>
             {
-                let append =
-                    move |saved: &mut Saved, dir: &Path| saved.append(dir, version, &update);
+                let state = StateId { version, signature };
+                let append = move |saved: &mut Saved, dir: &Path| saved.append(dir, state, &update);
                 self.write(saved, append).await
             }
-            _ => self.merge(saved, None, whole(since)).await,
+            _ => self.merge(saved, None, since(StateId::default())).await,
         }
     }
 
     /// Same as [`Store::keep`], but leaves everything in the state file. Release 0.1.0 doesn't read
     /// the journal.
-    pub async fn keep_whole(&self, since: impl Fn(Version) -> StateUpdate) -> Result<(), Error> {
+    pub async fn keep_whole(&self, since: impl Fn(StateId) -> Unsaved) -> Result<(), Error> {
         let saved = self.lock().await?;
-        if saved.journal.is_none() && since(saved.version) == StateUpdate::Nothing {
+        if saved.journal.is_none() && since(saved.state).update == StateUpdate::Nothing {
             return Ok(());
         }
-        self.merge(saved, None, whole(since)).await
+        self.merge(saved, None, since(StateId::default())).await
     }
 
     /// Saves another certificate. If that fails, the old one stays.
     pub async fn certify(
         &self,
         identity: Identity,
-        since: impl Fn(Version) -> StateUpdate,
+        since: impl Fn(StateId) -> Unsaved,
     ) -> Result<(), Error> {
         let saved = self.lock().await?;
-        self.merge(saved, Some(identity), whole(since)).await
+        self.merge(saved, Some(identity), since(StateId::default()))
+            .await
     }
 
     /// Removes the state file, because this host has left the cluster.
@@ -123,11 +141,11 @@ impl Store {
         &self,
         saved: Guard,
         identity: Option<Identity>,
-        state: ClusterState,
+        whole: Unsaved,
     ) -> Result<(), Error> {
         let replace = move |saved: &mut Saved, dir: &Path| {
             let identity = identity.unwrap_or_else(|| saved.identity.clone());
-            saved.replace(dir, identity, &state)
+            saved.replace(dir, identity, whole)
         };
         self.write(saved, replace).await
     }
@@ -152,40 +170,41 @@ impl Saved {
         size < self.size.max(MIN_JOURNAL) && format::needed(update) <= self.format
     }
 
-    fn append(&mut self, dir: &Path, version: Version, update: &StateUpdate) -> io::Result<()> {
-        let update = SavedUpdate::new(self.id, update).map_err(io::Error::other)?;
+    fn append(&mut self, dir: &Path, state: StateId, update: &StateUpdate) -> io::Result<()> {
+        let update = SavedUpdate::new(self.id, update, state.signature);
+        let update = update.map_err(io::Error::other)?;
         match &mut self.journal {
             Some(journal) => journal.append(&[update])?,
             // This replaces the journal of an earlier state file.
             None => self.journal = Some(Journal::create(&changes::path(dir), &[update])?),
         }
-        self.version = version;
+        self.state = state;
         Ok(())
     }
 
     /// Replaces the state file, after which the journal is obsolete.
-    fn replace(&mut self, dir: &Path, identity: Identity, state: &ClusterState) -> io::Result<()> {
+    fn replace(&mut self, dir: &Path, identity: Identity, whole: Unsaved) -> io::Result<()> {
+        let (StateUpdate::Snapshot(state), signature) = (whole.update, whole.signature) else {
+            return Err(io::Error::other("this host has no cluster state"));
+        };
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let (format, packed) = pack(state).map_err(io::Error::other)?;
+        let (format, packed) = pack(&state).map_err(io::Error::other)?;
         let written = Written {
             format: format.number(),
             id: self.id,
             incarnation: self.incarnation,
             identity: Cow::Borrowed(&identity),
             state: packed,
+            signature,
+            removed: whole.removed,
         };
         let content = serde_json::to_vec_pretty(&written)?;
         file::replace(&path(dir), &content)?;
         (self.size, self.format) = (content.len() as u64, format);
-        (self.identity, self.version, self.journal) = (identity, state.version(), None);
+        let version = state.version();
+        self.state = StateId { version, signature };
+        (self.identity, self.journal) = (identity, None);
         Ok(())
-    }
-}
-
-fn whole(since: impl Fn(Version) -> StateUpdate) -> ClusterState {
-    match since(Version::default()) {
-        StateUpdate::Snapshot(state) => state,
-        _ => ClusterState::default(),
     }
 }
 

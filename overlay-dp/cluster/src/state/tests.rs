@@ -3,9 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use overlay_core::cluster_state::{
-    ClusterState, Command, NetworkSpec, Secrets, StateMachine, StateUpdate, Version,
-};
+use overlay_core::cluster_state::{ClusterState, Command, NetworkSpec, Secrets, StateMachine};
 use overlay_core::model::{Host, HostId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -33,7 +31,10 @@ impl Bed {
         let identity = Identity::new(authority.cert, cert, key);
         let managers = StateMachine::new(host(1), Secrets::default(), [0xfd, 1, 2, 3, 4, 5], 1);
         let dir = tempfile::tempdir().unwrap();
-        let stored = Stored::new(ME, identity.clone(), managers.state().clone());
+        let stored = Stored {
+            signature: managers.id().signature,
+            ..Stored::new(ME, identity.clone(), managers.state().clone())
+        };
         let store = Store::create(dir.path(), &stored).unwrap();
         Bed {
             dir,
@@ -58,8 +59,12 @@ impl Bed {
         self.make(&Command::NetworkCreate { spec, avoid });
     }
 
-    fn since(&self) -> impl Fn(Version) -> StateUpdate {
-        |have| self.managers.since(have)
+    fn since(&self) -> impl Fn(StateId) -> Unsaved {
+        |have| Unsaved {
+            update: self.managers.since(have.version),
+            signature: self.managers.id().signature,
+            removed: Vec::new(),
+        }
     }
 
     async fn keep(&self) {
@@ -78,6 +83,8 @@ impl Bed {
 
     fn is_kept(&self) {
         assert_eq!(self.load(), *self.managers.state());
+        let stored = load(self.dir.path()).unwrap().unwrap();
+        assert_eq!(stored.state_id(), self.managers.id());
     }
 }
 
@@ -111,7 +118,7 @@ async fn what_is_written_for_a_change_does_not_grow_with_the_cluster() {
     for n in 1..20 {
         bed.make_network();
         bed.keep().await;
-        assert!(size(&journal) < 50 + n * 400, "{n}: {}", size(&journal));
+        assert!(size(&journal) < 50 + n * 500, "{n}: {}", size(&journal));
     }
     assert!(whole > 50_000);
     assert_eq!(fs::read(&file).unwrap(), before);
@@ -159,6 +166,21 @@ async fn whatever_happens_what_was_kept_is_there() {
             bed.keep().await;
             bed.is_kept();
         }
+    }
+}
+
+#[tokio::test]
+async fn a_removed_host_is_remembered_after_a_crash() {
+    let mut bed = Bed::new();
+    let (host, replace) = (host(2), None);
+    bed.make(&Command::HostAdd { host, replace });
+    bed.keep().await;
+    bed.make(&Command::HostRemove { id: HostId(2) });
+    bed.keep().await;
+    // First from the journal, then from the state file.
+    for _ in 0..2 {
+        assert_eq!(load(bed.dir.path()).unwrap().unwrap().removed, [HostId(2)]);
+        bed.restart();
     }
 }
 
@@ -253,5 +275,21 @@ async fn a_damaged_or_foreign_journal_costs_no_more_than_the_latest_changes() {
         bed.is_kept();
         let before = Stored::new(ME, bed.identity.clone(), first.clone());
         bed.store = Store::create(bed.dir.path(), &before).unwrap();
+    }
+}
+
+/// The agents of this sample were killed, so their latest changes are only in the journal.
+#[test]
+fn the_journals_of_release_0_2_0_are_read() {
+    let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/3c76982");
+    for host in ["h1", "h2"] {
+        let dir = Path::new(sample).join(host).join("cluster");
+        let state = load(&dir).unwrap().unwrap().state;
+        let file = path(&dir);
+        let before = parse(&file, &fs::read(&file).unwrap()).unwrap().state;
+        let secret = state.network_named("secret").unwrap().vni;
+        assert!(state.denies(secret) && !before.denies(secret), "{host}");
+        assert_eq!(state.network_named("lan").unwrap().labels["team"], "red");
+        assert_eq!(state.policies().count(), 2);
     }
 }

@@ -185,6 +185,8 @@ impl TestHost {
             service: None,
             router: false,
             unready: false,
+            network_id: None,
+            swarm_vip: None,
         }
     }
 

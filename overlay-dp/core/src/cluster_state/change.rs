@@ -80,7 +80,7 @@ pub enum Change {
         /// The host.
         host: HostId,
     },
-    /// A service was created.
+    /// A service was created or updated.
     ServiceSet(Service),
     /// The service with this name was removed.
     ServiceGone(String),

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::ClusterState;
-use crate::model::{Endpoint, HostId, MacAddr, ModelError, Vni, check_name};
+use crate::model::{Endpoint, HostId, MacAddr, ModelError, Network, Vni, check_name};
 
 /// Why a host can't have an endpoint that it has announced.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,6 +17,9 @@ pub enum RecordFault {
     /// There is no network with this VNI.
     #[error("there is no network with VNI {0}")]
     NoVni(Vni),
+    /// The network with this VNI is not the one that the endpoint was attached to.
+    #[error("VNI {0} belongs to another network")]
+    OtherNetwork(Vni),
     /// The endpoint must have one or two addresses, at most one of each family, and may have one
     /// link-local address.
     #[error("it needs one address per family, and at most one link-local address")]
@@ -61,6 +64,7 @@ impl RecordFault {
             | RecordFault::Aliases => true,
             RecordFault::NoHost(_)
             | RecordFault::NoVni(_)
+            | RecordFault::OtherNetwork(_)
             | RecordFault::Address(_)
             | RecordFault::Offsets
             | RecordFault::NotGranted { .. }
@@ -70,6 +74,19 @@ impl RecordFault {
 }
 
 impl ClusterState {
+    /// The network that an endpoint was attached to.
+    ///
+    /// # Errors
+    /// Fails if that network no longer exists, even if another one has its VNI.
+    pub fn network_of(&self, endpoint: &Endpoint) -> Result<&Network, RecordFault> {
+        let vni = endpoint.vni;
+        let pool = self.pools.get(&vni).ok_or(RecordFault::NoVni(vni))?;
+        match endpoint.network_id {
+            Some(id) if id != pool.id => Err(RecordFault::OtherNetwork(vni)),
+            _ => Ok(&pool.network),
+        }
+    }
+
     /// Checks whether `host` may have this endpoint.
     ///
     /// # Errors
@@ -88,7 +105,7 @@ impl ClusterState {
             return Err(RecordFault::NoHost(host));
         }
         let vni = endpoint.vni;
-        let network = self.network(vni).ok_or(RecordFault::NoVni(vni))?;
+        let network = self.network_of(endpoint)?;
 
         let mut offsets = addresses.iter().map(|ip| {
             let offset = network.offset_of(*ip).ok_or(RecordFault::Address(*ip))?;

@@ -6,11 +6,12 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use super::{OffsetRange, Version};
+use super::{Absorbed, Change, OffsetRange, Version};
 use crate::format::{Only, Since};
-use crate::health::HealthCheck;
+use crate::health::{CheckUpdate, HealthCheck};
 use crate::model::{
-    EndpointMode, Host, HostId, MacAddr, Multicast, Network, Service, ServicePort, Vni,
+    EndpointMode, Host, HostId, MacAddr, Multicast, Network, PortSelector, Service, ServicePort,
+    Vni,
 };
 use crate::policy::{Policy, PolicyRule};
 
@@ -64,6 +65,21 @@ pub struct ServiceSpec {
     pub ip: Option<IpAddr>,
     /// The health check of the tasks.
     pub check: Option<HealthCheck>,
+}
+
+/// A user's changes to a service. The managers apply them to the service as it is then, so
+/// concurrent updates don't undo each other.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceUpdate {
+    /// The ports to stop publishing. Each must select at least one.
+    pub publish_rm: Vec<PortSelector>,
+    /// The ports to publish after that, unless the service has exactly these already.
+    pub publish_add: Vec<ServicePort>,
+    /// Whether to remove the health check.
+    pub no_check: bool,
+    /// The changes to the health check after that.
+    pub check: CheckUpdate,
 }
 
 /// A user's request for a policy.
@@ -215,6 +231,27 @@ pub enum Command {
         /// Keeps this command from managers that would refuse it.
         since: Only<7>,
     },
+    /// Takes in what a host knows that was missed by a recovery: see
+    /// [`StateMachine::merge_command`](super::StateMachine::merge_command).
+    Merge {
+        /// The version that the changes were computed for. With any other, the command is refused.
+        base: Version,
+        /// The result of the merge.
+        changes: Vec<Change>,
+        /// The copies that were merged.
+        absorbed: Vec<Absorbed>,
+        /// Keeps this command from managers that don't know it.
+        since: Only<8>,
+    },
+    /// Changes a service's published ports and health check. Its VIP stays.
+    ServiceUpdate {
+        /// The service's name.
+        name: String,
+        /// The requested changes.
+        update: ServiceUpdate,
+        /// Keeps this command from managers that don't know it.
+        since: Only<8>,
+    },
 }
 
 /// What a host asks for in a network.
@@ -253,7 +290,7 @@ pub enum Reply {
     Network(Network),
     /// The granted offsets. May be empty for spares.
     Granted(Vec<OffsetRange>),
-    /// The new service.
+    /// The new or updated service.
     Service(Service),
     /// The new policy.
     Policy(Policy),

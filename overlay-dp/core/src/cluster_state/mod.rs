@@ -9,35 +9,43 @@
 //! numbers, and only ordered maps.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::format;
-use crate::model::{Host, HostId, MacAddr, Network, Service, Vni};
+use crate::model::{Host, HostId, MacAddr, Network, Service, Vni, is_same_name};
 use crate::policy::Policy;
 
 mod change;
 mod check;
 mod command;
 mod history;
+mod id;
+mod lineage;
 mod machine;
 mod neighbours;
 mod pool;
 mod ranges;
 mod refusal;
+mod signer;
+mod survey;
 
 pub use change::{Change, Gap, StateUpdate};
 pub use check::{MAX_ALIASES, RecordFault};
 pub use command::{
-    Command, LeaseRequest, NetworkSpec, PolicySpec, Reply, ServiceSpec, WaitingHost,
+    Command, LeaseRequest, NetworkSpec, PolicySpec, Reply, ServiceSpec, ServiceUpdate, WaitingHost,
 };
 pub use history::History;
-pub use machine::{Secrets, StateMachine};
+pub use id::{Proof, Signature, SignedUpdate, StateId};
+pub use lineage::{Absorbed, Relation};
+pub use machine::{MergeReport, Secrets, StateMachine, Takeover};
 pub use neighbours::MAX_MESH;
 pub use overlay_common::policy::MAX_RULES;
 pub use pool::{Claim, Grant};
 pub use ranges::{OffsetRange, OffsetSet};
 pub use refusal::Refusal;
+pub use survey::{StateCopy, Survey, Trust, Usage, Witness};
 
 use pool::{Pool, Share};
 
@@ -67,6 +75,8 @@ pub const MAX_HOST_OFFSETS: u64 = 262_144;
 pub const MAX_CLAIMS: usize = 4096;
 /// The maximum number of floating addresses that a host may have in one network.
 pub const MAX_FLOATING: usize = 256;
+/// The maximum number of removed hosts that a host remembers.
+pub const MAX_REMOVED: usize = 1024;
 /// The maximum number of ranges, and of MAC addresses, in one request.
 pub const MAX_PIECES: usize = 4096;
 
@@ -75,11 +85,17 @@ pub const MAX_PIECES: usize = 4096;
     Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize,
 )]
 pub struct Version {
-    /// Increases when a backup is restored, which discards all versions after the backup. At least
-    /// 1 in a cluster, and 0 on a host that doesn't have the state yet.
+    /// Increases with each restore or recovery. At least 1 in a cluster, and 0 on a host that
+    /// doesn't have the state yet.
     pub epoch: u64,
     /// The index of the last command in the managers' log that has changed something.
     pub index: u64,
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.epoch, self.index)
+    }
 }
 
 /// The state that all hosts agree on, in one [`Version`].
@@ -129,9 +145,16 @@ impl ClusterState {
         self.pools.get(&vni).map(|pool| &pool.network)
     }
 
-    /// The network with this name.
+    /// The network with exactly this name. Names from users need [`ClusterState::find_network`].
     pub fn network_named(&self, name: &str) -> Option<&Network> {
         self.networks().find(|network| network.name == name)
+    }
+
+    /// The network with this name, ignoring case. The exact spelling comes first, because earlier
+    /// releases could store names that differ only in case.
+    pub fn find_network(&self, name: &str) -> Option<&Network> {
+        let like = || self.networks().find(|it| is_same_name(&it.name, name));
+        self.network_named(name).or_else(like)
     }
 
     /// Whether every host's Docker gets this network.
@@ -144,9 +167,22 @@ impl ClusterState {
         self.services.values()
     }
 
-    /// The service with this name.
+    /// The service with exactly this name. Names from users need [`ClusterState::find_service`].
     pub fn service(&self, name: &str) -> Option<&Service> {
         self.services.get(name)
+    }
+
+    /// The service with this name, ignoring case as [`ClusterState::find_network`] does.
+    pub fn find_service(&self, name: &str) -> Option<&Service> {
+        let like = || self.services().find(|it| is_same_name(&it.name, name));
+        self.service(name).or_else(like)
+    }
+
+    /// The service with this name on a network, ignoring case as [`ClusterState::find_network`]
+    /// does.
+    pub fn service_on(&self, vni: Vni, name: &str) -> Option<&Service> {
+        let mut all = self.service(name).into_iter().chain(self.services());
+        all.find(|it| it.vni == vni && is_same_name(&it.name, name))
     }
 
     /// All policies, by name.
@@ -181,6 +217,12 @@ impl ClusterState {
     /// The host that has the lease of an offset.
     pub fn owner(&self, vni: Vni, offset: u32) -> Option<HostId> {
         self.grant(vni, offset).map(|grant| grant.host)
+    }
+
+    /// The host of each grant that includes offsets of `range`.
+    pub fn owners(&self, vni: Vni, range: OffsetRange) -> impl Iterator<Item = HostId> {
+        let pool = self.pools.get(&vni).into_iter();
+        pool.flat_map(move |pool| pool.grants_in(range).map(|grant| grant.host))
     }
 
     /// The grant that includes an offset.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LeaseRequest, OffsetRange, OffsetSet, Version};
 use crate::format::Since;
-use crate::model::{HostId, MacAddr, Network};
+use crate::model::{HostId, MacAddr, Network, NetworkId};
 
 /// Offsets that are leased to a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +50,9 @@ pub(super) struct Pool {
     /// grant.
     #[serde(with = "Since::<7>")]
     floating: BTreeMap<u32, BTreeMap<HostId, Version>>,
+    /// The network's identity.
+    #[serde(skip_serializing)]
+    pub id: NetworkId,
     /// The usable offsets that are neither granted, nor a VIP, nor a floating address.
     #[serde(skip_serializing)]
     free: OffsetSet,
@@ -111,6 +114,7 @@ impl Pool {
             }
         }
         Pool {
+            id: network.id(),
             network,
             chosen,
             grants: BTreeMap::new(),
@@ -137,6 +141,11 @@ impl Pool {
         let upper = bounds.last.max(bounds.first);
         let inside = self.grants.range(bounds.first..=upper);
         before.into_iter().chain(inside.map(|(_, grant)| grant))
+    }
+
+    /// All grants, in ascending order.
+    pub fn grants(&self) -> impl Iterator<Item = &Grant> {
+        self.grants.values()
     }
 
     /// The grants of a host.

@@ -16,6 +16,12 @@ pub struct OffsetRange {
 }
 
 impl OffsetRange {
+    /// All offsets.
+    pub const ALL: OffsetRange = OffsetRange {
+        first: 0,
+        last: u32::MAX,
+    };
+
     /// The range of one offset.
     pub const fn one(offset: u32) -> OffsetRange {
         OffsetRange {

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::format::Only;
 use crate::health::CheckError;
-use crate::model::{HostId, MacAddr, ModelError, Network, Protocol, Vni};
+use crate::model::{HostId, MacAddr, ModelError, Network, PortSelector, Protocol, Vni};
 use crate::policy::PolicyError;
 
 /// Why a command was refused. It has then changed nothing, except that the host may be recorded as
@@ -181,7 +181,7 @@ pub enum Refusal {
     NoService(String),
     /// See [`MAX_SERVICES`] and [`MAX_PUBLISHED`].
     #[error(
-        "too many: the limit is {MAX_SERVICES} services, with {MAX_PUBLISHED} published ports each"
+        "too many: the limit is {MAX_SERVICES} services, with {MAX_PUBLISHED} published ports or ranges each"
     )]
     TooManyServices,
     /// There already is a policy with this name.
@@ -329,6 +329,27 @@ pub enum Refusal {
         "containers on this host may have {MAX_FLOATING} floating addresses of that network, the maximum: remove one"
     )]
     TooManyFloating(Only<7>),
+    /// The command was computed for an earlier version of the state.
+    #[error("the cluster state has changed in the meantime: try again")]
+    StateChanged(Only<8>),
+    /// A range of published ports ends beyond the last port.
+    #[error("a range of published ports can't go beyond 65535: give a shorter one")]
+    PortRange(Only<8>),
+    /// A port to remove is not published.
+    #[error(
+        "service '{service}' does not publish {port}: name a whole port or range that 'overlay-dp service inspect {service}' shows"
+    )]
+    NotPublished {
+        /// The service's name.
+        service: String,
+        /// What was to be removed.
+        port: PortSelector,
+        /// Keeps this refusal out of older formats.
+        since: Only<8>,
+    },
+    /// Options of a health check were given for a service without one.
+    #[error("service '{0}' has no health check: add --check tcp:PORT or --check http:PORT/PATH")]
+    NoCheck(String, Only<8>),
 }
 
 impl Refusal {

@@ -8,7 +8,7 @@ use crate::cluster_state::{
     ClusterState, LeaseRequest, MAX_PIECES, OffsetRange, OffsetSet, Version,
 };
 use crate::format::Only;
-use crate::model::{HostId, MacAddr, Vni};
+use crate::model::{HostId, MacAddr, Network, Vni};
 
 /// In a network with endpoints, a host keeps at least this many unused addresses, and tries to have
 /// as many spares.
@@ -131,7 +131,7 @@ impl Leases {
 
             let spares = held.unused(state, me, *vni);
             let spares = spares.filter(|(grant, _)| grant.spare).count();
-            if !held.used.is_empty() && spares <= KEPT / 2 && !others_wait(state, me, *vni) {
+            if !held.used.is_empty() && spares <= KEPT / 2 && may_keep_unused(state, me, *vni) {
                 let lacking = (KEPT - spares) as u32;
                 if state.spares_left(*vni, lacking) > 0 {
                     all.push((*vni, LeaseRequest::Spare(lacking)));
@@ -217,7 +217,7 @@ impl NetworkLeases {
         }
         // New addresses are for the attach that is waiting for them.
         let waiting = self.asked.contains(&None);
-        if self.used.is_empty() || others_wait(state, me, vni) {
+        if self.used.is_empty() || !may_keep_unused(state, me, vni) {
             going.extend(spares);
             if !waiting {
                 going.extend(ordinary);
@@ -248,6 +248,11 @@ impl NetworkLeases {
             .filter(|mac| !self.used_macs.contains(mac) && !self.asked_macs.contains(mac))
             .collect()
     }
+}
+
+/// Whether a host may have addresses in reserve. Swarm may give any free address to any host.
+fn may_keep_unused(state: &ClusterState, me: HostId, vni: Vni) -> bool {
+    !others_wait(state, me, vni) && !state.network(vni).is_some_and(Network::is_swarm)
 }
 
 /// Whether another host waits for an address, no matter which one.

@@ -58,6 +58,10 @@ impl fmt::Debug for Vni {
     }
 }
 
+/// A network's identity: see [`Network::id`](super::Network::id).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct NetworkId(pub(super) [u8; 8]);
+
 /// A 48-bit Ethernet address, in network byte order.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]

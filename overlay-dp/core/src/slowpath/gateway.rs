@@ -1,6 +1,6 @@
 //! A network's gateway. It doesn't route. It answers echo requests to its addresses, one per
-//! address family, passes on DNS queries (for ports that want this, also those to other resolvers),
-//! answers other UDP datagrams with port unreachable, and drops everything else.
+//! address family, passes on TCP segments and DNS queries (for ports that want this, also those to
+//! other resolvers), answers other UDP datagrams with port unreachable, and drops everything else.
 
 use core::time::Duration;
 
@@ -64,7 +64,11 @@ pub(super) fn answer(
         (PROTO_UDP, ends) if asks => {
             // Drop queries that can't be answered, such as those without a source address.
             may_be_told(ends, packet).ok_or(not_ours)?;
-            query::ask(from, ends, to.message, limiter, now, sink)
+            query::ask(from, (ends, !is_gateway), to.message, limiter, now, sink)
+        }
+        (PROTO_TCP, ends) => {
+            may_be_told(ends, packet).ok_or(not_ours)?;
+            query::segment(from, ends, to.message, limiter, now, sink)
         }
         (PROTO_UDP, _) => port_unreachable(from, &to, packet, limiter, now, sink),
         _ => Err(not_ours),
@@ -99,6 +103,10 @@ pub(super) fn answer_for_service(
     }
     match to.protocol {
         PROTO_ICMP | PROTO_ICMPV6 => ping(from, &to, sink),
+        // The agent is still writing the VIP's slots. The client's retransmission will find them.
+        PROTO_TCP | PROTO_UDP if from.tables.has_slots(from.port.vni, asked) => {
+            Err(DropReason::UnknownDestination)
+        }
         PROTO_TCP | PROTO_UDP => port_unreachable(from, &to, packet, limiter, now, sink),
         _ => Err(DropReason::UnknownDestination),
     }

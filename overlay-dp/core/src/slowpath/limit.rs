@@ -7,9 +7,13 @@ use core::time::Duration;
 const BUCKETS: usize = 256;
 /// Average time between errors, per bucket.
 const ERRORS: Duration = Duration::from_millis(1);
-/// Average time between DNS queries, per bucket.
-const QUERIES: Duration = Duration::from_micros(200);
-/// How far ahead of the average a bucket may get: about 100 errors or 500 queries at once.
+/// Average time between a container's DNS queries.
+pub const QUERY_INTERVAL: Duration = Duration::from_micros(200);
+/// How far ahead of that average a container may get: 2,500 queries at once.
+pub const QUERY_BURST: Duration = Duration::from_millis(500);
+/// Average time between TCP segments to a gateway, per bucket. A lookup takes about five.
+const SEGMENTS: Duration = Duration::from_micros(40);
+/// How far ahead of the average other buckets may get: about 100 errors or 2,500 segments at once.
 const BURST: Duration = Duration::from_millis(100);
 
 /// Average time between frames that everyone must get, such as ARP requests, per bucket.
@@ -42,6 +46,7 @@ impl Default for FloodLimit {
 pub(super) struct Limiter {
     errors: Buckets,
     queries: Buckets,
+    segments: Buckets,
     essentials: Buckets,
     reports: Buckets,
     flood: FloodLimit,
@@ -53,7 +58,8 @@ impl Limiter {
     pub fn new(flood: FloodLimit) -> Limiter {
         Limiter {
             errors: Buckets::default(),
-            queries: Buckets::default(),
+            queries: Buckets::new(QUERY_BURST),
+            segments: Buckets::default(),
             essentials: Buckets::default(),
             reports: Buckets::default(),
             flood,
@@ -69,7 +75,12 @@ impl Limiter {
 
     /// Whether a port may send one more DNS query.
     pub fn query(&mut self, ifindex: u32, now: Duration) -> bool {
-        self.queries.allow(ifindex, QUERIES, now)
+        self.queries.allow(ifindex, QUERY_INTERVAL, now)
+    }
+
+    /// Whether a port may send its gateway one more TCP segment.
+    pub fn segment(&mut self, ifindex: u32, now: Duration) -> bool {
+        self.segments.allow(ifindex, SEGMENTS, now)
     }
 
     /// Whether one more frame from a port that everyone must get may be flooded.
@@ -99,17 +110,21 @@ impl Limiter {
 #[derive(Debug)]
 struct Buckets {
     full_at: [Duration; BUCKETS],
+    burst: Duration,
 }
 
 impl Default for Buckets {
     fn default() -> Self {
-        Buckets {
-            full_at: [Duration::ZERO; BUCKETS],
-        }
+        Buckets::new(BURST)
     }
 }
 
 impl Buckets {
+    fn new(burst: Duration) -> Buckets {
+        let full_at = [Duration::ZERO; BUCKETS];
+        Buckets { full_at, burst }
+    }
+
     /// Takes `cost`, the time in which it refills, from a port's bucket. Returns false if it is empty.
     fn allow(&mut self, ifindex: u32, cost: Duration, now: Duration) -> bool {
         if !self.has(ifindex, now) {
@@ -121,7 +136,7 @@ impl Buckets {
     }
 
     fn has(&self, ifindex: u32, now: Duration) -> bool {
-        self.full_at[ifindex as usize % BUCKETS] <= now.saturating_add(BURST)
+        self.full_at[ifindex as usize % BUCKETS] <= now.saturating_add(self.burst)
     }
 }
 
@@ -163,8 +178,8 @@ mod tests {
         let burst = (0..1000).filter(|_| limiter.error(7, now)).count();
         assert_eq!(burst, 101);
         assert!(limiter.error(8, now));
-        let burst = (0..1000).filter(|_| limiter.query(7, now)).count();
-        assert_eq!(burst, 501);
+        let burst = (0..9000).filter(|_| limiter.query(7, now)).count();
+        assert_eq!(burst, 2501);
         let (mut errors, mut queries) = (0, 0);
         for _ in 0..10_000 {
             now += Duration::from_micros(100);

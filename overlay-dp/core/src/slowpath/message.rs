@@ -1,7 +1,8 @@
-//! ICMP messages and UDP datagrams, as a network's gateway sends them to a port.
+//! ICMP messages, UDP datagrams and TCP segments, as a network's gateway sends them to a port.
 
 use overlay_common::wire::{
-    ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Ip16, Mac, PROTO_ICMPV6, PROTO_UDP,
+    ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Ip16, Mac, PROTO_ICMPV6, PROTO_TCP,
+    PROTO_UDP,
 };
 
 use super::Output;
@@ -11,9 +12,13 @@ use super::emit::{Sink, checksum, sum};
 pub(super) const PROTO_ICMP: u8 = 1;
 /// Length of an ICMP header, and of a UDP header.
 pub(super) const HEAD_LEN: usize = 8;
+/// Length of a TCP header without options.
+pub(super) const TCP_LEN: usize = 20;
+/// Offset of the checksum in a TCP header.
+const TCP_CHECKSUM: usize = 16;
 
 /// Source and destination of a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum IpPair {
     V4([u8; 4], [u8; 4]),
     V6(Ip16, Ip16),
@@ -31,7 +36,7 @@ impl IpPair {
 }
 
 /// A port, and the link-layer addresses for frames to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Link {
     pub ifindex: u32,
     pub vni: u32,
@@ -39,7 +44,7 @@ pub(super) struct Link {
     pub src: Mac,
 }
 
-/// The ICMP or UDP header, and what the IP header needs to know.
+/// The ICMP or UDP header, or the beginning of a TCP header, and what the IP header needs to know.
 #[derive(Clone, Copy)]
 pub(super) struct Head {
     pub protocol: u8,
@@ -48,7 +53,7 @@ pub(super) struct Head {
     pub bytes: [u8; HEAD_LEN],
 }
 
-/// Sends a message to a port.
+/// Sends a message to a port. A TCP segment must have a whole header.
 pub(super) fn send(
     link: Link,
     ends: IpPair,
@@ -95,6 +100,11 @@ pub(super) fn send(
             // No pseudo-header (RFC 792).
             PROTO_ICMP => (2, checksum(message, 0)),
             PROTO_ICMPV6 => (2, checksum(message, ends.pseudo_header(protocol, len))),
+            PROTO_TCP => {
+                message[TCP_CHECKSUM..][..2].fill(0);
+                let pseudo_header = ends.pseudo_header(protocol, len);
+                (TCP_CHECKSUM, checksum(message, pseudo_header))
+            }
             _ => {
                 debug_assert_eq!(protocol, PROTO_UDP);
                 // 0 would mean that there is no checksum (RFC 768).

@@ -5,9 +5,11 @@
 //! the full tables instead of the maps. If only a map entry was missing, the frame is treated
 //! exactly as on the fast path, source checks included, and the map gets the entry. The rest is
 //! what the fast path never does: replication, replies from the gateway, and ICMP errors.
-//! Containers' DNS queries to the gateway are passed to the caller. Handling a frame allocates
-//! nothing.
+//! Containers' DNS queries and TCP segments to the gateway are passed to the caller. Handling a
+//! frame allocates nothing.
 
+mod announce;
+mod discovery;
 mod emit;
 mod floating;
 mod flood;
@@ -27,15 +29,17 @@ mod view;
 use core::time::Duration;
 
 use overlay_common::counters::DropReason;
+use overlay_common::layout::NeighbourKey;
 use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::verdict::Way;
-use overlay_common::wire::{ETH_LEN, ETH_P_IP, OUTER_V4_LEN};
+use overlay_common::wire::{ETH_LEN, ETH_P_IP, Mac, OUTER_V4_LEN};
 
 use crate::tables::{MapUpdate, Tables};
+use announce::Announcer;
 use emit::Sink;
 use floating::Holders;
-pub use limit::FloodLimit;
 use limit::Limiter;
+pub use limit::{FloodLimit, QUERY_BURST, QUERY_INTERVAL};
 use pending::{FrameSource, MissingEntry, PendingFrame, PendingFrames};
 use port::FromPort;
 pub use query::DnsClient;
@@ -57,7 +61,11 @@ pub trait Output {
     /// Reply with [`DnsClient::answer`].
     fn query(&mut self, from: DnsClient, payload: &[u8]);
 
-    /// A DNS query was dropped because the container has sent too many.
+    /// A container has sent its gateway a TCP segment, to any port. Its checksum is right. Reply with
+    /// [`DnsClient::send_segment`].
+    fn segment(&mut self, _from: DnsClient, _segment: &[u8]) {}
+
+    /// A DNS query or TCP segment was dropped because the container has sent too many.
     fn query_refused(&mut self);
 
     /// A reply has arrived to an echo request that was sent from the data port. Matters only to an
@@ -67,19 +75,24 @@ pub trait Output {
     /// A fragment to a service's VIP was dropped: only the first fragment of a packet contains the ports.
     fn fragment_to_service(&mut self) {}
 
+    /// Containers have been told that a floating address is at `mac`. Pass this on to
+    /// [`Tables::neighbour_seen`].
+    fn announced(&mut self, _address: NeighbourKey, _mac: Mac) {}
+
     /// A frame, or one copy of it, was dropped.
     fn drop(&mut self, reason: DropReason);
 }
 
 /// The slow path. Its state is the rate limit of each port, the multicast groups that ports have
-/// joined, who announced which floating address last, and the frames of the last second that may
-/// concern other hosts' endpoints not known here yet.
+/// joined, who holds which floating address, the addresses that it has yet to announce, and the
+/// frames of the last second that may concern other hosts' endpoints not known here yet.
 #[derive(Debug)]
 pub struct SlowPath {
     limiter: Limiter,
     waiting: PendingFrames,
     snooper: Snooper,
     holders: Holders,
+    announcer: Announcer,
 }
 
 impl SlowPath {
@@ -90,6 +103,7 @@ impl SlowPath {
             waiting: PendingFrames::default(),
             snooper: Snooper::default(),
             holders: Holders::default(),
+            announcer: Announcer::default(),
         }
     }
 
@@ -119,19 +133,35 @@ impl SlowPath {
         }
     }
 
+    /// Tells this host's ports, from the next tick on, that an address has another MAC.
+    pub fn announce(&mut self, address: NeighbourKey) {
+        self.announcer.add(address);
+    }
+
+    /// Another host is back that may have missed everything since this time. Repeats what has
+    /// happened to floating addresses here meanwhile.
+    pub fn host_returned(&mut self, since: Duration) {
+        self.holders.repeat_since(since);
+    }
+
     /// When [`SlowPath::tick`] is due next.
     pub fn due(&self) -> Option<Duration> {
-        self.snooper.due()
+        let all = [self.snooper.due(), self.holders.due(), self.announcer.due()];
+        all.into_iter().flatten().min()
     }
 
     /// Whether [`SlowPath::tick`] is due, which is also the case if the ports may have changed.
     pub fn is_due(&self, tables: &Tables, now: Duration) -> bool {
-        self.snooper.is_due(tables, now)
+        self.snooper.is_due(tables, now) || self.due().is_some_and(|due| due <= now)
     }
 
-    /// Sends membership queries to ports, and removes members that haven't answered.
+    /// Sends what is due: membership queries, probes for floating addresses, and announcements.
+    /// Removes members that haven't answered.
     pub fn tick(&mut self, tables: &Tables, now: Duration, out: &mut impl Output) {
-        self.snooper.tick(now, &mut Sink { tables, out });
+        let mut sink = Sink { tables, out };
+        self.snooper.tick(now, &mut sink);
+        self.holders.tick(now, &mut sink);
+        self.announcer.tick(now, &mut sink);
     }
 
     /// Which ports have joined which groups, sorted by network and group.

@@ -12,8 +12,8 @@ use super::emit::Sink;
 use super::port::FromPort;
 
 /// All nodes of the link, `ff02::1`, and the MAC for it (RFC 2464 section 7).
-const ALL_NODES: Ip16 = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
-const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
+pub(super) const ALL_NODES: Ip16 = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+pub(super) const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
 /// The first word of an advertisement's flags: solicited and override, or override alone.
 const SOLICITED: u16 = 0x6000;
 const UNSOLICITED: u16 = 0x2000;

@@ -10,7 +10,7 @@ use overlay_common::verdict::{self, Verdict};
 use overlay_common::wire::{ETH_LEN, Mac, OUTER_V4_LEN, be16};
 
 use super::emit::{self, Sink};
-use super::floating::Holders;
+use super::floating::{Holders, PROBE_MAC};
 use super::limit::Limiter;
 use super::message::Link;
 use super::snoop::Snooper;
@@ -78,6 +78,10 @@ impl<'a> FromPort<'a> {
         if let Verdict::Drop(reason) = verdict {
             return Err(reason);
         }
+        if self.dst == PROBE_MAC {
+            holders.answered(self, now, sink);
+            return Ok(());
+        }
         // A frame that was too big may have been truncated, so it can't be sent, whatever its
         // length is now.
         if self.reason == Reason::TooBig {
@@ -123,9 +127,8 @@ impl<'a> FromPort<'a> {
                         self.fill_neighbour(sink);
                         neighbour::advertise(self, mac, sink)
                     }
-                    // The address is unknown, or it is the container's own, which it announces or
-                    // checks for duplicates. Others may need to see that, too.
-                    _ => self.flood_essential(limiter, holders, now, sink),
+                    Some(_) => self.flood_own_address(limiter, holders, now, sink),
+                    None => self.flood_essential(limiter, holders, now, sink),
                 },
                 Reason::UnknownDestination => gateway::answer(self, limiter, now, sink),
                 Reason::TooBig => too_big::answer(self, limiter, now, sink),

@@ -102,6 +102,10 @@ impl verdict::Tables for View<'_> {
         self.tables.may_use(port, ip)
     }
 
+    fn may_route(&self, port: u32, ip: &Ip16) -> bool {
+        self.tables.may_route(port, ip)
+    }
+
     /// Encrypted frames never come to the slow path.
     fn has_spi(&self, _: u32) -> bool {
         false

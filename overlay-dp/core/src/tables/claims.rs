@@ -102,6 +102,12 @@ impl<K: Copy + Ord, V> Claims<K, V> {
         claims.next().map(|((_, rank), value)| (*rank, value))
     }
 
+    /// Whether there is more than one claim to `key`.
+    pub fn is_contested(&self, key: K) -> bool {
+        let mut claims = self.all.range((key, Rank::BEST)..=(key, Rank::WORST));
+        claims.nth(1).is_some()
+    }
+
     /// Makes a claim, or changes it.
     pub fn set(&mut self, key: K, rank: Rank, value: V) {
         self.all.insert((key, rank), value);

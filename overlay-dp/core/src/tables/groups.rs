@@ -84,12 +84,12 @@ impl Tables {
         })
     }
 
-    /// The ports whose group memberships are tracked, each with its network.
+    /// The ports of the networks that don't flood all multicast, each with its network.
     pub(crate) fn snooped_ports(&self) -> impl Iterator<Item = (u32, &Network)> {
         let nets = self.nets.values().filter(|net| net.active);
         let snooped = nets.filter_map(|net| {
             let network = net.network.as_ref()?;
-            (network.multicast_mode() == Multicast::Snoop).then_some((net, network))
+            (network.multicast_mode() != Multicast::Flood).then_some((net, network))
         });
         snooped.flat_map(|(net, network)| net.ports.iter().map(move |port| (*port, network)))
     }

@@ -32,7 +32,7 @@ pub struct NextHop {
     pub ifindex: u32,
     /// The interface's MAC.
     pub src_mac: Mac,
-    /// The next hop's MAC.
+    /// The next hop's MAC. Both are zero on a layer-3 interface.
     pub dst_mac: Mac,
     /// Largest inner packet (Ethernet header excluded) that fits, in bytes.
     pub mtu: u32,

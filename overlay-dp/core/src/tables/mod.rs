@@ -11,6 +11,8 @@
 //! - If two endpoints claim the same MAC or address, the gateway comes first, then services, local
 //!   ports, static entries and other hosts. Among equals, the first one counts until it withdraws.
 //!   Claims of another host count only while its VTEP is known.
+//! - The tasks and routers of an unreachable host stay in the maps for [`GRACE_PERIOD`], but give way
+//!   to any other claim. They are not listed in [`Tables::fdb`].
 //! - Which hosts have members of a multicast group is in no map, because only the slow path replicates.
 //! - Encryption of a network is marked in three places: in its ports' entries, so that nothing they
 //!   send leaves in the clear; in its MACs' entries, so that nothing received in the clear is
@@ -24,12 +26,16 @@ mod claims;
 mod groups;
 mod input;
 mod local;
+mod moves;
 mod net;
+mod paths;
 mod policies;
 mod port;
+mod prefixes;
 mod read;
 mod record;
 mod services;
+mod unreachable;
 mod updates;
 mod vtep;
 
@@ -47,13 +53,16 @@ pub use policies::NetPolicies;
 pub use port::PortOptions;
 pub use read::{FdbRow, Origin, VipRow, VtepRow};
 pub use record::MAX_IPS;
+pub use unreachable::GRACE_PERIOD;
 pub use updates::{MapContents, MapUpdate};
 
 use crate::model::{Endpoint, MacAddr, Network, Vni};
 use claims::Owner;
 use net::Net;
 use port::{Port, Ports};
+use prefixes::Prefixes;
 use record::{Record, check};
+use unreachable::Unreachable;
 use updates::Updates;
 use vtep::{Vtep, unresolved, vtep_key};
 
@@ -66,7 +75,9 @@ pub struct Tables {
     nets: BTreeMap<u32, Net>,
     vteps: BTreeMap<Ip16, Vtep>,
     statics: BTreeMap<(Vni, MacAddr), (Ip16, Record)>,
+    unreachable: Unreachable,
     ports: Ports,
+    prefixes: Prefixes,
     /// Sequence number of the latest claim.
     seq: u64,
     updates: Updates,
@@ -90,7 +101,9 @@ impl Tables {
             nets: BTreeMap::new(),
             vteps: BTreeMap::new(),
             statics: BTreeMap::new(),
+            unreachable: Unreachable::default(),
             ports: Ports::new(),
+            prefixes: Prefixes::default(),
             seq: 0,
             updates: Updates::default(),
         })
@@ -104,6 +117,11 @@ impl Tables {
     /// The next change to make in the maps; `None` when there is none left.
     pub fn poll_update(&mut self) -> Option<MapUpdate> {
         self.updates.pop()
+    }
+
+    /// The next service whose [`Tables::backends`] may have changed, by network and name.
+    pub fn poll_service(&mut self) -> Option<(Vni, String)> {
+        self.updates.services.pop_first()
     }
 
     /// Changes whenever an update is queued. What the slow path found out under an older version
@@ -127,10 +145,12 @@ impl Tables {
         net.network = Some(network);
         net.set_router(net.router, &mut self.updates);
         net.activate(&self.ports, &mut self.updates);
+        self.update_prefixes();
     }
 
     /// Removes a network. Its endpoints are kept, but not in the maps, until they are removed.
     pub fn network_remove(&mut self, vni: Vni) {
+        self.evict_network(vni);
         let Some(net) = self.nets.get_mut(&vni.get()) else {
             return;
         };
@@ -140,6 +160,7 @@ impl Tables {
         net.network = None;
         net.groups.clear();
         self.forget_net_if_empty(vni);
+        self.update_prefixes();
     }
 
     /// Adds the VTEP of a host in the cluster.
@@ -168,6 +189,7 @@ impl Tables {
     /// Removes the VTEP of a host that has left, and everything that the host has announced.
     pub fn vtep_remove(&mut self, ip: IpAddr) {
         let Ok(key) = vtep_key(ip) else { return };
+        self.evict_vtep(key);
         let Some(vtep) = self.vteps.get_mut(&key) else {
             return;
         };
@@ -214,9 +236,11 @@ impl Tables {
     pub fn endpoint_up(&mut self, vtep: IpAddr, endpoint: &Endpoint) -> Result<(), Error> {
         let key = self.remote_vtep(vtep)?;
         check(endpoint.mac, &endpoint.ips)?;
+        let retained = (key, endpoint.vni, endpoint.name.as_str().into());
+        let (retained, name) = (self.unreachable.remove(&retained), (retained.1, retained.2));
+        self.evict_claims(endpoint.vni, endpoint.mac, &endpoint.ips);
         let vtep = vtep_or_new(&mut self.vteps, key, self.config.vtep);
-        let name = (endpoint.vni, endpoint.name.as_str().into());
-        let old = vtep.endpoints.get(&name);
+        let old = retained.as_ref().or(vtep.endpoints.get(&name));
         if old.is_some_and(|old| old.is_of(endpoint)) {
             return Ok(());
         }
@@ -259,6 +283,7 @@ impl Tables {
     pub fn static_add(&mut self, entry: StaticEntry) -> Result<(), Error> {
         let key = self.remote_vtep(entry.vtep)?;
         check(entry.mac, &entry.ips)?;
+        self.evict_claims(entry.vni, entry.mac, &entry.ips);
         let name = (entry.vni, entry.mac);
         let mut old = self.statics.get(&name);
         if old.is_some_and(|(vtep, old)| *vtep == key && old.is(entry.mac, &entry.ips)) {
@@ -297,6 +322,9 @@ impl Tables {
         ips: &[IpAddr],
     ) -> Result<(), Error> {
         check(mac, ips)?;
+        if !ips.is_empty() {
+            self.evict_claims(vni, mac, ips);
+        }
         let net = net_or_new(&mut self.nets, vni, &self.local);
         net.set_vips(name, (mac, ips), &mut self.seq, &mut self.updates);
         self.forget_net_if_empty(vni);
@@ -341,10 +369,23 @@ impl Tables {
         endpoint: &Endpoint,
         mut options: PortOptions,
     ) -> Result<(), Error> {
+        let prefixes = std::mem::take(&mut options.prefixes);
+        self.set_port(ifindex, endpoint, options)?;
+        self.set_prefixes(ifindex, prefixes);
+        Ok(())
+    }
+
+    fn set_port(
+        &mut self,
+        ifindex: u32,
+        endpoint: &Endpoint,
+        mut options: PortOptions,
+    ) -> Result<(), Error> {
         if ifindex == 0 {
             return Err(Error::Ifindex);
         }
         check(endpoint.mac, &endpoint.ips)?;
+        self.evict_claims(endpoint.vni, endpoint.mac, &endpoint.ips);
         let old = self.ports.get(&ifindex);
         let record = Record::of_endpoint(endpoint, None, &mut self.seq);
         if endpoint.router {
@@ -428,6 +469,7 @@ impl Tables {
 
     /// Removes a port.
     pub fn port_down(&mut self, ifindex: u32) {
+        self.set_prefixes(ifindex, Vec::new());
         let Some(port) = self.ports.get(&ifindex) else {
             return;
         };
@@ -469,6 +511,9 @@ impl Tables {
 
     /// Removes a VTEP from the maps if it is no longer known.
     fn forget_vtep_if_unknown(&mut self, key: Ip16) {
+        if self.vtep_entry(&key).is_none() {
+            self.replace_paths(&key, &[]);
+        }
         let Some(vtep) = self.vteps.get_mut(&key).filter(|vtep| !vtep.is_known()) else {
             return;
         };

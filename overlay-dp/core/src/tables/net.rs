@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use overlay_common::esp;
 use overlay_common::layout::{
-    FDB_BACKEND, FDB_ROUTER, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, NetworkEntry,
-    PORT_ENCRYPTED, PortEntry,
+    FDB_BACKEND, FDB_ROUTER, FDB_UNREACHABLE, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey,
+    NetworkEntry, PORT_ENCRYPTED, PortEntry,
 };
 use overlay_common::policy::PolicyEntry;
 use overlay_common::wire::Ip16;
@@ -19,6 +19,7 @@ use super::port::Ports;
 use super::record::Record;
 use super::services::Services;
 use super::updates::{MapUpdate, Updates};
+use crate::backends::Health;
 use crate::model::{MacAddr, Network, Vni};
 use crate::multicast::Group;
 use crate::policy::identity;
@@ -103,6 +104,12 @@ impl Net {
         NeighbourKey::new(self.vni.get(), ip)
     }
 
+    /// Whether somebody else claims the record's MAC or one of its addresses, too.
+    pub fn is_contested(&self, record: &Record) -> bool {
+        let mut ips = record.ips.iter();
+        self.macs.is_contested(record.mac) || ips.any(|(ip, _)| self.ips.is_contested(*ip))
+    }
+
     /// Replaces the claims in `old` with those in `new`, both made by `owner`. New entries are
     /// written before old ones are deleted, and claims that are in both stay untouched.
     pub fn replace(
@@ -119,14 +126,17 @@ impl Net {
                 new.service.is_some() || (self.redirects && !new.router && owner != Owner::Service);
             let backend = if is_asked { FDB_BACKEND } else { 0 };
             let router = if new.router { FDB_ROUTER } else { 0 };
-            let who = new.service.as_deref().map_or(0, identity);
+            let unreachable = match new.health {
+                Health::Unreachable => FDB_UNREACHABLE,
+                Health::Passing | Health::Failing => 0,
+            };
             let entry = match owner {
                 Owner::Gateway => self.gateway_entry(),
                 _ => owner.fdb_entry().map(|entry| {
                     let policed =
                         matches!(owner, Owner::Port(port) if self.policed.contains(&port));
-                    let entry = entry.with(backend | router).policed(policed);
-                    entry.identified(who)
+                    let entry = entry.with(backend | router | unreachable).policed(policed);
+                    entry.identified(new.identity)
                 }),
             };
             let entry = entry.map(|entry| entry.encrypted(self.encrypted));
@@ -143,6 +153,10 @@ impl Net {
             }
         }
         let active = self.active;
+        let services = old.into_iter().chain(new);
+        let services = services.filter_map(|record| record.service.as_deref());
+        let services = services.map(|name| (self.vni, name.to_owned()));
+        updates.services.extend(services);
         let backends = self.services.replace(owner, old, new);
         updates.extend(backends.into_iter().filter(|_| active));
         if let Some(old) = old {
@@ -179,7 +193,10 @@ impl Net {
         if old.map_or(ips.is_empty(), |old| old.is(mac, ips)) {
             return;
         }
-        let new = (!ips.is_empty()).then(|| Record::new(mac, ips, old, seq));
+        let new = (!ips.is_empty()).then(|| Record {
+            identity: identity(name),
+            ..Record::new(mac, ips, old, seq)
+        });
         let (old, slots) = self.services.set_vips(name, new.clone());
         // A service's MAC may be in the maps only while its table is there.
         let (set, deleted): (Vec<_>, Vec<_>) = slots
@@ -375,6 +392,8 @@ impl Net {
         let now = self.neighbour(ip).copied();
         if self.active && now != before {
             let key = self.neighbour_key(ip);
+            let mac = |entry: Option<NeighbourEntry>| entry.map(|entry| entry.mac);
+            updates.moves.note(key, mac(before), mac(now));
             updates.push(match now {
                 Some(entry) => MapUpdate::SetNeighbour(key, entry),
                 None => MapUpdate::DelNeighbour(key),
@@ -402,8 +421,10 @@ impl Net {
             }
             let set = |(key, entry)| MapUpdate::SetFdb(key, entry);
             updates.extend(self.fdb_entries(Some(local)).map(set));
-            let set = |(key, entry)| MapUpdate::SetNeighbour(key, entry);
-            updates.extend(self.neighbour_entries(Some(local)).map(set));
+            for (key, entry) in self.neighbour_entries(Some(local)) {
+                updates.moves.note(key, None, Some(entry.mac));
+                updates.push(MapUpdate::SetNeighbour(key, entry));
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use ipnetwork::IpNetwork;
 use overlay_common::layout::{FloatingKey, PORT_BACKEND, PORT_POLICED, PortEntry};
 use overlay_common::policy::PolicyEntry;
 use overlay_common::rate::burst_ns;
@@ -35,6 +36,8 @@ pub struct PortOptions {
     pub limit: Option<RateLimit>,
     /// Floating addresses that its container may use besides its own.
     pub floating: Vec<IpAddr>,
+    /// Prefixes that its container may send from as a router.
+    pub prefixes: Vec<IpNetwork>,
 }
 
 impl Port {
@@ -44,6 +47,7 @@ impl Port {
             flags,
             limit,
             floating,
+            ..
         } = options;
         let is_v4 = |ip: &[u8; 16]| *ip == map_v4(unmap_v4(ip));
         let ips = || record.ips.iter().map(|(ip, _)| *ip);

@@ -1,5 +1,6 @@
 //! Read access to the tables: for users, for a restarted agent, and for the slow path.
 
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
 
 use overlay_common::esp;
@@ -14,6 +15,7 @@ use super::claims::Owner;
 use super::net::Net;
 use super::record::Record;
 use super::{MapContents, NetPolicies, NextHop, Tables};
+use crate::backends::{BackendSet, Health};
 use crate::model::{MacAddr, Network, Vni};
 use crate::policy::Policy;
 
@@ -78,25 +80,46 @@ pub struct VtepRow {
 impl Tables {
     /// Everything that belongs in the maps, including updates that have not been polled yet.
     pub fn snapshot(&self) -> MapContents {
+        self.deferred_snapshot()()
+    }
+
+    /// Takes a [`Tables::snapshot`] now, but leaves listing the services' slots, which is most of
+    /// the work, to the returned function. Writers needn't wait for that.
+    pub fn deferred_snapshot(&self) -> impl FnOnce() -> MapContents + Send + use<> {
         let active = || self.nets.values().filter(|net| net.active);
         let ports = active().flat_map(|net| net.port_entries(&self.ports));
         let fdb = active().flat_map(|net| net.fdb_entries(None));
         let neighbours = active().flat_map(|net| net.neighbour_entries(None));
         let vteps = self.vteps.iter().filter(|(_, vtep)| vtep.is_known());
-        MapContents {
+        let slots: Vec<_> = active().map(|net| net.services.slots()).collect();
+        let contents = MapContents {
             ports: ports.collect(),
             networks: active().map(|net| (net.vni.get(), net.entry)).collect(),
             fdb: fdb.collect(),
             neighbours: neighbours.collect(),
             floating: self
                 .floating()
-                .map(|key| (key, MapContents::FLOATING))
+                .map(|key| (key, MapContents::PRESENT))
+                .collect(),
+            prefixes: self
+                .prefixes
+                .keys
+                .iter()
+                .map(|key| (*key, MapContents::PRESENT))
+                .collect(),
+            paths: self
+                .paths()
+                .map(|key| (key, MapContents::PRESENT))
                 .collect(),
             vteps: vteps.map(|(ip, vtep)| (*ip, vtep.entry)).collect(),
-            slots: active().flat_map(|net| net.services.slots()).collect(),
+            slots: HashMap::new(),
             policies: active()
                 .flat_map(|net| net.policy_entries(&self.ports))
                 .collect(),
+        };
+        move || MapContents {
+            slots: slots.into_iter().flatten().collect(),
+            ..contents
         }
     }
 
@@ -129,6 +152,22 @@ impl Tables {
                 ips: record.ips.iter().map(|(ip, _)| ip_addr(ip)).collect(),
             })
         })
+    }
+
+    /// The addresses of a service's tasks, on all hosts. Link-local ones are left out.
+    pub fn backends(&self, vni: Vni, service: &str) -> BackendSet<IpAddr> {
+        let nets = self.nets.get(&vni.get()).into_iter();
+        let all = nets.flat_map(|net| net.services.addresses(service));
+        all.map(|(ip, health)| (ip_addr(ip), health)).collect()
+    }
+
+    /// The VIPs that Swarm's tasks announce in a network, each with the task's health and the
+    /// service's name in lower case.
+    pub fn swarm_vips(&self, vni: Vni) -> BTreeSet<(Health, &str, IpAddr)> {
+        let nets = self.nets.get(&vni.get()).into_iter();
+        let all = nets.flat_map(|net| net.services.swarm_vips());
+        all.map(|(health, name, vip)| (health, name, ip_addr(vip)))
+            .collect()
     }
 
     /// All known VTEPs except this host's own.
@@ -193,6 +232,15 @@ impl Tables {
         ports.flat_map(|(ifindex, port)| port.floating_keys(*ifindex))
     }
 
+    /// The floating addresses of the ports that are in the maps, each with its port.
+    pub(crate) fn floating_ports(&self) -> impl Iterator<Item = (u32, &PortEntry, Ip16)> {
+        let ports = self.ports.iter();
+        let ports =
+            ports.filter(|(_, p)| !p.floating.is_empty() && self.active(p.vni.get()).is_some());
+        ports
+            .flat_map(|(ifindex, port)| port.floating.iter().map(|ip| (*ifindex, &port.entry, *ip)))
+    }
+
     /// Whether the container behind a port may use a floating address.
     pub fn may_use(&self, ifindex: u32, ip: &Ip16) -> bool {
         let port = self.ports.get(&ifindex);
@@ -204,11 +252,22 @@ impl Tables {
         self.active(key.vni())?.services.slot(key)
     }
 
+    /// Whether a VIP has a ready backend.
+    pub(crate) fn has_slots(&self, vni: u32, vip: Ip16) -> bool {
+        self.slot_entry(&SlotKey::new(vni, vip, 0)).is_some()
+    }
+
     /// The map's entry for the policies that apply to the endpoint behind a port.
     pub fn policy_entry(&self, ifindex: u32) -> Option<&PolicyEntry> {
         let port = self.ports.get(&ifindex)?;
         self.active(port.vni.get())?;
         port.policy.as_deref()
+    }
+
+    /// The policies of a network, unless it has none.
+    pub fn policies_of(&self, vni: Vni) -> Option<&NetPolicies> {
+        let policies = &self.nets.get(&vni.get())?.policies;
+        (!policies.is_empty()).then_some(policies)
     }
 
     /// The networks that have policies, with these.

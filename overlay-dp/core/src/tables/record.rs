@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use overlay_common::wire::{Ip16, ip16};
 
 use super::Error;
+use crate::backends::Health;
 use crate::model::{Endpoint, MacAddr};
+use crate::policy::identity;
 
 /// The most addresses that an endpoint may have.
 pub const MAX_IPS: usize = 16;
@@ -18,10 +20,13 @@ pub(super) struct Record {
     pub ips: Box<[(Ip16, u64)]>,
     /// The service that it is a backend of.
     pub service: Option<Box<str>>,
+    /// The [`identity`] of the service whose backend or VIP it is, or 0.
+    pub identity: u32,
     /// Whether the endpoint is a host, not a container.
     pub router: bool,
-    /// Whether the service prefers other backends, because this one is not ready.
-    pub unready: bool,
+    pub health: Health,
+    /// See [`Endpoint::swarm_vip`].
+    pub swarm_vip: Option<Ip16>,
 }
 
 impl Record {
@@ -49,8 +54,10 @@ impl Record {
             mac_seq,
             ips: claims.into(),
             service: None,
+            identity: 0,
             router: false,
-            unready: false,
+            health: Health::Passing,
+            swarm_vip: None,
         }
     }
 
@@ -58,8 +65,10 @@ impl Record {
     pub fn of_endpoint(endpoint: &Endpoint, old: Option<&Record>, seq: &mut u64) -> Record {
         Record {
             service: endpoint.service.as_deref().map(Into::into),
+            identity: endpoint.service.as_deref().map_or(0, identity),
             router: endpoint.router,
-            unready: endpoint.unready,
+            health: Health::of(endpoint),
+            swarm_vip: endpoint.swarm_vip.map(ip16),
             ..Record::new(endpoint.mac, &endpoint.ips, old, seq)
         }
     }
@@ -69,7 +78,8 @@ impl Record {
         self.is(endpoint.mac, &endpoint.ips)
             && self.service.as_deref() == endpoint.service.as_deref()
             && self.router == endpoint.router
-            && self.unready == endpoint.unready
+            && self.health == Health::of(endpoint)
+            && self.swarm_vip == endpoint.swarm_vip.map(ip16)
     }
 
     /// The same claims with new sequence numbers, so that they come last.

@@ -1,6 +1,7 @@
 //! The services of one network: their VIPs, and which backend has which slot of their tables.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use overlay_common::service::{Peer, SLOTS, SlotKey};
 use overlay_common::wire::{Family, Ip16, UNSPECIFIED};
@@ -8,32 +9,36 @@ use overlay_common::wire::{Family, Ip16, UNSPECIFIED};
 use super::claims::Owner;
 use super::record::Record;
 use super::updates::MapUpdate;
+use crate::backends::{BackendSet, Health};
 use crate::maglev;
 use crate::model::{MacAddr, Vni};
 
 #[derive(Debug)]
 pub(super) struct Services {
     vni: u32,
-    all: BTreeMap<Box<str>, Service>,
+    /// By [`key`].
+    all: BTreeMap<String, Service>,
 }
 
 #[derive(Debug, Default)]
 struct Service {
-    /// Claims for its VIPs; `None` while only backends are known.
-    vips: Option<Record>,
+    /// Claims for its VIPs, by the service's name as it was spelt; empty while only backends are
+    /// known. Release 0.1.0 allowed names that differ only in case.
+    vips: BTreeMap<Box<str>, Record>,
     /// Backends by MAC and VTEP: an endpoint that moves may be known behind both VTEPs for a while.
     backends: Backends,
     /// The backend of each slot, by VIP; empty if there are no backends.
-    tables: BTreeMap<Ip16, Vec<Peer>>,
+    tables: BTreeMap<Ip16, Arc<[Peer]>>,
 }
 
 type Backends = BTreeMap<(MacAddr, Ip16), Backend>;
 
 #[derive(Debug)]
 struct Backend {
+    /// Without link-local addresses.
     ips: Box<[Ip16]>,
-    /// Whether other backends are preferred, because this one is not ready.
-    unready: bool,
+    health: Health,
+    swarm_vip: Option<Ip16>,
 }
 
 impl Services {
@@ -51,18 +56,33 @@ impl Services {
 
     /// A service's claims.
     pub fn vips_of(&self, name: &str) -> Option<&Record> {
-        self.all.get(name)?.vips.as_ref()
+        self.all.get(&key(name))?.vips.get(name)
     }
 
     /// The services with VIPs, and their claims.
     pub fn with_vips(&self) -> impl Iterator<Item = (&str, &Record)> {
-        let all = self.all.iter();
-        all.filter_map(|(name, service)| Some((&**name, service.vips.as_ref()?)))
+        let all = self.all.values().flat_map(|service| &service.vips);
+        all.map(|(name, record)| (&**name, record))
+    }
+
+    /// The addresses of a service's backends.
+    pub fn addresses(&self, name: &str) -> impl Iterator<Item = (&Ip16, Health)> + use<'_> {
+        let service = self.all.get(&key(name)).into_iter();
+        let backends = service.flat_map(|service| service.backends.values());
+        backends.flat_map(|backend| backend.ips.iter().map(|ip| (ip, backend.health)))
+    }
+
+    /// The VIP that each of Swarm's tasks announces, with the task's health and its service's [`key`].
+    pub fn swarm_vips(&self) -> impl Iterator<Item = (Health, &str, &Ip16)> {
+        self.all.iter().flat_map(|(name, service)| {
+            let backends = service.backends.values();
+            backends.filter_map(|it| Some((it.health, name.as_str(), it.swarm_vip.as_ref()?)))
+        })
     }
 
     /// The VIPs of the service with this MAC.
     pub fn vips(&self, mac: MacAddr) -> impl Iterator<Item = &Ip16> {
-        let vips = self.all.values().filter_map(|s| s.vips.as_ref());
+        let vips = self.all.values().flat_map(|s| s.vips.values());
         let vips = vips.filter(move |record| record.mac == mac);
         vips.flat_map(|record| record.ips.iter().map(|(ip, _)| ip))
     }
@@ -73,9 +93,12 @@ impl Services {
         name: &str,
         new: Option<Record>,
     ) -> (Option<Record>, Vec<MapUpdate>) {
-        let service = self.all.entry(name.into()).or_default();
-        let old = std::mem::replace(&mut service.vips, new);
-        (old, self.renew(name))
+        let service = self.all.entry(key(name)).or_default();
+        let old = match new {
+            Some(new) => service.vips.insert(name.into(), new),
+            None => service.vips.remove(name),
+        };
+        (old, self.renew(&key(name)))
     }
 
     /// Replaces an endpoint's claims with others of the same owner. Returns the map updates that follow.
@@ -85,7 +108,7 @@ impl Services {
         old: Option<&Record>,
         new: Option<&Record>,
     ) -> Vec<MapUpdate> {
-        let of = |record: Option<&Record>| record.and_then(|record| record.service.clone());
+        let of = |record: Option<&Record>| record?.service.as_deref().map(key);
         let (before, after) = (of(old), of(new));
         let behind = owner.vtep().unwrap_or(UNSPECIFIED);
         if let (Some(old), Some(name)) = (old, &before)
@@ -95,10 +118,11 @@ impl Services {
         }
         if let (Some(new), Some(name)) = (new, &after) {
             let service = self.all.entry(name.clone()).or_default();
-            let ips = new.ips.iter().map(|(ip, _)| *ip).collect();
+            let ips = new.ips.iter().map(|(ip, _)| *ip);
             let backend = Backend {
-                ips,
-                unready: new.unready,
+                ips: ips.filter(|ip| !is_link_local(ip)).collect(),
+                health: new.health,
+                swarm_vip: new.swarm_vip,
             };
             service.backends.insert((new.mac, behind), backend);
         }
@@ -112,12 +136,13 @@ impl Services {
         updates
     }
 
-    /// All slots that have a backend.
-    pub fn slots(&self) -> impl Iterator<Item = (SlotKey, Peer)> {
+    /// All slots that have a backend. The iterator shares the tables, and so is cheap to create.
+    pub fn slots(&self) -> impl Iterator<Item = (SlotKey, Peer)> + Send + use<> {
         let tables = self.all.values().flat_map(|service| &service.tables);
-        tables.flat_map(|(vip, table)| {
-            let slots = (0..).zip(table);
-            slots.map(|(slot, peer)| (SlotKey::new(self.vni, *vip, slot), *peer))
+        let tables: Vec<_> = tables.map(|(vip, it)| (*vip, Arc::clone(it))).collect();
+        let vni = self.vni;
+        tables.into_iter().flat_map(move |(vip, table)| {
+            (0..SLOTS).map(move |slot| (SlotKey::new(vni, vip, slot), table[slot as usize]))
         })
     }
 
@@ -127,19 +152,19 @@ impl Services {
         tables.next()?.get(key.slot() as usize)
     }
 
-    /// Recomputes a service's tables. Returns the changes.
+    /// Recomputes the tables of the service with this [`key`]. Returns the changes.
     fn renew(&mut self, name: &str) -> Vec<MapUpdate> {
         let vni = self.vni;
         let Some(service) = self.all.get_mut(name) else {
             return Vec::new();
         };
-        let vips = service.vips.iter().flat_map(|record| record.ips.iter());
+        let vips = service.vips.values().flat_map(|record| record.ips.iter());
         let now = vips.map(|(vip, _)| (*vip, table(*vip, &service.backends)));
-        let now: BTreeMap<Ip16, Vec<Peer>> = now.filter(|(_, table)| !table.is_empty()).collect();
+        let now: BTreeMap<Ip16, Arc<[Peer]>> = now.filter(|(_, table)| !table.is_empty()).collect();
         let mut updates = Vec::new();
         for (vip, table) in &now {
             let before = service.tables.get(vip);
-            for (slot, peer) in (0..).zip(table) {
+            for (slot, peer) in (0..).zip(table.iter()) {
                 if before.and_then(|before| before.get(slot as usize)) != Some(peer) {
                     updates.push(MapUpdate::SetSlot(SlotKey::new(vni, *vip, slot), *peer));
                 }
@@ -151,17 +176,21 @@ impl Services {
             updates.extend((0..SLOTS).map(delete));
         }
         service.tables = now;
-        if service.vips.is_none() && service.backends.is_empty() {
+        if service.vips.is_empty() && service.backends.is_empty() {
             self.all.remove(name);
         }
         updates
     }
 }
 
-/// A VIP's table; empty if no backend has an address of its family. Backends that are not ready get
-/// slots only if none is ready.
-fn table(vip: Ip16, backends: &Backends) -> Vec<Peer> {
-    let fits = |ip: &&Ip16| Family::of(ip) == Family::of(&vip) && !is_link_local(ip);
+/// Service names ignore case.
+fn key(name: &str) -> String {
+    name.to_ascii_lowercase()
+}
+
+/// A VIP's table; empty if no ready backend has an address of its family.
+fn table(vip: Ip16, backends: &Backends) -> Arc<[Peer]> {
+    let fits = |ip: &&Ip16| Family::of(ip) == Family::of(&vip);
     let peer = |((mac, _), backend): (&(MacAddr, Ip16), &Backend)| {
         let ip = backend.ips.iter().find(fits)?;
         let peer = Peer {
@@ -169,12 +198,10 @@ fn table(vip: Ip16, backends: &Backends) -> Vec<Peer> {
             mac: mac.0,
             port: [0; 2],
         };
-        Some((peer, !backend.unready))
+        Some((peer, backend.health))
     };
-    let all: Vec<(Peer, bool)> = backends.iter().filter_map(peer).collect();
-    let is_any = all.iter().any(|(_, ready)| *ready);
-    let chosen = all.into_iter().filter(|(_, ready)| *ready || !is_any);
-    let mut peers: Vec<Peer> = chosen.map(|(peer, _)| peer).collect();
+    let all: BackendSet<Peer> = backends.iter().filter_map(peer).collect();
+    let mut peers: Vec<Peer> = all.ready().copied().collect();
     peers.dedup_by_key(|peer| peer.mac);
     // MACs are unique among a network's endpoints, and the same on all hosts.
     let names: Vec<String> = peers.iter().map(|p| MacAddr(p.mac).to_string()).collect();

@@ -1,13 +1,19 @@
 //! The tables as BPF maps: their contents and changes.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::hash::Hash;
 
 use overlay_common::layout::{
     FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
 };
 use overlay_common::policy::PolicyEntry;
+use overlay_common::prefix::PrefixKey;
 use overlay_common::service::{Peer, SlotKey};
+use overlay_common::underlay::PathKey;
 use overlay_common::wire::Ip16;
+
+use super::moves::Moves;
+use crate::model::Vni;
 
 /// One change of one BPF map. Deleting a missing entry is not an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +29,10 @@ pub enum MapUpdate {
     DelNeighbour(NeighbourKey),
     SetFloating(FloatingKey),
     DelFloating(FloatingKey),
+    SetPrefix(PrefixKey),
+    DelPrefix(PrefixKey),
+    SetPath(PathKey),
+    DelPath(PathKey),
     SetVtep(Ip16, VtepEntry),
     DelVtep(Ip16),
     SetSlot(SlotKey, Peer),
@@ -42,8 +52,12 @@ pub struct MapContents {
     pub fdb: HashMap<FdbKey, FdbEntry>,
     /// The MAC of each address.
     pub neighbours: HashMap<NeighbourKey, NeighbourEntry>,
-    /// The floating addresses that ports may use; see [`MapContents::FLOATING`].
+    /// The floating addresses that ports may use.
     pub floating: HashMap<FloatingKey, u32>,
+    /// The prefixes that ports may send from, and the reserved ones.
+    pub prefixes: HashMap<PrefixKey, u32>,
+    /// The interfaces over which tunnels may run.
+    pub paths: HashMap<PathKey, u32>,
     /// How to reach VTEPs.
     pub vteps: HashMap<Ip16, VtepEntry>,
     /// Which backend has which slot of a service's table.
@@ -53,8 +67,51 @@ pub struct MapContents {
 }
 
 impl MapContents {
-    /// The value of all keys in the map of floating addresses.
-    pub const FLOATING: u32 = 1;
+    /// The value of all keys in the maps that are sets: floating addresses, prefixes and paths.
+    pub const PRESENT: u32 = 1;
+
+    /// The update that gives the entry which `update` changes its value in these contents.
+    pub fn update_for(&self, update: &MapUpdate) -> MapUpdate {
+        use MapUpdate as U;
+        fn of<K: Copy + Eq + Hash, V: Copy>(
+            map: &HashMap<K, V>,
+            key: K,
+            set: impl FnOnce(K, V) -> U,
+            delete: impl FnOnce(K) -> U,
+        ) -> U {
+            map.get(&key)
+                .map_or_else(|| delete(key), |value| set(key, *value))
+        }
+        match *update {
+            U::SetPort(key, _) | U::DelPort(key) => of(&self.ports, key, U::SetPort, U::DelPort),
+            U::SetNetwork(key, _) | U::DelNetwork(key) => {
+                of(&self.networks, key, U::SetNetwork, U::DelNetwork)
+            }
+            U::SetFdb(key, _) | U::DelFdb(key) => of(&self.fdb, key, U::SetFdb, U::DelFdb),
+            U::SetNeighbour(key, _) | U::DelNeighbour(key) => {
+                of(&self.neighbours, key, U::SetNeighbour, U::DelNeighbour)
+            }
+            U::SetFloating(key) | U::DelFloating(key) => {
+                let set = |key, _| U::SetFloating(key);
+                of(&self.floating, key, set, U::DelFloating)
+            }
+            U::SetPrefix(key) | U::DelPrefix(key) => of(
+                &self.prefixes,
+                key,
+                |key, _| U::SetPrefix(key),
+                U::DelPrefix,
+            ),
+            U::SetPath(key) | U::DelPath(key) => {
+                of(&self.paths, key, |key, _| U::SetPath(key), U::DelPath)
+            }
+            U::SetVtep(key, _) | U::DelVtep(key) => of(&self.vteps, key, U::SetVtep, U::DelVtep),
+            U::SetSlot(key, _) | U::DelSlot(key) => of(&self.slots, key, U::SetSlot, U::DelSlot),
+            U::SetPolicy(key, _) | U::DelPolicy(key) => {
+                let set = |key, entry| U::SetPolicy(key, Box::new(entry));
+                of(&self.policies, key, set, U::DelPolicy)
+            }
+        }
+    }
 }
 
 /// The queue keeps memory for at most this many updates.
@@ -65,6 +122,10 @@ const ROOM: usize = 4096;
 pub(super) struct Updates {
     queue: VecDeque<MapUpdate>,
     taken: u64,
+    /// The addresses that these updates give another MAC.
+    pub moves: Moves,
+    /// The services whose backends have changed, by network and name.
+    pub services: BTreeSet<(Vni, String)>,
 }
 
 impl Updates {

@@ -17,6 +17,8 @@ pub(super) struct Vtep {
     /// Number of static entries behind it.
     pub statics: usize,
     pub entry: VtepEntry,
+    /// The interfaces over which its tunnels may run.
+    pub paths: Vec<u32>,
     /// The endpoints that its host has announced. They count as claims only while `host` is true.
     pub endpoints: BTreeMap<(Vni, Box<str>), Record>,
 }
@@ -28,6 +30,7 @@ impl Vtep {
             host: false,
             statics: 0,
             entry: unresolved(src_ip),
+            paths: Vec::new(),
             endpoints: BTreeMap::new(),
         }
     }

@@ -15,6 +15,8 @@ fn endpoint(vni: Vni, mac: MacAddr, ips: &[&str]) -> Endpoint {
         service: Some("web".into()),
         router: false,
         unready: false,
+        network_id: None,
+        swarm_vip: None,
     }
 }
 
@@ -127,4 +129,22 @@ fn an_ipv6_network() {
     let mac = mac("02:42:00:01:00:02");
     let good = endpoint(only6, mac, &["fd00:0:0:1::1:2"]);
     assert_eq!(rig.state().check(id(1), &good), Ok(()));
+}
+
+#[test]
+fn an_endpoint_belongs_to_its_network_and_not_to_the_vni() {
+    let named = |name| {
+        let mut rig = Rig::new(1);
+        let network = rig.create(spec(name, &["10.0.0.0/24"])).unwrap();
+        rig.ask(1, network.vni, LeaseRequest::Addresses(1)).unwrap();
+        (rig, network)
+    };
+    let ((own, network), (other, _)) = (named("a"), named("b"));
+    let endpoint = Endpoint {
+        network_id: Some(network.id()),
+        ..endpoint(network.vni, network.mac_at(2), &["10.0.0.2"])
+    };
+    assert_eq!(own.state().check(id(1), &endpoint), Ok(()));
+    let fault = RecordFault::OtherNetwork(network.vni);
+    assert_eq!(other.state().check(id(1), &endpoint), Err(fault));
 }

@@ -27,7 +27,7 @@ fn nobody_else_gets_it_until_no_container_may_have_it() {
     for host in [1, 2] {
         rig.ask_floating(host, vni, FLOATING).unwrap();
     }
-    assert_eq!(needed(rig.state()), Format::LATEST);
+    assert_eq!(needed(rig.state()), Format::known(7).unwrap());
     assert!(rig.state().is_floating(vni, 2) && !rig.state().is_floating(vni, 3));
     let next = rig.ask(3, vni, LeaseRequest::Addresses(1)).unwrap();
     assert_eq!(next, [range(3, 3)], "the lowest free one");

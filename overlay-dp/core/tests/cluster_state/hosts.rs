@@ -206,7 +206,7 @@ fn five_thousand_hosts_and_no_more() {
     assert_eq!(rig.apply(add(last + 1, None)), Err(Refusal::TooManyHosts));
     rig.apply(add(last + 1, Some(id(last)))).unwrap();
     // Nor would a host of that release know what to do with so many.
-    assert_eq!(format::needed(rig.state()), Format::LATEST);
+    assert_eq!(format::needed(rig.state()), Format::known(7).unwrap());
     // As in Kubernetes, all of them have pods in one network, and addresses in reserve.
     let vni = rig.network("10.244.0.0/16");
     for number in 1..last {

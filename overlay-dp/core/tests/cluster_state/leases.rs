@@ -1,7 +1,8 @@
 //! What a host does with the addresses that are leased to it.
 
-use overlay_core::cluster_state::{LeaseRequest, Refusal};
+use overlay_core::cluster_state::{Command, LeaseRequest, NetworkSpec, Refusal};
 use overlay_core::leases::{LeaseError, Leases};
+use overlay_core::model::SWARM_LABEL;
 
 use crate::{Rig, host, id, ip, mac, range};
 
@@ -219,4 +220,25 @@ fn mac_addresses_come_and_go() {
     );
     rig.apply(back[0].clone().command(id(1))).unwrap();
     assert_eq!(rig.state().claimed_macs(id(1), vni), []);
+}
+
+#[test]
+fn nothing_is_kept_in_reserve_in_swarms_networks() {
+    let mut rig = Rig::new(1);
+    let spec = NetworkSpec {
+        name: "net".to_owned(),
+        labels: [(SWARM_LABEL.to_owned(), "swarm/net".to_owned())].into(),
+        ..NetworkSpec::default()
+    };
+    let avoid = Vec::new();
+    rig.apply(Command::NetworkCreate { spec, avoid }).unwrap();
+    let vni = rig.state().network_named("net").unwrap().vni;
+    let mut held = Leases::new();
+    for address in [ip("10.0.0.2"), ip("10.0.0.3")] {
+        rig.ask(1, vni, LeaseRequest::Ip(address)).unwrap();
+        held.take(rig.state(), id(1), vni, Some(address)).unwrap();
+    }
+    assert_eq!(held.wants(rig.state(), id(1)), []);
+    held.free(vni, 3);
+    assert_eq!(held.returns(rig.state(), id(1))[0].ranges, [range(3, 3)]);
 }

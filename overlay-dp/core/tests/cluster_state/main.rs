@@ -3,15 +3,21 @@
 
 mod check;
 mod cluster;
+mod conflicts;
+mod disasters;
 mod floating;
 mod grants;
+mod history;
 mod hosts;
 mod leases;
+mod merge_rule;
 mod model;
 mod neighbours;
 mod networks;
 mod policies;
+mod service_updates;
 mod services;
+mod signatures;
 
 use std::net::IpAddr;
 
@@ -20,11 +26,13 @@ use overlay_core::cluster_state::{
     ClusterState, Command, LeaseRequest, NetworkSpec, OffsetRange, Refusal, Reply, Secrets,
     StateMachine, Version,
 };
+use overlay_core::format;
 use overlay_core::model::{Host, HostId, MacAddr, Network, Vni};
 
 const ULA: [u8; 6] = [0xfd, 0x12, 0x34, 0x56, 0x78, 0x9a];
 
 /// A state machine with its log.
+#[derive(Clone)]
 struct Rig {
     machine: StateMachine,
     index: u64,
@@ -124,6 +132,12 @@ impl Rig {
         })
         .unwrap();
     }
+}
+
+/// A state machine as it is after a restart from its snapshot, or in a backup.
+fn reloaded(machine: &StateMachine) -> StateMachine {
+    let (_, bytes) = format::pack(machine).unwrap();
+    format::unpack(&bytes).unwrap().0
 }
 
 fn id(number: u64) -> HostId {

@@ -313,3 +313,29 @@ fn a_copy_learns_of_a_network_by_a_change() {
         (before, vec![Change::NetworkSet { network, pool }])
     );
 }
+
+#[test]
+fn hosts_find_a_subnet_in_any_private_range() {
+    let mut rig = Rig::new(1);
+    rig.network("172.16.0.0/23");
+    for (avoid, free) in [
+        (&["10.0.0.0/9"][..], Some("10.128.0.0/24")),
+        (&["10.0.0.0/9", "10.128.0.0/9"], Some("172.16.2.0/24")),
+        (&["10.0.0.0/8", "172.0.0.0/8"], Some("192.168.0.0/24")),
+        (&["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"], None),
+    ] {
+        let avoid: Vec<_> = avoid.iter().map(|route| net(route)).collect();
+        assert_eq!(rig.state().free_subnet(&avoid), free.map(net), "{avoid:?}");
+    }
+}
+
+#[test]
+fn the_exact_spelling_of_a_name_comes_first() {
+    let mut rig = Rig::new(1);
+    for name in ["net", "Net"] {
+        rig.create(spec(name, &[])).unwrap();
+    }
+    for (name, found) in [("net", "net"), ("Net", "Net"), ("NET", "net")] {
+        assert_eq!(rig.state().find_network(name).unwrap().name, found);
+    }
+}

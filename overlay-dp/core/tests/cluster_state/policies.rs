@@ -180,3 +180,28 @@ fn names_in_upper_and_lower_case_are_one_containers() {
     assert_eq!(more, Err(Refusal::TooManyPolicies));
     add(&mut rig, "db", "net", rule("container:db", "any")).unwrap();
 }
+
+#[test]
+fn all_spellings_of_a_service_share_its_room() {
+    let mut rig = Rig::new(1);
+    let vni = rig.create(spec("net", &[])).unwrap().vni;
+    let policy = |to| Policy {
+        name: "last".into(),
+        vni,
+        rule: rule(to, "any"),
+    };
+    for number in 0..MAX_RULES {
+        assert!(rig.state().has_room_for(&policy("service:Web")));
+        add(
+            &mut rig,
+            &format!("p{number}"),
+            "net",
+            rule("service:web", "any"),
+        )
+        .unwrap();
+    }
+    assert!(!rig.state().has_room_for(&policy("service:Web")));
+    assert!(rig.state().has_room_for(&policy("service:db")));
+    // Managers of earlier releases accept it, so these must, too.
+    add(&mut rig, "last", "net", rule("service:Web", "any")).unwrap();
+}

@@ -3,7 +3,7 @@
 use overlay_core::cluster_state::{
     Command, LeaseRequest, NetworkSpec, RecordFault, Refusal, Reply, ServiceSpec,
 };
-use overlay_core::model::{Endpoint, EndpointMode, Protocol, Service, ServicePort};
+use overlay_core::model::{Endpoint, EndpointMode, PortCount, Protocol, Service, ServicePort};
 
 use super::*;
 
@@ -12,6 +12,7 @@ fn published(host_port: u16, port: u16) -> ServicePort {
         host_port,
         port,
         protocol: Protocol::Tcp,
+        count: PortCount::ONE,
     }
 }
 
@@ -160,6 +161,8 @@ fn a_vip_is_nobody_elses_address() {
         service: None,
         router: false,
         unready: false,
+        network_id: None,
+        swarm_vip: None,
     };
     let checked = rig.state().check(id(1), &endpoint);
     assert!(matches!(checked, Err(RecordFault::NotGranted { .. })));

@@ -1,6 +1,7 @@
 //! A floating address, which the containers behind ports 11 and 12 may have, and one on host A.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use etherparse::icmpv6::NeighborAdvertisementHeader;
 use etherparse::{ArpOperation, Icmpv6Type};
@@ -97,4 +98,81 @@ fn who_announced_it_last_is_asked() {
     // That one is gone.
     rig.tables.endpoint_down(A.into(), &endpoint(1, 2));
     assert_eq!(asked(&mut rig), both);
+}
+
+/// Lets seconds pass, in which the containers behind `having` answer probes for the IPv4 address.
+/// Returns the frames that host B gets.
+fn pass(rig: &mut Rig, seconds: usize, having: &[u8]) -> Vec<Vec<u8>> {
+    let mut all = Vec::new();
+    for _ in 0..seconds {
+        rig.now += Duration::from_secs(1);
+        let mut out = rig.tick();
+        for &last in having {
+            let is_its =
+                |sent: &&Sent| sent.to == To::Port(last.into()) && sent.inner.ends_with(&FLOATING);
+            let probe = &out.sent.iter().find(is_its).expect("a probe").inner;
+            let mut reply = arp(ArpOperation::REPLY, last, FLOATING, [0; 4]);
+            reply[..6].copy_from_slice(&probe[6..12]);
+            let reply = from_port(last.into(), 1, Reason::UnknownDestination, &reply);
+            rig.handle_into(&reply, &mut out);
+        }
+        assert_eq!(out.drops, []);
+        let to_b = out.sent.into_iter().filter(|sent| sent.to == To::Vtep(B));
+        all.extend(to_b.map(|sent| sent.inner));
+    }
+    all.dedup();
+    all
+}
+
+/// The frame by which a host says that the container with `mac(last)` has given up the address.
+fn release(last: u8) -> Vec<u8> {
+    let mut frame = arp(ArpOperation::REQUEST, last, [0; 4], FLOATING);
+    frame[..6].copy_from_slice(&[3, 0x42, 0, 0, 0, 0]);
+    frame
+}
+
+const NONE: [Vec<u8>; 0] = [];
+
+#[test]
+fn a_holder_that_stops_answering_is_released() {
+    let mut rig = rig();
+    rig.port(Reason::UnknownNeighbour, &announcement(11));
+    assert_eq!(pass(&mut rig, 10, &[]), NONE, "it has never answered");
+    assert_eq!(pass(&mut rig, 10, &[11]), NONE);
+    assert_eq!(pass(&mut rig, 2, &[]), NONE);
+    assert_eq!(pass(&mut rig, 1, &[11]), NONE, "two probes were lost");
+    assert_eq!(pass(&mut rig, 10, &[]), [release(11)]);
+    assert_eq!(pass(&mut rig, 10, &[]), NONE);
+    assert_eq!(asked(&mut rig), [To::Port(11), To::Port(12)]);
+}
+
+#[test]
+fn a_candidate_follows_a_holder_that_was_released() {
+    let mut rig = rig();
+    rig.uplink(Reason::Flood, A, &announcement(2));
+    rig.uplink(Reason::Flood, B, &release(3)).nothing();
+    assert_eq!(pass(&mut rig, 10, &[12]), NONE, "the holder is another");
+    rig.uplink(Reason::Flood, A, &release(2)).nothing();
+    assert_eq!(pass(&mut rig, 10, &[12]), [announcement(12)]);
+    assert_eq!(asked(&mut rig), [To::Port(12)]);
+    assert_eq!(pass(&mut rig, 10, &[11, 12]), NONE);
+    // Other hosts may have missed that the address is here.
+    rig.uplink(Reason::Flood, B, &release(3)).nothing();
+    assert_eq!(pass(&mut rig, 10, &[11, 12]), [announcement(12)]);
+}
+
+#[test]
+fn a_host_that_returns_hears_only_what_it_has_missed() {
+    let mut rig = rig();
+    let before = rig.now;
+    rig.port(Reason::UnknownNeighbour, &announcement(11));
+    pass(&mut rig, 10, &[11]);
+    rig.slow.host_returned(rig.now);
+    assert_eq!(pass(&mut rig, 10, &[11]), NONE);
+    rig.slow.host_returned(before);
+    assert_eq!(pass(&mut rig, 10, &[11]), [announcement(11)]);
+    let before = rig.now;
+    pass(&mut rig, 10, &[]);
+    rig.slow.host_returned(before);
+    assert_eq!(pass(&mut rig, 10, &[]), [release(11)]);
 }

@@ -75,7 +75,7 @@ fn has_no_udp_ports() {
 fn takes_nothing_else() {
     let mut rig = Rig::new();
     let mut tcp = Vec::new();
-    let builder = PacketBuilder::ethernet2(mac(11), mac(1)).ipv4(v4(11), v4(1), 64);
+    let builder = PacketBuilder::ethernet2(mac(11), mac(1)).ipv4(v4(11), [8, 8, 8, 8], 64);
     builder.tcp(1, 2, 3, 4).syn().write(&mut tcp, &[]).unwrap();
     let routed = udp4(11, mac(1), [8, 8, 8, 8], 30);
     let fragment = fragment(11, mac(1), v4(1), 0, &[1; 64]);
@@ -121,4 +121,23 @@ fn has_no_udp_ports_on_ipv6() {
     let port = icmpv6::DestUnreachableCode::Port;
     assert_eq!(error.kind, Icmpv6Type::DestinationUnreachable(port));
     assert_eq!(error.payload.len(), 40 + 12);
+}
+
+#[test]
+fn a_vip_refuses_connections_only_while_it_has_no_task() {
+    let mut rig = Rig::new();
+    let vip = endpoint(1, 200);
+    (rig.tables
+        .service_set(vip.vni, "web", vip.mac, &vip.ips[..1]))
+    .unwrap();
+    let frame = udp4(11, mac(200), v4(200), 10);
+    let refusal = rig.port(Reason::NoBackend, &frame).only();
+    let port_unreachable = Icmpv4Type::DestinationUnreachable(icmpv4::DestUnreachableHeader::Port);
+    assert_eq!(parse_icmp4(&refusal.inner).kind, port_unreachable);
+    // The frame was punted before its slot was in the map.
+    let mut task = endpoint(1, 2);
+    task.service = Some("web".to_owned());
+    rig.tables.endpoint_up(A.into(), &task).unwrap();
+    let out = rig.port(Reason::NoBackend, &frame);
+    out.dropped(DropReason::UnknownDestination);
 }

@@ -24,6 +24,7 @@ fn inner_frames() -> Vec<Vec<u8>> {
         ip4((11, mac(1), v4(1)), IpNumber::ICMP, &echo, |_| {}),
         udp4(11, mac(1), v4(1), 20),
         dns4(11, b"who is it?"),
+        overlay_frames::Ends::new((mac(11), v4(11)), (mac(1), v4(1))).tcp_frame((4000, 53), b"?"),
         udp4(11, mac(2), v4(2), 20),
         udp4(11, mac(3), v4(3), 1400),
         udp4(2, mac(11), v4(11), 20),
@@ -62,7 +63,7 @@ fn punted() -> Vec<Vec<u8>> {
 /// entries that are in the tables.
 fn check(rig: &mut Rig, frame: &[u8]) {
     let mut out = rig.handle(frame);
-    let asked = out.queries.len() + out.refused + out.echoes.len();
+    let asked = out.queries.len() + out.segments.len() + out.refused + out.echoes.len();
     // Messages about groups go at least to C, which is not a host.
     if out.sent.is_empty() && out.drops.is_empty() && asked == 0 {
         out = rig.later(Duration::from_secs(1));

@@ -1,6 +1,7 @@
 //! The slow path: a frame goes in; frames, map updates and drops come out.
 
 mod allocations;
+mod announce;
 mod floating;
 mod flood;
 mod gateway;
@@ -11,6 +12,7 @@ mod over_ipv6;
 mod packets;
 mod query;
 mod rig;
+mod routers;
 mod too_big;
 mod unicast;
 mod uplink;

@@ -136,6 +136,7 @@ fn what_all_need_goes_to_all() {
         58,
         &[133, 0, 0, 0],
     );
+    rig.says(12, &report_mld(12, &[(4, routers, 0)]));
     rig.port(Reason::Flood, &solicit).flooded(&all, &solicit);
 
     // With many hosts, that one only goes to the VTEP outside the cluster.

@@ -1,15 +1,17 @@
-//! Inner frames, built and parsed with etherparse.
+//! Inner frames between the rig's containers, and parsers for the replies.
 
 use etherparse::{
-    ArpHardwareId, ArpOperation, ArpPacket, EtherType, Icmpv4Type, Icmpv6Type, IpFragOffset,
-    IpNumber, Ipv4Header, Ipv6Header, LaxNetSlice, LaxSlicedPacket, NetSlice, PacketBuilder,
-    SlicedPacket, TransportSlice,
+    ArpOperation, Icmpv4Type, Icmpv6Type, IpFragOffset, IpNumber, Ipv4Header, LaxNetSlice,
+    LaxSlicedPacket, NetSlice, SlicedPacket, TransportSlice,
 };
 use overlay_common::wire::Mac;
+pub use overlay_frames::{BROADCAST, group_mac, icmp4, icmp6};
+use overlay_frames::{
+    ETH_ARP, ETH_IPV4, ETH_IPV6, Ends, eth, ipv4_with, ipv6, with_icmp6_checksum,
+    with_igmp_checksum,
+};
 
 use super::rig::mac;
-
-pub const BROADCAST: Mac = [0xff; 6];
 
 pub fn v4(last: u8) -> [u8; 4] {
     [10, 0, 0, last]
@@ -24,7 +26,7 @@ pub fn v6(last: u8) -> [u8; 16] {
 
 /// An Ethernet frame with any type and payload.
 pub fn raw(src: Mac, dst: Mac, ethertype: u16, payload: &[u8]) -> Vec<u8> {
-    [&dst[..], &src, &ethertype.to_be_bytes(), payload].concat()
+    eth(dst, src, ethertype, payload)
 }
 
 /// An IPv4 packet from 10.0.0.`src`. `change` may modify its header.
@@ -34,48 +36,22 @@ pub fn ip4(
     payload: &[u8],
     change: impl FnOnce(&mut Ipv4Header),
 ) -> Vec<u8> {
-    let len = payload.len() as u16;
-    let mut header = Ipv4Header::new(len, 64, protocol, v4(src), dst).unwrap();
-    header.dont_fragment = true;
-    change(&mut header);
-    header.set_payload_len(payload.len()).unwrap();
-    header.header_checksum = header.calc_header_checksum();
-    let mut frame = raw(mac(src), dst_mac, 0x0800, &[]);
-    header.write_raw(&mut frame).unwrap();
-    frame.extend_from_slice(payload);
-    frame
+    let packet = ipv4_with(v4(src), dst, protocol.0, payload, change);
+    eth(dst_mac, mac(src), ETH_IPV4, &packet)
 }
 
 pub fn udp4(src: u8, dst_mac: Mac, dst: [u8; 4], len: usize) -> Vec<u8> {
-    let mut frame = Vec::new();
-    PacketBuilder::ethernet2(mac(src), dst_mac)
-        .ipv4(v4(src), dst, 64)
-        .udp(4000, 5000)
-        .write(&mut frame, &vec![7; len])
-        .unwrap();
-    frame
+    Ends::new((mac(src), v4(src)), (dst_mac, dst)).udp_frame((4000, 5000), &vec![7; len])
 }
 
 /// A UDP datagram to the gateway's port 53.
 pub fn dns4(src: u8, payload: &[u8]) -> Vec<u8> {
-    let mut frame = Vec::new();
-    PacketBuilder::ethernet2(mac(src), mac(1))
-        .ipv4(v4(src), v4(1), 64)
-        .udp(4000, 53)
-        .write(&mut frame, payload)
-        .unwrap();
-    frame
+    Ends::new((mac(src), v4(src)), (mac(1), v4(1))).udp_frame((4000, 53), payload)
 }
 
 /// A UDP datagram between link-local addresses.
 pub fn udp6(src: u8, dst_mac: Mac, dst: [u8; 16], len: usize) -> Vec<u8> {
-    let mut frame = Vec::new();
-    PacketBuilder::ethernet2(mac(src), dst_mac)
-        .ipv6(v6(src), dst, 64)
-        .udp(4000, 5000)
-        .write(&mut frame, &vec![7; len])
-        .unwrap();
-    frame
+    Ends::new((mac(src), v6(src)), (dst_mac, dst)).udp_frame((4000, 5000), &vec![7; len])
 }
 
 /// An IPv6 packet from `src`, with any payload after the fixed header.
@@ -85,34 +61,17 @@ pub fn ip6(
     next: u8,
     payload: &[u8],
 ) -> Vec<u8> {
-    let header = Ipv6Header {
-        payload_length: payload.len() as u16,
-        next_header: IpNumber(next),
-        hop_limit: hops,
-        source: src,
-        destination: dst,
-        ..Ipv6Header::default()
-    };
-    let mut frame = raw(mac(11), dst_mac, 0x86dd, &[]);
-    header.write(&mut frame).unwrap();
-    frame.extend_from_slice(payload);
-    frame
+    eth(
+        dst_mac,
+        mac(11),
+        ETH_IPV6,
+        &ipv6(src, dst, 0, next, hops, payload),
+    )
 }
 
 pub fn arp(operation: ArpOperation, src: u8, sender: [u8; 4], target: [u8; 4]) -> Vec<u8> {
-    let packet = ArpPacket::new(
-        ArpHardwareId::ETHERNET,
-        EtherType::IPV4,
-        operation,
-        &mac(src),
-        &sender,
-        &[0; 6],
-        &target,
-    );
-    let mut frame = Vec::new();
-    let builder = PacketBuilder::ethernet2(mac(src), BROADCAST).arp(packet.unwrap());
-    builder.write(&mut frame).unwrap();
-    frame
+    let packet = overlay_frames::arp(operation.0, mac(src), sender, [0; 6], target);
+    eth(BROADCAST, mac(src), ETH_ARP, &packet)
 }
 
 pub fn solicited_node(target: [u8; 16]) -> ([u8; 16], Mac) {
@@ -131,22 +90,6 @@ pub fn solicitation(src: [u8; 16], hops: u8, target: [u8; 16], options: &[u8]) -
 
 pub fn source_option(last: u8) -> Vec<u8> {
     [&[1, 1][..], &mac(last)].concat()
-}
-
-pub fn icmp6(src: [u8; 16], dst: [u8; 16], kind: Icmpv6Type, payload: &[u8]) -> Vec<u8> {
-    let header = kind.to_header(src, dst, payload).unwrap();
-    let mut message = Vec::new();
-    header.write(&mut message).unwrap();
-    message.extend_from_slice(payload);
-    message
-}
-
-pub fn icmp4(kind: Icmpv4Type, payload: &[u8]) -> Vec<u8> {
-    let header = etherparse::Icmpv4Header::with_checksum(kind, payload);
-    let mut message = Vec::new();
-    header.write(&mut message).unwrap();
-    message.extend_from_slice(payload);
-    message
 }
 
 /// The contents of an ICMP message in a frame, whose checksums are correct.
@@ -230,26 +173,9 @@ pub fn tos4(frame: &[u8]) -> u8 {
     frame[15]
 }
 
-/// The MAC of a group (RFC 1112 section 6.4, RFC 2464 section 7).
-pub fn group_mac(group: std::net::IpAddr) -> Mac {
-    match group {
-        std::net::IpAddr::V4(ip) => {
-            let [_, b, c, d] = ip.octets();
-            [1, 0, 0x5e, b & 0x7f, c, d]
-        }
-        std::net::IpAddr::V6(ip) => {
-            let [.., a, b, c, d] = ip.octets();
-            [0x33, 0x33, a, b, c, d]
-        }
-    }
-}
-
 /// An IGMP message with its checksum.
 pub fn igmp(src: u8, dst: [u8; 4], message: &[u8]) -> Vec<u8> {
-    let mut message = message.to_vec();
-    let sum = etherparse::checksum::u32_16bit_word::add_slice(0, &message);
-    let sum = etherparse::checksum::u32_16bit_word::ones_complement(sum);
-    message[2..4].copy_from_slice(&sum.to_ne_bytes());
+    let message = with_igmp_checksum(message);
     let to = (src, group_mac(dst.into()), dst);
     ip4(to, IpNumber::IGMP, &message, |header| {
         header.time_to_live = 1;
@@ -258,13 +184,7 @@ pub fn igmp(src: u8, dst: [u8; 4], message: &[u8]) -> Vec<u8> {
 
 /// A packet with an MLD message after a router alert, with its checksum.
 pub fn mld(src: u8, from: [u8; 16], dst: [u8; 16], message: &[u8]) -> Vec<u8> {
-    let mut message = message.to_vec();
-    let len = message.len() as u16;
-    let pseudo = [&from[..], &dst, &[0, 0], &len.to_be_bytes(), &[0, 0, 0, 58]].concat();
-    let sum = etherparse::checksum::u32_16bit_word::add_slice(0, &pseudo);
-    let sum = etherparse::checksum::u32_16bit_word::add_slice(sum, &message);
-    let sum = etherparse::checksum::u32_16bit_word::ones_complement(sum);
-    message[2..4].copy_from_slice(&sum.to_ne_bytes());
+    let message = with_icmp6_checksum(from, dst, message);
     let payload = [&[58, 0, 5, 2, 0, 0, 1, 0][..], &message].concat();
     let mut frame = ip6((from, group_mac(dst.into()), dst), 1, 0, &payload);
     frame[6..12].copy_from_slice(&mac(src));

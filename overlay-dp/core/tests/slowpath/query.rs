@@ -1,14 +1,16 @@
 //! DNS queries, and the gateways of a dual-stack network.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use etherparse::{
-    IcmpEchoHeader, Icmpv4Type, Icmpv6Type, IpNumber, NetSlice, PacketBuilder, SlicedPacket,
-    TransportSlice, icmpv6,
+    IcmpEchoHeader, Icmpv4Type, Icmpv6Type, IpNumber, NetSlice, SlicedPacket, TransportSlice,
+    icmpv6,
 };
 use overlay_common::counters::DropReason;
 use overlay_common::punt::Reason;
 use overlay_core::slowpath::DnsClient;
+use overlay_frames::{Ends, tcp_with_checksum};
 
 use super::packets::*;
 use super::rig::*;
@@ -22,13 +24,7 @@ fn from_41(rig: &mut Rig, frame: &[u8]) -> Out {
 }
 
 fn dns6(payload: &[u8]) -> Vec<u8> {
-    let mut frame = Vec::new();
-    PacketBuilder::ethernet2(mac(41), mac(1))
-        .ipv6(CONTAINER6, GATEWAY6, 64)
-        .udp(4001, 53)
-        .write(&mut frame, payload)
-        .unwrap();
-    frame
+    Ends::new((mac(41), CONTAINER6), (mac(1), GATEWAY6)).udp_frame((4001, 53), payload)
 }
 
 #[track_caller]
@@ -74,7 +70,9 @@ fn an_ipv4_query_is_handed_out_and_its_answer_sent() {
         rig.port(Reason::UnknownDestination, &dns4(11, b"who?")),
         b"who?",
     );
-    assert_eq!((asker.ifindex(), asker.vni().get()), (11, 1));
+    assert_eq!((asker.ifindex(), asker.is_intercepted()), (11, false));
+    let mtu = rig.tables.port_entry(11).unwrap().mtu;
+    assert_eq!(u32::from(asker.max_payload()), mtu - 28);
     for payload in [&b""[..], b"it is me", &[7; 1232]] {
         let mut out = Out::default();
         asker.answer(&rig.tables, payload, &mut out);
@@ -112,6 +110,7 @@ fn what_a_port_asks_of_other_resolvers_is_answered_in_their_name() {
         .port_up_with(11, &endpoint(1, 11), options)
         .unwrap();
     let asker = asked(rig.port(Reason::UnknownDestination, &frame), b"who?");
+    assert!(asker.is_intercepted());
     let mut out = Out::default();
     asker.answer(&rig.tables, b"it is me", &mut out);
     let sent = out.only();
@@ -130,6 +129,42 @@ fn an_ipv6_query_is_handed_out_and_its_answer_sent() {
     assert_eq!((&sent.to, sent.vni), (&To::Port(41), 4));
     assert_eq!(sent.inner[22..54], [GATEWAY6, CONTAINER6].concat()[..]);
     assert_eq!(datagram(&sent.inner), (53, 4001, b"it is me".to_vec()));
+}
+
+#[test]
+fn tcp_segments_of_both_families_are_handed_out_and_sent() {
+    let mut rig = Rig::new();
+    let v4_ends = (IpAddr::from(v4(41)), IpAddr::from(v4(1)));
+    for (container, gateway) in [v4_ends, (CONTAINER6.into(), GATEWAY6.into())] {
+        let ends = Ends::new((mac(41), container), (mac(1), gateway));
+        let mut frame = ends.tcp_frame((4000, 80), b"who?");
+        let (client, segment) = from_41(&mut rig, &frame).segments.remove(0);
+        assert_eq!(segment, frame[frame.len() - 24..]);
+
+        // The reply has the checksum of other addresses.
+        let other = IpAddr::from([192, 0, 2, 1]);
+        let reply = tcp_with_checksum(other, other, (80, 4000), b"me");
+        let mut out = Out::default();
+        client.send_segment(&rig.tables, &reply, &mut out);
+        let sent = out.only();
+        let wanted = tcp_with_checksum(gateway, container, (80, 4000), b"me");
+        assert!(sent.to == To::Port(41) && sent.inner.ends_with(&wanted));
+        let mut out = Out::default();
+        client.send_segment(&rig.tables, &reply[..19], &mut out);
+        out.dropped(DropReason::Truncated);
+
+        *frame.last_mut().unwrap() ^= 1;
+        from_41(&mut rig, &frame).dropped(DropReason::InnerHeader);
+    }
+}
+
+#[test]
+fn segments_have_a_rate_limit_of_their_own() {
+    let mut rig = Rig::new();
+    let frame = Ends::new((mac(41), CONTAINER6), (mac(1), GATEWAY6)).tcp_frame((4000, 53), &[]);
+    let passed = (0..3000).map(|_| from_41(&mut rig, &frame).segments.len());
+    assert_eq!(passed.sum::<usize>(), 2501);
+    asked(from_41(&mut rig, &dns6(b"?")), b"?");
 }
 
 #[test]
@@ -186,12 +221,12 @@ fn an_answer_for_a_port_that_is_another_ones_now_is_dropped() {
 fn a_container_that_asks_too_much_is_refused_alone() {
     let mut rig = Rig::new();
     let (mut answered, mut refused) = (0, 0);
-    for _ in 0..1000 {
+    for _ in 0..3000 {
         let out = rig.port(Reason::UnknownDestination, &dns4(11, b"?"));
         answered += out.queries.len();
         refused += out.refused;
     }
-    assert_eq!((answered, refused), (501, 499));
+    assert_eq!((answered, refused), (2501, 499));
     let other = from_port(12, 1, Reason::UnknownDestination, &dns4(12, b"?"));
     asked(rig.handle(&other), b"?");
     rig.now += Duration::from_secs(1);

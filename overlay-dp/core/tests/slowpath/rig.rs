@@ -55,6 +55,8 @@ pub struct Out {
     pub drops: Vec<DropReason>,
     /// DNS queries from containers.
     pub queries: Vec<(DnsClient, Vec<u8>)>,
+    /// TCP segments to gateways.
+    pub segments: Vec<(DnsClient, Vec<u8>)>,
     /// Nonces of echo requests that got a reply.
     pub echoes: Vec<u64>,
     /// Number of DNS queries over the limit.
@@ -81,6 +83,10 @@ impl Output for Out {
 
     fn query(&mut self, from: DnsClient, payload: &[u8]) {
         self.queries.push((from, payload.to_vec()));
+    }
+
+    fn segment(&mut self, from: DnsClient, segment: &[u8]) {
+        self.segments.push((from, segment.to_vec()));
     }
 
     fn query_refused(&mut self) {
@@ -169,6 +175,8 @@ pub fn endpoint(number: u32, last: u8) -> Endpoint {
         service: None,
         router: false,
         unready: false,
+        network_id: None,
+        swarm_vip: None,
     }
 }
 

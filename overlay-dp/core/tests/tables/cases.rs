@@ -439,3 +439,66 @@ fn floating_addresses_come_and_go_with_their_port() {
     drain(&mut tables, &mut maps);
     assert!(maps.floating.is_empty() && !tables.may_use(9, &ip16(one)));
 }
+
+#[test]
+fn a_prefix_stands_only_for_addresses_outside_the_networks() {
+    let (mut tables, mut maps) = attached();
+    let mut admits = |prefixes: &[&str], sources: &[(&str, bool)]| {
+        let options = PortOptions {
+            prefixes: prefixes.iter().map(|it| it.parse().unwrap()).collect(),
+            ..PortOptions::default()
+        };
+        tables
+            .port_up_with(9, &endpoint("mine", 1, 9), options)
+            .unwrap();
+        drain(&mut tables, &mut maps);
+        for (source, admitted) in sources {
+            assert_eq!(
+                tables.may_route(9, &ip16(ip(source))),
+                *admitted,
+                "{prefixes:?} {source}"
+            );
+            assert!(!tables.may_route(8, &ip16(ip(source))));
+        }
+    };
+    admits(
+        &["0.0.0.0/0"],
+        &[
+            ("8.8.8.8", true),
+            ("10.0.0.2", false),
+            ("127.0.0.1", false),
+            ("2001:db8::1", false),
+        ],
+    );
+    admits(
+        &["::/0"],
+        &[
+            ("2001:db8::1", true),
+            ("fe80::1", false),
+            ("8.8.8.8", false),
+        ],
+    );
+    admits(
+        &["192.0.2.128/25"],
+        &[("192.0.2.255", true), ("192.0.2.127", false)],
+    );
+    tables.port_down(9);
+    drain(&mut tables, &mut maps);
+    assert!(maps.prefixes.is_empty());
+}
+
+#[test]
+fn paths_go_with_their_vtep() {
+    let (mut tables, mut maps) = attached();
+    for interfaces in [&[2, 3][..], &[3], &[4, 5]] {
+        tables.paths_set(ip(A), interfaces);
+        drain(&mut tables, &mut maps);
+        let mut have: Vec<u32> = maps.paths.keys().map(|key| key.ifindex).collect();
+        have.sort_unstable();
+        assert_eq!(have, interfaces);
+    }
+    tables.vtep_remove(ip(A));
+    tables.paths_set(ip(A), &[2]);
+    drain(&mut tables, &mut maps);
+    assert!(maps.paths.is_empty());
+}

@@ -5,6 +5,7 @@ mod maps;
 mod model;
 mod policies;
 mod services;
+mod unreachable;
 
 use std::net::IpAddr;
 
@@ -64,6 +65,8 @@ fn endpoint(name: &str, number: u32, last: u8) -> Endpoint {
         service: None,
         router: false,
         unready: false,
+        network_id: None,
+        swarm_vip: None,
     }
 }
 

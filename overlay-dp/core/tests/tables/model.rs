@@ -47,6 +47,8 @@ fn facts() -> impl Strategy<Value = Vec<Fact>> {
             service: None,
             router: false,
             unready: false,
+            network_id: None,
+            swarm_vip: None,
         })
     };
     let gateway = (number(), 1..3_u8).prop_map(|(number, last)| Network {

@@ -21,6 +21,8 @@ fn task(number: u8, service: Option<&str>) -> Endpoint {
         service: service.map(str::to_owned),
         router: false,
         unready: false,
+        network_id: None,
+        swarm_vip: None,
     }
 }
 
@@ -69,6 +71,7 @@ fn backends_on_all_hosts_share_the_slots_while_they_are_there() {
     let flags = |number| maps.fdb[&FdbKey::new(1, mac(number).0)];
     assert!(flags(2).is_backend() && flags(3).is_backend() && !flags(4).is_backend());
     assert!(flags(200).is_service() && flags(200).port().is_none());
+    assert!(flags(200).identity() == flags(3).identity() && !flags(200).is_backend());
     assert_eq!(maps.ports[&7].flags & PORT_BACKEND, PORT_BACKEND);
     assert_eq!(maps.ports[&8].flags & PORT_BACKEND, 0);
     assert_eq!(FDB_BACKEND, 1);
@@ -212,4 +215,20 @@ fn all_containers_are_backends_where_the_host_redirects_connections() {
     );
     assert_eq!(maps.ports[&7].flags, PORT_BACKEND);
     assert_eq!(maps.ports[&8].flags, PORT_ROUTER | PORT_REDIRECTS);
+}
+
+#[test]
+fn service_names_ignore_case() {
+    let mut tables = tables();
+    tables.network_add(network(1));
+    set_vip(&mut tables, &[vip()]);
+    tables.port_up(7, &task(2, Some("Web"))).unwrap();
+    tables.port_up(8, &task(3, Some("WEB"))).unwrap();
+    assert_eq!(shares(&tables.snapshot()).len(), 2);
+    assert_eq!(tables.backends(vni(1), "wEb").ready().count(), 2);
+    // Release 0.1.0 allowed a second service whose name differs only in case.
+    let other = [ip("10.0.0.201")];
+    tables.service_set(vni(1), "Web", mac(201), &other).unwrap();
+    assert!(tables.services().map(|row| row.service).eq(["Web", "web"]));
+    assert_eq!(tables.snapshot().slots.len(), 2 * SLOTS as usize);
 }

@@ -12,6 +12,7 @@ use overlay_common::wire::{Family, Ip16, map_v4};
 use overlay_esp::frame::{Ports, open, seal};
 use overlay_esp::sa::{Inbound, Outbound, Sas};
 use overlay_esp::secret::Secret;
+use overlay_frames::Ends;
 use pcap_file::DataLink;
 use pcap_file::pcap::{PcapHeader, PcapPacket, PcapWriter};
 use proptest::prelude::*;
@@ -286,16 +287,11 @@ fn tshark_decrypts_it() {
     let marker = b"a line in the clear that nobody but the two hosts may see";
     for family in [Family::V4, Family::V6] {
         let (out, _) = sas(family);
-        // An IPv4 packet with UDP to port 40000.
-        let udp_len = 8 + marker.len() as u16;
-        let mut ip = vec![0x45, 0];
-        ip.extend((20 + udp_len).to_be_bytes());
-        ip.extend([0, 0, 0x40, 0, 64, 17, 0, 0, 10, 0, 0, 2, 10, 0, 0, 3]);
-        ip.extend([0x30, 0x39, 0x9c, 0x40]);
-        ip.extend(udp_len.to_be_bytes());
-        ip.extend([0, 0]);
-        ip.extend(marker);
-        let inner = [&[2, 0, 0, 0, 0, 3, 2, 0, 0, 0, 0, 2, 8, 0][..], &ip].concat();
+        let ends = Ends::new(
+            ([2, 0, 0, 0, 0, 2], [10, 0, 0, 2]),
+            ([2, 0, 0, 0, 0, 3], [10, 0, 0, 3]),
+        );
+        let inner = ends.udp_frame((12345, 40_000), marker);
         let esp = sealed(&out, &vxlan(family, &inner));
         assert!(!esp.windows(16).any(|part| part == &marker[..16]));
 

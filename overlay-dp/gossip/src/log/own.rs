@@ -168,6 +168,11 @@ impl OwnLogs {
         logs.map(|(vni, _)| *vni)
     }
 
+    /// Whether [`OwnLogs::settle`] has been called.
+    pub fn is_settled(&self) -> bool {
+        self.settled
+    }
+
     /// Everything that outlived a restart has been published again. Returns false if the logs had
     /// already settled.
     pub fn settle(&mut self) -> bool {

@@ -94,6 +94,11 @@ impl PeerLog {
         self.have
     }
 
+    /// Whether everything is known that the owner had when it last spoke.
+    pub fn is_complete(&self) -> bool {
+        self.settled && self.have != Position::default()
+    }
+
     pub fn visible(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
         let visible = self.records.iter().filter(|(_, mark)| mark.visible);
         visible.map(|(record, _)| &record.0)

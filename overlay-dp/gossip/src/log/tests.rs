@@ -25,6 +25,8 @@ fn endpoint(n: u8) -> Endpoint {
         service: None,
         router: false,
         unready: false,
+        network_id: None,
+        swarm_vip: None,
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
+use overlay_core::cluster_state::SignedUpdate;
 use overlay_core::format::{self, Format};
 use overlay_core::model::{Endpoint, HostId, Vni};
 use overlay_core::multicast::Group;
@@ -48,6 +49,8 @@ pub struct Follower {
     encoded: Vec<u8>,
     /// The leader's last update didn't apply to the cluster state here.
     lacks_state: bool,
+    /// The leader has sent an update, although it is no manager in the cluster state here.
+    ignored_state: bool,
     reflected: Subscription,
 }
 
@@ -66,8 +69,15 @@ impl Follower {
             parts: None,
             encoded: Vec::new(),
             lacks_state: false,
+            ignored_state: false,
             reflected: Subscription::default(),
         }
+    }
+
+    /// Whether an update was ignored since the last call, because the leader is not known as a
+    /// manager. It may have become one in a recovery, which only its certificate can show.
+    pub fn take_ignored_state(&mut self) -> bool {
+        std::mem::take(&mut self.ignored_state)
     }
 
     /// The next frame to send, if any. `me` is [`Swim::me`](crate::Swim::me).
@@ -78,17 +88,14 @@ impl Follower {
                 self.format,
                 &FollowerMessage::Hello {
                     swim: me,
-                    state: view.state().version(),
+                    state: view.state_id(),
                     release: env!("CARGO_PKG_VERSION").to_owned(),
                 },
             );
         }
         if self.lacks_state {
             self.lacks_state = false;
-            return encode(
-                self.format,
-                &FollowerMessage::ClusterState(view.state().version()),
-            );
+            return encode(self.format, &FollowerMessage::ClusterState(view.state_id()));
         }
         if let Some(gone) = self.follow_interest(view) {
             return encode(self.format, &FollowerMessage::Unsubscribe(gone));
@@ -199,7 +206,8 @@ impl Follower {
                 }
             }
             LeaderMessage::ClusterState { part, last } => {
-                if let Some(news) = self.assemble(view, &part, last)? {
+                self.ignored_state |= !view.is_manager(self.leader);
+                if let Some(news) = self.assemble::<SignedUpdate>(view, &part, last)? {
                     self.lacks_state = view.take_state(news, now).is_err();
                 }
             }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_core::cluster_state::{MAX_NETWORKS, StateUpdate, Version};
+use overlay_core::cluster_state::{MAX_NETWORKS, SignedUpdate, StateId, StateUpdate};
 use overlay_core::format::{Format, Only};
 use overlay_core::model::{Endpoint, HostId, Vni};
 use overlay_core::multicast::Group;
@@ -66,7 +66,9 @@ pub struct Leader {
     /// The last change that was looked at, as counted by `OwnLogs::moves`.
     seen: u64,
     /// The cluster state that the follower has, as far as known here.
-    state: Version,
+    state: StateId,
+    /// The state that the follower has last named, until [`Leader::take_claim`].
+    claim: Option<StateId>,
     /// The follower has asked for what is newer.
     asked: bool,
     /// When to check that the follower has the latest cluster state.
@@ -90,7 +92,8 @@ impl Leader {
             told: BTreeMap::new(),
             moved: BTreeSet::new(),
             seen: 0,
-            state: Version::default(),
+            state: StateId::default(),
+            claim: None,
             asked: false,
             check_at: None,
             rest: None,
@@ -116,6 +119,12 @@ impl Leader {
     /// format.
     pub fn release(&self) -> &str {
         &self.release
+    }
+
+    /// The state that the follower says it has, if it has said so since the last call. A manager
+    /// must compare it with its own.
+    pub fn take_claim(&mut self) -> Option<StateId> {
+        self.claim.take()
     }
 
     /// Takes a frame. If it is the follower's greeting, returns the follower's identity, for
@@ -145,7 +154,8 @@ impl Leader {
                     self.release = release;
                 }
                 self.greeted = true;
-                self.state = state;
+                (self.state, self.claim) = (state, Some(state));
+                self.asked = self.format >= Format::SIGNED && state.signature.is_none();
                 return Ok(Some(swim));
             }
             _ if !self.greeted => return Err(Fault::Protocol("no greeting")),
@@ -166,8 +176,8 @@ impl Leader {
                     self.give_up(vni);
                 }
             }
-            FollowerMessage::ClusterState(version) => {
-                self.state = version;
+            FollowerMessage::ClusterState(state) => {
+                (self.state, self.claim) = (state, Some(state));
                 self.asked = true;
             }
             FollowerMessage::Reflect(vni, positions, _) => self.feed.start(vni, positions)?,
@@ -186,14 +196,14 @@ impl Leader {
     }
 
     /// The next frame to send, if any. `me` is [`Swim::me`](crate::Swim::me), and `leads` says
-    /// whether this host leads the managers. `since` returns what is newer than a version of the
-    /// cluster state, and is only called on managers.
+    /// whether this host leads the managers. `since` returns the update for a copy of the cluster
+    /// state, and is only called on managers.
     pub fn poll(
         &mut self,
         me: swim::Id,
         view: &ClusterView,
         leads: bool,
-        since: impl FnOnce(Version) -> StateUpdate,
+        since: impl FnOnce(StateId) -> SignedUpdate,
         now: Instant,
     ) -> Option<Vec<u8>> {
         if !self.greeted {
@@ -257,11 +267,15 @@ impl Leader {
         &mut self,
         view: &ClusterView,
         leads: bool,
-        since: impl FnOnce(Version) -> StateUpdate,
+        since: impl FnOnce(StateId) -> SignedUpdate,
         now: Instant,
     ) -> Option<Rest> {
-        let version = view.state().version();
-        if !view.is_manager(view.me()) || version <= self.state {
+        let own = view.state_id();
+        let version = own.version;
+        let needs_signature = self.asked && self.format >= Format::SIGNED && self.state != own;
+        let is_behind =
+            self.state.version < version || self.state.version == version && needs_signature;
+        if !view.is_manager(view.me()) || !is_behind {
             self.check_at = None;
             return None;
         }
@@ -273,21 +287,19 @@ impl Leader {
         }
         let news = match tells {
             true => since(self.state),
-            false => StateUpdate::Changes {
+            false => SignedUpdate::from(StateUpdate::Changes {
                 after: version,
                 version,
                 changes: Vec::new(),
-            },
+            }),
         };
-        self.state = match &news {
-            StateUpdate::Nothing => {
-                // This manager has heard of the change from another one, before its own Raft did.
-                self.check_at = Some(now + self.spread(CHECK_AFTER));
-                return None;
-            }
-            StateUpdate::Changes { version, .. } => *version,
-            StateUpdate::Snapshot(state) => state.version(),
+        let Some(result) = news.result() else {
+            // This manager's own Raft is behind, or the follower knows something that the managers
+            // have yet to take in.
+            self.check_at = Some(now + self.spread(CHECK_AFTER));
+            return None;
         };
+        self.state = if tells { result } else { own };
         (self.asked, self.check_at) = (false, None);
         Some(Rest::Encoded {
             encoded: encode(self.format, &news)?,

@@ -1,4 +1,4 @@
-use overlay_core::cluster_state::{Command, StateUpdate, Version};
+use overlay_core::cluster_state::{Command, SignedUpdate, StateUpdate, Version};
 use overlay_core::format::{Format, Only};
 use overlay_core::model::{Endpoint, HostId, Network, Vni};
 use proptest::prelude::*;
@@ -24,6 +24,7 @@ impl Stream {
     fn new(world: World) -> Stream {
         let state = world.view.state().clone();
         let mut view = ClusterView::new(PEER, state, 1, RETENTION, world.now);
+        view.resume(world.view.state_id().signature, &[]);
         view.set_interest(world.view.state().networks().map(|n| n.vni).collect());
         Stream {
             view,
@@ -46,7 +47,7 @@ impl Stream {
 
     /// The leader's next frame.
     fn lead(&mut self) -> Option<Vec<u8>> {
-        let since = |have| self.world.managers.since(have);
+        let since = |have| self.world.managers.update_for(have, Format::LATEST);
         let (me, view) = (Id::new(ME, 7), &self.world.view);
         let frame = self
             .leader
@@ -281,7 +282,7 @@ fn the_state_comes_from_managers_and_gaps_are_closed() {
         changes: vec![],
     };
     assert!(before.index < index);
-    let part = encode(Format::LATEST, &gap).unwrap();
+    let part = encode(Format::LATEST, &SignedUpdate::from(gap)).unwrap();
     let frame = encode(
         Format::LATEST,
         &LeaderMessage::ClusterState { part, last: true },
@@ -302,7 +303,7 @@ fn the_state_comes_from_managers_and_gaps_are_closed() {
     stream.view.take_state(news, stream.world.now).unwrap();
     stream.world.network("c");
     let news = stream.world.managers.since(stream.view.state().version());
-    let part = encode(Format::LATEST, &news).unwrap();
+    let part = encode(Format::LATEST, &SignedUpdate::from(news)).unwrap();
     let frame = encode(
         Format::LATEST,
         &LeaderMessage::ClusterState { part, last: true },
@@ -324,11 +325,11 @@ fn who_does_not_lead_the_managers_only_checks_the_state() {
     stream.leads = false;
     // The follower hears of the first change from the leader, and of the second from nobody.
     for told in [true, false] {
-        let before = stream.view.state().version();
+        let before = stream.view.state_id();
         stream.world.network(&format!("told-{told}"));
         stream.world.hear();
         if told {
-            let news = stream.world.managers.since(before);
+            let news = stream.world.managers.update_for(before, Format::LATEST);
             stream.view.take_state(news, stream.world.now).unwrap();
         }
         let frames = stream.frames;
@@ -366,7 +367,7 @@ fn who_breaks_the_rules_is_given_up() {
     let mut leader = Leader::new(PEER, Format::LATEST);
     let hello = |host: HostId, release: &str| FollowerMessage::Hello {
         swim: Id::new(host, 1),
-        state: Version::default(),
+        state: Version::default().into(),
         release: release.to_owned(),
     };
     assert!(protocol(

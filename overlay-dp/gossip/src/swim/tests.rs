@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use proptest::prelude::*;
 use rand::SeedableRng;
 
-use super::config::{ACCUSE_EVERY, MAX_PACKET};
+use super::config::{MAX_PACKET, NOTICE_INTERVAL, RECONNECT_INTERVAL};
+use super::packet::Header;
 use super::*;
 
+mod compatibility;
 mod hostile;
+mod packets;
 
 struct World {
     now: Instant,
@@ -102,7 +104,7 @@ impl World {
         self.now = end;
     }
 
-    fn state(&self, of: u64, at: usize) -> Option<State> {
+    fn state(&self, of: u64, at: usize) -> Option<Liveness> {
         self.hosts[at]
             .states()
             .find(|(id, _)| id.0 == of)
@@ -120,7 +122,7 @@ fn a_dead_host_is_noticed_in_seconds_and_noticed_again_when_it_is_back() {
         for of in others {
             assert_eq!(
                 world.state(of, at as usize),
-                Some(State::Alive),
+                Some(Liveness::Alive),
                 "{of} at {at}"
             );
         }
@@ -129,7 +131,7 @@ fn a_dead_host_is_noticed_in_seconds_and_noticed_again_when_it_is_back() {
     world.cut.insert(3);
     world.run(Duration::from_secs(9));
     for at in 0..3 {
-        assert_eq!(world.state(3, at), Some(State::Down), "at {at}");
+        assert_eq!(world.state(3, at), Some(Liveness::Down), "at {at}");
     }
     let down = |n: u64, output: &Output| n < 3 && matches!(output, Output::Down(id) if id.0 == 3);
     assert_eq!(
@@ -147,7 +149,7 @@ fn a_dead_host_is_noticed_in_seconds_and_noticed_again_when_it_is_back() {
     world.connect(0, 3);
     world.run(Duration::from_secs(5));
     for at in 0..3 {
-        assert_eq!(world.state(3, at), Some(State::Alive), "at {at}");
+        assert_eq!(world.state(3, at), Some(Liveness::Alive), "at {at}");
     }
     let life = world.hosts[3].me().life;
     assert!((2..6).contains(&life), "{life}");
@@ -159,14 +161,14 @@ fn a_forgotten_host_is_not_missed_and_can_come_back() {
     world.connect(0, 1);
     world.seen.clear();
     for n in 0..2 {
-        world.hosts[n].forget(HostId(1 - n as u64), world.now);
-        world.hosts[n].forget(HostId(77), world.now);
+        world.hosts[n].forget(HostId(1 - n as u64));
+        world.hosts[n].forget(HostId(77));
         assert_eq!(world.hosts[n].states().count(), 0);
     }
     world.run(Duration::from_secs(5));
     assert!(world.seen.is_empty(), "{:?}", world.seen);
     world.connect(0, 1);
-    assert_eq!(world.state(1, 0), Some(State::Alive));
+    assert_eq!(world.state(1, 0), Some(Liveness::Alive));
     assert_eq!(world.hosts[1].me().life, 1, "nobody took it for dead");
 }
 
@@ -177,12 +179,12 @@ fn who_is_suspected_hears_it_from_whom_suspects_it_and_answers_at_once() {
     world.run(Duration::from_secs(1));
     // Host 1 is cut off until it is suspected.
     world.cut.insert(1);
-    while world.state(1, 0) != Some(State::Suspect) {
+    while world.state(1, 0) != Some(Liveness::Suspect) {
         world.run(Duration::from_millis(5));
     }
     world.cut.clear();
-    world.run(ACCUSE_EVERY);
-    assert_eq!(world.state(1, 0), Some(State::Alive));
+    world.run(NOTICE_INTERVAL);
+    assert_eq!(world.state(1, 0), Some(Liveness::Alive));
     assert_eq!(world.hosts[0].accusations(), 1);
     assert_eq!(world.hosts[1].me().life, 1, "it was never down");
     world.run(Duration::from_secs(5));
@@ -197,10 +199,10 @@ fn two_hosts_find_each_other_again() {
     world.cut.insert(1);
     world.run(Duration::from_secs(3));
     let both = |world: &World| [world.state(1, 0), world.state(0, 1)];
-    assert_eq!(both(&world), [Some(State::Down); 2]);
+    assert_eq!(both(&world), [Some(Liveness::Down); 2]);
     world.cut.clear();
-    world.run(2 * REVIVE_EVERY);
-    assert_eq!(both(&world), [Some(State::Alive); 2]);
+    world.run(2 * RECONNECT_INTERVAL);
+    assert_eq!(both(&world), [Some(Liveness::Alive); 2]);
 }
 
 #[test]
@@ -221,57 +223,5 @@ fn who_was_asleep_takes_nobody_for_dead() {
     world.run(Duration::from_secs(3));
     let down = |(n, output): &(u64, Output)| *n == 0 && matches!(output, Output::Down(_));
     assert!(!world.seen.iter().any(down), "{:?}", world.seen);
-    assert_eq!(world.state(0, 1), Some(State::Alive));
-}
-
-/// What host 1 gossips to host 0 after meeting three hosts, and host 0 to receive it.
-fn a_packet() -> (Swim, Bytes) {
-    let mut sender = Swim::new(Id { host: 1, life: 1 }, StdRng::seed_from_u64(1));
-    let now = Instant::now();
-    let met = [2, 3, 0].map(|host| Member::alive(Id { host, life: 1 }));
-    let applied = sender
-        .foca
-        .apply_many(met.into_iter(), true, &mut sender.runtime);
-    sender.done(applied, now);
-    let gossiped = sender.foca.gossip(&mut sender.runtime);
-    sender.done(gossiped, now);
-    let mut packets = std::iter::from_fn(|| sender.poll()).filter_map(|output| match output {
-        Output::Send(HostId(0), packet) => Some(packet),
-        _ => None,
-    });
-    let packet = packets.next().unwrap();
-    let receiver = Swim::new(Id { host: 0, life: 1 }, StdRng::seed_from_u64(0));
-    (receiver, packet)
-}
-
-#[test]
-fn gossip_makes_no_members_and_nobody_speaks_for_another() {
-    let (mut receiver, packet) = a_packet();
-    let now = Instant::now();
-    let in_anothers_name = receiver.receive(HostId(2), &packet, |_| true, now);
-    assert_eq!(in_anothers_name, Err(Rejected));
-    assert_eq!(receiver.receive(HostId(1), &packet, |_| true, now), Ok(()));
-    let known: Vec<u64> = receiver.states().map(|(id, _)| id.0).collect();
-    assert_eq!(known, [1]);
-}
-
-proptest! {
-    #[test]
-    fn any_packet_is_survived(
-        noise: Vec<u8>,
-        at in any::<prop::sample::Index>(),
-        byte: u8,
-        cut in any::<prop::sample::Index>(),
-    ) {
-        let (mut receiver, packet) = a_packet();
-        let now = Instant::now();
-        let _ = receiver.receive(HostId(1), &noise, |_| true, now);
-        let mut bent = packet.to_vec();
-        let at = at.index(bent.len());
-        bent[at] = byte;
-        let _ = receiver.receive(HostId(1), &bent, |_| true, now);
-        let _ = receiver.receive(HostId(1), &packet[..cut.index(packet.len())], |_| true, now);
-        let later = now + Duration::from_secs(10);
-        receiver.tick(later, |_| Duration::ZERO, |_| all(4));
-    }
+    assert_eq!(world.state(0, 1), Some(Liveness::Alive));
 }

@@ -67,6 +67,14 @@ impl ClusterView {
         }
         let copy = |endpoint: Arc<Endpoint>| Endpoint::clone(&endpoint);
         for Diff { old, new } in diffs {
+            if let (Some(old), Some(new)) = (&old, &new)
+                && (old.mac, &old.ips) == (new.mac, &new.ips)
+            {
+                let endpoint = Endpoint::clone(new);
+                self.events
+                    .push_back(Event::EndpointChanged { host, endpoint });
+                continue;
+            }
             let down = old.map(copy);
             let down = down.map(|endpoint| Event::EndpointDown { host, endpoint });
             let up = new.map(copy);
@@ -74,6 +82,9 @@ impl ClusterView {
             self.events.extend(down.into_iter().chain(up));
         }
         let log = (self.peers.get_mut(&host)).and_then(|peer| peer.logs.get_mut(&vni));
+        if log.as_deref().is_none_or(PeerLog::is_complete) && self.unsynced.remove(&(host, vni)) {
+            self.events.push_back(Event::MemberResynced { host, vni });
+        }
         let groups = match log {
             Some(log) => log.take_news_of_groups().cloned(),
             // The host is no longer followed there.

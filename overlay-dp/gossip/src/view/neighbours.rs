@@ -62,7 +62,7 @@ impl ClusterView {
         self.remove_candidate(host, now);
         if !self.is_neighbour(host) {
             self.ask_reflector(host);
-            return swim.forget(host, now);
+            return swim.forget(host);
         }
         self.set_lost(host, true);
         match swim.state(host) {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_core::cluster_state::{
-    Change, ClusterState, Gap, History, OffsetRange, StateUpdate, Version,
+    Change, ClusterState, Gap, History, OffsetRange, SignedUpdate, StateUpdate, Version,
 };
-use overlay_core::model::{Endpoint, Host, HostId, MacAddr, Network, Vni};
+use overlay_core::model::{Endpoint, Host, HostId, MacAddr, Network, Service, Vni};
 
 use super::ClusterView;
 use crate::Event;
@@ -43,26 +43,42 @@ impl ClusterView {
     /// false if it brings nothing new.
     ///
     /// # Errors
-    /// Returns an error if changes in between are missing. Then a snapshot is needed, or the
-    /// changes since the version of [`ClusterView::state`].
-    pub fn take_state(&mut self, news: StateUpdate, now: Instant) -> Result<bool, Gap> {
-        match news {
-            StateUpdate::Nothing => Ok(false),
-            StateUpdate::Snapshot(state) => Ok(self.replace_state(Arc::from(state), now)),
+    /// Returns an error if the update was made for another state. Then one for
+    /// [`ClusterView::state_id`] is needed.
+    pub fn take_state(
+        &mut self,
+        signed: impl Into<SignedUpdate>,
+        now: Instant,
+    ) -> Result<bool, Gap> {
+        let signed = signed.into();
+        if !signed.applies_to(self.state_id())? {
+            return Ok(false);
+        }
+        match signed.update {
+            StateUpdate::Nothing => {}
+            StateUpdate::Snapshot(state) => self.set_state(Arc::from(state), now),
             StateUpdate::Changes {
                 after,
                 version,
                 changes,
-            } => self.change_state(after, version, changes, now),
+            } => self.change_state(after, version, changes, now)?,
         }
+        self.signature = signed.proof.map(|proof| proof.signature);
+        Ok(true)
     }
 
-    /// Like a snapshot in [`ClusterView::take_state`], but the state may be shared with other
-    /// views.
+    /// Like an unsigned snapshot in [`ClusterView::take_state`], but the state may be shared with
+    /// other views.
     pub fn replace_state(&mut self, state: Arc<ClusterState>, now: Instant) -> bool {
         if state.version() <= self.state.version() {
             return false;
         }
+        self.set_state(state, now);
+        self.signature = None;
+        true
+    }
+
+    fn set_state(&mut self, state: Arc<ClusterState>, now: Instant) {
         let before = std::mem::replace(&mut self.state, state);
         self.history = History::default();
         let mut differences = Differences {
@@ -94,7 +110,6 @@ impl ClusterView {
             }
         }
         self.act_on(differences, now);
-        true
     }
 
     fn change_state(
@@ -103,18 +118,15 @@ impl ClusterView {
         version: Version,
         changes: Vec<Change>,
         now: Instant,
-    ) -> Result<bool, Gap> {
+    ) -> Result<(), Gap> {
         let before = self.state.version();
-        if version <= before {
-            return Ok(false);
-        }
         let differences = self.differences(&changes);
         // Copies the state only if somebody else holds it: a reader at this moment, or another view
         // in a simulation.
         Arc::make_mut(&mut self.state).apply(after, version, &changes)?;
         self.history.add(before, version, changes);
         self.act_on(differences, now);
-        Ok(true)
+        Ok(())
     }
 
     /// What `changes` affect. Call this before they are applied.
@@ -141,8 +153,23 @@ impl ClusterView {
                 }
                 Change::Granted {
                     vni, range, host, ..
-                } => all.touch(*host, *vni, Part::Offsets(*range), true),
+                } => {
+                    self.touch_owners(&mut all, *vni, *range, Some(*host));
+                    all.touch(*host, *vni, Part::Offsets(*range), true);
+                }
+                Change::ServiceSet(Service {
+                    vni,
+                    vip: Some(offset),
+                    ..
+                })
+                | Change::Floating { vni, offset, .. } => {
+                    self.touch_owners(&mut all, *vni, OffsetRange::one(*offset), None);
+                }
                 Change::MacClaimed { vni, mac, host, .. } => {
+                    let owner = self.state.claim(*vni, *mac).map(|claim| claim.host);
+                    if let Some(owner) = owner.filter(|owner| owner != host) {
+                        all.touch(owner, *vni, Part::Mac(*mac), false);
+                    }
                     all.touch(*host, *vni, Part::Mac(*mac), true);
                 }
                 Change::Returned { vni, range } => {
@@ -168,11 +195,25 @@ impl ClusterView {
                 | Change::ServiceGone(_)
                 | Change::PolicySet(_)
                 | Change::PolicyGone(_)
-                | Change::PolicyDefault { .. }
-                | Change::Floating { .. } => {}
+                | Change::PolicyDefault { .. } => {}
             }
         }
         all
+    }
+
+    /// Touches the hosts other than `except` that have offsets in `range`. A merge moves addresses
+    /// without returning them first.
+    fn touch_owners(
+        &self,
+        all: &mut Differences,
+        vni: Vni,
+        range: OffsetRange,
+        except: Option<HostId>,
+    ) {
+        let owners = self.state.owners(vni, range);
+        for owner in owners.filter(|owner| Some(*owner) != except) {
+            all.touch(owner, vni, Part::Offsets(range), false);
+        }
     }
 
     /// Adapts peers and logs to the new cluster state, and emits the events that follow.
@@ -255,6 +296,7 @@ impl ClusterView {
                 self.tell(id, vni, gone);
             }
         }
+        self.note_removed(id);
         self.events.push_back(Event::MemberLeft(id));
     }
 

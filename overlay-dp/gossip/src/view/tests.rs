@@ -281,14 +281,41 @@ fn endpoints_outlive_their_hosts_agent_until_they_are_forgotten() {
     world.view.expire(now + RETENTION - Duration::from_secs(1));
     assert_eq!(world.events(), [Event::MemberDown(PEER)]);
     world.view.expire(now + RETENTION);
-    assert_eq!(world.events(), [down(PEER, &e)]);
+    let lost = [Event::MemberUnreachable(PEER), down(PEER, &e)];
+    assert_eq!(world.events(), lost);
     world.view.up(PEER);
+    assert_eq!(world.events(), [Event::MemberUp(host(PEER))]);
+    let resynced = || Event::MemberResynced {
+        host: PEER,
+        vni: net.vni,
+    };
     world.snapshot(PEER, net.vni, at(1, 1), &[&e]);
-    assert_eq!(world.events(), [Event::MemberUp(host(PEER)), up(PEER, &e)]);
+    assert_eq!(world.events(), [up(PEER, &e), resynced()]);
     world.view.forget(PEER);
-    assert_eq!(world.events(), [down(PEER, &e)]);
-    world.snapshot(PEER, net.vni, at(1, 1), &[&e]);
-    assert_eq!(world.events(), [up(PEER, &e)]);
+    world.view.forget(PEER);
+    assert_eq!(world.events(), lost);
+    // After a restart, it may yet announce the endpoint until it has settled.
+    (world.view).snapshot(PEER, net.vni, at(2, 0), false, (Vec::new(), None));
+    assert_eq!(world.events(), []);
+    world.snapshot(PEER, net.vni, at(2, 1), &[]);
+    assert_eq!(world.events(), [resynced()]);
+}
+
+#[test]
+fn an_endpoint_that_keeps_its_addresses_changes_without_going_down() {
+    let mut world = World::new();
+    let net = world.network("net");
+    let range = world.grant(PEER, net.vni, 1)[0];
+    world.hear();
+    world.attach(&[&net]);
+    world.view.up(PEER);
+    let mut endpoint = endpoint(&net, range.first);
+    world.snapshot(PEER, net.vni, at(1, 1), &[&endpoint]);
+    world.events();
+    endpoint.unready = true;
+    world.snapshot(PEER, net.vni, at(1, 2), &[&endpoint]);
+    let host = PEER;
+    assert_eq!(world.events(), [Event::EndpointChanged { host, endpoint }]);
 }
 
 #[test]

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use overlay_core::cluster_state::{Command, MAX_MESH};
 use overlay_core::format::Format;
 use overlay_core::model::Vni;
+use overlay_gossip_sim::{Link, Spec, World};
 
-use crate::sim::{Link, Spec, World};
 use crate::{SECOND, SOON, chaos_in, milliseconds};
 
 const HOSTS: usize = MAX_MESH + 4;

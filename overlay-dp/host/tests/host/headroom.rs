@@ -2,17 +2,18 @@
 
 use overlay_core::model::MacAddr;
 use overlay_host::{Error, Netlink, PortSpec};
+use overlay_lab::require_root;
 
-use crate::support::{Ns, OWNER, root};
+use crate::support::{NsExt, OWNER, namespace};
 
 const UDP_PORT: u16 = 4789;
 
 #[test]
 fn ports_join_the_bridge_which_forwards_nothing() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (h, c) = (Ns::new("h"), Ns::new("c"));
+    let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     let members = || -> Vec<String> {
         let links = h.json("link show master ovl-room");

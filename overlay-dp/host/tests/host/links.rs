@@ -11,15 +11,16 @@ use overlay_host::offload::{self, Offload};
 use overlay_host::{
     Error, HostEvent, Monitor, Netlink, Netns, NetnsRef, XdpFeatures, xdp_features,
 };
+use overlay_lab::require_root;
 
-use crate::support::{BIRTH_MARK, Ns, OWNER, await_event, drain, ip, root, run};
+use crate::support::{BIRTH_MARK, NsExt, OWNER, await_event, drain, ip, namespace};
 
 #[test]
 fn the_punt_pair_is_made_once() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let h = Ns::new("h");
+    let h = namespace("h");
     h.block_on(async || {
         let host = Netlink::new().unwrap();
         let first = host
@@ -83,10 +84,10 @@ fn the_punt_pair_is_made_once() {
 
 #[test]
 fn the_punt_pair_of_another_is_left_alone() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let h = Ns::new("h");
+    let h = namespace("h");
     h.block_on(async || {
         let host = Netlink::new().unwrap();
         let make = async |owner| host.create_punt_pair("ovl-near", "ovl-far", 1600, 1, owner).await;
@@ -123,10 +124,10 @@ fn the_punt_pair_of_another_is_left_alone() {
 
 #[test]
 fn offloads_are_set_and_read_back() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let h = Ns::new("h");
+    let h = namespace("h");
     h.ip("link add v0 type veth peer name v1");
     let shown = |feature: &str| {
         let all = h.exec(&["ethtool", "-k", "v0"]);
@@ -179,10 +180,10 @@ fn offloads_are_set_and_read_back() {
 
 #[test]
 fn what_a_driver_can_do_with_xdp() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let h = Ns::new("h");
+    let h = namespace("h");
     h.ip("link add v0 type veth peer name v1");
     h.ip("link set v0 up");
     h.ip("link set v1 up");
@@ -207,10 +208,10 @@ fn what_a_driver_can_do_with_xdp() {
 
 #[test]
 fn news_of_links_addresses_and_routes() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let h = Ns::new("h");
+    let h = namespace("h");
     h.block_on(async || {
         let (task, mut events) = Monitor::new().unwrap();
         let task = tokio::spawn(task);
@@ -266,11 +267,11 @@ fn news_of_links_addresses_and_routes() {
 
 #[test]
 fn namespaces_are_found_and_told_apart() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (a, b) = (Ns::new("a"), Ns::new("b"));
-    let by_path: NetnsRef = format!("/run/netns/{}", a.name).parse().unwrap();
+    let (a, b) = (namespace("a"), namespace("b"));
+    let by_path: NetnsRef = a.path().to_str().unwrap().parse().unwrap();
     assert!(a.netns().is_same(&Netns::open(&by_path).unwrap()));
     assert!(!a.netns().is_same(&b.netns()));
     assert!(!a.netns().is_same(&Netns::current().unwrap()));
@@ -286,11 +287,10 @@ fn namespaces_are_found_and_told_apart() {
 
     // A new namespace with the same name is a different one.
     let netns = a.netns();
-    let name = a.name.clone();
-    let keeper = a.exec(&["sh", "-c", "sleep 60 >/dev/null 2>&1 & echo $!"]);
-    run("ip", &["netns", "del", &name]);
-    run("ip", &["netns", "add", &name]);
+    // The old one is kept alive, so that the new one can't get its inode number.
+    let _keeper = a.start("sleep 60").unwrap();
+    a.delete().unwrap();
+    a.create_again().unwrap();
     let error = netns.run(|| ()).unwrap_err();
-    run("kill", &[keeper.trim()]);
     assert!(matches!(error, Error::NamespaceGone(_)), "{error}");
 }

@@ -3,17 +3,18 @@
 use std::net::UdpSocket;
 
 use overlay_host::{Error, Netlink, outer_gro};
+use overlay_lab::require_root;
 
-use crate::support::{Ns, OWNER, root};
+use crate::support::{NsExt, OWNER, namespace};
 
 const PORT: u16 = 4789;
 
 #[test]
 fn it_is_made_once_and_follows_the_port() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let h = Ns::new("h");
+    let h = namespace("h");
     h.block_on(async || {
         let host = Netlink::new().unwrap();
         host.create_outer_gro(PORT, OWNER).await.unwrap();
@@ -38,10 +39,10 @@ fn it_is_made_once_and_follows_the_port() {
 
 #[test]
 fn a_port_that_is_taken() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let h = Ns::new("h");
+    let h = namespace("h");
     h.block_on(async || {
         let host = Netlink::new().unwrap();
         let taken = UdpSocket::bind(("0.0.0.0", PORT)).unwrap();
@@ -58,10 +59,10 @@ fn a_port_that_is_taken() {
 /// Packets that reach the port where our programs are not must not get into the host's own stack.
 #[test]
 fn what_reaches_it_goes_no_further() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let h = Ns::new("h");
+    let h = namespace("h");
     h.ip("link set lo up");
     h.block_on(async || {
         let host = Netlink::new().unwrap();

@@ -6,18 +6,17 @@
 //!      up1 172.31.2.5/24 ── r1 172.31.2.1/24 ─┘
 //! ```
 
-use crate::support::{Ns, ip, root};
+use crate::support::{NsExt, ip, namespace};
 use overlay_core::model::MacAddr;
 use overlay_host::{Error, Neighbour, Netlink};
+use overlay_lab::{TempNs, require_root};
 
-fn lab() -> (Ns, Ns) {
-    let (h, r) = (Ns::new("h"), Ns::new("r"));
+fn lab() -> (TempNs, TempNs) {
+    let (h, r) = (namespace("h"), namespace("r"));
     for n in 0..2 {
         let net = n + 1;
-        h.ip(&format!(
-            "link add up{n} type veth peer name r{n} address 02:00:00:00:00:0{net} netns {}",
-            r.name
-        ));
+        h.add_veth(&format!("up{n}"), &r, &format!("r{n}")).unwrap();
+        r.ip(&format!("link set r{n} address 02:00:00:00:00:0{net}"));
         h.ip(&format!("address add 172.31.{net}.5/24 dev up{n}"));
         r.ip(&format!("address add 172.31.{net}.1/24 dev r{n}"));
         h.ip(&format!("link set up{n} up"));
@@ -28,7 +27,7 @@ fn lab() -> (Ns, Ns) {
 
 #[test]
 fn a_route_with_several_next_hops_has_several_paths() {
-    if !root() {
+    if !require_root() {
         return;
     }
     let (h, _r) = lab();
@@ -54,11 +53,10 @@ fn a_route_with_several_next_hops_has_several_paths() {
                 ]
             );
         }
-        // A path that the kernel considers dead is left out while there is another.
         h.ip("link set up1 down");
         let paths = host.paths(dst, src).await.unwrap();
-        assert_eq!(paths.len(), 1);
-        assert_eq!(paths[0].ifindex, index[0]);
+        let dead: Vec<_> = paths.iter().map(|p| (p.ifindex, p.is_dead)).collect();
+        assert_eq!(dead, [(index[0], false), (index[1], true)]);
 
         let on_link = host.paths(ip("172.31.1.9"), src).await.unwrap();
         assert_eq!(on_link.len(), 1);
@@ -82,7 +80,7 @@ fn a_route_with_several_next_hops_has_several_paths() {
 
 #[test]
 fn paths_of_ipv6_and_of_next_hop_objects() {
-    if !root() {
+    if !require_root() {
         return;
     }
     let (h, _r) = lab();
@@ -110,7 +108,7 @@ fn paths_of_ipv6_and_of_next_hop_objects() {
 
 #[test]
 fn a_neighbour_is_looked_for_again() {
-    if !root() {
+    if !require_root() {
         return;
     }
     let (h, r) = lab();

@@ -5,13 +5,13 @@
 //!       ovp-1 ───────── veth ───────── eth0
 //! ```
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
 
 use overlay_core::model::MacAddr;
 use overlay_host::{Error, HostEvent, Monitor, Netlink, Netns, PortSpec, Published};
+use overlay_lab::require_root;
 
-use crate::support::{BIRTH_MARK, Ns, OWNER, await_event, ip, root};
+use crate::support::{BIRTH_MARK, NsExt, OWNER, await_event, ip, namespace};
 
 const MAC: MacAddr = MacAddr([0x02, 0x42, 10, 0, 0, 2]);
 
@@ -33,10 +33,10 @@ fn spec<'a>(netns: &'a Netns, host_ifname: &'a str, addrs: &'a [(IpAddr, u8)]) -
 
 #[test]
 fn a_port_has_all_that_was_asked_for() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (h, c) = (Ns::new("h"), Ns::new("c"));
+    let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     c.ip("link set lo down");
     let addrs = [(ip("10.0.0.2"), 24), (ip("fd00::2"), 64)];
@@ -113,10 +113,10 @@ fn a_port_has_all_that_was_asked_for() {
 
 #[test]
 fn a_port_keeps_the_default_route_that_is_there() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (h, c) = (Ns::new("h"), Ns::new("c"));
+    let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
         let host = Netlink::new().unwrap();
@@ -139,10 +139,10 @@ fn a_port_keeps_the_default_route_that_is_there() {
 /// A socket that is bound to any address gets that of the network where its port is published.
 #[test]
 fn answers_come_from_the_address_that_was_asked() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (h, c) = (Ns::new("h"), Ns::new("c"));
+    let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
         let host = Netlink::new().unwrap();
@@ -167,7 +167,7 @@ fn answers_come_from_the_address_that_was_asked() {
                 ifname: &ifname,
                 addrs: &addrs,
                 gateways: &gateways,
-                udp_ports: &BTreeSet::from([[53, 80], [53, 443]][number]),
+                udp_ports: &[[53..=53, 65_000..=u16::MAX], [53..=53, 400..=500]][number],
             };
             for _ in 0..2 {
                 host.route_answers(&published).await.unwrap();
@@ -201,10 +201,10 @@ fn answers_come_from_the_address_that_was_asked() {
 
 #[test]
 fn a_container_without_ipv6_stays_so() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (h, c) = (Ns::new("h"), Ns::new("c"));
+    let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     c.exec(&["sysctl", "-qw", "net.ipv6.conf.default.disable_ipv6=1"]);
     h.block_on(async || {
@@ -227,10 +227,10 @@ fn a_container_without_ipv6_stays_so() {
 
 #[test]
 fn an_mtu_below_1280_is_without_ipv6() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (h, c) = (Ns::new("h"), Ns::new("c"));
+    let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
         let host = Netlink::new().unwrap();
@@ -272,10 +272,10 @@ fn an_mtu_below_1280_is_without_ipv6() {
 /// The kernel accepts the mark only in a second request.
 #[test]
 fn a_port_whose_maker_was_killed_before_its_mark_is_ours() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (h, c) = (Ns::new("h"), Ns::new("c"));
+    let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
         let host = Netlink::new().unwrap();
@@ -299,10 +299,10 @@ fn a_port_whose_maker_was_killed_before_its_mark_is_ours() {
 
 #[test]
 fn only_marked_interfaces_are_ours() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (h, c) = (Ns::new("h"), Ns::new("c"));
+    let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.ip("link add ovp-tap0 type veth peer name ovp-tap1");
     h.ip("tuntap add ovp-tun0 mode tap");
@@ -338,10 +338,10 @@ fn only_marked_interfaces_are_ours() {
 
 #[test]
 fn a_failed_port_leaves_nothing_behind() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (h, c) = (Ns::new("h"), Ns::new("c"));
+    let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
         let host = Netlink::new().unwrap();
@@ -418,10 +418,10 @@ fn a_failed_port_leaves_nothing_behind() {
 
 #[test]
 fn a_dead_container_takes_its_port_along() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (h, c) = (Ns::new("h"), Ns::new("c"));
+    let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
         let host = Netlink::new().unwrap();
@@ -433,7 +433,7 @@ fn a_dead_container_takes_its_port_along() {
             .await
             .unwrap();
         assert!(netns.exists());
-        c.delete();
+        drop(c);
         let gone = HostEvent::LinkGone {
             ifindex: port.host_ifindex,
             name: "ovp-1".to_owned(),
@@ -462,17 +462,17 @@ fn futures_can_be_spawned() {
         send(&host.delete_owned("", ""));
         send(&host.set_container_mtu(spec.netns, "", 0));
         send(&host.resolve(ip(""), ip("")));
-        send(&host.find_overlap("::/0".parse().unwrap()));
+        send(&host.host_routes(""));
         send(&overlay_host::Uplink::discover(host, "", None));
     }
 }
 
 #[test]
 fn many_go_at_once_and_others_stay() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    let (h, c) = (Ns::new("h"), Ns::new("c"));
+    let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
         let host = Netlink::new().unwrap();

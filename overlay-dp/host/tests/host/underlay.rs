@@ -5,19 +5,22 @@
 //!       up0 172.31.1.5/24 ── veth ── r0 172.31.1.1/24 ── (198.51.100.0/24)
 //! ```
 
-use crate::support::{Ns, await_event, ip, root};
+use std::time::Duration;
+
+use crate::support::{NsExt, await_event, ip, namespace};
 use overlay_core::model::MacAddr;
-use overlay_host::{Error, HostEvent, Monitor, Netlink, Uplink, bpffs, caps, kernel};
+use overlay_host::{
+    Error, HostEvent, Monitor, Netlink, PreviousUplink, Uplink, UplinkSpec, bpffs, caps, kernel,
+};
+use overlay_lab::{TempNs, require_root, wait_until};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 const ROUTER_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0xfe]);
 
-fn lab() -> (Ns, Ns) {
-    let (h, r) = (Ns::new("h"), Ns::new("r"));
-    h.ip(&format!(
-        "link add up0 mtu 1500 type veth peer name r0 address {ROUTER_MAC} netns {}",
-        r.name
-    ));
+fn lab() -> (TempNs, TempNs) {
+    let (h, r) = (namespace("h"), namespace("r"));
+    h.add_veth("up0", &r, "r0").unwrap();
+    r.ip(&format!("link set r0 address {ROUTER_MAC}"));
     h.ip("link set up0 up");
     r.ip("link set r0 up");
     h.ip("address add 172.31.1.5/24 dev up0");
@@ -28,7 +31,7 @@ fn lab() -> (Ns, Ns) {
 
 #[test]
 fn the_next_hop_is_the_router() {
-    if !root() {
+    if !require_root() {
         return;
     }
     let (h, r) = lab();
@@ -42,7 +45,7 @@ fn the_next_hop_is_the_router() {
         let hop = host.resolve(dst, src).await.unwrap();
         assert_eq!((hop.ifindex, hop.dst_mac), (up0.index, None));
         assert_eq!(hop.gateway_or_dst, ip("172.31.1.1"));
-        assert_eq!(Some(hop.src_mac), up0.mac);
+        assert_eq!(hop.src_mac, up0.mac);
         assert_eq!((hop.link_mtu, hop.route_mtu), (1500, Some(1400)));
 
         let found = HostEvent::Neighbour {
@@ -105,7 +108,7 @@ fn the_next_hop_is_the_router() {
 
 #[test]
 fn the_next_hop_over_ipv6() {
-    if !root() {
+    if !require_root() {
         return;
     }
     let (h, r) = lab();
@@ -134,7 +137,7 @@ fn the_next_hop_over_ipv6() {
 
 #[test]
 fn an_uplink_is_checked() {
-    if !root() {
+    if !require_root() {
         return;
     }
     let (h, _r) = lab();
@@ -174,8 +177,8 @@ fn an_uplink_is_checked() {
                 .starts_with("interface bare0 has no address to be reached at")
         );
         assert_eq!(
-            error("up0", Some("192.0.2.1")).await,
-            "192.0.2.1 is not an address of interface up0: up0 has 172.31.1.5, 172.31.1.6"
+            error("up0", Some("10.0.2.1")).await,
+            "10.0.2.1 is not an address of interface up0: up0 has 172.31.1.5, 172.31.1.6"
         );
         // Link-local and deprecated addresses can't be advertised.
         h.ip("address add fe80::1/64 dev up0 nodad");
@@ -204,45 +207,111 @@ fn an_uplink_is_checked() {
         h.ip("link set up0 mtu 1280");
         let least = Uplink::discover(&host, "up0", None).await.unwrap();
         assert_eq!(least.container_mtu(), 1230);
-        assert!(
-            error("lo", None)
-                .await
-                .contains("lo is not an Ethernet interface")
-        );
+        assert!(error("lo", None).await.contains("lo has no address"));
+        h.ip("address add 10.0.2.1/32 dev lo");
+        let routed = Uplink::discover(&host, "lo", None).await.unwrap();
+        assert_eq!((routed.name.as_str(), routed.addr), ("up0", ip("10.0.2.1")));
     });
 }
 
 #[test]
-fn overlaps_with_host_routes_are_found() {
-    if !root() {
+fn temporary_addresses_and_the_routes_of_vpns_are_recognized() {
+    if !require_root() {
+        return;
+    }
+    let (h, _r) = lab();
+    h.ip("tuntap add tun0 mode tun");
+    h.ip("link set tun0 up");
+    h.ip("route add default via 172.31.1.1");
+    h.ip("route add 100.64.0.1 dev tun0 table 52");
+    h.ip("route add default dev tun0 table 52");
+    h.ip("rule add pref 5270 lookup 52");
+    h.block_on(async || {
+        let host = Netlink::new().unwrap();
+        for (join, name) in [("100.64.0.1", "tun0"), ("203.0.113.5", "up0")] {
+            let chosen = host.default_uplink(Some(ip(join))).await.unwrap();
+            assert_eq!(chosen.name, name);
+        }
+        for (setting, value) in [("use_tempaddr", "2"), ("accept_dad", "0")] {
+            std::fs::write(format!("/proc/sys/net/ipv6/conf/up0/{setting}"), value).unwrap();
+        }
+        h.ip("-4 address flush dev up0");
+        h.ip(
+            "address add 2001:db8::5/64 dev up0 mngtmpaddr nodad valid_lft 9000 preferred_lft 9000",
+        );
+        let has_temporary = || {
+            !h.ip("-6 address show dev up0 temporary -tentative")
+                .is_empty()
+        };
+        wait_until(
+            "a temporary address",
+            Duration::from_secs(10),
+            has_temporary,
+        )
+        .unwrap();
+        // It would be kept if it counted as stable.
+        let shown = h.ip("-6 -o address show dev up0 temporary");
+        let temporary = shown.split([' ', '/']).find(|it| it.starts_with("2001:"));
+        let spec = UplinkSpec {
+            previous: Some(PreviousUplink {
+                holder: "up0".to_owned(),
+                addr: ip(temporary.unwrap()),
+                public: None,
+                is_vpn: false,
+            }),
+            ..UplinkSpec::default()
+        };
+        let uplink = Uplink::find(&host, &spec).await.unwrap().unwrap();
+        assert_eq!(uplink.addr, ip("2001:db8::5"));
+    });
+}
+
+#[test]
+fn routes_of_all_tables_and_rules_are_found() {
+    if !require_root() {
         return;
     }
     let (h, _r) = lab();
     h.ip("route add default via 172.31.1.1");
     h.ip("route add 10.1.0.0/16 nexthop via 172.31.1.1 nexthop via 172.31.1.2");
     h.ip("route add 10.2.0.0/16 dev up0 table 77");
+    h.ip("route add 10.3.0.0/16 dev up0 table 51820");
+    h.ip("route add 0.0.0.0/1 dev up0 table 77");
+    h.ip("rule add to 10.4.0.0/16 lookup 51820");
+    h.ip("rule add to 10.5.0.0/16 lookup main");
+    h.ip("rule add not to 10.6.0.0/16 lookup 78");
+    h.ip("address add fd00::1/64 dev up0 nodad");
     h.block_on(async || {
         let host = Netlink::new().unwrap();
-        let overlap =
-            async |subnet: &str| host.find_overlap(subnet.parse().unwrap()).await.unwrap();
-        let on_up0 = |net: &str| Some((net.parse().unwrap(), "up0".to_owned()));
-        assert_eq!(overlap("172.31.1.128/25").await, on_up0("172.31.1.0/24"));
-        assert_eq!(overlap("10.0.0.0/8").await, on_up0("10.1.0.0/16"));
-        assert_eq!(overlap("10.0.0.0/24").await, None);
-        assert_eq!(overlap("10.2.0.0/24").await, None);
-        assert_eq!(overlap("fd00::/64").await, None);
-        h.ip("address add fd00::1/64 dev up0 nodad");
-        assert_eq!(overlap("fd00::/48").await, on_up0("fd00::/64"));
+        let overlay_host::HostRoutes { main, all } = host.host_routes("ovr-").await.unwrap();
+        for (prefix, in_main, in_all) in [
+            ("172.31.1.0/24", true, true),
+            ("10.1.0.0/16", true, true),
+            ("fd00::/64", true, true),
+            ("10.2.0.0/16", false, true),
+            ("10.3.0.0/16", false, true),
+            ("10.4.0.0/16", false, true),
+            ("10.5.0.0/16", false, false),
+            ("10.6.0.0/16", false, false),
+            ("0.0.0.0/0", false, false),
+            ("0.0.0.0/1", false, false),
+        ] {
+            let prefix = prefix.parse().unwrap();
+            let route = (prefix, "up0".to_owned());
+            assert_eq!(main.contains(&route), in_main, "{prefix}");
+            assert_eq!(all.contains(&prefix), in_all, "{prefix}");
+        }
+        let others = host.host_routes("up").await.unwrap().all;
+        assert!(!others.contains(&"10.2.0.0/16".parse().unwrap()));
     });
 }
 
 #[test]
 fn this_machine_will_do() {
-    if !root() {
+    if !require_root() {
         return;
     }
-    kernel::require_kernel().unwrap();
-    kernel::tcx_supported().unwrap();
+    kernel::kernel_release().unwrap();
     caps::check_privileges().unwrap();
     // Capabilities are per thread, so dropping one here affects no other test.
     std::thread::spawn(|| {
@@ -261,7 +330,7 @@ fn this_machine_will_do() {
 
 #[test]
 fn bpffs_is_mounted_where_it_is_not() {
-    if !root() {
+    if !require_root() {
         return;
     }
     struct Dir(std::path::PathBuf);

@@ -1,23 +1,21 @@
 //! What the API server has said about one kind of object.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use super::objects::Key;
 use crate::{Object, WatchEvent};
-
-/// `verify` only reports that the API server is away if this lasts longer.
-const SHORT: Duration = Duration::from_secs(30);
 
 pub struct ObjectCache<T> {
     kind: &'static str,
     /// `None` until they have been listed.
     pub all: Option<BTreeMap<Key, T>>,
-    trouble: Option<(Trouble, Instant)>,
+    /// Why `all` may be stale.
+    trouble: Option<Trouble>,
 }
 
 #[derive(PartialEq, Eq)]
 enum Trouble {
+    Listing,
     Refused,
     Away(String),
 }
@@ -27,7 +25,7 @@ impl<T: PartialEq> ObjectCache<T> {
         ObjectCache {
             kind,
             all: None,
-            trouble: None,
+            trouble: Some(Trouble::Listing),
         }
     }
 
@@ -61,6 +59,7 @@ impl<T: PartialEq> ObjectCache<T> {
                 return all.is_some_and(|all| all.remove(&Key::of(&object)).is_some());
             }
             WatchEvent::Following => self.trouble = None,
+            WatchEvent::Expired => self.trouble = Some(Trouble::Listing),
             WatchEvent::Refused => self.note(Trouble::Refused),
             WatchEvent::Away(why) => self.note(Trouble::Away(why)),
         }
@@ -68,31 +67,27 @@ impl<T: PartialEq> ObjectCache<T> {
     }
 
     fn note(&mut self, trouble: Trouble) {
-        match &mut self.trouble {
-            Some((known, _)) if *known == trouble => return,
-            Some((known, _)) => *known = trouble,
-            None => self.trouble = Some((trouble, Instant::now())),
+        if self.trouble.as_ref() == Some(&trouble) {
+            return;
         }
-        if let Some(text) = self.text() {
+        self.trouble = Some(trouble);
+        if let Some(text) = self.trouble() {
             tracing::warn!("{text}");
         }
     }
 
     /// Whether the service account may not list or watch them.
     pub fn is_refused(&self) -> bool {
-        matches!(self.trouble, Some((Trouble::Refused, _)))
+        self.trouble == Some(Trouble::Refused)
     }
 
-    /// Returns what is wrong, if it isn't likely to pass soon.
+    /// Returns why the objects may be stale, or `None` while the API server reports their changes.
     pub fn trouble(&self) -> Option<String> {
-        let (_, since) = self.trouble.as_ref()?;
-        let is_long = self.is_refused() || since.elapsed() > SHORT;
-        self.text().filter(|_| is_long)
-    }
-
-    fn text(&self) -> Option<String> {
         let kind = self.kind;
-        Some(match &self.trouble.as_ref()?.0 {
+        Some(match self.trouble.as_ref()? {
+            Trouble::Listing => format!(
+                "NetworkPolicy objects are enforced as they were: Kubernetes' API server has not listed {kind} yet"
+            ),
             Trouble::Refused => format!(
                 "new NetworkPolicy objects have no effect: this agent's service account may not list and watch {kind}; \
                  apply overlay-dp.yaml of this version"
@@ -101,5 +96,30 @@ impl<T: PartialEq> ObjectCache<T> {
                 "NetworkPolicy objects are enforced as they were: can't ask Kubernetes' API server for {kind}: {why}"
             ),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::objects::Labels;
+    use super::super::resources::NamespaceEvent;
+    use super::*;
+
+    #[test]
+    fn objects_are_stale_unless_they_are_listed_and_watched() {
+        let mut cache = ObjectCache::<Labels>::new("namespaces");
+        assert!(cache.trouble().is_some());
+        for (event, is_stale) in [
+            (NamespaceEvent::All(Vec::new()), false),
+            (NamespaceEvent::Away("silent".into()), true),
+            (NamespaceEvent::Following, false),
+            (NamespaceEvent::Expired, true),
+            (NamespaceEvent::All(Vec::new()), false),
+            (NamespaceEvent::Refused, true),
+        ] {
+            let shown = format!("{event:?}");
+            cache.take(event);
+            assert_eq!(cache.trouble().is_some(), is_stale, "{shown}");
+        }
     }
 }

@@ -1,12 +1,14 @@
 //! Keeps track of the tables that are loaded, and replaces them.
 
 use std::collections::{BTreeSet, HashMap};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::thread;
 
 use overlay_host::nft::{self, NftError, Place};
 
+use super::listing::Listing;
 use super::objects::Key;
-use super::table::{Element, Table, shape};
+use super::table::{Element, Table};
 use super::{Container, connections};
 
 /// Number of threads that load the rules of pods.
@@ -17,6 +19,8 @@ const AT_ONCE: usize = 4;
 pub struct Loaded {
     /// `None` if it isn't known what is loaded.
     table: Option<Table>,
+    /// How `nft` lists `table`, once that has been needed.
+    expected: Option<Listing>,
     /// Connections that are older than the table.
     connections: BTreeSet<Element>,
 }
@@ -47,31 +51,36 @@ impl Loaded {
         if self.is(&wanted) {
             return Ok(());
         }
-        let change = wanted.script(self.table.as_ref(), name);
+        // After a panic, it isn't known what is loaded.
+        let before = self.table.take();
+        self.expected = None;
+        let change = wanted.script(before.as_ref(), name);
         if let Err(failure) = nft::load(place, &change) {
-            // Another program may have changed the table, so replace it as a whole.
-            if !self.has_table() {
+            if before.as_ref().is_none_or(Table::is_empty) {
+                self.table = before;
                 return Err(failure);
             }
-            self.table = None;
+            // Another program may have changed the table, so replace it as a whole.
             nft::load(place, &wanted.script(None, name))?;
         }
         self.table = Some(wanted);
         Ok(())
     }
 
-    /// Reports whether another program has deleted the table, or changed its number of chains or
-    /// rules.
-    pub fn difference(&self, place: Place<'_>, name: &str) -> Option<String> {
+    /// Reports whether another program has deleted the table, or changed a rule or a set.
+    pub fn difference(&mut self, place: Place<'_>, name: &str) -> Option<String> {
         let table = self.table.as_ref().filter(|table| !table.is_empty())?;
-        if place.is_some_and(|inside| !inside.exists()) {
-            return None;
-        }
-        let listing = nft::ask(place, &["--terse", "list", "table", "inet", name]);
-        let problem = match listing {
-            Ok(listing) if shape(&listing) == table.shape() => return None,
-            Ok(_) => "was changed by another program",
-            Err(_) => "is gone",
+        let compared = Listing::read(place, name).and_then(|found| {
+            let known = self.expected.take();
+            let expected = known.map_or_else(|| Listing::expected(table, name), Ok)?;
+            let changed = self.expected.insert(expected).difference(&found);
+            Ok(changed.map(str::to_owned))
+        });
+        let problem = match compared {
+            Ok(changed) => format!("was changed by another program: {}", changed?),
+            Err(_) if place.is_some_and(|inside| !inside.exists()) => return None,
+            Err(NftError::Other(why)) if why.contains("No such file") => "is gone".to_owned(),
+            Err(error) => format!("can't be compared: {error}"),
         };
         let place = place.map_or_else(String::new, |inside| format!(" in {}", inside.reference()));
         Some(format!("nftables table {name}{place} {problem}"))
@@ -99,23 +108,52 @@ impl Here {
 
 /// Loads the tables of pods. Returns the failures by port.
 pub fn load_all(mut changes: Vec<(&mut Here, Table)>, name: &str) -> HashMap<String, NftError> {
-    let size = changes.len().div_ceil(AT_ONCE).max(1);
-    let load = |part: &mut [(&mut Here, Table)]| -> Vec<(String, NftError)> {
-        let failed = part.iter_mut().filter_map(|(here, table)| {
-            let table = std::mem::take(table);
-            let inside = &here.container.netns;
-            let failure = here.loaded.load(Some(inside), table, name).err()?;
-            // A container that is gone needs no rules.
-            inside
-                .exists()
-                .then(|| (here.container.port.clone(), failure))
-        });
-        failed.collect()
+    let results = in_parallel(&mut changes, |(here, table)| {
+        let inside = Some(&here.container.netns);
+        here.loaded.load(inside, std::mem::take(table), name)
+    });
+    let failure = |((here, _), result): (&(&mut Here, Table), Result<(), NftError>)| {
+        // A container that is gone needs no rules.
+        let failure = result.err().filter(|_| here.container.netns.exists())?;
+        Some((here.container.port.clone(), failure))
     };
+    changes.iter().zip(results).filter_map(failure).collect()
+}
+
+/// Returns the result of `load` for each item, in their order. A panic is a failure of its item.
+fn in_parallel<T: Send>(
+    items: &mut [T],
+    load: impl Fn(&mut T) -> Result<(), NftError> + Sync,
+) -> Vec<Result<(), NftError>> {
+    let size = items.len().div_ceil(AT_ONCE).max(1);
+    let load_one = |item: &mut T| {
+        let panicked = |_| NftError::Other("the agent panicked: see its log".to_owned());
+        catch_unwind(AssertUnwindSafe(|| load(item))).map_err(panicked)?
+    };
+    let load_part = |part: &mut [T]| part.iter_mut().map(load_one).collect::<Vec<_>>();
     thread::scope(|scope| {
-        let parts = changes.chunks_mut(size);
-        let threads: Vec<_> = parts.map(|part| scope.spawn(|| load(part))).collect();
-        let done = threads.into_iter().filter_map(|thread| thread.join().ok());
-        done.flatten().collect()
+        let parts = items.chunks_mut(size);
+        let threads: Vec<_> = parts.map(|part| scope.spawn(|| load_part(part))).collect();
+        let done = threads.into_iter().map(thread::ScopedJoinHandle::join);
+        done.flat_map(|part| part.unwrap_or_else(|panic| resume_unwind(panic)))
+            .collect()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_fails_its_pod_and_no_other() {
+        let mut pods: Vec<usize> = (0..10).collect();
+        let results = in_parallel(&mut pods, |pod| {
+            assert_ne!(*pod, 4, "this pod's rules panic");
+            Ok(())
+        });
+        assert_eq!(results.len(), pods.len());
+        for (pod, result) in results.iter().enumerate() {
+            assert_eq!(matches!(result, Err(NftError::Other(_))), pod == 4, "{pod}");
+        }
+    }
 }

@@ -11,6 +11,7 @@ mod compile;
 mod connections;
 #[doc(hidden)]
 pub mod fuzzing;
+mod listing;
 mod load;
 mod matches;
 mod objects;
@@ -31,7 +32,7 @@ use anyhow::{Result, bail};
 use overlay_api::Instance;
 use overlay_cluster::Cluster;
 use overlay_host::{Netns, nft};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::ApiServer;
 use objects::Key;
@@ -52,7 +53,10 @@ pub struct Container {
 
 /// A handle to the worker thread.
 #[derive(Clone)]
-pub struct NetworkPolicies(Sender<WorkerMessage>);
+pub struct NetworkPolicies {
+    asks: Sender<WorkerMessage>,
+    problems: watch::Receiver<Vec<String>>,
+}
 
 impl NetworkPolicies {
     /// Starts the worker with the containers that exist already. Rules from an earlier agent stay
@@ -69,10 +73,11 @@ impl NetworkPolicies {
         let (asks, received) = channel();
         let needed = resources::follow_all(server, &asks);
         let worker = PolicyWorker::new(cluster, table_name(instance), needed, here);
+        let problems = worker.published.subscribe();
         std::thread::Builder::new()
             .name("policies".to_owned())
             .spawn(move || worker.run(&received))?;
-        Ok(NetworkPolicies(asks))
+        Ok(NetworkPolicies { asks, problems })
     }
 
     /// Returns once a new pod's rules can be compiled. The API server may not have reported it yet.
@@ -111,8 +116,17 @@ impl NetworkPolicies {
         self.tell(WorkerMessage::Look);
     }
 
-    /// Returns what is wrong, one line per problem. With `repair`, these have been repaired if
-    /// possible.
+    /// Returns what the worker knows to be wrong, one line per problem: stale watches, and rules
+    /// that failed to load. Doesn't wait for the worker, and doesn't read the kernel's rules.
+    pub fn problems(&self) -> Vec<String> {
+        match self.problems.has_changed() {
+            Ok(_) => self.problems.borrow().clone(),
+            Err(_) => vec![ENDED.to_owned()],
+        }
+    }
+
+    /// Returns the [`problems`](Self::problems), and the tables whose contents have changed in the
+    /// kernel. With `repair`, these have been repaired if possible.
     pub async fn check(&self, repair: bool) -> Vec<String> {
         let found = self
             .ask(|reply| WorkerMessage::Check { repair, reply })
@@ -127,7 +141,7 @@ impl NetworkPolicies {
 
     fn tell(&self, ask: WorkerMessage) {
         // If the worker has stopped, it doesn't need to know.
-        let _ = self.0.send(ask);
+        let _ = self.asks.send(ask);
     }
 
     async fn ask<T>(&self, ask: impl FnOnce(oneshot::Sender<T>) -> WorkerMessage) -> Option<T> {

@@ -200,22 +200,6 @@ impl Table {
             line(format_args!("delete chain inet {name} {chain}"));
         }
     }
-
-    /// Number of chains and rules, as `nft --terse` lists them.
-    pub fn shape(&self) -> (usize, usize) {
-        let rules = self.chains.values().map(|chain| chain.rules.len());
-        (self.chains.len(), rules.sum())
-    }
-}
-
-/// The same for the output of `nft --terse`.
-pub fn shape(listing: &str) -> (usize, usize) {
-    let chains = listing.lines().filter(|line| line.starts_with("\tchain "));
-    let rules = listing.lines().filter(|line| {
-        let rule = line.strip_prefix("\t\t");
-        rule.is_some_and(|rule| !rule.starts_with("type "))
-    });
-    (chains.count(), rules.count())
 }
 
 fn join<'a>(elements: impl Iterator<Item = &'a Element>) -> String {

@@ -68,6 +68,8 @@ pub struct PolicyWorker {
     is_done: bool,
     /// Why rules couldn't be loaded last time, if so.
     pub problem: Option<NftError>,
+    /// Shares [`PolicyWorker::problems`] with other threads.
+    pub published: watch::Sender<Vec<String>>,
 }
 
 impl PolicyWorker {
@@ -100,6 +102,7 @@ impl PolicyWorker {
             has_new_policies: false,
             is_done: false,
             problem: None,
+            published: watch::Sender::default(),
         }
     }
 
@@ -107,6 +110,7 @@ impl PolicyWorker {
     pub fn run(mut self, asks: &Receiver<WorkerMessage>) {
         let (mut is_due, mut rest_until) = (false, Instant::now());
         loop {
+            self.published.send_replace(self.problems());
             let wait = match is_due {
                 true => rest_until.saturating_duration_since(Instant::now()),
                 false if self.waiting.is_empty() => PERIOD,
@@ -206,16 +210,23 @@ impl PolicyWorker {
         is_damaged
     }
 
+    /// The stale watches and the failed load, one line each.
+    fn problems(&self) -> Vec<String> {
+        let is_needed = *self.needed.borrow();
+        let failed = |why| format!("the rules of NetworkPolicy objects can't be loaded: {why}");
+        let known = [
+            self.policies.trouble(),
+            self.namespaces.trouble().filter(|_| is_needed),
+            self.pods.trouble().filter(|_| is_needed),
+            self.problem.as_ref().map(failed),
+        ];
+        known.into_iter().flatten().collect()
+    }
+
     /// Returns what is wrong, one line per problem. With `repair`, loads the tables concerned
     /// again.
     fn check(&mut self, repair: bool) -> Vec<String> {
-        let known = [
-            self.policies.trouble(),
-            self.namespaces.trouble(),
-            self.pods.trouble(),
-        ];
-        let mut found: Vec<String> = known.into_iter().flatten().collect();
-        found.extend(self.problem.as_ref().map(ToString::to_string));
+        let mut found = self.problems();
         let here = self.here.values_mut();
         let here = here.map(|here| (Some(&here.container.netns), &mut here.loaded));
         for (place, loaded) in here.chain([(None, &mut self.host)]) {

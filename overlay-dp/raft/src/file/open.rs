@@ -55,6 +55,11 @@ impl RaftFile {
         make(dir, me, Some(seed))
     }
 
+    /// Same as [`RaftFile::create`], but replaces an existing file, which must be closed.
+    pub fn replace(dir: &Path, me: HostId, seed: &Seed) -> Result<(), OpenError> {
+        make(dir, me, Some(seed))
+    }
+
     /// Writes a new file's contents.
     pub(crate) fn fill(db: Database, me: HostId, seed: Option<&Seed>) -> Result<(), FileError> {
         let head = Head {

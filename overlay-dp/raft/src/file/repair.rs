@@ -9,13 +9,14 @@
 //! position, which is behind the end of the log.
 
 use openraft::EntryPayload;
+use overlay_core::cluster_state::Survey;
 use overlay_core::format::pack;
 use overlay_core::model::HostId;
 use redb::Durability;
 
 use super::RaftFile;
 use super::values::{COMMITTED, FileError, PURGED, SNAPSHOT, VOTE, encode, put, remove_until};
-use crate::backup::new_epoch;
+use crate::backup::takeover_now;
 use crate::log::decode;
 use crate::machine::{self, join, meta, split};
 use crate::types::{Entry, LogId, Vote};
@@ -80,7 +81,8 @@ impl RaftFile {
         let snapshot = self.snapshot()?.ok_or_else(damaged)?;
         let (old, machine) = machine::decode(&snapshot).ok_or_else(damaged)?;
         let host = machine.state().host(me).cloned().ok_or_else(damaged)?;
-        let (format, data) = pack(&new_epoch(machine, host)).map_err(|_| damaged())?;
+        let (machine, _) = machine.recovered(takeover_now(host), &Survey::default());
+        let (format, data) = pack(&machine).map_err(|_| damaged())?;
         tracing::warn!(
             "changes {} to {} of the cluster state are lost, and no other manager has them: compare `overlay-dp \
              network ls`, `service ls` and `policy ls` with what you need, or restore a backup",

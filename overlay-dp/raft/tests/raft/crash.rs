@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::{Command as Process, Stdio};
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::sync::mpsc;
+use std::time::Duration;
 
-use super::common::{Cluster, PATIENCE, SHORT, Wire, first_state, network};
+use super::common::{Cluster, PATIENCE, SHORT, Wire, first_state, network, random};
 use overlay_core::cluster_state::StateMachine;
 use overlay_core::model::HostId;
 use overlay_raft::{OpenError, ProposeError, Raft, Timings};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn all_crash_at_once_and_know_what_was_agreed_on() {
     let mut cluster = Cluster::of(3).await;
     for round in 0..3 {
@@ -44,7 +45,7 @@ struct Outcomes {
     not_done: BTreeSet<String>,
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn crashes_loss_and_partitions_lose_and_invent_nothing() {
     let timings = Timings {
         snapshot_every: 30,
@@ -56,23 +57,18 @@ async fn crashes_loss_and_partitions_lose_and_invent_nothing() {
     cluster.net.delay.store(4_000, Ordering::Relaxed);
     cluster.net.loss.store(2, Ordering::Relaxed);
     let mut outcomes = Outcomes::default();
-    let start = Instant::now();
-    for round in 0.. {
-        // A busy machine gets more time.
-        let enough = start.elapsed() > Duration::from_secs(5) && outcomes.done.len() > 10;
-        if enough || start.elapsed() > Duration::from_secs(30) {
-            break;
-        }
+    for round in 0..120 {
         match round % 8 {
-            2 => cluster.crash(rand::random_range(1..=5)).await,
+            2 => cluster.crash(random(1..=5)).await,
             4 => {
-                let first = rand::random_range(1..=5);
+                let first = random(1..=5);
                 cluster.net.cut_off(&[first, first % 5 + 1], &all);
             }
             6 => cluster.net.heal(),
             _ => {}
         }
         write_some(&cluster, round, &mut outcomes).await;
+        sleep(SHORT.heartbeat).await;
     }
     cluster.net.heal();
     cluster.net.loss.store(0, Ordering::Relaxed);
@@ -120,7 +116,7 @@ async fn write_some(cluster: &Cluster, round: u32, outcomes: &mut Outcomes) {
     }
 }
 
-/// Proposes one more network, behind all those whose outcome is open. On a busy machine its own
+/// Proposes one more network, behind all those whose outcome is open. Its own
 /// outcome may be open too, so each attempt has a new name.
 async fn settle(cluster: &Cluster) {
     let start = Instant::now();
@@ -147,6 +143,7 @@ async fn child() {
     let timings = Timings {
         snapshot_every: 20,
         keep: 5,
+        propose: PATIENCE,
         ..SHORT
     };
     let wire = || Wire::new(Default::default(), HostId(1));
@@ -185,13 +182,19 @@ async fn kill_9_in_a_loop() {
             .spawn()
             .unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let (first, is_working) = mpsc::channel();
         let reader = std::thread::spawn(move || {
             let names = lines.map_while(Result::ok);
             names
                 .filter_map(|l| l.strip_prefix("done ").map(str::to_owned))
+                .inspect(|_| first.send(()).unwrap())
                 .collect::<Vec<_>>()
         });
-        sleep(Duration::from_millis(rand::random_range(20..500))).await;
+        // Every other child is killed at work, the others perhaps while they start.
+        if round % 2 == 1 {
+            is_working.recv_timeout(PATIENCE).unwrap();
+        }
+        sleep(Duration::from_millis(random(20..300))).await;
         child.kill().unwrap();
         child.wait().unwrap();
         done.extend(reader.join().unwrap());
@@ -199,6 +202,7 @@ async fn kill_9_in_a_loop() {
     let timings = Timings {
         snapshot_every: 20,
         keep: 5,
+        propose: PATIENCE,
         ..SHORT
     };
     let raft = Raft::open(&dir, HostId(1), cluster.wire(1), timings)

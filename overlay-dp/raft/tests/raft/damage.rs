@@ -1,7 +1,7 @@
 //! A damaged file gives an error that says what to do, or does no harm. It never causes a panic or
 //! a different state.
 
-use super::common::{Cluster, SHORT, file, network};
+use super::common::{Cluster, SHORT, file, network, random};
 use overlay_core::cluster_state::StateMachine;
 use overlay_core::model::HostId;
 use overlay_raft::{OpenError, Raft};
@@ -42,7 +42,7 @@ fn quiet() {
     }));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_file_with_changed_bytes() {
     quiet();
     let (cluster, state, crashed, closed) = written().await;
@@ -53,8 +53,8 @@ async fn a_file_with_changed_bytes() {
     let mut refused = 0;
     for _ in 0..80 {
         let mut bad = closed.clone();
-        let at = used[rand::random_range(0..used.len())];
-        bad[at] ^= 1 << rand::random_range(0..8);
+        let at = used[random(0..used.len())];
+        bad[at] ^= 1 << random(0..8);
         match try_open(&cluster, &bad).await {
             Ok(found) => assert_eq!(found, state, "byte {at}"),
             Err(error) => {
@@ -75,7 +75,7 @@ async fn a_file_with_changed_bytes() {
     assert!(refused > 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_file_cut_short() {
     quiet();
     let (cluster, state, _, closed) = written().await;
@@ -101,7 +101,7 @@ async fn a_file_cut_short() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_file_that_is_something_else() {
     let (cluster, ..) = written().await;
     for bytes in [&b"hello\n"[..], &[0xff; 8192], &[0; 1 << 16]] {
@@ -110,7 +110,7 @@ async fn a_file_that_is_something_else() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_a_crash_left_of_a_new_file_is_no_obstacle() {
     let mut cluster = Cluster::one().await;
     let dir = cluster.path(3);

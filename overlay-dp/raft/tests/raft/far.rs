@@ -1,12 +1,12 @@
 //! Managers on three continents: messages take 250 ms there and back, and 1 % get lost.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::common::{Cluster, eventually, host, network};
 use overlay_core::cluster_state::Command;
 use overlay_raft::{Raft, Timings};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 async fn three_far_apart() -> Cluster {
     let mut cluster = Cluster::with(Timings::default()).await;
@@ -28,7 +28,7 @@ async fn three_far_apart() -> Cluster {
     cluster
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn far_managers_agree_and_keep_their_leader() {
     let cluster = three_far_apart().await;
     let term = cluster.get(1).status().term;
@@ -51,7 +51,7 @@ async fn far_managers_agree_and_keep_their_leader() {
     assert_eq!(cluster.get(1).status().term, term);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn far_managers_replace_a_dead_leader() {
     let mut cluster = three_far_apart().await;
     let mut slowest = Duration::ZERO;

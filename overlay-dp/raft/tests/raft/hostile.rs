@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::common::{Cluster, SHORT, Wire, first_state, network};
+use super::common::{Cluster, SHORT, Wire, first_state, network, random};
 use overlay_core::format::{EncodeError, Format};
 use overlay_core::model::HostId;
 use overlay_raft::{MAX_MESSAGE, Raft, Transport, Unreachable};
@@ -73,7 +73,7 @@ async fn goes_on(cluster: &Cluster) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn malformed_bytes_are_refused() {
     let (cluster, messages) = tapped().await;
     let target = cluster.get(2);
@@ -88,14 +88,14 @@ async fn malformed_bytes_are_refused() {
         assert!(!target.handle(HostId(1), bytes).await.is_empty());
     }
     for _ in 0..2000 {
-        let mut bytes = vec![0; rand::random_range(1..200)];
-        rand::fill(&mut bytes[..]);
+        let mut bytes = vec![0; random(1..200)];
+        bytes.fill_with(|| random(0..=u8::MAX));
         bytes[0] = 1;
         target.handle(HostId(1), &bytes).await;
     }
     // Cut short, and with a byte too many.
     for message in &messages {
-        let cut = &message[..rand::random_range(0..message.len())];
+        let cut = &message[..random(0..message.len())];
         target.handle(HostId(1), cut).await;
         let mut longer = message.clone();
         longer.push(0);
@@ -104,7 +104,7 @@ async fn malformed_bytes_are_refused() {
     goes_on(&cluster).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nobody_speaks_for_another() {
     let (cluster, messages) = tapped().await;
     let term = cluster.get(2).status().term;
@@ -118,7 +118,7 @@ async fn nobody_speaks_for_another() {
     assert!(cluster.get(2).status().term <= term + 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_host_that_is_no_manager_is_not_listened_to() {
     for size in [1, 3] {
         let cluster = Cluster::of(size).await;

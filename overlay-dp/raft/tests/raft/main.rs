@@ -1,6 +1,9 @@
 //! Managers that agree, each in its own directory, over a simulated network. They are one program,
 //! because each would compile openraft's generic code again.
+//!
+//! Time is virtual, so a busy machine changes nothing.
 
+mod busy;
 mod common;
 mod crash;
 mod damage;

@@ -1,18 +1,37 @@
-//! What the program of commit bed39b3 wrote can still be read in full. `tests/released/bed39b3` has
-//! the state of a manager and of a worker, and a backup, of a cluster that only existed for this.
+//! What the releases wrote can still be read in full. For each of them, `tests/released` has the
+//! state of a manager and of a worker, and a backup, of a cluster that only existed for this.
 
 use std::path::Path;
 
 use super::common::{Cluster, file, network};
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::{EndpointMode, HostId, Vni};
-use overlay_raft::state_of_backup;
+use overlay_raft::read_backup;
 
-const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/bed39b3");
-const MANAGER: HostId = HostId(0x460a_2ab6_c9b4_4935);
+const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released");
 
-/// Everything that was agreed on there.
-fn check(state: &ClusterState) {
+/// A release's sample.
+struct Sample {
+    commit: &'static str,
+    manager: HostId,
+    /// Checks everything that was agreed on there.
+    check: fn(&ClusterState, HostId),
+}
+
+const SAMPLES: [Sample; 2] = [
+    Sample {
+        commit: "bed39b3",
+        manager: HostId(0x460a_2ab6_c9b4_4935),
+        check: check_0_1_0,
+    },
+    Sample {
+        commit: "3c76982",
+        manager: HostId(0xa445_a0f3_85c7_efb0),
+        check: check_0_2_0,
+    },
+];
+
+fn check_0_1_0(state: &ClusterState, manager: HostId) {
     let hosts: Vec<_> = state.hosts().map(|h| (&h.name[..], h.manager)).collect();
     assert_eq!(hosts.len(), 2);
     assert!(hosts.contains(&("h1", true)) && hosts.contains(&("h2", false)));
@@ -46,26 +65,43 @@ fn check(state: &ClusterState) {
     assert_eq!(policy.rule.from.to_string(), "10.0.0.0/28");
     assert!(state.denies(secret.vni) && !state.denies(uber.vni));
     // web.1's address, and those held in reserve.
-    assert_eq!(state.owner(uber.vni, 3), Some(MANAGER));
-    assert!(state.granted(MANAGER, Vni::new(4096).unwrap()).len() > 1);
+    assert_eq!(state.owner(uber.vni, 3), Some(manager));
+    assert!(state.granted(manager, Vni::new(4096).unwrap()).len() > 1);
 }
 
-#[tokio::test]
+/// It has all that the earlier sample has, and what needs format 7.
+fn check_0_2_0(state: &ClusterState, manager: HostId) {
+    check_0_1_0(state, manager);
+    let labels = &state.network_named("lan").unwrap().labels;
+    assert_eq!((&labels["team"][..], &labels["stage"][..]), ("red", ""));
+    let policy = state.policy("by-name").unwrap();
+    assert_eq!(policy.rule.from.to_string(), "container:web.2");
+    assert!(state.is_floating(policy.vni, 100));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_managers_file_goes_on() {
-    let mut cluster = Cluster::one().await;
-    let dir = cluster.path(MANAGER.0);
-    std::fs::create_dir(&dir).unwrap();
-    let released = Path::new(RELEASED).join("h1/cluster/raft/raft.redb");
-    std::fs::copy(released, file(&dir)).unwrap();
-    cluster.open(MANAGER.0).await;
-    let manager = cluster.get(MANAGER.0);
-    manager.ensure_linear().await.unwrap();
-    manager.read(|machine| check(machine.state())).unwrap();
-    manager.propose(network("new")).await.unwrap();
+    for sample in SAMPLES {
+        let (mut cluster, id) = (Cluster::one().await, sample.manager);
+        let dir = cluster.path(id.0);
+        std::fs::create_dir(&dir).unwrap();
+        let released = Path::new(RELEASED).join(sample.commit);
+        std::fs::copy(released.join("h1/cluster/raft/raft.redb"), file(&dir)).unwrap();
+        cluster.open(id.0).await;
+        let manager = cluster.get(id.0);
+        manager.ensure_linear().await.unwrap();
+        manager
+            .read(|machine| (sample.check)(machine.state(), id))
+            .unwrap();
+        manager.propose(network("new")).await.unwrap();
+    }
 }
 
 #[test]
 fn a_backup_has_all_that_was_agreed_on() {
-    let backup = std::fs::read(Path::new(RELEASED).join("backup")).unwrap();
-    check(&state_of_backup(&backup).unwrap());
+    for sample in SAMPLES {
+        let backup = Path::new(RELEASED).join(sample.commit).join("backup");
+        let machine = read_backup(&std::fs::read(backup).unwrap()).unwrap();
+        (sample.check)(machine.state(), sample.manager);
+    }
 }

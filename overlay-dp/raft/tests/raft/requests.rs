@@ -36,7 +36,7 @@ async fn first(raft: &Raft, id: RequestId, command: Command) -> (Version, Reply)
     raft.request(id, false, command).await.unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_repeated_request_has_the_first_answer() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.await_leader().await;
@@ -76,7 +76,7 @@ async fn a_repeated_request_has_the_first_answer() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn two_of_one_request_at_a_time_are_one() {
     let cluster = Cluster::one().await;
     let raft = cluster.get(1);
@@ -91,7 +91,7 @@ async fn two_of_one_request_at_a_time_are_one() {
     assert_eq!(cluster.networks(1).len(), 20);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_restarted_manager_knows_what_it_can_know() {
     let often = Timings {
         snapshot_every: 40,
@@ -121,7 +121,7 @@ async fn a_restarted_manager_knows_what_it_can_know() {
     again.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_old_manager_follows_until_something_new_is_agreed_on() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.await_leader().await;
@@ -140,7 +140,7 @@ async fn an_old_manager_follows_until_something_new_is_agreed_on() {
     assert!(cluster.networks(old).contains("b"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_new_is_written_until_it_is_used() {
     let cluster = Cluster::one().await;
     let format = |cluster: &Cluster| cluster.get(1).backup().unwrap()[8];
@@ -148,7 +148,7 @@ async fn nothing_new_is_written_until_it_is_used() {
     assert_eq!(format(&cluster), 5, "as release 0.1.0 reads it");
     cluster.propose(labelled("b")).await;
     assert_eq!(format(&cluster), 7);
-    let state = overlay_raft::state_of_backup(&cluster.get(1).backup().unwrap());
-    let labels = &state.unwrap().network_named("b").unwrap().labels.clone();
+    let machine = overlay_raft::read_backup(&cluster.get(1).backup().unwrap()).unwrap();
+    let labels = &machine.state().network_named("b").unwrap().labels;
     assert_eq!(labels["team"], "red");
 }

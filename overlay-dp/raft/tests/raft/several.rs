@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::common::{Cluster, PATIENCE, SHORT, eventually, host, network};
+use super::common::{Cluster, PATIENCE, SHORT, eventually, file, host, network};
 use overlay_core::cluster_state::Command;
 use overlay_core::model::HostId;
 use overlay_raft::ProposeError;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn managers_are_promoted_and_all_have_the_state() {
     let cluster = Cluster::of(5).await;
     cluster.propose(network("a")).await;
@@ -25,7 +25,7 @@ async fn managers_are_promoted_and_all_have_the_state() {
     assert_eq!(refused, Err(ProposeError::NotLeader(Some(HostId(leader)))));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_worker_becomes_a_manager_and_a_worker_again() {
     let mut cluster = Cluster::of(3).await;
     cluster
@@ -78,7 +78,7 @@ async fn a_worker_becomes_a_manager_and_a_worker_again() {
     cluster.await_equal(&[1, 2, 3, 4]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_is_removed_hands_over() {
     let mut cluster = Cluster::of(3).await;
     for left in [2, 1] {
@@ -106,7 +106,7 @@ async fn a_leader_that_is_removed_hands_over() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lost_minority_is_unnoticed() {
     for dead in 1..=3 {
         let mut cluster = Cluster::of(3).await;
@@ -118,7 +118,7 @@ async fn a_lost_minority_is_unnoticed() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn two_of_five_may_be_lost_at_once() {
     let mut cluster = Cluster::of(5).await;
     let leader = cluster.await_leader().await;
@@ -129,7 +129,7 @@ async fn two_of_five_may_be_lost_at_once() {
     cluster.await_equal(&rest).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_quorum_reads_go_on_and_it_heals_by_itself() {
     let cluster = Cluster::of(3).await;
     cluster.propose(network("a")).await;
@@ -160,7 +160,7 @@ async fn without_quorum_reads_go_on_and_it_heals_by_itself() {
     assert!(!cluster.networks(1).contains("never"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_old_leader_that_was_cut_off_loses_what_nobody_confirmed() {
     let cluster = Cluster::of(3).await;
     let old = cluster.await_leader().await;
@@ -188,7 +188,7 @@ async fn an_old_leader_that_was_cut_off_loses_what_nobody_confirmed() {
     assert_eq!(cluster.networks(old), BTreeSet::from(["won".to_owned()]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_read_after_ensure_linear_has_what_was_agreed_before() {
     let cluster = Cluster::of(3).await;
     cluster.net.delay.store(10_000, Ordering::Relaxed);
@@ -201,7 +201,7 @@ async fn a_read_after_ensure_linear_has_what_was_agreed_before() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_demotion_waits_until_it_can_be_finished() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.await_leader().await;
@@ -229,7 +229,7 @@ async fn a_demotion_waits_until_it_can_be_finished() {
     cluster.await_voters(&[a, b]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_manager_that_lost_its_file_comes_back_as_a_new_one() {
     let mut cluster = Cluster::of(3).await;
     cluster.propose(network("a")).await;
@@ -244,7 +244,7 @@ async fn a_manager_that_lost_its_file_comes_back_as_a_new_one() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_manager_follows_though_the_first_snapshot_names_only_one_that_is_gone() {
     let mut cluster = Cluster::of(3).await;
     cluster.propose(Command::HostRemove { id: HostId(1) }).await;
@@ -267,7 +267,7 @@ async fn a_new_manager_follows_though_the_first_snapshot_names_only_one_that_is_
     cluster.await_equal(&[2, 3, 4]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn former_managers_of_a_restored_cluster_stay_out() {
     let mut cluster = Cluster::of(3).await;
     cluster.propose(network("a")).await;
@@ -277,9 +277,10 @@ async fn former_managers_of_a_restored_cluster_stay_out() {
     cluster.kill(3);
     cluster.get(2).shutdown().await;
     cluster.kill(2);
-    std::fs::remove_dir_all(cluster.path(2)).unwrap();
     let (dir, wire) = (cluster.path(2), cluster.wire(2));
-    let raft = overlay_raft::Raft::restore(&dir, host(2, true), &backup, wire, SHORT).await;
+    let machine = overlay_raft::read_backup(&backup).unwrap();
+    let machine = machine.restored(host(2, true));
+    let raft = overlay_raft::Raft::reseed(&dir, HostId(2), &machine, wire, SHORT).await;
     cluster.put(2, raft.unwrap());
     cluster.propose(network("b")).await;
     // The old managers still agree with each other, but what they agree on is void.
@@ -306,7 +307,31 @@ async fn former_managers_of_a_restored_cluster_stay_out() {
     assert!(cluster.networks(1).contains("b"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_is_put_back_to_a_snapshot_catches_up() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.propose(network("a")).await;
+    cluster.await_equal(&[1, 2, 3]).await;
+    let leader = cluster.get(1).leader().unwrap();
+    let follower = leader.0 % 3 + 1;
+    let path = file(&cluster.path(follower));
+    cluster.get(follower).shutdown().await;
+    cluster.kill(follower);
+    let snapshot = std::fs::read(&path).unwrap();
+    cluster.open(follower).await;
+    cluster.propose(network("b")).await;
+    cluster.await_equal(&[1, 2, 3]).await;
+    cluster.get(follower).shutdown().await;
+    cluster.kill(follower);
+    std::fs::write(&path, snapshot).unwrap();
+    cluster.open(follower).await;
+    cluster.propose(network("c")).await;
+    cluster.await_equal(&[1, 2, 3]).await;
+    assert!(cluster.networks(follower).contains("b"));
+    assert_eq!(cluster.get(leader.0).status().stopped, None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_that_was_away_follows_managers_that_it_never_heard_of() {
     let mut cluster = Cluster::of(3).await;
     cluster.kill(3);

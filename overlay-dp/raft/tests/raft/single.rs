@@ -1,15 +1,14 @@
 //! One manager: start, agree, stop, go on.
 
 use std::os::unix::fs::PermissionsExt;
-use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::common::{Cluster, SHORT, file, first_state, host, network};
-use overlay_core::cluster_state::{Refusal, Reply, StateMachine};
+use overlay_core::cluster_state::{Refusal, Reply, StateMachine, Survey};
 use overlay_core::model::HostId;
-use overlay_raft::{BackupError, OpenError, ProposeError, Raft};
+use overlay_raft::{BackupError, OpenError, ProposeError, Raft, read_backup, takeover_now};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_manager_agrees_with_itself_and_remembers() {
     let mut cluster = Cluster::one().await;
     let (version, reply) = cluster.get(1).propose(network("a")).await.unwrap();
@@ -41,7 +40,7 @@ async fn one_manager_agrees_with_itself_and_remembers() {
     assert!(last > later);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_file_is_for_root_only() {
     let cluster = Cluster::one().await;
     let mode = |path| std::fs::metadata(path).unwrap().permissions().mode() & 0o7777;
@@ -49,7 +48,7 @@ async fn the_file_is_for_root_only() {
     assert_eq!(mode(file(&cluster.path(1))), 0o600);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_file_is_opened_once_and_by_its_owner() {
     let mut cluster = Cluster::one().await;
     let (dir, wire) = (cluster.path(1), cluster.wire(1));
@@ -69,7 +68,7 @@ async fn a_file_is_opened_once_and_by_its_owner() {
     cluster.open(1).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_empty_manager_has_no_state_and_leads_nobody() {
     let mut cluster = Cluster::one().await;
     cluster.open(9).await;
@@ -83,7 +82,7 @@ async fn an_empty_manager_has_no_state_and_leads_nobody() {
     assert!(!empty.status().quorum);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_backup_becomes_a_cluster_of_another_epoch() {
     let cluster = Cluster::one().await;
     cluster.propose(network("kept")).await;
@@ -94,20 +93,20 @@ async fn a_backup_becomes_a_cluster_of_another_epoch() {
         managers: Default::default(),
         ..Cluster::one().await
     };
+    let restore = |backup: &[u8], n| {
+        let takeover = takeover_now(host(n, true));
+        let machine = read_backup(backup).unwrap();
+        machine.recovered(takeover, &Survey::default()).0
+    };
     let (dir, wire) = (restored.path(5), restored.wire(5));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    let raft = Raft::restore(&dir, host(5, true), &backup, wire.clone(), SHORT)
-        .await
-        .unwrap();
+    let raft = Raft::bootstrap(&dir, HostId(5), restore(&backup, 5), wire.clone(), SHORT);
+    let raft = raft.await.unwrap();
     let (version, _) = raft.propose(network("new")).await.unwrap();
     assert!(version.epoch >= now.as_secs());
     // Even within the same second, or if the clock went back.
-    let (dir, later) = (restored.path(7), raft.backup().unwrap());
-    let next = Raft::restore(&dir, host(7, true), &later, restored.wire(7), SHORT).await;
-    let next = next.unwrap().read(|m| m.state().version().epoch);
-    assert!(next > Some(version.epoch));
-    let dir = restored.path(5);
-    assert!(version.index > cluster.get(1).read(|m| m.state().version().index).unwrap() - 2);
+    let next = restore(&raft.backup().unwrap(), 7);
+    assert!(next.state().version().epoch > version.epoch);
     let state = raft.read(|m| m.state().clone()).unwrap();
     assert!(state.network_named("kept").is_some() && state.network_named("lost").is_none());
     assert_eq!(
@@ -118,26 +117,15 @@ async fn a_backup_becomes_a_cluster_of_another_epoch() {
         raft.read(|m| m.secrets().clone()),
         cluster.get(1).read(|m| m.secrets().clone())
     );
-    let again = Raft::restore(&dir, host(5, true), &backup, wire.clone(), SHORT).await;
+    let again = Raft::bootstrap(&dir, HostId(5), restore(&backup, 5), wire, SHORT).await;
     assert!(matches!(again, Err(OpenError::Exists(_))));
 
     for at in 0..backup.len() {
         let mut bad = backup.clone();
         bad[at] ^= 1;
-        let dir = restored.path(6);
-        let refused = Raft::restore(&dir, host(6, true), &bad, wire.clone(), SHORT).await;
-        assert!(matches!(refused, Err(OpenError::Backup(_))), "byte {at}");
-        assert!(!dir.exists());
+        assert!(read_backup(&bad).is_err(), "byte {at}");
     }
     for len in 0..backup.len() {
-        let refused = Raft::restore(
-            &dir,
-            host(6, true),
-            &backup[..len],
-            Arc::clone(&wire),
-            SHORT,
-        )
-        .await;
-        assert!(matches!(refused, Err(OpenError::Backup(_))), "length {len}");
+        assert!(read_backup(&backup[..len]).is_err(), "length {len}");
     }
 }

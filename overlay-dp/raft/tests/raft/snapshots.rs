@@ -13,7 +13,7 @@ const OFTEN: Timings = Timings {
     ..SHORT
 };
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_manager_that_was_away_for_long_gets_a_snapshot() {
     let mut cluster = Cluster::grown(3, OFTEN).await;
     cluster.kill(3);
@@ -34,7 +34,7 @@ async fn a_manager_that_was_away_for_long_gets_a_snapshot() {
     cluster.await_equal(&[1, 3]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_large_snapshot_travels_in_pieces() {
     let mut cluster = Cluster::grown(1, OFTEN).await;
     // Rotating tokens is the quickest way to a large state.
@@ -73,7 +73,7 @@ async fn a_large_snapshot_travels_in_pieces() {
     assert!(matches!(refused, Err(ProposeError::TooLarge(_))));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_file_does_not_grow_without_end() {
     let mut cluster = Cluster::grown(1, OFTEN).await;
     let size = |cluster: &Cluster| std::fs::metadata(file(&cluster.path(1))).unwrap().len();

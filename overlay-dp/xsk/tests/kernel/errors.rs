@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use overlay_xsk::{BindMode, Xsk, XskConfig, XskError};
 
-use crate::lab::{Bound, PEER, XSK, frame, ifindex, in_lab, ip, small};
-use crate::sys::{PacketSocket, XdpMode};
+use crate::lab::{Bound, Peer, TIMEOUT, XSK, frame, in_lab, ip, small};
+use crate::sys::XdpMode;
 
 #[test]
 fn a_taken_queue_is_busy_and_a_released_one_is_not() {
@@ -15,7 +15,8 @@ fn a_taken_queue_is_busy_and_a_released_one_is_not() {
         let start = Instant::now();
         let error = Xsk::bind(&small()).unwrap_err();
         assert!(matches!(error, XskError::Busy { queue: 0, .. }), "{error}");
-        assert!(start.elapsed() < Duration::from_secs(2));
+        // The retries take half a second. This only checks that they are bounded.
+        assert!(start.elapsed() < TIMEOUT);
         drop(first);
         for _ in 0..10 {
             drop(Xsk::bind(&small()).unwrap());
@@ -28,7 +29,7 @@ fn a_taken_queue_is_busy_and_a_released_one_is_not() {
         });
         let mut second = Bound::new(&small(), XdpMode::Native);
         releaser.join().unwrap();
-        PacketSocket::bind(ifindex(PEER)).send(&frame(1));
+        Peer::open().send(&frame(1));
         assert!(
             second.receive(1) == [frame(1)],
             "it works after all those binds"
@@ -76,7 +77,7 @@ fn auto_mode_falls_back_to_copying() {
             },
             XdpMode::Native,
         );
-        let peer = PacketSocket::bind(ifindex(PEER));
+        let peer = Peer::open();
         peer.send(&frame(1));
         assert!(bound.receive(1) == [frame(1)]);
         assert!(bound.queue(&frame(2)));

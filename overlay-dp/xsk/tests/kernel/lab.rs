@@ -1,24 +1,22 @@
 //! The namespace, veth, XDP program and frames of a test.
 
-use std::io::Write;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
-use std::{env, fs, io, panic, process, thread};
+use std::{fs, thread};
 
+use overlay_lab::{PacketSocket, TempNs, require_root};
 use overlay_xsk::{Xsk, XskConfig};
 use rustix::event::{PollFd, PollFlags, poll};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::sys;
 
 pub const MTU: usize = 3400;
 pub const XSK: &str = "xsk0";
 pub const PEER: &str = "peer0";
-/// Reserved for experiments (IEEE 802), so nothing else in the namespace sends it.
-pub const ETHERTYPE: u16 = 0x88b5;
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// Reserved for experiments (IEEE 802).
+const ETHERTYPE: u16 = 0x88b5;
+pub const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn ip(args: &str) {
     let status = Command::new("ip").args(args.split(' ')).status().unwrap();
@@ -34,59 +32,39 @@ pub fn ifindex(name: &str) -> u32 {
     rustix::net::netdevice::name_to_index(socket.unwrap(), name).unwrap()
 }
 
-/// Writes to stderr directly: the test harness hides what `eprintln!` prints in a passing test.
-pub fn shout(message: &str) {
-    let _ = writeln!(io::stderr(), "\n*** {message} ***\n");
-}
-
-/// True when the test can run; panics instead of skipping in CI.
-pub fn is_root() -> bool {
-    if rustix::process::geteuid().is_root() {
-        return true;
-    }
-    assert!(
-        env::var("CI").as_deref() != Ok("true"),
-        "AF_XDP tests need root, and CI must run them"
-    );
-    shout("SKIPPED: this AF_XDP test needs root, and has shown NOTHING");
-    false
-}
-
-/// Deletes its namespace, and with it the veth, however the test ends.
-struct Namespace(String);
-
-impl Drop for Namespace {
-    fn drop(&mut self) {
-        let _ = Command::new("ip").args(["netns", "del", &self.0]).status();
-    }
-}
-
 /// Runs a test on a thread inside a new namespace which has the veth, both ends up.
 pub fn in_lab(test: impl FnOnce() + Send) {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    if !is_root() {
+    if !require_root() {
         return;
     }
-    let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    let namespace = Namespace(format!("xsk-{}-{number}", process::id()));
-    ip(&format!("netns add {}", namespace.0));
-    let file = fs::File::open(format!("/run/netns/{}", namespace.0)).unwrap();
-    let result = thread::scope(|scope| {
-        let inside = move || {
-            move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-            fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1").unwrap();
-            ip(&format!(
-                "link add {XSK} mtu {MTU} type veth peer name {PEER} mtu {MTU}"
-            ));
-            ip(&format!("link set {XSK} up"));
-            ip(&format!("link set {PEER} up"));
-            test();
-        };
-        scope.spawn(inside).join()
-    });
-    drop(namespace);
-    if let Err(panic) = result {
-        panic::resume_unwind(panic);
+    let ns = TempNs::new("xsk").unwrap();
+    ns.within(|| {
+        // Without IPv6 and without addresses, only the test sends frames.
+        fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1")?;
+        ns.add_veth_with_mtu(XSK, &ns, PEER, MTU as u32)?;
+        ip(&format!("link set {XSK} up"));
+        ip(&format!("link set {PEER} up"));
+        test();
+        Ok(())
+    })
+    .unwrap();
+}
+
+/// A packet socket on the other end of the veth.
+pub struct Peer(PacketSocket);
+
+impl Peer {
+    pub fn open() -> Peer {
+        Peer(PacketSocket::open_here(PEER).unwrap())
+    }
+
+    pub fn send(&self, frame: &[u8]) {
+        self.0.send(frame).unwrap();
+    }
+
+    /// The next frame; none after a timeout.
+    pub fn receive(&self) -> Option<Vec<u8>> {
+        self.0.receive(Instant::now() + TIMEOUT).unwrap()
     }
 }
 

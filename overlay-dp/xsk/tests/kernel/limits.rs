@@ -2,13 +2,13 @@
 //! is per process and stays lowered, which doesn't affect the other tests because root has
 //! CAP_IPC_LOCK.
 
+use std::io::{self, Write as _};
 use std::thread;
 
+use overlay_lab::require_root;
 use overlay_xsk::{Xsk, XskConfig, XskError};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
-
-use crate::lab::{is_root, shout};
 
 const HARD: u64 = 2 << 20;
 const FITS: u32 = 256; // frames: 1 MiB
@@ -41,7 +41,7 @@ fn without_net_raw_it_is_not_permitted() {
 
 #[test]
 fn memlock_is_raised_as_far_as_it_goes_and_then_named() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let set = |current| {
@@ -96,6 +96,10 @@ fn memlock_is_raised_as_far_as_it_goes_and_then_named() {
         assert!(matches!(error, XskError::NoDevice { .. }), "{error}");
         assert_eq!(soft(), None);
     } else {
-        shout("NOT SHOWN: raising the hard limit, which needs CAP_SYS_RESOURCE");
+        // The test harness would hide the output of `eprintln!`.
+        let _ = writeln!(
+            io::stderr(),
+            "NOT SHOWN: raising the hard limit, which needs CAP_SYS_RESOURCE"
+        );
     }
 }

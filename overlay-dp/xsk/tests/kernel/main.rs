@@ -1,7 +1,7 @@
 //! AF_XDP against the running kernel, each test in a network namespace of its own.
 //!
 //! ```text
-//!   netns xsk-<pid>-<n>
+//!   netns odp-<pid>-<n>-xsk
 //!     xsk0 ══════════ veth, MTU 3400, no IPv6 ══════════ peer0
 //!      │ XDP: redirect everything to an XSKMAP            │
 //!      ▼ ▲                                                ▼ ▲

@@ -1,11 +1,9 @@
-//! System calls for the tests: bpf(2) with a hand-written program, and AF_PACKET. All unsafe code
-//! of the tests is here.
+//! System calls for the tests: bpf(2) with a hand-written program. All unsafe code of the tests is
+//! here.
 
 use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
-
-use crate::lab::ETHERTYPE;
 
 const BPF_MAP_CREATE: libc::c_int = 0;
 const BPF_MAP_UPDATE_ELEM: libc::c_int = 2;
@@ -134,79 +132,4 @@ pub fn attach_redirect(map: BorrowedFd<'_>, ifindex: u32, mode: XdpMode) -> Owne
     };
     // SAFETY: no addresses, and it opens a link.
     unsafe { bpf_open(BPF_LINK_CREATE, &link) }
-}
-
-/// Sends raw frames on an interface and receives those with the tests' EtherType.
-pub struct PacketSocket(OwnedFd);
-
-impl PacketSocket {
-    pub fn bind(ifindex: u32) -> Self {
-        // SAFETY: no preconditions.
-        let fd = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) };
-        assert!(fd >= 0, "AF_PACKET: {}", io::Error::last_os_error());
-        // SAFETY: a descriptor just opened, which nothing else owns.
-        let socket = Self(unsafe { OwnedFd::from_raw_fd(fd) });
-        let timeout = libc::timeval {
-            tv_sec: 2,
-            tv_usec: 0,
-        };
-        socket.set(libc::SO_RCVTIMEO, &timeout);
-        socket.set(libc::SO_RCVBUFFORCE, &(16i32 << 20));
-        let addr = libc::sockaddr_ll {
-            sll_family: libc::AF_PACKET as u16,
-            sll_protocol: ETHERTYPE.to_be(),
-            sll_ifindex: ifindex as i32,
-            sll_hatype: 0,
-            sll_pkttype: 0,
-            sll_halen: 0,
-            sll_addr: [0; 8],
-        };
-        let len = size_of_val(&addr) as u32;
-        // SAFETY: the pointer and length describe `addr`, which outlives the call.
-        let result = unsafe { libc::bind(fd, (&raw const addr).cast(), len) };
-        assert_eq!(result, 0, "bind: {}", io::Error::last_os_error());
-        socket
-    }
-
-    pub fn send(&self, frame: &[u8]) {
-        // SAFETY: the pointer and length describe `frame`.
-        let sent = unsafe { libc::send(self.0.as_raw_fd(), frame.as_ptr().cast(), frame.len(), 0) };
-        assert_eq!(
-            sent,
-            frame.len() as isize,
-            "send: {}",
-            io::Error::last_os_error()
-        );
-    }
-
-    /// The next frame; none after 2 seconds.
-    pub fn receive(&self) -> Option<Vec<u8>> {
-        let mut frame = vec![0; 65536];
-        // SAFETY: the pointer and length describe `frame`.
-        let len = unsafe {
-            libc::recv(
-                self.0.as_raw_fd(),
-                frame.as_mut_ptr().cast(),
-                frame.len(),
-                0,
-            )
-        };
-        frame.truncate(usize::try_from(len).ok()?);
-        Some(frame)
-    }
-
-    fn set<T>(&self, option: libc::c_int, value: &T) {
-        let (fd, len) = (self.0.as_raw_fd(), size_of::<T>() as u32);
-        // SAFETY: the pointer and length describe `value`, and the callers pass what the option takes.
-        let result = unsafe {
-            libc::setsockopt(
-                fd,
-                libc::SOL_SOCKET,
-                option,
-                (&raw const *value).cast(),
-                len,
-            )
-        };
-        assert_eq!(result, 0, "setsockopt: {}", io::Error::last_os_error());
-    }
 }

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use overlay_xsk::{Statistics, XskConfig, XskError};
 
-use crate::lab::{Bound, MTU, PEER, XSK, frame, frame_of, ifindex, in_lab, ip, small};
-use crate::sys::{PacketSocket, XdpMode};
+use crate::lab::{Bound, MTU, PEER, Peer, XSK, frame, frame_of, ifindex, in_lab, ip, small};
+use crate::sys::XdpMode;
 
 fn receives(config: &XskConfig, mode: XdpMode, count: u32, burst: usize) {
     let mut bound = Bound::new(config, mode);
-    let peer = PacketSocket::bind(ifindex(PEER));
+    let peer = Peer::open();
     let sent: Vec<_> = (0..count).map(frame).collect();
     for burst in sent.chunks(burst) {
         burst.iter().for_each(|frame| peer.send(frame));
@@ -29,7 +29,7 @@ fn receives(config: &XskConfig, mode: XdpMode, count: u32, burst: usize) {
 
 fn sends(config: &XskConfig, mode: XdpMode, count: u32, burst: usize) {
     let mut bound = Bound::new(config, mode);
-    let peer = PacketSocket::bind(ifindex(PEER));
+    let peer = Peer::open();
     let sent: Vec<_> = (0..count).map(frame).collect();
     for burst in sent.chunks(burst) {
         assert!(burst.iter().all(|frame| bound.queue(frame)));
@@ -96,7 +96,7 @@ fn sends_many_rings_full_with_default_sizes() {
 fn sends_the_shortest_and_the_longest_frame() {
     in_lab(|| {
         let mut bound = Bound::new(&small(), XdpMode::Native);
-        let peer = PacketSocket::bind(ifindex(PEER));
+        let peer = Peer::open();
         for len in [14, 15, MTU + 14] {
             assert!(bound.queue(&frame_of(7, len)));
             bound.flush();
@@ -117,7 +117,7 @@ fn sends_the_shortest_and_the_longest_frame() {
 fn echoes_from_within_receive() {
     in_lab(|| {
         let mut bound = Bound::new(&small(), XdpMode::Native);
-        let peer = PacketSocket::bind(ifindex(PEER));
+        let peer = Peer::open();
         let start = Instant::now();
         for seq in 0..500 {
             peer.send(&frame(seq));
@@ -142,7 +142,7 @@ fn echoes_from_within_receive() {
 fn a_flood_is_counted_and_does_not_starve_what_comes_after() {
     in_lab(|| {
         let mut bound = Bound::new(&small(), XdpMode::Native);
-        let peer = PacketSocket::bind(ifindex(PEER));
+        let peer = Peer::open();
         for round in 1..=20 {
             (0..200).for_each(|seq| peer.send(&frame(seq)));
             // The oldest are kept: as many as the RX ring holds.
@@ -170,7 +170,7 @@ fn a_frame_too_long_for_its_buffer_is_dropped_and_counted() {
             },
             XdpMode::Native,
         );
-        let peer = PacketSocket::bind(ifindex(PEER));
+        let peer = Peer::open();
         let longest = frame_of(1, 2048 - 256);
         for _ in 0..300 {
             peer.send(&frame_of(2, 2048 - 256 + 1));
@@ -202,7 +202,7 @@ fn frames_wait_while_the_link_is_down() {
         assert!(matches!(error, XskError::LinkDown { .. }), "{error}");
 
         ip(&format!("link set {XSK} up"));
-        let peer = PacketSocket::bind(ifindex(PEER));
+        let peer = Peer::open();
         bound.flush();
         for seq in 0..64 {
             assert!(peer.receive() == Some(frame(seq)), "{seq}");

@@ -1,7 +1,8 @@
 //! Frames from the agent, over the punt link.
 
-use super::{Frame, Tables, Verdict, admitted};
+use super::{Frame, Tables, Verdict, admitted, refuse_loopback};
 use crate::counters::DropReason;
+use crate::layout::PORT_ROUTER;
 use crate::punt::{self, Kind};
 use crate::wire::{
     ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, Ip16, OUTER_V4_LEN, UDP_LEN, be16,
@@ -44,6 +45,10 @@ where
             frame
                 .load::<ETH_LEN>(OUTER_V4_LEN)
                 .ok_or(DropReason::Truncated)?;
+            // The agent floods broadcasts to the router port, too.
+            if port.flags & PORT_ROUTER != 0 {
+                refuse_loopback(frame, OUTER_V4_LEN)?;
+            }
             let policed = if port.is_policed() { port.vni } else { 0 };
             Ok(act(Verdict::Decap {
                 ifindex,
@@ -51,7 +56,7 @@ where
                 ecn: None,
                 answer: port.vni,
                 router: false,
-                entered: false,
+                entered: 0,
                 policed,
             }))
         }

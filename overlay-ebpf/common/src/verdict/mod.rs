@@ -23,21 +23,22 @@ mod uplink;
 
 pub use agent::{from_agent, from_agent_then};
 pub use port::{from_port, from_port_then};
-pub use router::{Leaving, leave, leave_then, note_entrance, renew_entrance};
+pub use router::{Leaving, entrance, leave, leave_then};
+pub(crate) use router::{is_outside4, is_outside6};
 pub use uplink::{Way, from_uplink, from_uplink_then};
 
+use crate::conntrack::{self, Conntrack, FlowKey, Scratch, Untracked};
 use crate::counters::DropReason;
+use crate::ingress::Entrance;
 use crate::layout::{
-    Config, EntranceEntry, EntranceKey, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey,
-    NetworkEntry, PortEntry, VtepEntry,
+    Config, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
 };
 use crate::outer::{Meta, mix};
-use crate::policy::{self, PolicyEntry, Seen};
+use crate::policy::{self, PolicyEntry};
 use crate::punt::Reason;
-use crate::service;
 use crate::wire::{
-    ETH_LEN, ETH_P_8021AD, ETH_P_8021Q, Family, IPV4_LEN, Ip16, Mac, MacHalves, PROTO_SCTP,
-    PROTO_TCP, PROTO_UDP, half,
+    ETH_LEN, ETH_P_8021AD, ETH_P_8021Q, ETH_P_IP, Family, IPV4_LEN, Ip16, Mac, MacHalves,
+    PROTO_SCTP, PROTO_TCP, PROTO_UDP, be16, half,
 };
 
 /// The bytes of a frame, with bounds checks.
@@ -54,6 +55,13 @@ pub trait Frame {
         self.read(offset, |bytes| *bytes)
     }
 
+    /// Fills `to` with the bytes at `offset`. Returns false if the frame ends before. Unlike
+    /// with [`Frame::read`], `offset` needn't be a constant in the programs, but less than 256.
+    fn read_into(&self, offset: usize, to: &mut [u8]) -> bool {
+        let read = |(at, byte): (usize, &mut u8)| self.read(at, |[it]| *byte = *it).is_some();
+        (offset..).zip(to).all(read)
+    }
+
     /// The whole frame's length in bytes, Ethernet header included.
     fn total_len(&self) -> u32;
 
@@ -65,22 +73,60 @@ pub trait Frame {
         false
     }
 
+    /// Whether that tag names a VLAN, and not only a priority.
+    fn is_of_vlan(&self) -> bool {
+        self.has_vlan_aside()
+    }
+
     /// Whether the kernel may know that a checksum in the frame is yet to be computed, and won't
     /// lose this information from here on. Then a wrong checksum is no fault.
     fn may_have_sum_aside(&self) -> bool {
         false
     }
 
-    /// Calls [`policy::note_begun`] for this frame. The programs make this a function of its own.
-    fn note_begun<T: Tables>(&self, tables: &T, vni: u32)
+    /// Whether the packet has [`MARK_ADMITTED`](crate::layout::MARK_ADMITTED). Only tc programs see
+    /// marks, so router ports never use XDP.
+    fn is_admitted(&self) -> bool {
+        true
+    }
+
+    // The programs make each of the following a function of its own.
+
+    /// Calls [`conntrack::parse`] for this frame.
+    fn parse<T: Tables>(&self, tables: &T, scratch: &mut Scratch, at: usize, vni: u32)
     where
         Self: Sized,
     {
-        policy::note_begun(self, tables, vni);
+        conntrack::parse(self, tables.conntrack(), scratch, at, vni);
     }
 
-    /// Calls [`service::note_redirected`] for this frame. Only the programs do so.
-    fn note_redirected(&self, _: u32) {}
+    /// Calls [`policy::note_begun`] for this frame, which comes from `port`.
+    ///
+    /// # Errors
+    /// As for that function.
+    fn note_begun<T: Tables>(&self, tables: &T, vni: u32, port: u32) -> Result<(), DropReason>
+    where
+        Self: Sized,
+    {
+        policy::note_begun(self, tables, vni, port)
+    }
+
+    /// Calls [`note_redirected`](crate::service::note_redirected) for this frame. Only the programs
+    /// do so.
+    ///
+    /// # Errors
+    /// As for that function.
+    fn note_redirected(&self, _: u32) -> Result<(), DropReason> {
+        Ok(())
+    }
+
+    /// Calls [`entrance`] for this frame, which comes from `port`.
+    fn entrance<T: Tables>(&self, tables: &T, vni: u32, port: u32) -> Option<Entrance>
+    where
+        Self: Sized,
+    {
+        entrance(self, tables, vni, port)
+    }
 }
 
 /// The forwarding tables, for reading.
@@ -106,35 +152,33 @@ pub trait Tables {
     /// Whether a port may use an address that isn't its own, but a floating one.
     fn may_use(&self, port: u32, ip: &Ip16) -> bool;
 
+    /// Whether a port may send from an address as a router: see [`crate::prefix`].
+    fn may_route(&self, port: u32, ip: &Ip16) -> bool;
+
     /// Whether other hosts use this SPI (as on the wire) to encrypt for this one.
     fn has_spi(&self, spi: u32) -> bool;
 
-    /// The router through which a flow came in. Only the programs know this.
-    fn entrance(&self, _: &EntranceKey) -> Option<&EntranceEntry> {
-        None
+    /// The tracked connections. Only the programs have any.
+    fn conntrack(&self) -> &impl Conntrack {
+        &Untracked
     }
-
-    /// Remembers through which router a flow came in. Only the programs do so.
-    fn set_entrance(&self, _: &EntranceKey, _: &EntranceEntry) {}
 
     /// The policies for the endpoint behind a port.
     fn policy(&self, _: u32) -> Option<&PolicyEntry> {
         None
     }
 
-    /// Whether a policed endpoint of this host has started a flow. Only the programs know this.
-    fn has_begun(&self, _: &service::FlowKey) -> bool {
+    /// Whether to assume that a policed endpoint has started a flow that isn't tracked. This is for
+    /// tables without conntrack, whose frames the programs check again.
+    fn has_begun(&self, _: &FlowKey) -> bool {
         false
     }
 
-    /// Gives `then` memory for what policies see of a frame. In the programs, this isn't on the
-    /// stack.
-    fn with_seen<R>(&self, then: impl FnOnce(&mut Seen) -> R) -> Option<R> {
-        Some(then(&mut Seen::default()))
+    /// Gives `then` memory to work in. In the programs, this isn't on the stack, and calls must not
+    /// be nested.
+    fn with_scratch<R>(&self, then: impl FnOnce(&mut Scratch) -> R) -> Option<R> {
+        Some(then(&mut Scratch::default()))
     }
-
-    /// Remembers that a policed endpoint of this host has started a flow. Only the programs do so.
-    fn set_begun(&self, _: &service::FlowKey) {}
 
     /// Charges a port for what it sends. Returns false if its rate limit doesn't allow that: see
     /// [`crate::rate`]. Only the programs do so, because they have a clock.
@@ -195,8 +239,8 @@ pub enum Verdict<'t> {
     },
     /// It is addressed to the gateway's MAC: see [`leave`].
     Leave(Leaving),
-    /// It goes from the host's router port to another local port. Call [`renew_entrance`], and then
-    /// give it unchanged to that port.
+    /// It goes from the host's router port to another local port. Call
+    /// [`ingress::track`](crate::ingress::track), and then give it to that port.
     Enter {
         /// The port.
         ifindex: u32,
@@ -216,6 +260,8 @@ pub enum Verdict<'t> {
         /// The VNI if the frame may be a reply to one that was sent to a VIP, or that the host has
         /// redirected, else 0.
         answer: u32,
+        /// Whether it is a reply to an [alias](crate::ingress), which must be replaced.
+        aliased: bool,
     },
     /// Give it the MAC of another host's router as its destination, add outer headers, and send it
     /// there.
@@ -232,6 +278,8 @@ pub enum Verdict<'t> {
         mac: Mac,
         /// As with [`Verdict::Encap`].
         seal: bool,
+        /// As with [`Verdict::Route`].
+        aliased: bool,
     },
     /// Turn the ARP request into its reply ([`neighbour::arp_reply`]) and send it back.
     ArpReply {
@@ -257,8 +305,9 @@ pub enum Verdict<'t> {
         answer: u32,
         /// Whether the host itself is behind the port, and not a container.
         router: bool,
-        /// Whether another host's router has sent the frame to a container: see [`note_entrance`].
-        entered: bool,
+        /// The VNI if another host's router has sent the frame to a container, else 0: see
+        /// [`ingress::track`](crate::ingress::track).
+        entered: u32,
         /// As with [`Verdict::Switch`].
         policed: u32,
     },
@@ -352,6 +401,26 @@ impl Eth {
     #[inline(always)]
     fn is_tagged(&self) -> bool {
         self.ethertype == ETH_P_8021Q || self.ethertype == ETH_P_8021AD
+    }
+}
+
+/// Refuses IPv4 for the loopback addresses, in the frame for a router port whose Ethernet header is
+/// at `at`. The host would accept it, because that interface has `route_localnet`.
+#[inline(always)]
+fn refuse_loopback<F: Frame>(frame: &F, at: usize) -> Result<(), DropReason> {
+    let Some([t0, t1]) = frame.load(at + ETH_LEN - 2) else {
+        return Ok(());
+    };
+    if be16(t0, t1) != ETH_P_IP {
+        return Ok(());
+    }
+    let Some(first) = frame.read(at + ETH_LEN + 16, |dst: &[u8; 2]| dst[0] as u32) else {
+        return Ok(());
+    };
+    // Without this, the compiler tests the byte before it tests whether there is one.
+    match core::hint::black_box(first) {
+        127 => Err(DropReason::NotAdmitted),
+        _ => Ok(()),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::neighbour::{self, Arp};
 use super::router::Leaving;
-use super::{Eth, Frame, Tables, Verdict, admitted, flow_hash, wire_len};
+use super::{Eth, Frame, Tables, Verdict, admitted, flow_hash, refuse_loopback, wire_len};
 use crate::counters::DropReason;
 use crate::layout::{
     FdbKey, NeighbourKey, PORT_BACKEND, PORT_POLICED, PORT_REDIRECTS, PORT_ROUTER, PortEntry,
@@ -105,11 +105,8 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
         if ip.version_ihl >> 4 != 4 || ip.version_ihl & 0x0f < 5 {
             return Err(DropReason::InnerHeader);
         }
-        if ip.src != u32::from_ne_bytes(self.entry.ip4)
-            && !self.is_router()
-            && !self.may_use(&map_v4(ip.src.to_ne_bytes()))
-        {
-            return Err(DropReason::SpoofedIp);
+        if ip.src != u32::from_ne_bytes(self.entry.ip4) {
+            self.check_foreign_source(&map_v4(ip.src.to_ne_bytes()))?;
         }
         // Fragments have no ports, except for the first one, and options move them. Hash only the
         // addresses.
@@ -138,8 +135,8 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
         let own = owns_ip6(self.entry, &src);
         // Only address configuration sends from `::`, and only to groups.
         let unconfigured = ip_eq(&src, &UNSPECIFIED) && self.eth.dst.is_group();
-        if !own && !unconfigured && !self.is_router() && !self.may_use(&src) {
-            return Err(DropReason::SpoofedIp);
+        if !own && !unconfigured {
+            self.check_foreign_source(&src)?;
         }
         if h[6] == PROTO_ICMPV6
             && let Some(icmp_type) = neighbour::nd_type(self.frame)
@@ -229,10 +226,10 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
         }
         if self.entry.flags & (PORT_POLICED | PORT_REDIRECTS) != 0 && !balanced {
             if self.entry.is_policed() {
-                self.frame.note_begun(self.tables, vni);
+                self.frame.note_begun(self.tables, vni, self.ifindex)?;
             }
             if self.entry.flags & PORT_REDIRECTS != 0 {
-                self.frame.note_redirected(vni);
+                self.frame.note_redirected(vni)?;
             }
         }
         let Some(entry) = place else {
@@ -256,10 +253,12 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
                 })));
             }
             if entry.is_router() {
+                refuse_loopback(self.frame, 0)?;
                 return Ok(act(Verdict::Route {
                     ifindex,
                     mac: self.eth.dst.mac(),
                     answer: self.answer(),
+                    aliased: false,
                 }));
             }
             let policed = if entry.is_policed() { vni } else { 0 };
@@ -312,6 +311,26 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
         } else {
             0
         }
+    }
+
+    /// Checks that the port may send from an address that isn't its own.
+    #[inline(always)]
+    fn check_foreign_source(&self, ip: &Ip16) -> Result<(), DropReason> {
+        match self.is_router() {
+            true if self.frame.is_admitted() => Ok(()),
+            true => Err(DropReason::NotAdmitted),
+            false if self.may_use(ip) => Ok(()),
+            false if self.tables.may_route(self.ifindex, ip) && !self.is_for_host() => Ok(()),
+            false => Err(DropReason::SpoofedIp),
+        }
+    }
+
+    /// Whether a host may get the frame. It would believe a source from its own LAN, or send the
+    /// packet on with that source.
+    #[inline(always)]
+    fn is_for_host(&self) -> bool {
+        let place = self.tables.fdb(&FdbKey::of(self.entry.vni, self.eth.dst));
+        self.eth.dst.is_group() || place.is_some_and(|it| it.is_gateway() || it.is_router())
     }
 
     /// Whether the port may use an address that isn't its own, but a floating one.

@@ -2,17 +2,17 @@
 //!
 //! The host itself is behind one port of a network, its router port. Frames that containers send to
 //! the gateway's MAC, but to an address elsewhere, go there. A flow from outside may have entered
-//! through another host's router. Then only that router can forward the replies. So the programs
-//! remember through which router each flow came in, and replies go back there.
+//! through another host's router. Then only that router can forward the replies. So they go back
+//! there: see [`ingress`].
 
 use super::{Eth, Frame, Tables, Verdict};
 use crate::counters::DropReason;
-use crate::layout::{EntranceEntry, EntranceKey, FdbKey, NetworkEntry, PORT_INTERCEPT_DNS};
+use crate::ingress::{self, Entrance};
+use crate::layout::{FdbKey, NetworkEntry, PORT_INTERCEPT_DNS};
 use crate::outer::Meta;
 use crate::punt::Reason;
 use crate::wire::{
-    ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, Ip16, PROTO_SCTP, PROTO_TCP,
-    PROTO_UDP, VXLAN_LEN, be16, map_v4, words,
+    ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Ip16, PROTO_UDP, be16, words,
 };
 
 /// UDP port of DNS.
@@ -20,7 +20,7 @@ const DNS: u16 = 53;
 
 /// Whether an IPv4 address is neither in the network nor a loopback address.
 #[inline(always)]
-fn is_outside4(network: &NetworkEntry, ip: [u8; 4]) -> bool {
+pub(crate) fn is_outside4(network: &NetworkEntry, ip: [u8; 4]) -> bool {
     let differs = u32::from_ne_bytes(ip) ^ u32::from_ne_bytes(network.net4);
     ip[0] != 127 && differs & u32::from_ne_bytes(network.mask4) != 0
 }
@@ -28,7 +28,7 @@ fn is_outside4(network: &NetworkEntry, ip: [u8; 4]) -> bool {
 /// Whether an IPv6 address is outside of the network, and is neither link-local nor a group
 /// address.
 #[inline(always)]
-fn is_outside6(network: &NetworkEntry, ip: &Ip16) -> bool {
+pub(crate) fn is_outside6(network: &NetworkEntry, ip: &Ip16) -> bool {
     let (ip4, net, mask) = (words(ip), words(&network.net6), words(&network.mask6));
     let differs = ((ip4[0] ^ net[0]) & mask[0])
         | ((ip4[1] ^ net[1]) & mask[1])
@@ -74,106 +74,18 @@ fn leaves<F: Frame>(frame: &F, network: &NetworkEntry, ethertype: u16, flags: u3
     }
 }
 
-/// The flow of the IP packet at `at`, where its Ethernet header ends. `inwards` says whether it
-/// comes from outside. If ports can't be seen, as in fragments, all flows between two addresses
-/// count as one.
+/// Calls [`ingress::find_entrance`] for a frame from `port`, on the network `vni`.
 #[inline(always)]
-fn flow<F: Frame>(
+pub fn entrance<F: Frame, T: Tables>(
     frame: &F,
-    at: usize,
-    ethertype: u16,
+    tables: &T,
     vni: u32,
-    inwards: bool,
-) -> Option<EntranceKey> {
-    let (src, dst, protocol, l4) = match ethertype {
-        ETH_P_IP => {
-            let h = frame.load::<IPV4_LEN>(at)?;
-            let whole = be16(h[6], h[7]) & 0x3fff == 0 && h[0] == 0x45;
-            let src = map_v4([h[12], h[13], h[14], h[15]]);
-            let dst = map_v4([h[16], h[17], h[18], h[19]]);
-            (src, dst, if whole { h[9] } else { 0 }, at + IPV4_LEN)
-        }
-        ETH_P_IPV6 => {
-            let [next] = frame.load::<1>(at + 6)?;
-            let (src, dst) = (frame.load::<16>(at + 8)?, frame.load::<16>(at + 24)?);
-            (src, dst, next, at + IPV6_LEN)
-        }
-        _ => return None,
-    };
-    let has_ports = protocol == PROTO_TCP || protocol == PROTO_UDP || protocol == PROTO_SCTP;
-    let ([s0, s1, d0, d1], protocol) = match has_ports {
-        true => (frame.load::<4>(l4)?, protocol),
-        false => ([0; 4], 0),
-    };
-    Some(match inwards {
-        true => EntranceKey::new(vni, (dst, [d0, d1]), (src, [s0, s1]), protocol),
-        false => EntranceKey::new(vni, (src, [s0, s1]), (dst, [d0, d1]), protocol),
-    })
-}
-
-/// Remembers that the packet in a tunnelled frame came through the router with the inner source
-/// MAC, if the packet is from outside.
-#[inline(always)]
-pub fn note_entrance<F: Frame, T: Tables>(frame: &F, tables: &T, family: Family) {
-    let outer_len = family.outer_len();
-    let Some(eth) = frame.load(outer_len) else {
-        return;
-    };
-    let Some([v0, v1, v2, _]) = frame.load::<4>(outer_len - VXLAN_LEN + 4) else {
-        return;
-    };
-    let (eth, vni) = (Eth::new(&eth), u32::from_be_bytes([0, v0, v1, v2]));
-    let Some(network) = tables.network(vni) else {
-        return;
-    };
-    let Some(mut flow) = flow(frame, outer_len + ETH_LEN, eth.ethertype, vni, true) else {
-        return;
-    };
-    let outside = match eth.ethertype {
-        ETH_P_IP => {
-            let [.., a, b, c, d] = flow.outside;
-            is_outside4(network, [a, b, c, d])
-        }
-        _ => is_outside6(network, &flow.outside),
-    };
-    if !outside {
-        return;
-    }
-    if let Some(known) = tables.entrance(&flow)
-        && eth.src.is(&known.mac)
-    {
-        return;
-    }
-    let entry = EntranceEntry {
-        mac: eth.src.mac(),
-        _zero: [0; 2],
-    };
-    tables.set_entrance(&flow, &entry);
-    if flow.protocol != 0 {
-        flow.forget_ports();
-        tables.set_entrance(&flow, &entry);
-    }
-}
-
-/// Updates through which router a flow came in. `frame` comes from this host's router port and is
-/// for a container here, on the network `vni`. If the flow has entered elsewhere before, its
-/// replies now go through this host's router.
-#[inline(always)]
-pub fn renew_entrance<F: Frame, T: Tables>(frame: &F, tables: &T, vni: u32) {
-    let Some(eth) = frame.load(0) else {
-        return;
-    };
-    let eth = Eth::new(&eth);
-    if let Some(flow) = flow(frame, ETH_LEN, eth.ethertype, vni, true)
-        && let Some(known) = tables.entrance(&flow)
-        && !eth.src.is(&known.mac)
-    {
-        let entry = EntranceEntry {
-            mac: eth.src.mac(),
-            _zero: [0; 2],
-        };
-        tables.set_entrance(&flow, &entry);
-    }
+    port: u32,
+) -> Option<Entrance> {
+    tables.with_scratch(|scratch| {
+        frame.parse(tables, scratch, 0, vni);
+        ingress::find_entrance(tables.conntrack(), scratch, port)
+    })?
 }
 
 /// A frame from a port to the gateway's MAC. [`from_port`](super::from_port) has already checked
@@ -227,34 +139,34 @@ where
     if !leaves(frame, network, eth.ethertype, entry.flags) {
         return Ok(act(Verdict::Punt { reason, vni }));
     }
-    if let Some(flow) = flow(frame, ETH_LEN, eth.ethertype, vni, false)
-        && let Some(entrance) = tables.entrance(&flow)
+    let entrance = frame.entrance(tables, vni, port);
+    let aliased = entrance.is_some_and(|entrance| entrance.aliased);
+    if let Some(Entrance { mac, .. }) = entrance
+        && let Some(place) = tables.fdb(&FdbKey::new(vni, mac))
+        && place.port().is_none()
+        && let Some(vtep) = tables.vtep(place.vtep())
+        && vtep.ifindex != 0
     {
-        let mac = entrance.mac;
-        if let Some(place) = tables.fdb(&FdbKey::new(vni, mac))
-            && place.port().is_none()
-            && let Some(vtep) = tables.vtep(place.vtep())
-            && vtep.ifindex != 0
-        {
-            if len > entry.mtu_to(vtep) {
-                let reason = Reason::TooBig;
-                return Ok(act(Verdict::Punt { reason, vni }));
-            }
-            let dst = place.vtep();
-            return Ok(act(Verdict::Return {
-                vtep,
-                dst,
-                meta,
-                vni,
-                mac,
-                seal: entry.is_encrypted(),
-            }));
+        if len > entry.mtu_to(vtep) {
+            let reason = Reason::TooBig;
+            return Ok(act(Verdict::Punt { reason, vni }));
         }
+        let dst = place.vtep();
+        return Ok(act(Verdict::Return {
+            vtep,
+            dst,
+            meta,
+            vni,
+            mac,
+            seal: entry.is_encrypted(),
+            aliased,
+        }));
     }
     Ok(act(Verdict::Route {
         ifindex: router,
         mac: network.router,
         answer: 0,
+        aliased,
     }))
 }
 

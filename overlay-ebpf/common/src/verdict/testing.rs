@@ -2,15 +2,15 @@
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
-use std::vec::Vec;
 
 use super::{Frame, Tables};
+use crate::conntrack::{Conntrack, Entry, FragmentKey, Key, Scratch};
 use crate::layout::{
-    Config, EntranceEntry, EntranceKey, FdbEntry, FdbKey, FloatingKey, NeighbourEntry,
-    NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
+    Config, FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry,
+    VtepEntry,
 };
 use crate::policy::PolicyEntry;
-use crate::service;
+use crate::prefix::{self, PrefixKey};
 use crate::wire::Ip16;
 
 /// A frame in a slice.
@@ -77,18 +77,18 @@ pub struct Memory {
     pub neighbours: HashMap<NeighbourKey, NeighbourEntry>,
     /// The floating addresses that ports may use.
     pub floating: HashMap<FloatingKey, u32>,
+    /// The source prefixes of routers.
+    pub prefixes: HashMap<PrefixKey, u32>,
     /// VTEPs by their address.
     pub vteps: HashMap<Ip16, VtepEntry>,
     /// The SPIs with which other hosts encrypt for this one, as on the wire.
     pub spis: HashSet<u32>,
-    /// The routers through which flows came in.
-    pub entrances: HashMap<EntranceKey, EntranceEntry>,
-    /// What [`Tables::set_entrance`] was called with, in this order.
-    pub noted: RefCell<Vec<(EntranceKey, EntranceEntry)>>,
     /// Policies by the ifindex of their port.
     pub policies: HashMap<u32, PolicyEntry>,
-    /// Flows that policed endpoints have started.
-    pub begun: RefCell<HashSet<service::FlowKey>>,
+    /// The tracked connections. They never expire, and replies through VIPs aren't found.
+    pub connections: RefCell<HashMap<Key, Entry>>,
+    /// The ports of fragmented datagrams.
+    pub fragments: RefCell<HashMap<FragmentKey, [u8; 4]>>,
 }
 
 impl Tables for Memory {
@@ -120,27 +120,43 @@ impl Tables for Memory {
         self.floating.contains_key(&FloatingKey::new(port, ip))
     }
 
+    fn may_route(&self, port: u32, ip: &Ip16) -> bool {
+        prefix::admits(self.prefixes.keys(), port, ip)
+    }
+
     fn has_spi(&self, spi: u32) -> bool {
         self.spis.contains(&spi)
-    }
-
-    fn entrance(&self, flow: &EntranceKey) -> Option<&EntranceEntry> {
-        self.entrances.get(flow)
-    }
-
-    fn set_entrance(&self, flow: &EntranceKey, entry: &EntranceEntry) {
-        self.noted.borrow_mut().push((*flow, *entry));
     }
 
     fn policy(&self, port: u32) -> Option<&PolicyEntry> {
         self.policies.get(&port)
     }
 
-    fn has_begun(&self, flow: &service::FlowKey) -> bool {
-        self.begun.borrow().contains(flow)
+    fn conntrack(&self) -> &impl Conntrack {
+        self
+    }
+}
+
+impl Conntrack for Memory {
+    fn find(&self, scratch: &mut Scratch) -> bool {
+        let found = self.connections.borrow().get(&scratch.key).copied();
+        found.map(|entry| scratch.entry = entry).is_some()
     }
 
-    fn set_begun(&self, flow: &service::FlowKey) {
-        self.begun.borrow_mut().insert(*flow);
+    fn store(&self, scratch: &mut Scratch) {
+        let mut connections = self.connections.borrow_mut();
+        connections.insert(scratch.key, scratch.entry);
+    }
+
+    fn remove(&self, scratch: &mut Scratch) {
+        self.connections.borrow_mut().remove(&scratch.key);
+    }
+
+    fn fragment_ports(&self, key: &FragmentKey) -> Option<[u8; 4]> {
+        self.fragments.borrow().get(key).copied()
+    }
+
+    fn set_fragment_ports(&self, key: &FragmentKey, ports: &[u8; 4]) {
+        self.fragments.borrow_mut().insert(*key, *ports);
     }
 }

@@ -245,7 +245,7 @@ fn tags_are_refused_wherever_the_kernel_keeps_them() {
             ecn: None,
             answer: 0,
             router: false,
-            entered: false,
+            entered: 0,
             policed: 0,
         }
     ));
@@ -443,7 +443,7 @@ fn the_agent_sends_only_what_is_marked_so() {
             ecn: None,
             answer: VNI,
             router: false,
-            entered: false,
+            entered: 0,
             policed: 0
         }
     ));

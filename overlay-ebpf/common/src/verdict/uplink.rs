@@ -2,7 +2,7 @@
 
 use core::hint::black_box;
 
-use super::{EcnRewrite, Eth, Frame, Tables, Verdict, admitted};
+use super::{EcnRewrite, Eth, Frame, Tables, Verdict, admitted, refuse_loopback};
 use crate::checksum;
 use crate::counters::DropReason;
 use crate::echo;
@@ -82,7 +82,7 @@ where
         return Ok(act(Verdict::Pass));
     };
     // A tagged frame belongs to a VLAN interface on the uplink.
-    if frame.has_vlan_aside() {
+    if frame.is_of_vlan() {
         return Ok(act(Verdict::Pass));
     }
     match be16(t0, t1) {
@@ -337,7 +337,13 @@ fn inner<'t, F: Frame, T: Tables, R>(
     }
     let policed = if destination.is_policed() { vni } else { 0 };
     let router = destination.is_router();
-    let entered = !router && source.is_some_and(|source| source.is_router());
+    if router {
+        refuse_loopback(frame, outer_len)?;
+    }
+    let entered = match source {
+        Some(source) if !router && source.is_router() => vni,
+        _ => 0,
+    };
     combine_ecn(frame, eth.ethertype, outer, |ecn| {
         let family = outer.family;
         act(Verdict::Decap {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use hyper::Method;
 use overlay_api::client::{agent_runs, call};
 use overlay_api::{ContainerAdd, ContainerInfo, Instance, NetnsSpec, NetworkInfo};
+use overlay_core::model::is_same_name;
 use overlay_host::{ContainerInterface, Netlink, Netns as HostNetns, NetnsRef};
 use serde_json::{Value, json};
 
@@ -16,6 +17,7 @@ use crate::plugins::ports::published;
 
 /// Attaches a container, and returns the result in the CNI format.
 pub async fn add(config: &Config, container: &Container) -> Result<Value> {
+    let name = config.network()?;
     let netns = container.netns.as_ref();
     let netns = netns.ok_or_else(|| Error::new(ENVIRONMENT, "CNI_NETNS is not set"))?;
     if config.prev_result.as_ref().is_some_and(Value::is_object) {
@@ -28,11 +30,11 @@ pub async fn add(config: &Config, container: &Container) -> Result<Value> {
         .map_err(|error| Error::new(NO_CONTAINER, error.to_string()))?;
     let instance = config.instance()?;
     must_run(&instance).await?;
-    let network = network::find_or_make(&instance, config.network(), &config.make)
+    let network = network::find_or_make(&instance, &name, &config.make)
         .await
         .map_err(|error| Error::new(CONFIG, format!("{error:#}")))?;
     let ips = config.ips(&container.args)?;
-    let request = request(config, container, netns, &ips)?;
+    let request = request(config, container, &network, netns, &ips)?;
     let added: ContainerInfo = call(&instance, Method::POST, "/v1/containers", Some(&request))
         .await
         .map_err(|error| Error::refused(&error))?;
@@ -70,20 +72,26 @@ pub async fn must_run(instance: &Instance) -> Result<()> {
 fn request(
     config: &Config,
     container: &Container,
+    network: &NetworkInfo,
     netns: &Path,
     ips: &[IpAddr],
 ) -> Result<ContainerAdd> {
     let name = container.name();
+    let (service, group) = container
+        .allocation()
+        .map(|it| (it.service, it.group))
+        .unzip();
     let mut aliases = config.aliases();
-    aliases.retain(|alias| *alias != name);
+    aliases.extend(group.flatten().map(String::from));
+    aliases.retain(|alias| !is_same_name(alias, &name));
     aliases.sort();
     aliases.dedup();
     Ok(ContainerAdd {
         name: Some(name),
-        network: config.network().to_owned(),
+        network: network.name.clone(),
         netns: NetnsSpec::Path(PathBuf::from(netns)),
         aliases,
-        service: None,
+        service: service.map(String::from),
         resolv_conf: false,
         ip: ips.first().copied(),
         mac: config.mac(&container.args)?,
@@ -93,6 +101,7 @@ fn request(
             .map_err(|error| Error::new(CONFIG, format!("portMappings: {error}")))?,
         limit: config.runtime_config.bandwidth.limit(),
         allow_ips: Vec::new(),
+        allow_prefixes: Vec::new(),
         pod: container.pod(),
     })
 }

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use overlay_api::{Attachment, AttachmentRef, Instance, Pod};
-use overlay_core::model::{MacAddr, check_name};
+use overlay_core::model::{MacAddr, Name, check_name};
 use overlay_core::policy::RateLimit;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
@@ -15,6 +15,8 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use super::error::{CONFIG, DECODE, ENVIRONMENT, Error, Result, UNSUPPORTED, VERSION};
+use super::nomad::Allocation;
+use crate::limit::enforceable;
 use crate::plugins::network::Make;
 use crate::plugins::ports::PortMapping;
 
@@ -62,8 +64,14 @@ const FIELDS: [&str; 34] = [
 const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
 /// Fields whose contents keep their spelling, because their names are not in [`FIELDS`].
 const FOREIGN: [&str; 3] = ["aliases", "ipam", "prevResult"];
-/// The fields that DEL needs.
-const IDENTITY: [&str; 4] = ["cniVersion", "name", "instance", "socket"];
+/// The fields that DEL and GC need.
+const IDENTITY: [&str; 5] = [
+    "cniVersion",
+    "name",
+    "instance",
+    "socket",
+    VALID_ATTACHMENTS,
+];
 /// What containerd sends as the burst if only the rate is set.
 const NO_BURST: u64 = u32::MAX as u64;
 /// The length of the container id's prefix that is the container's name if it has no other.
@@ -76,7 +84,7 @@ pub struct Config {
     pub cni_version: String,
     /// The configuration's name.
     pub name: String,
-    /// The cluster's network [default: the configuration's name].
+    /// The cluster's network [default: the configuration's name]: see [`Config::network`].
     network: Option<String>,
     instance: Option<String>,
     socket: Option<PathBuf>,
@@ -135,7 +143,8 @@ impl Bandwidth {
     pub fn limit(&self) -> Option<RateLimit> {
         let is_one = self.egress_burst != 0 && self.egress_burst != NO_BURST;
         let burst = is_one.then_some(self.egress_burst / 8);
-        RateLimit::new(self.egress_rate / 8, burst)
+        // Rounded up, because 0 would be no limit.
+        enforceable(self.egress_rate.div_ceil(8), burst)
     }
 }
 
@@ -170,7 +179,7 @@ pub fn version_of(input: &Value) -> &str {
 
 impl Config {
     /// Parses only the fields that identify the configuration's attachments, so that an error
-    /// elsewhere doesn't prevent a DEL.
+    /// elsewhere doesn't prevent a DEL or a GC.
     ///
     /// # Errors
     /// Fails if one of these fields is invalid.
@@ -208,13 +217,17 @@ impl Config {
                 "overlay-dp assigns addresses itself: remove 'ipam' from the configuration",
             ));
         }
-        check_name(config.network()).map_err(|error| Error::new(CONFIG, error.to_string()))?;
         Ok(config)
     }
 
-    /// The name of the cluster's network.
-    pub fn network(&self) -> &str {
-        self.network.as_ref().unwrap_or(&self.name)
+    /// The name of the cluster's network. The configuration's own name may be any text if it isn't
+    /// used for this.
+    ///
+    /// # Errors
+    /// Fails if it is not a valid name.
+    pub fn network(&self) -> Result<Name> {
+        let name = self.network.as_ref().unwrap_or(&self.name).parse::<Name>();
+        name.map_err(|error| Error::new(CONFIG, error.to_string()))
     }
 
     /// The agent's instance and socket.
@@ -286,7 +299,8 @@ impl Args {
         Ok(Args(pairs.map(split).collect::<Result<_>>()?))
     }
 
-    fn get(&self, key: &str) -> Option<&str> {
+    /// An argument's value; `None` if it is empty.
+    pub fn get(&self, key: &str) -> Option<&str> {
         self.0
             .get(key)
             .map(String::as_str)
@@ -304,7 +318,17 @@ pub struct Container {
 }
 
 impl Container {
+    /// Reads all variables.
     pub fn from_env() -> Result<Container> {
+        Ok(Container {
+            args: Args::parse(&variable("CNI_ARGS").unwrap_or_default())?,
+            ..Container::identity()?
+        })
+    }
+
+    /// Reads only the variables that identify the attachment, so that an error in `CNI_ARGS`
+    /// doesn't prevent a DEL.
+    pub fn identity() -> Result<Container> {
         let wanted = |name: &str| {
             variable(name).ok_or_else(|| Error::new(ENVIRONMENT, format!("{name} is not set")))
         };
@@ -312,7 +336,7 @@ impl Container {
             id: wanted("CNI_CONTAINERID")?,
             ifname: wanted("CNI_IFNAME")?,
             netns: variable("CNI_NETNS").map(PathBuf::from),
-            args: Args::parse(&variable("CNI_ARGS").unwrap_or_default())?,
+            args: Args::default(),
         };
         container.check()?;
         Ok(container)
@@ -338,7 +362,8 @@ impl Container {
         Ok(())
     }
 
-    /// The container's name on the network: that of its pod, or else a prefix of its id.
+    /// The container's name on the network: that of its pod or allocation, or else a prefix of its
+    /// id.
     pub fn name(&self) -> String {
         let pod = self.args.get("K8S_POD_NAME");
         let name = match (pod, self.args.get("K8S_POD_NAMESPACE")) {
@@ -346,10 +371,16 @@ impl Container {
             (Some(pod), None) => pod.to_owned(),
             (None, _) => String::new(),
         };
-        match check_name(&name) {
-            Ok(()) => name,
-            Err(_) => self.id.chars().take(SHORT_ID).collect(),
+        match (check_name(&name), self.allocation()) {
+            (Ok(()), _) => name,
+            (Err(_), Some(allocation)) => allocation.name.into(),
+            (Err(_), None) => self.id.chars().take(SHORT_ID).collect(),
         }
+    }
+
+    /// The container's Nomad allocation, if it is one.
+    pub fn allocation(&self) -> Option<Allocation> {
+        Allocation::of(&self.args, &self.id)
     }
 
     /// The container's Kubernetes pod, if the runtime names one.

@@ -3,6 +3,7 @@
 mod add;
 mod config;
 mod error;
+mod nomad;
 #[cfg(test)]
 mod tests;
 mod verbs;
@@ -54,6 +55,7 @@ fn run(version: &mut String) -> Result<Option<Value>> {
         })));
     }
     let config = || Config::parse(input.clone());
+    let identity = || Config::identity(input.clone());
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -63,13 +65,13 @@ fn run(version: &mut String) -> Result<Option<Value>> {
             "ADD" => add::add(&config()?, &Container::from_env()?)
                 .await
                 .map(Some),
-            "DEL" => verbs::del(&Config::identity(input.clone())?, &Container::from_env()?)
+            "DEL" => verbs::del(&identity()?, &Container::identity()?)
                 .await
                 .map(|()| None),
             "CHECK" => verbs::check(&config()?, &Container::from_env()?)
                 .await
                 .map(|()| None),
-            "GC" => verbs::gc(&config()?).await.map(|()| None),
+            "GC" => verbs::gc(&identity()?).await.map(|()| None),
             "STATUS" => verbs::status(&config()?).await.map(|()| None),
             other => {
                 let msg = format!("CNI_COMMAND: there is no '{other}'");
@@ -92,6 +94,7 @@ pub(super) fn understand(text: &[u8]) {
         return;
     };
     let _ = (config.ips(&args), config.mac(&args), config.aliases());
+    let _ = config.network();
     let _ = super::ports::published(&config.runtime_config.port_mappings);
 }
 

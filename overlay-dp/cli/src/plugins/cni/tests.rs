@@ -28,6 +28,14 @@ fn containers_are_named_after_their_pods_or_ids() {
         ("K8S_POD_NAMESPACE=shop", "0123456789ab"),
         ("K8S_POD_NAME=a b", "0123456789ab"),
         ("", "0123456789ab"),
+        (
+            "NOMAD_JOB_ID=j;NOMAD_GROUP_NAME=g;NOMAD_NAMESPACE=default",
+            "j.g.01234567",
+        ),
+        (
+            "NOMAD_JOB_ID=j;NOMAD_NAMESPACE=default;K8S_POD_NAME=db",
+            "db",
+        ),
     ] {
         assert_eq!(container(args).name(), name, "{args}");
     }
@@ -123,7 +131,7 @@ fn lists_for_other_plugins_are_read() {
         first["runtimeConfig"] =
             json!({ "portMappings": [{ "hostPort": 80, "containerPort": 8080 }] });
         let read = Config::parse(first).unwrap();
-        assert_eq!(list["name"], read.network());
+        assert_eq!(list["name"], &*read.network().unwrap());
         assert_eq!(read.runtime_config.port_mappings.len(), 1);
     }
 }
@@ -187,7 +195,6 @@ fn what_can_not_be_done_has_its_code() {
             json!({ "ipam": { "type": "host-local" } }),
             error::UNSUPPORTED,
         ),
-        (json!({ "network": "a b" }), error::CONFIG),
         (json!({ "name": "" }), error::CONFIG),
         (json!({ "ipam": "host-local" }), error::UNSUPPORTED),
         (json!({ "subnet": "x" }), error::DECODE),
@@ -195,6 +202,8 @@ fn what_can_not_be_done_has_its_code() {
     ] {
         assert_eq!(config(extra.clone()).unwrap_err().code, code, "{extra}");
     }
+    let unnamed = config(json!({ "network": "a b" })).unwrap();
+    assert_eq!(unnamed.network().unwrap_err().code, error::CONFIG);
     assert!(
         config(json!({ "ipam": {}, "instance": "../x" }))
             .unwrap()

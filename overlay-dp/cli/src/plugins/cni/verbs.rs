@@ -136,17 +136,17 @@ pub async fn gc(config: &Config) -> Result<()> {
 
 /// Whether ADD would succeed.
 pub async fn status(config: &Config) -> Result<()> {
+    let name = config.network()?;
     let instance = config.instance()?;
     if !agent_runs(&instance).await {
         let msg = format!("no agent answers on {}", instance.socket().display());
         return Err(Error::new(LIMITED, msg)
             .details("container names are not resolved, and changes on other hosts are not seen"));
     }
-    if config.make.wanted() {
-        return Ok(());
-    }
-    let found = network::find(&instance, config.network()).await;
-    found
-        .map(drop)
-        .map_err(|error| Error::new(NOT_AVAILABLE, format!("{error:#}")))
+    let usable = match network::find(&instance, &name).await {
+        Ok(network) => config.make.check(&network),
+        Err(_) if config.make.wanted() => Ok(()),
+        Err(error) => Err(error),
+    };
+    usable.map_err(|error| Error::new(NOT_AVAILABLE, format!("{error:#}")))
 }

@@ -53,7 +53,10 @@ async fn a_large_cluster_waits_until_all_hosts_have_room_for_it() {
     let text = "this needs overlay-dp 0.2.0 on all hosts: first upgrade host7 (0.1.0)";
     assert_eq!(join(Format::LATEST).await, text);
     heard(7, Format::LATEST);
-    assert_eq!(join(Format::FIRST).await, too_old(Format::LATEST));
+    assert_eq!(
+        join(Format::FIRST).await,
+        too_old(Format::known(7).unwrap())
+    );
     assert_eq!(join(Format::LATEST).await, "joined");
     let hosts = raft.read(|state| state.state().hosts().count());
     assert_eq!(hosts, Some(MAX_FIRST_HOSTS + 1));

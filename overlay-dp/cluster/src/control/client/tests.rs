@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use tokio::runtime::Runtime;
 
 use super::*;
-use crate::pki::{self, Authority, Identity};
+use crate::pki::{self, Authority, Identity, host_name};
 use crate::transport::{self, CONTROL, MAX_MESSAGE};
 
 const ID: HostId = HostId(1);

@@ -2,6 +2,8 @@
 
 use std::net::Ipv4Addr;
 
+use overlay_core::model::HostId;
+
 use super::*;
 use crate::pki::{Authority, Identity};
 use crate::transport::{MAX_MESSAGE, receive, send};

@@ -4,18 +4,25 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::lineage::{Lineage, Trail};
 use super::{
     Change, ClusterState, Command, FIRST_VNI, History, MAX_FIRST_HOSTS, MAX_HOSTS, Refusal, Reply,
     StateUpdate, Version,
 };
+use crate::format::{Only, Since};
 use crate::model::Host;
 
 mod grants;
 mod hosts;
+mod merge;
 mod networks;
 mod policies;
+mod recovery;
 mod services;
 mod subnets;
+
+pub use merge::MergeReport;
+pub use recovery::Takeover;
 
 /// What only managers may know.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +35,10 @@ pub struct Secrets {
     pub worker_token: Vec<u8>,
     /// The secret in the join token of managers.
     pub manager_token: Vec<u8>,
+    /// The certificate of the CA whose key was lost with the last manager, as DER. Hosts that it
+    /// certified keep their identity when they join.
+    #[serde(default, with = "Since::<8>")]
+    pub former_ca: Option<Vec<u8>>,
 }
 
 impl fmt::Debug for Secrets {
@@ -38,7 +49,8 @@ impl fmt::Debug for Secrets {
 
 /// The state that the managers agree on. Snapshots and backups are this value, encoded with
 /// postcard.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(from = "Stored")]
 pub struct StateMachine {
     state: ClusterState,
     secrets: Secrets,
@@ -49,62 +61,76 @@ pub struct StateMachine {
     ula_prefix: [u8; 6],
     /// For copies that are slightly behind.
     recent: History,
+    #[serde(with = "Since::<8>")]
+    lineage: Lineage,
+    /// Derived from the state, and rebuilt when the log is replayed.
+    #[serde(skip_serializing)]
+    trail: Trail,
 }
+
+/// The stored part of a [`StateMachine`].
+#[derive(Deserialize)]
+struct Stored {
+    state: ClusterState,
+    secrets: Secrets,
+    next_vni: u32,
+    ula_prefix: [u8; 6],
+    recent: History,
+    #[serde(default, with = "Since::<8>")]
+    lineage: Lineage,
+}
+
+impl From<Stored> for StateMachine {
+    fn from(stored: Stored) -> StateMachine {
+        StateMachine {
+            trail: Trail::new(&stored.secrets, &stored.state),
+            state: stored.state,
+            secrets: stored.secrets,
+            next_vni: stored.next_vni,
+            ula_prefix: stored.ula_prefix,
+            recent: stored.recent,
+            lineage: stored.lineage,
+        }
+    }
+}
+
+/// Ignores how far the trail reaches back, which depends on when a manager was started.
+impl PartialEq for StateMachine {
+    fn eq(&self, other: &StateMachine) -> bool {
+        self.state == other.state
+            && self.secrets == other.secrets
+            && (self.next_vni, self.ula_prefix) == (other.next_vni, other.ula_prefix)
+            && self.recent == other.recent
+            && self.lineage == other.lineage
+            && self.id() == other.id()
+    }
+}
+
+impl Eq for StateMachine {}
 
 impl StateMachine {
     /// Creates a cluster with one manager. `ula` is its random IPv6 prefix, fdxx:xxxx:xxxx::/48.
     /// `epoch` is at least 1.
     pub fn new(first: Host, secrets: Secrets, ula: [u8; 6], epoch: u64) -> StateMachine {
-        let mut machine = StateMachine {
-            state: ClusterState::default(),
-            secrets,
-            next_vni: FIRST_VNI,
-            ula_prefix: ula,
-            recent: History::default(),
-        };
-        machine.begin(first, epoch);
-        machine
-    }
-
-    /// Continues the cluster after a backup was restored. `host` becomes the only manager, and
-    /// replaces the host that had the same VTEP. The epoch increases by one.
-    #[must_use]
-    pub fn restored(self, host: Host) -> StateMachine {
-        self.restored_at(host, 0)
-    }
-
-    /// Same as [`StateMachine::restored`], but the new epoch is at least `epoch`. If that comes
-    /// from the clock, two restores of the same backup have different epochs.
-    #[must_use]
-    pub fn restored_at(mut self, host: Host, epoch: u64) -> StateMachine {
-        let others: Vec<Host> = self.state.hosts().cloned().collect();
-        for other in others {
-            let change = if other.vtep == host.vtep && other.id != host.id {
-                Change::HostGone(other.id)
-            } else {
-                Change::HostSet(Host {
-                    manager: false,
-                    ..other
-                })
-            };
-            self.state.change(&change);
-        }
-        let next = self.state.version.epoch.saturating_add(1);
-        self.begin(host, next.max(epoch));
-        self
-    }
-
-    /// Starts a new epoch. The earlier changes don't apply to it.
-    fn begin(&mut self, first: Host, epoch: u64) {
-        self.state.change(&Change::HostSet(Host {
+        let mut state = ClusterState::default();
+        state.change(&Change::HostSet(Host {
             manager: true,
             ..first
         }));
-        self.state.version = Version {
-            epoch: epoch.max(1),
-            index: 0,
-        };
-        self.recent = History::default();
+        state.version.epoch = epoch.max(1);
+        StateMachine::from_copy(state, secrets, ula)
+    }
+
+    /// Continues from a host's copy of the state, with new secrets.
+    pub fn from_copy(state: ClusterState, secrets: Secrets, ula: [u8; 6]) -> StateMachine {
+        StateMachine::from(Stored {
+            next_vni: vni_after(FIRST_VNI, &state),
+            state,
+            secrets,
+            ula_prefix: ula,
+            recent: History::default(),
+            lineage: Lineage::default(),
+        })
     }
 
     /// The public part of the state.
@@ -140,15 +166,14 @@ impl StateMachine {
         let mut changes = Vec::new();
         let outcome = self.decide(command, version, &mut changes);
         if !changes.is_empty() {
-            changes.iter().for_each(|change| self.state.change(change));
-            self.state.version = version;
+            self.trail.apply(&mut self.state, version, &changes);
             self.recent.add(after, version, changes);
         }
         outcome
     }
 
-    /// What a copy of version `have` needs to become current. Nothing if it is newer than this
-    /// manager's state.
+    /// What a copy of version `have` needs to become current, if it is of this history. Nothing if
+    /// it is newer than this manager's state. Hosts get [`StateMachine::update_for`].
     pub fn since(&self, have: Version) -> StateUpdate {
         self.recent.since(&self.state, have)
     }
@@ -232,6 +257,9 @@ impl StateMachine {
             Command::ServiceCreate { spec, from } => {
                 return services::create(state, spec, *from, changes).map(Reply::Service);
             }
+            Command::ServiceUpdate { name, update, .. } => {
+                return services::update(state, name, update, changes).map(Reply::Service);
+            }
             Command::ServiceRemove { name } => services::remove(state, name, changes)?,
             Command::PolicyAdd { spec } => {
                 return policies::add(state, spec, changes).map(Reply::Policy);
@@ -243,7 +271,25 @@ impl StateMachine {
             Command::HostAddLarge { host, replace, .. } => {
                 hosts::add(state, host, *replace, MAX_HOSTS, changes)?;
             }
+            Command::Merge {
+                base,
+                changes: merged,
+                absorbed,
+                ..
+            } => {
+                if *base != state.version {
+                    return Err(Refusal::StateChanged(Only));
+                }
+                changes.clone_from(merged);
+                absorbed.iter().for_each(|copy| self.lineage.absorb(copy));
+            }
         }
         Ok(Reply::Done)
     }
+}
+
+/// `next`, or the VNI after the highest one in `state` if that is higher.
+fn vni_after(next: u32, state: &ClusterState) -> u32 {
+    let highest = state.pools.keys().next_back();
+    highest.map_or(next, |vni| next.max(vni.get() + 1))
 }

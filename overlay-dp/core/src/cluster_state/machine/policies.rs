@@ -1,8 +1,10 @@
 //! Commands that add and remove policies, and set the default of networks.
 
+use std::collections::BTreeMap;
+
 use crate::cluster_state::{Change, ClusterState, MAX_POLICIES, MAX_RULES, PolicySpec, Refusal};
-use crate::model::{Network, check_name, is_same_name};
-use crate::policy::{Policy, PolicyRule, Selector};
+use crate::model::{Network, check_name};
+use crate::policy::{Policy, Selector};
 
 /// Adds the policy for a spec.
 pub(super) fn add(
@@ -36,7 +38,9 @@ pub(super) fn add(
         vni: network.vni,
         rule: spec.rule.clone(),
     };
-    if state.policies().count() >= MAX_POLICIES || most_about_one(state, &policy) > MAX_RULES {
+    // Managers of all releases must decide alike, so the case of service names counts here.
+    let most = most_about_one(state, &policy, str::to_owned);
+    if state.policies().count() >= MAX_POLICIES || most > MAX_RULES {
         return Err(Refusal::TooManyPolicies);
     }
     changes.push(Change::PolicySet(policy.clone()));
@@ -74,32 +78,28 @@ fn network<'f>(state: &'f ClusterState, name: &str) -> Result<&'f Network, Refus
     network.ok_or_else(|| Refusal::NoNetwork(name.to_owned()))
 }
 
-/// The most rules that apply to the same endpoint after adding this policy.
-fn most_about_one(state: &ClusterState, new: &Policy) -> usize {
-    let rules = || {
-        let policies = state.policies().filter(|policy| policy.vni == new.vni);
-        policies.chain([new]).map(|policy| &policy.rule)
-    };
-    let cost = |is: &dyn Fn(&Selector) -> bool| -> usize {
-        let about = rules().filter(|rule| is(&rule.to));
-        about.map(PolicyRule::cost).sum()
-    };
-    // An endpoint has one name, and may be a task of one service.
-    let most = |is_same: fn(&Selector, &Selector) -> bool| {
-        let costs = rules().map(|rule| cost(&|to| is_same(to, &rule.to)));
-        costs.max().unwrap_or(0)
-    };
-    let others = cost(&|to| !matches!(to, Selector::Service(_) | Selector::Container(_)));
-    others + most(same_service) + most(same_container)
-}
-
-fn same_service(one: &Selector, other: &Selector) -> bool {
-    matches!((one, other), (Selector::Service(one), Selector::Service(other)) if one == other)
-}
-
-fn same_container(one: &Selector, other: &Selector) -> bool {
-    match (one, other) {
-        (Selector::Container(one), Selector::Container(other)) => is_same_name(one, other),
-        _ => false,
+impl ClusterState {
+    /// Whether at most [`MAX_RULES`] rules apply to any endpoint after adding this policy. Unlike
+    /// the managers' check, this counts all spellings of a service's name together.
+    pub fn has_room_for(&self, policy: &Policy) -> bool {
+        most_about_one(self, policy, str::to_ascii_lowercase) <= MAX_RULES
     }
+}
+
+/// The most rules that apply to the same endpoint after adding this policy. Service names count as
+/// the same if `service_key` returns the same for them.
+fn most_about_one(state: &ClusterState, new: &Policy, service_key: fn(&str) -> String) -> usize {
+    let (mut services, mut containers, mut others) = (BTreeMap::new(), BTreeMap::new(), 0);
+    let policies = state.policies().filter(|policy| policy.vni == new.vni);
+    for Policy { rule, .. } in policies.chain([new]) {
+        let cost = match &rule.to {
+            Selector::Service(name) => services.entry(service_key(name)).or_insert(0),
+            Selector::Container(name) => containers.entry(name.to_ascii_lowercase()).or_insert(0),
+            _ => &mut others,
+        };
+        *cost += rule.cost();
+    }
+    // An endpoint has one name, and may be a task of one service.
+    let most = |costs: BTreeMap<String, usize>| costs.into_values().max().unwrap_or(0);
+    others + most(services) + most(containers)
 }

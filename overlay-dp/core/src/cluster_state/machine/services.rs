@@ -1,13 +1,15 @@
-//! Commands that create and remove services.
+//! Commands that create, update and remove services.
 
 use std::net::IpAddr;
 
 use super::grants::{exhausted, refuse_floating, taken};
 use crate::cluster_state::pool::Pool;
 use crate::cluster_state::{
-    Change, ClusterState, MAX_PUBLISHED, MAX_SERVICES, Refusal, ServiceSpec,
+    Change, ClusterState, MAX_PUBLISHED, MAX_SERVICES, Refusal, ServiceSpec, ServiceUpdate,
 };
-use crate::model::{EndpointMode, HostId, Service, Vni, check_name};
+use crate::format::Only;
+use crate::health::CheckUpdate;
+use crate::model::{EndpointMode, HostId, Network, Service, ServicePort, Vni, check_name};
 
 /// Creates the service for a spec.
 pub(super) fn create(
@@ -26,31 +28,7 @@ pub(super) fn create(
     let network = state
         .network_named(&spec.network)
         .ok_or_else(|| Refusal::NoNetwork(spec.network.clone()))?;
-    if network.internal && !spec.publish.is_empty() {
-        return Err(Refusal::Internal(spec.network.clone()));
-    }
-    for (index, wanted) in spec.publish.iter().enumerate() {
-        let port = (wanted.host_port, wanted.protocol);
-        if wanted.host_port == 0 || wanted.port == 0 {
-            return Err(Refusal::PortZero);
-        }
-        let taken =
-            |publish: &crate::model::ServicePort| (publish.host_port, publish.protocol) == port;
-        let others = state
-            .services()
-            .filter(|other| other.publish.iter().any(taken));
-        let again = spec.publish[..index]
-            .iter()
-            .any(taken)
-            .then(|| spec.name.clone());
-        if let Some(service) = others.map(|other| other.name.clone()).next().or(again) {
-            return Err(Refusal::Published {
-                port: wanted.host_port,
-                protocol: wanted.protocol,
-                service,
-            });
-        }
-    }
+    check_ports(state, &spec.name, network, &spec.publish)?;
     spec.check.as_ref().map_or(Ok(()), |check| check.check())?;
     let service = Service {
         name: spec.name.clone(),
@@ -67,6 +45,59 @@ pub(super) fn create(
     Ok(service)
 }
 
+/// Applies a user's changes to a service.
+pub(super) fn update(
+    state: &ClusterState,
+    name: &str,
+    update: &ServiceUpdate,
+    changes: &mut Vec<Change>,
+) -> Result<Service, Refusal> {
+    let old = state.service(name);
+    let old = old.ok_or_else(|| Refusal::NoService(name.to_owned()))?;
+    let network = state.network(old.vni).ok_or(Refusal::NoVni(old.vni))?;
+    let publish = updated_ports(old, update)?;
+    check_ports(state, name, network, &publish)?;
+    let kept = old.check.as_ref().filter(|_| !update.no_check);
+    let check = update.check.apply(kept);
+    match &check {
+        Some(check) => check.check()?,
+        None if update.check == CheckUpdate::default() => {}
+        None => return Err(Refusal::NoCheck(name.to_owned(), Only)),
+    }
+    let service = Service {
+        publish,
+        check,
+        ..old.clone()
+    };
+    if service != *old {
+        changes.push(Change::ServiceSet(service.clone()));
+    }
+    Ok(service)
+}
+
+fn updated_ports(old: &Service, update: &ServiceUpdate) -> Result<Vec<ServicePort>, Refusal> {
+    let mut ports = old.publish.clone();
+    for selector in &update.publish_rm {
+        if !old.publish.iter().any(|port| selector.matches(port)) {
+            return Err(Refusal::NotPublished {
+                service: old.name.clone(),
+                port: *selector,
+                since: Only,
+            });
+        }
+        ports.retain(|port| !selector.matches(port));
+    }
+    for port in &update.publish_add {
+        if !ports.contains(port) {
+            ports.push(*port);
+        }
+        if ports.len() > MAX_PUBLISHED {
+            return Err(Refusal::TooManyServices);
+        }
+    }
+    Ok(ports)
+}
+
 pub(super) fn remove(
     state: &ClusterState,
     name: &str,
@@ -76,6 +107,38 @@ pub(super) fn remove(
         return Err(Refusal::NoService(name.to_owned()));
     }
     changes.push(Change::ServiceGone(name.to_owned()));
+    Ok(())
+}
+
+/// Checks that the service `name` may publish these ports, in place of those that it has.
+fn check_ports(
+    state: &ClusterState,
+    name: &str,
+    network: &Network,
+    ports: &[ServicePort],
+) -> Result<(), Refusal> {
+    if network.internal && !ports.is_empty() {
+        return Err(Refusal::Internal(network.name.clone()));
+    }
+    for (index, wanted) in ports.iter().enumerate() {
+        if wanted.host_port == 0 || wanted.port == 0 {
+            return Err(Refusal::PortZero);
+        }
+        if !wanted.is_valid() {
+            return Err(Refusal::PortRange(Only));
+        }
+        let others = state.services().filter(|other| other.name != name);
+        let others = others.map(|other| (other.name.as_str(), other.publish.as_slice()));
+        for (service, taken) in others.chain([(name, &ports[..index])]) {
+            if let Some(port) = taken.iter().find_map(|it| it.conflict(wanted)) {
+                return Err(Refusal::Published {
+                    port,
+                    protocol: wanted.protocol,
+                    service: service.to_owned(),
+                });
+            }
+        }
+    }
     Ok(())
 }
 

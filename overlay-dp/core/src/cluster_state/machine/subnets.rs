@@ -19,8 +19,21 @@ const RESERVED_V4: [Ipv4Network; 4] = [
 /// Loopback, IPv4-mapped and IPv4-compatible addresses; link-local; multicast.
 const RESERVED_V6: [Ipv6Network; 3] = [v6(0, 8), v6(0xfe80, 10), v6(0xff00, 8)];
 
-/// The range from which IPv4 subnets are chosen.
-const POOL_V4: Ipv4Network = v4([10, 0, 0, 0], 8);
+/// The private ranges (RFC 1918), in the order in which IPv4 subnets are chosen from them.
+const PRIVATE_V4: [Ipv4Network; 3] = [
+    v4([10, 0, 0, 0], 8),
+    v4([172, 16, 0, 0], 12),
+    v4([192, 168, 0, 0], 16),
+];
+
+impl ClusterState {
+    /// The first /24 of any private range that overlaps no network, no VTEP and none of `avoid`.
+    pub fn free_subnet(&self, avoid: &[IpNetwork]) -> Option<IpNetwork> {
+        // The cluster's IPv6 prefix is of no use here.
+        let subnets = Subnets::new(self, avoid, [0; 6]);
+        PRIVATE_V4.iter().find_map(|pool| subnets.free_in(*pool))
+    }
+}
 
 /// What new subnets must not overlap.
 pub(super) struct Subnets<'a> {
@@ -87,21 +100,28 @@ impl<'a> Subnets<'a> {
         }
     }
 
-    /// The first /24 of 10.0.0.0/8 that overlaps nothing.
+    /// The first /24 of 10.0.0.0/8 that overlaps nothing. Managers of earlier releases use no other
+    /// range, and all must decide alike.
     pub fn free_v4(&self) -> Result<IpNetwork, Refusal> {
+        self.free_in(PRIVATE_V4[0]).ok_or(Refusal::NoSubnet)
+    }
+
+    /// The first /24 of `pool` that overlaps nothing.
+    fn free_in(&self, pool: Ipv4Network) -> Option<IpNetwork> {
+        let base = pool.network().to_bits();
         let numbers = |subnet: IpNetwork| match subnet {
-            IpNetwork::V4(subnet) if subnet.overlaps(POOL_V4) => {
+            IpNetwork::V4(subnet) if subnet.overlaps(pool) => {
                 let number = |ip: Ipv4Addr| {
-                    let inside = ip.clamp(POOL_V4.network(), POOL_V4.broadcast());
-                    (inside.to_bits() >> 8) & 0xffff
+                    let inside = ip.clamp(pool.network(), pool.broadcast());
+                    (inside.to_bits() - base) >> 8
                 };
                 Some((number(subnet.network()), number(subnet.broadcast())))
             }
             _ => None,
         };
-        let free = self.first_free(numbers).ok_or(Refusal::NoSubnet)?;
-        let [b, c] = free.to_be_bytes();
-        IpNetwork::new(Ipv4Addr::new(10, b, c, 0).into(), 24).map_err(|_| Refusal::NoSubnet)
+        let free = Ipv4Addr::from_bits(base + (u32::from(self.first_free(numbers)?) << 8));
+        let subnet = IpNetwork::new(free.into(), 24).ok();
+        subnet.filter(|_| pool.contains(free))
     }
 
     /// The first /64 of the cluster's prefix that overlaps nothing.

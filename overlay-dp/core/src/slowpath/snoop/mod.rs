@@ -4,10 +4,13 @@
 //! Reports are not forwarded, because a host that hears another's report may suppress its own (RFC
 //! 4541 section 2.1.1). They do go to VTEPs outside the cluster, which may have no other way to
 //! learn about members. Containers can't be queriers: their queries are dropped.
+//!
+//! Where multicast is off, only the group of IPv6 routers is queried, and only for [`Routers`].
 
 mod mdb;
 mod message;
 mod query;
+mod routers;
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -20,7 +23,7 @@ use super::Output;
 use super::emit::Sink;
 use super::message::Link;
 use super::port::{FromPort, gateway4};
-use crate::model::Network;
+use crate::model::{Multicast, Network};
 use crate::multicast::Group;
 use crate::tables::Tables;
 
@@ -28,6 +31,7 @@ pub use mdb::MdbEntry;
 use mdb::{LIFE, Mdb, QUERY_INTERVAL};
 use message::Verb;
 pub(super) use message::{Message, Said, parse};
+use routers::{Routers, all_routers};
 
 /// How long a new slow path floods multicast and sends queries, because it knows no members yet.
 pub const LEARNING: Duration = Duration::from_secs(5);
@@ -50,6 +54,7 @@ struct Asked {
 #[derive(Debug, Default)]
 pub(super) struct Snooper {
     members: Mdb,
+    routers: Routers,
     ports: BTreeMap<u32, Asked>,
     /// Version of the tables that `ports` was made from.
     version: Option<u64>,
@@ -73,6 +78,36 @@ impl Snooper {
         members.map(|member| member.ifindex)
     }
 
+    /// The ports of a network that get router solicitations.
+    pub fn routers(&self, tables: &Tables, vni: u32) -> impl Iterator<Item = u32> {
+        let mode = tables.active_network(vni).map(Network::multicast_mode);
+        let known = self.routers.of_network(vni);
+        let known = known.filter(|_| mode != Some(Multicast::Flood));
+        let all = known.is_none().then(|| tables.flood_ports(vni));
+        let known = known.into_iter().flatten();
+        let known = known.filter(move |port| is_port_of(tables, vni, *port));
+        known.chain(all.into_iter().flatten())
+    }
+
+    /// Records that the frame's sender is an IPv6 router.
+    pub fn add_router(&mut self, from: &FromPort<'_>) {
+        self.routers.add(from.port.vni, from.ifindex);
+    }
+
+    /// Records the sender as a router if its message joins their group. Returns whether it does.
+    pub fn learn_router(&mut self, from: &FromPort<'_>, message: Message<'_>) -> bool {
+        let joins = |group, verb| group == all_routers() && verb == Verb::Join;
+        let is_router = match message.said {
+            Said::Query => false,
+            Said::One(group, verb) => joins(group, verb),
+            Said::Many(mut records) => records.any(|(group, verb)| joins(Some(group), verb)),
+        };
+        if is_router {
+            self.add_router(from);
+        }
+        is_router
+    }
+
     /// Handles an IGMP or MLD message from a container.
     pub fn hear(
         &mut self,
@@ -83,6 +118,7 @@ impl Snooper {
         if !is_own(from.port, from.ethertype, &message.src) {
             return Err(DropReason::BadMembership);
         }
+        self.learn_router(from, message);
         let (vni, ifindex) = (from.port.vni, from.ifindex);
         let mut take = |group, verb| match verb {
             Verb::Join => {
@@ -172,7 +208,15 @@ impl Snooper {
             (ifindex, port)
         });
         self.ports = now_there.collect();
+        self.routers
+            .retain(|vni, port| is_port_of(tables, vni, port));
     }
+}
+
+fn is_port_of(tables: &Tables, vni: u32, ifindex: u32) -> bool {
+    tables
+        .port_entry(ifindex)
+        .is_some_and(|port| port.vni == vni)
 }
 
 /// Whether a container may send messages from this address. With MLD, hosts that have no address
@@ -191,6 +235,10 @@ fn ask(ifindex: u32, group: Option<Group>, sink: &mut Sink<'_, impl Output>) {
     };
     let Some(network) = tables.active_network(port.vni) else {
         return;
+    };
+    let group = match network.multicast_mode() {
+        Multicast::Off => all_routers(),
+        Multicast::Snoop | Multicast::Flood => group,
     };
     query::send(link(ifindex, port, network), gateway4(network), group, sink);
 }

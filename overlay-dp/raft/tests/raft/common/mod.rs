@@ -1,23 +1,27 @@
 //! Managers in one process, and a network between them with all the faults of a real one.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use overlay_core::cluster_state::{Command, NetworkSpec, Secrets, StateMachine, Version};
 use overlay_core::format::{EncodeError, Format};
 use overlay_core::model::{Host, HostId};
 use overlay_raft::{ProposeError, Raft, Timings, Transport, Unreachable};
+use rand::distr::uniform::{SampleRange, SampleUniform};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt;
 use tracing_subscriber::prelude::*;
 
-/// Nothing here takes this long, even on a busy machine. What does is stuck.
+/// Nothing here takes this long. What does is stuck.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 pub const SHORT: Timings = Timings {
@@ -27,6 +31,17 @@ pub const SHORT: Timings = Timings {
     snapshot_every: 2000,
     keep: 500,
 };
+
+/// A random number from the test's own generator, whose seed is `PROPTEST_RNG_SEED`.
+pub fn random<T: SampleUniform>(range: impl SampleRange<T>) -> T {
+    thread_local! {
+        static RNG: RefCell<StdRng> = {
+            let seed = std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().unwrap());
+            RefCell::new(StdRng::seed_from_u64(seed))
+        };
+    }
+    RNG.with_borrow_mut(|rng| rng.random_range(range))
+}
 
 /// The network. It finds managers by their ids; those that are missing are dead.
 #[derive(Default)]
@@ -39,6 +54,8 @@ pub struct Net {
     old: Mutex<BTreeSet<HostId>>,
     /// Maximum delay of a message, in microseconds.
     pub delay: AtomicU64,
+    /// How long a manager takes to get to a request, in microseconds. The round trip doesn't show it.
+    pub busy: AtomicU64,
     /// Percentage of messages lost.
     pub loss: AtomicU64,
     /// How long a message takes at least, in microseconds. On such links a lost one is repeated, as
@@ -101,7 +118,7 @@ impl Net {
 
     async fn pass(&self, from: HostId, to: HostId) -> Result<(), Unreachable> {
         let distance = self.distance();
-        let lost = || rand::random_range(0..100) < self.loss.load(Ordering::Relaxed);
+        let lost = || random(0..100) < self.loss.load(Ordering::Relaxed);
         while !distance.is_zero() && lost() {
             sleep(2 * distance + Duration::from_millis(25)).await;
         }
@@ -112,7 +129,7 @@ impl Net {
         }
         let delay = self.delay.load(Ordering::Relaxed);
         if delay > 0 {
-            sleep(Duration::from_micros(rand::random_range(0..delay))).await;
+            sleep(Duration::from_micros(random(0..delay))).await;
         }
         Ok(())
     }
@@ -147,6 +164,10 @@ impl Transport for Wire {
             .largest
             .fetch_max(request.len() as u64, Ordering::Relaxed);
         self.net.pass(self.me, to).await?;
+        let busy = self.net.busy.load(Ordering::Relaxed);
+        if busy > 0 {
+            sleep(Duration::from_micros(busy)).await;
+        }
         let target = self.net.managers.lock().unwrap().get(&to).cloned();
         let nobody = || Unreachable("nobody there".to_owned());
         let target = target.ok_or_else(nobody)?;
@@ -347,6 +368,7 @@ pub fn first_state() -> StateMachine {
         ca_key: vec![2; 120],
         worker_token: vec![3; 16],
         manager_token: vec![4; 16],
+        former_ca: None,
     };
     StateMachine::new(host(1, true), secrets, [0xfd, 1, 2, 3, 4, 5], 1)
 }

@@ -1,0 +1,93 @@
+//! The data path from container to container, compared with the alternatives: no overlay at all,
+//! and a Linux vxlan device with a bridge, as in Docker's overlay networks.
+//!
+//! ```text
+//!   c1 ─veth─ host1 eth0 ─veth─ router ─veth─ eth0 host2 ─veth─ c2
+//! ```
+//!
+//! With `--docker`, Docker itself takes part, too: its overlay network between its own containers.
+//!
+//! Each peer has its own lab, all with the same namespaces and links. The peers take turns in short
+//! slices, and what counts is the ratio of two peers within one round, as other load on the machine
+//! affects all of them alike. The medians of these ratios are compared with the goals.
+//!
+//! Both ends share one CPU, unless `--cpus 0,1` and `--stream-cpus 0,1` say otherwise. On a virtual
+//! machine, waking up another CPU takes an IPI that the hypervisor has to deliver, which takes
+//! longer than the whole round trip and would dominate the results. For streams, it makes small
+//! differences large: a slightly slower peer finds its receiver asleep more often.
+//!
+//! Fails if overlay-dp misses the latency promised to users (round trips with p50 below 1 ms and p99 below 5
+//! ms), with `--strict` if a goal is missed, and with `--baseline` if a ratio to kernel vxlan has become worse.
+
+mod args;
+mod bed;
+mod bpf;
+mod cpu;
+mod docker;
+mod judge;
+mod kernel_vxlan;
+mod link;
+mod live;
+mod metric;
+mod plot;
+mod report;
+mod round_trip;
+mod routed;
+mod run;
+mod stats;
+mod stream;
+mod table;
+mod udp_rate;
+mod wireguard;
+
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::Result;
+use clap::Parser;
+use overlay_bench::{pin_to_cpu, test_mode};
+use overlay_lab::{require_root, stop_on_signals};
+
+use args::Args;
+use bed::Bed;
+use report::Report;
+
+const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
+
+fn main() -> Result<()> {
+    let args = Args::parse();
+    if args.cargo.list {
+        println!("end_to_end: benchmark");
+        return Ok(());
+    }
+    if !require_root() {
+        return Ok(());
+    }
+    stop_on_signals()?;
+    // Load it before the old report is overwritten, which may be the same file.
+    let baseline = args.baseline.as_deref().map(Report::load).transpose()?;
+    let began = Instant::now();
+    let beds = Bed::all(&args)?;
+    // Not before, so that agents and labs can use all CPUs.
+    pin_to_cpu(args.first_cpu());
+    let lines = run::all(&beds, &args)?;
+    drop(beds);
+
+    let report = Report::new(&args, lines);
+    print!("{}", table::render(&report));
+    println!("Took {} s.", began.elapsed().as_secs());
+    if test_mode() {
+        return Ok(());
+    }
+    report.save(&Path::new(TARGET).join("end_to_end.json"))?;
+    plot::draw(&report, &Path::new(TARGET).join("end_to_end.svg"))?;
+    println!("Also in target/end_to_end.json and target/end_to_end.svg.");
+    judge::class(&report)?;
+    if let Some(baseline) = baseline {
+        judge::regressions(&report, &baseline)?;
+    }
+    if args.strict {
+        judge::goals(&report)?;
+    }
+    Ok(())
+}

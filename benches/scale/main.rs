@@ -1,0 +1,84 @@
+//! The cost of many endpoints, ports, VTEPs and networks, and of starts, attaches and restarts.
+//!
+//! - `maps`: 1,000 to 1,000,000 endpoints, added to the tables and from there to the programs' maps: time,
+//!   memory, and the cost of a lookup among them (`BPF_PROG_TEST_RUN`, alternating between the sizes).
+//! - `ports`: up to 1,000 container ports on one host, requested through the agent's socket.
+//! - `vteps`: 1,000 VTEPs (static entries), and what changing routes then cost the agent.
+//! - `networks`: 100 networks, each with a container.
+//! - `growth`: the agent's CPU time for one more container, published port, network or service, on a
+//!   small host and on one of ten times the size.
+//! - `start`: starts of agents, with and without saved state.
+//!
+//! `--only ports,start` selects parts, `--ports 300` sets the number of ports and VTEPs, and `OVERLAY_DP_BIN`
+//! names a binary to compare with. The results are also written to target/scale.json, or to `--json FILE`.
+//! `--only growth --one-more network,service --percent 20` measures two kinds at a fifth of the sizes.
+
+mod agent;
+mod fdb;
+mod growth;
+mod maps;
+mod ports;
+mod start;
+mod table;
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use clap::Parser;
+use overlay_bench::cargo::CargoArgs;
+use overlay_bench::test_mode;
+use overlay_lab::{require_root, stop_on_signals};
+
+use table::Table;
+
+/// Measures what numbers cost.
+#[derive(Parser)]
+#[command(bin_name = "cargo bench -p overlay-dp --bench scale --")]
+struct Args {
+    /// Only these parts
+    #[arg(long, value_delimiter = ',', value_parser = PARTS, default_values = PARTS)]
+    only: Vec<String>,
+    /// So many ports and VTEPs
+    #[arg(long, default_value = "1000", value_parser = clap::value_parser!(u32).range(100..=4000))]
+    ports: u32,
+    #[command(flatten)]
+    growth: growth::Options,
+    /// Where the rows go
+    #[arg(long, value_name = "FILE", default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/scale.json"))]
+    json: PathBuf,
+    /// What cargo adds
+    #[command(flatten)]
+    cargo: CargoArgs,
+}
+
+const PARTS: [&str; 6] = ["maps", "ports", "vteps", "networks", "growth", "start"];
+
+fn main() -> Result<()> {
+    let args = Args::parse();
+    if args.cargo.list {
+        println!("scale: benchmark");
+        return Ok(());
+    }
+    if !require_root() {
+        return Ok(());
+    }
+    stop_on_signals()?;
+    let small = test_mode();
+    let count = if small { 20 } else { args.ports as usize };
+    let mut table = Table::new();
+    for part in &args.only {
+        match part.as_str() {
+            "maps" => maps::measure(&mut table, small)?,
+            "ports" => ports::measure(&mut table, count)?,
+            "vteps" => fdb::measure(&mut table, count)?,
+            "networks" => ports::measure_networks(&mut table, if small { 5 } else { 100 })?,
+            "growth" => growth::measure(&mut table, &args.growth, small)?,
+            _ => start::measure(&mut table, if small { 2 } else { 10 })?,
+        }
+    }
+    table.print();
+    match small {
+        true => Ok(()),
+        false => table.save(&args.json),
+    }
+}

@@ -1,0 +1,118 @@
+//! The agent's interface for front ends.
+//!
+//! A method does in the event loop only what needs the components. It waits for the disk, for other
+//! hosts and for long queries of the kernel in the caller's task.
+
+mod networks;
+mod ports;
+mod status;
+mod verify;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use futures_util::future::LocalBoxFuture;
+use ipnetwork::IpNetwork;
+use overlay_api::Detached;
+use overlay_cluster::Cluster;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::stop::may_leave;
+use super::{Agent, Call, Exit};
+use crate::addresses::Addresses;
+use crate::encryption::KeyBook;
+use crate::options::Options;
+use crate::ports::{Attacher, stopping};
+use crate::reconciler::Components;
+
+/// A handle to the running agent. It is cheap to clone. All methods fail once the agent is stopping.
+#[derive(Clone)]
+pub struct AgentHandle {
+    /// This host as a member of the cluster.
+    pub cluster: Cluster,
+    /// The addresses that are leased to this host.
+    pub addresses: Arc<Addresses>,
+    /// The keys of encrypted networks, agreed with each host.
+    pub keys: Arc<KeyBook>,
+    /// The nonce of the last echo that came back through the data path.
+    pub echoes: watch::Receiver<u64>,
+    attacher: Arc<Attacher>,
+    /// The host's resolv.conf.
+    resolv_conf: Arc<Path>,
+    /// Whether all networks that are created here are encrypted.
+    encrypt_networks: bool,
+    /// See [`AgentHandle::reserve_subnets`].
+    reserved_subnets: Arc<Mutex<Vec<IpNetwork>>>,
+    calls: mpsc::Sender<Call>,
+}
+
+impl AgentHandle {
+    pub(super) fn new(
+        options: &Options,
+        cluster: &Cluster,
+        addresses: Arc<Addresses>,
+        parts: &Components,
+        calls: mpsc::Sender<Call>,
+    ) -> AgentHandle {
+        AgentHandle {
+            cluster: cluster.clone(),
+            addresses,
+            keys: Arc::clone(parts.encryption.keys()),
+            echoes: parts.datapath.slow().echoes(),
+            attacher: Arc::clone(parts.ports.attacher()),
+            resolv_conf: options.resolv_conf.as_path().into(),
+            encrypt_networks: options.encrypt_networks,
+            reserved_subnets: Arc::default(),
+            calls,
+        }
+    }
+
+    /// Leaves the cluster, undoes everything, and stops the agent.
+    ///
+    /// # Errors
+    /// Without `force`, refuses if this is the only manager of several hosts.
+    pub async fn leave(&self, force: bool) -> Result<Detached> {
+        may_leave(&self.cluster, force)?;
+        let (reply, detached) = oneshot::channel();
+        self.end(Exit::Detach(reply)).await?;
+        detached.await.ok().with_context(stopping)
+    }
+
+    /// Ends the agent, unless it already ends for another reason.
+    pub(super) async fn end(&self, exit: Exit) -> Result<()> {
+        self.call(|agent| {
+            agent.exit.get_or_insert(exit);
+        })
+        .await
+    }
+
+    /// Runs a function in the event loop. Earlier changes have been applied by then, and so have its
+    /// own when this returns.
+    async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Agent) -> T + Send + 'static,
+    ) -> Result<T> {
+        self.call_async(|agent| Box::pin(async { work(agent) }))
+            .await
+    }
+
+    /// Same as [`AgentHandle::call`]. The loop does nothing else until the future completes.
+    async fn call_async<T: Send + 'static>(
+        &self,
+        work: impl for<'a> FnOnce(&'a mut Agent) -> LocalBoxFuture<'a, T> + Send + 'static,
+    ) -> Result<T> {
+        let (reply, result) = oneshot::channel();
+        let call: Call = Box::new(|agent| {
+            Box::pin(async {
+                let result = work(agent).await;
+                agent.reconcile().await;
+                // The caller may be gone.
+                let _ = reply.send(result);
+            })
+        });
+        self.calls.send(call).await.map_err(|_| stopping())?;
+        result.await.ok().with_context(stopping)
+    }
+}

@@ -1,0 +1,124 @@
+//! Networks, services, policies and static entries.
+
+use anyhow::{Result, anyhow};
+use ipnetwork::IpNetwork;
+use overlay_api::FdbRow;
+use overlay_core::cluster_state::NetworkSpec;
+use overlay_core::model::{MacAddr, Network, ServicePort, Vni};
+use overlay_core::tables::StaticEntry;
+
+use super::AgentHandle;
+use crate::egress::check_new_ports;
+use crate::ports;
+use crate::subnets::{self, Routes};
+
+impl AgentHandle {
+    /// Creates a network with this host's default for encryption, and subnets that fit its routes.
+    pub async fn create_network(&self, mut spec: NetworkSpec) -> Result<Network> {
+        spec.encrypted |= self.encrypt_networks;
+        subnets::create(&self.cluster, spec, &self.routes().await?).await
+    }
+
+    /// What new networks should keep clear of.
+    pub async fn routes(&self) -> Result<Routes> {
+        let reserved = self.reserved_subnets.lock().clone();
+        Routes::read(reserved).await
+    }
+
+    /// Sets the subnets that another program on this host uses without routing them. New networks
+    /// only overlap these if the user asks for that.
+    pub fn reserve_subnets(&self, subnets: Vec<IpNetwork>) {
+        *self.reserved_subnets.lock() = subnets;
+    }
+
+    /// The network with this name, ignoring case. Asks a manager if it isn't known here yet.
+    pub async fn find_network(&self, name: &str) -> Result<Option<Network>> {
+        let known = || self.cluster.state(|it| it.find_network(name).cloned());
+        if known().is_none() {
+            self.cluster.refresh().await?;
+        }
+        Ok(known())
+    }
+
+    /// Same as [`AgentHandle::find_network`], but it is an error if there is none.
+    pub async fn network(&self, name: &str) -> Result<Network> {
+        self.find_network(name).await?.ok_or_else(|| {
+            anyhow!(
+                "no network '{name}': see 'overlay-dp network ls', or create it with 'overlay-dp \
+                 network create {name}'"
+            )
+        })
+    }
+
+    /// The search domains of a network's containers.
+    pub fn search_domains(&self, network: &str) -> Vec<String> {
+        ports::search_domains(network, &self.resolv_conf)
+    }
+
+    /// Returns once the services and policies in this host's copy of the cluster state apply to its
+    /// containers.
+    pub async fn sync(&self) -> Result<()> {
+        let enforced = self.call(|it| (it.parts.policies.enforced(), it.parts.egress.enforced()));
+        let (in_maps, on_bridges) = enforced.await?;
+        in_maps.await;
+        on_bridges.await;
+        Ok(())
+    }
+
+    /// Checks whether this host can publish these ports for a service, which need not exist yet.
+    pub async fn check_service_ports(&self, service: &str, ports: &[ServicePort]) -> Result<()> {
+        let (service, ports) = (service.to_owned(), ports.to_vec());
+        self.call(move |agent| {
+            let (me, local) = (agent.cluster.me(), agent.parts.ports.state());
+            agent
+                .cluster
+                .state(|it| check_new_ports(&service, &ports, &me, local, it))
+        })
+        .await?
+    }
+
+    /// Has the firewall check its rules now, because another program may have changed them.
+    pub async fn check_firewall(&self) -> Result<()> {
+        self.call(|it| it.parts.egress.firewall().check_now()).await
+    }
+
+    /// Adds a static entry, or replaces the one for its MAC. Leasing its addresses is left to the
+    /// caller.
+    pub async fn add_static(&self, entry: StaticEntry) -> Result<FdbRow> {
+        let this = self.clone();
+        // In a task of its own, so that it completes even if the client disconnects.
+        tokio::spawn(async move { this.replace_static(entry).await }).await?
+    }
+
+    async fn replace_static(&self, entry: StaticEntry) -> Result<FdbRow> {
+        let (vni, mac) = (entry.vni, entry.mac);
+        let add = |entry| self.call_async(|it| Box::pin(it.parts.statics().add(entry)));
+        let (row, before, saved) = add(entry).await??;
+        if let Err(error) = saved.wait().await {
+            match before {
+                Some(before) => drop(add(before).await),
+                None => drop(
+                    self.call(move |it| it.parts.statics().remove(vni, mac))
+                        .await,
+                ),
+            }
+            return Err(error);
+        }
+        if let Some(before) = before {
+            self.addresses.free_floating(vni, &before.ips);
+        }
+        Ok(row)
+    }
+
+    /// Removes a static entry, and releases its addresses.
+    pub async fn remove_static(&self, vni: Vni, mac: MacAddr) -> Result<FdbRow> {
+        let removed = self.call(move |agent| {
+            let (row, saved) = agent.parts.statics().remove(vni, mac)?;
+            agent.handle.addresses.free_floating(vni, &row.ips);
+            anyhow::Ok((row, saved))
+        });
+        let (row, saved) = removed.await??;
+        saved.wait().await?;
+        Ok(row)
+    }
+}

@@ -1,0 +1,147 @@
+//! What the agent knows, as users see it, and the tools that examine the data path.
+
+use std::net::IpAddr;
+
+use anyhow::Result;
+use overlay_api::datapath::UplinkHook;
+use overlay_api::mdb::MdbRow;
+use overlay_api::trace::{Step, TraceRequest};
+use overlay_api::{FdbRow, Status, VtepInfo};
+use overlay_core::model::HostId;
+use overlay_host::Netlink;
+use tokio::task::spawn_blocking;
+
+use super::{Agent, AgentHandle};
+use crate::datapath::{HookCheck, TestRun, TestRunResult, UplinkHookRequest};
+use crate::egress::Departure;
+use crate::local::Lookup;
+use crate::{fdb, multicast, verify};
+
+impl AgentHandle {
+    /// The state of this host, without the conflicts that only managers know.
+    pub async fn status(&self) -> Result<Status> {
+        let (mut status, hooks) = self.call(|agent| status(agent)).await??;
+        let links = verify::links(&Netlink::new()?).await?;
+        status.hooks = spawn_blocking(move || hooks.current(&links)).await?;
+        Ok(status)
+    }
+
+    /// How the other VTEPs are reached, sorted by address.
+    pub async fn vteps(&self) -> Result<Vec<VtepInfo>> {
+        self.call(|agent| agent.parts.underlay.vteps()).await
+    }
+
+    /// The forwarding table, sorted.
+    pub async fn fdb(&self) -> Result<Vec<FdbRow>> {
+        self.call(|Agent { parts, .. }| {
+            fdb::rows(&parts.datapath.tables().read(), parts.ports.state())
+        })
+        .await
+    }
+
+    /// The members of multicast groups.
+    pub async fn mdb(&self) -> Result<Vec<MdbRow>> {
+        self.call(|Agent { parts, .. }| {
+            multicast::mdb(&parts.datapath, parts.ports.state(), &parts.underlay)
+        })
+        .await
+    }
+
+    /// The faults that the agent knows of without checking anything, each with its host.
+    pub async fn problems(&self) -> Result<Vec<(HostId, String)>> {
+        let me = self.cluster.me().id;
+        self.call(move |Agent { parts, .. }| {
+            let firewall = parts.egress.firewall().problem().into_iter();
+            let firewall = firewall.map(|it| format!("its firewall rules are incomplete: {it}"));
+            let pods = parts.ports.pods().into_iter().flat_map(|it| it.problems());
+            let own = firewall.chain(pods.map(|it| format!("network policies: {it}")));
+            let others = parts.underlay.silent_data_paths().into_iter();
+            let others = others.map(|(host, problem)| (host.id, problem));
+            own.map(|problem| (me, problem)).chain(others).collect()
+        })
+        .await
+    }
+
+    /// Finds out what would happen to a frame.
+    pub async fn test_run(&self, run: TestRun) -> Result<TestRunResult> {
+        self.call(move |Agent { parts, .. }| {
+            let port = run.port.and_then(|it| parts.ports.state().port_at(it));
+            let is_router = port.is_some_and(|port| port.endpoint.router);
+            let uplink = parts.underlay.uplink().ifindex;
+            parts.datapath.test_run(&run, is_router, uplink)
+        })
+        .await
+    }
+
+    /// Traces a packet with this source and destination through the host's routes and firewalls.
+    /// Returns `None` if the port with this ifindex is no router.
+    pub async fn trace_router(
+        &self,
+        ifindex: u32,
+        request: &TraceRequest,
+        ends: (IpAddr, IpAddr),
+    ) -> Result<Option<Step>> {
+        let port = self.port_at(ifindex).await?;
+        let Some(router) = port.filter(|port| port.endpoint.router) else {
+            return Ok(None);
+        };
+        let departure = Departure::new(&router.local.ifname, request, ends);
+        let here = self.cluster.me().name;
+        let step = self.call(|it| it.parts.egress.firewall().trace(here, departure));
+        step.await?.await.map(Some)
+    }
+
+    /// Shows the uplink's hook, or changes it.
+    pub async fn uplink_hook(&self, request: UplinkHookRequest) -> Result<UplinkHook> {
+        let is_fall_back = matches!(request, UplinkHookRequest::FallBack(_));
+        let changed = self.call(|Agent { parts, .. }| {
+            parts.datapath.uplink_hook(request, parts.underlay.uplink())
+        });
+        let (hook, saving) = changed.await?;
+        match saving {
+            Some(saving) => match saving.await? {
+                Err(error) if is_fall_back => {
+                    tracing::warn!("the next start will try XDP again: {error:#}");
+                    hook
+                }
+                saved => saved.and(hook),
+            },
+            None => hook,
+        }
+    }
+}
+
+/// The status without the hooks, which take long to check.
+fn status(agent: &Agent) -> Result<(Status, HookCheck)> {
+    let (parts, options, me) = (&agent.parts, &agent.options, agent.cluster.me());
+    let (local, underlay, bpf) = (parts.ports.state(), &parts.underlay, parts.datapath.bpf());
+    let has_containers = |vni: &_| local.find(&Lookup::Containers(*vni)).next().is_some();
+    let stats = bpf.stats()?.into_iter();
+    let datapath = serde_json::to_value(options.datapath)?;
+    let status = Status {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        instance: options.instance.name().to_owned(),
+        pid: std::process::id(),
+        uptime_s: agent.started.elapsed().as_secs(),
+        host: me.id,
+        host_name: me.name,
+        manager: me.manager,
+        uplink: underlay.uplink_status(parts.sends_in_clear()),
+        datapath: datapath.as_str().unwrap_or_default().to_owned(),
+        metrics: agent.metrics,
+        hooks: Vec::new(),
+        checksum_offload: parts.ports.checksum_offload(|it| underlay.host_name_at(it)),
+        vteps: underlay.vtep_status(),
+        probes: underlay.probe_counters(),
+        networks_attached: local.networks().filter(has_containers).count(),
+        ports: local.containers().count(),
+        stats: stats.map(|(it, n)| (it.name().to_owned(), n)).collect(),
+        drops: parts.datapath.drops(|it| parts.encryption.drops(it))?,
+        names: parts.dns.counters(),
+        conntrack: bpf.conntrack()?,
+        map_backlog: bpf.backlog(),
+        conflicts: Vec::new(),
+        swarm_problems: Vec::new(),
+    };
+    Ok((status, parts.datapath.hook_check(|_| true)))
+}

@@ -1,0 +1,111 @@
+//! `verify`, `verify --repair`, and a runtime's check of its container.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use anyhow::Result;
+use overlay_api::admin::Finding;
+use overlay_api::attachments::AttachmentRef;
+use overlay_api::datapath::Hook;
+use overlay_host::Netlink;
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+
+use super::ports::ports_of;
+use super::{Agent, AgentHandle};
+use crate::datapath::MISSING;
+use crate::local::ContainerPort;
+use crate::ports::check_port;
+use crate::verify::{self, Checked, Damage, Snapshot};
+
+impl AgentHandle {
+    /// Checks this host. With `repair`, repairs what it can repair alone.
+    pub async fn verify(&self, repair: bool) -> Result<Vec<Finding>> {
+        let Checked { report, damage } = self.check().await?;
+        let mut findings = report.findings;
+        if repair && !findings.is_empty() {
+            let this = self.clone();
+            // In a task of its own, so that it completes even if the client disconnects.
+            tokio::spawn(async move { this.repair(damage).await }).await??;
+            let left = self.check().await?.report.findings;
+            let left: HashSet<_> = left.iter().map(key).collect();
+            for finding in &mut findings {
+                finding.repaired = !left.contains(&key(finding));
+            }
+        }
+        Ok(findings)
+    }
+
+    /// Returns the ports of a runtime's container, and what is wrong with them in the kernel.
+    pub async fn check_attachment(
+        &self,
+        which: AttachmentRef,
+    ) -> Result<(Vec<ContainerPort>, Vec<String>)> {
+        self.attacher.settle().await;
+        let found = self.call(move |Agent { parts, .. }| {
+            let ports = ports_of(&which, parts.ports.state());
+            let is_its = |hook: &Hook| ports.iter().any(|port| port.ifindex() == hook.ifindex);
+            (parts.datapath.hook_check(is_its), ports)
+        });
+        let (hooks, ports) = found.await?;
+        let (host, mut links, mut problems) = (Netlink::new()?, HashMap::new(), Vec::new());
+        for port in &ports {
+            let link = host.link_by_index(port.ifindex()).await?;
+            let checked = check_port(&host, port, link.as_ref()).await;
+            problems.extend(checked.err());
+            links.extend(link.map(|link| (link.index, link)));
+        }
+        let hooks = hooks.current(&links).into_iter();
+        let missing = hooks.filter(|hook| hook.attached == MISSING);
+        problems
+            .extend(missing.map(|it| format!("the program on its port {} is gone", it.interface)));
+        Ok((ports, problems))
+    }
+
+    /// Checks the host while the event loop goes on. If anything has changed meanwhile, only what a
+    /// second check finds as well counts.
+    async fn check(&self) -> Result<Checked> {
+        let revision = || self.call(|it| it.reconciler.revision(&it.parts));
+        let before = revision().await?;
+        let first = self.check_once().await?;
+        if first.report.findings.is_empty() || revision().await? == before {
+            return Ok(first);
+        }
+        let first: HashSet<_> = first.report.findings.iter().map(key).collect();
+        let mut second = self.check_once().await?;
+        second.report.findings.retain(|it| first.contains(&key(it)));
+        Ok(second)
+    }
+
+    async fn check_once(&self) -> Result<Checked> {
+        self.attacher.settle().await;
+        self.sync().await?;
+        let snapshot = self.call(|it| Snapshot::take(&it.cluster, &it.reconciler, &it.parts));
+        snapshot.await??.check().await
+    }
+
+    async fn repair(&self, damage: Damage) -> Result<()> {
+        let attacher = Arc::clone(&self.attacher);
+        let damage = spawn_blocking(move || {
+            Handle::current().block_on(attacher.repair(&damage.ports));
+            damage
+        });
+        let damage = damage.await?;
+        self.call_async(|it| {
+            Box::pin(verify::repair(
+                damage,
+                &it.cluster,
+                &mut it.reconciler,
+                &mut it.parts,
+            ))
+        })
+        .await?;
+        self.addresses.tidy();
+        Ok(())
+    }
+}
+
+/// What identifies a finding.
+fn key(finding: &Finding) -> (&str, &str, &str) {
+    (&finding.place, &finding.subject, &finding.problem)
+}

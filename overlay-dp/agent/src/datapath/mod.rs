@@ -1,0 +1,295 @@
+//! The data path: the forwarding tables, the BPF maps that follow them, the programs' hooks, and
+//! the slow path's thread.
+
+mod dns_queue;
+mod proof;
+mod setup;
+mod slow;
+mod takeover;
+mod test_run;
+mod underlay;
+mod uplink_hook;
+mod verify;
+mod xsk_thread;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use overlay_api::datapath::{Datapath as Mode, Hook, HookKind};
+use overlay_bpf::{Bpf, Site};
+use overlay_cluster::Event;
+use overlay_common::counters::DropReason;
+use overlay_common::layout::Config;
+use overlay_core::tables::Tables;
+use overlay_host::{HostEvent, PuntPair, Uplink};
+use parking_lot::RwLock;
+
+pub use dns_queue::{DnsQueue, DnsReply, DnsRequest, count};
+use proof::Proof;
+#[cfg(test)]
+pub use proof::load as load_proof;
+pub use proof::{Evidence, XdpLoss};
+use setup::Plan;
+pub use setup::{Prepared, crypt_link, prepare};
+pub use slow::SlowThread;
+pub use takeover::POLL_INTERVAL as TAKEOVER_POLL_INTERVAL;
+use takeover::Takeover;
+pub use test_run::{Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult};
+pub use underlay::RENEW_INTERVAL;
+pub use uplink_hook::UplinkHookRequest;
+pub use verify::{Damage, HookCheck, Inspector, MISSING};
+
+use crate::local::ContainerPort;
+use crate::options::Options;
+
+/// The forwarding tables. Only the event loop writes them, and [`Datapath::flush`] copies the
+/// changes to the BPF maps.
+pub type SharedTables = Arc<RwLock<Tables>>;
+
+/// The ends of the punt link and of the crypt link.
+pub const LINKS: [&str; 4] = [
+    setup::PUNT_NEAR,
+    setup::PUNT_FAR,
+    setup::CRYPT_NEAR,
+    setup::CRYPT_FAR,
+];
+
+/// The running data path. Dropping this stops the slow path, and leaves the programs attached.
+pub struct Datapath {
+    slow: SlowThread,
+    bpf: Bpf,
+    tables: SharedTables,
+    /// What the BPF programs know about this host.
+    config: Config,
+    punt: PuntPair,
+    crypt: PuntPair,
+    mode: Mode,
+    plan: Plan,
+    hooks: Vec<Hook>,
+    /// The uplink's ifindex.
+    uplink: u32,
+    /// The interfaces with the uplink program. `None` if they have to be looked at.
+    hooked: Option<BTreeSet<u32>>,
+    /// The result of the last successful trial of XDP, and the directory where it is saved.
+    proof: (Option<Proof>, PathBuf),
+    takeover: Takeover,
+}
+
+impl Datapath {
+    /// Attaches the programs to the agent's own links and to the uplink.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub fn engage(mut prepared: Prepared, options: &Options, uplink: &Uplink) -> Result<Datapath> {
+        let (hooks, plan) = setup::engage(&mut prepared, uplink)?;
+        underlay::allow_route_lookups();
+        // Addresses may have got other MACs while no agent was running.
+        for (address, entry) in prepared.bpf.neighbours()? {
+            prepared.tables.write().neighbour_seen(address, entry.mac);
+        }
+        Ok(Datapath {
+            slow: prepared.slow,
+            bpf: prepared.bpf,
+            tables: prepared.tables,
+            config: prepared.config,
+            punt: prepared.punt,
+            crypt: prepared.crypt,
+            mode: options.datapath,
+            plan,
+            hooks,
+            uplink: uplink.ifindex,
+            hooked: None,
+            proof: (prepared.proof, options.instance.state_dir()),
+            takeover: Takeover::new(),
+        })
+    }
+
+    /// The forwarding tables.
+    pub fn tables(&self) -> &SharedTables {
+        &self.tables
+    }
+
+    /// The slow path.
+    pub fn slow(&self) -> &SlowThread {
+        &self.slow
+    }
+
+    /// The programs and maps, for their counters.
+    pub fn bpf(&self) -> &Bpf {
+        &self.bpf
+    }
+
+    /// The hooks, as they were attached.
+    pub fn hooks(&self) -> &[Hook] {
+        &self.hooks
+    }
+
+    /// Whether the ports of containers use XDP.
+    pub fn ports_use_xdp(&self) -> bool {
+        self.plan.port == HookKind::Xdp
+    }
+
+    /// Writes to the BPF maps what has changed in the tables. Errors are logged.
+    pub fn flush(&mut self) {
+        if let Err(error) = self.try_flush() {
+            tracing::error!("{error:#}");
+        }
+    }
+
+    /// Like [`Datapath::flush`], but returns the first error. Later updates are still written.
+    fn try_flush(&mut self) -> Result<()> {
+        let mut result = Ok(());
+        loop {
+            let Some(update) = self.tables.write().poll_update() else {
+                break;
+            };
+            result = result.and(self.bpf.apply(update));
+        }
+        // Only now do the maps lead to the new MACs.
+        let mut tables = self.tables.write();
+        while let Some(address) = tables.poll_moved() {
+            self.slow.announce(address);
+        }
+        result
+    }
+
+    /// Writes the entries that the slow path found missing in the BPF maps, and records the
+    /// floating addresses that it has seen.
+    pub fn take_updates(&mut self) {
+        while let Some((address, mac)) = self.slow.next_announced() {
+            self.tables.write().neighbour_seen(address, mac);
+        }
+        while let Some((version, update)) = self.slow.next_update() {
+            // If the tables have changed since, the update may be wrong. The next miss asks again.
+            if version == self.tables.read().version()
+                && let Err(error) = self.bpf.apply(update)
+            {
+                tracing::error!("{error:#}");
+            }
+        }
+    }
+
+    /// Adds a port to the tables, or updates it there.
+    ///
+    /// # Errors
+    /// Returns an error if the tables reject its endpoint.
+    pub fn set_port(&self, port: &ContainerPort) -> Result<()> {
+        let mut tables = self.tables.write();
+        Ok(tables.port_up_with(port.ifindex(), &port.endpoint, port.options())?)
+    }
+
+    /// Makes a port carry traffic.
+    ///
+    /// # Errors
+    /// Returns an error if the tables or the kernel refuse.
+    pub fn attach_port(&mut self, port: &ContainerPort) -> Result<()> {
+        // The maps come first: the program must find the port when the first frame arrives.
+        self.set_port(port)?;
+        self.try_flush()?;
+        let (kind, why) = self.plan.port_hook(port.endpoint.router);
+        let name = &port.local.port;
+        let hook = self.bpf.attach(Site::Port, kind, name, port.ifindex(), why);
+        self.hooks.push(hook?);
+        Ok(())
+    }
+
+    /// Removes ports from the tables and the maps. Their programs then drop all frames.
+    pub fn disable_ports(&mut self, ports: &[ContainerPort]) {
+        for port in ports {
+            self.tables.write().port_down(port.ifindex());
+        }
+        self.flush();
+    }
+
+    /// Removes a port's program. Delete its interface first, or the host would get its frames.
+    pub fn detach_port(&mut self, port: &ContainerPort) {
+        self.detach(Site::Port, &port.local.port, port.ifindex());
+    }
+
+    /// Removes the uplink's program.
+    pub fn detach_uplink(&mut self, uplink: &Uplink) {
+        self.detach(Site::Uplink, &uplink.name, uplink.ifindex);
+    }
+
+    fn detach(&mut self, site: Site, name: &str, ifindex: u32) {
+        if let Err(error) = self.bpf.detach(site, name, ifindex) {
+            tracing::error!("{error:#}");
+        }
+        self.hooks.retain(|hook| hook.ifindex != ifindex);
+    }
+
+    /// Changes this host's VTEP address.
+    ///
+    /// # Errors
+    /// Returns an error if the tables or the kernel refuse.
+    pub fn set_vtep(&mut self, address: IpAddr) -> Result<()> {
+        let vtep = self.tables.write().set_vtep(address);
+        self.config.vtep = vtep.context("the uplink's new address can't be used")?;
+        self.bpf.set_config(self.config)
+    }
+
+    /// The frames that the programs and the slow path have dropped, by reason. `others` adds those
+    /// of another thread.
+    ///
+    /// # Errors
+    /// Returns an error if the counters can't be read.
+    pub fn drops(&self, others: impl Fn(DropReason) -> u64) -> Result<BTreeMap<String, u64>> {
+        let total = |(reason, count): (DropReason, u64)| {
+            let count = count + self.slow.drops(reason) + others(reason);
+            (reason.name().to_owned(), count)
+        };
+        let fragments = self.slow.fragments_to_services();
+        let fragments = ("fragment-to-service".to_owned(), fragments);
+        let drops = self.bpf.drops()?.into_iter().map(total);
+        Ok(drops.chain([fragments]).collect())
+    }
+
+    /// Handles an event of the cluster.
+    pub fn on_cluster(&mut self, event: &Event) {
+        match event {
+            Event::NetworkAdded(network) => {
+                tracing::info!(network = %network.name, vni = %network.vni, subnet = %network.subnet, "network added");
+                self.tables.write().network_add(network.clone());
+            }
+            Event::NetworkRemoved(network) => {
+                tracing::info!(network = %network.name, "network removed");
+                self.tables.write().network_remove(network.vni);
+            }
+            Event::MemberUp(_) | Event::MemberLeft(_) => self.on_membership_change(),
+            _ => {}
+        }
+    }
+
+    /// Handles a change on the host.
+    ///
+    /// # Errors
+    /// Returns an error if one of the agent's own links is gone.
+    pub fn on_host(&mut self, event: &HostEvent) -> Result<()> {
+        if let HostEvent::LinkGone { ifindex, .. } = event {
+            self.on_link_gone(*ifindex);
+        }
+        let ends = [self.punt, self.crypt].map(|link| [link.near_ifindex, link.far_ifindex]);
+        if let HostEvent::LinkGone { ifindex, name } = event
+            && ends.as_flattened().contains(ifindex)
+        {
+            bail!("{name}, one of the agent's own interfaces, is gone");
+        }
+        Ok(())
+    }
+
+    /// Does the periodic work.
+    ///
+    /// # Errors
+    /// Returns an error if the slow path has stopped.
+    pub fn on_tick(&mut self, uplink: &Uplink) -> Result<()> {
+        ensure!(self.slow.is_running(), "the slow path stopped unexpectedly");
+        self.bpf.retry();
+        // Turning off forwarding for the whole host resets this.
+        underlay::allow_route_lookups();
+        self.end_abandoned_trial(uplink);
+        Ok(())
+    }
+}

@@ -1,0 +1,278 @@
+//! Prepares the data path (BPF programs, punt link, crypt link, AF_XDP socket) and attaches the
+//! programs.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::Result;
+use overlay_api::datapath::{Datapath, Hook, HookKind};
+use overlay_bpf::{Bpf, Site};
+use overlay_common::layout::{Config, CryptFar};
+use overlay_common::punt;
+use overlay_core::tables::{LocalVtep, Tables};
+use overlay_host::offload::{self, Offload};
+use overlay_host::{Netlink, PuntPair, Uplink};
+use overlay_xsk::{Xsk, XskConfig};
+use parking_lot::RwLock;
+
+use super::dns_queue::DnsQueue;
+use super::proof::{self, Card, Proof};
+use super::slow::SlowThread;
+use crate::options::Options;
+
+/// The ends of the punt link. The agent's socket is on the far one.
+pub const PUNT_NEAR: &str = "ovl-punt";
+/// See [`PUNT_NEAR`].
+pub const PUNT_FAR: &str = "ovl-agent";
+/// The ends of the crypt link. The workers' packet sockets are on the far one.
+pub const CRYPT_NEAR: &str = "ovl-crypt";
+/// See [`CRYPT_NEAR`].
+pub const CRYPT_FAR: &str = "ovl-crypters";
+/// The warning for users of `--datapath xdp`.
+const XDP_COSTS: &str = "containers lose TCP segmentation offload, which makes bulk transfers many \
+                         times slower; some cards reset their link now, and virtio-net turns off \
+                         receive offload for the whole host";
+
+/// The hooks to use, and why.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The uplink's hook.
+    pub uplink: HookKind,
+    /// The reason for it.
+    pub uplink_why: String,
+    /// The hook of containers' ports. Router ports always use tcx.
+    pub port: HookKind,
+    /// The reason for it.
+    pub port_why: String,
+    /// If the uplink's hook is only on trial, when the trial ends at the latest.
+    pub tried_until: Option<Instant>,
+}
+
+impl Plan {
+    /// Follows `--datapath`. With `auto`, the uplink's hook depends on its NIC.
+    pub fn new(mode: Datapath, proof: Option<&Proof>, uplink: &Uplink) -> Result<Plan> {
+        let (uplink, uplink_why) = match uplink.mac {
+            Some(_) => proof::uplink_hook(mode, &Card::of(uplink)?, proof),
+            None => (HookKind::Tcx, "XDP needs Ethernet".to_owned()),
+        };
+        let (port, port_why) = match mode {
+            Datapath::Auto => (
+                HookKind::Tcx,
+                "auto: keeps the container's segmentation offload",
+            ),
+            Datapath::Xdp => (HookKind::Xdp, "--datapath xdp"),
+            Datapath::Tcx => (HookKind::Tcx, "--datapath tcx"),
+        };
+        Ok(Plan {
+            uplink,
+            uplink_why,
+            port,
+            port_why: port_why.to_owned(),
+            tried_until: None,
+        })
+    }
+
+    /// The hook of a container's port or a router port, and the reason for it.
+    pub fn port_hook(&self, is_router: bool) -> (HookKind, &str) {
+        match self.port {
+            HookKind::Xdp if is_router => (HookKind::Tcx, "XDP sees no packet marks"),
+            kind => (kind, &self.port_why),
+        }
+    }
+}
+
+/// A data path that is ready to run. Nothing is attached yet, and what an earlier agent left is
+/// unchanged. So if the start fails from here on, its traffic isn't affected.
+pub struct Prepared {
+    /// The BPF programs and maps.
+    pub bpf: Bpf,
+    /// The forwarding tables.
+    pub tables: Arc<RwLock<Tables>>,
+    /// The running slow path.
+    pub slow: SlowThread,
+    /// Containers' DNS queries, which the slow path queues here.
+    pub dns: Arc<DnsQueue>,
+    /// The punt link.
+    pub punt: PuntPair,
+    /// The crypt link.
+    pub crypt: PuntPair,
+    /// What the BPF programs must know about this host.
+    pub config: Config,
+    pub(super) plan: Plan,
+    pub(super) proof: Option<Proof>,
+}
+
+/// Loads the programs, creates the punt link and the crypt link, and starts the slow path.
+pub async fn prepare(
+    options: &Options,
+    host: &Netlink,
+    uplink: &Uplink,
+    inner_mtu: u32,
+) -> Result<Prepared> {
+    let proof = proof::load(&options.instance.state_dir());
+    let plan = Plan::new(options.datapath, proof.as_ref(), uplink)?;
+    let owner = options.instance.owner();
+    let crypt = crypt_link(host, &owner).await?;
+    let mut bpf = Bpf::load(
+        &options.instance.pin_dir(),
+        options.bpf_log,
+        options.small_maps,
+        CryptFar {
+            ifindex: crypt.far_ifindex,
+            queues: crypt.queues,
+        },
+    )?;
+    if options.datapath == Datapath::Xdp {
+        tracing::warn!("--datapath xdp: {XDP_COSTS}");
+    }
+    if options.bpf_log {
+        forward_logs(&mut bpf)?;
+    }
+    bpf.prepare(&[
+        (Site::Port, plan.port),
+        // For router ports.
+        (Site::Port, HookKind::Tcx),
+        (Site::Uplink, plan.uplink),
+        (Site::PuntNear, HookKind::Tcx),
+        (Site::PuntFar, HookKind::Xdp),
+        (Site::CryptFar, HookKind::Tcx),
+    ])?;
+    let punt = host
+        .create_punt_pair(PUNT_NEAR, PUNT_FAR, punt::MTU, 1, &owner)
+        .await?;
+    // An AF_XDP socket only sees bytes, so the kernel must compute offloaded checksums before
+    // frames get there. It also segments GSO packets, as a veth does if its other end runs an XDP
+    // program.
+    offload::set(PUNT_NEAR, Offload::TxChecksum, false)?;
+    // The far end's program sends frames back that only had to be segmented. A veth only accepts
+    // them while it has GRO on, which also merges them again.
+    offload::set(PUNT_NEAR, Offload::Gro, true)?;
+    let xsk = Xsk::bind(&XskConfig::new(punt.far_ifindex, 0))?;
+    bpf.set_socket(&xsk)?;
+    let local = LocalVtep {
+        vtep: uplink.addr,
+        data_port: options.data_port,
+        esp_port: options.esp_port,
+        mtu: inner_mtu,
+        redirects: options.is_in_kubernetes(),
+    };
+    if local.redirects {
+        bpf.expect_answers()?;
+    }
+    let tables = Arc::new(RwLock::new(Tables::new(local)?));
+    let dns = Arc::new(DnsQueue::new()?);
+    let slow = SlowThread::start(xsk, Arc::clone(&tables), Arc::clone(&dns), options.flood)?;
+    let config = Config {
+        punt_ifindex: punt.near_ifindex,
+        crypt_ifindex: crypt.near_ifindex,
+        ..*tables.read().config()
+    };
+    Ok(Prepared {
+        bpf,
+        tables,
+        slow,
+        dns,
+        punt,
+        crypt,
+        config,
+        plan,
+        proof,
+    })
+}
+
+/// Creates the crypt link, or finds the one that an earlier agent left. It has a queue for each
+/// CPU, up to [`punt::CRYPT_QUEUES`], and each queue has a worker.
+pub async fn crypt_link(host: &Netlink, owner: &str) -> Result<PuntPair> {
+    let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
+    let queues = u32::try_from(cpus).map_or(punt::CRYPT_QUEUES, |n| n.min(punt::CRYPT_QUEUES));
+    let link = host.create_punt_pair(CRYPT_NEAR, CRYPT_FAR, punt::MTU, queues, owner);
+    Ok(link.await?)
+}
+
+/// Attaches the programs to the punt link, the crypt link and the uplink. Programs of an earlier
+/// agent are replaced without a gap. Returns the hooks, and the plan, in which `auto` may have
+/// fallen back to TCX.
+pub fn engage(prepared: &mut Prepared, uplink: &Uplink) -> Result<(Vec<Hook>, Plan)> {
+    let Prepared {
+        bpf,
+        punt,
+        crypt,
+        plan,
+        config,
+        ..
+    } = prepared;
+    bpf.set_config(*config)?;
+    let (far, near) = (punt.far_ifindex, punt.near_ifindex);
+    let mut hooks = vec![
+        bpf.attach(
+            Site::PuntFar,
+            HookKind::Xdp,
+            PUNT_FAR,
+            far,
+            "frames for the agent",
+        )?,
+        bpf.attach(
+            Site::PuntNear,
+            HookKind::Tcx,
+            PUNT_NEAR,
+            near,
+            "frames from the agent",
+        )?,
+        bpf.attach(
+            Site::CryptFar,
+            HookKind::Tcx,
+            CRYPT_FAR,
+            crypt.far_ifindex,
+            "frames from the crypt workers",
+        )?,
+        bpf.attach(
+            Site::CryptNear,
+            HookKind::Tcx,
+            CRYPT_NEAR,
+            crypt.near_ifindex,
+            "frames that were sealed or opened",
+        )?,
+    ];
+    // Release 0.1.0 turned this off. It can be on, because the workers split GSO packets and
+    // compute checksums themselves.
+    offload::set(CRYPT_NEAR, Offload::TxChecksum, true)?;
+    // XDP programs can only redirect frames to a veth while its other end has GRO on.
+    offload::set(CRYPT_FAR, Offload::Gro, true)?;
+    let mut plan = plan.clone();
+    hooks.push(hook_uplink(bpf, &mut plan, uplink)?);
+    Ok((hooks, plan))
+}
+
+/// Attaches to the uplink. With `auto`, falls back to TCX if the driver refuses XDP.
+pub fn hook_uplink(bpf: &mut Bpf, plan: &mut Plan, uplink: &Uplink) -> Result<Hook> {
+    match attach_uplink(bpf, plan, uplink) {
+        // Only `auto` has different hooks for the uplink and the ports.
+        Err(error) if plan.uplink == HookKind::Xdp && plan.port == HookKind::Tcx => {
+            tracing::warn!("{error:#}");
+            plan.uplink = HookKind::Tcx;
+            let driver = &uplink.driver.name;
+            plan.uplink_why = format!("auto: driver {driver} refused native XDP");
+            attach_uplink(bpf, plan, uplink)
+        }
+        other => other,
+    }
+}
+
+/// Attaches the planned hook to the uplink, in place of the current one.
+pub fn attach_uplink(bpf: &mut Bpf, plan: &Plan, uplink: &Uplink) -> Result<Hook> {
+    let Uplink { name, ifindex, .. } = uplink;
+    bpf.attach(Site::Uplink, plan.uplink, name, *ifindex, &plan.uplink_why)
+}
+
+/// Forwards the programs' log lines to the agent's log, ten times a second.
+fn forward_logs(bpf: &mut Bpf) -> Result<()> {
+    let mut logger = aya_log::EbpfLogger::init(bpf.ebpf_mut())?;
+    let mut tick = tokio::time::interval(std::time::Duration::from_millis(100));
+    tokio::spawn(async move {
+        loop {
+            tick.tick().await;
+            logger.flush();
+        }
+    });
+    Ok(())
+}

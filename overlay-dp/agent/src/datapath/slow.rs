@@ -1,0 +1,311 @@
+//! The slow path's thread, which passes frames between the punt link and `overlay-core`.
+//!
+//! It reads the tables and never writes them. If an entry is missing in the BPF maps, it asks the
+//! agent to write it, through a bounded queue. An update that doesn't fit is dropped, and the next
+//! frame that misses asks again. Containers' DNS queries go to the [`DnsQueue`], and the answers
+//! found there are sent. The thread also reports which ports have joined which multicast groups.
+//! The agent tells the other hosts.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use crossbeam::queue::{ArrayQueue, SegQueue};
+use overlay_common::counters::DropReason;
+use overlay_common::layout::NeighbourKey;
+use overlay_common::wire::Mac;
+use overlay_core::slowpath::{DnsClient, FloodLimit, LEARNING, MdbEntry, Output, SlowPath};
+use overlay_core::tables::{MapUpdate, Tables};
+use overlay_xsk::{Tx, Xsk};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, watch};
+
+use super::dns_queue::{DnsQueue, DnsReply, count};
+use super::xsk_thread::{Worker, XskThread};
+
+/// Number of frames that are handled while the tables stay locked.
+const BATCH: usize = 64;
+/// How often waiting frames are tried again if the tables don't change.
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(5);
+/// Minimum time between two reports of group members, because all other hosts are told each time.
+const SHOW_AFTER: Duration = Duration::from_millis(200);
+/// Maximum number of map updates that wait for the agent.
+const UPDATES: usize = 4096;
+/// Maximum number of announcements of floating addresses that wait for the agent.
+const ANNOUNCED: usize = 256;
+
+/// What the agent asks of the thread.
+enum Command {
+    /// See [`SlowPath::announce`].
+    Announce(NeighbourKey),
+    /// See [`SlowPath::host_returned`]. The host was away for so long.
+    HostReturned(Duration),
+}
+
+/// What the thread and the agent share.
+struct Shared {
+    /// Each with the version of the tables that it is based on.
+    updates: ArrayQueue<(u64, MapUpdate)>,
+    /// See [`Output::announced`].
+    announced: ArrayQueue<(NeighbourKey, Mac)>,
+    notify: Notify,
+    commands: SegQueue<Command>,
+    dns: Arc<DnsQueue>,
+    /// The members of multicast groups, as last reported. `None` until they are known.
+    members: Mutex<Option<Arc<[MdbEntry]>>>,
+    members_shown: Notify,
+    /// The nonce of the last answer to an echo request that was sent from the data port.
+    echo: watch::Sender<u64>,
+    /// Dropped frames by reason. Only the thread writes these.
+    drops: [AtomicU64; DropReason::COUNT],
+    /// Dropped fragments to services' VIPs.
+    fragments: AtomicU64,
+}
+
+/// The slow path and its thread. Dropping this stops the thread.
+pub struct SlowThread {
+    shared: Arc<Shared>,
+    thread: XskThread,
+}
+
+impl SlowThread {
+    /// Starts the thread on a socket.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel provides no thread or file descriptor.
+    pub fn start(
+        xsk: Xsk,
+        tables: Arc<RwLock<Tables>>,
+        dns: Arc<DnsQueue>,
+        flood: FloodLimit,
+    ) -> Result<SlowThread> {
+        let shared = Arc::new(Shared {
+            updates: ArrayQueue::new(UPDATES),
+            announced: ArrayQueue::new(ANNOUNCED),
+            notify: Notify::new(),
+            commands: SegQueue::new(),
+            dns: Arc::clone(&dns),
+            members: Mutex::default(),
+            members_shown: Notify::new(),
+            echo: watch::Sender::default(),
+            drops: std::array::from_fn(|_| AtomicU64::new(0)),
+            fragments: AtomicU64::new(0),
+        });
+        let worker = SlowWorker {
+            tables,
+            shared: Arc::clone(&shared),
+            slow: SlowPath::new(flood),
+            begin: Instant::now(),
+            looked: (0, Duration::ZERO),
+            shown: (None, Duration::ZERO),
+        };
+        let thread = XskThread::start("slow-path", xsk, Some(dns.wakeups()), worker)?;
+        Ok(SlowThread { shared, thread })
+    }
+
+    /// The socket that receives punted frames.
+    pub fn socket(&self) -> &OwnedFd {
+        self.thread.socket()
+    }
+
+    /// Returns false if the thread has ended by itself.
+    pub fn is_running(&self) -> bool {
+        self.thread.is_running()
+    }
+
+    /// Returns when there may be updates.
+    pub async fn wait_for_updates(&self) {
+        self.shared.notify.notified().await;
+    }
+
+    /// The next update that a miss asked for, and the version of the tables that it is based on.
+    pub fn next_update(&self) -> Option<(u64, MapUpdate)> {
+        self.shared.updates.pop()
+    }
+
+    /// The next floating address that was announced to containers, and its MAC.
+    pub fn next_announced(&self) -> Option<(NeighbourKey, Mac)> {
+        self.shared.announced.pop()
+    }
+
+    /// Tells this host's ports that an address has another MAC.
+    pub fn announce(&self, address: NeighbourKey) {
+        self.command(Command::Announce(address));
+    }
+
+    /// Repeats what a host may have missed that was away for so long.
+    pub fn host_returned(&self, away: Duration) {
+        self.command(Command::HostReturned(away));
+    }
+
+    fn command(&self, command: Command) {
+        self.shared.commands.push(command);
+        self.shared.dns.wake();
+    }
+
+    /// Returns when the members of multicast groups have changed.
+    pub async fn wait_for_members(&self) {
+        self.shared.members_shown.notified().await;
+    }
+
+    /// Which ports have joined which multicast groups. `None` while that is still being found out.
+    pub fn members(&self) -> Option<Arc<[MdbEntry]>> {
+        self.shared.members.lock().clone()
+    }
+
+    /// Reports the nonces of answers to echo requests that were sent from the data port.
+    pub fn echoes(&self) -> watch::Receiver<u64> {
+        self.shared.echo.subscribe()
+    }
+
+    /// Number of fragments to services' VIPs that the slow path has dropped.
+    pub fn fragments_to_services(&self) -> u64 {
+        self.shared.fragments.load(Ordering::Relaxed)
+    }
+
+    /// Number of frames that the slow path has dropped for this reason.
+    pub fn drops(&self, reason: DropReason) -> u64 {
+        self.shared.drops[reason as usize].load(Ordering::Relaxed)
+    }
+}
+
+/// The thread's own state.
+struct SlowWorker {
+    tables: Arc<RwLock<Tables>>,
+    shared: Arc<Shared>,
+    slow: SlowPath,
+    begin: Instant,
+    /// The version of the tables, and the time, when waiting frames were last tried again.
+    looked: (u64, Duration),
+    /// The revision of the group members that the agent was last given, and when.
+    shown: (Option<u64>, Duration),
+}
+
+impl SlowWorker {
+    /// When to report the group members. `None` if they haven't changed.
+    fn to_show(&self) -> Option<Duration> {
+        let (revision, at) = self.shown;
+        match revision {
+            None => Some(LEARNING),
+            Some(shown) if shown != self.slow.members_revision() => Some(at + SHOW_AFTER),
+            Some(_) => None,
+        }
+    }
+
+    fn show_members(&mut self, now: Duration) {
+        if self.to_show().is_some_and(|due| due <= now) {
+            *self.shared.members.lock() = Some(self.slow.members().into());
+            self.shown = (Some(self.slow.members_revision()), now);
+            self.shared.members_shown.notify_one();
+        }
+    }
+}
+
+impl Worker for SlowWorker {
+    fn batch(&mut self, xsk: &mut Xsk) {
+        let now = self.begin.elapsed();
+        while let Some(command) = self.shared.commands.pop() {
+            match command {
+                Command::Announce(address) => self.slow.announce(address),
+                Command::HostReturned(away) => self.slow.host_returned(now.saturating_sub(away)),
+            }
+        }
+        let (rx, tx) = xsk.split();
+        {
+            let tables = self.tables.read();
+            let version = tables.version();
+            let mut output = Sender {
+                tx,
+                shared: &self.shared,
+                version,
+            };
+            while let Some((client, reply)) = self.shared.dns.next_reply() {
+                match reply {
+                    DnsReply::Datagram(bytes) => client.answer(&tables, &bytes, &mut output),
+                    DnsReply::Segment(bytes) => client.send_segment(&tables, &bytes, &mut output),
+                }
+            }
+            let (before, at) = self.looked;
+            if self.slow.is_waiting() && (version != before || now >= at + LOOK_AGAIN_AFTER) {
+                self.slow.look_again(&tables, now, &mut output);
+                self.looked = (version, now);
+            }
+            rx.receive(BATCH, |frame| {
+                self.slow.handle(&tables, frame, now, &mut output);
+            });
+            if self.slow.is_due(&tables, now) {
+                self.slow.tick(&tables, now, &mut output);
+            }
+        }
+        self.show_members(now);
+    }
+
+    fn pause(&self, unsent: usize) -> Option<Duration> {
+        let now = self.begin.elapsed();
+        let again = (self.slow.is_waiting() || unsent > 0).then_some(LOOK_AGAIN_AFTER);
+        let due = self.slow.due().map(|due| due.saturating_sub(now));
+        let show = self.to_show().map(|due| due.saturating_sub(now));
+        [again, due, show].into_iter().flatten().min()
+    }
+}
+
+/// Where the slow path's decisions go.
+struct Sender<'a> {
+    tx: &'a mut Tx,
+    shared: &'a Shared,
+    version: u64,
+}
+
+impl Output for Sender<'_> {
+    fn frame(&mut self, len: usize, write: impl FnOnce(&mut [u8])) {
+        let Some(mut frame) = self.tx.reserve() else {
+            return self.drop(DropReason::PuntQueueFull);
+        };
+        match frame.buffer().get_mut(..len) {
+            Some(buffer) => write(buffer),
+            None => return self.drop(DropReason::PuntTooBig),
+        }
+        if frame.commit(len).is_err() {
+            self.drop(DropReason::PuntTooBig);
+        }
+    }
+
+    fn update(&mut self, update: MapUpdate) {
+        if self.shared.updates.push((self.version, update)).is_ok() {
+            self.shared.notify.notify_one();
+        }
+    }
+
+    fn announced(&mut self, address: NeighbourKey, mac: Mac) {
+        // The latest announcement is the one that counts.
+        self.shared.announced.force_push((address, mac));
+        self.shared.notify.notify_one();
+    }
+
+    fn query(&mut self, from: DnsClient, payload: &[u8]) {
+        self.shared.dns.push_query(from, payload);
+    }
+
+    fn segment(&mut self, from: DnsClient, segment: &[u8]) {
+        self.shared.dns.push_segment(from, segment);
+    }
+
+    fn query_refused(&mut self) {
+        count(&self.shared.dns.refused);
+    }
+
+    fn echo(&mut self, nonce: u64) {
+        self.shared.echo.send_replace(nonce);
+    }
+
+    fn fragment_to_service(&mut self) {
+        count(&self.shared.fragments);
+    }
+
+    fn drop(&mut self, reason: DropReason) {
+        let drops = &self.shared.drops[reason as usize];
+        drops.store(drops.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,85 @@
+//! What the programs need to exchange tunnel packets on any interface, also without the agent.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::Result;
+use overlay_api::datapath::{Hook, HookKind};
+use overlay_bpf::Site;
+
+use super::Datapath;
+use super::setup::PUNT_NEAR;
+use crate::ifnames::name_of;
+
+/// How often to call [`Datapath::renew_next_hops`].
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the programs use the agent's next hops once it has died or stalled.
+const LEASE: Duration = Duration::from_secs(2);
+
+impl Datapath {
+    /// Tells the programs that the agent still follows the kernel's routes and neighbours.
+    pub fn renew_next_hops(&mut self) {
+        if let Err(error) = self.bpf.lease_next_hops(LEASE) {
+            tracing::error!("can't renew the lease of the next hops: {error:#}");
+        }
+    }
+
+    /// Makes the uplink program run on these interfaces, which routes to VTEPs use, and on the
+    /// uplink, and nowhere else.
+    ///
+    /// # Errors
+    /// Returns the first error. The other interfaces are still handled.
+    pub fn hook_interfaces(&mut self, mut wanted: BTreeSet<u32>) -> Result<()> {
+        wanted.insert(self.uplink);
+        if self.hooked.as_ref() == Some(&wanted) {
+            return Ok(());
+        }
+        self.flush();
+        // Routes may have changed while no agent ran.
+        self.bpf.sweep_paths(&self.tables.read())?;
+        // The check of paths is on for as long as there is more than one hook.
+        self.bpf.check_paths(true)?;
+        let is_surplus = |hook: &mut Hook| is_uplink(hook) && !wanted.contains(&hook.ifindex);
+        self.hooks.retain_mut(|hook| !is_surplus(hook));
+        let mut result = self.bpf.detach_other_uplinks(&wanted);
+        for ifindex in wanted.iter().copied() {
+            let is_hooked = |hook: &Hook| is_uplink(hook) && hook.ifindex == ifindex;
+            if let Some(name) = name_of(ifindex).filter(|_| !self.hooks.iter().any(is_hooked)) {
+                let why = "a route to another host uses it";
+                let hook = self
+                    .bpf
+                    .attach(Site::Uplink, HookKind::Tcx, &name, ifindex, why);
+                result = result.and(hook.map(|hook| self.hooks.push(hook)));
+            }
+        }
+        result?;
+        self.bpf.check_paths(wanted.len() > 1)?;
+        self.hooked = Some(wanted);
+        Ok(())
+    }
+
+    /// Forgets the hook of a deleted interface, because a new one may get its ifindex.
+    pub(super) fn on_link_gone(&mut self, ifindex: u32) {
+        let was_hooked = self.hooked.as_ref().is_some_and(|it| it.contains(&ifindex));
+        if was_hooked && ifindex != self.uplink {
+            self.hooks.retain(|hook| hook.ifindex != ifindex);
+            self.hooked = None;
+        }
+    }
+}
+
+/// Whether a hook has the uplink program.
+pub(super) fn is_uplink(hook: &Hook) -> bool {
+    hook.site == Site::Uplink.name()
+}
+
+/// Lets the programs look up IPv4 routes, which the kernel only does for an interface that
+/// forwards. Nothing that arrives on the punt link reaches the host's stack.
+pub(super) fn allow_route_lookups() {
+    let path = format!("/proc/sys/net/ipv4/conf/{PUNT_NEAR}/forwarding");
+    if std::fs::read(&path).is_ok_and(|value| value.starts_with(b"0"))
+        && let Err(error) = std::fs::write(&path, "1")
+    {
+        tracing::debug!(%path, %error, "without the agent, tunnels will stay on their interface");
+    }
+}

@@ -1,0 +1,268 @@
+//! What this host should look like, as a pure function of the cluster state and the local ports.
+//!
+//! [`derive`] computes the desired state of one object. [`Desired`] caches the results, and knows
+//! which of them a [`Trigger`] makes stale, so that one change recomputes only what depends on it.
+//! Nothing here does I/O.
+
+mod bridge;
+mod derive;
+mod swarm;
+#[cfg(test)]
+pub mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_core::cluster_state::{Change, StateUpdate};
+use overlay_core::model::Vni;
+
+pub use bridge::BridgeFilter;
+pub use derive::{Backend, Inputs, Policies, Port, Router, Service, Vip, health_check};
+pub use swarm::SwarmVips;
+
+use crate::local::{ContainerPort, Lookup};
+
+/// The desired state of all objects.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Desired {
+    /// The containers' ports, by ifindex.
+    pub ports: BTreeMap<u32, Port>,
+    /// The cluster's services, by name.
+    pub services: BTreeMap<String, Service>,
+    /// The routers that are needed, or exist.
+    pub routers: BTreeMap<Vni, Router>,
+    /// The policies of the networks that have any.
+    pub policies: BTreeMap<Vni, Policies>,
+    /// The VIPs of Swarm's networks that have any.
+    pub swarm_vips: BTreeMap<Vni, SwarmVips>,
+}
+
+/// An input that has changed.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Trigger {
+    /// Anything may have changed.
+    All,
+    /// The subnets that the host itself is in.
+    Lans,
+    /// The definition of a network.
+    Network(Vni),
+    /// The addresses that hosts have leased in a network.
+    Leases(Vni),
+    /// The definition of the service with this name.
+    Service(String),
+    /// The policy with this name.
+    Policy(String),
+    /// A network's default for traffic that no policy matches.
+    PolicyDefault(Vni),
+    /// The local port with this ifindex, in this network.
+    Port(u32, Vni),
+    /// The tasks of the service with this name, on any host.
+    Backends(Vni, String),
+    /// The endpoint with this name, on any host.
+    Endpoint(Vni, String),
+}
+
+/// A change of one object's desired state. `None` stands for an object that shouldn't exist.
+#[derive(Debug, PartialEq)]
+pub struct Delta<K, V> {
+    /// The object.
+    pub key: K,
+    /// Its previous state.
+    pub before: Option<V>,
+    /// Its new state.
+    pub after: Option<V>,
+}
+
+/// The changes that one [`Desired::update`] has made. Objects that are removed come first in each
+/// list, because others may take over their addresses and ports.
+#[derive(Debug, Default, PartialEq)]
+pub struct Deltas {
+    /// See [`Desired::ports`].
+    pub ports: Vec<Delta<u32, Port>>,
+    /// See [`Desired::services`].
+    pub services: Vec<Delta<String, Service>>,
+    /// See [`Desired::routers`].
+    pub routers: Vec<Delta<Vni, Router>>,
+    /// See [`Desired::policies`].
+    pub policies: Vec<Delta<Vni, Policies>>,
+    /// See [`Desired::swarm_vips`].
+    pub swarm_vips: Vec<Delta<Vni, SwarmVips>>,
+}
+
+/// The keys of the objects that must be recomputed.
+#[derive(Debug, Default, PartialEq)]
+struct Stale {
+    ports: BTreeSet<u32>,
+    services: BTreeSet<String>,
+    routers: BTreeSet<Vni>,
+    policies: BTreeSet<Vni>,
+    swarm_vips: BTreeSet<Vni>,
+}
+
+impl Trigger {
+    /// The triggers in an update of the cluster state. Hosts are no inputs.
+    pub fn of_update(update: &StateUpdate) -> Vec<Trigger> {
+        let trigger = |change: &Change| match change {
+            Change::NetworkSet { network, .. } => Some(Trigger::Network(network.vni)),
+            Change::NetworkGone(vni) => Some(Trigger::Network(*vni)),
+            Change::ServiceSet(service) => Some(Trigger::Service(service.name.clone())),
+            Change::ServiceGone(name) => Some(Trigger::Service(name.clone())),
+            Change::PolicySet(policy) => Some(Trigger::Policy(policy.name.clone())),
+            Change::PolicyGone(name) => Some(Trigger::Policy(name.clone())),
+            Change::PolicyDefault { vni, .. } => Some(Trigger::PolicyDefault(*vni)),
+            Change::Granted { vni, .. } | Change::Returned { vni, .. } => {
+                Some(Trigger::Leases(*vni))
+            }
+            Change::HostSet(_)
+            | Change::HostGone(_)
+            | Change::NetworkEverywhere(_)
+            | Change::MacClaimed { .. }
+            | Change::MacReleased { .. }
+            | Change::WantedSet { .. }
+            | Change::WantedGone { .. }
+            | Change::Floating { .. } => None,
+        };
+        match update {
+            StateUpdate::Nothing => Vec::new(),
+            StateUpdate::Changes { changes, .. } => changes.iter().filter_map(trigger).collect(),
+            StateUpdate::Snapshot(_) => vec![Trigger::All],
+        }
+    }
+}
+
+impl Desired {
+    /// Recomputes what depends on the inputs that have changed since the last call.
+    pub fn update(&mut self, inputs: &Inputs<'_>, triggers: &BTreeSet<Trigger>) -> Deltas {
+        let stale = self.stale(inputs, triggers);
+        Deltas {
+            ports: recompute(&mut self.ports, stale.ports, |key| inputs.port(*key)),
+            services: recompute(&mut self.services, stale.services, |key| {
+                inputs.service(key)
+            }),
+            routers: recompute(&mut self.routers, stale.routers, |key| inputs.router(*key)),
+            policies: recompute(&mut self.policies, stale.policies, |key| {
+                inputs.policies(*key)
+            }),
+            swarm_vips: recompute(&mut self.swarm_vips, stale.swarm_vips, |key| {
+                swarm::vips(inputs.state, *key, || (inputs.swarm_vips)(*key))
+            }),
+        }
+    }
+
+    /// The objects that depend on the triggers, either as they were or as they are now.
+    fn stale(&self, inputs: &Inputs<'_>, triggers: &BTreeSet<Trigger>) -> Stale {
+        let Inputs { state, local, .. } = inputs;
+        let ports = |key: Lookup| local.find(&key).map(ContainerPort::ifindex);
+        // The names that a container sees, and whether it is isolated, depend on all of its networks.
+        let siblings = |port: &ContainerPort| ports(Lookup::Netns(port.local.netns.clone()));
+        let mut stale = Stale::default();
+        let mut backends = BTreeSet::new();
+        // The networks whose policies have changed.
+        let mut redefined = BTreeSet::<Vni>::new();
+        for trigger in triggers {
+            match trigger {
+                Trigger::All => return self.everything(inputs),
+                Trigger::Lans => stale.routers.extend(self.routers.keys()),
+                Trigger::Network(vni) => {
+                    stale.routers.insert(*vni);
+                    stale.policies.insert(*vni);
+                    stale.swarm_vips.insert(*vni);
+                    let containers = local.find(&Lookup::Containers(*vni));
+                    stale.ports.extend(containers.flat_map(siblings));
+                    let services = state.services().filter(|service| service.vni == *vni);
+                    stale.services.extend(services.map(|it| it.name.clone()));
+                }
+                Trigger::Leases(vni) => stale.swarm_vips.extend([vni]),
+                Trigger::Service(name) => {
+                    stale.services.insert(name.clone());
+                    let before = self.services.get(name).map(|service| service.vni);
+                    let now = state.service(name).map(|service| service.vni);
+                    for vni in before.into_iter().chain(now) {
+                        stale.routers.insert(vni);
+                        stale.ports.extend(ports(Lookup::tasks(vni, name)));
+                    }
+                }
+                Trigger::Policy(name) => {
+                    let before = self.policies.iter().filter(|(_, it)| it.contains(name));
+                    redefined.extend(before.map(|(vni, _)| vni));
+                    redefined.extend(state.policy(name).map(|it| it.vni));
+                }
+                Trigger::PolicyDefault(vni) => redefined.extend([vni]),
+                Trigger::Port(ifindex, vni) => {
+                    stale.ports.insert(*ifindex);
+                    stale.routers.insert(*vni);
+                    let before = self.ports.get(ifindex).map(|it| &it.port);
+                    for port in before.into_iter().chain(local.port_at(*ifindex)) {
+                        stale.ports.extend(siblings(port));
+                        let source = self.source_of_policy(*vni, &port.endpoint.name);
+                        stale.policies.extend(source);
+                    }
+                }
+                Trigger::Backends(vni, name) => {
+                    backends.insert((*vni, name.to_ascii_lowercase()));
+                    stale.swarm_vips.insert(*vni);
+                }
+                Trigger::Endpoint(vni, name) => {
+                    stale.policies.extend(self.source_of_policy(*vni, name));
+                }
+            }
+        }
+        for vni in redefined {
+            stale.policies.insert(vni);
+            let containers = local.find(&Lookup::Containers(vni));
+            let bridged = containers.filter(|port| port.bridge.is_some());
+            stale.ports.extend(bridged.map(ContainerPort::ifindex));
+        }
+        if !backends.is_empty() {
+            let published = self.services.iter().filter(|(_, it)| !it.ports.is_empty());
+            let changed = published
+                .filter(|(name, it)| backends.contains(&(it.vni, name.to_ascii_lowercase())));
+            stale.services.extend(changed.map(|(name, _)| name.clone()));
+        }
+        stale
+    }
+
+    /// Returns `vni` if a policy of that network has the container as its source.
+    fn source_of_policy(&self, vni: Vni, container: &str) -> Option<Vni> {
+        let sources = &self.policies.get(&vni)?.sources;
+        let is_source = sources.contains(&container.to_ascii_lowercase());
+        is_source.then_some(vni)
+    }
+
+    fn everything(&self, Inputs { state, local, .. }: &Inputs<'_>) -> Stale {
+        let ports = local.ports().map(ContainerPort::ifindex);
+        let services = state.services().map(|service| &service.name);
+        let networks = state.networks().map(|network| network.vni);
+        let networks = networks.chain(local.networks());
+        let known = self.routers.keys().chain(self.policies.keys());
+        let known = known.chain(self.swarm_vips.keys()).copied();
+        let networks: BTreeSet<Vni> = networks.chain(known).collect();
+        Stale {
+            ports: ports.chain(self.ports.keys().copied()).collect(),
+            services: services.chain(self.services.keys()).cloned().collect(),
+            routers: networks.clone(),
+            policies: networks.clone(),
+            swarm_vips: networks,
+        }
+    }
+}
+
+fn recompute<K: Ord + Clone, V: PartialEq + Clone>(
+    cache: &mut BTreeMap<K, V>,
+    stale: BTreeSet<K>,
+    derive: impl Fn(&K) -> Option<V>,
+) -> Vec<Delta<K, V>> {
+    let mut deltas = Vec::new();
+    for key in stale {
+        let after = derive(&key);
+        if cache.get(&key) == after.as_ref() {
+            continue;
+        }
+        let before = match after.clone() {
+            Some(after) => cache.insert(key.clone(), after),
+            None => cache.remove(&key),
+        };
+        deltas.push(Delta { key, before, after });
+    }
+    deltas.sort_by_key(|delta| delta.after.is_some());
+    deltas
+}

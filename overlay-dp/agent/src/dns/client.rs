@@ -1,0 +1,69 @@
+//! What the resolver knows about those who query it.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use overlay_core::model::Vni;
+use overlay_core::slowpath::{QUERY_BURST, QUERY_INTERVAL};
+use overlay_dns::Quota;
+use parking_lot::{Mutex, RwLock};
+
+/// A container, or the host behind its router port.
+pub struct Client {
+    /// What it may look up.
+    pub scope: RwLock<Scope>,
+    /// Its share of the agent's sockets.
+    pub quota: Arc<Quota>,
+    /// Its token bucket: the time at which that will be full again.
+    full_at: Mutex<Instant>,
+}
+
+/// What a client may look up.
+#[derive(Default)]
+pub struct Scope {
+    /// Its networks, in the order in which names are looked up.
+    pub networks: Vec<Vni>,
+    /// Whether it has no access to the outside. The host's resolvers aren't asked for it then,
+    /// because data could leave in the names.
+    pub is_isolated: bool,
+}
+
+impl Client {
+    /// Creates a client that is on no network yet.
+    pub fn new(quota: Arc<Quota>) -> Client {
+        Client {
+            scope: RwLock::default(),
+            quota,
+            full_at: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// When the rate limit allows its next query, if not `now`.
+    pub fn throttled_until(&self, now: Instant) -> Option<Instant> {
+        let full_at = *self.full_at.lock();
+        (full_at > now + QUERY_BURST).then(|| full_at - QUERY_BURST)
+    }
+
+    /// Counts queries against the rate limit.
+    pub fn charge(&self, queries: u32, now: Instant) {
+        let mut full_at = self.full_at.lock();
+        *full_at = now.max(*full_at) + QUERY_INTERVAL * queries;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_is_throttled_after_its_burst_until_it_has_paid() {
+        let client = Client::new(overlay_dns::Pool::new(0).quota());
+        let now = Instant::now();
+        client.charge(2500, now);
+        assert_eq!(client.throttled_until(now), None);
+        client.charge(50, now);
+        let paid = now + 50 * QUERY_INTERVAL;
+        assert_eq!(client.throttled_until(now), Some(paid));
+        assert_eq!(client.throttled_until(paid), None);
+    }
+}

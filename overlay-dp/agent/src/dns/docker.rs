@@ -1,0 +1,171 @@
+//! DNS for Docker's containers.
+//!
+//! They ask Docker's resolver, which listens in each container's network namespace and only knows
+//! the containers of its own host. A BPF program redirects their queries to the agent. It answers
+//! those about the overlay, and passes the others on to Docker's resolver and its answers back
+//! unchanged. The program ends with the agent, and Docker's resolver then gets all queries again.
+
+mod sockets;
+mod upstream;
+
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::Result;
+use overlay_bpf::{ResolverHook, ResolverProgram};
+use overlay_core::model::Vni;
+use overlay_dns::Transport;
+use overlay_host::Netns;
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::sleep;
+
+use super::client::Client;
+use super::listener::{RETRY_INTERVAL, accept};
+use super::resolver::{Query, Resolver, Upstream};
+use sockets::Sockets;
+pub use upstream::DockerResolver;
+use upstream::Sandbox;
+
+/// The containers whose queries are redirected to the agent.
+#[derive(Default)]
+pub struct DockerDns {
+    containers: Vec<Container>,
+    /// A program loaded in advance, so that the next container doesn't have to wait for it.
+    next: Option<JoinHandle<Result<ResolverProgram>>>,
+}
+
+struct Container {
+    netns: Netns,
+    /// The container's ports by ifindex, with their networks.
+    ports: Vec<(u32, Vni)>,
+    proxy: Arc<Proxy>,
+    // Dropped in this order, so that queries are never redirected to a closed socket.
+    _hook: ResolverHook,
+    _tasks: JoinSet<()>,
+}
+
+/// Stands between a container and Docker's resolver.
+struct Proxy {
+    resolver: Arc<Resolver>,
+    client: Arc<Client>,
+    sandbox: Arc<Sandbox>,
+}
+
+impl DockerDns {
+    /// Starts answering a container's queries, or adds another port's network to a container that
+    /// is already served.
+    ///
+    /// # Errors
+    /// Returns an error if the container's namespace is gone, or if the kernel refuses the program.
+    pub async fn add(
+        &mut self,
+        netns: &Netns,
+        port: u32,
+        vni: Vni,
+        resolver: &Arc<Resolver>,
+    ) -> Result<()> {
+        let mut known = self.containers.iter_mut();
+        if let Some(container) = known.find(|container| container.netns.is_same(netns)) {
+            if !container.ports.contains(&(port, vni)) {
+                container.ports.push((port, vni));
+                container.update_scope();
+            }
+            return Ok(());
+        }
+        let Sockets {
+            questions,
+            answers,
+            connections,
+            netns: descriptor,
+        } = netns.run(Sockets::open)??;
+        let load = || tokio::task::spawn_blocking(ResolverProgram::load);
+        let program = self.next.take().unwrap_or_else(load).await??;
+        self.next = Some(load());
+        let hook = program.attach(&descriptor, &questions, &connections)?;
+        let proxy = Arc::new(Proxy {
+            resolver: Arc::clone(resolver),
+            client: resolver.new_client(),
+            sandbox: Arc::new(Sandbox::new(descriptor)?),
+        });
+        proxy.client.scope.write().networks = vec![vni];
+        let mut tasks = JoinSet::new();
+        let questions = UdpSocket::from_std(questions)?;
+        tasks.spawn(Arc::clone(&proxy).by_udp(questions, Arc::new(answers)));
+        tasks.spawn(Arc::clone(&proxy).by_tcp(TcpListener::from_std(connections)?));
+        self.containers.push(Container {
+            netns: netns.clone(),
+            ports: vec![(port, vni)],
+            proxy,
+            _hook: hook,
+            _tasks: tasks,
+        });
+        Ok(())
+    }
+
+    /// Removes a port. Without any ports, a container is no longer served.
+    pub fn remove(&mut self, port: u32) {
+        self.containers.retain_mut(|container| {
+            let before = container.ports.len();
+            container.ports.retain(|(ifindex, _)| *ifindex != port);
+            if container.ports.len() != before {
+                container.update_scope();
+            }
+            !container.ports.is_empty()
+        });
+    }
+}
+
+impl Container {
+    fn update_scope(&self) {
+        let networks = self.ports.iter().map(|(_, vni)| *vni);
+        self.proxy.client.scope.write().networks = networks.collect();
+    }
+}
+
+impl Proxy {
+    async fn by_udp(self: Arc<Self>, questions: UdpSocket, answers: Arc<OwnedFd>) {
+        let mut buffer = vec![0; sockets::LONGEST];
+        loop {
+            let Ok(asked) = sockets::receive(&questions, &mut buffer).await else {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            let now = Instant::now();
+            if self.client.throttled_until(now).is_some() {
+                self.resolver.count_throttled();
+                continue;
+            }
+            self.client.charge(1, now);
+            let query = Query {
+                client: Arc::clone(&self.client),
+                message: buffer[..asked.len].to_vec(),
+                transport: Transport::UDP,
+                upstream: self.upstream(asked.to.into()),
+            };
+            let answers = Arc::clone(&answers);
+            self.resolver.serve_datagram(query, move |response| {
+                // The container may be gone by now.
+                let _ = sockets::reply(&answers, &asked, &response);
+            });
+        }
+    }
+
+    async fn by_tcp(self: Arc<Self>, connections: TcpListener) {
+        loop {
+            let (stream, _) = accept(&connections).await;
+            // The client has connected to the address of Docker's resolver.
+            if let Ok(address) = stream.local_addr() {
+                let (client, upstream) = (Arc::clone(&self.client), self.upstream(address));
+                self.resolver.serve_connection(stream, client, upstream);
+            }
+        }
+    }
+
+    fn upstream(&self, address: SocketAddr) -> Upstream {
+        let sandbox = Arc::clone(&self.sandbox);
+        Upstream::Docker(DockerResolver { sandbox, address })
+    }
+}

@@ -1,0 +1,193 @@
+//! DNS for containers: the names of networks, endpoints and services, and the resolvers that serve
+//! them.
+
+mod client;
+mod counters;
+mod docker;
+mod gateway;
+mod listener;
+mod resolver;
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use overlay_cluster::{Cluster, Event};
+use overlay_core::model::{HostId, Vni};
+use overlay_dns::Names;
+use overlay_host::{HostEvent, Netns, NetnsRef};
+
+use client::Scope;
+use docker::DockerDns;
+use gateway::Gateway;
+use resolver::Resolver;
+
+use crate::datapath::DnsQueue;
+use crate::desired::{Delta, Port, Router, Service};
+use crate::local::ContainerPort;
+
+/// The names, and who is served with them.
+pub struct Dns {
+    me: HostId,
+    resolver: Arc<Resolver>,
+    gateway: Gateway,
+    docker: DockerDns,
+    /// The ports that Docker has yet to move into their containers, by the name of that interface,
+    /// with the paths of the containers' namespaces.
+    joining: HashMap<String, (ContainerPort, PathBuf)>,
+}
+
+impl Dns {
+    /// Starts to answer the queries in `queue`. `resolv_conf` names the host's resolvers. After a
+    /// `restart`, there are containers which already got responses from an earlier agent.
+    pub fn start(
+        queue: Arc<DnsQueue>,
+        cluster: &Cluster,
+        resolv_conf: &Path,
+        restart: bool,
+    ) -> Dns {
+        let resolver = Resolver::new(Arc::clone(&queue), resolv_conf.to_owned(), restart);
+        let resolver = Arc::new(resolver);
+        for network in cluster.networks() {
+            resolver.names.write().network_set(network);
+        }
+        Dns {
+            me: cluster.me().id,
+            gateway: Gateway::start(Arc::clone(&resolver), queue),
+            resolver,
+            docker: DockerDns::default(),
+            joining: HashMap::new(),
+        }
+    }
+
+    /// Handles an event of the cluster.
+    pub fn on_cluster(&self, event: &Event) {
+        self.change(|names| match event {
+            Event::MemberLeft(host) => names.host_gone(*host),
+            Event::NetworkAdded(network) => names.network_set(network.clone()),
+            Event::NetworkRemoved(network) => names.network_gone(network.vni),
+            Event::EndpointUp { host, endpoint } | Event::EndpointChanged { host, endpoint } => {
+                names.endpoint_up(*host, endpoint);
+            }
+            Event::EndpointDown { host, endpoint } => names.endpoint_down(*host, endpoint),
+            _ => {}
+        });
+    }
+
+    /// Applies the change of a container's port. The cluster has no events for local endpoints.
+    pub fn on_port(&mut self, Delta { key, before, after }: &Delta<u32, Port>) {
+        let scope = after.as_ref().map(|port| Scope {
+            networks: port.networks.clone(),
+            is_isolated: port.is_isolated,
+        });
+        self.gateway.set_port(*key, scope);
+        self.replace_local([before, after].map(|it| Some(&it.as_ref()?.port)));
+        if let (Some(Port { port, .. }), None) = (before, after)
+            && port.docker.is_some()
+        {
+            self.docker.remove(*key);
+            self.joining.retain(|_, (port, _)| port.ifindex() != *key);
+        }
+    }
+
+    /// Applies the change of a router.
+    pub fn on_router(&self, Delta { key, before, after }: &Delta<Vni, Router>) {
+        let ports = [before, after].map(|it| it.as_ref()?.port.as_ref());
+        self.replace_local(ports);
+        let [before, after] = ports.map(|port| port.map(ContainerPort::ifindex));
+        if let Some(ifindex) = before.filter(|_| before != after) {
+            self.gateway.set_port(ifindex, None);
+        }
+        if let Some(ifindex) = after {
+            let scope = Scope {
+                networks: vec![*key],
+                is_isolated: false,
+            };
+            self.gateway.set_port(ifindex, Some(scope));
+        }
+    }
+
+    /// Applies the change of a service.
+    pub fn on_service(&self, Delta { key, before, after }: &Delta<String, Service>) {
+        self.change(|names| {
+            if let Some(Service { vni, .. }) = before {
+                names.service_set(*vni, key, &[]);
+                names.service_ports_set(*vni, key, &[]);
+            }
+            if let Some(service) = after {
+                let vips = service.vip.as_ref().map_or(&[][..], |vip| &vip.ips);
+                names.service_set(service.vni, key, vips);
+                names.service_ports_set(service.vni, key, &service.ports);
+            }
+        });
+    }
+
+    /// Intercepts the queries of a Docker container, whose network namespace is at `netns`. From
+    /// Docker 28 on, that exists when the port is created. Earlier versions create it when they
+    /// move the interface there.
+    pub async fn serve_docker(&mut self, port: &ContainerPort, netns: PathBuf) {
+        if !self.intercept(port, &netns).await {
+            let ifname = port.local.ifname.clone();
+            self.joining.insert(ifname, (port.clone(), netns));
+        }
+    }
+
+    /// Handles a change on the host. An interface that is gone may have moved into its container.
+    pub async fn on_host(&mut self, event: &HostEvent) {
+        if let HostEvent::LinkGone { name, .. } = event
+            && let Some((port, netns)) = self.joining.remove(name)
+        {
+            self.intercept(&port, &netns).await;
+        }
+    }
+
+    /// Intercepts the queries of a Docker container. Returns false if its namespace doesn't exist.
+    pub async fn intercept(&mut self, port: &ContainerPort, netns: &Path) -> bool {
+        let Ok(inside) = Netns::open(&NetnsRef::Path(netns.to_owned())) else {
+            return false;
+        };
+        let (vni, resolver) = (port.endpoint.vni, &self.resolver);
+        if let Err(error) = self
+            .docker
+            .add(&inside, port.ifindex(), vni, resolver)
+            .await
+        {
+            tracing::warn!(
+                container = %port.endpoint.name,
+                "it can't look up the names of containers on other hosts: {error:#}"
+            );
+        }
+        true
+    }
+
+    /// Counters of what was done with queries.
+    pub fn counters(&self) -> BTreeMap<String, u64> {
+        self.resolver.counters()
+    }
+
+    /// Checks that queries are still answered.
+    ///
+    /// # Errors
+    /// Returns an error if the task for that has ended.
+    pub fn check_running(&self) -> Result<()> {
+        let is_running = self.gateway.is_running();
+        ensure!(is_running, "the name service stopped unexpectedly");
+        Ok(())
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Names)) {
+        change(&mut self.resolver.names.write());
+    }
+
+    fn replace_local(&self, [before, after]: [Option<&ContainerPort>; 2]) {
+        self.change(|names| {
+            if let Some(port) = before {
+                names.endpoint_down(self.me, &port.endpoint);
+            }
+            if let Some(port) = after {
+                names.endpoint_up(self.me, &port.endpoint);
+            }
+        });
+    }
+}

@@ -1,0 +1,282 @@
+//! The one path of all queries: over UDP and TCP, to a gateway or to Docker's resolver. Names of the
+//! overlay are answered at once, and need none of the slots in which other queries wait.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_dns::{
+    ForwardOptions, ForwardResult, Forwarder, Names, Outcome, Pool, Question, Slot, Transport,
+    answer, is_empty_handed, serve_stream,
+};
+use parking_lot::RwLock;
+use rustix::process::{Resource, getrlimit};
+use tokio::net::TcpStream;
+use tokio::time::sleep_until;
+
+use super::client::{Client, Scope};
+use super::counters::Counters;
+use super::docker::DockerResolver;
+use crate::datapath::{DnsQueue, count};
+
+/// How long after a restart other hosts may still announce their endpoints. Until then, no
+/// container is told that a name doesn't exist.
+const LEARNING: Duration = Duration::from_secs(1);
+/// UDP and TCP port of DNS.
+pub const PORT: u16 = 53;
+/// How long the host's resolvers may take: as long as glibc waits, in two attempts.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for a name that we can deny ourselves. Clients give up an attempt after 5 s.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of slots. Each query has a source port of its own, and the host needs some too.
+const MAX_SLOTS: u64 = 16_384;
+/// A response over TCP counts against the rate limit as one query for each so many bytes.
+const BYTES_PER_QUERY: usize = 1232;
+
+/// Answers queries, and asks other resolvers.
+pub struct Resolver {
+    /// The names. The next query after a change is answered with the new ones.
+    pub names: RwLock<Names>,
+    queue: Arc<DnsQueue>,
+    forwarder: Forwarder,
+    pool: Arc<Pool>,
+    counters: Counters,
+    learned: Instant,
+}
+
+/// Who is asked about names that aren't the overlay's.
+#[derive(Clone)]
+pub enum Upstream {
+    /// The host's resolvers.
+    Host {
+        /// See [`ForwardOptions::search`].
+        search: bool,
+    },
+    /// Docker's resolver in the client's container.
+    Docker(DockerResolver),
+}
+
+/// A query, and where it is from.
+pub struct Query {
+    /// Who has sent it.
+    pub client: Arc<Client>,
+    /// The message, still unchecked.
+    pub message: Vec<u8>,
+    /// How it has come.
+    pub transport: Transport,
+    /// Where it goes if the overlay has no answer.
+    pub upstream: Upstream,
+}
+
+/// What can be said about a query without waiting.
+enum Step {
+    Respond(Vec<u8>),
+    Drop,
+    /// Another host may still announce the name.
+    Learn(Slot),
+    Forward(Slot, Outcome),
+}
+
+impl Resolver {
+    /// `resolv_conf` is the file that names the host's resolvers. After a `restart`, there are
+    /// containers which already got answers from an earlier agent.
+    pub fn new(queue: Arc<DnsQueue>, resolv_conf: PathBuf, restart: bool) -> Resolver {
+        let learning = if restart { LEARNING } else { Duration::ZERO };
+        // A query may wait for three resolvers at once, and the rest of the agent needs files too.
+        let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        Resolver {
+            names: RwLock::new(Names::new()),
+            queue,
+            forwarder: Forwarder::new(resolv_conf, PORT),
+            pool: Pool::new((files / 4).min(MAX_SLOTS) as usize),
+            counters: Counters::default(),
+            learned: Instant::now() + learning,
+        }
+    }
+
+    /// Creates a client that is on no network yet.
+    pub fn new_client(&self) -> Arc<Client> {
+        Arc::new(Client::new(self.pool.quota()))
+    }
+
+    /// Whether the agent has restarted so recently that names and clients may still be missing.
+    pub fn is_learning(&self) -> bool {
+        Instant::now() < self.learned
+    }
+
+    /// Handles a query that came in a datagram. Never waits: `send` may be called later, or never.
+    pub fn serve_datagram(
+        self: &Arc<Self>,
+        query: Query,
+        send: impl FnOnce(Vec<u8>) + Send + 'static,
+    ) {
+        match self.begin(&query) {
+            Step::Respond(response) => send(response),
+            Step::Drop => {}
+            waiting => {
+                let this = Arc::clone(self);
+                tokio::spawn(async move { this.finish(&query, waiting).await.map(send) });
+            }
+        }
+    }
+
+    /// Serves a TCP connection in a task of its own, or closes it if the client has too many.
+    pub fn serve_connection(
+        self: &Arc<Self>,
+        stream: TcpStream,
+        client: Arc<Client>,
+        upstream: Upstream,
+    ) {
+        let Some(slot) = self.slot(&client) else {
+            return;
+        };
+        let this = Arc::clone(self);
+        tokio::spawn(async move {
+            let respond = |message| {
+                this.respond_paced(Query {
+                    client: Arc::clone(&client),
+                    message,
+                    transport: Transport::Tcp,
+                    upstream: upstream.clone(),
+                })
+            };
+            if let Err(error) = serve_stream(stream, respond).await {
+                tracing::debug!(%error, "a DNS connection has failed");
+            }
+            drop(slot);
+        });
+    }
+
+    /// Counts a query that was dropped because its sender asks too fast.
+    pub fn count_throttled(&self) {
+        count(&self.queue.refused);
+    }
+
+    /// Counters of what was done with queries.
+    pub fn counters(&self) -> BTreeMap<String, u64> {
+        self.counters.read(&self.queue)
+    }
+
+    /// A TCP client doesn't repeat a query, so the rate limit delays it instead of dropping it.
+    async fn respond_paced(&self, query: Query) -> Option<Vec<u8>> {
+        while let Some(until) = query.client.throttled_until(Instant::now()) {
+            sleep_until(until.into()).await;
+        }
+        query.client.charge(1, Instant::now());
+        let response = self.finish(&query, self.begin(&query)).await?;
+        let further = response.len() / BYTES_PER_QUERY;
+        query.client.charge(further as u32, Instant::now());
+        Some(response)
+    }
+
+    fn begin(&self, query: &Query) -> Step {
+        let is_learning = self.is_learning();
+        let Scope {
+            networks,
+            is_isolated,
+        } = &*query.client.scope.read();
+        let (message, transport) = (&query.message, query.transport);
+        let outcome = answer(
+            &self.names.read(),
+            networks,
+            message,
+            transport,
+            rand::random(),
+        );
+        let is_docker = matches!(query.upstream, Upstream::Docker(_));
+        let respond = |counter, response| {
+            count(counter);
+            Step::Respond(response)
+        };
+        let Counters {
+            answered, unfit, ..
+        } = &self.counters;
+        match outcome {
+            Outcome::Ignore => {
+                count(&self.counters.ignored);
+                Step::Drop
+            }
+            Outcome::Unfit(bytes) if !is_docker => respond(unfit, bytes),
+            Outcome::Answer { bytes, found } if found || !is_learning => respond(answered, bytes),
+            _ if is_learning => self.slot(&query.client).map_or(Step::Drop, Step::Learn),
+            Outcome::Unknown { bytes, .. } if *is_isolated => respond(answered, bytes),
+            Outcome::Forward(question) if *is_isolated => {
+                respond(answered, question.no_such_name())
+            }
+            outcome => match (self.slot(&query.client), outcome) {
+                (Some(slot), outcome) => Step::Forward(slot, outcome),
+                (None, Outcome::Forward(question) | Outcome::Unknown { question, .. })
+                    if transport == Transport::Tcp =>
+                {
+                    Step::Respond(question.failure())
+                }
+                // The client repeats the query, and by then a slot may be free.
+                (None, _) => Step::Drop,
+            },
+        }
+    }
+
+    async fn finish(&self, query: &Query, mut step: Step) -> Option<Vec<u8>> {
+        loop {
+            match step {
+                Step::Respond(response) => return Some(response),
+                Step::Drop => return None,
+                Step::Forward(_slot, outcome) => return self.forward(query, outcome).await,
+                Step::Learn(slot) => {
+                    sleep_until(self.learned.into()).await;
+                    drop(slot);
+                    step = self.begin(query);
+                }
+            }
+        }
+    }
+
+    async fn forward(&self, query: &Query, outcome: Outcome) -> Option<Vec<u8>> {
+        count(&self.counters.forwarded);
+        // `own` is the response if nobody else knows the name either.
+        let (question, own) = match outcome {
+            Outcome::Forward(question) => (Some(question), None),
+            Outcome::Unknown { question, bytes } => (Some(question), Some(bytes)),
+            _ => (None, None),
+        };
+        let response = match &query.upstream {
+            Upstream::Docker(docker) => docker.ask(&query.message, query.transport).await.ok(),
+            Upstream::Host { search } => {
+                let timeout = if own.is_some() {
+                    SHORT_TIMEOUT
+                } else {
+                    TIMEOUT
+                };
+                let options = ForwardOptions {
+                    search: *search,
+                    timeout,
+                };
+                Some(self.ask_host(question.as_ref()?, options).await)
+            }
+        };
+        match response {
+            Some(response) if !is_empty_handed(&response) => Some(response),
+            response => own.or(response).or_else(|| Some(question?.failure())),
+        }
+    }
+
+    async fn ask_host(&self, question: &Question, options: ForwardOptions) -> Vec<u8> {
+        let is_ours = |ip| self.names.read().is_gateway(ip);
+        match self.forwarder.ask(question, options, is_ours).await {
+            ForwardResult::Answer(bytes) => bytes,
+            ForwardResult::Failure(bytes) => {
+                count(&self.counters.unanswered);
+                bytes
+            }
+        }
+    }
+
+    fn slot(&self, client: &Client) -> Option<Slot> {
+        let slot = client.quota.take();
+        if slot.is_none() {
+            count(&self.counters.busy);
+        }
+        slot
+    }
+}

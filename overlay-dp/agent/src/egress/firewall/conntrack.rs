@@ -1,0 +1,292 @@
+//! Deletes conntrack entries that lead to the wrong place. Conntrack keeps translating a connection
+//! for as long as packets arrive. So the packets of a client that never pauses would get lost, or
+//! reach somebody else's container.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
+
+use anyhow::{Context, Result};
+use nix::ifaddrs::getifaddrs;
+use overlay_api::Publish;
+use overlay_common::wire::PROTO_TCP;
+use overlay_core::policy::PortRange;
+use overlay_netfilter::conntrack::{self, Filter, Flow};
+
+use super::rules::{Backend, Rules, is_addressed, number_of};
+
+/// Each filter makes the kernel walk its whole table. Beyond this many, one walk for all is faster.
+const MAX_FILTERS: usize = 16;
+
+/// A protocol number, and a port or range of the host.
+type Port = (u8, PortRange);
+/// A published port or range, with its backends.
+type Entry = (Publish, Vec<Backend>);
+
+/// Deletes the entries that a change of rules has made stale. Returns how many. With `all_ports`,
+/// it does not rely on `before` having been in effect.
+///
+/// # Errors
+/// Returns an error if the kernel refuses.
+pub fn forget(before: &Rules, now: &Rules, all_ports: bool) -> Result<usize> {
+    let change = Change::new(before, now);
+    let filters = change.filters(all_ports);
+    if filters.is_empty() {
+        return Ok(0);
+    }
+    // Listing them reads all interfaces, and few flows need them.
+    let own = OnceCell::new();
+    let is_own = |ip| {
+        let own = own.get_or_init(own_addresses);
+        own.as_ref().is_ok_and(|own| own.contains(&ip))
+    };
+    let delete = |filter| conntrack::delete(filter, |flow| change.is_stale(flow, is_own));
+    let count = filters.into_iter().map(delete).sum::<Result<_, _>>()?;
+    own.into_inner().transpose()?;
+    Ok(count)
+}
+
+fn own_addresses() -> Result<Vec<IpAddr>> {
+    let interfaces = getifaddrs().context("this host's addresses")?;
+    let addresses = interfaces.filter_map(|interface| {
+        let address = interface.address?;
+        let v4 = address.as_sockaddr_in().map(|it| it.ip().into());
+        v4.or_else(|| address.as_sockaddr_in6().map(|it| it.ip().into()))
+    });
+    Ok(addresses.collect())
+}
+
+/// Published ports, for lookups by port.
+struct Ports<'a> {
+    all: HashMap<Port, Vec<&'a Entry>>,
+    ranges: Vec<&'a Entry>,
+}
+
+impl<'a> Ports<'a> {
+    fn of(rules: &'a Rules) -> Ports<'a> {
+        let mut all: HashMap<Port, Vec<_>> = HashMap::new();
+        for entry @ (publish, _) in &rules.published {
+            let port = (number_of(publish.protocol), publish.host_ports());
+            all.entry(port).or_default().push(entry);
+        }
+        let ranges = rules.published.iter().filter(|(it, _)| it.is_range());
+        let ranges = ranges.collect();
+        Ports { all, ranges }
+    }
+
+    /// The published port or range that a flow is addressed to.
+    fn find(&self, flow: &Flow) -> Option<&'a Entry> {
+        let port = (flow.protocol, PortRange::one(flow.to.port()));
+        let entries = self.all.get(&port).into_iter().flatten();
+        let mut entries = entries.chain(&self.ranges).copied();
+        entries.find(|(publish, _)| is_addressed(publish, flow.protocol, flow.to))
+    }
+
+    /// Whether a flow leads to one of its port's backends, which may be draining.
+    fn leads(&self, flow: &Flow) -> bool {
+        self.find(flow).is_some_and(|(publish, backends)| {
+            let port = publish.port.checked_add(flow.to.port() - publish.host_port);
+            port == Some(flow.by.port()) && backends.iter().any(|it| it.ip == flow.by.ip())
+        })
+    }
+}
+
+struct Change<'a> {
+    before: Ports<'a>,
+    now: Ports<'a>,
+    /// The addresses of the containers that are gone.
+    freed: HashSet<IpAddr>,
+}
+
+impl<'a> Change<'a> {
+    fn new(before: &'a Rules, now: &'a Rules) -> Change<'a> {
+        let gone = before.containers.difference(&now.containers);
+        Change {
+            before: Ports::of(before),
+            now: Ports::of(now),
+            freed: gone.map(|(ip, _)| *ip).collect(),
+        }
+    }
+
+    /// The filters that find all entries which may be stale.
+    fn filters(&self, all_ports: bool) -> Vec<Filter> {
+        let ports = self.before.all.keys().chain(self.now.all.keys());
+        let ports = ports.filter(|port| all_ports || self.may_have_stale_flows(port));
+        let ports: BTreeSet<&Port> = ports.collect();
+        // The kernel has no filter for a range.
+        if ports.iter().any(|(_, ports)| ports.first != ports.last) {
+            return vec![Filter::All];
+        }
+        let to_port = |&(protocol, ports): &Port| Filter::ToPort {
+            protocol,
+            port: ports.first,
+        };
+        let mut filters: Vec<Filter> = ports.into_iter().map(to_port).collect();
+        filters.extend(self.freed.iter().filter_map(|ip| match ip {
+            IpAddr::V4(ip) => Some(Filter::From(*ip)),
+            IpAddr::V6(_) => None,
+        }));
+        filters.extend(
+            self.freed
+                .iter()
+                .any(IpAddr::is_ipv6)
+                .then_some(Filter::Ipv6),
+        );
+        if filters.len() > MAX_FILTERS {
+            return vec![Filter::All];
+        }
+        filters
+    }
+
+    /// A TCP connection that is refused leaves no entry behind, so only one that led to a backend
+    /// can go stale. A UDP client may have been sending since before it had one.
+    fn may_have_stale_flows(&self, port: &Port) -> bool {
+        let (before, now) = (self.before.all.get(port), self.now.all.get(port));
+        if port.0 != PROTO_TCP {
+            return before != now;
+        }
+        !targets(before).is_subset(&targets(now))
+    }
+
+    fn is_stale(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
+        if self.freed.contains(&flow.from.ip()) {
+            return true;
+        }
+        // Translations by others are left alone, and so are connections to another host's port.
+        let is_ours = || self.now.find(flow).is_some() && is_own(flow.to.ip());
+        !self.now.leads(flow) && (self.before.leads(flow) || is_ours())
+    }
+}
+
+/// The host's addresses at which a port is published, each with the backends that it leads to.
+fn targets(entries: Option<&Vec<&Entry>>) -> HashSet<(Option<IpAddr>, IpAddr, u16)> {
+    let targets = entries
+        .into_iter()
+        .flatten()
+        .flat_map(|(publish, backends)| {
+            backends
+                .iter()
+                .map(|it| (publish.host_ip, it.ip, publish.port))
+        });
+    targets.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_common::wire::PROTO_UDP;
+
+    use super::*;
+
+    fn is_stale(flow: &Flow, before: &Rules, now: &Rules, own: &[IpAddr]) -> bool {
+        Change::new(before, now).is_stale(flow, |ip| own.contains(&ip))
+    }
+
+    fn rules(published: &[(&str, &str)]) -> Rules {
+        let published = published.iter().map(|(publish, to)| {
+            let backend = Backend {
+                ip: to.parse().unwrap(),
+                draining: false,
+            };
+            (publish.parse().unwrap(), vec![backend])
+        });
+        Rules {
+            published: published.collect(),
+            ..Rules::default()
+        }
+    }
+
+    fn flow(to: &str, by: &str) -> Flow {
+        Flow {
+            protocol: PROTO_UDP,
+            from: "203.0.113.9:40000".parse().unwrap(),
+            to: to.parse().unwrap(),
+            by: by.parse().unwrap(),
+        }
+    }
+
+    #[test]
+    fn what_leads_elsewhere_is_stale() {
+        let (old, new) = (("514:514/udp", "10.0.0.50"), ("514:514/udp", "10.0.0.51"));
+        let (old, new, none) = (rules(&[old]), rules(&[new]), rules(&[]));
+        let own = ["172.31.1.5".parse().unwrap()];
+        let to_old = flow("172.31.1.5:514", "10.0.0.50:514");
+        assert!(!is_stale(&to_old, &none, &old, &own), "it leads there");
+        assert!(
+            is_stale(&to_old, &old, &none, &own),
+            "nothing is published any more"
+        );
+        assert!(is_stale(&to_old, &old, &new, &own));
+        assert!(is_stale(&to_old, &none, &new, &own), "an earlier agent's");
+        let to_host = flow("172.31.1.5:514", "172.31.1.5:514");
+        assert!(
+            is_stale(&to_host, &none, &new, &own),
+            "begun before it was published"
+        );
+        assert!(!is_stale(&to_host, &none, &none, &own));
+        let through = flow("203.0.113.9:514", "203.0.113.9:514");
+        assert!(
+            !is_stale(&through, &none, &new, &own),
+            "another host's port"
+        );
+        let dockers = flow("172.31.1.5:8080", "172.17.0.2:80");
+        assert!(!is_stale(&dockers, &old, &new, &own), "somebody else's");
+        let tcp = Flow {
+            protocol: PROTO_TCP,
+            ..flow("172.31.1.5:514", "10.0.0.50:514")
+        };
+        assert!(!is_stale(&tcp, &old, &new, &own));
+    }
+
+    #[test]
+    fn a_draining_backend_keeps_its_connections() {
+        let ready = rules(&[("0.0.0.0:514:514/udp", "10.0.0.50")]);
+        let mut draining = ready.clone();
+        draining.published[0].1[0].draining = true;
+        let own = ["172.31.1.5".parse().unwrap()];
+        let open = flow("172.31.1.5:514", "10.0.0.50:514");
+        assert!(!is_stale(&open, &ready, &draining, &own));
+        assert!(is_stale(&open, &draining, &rules(&[]), &own));
+    }
+
+    #[test]
+    fn flows_stay_while_a_range_leads_to_the_same_port() {
+        let range = |publish| rules(&[(publish, "10.0.0.50")]);
+        let old = range("5000-5099:6000-6099/udp");
+        let own = ["172.31.1.5".parse().unwrap()];
+        let open = flow("172.31.1.5:5050", "10.0.0.50:6050");
+        for (now, stale) in [
+            ("5000-5999:6000-6999/udp", false),
+            ("5050:6050/udp", false),
+            ("5000-5049:6000-6049/udp", true),
+            ("5000-5099:6001-6100/udp", true),
+            ("5000-5099:6000-6099/tcp", true),
+        ] {
+            assert_eq!(is_stale(&open, &old, &range(now), &own), stale, "{now}");
+            assert_eq!(Change::new(&old, &range(now)).filters(false), [Filter::All]);
+        }
+        assert_eq!(Change::new(&old, &old).filters(false), []);
+    }
+
+    #[test]
+    fn the_kernel_is_asked_only_for_what_has_changed() {
+        let (old, new) = (("53:53/udp", "10.0.0.50"), ("80:80", "10.0.0.51"));
+        let (without, with) = (rules(&[old]), rules(&[old, new]));
+        assert_eq!(Change::new(&without, &with).filters(false), []);
+        let udp = Filter::ToPort {
+            protocol: PROTO_UDP,
+            port: 53,
+        };
+        assert_eq!(Change::new(&rules(&[]), &without).filters(false), [udp]);
+        let (mut before, mut now) = (with, without);
+        assert_eq!(Change::new(&now, &now).filters(false), []);
+        // Another container has got the address.
+        before.containers.insert(([10, 0, 0, 9].into(), 7));
+        now.containers.insert(([10, 0, 0, 9].into(), 8));
+        let port = Filter::ToPort {
+            protocol: PROTO_TCP,
+            port: 80,
+        };
+        let from = Filter::From([10, 0, 0, 9].into());
+        assert_eq!(Change::new(&before, &now).filters(false), [port, from]);
+    }
+}

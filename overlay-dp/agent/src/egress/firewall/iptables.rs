@@ -1,0 +1,180 @@
+//! Accepts the traffic of our router interfaces where iptables' FORWARD chain would drop all of it:
+//! by its policy, as with Docker and ufw, or by a final rule. Our own nftables table decides what
+//! may pass. Users' rules in DOCKER-USER still come first.
+//!
+//! Traffic between containers doesn't get here: their ports are only on a bridge that is never up,
+//! so bridge-nf never sees their frames.
+
+use anyhow::Result;
+use overlay_api::Instance;
+
+use super::command;
+use crate::ifnames::ROUTER_PREFIX;
+
+/// The table that iptables-nft keeps the FORWARD chain in.
+pub const TABLE: &str = "filter";
+/// The chain that Docker leaves to its users.
+pub const USERS: &str = "DOCKER-USER";
+const DIRECTIONS: [&str; 2] = ["-i", "-o"];
+/// The kernel nests chains no deeper than this.
+const MAX_DEPTH: usize = 16;
+
+/// The programs that may have rules. A host can have rules of both backends at once.
+pub fn programs() -> Vec<&'static str> {
+    let mut all = vec!["iptables", "ip6tables"];
+    for (program, list) in [("iptables-legacy", "ip"), ("ip6tables-legacy", "ip6")] {
+        let tables = std::fs::read_to_string(format!("/proc/thread-self/net/{list}_tables_names"));
+        if tables.is_ok_and(|tables| tables.lines().any(|table| table == TABLE)) {
+            all.push(program);
+        }
+    }
+    all
+}
+
+/// Where our rules have to go in a program's FORWARD chain, counted from 1 and without them. `None`
+/// if they are in place or not needed.
+pub fn missing(instance: &Instance, program: &str) -> Option<usize> {
+    // A program that can't list rules is not the one that manages them.
+    let listing = run(program, &["-S"]).ok().flatten()?;
+    position(&listing, &instance.owner())
+}
+
+/// Inserts our rules, or moves them.
+pub fn insert(instance: &Instance, program: &str, position: usize) -> Result<()> {
+    remove(instance, program);
+    for direction in DIRECTIONS {
+        let insert = ["-I", "FORWARD", &position.to_string()];
+        change(instance, program, &insert, direction)?;
+    }
+    tracing::info!("{program} drops forwarded packets: accepting those of {ROUTER_PREFIX}*");
+    Ok(())
+}
+
+/// Removes our rules.
+pub fn remove(instance: &Instance, program: &str) {
+    for direction in DIRECTIONS {
+        // Removes duplicates too, should there be any.
+        for _ in 0..8 {
+            if change(instance, program, &["-D", "FORWARD"], direction).is_err() {
+                break;
+            }
+        }
+    }
+}
+
+fn change(instance: &Instance, program: &str, what: &[&str], direction: &str) -> Result<()> {
+    let (any, owner) = (format!("{ROUTER_PREFIX}+"), instance.owner());
+    let comment = ["-m", "comment", "--comment", &owner];
+    let rule = [what, &[direction, &any], &comment, &["-j", "ACCEPT"]];
+    run(program, &rule.concat()).map(drop)
+}
+
+fn run(program: &str, arguments: &[&str]) -> Result<Option<String>> {
+    command::run(program, &[&["-w", "2"], arguments].concat())
+}
+
+/// Same as [`missing`], for the output of `iptables -S`.
+fn position(listing: &str, owner: &str) -> Option<usize> {
+    let mut others = Vec::new();
+    // Our rules, each with the number of others' rules before it.
+    let mut ours = Vec::new();
+    for rule in rules_of(listing, "FORWARD") {
+        match rule.contains(owner) {
+            true => ours.push((rule, others.len())),
+            false => others.push(rule),
+        }
+    }
+    let users = others
+        .iter()
+        .position(|rule| target_of_all(rule) == Some(USERS));
+    let first = users.map_or(0, |users| users + 1);
+    let drops = |rule: &&str| target_of_all(rule).is_some_and(|to| drops_all(listing, to, 0));
+    let last = others[first..].iter().position(drops).map(|at| first + at);
+    let is_in_place = |direction: &&str| {
+        ours.iter().any(|(rule, at)| {
+            rule.starts_with(direction) && (first..=last.unwrap_or(usize::MAX)).contains(at)
+        })
+    };
+    if DIRECTIONS.iter().all(is_in_place) {
+        return None;
+    }
+    // Under the policy ACCEPT, the rules before the final one are the operator's exceptions.
+    let by_policy = listing.lines().any(|line| line == "-P FORWARD DROP");
+    by_policy.then_some(first).or(last).map(|index| index + 1)
+}
+
+fn rules_of<'a>(listing: &'a str, chain: &'a str) -> impl Iterator<Item = &'a str> {
+    listing.lines().filter_map(move |line| {
+        let rule = line.strip_prefix("-A ")?.strip_prefix(chain)?;
+        rule.strip_prefix(' ')
+    })
+}
+
+/// A rule's target, if the rule matches all new connections.
+fn target_of_all(rule: &str) -> Option<&str> {
+    let mut rest = rule;
+    while let Some(extension) = rest.strip_prefix("-m ") {
+        let (name, extension) = extension.split_once(' ')?;
+        let (option, value) = extension.split_once(' ')?;
+        let (value, after) = match value.strip_prefix('"') {
+            Some(quoted) => quoted.split_once("\" ")?,
+            None => value.split_once(' ')?,
+        };
+        let is_state = matches!(option, "--ctstate" | "--state");
+        if name != "comment" && !(is_state && value.split(',').any(|state| state == "NEW")) {
+            return None;
+        }
+        rest = after;
+    }
+    let target = rest.strip_prefix("-j ").or(rest.strip_prefix("-g "))?;
+    target.split(' ').next()
+}
+
+/// Whether a target drops everything that no conditional rule has accepted.
+fn drops_all(listing: &str, target: &str, depth: usize) -> bool {
+    let targets = rules_of(listing, target).filter_map(target_of_all);
+    let mut reached = targets.take_while(|inner| !matches!(*inner, "ACCEPT" | "RETURN"));
+    matches!(target, "DROP" | "REJECT")
+        || (depth < MAX_DEPTH && reached.any(|inner| drops_all(listing, inner, depth + 1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OURS: &str = "-A FORWARD -o ovr-+ -m comment --comment \"us\" -j ACCEPT\n\
+                        -A FORWARD -i ovr-+ -m comment --comment \"us\" -j ACCEPT";
+    const DROP: &str = "-P FORWARD DROP";
+    const DOCKER: &str = "-A FORWARD -j DOCKER-USER";
+    const EXCEPTION: &str = "-A FORWARD -d 192.0.2.1/32 -j DROP";
+    const REJECT: &str = "-A FORWARD -j REJECT --reject-with icmp-host-prohibited";
+
+    #[test]
+    fn our_rules_come_after_the_users_and_before_what_drops_everything() {
+        let commented = "-A FORWARD -m comment --comment \"the rest\" -j DROP";
+        let new = "-A FORWARD -m conntrack --ctstate INVALID,NEW -j DROP";
+        let invalid = "-A FORWARD -m conntrack --ctstate INVALID -j DROP";
+        let (jump, inner) = ("-A FORWARD -j site", "-A site -j REJECT");
+        for (lines, expected) in [
+            (&[EXCEPTION, invalid][..], None),
+            (&[DROP, EXCEPTION], Some(1)),
+            (&[DROP, DOCKER, EXCEPTION], Some(2)),
+            (&[DROP, DOCKER, OURS], None),
+            (&[DROP, OURS, DOCKER], Some(2)),
+            (&[EXCEPTION, REJECT], Some(2)),
+            (&[EXCEPTION, OURS, REJECT], None),
+            (&[EXCEPTION, REJECT, OURS], Some(2)),
+            (&[commented], Some(1)),
+            (&[new], Some(1)),
+            (&[EXCEPTION, jump, inner], Some(2)),
+            (&[jump, "-A site -j RETURN", inner], None),
+            (&[DOCKER, "-A DOCKER-USER -j DROP"], None),
+        ] {
+            assert_eq!(
+                position(&lines.join("\n"), "\"us\""),
+                expected,
+                "{lines:#?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Finds routes and firewall rules of other programs that stop containers' traffic. Their nftables
+//! tables are only read.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use anyhow::{Context as _, Result};
+use ipnetwork::IpNetwork;
+use nix::net::if_::if_nametoindex;
+use overlay_common::wire::PROTO_TCP;
+use overlay_host::{Netlink, Routed};
+use overlay_netfilter::nftables::{Family, Hook, Interface, Nftables, Packet, Prediction, Status};
+
+use super::rules::Rules;
+use super::{firewalld, iptables};
+use crate::ifnames::{ROUTER_PREFIX, name_of};
+
+/// Documentation addresses, whose route is the default route. Nothing is sent to them.
+const ANYWHERE: (Ipv4Addr, Ipv6Addr) = (
+    Ipv4Addr::new(198, 51, 100, 1),
+    Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1),
+);
+
+/// What drops packets, and what to do about it.
+#[derive(Clone, Debug)]
+pub struct Obstacle {
+    /// What drops them.
+    pub cause: String,
+    /// What to do.
+    pub remedy: String,
+}
+
+/// Describes routes that lead away from a network, and chains of other programs that drop its TCP
+/// connections whatever their destination is.
+///
+/// # Errors
+/// Returns an error if the kernel can't be queried.
+pub async fn find(rules: &Rules) -> Result<Vec<String>> {
+    let host = Netlink::new()?;
+    let mut problems = Vec::new();
+    let mut packets = Vec::new();
+    for interface in &rules.routers {
+        let Some(router) = named(&interface.ifname) else {
+            continue;
+        };
+        for subnet in &interface.subnets {
+            let source = an_address(rules, *subnet);
+            if host.look_up_route(source, None).await? != Routed::Through(router.index) {
+                problems.push(format!(
+                    "the host does not route {subnet} to {}: see 'ip route get {source}' and 'ip rule'",
+                    interface.ifname
+                ));
+            }
+            let anywhere = match subnet {
+                IpNetwork::V4(_) => ANYWHERE.0.into(),
+                IpNetwork::V6(_) => ANYWHERE.1.into(),
+            };
+            let output = match host.look_up_route(anywhere, None).await? {
+                Routed::Through(index) => indexed(index),
+                Routed::Local | Routed::Nowhere => None,
+            };
+            let egress = Packet {
+                family: Family::of(source),
+                protocol: PROTO_TCP,
+                input: Some(router.clone()),
+                output,
+                source: Some(source),
+                destination: None,
+                port: None,
+                status: Status::New,
+            };
+            let mut backends = rules.published.iter().flat_map(|(_, backends)| backends);
+            if backends.any(|backend| subnet.contains(backend.ip)) {
+                packets.push(reversed(&egress, Status::Dnat));
+            }
+            packets.extend([reversed(&egress, Status::Established), egress]);
+        }
+    }
+    let mut reported = Vec::new();
+    for (packet, prediction) in predict(Hook::Forward, packets).await?.iter().rev() {
+        // What users drop in Docker's chain for that purpose is no fault.
+        let is_fault = prediction.is_certain && prediction.dropped_in != iptables::USERS;
+        if is_fault && !reported.contains(&prediction.base) {
+            reported.push(prediction.base.clone());
+            let Obstacle { cause, remedy } = obstacle(Hook::Forward, packet, prediction);
+            problems.push(format!("{cause}: {remedy}"));
+        }
+    }
+    Ok(problems)
+}
+
+/// The base chains of a hook that drop one of the packets or may do so, each with the packet.
+pub async fn predict(hook: Hook, packets: Vec<Packet>) -> Result<Vec<(Packet, Prediction)>> {
+    if packets.is_empty() {
+        return Ok(Vec::new());
+    }
+    let predicted = tokio::task::spawn_blocking(move || {
+        let all = Nftables::open()?.predict(hook, &packets)?;
+        let all = packets.iter().zip(all);
+        let all = all.flat_map(|(packet, found)| found.into_iter().map(|it| (packet.clone(), it)));
+        std::io::Result::Ok(all.collect())
+    });
+    predicted
+        .await?
+        .context("can't read the host's nftables rules")
+}
+
+/// Describes a chain that drops a packet.
+pub fn obstacle(hook: Hook, packet: &Packet, prediction: &Prediction) -> Obstacle {
+    let Prediction {
+        base, dropped_in, ..
+    } = prediction;
+    let what = match packet.status {
+        _ if hook == Hook::Input => "containers' connections to the host",
+        Status::Established => "the replies to containers",
+        Status::Dnat => "connections to published ports",
+        Status::New | Status::Invalid => "containers' connections to the outside",
+    };
+    let inner = match *dropped_in == base.chain {
+        true => String::new(),
+        false => format!(", in its chain '{dropped_in}'"),
+    };
+    let rule = |side| format!("nft 'insert rule {base} {side} \"{ROUTER_PREFIX}*\" accept'");
+    let remedy = match hook {
+        _ if base.table == firewalld::TABLE => {
+            format!("run: firewall-cmd --zone=trusted --change-interface={ROUTER_PREFIX}+")
+        }
+        // iptables can't handle rules that nft has added to its tables.
+        _ if base.table == iptables::TABLE && base.chain == base.chain.to_uppercase() => {
+            format!("accept {ROUTER_PREFIX}+ in iptables' chain {dropped_in}")
+        }
+        Hook::Input => format!("to allow them, run: {}", rule("iifname")),
+        _ => format!(
+            "to allow them, run: {}; {}",
+            rule("iifname"),
+            rule("oifname")
+        ),
+    };
+    Obstacle {
+        cause: format!("nftables chain '{base}' drops {what}{inner}"),
+        remedy,
+    }
+}
+
+/// A packet in the opposite direction.
+pub fn reversed(packet: &Packet, status: Status) -> Packet {
+    Packet {
+        input: packet.output.clone(),
+        output: packet.input.clone(),
+        source: packet.destination,
+        destination: packet.source,
+        port: None,
+        status,
+        ..*packet
+    }
+}
+
+/// The address of a container in a subnet, or the subnet's first address if none is here.
+fn an_address(rules: &Rules, subnet: IpNetwork) -> IpAddr {
+    let next = rules.containers.range((subnet.network(), 0)..).next();
+    let container = next.map(|(ip, _)| *ip).filter(|ip| subnet.contains(*ip));
+    container.or(subnet.iter().nth(1)).unwrap_or(subnet.ip())
+}
+
+/// The interface with a name.
+pub fn named(name: &str) -> Option<Interface> {
+    Some(Interface {
+        name: name.to_owned(),
+        index: if_nametoindex(name).ok()?,
+    })
+}
+
+/// The interface with an index.
+pub fn indexed(index: u32) -> Option<Interface> {
+    let name = name_of(index)?;
+    Some(Interface { name, index })
+}

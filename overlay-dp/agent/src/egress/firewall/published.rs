@@ -1,0 +1,191 @@
+//! The part of our nftables table that publishes ports. A port or a range is one element of a
+//! verdict map, with a chain of its own.
+//!
+//! Single ports are in hash maps. Ranges are in interval maps, which the kernel copies for each
+//! change.
+
+use std::net::IpAddr;
+
+use overlay_api::{Protocol, Publish};
+use overlay_netfilter::nftables::Field::{self, Destination, DestinationPort};
+use overlay_netfilter::nftables::{
+    BaseChain, DnatPort, Family, Hook, Key, Rule, Set, Table, Value,
+};
+
+use super::rules::{Backend, number_of};
+use super::table::{add, label, of};
+
+/// The key of the map of single ports that are published at all addresses.
+const ANY_ADDRESS: [Field; 3] = [Field::Family, Field::Protocol, DestinationPort];
+
+/// Adds the chains and maps for these ports.
+pub fn add_to(table: &mut Table, published: &[(Publish, Vec<Backend>)]) {
+    let (mut dispatch, mut at_any) = (Vec::new(), Vec::new());
+    for family in Family::ALL {
+        let (mut at_one, mut ranges) = (Vec::new(), Vec::new());
+        for (publish, backends) in published {
+            let Some(chain) = add_chain(table, publish, backends, family) else {
+                continue;
+            };
+            let protocol = Value::protocol(number_of(publish.protocol));
+            let key = |first| Value::concat([first, protocol, Value::port(publish.host_port)]);
+            match address(publish) {
+                _ if publish.is_range() => ranges.push((publish, chain)),
+                Some(ip) => at_one.push((key(ip.into()).into(), chain)),
+                None => at_any.push((key(family.into()).into(), chain)),
+            }
+        }
+        let map = format!("ports-{}", label(family));
+        let key = [Destination(family), Field::Protocol, DestinationPort];
+        dispatch.push(of(family, Rule::new()).dispatch(&key, &map));
+        table.sets.insert(map, Set::jumps(&key, at_one));
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            dispatch.push(add_ranges(table, family, protocol, &ranges));
+        }
+    }
+    dispatch.push(Rule::new().dispatch(&ANY_ADDRESS, "ports"));
+    let ports = Set::jumps(&ANY_ADDRESS, at_any);
+    table.sets.insert("ports".into(), ports);
+    add(table, "published", None, dispatch);
+    for (chain, hook) in [("arriving", Hook::Prerouting), ("own", Hook::Output)] {
+        let rule = Rule::new().to_local().jump("published");
+        add(table, chain, BaseChain::nat(hook, -100), [rule]);
+    }
+}
+
+/// Adds the chain of a port or range, and returns its name. There is none without an open backend
+/// of this family.
+fn add_chain(
+    table: &mut Table,
+    publish: &Publish,
+    backends: &[Backend],
+    family: Family,
+) -> Option<String> {
+    let is_open = |backend: &&Backend| !backend.draining && Family::of(backend.ip) == family;
+    let ips: Vec<IpAddr> = backends.iter().filter(is_open).map(|it| it.ip).collect();
+    if ips.is_empty() || publish.host_ip.is_some_and(|ip| Family::of(ip) != family) {
+        return None;
+    }
+    // nft's names can't have colons.
+    let place =
+        address(publish).map_or(label(family).into(), |ip| ip.to_string().replace(':', "."));
+    let (protocol, ports) = (publish.protocol.name(), publish.host_ports());
+    let chain = format!("port-{ports}-{protocol}-{place}");
+    let port = target_port(table, publish, &chain);
+    add(table, &chain, None, balance(publish, &ips, port));
+    Some(chain)
+}
+
+/// Adds the map of a protocol's ranges, and returns the rule that uses it. Family and protocol are
+/// not in the key, because nft 1.0.6 can't load an interval map with them that it has listed.
+fn add_ranges(
+    table: &mut Table,
+    family: Family,
+    protocol: Protocol,
+    ranges: &[(&Publish, String)],
+) -> Rule {
+    let everywhere: [IpAddr; 2] = match family {
+        Family::Ipv4 => [[0; 4], [u8::MAX; 4]].map(IpAddr::from),
+        Family::Ipv6 => [[0; 16], [u8::MAX; 16]].map(IpAddr::from),
+    };
+    let element = |(publish, chain): &(&Publish, String)| {
+        let [low, high] = address(publish).map_or(everywhere, |ip| [ip; 2]);
+        let end = |ip: IpAddr, port| Value::concat([ip.into(), Value::port(port)]);
+        let ports = publish.host_ports();
+        let key = Key::interval(end(low, ports.first), end(high, ports.last));
+        (key, chain.clone())
+    };
+    let ranges = ranges.iter().filter(|(it, _)| it.protocol == protocol);
+    let name = format!("ranges-{}-{}", protocol.name(), label(family));
+    let key = [Destination(family), DestinationPort];
+    let rule = matching(family, protocol).dispatch(&key, &name);
+    let map = Set::interval_jumps(&key, ranges.map(element));
+    table.sets.insert(name, map);
+    rule
+}
+
+/// The one address at which a port is published, unless that is all of them.
+fn address(publish: &Publish) -> Option<IpAddr> {
+    publish.host_ip.filter(|ip| !ip.is_unspecified())
+}
+
+fn matching(family: Family, protocol: Protocol) -> Rule {
+    of(family, Rule::new()).is(Field::Protocol, Value::protocol(number_of(protocol)))
+}
+
+/// How the host's port becomes the container's. nftables can't add a number to a port, so a range
+/// that leads to other ports gets a map, with the name of its chain.
+fn target_port<'a>(table: &mut Table, publish: &Publish, chain: &'a str) -> DnatPort<'a> {
+    if !publish.is_range() {
+        return DnatPort::Fixed(publish.port);
+    }
+    let (from, to) = (publish.host_ports(), publish.mapping().ports());
+    if from == to {
+        return DnatPort::Same;
+    }
+    let map = Set::ports((from.first..=from.last).zip(to.first..=to.last));
+    table.sets.insert(chain.to_owned(), map);
+    DnatPort::Mapped(chain)
+}
+
+/// The rules that spread new connections over backends of one family. They hash the client's
+/// address and port, so a repeated first packet goes to the same backend.
+fn balance(publish: &Publish, backends: &[IpAddr], port: DnatPort<'_>) -> Vec<Rule> {
+    let count = backends.len() as u32;
+    let rule = |(index, ip): (u32, &IpAddr)| {
+        let family = Family::of(*ip);
+        let mut rule = matching(family, publish.protocol);
+        if index + 1 < count {
+            rule = rule.client_hash(family, count, index);
+        }
+        rule.dnat(*ip, port)
+    };
+    (0..).zip(backends).map(rule).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(publish: &str, backends: &[(&str, bool)]) -> Table {
+        let backend = |(ip, draining): &(&str, bool)| Backend {
+            ip: ip.parse().unwrap(),
+            draining: *draining,
+        };
+        let backends = backends.iter().map(backend).collect();
+        let mut table = Table::default();
+        add_to(&mut table, &[(publish.parse().unwrap(), backends)]);
+        table
+    }
+
+    #[test]
+    fn a_draining_backend_gets_no_new_connections() {
+        let with = |backends| table("8080:80", backends);
+        let draining = with(&[("10.0.0.2", true), ("10.0.0.3", false)]);
+        assert_eq!(draining, with(&[("10.0.0.3", false)]));
+        assert_eq!(with(&[("10.0.0.2", true)]), with(&[]));
+    }
+
+    #[test]
+    fn another_backend_changes_only_the_chain_of_its_port() {
+        for (publish, ports) in [("8080:80", "8080"), ("8080-8089:80-89", "8080-8089")] {
+            let one = table(publish, &[("10.0.0.2", false)]);
+            let two = table(publish, &[("10.0.0.2", false), ("10.0.0.3", false)]);
+            let expected = format!("chain port-{ports}-tcp-ipv4 differs");
+            assert_eq!(two.differences(&one), [expected]);
+        }
+    }
+
+    #[test]
+    fn a_range_is_one_chain_and_one_element() {
+        let publish = "10000-60000:10000-60000/udp";
+        let with = table(publish, &[("10.0.0.2", false)]);
+        let chain = "port-10000-60000-udp-ipv4";
+        let expected = [
+            &format!("chain {chain} is missing"),
+            "set ranges-udp-ipv4 differs",
+        ];
+        assert_eq!(with.differences(&table(publish, &[])), expected);
+        assert_eq!(with.chains[chain].rules.len(), 1);
+    }
+}

@@ -1,0 +1,281 @@
+//! Makes the host match the rules, and compares it with them. Everything here blocks the thread.
+
+use anyhow::{Context as _, Result, anyhow};
+use overlay_api::Instance;
+use overlay_host::Netlink;
+use overlay_netfilter::nftables::{Nftables, Table};
+use tokio::runtime::Handle;
+
+use super::events::Due;
+use super::marks::Marks;
+use super::parts::{Parts, Update};
+use super::rules::{EgressInterface, Rules};
+use super::sysctl::Transit;
+use super::{conntrack, firewalld, iptables, sysctl, table};
+use crate::ifnames::ROUTER_PREFIX;
+
+/// Owns our changes to the host's network stack.
+pub struct Reconciler {
+    instance: Instance,
+    host: Netlink,
+    /// The connection, or why there is none. Networks work without nftables, but have no egress.
+    nftables: Result<Nftables, String>,
+    marks: Marks,
+    /// What the table that we have loaded or found blocks. `None` if its state is not known.
+    loaded: Option<Transit>,
+    parts: Parts,
+}
+
+/// What the host should have, for a check that doesn't hold up changes.
+pub struct Snapshot {
+    /// All rules.
+    pub rules: Rules,
+    instance: Instance,
+    transit: Option<Transit>,
+    sysctls: sysctl::Changes,
+}
+
+impl Reconciler {
+    /// Reads what an earlier agent has recorded.
+    ///
+    /// # Errors
+    /// Returns an error if that can't be read.
+    pub fn new(instance: &Instance) -> Result<Reconciler> {
+        let mut nftables = Nftables::open();
+        let marks = Marks::load(instance)?;
+        if let (Ok(nftables), true) = (&mut nftables, marks.made.table) {
+            // The table of release 0.2.0 marks nothing, and stays until the tasks of services are
+            // known. Until then, this version's programs would drop what it forwards.
+            let name = table::name(instance);
+            if let Ok(Some(found)) = nftables.read(&name) {
+                let admission = table::admission();
+                if !admission
+                    .chains
+                    .keys()
+                    .all(|it| found.chains.contains_key(it))
+                {
+                    let added = nftables.update(&name, &Table::default(), &admission);
+                    added.with_context(|| format!("can't extend nftables table {name}"))?;
+                }
+            }
+        }
+        Ok(Reconciler {
+            instance: instance.clone(),
+            host: Netlink::new()?,
+            nftables: nftables.map_err(|error| error.to_string()),
+            marks,
+            loaded: None,
+            parts: Parts::default(),
+        })
+    }
+
+    /// Whether an earlier agent has left a table.
+    pub fn took_over(&self) -> bool {
+        self.marks.made.table
+    }
+
+    /// The netlink port from which the table is changed.
+    pub fn port(&self) -> Option<u32> {
+        self.nftables.as_ref().ok().map(Nftables::sender)
+    }
+
+    /// Applies an update, and checks what is `due`.
+    ///
+    /// # Errors
+    /// Returns the first error. Call this again with [`Due::ALL`] to retry.
+    pub fn apply(&mut self, update: Update, mut due: Due) -> Result<()> {
+        let families = |parts: &Parts| {
+            let has_ipv6 = parts.routers().any(EgressInterface::has_ipv6);
+            (parts.routers().next().is_some(), has_ipv6)
+        };
+        let (had_routers, had_ipv6) = families(&self.parts);
+        self.parts.update(update);
+        let (has_routers, has_ipv6) = families(&self.parts);
+        let (before, after) = self.parts.changed();
+        if self.parts.is_empty() {
+            self.loaded = None;
+            log(self.marks.undo(&self.instance, &self.host))?;
+            return self.forget_connections(&before, &after, false);
+        }
+        due.forwarding |= (has_routers, has_ipv6) != (had_routers, had_ipv6);
+        due.firewalls |= has_routers && !had_routers;
+        due.routing |= before.routers != after.routers;
+        let root = sysctl::ROOT.as_ref();
+        let sysctls = &mut self.marks.made.sysctls;
+        let routers = self.parts.routers();
+        let plan = if due.forwarding {
+            if !has_ipv6 {
+                log(sysctls.restore(root, true))?;
+            }
+            sysctls.plan(root, &with_routers(routers))
+        } else {
+            let routers = routers.filter(|interface| due.routers.contains(&interface.ifname));
+            sysctl::plan_routers(root, &with_routers(routers.chain(&after.routers)).routers)
+        };
+        let transit = sysctls.transit(root);
+        self.marks.made.table = true;
+        self.marks.save()?;
+        // The table filters what the other steps let in, so they must not happen without it.
+        let was_replaced = self.load((&before, &after), transit, due.table)?;
+        let steps = [
+            sysctl::write(&plan),
+            match was_replaced {
+                // Without the table, connections may have gone to the wrong place.
+                true => self.forget_connections(&before, &self.parts.all(), true),
+                false => self.forget_connections(&before, &after, false),
+            },
+            if due.routing { self.route() } else { Ok(()) },
+            if due.firewalls {
+                self.open_firewalls()
+            } else {
+                Ok(())
+            },
+        ];
+        steps.into_iter().collect()
+    }
+
+    /// What the host should have now.
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot {
+            instance: self.instance.clone(),
+            rules: self.parts.all(),
+            transit: self.loaded.clone(),
+            sysctls: self.marks.made.sysctls.clone(),
+        }
+    }
+
+    fn nftables(&mut self) -> Result<&mut Nftables> {
+        let connection = self.nftables.as_mut();
+        connection.map_err(|why| anyhow!("this kernel lacks nftables: {why}"))
+    }
+
+    /// Changes the kernel's table as the rules have changed. Returns whether it had to be replaced
+    /// as a whole.
+    fn load(
+        &mut self,
+        (before, after): (&Rules, &Rules),
+        transit: Transit,
+        must_check: bool,
+    ) -> Result<bool> {
+        let name = table::name(&self.instance);
+        let known = self.loaded.take();
+        if let Some(known) = &known {
+            let (before, after) = (table::build(before, known), table::build(after, &transit));
+            if self.nftables()?.update(&name, &before, &after).is_ok() && !must_check {
+                self.loaded = Some(transit);
+                return Ok(false);
+            }
+        }
+        let wanted = table::build(&self.parts.all(), &transit);
+        let difference = table_difference(self.nftables()?, &name, &wanted);
+        if let Some(difference) = &difference {
+            self.nftables()?.replace(&name, &wanted).with_context(|| {
+                format!("can't load nftables table {name}, which needs nftables' NAT in the kernel")
+            })?;
+            if known.is_some() {
+                tracing::warn!("{difference}: restored it");
+            }
+        }
+        self.loaded = Some(transit);
+        Ok(difference.is_some())
+    }
+
+    fn forget_connections(&mut self, before: &Rules, after: &Rules, all_ports: bool) -> Result<()> {
+        let count = conntrack::forget(before, after, all_ports)
+            .context("can't delete the conntrack entries of earlier containers")?;
+        if count > 0 {
+            tracing::info!(count, "deleted the conntrack entries of earlier containers");
+        }
+        self.parts.mark_applied();
+        Ok(())
+    }
+
+    fn route(&self) -> Result<()> {
+        let subnets = self
+            .parts
+            .routers()
+            .flat_map(|interface| &interface.subnets);
+        let subnets = subnets.copied().collect();
+        for subnet in Handle::current().block_on(self.host.set_subnet_rules(&subnets))? {
+            tracing::info!(%subnet, "added a routing rule");
+        }
+        Ok(())
+    }
+
+    /// Has iptables and firewalld accept our traffic. Each change is recorded first.
+    fn open_firewalls(&mut self) -> Result<()> {
+        if firewalld::lacks_routers(self.nftables()?)? {
+            self.marks.made.firewalld = true;
+            self.marks.save()?;
+            // `verify` names the chain, if it does drop our traffic.
+            if let Err(error) = firewalld::trust() {
+                tracing::warn!("can't add {ROUTER_PREFIX}* to a zone of firewalld: {error:#}");
+            }
+        }
+        for program in iptables::programs() {
+            if let Some(position) = iptables::missing(&self.instance, program) {
+                self.marks.made.iptables.insert(program.to_owned());
+                self.marks.save()?;
+                iptables::insert(&self.instance, program, position)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Snapshot {
+    /// Describes how the host differs from this.
+    pub fn differences(&mut self) -> Vec<String> {
+        let Some(transit) = &self.transit else {
+            return Vec::new();
+        };
+        let (name, wanted) = (
+            table::name(&self.instance),
+            table::build(&self.rules, transit),
+        );
+        let mut all = Vec::from_iter(match Nftables::open() {
+            Ok(mut nftables) => table_difference(&mut nftables, &name, &wanted),
+            Err(error) => Some(format!("nftables table {name} can't be read ({error})")),
+        });
+        for (path, value) in self.sysctls.plan(sysctl::ROOT.as_ref(), &self.rules) {
+            all.push(format!("{} is not {value}", path.display()));
+        }
+        for program in iptables::programs() {
+            if !self.rules.routers.is_empty()
+                && iptables::missing(&self.instance, program).is_some()
+            {
+                all.push(format!("{program} drops packets of {ROUTER_PREFIX}*"));
+            }
+        }
+        all
+    }
+}
+
+/// Rules with only these routers.
+fn with_routers<'a>(routers: impl Iterator<Item = &'a EgressInterface>) -> Rules {
+    Rules {
+        routers: routers.cloned().collect(),
+        ..Rules::default()
+    }
+}
+
+fn table_difference(nftables: &mut Nftables, name: &str, wanted: &Table) -> Option<String> {
+    let difference = match nftables.read(name) {
+        Ok(None) => "is gone".to_owned(),
+        Ok(Some(found)) => {
+            let first = wanted.differences(&found).into_iter().next()?;
+            format!("was changed by another program ({first})")
+        }
+        Err(error) => format!("can't be read ({error})"),
+    };
+    Some(format!("nftables table {name} {difference}"))
+}
+
+/// Logs the lines of what was undone. Returns the first error.
+fn log(lines: Vec<Result<String>>) -> Result<()> {
+    lines
+        .iter()
+        .flatten()
+        .for_each(|line| tracing::info!("{line}"));
+    lines.into_iter().try_for_each(|line| line.map(drop))
+}

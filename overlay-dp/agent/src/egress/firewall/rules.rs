@@ -1,0 +1,68 @@
+//! What the host's network stack has to do for the networks here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use ipnetwork::IpNetwork;
+use overlay_api::Publish;
+use overlay_core::model::Protocol;
+
+pub use crate::desired::Backend;
+use crate::desired::BridgeFilter;
+
+/// The input from which the nftables table, sysctls and routing rules follow.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rules {
+    /// The networks with a router here.
+    pub routers: Vec<EgressInterface>,
+    /// Published ports, with the backends that each leads to.
+    pub published: Vec<(Publish, Vec<Backend>)>,
+    /// The addresses of this host's containers, each with the ifindex of its port.
+    pub containers: BTreeSet<(IpAddr, u32)>,
+    /// Whether containers keep their addresses when another program, such as Kubernetes' kube-proxy,
+    /// redirects their TCP connections to containers of the same network.
+    pub redirects: bool,
+    /// The services' virtual IPs, which only matter if `redirects` is set.
+    pub vips: Vec<IpAddr>,
+    /// What may reach containers through Docker's gateway bridge, by the ifindex of their ports.
+    pub bridge_filters: BTreeMap<u32, BridgeFilter>,
+}
+
+/// The host's interface in a network, for egress and published ports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EgressInterface {
+    /// The host's side of the router port.
+    pub ifname: String,
+    /// The network's subnets.
+    pub subnets: Vec<IpNetwork>,
+}
+
+impl Rules {
+    /// Whether the host needs no change.
+    pub fn is_empty(&self) -> bool {
+        self.routers.is_empty() && self.published.is_empty() && self.bridge_filters.is_empty()
+    }
+}
+
+impl EgressInterface {
+    /// Whether the network has IPv6 addresses.
+    pub fn has_ipv6(&self) -> bool {
+        self.subnets.iter().any(IpNetwork::is_ipv6)
+    }
+}
+
+/// Whether a packet with this protocol number and address of the host is for a published port.
+pub fn is_addressed(publish: &Publish, protocol: u8, to: SocketAddr) -> bool {
+    let is_at = |ip: IpAddr| ip == to.ip() || (ip.is_unspecified() && ip.is_ipv6() == to.is_ipv6());
+    number_of(publish.protocol) == protocol
+        && publish.host_ports().contains(to.port())
+        && publish.host_ip.is_none_or(is_at)
+}
+
+/// A protocol's number in IP headers.
+pub fn number_of(protocol: Protocol) -> u8 {
+    match protocol {
+        Protocol::Tcp => overlay_common::wire::PROTO_TCP,
+        Protocol::Udp => overlay_common::wire::PROTO_UDP,
+    }
+}

@@ -1,0 +1,232 @@
+//! The contents of our nftables table. Its base chains don't depend on networks or ports: a network
+//! is one element of a set, and a published port is one element of a map with a chain of its own.
+//!
+//! Changing the table doesn't affect connections that are already translated, because conntrack
+//! keeps track of those.
+
+use overlay_api::Instance;
+use overlay_common::layout::MARK_ADMITTED;
+use overlay_common::policy::EPHEMERAL;
+use overlay_common::wire::PROTO_TCP;
+use overlay_netfilter::nftables::Field::{
+    self, Destination, InputKind, InputName, OutputName, Protocol, ReversePathName, Source,
+    SourcePort,
+};
+use overlay_netfilter::nftables::{
+    BaseChain, Chain, Family, Hook, Rule, Set, Status, Table, Value,
+};
+
+use super::rules::Rules;
+use super::sysctl::Transit;
+use super::{bridge, published};
+use crate::ifnames::ROUTER_PREFIX;
+
+/// Marks the first packet of a connection that must be masqueraded. This is the bit that CNI's
+/// `portmap` and Podman use for the same purpose. So it does no harm if they see it.
+const MASQUERADE: u32 = 0x2000;
+/// The first byte of IPv4's loopback addresses.
+const LOOPBACK: [u8; 1] = [127];
+
+/// The key of sets of interfaces that are paired with themselves.
+const IN_AND_OUT: [Field; 2] = [InputName, OutputName];
+
+/// The name of an instance's table.
+pub fn name(instance: &Instance) -> String {
+    format!("overlay-dp_{}", instance.name())
+}
+
+/// The table for these rules, on a host that must not forward `transit`.
+pub fn build(rules: &Rules, transit: &Transit) -> Table {
+    let mut table = admission();
+    filter(&mut table, rules);
+    block_transit(&mut table, transit);
+    masquerade(&mut table, rules);
+    published::add_to(&mut table, &rules.published);
+    bridge::add_to(&mut table, &rules.bridge_filters);
+    table
+}
+
+/// The chain that marks packets for routers' ports, which drop forwarded packets without the mark.
+/// So networks stay closed when the table is gone. The chain comes last, where no other program can
+/// overwrite the mark or route by it.
+pub fn admission() -> Table {
+    let mut table = Table::default();
+    let last = BaseChain::filter(Hook::Postrouting, i32::MAX - 1);
+    add(
+        &mut table,
+        "admitted",
+        last,
+        [to_router().mark(0, MARK_ADMITTED)],
+    );
+    table
+}
+
+fn filter(table: &mut Table, rules: &Rules) {
+    // `route_localnet` lets the host reach published ports through its loopback address. Containers
+    // must not reach the host's loopback that way.
+    let to_loopback = of(Family::Ipv4, from_router());
+    let to_loopback = to_loopback.is(Destination(Family::Ipv4), Value::prefix(LOOPBACK));
+    let mut guard = vec![to_loopback.discard()];
+    if rules.redirects {
+        // Nobody outside may pass for a container: the replies would be the host's.
+        let outside = Rule::new().is_not(InputName, routers());
+        guard.push(outside.is(ReversePathName, routers()).discard());
+    }
+    add(
+        table,
+        "guard",
+        BaseChain::filter(Hook::Prerouting, -300),
+        guard,
+    );
+    let passing = [
+        // Senders behind a container that forwards, such as containers inside it, may not know the
+        // network's MTU.
+        from_router().clamp_mss(),
+        // An invalid packet belongs to no connection, so its source wouldn't be translated.
+        from_router().conntrack(Status::Invalid).discard(),
+        // Only replies and traffic to published ports may enter a network.
+        to_router().conntrack(Status::Established).accept(),
+        to_router().conntrack(Status::Dnat).accept(),
+        to_router().discard(),
+    ];
+    add(
+        table,
+        "passing",
+        BaseChain::filter(Hook::Forward, 0),
+        passing,
+    );
+}
+
+/// Drops what the host forwards only because we have turned forwarding on.
+fn block_transit(table: &mut Table, transit: &Transit) {
+    let input = [Field::Family, InputName];
+    let keys = transit.interfaces.iter();
+    let keys = keys.map(|(family, name)| Value::concat([(*family).into(), Value::name(name)]));
+    table
+        .sets
+        .insert("no-transit".into(), Set::new(&input, keys));
+    let names = transit.interfaces.iter().map(|(_, name)| name);
+    table.sets.insert("same-link".into(), pairs(names));
+    // With br_netfilter, frames that a bridge switches pass this hook too.
+    let bridged = Rule::new().is(InputKind, Value::name("bridge"));
+    let mut rules = vec![
+        to_router().accept(),
+        bridged.in_set(&IN_AND_OUT, "same-link").accept(),
+    ];
+    for family in Family::ALL {
+        let mut rule = of(family, Rule::new()).in_set(&input, "no-transit");
+        if family == Family::Ipv6 && transit.is_ipv6_global {
+            rule = rule.in_set(&[Field::Family, OutputName], "no-transit");
+        }
+        rules.push(rule.discard());
+    }
+    add(table, "transit", BaseChain::filter(Hook::Forward, 0), rules);
+}
+
+fn masquerade(table: &mut Table, rules: &Rules) {
+    let names = rules.routers.iter().map(|interface| &interface.ifname);
+    table.sets.insert("hairpin".into(), pairs(names));
+    let from_loopback = of(Family::Ipv4, to_router());
+    let from_loopback = from_loopback.is(Source(Family::Ipv4), Value::prefix(LOOPBACK));
+    let mut leaving = vec![
+        from_loopback.masquerade(),
+        from_router().is_not(OutputName, routers()).masquerade(),
+    ];
+    // Traffic that leaves a network and comes back into it is for a published port or a Kubernetes
+    // service. Without masquerading, the reply would go directly to the client, which doesn't know
+    // its sender. This can't be limited to connections that conntrack marks as translated, because
+    // IPVS doesn't mark any.
+    match rules.redirects {
+        true => leaving.extend(keep_clients(table, rules)),
+        false => leaving.push(hairpin().masquerade()),
+    }
+    add(
+        table,
+        "leaving",
+        BaseChain::nat(Hook::Postrouting, 100),
+        leaving,
+    );
+}
+
+/// Lets containers keep their addresses when their traffic comes back into the network. Returns the
+/// rules for the exceptions.
+///
+/// The BPF programs give the host the replies of TCP connections. Everything else is masqueraded,
+/// and so is what was sent to an address of this host, such as a published port, or goes to a
+/// virtual IP, which the programs translate once more.
+fn keep_clients(table: &mut Table, rules: &Rules) -> Vec<Rule> {
+    let to_host = from_router().conntrack(Status::New).to_local();
+    let before_dnat = BaseChain::filter(Hook::Prerouting, -150);
+    add(table, "asked", before_dnat, [to_host.mark(0, MASQUERADE)]);
+    // The client may use the same port for a direct connection to the same container. Conntrack
+    // doesn't see those, so it can't tell the two apart by itself.
+    let other_port = Family::ALL.map(|family| {
+        of(family, hairpin())
+            .is(Protocol, Value::protocol(PROTO_TCP))
+            .at_least(SourcePort, Value::port(EPHEMERAL))
+            .snat_port(family, 1024..=EPHEMERAL - 1)
+    });
+    // After all chains that masquerade: the first one that translates a source wins.
+    let last = BaseChain::nat(Hook::Postrouting, 110);
+    add(table, "redirected", last, other_port);
+    let mut masqueraded = vec![
+        hairpin().is_marked(MASQUERADE).mark(MASQUERADE, 0),
+        hairpin().is_not(Protocol, Value::protocol(PROTO_TCP)),
+    ];
+    for family in Family::ALL {
+        let (set, key) = (format!("vips-{}", label(family)), [Destination(family)]);
+        let vips = rules.vips.iter().filter(|vip| Family::of(**vip) == family);
+        masqueraded.push(of(family, hairpin()).in_set(&key, &set));
+        table
+            .sets
+            .insert(set, Set::new(&key, vips.map(|vip| (*vip).into())));
+    }
+    masqueraded.into_iter().map(Rule::masquerade).collect()
+}
+
+/// Adds a chain.
+pub(super) fn add(
+    table: &mut Table,
+    name: &str,
+    base: impl Into<Option<BaseChain>>,
+    rules: impl IntoIterator<Item = Rule>,
+) {
+    let (base, rules) = (base.into(), rules.into_iter().collect());
+    table.chains.insert(name.to_owned(), Chain { base, rules });
+}
+
+/// The set that matches packets which leave through the interface that they came in on, if that is
+/// one of these.
+fn pairs<'a>(names: impl Iterator<Item = &'a String>) -> Set {
+    let pair = |name: &String| Value::concat([Value::name(name), Value::name(name)]);
+    Set::new(&IN_AND_OUT, names.map(pair))
+}
+
+fn routers() -> Value {
+    Value::prefix(ROUTER_PREFIX)
+}
+
+fn from_router() -> Rule {
+    Rule::new().is(InputName, routers())
+}
+
+fn to_router() -> Rule {
+    Rule::new().is(OutputName, routers())
+}
+
+fn hairpin() -> Rule {
+    Rule::new().in_set(&IN_AND_OUT, "hairpin")
+}
+
+/// Limits a rule to a family.
+pub(super) fn of(family: Family, rule: Rule) -> Rule {
+    rule.is(Field::Family, family)
+}
+
+/// A family in the names of sets and chains.
+pub(super) fn label(family: Family) -> &'static str {
+    match family {
+        Family::Ipv4 => "ipv4",
+        Family::Ipv6 => "ipv6",
+    }
+}

@@ -1,0 +1,341 @@
+//! Egress and published ports: the routers, the host's firewall, and the ports that are bound.
+//!
+//! Every host forwards traffic to a service's published ports to its tasks, wherever they run. A
+//! task sees the client's own address. Its replies go back through the host that the client
+//! connected to, because the task's host tracks which one that was.
+
+mod bound;
+mod conflicts;
+mod firewall;
+mod listeners;
+mod reply_routes;
+mod routers;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, OptionFuture};
+use overlay_api::{Instance, Publish};
+use overlay_cluster::Cluster;
+use overlay_common::layout::FdbKey;
+use overlay_core::model::Vni;
+use overlay_host::Netlink;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
+
+use bound::BoundPorts;
+pub use conflicts::check_new_ports;
+pub use firewall::{Departure, has_changed_host, restore_host};
+use firewall::{EgressInterface, Firewall, Owner, Rules};
+use reply_routes::ReplyRoutes;
+pub use routers::CreateRouter;
+use routers::{RouterState, Routers};
+
+use crate::datapath::SharedTables;
+use crate::desired::{Backend, BridgeFilter, Delta, Port, Router, Service};
+use crate::ifnames::router_ifname;
+use crate::local::{ContainerPort, LocalState};
+use crate::report::Report;
+
+/// How long after a restart to wait for other hosts to announce their tasks.
+const LEARNING_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often to check whether they have.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Completes with what is wrong with a network's egress, if anything.
+pub type Readiness = BoxFuture<'static, Option<String>>;
+
+/// Traffic between networks and the rest of the world, through this host.
+pub struct Egress {
+    cluster: Cluster,
+    routers: Routers,
+    firewall: Firewall,
+    bound: BoundPorts,
+    reply_routes: ReplyRoutes,
+    /// By the ifindex of each container's port.
+    bridge_filters: BTreeMap<u32, BridgeFilter>,
+    /// The services with ports that this host can't publish, each with the reasons.
+    blocked: BTreeMap<String, (Service, Vec<String>)>,
+    /// Whether a port has been released since those were last tried.
+    has_released: bool,
+    /// Those who wait for a router that is being created.
+    waiting: Vec<(Vni, oneshot::Sender<Readiness>)>,
+    /// While the last agent's rules stay in place: until when at most, and the next check.
+    learning: Option<(Instant, Instant)>,
+}
+
+impl Egress {
+    /// Starts the firewall's task. What an earlier agent left stays until [`Egress::commit`].
+    ///
+    /// # Errors
+    /// Returns an error if that agent's record of its changes can't be read.
+    pub fn start(
+        instance: &Instance,
+        cluster: &Cluster,
+        host: &Netlink,
+        create_router: CreateRouter,
+    ) -> Result<Egress> {
+        let (firewall, now) = (Firewall::start(instance)?, Instant::now());
+        Ok(Egress {
+            cluster: cluster.clone(),
+            routers: Routers::new(create_router),
+            learning: firewall
+                .took_over()
+                .then_some((now + LEARNING_TIMEOUT, now)),
+            firewall,
+            bound: BoundPorts::new(cluster.me()),
+            reply_routes: ReplyRoutes::new(cluster, host),
+            bridge_filters: BTreeMap::new(),
+            blocked: BTreeMap::new(),
+            has_released: false,
+            waiting: Vec::new(),
+        })
+    }
+
+    /// The firewall.
+    pub fn firewall(&self) -> &Firewall {
+        &self.firewall
+    }
+
+    /// Binds the ports that a container is about to publish, in place of its earlier ones.
+    ///
+    /// # Errors
+    /// Returns an error if one of them is taken. The container has none then.
+    pub fn reserve(&mut self, port: &ContainerPort, local: &LocalState) -> Result<()> {
+        let free = self
+            .cluster
+            .state(|it| conflicts::check_container(port, local, it));
+        let reserved = free.and_then(|()| self.bound.bind_container(port));
+        reserved.inspect_err(|_| self.release(port))
+    }
+
+    /// Undoes [`Egress::reserve`].
+    pub fn release(&mut self, port: &ContainerPort) {
+        self.bound.retain(&Owner::Port(port.ifindex()), &[]);
+    }
+
+    /// Applies the change of a container's port.
+    pub async fn on_port(&mut self, delta: &Delta<u32, Port>) {
+        let (owner, mut rules) = (Owner::Port(delta.key), Rules::default());
+        let before = delta.before.as_ref().map(|it| &it.port.publish);
+        self.has_released |= before.is_some_and(|before| !before.is_empty());
+        match &delta.after {
+            Some(Port { port, .. }) => {
+                // This only does something for the ports of an earlier agent.
+                if before.is_none()
+                    && let Err(error) = self.bound.bind_container(port)
+                {
+                    tracing::warn!(container = %port.endpoint.name, "{error:#}");
+                }
+                rules.containers = port.routable_ips().map(|ip| (ip, delta.key)).collect();
+                let backend = |ip| Backend {
+                    ip,
+                    draining: false,
+                };
+                for publish in &port.publish {
+                    let backends = port.routable_ips().map(backend).collect();
+                    rules.published.push((publish.clone(), backends));
+                }
+            }
+            None => self.bound.retain(&owner, &[]),
+        }
+        self.firewall.set(owner, rules);
+        let filter = delta
+            .after
+            .as_ref()
+            .and_then(|it| it.bridge_filter.as_ref());
+        self.filter_bridge(delta.key, filter);
+        self.reply_routes.on_port(delta).await;
+    }
+
+    /// Completes once the committed filters for Docker's gateway bridge are in effect.
+    pub fn enforced(&self) -> impl Future<Output = ()> + Send + use<> {
+        let applied = (!self.bridge_filters.is_empty()).then(|| self.firewall.applied());
+        OptionFuture::from(applied).map(drop)
+    }
+
+    /// Applies the change of a service.
+    pub fn on_service(&mut self, delta: &Delta<String, Service>, local: &LocalState) {
+        let [before, after] = [&delta.before, &delta.after].map(|it| Some(&it.as_ref()?.ports));
+        self.has_released |= before.is_some() && before != after;
+        self.publish(&delta.key, delta.after.as_ref(), local);
+    }
+
+    /// Applies the change of a router. Removing its port is left to the caller.
+    pub fn on_router(&mut self, Delta { key, after, .. }: &Delta<Vni, Router>) {
+        self.routers.set(*key, after.as_ref());
+        let existing = after.as_ref().filter(|router| router.port.is_some());
+        let interface = existing
+            .and_then(Router::wanted)
+            .map(|network| EgressInterface {
+                ifname: router_ifname(*key),
+                subnets: network.subnets().map(|family| family.subnet).collect(),
+            });
+        let rules = Rules {
+            routers: interface.into_iter().collect(),
+            ..Rules::default()
+        };
+        self.firewall.set(Owner::Router(*key), rules);
+    }
+
+    /// Has the firewall apply the changes since the last call. `redirects` says whether containers
+    /// keep their addresses when kube-proxy redirects their connections.
+    pub fn commit(&mut self, local: &LocalState, tables: &SharedTables, redirects: bool) {
+        if std::mem::take(&mut self.has_released) {
+            for (name, (service, _)) in std::mem::take(&mut self.blocked) {
+                self.publish(&name, Some(&service), local);
+            }
+        }
+        let now = Instant::now();
+        if let Some((deadline, check)) = self.learning
+            && now >= check
+        {
+            let is_over = now >= deadline || self.knows_tasks(tables);
+            self.learning = (!is_over).then_some((deadline, now + POLL_INTERVAL));
+        }
+        if self.learning.is_none() {
+            self.firewall.commit(redirects);
+        }
+        for (vni, waiter) in std::mem::take(&mut self.waiting) {
+            let (state, filters) = (self.routers.state(vni), !self.bridge_filters.is_empty());
+            if state == RouterState::Creating || (filters && self.learning.is_some()) {
+                self.waiting.push((vni, waiter));
+                continue;
+            }
+            let readiness = match state {
+                RouterState::Unneeded if !filters => std::future::ready(None).boxed(),
+                RouterState::Failed(why) => std::future::ready(Some(why.to_owned())).boxed(),
+                _ => self.firewall.applied().boxed(),
+            };
+            let _ = waiter.send(readiness);
+        }
+    }
+
+    /// Completes once the next commit is in effect, and a network has its router.
+    pub fn readiness(&mut self, vni: Vni) -> Readiness {
+        self.routers.ensure(vni);
+        let (waiter, readiness) = oneshot::channel();
+        self.waiting.push((vni, waiter));
+        Box::pin(async move {
+            match readiness.await {
+                Ok(readiness) => readiness.await,
+                Err(_) => Some("the agent is stopping".to_owned()),
+            }
+        })
+    }
+
+    /// Waits until a commit is due without any change. Cancel safe.
+    pub async fn wait(&mut self) {
+        let check = self.learning.map(|(_, check)| check);
+        tokio::select! {
+            () = self.routers.wait() => {}
+            () = sleep_until(check.unwrap_or_else(Instant::now)), if check.is_some() => {}
+        }
+    }
+
+    /// Tries again what has failed.
+    pub async fn retry(&mut self) {
+        self.has_released = true;
+        self.routers.retry();
+        self.reply_routes.retry().await;
+    }
+
+    /// Adds the routes of a container again, which it has lost if its interface was down.
+    pub async fn restore_routes(&mut self, port: &Port) {
+        self.reply_routes.add(port).await;
+    }
+
+    /// Reports the missing routers, the services that this host can't publish, and programs that
+    /// listen within a published range.
+    pub fn check(&self, report: &mut Report) {
+        for (publish, listener) in self.bound.hidden_listeners() {
+            let problem = format!(
+                "a program of this host listens at {listener}, but containers get that traffic: \
+                 move it to a port outside the range"
+            );
+            report.add("kernel", publish, problem);
+        }
+        for (name, (_, problems)) in &self.blocked {
+            for problem in problems {
+                report.add(
+                    "kernel",
+                    name,
+                    format!("not published on this host: {problem}"),
+                );
+            }
+        }
+        for (network, why) in self.routers.problems() {
+            let problem = format!("no route out of this host: {why}");
+            report.add("kernel", &network.name, problem);
+        }
+    }
+
+    /// Stops the firewall's task, and leaves its rules in place.
+    pub async fn stop(self) {
+        self.firewall.stop().await;
+    }
+
+    fn filter_bridge(&mut self, ifindex: u32, filter: Option<&BridgeFilter>) {
+        let before = match filter {
+            Some(filter) => self.bridge_filters.insert(ifindex, filter.clone()),
+            None => self.bridge_filters.remove(&ifindex),
+        };
+        if before.as_ref() != filter {
+            let rules = Rules {
+                bridge_filters: self.bridge_filters.clone(),
+                ..Rules::default()
+            };
+            self.firewall.set(Owner::Bridge, rules);
+        }
+    }
+
+    /// Sets a service's rules, without the ports that this host can't publish.
+    fn publish(&mut self, name: &str, service: Option<&Service>, local: &LocalState) {
+        let (owner, mut rules) = (Owner::Service(name.to_owned()), Rules::default());
+        let ports = service.iter().flat_map(|service| &service.ports);
+        let ports: Vec<Publish> = ports.copied().map(Publish::from).collect();
+        self.bound.retain(&owner, &ports);
+        self.blocked.remove(name);
+        if let Some(service) = service {
+            rules
+                .vips
+                .extend(service.vip.iter().flat_map(|vip| &vip.ips));
+            let mut problems = Vec::new();
+            for (publish, backends) in ports.into_iter().zip(&service.backends) {
+                let free = conflicts::check_service(&publish, local);
+                match free
+                    .and_then(|()| self.bound.bind(&owner, &publish, &service.gateways, false))
+                {
+                    Ok(()) => rules.published.push((publish, backends.clone())),
+                    Err(error) => problems.push(format!("{error:#}")),
+                }
+            }
+            if !problems.is_empty() {
+                let blocked = (service.clone(), problems);
+                self.blocked.insert(name.to_owned(), blocked);
+            }
+        }
+        self.firewall.set(owner, rules);
+    }
+
+    /// Whether the tables have the tasks of all published services. After a restart, other hosts
+    /// have to announce them first, and their events may still be queued.
+    fn knows_tasks(&self, tables: &SharedTables) -> bool {
+        let networks: BTreeSet<Vni> = self.cluster.state(|state| {
+            let published = state.services().filter(|it| !it.publish.is_empty());
+            published.map(|service| service.vni).collect()
+        });
+        let has_all_tasks = |vni: Vni| {
+            let endpoints = self.cluster.endpoints(vni).into_iter();
+            let mut tasks = endpoints.filter(|(_, endpoint)| endpoint.service.is_some());
+            let (tables, vni) = (tables.read(), vni.get());
+            // Without a port here, nothing is forwarded into the network.
+            tables.network_entry(vni).is_none()
+                || tasks.all(|(_, task)| tables.fdb_entry(&FdbKey::new(vni, task.mac.0)).is_some())
+        };
+        let is_known = |vni: Vni| self.cluster.unheard(vni).is_empty() && has_all_tasks(vni);
+        networks.into_iter().all(is_known)
+    }
+}

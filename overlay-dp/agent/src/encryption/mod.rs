@@ -1,0 +1,167 @@
+//! Encrypted networks on this host: the keys negotiated with other hosts, and the crypt workers.
+//! These run from the first container on such a network on.
+
+mod crypt;
+mod keys;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use overlay_bpf::Spis;
+use overlay_cluster::{Cluster, Event};
+use overlay_common::counters::DropReason;
+use overlay_core::model::HostId;
+use overlay_esp::frame::Ports;
+use overlay_esp::keys::{KeyRequest, KeyResponse};
+use overlay_host::{Netlink, PuntPair};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crypt::{CryptState, CryptThreads};
+pub use keys::KeyBook;
+
+use crate::datapath::{self, SharedTables};
+use crate::options::Options;
+use crate::peer;
+
+/// How long a host may take to be connected before a request to it fails.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The request that negotiates keys, as the other host's API server reads it.
+#[derive(Serialize)]
+struct Negotiation {
+    keys: KeyRequest,
+}
+
+/// Everything that encrypted networks need on this host.
+pub struct Encryption {
+    /// The crypt link, a veth pair between the BPF programs and the workers.
+    link: PuntPair,
+    workers: CryptThreads,
+    shared: Arc<CryptState>,
+    keys: Arc<KeyBook>,
+    /// Why the workers couldn't be started, if so. Encrypted networks carry no traffic then.
+    problem: Option<String>,
+    /// The version of the tables at the last check of whether keys are needed.
+    tables_seen: Option<u64>,
+}
+
+impl Encryption {
+    /// Starts without keys and workers.
+    ///
+    /// # Errors
+    /// Returns an error if the BPF map of SPIs can't be used.
+    pub fn new(link: PuntPair, options: &Options, cluster: &Cluster) -> Result<Encryption> {
+        let ports = Ports {
+            data: options.data_port,
+            esp: options.esp_port,
+        };
+        let shared = CryptState::new(ports, Spis::open(&options.instance.pin_dir())?);
+        let keys = KeyBook::new(Arc::clone(&shared), options.key_lifetime);
+        let members = cluster.members();
+        keys.set_idle(&members);
+        for member in members.iter().filter(|member| !member.me) {
+            keys.set_peer(member.host.id, member.host.vtep);
+        }
+        let cluster = cluster.clone();
+        tokio::spawn(
+            Arc::clone(&keys).run(move |host, keys| negotiate(cluster.clone(), host, keys)),
+        );
+        Ok(Encryption {
+            link,
+            workers: CryptThreads::none(Arc::clone(&shared)),
+            shared,
+            keys,
+            problem: None,
+            tables_seen: None,
+        })
+    }
+
+    /// Takes over from an agent that had containers on encrypted networks. Its programs still run,
+    /// and there need not be others yet.
+    ///
+    /// # Errors
+    /// Returns an error if the crypt link or the BPF map of SPIs can't be used.
+    pub async fn resume(
+        host: &Netlink,
+        options: &Options,
+        cluster: &Cluster,
+    ) -> Result<Encryption> {
+        let link = datapath::crypt_link(host, &options.instance.owner()).await?;
+        let mut encryption = Encryption::new(link, options, cluster)?;
+        encryption.set_needed(true);
+        Ok(encryption)
+    }
+
+    /// The keys.
+    pub fn keys(&self) -> &Arc<KeyBook> {
+        &self.keys
+    }
+
+    /// The number of packets that the workers have dropped for a reason.
+    pub fn drops(&self, reason: DropReason) -> u64 {
+        self.shared.drops(reason)
+    }
+
+    /// Handles an event of the cluster.
+    pub fn on_cluster(&self, event: &Event, cluster: &Cluster) {
+        match event {
+            Event::MemberUp(host) => self.keys.set_peer(host.id, host.vtep),
+            // This ends encrypted traffic with it.
+            Event::MemberLeft(host) => self.keys.remove_peer(*host),
+            Event::HostsChanged => self.keys.set_idle(&cluster.members()),
+            _ => {}
+        }
+    }
+
+    /// Checks that the workers still run.
+    ///
+    /// # Errors
+    /// Returns an error if one has ended.
+    pub fn check_running(&self) -> Result<()> {
+        let are_running = self.workers.are_running();
+        ensure!(are_running, "a crypt worker stopped unexpectedly");
+        Ok(())
+    }
+
+    /// Negotiates keys for as long as this host has a container on an encrypted network, and starts
+    /// the workers for the first one. If that fails, the next call tries again.
+    pub fn reconcile(&mut self, tables: &SharedTables) {
+        let (version, needed) = {
+            let tables = tables.read();
+            if self.tables_seen == Some(tables.version()) && self.problem.is_none() {
+                return;
+            }
+            (tables.version(), tables.needs_keys())
+        };
+        self.tables_seen = Some(version);
+        self.set_needed(needed);
+    }
+
+    fn set_needed(&mut self, needed: bool) {
+        // Other hosts are asked while the workers start.
+        self.keys.set_active(needed);
+        if !needed {
+            return;
+        }
+        let (far, queues) = (self.link.far_ifindex, self.link.queues);
+        let problem = self.workers.start(far, queues).err();
+        let problem = problem.map(|error| format!("{error:#}"));
+        if let Some(problem) = &problem
+            && self.problem.as_ref() != Some(problem)
+        {
+            tracing::error!("encrypted networks don't work: {problem}");
+        }
+        self.problem = problem;
+    }
+}
+
+async fn negotiate(cluster: Cluster, host: HostId, keys: KeyRequest) -> Result<KeyResponse> {
+    // An agent that has just started is about to be connected. To fail now would cost a longer
+    // pause.
+    let _ = timeout(CONNECT_TIMEOUT, cluster.connected(host)).await;
+    let request = serde_json::to_vec(&Negotiation { keys })?;
+    // A secret that is given twice could make the other host repeat an IV.
+    peer::decode(&cluster.ask_host_once(host, &request, peer::TIMEOUT).await?)
+}

@@ -1,0 +1,140 @@
+//! How a host gets into a cluster: the join command, and what `attach` makes of its options.
+
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result, bail};
+use overlay_cluster::Start;
+use overlay_common::esp;
+use overlay_core::model::Host;
+use overlay_kubernetes::join_secret;
+
+use crate::options::Options;
+use crate::udp_ports::UdpPorts;
+
+/// The command that joins another host to the cluster of `me`.
+pub fn join_command(me: &Host, token: &str) -> String {
+    let address = join_address(me);
+    // The gossip port may differ between hosts, but firewalls are simpler if it doesn't.
+    let ports = [
+        ("--data-port", me.data_port, UdpPorts::DEFAULT.data),
+        ("--gossip-port", me.gossip_port, UdpPorts::DEFAULT.gossip),
+        ("--esp-port", me.esp_port, esp::PORT),
+    ];
+    let unusual = ports.iter().filter(|(_, port, usual)| port != usual);
+    let unusual: String = unusual
+        .map(|(name, port, _)| format!(" {name} {port}"))
+        .collect();
+    format!("overlay-dp attach --join {address} --token {token}{unusual}")
+}
+
+/// The address at which hosts join this one. Includes the port if it isn't the default.
+pub fn join_address(me: &Host) -> String {
+    join_secret::address(me.vtep, me.control_port)
+}
+
+/// The address to join, without the quotes, URL scheme and slashes that people paste with it.
+pub fn address_of(join: &str) -> &str {
+    let join = join.trim().trim_matches(['"', '\'']);
+    let join = join.split_once("://").map_or(join, |(_, rest)| rest);
+    join.trim_end_matches('/').trim()
+}
+
+/// The address of `ADDRESS`, `ADDRESS:PORT` or `[ADDRESS]:PORT`. Returns `None` if it is a name.
+pub fn literal(join: &str) -> Option<IpAddr> {
+    Some(overlay_cluster::literal(address_of(join))?.ip())
+}
+
+/// Decides whether to create, join, restore or resume a cluster.
+pub fn choose_start(options: &Options) -> Result<Start> {
+    let dir = options.instance.cluster_dir();
+    let stored = overlay_cluster::stored(&dir)?;
+    if let Some(backup) = read_if_there(&options.instance.restore_file())? {
+        if stored.is_some() || options.join.is_some() {
+            bail!(
+                "a backup is waiting to be restored here ({}): remove it to start without it, or \
+                 leave the current cluster with 'overlay-dp detach' and omit --join",
+                options.instance.restore_file().display()
+            );
+        }
+        return Ok(Start::Restore(backup));
+    }
+    if options.join_secret.is_some() {
+        return Ok(match stored {
+            Some(_) => Start::Resume,
+            None => Start::New,
+        });
+    }
+    let join = options.join.as_deref().map(address_of);
+    match (stored, &join, &options.token) {
+        (None, None, None) => Ok(Start::New),
+        (None, None, Some(_)) => bail!(
+            "there is a join token, and no host to join: add --join ADDRESS, or omit the token to create a new \
+             cluster"
+        ),
+        (None, Some(addr), Some(token)) => Ok(Start::Join {
+            addr: (*addr).to_owned(),
+            token: token.clone(),
+        }),
+        (Some(_), None, _) => Ok(Start::Resume),
+        (Some(stored), Some(addr), Some(token)) => {
+            if stored.is_of(token) {
+                tracing::info!("this host is already a member of that cluster: resuming");
+            }
+            Ok(Start::Rejoin {
+                addr: (*addr).to_owned(),
+                token: token.clone(),
+            })
+        }
+        (Some(_), Some(addr), None) => Ok(Start::ResumeAt((*addr).to_owned())),
+        (None, Some(_), None) => {
+            bail!("--join needs --token: 'overlay-dp token show' on a manager prints both")
+        }
+    }
+}
+
+fn read_if_there(path: &std::path::Path) -> Result<Option<Vec<u8>>> {
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("can't read {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_core::model::HostId;
+
+    use super::*;
+
+    #[test]
+    fn the_join_command_has_the_ports_that_are_not_the_usual_ones() {
+        let me = |data_port, esp_port, control_port| Host {
+            id: HostId(1),
+            name: "host1".to_owned(),
+            vtep: [172, 31, 1, 5].into(),
+            data_port,
+            esp_port,
+            control_port,
+            gossip_port: 7946,
+            manager: true,
+        };
+        let command = |rest: &str| format!("overlay-dp attach --join 172.31.1.5{rest}");
+        for (me, wanted) in [
+            (me(4789, 4500, 2377), " --token T"),
+            (me(4790, 4500, 2377), " --token T --data-port 4790"),
+            (me(4789, 4501, 2378), ":2378 --token T --esp-port 4501"),
+            (
+                me(4790, 4501, 2377),
+                " --token T --data-port 4790 --esp-port 4501",
+            ),
+        ] {
+            assert_eq!(join_command(&me, "T"), command(wanted));
+        }
+        let beside_swarm = Host {
+            gossip_port: 7947,
+            ..me(4790, 4500, 2377)
+        };
+        let wanted = command(" --token T --data-port 4790 --gossip-port 7947");
+        assert_eq!(join_command(&beside_swarm, "T"), wanted);
+    }
+}

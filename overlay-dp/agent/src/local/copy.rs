@@ -1,0 +1,119 @@
+//! A second copy of the ports, outside the state directory. With `--join-secret`, a host that has
+//! lost its membership joins again by itself, and keeps its containers with this. Like the
+//! containers, the copy only lasts until the next boot.
+
+use anyhow::Result;
+use overlay_api::Instance;
+use overlay_cluster::Cluster;
+use overlay_core::cluster_state::{ClusterState, NetworkSpec};
+use overlay_core::model::Endpoint;
+use serde::{Deserialize, Serialize};
+
+use super::{Change, ContainerPort, Store};
+use crate::json_file::JsonFile;
+
+/// The file's name, in the directory of the API's socket.
+const FILE: &str = "containers.json";
+
+#[derive(Default, Serialize, Deserialize)]
+struct Containers {
+    /// The requests that create the containers' networks again.
+    networks: Vec<NetworkSpec>,
+    ports: Vec<ContainerPort>,
+}
+
+/// Takes the ports from the copy, unless this host is still a member and knows its own. From then
+/// on, keeps the copy up to date.
+///
+/// # Errors
+/// Returns an error if the copy's directory can't be created, or the ports can't be saved.
+pub async fn attach(
+    store: &mut Store,
+    instance: &Instance,
+    cluster: &Cluster,
+    is_member: bool,
+) -> Result<()> {
+    let file = JsonFile::new(&instance.run_dir(), FILE)?;
+    if !is_member || store.ports().len() == 0 {
+        adopt(store, &file, cluster).await?;
+    }
+    let cluster = cluster.clone();
+    store.observe(move |local| {
+        let specs = |state: &ClusterState| {
+            let networks = local.networks();
+            networks.filter_map(|vni| state.spec_of(vni)).collect()
+        };
+        let networks = cluster.state(specs);
+        let ports = local.ports().cloned().collect();
+        if let Err(error) = file.save(&Containers { networks, ports }) {
+            tracing::warn!("{error:#}");
+        }
+    });
+    Ok(())
+}
+
+/// Reads the ports from the copy. Returns `None` if there is none, because the agent ran without
+/// `--join-secret`.
+pub fn ports(instance: &Instance) -> Option<Vec<ContainerPort>> {
+    let dir = instance.run_dir();
+    dir.join(FILE).exists().then(|| {
+        let file = JsonFile::<Containers>::new(&dir, FILE);
+        file.and_then(|file| file.load()).unwrap_or_default().ports
+    })
+}
+
+/// Replaces the store's ports with those of the copy whose networks are the same in this cluster.
+async fn adopt(store: &mut Store, file: &JsonFile<Containers>, cluster: &Cluster) -> Result<()> {
+    let Containers { networks, ports } = file.load().unwrap_or_else(|error| {
+        tracing::warn!("can't go on with earlier containers: {error:#}");
+        Containers::default()
+    });
+    for spec in networks {
+        ensure_network(cluster, spec).await;
+    }
+    let has_network = |state: &ClusterState, endpoint: &Endpoint| {
+        let (network, mut ips) = (state.network(endpoint.vni), endpoint.ips.iter());
+        network.is_some_and(|network| ips.any(|ip| network.offset_of(*ip).is_some()))
+    };
+    let before = store.ports().map(|port| port.local.port.clone());
+    let mut changes: Vec<Change> = before.map(Change::PortGone).collect();
+    for port in ports {
+        if cluster.state(|state| has_network(state, &port.endpoint)) {
+            changes.push(Change::Port(Box::new(port)));
+        } else {
+            tracing::warn!(container = %port.endpoint.name, "its network is not in this cluster: removing it");
+        }
+    }
+    store.change(changes).wait().await
+}
+
+/// Creates a network again if it is missing, because the cluster may be a new one.
+async fn ensure_network(cluster: &Cluster, spec: NetworkSpec) {
+    let name = spec.name.clone();
+    if cluster.state(|state| state.network_named(&name).is_some()) {
+        return;
+    }
+    match cluster.network_create(spec, Vec::new()).await {
+        Ok(_) => tracing::info!(network = %name, "made the network again"),
+        Err(error) => tracing::warn!(network = %name, %error, "can't make the network again"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_release_0_2_0_wrote_is_read() {
+        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/3c76982");
+        let file = JsonFile::<Containers>::new(dir.as_ref(), FILE).unwrap();
+        let Containers { networks, ports } = file.load().unwrap();
+        let networks: Vec<_> = networks
+            .iter()
+            .map(|n| (&n.name[..], n.encrypted))
+            .collect();
+        assert_eq!(networks, [("uber-net", false), ("secret", true)]);
+        let ports: Vec<_> = ports.iter().map(|port| &port.endpoint.name[..]).collect();
+        assert_eq!(ports, ["h1.gw", "web.1", "sec", "h1.gw"]);
+    }
+}

@@ -1,0 +1,142 @@
+//! The record of a port.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use overlay_api::{LocalContainer, NetnsSpec, Publish};
+use overlay_common::layout::PORT_INTERCEPT_DNS;
+use overlay_core::model::{Endpoint, Network};
+use overlay_core::tables::PortOptions;
+use overlay_host::{Netlink, Netns, NetnsRef};
+use serde::{Deserialize, Serialize};
+
+/// A container's attachment on this host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerPort {
+    /// The endpoint, as announced to the cluster.
+    pub endpoint: Endpoint,
+    /// Its network namespace, as given by the user or runtime.
+    pub netns: NetnsSpec,
+    /// What only this host knows about it.
+    pub local: LocalContainer,
+    /// The resolv.conf that was written for it.
+    #[serde(default)]
+    pub resolv_conf: Option<PathBuf>,
+    /// Whether the agent also answers DNS queries to other resolvers.
+    #[serde(default)]
+    pub intercept_dns: bool,
+    /// Docker's id of the endpoint, if Docker moves the inner end into the container.
+    #[serde(default)]
+    pub docker: Option<String>,
+    /// Its ports that this host publishes.
+    #[serde(default)]
+    pub publish: Vec<Publish>,
+    /// Set if Docker provides the container's egress and published ports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bridge: Option<Bridge>,
+}
+
+/// A container's interface on Docker's gateway bridge. The network's policies apply to it as well.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bridge {
+    /// The name of the bridge.
+    pub ifname: String,
+    /// The container's addresses there.
+    pub ips: BridgeIps,
+}
+
+/// What is known about a container's addresses on a [`Bridge`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BridgeIps {
+    /// It has these.
+    Known(Vec<IpAddr>),
+    /// Docker hasn't said yet. These addresses belong to other containers.
+    NoneOf(Vec<IpAddr>),
+}
+
+impl ContainerPort {
+    /// The settings in the port's map entry that don't come from the endpoint.
+    pub fn options(&self) -> PortOptions {
+        PortOptions {
+            flags: match self.intercept_dns {
+                true => PORT_INTERCEPT_DNS,
+                false => 0,
+            },
+            limit: self.local.limit,
+            floating: self.local.allow_ips.clone(),
+            prefixes: self.local.allow_prefixes.clone(),
+        }
+    }
+
+    /// The part of [`ContainerPort::local`] that users see.
+    pub fn shown(self) -> LocalContainer {
+        LocalContainer {
+            publish: self.publish,
+            ..self.local
+        }
+    }
+
+    /// Whether the container's address on Docker's gateway bridge is yet to be learned.
+    pub fn is_joining_bridge(&self) -> bool {
+        let ips = self.bridge.as_ref().map(|bridge| &bridge.ips);
+        matches!(ips, Some(BridgeIps::NoneOf(_)))
+    }
+
+    /// The ifindex of the host end, which identifies the port while it exists.
+    pub fn ifindex(&self) -> u32 {
+        self.local.port_ifindex
+    }
+
+    /// Its addresses, except for the link-local one.
+    pub fn routable_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let ips = self.endpoint.ips.iter().copied();
+        ips.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))
+    }
+
+    /// Opens the container's namespace, and checks that the port's interface is in it.
+    pub(crate) async fn open_container(&self, host: &Netlink) -> anyhow::Result<Netns> {
+        let LocalContainer { ifname, netns, .. } = &self.local;
+        let inside = open_netns(&self.netns)?;
+        let link = host.container_link(&inside, ifname).await?;
+        anyhow::ensure!(
+            link.and_then(|link| link.peer_index) == Some(self.ifindex()),
+            "{ifname} in {netns} is not its interface"
+        );
+        Ok(inside)
+    }
+}
+
+/// Checks that these ports are valid, and that the network allows published ports if there are any.
+pub fn check_may_publish(network: &Network, publish: &[Publish]) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        publish.is_empty() || !network.internal,
+        "'{}' is an internal network: no ports can be published on it",
+        network.name
+    );
+    publish.iter().try_for_each(Publish::check)
+}
+
+/// Opens a network namespace.
+pub fn open_netns(netns: &NetnsSpec) -> overlay_host::Result<Netns> {
+    Netns::open(&match netns {
+        NetnsSpec::Name(name) => NetnsRef::Name(name.clone()),
+        NetnsSpec::Pid(pid) => NetnsRef::Pid(*pid),
+        NetnsSpec::Path(path) => NetnsRef::Path(path.clone()),
+    })
+}
+
+/// An endpoint's addresses in its network, with their prefix lengths.
+pub fn with_prefixes(network: &Network, endpoint: &Endpoint) -> Vec<(IpAddr, u8)> {
+    let with_prefix = |ip: &IpAddr| Some((*ip, network.subnet_of(*ip)?.subnet.prefix()));
+    endpoint.ips.iter().filter_map(with_prefix).collect()
+}
+
+/// An endpoint's default gateways. A router has none because the host has its own default route,
+/// and neither internal networks nor those of Swarm have routers.
+pub fn gateways_for(network: &Network, endpoint: &Endpoint) -> Vec<IpAddr> {
+    match endpoint.router || network.internal || network.is_swarm() {
+        true => Vec::new(),
+        false => network.gateways().collect(),
+    }
+}

@@ -1,0 +1,283 @@
+//! Tests of the local state and its journal.
+
+use std::fs;
+use std::path::Path;
+
+use overlay_api::{LocalContainer, NetnsSpec};
+use overlay_core::leases::Leases;
+use overlay_core::model::Endpoint;
+
+use super::journal::{JOURNAL, JournalFile, SLACK, SPARE, WHOLE, Whole};
+use super::*;
+use crate::json_file::JsonFile;
+
+/// A container's port in the first network.
+pub fn port(number: u8, ifindex: u32) -> ContainerPort {
+    ContainerPort {
+        endpoint: Endpoint {
+            name: format!("c{number}"),
+            vni: vni(),
+            mac: MacAddr([2, 0, 0, 0, 0, number]),
+            ips: vec![[10, 0, 0, number].into()],
+            aliases: Vec::new(),
+            service: None,
+            router: false,
+            unready: false,
+            network_id: None,
+            swarm_vip: None,
+        },
+        netns: NetnsSpec::Pid(number.into()),
+        local: LocalContainer {
+            ifname: "eth0".to_owned(),
+            netns: number.to_string(),
+            port: interface(number),
+            port_ifindex: ifindex,
+            mtu: 1450,
+            attachment: None,
+            publish: Vec::new(),
+            limit: None,
+            allow_ips: Vec::new(),
+            allow_prefixes: Vec::new(),
+        },
+        resolv_conf: None,
+        intercept_dns: false,
+        bridge: None,
+        docker: None,
+        publish: Vec::new(),
+    }
+}
+
+fn added(port: ContainerPort) -> Change {
+    Change::Port(Box::new(port))
+}
+
+fn gone(number: u8) -> Change {
+    Change::PortGone(interface(number))
+}
+
+fn interface(number: u8) -> String {
+    format!("ovp-{number}")
+}
+
+fn entry(number: u8, vtep: u8) -> StaticEntry {
+    StaticEntry {
+        vni: vni(),
+        mac: MacAddr([4, 0, 0, 0, 0, number]),
+        vtep: [192, 0, 2, vtep].into(),
+        ips: Vec::new(),
+    }
+}
+
+fn vni() -> Vni {
+    Vni::new(4096).unwrap()
+}
+
+fn names(known: &LocalState) -> Vec<&str> {
+    known.ports().map(|p| p.endpoint.name.as_str()).collect()
+}
+
+#[test]
+fn what_was_changed_is_there_again_in_the_order_of_coming() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut file = JournalFile::open(dir.path()).unwrap();
+    assert_eq!(file.state.uplink(), None);
+    file.write(&[Change::Uplink("eth0".to_owned())]).unwrap();
+    for number in [3, 1, 2] {
+        file.write(&[added(port(number, number.into()))]).unwrap();
+    }
+    file.write(&[gone(99), gone(1)]).unwrap();
+    file.write(&[gone(99)]).unwrap();
+    file.write(&[Change::Static(entry(1, 1))]).unwrap();
+    file.write(&[Change::Static(entry(2, 1))]).unwrap();
+    file.write(&[Change::Static(entry(1, 2))]).unwrap();
+    drop(file);
+    for known in [
+        LocalState::load(dir.path()).unwrap(),
+        JournalFile::open(dir.path()).unwrap().state,
+    ] {
+        assert_eq!(names(&known), ["c3", "c2"]);
+        assert_eq!(known.port_at(2), Some(&port(2, 2)));
+        assert_eq!(known.port_at(1), None);
+        assert_eq!(
+            known.statics().cloned().collect::<Vec<_>>(),
+            [entry(2, 1), entry(1, 2)]
+        );
+        assert_eq!(known.uplink(), Some("eth0"));
+        assert_eq!(Vec::from_iter(known.networks()), [vni()]);
+    }
+    let mut file = JournalFile::open(dir.path()).unwrap();
+    let statics = [1, 2].map(|it| Change::StaticGone(vni(), entry(it, 0).mac));
+    file.write(&statics).unwrap();
+    file.write(&[gone(2), gone(3)]).unwrap();
+    assert_eq!(LocalState::load(dir.path()).unwrap().networks().len(), 0);
+}
+
+#[test]
+fn an_ifindex_that_was_given_again_is_the_newer_ports() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut file = JournalFile::open(dir.path()).unwrap();
+    file.write(&[added(port(1, 7))]).unwrap();
+    file.write(&[added(port(2, 7))]).unwrap();
+    assert_eq!(file.state.port_at(7), Some(&port(2, 7)));
+    file.write(&[gone(1)]).unwrap();
+    assert_eq!(file.state.port_at(7), Some(&port(2, 7)));
+}
+
+#[test]
+fn the_file_of_an_earlier_version_is_taken_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let old: JsonFile<Whole> = JsonFile::new(dir.path(), WHOLE).unwrap();
+    let whole = Whole {
+        ports: vec![port(2, 2), port(1, 1)],
+        statics: vec![entry(1, 1)],
+        uplink: Some("eth0".to_owned()),
+    };
+    old.save(&whole).unwrap();
+    assert_eq!(names(&LocalState::load(dir.path()).unwrap()), ["c2", "c1"]);
+    let mut file = JournalFile::open(dir.path()).unwrap();
+    assert!(!dir.path().join(WHOLE).exists());
+    file.write(&[gone(2)]).unwrap();
+    // The agent was killed before it removed the old file: the journal counts.
+    old.save(&whole).unwrap();
+    let state = JournalFile::open(dir.path()).unwrap().state;
+    assert_eq!(names(&state), ["c1"]);
+    assert_eq!(state.statics().next(), Some(&entry(1, 1)));
+    assert_eq!(state.uplink(), Some("eth0"));
+}
+
+#[test]
+fn the_file_does_not_grow_with_what_is_gone() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut file = JournalFile::open(dir.path()).unwrap();
+    file.write(&[added(port(1, 1))]).unwrap();
+    let most = SPARE + SLACK * 2;
+    for _ in 0..2 * most {
+        file.write(&[added(port(2, 2))]).unwrap();
+        assert!(file.journal.changes() <= most);
+    }
+    assert_eq!(names(&LocalState::load(dir.path()).unwrap()), ["c1", "c2"]);
+}
+
+#[test]
+fn what_a_killed_agent_was_writing_goes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut file = JournalFile::open(dir.path()).unwrap();
+    file.write(&[added(port(1, 1))]).unwrap();
+    drop(file);
+    let file = JsonFile::<Vec<u8>>::new(dir.path(), "numbers.json").unwrap();
+    file.save(&vec![1]).unwrap();
+
+    // A directory in its way shows that this is the name under which a file is written.
+    let half = dir.path().join("numbers.json.new");
+    fs::create_dir(&half).unwrap();
+    assert!(file.save(&vec![2]).is_err());
+    fs::remove_dir(&half).unwrap();
+    fs::write(&half, "[2").unwrap();
+
+    assert_eq!(names(&JournalFile::open(dir.path()).unwrap().state), ["c1"]);
+    assert!(!half.exists());
+    assert_eq!(file.load().unwrap(), [1]);
+}
+
+#[test]
+fn lookups_follow_a_port_that_changes() {
+    let mut task = port(1, 1);
+    task.endpoint.service = Some("Web".to_owned());
+    task.publish = vec!["8080:80".parse().unwrap()];
+    let mut state = LocalState::from_iter([added(task), added(port(2, 2))]);
+    let keys = [
+        Lookup::tasks(vni(), "wEB"),
+        Lookup::HostPort(Protocol::Tcp, 8080),
+        Lookup::Containers(vni()),
+    ];
+    let counts = |state: &LocalState| keys.clone().map(|key| state.find(&key).count());
+    assert_eq!(counts(&state), [1, 1, 2]);
+    state.apply(added(port(1, 1)));
+    assert_eq!(counts(&state), [0, 0, 2]);
+    [gone(1), gone(2)]
+        .into_iter()
+        .for_each(|it| state.apply(it));
+    assert!(state.index.is_empty());
+}
+
+#[tokio::test]
+async fn the_store_changes_at_once_and_saves_in_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Store::open(dir.path()).unwrap();
+    store.change(vec![added(port(1, 1))]);
+    let saved = store.change(vec![added(port(2, 2))]);
+    assert_eq!(names(&store), ["c1", "c2"]);
+    saved.wait().await.unwrap();
+    assert_eq!(names(&LocalState::load(dir.path()).unwrap()), ["c1", "c2"]);
+    store.change(vec![gone(1)]);
+    drop(store);
+    assert_eq!(names(&LocalState::load(dir.path()).unwrap()), ["c2"]);
+}
+
+#[test]
+fn a_change_that_could_not_be_written_follows_with_the_next() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut file = JournalFile::open(dir.path()).unwrap();
+    // Like a full disk, this device refuses the write.
+    file.journal = overlay_cluster::Journal::resume("/dev/full".as_ref(), 0, 0).unwrap();
+    let error = file.write(&[added(port(1, 1))]).unwrap_err();
+    assert!(error.to_string().contains(JOURNAL), "{error}");
+    file.write(&[added(port(2, 2))]).unwrap();
+    assert_eq!(names(&LocalState::load(dir.path()).unwrap()), ["c1", "c2"]);
+}
+
+/// A copy of the files that a release has left on a host.
+fn released(host: &str) -> tempfile::TempDir {
+    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released");
+    let dir = tempfile::tempdir().unwrap();
+    for entry in fs::read_dir(released.join(host)).unwrap() {
+        let file = entry.unwrap().path();
+        if file.is_file() {
+            fs::copy(&file, dir.path().join(file.file_name().unwrap())).unwrap();
+        }
+    }
+    dir
+}
+
+#[test]
+fn what_release_0_1_0_wrote_is_there_again() {
+    check_manager(&released("bed39b3/h1"));
+}
+
+#[test]
+fn what_release_0_2_0_wrote_is_there_again() {
+    let manager = released("3c76982/h1");
+    check_manager(&manager);
+    let state = LocalState::load(manager.path()).unwrap();
+    let web = state.ports().nth(1).unwrap();
+    assert_eq!(web.endpoint.aliases, ["www"]);
+    assert_eq!(web.local.allow_ips[0].to_string(), "10.0.0.100");
+
+    let proof = crate::datapath::load_proof(manager.path());
+    assert!(format!("{proof:?}").contains("veth"), "{proof:?}");
+
+    let worker = JournalFile::open(released("3c76982/h2").path())
+        .unwrap()
+        .state;
+    assert_eq!(names(&worker), ["h2.gw", "web.2", "c4"]);
+    let pod = worker.ports().last().unwrap().local.attachment.as_ref();
+    assert_eq!(pod.unwrap().owner, "cni:uber-net");
+}
+
+/// The samples of all releases have this on their manager.
+fn check_manager(dir: &tempfile::TempDir) {
+    let state = JournalFile::open(dir.path()).unwrap().state;
+    assert_eq!(names(&state), ["h1.gw", "web.1", "sec", "h1.gw"]);
+    let web = state.ports().nth(1).unwrap();
+    assert_eq!(web.local.limit.map(|limit| limit.rate), Some(1_250_000));
+    assert_eq!((web.publish[0].host_port, web.publish[0].port), (9090, 90));
+    assert_eq!(web.netns, NetnsSpec::Name("smp-c1".to_owned()));
+    let statics: Vec<_> = state
+        .statics()
+        .map(|entry| entry.vtep.to_string())
+        .collect();
+    assert_eq!(statics, ["192.0.2.7"]);
+
+    let leases: JsonFile<Leases> = JsonFile::new(dir.path(), "addresses.json").unwrap();
+    assert_ne!(leases.load().unwrap(), Leases::default());
+}

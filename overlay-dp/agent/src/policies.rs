@@ -1,0 +1,178 @@
+//! Copies the networks' policies to the tables. Each host filters what its own containers receive.
+//!
+//! A change is enforced only once the cluster state is on disk. The next agent starts with the saved
+//! state, so after a crash it would lift a policy that was already in force.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_cluster::Cluster;
+use overlay_core::model::Vni;
+use overlay_core::tables::NetPolicies;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use crate::datapath::{Datapath, SharedTables};
+use crate::desired::{self, Delta, Desired};
+use crate::report::{Report, network_name};
+
+/// How long a slow disk may delay a change of policies.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The changes that are not enforced yet.
+pub struct Policies {
+    cluster: Cluster,
+    tables: SharedTables,
+    /// The changes for which the state is being saved, with the task that does it.
+    saving: Option<(Batch, JoinHandle<()>)>,
+    /// The changes since that task began.
+    queued: Batch,
+}
+
+#[derive(Default)]
+struct Batch {
+    networks: BTreeMap<Vni, NetPolicies>,
+    /// Dropping these wakes those who wait for the batch.
+    waiters: Vec<oneshot::Sender<()>>,
+}
+
+impl Policies {
+    /// Starts without any policies.
+    pub fn new(cluster: &Cluster, tables: &SharedTables) -> Policies {
+        Policies {
+            cluster: cluster.clone(),
+            tables: Arc::clone(tables),
+            saving: None,
+            queued: Batch::default(),
+        }
+    }
+
+    /// Applies the change of a network's policies. If only the addresses of source containers have
+    /// changed, there is nothing to save, and their frames must not arrive before the rules do.
+    pub fn on_policies(&mut self, Delta { key, before, after }: &Delta<Vni, desired::Policies>) {
+        let is_redefined =
+            before.as_ref().map(|it| &it.defined) != after.as_ref().map(|it| &it.defined);
+        let policies = after.as_ref().map(|it| it.resolved.clone());
+        if is_redefined || self.is_changing(*key) {
+            self.queued
+                .networks
+                .insert(*key, policies.unwrap_or_default());
+        } else {
+            self.install(*key, policies.unwrap_or_default());
+        }
+    }
+
+    /// Starts to save the cluster state for the queued changes, unless a save is in progress.
+    pub fn commit(&mut self) {
+        if self.saving.is_none() && !self.queued.networks.is_empty() {
+            let cluster = self.cluster.clone();
+            let task = tokio::spawn(async move {
+                // The policies apply even if this fails. The cluster's own task retries, and logs it.
+                let _ = timeout(SAVE_TIMEOUT, cluster.keep_state()).await;
+            });
+            self.saving = Some((std::mem::take(&mut self.queued), task));
+        }
+    }
+
+    /// Waits until a save has ended. Call [`Policies::enforce_saved`] next. Cancel safe.
+    pub async fn wait(&mut self) {
+        match &mut self.saving {
+            Some((_, task)) => drop(task.await),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Enforces the changes that have been saved.
+    pub fn enforce_saved(&mut self, datapath: &mut Datapath) {
+        if let Some((Batch { networks, waiters }, _)) = self.saving.take() {
+            for (vni, policies) in networks {
+                self.install(vni, policies);
+            }
+            datapath.flush();
+            drop(waiters);
+        }
+    }
+
+    /// Completes once the changes so far are enforced.
+    pub fn enforced(&mut self) -> impl Future<Output = ()> + Send + use<> {
+        let (waiter, enforced) = oneshot::channel();
+        match &mut self.saving {
+            _ if !self.queued.networks.is_empty() => self.queued.waiters.push(waiter),
+            Some((batch, _)) => batch.waiters.push(waiter),
+            None => drop(waiter),
+        }
+        async move { drop(enforced.await) }
+    }
+
+    /// Enforces all desired policies at once. At the start, they come from the saved state, and must
+    /// be in the maps before the ports are.
+    pub fn load(&self, desired: &Desired) {
+        for (vni, policies) in &desired.policies {
+            self.install(*vni, policies.resolved.clone());
+        }
+    }
+
+    /// Compares the policies in the tables with the desired ones.
+    pub fn check(&self, desired: &Desired, report: &mut Report) {
+        for vni in self.differences(desired) {
+            let problem = "its policies differ from the cluster state";
+            report.add("tables", network_name(&self.cluster, vni), problem);
+        }
+    }
+
+    /// Corrects what [`Policies::check`] finds.
+    pub fn repair(&mut self, desired: &Desired) {
+        for vni in self.differences(desired) {
+            self.set(vni, desired);
+        }
+    }
+
+    /// Queues a network's policies again, if the tables have others.
+    pub fn repair_network(&mut self, vni: Vni, desired: &Desired) {
+        let wanted = desired.policies.get(&vni).map(|it| &it.resolved);
+        if wanted != self.tables.read().policies_of(vni) {
+            self.set(vni, desired);
+        }
+    }
+
+    /// Queues the policies that `desired` has for a network.
+    fn set(&mut self, vni: Vni, desired: &Desired) {
+        let policies = desired.policies.get(&vni).map(|it| it.resolved.clone());
+        self.queued
+            .networks
+            .insert(vni, policies.unwrap_or_default());
+    }
+
+    /// The networks whose policies differ, without a change being under way.
+    fn differences(&self, desired: &Desired) -> BTreeSet<Vni> {
+        let tables = self.tables.read();
+        let wanted = |vni: &Vni| desired.policies.get(vni).map(|it| &it.resolved);
+        let all = tables.policies().map(|(vni, _)| vni);
+        all.chain(desired.policies.keys().copied())
+            .filter(|vni| !self.is_changing(*vni) && wanted(vni) != tables.policies_of(*vni))
+            .collect()
+    }
+
+    fn is_changing(&self, vni: Vni) -> bool {
+        let mut batches = self.saving.iter().map(|(it, _)| it).chain([&self.queued]);
+        batches.any(|batch| batch.networks.contains_key(&vni))
+    }
+
+    fn install(&self, vni: Vni, policies: NetPolicies) {
+        let current = self.cluster.state(|state| state.network(vni).cloned());
+        let mut tables = self.tables.write();
+        // The state is ahead of the events. A network that is about to be removed keeps its policies
+        // until its containers are detached, and that event queues them again.
+        let is_outdated = tables
+            .network(vni)
+            .is_some_and(|it| Some(it) != current.as_ref());
+        let wanted = Some(&policies).filter(|policies| !policies.is_empty());
+        if !is_outdated && tables.policies_of(vni) != wanted {
+            let (count, deny) = (policies.policies.len(), policies.deny);
+            tracing::info!(%vni, count, deny, "policies of a network");
+            tables.policies_set(vni, policies);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Completes the ports of Docker's containers. When Docker asks for a port, neither the container's
+//! name nor its process is known yet.
+
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result};
+use overlay_api::NetnsSpec;
+use overlay_core::model::Endpoint;
+
+use super::Ports;
+use crate::datapath::Datapath;
+use crate::local::{Bridge, ContainerPort, Lookup, Saved, open_netns};
+
+/// What Docker says about an endpoint's container.
+pub struct DockerName {
+    /// Docker's id of the endpoint.
+    pub id: String,
+    /// The container's name.
+    pub name: String,
+    /// The container's aliases in this network.
+    pub aliases: Vec<String>,
+    /// The service that the container is a task of.
+    pub service: Option<String>,
+    /// A process in the container, once there is one.
+    pub pid: Option<u32>,
+    /// Whether only the name is known so far. It is then only used if the endpoint has no proper
+    /// name yet.
+    pub is_first: bool,
+    /// The container's interface on Docker's gateway bridge, if this endpoint relies on that.
+    pub bridge: Option<Bridge>,
+}
+
+/// What Swarm says about one of its tasks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SwarmTask {
+    /// It gets new connections.
+    Ready {
+        /// Its service's VIP, unless that uses DNS round robin.
+        vip: Option<IpAddr>,
+    },
+    /// It is about to be stopped, and only keeps the connections that it has.
+    Draining,
+}
+
+impl Ports {
+    /// The port of the endpoint with Docker's `id`.
+    pub fn docker_port(&self, id: &str) -> Option<&ContainerPort> {
+        self.store.find(&Lookup::Docker(id.to_owned())).next()
+    }
+
+    /// Announces a container's name, and finds its interface if it runs. Returns `None` if nothing
+    /// has changed.
+    ///
+    /// # Errors
+    /// Same as [`Ports::update`].
+    pub async fn name_docker_port(
+        &mut self,
+        named: DockerName,
+        datapath: &Datapath,
+    ) -> Result<Option<Saved>> {
+        let Some(before) = self.docker_port(&named.id).cloned() else {
+            return Ok(None);
+        };
+        let mut port = before.clone();
+        let was_provisional = named.id.starts_with(&before.endpoint.name);
+        if !named.is_first {
+            port.endpoint.aliases = named.aliases;
+            port.endpoint.service = named.service;
+            port.bridge = named.bridge.or(port.bridge);
+            if port.endpoint.service != before.endpoint.service {
+                port.endpoint.unready = self.is_checked(&port.endpoint);
+            }
+        }
+        if was_provisional || !named.is_first {
+            port.endpoint.name = named.name;
+        }
+        if let Some(pid) = named.pid {
+            if let Err(error) = self.find_inside(&mut port, pid).await {
+                tracing::debug!(port = %port.local.port, pid, "the interface inside: {error:#}");
+            }
+            if let Err(error) = self.add_swarm_ipv6(&before, &port).await {
+                tracing::warn!(container = %port.endpoint.name, "can't add its IPv6 address: {error:#}");
+            }
+            let (host, owner) = (&self.attacher.host, &self.attacher.owner);
+            host.give_headroom(&port.local.port, owner).await;
+        }
+        if port == before {
+            return Ok(None);
+        }
+        let saved = self.update(port.clone(), datapath)?;
+        if port.endpoint != before.endpoint {
+            let Endpoint { name, aliases, .. } = &port.endpoint;
+            tracing::info!(container = %name, ?aliases, port = %port.local.port, "Docker container named");
+        }
+        Ok(Some(saved))
+    }
+
+    /// Announces the state of one of Swarm's tasks, if its endpoint has a port.
+    ///
+    /// # Errors
+    /// Same as [`Ports::update`].
+    pub fn set_swarm_task(&mut self, id: &str, task: SwarmTask, datapath: &Datapath) -> Result<()> {
+        let Some(before) = self.docker_port(id) else {
+            return Ok(());
+        };
+        let mut port = before.clone();
+        port.endpoint.unready = task == SwarmTask::Draining;
+        if let SwarmTask::Ready { vip } = task {
+            port.endpoint.swarm_vip = vip;
+        }
+        if port != *before {
+            tracing::info!(container = %port.endpoint.name, state = ?task, "Swarm task changed");
+            self.update(port, datapath)?;
+        }
+        Ok(())
+    }
+
+    /// Swarm only assigns IPv4 addresses. Each Docker adds an IPv6 address from a subnet of its own,
+    /// which other hosts don't know, so a new container also gets the network's.
+    async fn add_swarm_ipv6(&self, before: &ContainerPort, port: &ContainerPort) -> Result<()> {
+        let is_wanted = self.attacher.cluster.state(|state| {
+            let network = state.network(port.endpoint.vni);
+            network.is_some_and(|network| network.is_swarm() && network.ipv6.is_some())
+        });
+        match is_wanted && port.netns != before.netns {
+            true => self.attacher.restore(port).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Finds the port's interface inside the container, whose name Docker has chosen.
+    async fn find_inside(&self, port: &mut ContainerPort, pid: u32) -> Result<()> {
+        let netns = NetnsSpec::Pid(pid);
+        let inside = open_netns(&netns)?;
+        let link = self.attacher.host.container_peer(&inside, port.ifindex());
+        port.local.ifname = link.await?.context("it does not exist")?.name;
+        port.local.netns = inside.reference().to_string();
+        port.netns = netns;
+        Ok(())
+    }
+}

@@ -1,0 +1,274 @@
+//! Makes the host match the [desired state](crate::desired).
+//!
+//! The reconciler fetches what has changed from the inputs' owners: the cluster state's history, the
+//! ports, and the tables. It recomputes the objects that depend on that, and hands each difference
+//! to the components that it concerns.
+
+mod drift;
+mod restore;
+
+use std::collections::BTreeSet;
+
+use overlay_cluster::{Cluster, Event};
+use overlay_core::cluster_state::{ClusterState, Version};
+use overlay_host::Netlink;
+
+use drift::Drift;
+
+use crate::datapath::Datapath;
+use crate::desired::{Deltas, Desired, Inputs, Trigger};
+use crate::dns::Dns;
+use crate::egress::Egress;
+use crate::encryption::Encryption;
+use crate::fdb::Statics;
+use crate::local::ContainerPort;
+use crate::options::Options;
+use crate::policies::Policies;
+use crate::ports::Ports;
+use crate::report::Report;
+use crate::services::Services;
+use crate::underlay::Underlay;
+
+/// The components that own this host's state.
+pub struct Components {
+    pub datapath: Datapath,
+    pub ports: Ports,
+    pub underlay: Underlay,
+    pub egress: Egress,
+    pub services: Services,
+    pub policies: Policies,
+    pub dns: Dns,
+    pub encryption: Encryption,
+}
+
+/// The desired state, and the changes of inputs that it doesn't include yet.
+pub struct Reconciler {
+    cluster: Cluster,
+    host: Netlink,
+    /// See [`Inputs::connect`].
+    connect: Vec<String>,
+    is_in_kubernetes: bool,
+    desired: Desired,
+    /// The version of the cluster state that `desired` includes.
+    version: Version,
+    triggers: BTreeSet<Trigger>,
+    /// How often an input has changed.
+    revision: u64,
+    drift: Drift,
+}
+
+impl Components {
+    /// The components that static entries concern.
+    pub fn statics(&mut self) -> Statics<'_> {
+        Statics {
+            ports: &mut self.ports,
+            underlay: &mut self.underlay,
+            tables: self.datapath.tables(),
+        }
+    }
+
+    /// Whether this host has a port or a static entry in a network that isn't encrypted.
+    pub fn sends_in_clear(&self) -> bool {
+        let (tables, mut networks) = (self.datapath.tables().read(), self.ports.state().networks());
+        networks.any(|vni| tables.network(vni).is_some_and(|it| !it.encrypted))
+    }
+}
+
+impl Reconciler {
+    /// Applies what must be in effect before the last agent's ports are taken over. Routers wait for
+    /// the first [`Reconciler::run`], because they need addresses that nobody uses.
+    pub async fn start(
+        options: &Options,
+        cluster: &Cluster,
+        host: &Netlink,
+        parts: &mut Components,
+    ) -> Reconciler {
+        let mut this = Reconciler {
+            cluster: cluster.clone(),
+            host: host.clone(),
+            connect: options.connect.clone(),
+            is_in_kubernetes: options.is_in_kubernetes(),
+            desired: Desired::default(),
+            version: Version::default(),
+            triggers: BTreeSet::from([Trigger::All]),
+            revision: 0,
+            drift: Drift::default(),
+        };
+        let mut desired = Desired::default();
+        let mut deltas = cluster.state(|state| {
+            this.version = state.version();
+            this.update(&mut desired, state, parts, &this.triggers)
+        });
+        parts.policies.load(&desired);
+        deltas.policies.clear();
+        deltas.routers.clear();
+        desired.routers.clear();
+        apply(&deltas, parts).await;
+        this.desired = desired;
+        // Another program may have changed the interfaces while no agent ran.
+        this.suspect_all(parts);
+        this
+    }
+
+    /// Records what an event of the cluster changes, beyond the cluster state and the tables.
+    pub fn on_cluster(&mut self, event: &Event, parts: &mut Components) {
+        match event {
+            Event::EndpointUp { endpoint, .. }
+            | Event::EndpointChanged { endpoint, .. }
+            | Event::EndpointDown { endpoint, .. } => {
+                let trigger = Trigger::Endpoint(endpoint.vni, endpoint.name.clone());
+                self.triggers.insert(trigger);
+            }
+            // The policies have waited for the tables to have the network.
+            Event::NetworkAdded(network) | Event::NetworkRemoved(network) => {
+                parts.policies.repair_network(network.vni, &self.desired);
+            }
+            _ => {}
+        }
+    }
+
+    /// Applies all changes since the last call.
+    pub async fn run(&mut self, parts: &mut Components) {
+        // Applying a change may cause further ones, such as the removal of a router's port.
+        while let Some(deltas) = self.next_deltas(parts).await {
+            apply(&deltas, parts).await;
+        }
+        parts.datapath.flush();
+        parts.policies.commit();
+        // Programs with another map layout would give the replies to the containers.
+        let redirects = self.is_in_kubernetes && !parts.datapath.bpf().has_late_hooks();
+        let tables = parts.datapath.tables();
+        parts.egress.commit(parts.ports.state(), tables, redirects);
+        parts.encryption.reconcile(tables);
+    }
+
+    /// Reads the host's own subnets again, if they may have changed.
+    pub async fn refresh_lans(&mut self, parts: &mut Components) {
+        if parts.underlay.refresh_lans().await {
+            self.triggers.insert(Trigger::Lans);
+        }
+    }
+
+    /// Differs from an earlier result if the desired state or the tables may have changed since.
+    pub fn revision(&self, parts: &Components) -> (u64, u64) {
+        (self.revision, parts.datapath.tables().read().version())
+    }
+
+    /// Computes the whole desired state anew, and compares the components with it.
+    pub fn check(&self, parts: &Components, report: &mut Report) {
+        let (mut desired, all) = (self.desired.clone(), BTreeSet::from([Trigger::All]));
+        let update = |state: &ClusterState| self.update(&mut desired, state, parts, &all);
+        let missed = self.cluster.state(update);
+        let ports = missed.ports.iter().map(|it| format!("port {}", it.key));
+        let services = missed.services.iter().map(|it| it.key.clone());
+        let routers = missed.routers.iter().map(|it| format!("VNI {}", it.key));
+        for subject in ports.chain(services).chain(routers) {
+            report.add("tables", subject, "a change has not been applied");
+        }
+        parts.services.check(&desired, report);
+        parts.policies.check(&desired, report);
+        parts.egress.check(report);
+    }
+
+    /// Corrects what [`Reconciler::check`] finds, and restores the interfaces on the host. `restored`
+    /// are ports whose container's end has been restored.
+    pub async fn repair(&mut self, restored: &[ContainerPort], parts: &mut Components) {
+        self.triggers.insert(Trigger::All);
+        self.run(parts).await;
+        parts.services.repair(&self.desired);
+        parts.policies.repair(&self.desired);
+        self.restore_all(parts).await;
+        for port in restored {
+            if let Some(port) = self.desired.ports.get(&port.ifindex()) {
+                parts.egress.restore_routes(port).await;
+            }
+        }
+        parts.egress.retry().await;
+        parts.egress.firewall().check_now();
+    }
+
+    /// Fetches the changes of the inputs. Returns `None` if there are none.
+    async fn next_deltas(&mut self, parts: &mut Components) -> Option<Deltas> {
+        let (state, update) = self.cluster.changes_since(self.version);
+        let is_new = std::mem::replace(&mut self.version, state.version()) != state.version();
+        let mut triggers = std::mem::take(&mut self.triggers);
+        triggers.extend(Trigger::of_update(&update));
+        triggers.append(&mut parts.ports.take_triggers());
+        while let Some((vni, name)) = parts.datapath.tables().write().poll_service() {
+            triggers.insert(Trigger::Backends(vni, name));
+        }
+        if triggers.is_empty() && !is_new {
+            return None;
+        }
+        self.revision += 1;
+        let mut desired = std::mem::take(&mut self.desired);
+        let deltas = self.update(&mut desired, &state, parts, &triggers);
+        self.desired = desired;
+        drop(state);
+        parts.ports.on_state(&update, &mut parts.datapath).await;
+        Some(deltas)
+    }
+
+    fn update(
+        &self,
+        desired: &mut Desired,
+        state: &ClusterState,
+        parts: &Components,
+        triggers: &BTreeSet<Trigger>,
+    ) -> Deltas {
+        let endpoints = |vni| {
+            let endpoints = self.cluster.endpoints(vni).into_iter();
+            endpoints.map(|(_, endpoint)| endpoint).collect()
+        };
+        let swarm_vips = |vni| {
+            let tables = parts.datapath.tables().read();
+            let all = tables.swarm_vips(vni).into_iter();
+            all.map(|(health, name, vip)| (health, name.to_owned(), vip))
+                .collect()
+        };
+        let inputs = Inputs {
+            state,
+            local: parts.ports.state(),
+            lans: parts.underlay.lans(),
+            connect: &self.connect,
+            backends: &|vni, name| parts.datapath.tables().read().backends(vni, name),
+            endpoints: &endpoints,
+            swarm_vips: &swarm_vips,
+        };
+        desired.update(&inputs, triggers)
+    }
+}
+
+/// Hands each change to the components that it concerns.
+async fn apply(deltas: &Deltas, parts: &mut Components) {
+    for delta in &deltas.ports {
+        parts.dns.on_port(delta);
+        parts.services.on_port(delta);
+        parts.egress.on_port(delta).await;
+        if let Some(after) = &delta.after {
+            parts.ports.reset_health(&after.port, &parts.datapath);
+        }
+    }
+    for delta in &deltas.services {
+        parts.services.on_service(delta);
+        parts.dns.on_service(delta);
+        parts.egress.on_service(delta, parts.ports.state());
+    }
+    for delta in &deltas.swarm_vips {
+        parts.services.on_swarm_vips(delta);
+    }
+    for delta in &deltas.routers {
+        parts.dns.on_router(delta);
+        parts.egress.on_router(delta);
+        let surplus = delta.after.as_ref().filter(|it| it.wanted().is_none());
+        if let Some(port) = surplus.and_then(|router| router.port.as_ref()) {
+            parts
+                .ports
+                .remove_at(port.ifindex(), &mut parts.datapath)
+                .await;
+        }
+    }
+    for delta in &deltas.policies {
+        parts.policies.on_policies(delta);
+    }
+}

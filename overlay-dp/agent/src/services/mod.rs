@@ -1,0 +1,139 @@
+//! Services: their virtual IPs (VIPs) in the tables, and the health checks of this host's tasks.
+//! Each host balances its own containers' connections to the VIPs.
+
+mod health;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_core::model::Vni;
+use overlay_core::tables::VipRow;
+
+use health::Checks;
+
+use crate::datapath::SharedTables;
+use crate::desired::{Delta, Desired, Port, Service, SwarmVips, Vip};
+use crate::report::Report;
+
+/// VIPs by network and service name.
+type Vips = BTreeMap<(Vni, String), Vip>;
+
+/// The services' state on this host.
+pub struct Services {
+    tables: SharedTables,
+    checks: Checks,
+}
+
+impl Services {
+    /// Starts without any services.
+    pub fn new(tables: &SharedTables) -> Services {
+        Services {
+            tables: Arc::clone(tables),
+            checks: Checks::new(),
+        }
+    }
+
+    /// Applies the change of a container's port.
+    pub fn on_port(&mut self, delta: &Delta<u32, Port>) {
+        self.checks.set(delta.key, delta.after.as_ref());
+    }
+
+    /// Applies the change of a service.
+    pub fn on_service(&self, Delta { key, before, after }: &Delta<String, Service>) {
+        let [before, after] = [before, after].map(|service| {
+            let service = service.as_ref()?;
+            Some((service.vni, service.vip.as_ref()?))
+        });
+        if before == after {
+            return;
+        }
+        if let Some((vni, vip)) = before {
+            self.remove_vip(vni, key, vip);
+        }
+        if let Some((vni, vip)) = after {
+            self.add_vip(vni, key, vip);
+        }
+    }
+
+    /// Applies the change of the VIPs that Swarm's tasks announce in a network.
+    pub fn on_swarm_vips(&self, Delta { key, before, after }: &Delta<Vni, SwarmVips>) {
+        let lacks = |vips: &Option<SwarmVips>, name: &str, vip: &Vip| {
+            vips.as_ref().and_then(|vips| vips.get(name)) != Some(vip)
+        };
+        for (name, vip) in before.iter().flatten() {
+            if lacks(after, name, vip) {
+                self.remove_vip(*key, name, vip);
+            }
+        }
+        for (name, vip) in after.iter().flatten() {
+            if lacks(before, name, vip) {
+                self.add_vip(*key, name, vip);
+            }
+        }
+    }
+
+    /// Waits until a task starts or stops passing its health check. Returns the ifindex of its
+    /// port, and whether it passes. Cancel safe.
+    pub async fn next_health_change(&mut self) -> Option<(u32, bool)> {
+        self.checks.next().await
+    }
+
+    /// Compares the VIPs in the tables with the desired ones.
+    pub fn check(&self, desired: &Desired, report: &mut Report) {
+        let (surplus, missing) = self.differences(desired);
+        let names = surplus.keys().chain(missing.keys()).map(|(_, name)| name);
+        for name in names.collect::<BTreeSet<_>>() {
+            report.add("tables", name, "its VIP differs from the cluster state");
+        }
+    }
+
+    /// Corrects what [`Services::check`] finds.
+    pub fn repair(&self, desired: &Desired) {
+        let (surplus, missing) = self.differences(desired);
+        for ((vni, name), vip) in &surplus {
+            self.remove_vip(*vni, name, vip);
+        }
+        for ((vni, name), vip) in &missing {
+            self.add_vip(*vni, name, vip);
+        }
+    }
+
+    /// The VIPs that only the tables have, and those that they lack.
+    fn differences(&self, desired: &Desired) -> (Vips, Vips) {
+        let entry = |row: VipRow| {
+            let (mac, ips) = (row.mac, row.ips);
+            ((row.vni, row.service), Vip { mac, ips })
+        };
+        let mut surplus: Vips = self.tables.read().services().map(entry).collect();
+        let mut missing = Vips::new();
+        let own = desired.services.iter();
+        let own = own.filter_map(|(name, it)| Some((it.vni, name, it.vip.as_ref()?)));
+        let swarm = desired.swarm_vips.iter();
+        let swarm = swarm.flat_map(|(vni, vips)| vips.iter().map(|(name, vip)| (*vni, name, vip)));
+        for (vni, name, vip) in own.chain(swarm) {
+            let key = (vni, name.clone());
+            match surplus.get(&key) == Some(vip) {
+                true => surplus.remove(&key),
+                false => missing.insert(key, vip.clone()),
+            };
+        }
+        (surplus, missing)
+    }
+
+    fn add_vip(&self, vni: Vni, name: &str, vip: &Vip) {
+        tracing::info!(service = %name, %vni, vip = ?vip.ips, "service has a VIP");
+        let added = self
+            .tables
+            .write()
+            .service_set(vni, name, vip.mac, &vip.ips);
+        if let Err(error) = added {
+            tracing::error!(service = %name, %error, "service VIP rejected");
+        }
+    }
+
+    fn remove_vip(&self, vni: Vni, name: &str, vip: &Vip) {
+        tracing::info!(service = %name, "service no longer has a VIP");
+        // Only addresses can be rejected.
+        let _ = self.tables.write().service_set(vni, name, vip.mac, &[]);
+    }
+}

@@ -1,0 +1,89 @@
+//! Chooses the data and gossip ports that `attach` wasn't given. Docker Swarm has the same defaults.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+
+use overlay_api::Instance;
+use overlay_host::Netlink;
+
+/// The UDP ports that Docker Swarm uses, too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UdpPorts<T = u16> {
+    /// For VXLAN. It is the same on all hosts, and never changes.
+    pub data: T,
+    /// For gossip.
+    pub gossip: T,
+}
+
+impl UdpPorts {
+    /// The usual ports.
+    pub const DEFAULT: UdpPorts = UdpPorts {
+        data: overlay_common::wire::VXLAN_PORT,
+        gossip: 7946,
+    };
+    /// The ports for hosts on which the usual ones are taken.
+    pub const ALTERNATIVE: UdpPorts = UdpPorts {
+        data: 4790,
+        gossip: 7947,
+    };
+
+    /// Completes the `given` ports with those that this host has stored, or else with a pair that is
+    /// free. `is_founder` says whether a host that is no member creates a new cluster.
+    pub async fn choose(
+        instance: &Instance,
+        given: UdpPorts<Option<u16>>,
+        is_founder: bool,
+        is_in_swarm: impl Future<Output = bool>,
+    ) -> UdpPorts {
+        // If the state can't be read, the agent says so when it starts.
+        let stored = overlay_cluster::stored(&instance.cluster_dir()).unwrap_or(None);
+        let may_move = UdpPorts {
+            data: given.data.is_none() && is_founder,
+            gossip: given.gossip.is_none(),
+        };
+        let chosen = match stored.map(|stored| stored.host) {
+            Some(host) => host.map_or(UdpPorts::DEFAULT, |host| UdpPorts {
+                data: host.data_port,
+                gossip: host.gossip_port,
+            }),
+            None if (may_move.data && is_data_port_taken(instance).await)
+                || (may_move.gossip && is_taken(UdpPorts::DEFAULT.gossip))
+                || ((may_move.data || may_move.gossip) && is_in_swarm.await) =>
+            {
+                tracing::info!("the default ports are taken, or are Docker Swarm's: using others");
+                UdpPorts {
+                    data: match is_founder {
+                        true => UdpPorts::ALTERNATIVE.data,
+                        false => UdpPorts::DEFAULT.data,
+                    },
+                    ..UdpPorts::ALTERNATIVE
+                }
+            }
+            None => UdpPorts::DEFAULT,
+        };
+        UdpPorts {
+            data: given.data.unwrap_or(chosen.data),
+            gossip: given.gossip.unwrap_or(chosen.gossip),
+        }
+    }
+}
+
+/// An agent that has crashed in its first start may have left its own device on the port.
+async fn is_data_port_taken(instance: &Instance) -> bool {
+    let port = UdpPorts::DEFAULT.data;
+    let is_ours = async {
+        let host = Netlink::new().ok()?;
+        let device = host.vxlan_on(port).await.ok()??;
+        let ours = host.links_owned_by(&instance.owner()).await.ok()?;
+        Some(ours.iter().any(|link| link.name == device))
+    };
+    is_taken(port) && is_ours.await != Some(true)
+}
+
+fn is_taken(port: u16) -> bool {
+    let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    let mut errors = any
+        .into_iter()
+        .filter_map(|ip| UdpSocket::bind((ip, port)).err());
+    errors.any(|error| error.kind() == ErrorKind::AddrInUse)
+}

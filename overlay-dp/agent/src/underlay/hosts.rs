@@ -1,0 +1,278 @@
+//! The other hosts: copies their VTEPs, endpoints and groups to the tables, and decides which of
+//! them are dead.
+
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use overlay_cluster::{Event, MemberState};
+use overlay_common::wire::{Ip16, ip16};
+use overlay_core::model::{Endpoint, Host, HostId, Vni};
+use overlay_core::tables::{Origin, Tables};
+
+use super::{Underlay, silent_vteps};
+use crate::datapath::Datapath;
+
+/// How long a host may have been cut off before it is reported down.
+const DETECTION_TIME: Duration = Duration::from_secs(3);
+
+impl Underlay {
+    /// Fills the tables with the hosts that are known at the start. `others` are further VTEPs that
+    /// the tables have.
+    pub async fn load_hosts(&mut self, mut others: Vec<IpAddr>) {
+        for member in self.cluster.members().into_iter().filter(|it| !it.me) {
+            if self.insert_vtep(member.host.vtep) {
+                others.push(member.host.vtep);
+            }
+            self.members.insert(member.host.id, member.host);
+        }
+        others.sort_unstable();
+        others.dedup();
+        // All at once, so that the kernel is asked only once about a route that many VTEPs share.
+        self.resolve(others).await;
+    }
+
+    /// Handles an event of the cluster.
+    pub async fn on_cluster(&mut self, event: &Event, datapath: &Datapath) {
+        match event {
+            Event::MemberUp(host) => {
+                if let Some(since) = self.down_since.remove(&host.id) {
+                    let away = since.elapsed() + DETECTION_TIME;
+                    datapath.slow().host_returned(away);
+                }
+                self.on_host_up(host).await;
+            }
+            Event::MemberDown(id) => {
+                tracing::warn!(host = %self.name_of(*id), "host down: its endpoints stay while its data path answers");
+                self.down_since.entry(*id).or_insert_with(Instant::now);
+                if let Some(vtep) = self.vtep_of(*id) {
+                    self.prober.suspect(vtep);
+                }
+            }
+            Event::MemberUnreachable(id) => {
+                if let Some(vtep) = self.vtep_of(*id) {
+                    let now = self.started.elapsed();
+                    self.tables.write().host_unreachable(vtep, now);
+                }
+            }
+            Event::MemberResynced { host, vni } => {
+                if let Some(vtep) = self.vtep_of(*host) {
+                    self.tables.write().host_resynced(vtep, *vni);
+                    // On a flapping link, its endpoints may be back while it still counts as dead.
+                    // Without a new verdict, nothing would withdraw them again.
+                    if self.down_since.contains_key(host) {
+                        self.prober.trust(vtep);
+                        self.prober.suspect(vtep);
+                    }
+                }
+            }
+            Event::MemberLeft(id) => {
+                tracing::info!(host = %self.name_of(*id), "host left");
+                self.down_since.remove(id);
+                if let Some(host) = self.members.remove(id) {
+                    self.remove_vtep(host.vtep);
+                }
+            }
+            Event::HostsChanged => {
+                // Hosts with which this one needs no connection are probed less often.
+                let members = self.cluster.members().into_iter();
+                let idle = members.filter(|member| !member.me && !member.neighbour);
+                self.prober.set_idle(idle.map(|it| it.host.vtep).collect());
+            }
+            Event::EndpointUp { host, endpoint } | Event::EndpointChanged { host, endpoint } => {
+                if let Some(vtep) = self.vtep_of(*host) {
+                    self.endpoint_up(vtep, endpoint);
+                }
+            }
+            Event::EndpointDown { host, endpoint } => {
+                if let Some(vtep) = self.vtep_of(*host) {
+                    self.tables.write().endpoint_down(vtep, endpoint);
+                }
+            }
+            Event::Groups { host, vni, groups } => {
+                if let Some(vtep) = self.vtep_of(*host) {
+                    self.tables.write().groups_set(vtep, *vni, groups);
+                }
+            }
+            Event::NetworkAdded(_)
+            | Event::NetworkRemoved(_)
+            | Event::StateChanged
+            | Event::Expelled => {}
+        }
+    }
+
+    /// The host that has a VTEP.
+    pub fn host_at(&self, vtep: IpAddr) -> Option<&Host> {
+        self.members.values().find(|host| host.vtep == vtep)
+    }
+
+    /// The name of the host that has a VTEP, as it is shown to users.
+    pub fn host_name_at(&self, vtep: IpAddr) -> String {
+        let host = self.host_at(vtep);
+        host.map_or("-".to_owned(), |host| host.name.clone())
+    }
+
+    /// The VTEPs whose hosts haven't confirmed their endpoints in these networks since the start,
+    /// and whether some of these hosts are alive.
+    pub fn unconfirmed(&self, networks: impl Iterator<Item = Vni>) -> (HashSet<Ip16>, bool) {
+        let (mut vteps, mut is_awaited) = (silent_vteps(&self.cluster), false);
+        // A host of a large network counts as alive even if no manager has told of it yet.
+        for host in networks.flat_map(|vni| self.cluster.unheard(vni)) {
+            is_awaited |= self.vtep_of(host).is_some_and(|ip| vteps.insert(ip16(ip)));
+        }
+        (vteps, is_awaited)
+    }
+
+    /// Brings the tables in line with the cluster state and gossip: adds everything again, and
+    /// removes what neither has.
+    pub async fn reload_tables(&mut self) {
+        let networks = self.cluster.networks();
+        let agreed: HashSet<Vni> = networks.iter().map(|network| network.vni).collect();
+        let gone = |tables: &Tables| -> Vec<Vni> {
+            let all = tables.networks().map(|network| network.vni);
+            all.filter(|vni| !agreed.contains(vni)).collect()
+        };
+        let gone = gone(&self.tables.read());
+        for vni in gone {
+            self.tables.write().network_remove(vni);
+        }
+        let mut announced = HashSet::new();
+        for network in networks {
+            let endpoints = self.cluster.endpoints(network.vni).into_iter();
+            announced.extend(endpoints.map(|(host, endpoint)| (host, network.vni, endpoint.mac)));
+            self.tables.write().network_add(network);
+        }
+        let members = self.cluster.members().into_iter();
+        let hosts: HashMap<IpAddr, Host> = members
+            .filter(|member| !member.me)
+            .map(|member| (member.host.vtep, member.host))
+            .collect();
+        // VTEPs with surplus entries are removed first, and then added from scratch.
+        let surplus = |tables: &Tables| -> HashSet<IpAddr> {
+            let vteps = tables.vteps().filter(|vtep| vtep.host).map(|vtep| vtep.ip);
+            let vteps = vteps.filter(|vtep| !hosts.contains_key(vtep));
+            let rows = tables.fdb().filter_map(|row| match row.origin {
+                Origin::Host(vtep) => Some((vtep, row.vni, row.mac)),
+                Origin::Port(_) | Origin::Static(_) => None,
+            });
+            let rows = rows.filter(|(vtep, vni, mac)| {
+                let host = hosts.get(vtep);
+                host.is_some_and(|host| !announced.contains(&(host.id, *vni, *mac)))
+            });
+            vteps.chain(rows.map(|(vtep, ..)| vtep)).collect()
+        };
+        let surplus = surplus(&self.tables.read());
+        for vtep in surplus {
+            self.remove_vtep(vtep);
+        }
+        self.next_hops.mark_all();
+        for (vtep, host) in hosts {
+            self.add_vtep(vtep).await;
+            self.members.insert(host.id, host.clone());
+            self.reload_endpoints(&host);
+        }
+    }
+
+    /// Withdraws the endpoints of a host when neither its agent nor its data path answers. They
+    /// come back when the host does. Its tasks drain meanwhile: see `Tables::host_unreachable`.
+    pub(super) fn on_dead_host(&self, id: HostId) {
+        let Some(vtep) = self.vtep_of(id) else {
+            return;
+        };
+        // If the problem is on this side, no host answers, which says nothing about them.
+        if self.watch.problem.is_some() || self.next_hops.is_blocked(vtep) {
+            return;
+        }
+        tracing::warn!(host = %self.name_of(id), "host dead: its data path does not answer, its endpoints are withdrawn");
+        self.cluster.forget_host(id);
+    }
+
+    /// Probes the hosts again whose agents don't answer, because a problem on this side is over.
+    pub(super) fn probe_again(&self, which: &dyn Fn(IpAddr) -> bool) {
+        for member in self.cluster.members() {
+            let vtep = member.host.vtep;
+            if !member.me && member.state == MemberState::Down && which(vtep) {
+                self.prober.trust(vtep);
+                self.prober.suspect(vtep);
+            }
+        }
+    }
+
+    async fn on_host_up(&mut self, host: &Host) {
+        tracing::info!(host = %host.name, vtep = %host.vtep, "host up");
+        self.add_vtep(host.vtep).await;
+        self.prober.trust(host.vtep);
+        let old = self.members.insert(host.id, host.clone());
+        if let Some(old) = old.filter(|old| old.vtep != host.vtep) {
+            self.remove_vtep(old.vtep);
+            self.reload_endpoints(host);
+            // Another host may have taken over the old address while this one was down.
+            if let Some(heir) = self.host_at(old.vtep).cloned() {
+                self.add_vtep(heir.vtep).await;
+                self.reload_endpoints(&heir);
+            }
+        }
+        if self.uplink.holder != self.uplink.name {
+            // The route to this host may name another uplink.
+            self.next_hops.look_soon();
+        }
+    }
+
+    async fn add_vtep(&mut self, vtep: IpAddr) {
+        if self.insert_vtep(vtep) {
+            self.find_next_hop(vtep).await;
+        }
+    }
+
+    /// Adds a host's VTEP to the tables. Returns false if they reject it.
+    fn insert_vtep(&mut self, vtep: IpAddr) -> bool {
+        let taken = self.tables.write().vtep_add(vtep);
+        if let Err(error) = &taken {
+            tracing::warn!(%vtep, %error, "VTEP rejected");
+        }
+        taken.is_ok()
+    }
+
+    fn remove_vtep(&mut self, vtep: IpAddr) {
+        self.tables.write().vtep_remove(vtep);
+        self.forget_if_unknown(vtep);
+    }
+
+    /// Adds a host's endpoints and groups to the tables again, for example because it has moved to
+    /// another VTEP.
+    fn reload_endpoints(&mut self, host: &Host) {
+        for network in self.cluster.networks() {
+            for (owner, endpoint) in self.cluster.endpoints(network.vni) {
+                if owner == host.id {
+                    self.endpoint_up(host.vtep, &endpoint);
+                }
+            }
+            for (owner, groups) in self.cluster.groups(network.vni) {
+                if owner == host.id {
+                    let mut tables = self.tables.write();
+                    tables.groups_set(host.vtep, network.vni, &groups);
+                }
+            }
+        }
+    }
+
+    fn endpoint_up(&mut self, vtep: IpAddr, endpoint: &Endpoint) {
+        if let Err(error) = self.tables.write().endpoint_up(vtep, endpoint) {
+            tracing::warn!(endpoint = %endpoint.name, %error, "endpoint rejected");
+        }
+    }
+
+    fn name_of(&self, id: HostId) -> String {
+        self.members
+            .get(&id)
+            .map_or_else(|| id.to_string(), |h| h.name.clone())
+    }
+
+    /// The VTEP of another host. `None` for this one.
+    fn vtep_of(&self, id: HostId) -> Option<IpAddr> {
+        self.members
+            .get(&id)
+            .map(|h| h.vtep)
+            .filter(|v| *v != self.uplink.addr)
+    }
+}

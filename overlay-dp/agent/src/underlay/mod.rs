@@ -1,0 +1,292 @@
+//! The underlay: the uplink, the other hosts, how their VTEPs are reached, and what is behind them.
+
+mod cleartext;
+mod data_port;
+pub mod find_uplink;
+mod hosts;
+mod ipsec;
+mod lans;
+mod next_hops;
+mod probe;
+mod status;
+mod uplink;
+mod uplink_record;
+mod verify;
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::Result;
+use ipnetwork::IpNetwork;
+use overlay_api::DataPath;
+use overlay_cluster::Cluster;
+use overlay_common::wire::ip16;
+use overlay_core::model::{Host, HostId};
+use overlay_core::tables::NextHop;
+use overlay_host::{HostEvent, Netlink, Uplink};
+
+use data_port::echo_socket;
+pub use data_port::{DataPort, DataPortTaken};
+use lans::Lans;
+use next_hops::{NO_MAC, NextHops, Outcome};
+pub use probe::once as echo;
+use probe::{Prober, Report};
+use uplink::UplinkWatch;
+pub use verify::{check_cluster, silent_vteps};
+
+use crate::datapath::{Datapath, RENEW_INTERVAL, SharedTables};
+use crate::ifnames::ROUTER_PREFIX;
+use crate::options::Options;
+
+/// What is known about the underlay.
+pub struct Underlay {
+    options: Options,
+    cluster: Cluster,
+    host: Netlink,
+    tables: SharedTables,
+    uplink: Uplink,
+    watch: UplinkWatch,
+    data_port: DataPort,
+    lans: Lans,
+    next_hops: NextHops,
+    /// When the next hops' lease is due for renewal.
+    renewal: Instant,
+    /// Why the uplink program isn't on all interfaces that it should be on, if so.
+    hook_problem: Option<String>,
+    /// Whether the uplink had tc ingress filters at the last tick.
+    has_ingress_filters: bool,
+    prober: Prober,
+    members: HashMap<HostId, Host>,
+    /// Since when hosts' agents haven't answered.
+    down_since: HashMap<HostId, Instant>,
+    started: Instant,
+}
+
+/// Work that has become due, for [`Underlay::work`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Due {
+    /// Changes on the host have been collected.
+    Lookup,
+    /// The prober has reports.
+    Probes,
+    /// The programs must be told that the next hops are still followed.
+    Renewal,
+}
+
+impl Underlay {
+    /// Starts the prober. No host is known before [`Underlay::load_hosts`].
+    ///
+    /// # Errors
+    /// Returns an error if the prober's socket can't be opened, or the uplink can't be recorded.
+    pub fn new(
+        options: &Options,
+        cluster: &Cluster,
+        host: &Netlink,
+        (uplink, data_port): (Uplink, DataPort),
+        datapath: &Datapath,
+    ) -> Result<Underlay> {
+        let (socket, sums) = (echo_socket(uplink.addr)?, !datapath.ports_use_xdp());
+        let mut next_hops = NextHops::default();
+        // An earlier agent may have left hooks on other interfaces.
+        next_hops.look_soon();
+        let watch = UplinkWatch::start(options, &uplink)?;
+        Ok(Underlay {
+            options: options.clone(),
+            cluster: cluster.clone(),
+            host: host.clone(),
+            tables: Arc::clone(datapath.tables()),
+            uplink,
+            watch,
+            data_port,
+            lans: Lans::default(),
+            next_hops,
+            renewal: Instant::now(),
+            hook_problem: None,
+            has_ingress_filters: false,
+            prober: Prober::start(socket, options.data_port, sums)?,
+            members: HashMap::new(),
+            down_since: HashMap::new(),
+            started: Instant::now(),
+        })
+    }
+
+    /// The uplink.
+    pub fn uplink(&self) -> &Uplink {
+        &self.uplink
+    }
+
+    /// The subnets that the host itself is in, as of [`Underlay::refresh_lans`].
+    pub fn lans(&self) -> &[(IpNetwork, String)] {
+        self.lans.list()
+    }
+
+    /// Reads the host's subnets again, if they may have changed. Returns whether they have.
+    pub async fn refresh_lans(&mut self) -> bool {
+        self.lans.refresh(&self.host).await
+    }
+
+    /// The VTEPs where offloaded checksums arrive wrong.
+    pub fn vteps_with_wrong_checksums(&self) -> Vec<IpAddr> {
+        self.prober.broken()
+    }
+
+    /// Waits until there is work. Cancel safe.
+    pub async fn wait(&self) -> Due {
+        tokio::select! {
+            () = self.next_hops.wait() => Due::Lookup,
+            () = self.prober.wait_for_news() => Due::Probes,
+            () = tokio::time::sleep_until(self.renewal.into()) => Due::Renewal,
+        }
+    }
+
+    /// Does the work that is due.
+    pub async fn work(&mut self, due: Due, datapath: &mut Datapath) {
+        match due {
+            Due::Lookup => {
+                let marked = self.next_hops.take_marked();
+                let before = self.uplink.ifindex;
+                self.check_uplink(datapath).await;
+                if self.uplink.ifindex != before {
+                    self.next_hops.mark_all();
+                }
+                self.resolve(marked).await;
+                self.hook_interfaces(datapath);
+            }
+            Due::Renewal => {
+                self.renewal = Instant::now() + RENEW_INTERVAL;
+                datapath.renew_next_hops();
+            }
+            Due::Probes => {
+                for (vtep, report) in self.prober.news() {
+                    self.on_probe(vtep, &report).await;
+                }
+            }
+        }
+    }
+
+    /// Handles a change on the host.
+    pub async fn on_host(&mut self, event: &HostEvent) {
+        self.lans.on_host(event);
+        self.next_hops.on_host(event);
+        self.watch_uplink(event);
+        if let HostEvent::Route(to) = event
+            && self.members.values().any(|host| to.contains(host.vtep))
+        {
+            self.guard_tunnels().await;
+        }
+    }
+
+    /// Does the periodic work. `sends_in_clear` says whether this host has a port or a static entry
+    /// in a network that isn't encrypted.
+    pub async fn on_tick(&mut self, sends_in_clear: bool) {
+        self.warn_of_ipsec(sends_in_clear);
+        self.warn_of_cleartext();
+        self.tables
+            .write()
+            .expire_unreachable(self.started.elapsed());
+        self.lans.invalidate();
+        let filters = self.host.has_ingress_filters(self.uplink.ifindex).await;
+        self.has_ingress_filters = filters.unwrap_or(false);
+        self.next_hops.keep_fresh(&self.host).await;
+        self.next_hops.mark_all();
+        self.next_hops.look_soon();
+    }
+
+    /// Sets a VTEP's next hop in the tables. Looks it up now if the VTEP is new.
+    pub async fn find_next_hop(&mut self, vtep: IpAddr) {
+        match self.next_hops.next_hop(vtep) {
+            // The tables may have lost it in the meantime.
+            Some(next_hop) => self.set_next_hop(vtep, Some(next_hop)),
+            None => self.resolve(vec![vtep]).await,
+        }
+    }
+
+    /// Forgets how to reach a VTEP if no host or static entry uses it any more.
+    pub fn forget_if_unknown(&mut self, vtep: IpAddr) {
+        if self.tables.read().vtep_entry(&ip16(vtep)).is_none() {
+            self.next_hops.forget(vtep);
+            self.prober.forget(vtep);
+        }
+    }
+
+    /// Looks up the next hops of VTEPs now, and starts to probe VTEPs that are new.
+    async fn resolve(&mut self, vteps: Vec<IpAddr>) {
+        let outcomes = self
+            .next_hops
+            .resolve(&self.host, vteps, &self.uplink)
+            .await;
+        for outcome in outcomes {
+            let Outcome {
+                vtep,
+                next_hop,
+                moved,
+                cleared,
+            } = outcome;
+            self.set_next_hop(vtep, next_hop);
+            if let Some(mtu) = moved {
+                self.prober.watch(vtep, mtu);
+            }
+            if cleared {
+                self.probe_again(&|other| other == vtep);
+            }
+        }
+    }
+
+    fn set_next_hop(&self, vtep: IpAddr, next_hop: Option<NextHop>) {
+        let mut tables = self.tables.write();
+        tables.paths_set(vtep, self.next_hops.interfaces_of(vtep));
+        tables.next_hop(vtep, next_hop);
+    }
+
+    /// Lets tunnels arrive on the interfaces that lead to VTEPs.
+    fn hook_interfaces(&mut self, datapath: &mut Datapath) {
+        let hooked = datapath.hook_interfaces(self.next_hops.interfaces());
+        let problem = hooked.err().map(|error| format!("{error:#}"));
+        if let Some(problem) = problem.as_ref().filter(|_| problem != self.hook_problem) {
+            tracing::error!("{problem}");
+        }
+        self.hook_problem = problem;
+    }
+
+    /// Handles a report of the prober: the path MTU, and whether the host is dead.
+    async fn on_probe(&mut self, vtep: IpAddr, report: &Report) {
+        let next_hop = self.next_hops.path_mtu(vtep, report.mtu);
+        self.tables.write().next_hop(vtep, next_hop);
+        if report.dead
+            && let Some(host) = self.host_at(vtep)
+        {
+            self.on_dead_host(host.id);
+        }
+        // A VTEP on our own link that no longer answers may have moved to another machine, with
+        // another MAC address. The kernel would find that out by itself, but not soon.
+        if (report.path == DataPath::Silent || report.dead)
+            && let Some(hop) = self
+                .next_hops
+                .hop(vtep)
+                .filter(|hop| hop.gateway == vtep && hop.src_mac != NO_MAC)
+            && let Err(error) = self.host.look_again(hop.gateway, hop.ifindex).await
+        {
+            tracing::debug!(%vtep, %error, "can't look up the VTEP again");
+        }
+    }
+
+    /// Removes routes through our interfaces that lead to other hosts' VTEPs. A DHCP client on such
+    /// an interface may have added them, and they would send tunnels into a network that depends on
+    /// them.
+    async fn guard_tunnels(&self) {
+        let vteps: Vec<IpAddr> = self.members.values().map(|host| host.vtep).collect();
+        match self.host.remove_routes(ROUTER_PREFIX, &vteps).await {
+            Ok(removed) => {
+                for (route, interface) in removed {
+                    tracing::warn!(
+                        "removed the route to {route} over {interface}, which another program had added: other hosts \
+                         are not reached through their own containers' network"
+                    );
+                }
+            }
+            Err(error) => tracing::warn!(%error, "can't compare the routes to other hosts"),
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Sets up the conntrack maps, which only the programs write, and reads how full they are.
+
+use std::path::Path;
+
+use anyhow::Result;
+use aya::EbpfLoader;
+use aya::maps::MapInfo;
+use overlay_api::ConntrackStatus;
+use overlay_common::conntrack::QUOTA_DIVISOR;
+use overlay_common::layout::names;
+use overlay_common::sizes;
+
+use super::Bpf;
+
+/// The maps in which releases up to 0.2.0 have recorded connections.
+const LEGACY: [&str; 3] = [names::FLOWS, names::ENTRANCES, names::BEGUN];
+
+/// What the programs must know about conntrack when they are loaded.
+pub(super) struct Setup {
+    /// How many established connections there is room for.
+    pub capacity: u32,
+    has_legacy: u8,
+}
+
+impl Setup {
+    /// A table that is pinned in `maps_dir` keeps its size. A new one gets room for `connections`.
+    pub fn new(maps_dir: &Path, connections: u32) -> Setup {
+        let pinned = MapInfo::from_pin(maps_dir.join(names::CT_TCP));
+        Setup {
+            capacity: pinned.map_or(connections, |map| map.max_entries() / sizes::established(1)),
+            has_legacy: LEGACY
+                .iter()
+                .any(|name| maps_dir.join(name).exists())
+                .into(),
+        }
+    }
+
+    pub fn configure<'a>(&'a self, loader: &mut EbpfLoader<'a>, maps_dir: &Path) {
+        loader
+            .map_max_entries(names::CT_TCP, sizes::established(self.capacity))
+            .map_max_entries(names::CT_SWEEP, sizes::sweep_queue(self.capacity))
+            .override_global(names::CT_CAPACITY, &self.capacity, true)
+            .override_global(names::CT_LEGACY, &self.has_legacy, true);
+        // The missing ones stay unpinned. After a rollback, the old agent would take over these
+        // placeholders, which have room for one entry.
+        for name in LEGACY {
+            let pin = maps_dir.join(name);
+            if pin.exists() {
+                loader.map_pin_path(name, pin);
+            }
+        }
+    }
+}
+
+impl Bpf {
+    /// How many established connections are tracked, and how many may be.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn conntrack(&self) -> Result<ConntrackStatus> {
+        let count = self.maps.connections.get(&0, 0)?;
+        Ok(ConntrackStatus {
+            established: count.try_into().unwrap_or(0),
+            capacity: self.conntrack_capacity,
+            quota: self.conntrack_capacity / QUOTA_DIVISOR,
+        })
+    }
+}

@@ -1,0 +1,379 @@
+//! Loads the BPF object, writes its maps and reads its counters. The agent is the only writer of
+//! the maps that it shares with the programs. Maps are pinned, so a new agent takes over the
+//! previous one's.
+
+mod conntrack;
+mod counters;
+mod features;
+mod hooks;
+mod inspector;
+mod layouts;
+mod programs;
+mod resolver;
+mod sizes;
+mod spis;
+mod test_run;
+mod underlay;
+mod updates;
+
+use std::collections::HashSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{Ordering, fence};
+
+use anyhow::{Context, Result, bail};
+use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, XskMap};
+use aya::{Ebpf, EbpfLoader, Pod};
+use overlay_api::instance::{LAYOUT_VERSION, maps_dir};
+use overlay_common::layout::{
+    Config, CryptFar, FDB_BACKEND, FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey,
+    NetworkEntry, PortEntry, VtepEntry, names,
+};
+use overlay_common::policy::PolicyEntry;
+use overlay_common::prefix::PrefixKey;
+use overlay_common::service::{Peer, SlotKey};
+use overlay_common::underlay::{PathKey, Underlay};
+use overlay_common::wire::Ip16;
+use overlay_core::tables::Tables;
+
+use layouts::Late;
+use updates::Backlog;
+
+pub use features::require_features;
+pub use hooks::{Site, detach_uplink_filters};
+pub use inspector::{HookInspector, MapInspector};
+pub use resolver::{ResolverHook, ResolverProgram};
+pub use spis::Spis;
+pub use test_run::{Action, TestRunOutput};
+
+/// The subdirectory for pinned links.
+const LINKS: &str = "links";
+
+/// Built by `cargo xtask build-ebpf`.
+static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../overlay-ebpf/overlay-ebpf.o");
+
+/// The loaded programs and their maps.
+pub struct Bpf {
+    ebpf: Ebpf,
+    links: PathBuf,
+    maps: Maps,
+    /// Directories with the pins of agents with other layouts, until [`Bpf::swap`].
+    others: Vec<PathBuf>,
+    /// Hooks where programs of another layout still run, until [`Bpf::swap`].
+    late: Vec<Late>,
+    backlog: Backlog,
+    /// How many established connections conntrack has room for.
+    conntrack_capacity: u32,
+}
+
+struct Maps {
+    generation: Array<MapData, u64>,
+    config: Array<MapData, Config>,
+    ports: HashMap<MapData, u32, PortEntry>,
+    networks: HashMap<MapData, u32, NetworkEntry>,
+    fdb: HashMap<MapData, FdbKey, FdbEntry>,
+    neighbours: HashMap<MapData, NeighbourKey, NeighbourEntry>,
+    floating: HashMap<MapData, FloatingKey, u32>,
+    prefixes: HashMap<MapData, PrefixKey, u32>,
+    paths: HashMap<MapData, PathKey, u32>,
+    underlay: Array<MapData, Underlay>,
+    vteps: HashMap<MapData, Ip16, VtepEntry>,
+    slots: HashMap<MapData, SlotKey, Peer>,
+    policies: HashMap<MapData, u32, PolicyEntry>,
+    connections: Array<MapData, i64>,
+    drops: PerCpuArray<MapData, u64>,
+    stats: PerCpuArray<MapData, u64>,
+    xsks: XskMap<MapData>,
+}
+
+impl Bpf {
+    /// Loads the BPF object. Takes over the maps that are pinned below `pin_dir`, and creates and
+    /// pins the missing ones: `small` ones, or as large as this machine allows.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses the object or a map.
+    pub fn load(pin_dir: &Path, log: bool, small: bool, crypt: CryptFar) -> Result<Bpf> {
+        let maps_dir = maps_dir(pin_dir);
+        let links = pin_dir.join(LAYOUT_VERSION).join(LINKS);
+        for dir in [&maps_dir, &links] {
+            fs::create_dir_all(dir).with_context(|| format!("can't make {}", dir.display()))?;
+        }
+        let others = layouts::others(pin_dir)?;
+        layouts::share_notes(&others, &maps_dir)?;
+        let level: u8 = if log { 5 } else { 0 };
+        let single_udp = u8::from(!overlay_host::kernel::has_udp_super_packets()?);
+        let conntrack = conntrack::Setup::new(&maps_dir, sizes::connections(small));
+        let old_drops = counters::unpin_short_drops(&maps_dir)?;
+        let mut loader = EbpfLoader::new();
+        conntrack.configure(&mut loader, &maps_dir);
+        for (name, entries) in sizes::here(small) {
+            loader.map_max_entries(name, entries);
+        }
+        let mut ebpf = loader
+            .default_map_pin_directory(&maps_dir)
+            .override_global("AYA_LOG_LEVEL", &level, true)
+            .override_global(names::SINGLE_UDP, &single_udp, true)
+            .override_global(names::CRYPT_FAR, &crypt, true)
+            .load(OBJECT)
+            .context("the kernel rejected the eBPF programs")?;
+        drop(loader);
+        // The loader has parsed the types of the whole kernel.
+        overlay_host::memory::give_back();
+        let mut maps = Maps::take(&mut ebpf)?;
+        for (index, values) in (0..).zip(old_drops) {
+            maps.drops.set(index, values, 0)?;
+        }
+        // An agent that was killed may have written to a map without invalidating the programs'
+        // caches.
+        maps.forget()?;
+        Ok(Bpf {
+            ebpf,
+            links,
+            maps,
+            others,
+            late: Vec::new(),
+            backlog: Backlog::new(),
+            conntrack_capacity: conntrack.capacity,
+        })
+    }
+
+    /// The loaded object, for aya-log.
+    pub fn ebpf_mut(&mut self) -> &mut Ebpf {
+        &mut self.ebpf
+    }
+
+    /// Writes the configuration of the host for the programs.
+    pub fn set_config(&mut self, config: Config) -> Result<()> {
+        Ok(self.maps.config.set(0, config, 0)?)
+    }
+
+    /// Reads the configuration that the programs use.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn config(&self) -> Result<Config> {
+        Ok(self.maps.config.get(&0, 0)?)
+    }
+
+    /// Sets the agent's AF_XDP socket, which receives punted frames.
+    pub fn set_socket(&mut self, socket: &impl std::os::fd::AsRawFd) -> Result<()> {
+        Ok(self.maps.xsks.set(0, socket.as_raw_fd(), 0)?)
+    }
+
+    /// The entries of the neighbour map.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn neighbours(&self) -> Result<Vec<(NeighbourKey, NeighbourEntry)>> {
+        Ok(self.maps.neighbours.iter().collect::<Result<_, _>>()?)
+    }
+
+    /// Removes entries that are not in the tables, except those that lead to a VTEP for which
+    /// `keep` returns true.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn sweep(&mut self, wanted: &Tables, keep: impl Fn(&Ip16) -> bool) -> Result<Swept> {
+        let swept = self.maps.sweep(wanted, keep);
+        self.maps.forget()?;
+        self.retry();
+        Ok(swept?)
+    }
+
+    /// Marks the endpoints that an earlier agent has left as [`FDB_BACKEND`], because this host
+    /// redirects connections to them. Their hosts may not have announced them yet.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn expect_answers(&mut self) -> Result<()> {
+        let fdb = &mut self.maps.fdb;
+        let entries: Vec<_> = fdb.iter().collect::<Result<_, _>>()?;
+        for (key, entry) in entries {
+            let is_endpoint = !(entry.is_router() || entry.is_service() || entry.is_gateway());
+            if is_endpoint && !entry.is_backend() {
+                fdb.insert(key, entry.with(FDB_BACKEND), 0)?;
+            }
+        }
+        Ok(self.maps.forget()?)
+    }
+
+    /// Whether an earlier agent has left pinned links below `pin_dir`.
+    pub fn is_pinned(pin_dir: &Path) -> bool {
+        let has_links = |version: fs::DirEntry| {
+            let links = version.path().join(LINKS).read_dir();
+            links.is_ok_and(|mut links| links.next().is_some())
+        };
+        pin_dir
+            .read_dir()
+            .is_ok_and(|versions| versions.flatten().any(has_links))
+    }
+
+    /// Removes every pin below `pin_dir`. This detaches the links, and frees the maps once nothing
+    /// uses them.
+    ///
+    /// # Errors
+    /// Fails if a pin can't be removed.
+    pub fn unpin_all(pin_dir: &Path) -> Result<()> {
+        match fs::remove_dir_all(pin_dir) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error)
+                .with_context(|| format!("can't remove the pins in {}", pin_dir.display())),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Maps {
+    fn take(ebpf: &mut Ebpf) -> Result<Maps> {
+        let mut map = |name: &str| {
+            ebpf.take_map(name)
+                .with_context(|| format!("the BPF object has no map {name}"))
+        };
+        Ok(Maps {
+            generation: map(names::GENERATION)?.try_into()?,
+            config: map(names::CONFIG)?.try_into()?,
+            ports: map(names::PORTS)?.try_into()?,
+            networks: map(names::NETWORKS)?.try_into()?,
+            fdb: map(names::FDB)?.try_into()?,
+            neighbours: map(names::NEIGHBOURS)?.try_into()?,
+            floating: map(names::FLOATING)?.try_into()?,
+            prefixes: match map(names::PREFIXES)? {
+                // With whole keys, a trie is read and written by the same system calls.
+                Map::LpmTrie(trie) => Map::HashMap(trie).try_into()?,
+                _ => bail!("{} is not a trie", names::PREFIXES),
+            },
+            paths: map(names::PATHS)?.try_into()?,
+            underlay: map(names::UNDERLAY)?.try_into()?,
+            vteps: map(names::VTEPS)?.try_into()?,
+            slots: map(names::SLOTS)?.try_into()?,
+            policies: map(names::POLICIES)?.try_into()?,
+            connections: map(names::CT_COUNT)?.try_into()?,
+            drops: map(names::DROPS)?.try_into()?,
+            stats: map(names::STATS)?.try_into()?,
+            xsks: map(names::XSKS)?.try_into()?,
+        })
+    }
+
+    fn sweep(&mut self, wanted: &Tables, keep: impl Fn(&Ip16) -> bool) -> Result<Swept, MapError> {
+        let mut swept = Swept::default();
+        let mut kept_macs = HashSet::new();
+        sweep_map(&mut self.fdb, &mut swept, |key, entry| {
+            if wanted.fdb_entry(key).is_some() {
+                return Stale::No;
+            }
+            if entry.port().is_some() || !keep(entry.vtep()) {
+                return Stale::Yes;
+            }
+            kept_macs.insert((key.vni(), key.mac()));
+            Stale::Kept
+        })?;
+        sweep_map(&mut self.neighbours, &mut swept, |key, entry| {
+            let is_wanted = wanted.neighbour_entry(key.vni(), key.ip()).is_some();
+            Stale::new(is_wanted, || kept_macs.contains(&(key.vni(), entry.mac)))
+        })?;
+        let floating: HashSet<FloatingKey> = wanted.floating().collect();
+        sweep_map(&mut self.floating, &mut swept, |key, _| {
+            Stale::new(floating.contains(key), || false)
+        })?;
+        // Those of ports go first, so that none is left without the reserved ones.
+        for reserved in [false, true] {
+            sweep_map(&mut self.prefixes, &mut swept, |key, _| {
+                Stale::new(
+                    wanted.has_prefix(key) || key.is_reserved() != reserved,
+                    || false,
+                )
+            })?;
+        }
+        self.sweep_paths(wanted, &mut swept)?;
+        sweep_map(&mut self.slots, &mut swept, |key, peer| {
+            let is_wanted = wanted.slot_entry(key).is_some();
+            Stale::new(is_wanted, || kept_macs.contains(&(key.vni(), peer.mac)))
+        })?;
+        sweep_map(&mut self.vteps, &mut swept, |ip, _| {
+            Stale::new(wanted.vtep_entry(ip).is_some(), || keep(ip))
+        })?;
+        sweep_map(&mut self.ports, &mut swept, |ifindex, _| {
+            Stale::new(wanted.port_entry(*ifindex).is_some(), || false)
+        })?;
+        sweep_map(&mut self.policies, &mut swept, |ifindex, _| {
+            Stale::new(wanted.policy_entry(*ifindex).is_some(), || false)
+        })?;
+        sweep_map(&mut self.networks, &mut swept, |vni, _| {
+            Stale::new(wanted.network_entry(*vni).is_some(), || false)
+        })?;
+        Ok(swept)
+    }
+
+    fn sweep_paths(&mut self, wanted: &Tables, swept: &mut Swept) -> Result<(), MapError> {
+        sweep_map(&mut self.paths, swept, |key, _| {
+            Stale::new(wanted.has_path(key) != Some(false), || false)
+        })
+    }
+
+    /// Invalidates what the programs have cached from the maps: see [`names::GENERATION`].
+    fn forget(&mut self) -> Result<(), MapError> {
+        // All CPUs must see the new entries before they see the new generation.
+        fence(Ordering::SeqCst);
+        let count = self.generation.get(&0, 0)?;
+        // Never 0, because it turns the cache off.
+        self.generation.set(0, count.wrapping_add(1).max(1), 0)
+    }
+}
+
+fn absent_is_fine(result: Result<(), MapError>) -> Result<(), MapError> {
+    match result {
+        Err(MapError::KeyNotFound) => Ok(()),
+        Err(MapError::SyscallError(e)) if e.io_error.kind() == std::io::ErrorKind::NotFound => {
+            Ok(())
+        }
+        other => other,
+    }
+}
+
+/// The result of a sweep.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Swept {
+    /// Number of removed entries.
+    pub removed: usize,
+    /// Number of entries that are not in the tables, but were kept.
+    pub kept: usize,
+}
+
+/// Whether a sweep removes an entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stale {
+    No,
+    Kept,
+    Yes,
+}
+
+impl Stale {
+    fn new(is_wanted: bool, is_kept: impl FnOnce() -> bool) -> Stale {
+        match is_wanted {
+            true => Stale::No,
+            false if is_kept() => Stale::Kept,
+            false => Stale::Yes,
+        }
+    }
+}
+
+fn sweep_map<K: Pod, V: Pod>(
+    map: &mut HashMap<MapData, K, V>,
+    swept: &mut Swept,
+    mut judge: impl FnMut(&K, &V) -> Stale,
+) -> Result<(), MapError> {
+    // Collect the keys first: deleting an entry during the iteration would restart it.
+    let mut gone = Vec::new();
+    for entry in map.iter() {
+        let (key, value) = entry?;
+        match judge(&key, &value) {
+            Stale::No => {}
+            Stale::Kept => swept.kept += 1,
+            Stale::Yes => gone.push(key),
+        }
+    }
+    for key in gone {
+        absent_is_fine(map.remove(&key))?;
+        swept.removed += 1;
+    }
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! Services as text.
+
+use overlay_api::ContainerInfo;
+use overlay_api::services::{ServiceDetail, ServiceInfo};
+use overlay_core::health::HealthCheck;
+
+use crate::render::{list, table};
+
+/// `service ps`
+pub fn tasks(tasks: &[ContainerInfo]) -> String {
+    table(
+        ["TASK", "IP", "HOST", "READY"],
+        tasks.iter().map(|task| {
+            [
+                task.name.clone(),
+                list(&task.ips),
+                task.host_name.clone(),
+                if task.ready { "yes" } else { "no" }.to_owned(),
+            ]
+        }),
+    )
+}
+
+fn published(service: &ServiceInfo) -> String {
+    or_none(list(&service.publish))
+}
+
+fn or_none(text: String) -> String {
+    match text.is_empty() {
+        true => "-".to_owned(),
+        false => text,
+    }
+}
+
+/// One service, without its tasks.
+pub fn one(service: &ServiceInfo) -> String {
+    format!(
+        "{}\n  network    {}\n  mode       {}\n  VIP        {}\n  published  {}\n  check      {}",
+        service.name,
+        service.network,
+        service.mode.name(),
+        or_none(list(&service.vips)),
+        published(service),
+        service.check.as_ref().map_or("-".to_owned(), check),
+    )
+}
+
+fn check(check: &HealthCheck) -> String {
+    let seconds = |ms: u32| f64::from(ms) / 1000.0;
+    format!(
+        "{} every {} s, timeout {} s, {} retries",
+        check.probe,
+        seconds(check.interval_ms),
+        seconds(check.timeout_ms),
+        check.retries
+    )
+}
+
+/// Ready tasks and all tasks, such as `2/3`.
+fn ready(tasks: &[ContainerInfo]) -> String {
+    let ready = tasks.iter().filter(|task| task.ready).count();
+    format!("{ready}/{}", tasks.len())
+}
+
+/// `service ls`
+pub fn rows(services: &[ServiceDetail]) -> String {
+    table(
+        ["NAME", "NETWORK", "MODE", "VIP", "TASKS", "PUBLISHED"],
+        services.iter().map(|ServiceDetail { service, tasks }| {
+            [
+                service.name.clone(),
+                service.network.clone(),
+                service.mode.name().to_owned(),
+                or_none(list(&service.vips)),
+                ready(tasks),
+                published(service),
+            ]
+        }),
+    )
+}

@@ -1,0 +1,232 @@
+//! Where other hosts are reached. Certificates, gossip and Raft know a host by its id, and the
+//! cluster state has the address that it advertises. This table has what differs from that.
+//!
+//! The agent gets each host with the address in use as its VTEP, so to the data path and the keys a
+//! change here is the same as a host that has moved.
+
+mod file;
+pub mod private;
+mod table;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_core::cluster_state::ClusterState;
+use overlay_core::model::{Host, HostId};
+use overlay_gossip::{ClusterView, Event};
+use parking_lot::Mutex;
+use quinn::{ClientConfig, Connection};
+use tokio::sync::Notify;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use crate::error::Error;
+use crate::node::Node;
+use crate::pki::host_name;
+use crate::transport::StreamError;
+use crate::{control, gossip};
+use table::{InUse, Table};
+
+pub use file::{Kept, remove};
+
+/// How long an address of a host has to answer before the next one is tried too (RFC 8305).
+const HEAD_START: Duration = Duration::from_millis(250);
+/// How often a call that isn't answered checks whether the host has another address by now.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two writes of the file.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The table, and its file. The table's lock is never held while another one is taken.
+pub struct Addresses {
+    table: Mutex<Table>,
+    /// What the file has.
+    saved: Arc<tokio::sync::Mutex<Kept>>,
+    /// Signals that the file lacks something.
+    unsaved: Notify,
+}
+
+impl Addresses {
+    /// Starts with the file's addresses, as far as the cluster state still allows them.
+    pub fn new(kept: Kept, state: &ClusterState) -> Addresses {
+        let mut table = Table::default();
+        for (host, ip) in kept
+            .in_use
+            .iter()
+            .filter(|(host, _)| state.host(*host).is_some())
+        {
+            table.insert(*host, *ip);
+        }
+        for host in state.hosts() {
+            table.evict(host.vtep.into(), Some(host.id));
+        }
+        for family in state.networks().flat_map(|network| network.subnets()) {
+            table.evict(family.subnet, None);
+        }
+        Addresses {
+            table: Mutex::new(table),
+            saved: Arc::new(kept.into()),
+            unsaved: Notify::new(),
+        }
+    }
+
+    /// Where managers that have moved were seen.
+    pub fn seen(&self) -> Vec<(HostId, IpAddr)> {
+        self.table.lock().seen.clone().into_iter().collect()
+    }
+
+    /// See [`Table::get`].
+    pub fn get(&self, host: HostId) -> Option<IpAddr> {
+        self.table.lock().get(host)
+    }
+
+    /// A host as the agent gets it: with the address in use as its VTEP.
+    pub fn resolve(&self, host: Host) -> Host {
+        let vtep = self.get(host.id).unwrap_or(host.vtep);
+        Host { vtep, ..host }
+    }
+}
+
+/// Stays connected with the hosts that the table has at the start, and saves it when it changes.
+pub async fn keep(node: Arc<Node>) {
+    let hosts = node.addresses.table.lock().all();
+    for host in hosts.into_keys() {
+        gossip::keep(&node, host);
+    }
+    loop {
+        node.addresses.unsaved.notified().await;
+        if let Err(error) = node.save_addresses().await {
+            tracing::warn!(%error, "can't save the addresses of other hosts");
+            node.addresses.unsaved.notify_one();
+            sleep(10 * SAVE_INTERVAL).await;
+        }
+        sleep(SAVE_INTERVAL).await;
+    }
+}
+
+impl Node {
+    /// Writes the table to its file, if it has changed.
+    pub async fn save_addresses(&self) -> Result<(), Error> {
+        let mut saved = self.addresses.saved.clone().lock_owned().await;
+        let new = Kept {
+            in_use: self.addresses.table.lock().all().into_iter().collect(),
+            ..saved.clone()
+        };
+        if new == *saved {
+            return Ok(());
+        }
+        let dir = self.dir.clone();
+        let written = spawn_blocking(move || new.save(&dir).map(|()| *saved = new));
+        // It is only cancelled when the process ends.
+        written.await.unwrap_or(Ok(()))
+    }
+
+    /// Uses an address at which a host has shown its certificate.
+    fn use_private(self: &Arc<Self>, host: HostId, ip: IpAddr) -> InUse {
+        let in_use = self.view(|view| {
+            let (in_use, changed) = self.addresses.table.lock().insert(host, ip);
+            self.tell_moved(view, changed);
+            in_use
+        });
+        // Only over a connection do the two hosts find out that the address no longer works.
+        gossip::keep(self, host);
+        in_use
+    }
+
+    /// Goes back to the address that a host advertises.
+    fn use_advertised(&self, host: HostId) {
+        self.view(|view| {
+            let had_other = self.addresses.table.lock().remove(host);
+            self.tell_moved(view, had_other.then_some(host));
+        });
+    }
+
+    /// Brings the table in line with an event of the view, and the event in line with the table.
+    pub fn with_addresses(&self, view: &ClusterView, event: Event) -> Event {
+        let mut table = self.addresses.table.lock();
+        let evicted = match &event {
+            Event::MemberUp(host) => table.evict(host.vtep.into(), Some(host.id)),
+            Event::NetworkAdded(network) => {
+                let subnets = network.subnets();
+                subnets
+                    .flat_map(|it| table.evict(it.subnet, None))
+                    .collect()
+            }
+            Event::MemberLeft(host) => {
+                table.seen.remove(host);
+                Vec::from_iter(table.remove(*host).then_some(*host))
+            }
+            _ => Vec::new(),
+        };
+        drop(table);
+        self.tell_moved(view, evicted);
+        match event {
+            Event::MemberUp(host) => Event::MemberUp(self.addresses.resolve(host)),
+            event => event,
+        }
+    }
+
+    /// Tells the agent that other addresses are in use for these hosts. The view's lock keeps that in
+    /// order with the other events.
+    fn tell_moved(&self, view: &ClusterView, hosts: impl IntoIterator<Item = HostId>) {
+        for id in hosts {
+            self.addresses.unsaved.notify_one();
+            let Some(host) = view.state().host(id) else {
+                continue;
+            };
+            self.tell(Event::MemberUp(self.addresses.resolve(host.clone())));
+            if !view.is_up(id) {
+                self.tell(Event::MemberDown(id));
+            }
+        }
+    }
+
+    /// Notes where a host has shown its certificate, to this host or to a manager.
+    pub fn note_address(&self, host: HostId, ip: IpAddr) {
+        let manager = self.state(|state| Some(state.host(host).filter(|it| it.manager)?.vtep));
+        let mut table = self.addresses.table.lock();
+        match manager {
+            Some(vtep) if vtep != ip => table.seen.insert(host, ip),
+            _ => table.seen.remove(&host),
+        };
+    }
+
+    /// Connects to a host that advertises `addr`, at whichever of its addresses answers first.
+    /// That includes those which become known meanwhile.
+    pub async fn dial(
+        &self,
+        host: HostId,
+        addr: SocketAddr,
+        config: ClientConfig,
+    ) -> Result<Connection, StreamError> {
+        const SHUT_DOWN: StreamError = StreamError::Protocol("this host has shut down");
+        let socket = self.gossip_socket().ok_or(SHUT_DOWN)?;
+        let (mut attempts, mut tried) = (JoinSet::new(), Vec::new());
+        let mut failure = None;
+        loop {
+            let mut untried = self.addresses.table.lock().candidates(host, addr.ip());
+            untried.extend(self.state(|state| state.host(host).map(|it| it.vtep)));
+            untried.retain(|ip| !tried.contains(ip));
+            if let Some(&ip) = untried.first() {
+                tried.push(ip);
+                let to = SocketAddr::new(ip, addr.port());
+                let connecting = control::connect(&socket, config.clone(), to, &host_name(host));
+                attempts.spawn(async move { Ok(connecting?.await?) });
+            }
+            let pause = if untried.is_empty() {
+                POLL_INTERVAL
+            } else {
+                HEAD_START
+            };
+            match timeout(pause, attempts.join_next()).await {
+                Ok(Some(Ok(Ok(connection)))) => {
+                    self.note_address(host, connection.remote_address().ip());
+                    return Ok(connection);
+                }
+                Ok(Some(Ok(Err(error)))) => failure = Some(error),
+                Ok(_) => return Err(failure.unwrap_or(SHUT_DOWN)),
+                Err(_) => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! `peers.json`: what helps to reach other hosts after a restart, besides the cluster state.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::Path;
+
+use overlay_core::model::HostId;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::{control, file};
+
+const FILE: &str = "peers.json";
+
+/// The file's contents.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Kept {
+    /// The managers' DNS name, as it was last given for joining.
+    pub join_name: Option<String>,
+    /// The addresses that are used in place of advertised ones, ordered by host.
+    pub in_use: Vec<(HostId, IpAddr)>,
+}
+
+impl Kept {
+    /// Reads the file of a host that `resumes`, and adds the manager that the user has named if
+    /// that is a name.
+    pub fn open(dir: &Path, resumes: bool, manager: Option<&str>) -> Result<Kept, Error> {
+        if !resumes {
+            remove(dir);
+        }
+        let mut kept = Kept::load(dir)?;
+        let name = manager.filter(|manager| control::literal(manager).is_none());
+        if name.is_some() && name != kept.join_name.as_deref() {
+            kept.join_name = name.map(str::to_owned);
+            kept.save(dir)?;
+        }
+        Ok(kept)
+    }
+
+    fn load(dir: &Path) -> Result<Kept, Error> {
+        let path = dir.join(FILE);
+        let read = match fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| e.to_string()),
+            Err(e) if e.kind() == ErrorKind::NotFound => Ok(Kept::default()),
+            Err(e) => Err(e.to_string()),
+        };
+        read.map_err(|e| Error::State {
+            path,
+            problem: format!("can't be read ({e}): remove it, and give --join once more"),
+        })
+    }
+
+    /// Replaces the file. This blocks the thread.
+    pub fn save(&self, dir: &Path) -> Result<(), Error> {
+        let path = dir.join(FILE);
+        let bytes = serde_json::to_vec_pretty(self).map_err(std::io::Error::other);
+        match bytes.and_then(|bytes| file::replace(&path, &bytes)) {
+            Ok(_) => Ok(()),
+            Err(e) => Err(Error::State {
+                path,
+                problem: format!("can't be written ({e}): make room"),
+            }),
+        }
+    }
+}
+
+/// Removes the file. If it stays, it names hosts that fail to show the right certificate.
+pub fn remove(dir: &Path) {
+    let _ = fs::remove_file(dir.join(FILE));
+}

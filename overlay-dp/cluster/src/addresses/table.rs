@@ -1,0 +1,113 @@
+//! The table from hosts to their addresses, without I/O.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use overlay_core::model::HostId;
+use tokio::sync::watch;
+
+/// Its `changed` completes once an address is no longer in use.
+pub type InUse = watch::Receiver<()>;
+
+/// What differs from the addresses that hosts advertise.
+#[derive(Default)]
+pub struct Table {
+    /// The addresses that tunnels and keys use in place of the advertised ones.
+    in_use: BTreeMap<HostId, (IpAddr, watch::Sender<()>)>,
+    /// The reverse of `in_use`. The data path knows hosts by address, so no two have the same.
+    owners: BTreeMap<IpAddr, HostId>,
+    /// Where managers have shown their certificates, if the cluster state has another address.
+    /// Managers that have all moved need these to agree on a state with their new addresses. Only
+    /// connections use them.
+    pub seen: BTreeMap<HostId, IpAddr>,
+}
+
+impl Table {
+    /// The address in use for a host, if it isn't just the advertised one.
+    pub fn get(&self, host: HostId) -> Option<IpAddr> {
+        self.in_use.get(&host).map(|(ip, _)| *ip)
+    }
+
+    /// All such addresses.
+    pub fn all(&self) -> BTreeMap<HostId, IpAddr> {
+        self.owners.iter().map(|(ip, host)| (*host, *ip)).collect()
+    }
+
+    /// The addresses at which to call a host that advertises `vtep`, the best one first.
+    pub fn candidates(&self, host: HostId, vtep: IpAddr) -> Vec<IpAddr> {
+        let mut all: Vec<IpAddr> = self.get(host).into_iter().collect();
+        for ip in [vtep].iter().chain(self.seen.get(&host)) {
+            if !all.contains(ip) {
+                all.push(*ip);
+            }
+        }
+        all
+    }
+
+    /// Uses an address for a host. Also returns the hosts whose address has changed: one that had it
+    /// before, and then this one.
+    pub fn insert(&mut self, host: HostId, ip: IpAddr) -> (InUse, Vec<HostId>) {
+        if let Some((_, sender)) = self.in_use.get(&host).filter(|(had, _)| *had == ip) {
+            return (sender.subscribe(), Vec::new());
+        }
+        let mut changed = self.evict(ip.into(), None);
+        self.remove(host);
+        let (sender, in_use) = watch::channel(());
+        self.in_use.insert(host, (ip, sender));
+        self.owners.insert(ip, host);
+        changed.push(host);
+        (in_use, changed)
+    }
+
+    /// Goes back to a host's advertised address. Returns whether it had another.
+    pub fn remove(&mut self, host: HostId) -> bool {
+        let removed = self.in_use.remove(&host);
+        removed.is_some_and(|(ip, _)| self.owners.remove(&ip).is_some())
+    }
+
+    /// Stops using addresses that now mean something else, except for one host. Returns their hosts.
+    pub fn evict(&mut self, taken: IpNetwork, except: Option<HostId>) -> Vec<HostId> {
+        let inside = self.owners.range(taken.network()..);
+        let inside = inside.take_while(|(ip, _)| taken.contains(**ip));
+        let mut hosts: Vec<HostId> = inside.map(|(_, host)| *host).collect();
+        hosts.retain(|host| Some(*host) != except && self.remove(*host));
+        hosts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: HostId = HostId(1);
+    const B: HostId = HostId(2);
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn an_address_belongs_to_the_host_that_has_proven_it_last() {
+        let mut table = Table::default();
+        let (first, changed) = table.insert(A, ip("10.0.0.1"));
+        assert_eq!(changed, [A]);
+        assert_eq!(table.insert(A, ip("10.0.0.1")).1, []);
+        assert!(first.has_changed().is_ok());
+        assert_eq!(table.insert(B, ip("10.0.0.1")).1, [A, B]);
+        assert!(first.has_changed().is_err());
+        assert_eq!(table.insert(B, ip("10.0.0.2")).1, [B]);
+        assert_eq!(table.all(), [(B, ip("10.0.0.2"))].into());
+    }
+
+    #[test]
+    fn an_address_yields_to_networks_and_to_other_hosts() {
+        let mut table = Table::default();
+        table.insert(A, ip("10.0.0.1"));
+        table.insert(B, ip("10.0.1.1"));
+        assert_eq!(table.evict(ip("10.0.1.1").into(), Some(B)), []);
+        assert_eq!(table.evict("10.0.0.0/24".parse().unwrap(), None), [A]);
+        assert_eq!(table.evict(ip("10.0.1.1").into(), Some(A)), [B]);
+        assert!(table.all().is_empty());
+    }
+}

@@ -1,0 +1,49 @@
+//! Conflicts between histories of the cluster state, and the recovery from them.
+
+use super::Cluster;
+use crate::error::Error;
+use crate::recovery::{self, Conflict, RecoverOptions, RecoveryReport};
+
+impl Cluster {
+    /// The hosts whose cluster state this manager's doesn't include. Empty on workers.
+    pub fn conflicts(&self) -> Vec<Conflict> {
+        recovery::conflicts(&self.node)
+    }
+
+    /// What the last restore or recovery on this host has done, since the agent started. Includes
+    /// what was taken in from hosts that returned later.
+    pub fn last_recovery(&self) -> Option<RecoveryReport> {
+        self.node.recovery.last_report()
+    }
+
+    /// Checks that this host may assign the addresses that its copy of the cluster state leases to
+    /// it. The copy may be from a snapshot of the machine, so right after a start this waits a
+    /// moment for the other hosts.
+    ///
+    /// # Errors
+    /// Returns [`Error::Conflict`] on a manager whose state lacks what other hosts know.
+    pub async fn check_leases(&self) -> Result<(), Error> {
+        self.node.recovery.synced().await;
+        match self.conflicts().into_iter().find(|it| it.blocks) {
+            Some(conflict) => Err(Error::Conflict(conflict.to_string())),
+            None => Ok(()),
+        }
+    }
+
+    /// Makes the cluster whole again, with this host as a manager: takes in what the hosts that
+    /// answer know, and demotes the managers that don't. On a worker, this creates a new CA.
+    ///
+    /// # Errors
+    /// Returns an error if this host is a worker and a manager answers, or if the new state can't be
+    /// stored.
+    pub async fn recover(&self, options: RecoverOptions) -> Result<RecoveryReport, Error> {
+        let (done, result) = tokio::sync::oneshot::channel();
+        let node = self.node.clone();
+        // In a task of its own, so that it is completed even if the caller goes away.
+        self.node.spawn(async move {
+            let _ = done.send(recovery::recover(&node, options).await);
+        });
+        let stopped = |_| Error::Recovery("the agent is shutting down".to_owned());
+        result.await.map_err(stopped)?
+    }
+}

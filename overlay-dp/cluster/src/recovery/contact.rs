@@ -1,0 +1,164 @@
+//! Gets the cluster state from managers that this host's own copy may not name, or has other
+//! addresses of.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_core::format::Only;
+use overlay_core::model::HostId;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::node::Node;
+use crate::pki::MANAGER_NAME;
+use crate::transport::{self, PATIENCE, StreamError};
+use crate::wire::{Request, RequestEnvelope, Response};
+use crate::{control, gossip, managers};
+
+/// How long a host that has started waits for the others before it trusts its stored state.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often it checks whether all have been heard.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The first and the longest pause between two attempts to reach a manager.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
+/// How often a manager that the user has named is tried. Its address may be obsolete.
+const ATTEMPTS: usize = 8;
+/// How often a host that may have to look for the managers checks whether it reaches them.
+const CONTACT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Compares the stored state with that of the other hosts, because the machine may have been put
+/// back to a snapshot.
+pub async fn first_sync(node: Arc<Node>) {
+    let refresh = control::exchange(&node, Request::ClusterState);
+    let compared = async { tokio::join!(refresh, all_heard(&node)) };
+    let _ = timeout(SYNC_TIMEOUT, compared).await;
+    node.recovery.set_synced();
+}
+
+/// Asks the manager that the user has `given` for this start. Later asks it again, and those behind
+/// the `name` that was kept, whenever managers are out of reach: they may have moved.
+pub async fn find_managers(node: Arc<Node>, given: Option<String>, name: Option<String>) {
+    let mut attempts = if given.is_some() { ATTEMPTS } else { 0 };
+    let mut sources: Vec<String> = given.into_iter().chain(name).collect();
+    sources.dedup();
+    let (mut pause, mut is_logged) = (BACKOFF.0, false);
+    while !sources.is_empty() && !node.is_expelled() {
+        if attempts == 0 && reaches_managers(&node) {
+            (pause, is_logged) = (BACKOFF.0, false);
+            sleep(CONTACT_INTERVAL).await;
+            continue;
+        }
+        attempts = match ask_all(&node, &sources).await {
+            true => 0,
+            false => attempts.saturating_sub(1),
+        };
+        if pause == BACKOFF.1 && !is_logged && !reaches_managers(&node) {
+            tracing::warn!(
+                "managers are out of reach, and not found at {}: if they have moved, start with --join \
+                 and a manager's new address",
+                sources.join(" and ")
+            );
+            is_logged = true;
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(BACKOFF.1);
+    }
+}
+
+/// A worker needs most managers. A manager looks for all: two that reach only a third one keep
+/// taking the lead from each other.
+fn reaches_managers(node: &Node) -> bool {
+    let is_reached = |id| id == node.me || node.gossip.link(id).is_some();
+    node.state(|state| {
+        let reached = state.managers().filter(|host| is_reached(host.id)).count();
+        match node.raft() {
+            Some(_) => reached == state.managers().count(),
+            None => 2 * reached > state.managers().count(),
+        }
+    })
+}
+
+/// Asks at all addresses behind these names. Returns whether the cluster state has come.
+async fn ask_all(node: &Arc<Node>, sources: &[String]) -> bool {
+    let own = node.info();
+    let own = [own.vtep, node.local()].map(|ip| SocketAddr::new(ip, own.control_port));
+    let mut asking = JoinSet::new();
+    for source in sources {
+        let found = control::resolve_for(source, node.local()).await;
+        let found = found.inspect_err(|error| tracing::debug!(%error, "can't look for managers"));
+        for addr in found
+            .into_iter()
+            .flatten()
+            .filter(|addr| !own.contains(addr))
+        {
+            let node = node.clone();
+            asking.spawn(async move {
+                if node.raft().is_some() {
+                    ask_for_moved(&node, addr).await;
+                }
+                catch_up(&node, addr).await
+            });
+        }
+    }
+    asking.join_all().await.contains(&true)
+}
+
+/// Asks another manager where it has seen the rest.
+async fn ask_for_moved(node: &Node, addr: SocketAddr) {
+    let answer = ask(node, addr, Request::MovedManagers(Only)).await;
+    if let Ok(Response::MovedManagers(moved, _)) = answer {
+        for (host, ip) in moved {
+            node.note_address(host, ip);
+        }
+    }
+}
+
+/// On a manager, waits until all hosts have named their state, and compares these.
+async fn all_heard(node: &Node) {
+    let Some(raft) = node.raft() else { return };
+    let is_heard = |id| id == node.me || node.gossip.releases.format_of(id).is_some();
+    while !node.state(|state| state.hosts().all(|host| is_heard(host.id))) {
+        sleep(POLL_INTERVAL).await;
+    }
+    // Without a quorum nothing is granted anyway.
+    let _ = node.recovery.claims.confirm(&raft).await;
+}
+
+/// Asks a host that acts as a manager, although it is a worker in this host's state.
+pub async fn ask_new_manager(node: Arc<Node>, host: HostId) {
+    let mut pause = BACKOFF.0;
+    while let Some(addr) = managers::control_addr(&node, host).filter(|_| !node.is_manager(host))
+        && !catch_up(&node, addr).await
+    {
+        sleep(pause).await;
+        pause = (pause * 2).min(BACKOFF.1);
+    }
+}
+
+/// Asks for the cluster state, and applies it. Returns false if that must be tried again.
+async fn catch_up(node: &Arc<Node>, addr: SocketAddr) -> bool {
+    match ask(node, addr, Request::ClusterState).await {
+        // Only a signed update says that it was made for this host's state.
+        Ok(Response::Done { news, .. }) => news.proof.is_none() || gossip::take_news(node, news),
+        Ok(_) => false,
+        Err(error) => {
+            tracing::debug!(%addr, %error, "can't ask for the cluster state");
+            false
+        }
+    }
+}
+
+/// Asks whoever has a manager's certificate at this address.
+async fn ask(node: &Node, addr: SocketAddr, request: Request) -> Result<Response, StreamError> {
+    let socket = node.gossip_socket();
+    let socket = socket.ok_or(StreamError::Protocol("this host has shut down"))?;
+    let connecting = control::connect(&socket, node.control_client(), addr, MANAGER_NAME)?;
+    let connected = timeout(PATIENCE, connecting).await;
+    let connection = connected.map_err(|_| StreamError::Timeout(PATIENCE))??;
+    if let Some(host) = transport::peer(&connection) {
+        node.note_address(host, addr.ip());
+    }
+    let request = RequestEnvelope::new(node.state_id(), request);
+    control::exchange_on(&connection, &request).await
+}

@@ -1,0 +1,186 @@
+//! Starts a new epoch with this host as a manager: from a backup, from its own Raft store, or from a
+//! worker's copy of the state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_core::cluster_state::{ClusterState, StateMachine, Takeover, Trust};
+use overlay_core::model::{Host, HostId, is_same_name};
+use overlay_raft::takeover_now;
+use quinn::Endpoint;
+
+use super::plan::{Outcome, Plan};
+use super::report::RecoveryReport;
+use super::survey::Surveyor;
+use crate::error::Error;
+use crate::managers::{self, Raft, RaftTransport};
+use crate::node::Node;
+use crate::pki::Authority;
+use crate::{start, state, transport};
+
+/// What [`Cluster::recover`](crate::Cluster::recover) is to do.
+#[derive(Clone, Debug, Default)]
+pub struct RecoverOptions {
+    /// Without this, nothing is changed, and the report says what would be.
+    pub force: bool,
+    /// The names or ids of hosts whose copy is taken in even without the managers' signature.
+    pub trust: Vec<String>,
+}
+
+/// Merges a backup with what the hosts know. Returns this host's id and the new state.
+pub async fn restore(
+    backup: StateMachine,
+    host: Host,
+    socket: &Endpoint,
+) -> Result<(HostId, StateMachine, Outcome), Error> {
+    // Hosts that the backup doesn't know can only find a manager with the same address and id.
+    let same = backup.state().managers().find(|it| it.vtep == host.vtep);
+    let id = same.map_or(host.id, |manager| manager.id);
+    let identity = Authority::of(backup.secrets()).manager_identity(id)?;
+    let surveyor = Surveyor::new(socket.clone(), &identity)?;
+    let findings = surveyor.run(&backup, |_| Trust::Signature).await;
+    let plan = Plan {
+        takeover: takeover_now(Host { id, ..host }),
+        findings,
+        claims: BTreeMap::new(),
+        discards: false,
+        new_ca: false,
+    };
+    let (machine, outcome) = plan.merge(backup).await?;
+    Ok((id, machine, outcome))
+}
+
+/// See [`Cluster::recover`](crate::Cluster::recover).
+pub async fn recover(node: &Arc<Node>, options: RecoverOptions) -> Result<RecoveryReport, Error> {
+    let _role = node.role.lock().await;
+    let trusted = node.state(|state| find_hosts(state, &options.trust))?;
+    let raft = node.raft();
+    let stored = raft.as_ref().and_then(|raft| raft.read(Clone::clone));
+    let (machine, outcome) = match (raft, stored) {
+        (Some(raft), Some(machine)) => {
+            let Some(plan) = plan_on_manager(node, &raft, &machine, &trusted).await? else {
+                return Ok(RecoveryReport::default());
+            };
+            if options.force {
+                raft.shutdown().await;
+            }
+            plan.merge(raft.read(Clone::clone).unwrap_or(machine))
+                .await?
+        }
+        _ => merge_on_worker(node, &trusted).await?,
+    };
+    let report = outcome.report.clone();
+    if options.force {
+        install(node, &machine).await?;
+        node.recovery.finish(outcome);
+    }
+    Ok(report)
+}
+
+/// Surveys the hosts. Returns `None` if the cluster is whole.
+async fn plan_on_manager(
+    node: &Arc<Node>,
+    raft: &Raft,
+    machine: &StateMachine,
+    trusted: &BTreeSet<HostId>,
+) -> Result<Option<Plan>, Error> {
+    let table = &node.recovery.claims;
+    let trust = |host| match trusted.contains(&host) {
+        true => Trust::Operator,
+        false => table.trust_in(host),
+    };
+    let findings = Surveyor::of(node)?.run(machine, trust).await;
+    let has_quorum = raft.status().quorum && raft.ensure_linear().await.is_ok();
+    let claims = table.prune(raft).into_iter();
+    let plan = Plan {
+        takeover: Takeover {
+            keep_managers: true,
+            ..takeover_now(node.host())
+        },
+        findings,
+        claims: claims.map(|claim| (claim.from.host, claim.state)).collect(),
+        discards: true,
+        new_ca: false,
+    };
+    let is_whole = has_quorum && raft.read(|machine| plan.is_included_in(machine)) == Some(true);
+    Ok((!is_whole || !super::conflicts(node).is_empty()).then_some(plan))
+}
+
+/// Makes the managers' state from this host's copy, with a new CA.
+async fn merge_on_worker(
+    node: &Arc<Node>,
+    trusted: &BTreeSet<HostId>,
+) -> Result<(StateMachine, Outcome), Error> {
+    let (mut secrets, ula) = start::new_secrets()?;
+    secrets.former_ca = Some(node.identity(|identity| identity.ca.clone()));
+    let machine = StateMachine::from_copy(node.state(Clone::clone), secrets, ula);
+    // The signatures can't be verified without the lost key.
+    let trust = |host| match trusted.contains(&host) {
+        true => Trust::Operator,
+        false => Trust::Member(host),
+    };
+    let findings = Surveyor::of(node)?.run(&machine, trust).await;
+    let is_running = |host: &&Host| host.id != node.me && findings.is_running(host.id);
+    if let Some(manager) = machine.state().managers().find(is_running) {
+        return Err(Error::Recovery(format!(
+            "manager {} is running, so the cluster needs no new CA: run this there",
+            manager.name
+        )));
+    }
+    let plan = Plan {
+        takeover: takeover_now(node.host()),
+        findings,
+        claims: BTreeMap::new(),
+        discards: false,
+        new_ca: true,
+    };
+    plan.merge(machine).await
+}
+
+/// Replaces this host's Raft store. After a crash at any point, the next start finds the old store
+/// or the new one, and continues from there.
+async fn install(node: &Arc<Node>, machine: &StateMachine) -> Result<(), Error> {
+    let control = match node.raft() {
+        Some(previous) => {
+            previous.shutdown().await;
+            None
+        }
+        None => Some(transport::bind(node.control_addr(), "--control-port")?),
+    };
+    let (path, wire) = (state::raft_dir(&node.dir), RaftTransport::new());
+    wire.serve(node);
+    let raft = Raft::reseed(
+        &path,
+        node.me,
+        machine,
+        wire,
+        overlay_raft::Timings::default(),
+    )
+    .await;
+    let raft = raft.map_err(|error| Error::Raft {
+        path,
+        problem: error.to_string(),
+    })?;
+    node.set_raft(Some(raft.clone()));
+    if let Some(control) = control {
+        node.open_control(control)?;
+    }
+    node.recovery.claims.prune(&raft);
+    while !managers::sync_view(node, &raft) {}
+    managers::renew(node).await
+}
+
+fn find_hosts(state: &ClusterState, names: &[String]) -> Result<BTreeSet<HostId>, Error> {
+    let find = |text: &String| {
+        let mut named = state.hosts().filter(|host| is_same_name(&host.name, text));
+        match (text.parse(), named.next(), named.next()) {
+            (_, Some(host), None) => Ok(host.id),
+            (Ok(id), ..) => Ok(id),
+            _ => Err(Error::Recovery(format!(
+                "--trust: '{}' is not the name of one host: use an id that 'overlay-dp host ls' shows",
+                text.escape_debug()
+            ))),
+        }
+    };
+    names.iter().map(find).collect()
+}

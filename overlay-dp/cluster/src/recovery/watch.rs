@@ -1,0 +1,122 @@
+//! A manager's task for open claims: confirms and logs them, and merges the copies of hosts that a
+//! recovery has missed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_core::cluster_state::{Refusal, Relation, StateMachine, Survey};
+use overlay_raft::ProposeError;
+use tokio::time::sleep;
+
+use super::claims::Claim;
+use super::conflicts::conflicts;
+use super::survey::Surveyor;
+use crate::managers::{self, Raft};
+use crate::node::Node;
+
+/// How often open claims are checked again.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest pause after a merge that has failed. A host may claim a state and never deliver it.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// How often a merge is computed again because the state has changed in the meantime.
+const ATTEMPTS: usize = 20;
+
+/// Runs for as long as the host does.
+pub async fn watch(node: Arc<Node>) {
+    let table = &node.recovery.claims;
+    let (mut changed, mut logged) = (node.changed.subscribe(), Vec::new());
+    let mut pause = POLL_INTERVAL;
+    loop {
+        changed.borrow_and_update();
+        let mut is_open = false;
+        if let Some(raft) = node.raft() {
+            let is_confirmed = table.confirm(&raft).await.is_ok();
+            log_changes(&node, &mut logged);
+            let failed = is_confirmed && !merge_missed(&node, &raft).await;
+            pause = match failed {
+                true => (pause * 2).min(MAX_BACKOFF),
+                false => POLL_INTERVAL,
+            };
+            is_open = !table.prune(&raft).is_empty() || !logged.is_empty();
+        }
+        tokio::select! {
+            () = table.noted.notified() => {}
+            () = sleep(pause), if is_open => {}
+            // This host may have been promoted.
+            _ = changed.changed(), if !is_open => {}
+        }
+    }
+}
+
+/// Logs each conflict once, and that the last one has ended.
+fn log_changes(node: &Node, logged: &mut Vec<(String, bool)>) {
+    let conflicts = conflicts(node);
+    let key = |it: &super::Conflict| (it.host.clone(), it.blocks);
+    for conflict in conflicts.iter().filter(|it| !logged.contains(&key(it))) {
+        tracing::error!("{conflict}");
+    }
+    if conflicts.is_empty() && !logged.is_empty() {
+        tracing::info!("the managers' history includes the state of all hosts again");
+    }
+    *logged = conflicts.iter().map(key).collect();
+}
+
+/// On the leader, takes in the copies that a recovery has missed. Returns false if that has failed.
+async fn merge_missed(node: &Arc<Node>, raft: &Raft) -> bool {
+    let table = &node.recovery.claims;
+    let mut missed = table.all();
+    missed.retain(|claim| raft.read(|machine| table.is_mergeable(claim, machine)) == Some(true));
+    if missed.is_empty() || raft.leader() != Some(node.me) {
+        return true;
+    }
+    let (Ok(surveyor), Some(machine)) = (Surveyor::of(node), raft.read(StateMachine::clone)) else {
+        return false;
+    };
+    // All hosts are asked, because what they use decides conflicts.
+    let findings = surveyor.run(&machine, |host| table.trust_in(host)).await;
+    let survey = Arc::new(findings.survey);
+    for claim in &missed {
+        check_delivery(node, &survey, &machine, claim);
+    }
+    for _ in 0..ATTEMPTS {
+        let (machine, survey) = (raft.read(StateMachine::clone), survey.clone());
+        let merged = tokio::task::spawn_blocking(move || machine?.merge_command(&survey)).await;
+        let Ok(Some((command, report))) = merged else {
+            return false;
+        };
+        match raft.propose(command).await {
+            Ok(_) => {
+                node.recovery.add_merge(report);
+                table.prune(raft);
+                while !managers::sync_view(node, raft) {}
+                return true;
+            }
+            Err(ProposeError::Refused(Refusal::StateChanged(_))) => {}
+            Err(ProposeError::TooLarge(_)) => {
+                missed.iter().for_each(|claim| table.give_up(claim));
+                return true;
+            }
+            Err(error) => {
+                tracing::warn!(%error, "can't take in the state of a returning host yet");
+                return false;
+            }
+        }
+    }
+    false
+}
+
+/// Gives up on a claim whose copy hasn't come. A host that is gone claims it again when it returns.
+fn check_delivery(node: &Node, survey: &Survey, machine: &StateMachine, claim: &Claim) {
+    let (table, host) = (&node.recovery.claims, claim.from.host);
+    let Some(witness) = survey.witnesses.get(&host) else {
+        if !node.gossip.live().contains(&host) {
+            table.update(claim, None);
+        }
+        return;
+    };
+    if machine.relation(witness.state) == Relation::Ancestor {
+        table.update(claim, None);
+    } else if survey.copies.iter().all(|copy| copy.id != witness.state) {
+        table.give_up(claim);
+    }
+}

@@ -1,0 +1,103 @@
+//! Which tasks of a service get new connections, and which keep the ones they have. VIPs, published
+//! ports and DNS all decide this with a [`BackendSet`].
+
+use crate::model::{Endpoint, Protocol};
+
+/// What is known about a task, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// It passes its health check, or has none.
+    Passing,
+    /// It fails its health check, or hasn't passed it yet.
+    Failing,
+    /// Its host doesn't answer.
+    Unreachable,
+}
+
+impl Health {
+    /// The health that the task's host has announced.
+    pub fn of(endpoint: &Endpoint) -> Health {
+        match endpoint.unready {
+            true => Health::Failing,
+            false => Health::Passing,
+        }
+    }
+}
+
+/// Which traffic a backend gets, from most to least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum State {
+    /// It gets new connections.
+    Ready,
+    /// It only keeps the connections that it has.
+    Draining,
+    /// Its connections end, or go to another backend.
+    Gone,
+}
+
+/// The tasks of one service, collected from each task and its [`Health`].
+#[derive(Clone, Debug)]
+pub struct BackendSet<T> {
+    tasks: Vec<(T, Health)>,
+    any_passing: bool,
+}
+
+impl<T> FromIterator<(T, Health)> for BackendSet<T> {
+    fn from_iter<I: IntoIterator<Item = (T, Health)>>(tasks: I) -> Self {
+        let tasks: Vec<(T, Health)> = tasks.into_iter().collect();
+        let any_passing = tasks.iter().any(|(_, health)| *health == Health::Passing);
+        BackendSet { tasks, any_passing }
+    }
+}
+
+impl<T> BackendSet<T> {
+    /// All tasks, each with its state for flows of this protocol.
+    pub fn states(&self, protocol: Protocol) -> impl Iterator<Item = (&T, State)> {
+        self.tasks.iter().map(move |(task, health)| {
+            let state = match (health, protocol) {
+                (Health::Passing, _) => State::Ready,
+                (Health::Failing, _) if self.any_passing => State::Draining,
+                // A check that all tasks fail may itself be wrong.
+                (Health::Failing, _) => State::Ready,
+                (Health::Unreachable, Protocol::Tcp) => State::Draining,
+                // A UDP client never reconnects, so it would send to a dead task for ever.
+                (Health::Unreachable, Protocol::Udp) => State::Gone,
+            };
+            (task, state)
+        })
+    }
+
+    /// The tasks that get new connections, which are the same for all protocols.
+    pub fn ready(&self) -> impl Iterator<Item = &T> {
+        let states = self.states(Protocol::Tcp);
+        states.filter_map(|(task, state)| (state == State::Ready).then_some(task))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Health::{Failing, Passing, Unreachable};
+    use super::State::{Draining, Gone, Ready};
+    use super::*;
+
+    fn states(all: &[Health], protocol: Protocol) -> Vec<State> {
+        let set: BackendSet<()> = all.iter().map(|health| ((), *health)).collect();
+        set.states(protocol).map(|((), state)| state).collect()
+    }
+
+    #[test]
+    fn failing_tasks_drain_unless_none_passes() {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            assert_eq!(states(&[Passing, Failing], protocol), [Ready, Draining]);
+            assert_eq!(states(&[Failing, Failing], protocol), [Ready, Ready]);
+        }
+    }
+
+    #[test]
+    fn unreachable_tasks_only_keep_tcp_connections() {
+        assert_eq!(states(&[Unreachable], Protocol::Tcp), [Draining]);
+        let both = [Failing, Unreachable];
+        assert_eq!(states(&both, Protocol::Tcp), [Ready, Draining]);
+        assert_eq!(states(&both, Protocol::Udp), [Ready, Gone]);
+    }
+}

@@ -1,0 +1,196 @@
+//! Services, and the ports that they publish.
+
+use std::fmt;
+use std::num::NonZeroU16;
+
+use serde::{Deserialize, Serialize};
+
+use super::Vni;
+#[cfg(doc)]
+use super::check_name;
+use crate::format::Since;
+use crate::health::HealthCheck;
+use crate::policy::PortRange;
+
+/// A transport protocol whose ports can be published.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Protocol {
+    /// TCP.
+    #[default]
+    Tcp,
+    /// UDP.
+    Udp,
+}
+
+impl Protocol {
+    /// The name in commands and output.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Protocol::Tcp => "tcp",
+            Protocol::Udp => "udp",
+        }
+    }
+}
+
+/// A service. Its tasks are the endpoints on its network that name it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    /// The service's name, unique in the cluster: see [`check_name`].
+    pub name: String,
+    /// The network's VNI.
+    pub vni: Vni,
+    /// The ports that every host publishes for the service.
+    pub publish: Vec<ServicePort>,
+    /// The offset of the service's virtual IP (VIP) in the network. `None` if DNS returns the
+    /// addresses of the tasks instead.
+    pub vip: Option<u32>,
+    /// The health check of the tasks. Without one they are always ready.
+    pub check: Option<HealthCheck>,
+}
+
+/// What DNS returns for a service's name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EndpointMode {
+    /// The service's virtual IP (VIP). Each connection to it goes to one of the tasks.
+    #[default]
+    Vip,
+    /// The addresses of the ready tasks, in random order.
+    Dnsrr,
+}
+
+impl EndpointMode {
+    /// The name in commands and output.
+    pub const fn name(self) -> &'static str {
+        match self {
+            EndpointMode::Vip => "vip",
+            EndpointMode::Dnsrr => "dnsrr",
+        }
+    }
+}
+
+impl Service {
+    /// What DNS returns for the service's name.
+    pub const fn mode(&self) -> EndpointMode {
+        match self.vip {
+            Some(_) => EndpointMode::Vip,
+            None => EndpointMode::Dnsrr,
+        }
+    }
+}
+
+/// A port, or a range of ports, that every host publishes for a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServicePort {
+    /// The first port on the hosts. Each is unique in the cluster for its protocol.
+    pub host_port: u16,
+    /// The first port on the tasks.
+    pub port: u16,
+    /// The transport protocol.
+    #[serde(default)]
+    pub protocol: Protocol,
+    /// The number of consecutive ports, on both sides.
+    #[serde(default, with = "Since::<8>")]
+    pub count: PortCount,
+}
+
+impl ServicePort {
+    /// The ports on the hosts.
+    pub const fn host_ports(&self) -> PortRange {
+        self.count.starting_at(self.host_port)
+    }
+
+    /// The ports on the tasks.
+    pub const fn ports(&self) -> PortRange {
+        self.count.starting_at(self.port)
+    }
+
+    /// Whether all ports on both sides are from 1 to 65535.
+    pub fn is_valid(&self) -> bool {
+        let fits = |first: u16| first > 0 && first.checked_add(self.count.get() - 1).is_some();
+        fits(self.host_port) && fits(self.port)
+    }
+
+    /// The lowest port of the hosts that both need.
+    pub fn conflict(&self, other: &ServicePort) -> Option<u16> {
+        let shared = self.host_ports().first_shared(other.host_ports());
+        shared.filter(|_| self.protocol == other.protocol)
+    }
+}
+
+impl fmt::Display for ServicePort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let protocol = self.protocol.name();
+        write!(f, "{}:{}/{protocol}", self.host_ports(), self.ports())
+    }
+}
+
+/// Selects published ports of a service, as Docker's `--publish-rm` does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortSelector {
+    /// The ports on the hosts; any if absent.
+    pub host_ports: Option<PortRange>,
+    /// The ports on the tasks. A range is selected only as a whole.
+    pub ports: PortRange,
+    /// The transport protocol.
+    #[serde(default)]
+    pub protocol: Protocol,
+}
+
+impl PortSelector {
+    /// Whether this selects a published port or range.
+    pub fn matches(&self, port: &ServicePort) -> bool {
+        (self.ports, self.protocol) == (port.ports(), port.protocol)
+            && self.host_ports.is_none_or(|it| it == port.host_ports())
+    }
+}
+
+impl fmt::Display for PortSelector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(host_ports) = self.host_ports {
+            write!(f, "{host_ports}:")?;
+        }
+        write!(f, "{}/{}", self.ports, self.protocol.name())
+    }
+}
+
+/// The number of ports in a published range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PortCount(NonZeroU16);
+
+impl PortCount {
+    /// A single port.
+    pub const ONE: PortCount = PortCount(NonZeroU16::MIN);
+
+    /// Returns `None` for 0.
+    pub fn new(count: u16) -> Option<PortCount> {
+        NonZeroU16::new(count).map(PortCount)
+    }
+
+    /// The number of ports in a range.
+    pub const fn of(range: PortRange) -> PortCount {
+        PortCount(NonZeroU16::MIN.saturating_add(range.last.saturating_sub(range.first)))
+    }
+
+    /// The number, which is at least 1.
+    pub const fn get(self) -> u16 {
+        self.0.get()
+    }
+
+    /// This many ports from `first` on, but none beyond 65535.
+    pub const fn starting_at(self, first: u16) -> PortRange {
+        PortRange {
+            first,
+            last: first.saturating_add(self.get() - 1),
+        }
+    }
+}
+
+impl Default for PortCount {
+    fn default() -> PortCount {
+        PortCount::ONE
+    }
+}

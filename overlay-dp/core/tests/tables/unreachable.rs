@@ -1,0 +1,142 @@
+//! The endpoints of a host that is unreachable.
+
+use std::time::Duration;
+
+use overlay_common::layout::{FdbEntry, FdbKey};
+use overlay_core::backends::State;
+use overlay_core::model::Protocol;
+use overlay_core::tables::{GRACE_PERIOD, MapContents, MapUpdate};
+
+use super::maps::drain;
+use super::*;
+
+const LOST_AT: Duration = Duration::from_secs(1000);
+const FAR: &str = "192.0.2.2";
+const OTHER: &str = "192.0.2.3";
+
+fn task(last: u8) -> Endpoint {
+    Endpoint {
+        service: Some("web".to_owned()),
+        ..endpoint(&format!("web.{last}"), 1, last)
+    }
+}
+
+/// Task 2 is here. Task 3, router 4 and container 5 are on a host that has just been lost.
+fn outage() -> (Tables, MapContents) {
+    let (mut tables, mut maps) = (tables(), MapContents::default());
+    tables.network_add(network(1));
+    let vip = [ip("10.0.0.200")];
+    tables.service_set(vni(1), "web", mac(200), &vip).unwrap();
+    tables.port_up(7, &task(2)).unwrap();
+    for vtep in [FAR, OTHER] {
+        tables.vtep_add(ip(vtep)).unwrap();
+    }
+    let router = Endpoint {
+        router: true,
+        ..endpoint("far.gw", 1, 4)
+    };
+    let all = [task(3), router, endpoint("plain", 1, 5)];
+    for endpoint in &all {
+        tables.endpoint_up(ip(FAR), endpoint).unwrap();
+    }
+    tables.host_unreachable(ip(FAR), LOST_AT);
+    for endpoint in &all {
+        tables.endpoint_down(ip(FAR), endpoint);
+    }
+    drain(&mut tables, &mut maps);
+    (tables, maps)
+}
+
+fn entry(maps: &MapContents, last: u8) -> Option<&FdbEntry> {
+    maps.fdb.get(&FdbKey::new(1, mac(last).0))
+}
+
+/// The state of task 3's address.
+fn state(tables: &Tables, protocol: Protocol) -> Option<State> {
+    let set = tables.backends(vni(1), "web");
+    let mut states = set.states(protocol);
+    states.find_map(|(task, state)| (*task == ip("10.0.0.3")).then_some(state))
+}
+
+#[test]
+fn tasks_and_routers_stay_but_get_no_new_connections() {
+    let (tables, maps) = outage();
+    let unreachable = [2, 3, 4, 5].map(|last| entry(&maps, last).map(FdbEntry::is_unreachable));
+    assert_eq!(unreachable, [Some(false), Some(true), Some(true), None]);
+    assert!(!maps.slots.is_empty() && maps.slots.values().all(|peer| peer.mac == mac(2).0));
+    assert_eq!(state(&tables, Protocol::Tcp), Some(State::Draining));
+    assert_eq!(state(&tables, Protocol::Udp), Some(State::Gone));
+    assert!(tables.fdb().map(|row| row.mac).eq([mac(2)]));
+}
+
+#[test]
+fn a_task_that_returns_never_leaves_the_maps() {
+    let (mut tables, mut maps) = outage();
+    tables.endpoint_up(ip(FAR), &task(3)).unwrap();
+    let updates = drain(&mut tables, &mut maps);
+    let deletes = |u: &MapUpdate| matches!(u, MapUpdate::DelFdb(_) | MapUpdate::DelNeighbour(_));
+    assert!(!updates.iter().any(deletes), "{updates:?}");
+    tables.host_resynced(ip(FAR), vni(1));
+    tables.expire_unreachable(LOST_AT + GRACE_PERIOD);
+    drain(&mut tables, &mut maps);
+    assert_eq!(entry(&maps, 3).map(FdbEntry::is_unreachable), Some(false));
+    assert_eq!(state(&tables, Protocol::Udp), Some(State::Ready));
+    tables.endpoint_down(ip(FAR), &task(3));
+    assert_eq!(state(&tables, Protocol::Tcp), None);
+}
+
+#[test]
+fn news_of_others_and_a_second_report_do_not_change_the_grace_period() {
+    let (mut tables, _) = outage();
+    let almost = LOST_AT + GRACE_PERIOD - Duration::from_secs(1);
+    tables.host_resynced(ip(OTHER), vni(1));
+    tables.host_resynced(ip(FAR), vni(2));
+    tables.vtep_remove(ip(OTHER));
+    tables.host_unreachable(ip(FAR), almost);
+    tables.expire_unreachable(almost);
+    assert_eq!(state(&tables, Protocol::Tcp), Some(State::Draining));
+    tables.expire_unreachable(LOST_AT + GRACE_PERIOD);
+    assert_eq!(state(&tables, Protocol::Tcp), None);
+}
+
+#[test]
+fn a_task_is_gone_as_soon_as_it_cannot_return() {
+    fn successor() -> Endpoint {
+        Endpoint {
+            ips: vec![ip("10.0.0.3")],
+            ..endpoint("next", 1, 9)
+        }
+    }
+    let ends: [fn(&mut Tables); 8] = [
+        |tables| tables.host_resynced(ip(FAR), vni(1)),
+        |tables| tables.vtep_remove(ip(FAR)),
+        |tables| tables.network_remove(vni(1)),
+        |tables| tables.endpoint_up(ip(OTHER), &successor()).unwrap(),
+        |tables| tables.endpoint_up(ip(FAR), &successor()).unwrap(),
+        |tables| tables.port_up(8, &successor()).unwrap(),
+        |tables| tables.static_add(static_entry(1, 3, OTHER)).unwrap(),
+        |tables| (tables.service_set(vni(1), "db", mac(9), &successor().ips)).unwrap(),
+    ];
+    for (number, end) in ends.iter().enumerate() {
+        let (mut tables, mut maps) = outage();
+        end(&mut tables);
+        drain(&mut tables, &mut maps);
+        assert_eq!(state(&tables, Protocol::Tcp), None, "{number}");
+        assert!(
+            !entry(&maps, 3).is_some_and(FdbEntry::is_unreachable),
+            "{number}"
+        );
+    }
+}
+
+#[test]
+fn a_task_that_has_moved_is_not_kept_behind_its_old_host() {
+    let (mut tables, mut maps) = outage();
+    for vtep in [FAR, OTHER] {
+        tables.endpoint_up(ip(vtep), &task(3)).unwrap();
+    }
+    tables.host_unreachable(ip(FAR), LOST_AT);
+    tables.endpoint_down(ip(FAR), &task(3));
+    drain(&mut tables, &mut maps);
+    assert_eq!(entry(&maps, 3).map(FdbEntry::is_unreachable), Some(false));
+}

@@ -1,0 +1,181 @@
+//! Docker's networks and containers, with the fields that the plugin needs.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use ipnetwork::IpNetwork;
+use serde::Deserialize;
+
+/// A network, as in `docker network inspect`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Network {
+    pub name: String,
+    pub id: String,
+    pub driver: String,
+    pub internal: bool,
+    /// Whether it is the network through which Swarm publishes ports.
+    pub ingress: bool,
+    #[serde(rename = "EnableIPv6")]
+    pub enable_ipv6: bool,
+    #[serde(rename = "IPAM")]
+    pub ipam: Ipam,
+    /// `-o`
+    pub options: Option<BTreeMap<String, String>>,
+    /// The endpoints of running containers, by container id.
+    pub containers: Option<BTreeMap<String, Attached>>,
+    /// Swarm's services with tasks that have been ready, by name. Only in a verbose response.
+    pub services: Option<BTreeMap<String, Service>>,
+}
+
+/// A service of Swarm in one network.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Service {
+    /// Not an address if the service uses DNS round robin.
+    #[serde(rename = "VIP")]
+    pub vip: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Ipam {
+    pub config: Option<Vec<IpamPool>>,
+}
+
+/// The subnet of one address family.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct IpamPool {
+    pub subnet: String,
+    /// Empty if it was not set by the user.
+    pub gateway: String,
+}
+
+/// The endpoint of a container.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Attached {
+    pub name: String,
+    #[serde(rename = "EndpointID")]
+    pub endpoint_id: String,
+    pub mac_address: String,
+    /// In CIDR notation, or empty.
+    #[serde(rename = "IPv4Address")]
+    pub ipv4_address: String,
+    /// In CIDR notation, or empty.
+    #[serde(rename = "IPv6Address")]
+    pub ipv6_address: String,
+}
+
+/// A container, as in `docker inspect`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Container {
+    pub name: String,
+    pub config: Config,
+    pub host_config: HostConfig,
+    pub state: State,
+    pub network_settings: NetworkSettings,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Config {
+    pub labels: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HostConfig {
+    /// `--restart`
+    pub restart_policy: RestartPolicy,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RestartPolicy {
+    pub name: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct State {
+    /// 0 if the container isn't running.
+    pub pid: u32,
+    /// Why the container could not be started; empty if there was no error.
+    pub error: String,
+    /// Absent without a health check.
+    pub health: Option<Health>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Health {
+    /// `starting`, `healthy` or `unhealthy`.
+    pub status: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkSettings {
+    /// The file of the container's network namespace.
+    pub sandbox_key: PathBuf,
+    pub networks: BTreeMap<String, InNetwork>,
+}
+
+/// A container's settings in one network.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct InNetwork {
+    pub aliases: Option<Vec<String>>,
+    #[serde(rename = "EndpointID")]
+    pub endpoint_id: String,
+    #[serde(rename = "NetworkID")]
+    pub network_id: String,
+    #[serde(rename = "IPAMConfig")]
+    pub requested: Option<RequestedAddress>,
+}
+
+/// The address that a container is to get when it starts.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct RequestedAddress {
+    #[serde(rename = "IPv4Address")]
+    pub ipv4: String,
+}
+
+/// A container, as in `docker ps`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Listed {
+    pub id: String,
+    /// Each with a leading slash.
+    pub names: Vec<String>,
+    pub labels: Option<BTreeMap<String, String>>,
+    pub network_settings: NetworkSettings,
+}
+
+impl Network {
+    /// The subnets, as far as they have been assigned.
+    pub fn subnets(&self) -> impl Iterator<Item = IpNetwork> {
+        let pools = self.ipam.config.iter().flatten();
+        pools.filter_map(|pool| pool.subnet.parse().ok())
+    }
+}
+
+impl Attached {
+    /// The endpoint's addresses.
+    pub fn ips(&self) -> impl Iterator<Item = IpAddr> {
+        let both = [&self.ipv4_address, &self.ipv6_address].into_iter();
+        both.filter_map(|text| Some(text.parse::<IpNetwork>().ok()?.ip()))
+    }
+}
+
+impl Listed {
+    /// The container's name.
+    pub fn name(&self) -> Option<&str> {
+        Some(self.names.first()?.trim_start_matches('/'))
+    }
+}

@@ -1,0 +1,87 @@
+//! The options of `docker network create`.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, bail};
+use overlay_core::model::{Multicast, Vni};
+use serde_json::Value;
+
+use super::wire::{GENERIC, INTERNAL, NetworkRequest};
+use super::{
+    ENCRYPTED_OPTION, EVERYWHERE_OPTION, FOLLOWS, MULTICAST_OPTION, NETWORK_OPTION, VNI_OPTION,
+};
+
+/// The options of a new network.
+pub(super) struct Wanted {
+    pub name: Option<String>,
+    pub vni: Option<Vni>,
+    pub everywhere: bool,
+    /// An agent has created it in Docker, because every host has it.
+    pub follows: bool,
+    pub internal: bool,
+    pub encrypted: bool,
+    pub multicast: Option<Multicast>,
+}
+
+/// Parses a request as far as possible without the agent.
+pub(super) fn understand(ask: &NetworkRequest) {
+    if let Some(options) = &ask.options {
+        let _ = Wanted::parse(options);
+    }
+}
+
+impl Wanted {
+    pub fn parse(options: &BTreeMap<String, Value>) -> Result<Wanted> {
+        let internal = options.get(INTERNAL).map(|value| flag(INTERNAL, value));
+        let mut wanted = Wanted {
+            name: None,
+            vni: None,
+            everywhere: false,
+            follows: false,
+            internal: internal.transpose()?.unwrap_or(false),
+            encrypted: false,
+            multicast: None,
+        };
+        let generic = options.get(GENERIC).and_then(Value::as_object);
+        for (key, value) in generic.into_iter().flatten() {
+            let text = value.as_str().unwrap_or_default();
+            match key.as_str() {
+                NETWORK_OPTION => wanted.name = Some(text.to_owned()),
+                EVERYWHERE_OPTION if text == FOLLOWS => wanted.follows = true,
+                EVERYWHERE_OPTION => wanted.everywhere = flag(key, value)?,
+                VNI_OPTION => {
+                    let number: u32 = text.parse().with_context(|| format!("-o {key}={text}"))?;
+                    wanted.vni = Some(number.try_into()?);
+                }
+                // Docker's own overlay driver has the same option.
+                ENCRYPTED_OPTION => wanted.encrypted = flag(key, value)?,
+                MULTICAST_OPTION => {
+                    let mode = Multicast::named(text);
+                    let mode = mode.with_context(|| {
+                        format!("-o {key}={text}: expected snoop, flood or off")
+                    })?;
+                    wanted.multicast = Some(mode);
+                }
+                _ if key.starts_with("overlay-dp.") => bail!(
+                    "unknown option -o {key}: use {NETWORK_OPTION}, {EVERYWHERE_OPTION}, {VNI_OPTION}, \
+                     {MULTICAST_OPTION} or {ENCRYPTED_OPTION}"
+                ),
+                _ => {}
+            }
+        }
+        Ok(wanted)
+    }
+}
+
+/// Parses a boolean option. One without a value is true. Anything unknown is refused, because a
+/// misspelt `true` must not leave a network unencrypted.
+fn flag(key: &str, value: &Value) -> Result<bool> {
+    let text = value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_ascii_lowercase);
+    match text.as_str() {
+        "" | "true" | "t" | "1" | "yes" | "on" => Ok(true),
+        "false" | "f" | "0" | "no" | "off" | "null" => Ok(false),
+        _ => bail!("-o {key}={text}: expected true or false"),
+    }
+}

@@ -1,0 +1,260 @@
+//! Records what Docker and the plugin have told each other. Docker never repeats it, so it is
+//! written to disk before the plugin replies.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use ipnetwork::IpNetwork;
+use overlay_agent::{Addresses, JsonFile};
+use overlay_api::Publish;
+use overlay_core::cluster_state::NetworkSpec;
+use overlay_core::model::{MacAddr, Network, NetworkId, Vni};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+/// The contents of the file.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Records {
+    /// The plugin's socket, so that it can be removed after a crash.
+    pub socket: Option<PathBuf>,
+    /// The API socket of the Docker that has the managed plugin, so that it can be removed, too.
+    pub installed_in: Option<PathBuf>,
+    /// The id of the swarm of which this host is the only manager. That swarm ends when it leaves.
+    pub only_manager_of: Option<String>,
+    /// By pool id.
+    pub pools: BTreeMap<String, Pool>,
+    /// By Docker's network id.
+    pub networks: BTreeMap<String, DockerNetwork>,
+    /// By Docker's endpoint id.
+    pub endpoints: BTreeMap<String, DockerEndpoint>,
+    /// Addresses assigned to Docker, by the network's name in the cluster and the offset.
+    pub held: BTreeMap<String, BTreeMap<u32, HeldAddress>>,
+    /// Networks for every host that a user has removed from this Docker.
+    pub declined: BTreeSet<Vni>,
+    /// The last [`HeldAddress::serial`].
+    pub count: u64,
+}
+
+/// An address pool that Docker has requested, perhaps for a network that doesn't exist yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pool {
+    pub subnet: IpNetwork,
+    /// Number of requests for this pool that have not been released.
+    pub count: u32,
+    /// `--ip-range`
+    pub range: Option<IpNetwork>,
+    /// The network's name from `--ipam-opt`.
+    pub name: Option<String>,
+    /// Whether `--subnet` was given.
+    #[serde(default)]
+    pub given: bool,
+    /// The gateway that Docker requested before the network existed.
+    pub gateway: Option<IpAddr>,
+    /// The `--aux-address`es that Docker requested before the network existed.
+    pub reserved: Vec<IpAddr>,
+}
+
+/// A network in Docker.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct DockerNetwork {
+    /// The name of the cluster's network.
+    pub name: String,
+    /// `--internal`: there is no way out, even if the cluster's network has one.
+    pub internal: bool,
+    /// Whether the cluster's network was created for this Docker. Then it is removed with this one.
+    pub made: bool,
+    /// Whether an agent has created it in Docker, because every host has this network. Then it is
+    /// removed with the cluster's network.
+    #[serde(default)]
+    pub follows: bool,
+    /// Whether it is one of Swarm's.
+    #[serde(default)]
+    pub swarm: bool,
+    /// For creating the cluster's network again if it is gone.
+    pub spec: NetworkSpec,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DockerEndpoint {
+    /// Docker's network id.
+    pub network: String,
+    pub ips: Vec<IpAddr>,
+    pub mac: MacAddr,
+    /// The file of the network namespace that the endpoint has joined; `None` after it has left.
+    pub sandbox: Option<PathBuf>,
+    /// `-p`
+    #[serde(default)]
+    pub publish: Vec<Publish>,
+    /// Whether it was given no gateway, so that Docker's gateway bridge provides egress and
+    /// published ports.
+    #[serde(default)]
+    pub bridged: bool,
+    /// Floating addresses that the container may have. They are leased for it.
+    #[serde(default)]
+    pub allow_ips: Vec<IpAddr>,
+    /// Prefixes outside the cluster's networks that it may send from, as a router.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow_prefixes: Vec<IpNetwork>,
+    /// The identity of the cluster's network. `None` if release 0.2.0 or earlier has created the
+    /// endpoint.
+    #[serde(default)]
+    pub network_id: Option<NetworkId>,
+}
+
+impl DockerEndpoint {
+    /// Checks that `network` is the one that the endpoint was created in. After a recovery, another
+    /// one may have its name.
+    pub fn check_network(&self, network: &Network) -> Result<()> {
+        ensure!(
+            self.network_id.is_none_or(|id| id == network.id()),
+            "the cluster's network '{}' is no longer the one that the container was connected to: \
+             disconnect and connect it again",
+            network.name
+        );
+        Ok(())
+    }
+}
+
+/// The addresses at one offset, one of each family.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldAddress {
+    /// Whether Docker has the IPv4 address.
+    pub v4: bool,
+    /// Whether Docker has the IPv6 address.
+    pub v6: bool,
+    /// Whether it is reserved (`--aux-address`), so that no container gets it.
+    #[serde(default)]
+    pub reserved: bool,
+    /// Part of [`HeldAddress::key`]. Newer addresses have higher numbers.
+    pub serial: u64,
+    /// The MAC, if it isn't the one of the offset.
+    pub mac: Option<MacAddr>,
+}
+
+impl HeldAddress {
+    /// The name under which [`Addresses`] has this address. No container can have such a name.
+    pub fn key(&self) -> String {
+        format!("docker:{}", self.serial)
+    }
+
+    pub fn half(&mut self, v4: bool) -> &mut bool {
+        match v4 {
+            true => &mut self.v4,
+            false => &mut self.v6,
+        }
+    }
+}
+
+impl Records {
+    /// The endpoint that uses an offset of a network.
+    pub fn endpoint_at(&self, network: &Network, offset: u32) -> Option<&DockerEndpoint> {
+        let here = |endpoint: &&DockerEndpoint| {
+            let of = self.networks.get(&endpoint.network);
+            of.is_some_and(|of| of.name == network.name)
+                && endpoint
+                    .ips
+                    .iter()
+                    .any(|ip| network.offset_of(*ip) == Some(offset))
+        };
+        self.endpoints.values().find(here)
+    }
+
+    /// Whether this Docker has the network of the cluster with this name.
+    pub fn has_network(&self, name: &str) -> bool {
+        self.networks.values().any(|network| network.name == name)
+    }
+}
+
+/// The records and their file.
+pub struct Store {
+    records: Mutex<Records>,
+    file: JsonFile<Records>,
+    /// Endpoints that may have lost their port while their container is running. Docker won't join
+    /// them again, so the agent has to create the port.
+    pub portless: Mutex<HashSet<String>>,
+}
+
+impl Store {
+    /// Opens the file in `dir`. Without `resume`, its contents belong to another cluster and are
+    /// ignored.
+    ///
+    /// # Errors
+    /// Fails if the file can't be read.
+    pub fn open(dir: &Path, resume: bool) -> Result<Store> {
+        let file: JsonFile<Records> = JsonFile::new(dir, FILE)?;
+        let records = match resume {
+            true => file.load()?,
+            false => Records::default(),
+        };
+        Ok(Store {
+            // The previous agent may have removed their ports when it stopped.
+            portless: Mutex::new(records.endpoints.keys().cloned().collect()),
+            records: Mutex::new(records),
+            file,
+        })
+    }
+
+    /// Reads the records.
+    pub fn read<R>(&self, look: impl FnOnce(&Records) -> R) -> R {
+        look(&self.records.lock())
+    }
+
+    /// Changes the records and saves them. If this fails, nothing has changed, neither in memory
+    /// nor on disk.
+    ///
+    /// # Errors
+    /// Returns the error of `change`, or fails if the file can't be written.
+    pub fn change<R>(&self, change: impl FnOnce(&mut Records) -> Result<R>) -> Result<R> {
+        let mut records = self.records.lock();
+        let mut new = records.clone();
+        let done = change(&mut new)?;
+        if new != *records {
+            self.file.save(&new)?;
+            *records = new;
+        }
+        Ok(done)
+    }
+
+    /// After a restart, marks the addresses that Docker has as used.
+    pub fn keep(&self, addresses: &Addresses, network: impl Fn(&str) -> Option<Network>) {
+        let records = self.records.lock();
+        for endpoint in records.endpoints.values() {
+            let of = records.networks.get(&endpoint.network);
+            if let Some(network) = of.and_then(|of| network(&of.name)) {
+                addresses.keep_floating(network.vni, &endpoint.allow_ips);
+            }
+        }
+        for (name, held) in &records.held {
+            let Some(network) = network(name) else {
+                continue;
+            };
+            for (offset, held) in held {
+                addresses.keep_offset(network.vni, &held.key(), *offset, held.mac);
+            }
+        }
+    }
+}
+
+/// The name of the file in the state directory.
+pub const FILE: &str = "docker.json";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_the_releases_wrote_is_read() {
+        for release in ["bed39b3", "3c76982"] {
+            let root = env!("CARGO_MANIFEST_DIR");
+            let dir = format!("{root}/../../tests/released/{release}/h1");
+            Store::open(dir.as_ref(), true).unwrap().read(|book| {
+                assert!(book.has_network("uber-net") && book.has_network("secret"));
+                assert_eq!((book.pools.len(), book.endpoints.len()), (2, 2));
+                assert_eq!(book.held["uber-net"].keys().collect::<Vec<_>>(), [&5]);
+            });
+        }
+    }
+}

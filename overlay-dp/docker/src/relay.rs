@@ -1,0 +1,143 @@
+//! The process of the managed plugin. Docker runs it in a container, from a copy of this program.
+//!
+//! It passes the calls about endpoints on to the agent, and answers all others itself. So Docker
+//! finds the driver, and a new Swarm leader restores its allocations, even while no agent runs.
+//!
+//! An installed copy outlives upgrades, so the agent must keep serving what this sends.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::{Method, StatusCode, Uri};
+use axum::response::Response;
+use overlay_api::http;
+use serde_json::{Value, json};
+use tokio::net::UnixStream;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::client::request;
+use super::server::{listen, parse, reply};
+use super::wire::NetworkRequest;
+
+/// The path of the program in the plugin's container.
+pub(super) const PROGRAM: &str = "/overlay-dp-relay";
+/// The name of the socket on which Docker calls the plugin.
+pub(super) const SOCKET: &str = "relay.sock";
+/// Takes the place of `NetworkDriver` in the paths of calls to the agent.
+pub(super) const RELAYED: &str = "SwarmDriver";
+
+/// How long a starting container waits for the agent, which may be restarting.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often to try to connect meanwhile.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum size of the agent's reply, in bytes.
+const LIMIT: usize = 1 << 20;
+
+/// Runs the relay if that is what the program was started as. Its argument is the agent's socket.
+pub fn called() -> Option<ExitCode> {
+    let mut args = std::env::args_os();
+    if args.next()? != PROGRAM {
+        return None;
+    }
+    let agent = PathBuf::from(args.next()?);
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().build().map_err(anyhow::Error::from);
+    Some(match runtime.and_then(|it| it.block_on(serve(agent))) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("overlay-dp: {error:#}");
+            ExitCode::FAILURE
+        }
+    })
+}
+
+async fn serve(agent: PathBuf) -> Result<()> {
+    // The kernel doesn't end a container's first process for a signal without a handler.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let listener = listen(&Path::new("/run/docker/plugins").join(SOCKET))?;
+    let router = Router::new().fallback(call).with_state(Arc::from(agent));
+    tokio::select! {
+        served = axum::serve(listener, router) => Ok(served?),
+        _ = terminate.recv() => Ok(()),
+    }
+}
+
+async fn call(State(agent): State<Arc<Path>>, uri: Uri, body: Bytes) -> Response {
+    let method = uri.path().strip_prefix("/NetworkDriver.");
+    match answer(&agent, method.unwrap_or_default(), body).await {
+        Some(Ok(answer)) => reply(StatusCode::OK, &answer),
+        Some(Err(error)) => reply(StatusCode::OK, &json!({"Err": format!("{error:#}")})),
+        None => reply(StatusCode::NOT_FOUND, &json!({"Err": "no such method"})),
+    }
+}
+
+/// Returns `None` if there is no such method.
+async fn answer(agent: &Path, method: &str, body: Bytes) -> Option<Result<Value>> {
+    Some(match method {
+        "GetCapabilities" => Ok(json!({"Scope": "global", "ConnectivityScope": "global"})),
+        // Swarm keeps the options of the reply. It would hide an error, so nothing is checked here.
+        "AllocateNetwork" => {
+            parse::<NetworkRequest>(&body).map(|it| json!({"Options": it.options}))
+        }
+        "EndpointOperInfo" => Ok(json!({"Value": {}})),
+        "CreateEndpoint" | "Join" => match connect(agent).await {
+            Ok(stream) => forward(stream, method, body).await,
+            Err(error) => Err(error),
+        },
+        // The next agent finds out by itself what Docker no longer has.
+        "Leave" | "DeleteEndpoint" | "DeleteNetwork" => match UnixStream::connect(agent).await {
+            Ok(stream) => forward(stream, method, body).await,
+            Err(_) => Ok(json!({})),
+        },
+        // Docker only tells a network's name later, and publishes ports through its own bridge.
+        "CreateNetwork"
+        | "FreeNetwork"
+        | "DiscoverNew"
+        | "DiscoverDelete"
+        | "ProgramExternalConnectivity"
+        | "RevokeExternalConnectivity" => Ok(json!({})),
+        _ => return None,
+    })
+}
+
+async fn connect(agent: &Path) -> Result<UnixStream> {
+    let deadline = Instant::now() + AGENT_TIMEOUT;
+    loop {
+        match UnixStream::connect(agent).await {
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            done => return done.context("no overlay-dp agent runs on this node: start it"),
+        }
+    }
+}
+
+async fn forward(agent: UnixStream, method: &str, body: Bytes) -> Result<Value> {
+    let request = request(Method::POST, &format!("/{RELAYED}.{method}"));
+    let response = http::send_bytes(agent, request, body).await;
+    let response = response.context("the overlay-dp agent has stopped")?;
+    let bytes = http::read(response, LIMIT, "the agent's").await?;
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn swarm_allocates_and_frees_without_an_agent() {
+        let ask = async |method, body: &'static str| {
+            let answer = answer("/nonexistent".as_ref(), method, body.into()).await;
+            answer.map(Result::unwrap)
+        };
+        let options = json!({"Options": {"encrypted": ""}});
+        let request = r#"{"NetworkID":"n","Options":{"encrypted":""},"IPv6Data":null}"#;
+        assert_eq!(ask("AllocateNetwork", request).await, Some(options));
+        assert_eq!(ask("DeleteEndpoint", "{}").await, Some(json!({})));
+        assert_eq!(ask("GwAllocCheck", "{}").await, None);
+    }
+}

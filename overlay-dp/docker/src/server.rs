@@ -1,0 +1,255 @@
+//! Serves Docker on the plugin's socket.
+//!
+//! Docker sends an empty Host header, its own media type or none, and often no body. So there are
+//! no extractors for these: the handler gets the raw body and parses it.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::extract::connect_info::{ConnectInfo, Connected};
+use axum::http::{StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::serve::IncomingStream;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::net::UnixListener;
+
+use super::Plugin;
+use super::relay::RELAYED;
+use super::wire::{CONTENT_TYPE, EndpointRequest, NetworkRequest, PoolRequest, RequestPool};
+
+/// Binds the plugin's socket, and replaces the one of an agent that has crashed.
+///
+/// # Errors
+/// Fails if the socket can't be created.
+pub(super) fn listen(path: &Path) -> Result<UnixListener> {
+    let at = || format!("can't serve Docker on {} (--docker-plugin)", path.display());
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir).with_context(at)?;
+    }
+    // The instance's lock excludes another running agent, so a socket here is a stale one.
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(error).with_context(at);
+        }
+        _ => {}
+    }
+    let listener = UnixListener::bind(path).with_context(at)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).with_context(at)?;
+    Ok(listener)
+}
+
+/// The PID of the caller. It is Docker's daemon, which may be in another mount namespace.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Daemon(Option<i32>);
+
+impl Connected<IncomingStream<'_, UnixListener>> for Daemon {
+    fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Daemon {
+        Daemon(stream.io().peer_cred().ok().and_then(|caller| caller.pid()))
+    }
+}
+
+impl Daemon {
+    /// Where this process finds a file that the daemon names.
+    pub fn path(self, path: &Path) -> PathBuf {
+        match self.0 {
+            Some(pid) => {
+                let inside = path.strip_prefix("/").unwrap_or(path);
+                Path::new(&format!("/proc/{pid}/root")).join(inside)
+            }
+            None => path.to_owned(),
+        }
+    }
+}
+
+pub(super) fn router(plugin: Arc<Plugin>) -> Router {
+    Router::new().fallback(call).with_state(plugin)
+}
+
+async fn call(
+    State(plugin): State<Arc<Plugin>>,
+    ConnectInfo(daemon): ConnectInfo<Daemon>,
+    uri: Uri,
+    body: Bytes,
+) -> Response {
+    // In a task of its own, so that the request is completed even if the caller disconnects.
+    let answered =
+        tokio::spawn(async move { answer(&plugin, daemon, uri.path(), &body).await }).await;
+    answered.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+}
+
+async fn answer(plugin: &Plugin, daemon: Daemon, path: &str, body: &[u8]) -> Response {
+    let Some((api, method)) = path.strip_prefix('/').and_then(|path| path.split_once('.')) else {
+        return not_found(path);
+    };
+    let done = match (api, method) {
+        ("Plugin", "Activate") => Ok(json!({"Implements": ["NetworkDriver", "IpamDriver"]})),
+        ("NetworkDriver", method) => match network_driver(plugin, daemon, method, body).await {
+            Some(done) => done,
+            None => return not_found(path),
+        },
+        (RELAYED, method) => match swarm_driver(plugin, daemon, method, body).await {
+            Some(done) => done,
+            None => return not_found(path),
+        },
+        ("IpamDriver", method) => match ipam_driver(plugin, method, body).await {
+            Some(done) => done,
+            None => return not_found(path),
+        },
+        _ => return not_found(path),
+    };
+    match done {
+        Ok(answer) => reply(StatusCode::OK, &answer),
+        Err(error) => {
+            tracing::warn!("answering Docker with an error: {error:#}");
+            let error = format!("{error:#}");
+            reply(
+                StatusCode::OK,
+                &match api {
+                    "IpamDriver" => json!({"Error": error}),
+                    _ => json!({"Err": error}),
+                },
+            )
+        }
+    }
+}
+
+/// Returns `None` if there is no such method.
+async fn network_driver(
+    plugin: &Plugin,
+    daemon: Daemon,
+    method: &str,
+    body: &[u8],
+) -> Option<Result<Value>> {
+    let done = match method {
+        "GetCapabilities" => Ok(json!({
+            "Scope": "local", "ConnectivityScope": "global", "GwAllocChecker": false,
+        })),
+        "CreateNetwork" => match parse::<NetworkRequest>(body) {
+            Ok(ask) => plugin.create_network(ask).await.map(nothing),
+            Err(error) => Err(error),
+        },
+        "DeleteNetwork" => match parse::<NetworkRequest>(body) {
+            Ok(ask) => plugin.delete_network(&ask).await.map(nothing),
+            Err(error) => Err(error),
+        },
+        "CreateEndpoint" => match parse::<EndpointRequest>(body) {
+            Ok(ask) => {
+                let made = plugin.create_endpoint(ask).await;
+                made.map(|interface| json!({"Interface": interface}))
+            }
+            Err(error) => Err(error),
+        },
+        "DeleteEndpoint" => match parse::<EndpointRequest>(body) {
+            Ok(ask) => plugin.delete_endpoint(&ask.endpoint_id).await.map(nothing),
+            Err(error) => Err(error),
+        },
+        "EndpointOperInfo" => Ok(json!({"Value": {}})),
+        "Join" => match parse::<EndpointRequest>(body) {
+            Ok(ask) => plugin.join(ask, daemon).await.and_then(to_value),
+            Err(error) => Err(error),
+        },
+        "Leave" => parse::<EndpointRequest>(body)
+            .and_then(|ask| plugin.leave(&ask))
+            .map(nothing),
+        "ProgramExternalConnectivity" => match parse::<EndpointRequest>(body) {
+            Ok(ask) => plugin.publish(ask).await.map(nothing),
+            Err(error) => Err(error),
+        },
+        "RevokeExternalConnectivity" => match parse::<EndpointRequest>(body) {
+            Ok(ask) => plugin.unpublish(&ask.endpoint_id).await.map(nothing),
+            Err(error) => Err(error),
+        },
+        // These report a swarm's other nodes. The agent knows the hosts from the cluster state.
+        "DiscoverNew" | "DiscoverDelete" => Ok(json!({})),
+        _ => return None,
+    };
+    Some(done)
+}
+
+/// The calls that the [relay](super::relay) passes on. Returns `None` if there is no such method.
+async fn swarm_driver(
+    plugin: &Plugin,
+    daemon: Daemon,
+    method: &str,
+    body: &[u8],
+) -> Option<Result<Value>> {
+    let done = match (method, parse::<EndpointRequest>(body)) {
+        ("CreateEndpoint", Ok(ask)) => {
+            let made = plugin.create_swarm_endpoint(ask).await;
+            made.map(|interface| json!({"Interface": interface}))
+        }
+        ("DeleteEndpoint", Ok(ask)) => plugin.forget_endpoint(&ask.endpoint_id).await.map(nothing),
+        ("DeleteNetwork", Ok(ask)) => plugin.forget_network(&ask.network_id).await.map(nothing),
+        ("Join" | "Leave", Ok(_)) => return network_driver(plugin, daemon, method, body).await,
+        (_, Err(error)) => Err(error),
+        _ => return None,
+    };
+    Some(done)
+}
+
+/// Returns `None` if there is no such method.
+async fn ipam_driver(plugin: &Plugin, method: &str, body: &[u8]) -> Option<Result<Value>> {
+    let done = match method {
+        "GetCapabilities" => Ok(json!({
+            "RequiresMACAddress": false, "RequiresRequestReplay": false,
+        })),
+        "GetDefaultAddressSpaces" => Ok(json!({
+            "LocalDefaultAddressSpace": "overlay-dp", "GlobalDefaultAddressSpace": "overlay-dp",
+        })),
+        "RequestPool" => match parse::<RequestPool>(body) {
+            Ok(ask) => plugin.request_pool(ask).await.and_then(to_value),
+            Err(error) => Err(error),
+        },
+        "ReleasePool" => parse::<PoolRequest>(body)
+            .and_then(|ask| plugin.release_pool(&ask))
+            .map(nothing),
+        "RequestAddress" => match parse::<PoolRequest>(body) {
+            Ok(ask) => {
+                let given = plugin.request_address(ask).await;
+                given.map(|address| json!({"Address": address, "Data": {}}))
+            }
+            Err(error) => Err(error),
+        },
+        "ReleaseAddress" => parse::<PoolRequest>(body)
+            .and_then(|ask| plugin.release_address(&ask))
+            .map(nothing),
+        _ => return None,
+    };
+    Some(done)
+}
+
+pub(super) fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T> {
+    if body.is_empty() {
+        return Ok(T::default());
+    }
+    let what = "the request does not follow Docker's plugin protocol";
+    // Serde would also accept an array, as the fields in their order.
+    let object: serde_json::Map<String, Value> = serde_json::from_slice(body).context(what)?;
+    serde_json::from_value(Value::Object(object)).context(what)
+}
+
+fn nothing((): ()) -> Value {
+    json!({})
+}
+
+fn to_value(value: impl Serialize) -> Result<Value> {
+    Ok(serde_json::to_value(value)?)
+}
+
+fn not_found(path: &str) -> Response {
+    let error = format!("the plugin does not support {path}");
+    reply(StatusCode::NOT_FOUND, &json!({"Err": error}))
+}
+
+pub(super) fn reply(status: StatusCode, answer: &Value) -> Response {
+    let headers = [(header::CONTENT_TYPE, CONTENT_TYPE)];
+    (status, headers, answer.to_string()).into_response()
+}

@@ -1,0 +1,162 @@
+//! Endpoints on Swarm's networks. Swarm has assigned their addresses already. They are leased all
+//! the same, because other hosts only accept endpoints with leased addresses.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use ipnetwork::IpNetwork;
+use overlay_agent::Attach;
+use overlay_cluster::Error;
+use overlay_core::cluster_state::Refusal;
+use overlay_core::model::{Name, Network, check_name};
+use tokio::time::{Instant, timeout_at};
+
+use super::SERVICE_LABEL;
+use super::networks::{find, spec_for, unusable};
+use crate::Plugin;
+use crate::client::Listed;
+use crate::endpoint::address;
+use crate::records::{DockerEndpoint, DockerNetwork};
+use crate::wire::{EndpointRequest, Interface};
+
+/// How long an endpoint waits for one of Swarm's managers to create the cluster's network.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Plugin {
+    pub(crate) async fn create_swarm_endpoint(
+        &self,
+        mut ask: EndpointRequest,
+    ) -> Result<Interface> {
+        let network = self.swarm_network(&ask.network_id).await?;
+        let interface = ask.interface.get_or_insert_default();
+        let ip = address(&interface.address)?;
+        let offset = network.offset_of(ip);
+        let offset = offset.with_context(|| format!("{ip} is not in '{}'", network.name))?;
+        // Docker's IPv6 address is from a subnet that only this node knows.
+        let ipv6 = network
+            .address_at(offset)
+            .get(1)
+            .copied()
+            .map(IpNetwork::from);
+        interface.address_ipv6 = ipv6.map_or(String::new(), |it| it.to_string());
+        self.lease(&network, ip, offset).await?;
+        let created = self.create_endpoint(ask).await;
+        if created.is_err() {
+            self.release(&network, offset, true)?;
+        }
+        created
+    }
+
+    /// Gives a new port the name and the service of its task, so that the policies for them apply
+    /// from the first packet on. Other containers are named when they have started.
+    pub(crate) async fn name_task(
+        &self,
+        endpoint: &DockerEndpoint,
+        spec: &mut Attach,
+    ) -> Result<()> {
+        let is_its = |container: &&Listed| {
+            let networks = container.network_settings.networks.values();
+            let here = networks.filter(|it| it.network_id == endpoint.network);
+            let mut requested = here.filter_map(|it| it.requested.as_ref()?.ipv4.parse().ok());
+            requested.any(|ip| endpoint.ips.contains(&ip))
+        };
+        let starting = self
+            .client
+            .containers_on(&endpoint.network, &["created"])
+            .await?;
+        if let Some(task) = starting.iter().find(is_its)
+            && let Some(service) = task.labels.as_ref().and_then(|it| it.get(SERVICE_LABEL))
+            && let Some(name) = task.name().map(fit_name)
+            && check_name(service).and(check_name(&name)).is_ok()
+        {
+            (spec.name, spec.service) = (name, Some(service.clone()));
+        }
+        Ok(())
+    }
+
+    async fn lease(&self, network: &Network, ip: IpAddr, offset: u32) -> Result<()> {
+        // Docker never gives one address to two of its endpoints, so it has removed the earlier one.
+        let earlier = self.store.read(|records| {
+            let earlier = records.endpoint_at(network, offset)?;
+            let mut all = records.endpoints.iter();
+            all.find(|(_, it)| *it == earlier).map(|(id, _)| id.clone())
+        });
+        if let Some(id) = earlier {
+            self.forget_endpoint(&id).await?;
+        }
+        self.release(network, offset, true)?;
+        let Err(error) = self.take(network, true, Some(ip)).await else {
+            return Ok(());
+        };
+        match error.downcast_ref() {
+            Some(Error::Refused(Refusal::Taken { name, .. })) => bail!(
+                "Swarm has assigned {ip}, which host '{name}' has not returned: start its agent, or \
+                 run 'overlay-dp host rm {name}' if it is gone"
+            ),
+            _ => Err(error),
+        }
+    }
+
+    /// The cluster's network for the one with Swarm's `id`. It is recorded for later calls.
+    async fn swarm_network(&self, id: &str) -> Result<Network> {
+        let (cluster, deadline) = (&self.agent.cluster, Instant::now() + NETWORK_TIMEOUT);
+        let network = loop {
+            let changed = cluster.state_changed();
+            if let Some(network) = cluster.state(|state| find(state, id).cloned()) {
+                break network;
+            }
+            if timeout_at(deadline, changed).await.is_err() {
+                let theirs = self
+                    .client
+                    .network(id)
+                    .await?
+                    .context("its network is gone")?;
+                let spec = cluster.state(|state| spec_for(state, &theirs));
+                spec.with_context(|| unusable(&theirs))?;
+                bail!(
+                    "the cluster has no network '{}' yet: see 'overlay-dp status' on a manager of the swarm",
+                    theirs.name
+                );
+            }
+        };
+        let record = DockerNetwork {
+            name: network.name.clone(),
+            internal: network.internal,
+            made: false,
+            follows: false,
+            swarm: true,
+            spec: self.spec_of(&network, None)?,
+        };
+        self.store.change(|records| {
+            records.networks.insert(id.to_owned(), record);
+            Ok(network)
+        })
+    }
+}
+
+/// Shortens a task's name, `SERVICE.SLOT.ID`, to a valid one. Its unique end stays.
+pub fn fit_name(name: &str) -> String {
+    let shortened = || {
+        let (service, rest) = name.split_at(name.find('.')?);
+        service.parse::<Name>().ok()?.with_suffix(rest).ok()
+    };
+    let shortened = check_name(name).is_err().then(shortened).flatten();
+    shortened.map_or_else(|| name.to_owned(), String::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_task_names_fit() {
+        let (service, id) = ("s".repeat(63), "x".repeat(25));
+        for end in [format!(".1000.{id}"), format!(".{id}.{id}")] {
+            let name = fit_name(&format!("{service}{end}"));
+            assert_eq!(check_name(&name), Ok(()));
+            assert!(name.starts_with('s') && name.ends_with(&end), "{name}");
+        }
+        assert_eq!(fit_name("web.1.abc"), "web.1.abc");
+    }
+}

@@ -1,0 +1,135 @@
+//! Installs, enables and removes the managed plugin.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::archive;
+use crate::client::Client;
+use crate::records::{self, Store};
+use crate::{Plugin, SWARM_DRIVER, relay};
+
+/// Tells our plugin from another one with its name.
+const DESCRIPTION: &str = "overlay-dp's network driver for Swarm";
+/// Where the plugin sees the directory of the agent's socket.
+const MOUNT_POINT: &str = "/agent";
+/// How long Docker may take to create the plugin.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long `detach` waits for Docker.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl Plugin {
+    /// Makes sure that Docker has the plugin, and runs it.
+    pub(super) async fn install_plugin(&self) -> Result<()> {
+        let wanted = config(&self.swarm.socket)?;
+        let found = self.client.plugin(SWARM_DRIVER).await?;
+        ensure!(
+            found.iter().all(|it| is_ours(&it.config)),
+            "Docker has another plugin called {SWARM_DRIVER}: remove it with 'docker plugin rm -f \
+             {SWARM_DRIVER}'"
+        );
+        self.store.change(|records| {
+            records.installed_in = Some(self.swarm.daemon.clone());
+            Ok(())
+        })?;
+        let installed = async {
+            match found {
+                Some(found) if !has_same_socket(&found.config, &wanted) => {
+                    self.client.remove_plugin(SWARM_DRIVER).await?;
+                    self.create_plugin(wanted).await?;
+                }
+                Some(found) if found.enabled => return Ok(()),
+                Some(_) => {}
+                None => self.create_plugin(wanted).await?,
+            }
+            self.client.enable_plugin(SWARM_DRIVER).await?;
+            tracing::info!("enabled the plugin {SWARM_DRIVER} in Docker");
+            anyhow::Ok(())
+        };
+        let failed = || format!("can't install the plugin {SWARM_DRIVER}, and keeps trying");
+        installed.await.with_context(failed)
+    }
+
+    /// Removes the plugin, if this agent has installed it.
+    pub(super) async fn remove_plugin(&self) -> Result<()> {
+        if self.store.read(|records| records.installed_in.is_none()) {
+            return Ok(());
+        }
+        if remove(&self.client).await? {
+            tracing::info!("removed the plugin {SWARM_DRIVER}, as Docker has left the swarm");
+        }
+        self.store.change(|records| {
+            records.installed_in = None;
+            Ok(())
+        })
+    }
+
+    async fn create_plugin(&self, config: Value) -> Result<()> {
+        let archive = spawn_blocking(|| archive::build(config)).await??;
+        let created = timeout(
+            CREATE_TIMEOUT,
+            self.client.create_plugin(SWARM_DRIVER, archive),
+        );
+        created.await.context("Docker does not answer")?
+    }
+}
+
+/// Removes the plugin that an agent with this state directory has installed. Returns a line that says
+/// what was done, or what is left to do.
+pub async fn uninstall(state_dir: &Path) -> Option<String> {
+    if !state_dir.join(records::FILE).exists() {
+        return None;
+    }
+    let store = Store::open(state_dir, true).ok()?;
+    let client = Client::new(store.read(|records| records.installed_in.clone())?);
+    match timeout(REMOVE_TIMEOUT, remove(&client)).await {
+        Ok(Ok(false)) => None,
+        Ok(Ok(true)) => Some(format!("removed Docker's plugin {SWARM_DRIVER}")),
+        Ok(Err(_)) | Err(_) => Some(format!(
+            "could not remove Docker's plugin: run 'docker plugin rm -f {SWARM_DRIVER}' when Docker runs"
+        )),
+    }
+}
+
+/// Returns whether there was a plugin of ours.
+async fn remove(client: &Client) -> Result<bool> {
+    match client.plugin(SWARM_DRIVER).await? {
+        Some(found) if is_ours(&found.config) => client.remove_plugin(SWARM_DRIVER).await?,
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// The plugin's `config.json`. It mounts the directory of the agent's socket, because each agent
+/// creates the socket anew.
+fn config(socket: &Path) -> Result<Value> {
+    let (dir, name) = socket
+        .parent()
+        .zip(socket.file_name())
+        .context("--docker-plugin")?;
+    let inside = Path::new(MOUNT_POINT).join(name);
+    Ok(json!({
+        "Description": DESCRIPTION,
+        "Interface": {"Types": ["docker.networkdriver/1.0"], "Socket": relay::SOCKET},
+        "Entrypoint": [relay::PROGRAM, inside.to_string_lossy()],
+        "Mounts": [{
+            "Type": "bind",
+            "Source": dir.to_string_lossy(),
+            "Destination": MOUNT_POINT,
+            "Options": ["bind", "ro"],
+        }],
+    }))
+}
+
+fn is_ours(config: &Value) -> bool {
+    config["Description"] == DESCRIPTION
+}
+
+fn has_same_socket(one: &Value, other: &Value) -> bool {
+    let parts = ["/Entrypoint", "/Mounts/0/Source"];
+    parts.iter().all(|it| one.pointer(it) == other.pointer(it))
+}

@@ -1,0 +1,206 @@
+//! Docker Swarm's services on the cluster's networks, with the driver `overlay-dp:swarm`.
+//!
+//! | part | runs on | job |
+//! |---|---|---|
+//! | `install` | every node | keeps the managed plugin, which is the [relay](crate::relay), installed |
+//! | `networks` | Swarm's managers | keeps a network of the cluster for each of Swarm's |
+//! | `endpoints` | every node | leases the addresses that Swarm has assigned |
+//! | `tasks` | every node | announces which tasks are ready, and their VIPs |
+//! | `conflicts` | every node | reports ports and subnets that both want |
+
+mod archive;
+mod conflicts;
+mod endpoints;
+mod install;
+mod networks;
+mod tasks;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::Result;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use overlay_core::cluster_state::ClusterState;
+use overlay_core::model::Vni;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use conflicts::Unallocated;
+pub use endpoints::fit_name;
+pub use install::uninstall;
+use tasks::Tasks;
+pub use tasks::{Task, run as follow_tasks};
+
+use super::Plugin;
+use super::client::NodeState;
+
+/// The label with which Swarm names a task's service.
+pub const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
+
+/// The objects whose events concern Swarm. A node that joins or leaves creates or removes networks.
+const TYPES: [&str; 3] = ["network", "node", "plugin"];
+/// Those events.
+const EVENTS: [&str; 5] = ["create", "update", "destroy", "remove", "disable"];
+/// The pause after an event. Docker reports some changes before they are complete.
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+/// The pause doubles up to this while nothing happens.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// The pause before connecting to Docker again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What is known about this node's swarm.
+pub struct Swarm {
+    /// The socket on which the agent serves Docker.
+    socket: PathBuf,
+    /// The socket of Docker's API.
+    daemon: PathBuf,
+    is_member: AtomicBool,
+    problems: Mutex<Vec<SwarmProblem>>,
+    /// The tasks on this node.
+    pub tasks: Tasks,
+}
+
+/// Something that keeps Swarm and the cluster from working together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SwarmProblem {
+    /// The cause and the remedy.
+    pub text: String,
+    /// Whether something is broken already. Otherwise it is a warning.
+    pub is_fault: bool,
+}
+
+impl Swarm {
+    /// Starts without knowing of a swarm.
+    pub fn new(socket: &Path, daemon: &Path) -> Swarm {
+        Swarm {
+            socket: socket.to_owned(),
+            daemon: daemon.to_owned(),
+            is_member: AtomicBool::new(false),
+            problems: Mutex::default(),
+            tasks: Tasks::default(),
+        }
+    }
+
+    /// Whether Docker was in a swarm when it was last asked.
+    pub fn is_member(&self) -> bool {
+        self.is_member.load(Ordering::Relaxed)
+    }
+
+    fn add_fault(&self, text: &str) {
+        let mut all = self.problems.lock().clone();
+        if all.iter().all(|it| it.text != text) {
+            all.push(SwarmProblem::fault(text.to_owned()));
+            self.set_problems(all);
+        }
+    }
+
+    fn set_problems(&self, problems: Vec<SwarmProblem>) {
+        let mut known = self.problems.lock();
+        for problem in problems.iter().filter(|it| !known.contains(it)) {
+            tracing::warn!("Docker Swarm: {}", problem.text);
+        }
+        *known = problems;
+    }
+}
+
+impl SwarmProblem {
+    fn fault(text: String) -> SwarmProblem {
+        SwarmProblem {
+            text,
+            is_fault: true,
+        }
+    }
+}
+
+/// Runs as long as the agent, and connects to Docker again whenever it restarts.
+pub async fn run(plugin: Arc<Plugin>) {
+    loop {
+        if let Ok(Ok(events)) = timeout(MAX_PAUSE, plugin.client.events(&TYPES, &EVENTS)).await {
+            plugin.follow_swarm(events).await;
+        }
+        plugin.swarm.set_problems(Vec::new());
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+impl Plugin {
+    /// What keeps Swarm on this host from working with the cluster.
+    pub fn swarm_problems(&self) -> Vec<SwarmProblem> {
+        let mut all = self.swarm.problems.lock().clone();
+        all.extend(self.task_problems().into_iter().map(SwarmProblem::fault));
+        all
+    }
+
+    /// Returns when the event stream ends.
+    async fn follow_swarm(&self, mut events: Incoming) {
+        let (mut pause, mut unallocated) = (MIN_PAUSE, Unallocated::default());
+        loop {
+            let networks = self.agent.cluster.state(vnis);
+            match self.reconcile_swarm(&mut unallocated).await {
+                Ok(problems) => self.swarm.set_problems(problems),
+                Err(error) => tracing::debug!("Docker Swarm: {error:#}"),
+            }
+            pause = tokio::select! {
+                frame = events.frame() => match frame {
+                    Some(Ok(_)) => MIN_PAUSE,
+                    Some(Err(_)) | None => return,
+                },
+                () = self.networks_differ(&networks), if self.swarm.is_member() => MIN_PAUSE,
+                () = sleep(pause) => MAX_PAUSE.min(pause * 2),
+            };
+        }
+    }
+
+    /// Completes when the cluster has other networks than these.
+    async fn networks_differ(&self, networks: &[Vni]) {
+        loop {
+            let changed = self.agent.cluster.state_changed();
+            if self.agent.cluster.state(vnis) != networks {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    async fn reconcile_swarm(&self, unallocated: &mut Unallocated) -> Result<Vec<SwarmProblem>> {
+        let info = self.client.swarm().await?;
+        let is_member = info.local_node_state != NodeState::Inactive;
+        self.swarm.is_member.store(is_member, Ordering::Relaxed);
+        if !is_member {
+            self.agent.reserve_subnets(Vec::new());
+            self.remove_networks_of_ended_swarm().await?;
+            return self.remove_plugin().await.map(|()| Vec::new());
+        }
+        let mut faults = Vec::from_iter(conflicts::of_ports(&self.agent.cluster.me(), &info));
+        // Installing takes a while.
+        faults.iter().for_each(|it| self.swarm.add_fault(it));
+        if let Err(error) = self.install_plugin().await {
+            faults.push(format!("{error:#}"));
+        }
+        // A network that is created meanwhile must not look like a leftover.
+        let ours = self.agent.cluster.networks();
+        let theirs = self.client.swarm_networks().await?;
+        self.agent.reserve_subnets(conflicts::reserved(&theirs));
+        if let Some(swarm) = &info.cluster {
+            self.store.change(|records| {
+                records.only_manager_of = (info.managers == 1).then(|| swarm.id.clone());
+                Ok(())
+            })?;
+            faults.extend(self.reconcile_networks(&swarm.id, &ours, &theirs).await?);
+            faults.extend(unallocated.report(&theirs));
+        }
+        let warnings = conflicts::of_subnets(&ours, &theirs).map(|text| SwarmProblem {
+            text,
+            is_fault: false,
+        });
+        let faults = faults.into_iter().map(SwarmProblem::fault);
+        Ok(faults.chain(warnings).collect())
+    }
+}
+
+fn vnis(state: &ClusterState) -> Vec<Vni> {
+    state.networks().map(|network| network.vni).collect()
+}

@@ -1,0 +1,208 @@
+//! Keeps a network of the cluster for each of Swarm's networks with our driver. Each of Swarm's
+//! managers does this, since only they see all of them.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use overlay_cluster::Error;
+use overlay_core::cluster_state::{ClusterState, NetworkSpec, Refusal};
+use overlay_core::model::{Network, SWARM_LABEL, check_name, overlap};
+use serde_json::json;
+
+use crate::options::Wanted;
+use crate::wire::GENERIC;
+use crate::{NETWORK_OPTION, Plugin, SWARM_DRIVER, client};
+
+impl Plugin {
+    /// Removes those of `ours` that this swarm no longer has, and creates what is missing of
+    /// `theirs`. Returns what has failed.
+    pub(super) async fn reconcile_networks(
+        &self,
+        swarm: &str,
+        ours: &[Network],
+        theirs: &[client::Network],
+    ) -> Result<Vec<String>> {
+        let mut problems = Vec::new();
+        for network in ours {
+            if let Some((_, id)) = network.swarm_ids().filter(|(its, _)| *its == swarm)
+                && theirs.iter().all(|it| it.id != id)
+                && self.is_removed(swarm, id).await?
+                && let Err(error) = self.remove_swarm_network(network).await
+            {
+                let name = &network.name;
+                problems.push(format!(
+                    "network '{name}' is gone from Swarm, but stays here: {error}"
+                ));
+            }
+        }
+        for network in theirs.iter().filter(|it| it.driver == SWARM_DRIVER) {
+            if let Err(error) = self.create_swarm_network(swarm, network).await {
+                problems.push(format!("{:#}", error.context(unusable(network))));
+            }
+        }
+        Ok(problems)
+    }
+
+    /// Removes the networks of a swarm whose last manager was this host, once they are unused.
+    pub(super) async fn remove_networks_of_ended_swarm(&self) -> Result<()> {
+        let Some(swarm) = self.store.read(|records| records.only_manager_of.clone()) else {
+            return Ok(());
+        };
+        let mut is_done = true;
+        for network in self.agent.cluster.networks() {
+            if network.swarm_ids().is_some_and(|(its, _)| its == swarm) {
+                is_done &= self.remove_swarm_network(&network).await.is_ok();
+            }
+        }
+        self.store.change(|records| {
+            records.only_manager_of.take_if(|_| is_done);
+            Ok(())
+        })
+    }
+
+    /// Confirms that Swarm has removed a network. Without a leader, Docker silently leaves Swarm's
+    /// networks out, and a network that is removed by mistake would come back without its policies.
+    async fn is_removed(&self, swarm: &str, id: &str) -> Result<bool> {
+        let is_missing = self.client.network(id).await?.is_none();
+        let cluster = self.client.swarm().await?.cluster;
+        Ok(is_missing && cluster.is_some_and(|it| it.id == swarm))
+    }
+
+    async fn remove_swarm_network(&self, network: &Network) -> Result<(), Error> {
+        // Another manager may have removed it, and given its name to a new one.
+        self.agent.cluster.refresh().await?;
+        let is_there = |state: &ClusterState| state.network(network.vni) == Some(network);
+        if !self.agent.cluster.state(is_there) {
+            return Ok(());
+        }
+        match self.agent.cluster.network_remove(&network.name).await {
+            Ok(()) => tracing::info!(network = %network.name, "removed a network, as Swarm has"),
+            Err(Error::Refused(Refusal::NoNetwork(_))) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    async fn create_swarm_network(&self, swarm: &str, theirs: &client::Network) -> Result<()> {
+        let cluster = &self.agent.cluster;
+        let exists = || cluster.state(|state| find(state, &theirs.id).is_some());
+        if exists() {
+            return Ok(());
+        }
+        let created = async {
+            let mut spec = cluster.state(|state| spec_for(state, theirs))?;
+            let ids = format!("{swarm}/{}", theirs.id);
+            spec.labels.insert(SWARM_LABEL.to_owned(), ids);
+            self.agent.create_network(spec).await
+        };
+        match created.await {
+            Ok(network) => tracing::info!(network = %network.name, "created a network for Swarm"),
+            // Another manager may have been faster.
+            Err(_) if cluster.refresh().await.is_ok() && exists() => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+/// The cluster's network for the one with Swarm's `id`.
+pub(super) fn find<'a>(state: &'a ClusterState, id: &str) -> Option<&'a Network> {
+    let is_its = |network: &&Network| network.swarm_ids().is_some_and(|(_, its)| its == id);
+    state.networks().find(is_its)
+}
+
+/// The beginning of the error for a network that the cluster can't have.
+pub(super) fn unusable(theirs: &client::Network) -> String {
+    format!("network '{}' can't carry tasks", theirs.name)
+}
+
+/// The request that creates the cluster's network for one of Swarm's, or why there can't be one.
+pub(super) fn spec_for(state: &ClusterState, theirs: &client::Network) -> Result<NetworkSpec> {
+    let again = format!(
+        "run 'docker network rm {}', and create it again",
+        theirs.name
+    );
+    ensure!(
+        !theirs.ingress,
+        "--ingress needs Docker's own driver: {again} with -d overlay"
+    );
+    let options = [(GENERIC.to_owned(), json!(theirs.options))].into();
+    let wanted = Wanted::parse(&options)?;
+    let name = wanted.name.unwrap_or_else(|| theirs.name.clone());
+    check_name(&name)?;
+    if state.find_network(&name).is_some() {
+        bail!(
+            "the cluster has another network '{name}': remove that with 'overlay-dp network rm \
+             {name}', or {again} with -o {NETWORK_OPTION}=OTHER"
+        );
+    }
+    // On a node with tasks, Docker also lists the IPv6 subnet that it has chosen by itself.
+    let pools = theirs.ipam.config.iter().flatten();
+    let pools: Vec<_> = pools.filter(|pool| !pool.subnet.contains(':')).collect();
+    let [pool] = pools[..] else {
+        bail!("it needs exactly one IPv4 subnet: {again} with one --subnet");
+    };
+    let subnet = pool.subnet.parse().context("its subnet")?;
+    let overlaps = |other: &&Network| other.subnets().any(|it| overlap(it.subnet, subnet));
+    if let Some(other) = state.networks().find(overlaps) {
+        bail!(
+            "its subnet {subnet} overlaps the cluster's network '{}': {again} with another --subnet",
+            other.name
+        );
+    }
+    Ok(NetworkSpec {
+        name,
+        subnets: vec![subnet],
+        gateways: pool.gateway.parse().into_iter().collect(),
+        ipv6: theirs.enable_ipv6,
+        vni: wanted.vni,
+        internal: theirs.internal,
+        encrypted: wanted.encrypted,
+        multicast: wanted.multicast,
+        ..NetworkSpec::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    fn spec(more: Value) -> Result<NetworkSpec> {
+        let pools =
+            json!([{"Subnet": "10.0.1.0/28", "Gateway": "10.0.1.9"}, {"Subnet": "fd00::/64"}]);
+        let mut network = json!({"Name": "net", "IPAM": {"Config": pools}});
+        for (key, value) in more.as_object().unwrap() {
+            network[key] = value.clone();
+        }
+        spec_for(&ClusterState::default(), &serde_json::from_value(network)?)
+    }
+
+    #[test]
+    fn swarms_options_carry_over() {
+        let options = json!({"encrypted": "", NETWORK_OPTION: "other"});
+        let wanted = NetworkSpec {
+            name: "other".to_owned(),
+            subnets: vec!["10.0.1.0/28".parse().unwrap()],
+            gateways: vec!["10.0.1.9".parse().unwrap()],
+            ipv6: true,
+            internal: true,
+            encrypted: true,
+            ..NetworkSpec::default()
+        };
+        let given = json!({"Options": options, "Internal": true, "EnableIPv6": true});
+        assert_eq!(spec(given).unwrap(), wanted);
+    }
+
+    #[test]
+    fn what_cant_take_effect_is_refused() {
+        let two = json!({"Config": [{"Subnet": "10.0.1.0/24"}, {"Subnet": "10.0.2.0/24"}]});
+        for (given, words) in [
+            (json!({"Ingress": true}), "-d overlay"),
+            (json!({"IPAM": two}), "one --subnet"),
+            (json!({"Options": {"encrypted": "ture"}}), "true or false"),
+        ] {
+            let error = spec(given).unwrap_err().to_string();
+            assert!(error.contains(words), "{error}");
+        }
+    }
+}

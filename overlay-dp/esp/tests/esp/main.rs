@@ -1,0 +1,6 @@
+//! Sealing and opening, the window, and key agreement: known answers, hostile input, lost messages.
+
+mod agreement;
+mod frames;
+mod vectors;
+mod window;

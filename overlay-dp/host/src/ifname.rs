@@ -1,0 +1,48 @@
+//! Interface names by index. This is far cheaper than a netlink dump of all links.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::os::fd::OwnedFd;
+
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with};
+
+use crate::{Error, Result};
+
+/// Looks up names in the namespace of the thread that has created it, each only once.
+#[derive(Debug)]
+pub struct InterfaceNames {
+    socket: OwnedFd,
+    known: HashMap<u32, Option<String>>,
+}
+
+impl InterfaceNames {
+    /// Opens the socket for the lookups.
+    ///
+    /// # Errors
+    /// Fails if the process has too many open files.
+    pub fn new() -> Result<InterfaceNames> {
+        let (family, flags) = (AddressFamily::UNIX, SocketFlags::CLOEXEC);
+        let socket = socket_with(family, SocketType::DGRAM, flags, None);
+        Ok(InterfaceNames {
+            socket: socket.map_err(|e| Error::kernel("open a socket", e))?,
+            known: HashMap::new(),
+        })
+    }
+
+    /// The name of the interface with an index, or `None` if there is none.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn get(&mut self, index: u32) -> Result<Option<&str>> {
+        let name = match self.known.entry(index) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => match netdevice::index_to_name(&self.socket, index) {
+                Err(Errno::NODEV) => entry.insert(None),
+                Err(error) => return Err(Error::kernel("look up an interface's name", error)),
+                Ok(name) => entry.insert(Some(name)),
+            },
+        };
+        Ok(name.as_deref())
+    }
+}

@@ -1,0 +1,62 @@
+//! Asks the kernel where it would send a packet, as `ip route get` does.
+
+use std::net::IpAddr;
+
+use futures_util::TryStreamExt;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
+
+use crate::error::errno;
+use crate::routes::interfaces;
+use crate::{Error, Netlink, Result};
+
+/// The result of a route lookup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Routed {
+    /// The destination is an address of this host.
+    Local,
+    /// The packet leaves through the interface with this index.
+    Through(u32),
+    /// There is no route, one that drops the packet, or its input interface does not forward.
+    Nowhere,
+}
+
+impl Netlink {
+    /// Looks up the route to `to`: for the host's own packets, or for those that arrive with a
+    /// source address on the interface with an index.
+    ///
+    /// # Errors
+    /// Fails if the kernel can't be queried.
+    pub async fn look_up_route(&self, to: IpAddr, from: Option<(IpAddr, u32)>) -> Result<Routed> {
+        let (family, bits) = match to {
+            IpAddr::V4(_) => (AddressFamily::Inet, 32),
+            IpAddr::V6(_) => (AddressFamily::Inet6, 128),
+        };
+        let mut message = RouteMessage::default();
+        message.header.address_family = family;
+        message.header.destination_prefix_length = bits;
+        message
+            .attributes
+            .push(RouteAttribute::Destination(to.into()));
+        if let Some((source, index)) = from {
+            message.header.source_prefix_length = bits;
+            message.attributes.extend([
+                RouteAttribute::Source(source.into()),
+                RouteAttribute::Iif(index),
+            ]);
+        }
+        let request = self.handle.route().get(message);
+        match Box::pin(request.execute()).try_next().await {
+            Ok(Some(route)) => Ok(match (route.header.kind, interfaces(&route).next()) {
+                (RouteType::Local, _) => Routed::Local,
+                (RouteType::Unicast, Some(index)) => Routed::Through(index),
+                _ => Routed::Nowhere,
+            }),
+            // Each kind of route that drops packets has its own error number.
+            Err(error) if errno(&error).is_none() => {
+                Err(Error::netlink(format!("look up the route to {to}"), error))
+            }
+            Ok(None) | Err(_) => Ok(Routed::Nowhere),
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! The TCP and UDP sockets of the calling thread's network namespace, from `/proc`.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+/// `TCP_SYN_SENT`
+const SYN_SENT: u8 = 2;
+/// `TCP_TIME_WAIT`
+const TIME_WAIT: u8 = 6;
+/// `TCP_CLOSE`, which is also the state of UDP sockets without a peer.
+const CLOSE: u8 = 7;
+/// `TCP_LISTEN`
+const LISTEN: u8 = 10;
+
+/// A socket. IPv4-mapped addresses are given as IPv4.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Socket {
+    /// Its own address.
+    pub local: SocketAddr,
+    /// The address that it is connected to.
+    pub peer: SocketAddr,
+    state: u8,
+    inode: u64,
+}
+
+/// The TCP sockets that have a connection.
+pub fn tcp_connections() -> impl Iterator<Item = Socket> {
+    let all = ["tcp", "tcp6"].into_iter().flat_map(read);
+    all.filter(|it| ![SYN_SENT, TIME_WAIT, CLOSE, LISTEN].contains(&it.state))
+}
+
+/// The addresses at which TCP sockets listen.
+pub fn tcp_listeners() -> impl Iterator<Item = SocketAddr> {
+    // The kernel lists these first, and a busy host has far more of the others.
+    let listening = |file| read(file).take_while(|it| it.state == LISTEN);
+    let all = ["tcp", "tcp6"].into_iter().flat_map(listening);
+    all.map(|it| it.local)
+}
+
+/// The addresses at which UDP sockets receive from anybody, except for the sockets of this process.
+pub fn other_udp_listeners() -> impl Iterator<Item = SocketAddr> {
+    let all = ["udp", "udp6"].into_iter().flat_map(read);
+    let (all, own) = (all.filter(|it| it.state == CLOSE), own_inodes());
+    all.filter(move |it| !own.contains(&it.inode))
+        .map(|it| it.local)
+}
+
+fn own_inodes() -> HashSet<u64> {
+    let inode = |entry: fs::DirEntry| {
+        let target = fs::read_link(entry.path()).ok()?;
+        let number = target
+            .to_str()?
+            .strip_prefix("socket:[")?
+            .strip_suffix(']')?;
+        number.parse().ok()
+    };
+    let descriptors = fs::read_dir("/proc/self/fd").into_iter().flatten();
+    descriptors.flatten().filter_map(inode).collect()
+}
+
+/// A kernel without IPv6 lacks its files, and has no such sockets.
+fn read(file: &str) -> impl Iterator<Item = Socket> + use<> {
+    let file = File::open(format!("/proc/thread-self/net/{file}")).into_iter();
+    let lines = file.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
+    lines.filter_map(|line| parse(&line))
+}
+
+fn parse(line: &str) -> Option<Socket> {
+    let mut words = line.split_whitespace().skip(1);
+    Some(Socket {
+        local: address(words.next()?)?,
+        peer: address(words.next()?)?,
+        state: u8::from_str_radix(words.next()?, 16).ok()?,
+        // After the queues, the timer, the retransmissions, the user and the timeout.
+        inode: words.nth(5)?.parse().ok()?,
+    })
+}
+
+/// Parses an address and port such as `0200F40A:1F90`. Each four bytes of the address are a number
+/// in the CPU's byte order.
+fn address(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
+    let word = |at: usize| {
+        Some(
+            u32::from_str_radix(ip.get(at..at + 8)?, 16)
+                .ok()?
+                .to_ne_bytes(),
+        )
+    };
+    let ip = match ip.len() {
+        8 => Ipv4Addr::from(word(0)?).into(),
+        32 => {
+            let words = [word(0)?, word(8)?, word(16)?, word(24)?];
+            let bytes: [u8; 16] = words.concat().try_into().ok()?;
+            IpAddr::from(Ipv6Addr::from(bytes)).to_canonical()
+        }
+        _ => return None,
+    };
+    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream, UdpSocket};
+    use std::os::fd::OwnedFd;
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn listeners_are_told_from_connections() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = listener.local_addr().unwrap();
+        let stream = TcpStream::connect(server).unwrap();
+        let client = stream.local_addr().unwrap();
+        assert!(tcp_listeners().any(|it| it == server));
+        assert!(tcp_listeners().all(|it| it != client));
+        assert!(tcp_connections().any(|it| (it.local, it.peer) == (client, server)));
+        assert!(tcp_connections().all(|it| it.peer.port() != 0));
+    }
+
+    #[test]
+    fn udp_sockets_count_if_they_are_unconnected_and_of_another_process() {
+        let [open, connected] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        let addresses = [&open, &connected].map(|it| it.local_addr().unwrap());
+        connected.connect(addresses[0]).unwrap();
+        let listed = || addresses.map(|own| other_udp_listeners().any(|it| it == own));
+        assert_eq!(listed(), [false, false]);
+        let mut other = Command::new("sleep")
+            .arg("60")
+            .stdin(OwnedFd::from(open))
+            .stdout(OwnedFd::from(connected))
+            .spawn()
+            .unwrap();
+        let found = listed();
+        other.kill().and_then(|()| other.wait()).unwrap();
+        assert_eq!(found, [true, false]);
+    }
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn mapped_addresses_are_ipv4() {
+        let line = "4: 0000000000000000FFFF00000200F40A:0051 0000000000000000FFFF00000300F40A:9C41 \
+                    01 00000000:00000000 00:00000000 00000000     0        0 4711";
+        let socket = parse(line).unwrap();
+        assert_eq!(socket.local.to_string(), "10.244.0.2:81");
+        assert_eq!(socket.peer.to_string(), "10.244.0.3:40001");
+        assert_eq!(parse("  sl  local_address rem_address   st"), None);
+    }
+}

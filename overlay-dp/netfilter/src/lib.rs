@@ -1,0 +1,12 @@
+//! nftables and conntrack over netlink, in the network namespace of the calling thread.
+//!
+//! The `nft` program is not used. It parses the sets of all tables, and crashes on those that some
+//! other versions of it have created, so no version is safe to ship in a container image.
+//!
+//! Requests block until the kernel has answered.
+#![forbid(unsafe_code)]
+
+pub mod conntrack;
+pub mod monitor;
+pub mod nftables;
+mod socket;

@@ -1,0 +1,362 @@
+//! Writes and reads tables.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
+use netlink_packet_netfilter::nftables::{
+    self as nft, ChainAttribute, ChainMessage, DataAttribute, ExpressionAttribute, Expressions,
+    ListAttribute, NfTablesMessage, RuleAttribute, RuleMessage, SetAttribute, SetElementAttribute,
+    SetElementFlags, SetElementList, SetMessage, TableAttribute, TableFlags, TableMessage,
+};
+use netlink_packet_netfilter::none::ControlMessage;
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily as Family,
+    NetfilterSubsystem,
+};
+
+use super::rule::NF_ACCEPT;
+use super::set::{Element, elements_in, elements_of, set_named};
+use super::table::{Command, rules_of};
+use super::{BaseChain, Chain, Rule, Set, Table};
+use crate::socket::{Message, Socket, attribute, if_found, invalid, message, parse};
+
+const NFTA_CHAIN_TABLE: u16 = 1;
+const NFTA_CHAIN_HOOK: u16 = 4;
+
+/// A connection to nftables. Tables are of the `inet` family unless one is given.
+pub struct Nftables(Socket);
+
+/// A chain as the kernel lists it.
+pub(super) struct ListedChain {
+    pub family: Family,
+    pub table: String,
+    pub name: String,
+    pub base: Option<BaseChain>,
+}
+
+impl Nftables {
+    /// Opens a connection.
+    ///
+    /// # Errors
+    /// Fails if the kernel has no netfilter.
+    pub fn open() -> io::Result<Nftables> {
+        Socket::open().map(Nftables)
+    }
+
+    /// The sender that notifications name for this connection's changes.
+    pub fn sender(&self) -> u32 {
+        self.0.port
+    }
+
+    /// Creates a table, or replaces it atomically.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses. Nothing has changed then.
+    pub fn replace(&mut self, name: &str, table: &Table) -> io::Result<()> {
+        let mut commands = deletion(name);
+        commands.push((NLM_F_CREATE, NfTablesMessage::NewTable(named(name))));
+        commands.extend(table.commands(&Table::default(), name));
+        self.commit(commands)
+    }
+
+    /// Changes atomically what differs between two states of a table. Leaves alone what neither has.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses, for example because `before` is not what it has. Nothing has
+    /// changed then.
+    pub fn update(&mut self, name: &str, before: &Table, after: &Table) -> io::Result<()> {
+        self.commit(after.commands(before, name))
+    }
+
+    /// Removes a table, if it exists.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn remove(&mut self, name: &str) -> io::Result<()> {
+        self.commit(deletion(name))
+    }
+
+    /// Reads a table. Returns `None` if it does not exist, or is dormant.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn read(&mut self, name: &str) -> io::Result<Option<Table>> {
+        if !self.is_active(Family::Inet, name)? {
+            return Ok(None);
+        }
+        let mut table = Table::default();
+        let of_table = |message: &Message<'_>| {
+            attribute(message, NFTA_CHAIN_TABLE).and_then(|table| table.strip_suffix(&[0]))
+                == Some(name.as_bytes())
+        };
+        for ListedChain { name, base, .. } in self.chains(Family::Inet, of_table)? {
+            let rules = Vec::new();
+            table.chains.insert(name, Chain { base, rules });
+        }
+        let attributes = vec![RuleAttribute::Table(name.to_owned())];
+        for (chain, rule) in self.list_rules(Family::Inet, RuleMessage { attributes })? {
+            table.chains.entry(chain).or_default().rules.push(rule);
+        }
+        table.sets = self.sets(name)?;
+        for (set_name, set) in &mut table.sets {
+            let elements = self.elements(Family::Inet, name, set_name)?;
+            set.elements.extend(elements);
+        }
+        Ok(Some(table))
+    }
+
+    /// Whether a table exists, and is not dormant.
+    pub(super) fn is_active(&mut self, family: Family, table: &str) -> io::Result<bool> {
+        let mut active = false;
+        let request = NfTablesMessage::GetTable(named(table));
+        if_found(self.0.request(family, request, |reply| {
+            if let Some(NfTablesMessage::NewTable(table)) = contents(reply)? {
+                active = !table.attributes.iter().any(|attribute| {
+                    matches!(attribute, TableAttribute::Flags(flags) if flags.contains(TableFlags::Dormant))
+                });
+            }
+            Ok(())
+        }))?;
+        Ok(active)
+    }
+
+    /// The base chains of all tables of a family.
+    pub(super) fn base_chains(&mut self, family: Family) -> io::Result<Vec<ListedChain>> {
+        self.chains(family, |chain| attribute(chain, NFTA_CHAIN_HOOK).is_some())
+    }
+
+    /// The rules of a chain.
+    pub(super) fn rules(
+        &mut self,
+        family: Family,
+        table: &str,
+        chain: &str,
+    ) -> io::Result<Vec<Rule>> {
+        let rules = self.list_rules(family, rules_of(table, chain))?;
+        Ok(rules.into_iter().map(|(_, rule)| rule).collect())
+    }
+
+    /// Whether a rule of a table contains these bytes, such as the name of an interface. Returns
+    /// `None` if the table has no rules.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn mentions(&mut self, table: &str, bytes: &[u8]) -> io::Result<Option<bool>> {
+        let attributes = vec![RuleAttribute::Table(table.to_owned())];
+        let request = NfTablesMessage::GetRule(RuleMessage { attributes });
+        let mut found = None;
+        self.0.dump(Family::Inet, request, |rule| {
+            let mut windows = rule.payload().windows(bytes.len());
+            found = found.max(Some(windows.any(|window| window == bytes)));
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    /// All elements of a set.
+    pub(super) fn elements(
+        &mut self,
+        family: Family,
+        table: &str,
+        set: &str,
+    ) -> io::Result<Vec<Element>> {
+        let mut all = Vec::new();
+        let request = NfTablesMessage::GetSetElement(elements_of(table, set));
+        if_found(
+            self.0
+                .dump(family, request, |list| elements_in(list, &mut all)),
+        )?;
+        Ok(all)
+    }
+
+    /// The element that a key matches, which may be an interval or the catch-all element.
+    pub(super) fn element(
+        &mut self,
+        family: Family,
+        (table, set): (&str, &str),
+        key: Vec<u8>,
+    ) -> io::Result<Option<Element>> {
+        const CATCH_ALL: SetElementFlags = SetElementFlags::from_bits_retain(2);
+        let mut found = Vec::new();
+        for wanted in [
+            SetElementAttribute::Key(DataAttribute::Value(key)),
+            SetElementAttribute::Flags(CATCH_ALL),
+        ] {
+            let mut request = elements_of(table, set);
+            let wanted = vec![ListAttribute::Element(vec![wanted])];
+            request.attributes.push(SetElementList::Elements(wanted));
+            let request = NfTablesMessage::GetSetElement(request);
+            let done = self
+                .0
+                .request(family, request, |list| elements_in(list, &mut found));
+            if if_found(done)?.is_some() {
+                break;
+            }
+        }
+        Ok(found.pop())
+    }
+
+    /// The length of a set's keys in bytes.
+    pub(super) fn key_len(&mut self, family: Family, table: &str, set: &str) -> io::Result<usize> {
+        let mut len = 0;
+        let request = NfTablesMessage::GetSet(set_named(table, set));
+        self.0.request(family, request, |reply| {
+            len = set_in(reply)?.1.key_len as usize;
+            Ok(())
+        })?;
+        Ok(len)
+    }
+
+    fn commit(&mut self, commands: Vec<Command>) -> io::Result<()> {
+        if commands.is_empty() {
+            return Ok(());
+        }
+        let subsystem = u8::from(NetfilterSubsystem::NfTables).into();
+        let header = NetfilterHeader::new(Family::Unspec, 0, subsystem);
+        let control = |what| (0, NetfilterMessage::new(header.clone(), what));
+        let mut batch = vec![control(ControlMessage::BatchBegin)];
+        let last = commands.len() - 1;
+        for (index, (flags, command)) in commands.into_iter().enumerate() {
+            let ack = if index == last { NLM_F_ACK } else { 0 };
+            batch.push((flags | ack, message(Family::Inet, command)));
+        }
+        batch.push(control(ControlMessage::BatchEnd));
+        self.0.exchange(batch, |_| Ok(()))
+    }
+
+    /// Parses only the chains that are `wanted`: kube-proxy may have tens of thousands.
+    fn chains(
+        &mut self,
+        family: Family,
+        wanted: impl Fn(&Message<'_>) -> bool,
+    ) -> io::Result<Vec<ListedChain>> {
+        let mut all = Vec::new();
+        let attributes = Vec::new();
+        let request = NfTablesMessage::GetChain(ChainMessage { attributes });
+        self.0.dump(family, request, |reply| {
+            if wanted(reply)
+                && let Some(NfTablesMessage::NewChain(chain)) = contents(reply)?
+            {
+                all.push(listed_chain(family, chain));
+            }
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
+    fn list_rules(&mut self, family: Family, of: RuleMessage) -> io::Result<Vec<(String, Rule)>> {
+        let mut all = Vec::new();
+        self.0.dump(family, NfTablesMessage::GetRule(of), |reply| {
+            if let Some(NfTablesMessage::NewRule(rule)) = contents(reply)? {
+                all.push(listed_rule(rule));
+            }
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
+    /// The sets of a table, without their elements.
+    fn sets(&mut self, table: &str) -> io::Result<BTreeMap<String, Set>> {
+        let mut all = BTreeMap::new();
+        let attributes = vec![SetAttribute::Table(table.to_owned())];
+        let request = NfTablesMessage::GetSet(SetMessage { attributes });
+        if_found(self.0.dump(Family::Inet, request, |reply| {
+            all.extend([set_in(reply)?]);
+            Ok(())
+        }))?;
+        Ok(all)
+    }
+}
+
+fn named(table: &str) -> TableMessage {
+    let attributes = vec![TableAttribute::Name(table.to_owned())];
+    TableMessage { attributes }
+}
+
+/// Deleting a table that does not exist fails, so it is created first.
+fn deletion(table: &str) -> Vec<Command> {
+    vec![
+        (NLM_F_CREATE, NfTablesMessage::NewTable(named(table))),
+        (0, NfTablesMessage::DeleteTable(named(table))),
+    ]
+}
+
+fn contents(reply: &Message<'_>) -> io::Result<Option<NfTablesMessage>> {
+    Ok(match parse(reply)?.inner {
+        NetfilterMessageInner::NfTables(contents) => Some(contents),
+        _ => None,
+    })
+}
+
+fn listed_chain(family: Family, message: ChainMessage) -> ListedChain {
+    let (mut table, mut name, mut is_base) = (String::new(), String::new(), false);
+    let mut base = BaseChain {
+        nat: false,
+        hook: 0,
+        priority: 0,
+        policy: NF_ACCEPT,
+    };
+    for attribute in message.attributes {
+        match attribute {
+            ChainAttribute::Table(text) => table = text,
+            ChainAttribute::Name(text) => name = text,
+            ChainAttribute::Type(kind) => base.nat = kind == "nat",
+            ChainAttribute::Policy(policy) => base.policy = policy,
+            ChainAttribute::Hook(parts) => {
+                is_base = true;
+                for part in parts {
+                    match part {
+                        nft::Hook::Number(number) => base.hook = number.into(),
+                        nft::Hook::Priority(priority) => base.priority = priority.cast_signed(),
+                        _ => {}
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    ListedChain {
+        family,
+        table,
+        name,
+        base: is_base.then_some(base),
+    }
+}
+
+/// A rule with the name of its chain.
+fn listed_rule(message: RuleMessage) -> (String, Rule) {
+    let (mut chain, mut rule) = (String::new(), Rule::new());
+    for attribute in message.attributes {
+        match attribute {
+            RuleAttribute::Chain(name) => chain = name,
+            RuleAttribute::Expressions(list) => rule.0.extend(list.into_iter().map(expression)),
+            _ => {}
+        }
+    }
+    (chain, rule)
+}
+
+fn expression(element: ListAttribute<ExpressionAttribute>) -> Expressions {
+    let mut expression_type = String::new();
+    if let ListAttribute::Element(parts) = element {
+        for part in parts {
+            match part {
+                ExpressionAttribute::Data(expression) => return expression,
+                ExpressionAttribute::Name(name) => expression_type = name,
+                _ => {}
+            }
+        }
+    }
+    Expressions::Other {
+        expression_type,
+        attributes: Vec::new(),
+    }
+}
+
+fn set_in(reply: &Message<'_>) -> io::Result<(String, Set)> {
+    let Some(NfTablesMessage::NewSet(message)) = contents(reply)? else {
+        return Err(invalid("the kernel's reply describes no set"));
+    };
+    Ok(Set::listed(message))
+}

@@ -1,0 +1,133 @@
+//! The properties of a packet that rules and sets match on, and their values.
+
+use std::net::IpAddr;
+
+const IFNAMSIZ: usize = 16;
+
+/// An IP version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Family {
+    /// IPv4.
+    Ipv4 = 2,
+    /// IPv6.
+    Ipv6 = 10,
+}
+
+impl Family {
+    /// Both families.
+    pub const ALL: [Family; 2] = [Family::Ipv4, Family::Ipv6];
+
+    /// The family of an address.
+    pub fn of(ip: IpAddr) -> Family {
+        match ip {
+            IpAddr::V4(_) => Family::Ipv4,
+            IpAddr::V6(_) => Family::Ipv6,
+        }
+    }
+}
+
+/// A property of a packet. Addresses need a match on the family before them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Field {
+    /// `meta nfproto`
+    Family,
+    /// `meta l4proto`
+    Protocol,
+    /// `iifname`
+    InputName,
+    /// `oifname`
+    OutputName,
+    /// `meta iifkind`
+    InputKind,
+    /// `fib saddr oifname`
+    ReversePathName,
+    /// `ip saddr` or `ip6 saddr`
+    Source(Family),
+    /// `ip daddr` or `ip6 daddr`
+    Destination(Family),
+    /// `th sport`
+    SourcePort,
+    /// `th dport`
+    DestinationPort,
+}
+
+impl Field {
+    /// The length in bytes, and the number of nft's data type.
+    pub(super) fn layout(self) -> (u32, u32) {
+        match self {
+            Field::Family => (1, 2),
+            Field::Protocol => (1, 12),
+            Field::InputName | Field::OutputName | Field::InputKind | Field::ReversePathName => {
+                (16, 41)
+            }
+            Field::Source(Family::Ipv4) | Field::Destination(Family::Ipv4) => (4, 7),
+            Field::Source(Family::Ipv6) | Field::Destination(Family::Ipv6) => (16, 8),
+            Field::SourcePort | Field::DestinationPort => (2, 13),
+        }
+    }
+
+    /// The offset of an address or a port in its header.
+    pub(super) fn offset(self) -> u32 {
+        match self {
+            Field::Source(Family::Ipv4) => 12,
+            Field::Destination(Family::Ipv4) => 16,
+            Field::Source(Family::Ipv6) => 8,
+            Field::Destination(Family::Ipv6) => 24,
+            Field::DestinationPort => 2,
+            _ => 0,
+        }
+    }
+}
+
+/// The value of a [`Field`], or of several.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Value(pub(super) Vec<u8>);
+
+impl Value {
+    /// An interface's name.
+    pub fn name(name: &str) -> Value {
+        let mut bytes = name.as_bytes().to_vec();
+        bytes.resize(IFNAMSIZ, 0);
+        Value(bytes)
+    }
+
+    /// Matches everything that begins with these bytes. Not for sets.
+    pub fn prefix(bytes: impl AsRef<[u8]>) -> Value {
+        Value(bytes.as_ref().to_vec())
+    }
+
+    /// An IP protocol number.
+    pub fn protocol(number: u8) -> Value {
+        Value(vec![number])
+    }
+
+    /// A TCP or UDP port.
+    pub fn port(port: u16) -> Value {
+        Value(port.to_be_bytes().to_vec())
+    }
+
+    /// The key of a set with several fields.
+    pub fn concat(parts: impl IntoIterator<Item = Value>) -> Value {
+        let mut bytes = Vec::new();
+        for part in parts {
+            bytes.extend(part.0);
+            bytes.resize(bytes.len().next_multiple_of(4), 0);
+        }
+        Value(bytes)
+    }
+}
+
+impl From<Family> for Value {
+    fn from(family: Family) -> Value {
+        Value(vec![family as u8])
+    }
+}
+
+impl From<IpAddr> for Value {
+    fn from(ip: IpAddr) -> Value {
+        Value(match ip {
+            IpAddr::V4(ip) => ip.octets().to_vec(),
+            IpAddr::V6(ip) => ip.octets().to_vec(),
+        })
+    }
+}

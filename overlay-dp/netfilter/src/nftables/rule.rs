@@ -1,0 +1,365 @@
+//! Builds rules from the same expressions as `nft` does, so that `nft list` shows them, and what it
+//! shows can be loaded again.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use netlink_packet_core::DefaultNla;
+use netlink_packet_netfilter::nftables::{
+    Bitwise, Cmp, DataAttribute, Expressions, Immediate, Lookup, Meta, MetaKey, Operator, Payload,
+    Register, Verdict, VerdictAttribute,
+};
+
+use super::{Family, Field, Value};
+
+pub(super) const NETWORK_HEADER: u32 = 1;
+pub(super) const TRANSPORT_HEADER: u32 = 2;
+pub(super) const NF_DROP: u32 = 0;
+pub(super) const NF_ACCEPT: u32 = 1;
+pub(super) const CT_STATE: u32 = 0;
+const CT_DIRECTION: u32 = 1;
+pub(super) const CT_STATUS: u32 = 2;
+
+/// What conntrack knows of a packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Status {
+    /// `ct state invalid`
+    Invalid,
+    /// `ct state established,related`
+    Established,
+    /// `ct state new`
+    New,
+    /// `ct status dnat`
+    Dnat,
+}
+
+/// The destination port after DNAT.
+#[derive(Clone, Copy, Debug)]
+pub enum DnatPort<'a> {
+    /// The packet's own.
+    Same,
+    /// This one.
+    Fixed(u16),
+    /// What the [map](super::Set::ports) with this name has for the packet's own.
+    Mapped(&'a str),
+}
+
+/// A rule: conditions, followed by actions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[must_use]
+pub struct Rule(pub(super) Vec<Expressions>);
+
+impl Rule {
+    /// A rule that matches every packet.
+    pub fn new() -> Rule {
+        Rule::default()
+    }
+
+    /// Requires a field to have a value.
+    pub fn is(self, field: Field, value: impl Into<Value>) -> Rule {
+        self.load(field, 0).compare(Operator::Equal, value.into().0)
+    }
+
+    /// Requires a field not to have a value.
+    pub fn is_not(self, field: Field, value: Value) -> Rule {
+        self.load(field, 0).compare(Operator::NotEqual, value.0)
+    }
+
+    /// Requires a field to have this value or a greater one.
+    pub fn at_least(self, field: Field, value: Value) -> Rule {
+        self.load(field, 0)
+            .compare(Operator::GreatherThanEqual, value.0)
+    }
+
+    /// Requires a field to have this value or a smaller one.
+    pub fn at_most(self, field: Field, value: Value) -> Rule {
+        self.load(field, 0)
+            .compare(Operator::LessThanEqual, value.0)
+    }
+
+    /// `FIELDS @SET`
+    pub fn in_set(self, fields: &[Field], set: &str) -> Rule {
+        self.load_all(fields, 0).lookup(Register::Reg1, set, None)
+    }
+
+    /// Requires a conntrack state.
+    pub fn conntrack(self, status: Status) -> Rule {
+        let (key, bits) = match status {
+            Status::Invalid => (CT_STATE, 1),
+            Status::Established => (CT_STATE, 2 | 4),
+            Status::New => (CT_STATE, 8),
+            Status::Dnat => (CT_STATUS, 0x20),
+        };
+        // NFTA_CT_DREG, NFTA_CT_KEY
+        self.other("ct", &[(1, 1), (2, key)]).has_any(bits)
+    }
+
+    /// `ct state new,established ct direction original`: a packet from the client of a connection.
+    pub fn is_from_client(self) -> Rule {
+        // NFTA_CT_DREG, NFTA_CT_KEY
+        self.other("ct", &[(1, 1), (2, CT_STATE)])
+            .has_any(8 | 2)
+            .other("ct", &[(1, 1), (2, CT_DIRECTION)])
+            .compare(Operator::Equal, vec![0])
+    }
+
+    /// `FIELD & MASK == VALUE`
+    pub fn is_masked(self, field: Field, mask: Value, value: Value) -> Rule {
+        self.load(field, 0)
+            .bitwise(&mask.0, &vec![0; mask.0.len()])
+            .compare(Operator::Equal, value.0)
+    }
+
+    /// `fib daddr type local`
+    pub fn to_local(self) -> Rule {
+        let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
+        // NFTA_FIB_DREG, _RESULT (ADDRTYPE), _FLAGS (DADDR)
+        self.other("fib", &[(1, 1), (2, 3), (3, 2)])
+            .compare(Operator::Equal, local.to_vec())
+    }
+
+    /// `meta mark & BITS != 0`
+    pub fn is_marked(self, bits: u32) -> Rule {
+        self.meta(MetaKey::Mark, Register::Reg1).has_any(bits)
+    }
+
+    /// `jhash saddr . sport mod COUNT seed 0 == INDEX`
+    pub fn client_hash(self, family: Family, count: u32, index: u32) -> Rule {
+        let len = Field::Source(family).layout().0 + 4;
+        self.load_all(&[Field::Source(family), Field::SourcePort], 16)
+            // NFTA_HASH_SREG, _DREG, _LEN, _MODULUS, _SEED
+            .other("hash", &[(1, 2), (2, 1), (3, len), (4, count), (5, 0)])
+            .compare(Operator::Equal, index.to_ne_bytes().to_vec())
+    }
+
+    /// Clears the bits `clear` of the packet's mark, and sets the bits `set`.
+    pub fn mark(self, clear: u32, set: u32) -> Rule {
+        let store = vec![
+            Meta::Key(MetaKey::Mark),
+            Meta::SourceRegister(Register::Reg1),
+        ];
+        self.meta(MetaKey::Mark, Register::Reg1)
+            .bitwise(&(!(clear | set)).to_ne_bytes(), &set.to_ne_bytes())
+            .push(Expressions::Meta(store))
+    }
+
+    /// `tcp flags syn / syn,rst tcp option maxseg size set rt mtu`
+    pub fn clamp_mss(self) -> Rule {
+        const FLAGS_OFFSET: u32 = 13;
+        const SYN: u8 = 2;
+        const RST: u8 = 4;
+        self.is(Field::Protocol, Value::protocol(libc::IPPROTO_TCP as u8))
+            .payload(TRANSPORT_HEADER, FLAGS_OFFSET, 1, Register::Reg1)
+            .bitwise(&[SYN | RST], &[0])
+            .compare(Operator::Equal, vec![SYN])
+            // NFTA_RT_DREG, _KEY (TCPMSS)
+            .other("rt", &[(1, 1), (2, 3)])
+            // NFTA_BYTEORDER_SREG, _DREG, _OP (HTON), _LEN, _SIZE
+            .other("byteorder", &[(1, 1), (2, 1), (3, 1), (4, 2), (5, 2)])
+            .push(Expressions::Other {
+                expression_type: "exthdr".to_owned(),
+                // NFTA_EXTHDR_OFFSET, _LEN, _OP (TCPOPT), _SREG; then _TYPE (MSS), a single byte.
+                attributes: numbers(&[(3, 2), (4, 2), (6, 1), (7, 1)])
+                    .chain([DefaultNla::new(2, vec![2])])
+                    .collect(),
+            })
+    }
+
+    /// `accept`
+    pub fn accept(self) -> Rule {
+        self.immediate(Register::Verdict, verdict(Verdict::Other(NF_ACCEPT), None))
+    }
+
+    /// `drop`
+    pub fn discard(self) -> Rule {
+        self.immediate(Register::Verdict, verdict(Verdict::Other(NF_DROP), None))
+    }
+
+    /// `return`
+    pub fn leave(self) -> Rule {
+        self.immediate(Register::Verdict, verdict(Verdict::Return, None))
+    }
+
+    /// `jump CHAIN`
+    pub fn jump(self, chain: &str) -> Rule {
+        self.immediate(Register::Verdict, verdict(Verdict::Jump, Some(chain)))
+    }
+
+    /// `FIELDS vmap @MAP`
+    pub fn dispatch(self, fields: &[Field], map: &str) -> Rule {
+        self.load_all(fields, 0)
+            .lookup(Register::Reg1, map, Some(Register::Verdict))
+    }
+
+    /// `masquerade`
+    pub fn masquerade(self) -> Rule {
+        self.other("masq", &[])
+    }
+
+    /// `dnat to ADDRESS:PORT`
+    pub fn dnat(self, ip: IpAddr, port: DnatPort<'_>) -> Rule {
+        // NFTA_NAT_TYPE (DNAT), _FAMILY, _REG_ADDR_MIN, _REG_PROTO_MIN
+        let attributes = [(1, 1), (2, Family::of(ip) as u32), (3, 1), (5, 2)];
+        let rule = self.constant(Register::Reg1, ip.into());
+        let rule = match port {
+            DnatPort::Same => return rule.other("nat", &attributes[..3]),
+            DnatPort::Fixed(port) => rule.constant(Register::Reg2, Value::port(port)),
+            DnatPort::Mapped(map) => {
+                let (rule, port) = (rule.load(Field::DestinationPort, 16), Register::Reg2);
+                rule.lookup(port, map, Some(port))
+            }
+        };
+        rule.other("nat", &attributes)
+    }
+
+    /// `snat to saddr:PORTS`, which translates only the source port.
+    pub fn snat_port(self, family: Family, ports: RangeInclusive<u16>) -> Rule {
+        self.load(Field::Source(family), 0)
+            .constant(Register::Reg2, Value::port(*ports.start()))
+            .constant(Register::Reg3, Value::port(*ports.end()))
+            // NFTA_NAT_TYPE (SNAT), _FAMILY, _REG_ADDR_MIN, _REG_PROTO_MIN, _REG_PROTO_MAX
+            .other("nat", &[(1, 0), (2, family as u32), (3, 1), (5, 2), (6, 3)])
+    }
+
+    /// Whether `listed` is this rule as the kernel lists it, which adds attributes with defaults.
+    pub(super) fn is_listed_as(&self, listed: &Rule) -> bool {
+        fn within<T: PartialEq>(ours: &[T], theirs: &[T]) -> bool {
+            ours.iter().all(|attribute| theirs.contains(attribute))
+        }
+        use Expressions as E;
+        let same = |pair: (&E, &E)| match pair {
+            (E::Bitwise(ours), E::Bitwise(theirs)) => within(ours, theirs),
+            (E::Cmp(ours), E::Cmp(theirs)) => within(ours, theirs),
+            (E::Immediate(ours), E::Immediate(theirs)) => within(ours, theirs),
+            (E::Lookup(ours), E::Lookup(theirs)) => within(ours, theirs),
+            (E::Meta(ours), E::Meta(theirs)) => within(ours, theirs),
+            (E::Payload(ours), E::Payload(theirs)) => within(ours, theirs),
+            (
+                E::Other {
+                    expression_type: our_type,
+                    attributes: ours,
+                },
+                E::Other {
+                    expression_type: their_type,
+                    attributes: theirs,
+                },
+            ) => our_type == their_type && within(ours, theirs),
+            _ => false,
+        };
+        self.0.len() == listed.0.len() && self.0.iter().zip(&listed.0).all(same)
+    }
+
+    fn push(mut self, expression: Expressions) -> Rule {
+        self.0.push(expression);
+        self
+    }
+
+    /// An expression for which the netlink crate has no type, with 32-bit attributes.
+    fn other(self, name: &str, attributes: &[(u16, u32)]) -> Rule {
+        self.push(Expressions::Other {
+            expression_type: name.to_owned(),
+            attributes: numbers(attributes).collect(),
+        })
+    }
+
+    /// Loads a field into the data registers, `at` bytes from their start.
+    fn load(self, field: Field, at: u32) -> Rule {
+        // The kernel lists a register by its 128-bit name if it has one.
+        let number = if at.is_multiple_of(16) {
+            1 + at / 16
+        } else {
+            8 + at / 4
+        };
+        let (to, len) = (Register::from(number), field.layout().0);
+        match field {
+            Field::Family => self.meta(MetaKey::Nfproto, to),
+            Field::Protocol => self.meta(MetaKey::L4Proto, to),
+            Field::InputName => self.meta(MetaKey::Iifname, to),
+            Field::OutputName => self.meta(MetaKey::Oifname, to),
+            Field::InputKind => self.meta(MetaKey::Iifkind, to),
+            // NFTA_FIB_DREG, _RESULT (OIFNAME), _FLAGS (SADDR)
+            Field::ReversePathName => self.other("fib", &[(1, number), (2, 2), (3, 1)]),
+            Field::Source(_) | Field::Destination(_) => {
+                self.payload(NETWORK_HEADER, field.offset(), len, to)
+            }
+            Field::SourcePort | Field::DestinationPort => {
+                self.payload(TRANSPORT_HEADER, field.offset(), len, to)
+            }
+        }
+    }
+
+    fn load_all(mut self, fields: &[Field], mut at: u32) -> Rule {
+        for field in fields {
+            self = self.load(*field, at);
+            at += field.layout().0.next_multiple_of(4);
+        }
+        self
+    }
+
+    fn lookup(self, key: Register, set: &str, to: Option<Register>) -> Rule {
+        let mut lookup = vec![
+            Lookup::Set(set.to_owned()),
+            Lookup::SourceRegister(key),
+            Lookup::Flags(0),
+        ];
+        lookup.extend(to.map(Lookup::DestinationRegister));
+        self.push(Expressions::Lookup(lookup))
+    }
+
+    fn meta(self, key: MetaKey, to: Register) -> Rule {
+        let load = vec![Meta::Key(key), Meta::DestinationRegister(to)];
+        self.push(Expressions::Meta(load))
+    }
+
+    fn payload(self, base: u32, offset: u32, len: u32, to: Register) -> Rule {
+        self.push(Expressions::Payload(vec![
+            Payload::DestinationRegister(to),
+            Payload::Base(base),
+            Payload::Offset(offset),
+            Payload::Len(len),
+        ]))
+    }
+
+    fn compare(self, operator: Operator, with: Vec<u8>) -> Rule {
+        self.push(Expressions::Cmp(vec![
+            Cmp::SourceRegister(Register::Reg1),
+            Cmp::Op(operator),
+            Cmp::Data(DataAttribute::Value(with)),
+        ]))
+    }
+
+    fn has_any(self, bits: u32) -> Rule {
+        self.bitwise(&bits.to_ne_bytes(), &[0; 4])
+            .compare(Operator::NotEqual, vec![0; 4])
+    }
+
+    fn bitwise(self, mask: &[u8], xor: &[u8]) -> Rule {
+        self.push(Expressions::Bitwise(vec![
+            Bitwise::SourceRegister(Register::Reg1),
+            Bitwise::DestinationRegister(Register::Reg1),
+            Bitwise::Length(mask.len() as u32),
+            Bitwise::Mask(DataAttribute::Value(mask.to_vec())),
+            Bitwise::Xor(DataAttribute::Value(xor.to_vec())),
+        ]))
+    }
+
+    fn constant(self, to: Register, value: Value) -> Rule {
+        self.immediate(to, DataAttribute::Value(value.0))
+    }
+
+    fn immediate(self, to: Register, data: DataAttribute) -> Rule {
+        let load = vec![Immediate::DestinationRegister(to), Immediate::Data(data)];
+        self.push(Expressions::Immediate(load))
+    }
+}
+
+pub(super) fn verdict(code: Verdict, chain: Option<&str>) -> DataAttribute {
+    let mut parts = vec![VerdictAttribute::Code(code)];
+    parts.extend(chain.map(|chain| VerdictAttribute::Chain(chain.to_owned())));
+    DataAttribute::Verdict(parts)
+}
+
+fn numbers(attributes: &[(u16, u32)]) -> impl Iterator<Item = DefaultNla> {
+    let nla = |(kind, value): &(u16, u32)| DefaultNla::new(*kind, value.to_be_bytes().to_vec());
+    attributes.iter().map(nla)
+}

@@ -1,0 +1,131 @@
+//! The part of the API that manages containers.
+
+use anyhow::{Result, anyhow, bail};
+use axum::extract::State;
+use axum::{Json, Router};
+use overlay_agent::{Attach, Placement, Steps};
+use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove};
+use overlay_core::model::{Vni, is_same_name};
+
+use super::ctx::{Ctx, info};
+use super::names;
+use super::routing::{delete, get, post};
+use super::server::{Answer, Body};
+
+pub(super) fn router() -> Router<Ctx> {
+    let methods = get(containers).merge(post(add)).merge(delete(remove));
+    Router::new().route("/v1/containers", methods)
+}
+
+async fn containers(State(ctx): State<Ctx>) -> Answer<Vec<ContainerInfo>> {
+    // Endpoints of networks without a container here must be asked for. Do so for all at once.
+    let (networks, ports) = (ctx.cluster.networks(), ctx.local_ports().await?);
+    let lists = networks
+        .iter()
+        .map(|network| ctx.containers_with(network, &ports));
+    Ok(Json(futures_util::future::join_all(lists).await.concat()))
+}
+
+async fn add(State(ctx): State<Ctx>, Body(ask): Body<ContainerAdd>) -> Answer<ContainerInfo> {
+    // In a task of its own, so that it is completed even if the client disconnects.
+    let added = tokio::spawn(async move { add_container(&ctx, ask).await });
+    Ok(Json(added.await??))
+}
+
+async fn add_container(ctx: &Ctx, ask: ContainerAdd) -> Result<ContainerInfo> {
+    let mut steps = Steps::begin();
+    if ask.limit.is_some_and(|limit| limit.rate == 0) {
+        bail!("the limit has a rate of 0: give bytes per second, or omit the limit");
+    }
+    let network = ctx.network(&ask.network).await?;
+    // Wait until the other hosts' endpoints are known, so that the container's first packet finds
+    // them. `whose_name` below does the same, without copying them all.
+    let others = match ask.name.is_none() {
+        true => ctx.cluster.look_up(network.vni).await,
+        false => Vec::new(),
+    };
+    let name = names::of_container(&ask, &others)?;
+    if let Some(host) = ctx.cluster.whose_name(network.vni, &name).await {
+        let hosts = ctx.host_names();
+        bail!(
+            "the name '{}' is taken on '{}' by a container on host '{}': choose another",
+            name,
+            network.name,
+            hosts.get(&host).map_or("?", |h| h.name.as_str()),
+        );
+    }
+    let asked = ask.ip.as_slice();
+    ctx.addresses.check_unused(network.vni, asked).await?;
+    steps.done("names");
+    let placement = Placement::Container {
+        netns: ask.netns,
+        ifname: Some(ask.ifname),
+    };
+    let spec = Attach {
+        aliases: ask.aliases,
+        service: ask.service,
+        ip: ask.ip,
+        mac: ask.mac,
+        allow_ips: ask.allow_ips,
+        allow_prefixes: ask.allow_prefixes,
+        attachment: ask.attachment,
+        pod: ask.pod,
+        resolv_conf: ask.resolv_conf,
+        publish: ask.publish,
+        limit: ask.limit,
+        steps,
+        ..Attach::new(network.clone(), name, placement)
+    };
+    let (port, warning) = ctx.attach(spec).await?;
+    let me = ctx.cluster.me();
+    let endpoint = port.endpoint.clone();
+    let shown = Some(port.shown());
+    Ok(ContainerInfo {
+        warning,
+        ..info(&endpoint, &network.name, me.id, me.name, shown)
+    })
+}
+
+async fn remove(
+    State(ctx): State<Ctx>,
+    Body(ask): Body<ContainerRemove>,
+) -> Answer<Vec<ContainerInfo>> {
+    let vni = match &ask.network {
+        Some(name) => Some(ctx.network(name).await?.vni),
+        None => None,
+    };
+    let mut removed = ctx.detach(ask.name.clone(), vni).await?;
+    // Clusters of release 0.1.0 may have two names that differ only in case.
+    if removed.is_empty() {
+        let ports = ctx.ports().await?.into_iter();
+        let ports = ports.filter(|port| vni.is_none_or(|vni| vni == port.endpoint.vni));
+        let mut names = ports.map(|port| port.endpoint.name);
+        if let Some(name) = names.find(|name| is_same_name(name, &ask.name)) {
+            removed = ctx.detach(name, vni).await?;
+        }
+    }
+    if removed.is_empty() {
+        return Err(not_here(&ctx, &ask.name, vni).into());
+    }
+    Ok(Json(ctx.infos_of(removed)))
+}
+
+/// The error for a container that isn't on this host. Says where it is.
+fn not_here(ctx: &Ctx, name: &str, vni: Option<Vni>) -> anyhow::Error {
+    let me = ctx.cluster.me().id;
+    let networks = ctx.cluster.networks();
+    let wanted = networks.iter().filter(|n| vni.is_none_or(|v| v == n.vni));
+    let elsewhere = wanted
+        .flat_map(|n| ctx.cluster.endpoints(n.vni))
+        .find(|(host, endpoint)| *host != me && is_same_name(&endpoint.name, name));
+    match elsewhere {
+        Some((host, _)) => {
+            let names = ctx.host_names();
+            let host = names
+                .get(&host)
+                .map_or_else(|| host.to_string(), |h| h.name.clone());
+            anyhow!("container '{name}' is on host '{host}': remove it there")
+        }
+        None => anyhow!("no container '{name}' on this host: see 'overlay-dp container ls'"),
+    }
+}

@@ -1,0 +1,151 @@
+//! What every handler of the API has, and what several of them need.
+
+use std::collections::HashMap;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use alphanumeric_sort::compare_str;
+use anyhow::Result;
+use overlay_agent::{AgentHandle, ContainerPort};
+use overlay_api::{ContainerInfo, LocalContainer, NetworkInfo};
+use overlay_core::model::{Endpoint, Host, HostId, Network, Vni};
+use overlay_docker::Plugin;
+
+/// Details that only this host knows about its containers, by network and name.
+pub(super) type LocalPorts = HashMap<(Vni, String), LocalContainer>;
+
+/// What every handler has.
+#[derive(Clone)]
+pub(crate) struct Ctx {
+    pub agent: AgentHandle,
+    /// The plugin of this host's Docker, if it is enabled.
+    pub docker: Option<Arc<Plugin>>,
+}
+
+impl Deref for Ctx {
+    type Target = AgentHandle;
+
+    fn deref(&self) -> &AgentHandle {
+        &self.agent
+    }
+}
+
+impl Ctx {
+    pub(super) fn host_names(&self) -> HashMap<HostId, Host> {
+        self.cluster
+            .members()
+            .into_iter()
+            .map(|m| (m.host.id, m.host))
+            .collect()
+    }
+
+    /// All containers of a network, with more details about this host's own.
+    pub async fn containers_of(&self, network: &Network) -> Result<Vec<ContainerInfo>> {
+        let ports = self.local_ports().await?;
+        Ok(self.containers_with(network, &ports).await)
+    }
+
+    /// This host's ports, by network and name.
+    pub async fn local_ports(&self) -> Result<LocalPorts> {
+        let ports = self.ports().await?.into_iter();
+        Ok(ports
+            .map(|p| ((p.endpoint.vni, p.endpoint.name.clone()), p.shown()))
+            .collect())
+    }
+
+    pub async fn containers_with(
+        &self,
+        network: &Network,
+        ports: &LocalPorts,
+    ) -> Vec<ContainerInfo> {
+        let hosts = self.host_names();
+        let me = self.cluster.me().id;
+        let mut list: Vec<ContainerInfo> = self
+            .cluster
+            .look_up(network.vni)
+            .await
+            .into_iter()
+            .filter(|(_, endpoint)| !endpoint.router)
+            .map(|(host, endpoint)| {
+                let local = match host == me {
+                    true => ports.get(&(endpoint.vni, endpoint.name.clone())).cloned(),
+                    false => None,
+                };
+                let name = hosts
+                    .get(&host)
+                    .map_or_else(|| host.to_string(), |h| h.name.clone());
+                info(&endpoint, &network.name, host, name, local)
+            })
+            .collect();
+        list.sort_by(|a, b| compare_str(&a.name, &b.name));
+        list
+    }
+
+    /// Describes ports of this host.
+    pub fn infos_of(&self, ports: Vec<ContainerPort>) -> Vec<ContainerInfo> {
+        let me = self.cluster.me();
+        let networks = self.cluster.networks().into_iter();
+        let names: HashMap<Vni, String> = networks.map(|n| (n.vni, n.name)).collect();
+        let one = |port: ContainerPort| {
+            let vni = port.endpoint.vni;
+            let network = names.get(&vni).cloned().unwrap_or_else(|| vni.to_string());
+            let endpoint = port.endpoint.clone();
+            info(
+                &endpoint,
+                &network,
+                me.id,
+                me.name.clone(),
+                Some(port.shown()),
+            )
+        };
+        ports.into_iter().map(one).collect()
+    }
+
+    pub fn network_info(&self, network: Network) -> NetworkInfo {
+        let mut endpoints = self.cluster.endpoints(network.vni);
+        endpoints.retain(|(_, endpoint)| !endpoint.router);
+        let me = self.cluster.me().id;
+        let attached = endpoints.iter().any(|(host, _)| *host == me);
+        NetworkInfo {
+            attached,
+            multicast: network.multicast_mode(),
+            multicast_by_size: network.multicast.is_none(),
+            hosts: self.cluster.state(|f| f.participants(network.vni).len()),
+            endpoints: attached.then_some(endpoints.len()),
+            search: self.search_domains(&network.name),
+            name: network.name,
+            vni: network.vni,
+            subnet: network.subnet,
+            gateway: network.gateway,
+            ipv6: network.ipv6,
+            internal: network.internal,
+            encrypted: network.encrypted,
+            labels: network.labels,
+        }
+    }
+}
+
+/// Describes an endpoint.
+pub(super) fn info(
+    endpoint: &Endpoint,
+    network: &str,
+    host: HostId,
+    host_name: String,
+    local: Option<LocalContainer>,
+) -> ContainerInfo {
+    ContainerInfo {
+        name: endpoint.name.clone(),
+        ready: !endpoint.unready,
+        network: network.to_owned(),
+        vni: endpoint.vni,
+        ip: endpoint.ips.first().copied(),
+        ips: endpoint.ips.clone(),
+        aliases: endpoint.aliases.clone(),
+        service: endpoint.service.clone(),
+        mac: endpoint.mac,
+        host,
+        host_name,
+        local,
+        warning: None,
+    }
+}

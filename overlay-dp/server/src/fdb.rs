@@ -1,0 +1,74 @@
+//! The part of the API that shows the forwarding table and manages its static entries.
+
+use std::net::IpAddr;
+
+use anyhow::{Result, anyhow, bail};
+use axum::extract::State;
+use axum::{Json, Router};
+use overlay_api::{FdbAdd, FdbRemove, FdbRow};
+use overlay_core::model::Network;
+use overlay_core::tables::StaticEntry;
+
+use super::ctx::Ctx;
+use super::routing::{delete, get, post};
+use super::server::{Answer, Body};
+
+pub(super) fn router() -> Router<Ctx> {
+    Router::new().route("/v1/fdb", get(fdb).merge(post(add)).merge(delete(remove)))
+}
+
+async fn fdb(State(ctx): State<Ctx>) -> Answer<Vec<FdbRow>> {
+    Ok(Json(ctx.fdb().await?))
+}
+
+async fn add(State(ctx): State<Ctx>, Body(ask): Body<FdbAdd>) -> Answer<FdbRow> {
+    let network = ctx.network(&ask.network).await?;
+    if !ask.mac.is_unicast() {
+        return Err(anyhow!("{} is not a unicast MAC address", ask.mac).into());
+    }
+    check_static_ips(&network, &ask)?;
+    let entry = StaticEntry {
+        vni: network.vni,
+        mac: ask.mac,
+        vtep: ask.vtep,
+        ips: ask.ips,
+    };
+    let row = ctx.add_static(entry).await?;
+    let warning = reserve(&ctx, &network, &row.ips).await;
+    Ok(Json(FdbRow { warning, ..row }))
+}
+
+/// Reserves an entry's addresses, so that containers don't get them. Like floating addresses, they
+/// may be reserved on several hosts, because each has its own entry. Returns what went wrong, if
+/// anything.
+async fn reserve(ctx: &Ctx, network: &Network, ips: &[IpAddr]) -> Option<String> {
+    let is_given = |ip: &IpAddr| {
+        let offset = network.offset_of(*ip);
+        let is_usable = |offset| ctx.cluster.state(|it| it.is_usable(network.vni, offset));
+        offset.is_some_and(is_usable)
+    };
+    let ips: Vec<IpAddr> = ips.iter().copied().filter(is_given).collect();
+    let reserved = async {
+        ctx.addresses.take_floating(network, &ips).await?;
+        // After a restart, the agent keeps what the state on disk shows.
+        anyhow::Ok(ctx.cluster.keep_state().await?)
+    };
+    let error = reserved.await.err()?;
+    Some(format!("a container may get the same address: {error:#}"))
+}
+
+fn check_static_ips(network: &Network, ask: &FdbAdd) -> Result<()> {
+    for ip in &ask.ips {
+        let link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        let inside = network.subnets().any(|family| family.subnet.contains(*ip));
+        if !inside && !link_local {
+            bail!("{ip} is not in a subnet of '{}'", network.name);
+        }
+    }
+    Ok(())
+}
+
+async fn remove(State(ctx): State<Ctx>, Body(ask): Body<FdbRemove>) -> Answer<FdbRow> {
+    let vni = ctx.network(&ask.network).await?.vni;
+    Ok(Json(ctx.remove_static(vni, ask.mac).await?))
+}

@@ -1,0 +1,30 @@
+//! Serves the local API, which `overlay_api` describes, and answers the agents of other hosts. It
+//! knows the agent only by its [`AgentHandle`](overlay_agent::AgentHandle).
+
+mod admin;
+mod attachments;
+mod containers;
+mod ctx;
+mod datapath;
+mod docker;
+mod far_hosts;
+mod fdb;
+mod keys;
+mod mdb;
+mod metrics;
+mod names;
+mod networks;
+mod overview;
+mod peers;
+mod policies;
+mod recovery;
+mod routing;
+mod seen_by_others;
+mod self_test;
+mod server;
+mod services;
+mod trace;
+mod web;
+
+pub use server::{Api, start};
+pub use web::{Visitors, Web};

@@ -1,0 +1,75 @@
+//! Prometheus metrics of this host, as OpenMetrics text: `GET /v1/metrics`, and `/metrics` where
+//! `attach --metrics` listens.
+//!
+//! Each scrape reads the counters of the agent and the kernel; nothing is counted here. Labels are
+//! names of this host's containers and networks, names of the cluster's hosts, and fixed words.
+
+mod families;
+mod process;
+
+use anyhow::Result;
+use axum::Router;
+use axum::extract::State;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use overlay_api::admin::{ClusterInfo, HostInfo};
+use overlay_api::mdb::MdbRow;
+use overlay_api::overview::PortTraffic;
+use overlay_api::{NetworkInfo, Status, VtepInfo};
+
+use super::admin;
+use super::ctx::Ctx;
+use super::overview;
+use super::routing::get;
+use super::server::ApiError;
+
+/// Content type of OpenMetrics.
+pub(super) const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// The data that the metrics are made from.
+#[derive(Debug)]
+pub(super) struct Sources {
+    pub status: Status,
+    pub vteps: Vec<VtepInfo>,
+    pub traffic: Vec<PortTraffic>,
+    pub cluster: ClusterInfo,
+    pub hosts: Vec<HostInfo>,
+    pub networks: Vec<NetworkInfo>,
+    pub groups: Vec<MdbRow>,
+    pub refused: overlay_cluster::Counters,
+    /// Expiry of this host's certificate, in seconds since 1970.
+    pub certificate_end: Option<u64>,
+}
+
+pub(super) fn router() -> Router<Ctx> {
+    Router::new().route("/v1/metrics", get(answer))
+}
+
+async fn answer(State(ctx): State<Ctx>) -> Result<Response, ApiError> {
+    Ok(([(CONTENT_TYPE, OPEN_METRICS)], text(&ctx).await?).into_response())
+}
+
+/// The current metrics.
+pub(super) async fn text(ctx: &Ctx) -> Result<String> {
+    families::text(sources(ctx).await?)
+}
+
+async fn sources(ctx: &Ctx) -> Result<Sources> {
+    let cluster = admin::cluster_info(ctx).await;
+    Ok(Sources {
+        status: ctx.status().await?,
+        vteps: ctx.vteps().await?,
+        traffic: overview::traffic(ctx).await?,
+        hosts: admin::host_infos(ctx, cluster.leader),
+        cluster,
+        networks: ctx
+            .cluster
+            .networks()
+            .into_iter()
+            .map(|network| ctx.network_info(network))
+            .collect(),
+        groups: ctx.mdb().await?,
+        refused: ctx.cluster.counters(),
+        certificate_end: ctx.cluster.certificate_end(ctx.cluster.me().id).await,
+    })
+}

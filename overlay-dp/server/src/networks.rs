@@ -1,0 +1,87 @@
+//! The part of the API that manages networks.
+
+use std::time::Duration;
+
+use alphanumeric_sort::compare_str;
+use anyhow::anyhow;
+use axum::extract::{Path, State};
+use axum::{Json, Router};
+use overlay_api::{NetworkDetail, NetworkInfo};
+use overlay_core::cluster_state::{NetworkSpec, Refusal};
+use overlay_core::model::SWARM_LABEL;
+use overlay_core::model::check_new_name;
+use tokio::time::{Instant, sleep};
+
+use super::ctx::Ctx;
+use super::routing::{delete, get, post};
+use super::server::{ANSWER_WAIT, Answer, Body};
+
+/// How long the removal of a network waits for other hosts to return their addresses.
+const GIVE_BACK_WAIT: Duration = Duration::from_secs(2);
+
+pub(super) fn router() -> Router<Ctx> {
+    Router::new()
+        .route("/v1/networks", get(networks).merge(post(create)))
+        .route("/v1/networks/{name}", get(network).merge(delete(remove)))
+}
+
+async fn networks(State(ctx): State<Ctx>) -> Answer<Vec<NetworkInfo>> {
+    let mut list = Vec::new();
+    for network in ctx.cluster.networks() {
+        list.push(ctx.network_info(network));
+    }
+    list.sort_by(|a, b| compare_str(&a.name, &b.name));
+    Ok(Json(list))
+}
+
+async fn network(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<NetworkDetail> {
+    let network = ctx.network(&name).await?;
+    let containers = ctx.containers_of(&network).await?;
+    let mut network = ctx.network_info(network);
+    network.endpoints = Some(containers.len());
+    Ok(Json(NetworkDetail {
+        network,
+        containers,
+    }))
+}
+
+async fn create(State(ctx): State<Ctx>, Body(spec): Body<NetworkSpec>) -> Answer<NetworkInfo> {
+    check_new_name(&spec.name)?;
+    if spec.labels.contains_key(SWARM_LABEL) {
+        let remedy = "use 'docker network create -d overlay-dp:swarm'";
+        return Err(
+            anyhow!("the label {SWARM_LABEL} marks Docker Swarm's networks: {remedy}").into(),
+        );
+    }
+    ctx.cluster.refresh().await?;
+    let other = ctx.cluster.state(|it| it.find_network(&spec.name).cloned());
+    if let Some(other) = other.filter(|it| it.name != spec.name) {
+        return Err(anyhow!(
+            "network '{}' already exists, and DNS does not tell the two apart: choose another name",
+            other.name
+        )
+        .into());
+    }
+    let network = ctx.create_network(spec).await?;
+    Ok(Json(ctx.network_info(network)))
+}
+
+async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<NetworkInfo> {
+    let network = ctx.network(&name).await?;
+    let name = network.name.clone();
+    let info = ctx.network_info(network);
+    // Hosts whose last container has just gone are about to return their addresses.
+    ctx.addresses.settle(ANSWER_WAIT).await;
+    let deadline = Instant::now() + GIVE_BACK_WAIT;
+    loop {
+        match ctx.cluster.network_remove(&name).await {
+            Err(overlay_cluster::Error::Refused(Refusal::InUse { .. }))
+                if Instant::now() < deadline =>
+            {
+                sleep(GIVE_BACK_WAIT / 20).await;
+            }
+            done => break done?,
+        };
+    }
+    Ok(Json(info))
+}

@@ -1,0 +1,75 @@
+//! Requests between the hosts' agents. Certificates prove that they come from members of the
+//! cluster, which may read state, negotiate keys, and have Docker follow the cluster's networks.
+
+use anyhow::{Result, anyhow};
+use overlay_agent::peer::response;
+use overlay_api::trace::TraceRequest;
+use overlay_cluster::PeerRequest;
+use overlay_core::model::HostId;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use super::ctx::Ctx;
+use super::{docker, far_hosts, recovery, seen_by_others, self_test, trace};
+
+/// A request, sent as JSON. An agent that doesn't know it answers with an error: it runs another version.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Question {
+    /// Measured paths from that host to all VTEPs. Answer: a list of [`overlay_api::VtepInfo`].
+    Vteps,
+    /// Traces a packet of a container there. Answer: a [`overlay_api::trace::Trace`].
+    Trace(TraceRequest),
+    /// Traces a frame that the requesting host would send there. Answer: a list of [`overlay_api::trace::Step`].
+    Arrival(trace::Arrival),
+    /// Negotiates keys between the two hosts. Answer: an [`overlay_esp::keys::KeyResponse`].
+    Keys(overlay_esp::keys::KeyRequest),
+    /// Whether the requesting host's data path answers that host. Answer: a bool.
+    Reach,
+    /// Creates a network in Docker there, by its name, if it was created for all hosts. Answer: nothing.
+    Docker(String),
+    /// Why the manager there can't store changes. Answer: a string, or null if it can.
+    Storage,
+    /// The clock there. Answer: seconds since 1970, a number.
+    Clock,
+    /// Which hosts are alive, as seen from there. Answer: a list of [`far_hosts::Seen`].
+    Hosts,
+    /// The conflicts that the manager there has found. Answer: a list of [`overlay_api::admin::Conflict`].
+    Conflicts,
+}
+
+/// Answers requests until the agent stops.
+pub(super) async fn serve(ctx: Ctx, mut asks: mpsc::Receiver<PeerRequest>) {
+    while let Some(ask) = asks.recv().await {
+        let ctx = ctx.clone();
+        // The cluster passes on only a few requests at a time.
+        tokio::spawn(async move {
+            match answer(&ctx, ask.from, &ask.question).await {
+                Ok(bytes) => ask.answer(bytes),
+                Err(error) => {
+                    tracing::debug!(from = %ask.from, "can't answer another agent: {error:#}")
+                }
+            }
+        });
+    }
+}
+
+async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
+    let Ok(question) = serde_json::from_slice(question) else {
+        return response::<()>(Err(anyhow!(
+            "the agent there does not support this request: it runs another version"
+        )));
+    };
+    match question {
+        Question::Vteps => response(ctx.vteps().await),
+        Question::Trace(ask) => response(trace::trace_here(ctx, &ask).await),
+        Question::Keys(talk) => response(ctx.keys.asked(from, &talk)),
+        Question::Reach => response(self_test::reach(ctx, from).await),
+        Question::Arrival(arrival) => response(trace::arrive(ctx, from, arrival).await),
+        Question::Storage => response(Ok(ctx.cluster.storage_problem())),
+        Question::Hosts => response(Ok(far_hosts::seen(ctx))),
+        Question::Conflicts => response(Ok(recovery::own_conflicts(ctx))),
+        Question::Clock => response(Ok(seen_by_others::seconds())),
+        Question::Docker(network) => response(docker::follow(ctx, &network).await),
+    }
+}

@@ -1,0 +1,144 @@
+//! Serves [`overlay_api::policies`].
+
+use anyhow::{Result, anyhow, ensure};
+use axum::extract::{Path, State};
+use axum::{Json, Router};
+use overlay_api::policies::{PolicyAdd, PolicyDefault, PolicyInfo};
+use overlay_core::cluster_state::{ClusterState, PolicySpec, Refusal};
+use overlay_core::model::{Endpoint, Network, is_same_name};
+use overlay_core::policy::{Policy, PolicyAction, PolicyRule, Selector};
+
+use super::ctx::Ctx;
+use super::routing::{delete, get, post};
+use super::server::{Answer, Body};
+
+pub(super) fn router() -> Router<Ctx> {
+    Router::new()
+        .route("/v1/policies", get(policies).merge(post(add)))
+        .route("/v1/policies/{name}", get(policy).merge(delete(remove)))
+        .route(
+            "/v1/policy-defaults",
+            get(defaults).merge(post(set_default)),
+        )
+}
+
+fn info(ctx: &Ctx, policy: Policy) -> PolicyInfo {
+    let Policy { name, vni, rule } = policy;
+    let network = ctx
+        .cluster
+        .state(|state| state.network(vni).map(|network| network.name.clone()));
+    PolicyInfo {
+        name,
+        network: network.unwrap_or_else(|| vni.to_string()),
+        vni,
+        rule,
+    }
+}
+
+/// The policy of this name; one that is not known here yet is asked of a manager.
+async fn find(ctx: &Ctx, name: &str) -> Result<Policy> {
+    let known = || ctx.cluster.state(|state| state.policy(name).cloned());
+    if known().is_none() {
+        ctx.cluster.refresh().await?;
+    }
+    known().ok_or_else(|| anyhow!("no policy '{name}': see 'overlay-dp policy ls'"))
+}
+
+async fn policies(State(ctx): State<Ctx>) -> Answer<Vec<PolicyInfo>> {
+    let all: Vec<Policy> = ctx
+        .cluster
+        .state(|state| state.policies().cloned().collect());
+    Ok(Json(all.into_iter().map(|p| info(&ctx, p)).collect()))
+}
+
+/// # Errors
+/// When a name in the rule is nobody's on the network: most likely it is misspelt.
+async fn check_names(ctx: &Ctx, network: &Network, rule: &PolicyRule) -> Result<()> {
+    let named = |who: &&Selector| matches!(who, Selector::Service(_) | Selector::Container(_));
+    if ![&rule.to, &rule.from].iter().any(named) {
+        return Ok(());
+    }
+    let endpoints = ctx.cluster.look_up(network.vni).await;
+    let has = |is: &dyn Fn(&Endpoint) -> bool| endpoints.iter().any(|(_, endpoint)| is(endpoint));
+    let is_made = |name: &str| {
+        let is_there = |state: &ClusterState| state.service_on(network.vni, name).is_some();
+        ctx.cluster.state(is_there)
+    };
+    for who in [&rule.to, &rule.from] {
+        let found = match who {
+            Selector::Service(name) => has(&|it| it.is_task_of(name)) || is_made(name),
+            Selector::Container(name) => has(&|it| is_same_name(&it.name, name) && !it.router),
+            _ => true,
+        };
+        ensure!(
+            found,
+            "there is no {who} on '{}': see 'overlay-dp container ls', or use --force if it comes later",
+            network.name
+        );
+    }
+    Ok(())
+}
+
+async fn add(State(ctx): State<Ctx>, Body(ask): Body<PolicyAdd>) -> Answer<PolicyInfo> {
+    ask.rule.check()?;
+    let network = ctx.network(&ask.network).await?;
+    if !ask.force {
+        check_names(&ctx, &network, &ask.rule).await?;
+    }
+    let new = Policy {
+        name: ask.name,
+        vni: network.vni,
+        rule: ask.rule,
+    };
+    // If the name is taken, the managers say that.
+    let is_full = |it: &ClusterState| it.policy(&new.name).is_none() && !it.has_room_for(&new);
+    if ctx.cluster.state(is_full) {
+        return Err(overlay_cluster::Error::Refused(Refusal::TooManyPolicies).into());
+    }
+    let spec = PolicySpec {
+        name: new.name,
+        network: network.name,
+        rule: new.rule,
+    };
+    let policy = ctx.cluster.policy_add(spec).await?;
+    // It holds for this host's containers when the answer arrives.
+    ctx.sync().await?;
+    Ok(Json(info(&ctx, policy)))
+}
+
+async fn policy(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<PolicyInfo> {
+    let policy = find(&ctx, &name).await?;
+    Ok(Json(info(&ctx, policy)))
+}
+
+async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<PolicyInfo> {
+    let policy = find(&ctx, &name).await?;
+    ctx.cluster.policy_remove(&name).await?;
+    ctx.sync().await?;
+    Ok(Json(info(&ctx, policy)))
+}
+
+async fn defaults(State(ctx): State<Ctx>) -> Answer<Vec<PolicyDefault>> {
+    let all = ctx.cluster.state(|state| {
+        let of = |network: &Network| PolicyDefault {
+            network: network.name.clone(),
+            action: match state.denies(network.vni) {
+                true => PolicyAction::Deny,
+                false => PolicyAction::Allow,
+            },
+        };
+        state.networks().map(of).collect()
+    });
+    Ok(Json(all))
+}
+
+async fn set_default(
+    State(ctx): State<Ctx>,
+    Body(ask): Body<PolicyDefault>,
+) -> Answer<PolicyDefault> {
+    let deny = ask.action == PolicyAction::Deny;
+    let network = ctx.network(&ask.network).await?.name;
+    ctx.cluster.policy_default(&network, deny).await?;
+    ctx.sync().await?;
+    Ok(Json(PolicyDefault { network, ..ask }))
+}

@@ -1,0 +1,173 @@
+//! Serves the local API. Handlers ask the cluster themselves, so that the agent's loop never waits for
+//! another host.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use axum::extract::{FromRequest, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::{Json, Router};
+use overlay_agent::AgentHandle;
+use overlay_api::{Detach, Detached, ErrorBody, Instance, Status, Unavailable, VtepInfo};
+use overlay_docker::Plugin;
+use serde::de::DeserializeOwned;
+use tokio::net::UnixListener;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use super::ctx::Ctx;
+use super::routing::{get, post};
+use super::web::Web;
+
+/// How long requests in progress may take when the agent stops.
+pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(5);
+
+/// The running server.
+pub struct Api {
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<()>,
+    /// Tasks that run beside the server.
+    beside: Vec<JoinHandle<()>>,
+}
+
+impl Api {
+    /// Stops the server once it has answered the requests in progress.
+    pub async fn stop(self) {
+        self.beside.iter().for_each(JoinHandle::abort);
+        let _ = self.stop.send(());
+        let _ = tokio::time::timeout(ANSWER_WAIT, self.task).await;
+    }
+}
+
+/// Starts serving on the instance's socket, which only root and `group` may open, and where `web`
+/// listens.
+///
+/// # Errors
+/// Returns an error if the socket can't be created.
+pub fn start(
+    instance: &Instance,
+    group: Option<u32>,
+    agent: AgentHandle,
+    docker: Option<Arc<Plugin>>,
+    web: Option<Web>,
+) -> Result<Api> {
+    let ctx = Ctx { agent, docker };
+    let path = instance.socket();
+    // We hold the instance's lock, so this is a dead agent's socket.
+    let _ = fs::remove_file(&path);
+    let listener =
+        UnixListener::bind(&path).with_context(|| format!("can't serve on {}", path.display()))?;
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
+    if let Some(group) = group {
+        let given = chown(&path, None, Some(group));
+        given
+            .with_context(|| format!("can't change the group of {} to {group}", path.display()))?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o660))?;
+    }
+    let asks = ctx.cluster.peer_asks();
+    let mut beside = vec![
+        tokio::spawn(super::peers::serve(ctx.clone(), asks)),
+        tokio::spawn(super::self_test::watch(ctx.clone())),
+        tokio::spawn(super::seen_by_others::watch(ctx.clone())),
+    ];
+    beside.extend(web.map(|web| tokio::spawn(web.serve(ctx.clone()))));
+    let router = Router::new()
+        .route("/v1/status", get(status))
+        .route("/v1/vteps", get(vteps))
+        .route("/v1/detach", post(detach))
+        .merge(super::networks::router())
+        .merge(super::containers::router())
+        .merge(super::fdb::router())
+        .merge(super::admin::router())
+        .merge(super::services::router())
+        .merge(super::policies::router())
+        .merge(super::keys::router())
+        .merge(super::mdb::router())
+        .merge(super::datapath::router())
+        .merge(super::attachments::router())
+        .merge(super::metrics::router())
+        .merge(super::overview::router())
+        .merge(super::trace::router())
+        .merge(super::docker::router())
+        .fallback(no_such_route)
+        .method_not_allowed_fallback(no_such_method)
+        .with_state(ctx);
+    let (stop, stopped) = oneshot::channel::<()>();
+    let task = tokio::spawn(async move {
+        let served = axum::serve(listener, router).with_graceful_shutdown(async {
+            let _ = stopped.await;
+        });
+        if let Err(error) = served.await {
+            tracing::error!(%error, "the API stopped unexpectedly");
+        }
+    });
+    Ok(Api { stop, task, beside })
+}
+
+/// An error response.
+pub(super) struct ApiError(StatusCode, String);
+
+impl<E: Into<anyhow::Error>> From<E> for ApiError {
+    fn from(error: E) -> ApiError {
+        let error = error.into();
+        let status = match error.is::<Unavailable>() {
+            true => StatusCode::SERVICE_UNAVAILABLE,
+            false => StatusCode::BAD_REQUEST,
+        };
+        ApiError(status, format!("{error:#}"))
+    }
+}
+
+/// A request's JSON body. An invalid or too large one gets the same kind of response as any other error.
+pub(super) struct Body<T>(pub T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: axum::extract::Request, state: &S) -> Result<Body<T>, ApiError> {
+        match Json::from_request(request, state).await {
+            Ok(Json(body)) => Ok(Body(body)),
+            Err(rejection) => Err(ApiError(rejection.status(), rejection.body_text())),
+        }
+    }
+}
+
+async fn no_such_route() -> ApiError {
+    ApiError(StatusCode::NOT_FOUND, "the API has no such path".to_owned())
+}
+
+async fn no_such_method() -> ApiError {
+    ApiError(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "the API has no such method for this path".to_owned(),
+    )
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let ApiError(status, error) = self;
+        (status, Json(ErrorBody { error })).into_response()
+    }
+}
+
+pub(super) type Answer<T> = Result<Json<T>, ApiError>;
+
+async fn status(State(ctx): State<Ctx>) -> Answer<Status> {
+    let mut status = ctx.status().await?;
+    status.conflicts = super::recovery::conflicts(&ctx).await;
+    let swarm = ctx.docker.iter().flat_map(|it| it.swarm_problems());
+    status.swarm_problems = swarm.map(|problem| problem.text).collect();
+    Ok(Json(status))
+}
+
+async fn vteps(State(ctx): State<Ctx>) -> Answer<Vec<VtepInfo>> {
+    Ok(Json(ctx.vteps().await?))
+}
+
+async fn detach(State(ctx): State<Ctx>, Body(ask): Body<Detach>) -> Answer<Detached> {
+    Ok(Json(ctx.leave(ask.force).await?))
+}

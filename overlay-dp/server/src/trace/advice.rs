@@ -1,0 +1,136 @@
+//! What to do about a drop.
+
+use overlay_agent::TestRunResult;
+use overlay_common::counters::DropReason;
+
+/// A step's text for a dropped frame.
+pub fn dropped(reason: &str, result: &TestRunResult) -> String {
+    match &result.policy {
+        Some(policy) if reason == DropReason::Policy.name() => {
+            format!("dropped: {reason} ({policy})")
+        }
+        _ => format!("dropped: {reason}"),
+    }
+}
+
+/// One line of advice for a drop reason or punt reason, by its name.
+pub fn about(reason: &str) -> &'static str {
+    match reason {
+        "spoofed-mac" | "spoofed-ip" | "spoofed-neighbour" => {
+            "a container may send only from the MAC and addresses that 'overlay-dp container inspect' shows: undo what was changed inside it, or add it again with --ip, --mac-address or --allow-ip"
+        }
+        "inner-vlan" => {
+            "VLAN tags are not carried inside the overlay: remove the VLAN interface in the container"
+        }
+        "inner-header" | "truncated" | "inner-source" => {
+            "the packet is malformed: look at it with 'overlay-dp capture'"
+        }
+        "hairpin" => {
+            "it is addressed to the container's own MAC: check its static neighbours ('ip neigh')"
+        }
+        "unknown-port" => "the agent does not know this port: 'overlay-dp verify --repair'",
+        "unknown-vtep" => {
+            "the receiving host does not know the sending one as a member: 'overlay-dp host ls' there; for a VTEP that is no host, 'overlay-dp fdb add'"
+        }
+        "unknown-vni" => {
+            "the receiving host has no container on this network: 'overlay-dp container ls --local' there"
+        }
+        "wrong-vtep" => {
+            "the receiving host knows the sender's MAC behind another VTEP: is the same MAC in use twice? 'overlay-dp fdb show' there"
+        }
+        "unknown-source" => {
+            "the receiving host has not heard of the sender yet: gossip between the two is late or blocked (7946/udp); 'overlay-dp host ls' there"
+        }
+        "unknown-destination" => {
+            "no endpoint of the network has this MAC: clear the container's neighbour table ('ip neigh flush dev eth0') if it was another's before"
+        }
+        "not-local" => {
+            "the receiving host has the receiver elsewhere: the sender's table is out of date, \
+             compare 'overlay-dp fdb show' on both"
+        }
+        "ecn-illegal" => {
+            "a router on the way marks congestion on packets that do not allow it (RFC 6040)"
+        }
+        "unresolved-next-hop" => {
+            "the next hop to the VTEP does not answer: 'ip route get' and 'ip neigh' for its address on the sending host"
+        }
+        "outer-length" | "outer-checksum" | "vxlan-flags" | "malformed-echo" => {
+            "something on the path modifies tunnel packets, such as a middlebox that inspects \
+             VXLAN"
+        }
+        "punt-too-big" => {
+            "broadcasts and tunnels of more than 3498 bytes are not carried: use a smaller MTU inside"
+        }
+        "helper-failed" => {
+            "the kernel refused to change or redirect the packet: 'overlay-dp verify' on this host"
+        }
+        "clear-for-encrypted" => {
+            "an unencrypted packet came for an encrypted network: from a host of another version, \
+             or from an attacker with a VTEP's address"
+        }
+        "sealed-for-clear" => {
+            "the other host encrypted a frame of a network that is not encrypted here: do both run \
+             the same version?"
+        }
+        "no-key" => {
+            "the two hosts' agents have not agreed on a key (yet): 'overlay-dp key ls' on both, and 'overlay-dp host ls' says whether they talk"
+        }
+        "unknown-spi" | "bad-icv" | "replay" | "malformed-esp" => {
+            "an ESP packet matches no current key: it was replayed, or another program uses the \
+             ESP port (see --esp-port)"
+        }
+        "no-member" => {
+            "nobody else has joined the group: 'overlay-dp mdb show' on both hosts; a program joins with IP_ADD_MEMBERSHIP or IPV6_JOIN_GROUP"
+        }
+        "multicast-off" => {
+            "broadcast and multicast are off on the network: see 'overlay-dp network inspect', or \
+             create a network with --multicast snoop"
+        }
+        "flood-limit" => {
+            "a container exceeds its limit of broadcast and multicast: see 'attach --flood-limit'"
+        }
+        "bad-membership" | "too-many-groups" => {
+            "a container sends malformed IGMP or MLD, sends queries, or joins more than 128 \
+             groups: look at it with 'overlay-dp capture'"
+        }
+        "policy" => {
+            "the receiver's policies deny it: see 'overlay-dp policy ls', and allow it with \
+             'overlay-dp policy add'"
+        }
+        "rate-limit" => "the container exceeds its --rate: see 'overlay-dp container ls --json'",
+        "conntrack-full" => {
+            "the host's conntrack table is full of established connections: see 'conntrack' in \
+             'overlay-dp status --json', and spread the containers over more hosts"
+        }
+        "conntrack-quota" => {
+            "the container has as many tracked connections as one may have: close idle ones, or \
+             spread them over more containers"
+        }
+        "wrong-interface" => {
+            "it arrived on an interface by which this host doesn't reach its sender: make the \
+             routes of both hosts agree"
+        }
+        "not-admitted" => {
+            "the host forwarded it into a network past our nftables table, or it is for the host's \
+             loopback address: see 'overlay-dp verify' on this host"
+        }
+        "no-agent" | "punt-queue-full" | "not-punted" => {
+            "check that the agent is running and keeps up: 'overlay-dp status'"
+        }
+        _ => "look for differences with 'overlay-dp verify' on this host",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_common::counters::DropReason;
+
+    use super::about;
+
+    #[test]
+    fn every_reason_for_a_drop_has_advice_of_its_own() {
+        for reason in DropReason::ALL {
+            assert_ne!(about(reason.name()), about("?"), "{}", reason.name());
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! The receiving host's part of a trace.
+
+use std::net::IpAddr;
+
+use anyhow::{Context, Result, bail, ensure};
+use etherparse::{Ipv4Header, Ipv6Header};
+use overlay_agent::{ContainerPort, ProgramOutcome, TableOutcome, TestRun, TestRunResult};
+use overlay_api::trace::Step;
+use overlay_common::wire::ETH_LEN;
+use overlay_core::model::{HostId, is_public};
+
+use super::{Arrival, advice, both, untried};
+use crate::ctx::Ctx;
+
+/// Traces a frame that the host `from` would send to this one.
+pub async fn arrive(ctx: &Ctx, from: HostId, mut arrival: Arrival) -> Result<Vec<Step>> {
+    translate(ctx, from, &mut arrival.frame)?;
+    let here = ctx.cluster.me().name;
+    let run = TestRun {
+        port: None,
+        sealed: arrival.sealed,
+        frame: arrival.frame,
+    };
+    let result = ctx.test_run(run).await?;
+    let mut step = Step::new(&here, "uplink", true, "");
+    step.details = both(&result);
+    step.unchecked.extend(untried(&result));
+    let stops = |mut step: Step, says: String, reason: &str| {
+        step.good = false;
+        step.says = says;
+        vec![step.advice(advice::about(reason))]
+    };
+    Ok(match (&result.programs, &result.tables) {
+        (Ok(ProgramOutcome::Dropped(reasons)), _) => {
+            let reason = reasons.first().copied().unwrap_or("unknown");
+            stops(step, advice::dropped(reason, &result), reason)
+        }
+        (Err(_), TableOutcome::Dropped(reason)) => {
+            stops(step, advice::dropped(reason, &result), reason)
+        }
+        (Ok(ProgramOutcome::Passed), _) => stops(
+            step,
+            "not an overlay frame: passed to the host's own stack".to_owned(),
+            "unknown",
+        ),
+        (_, TableOutcome::Decapsulated(ifindex)) => {
+            let ifindex = *ifindex;
+            if let Ok(ProgramOutcome::ToAgent(reason)) = &result.programs {
+                step.details.push(format!(
+                    "passed to the agent ({reason}), which decides and fills the maps"
+                ));
+            }
+            step.says = match arrival.sealed {
+                true => "decrypted by a crypt worker, decapsulated".to_owned(),
+                false => "decapsulated".to_owned(),
+            };
+            vec![step, delivered(ctx, &here, ifindex, arrival.to).await?]
+        }
+        _ => {
+            let reason = reason_for_agent(&result).unwrap_or("unknown");
+            stops(
+                step,
+                format!("the agent can't deliver it: {reason}"),
+                reason,
+            )
+        }
+    })
+}
+
+fn reason_for_agent(result: &TestRunResult) -> Option<&'static str> {
+    match (&result.programs, &result.tables) {
+        (Ok(ProgramOutcome::ToAgent(reason)), _) | (_, TableOutcome::ToAgent(reason)) => {
+            Some(reason)
+        }
+        _ => None,
+    }
+}
+
+/// The last step: delivery to a port.
+pub async fn delivered(ctx: &Ctx, here: &str, ifindex: u32, to: Option<IpAddr>) -> Result<Step> {
+    let port: Option<ContainerPort> = ctx.port_at(ifindex).await?;
+    let Some(port) = port else {
+        return Ok(Step::new(
+            here,
+            format!("ifindex {ifindex}"),
+            false,
+            "no container has this port",
+        )
+        .advice("'overlay-dp verify --repair' on this host"));
+    };
+    let (endpoint, local) = (&port.endpoint, &port.local);
+    if endpoint.router {
+        let step = Step::new(here, "host", true, "this is the host's own address");
+        return Ok(step.unchecked(format!("the firewall of {here}")));
+    }
+    let link = overlay_host::Netlink::new()?.link(&local.port).await?;
+    let up = link.as_ref().is_some_and(|link| link.up && link.carrier);
+    let is_meant = to.is_none_or(|to| endpoint.ips.contains(&to));
+    let at = format!("container {}", endpoint.name);
+    let step = Step::new(here, at, up && is_meant, "").detail(format!(
+        "port {}, interface {} in {}, addresses {}",
+        local.port,
+        local.ifname,
+        local.netns,
+        endpoint
+            .ips
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" "),
+    ));
+    let says = |mut step: Step, says: &str| {
+        step.says = says.to_owned();
+        step
+    };
+    Ok(match (up, is_meant) {
+        (true, true) => {
+            let step = step.detail("firewall rules inside the container are not checked");
+            with_network_policies(says(step, "reaches its interface"), &port)
+        }
+        (false, _) => says(step, "its interface is down").advice(format!(
+            "set {} up in the container, or add the container again",
+            local.ifname
+        )),
+        (true, false) => says(step, "it is for another address: the container drops it").advice(
+            "the sender's neighbour entry is out of date: run 'ip neigh flush dev eth0' in \
+                     the sending container",
+        ),
+    })
+}
+
+/// Notes that Kubernetes' network policies may apply to a port, which a trace can't evaluate.
+pub fn with_network_policies(step: Step, port: &ContainerPort) -> Step {
+    let attachment = port.local.attachment.as_ref();
+    match attachment.is_some_and(|attachment| attachment.owner.starts_with("cni:")) {
+        true => step.unchecked(format!(
+            "Kubernetes network policies of {}",
+            port.endpoint.name
+        )),
+        false => step,
+    }
+}
+
+/// Gives a frame the outer addresses that it arrives with, behind the 1:1 NATs of both hosts. A host
+/// may trace only its own frames, so the source must then be its VTEP.
+fn translate(ctx: &Ctx, from: HostId, frame: &mut [u8]) -> Result<()> {
+    let mut members = ctx.cluster.members().into_iter();
+    let sender = members.find(|member| member.host.id == from);
+    let vtep = sender
+        .context("the requesting host is not known here yet")?
+        .host
+        .vtep;
+    let (advertised, local) = (ctx.cluster.me().vtep, ctx.cluster.local_addr());
+    let arriving = |src: IpAddr, dst: IpAddr| {
+        ensure!(
+            src == vtep || is_public(vtep),
+            "{src} is not the requesting host's VTEP"
+        );
+        Ok((vtep, if dst == advertised { local } else { dst }))
+    };
+    let mut packet = frame.get_mut(ETH_LEN..).context("that is not a frame")?;
+    if let Ok((mut ip, _)) = Ipv4Header::from_slice(packet)
+        && let (IpAddr::V4(src), IpAddr::V4(dst)) =
+            arriving(ip.source.into(), ip.destination.into())?
+    {
+        (ip.source, ip.destination) = (src.octets(), dst.octets());
+        // This computes the checksum.
+        return Ok(ip.write(&mut packet)?);
+    }
+    if let Ok((mut ip, _)) = Ipv6Header::from_slice(packet)
+        && let (IpAddr::V6(src), IpAddr::V6(dst)) =
+            arriving(ip.source.into(), ip.destination.into())?
+    {
+        (ip.source, ip.destination) = (src.octets(), dst.octets());
+        return Ok(ip.write(&mut packet)?);
+    }
+    bail!("that is not an IP packet of this cluster's family")
+}

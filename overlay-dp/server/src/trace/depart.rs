@@ -1,0 +1,507 @@
+//! The sending host's part of a trace. It asks the receiving host for the rest.
+
+use std::net::IpAddr;
+
+use anyhow::{Context, Result};
+use overlay_agent::peer;
+use overlay_agent::{
+    ContainerPort, Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult,
+};
+use overlay_api::trace::{Protocol, Step, Trace, TraceRequest};
+use overlay_api::{DataPath, VtepInfo};
+use overlay_core::model::{MacAddr, Network};
+
+use super::arrive::{delivered, with_network_policies};
+use super::packet::{self, Ends};
+use super::resolve::{self, LocatedEndpoint};
+use super::{Arrival, PATIENCE, advice, both, host_name, untried};
+use crate::ctx::Ctx;
+use crate::peers;
+
+/// Traces a packet from one of this host's containers.
+pub async fn depart(
+    ctx: &Ctx,
+    ask: &TraceRequest,
+    network: &Network,
+    from: &LocatedEndpoint,
+) -> Result<Trace> {
+    let (dst, to) = resolve::receiver(ctx, network, &ask.to).await?;
+    let ports: Vec<ContainerPort> = ctx.ports().await?;
+    let name = &from.endpoint.name;
+    let port = ports
+        .into_iter()
+        .find(|port| port.endpoint.vni == network.vni && port.endpoint.name == *name)
+        .with_context(|| format!("'{name}' has no port here: 'overlay-dp verify --repair'"))?;
+    let of_family = |ip: &&IpAddr| ip.is_ipv4() == dst.is_ipv4();
+    let src = port.endpoint.ips.iter().find(of_family);
+    let src = *src.with_context(|| format!("'{name}' has no address of the family of {dst}"))?;
+    let mut walk = Walk {
+        ctx,
+        ask,
+        network,
+        port: &port,
+        here: ctx.cluster.me().name,
+        src,
+        dst,
+        steps: Vec::new(),
+    };
+    walk.all(to.as_ref()).await?;
+    let kind = match ask.protocol {
+        Protocol::Icmp => "ICMP echo request".to_owned(),
+        Protocol::Tcp => format!("TCP SYN to port {}", ask.port),
+        Protocol::Udp => format!("UDP to port {}", ask.port),
+    };
+    Ok(Trace {
+        packet: format!(
+            "{kind}, {src} ({name}) to {dst} ({}), network {}",
+            ask.to, network.name
+        ),
+        arrives: walk.steps.iter().all(|step| step.good),
+        steps: walk.steps,
+    })
+}
+
+struct Walk<'a> {
+    ctx: &'a Ctx,
+    ask: &'a TraceRequest,
+    network: &'a Network,
+    port: &'a ContainerPort,
+    here: String,
+    src: IpAddr,
+    dst: IpAddr,
+    steps: Vec<Step>,
+}
+
+impl Walk<'_> {
+    fn step(&self, at: &str, good: bool, says: impl Into<String>) -> Step {
+        Step::new(&self.here, at, good, says)
+    }
+
+    async fn test_run(&self, frame: Vec<u8>) -> Result<TestRunResult> {
+        let port = Some(self.port.local.port_ifindex);
+        let run = TestRun {
+            port,
+            sealed: false,
+            frame,
+        };
+        self.ctx.test_run(run).await
+    }
+
+    /// Runs the stages in order, until one stops the packet.
+    async fn all(&mut self, to: Option<&LocatedEndpoint>) -> Result<()> {
+        if !self.container().await? {
+            return Ok(());
+        }
+        // Only a network with a router here has IPv6 routes beside the bridge.
+        let is_routed = self.dst.is_ipv6() && !self.network.is_swarm();
+        if self.port.bridge.is_some() && !self.is_near() && !is_routed {
+            let says = format!(
+                "{} is outside the network: Docker routes the packet",
+                self.dst
+            );
+            let step = self.step("route", true, says);
+            self.steps
+                .push(step.unchecked("Docker's bridges and their rules"));
+            return Ok(());
+        }
+        let Some(dst_mac) = self.neighbour().await? else {
+            return Ok(());
+        };
+        let ends = Ends {
+            src_mac: self.port.endpoint.mac,
+            dst_mac,
+            src: self.src,
+            dst: self.dst,
+        };
+        let frame = packet::build(&ends, self.ask.protocol, self.ask.port, self.ask.size)?;
+        self.sent(frame, to).await
+    }
+
+    /// Whether the container can send.
+    async fn container(&mut self) -> Result<bool> {
+        let local = &self.port.local;
+        let at = format!("container {}", self.port.endpoint.name);
+        let link = overlay_host::Netlink::new()?.link(&local.port).await?;
+        let hooks = self.ctx.status().await?.hooks;
+        let hook = hooks
+            .into_iter()
+            .find(|hook| hook.ifindex == local.port_ifindex);
+        let attached = hook
+            .as_ref()
+            .map_or("MISSING", |hook| hook.attached.as_str());
+        let step = self.step(&at, true, "sends").detail(format!(
+            "interface {} in {}, port {}, program {attached}",
+            local.ifname, local.netns, local.port,
+        ));
+        let problem = match link {
+            None => Some(("its port is gone", "add the container again")),
+            Some(link) if !link.up => {
+                Some(("its port is down", "set it up again: 'ip link set … up'"))
+            }
+            Some(link) if !link.carrier => {
+                Some(("its interface is down", "set it up inside the container"))
+            }
+            Some(_) if attached == "MISSING" => Some((
+                "somebody has removed the program from its port",
+                "attach it again: 'overlay-dp verify --repair' on its host",
+            )),
+            Some(_) => None,
+        };
+        let good = problem.is_none();
+        self.steps.push(match problem {
+            None => with_network_policies(step, self.port),
+            Some((says, advice)) => Step {
+                good: false,
+                says: says.to_owned(),
+                ..step.advice(advice)
+            },
+        });
+        Ok(good)
+    }
+
+    /// Asks the data path for the MAC that the container would send to: the destination's or the gateway's.
+    async fn neighbour(&mut self) -> Result<Option<MacAddr>> {
+        let near = self.is_near();
+        let gateway = self
+            .network
+            .gateways()
+            .find(|gw| gw.is_ipv4() == self.dst.is_ipv4());
+        let asked = match (near, gateway) {
+            (true, _) => self.dst,
+            (false, Some(gateway)) => gateway,
+            (false, None) => {
+                let says = format!(
+                    "{} is outside the network, which has no gateway of its family",
+                    self.dst
+                );
+                self.steps.push(
+                    self.step("neighbour", false, says)
+                        .advice("use an address of the network"),
+                );
+                return Ok(None);
+            }
+        };
+        let question = packet::question(self.port.endpoint.mac, self.src, asked)?;
+        let result = self.test_run(question).await?;
+        let mut step = self.step("neighbour", true, "");
+        step.details = both(&result);
+        let (mac, step) = match (&result.tables, &result.programs) {
+            (TableOutcome::Answered(mac), _) => {
+                step.says = match near {
+                    true => format!("{asked} is at {mac}"),
+                    false => format!(
+                        "{} is outside the network: to the gateway {asked}, at {mac}",
+                        self.dst
+                    ),
+                };
+                (Some(*mac), step)
+            }
+            (TableOutcome::Dropped(reason), _) => {
+                step.good = false;
+                step.says = format!("the query for {asked} is dropped: {reason}");
+                (None, step.advice(advice::about(reason)))
+            }
+            _ => {
+                step.good = false;
+                step.says = format!("nobody on {} has {asked}", self.network.name);
+                let advice = format!(
+                    "'overlay-dp network inspect {}' lists its endpoints; one that was just added \
+                     on another host may take a moment: see 'overlay-dp host ls'{}",
+                    self.network.name,
+                    resolve::withdrawn(self.ctx),
+                );
+                (None, step.advice(advice))
+            }
+        };
+        self.steps.push(step);
+        Ok(mac)
+    }
+
+    /// Runs the packet through the port's program, and follows the result.
+    async fn sent(&mut self, frame: Vec<u8>, to: Option<&LocatedEndpoint>) -> Result<()> {
+        let len = frame.len().saturating_sub(14);
+        let result = self.test_run(frame).await?;
+        let mut step = self.step("port", true, "");
+        step.details = both(&result);
+        step.unchecked.extend(untried(&result));
+        let dropped = match (&result.programs, &result.tables) {
+            (Ok(ProgramOutcome::Dropped(reasons)), _) => {
+                Some(reasons.first().copied().unwrap_or("unknown"))
+            }
+            (Err(_), TableOutcome::Dropped(reason)) => Some(*reason),
+            _ => None,
+        };
+        if let Some(reason) = dropped {
+            step.good = false;
+            step.says = advice::dropped(reason, &result);
+            self.steps.push(step.advice(advice::about(reason)));
+            return Ok(());
+        }
+        match &result.tables {
+            TableOutcome::Encapsulated(to_vtep) => {
+                step.says = format!(
+                    "encapsulated for VTEP {}, VNI {}",
+                    to_vtep.vtep, self.network.vni
+                );
+                step.details.push(format!(
+                    "{len} bytes of at most {} that fit on the way",
+                    to_vtep.mtu
+                ));
+                self.steps.push(step);
+                if to_vtep.sealed && !self.seal(to_vtep) {
+                    return Ok(());
+                }
+                self.across(to_vtep, &result).await
+            }
+            TableOutcome::Switched(ifindex) => {
+                step.says = "given to a port of this host".to_owned();
+                self.steps.push(step);
+                let ends = (self.src, self.dst);
+                let last = match self.ctx.trace_router(*ifindex, self.ask, ends).await? {
+                    Some(step) => step,
+                    None => delivered(self.ctx, &self.here, *ifindex, to.map(|_| self.dst)).await?,
+                };
+                self.steps.push(last);
+                Ok(())
+            }
+            TableOutcome::Balanced => {
+                self.steps.push(step);
+                self.balanced(&result).await
+            }
+            TableOutcome::ToAgent("too-big") => {
+                step.good = false;
+                step.says = format!(
+                    "{len} bytes are too large: the container gets an ICMP error, and sends \
+                     smaller packets"
+                );
+                let advice = "the MTU inside is larger than what fits on the way: 'overlay-dp vtep ls' shows the path's, and \
+                              something in the container may drop ICMP";
+                self.steps.push(step.advice(advice));
+                Ok(())
+            }
+            TableOutcome::ToAgent("unknown-destination") if self.is_for_gateway() => {
+                step.says = "the agent answers for the gateway".to_owned();
+                self.steps.push(step);
+                Ok(())
+            }
+            TableOutcome::ToAgent("unknown-destination") if !self.is_near() => {
+                let (says, advice) = self.no_way_out().await?;
+                step.good = false;
+                step.says = says;
+                self.steps.push(step.advice(advice));
+                Ok(())
+            }
+            TableOutcome::ToAgent(reason) => {
+                step.good = false;
+                step.says = format!("the agent can't send it: {reason}");
+                self.steps.push(step.advice(advice::about(reason)));
+                Ok(())
+            }
+            other => {
+                step.says = super::outcome(other);
+                self.steps
+                    .push(step.unchecked("what happens to it after that"));
+                Ok(())
+            }
+        }
+    }
+
+    /// Follows a packet for a service's VIP. The program's output frame shows which backend it has chosen.
+    async fn balanced(&mut self, result: &TestRunResult) -> Result<()> {
+        let Some(step) = self.steps.last_mut() else {
+            return Ok(());
+        };
+        if self.ask.protocol == Protocol::Icmp {
+            step.says = "the agent answers pings to a service's own address".to_owned();
+            return Ok(());
+        }
+        let chosen = match &result.programs {
+            Ok(ProgramOutcome::Sent(frame) | ProgramOutcome::ToSeal(frame)) => {
+                packet::destinations(frame)
+            }
+            _ => None,
+        };
+        let Some((first, inner)) = chosen else {
+            step.good = false;
+            step.says = "the service has no task to send it to".to_owned();
+            step.advice = Some("'overlay-dp service inspect' lists its tasks".to_owned());
+            return Ok(());
+        };
+        let vteps: Vec<VtepInfo> = self.ctx.vteps().await?;
+        let vtep = vteps.into_iter().find(|vtep| vtep.address == first);
+        let backend = match &vtep {
+            Some(_) => inner.unwrap_or(first),
+            None => first,
+        };
+        step.says = format!("the service's backend for this connection is {backend}");
+        self.dst = backend;
+        let Some(vtep) = vtep else {
+            let says = format!("given to the port of {backend} on this host");
+            self.steps.push(self.step("port", true, says));
+            let ports: Vec<ContainerPort> = self.ctx.ports().await?;
+            let has_it = |port: &&ContainerPort| {
+                port.endpoint.vni == self.network.vni && port.endpoint.ips.contains(&backend)
+            };
+            let port = ports.iter().find(has_it);
+            let port = port.with_context(|| format!("{backend} has just gone: try again"))?;
+            let ifindex = port.local.port_ifindex;
+            let last = delivered(self.ctx, &self.here, ifindex, Some(backend)).await?;
+            self.steps.push(last);
+            return Ok(());
+        };
+        let to = Encapsulation {
+            vtep: vtep.address,
+            ifindex: 0,
+            next_hop: vtep.next_hop.unwrap_or(MacAddr([0; 6])),
+            mtu: 0,
+            sealed: self.network.encrypted,
+        };
+        if to.sealed && !self.seal(&to) {
+            return Ok(());
+        }
+        self.across(&to, result).await
+    }
+
+    /// Adds the crypt worker's step. Returns false if there is no key for that host.
+    fn seal(&mut self, to: &Encapsulation) -> bool {
+        let members = self.ctx.cluster.members();
+        let member = members.iter().find(|member| member.host.vtep == to.vtep);
+        let rows = self.ctx.keys.rows();
+        let row = rows
+            .iter()
+            .find(|row| member.is_some_and(|member| member.host.id == row.host));
+        let outbound = row.and_then(|row| row.outbound.as_ref());
+        let step = match outbound {
+            Some(sa) => self.step(
+                "crypt worker",
+                true,
+                format!("sealed as ESP with SPI {:#010x}", sa.spi),
+            ),
+            None => self
+                .step(
+                    "crypt worker",
+                    false,
+                    "dropped: no key is agreed with that host, and nothing is sent unencrypted",
+                )
+                .advice(advice::about("no-key")),
+        };
+        self.steps.push(step);
+        outbound.is_some()
+    }
+
+    /// Whether the destination is an address of the network.
+    fn is_near(&self) -> bool {
+        let mut subnets = self.network.subnets();
+        subnets.any(|family| family.subnet.contains(self.dst))
+    }
+
+    /// Why a packet can't leave the network, and what to do about it.
+    async fn no_way_out(&self) -> Result<(String, &'static str)> {
+        if self.network.internal {
+            let says = format!("'{}' is internal: nothing leaves it", self.network.name);
+            return Ok((says, "use a network that was created without --internal"));
+        }
+        let problem = self.ctx.wait_for_egress(self.network).await?;
+        let problem = problem.unwrap_or_else(|| "its route out has just been set up".to_owned());
+        let says = format!(
+            "'{}' has no route out of this host: {problem}",
+            self.network.name
+        );
+        Ok((says, "'overlay-dp verify' on this host says more"))
+    }
+
+    fn is_for_gateway(&self) -> bool {
+        self.network.gateways().any(|gateway| gateway == self.dst)
+    }
+
+    /// Crosses the underlay, and asks the receiving host's agent for its steps.
+    async fn across(&mut self, to: &Encapsulation, result: &TestRunResult) -> Result<()> {
+        let vteps: Vec<VtepInfo> = self.ctx.vteps().await?;
+        let vtep = vteps.into_iter().find(|vtep| vtep.address == to.vtep);
+        let step = self.underlay(to, vtep.as_ref());
+        let good = step.good;
+        self.steps.push(step);
+        let Some(host) = vtep.and_then(|vtep| vtep.host).filter(|_| good) else {
+            return Ok(());
+        };
+        let Ok(ProgramOutcome::Sent(frame) | ProgramOutcome::ToSeal(frame)) = &result.programs
+        else {
+            let says = "the program's output is unknown, so the other host can't be asked about it";
+            let step = self.step("tunnel", true, says);
+            self.steps.push(step.unchecked("the receiving host"));
+            return Ok(());
+        };
+        let question = peers::Question::Arrival(Arrival {
+            sealed: to.sealed,
+            frame: frame.clone(),
+            to: Some(self.dst),
+        });
+        match peer::ask::<Vec<Step>>(&self.ctx.cluster, host, &question, PATIENCE).await {
+            Ok(steps) => self.steps.extend(steps),
+            Err(error) => {
+                let name = host_name(self.ctx, host);
+                let step = Step::new(&name, "agent", false, format!("{error:#}"));
+                self.steps.push(step.advice(
+                    "its data path may still deliver the packet, but without its agent that can't \
+                     be traced",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn underlay(&self, to: &Encapsulation, vtep: Option<&VtepInfo>) -> Step {
+        let Some(vtep) = vtep else {
+            return self
+                .step(
+                    "underlay",
+                    false,
+                    format!("{} is no longer a known VTEP", to.vtep),
+                )
+                .advice("'overlay-dp verify --repair'");
+        };
+        let interface = vtep
+            .interface
+            .clone()
+            .unwrap_or_else(|| format!("ifindex {}", to.ifindex));
+        let latency = vtep
+            .latency
+            .map_or("no round trip yet".to_owned(), |latency| {
+                format!("round trip {:.2} ms", latency.average_us as f64 / 1000.0)
+            });
+        let loss = vtep
+            .loss_percent
+            .map_or(String::new(), |loss| format!(", {loss:.0}% lost"));
+        let mtu = vtep
+            .path_mtu
+            .map_or(String::new(), |mtu| format!(", path MTU {mtu}"));
+        let silent = vtep.data_path == DataPath::Silent;
+        let says = match silent {
+            false if to.next_hop.0 == [0; 6] => format!("by {interface}"),
+            false => format!("by {interface}, next hop {}", to.next_hop),
+            true => format!(
+                "{} ({}) does not answer probes",
+                vtep.host_name, vtep.address
+            ),
+        };
+        let step = self.step("underlay", !silent, says);
+        let step = step.detail(format!(
+            "{}, {}: {latency}{loss}{mtu}",
+            vtep.host_name, vtep.state
+        ));
+        match silent {
+            false if vtep.host.is_none() => {
+                step.unchecked(format!("VTEP {}, which is no host of the cluster", vtep.address))
+            }
+            false if vtep.data_path == DataPath::Unknown => step.unchecked(format!(
+                "the path to {}, which has not answered a probe yet",
+                vtep.host_name
+            )),
+            false => step,
+            true => step.advice(
+                "is that host down, or does a firewall between the two drop the data port (4789/udp unless chosen \
+                 otherwise)?",
+            ),
+        }
+    }
+}

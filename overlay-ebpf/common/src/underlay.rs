@@ -1,0 +1,43 @@
+//! What the programs know about the interfaces between hosts, besides each VTEP's next hop.
+
+use crate::layout::pod;
+use crate::wire::{Ip16, words};
+
+/// The state of the underlay, in [`names::UNDERLAY`](crate::layout::names::UNDERLAY).
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Underlay {
+    /// Until when the agent vouches for the next hops in the map of VTEPs, in nanoseconds of
+    /// `CLOCK_MONOTONIC`. After that, the programs ask the kernel for each packet.
+    pub lease_ns: u64,
+    /// Not 0 if the uplink program runs on several interfaces. It then only accepts what arrives on
+    /// a [path](PathKey) to the sender.
+    pub checks_paths: u64,
+}
+pod!(Underlay, 16);
+
+/// An interface over which tunnels to and from a VTEP may run.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PathKey {
+    /// The interface.
+    pub ifindex: u32,
+    /// The VTEP's address.
+    pub vtep: [u32; 4],
+}
+pod!(PathKey, 20);
+
+impl PathKey {
+    /// The key of the path to `vtep` over the interface with this ifindex.
+    #[inline(always)]
+    pub const fn new(ifindex: u32, vtep: &Ip16) -> PathKey {
+        let vtep = words(vtep);
+        PathKey { ifindex, vtep }
+    }
+
+    /// The VTEP's address.
+    pub fn ip(&self) -> Ip16 {
+        let words = self.vtep.map(u32::to_ne_bytes);
+        core::array::from_fn(|at| words[at / 4][at % 4])
+    }
+}

@@ -1,0 +1,232 @@
+//! Established TCP connections. No other connection displaces them, so they are counted, limited,
+//! and reclaimed.
+//!
+//! Programs can't iterate over a hash map a little at a time, and a BPF timer would keep a replaced
+//! program and its maps alive for days. So each connection has a ticket in a queue. Tracked traffic
+//! takes tickets from the front, removes connections that have expired or lost their port, and puts
+//! the tickets of the others back.
+
+use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST};
+use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_map_pop_elem};
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::{Array, HashMap, LruHashMap, Queue};
+use overlay_common::conntrack::{Conntrack, Entry, Key, Kind, QUOTA_DIVISOR};
+use overlay_common::counters::DropReason;
+use overlay_common::sizes::{self, CONNECTIONS};
+
+use super::{Admission, spare, with_reply};
+use crate::atomic::add;
+use crate::maps::{Maps, aligned, has_port};
+
+/// Tickets to check for each new one. With four, those of closed connections take up at most a
+/// quarter of the queue.
+const SWEEP_PER_TICKET: u32 = 4;
+/// Tickets to check before a connection is refused.
+const SWEEP_WHEN_FULL: u32 = 32;
+
+/// See [`names::CT_CAPACITY`](overlay_common::layout::names::CT_CAPACITY).
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+static OVL_CT_CAPACITY: u32 = CONNECTIONS;
+
+#[map]
+static OVL_CT_TCP: HashMap<Key, Entry> =
+    HashMap::pinned(sizes::established(CONNECTIONS), BPF_F_NO_PREALLOC);
+#[map]
+static OVL_CT_SWEEP: Queue<Ticket> = Queue::pinned(sizes::sweep_queue(CONNECTIONS), 0);
+#[map]
+static OVL_CT_COUNT: Array<i64> = Array::pinned(1, 0);
+/// There is room for more ports than can exist, so those that are gone make way for new ones.
+#[map]
+static OVL_CT_QUOTAS: LruHashMap<u32, [i64; Kind::QUOTAS]> = LruHashMap::pinned(1 << 14, 0);
+
+/// A connection's place in the queue.
+#[repr(C)]
+pub struct Ticket {
+    key: Key,
+    /// See [`Entry::serial`].
+    serial: u32,
+}
+
+/// The entry for a key.
+///
+/// # Safety
+/// The kernel may reuse the element for another entry at any time.
+#[inline(always)]
+pub unsafe fn get(key: &Key) -> Option<&'static Entry> {
+    // SAFETY: the element's memory outlives the program's run, and any bytes are a valid entry.
+    unsafe { OVL_CT_TCP.get(key) }
+}
+
+/// Checks that there is room for another connection with this key.
+#[inline(always)]
+pub fn admit(key: &Key) -> Result<(), DropReason> {
+    if room(key).is_ok() {
+        return Ok(());
+    }
+    sweep(SWEEP_WHEN_FULL);
+    room(key)
+}
+
+/// Updates or adds a connection. Returns false if there is no room.
+#[inline(always)]
+pub fn store(key: &Key, entry: &mut Entry) -> bool {
+    if let Some(known) = OVL_CT_TCP.get_ptr_mut(key) {
+        // SAFETY: an aligned entry, whose memory outlives the program's run.
+        unsafe {
+            (&raw mut (*known).state).write_volatile(entry.state);
+            (&raw mut (*known).last_seen).write_volatile(entry.last_seen);
+        }
+        // The queue also moves while no connections are opened.
+        sweep(1);
+        return true;
+    }
+    sweep(SWEEP_PER_TICKET);
+    if room(key).is_err() {
+        return false;
+    }
+    // SAFETY: the helper takes no arguments.
+    entry.serial = unsafe { bpf_get_prandom_u32() };
+    if OVL_CT_TCP.insert(key, &*entry, BPF_NOEXIST.into()).is_err() {
+        return false;
+    }
+    count(key, 1);
+    let complete = with_reply(key, entry, |key, entry| {
+        OVL_CT_TCP.insert(key, entry, 0).is_ok()
+    }) && enqueue(key, entry.serial);
+    if !complete {
+        remove(key);
+    }
+    complete
+}
+
+/// Removes a connection, if it is there. Its ticket stays until its turn comes.
+#[inline(always)]
+pub fn remove(key: &Key) {
+    if let Some(ticket) = ticket() {
+        ticket.key.set(key);
+        ovl_ct_release();
+    }
+}
+
+#[inline(always)]
+fn enqueue(key: &Key, serial: u32) -> bool {
+    ticket().is_some_and(|ticket| {
+        ticket.key.set(key);
+        ticket.serial = serial;
+        OVL_CT_SWEEP.push(&*ticket, 0).is_ok()
+    })
+}
+
+/// The ticket that this CPU works on.
+#[inline(always)]
+fn ticket() -> Option<&'static mut Ticket> {
+    // SAFETY: this CPU's own memory. No caller uses an earlier result after this call.
+    Some(unsafe { &mut (*spare()?).ticket })
+}
+
+/// Removes the connection of this CPU's [`ticket`].
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_ct_release() -> bool {
+    let Some(Ticket { key, .. }) = ticket() else {
+        return false;
+    };
+    // SAFETY: the entry is read before it is removed.
+    let Some(entry) = (unsafe { get(key) }).map(aligned) else {
+        return false;
+    };
+    with_reply(key, entry, |key, _| OVL_CT_TCP.remove(key).is_ok());
+    // If several CPUs get here, only one of them succeeds.
+    if OVL_CT_TCP.remove(&*key).is_ok() {
+        count(key, -1);
+    }
+    true
+}
+
+/// Checks the next tickets in the queue.
+#[inline(always)]
+fn sweep(tickets: u32) {
+    for _ in 0..tickets {
+        if !ovl_ct_sweep_one() {
+            break;
+        }
+    }
+}
+
+/// Checks one ticket. Returns false if the queue is empty.
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_ct_sweep_one() -> bool {
+    let Some(ticket) = ticket() else {
+        return false;
+    };
+    // `Queue::pop` would put the ticket on the stack.
+    let queue = (&raw const OVL_CT_SWEEP).cast_mut().cast();
+    // SAFETY: a `Queue` is its map's definition, and the destination is one of its values.
+    if unsafe { bpf_map_pop_elem(queue, (&raw mut *ticket).cast()) } as i32 != 0 {
+        return false;
+    }
+    let key = &ticket.key;
+    // SAFETY: if the element is reused meanwhile, this key's connection is gone already.
+    if let Some(entry) = (unsafe { get(key) }).map(aligned)
+        && entry.serial == ticket.serial
+    {
+        if entry.has_expired(&key.flow, Maps.now()) || !has_port(key.port) {
+            ovl_ct_release();
+        } else {
+            let _ = OVL_CT_SWEEP.push(&*ticket, 0);
+        }
+    }
+    true
+}
+
+#[inline(always)]
+fn room(key: &Key) -> Result<(), DropReason> {
+    ovl_ct_room(key.port, key.kind.quota()).result()
+}
+
+/// Whether the table and the port's quota have room for another connection.
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_ct_room(port: u32, quota: usize) -> Admission {
+    // SAFETY: this constant is set before the program is loaded. The read is volatile, because the
+    // compiler must not assume the value from above.
+    let capacity = unsafe { (&raw const OVL_CT_CAPACITY).read_volatile() };
+    // SAFETY: an aligned number, whose memory outlives the program's run.
+    let held = counter(port, quota).map_or(0, |held| unsafe { held.read_volatile() });
+    match OVL_CT_COUNT.get(0) {
+        _ if held >= (capacity / QUOTA_DIVISOR).into() => Admission::OverQuota,
+        Some(count) if *count >= capacity.into() => Admission::Full,
+        _ => Admission::Admitted,
+    }
+}
+
+/// Adds `change` to the number of connections in the table, and in the port's quota.
+#[inline(always)]
+fn count(key: &Key, change: i64) {
+    static NONE: [i64; Kind::QUOTAS] = [0; Kind::QUOTAS];
+    if let Some(count) = OVL_CT_COUNT.get_ptr_mut(0) {
+        // SAFETY: an aligned number in a map.
+        unsafe { add(count, change) };
+    }
+    if change > 0 && OVL_CT_QUOTAS.get_ptr(key.port).is_none() {
+        let _ = OVL_CT_QUOTAS.insert(key.port, &NONE, BPF_NOEXIST.into());
+    }
+    if let Some(held) = counter(key.port, key.kind.quota()) {
+        // SAFETY: as above.
+        unsafe { add(held, change) };
+    }
+}
+
+/// The number of connections in a port's quota, if it ever had any.
+#[inline(always)]
+fn counter(port: u32, quota: usize) -> Option<*mut i64> {
+    let counters = OVL_CT_QUOTAS.get_ptr_mut(port)?.cast::<i64>();
+    // With the index in a register of its own, the verifier sees that it is within bounds.
+    let quota = core::hint::black_box(quota);
+    (quota < Kind::QUOTAS).then(|| counters.wrapping_add(quota))
+}

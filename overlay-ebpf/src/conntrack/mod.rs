@@ -1,0 +1,255 @@
+//! The conntrack table. An entry's state decides which map holds it:
+//!
+//! | state | map | when the map is full |
+//! |---|---|---|
+//! | unanswered or closed | `OVL_CT_TRANSIENT` | the least recently used entry goes |
+//! | answered, not TCP | `OVL_CT_ANSWERED` | the least recently used entry goes |
+//! | established TCP | [`established`] | new connections are refused |
+//!
+//! Lookups try `OVL_CT_TRANSIENT` last. An entry that leaves that map stays there as a hidden copy,
+//! and one that returns is written there first. So no CPU misses an entry while another moves it.
+//!
+//! The functions named `ovl_ct_*` are global: see
+//! [`global_functions`](crate::packet::global_functions).
+
+mod established;
+mod legacy;
+
+use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::{LruHashMap, PerCpuArray};
+use overlay_common::conntrack::{Conntrack, Entry, FragmentKey, Key, Kind, Scratch};
+use overlay_common::counters::DropReason;
+use overlay_common::layout::EntranceKey;
+use overlay_common::sizes;
+use overlay_common::wire::{copy_mac, ip_eq};
+
+use crate::maps::{Maps, aligned, lent};
+use established::Ticket;
+
+#[map]
+static OVL_CT_ANSWERED: LruHashMap<Key, Entry> = LruHashMap::pinned(sizes::ANSWERED, 0);
+#[map]
+static OVL_CT_TRANSIENT: LruHashMap<Key, Entry> = LruHashMap::pinned(sizes::TRANSIENT, 0);
+/// A datagram's fragments follow each other closely, and the first one overwrites the entry of an
+/// earlier datagram with the same identification. So this map is small, and has no timeouts.
+#[map]
+static OVL_CT_FRAGMENTS: LruHashMap<FragmentKey, [u8; 4]> = LruHashMap::pinned(1 << 13, 0);
+#[map]
+static OVL_CT_SPARE: PerCpuArray<Spare> = PerCpuArray::with_max_entries(1, 0);
+
+/// Further keys and values for which the stack has no room.
+#[repr(C)]
+struct Spare {
+    /// The key of the replies to a connection through a VIP.
+    reply_key: Key,
+    /// The entry for that key. Only its peer has a meaning.
+    reply: Entry,
+    ticket: Ticket,
+    entrance: EntranceKey,
+}
+
+/// This CPU's [`Spare`], as a pointer, because callers and callees use different parts of it.
+#[inline(always)]
+fn spare() -> Option<*mut Spare> {
+    let spare = OVL_CT_SPARE.get_ptr_mut(0)?;
+    // SAFETY: an array's values are aligned to eight bytes.
+    unsafe { core::hint::assert_unchecked(spare.is_aligned()) };
+    Some(spare)
+}
+
+/// Whether a connection may be opened. Global functions can't return a `Result`.
+#[derive(Clone, Copy)]
+#[repr(u32)]
+pub enum Admission {
+    Admitted,
+    Full,
+    OverQuota,
+    /// The kernel refused to change the frame.
+    Failed,
+}
+
+impl Admission {
+    /// Converts the result of tracking a frame.
+    #[inline(always)]
+    pub fn of(result: Result<(), DropReason>) -> Admission {
+        match result {
+            Ok(()) => Admission::Admitted,
+            Err(DropReason::ConntrackQuota) => Admission::OverQuota,
+            Err(DropReason::ConntrackFull) => Admission::Full,
+            Err(_) => Admission::Failed,
+        }
+    }
+
+    /// The reverse.
+    #[inline(always)]
+    pub fn result(self) -> Result<(), DropReason> {
+        match self {
+            Admission::Admitted => Ok(()),
+            Admission::Full => Err(DropReason::ConntrackFull),
+            Admission::OverQuota => Err(DropReason::ConntrackQuota),
+            Admission::Failed => Err(DropReason::Helper),
+        }
+    }
+}
+
+impl Conntrack for Maps {
+    #[inline(always)]
+    fn now(&self) -> u32 {
+        // SAFETY: the helper takes no arguments.
+        (unsafe { bpf_ktime_get_coarse_ns() } / 1_000_000_000) as u32
+    }
+
+    #[inline(always)]
+    fn find(&self, scratch: &mut Scratch) -> bool {
+        ovl_ct_find(scratch)
+    }
+
+    #[inline(always)]
+    fn store(&self, scratch: &mut Scratch) {
+        ovl_ct_store(scratch);
+    }
+
+    #[inline(always)]
+    fn remove(&self, scratch: &mut Scratch) {
+        ovl_ct_remove(scratch);
+    }
+
+    #[inline(always)]
+    fn admit(&self, scratch: &mut Scratch) -> Result<(), DropReason> {
+        established::admit(&scratch.key)
+    }
+
+    #[inline(always)]
+    fn fragment_ports(&self, key: &FragmentKey) -> Option<[u8; 4]> {
+        // SAFETY: as in `read`.
+        unsafe { OVL_CT_FRAGMENTS.get(key) }.copied()
+    }
+
+    #[inline(always)]
+    fn set_fragment_ports(&self, key: &FragmentKey, ports: &[u8; 4]) {
+        let _ = OVL_CT_FRAGMENTS.insert(key, ports, 0);
+    }
+}
+
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_ct_find(scratch: *mut Scratch) -> bool {
+    let Some(scratch) = lent(scratch) else {
+        return false;
+    };
+    if !ovl_ct_read(scratch) {
+        return false;
+    }
+    if scratch.key.kind == Kind::REPLY && !scratch.entry.peer.is_router() {
+        let Some(spare) = spare() else {
+            return false;
+        };
+        // SAFETY: this CPU's own memory. `ovl_ct_read` doesn't use these two fields.
+        let (replies, vip) = unsafe { (&mut (*spare).reply_key, &mut (*spare).reply.peer) };
+        replies.set(&scratch.key);
+        vip.set(&scratch.entry.peer);
+        scratch.key.set_service(replies.port, &replies.flow, vip);
+        if !ovl_ct_read(scratch) || !ip_eq(&scratch.entry.peer.ip, &replies.flow.src) {
+            return false;
+        }
+        // Entries that are taken over lack it.
+        copy_mac(&mut scratch.entry.vip_mac, &vip.mac);
+    }
+    if scratch.entry.has_expired(&scratch.key.flow, Maps.now()) {
+        ovl_ct_remove(scratch);
+        return false;
+    }
+    true
+}
+
+/// Copies the entry for `scratch.key`, whatever it is.
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_ct_read(scratch: *mut Scratch) -> bool {
+    let Some(scratch) = lent(scratch) else {
+        return false;
+    };
+    let key = &scratch.key;
+    // SAFETY: an element's memory outlives the program's run, and any bytes are a valid entry. If
+    // the kernel reuses the element while it is copied, this one frame may go astray.
+    let found = unsafe {
+        let settled = match key.flow.is_tcp() {
+            true => established::get(key),
+            false => OVL_CT_ANSWERED.get(key),
+        };
+        settled.or_else(|| OVL_CT_TRANSIENT.get(key))
+    };
+    let Some(found) = found.map(aligned) else {
+        return legacy::read(scratch);
+    };
+    scratch.entry.peer.set(&found.peer);
+    copy_mac(&mut scratch.entry.vip_mac, &found.vip_mac);
+    scratch.entry.state = found.state;
+    scratch.entry.last_seen = found.last_seen;
+    true
+}
+
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_ct_store(scratch: *mut Scratch) -> bool {
+    let Some(Scratch { key, entry, .. }) = lent(scratch) else {
+        return false;
+    };
+    let (is_tcp, is_established) = (key.flow.is_tcp(), entry.state.is_established());
+    if is_tcp && is_established && established::store(key, entry) {
+        return true;
+    }
+    let map = match is_established && !is_tcp {
+        true => &OVL_CT_ANSWERED,
+        false => &OVL_CT_TRANSIENT,
+    };
+    // This only fails if other CPUs hold all elements that could be reused. The next packet tries
+    // again.
+    let _ = map.insert(&*key, &*entry, 0);
+    with_reply(key, entry, |key, entry| map.insert(key, entry, 0).is_ok());
+    if is_tcp && !is_established {
+        established::remove(key);
+    }
+    true
+}
+
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_ct_remove(scratch: *mut Scratch) -> bool {
+    let Some(Scratch { key, entry, .. }) = lent(scratch) else {
+        return false;
+    };
+    let remove = |key: &Key| {
+        legacy::remove(key);
+        let _ = OVL_CT_TRANSIENT.remove(key);
+        !key.flow.is_tcp() && OVL_CT_ANSWERED.remove(key).is_ok()
+    };
+    remove(key);
+    with_reply(key, entry, |key, _| remove(key));
+    if key.flow.is_tcp() {
+        established::remove(key);
+    }
+    true
+}
+
+/// If the connection goes through a VIP, calls `then` with the key and the entry for its replies.
+/// Returns false if that fails.
+#[inline(always)]
+fn with_reply(key: &Key, entry: &Entry, then: impl FnOnce(&Key, &Entry) -> bool) -> bool {
+    if key.kind != Kind::SERVICE {
+        return true;
+    }
+    let Some(spare) = spare() else {
+        return false;
+    };
+    // SAFETY: this CPU's own memory, and no caller holds these two fields.
+    let (reply_key, reply) = unsafe { (&mut (*spare).reply_key, &mut (*spare).reply) };
+    reply_key.set_reply(key.port, &key.flow, &entry.peer);
+    reply.peer.set_vip(&key.flow, &entry.vip_mac);
+    then(reply_key, reply)
+}

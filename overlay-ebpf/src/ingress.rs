@@ -1,0 +1,38 @@
+//! Gives connections from outside their alias ports, and restores the clients' ports in replies: see
+//! [`overlay_common::ingress`].
+
+use overlay_common::counters::DropReason;
+use overlay_common::ingress;
+use overlay_common::verdict::Tables;
+use overlay_common::wire::copy_ip;
+
+use crate::aside::Aside;
+use crate::maps::Maps;
+use crate::nat::End;
+use crate::service::{translate, with_parsed};
+
+/// Tracks a frame that a router has sent to `port`, and replaces the client's port if the
+/// connection has an alias. `local` says that the router is this host's.
+#[inline(always)]
+pub fn enter<P: Aside>(packet: &mut P, vni: u32, port: u32, local: bool) -> Result<(), DropReason> {
+    let entered = with_parsed(packet, vni, |packet, scratch| {
+        match ingress::track(&Maps, scratch, port, local)? {
+            true => translate(packet, scratch, End::Destination),
+            false => Ok(()),
+        }
+    });
+    entered.unwrap_or(Ok(()))
+}
+
+/// Restores the client's port in a container's reply to an alias.
+#[inline(always)]
+pub fn restore_port<P: Aside>(packet: &mut P) -> Result<(), DropReason> {
+    let port = packet.ifindex();
+    let vni = Maps.port(port).ok_or(DropReason::UnknownPort)?.vni;
+    let restored = with_parsed(packet, vni, |packet, scratch| {
+        ingress::find_entrance(&Maps, scratch, port).ok_or(DropReason::Helper)?;
+        copy_ip(&mut scratch.entry.peer.ip, &scratch.flow.src);
+        translate(packet, scratch, End::Source)
+    });
+    restored.ok_or(DropReason::Helper)?
+}

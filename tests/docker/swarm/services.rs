@@ -1,0 +1,157 @@
+//! What people do with services. Each step after the tutorial needs what the earlier ones leave.
+
+use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_lab::{Ns, Outside, Teller, Told};
+
+use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly};
+use crate::bed::pings;
+use crate::bridge::connects;
+
+/// The id of the container that serves a request.
+fn served_by(from: &Ns, to: impl Into<SocketAddr>) -> Result<String> {
+    let (to, timeout) = (to.into(), Duration::from_secs(5));
+    let mut stream = from.within(|| Ok(TcpStream::connect_timeout(&to, timeout)?))?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.write_all(b"GET /hostname HTTP/1.0\r\n\r\n")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    ensure!(response.contains("200 OK"), "{response}");
+    Ok(response.lines().last().context("no body")?.to_owned())
+}
+
+/// Waits until a VIP leads to exactly this many tasks, and to nothing else.
+pub fn balances(from: &Ns, vip: IpAddr, tasks: usize) -> Result<()> {
+    wait_slowly(&format!("{vip} leads to {tasks} tasks"), || {
+        let all = (0..50).map(|_| served_by(from, (vip, 80)));
+        Ok(all.collect::<Result<BTreeSet<_>>>()?.len() == tasks)
+    })
+}
+
+/// Leaves the network `uber-net`, and a task of `test` on each host.
+pub fn tutorial(bed: &Bed) -> Result<()> {
+    let (one, two) = (bed.docker(1), bed.docker(2));
+    one.docker(&format!("network create -d {DRIVER} --attachable uber-net"))?;
+    let ports = "--publish mode=host,published=8081,target=80 --publish 8080:80";
+    bed.service(
+        "test",
+        &format!("--network uber-net --mode global {ports}"),
+        &[],
+        SERVER,
+    )?;
+    let (first, second) = (bed.task(1, "test")?, bed.task(2, "test")?);
+    let ip = crate::bed::ip(two, &second, "uber-net")?;
+    for to in [
+        &ip.to_string(),
+        &format!("{second}.uber-net"),
+        "tasks.test.uber-net",
+    ] {
+        pings(one, &first, to)?;
+    }
+    let hops = one.docker(&format!("exec {first} traceroute -n -m 3 -q 1 -w 2 {ip}"))?;
+    ensure!(hops.lines().count() == 2, "{hops}");
+    let client = bed.enter(1, "test")?;
+    balances(&client, bed.vip(1, "test")?, bed.dockers.len())?;
+
+    let outside = Outside::connect(bed.lab)?;
+    Teller::serve(&outside.ns, 7000, "outside")?;
+    let (host1, host2) = (bed.lab.host(1), bed.lab.host(2));
+    ensure!(Told::connect(&client, (outside.ip, 7000))?.client == host1.ip);
+    ensure!(
+        two.inspect(&second, ".Id")?
+            .starts_with(&served_by(&outside.ns, (host2.ip, 8081))?)
+    );
+    if Path::new("/proc/net/ip_vs").exists() {
+        wait_slowly("ingress leads to all tasks", || {
+            let all = (0..6).map(|_| served_by(&outside.ns, (host2.ip, 8080)));
+            Ok(all.collect::<Result<BTreeSet<_>>>()?.len() == bed.dockers.len())
+        })?;
+    } else {
+        eprintln!("this kernel has no IPVS: Docker's ingress network can't be tried");
+    }
+
+    let trace = host1.overlay(&format!("trace {first} test --proto tcp --port 80"))?;
+    ensure!(trace.contains("the service's backend"), "{trace}");
+    let trace = host1.overlay(&format!("trace {first} {}", outside.ip))?;
+    ensure!(trace.contains("Docker routes"), "{trace}");
+    Ok(())
+}
+
+/// Leaves the service `web`, with two tasks. Each listens only a second after its start.
+pub fn rolling_update(bed: &Bed) -> Result<()> {
+    let options = "--network uber-net --replicas 2 --health-interval 300ms --health-start-period 60s \
+                   --update-monitor 1s --health-cmd";
+    let check = "/busybox wget -qO- 127.0.0.1/hostname";
+    bed.service(
+        "web",
+        options,
+        &[check],
+        &format!("/busybox sleep 1; {SERVER}"),
+    )?;
+    let (client, vip) = (bed.enter(2, "test")?, bed.vip(1, "web")?);
+    balances(&client, vip, 2)?;
+    let is_done = AtomicBool::new(false);
+    let seen = std::thread::scope(|scope| {
+        let load = scope.spawn(|| {
+            let mut seen = BTreeSet::new();
+            while !is_done.load(Ordering::Relaxed) {
+                seen.insert(served_by(&client, (vip, 80)).context("a request is lost")?);
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            anyhow::Ok(seen)
+        });
+        let update = "service update -q --no-resolve-image --env-add V=2 web";
+        let updated = bed.docker(1).start_docker(update, &[]);
+        let updated = updated.and_then(|it| it.finish(EVENTUALLY)?.ok());
+        is_done.store(true, Ordering::Relaxed);
+        updated.and(load.join().expect("the client has panicked"))
+    })?;
+    ensure!(seen.len() == 4, "{seen:?}");
+    Ok(())
+}
+
+pub fn policies(bed: &Bed) -> Result<()> {
+    let host = bed.lab.host(1);
+    let (client, web) = (bed.enter(2, "web")?, bed.vip(1, "web")?);
+    let (test, published) = (bed.vip(1, "test")?, (host.ip, 8081).into());
+    ensure!(connects(bed.lab.router(), published));
+    host.overlay("policy add p --network uber-net --to service:test --from service:web")?;
+    ensure!(!connects(bed.lab.router(), published));
+    balances(&client, test, 2)?;
+    let other = bed.enter(1, "test")?;
+    let peer = crate::bed::ip(bed.docker(2), &bed.task(2, "test")?, "uber-net")?;
+    wait_slowly("a task of test is denied", || {
+        Ok(!connects(&other, (peer, 80).into()))
+    })?;
+    balances(&other, web, 2)?;
+    host.overlay("policy rm p").map(drop)
+}
+
+pub fn ipv6(bed: &Bed) -> Result<()> {
+    let docker = bed.docker(1);
+    docker.docker(&format!("network create -d {DRIVER} --ipv6 dual"))?;
+    bed.service(
+        "six",
+        "--network dual --mode global --endpoint-mode dnsrr",
+        &[],
+        SERVER,
+    )?;
+    let (client, task) = (bed.enter(1, "six")?, bed.task(2, "six")?);
+    let id = bed.docker(2).inspect(&task, ".Id")?;
+    let shown = bed
+        .lab
+        .host(2)
+        .overlay_json(&format!("container inspect {task}"))?;
+    let ip: IpAddr = shown[0]["ips"][1].as_str().context("no IPv6")?.parse()?;
+    ensure!(ip.is_ipv6());
+    wait_slowly("IPv6 works", || {
+        Ok(id.starts_with(&served_by(&client, (ip, 80))?))
+    })?;
+    docker.docker("service rm six").map(drop)
+}

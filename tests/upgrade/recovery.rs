@@ -1,0 +1,136 @@
+//! Recoveries that involve an earlier release: its backups, and its workers.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use overlay_lab::{
+    Cluster, Container, Host, LabSpec, Ns, all_reach_each_other, join_args, released, test,
+    wait_until,
+};
+
+use super::{BIN, NOTICED};
+
+const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
+
+#[test]
+fn a_backup_of_0_1_0_restores() {
+    restores("bed39b3", &["web-only"]);
+}
+
+#[test]
+fn a_backup_of_0_2_0_restores() {
+    restores("3c76982", &["by-name", "web-only"]);
+}
+
+/// None of the backup's hosts is left.
+fn restores(commit: &str, policies: &[&str]) {
+    test(BIN, LabSpec::default(), |lab| {
+        let (manager, worker) = (lab.host(1), lab.host(2));
+        manager.overlay(&format!("cluster restore {RELEASED}/{commit}/backup"))?;
+        let first = lab.start_agent(1, "")?;
+        // The backup's worker had the address of host2.
+        manager.overlay("host rm --force h2")?;
+        let second = lab.start_agent(2, &join_args(manager, false)?)?;
+        ensure!(names(worker, "network")? == ["lan", "secret", "uber-net"]);
+        ensure!(names(worker, "service")? == ["db", "web"]);
+        ensure!(names(worker, "policy")? == policies);
+
+        // Its worker hasn't answered, so at first hosts only get addresses that they reclaim.
+        let attach = |host, ns: &Ns| Container::attach(host, ns, ns.label(), "--network lan");
+        let mut added = None;
+        wait_until("new addresses are granted", NOTICED, || {
+            added = attach(manager, lab.c(1)).ok();
+            added.is_some()
+        })?;
+        let containers = [added.context("no container")?, attach(worker, lab.c(2))?];
+        all_reach_each_other(&containers, NOTICED)?;
+        Ok([first, second])
+    });
+}
+
+/// The release doesn't know which state an update was made for, so the manager must send none, not
+/// even when its own version has caught up.
+#[test]
+fn a_released_worker_is_ahead_of_its_manager() {
+    let released = released(BIN);
+    if released == BIN {
+        return eprintln!("SKIPPED: this test needs the previous release");
+    }
+    test(BIN, LabSpec::default(), |lab| {
+        let (manager, worker) = (lab.host(1), lab.host(2));
+        worker.install(Path::new(&released));
+        let mut cluster = Cluster::start(lab, 1, "--on-exit keep")?;
+        cluster.kill(1);
+        let snapshot = lab.snapshot(1)?;
+        cluster.restart(1)?;
+        worker.overlay("network create later --vni 5000 --subnet 10.50.0.0/24")?;
+        let kept = Container::attach(worker, lab.c(2), "kept", "--network later")?;
+
+        cluster.power_off(1)?;
+        snapshot.roll_back()?;
+        cluster.power_on(1)?;
+        wait_until("the manager reports the worker", NOTICED, || {
+            is_reported(manager, "upgrade that host")
+        })?;
+        // One worker's unsigned claim doesn't block the cluster.
+        let (ahead, mut created) = (version(worker)?, 0);
+        while version(manager)? <= ahead {
+            created += 1;
+            ensure!(created < 50, "the manager's version doesn't catch up");
+            manager.overlay(&format!("network create other{created}"))?;
+        }
+        // Neither the response to a request nor a new session brings it changes.
+        worker.overlay_fails("network create refused", &["overlay-dp cluster recover"])?;
+        cluster.restart_with(2, "")?;
+        wait_until("the hosts see each other", NOTICED, || {
+            let states = cluster.states(2);
+            states.is_ok_and(|states| states.values().all(|state| state == "alive"))
+        })?;
+        ensure!(is_reported(manager, "upgrade that host"));
+        ensure!(names(worker, "network")? == ["later"] && version(worker)? == ahead);
+
+        worker.install(Path::new(BIN));
+        cluster.restart_with(2, "")?;
+        wait_until("the manager names the remedy", NOTICED, || {
+            is_reported(manager, "--trust")
+        })?;
+        let preview = manager.overlay("cluster recover")?;
+        ensure!(preview.contains("it is discarded, unless"), "{preview}");
+        let report = manager.overlay("cluster recover --force --trust host2")?;
+        ensure!(report.contains("network later"), "{report}");
+        wait_until("both have all networks", NOTICED, || {
+            let has_all =
+                |host| names(host, "network").is_ok_and(|names| names.len() == created + 1);
+            has_all(manager) && has_all(worker)
+        })?;
+        let new = Container::attach(manager, lab.c(1), "new", "--network later")?;
+        ensure!(new.ip != kept.ip, "{}", new.ip);
+        new.wait_reaches(&kept, NOTICED)?;
+        lab.verify_clean(NOTICED)
+    });
+}
+
+/// Whether `verify` on the manager reports host2, with these words in the remedy.
+fn is_reported(manager: &Host, remedy: &str) -> bool {
+    let found = manager.differences().unwrap_or_default();
+    let is_it = |line: &String| line.starts_with("cluster: host host2") && line.contains(remedy);
+    found.iter().any(is_it)
+}
+
+/// The epoch and index of a host's cluster state.
+fn version(host: &Host) -> Result<(u64, u64)> {
+    let status = host.overlay_json("cluster status")?;
+    let parts = status["version"].as_str().and_then(|it| it.split_once('.'));
+    let (epoch, index) = parts.with_context(|| status.to_string())?;
+    Ok((epoch.parse()?, index.parse()?))
+}
+
+/// The names that `overlay-dp <kind> ls` shows, sorted.
+fn names(host: &Host, kind: &str) -> Result<Vec<String>> {
+    let rows = host.overlay_json(&format!("{kind} ls"))?;
+    let rows = rows.as_array().context("not a list")?.iter();
+    let names = rows.filter_map(|row| Some(row["name"].as_str()?.to_owned()));
+    let mut names: Vec<String> = names.collect();
+    names.sort();
+    Ok(names)
+}
