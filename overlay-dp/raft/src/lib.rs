@@ -16,6 +16,7 @@ mod file;
 mod format;
 #[doc(hidden)]
 pub mod fuzzing;
+mod history;
 mod lag;
 mod log;
 mod machine;

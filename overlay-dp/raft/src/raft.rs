@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
-use openraft::error::{CheckIsLeaderError, RaftError};
+use openraft::error::{CheckIsLeaderError, Fatal, RaftError};
 use overlay_core::cluster_state::{StateMachine, Version};
 use overlay_core::format::pack;
 use overlay_core::model::HostId;
@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::backup;
 use crate::error::{BackupError, OpenError, ProposeError};
 use crate::file::{RaftFile, Seed};
+use crate::history::Refused;
 use crate::log::Log;
 use crate::machine::{Applied, Machine, join, meta};
 use crate::members::Members;
@@ -54,6 +55,7 @@ pub(crate) struct Core {
     /// The vote in a leader's last message, and when that came.
     pub last_message: Mutex<Option<(Vote, Instant)>>,
     pub incoming: Mutex<Option<Incoming>>,
+    pub refused: tokio::sync::Mutex<Refused>,
     /// When there last was a leader with a majority, and who. The cluster state here was fresh
     /// then.
     pub led: Mutex<Option<(Instant, HostId)>>,
@@ -156,6 +158,7 @@ impl Raft {
             heard: Mutex::default(),
             last_message: Mutex::default(),
             incoming: Mutex::default(),
+            refused: tokio::sync::Mutex::default(),
             led: Mutex::default(),
             asked: Mutex::default(),
         });
@@ -222,7 +225,7 @@ impl Raft {
 
     /// The state of consensus.
     pub fn status(&self) -> RaftStatus {
-        let metrics = self.core.raft.metrics().borrow().clone();
+        let metrics = self.core.metrics();
         let membership = self.core.applied.read().membership.membership().clone();
         let configs = membership.get_joint_config();
         let votes = |id: &u64| !configs.is_empty() && configs.iter().all(|c| c.contains(id));
@@ -295,7 +298,13 @@ impl Core {
     }
 
     pub fn metrics(&self) -> Metrics {
-        self.raft.metrics().borrow().clone()
+        let receiver = self.raft.metrics();
+        let mut metrics = receiver.borrow().clone();
+        // After a panic, openraft's last metrics still say that it runs.
+        if receiver.has_changed().is_err() && metrics.running_state.is_ok() {
+            metrics.running_state = Err(Fatal::Panicked);
+        }
+        metrics
     }
 
     /// A single voter need not wait for an election timeout.
@@ -326,8 +335,7 @@ impl Core {
     }
 
     pub fn leader(&self) -> Option<HostId> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = self.metrics();
         if metrics.running_state.is_err() {
             return None;
         }

@@ -46,7 +46,7 @@ impl Core {
             Request::ReadIndex => Ok(Response::ReadIndex(self.own_read_index().await)),
             Request::Append(append) => {
                 let vote = append.vote;
-                let response = self.raft.append_entries(append).await.map_err(stopped)?;
+                let response = self.append(append).await?;
                 self.hear(&envelope, vote);
                 Ok(Response::Append(response))
             }
@@ -172,6 +172,7 @@ impl Core {
         if decode_machine(&data).is_none() {
             return Err(Fault::Malformed);
         }
+        let _turn = self.admit(vote, meta.last_log_id.as_slice()).await?;
         let snapshot = Snapshot {
             meta,
             snapshot: Box::new(data),

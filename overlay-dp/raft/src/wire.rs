@@ -90,6 +90,8 @@ pub(crate) enum Fault {
     NoManager,
     #[error("that manager can't store changes")]
     Stopped,
+    #[error("that manager has committed other entries")]
+    History,
 }
 
 /// What the receiver checks a message against.

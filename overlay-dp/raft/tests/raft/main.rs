@@ -11,6 +11,7 @@ mod far;
 mod hostile;
 mod released;
 mod requests;
+mod rollback;
 mod several;
 mod single;
 mod snapshots;
