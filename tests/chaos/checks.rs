@@ -1,5 +1,7 @@
 //! What must be true once everything is mended.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Container, wait_until};
 use serde_json::Value;
@@ -7,6 +9,8 @@ use serde_json::Value;
 use crate::ledger::{Exists, Use, addresses};
 use crate::{Chaos, HEALED, HOSTS};
 
+/// How long two containers may need to reach each other, once their hosts know both.
+const REACH_TIMEOUT: Duration = Duration::from_secs(15);
 /// The listings of the cluster state, with the fields that are the same on all hosts.
 const SHARED: [(&str, &[&str]); 3] = [
     ("host ls", &["id", "name", "manager"]),
@@ -63,6 +67,33 @@ impl Chaos<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Pings between all containers of each network. A failure includes what the hosts say about it.
+    pub fn all_reach_each_other(&self) -> Result<()> {
+        let attached = self.ledger.attached_on();
+        for (host, from) in &attached {
+            let is_peer = |to: &Container| to.network == from.network && to.name != from.name;
+            for (other, to) in attached.iter().filter(|(_, to)| is_peer(to)) {
+                from.wait_reaches(to, REACH_TIMEOUT).with_context(|| {
+                    let (there, back) = (
+                        self.explain(*host, from, to),
+                        self.explain(*other, to, from),
+                    );
+                    format!("{} doesn't reach {}:\n{there}\n{back}", from.name, to.name)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// What `trace` and `verify` say on the host of `from`, and that container's neighbours.
+    fn explain(&self, number: usize, from: &Container, to: &Container) -> String {
+        let host = self.cluster.host(number);
+        let trace = host.overlay_any(&format!("trace {} {}", from.name, to.ip));
+        let trace = trace.map_or_else(|it| it.to_string(), |it| it.stdout + &it.stderr);
+        let (differences, neighbours) = (host.differences(), from.ns.run("ip neigh"));
+        format!("host{number}: {trace}verify: {differences:?}\nneighbours: {neighbours:?}")
     }
 
     pub fn wait_same_state(&self) -> Result<()> {

@@ -196,7 +196,8 @@ impl<'a> Chaos<'a> {
         self.nothing_is_lost()?;
         self.wait_same_state()?;
         self.guards.iter().try_for_each(Guard::wait_open_port)?;
-        self.note("nothing is lost");
+        self.all_reach_each_other()?;
+        self.note("nothing is lost, and all containers reach each other");
         self.spares_agents = false;
         Ok(())
     }
@@ -205,8 +206,6 @@ impl<'a> Chaos<'a> {
     fn conclude(mut self) -> Result<()> {
         self.mend_and_check()?;
         self.spares_agents = true;
-        overlay_lab::all_reach_each_other(self.ledger.attached(), Duration::from_secs(15))?;
-        self.note("all containers reach each other");
         self.lab.verify_clean(HEALED)?;
         self.note("verify is clean");
         self.remove_all()?;
