@@ -55,6 +55,27 @@ fn members_of_the_group_may_use_the_commands_and_others_not() {
         let line = "attach --iface eth0 --group nosuch.group";
         let refused = Background::start(lab.host(1).overlay_cmd(line))?.finish(SOON)?;
         refused.fails_with(&["nosuch.group", "groupadd"])?;
+        // A missing /etc/group has no groups.
+        let attach = lab
+            .host(1)
+            .overlay_cmd("attach --iface eth0 --group daemon");
+        let mut bare = std::process::Command::new("unshare");
+        bare.args([
+            "--mount",
+            "sh",
+            "-c",
+            r#"mount -t tmpfs none /etc && exec "$@""#,
+            "sh",
+        ])
+        .arg(attach.get_program())
+        .args(attach.get_args())
+        .envs(
+            attach
+                .get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
+        );
+        let refused = Background::start(bare)?.finish(SOON)?;
+        refused.fails_with(&["daemon", "groupadd"])?;
 
         let overlay = Overlay::start_each(lab, &["--group daemon", ""])?;
         let [first, second] = [socket(lab.host(1))?, socket(lab.host(2))?];

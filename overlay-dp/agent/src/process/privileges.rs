@@ -84,7 +84,11 @@ const DENIED: &[i64] = &[
 /// Returns an error if the given group doesn't exist.
 pub fn group(wanted: Option<&str>) -> Result<Option<u32>> {
     let name = wanted.unwrap_or(GROUP);
-    let found = Group::from_name(name).with_context(|| format!("can't look up group '{name}'"))?;
+    let found = match Group::from_name(name) {
+        // Minimal images have no /etc/group.
+        Err(nix::Error::ENOENT) => None,
+        found => found.with_context(|| format!("can't look up group '{name}'"))?,
+    };
     if found.is_none() && wanted.is_some() {
         bail!("there is no group '{name}': make it with 'groupadd --system {name}'");
     }
