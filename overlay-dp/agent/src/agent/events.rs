@@ -43,7 +43,7 @@ impl Agent {
         match due {
             Due::Renewal => {}
             Due::Lookup => {
-                // Cleaning up after a crash needs the interface's name.
+                // After a rollback, release 0.2.0 finds its tc filter by this name.
                 let name = &parts.underlay.uplink().name;
                 if parts.ports.state().uplink() != Some(name) {
                     drop(parts.ports.save(vec![Change::Uplink(name.clone())]));

@@ -146,11 +146,7 @@ impl Underlay {
         match due {
             Due::Lookup => {
                 let marked = self.next_hops.take_marked();
-                let before = self.uplink.ifindex;
                 self.check_uplink(datapath).await;
-                if self.uplink.ifindex != before {
-                    self.next_hops.mark_all();
-                }
                 self.resolve(marked).await;
                 self.hook_interfaces(datapath);
             }
