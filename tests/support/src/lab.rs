@@ -60,6 +60,12 @@ impl Host {
         format!("to-{}", self.ns.label())
     }
 
+    /// The router's address on its link.
+    pub fn gateway(&self) -> Ipv4Addr {
+        let [a, b, c, _] = self.ip.octets();
+        Ipv4Addr::new(a, b, c, 1)
+    }
+
     /// Replaces the overlay-dp binary on this host. Running processes are not affected.
     pub fn install(&self, bin: &Path) {
         *self.bin.write().unwrap_or_else(PoisonError::into_inner) = bin.to_owned();
@@ -358,8 +364,7 @@ fn underlay_ip(number: usize) -> Result<Ipv4Addr> {
 pub(crate) fn connect(router: &Ns, host: &Host, mtu: u32) -> Result<()> {
     let ns = &host.ns;
     let port = host.router_port();
-    let [a, b, c, _] = host.ip.octets();
-    let gateway = Ipv4Addr::new(a, b, c, 1);
+    let gateway = host.gateway();
     ns.add_veth_with_mtu("eth0", router, &port, mtu)?;
     ns.run(&format!("ip addr add {}/24 dev eth0", host.ip))?;
     router.run(&format!("ip addr add {gateway}/24 dev {port}"))?;

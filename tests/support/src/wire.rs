@@ -1,13 +1,12 @@
 //! How the lab's cables treat GSO packets of up to 64 KiB.
 
 use std::fmt;
-use std::net::Ipv4Addr;
 use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::lab::{Host, Lab};
+use crate::lab::Lab;
 use crate::ns::Ns;
 
 /// Offloads of the uplinks and of the router's ends of their cables.
@@ -97,25 +96,18 @@ impl Lab {
             ns.run_any("ip route flush table 100")?;
             for route in ns.run("ip route")?.lines().filter(|_| on) {
                 let to = route.split(' ').next().unwrap_or_default();
-                ns.run(
-                    &match route.contains(&format!("via {}", gateway_of(host))) {
-                        true => {
-                            format!("ip route replace {to} dev wire0 src {} table 100", host.ip)
-                        }
-                        false => format!("ip route replace throw {to} table 100"),
-                    },
-                )?;
+                ns.run(&match route.contains(&format!("via {}", host.gateway())) {
+                    true => {
+                        format!("ip route replace {to} dev wire0 src {} table 100", host.ip)
+                    }
+                    false => format!("ip route replace throw {to} table 100"),
+                })?;
             }
         }
         // The agents follow the routes.
         std::thread::sleep(Duration::from_millis(500));
         Ok(())
     }
-}
-
-fn gateway_of(host: &Host) -> Ipv4Addr {
-    let [a, b, c, _] = host.ip.octets();
-    Ipv4Addr::new(a, b, c, 1)
 }
 
 /// Sets whether packets are segmented before they are sent on a link.
