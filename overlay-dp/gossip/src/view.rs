@@ -212,6 +212,13 @@ impl ClusterView {
         silent.map(|(id, _)| id).collect()
     }
 
+    /// The [unheard](Self::unheard) hosts, and those that have restarted and may still be publishing
+    /// their endpoints again. Until there are none, a missing endpoint need not be gone.
+    pub fn incomplete(&self, vni: Vni) -> Vec<HostId> {
+        let partial = self.logs(vni).filter(|(_, log)| !log.is_complete());
+        partial.map(|(id, _)| id).collect()
+    }
+
     /// The other hosts' logs of a network of interest. What a manager only keeps to reflect it is
     /// not in its agent's tables, and must not get there.
     fn logs(&self, vni: Vni) -> impl Iterator<Item = (HostId, &PeerLog)> {

@@ -72,7 +72,7 @@ impl Agent {
 
     pub(super) fn on_takeover_poll(&mut self) {
         let (ports, datapath) = (&self.parts.ports, &mut self.parts.datapath);
-        let is_heard = |vni| self.cluster.unheard(vni).is_empty();
+        let is_heard = |vni| self.cluster.incomplete(vni).is_empty();
         let is_known = self.cluster_events.is_empty() && ports.are_announced();
         datapath.swap_when_known(is_known && ports.state().networks().all(is_heard));
     }

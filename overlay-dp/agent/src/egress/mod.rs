@@ -335,7 +335,7 @@ impl Egress {
             tables.network_entry(vni).is_none()
                 || tasks.all(|(_, task)| tables.fdb_entry(&FdbKey::new(vni, task.mac.0)).is_some())
         };
-        let is_known = |vni: Vni| self.cluster.unheard(vni).is_empty() && has_all_tasks(vni);
+        let is_known = |vni: Vni| self.cluster.incomplete(vni).is_empty() && has_all_tasks(vni);
         networks.into_iter().all(is_known)
     }
 }

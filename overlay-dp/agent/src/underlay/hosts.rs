@@ -117,7 +117,7 @@ impl Underlay {
     pub fn unconfirmed(&self, networks: impl Iterator<Item = Vni>) -> (HashSet<Ip16>, bool) {
         let (mut vteps, mut is_awaited) = (silent_vteps(&self.cluster), false);
         // A host of a large network counts as alive even if no manager has told of it yet.
-        for host in networks.flat_map(|vni| self.cluster.unheard(vni)) {
+        for host in networks.flat_map(|vni| self.cluster.incomplete(vni)) {
             is_awaited |= self.vtep_of(host).is_some_and(|ip| vteps.insert(ip16(ip)));
         }
         (vteps, is_awaited)

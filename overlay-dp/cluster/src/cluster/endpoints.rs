@@ -88,6 +88,12 @@ impl Cluster {
         self.node.view(|view| view.unheard(vni))
     }
 
+    /// The [unheard](Cluster::unheard) hosts, and those that are still announcing their endpoints
+    /// after a restart. Until there are none, a missing endpoint need not be gone.
+    pub fn incomplete(&self, vni: Vni) -> Vec<HostId> {
+        self.node.view(|view| view.incomplete(vni))
+    }
+
     /// The endpoints in a network on all hosts, including this one, whether or not the network is
     /// attached here. Waits up to a second for hosts to answer, and leaves out those that don't.
     pub async fn look_up(&self, vni: Vni) -> Vec<(HostId, Endpoint)> {

@@ -59,6 +59,21 @@ fn an_endpoint_is_told_when_the_state_allows_it_and_as_long_as_it_does() {
 }
 
 #[test]
+fn a_starting_host_is_incomplete_until_it_has_settled() {
+    let mut world = World::new();
+    let net = world.network("net");
+    world.grant(PEER, net.vni, 1);
+    world.hear();
+    world.attach(&[&net]);
+    let view = &mut world.view;
+    view.snapshot(PEER, net.vni, at(1, 0), false, (Vec::new(), None));
+    assert_eq!(view.unheard(net.vni), []);
+    assert_eq!(view.incomplete(net.vni), [PEER]);
+    let settled = view.changes(PEER, net.vni, 1, 1, vec![LogEntry::Settled]);
+    assert_eq!((settled, view.incomplete(net.vni)), (Ok(()), vec![]));
+}
+
+#[test]
 fn a_claimed_mac_comes_and_goes() {
     let mut world = World::new();
     let net = world.network("net");

@@ -93,8 +93,8 @@ impl PolicyWorker {
         let alive: BTreeSet<_> = alive.map(|member| member.host.id).collect();
         let mut networks = self.cluster.networks().into_iter();
         networks.all(|network| {
-            let unheard = self.cluster.unheard(network.vni);
-            !unheard.iter().any(|host| alive.contains(host))
+            let incomplete = self.cluster.incomplete(network.vni);
+            !incomplete.iter().any(|host| alive.contains(host))
         })
     }
 }
