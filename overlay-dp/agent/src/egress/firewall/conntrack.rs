@@ -154,7 +154,10 @@ impl<'a> Change<'a> {
         }
         // Translations by others are left alone, and so are connections to another host's port.
         let is_ours = || self.now.find(flow).is_some() && is_own(flow.to.ip());
-        !self.now.leads(flow) && (self.before.leads(flow) || is_ours())
+        // An earlier agent's TCP connection may lead to a task whose own agent is down, and so can't
+        // announce it. If the task is gone, the connection ends by itself.
+        let is_inherited = flow.protocol == PROTO_TCP && flow.by != flow.to;
+        !self.now.leads(flow) && (self.before.leads(flow) || !is_inherited && is_ours())
     }
 }
 
@@ -235,6 +238,21 @@ mod tests {
             ..flow("172.31.1.5:514", "10.0.0.50:514")
         };
         assert!(!is_stale(&tcp, &old, &new, &own));
+    }
+
+    #[test]
+    fn a_tcp_connection_to_a_task_that_is_not_known_yet_stays() {
+        let (unknown, now) = (rules(&[]), rules(&[("8080:80", "10.0.0.51")]));
+        let own = ["172.31.1.5".parse().unwrap()];
+        let tcp = |by| Flow {
+            protocol: PROTO_TCP,
+            ..flow("172.31.1.5:8080", by)
+        };
+        let to_task = tcp("10.0.0.50:80");
+        assert!(!is_stale(&to_task, &unknown, &now, &own));
+        let known = rules(&[("8080:80", "10.0.0.50")]);
+        assert!(is_stale(&to_task, &known, &now, &own), "it has left");
+        assert!(is_stale(&tcp("172.31.1.5:8080"), &unknown, &now, &own));
     }
 
     #[test]
