@@ -1,4 +1,4 @@
-//! Kernel settings without which nothing is forwarded.
+//! Kernel settings for forwarding, and for the size of the neighbour tables.
 //!
 //! Where forwarding is off for the whole host, it stays off, and is turned on for each interface
 //! instead. Our table then drops what comes in there and is not ours: see [`Transit`].
@@ -37,6 +37,14 @@ const ROUTERS: [(&str, &str, &str); 6] = [
     ("ipv4", "route_localnet", "1"),
     // Containers must not give the host addresses or routes.
     ("ipv6", "accept_ra", "0"),
+];
+
+/// The limits of a neighbour table, with the kernel's defaults and our values. All containers of a
+/// host share the table, and beyond its hard limit they can't reach new peers. The settings only
+/// exist in the initial network namespace.
+const NEIGHBOUR_LIMITS: [(&str, &str, &str); 2] = [
+    ("neigh/default/gc_thresh2", "512", "32768"),
+    ("neigh/default/gc_thresh3", "1024", "65536"),
 ];
 
 /// A setting that was changed.
@@ -110,8 +118,10 @@ impl Changes {
         if is(&root.join(IPV4_SWITCH), "0") {
             plan.extend(replacing(root, "ipv4", "forwarding", ("0", "1")));
         }
+        plan.extend(plan_neighbours(&root.join("ipv4")));
         if rules.routers.iter().any(EgressInterface::has_ipv6) {
             plan.extend(self.plan_ipv6(root));
+            plan.extend(plan_neighbours(&root.join("ipv6")));
         }
         for (path, after) in &plan {
             self.record(path, after);
@@ -243,7 +253,9 @@ impl Setting {
                 "left {shown} alone: another program has changed it"
             ));
         }
-        if path.starts_with(root.join("ipv4")) && is(&root.join(IPV4_SWITCH), "1") {
+        let ipv4 = root.join("ipv4");
+        let is_ipv4_forwarding = path.starts_with(&ipv4) && !path.starts_with(ipv4.join("neigh"));
+        if is_ipv4_forwarding && is(&root.join(IPV4_SWITCH), "1") {
             return Ok(format!(
                 "left {shown} alone: forwarding is on for the whole host"
             ));
@@ -251,6 +263,14 @@ impl Setting {
         fs::write(path, before).with_context(|| format!("can't reset {shown} to {before}"))?;
         Ok(format!("reset {shown} to {before}"))
     }
+}
+
+/// Raises the limits of a family's neighbour table, unless somebody has chosen others.
+fn plan_neighbours(family: &Path) -> impl Iterator<Item = (PathBuf, &'static str)> {
+    NEIGHBOUR_LIMITS.into_iter().filter_map(|(key, old, new)| {
+        let path = family.join(key);
+        is(&path, old).then_some((path, new))
+    })
 }
 
 /// The settings of routers' interfaces that aren't as they must be.
@@ -284,7 +304,7 @@ pub fn write(plan: &Plan) -> Result<()> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             other => other.with_context(|| format!("can't write {value} to {}", path.display()))?,
         }
-        tracing::info!(setting = %path.display(), value, "changed, for traffic out of networks");
+        tracing::info!(setting = %path.display(), value, "changed a kernel setting");
     }
     Ok(())
 }

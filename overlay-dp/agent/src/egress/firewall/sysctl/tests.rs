@@ -1,4 +1,4 @@
-//! IPv6 forwarding on kernels without `force_forwarding`, on a copy of /proc/sys/net.
+//! Settings that labs lack, such as IPv6 forwarding without `force_forwarding`, on a copy of /proc/sys/net.
 
 use tempfile::TempDir;
 
@@ -113,4 +113,21 @@ fn forwarding_that_an_earlier_release_turned_on_is_restricted() {
     host.turn_on();
     assert_eq!(host.apply(), ["nic0"]);
     assert_eq!(host.values(), ["1", "0", "2"]);
+}
+
+#[test]
+fn default_limits_of_the_neighbour_table_are_raised_and_restored() {
+    let mut host = Host::new();
+    let root = host.root.path().to_owned();
+    let dir = root.join("ipv4/neigh/default");
+    fs::create_dir_all(&dir).unwrap();
+    let limits = ["gc_thresh2", "gc_thresh3"].map(|key| dir.join(key));
+    fs::write(root.join(IPV4_SWITCH), "1").unwrap();
+    fs::write(&limits[0], "600\n").unwrap();
+    fs::write(&limits[1], "1024\n").unwrap();
+    let values = || limits.each_ref().map(|path| read(path).unwrap());
+    host.apply();
+    assert_eq!(values(), ["600", "65536"]);
+    host.changes.restore(&root, false);
+    assert_eq!(values(), ["600", "1024"]);
 }
