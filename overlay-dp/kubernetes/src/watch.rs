@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use http_body_util::BodyExt as _;
-use hyper::body::{Body, Bytes};
-use hyper::{Method, StatusCode};
+use hyper::body::{Body, Bytes, Incoming};
+use hyper::header::RETRY_AFTER;
+use hyper::{HeaderMap, Method, Response, StatusCode};
 use overlay_api::http;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -32,6 +33,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH + 5);
 const STEADY: Duration = Duration::from_secs(5);
 /// The first and the longest pause between requests. Each pause is twice as long as the last.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// The longest `Retry-After` that is honoured.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// A kind of object to follow.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +71,10 @@ enum End {
     /// The server no longer has the requested version: list everything again.
     Expired,
     Refused,
+    /// The server is overloaded, and asks for a pause.
+    Busy(Duration),
+    /// The connection of a running watch broke or went silent.
+    Broken(anyhow::Error),
     Failed(anyhow::Error),
 }
 
@@ -190,6 +197,7 @@ pub async fn follow<S, U>(
             },
             Some(at) => watch(&server, kind, at, &mut tell).await,
         };
+        let mut demanded = Duration::ZERO;
         match end {
             Ok(()) => {}
             Err(End::Expired) => {
@@ -197,13 +205,24 @@ pub async fn follow<S, U>(
                 version = None;
             }
             Err(End::Refused) => tell(WatchEvent::Refused),
-            Err(End::Failed(error)) => tell(WatchEvent::Away(format!("{error:#}"))),
+            Err(End::Busy(time)) => {
+                let why = format!("it is overloaded, and asks to wait {} s", time.as_secs());
+                tell(WatchEvent::Away(why));
+                demanded = time;
+            }
+            Err(End::Broken(error)) => tell(WatchEvent::Away(format!("{error:#}"))),
+            Err(End::Failed(error)) => {
+                tell(WatchEvent::Away(format!("{error:#}")));
+                // The server may return with a restored etcd, whose versions have gone back. It
+                // would accept a watch from the old version, and report nothing.
+                version = None;
+            }
         }
         if begin.elapsed() > STEADY {
             pause = PAUSES.0;
         }
         // Spread the requests, so that not all hosts ask at once.
-        sleep(pause.mul_f64(0.5 + rand::random::<f64>() / 2.0)).await;
+        sleep(demanded + pause.mul_f64(0.5 + rand::random::<f64>() / 2.0)).await;
         pause = (pause * 2).min(PAUSES.1);
     }
 }
@@ -220,9 +239,7 @@ async fn list<T: DeserializeOwned>(
         let path = format!("{path}?limit={PAGE}{only}{next}");
         let page = async {
             let response = server.open(Method::GET, &path, OBJECT, None).await?;
-            let status = response.status();
-            let bytes = http::read(response, LIMIT, "its").await?;
-            check(status, &bytes)?;
+            let bytes = http::read(check(response).await?, LIMIT, "its").await?;
             Ok::<_, End>(Page::parse(&bytes, kind)?)
         };
         let page = timeout(PAGE_TIMEOUT, page).await;
@@ -235,16 +252,26 @@ async fn list<T: DeserializeOwned>(
     }
 }
 
-fn check(status: StatusCode, answer: &[u8]) -> Result<(), End> {
-    match status {
-        status if status.is_success() => Ok(()),
-        StatusCode::GONE => Err(End::Expired),
-        StatusCode::FORBIDDEN => Err(End::Refused),
-        status => {
-            let why: Status = serde_json::from_slice(answer).unwrap_or_default();
+/// Returns a response if it is a success.
+async fn check(response: Response<Incoming>) -> Result<Response<Incoming>, End> {
+    match (response.status(), retry_after(response.headers())) {
+        (status, _) if status.is_success() => Ok(response),
+        (StatusCode::GONE, _) => Err(End::Expired),
+        (StatusCode::FORBIDDEN, _) => Err(End::Refused),
+        (StatusCode::TOO_MANY_REQUESTS, time) => Err(End::Busy(time.unwrap_or(PAUSES.1))),
+        (_, Some(time)) => Err(End::Busy(time)),
+        (status, None) => {
+            let answer = http::read(response, LIMIT, "its").await?;
+            let why: Status = serde_json::from_slice(&answer).unwrap_or_default();
             Err(End::Failed(anyhow!("it answers {status}: {}", why.message)))
         }
     }
+}
+
+/// The pause that a response asks for. Kubernetes gives seconds, never a date.
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let seconds = headers.get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
+    Some(Duration::from_secs(seconds).min(MAX_RETRY_AFTER))
 }
 
 /// Reports what has changed since `version`, and keeps `version` up to date.
@@ -261,13 +288,9 @@ where
         "{}?watch=1&allowWatchBookmarks=true&timeoutSeconds={WATCH}&resourceVersion={version}{}",
         kind.path, kind.only
     );
-    let response = timeout(START_TIMEOUT, server.open(Method::GET, &path, OBJECT, None)).await;
+    let response = async { check(server.open(Method::GET, &path, OBJECT, None).await?).await };
+    let response = timeout(START_TIMEOUT, response).await;
     let response = response.map_err(|_| anyhow!("no answer in time"))??;
-    if !response.status().is_success() {
-        let status = response.status();
-        let answer = timeout(START_TIMEOUT, http::read(response, LIMIT, "its")).await;
-        return check(status, &answer.map_err(|_| anyhow!("no answer in time"))??);
-    }
     tell(WatchEvent::Following);
     read_events(response.into_body(), IDLE_TIMEOUT, kind, version, tell).await
 }
@@ -283,10 +306,18 @@ async fn read_events<S, U>(
 where
     Object<S, U>: DeserializeOwned,
 {
-    let silent = |_| anyhow!("the watch has been silent for {} s", idle.as_secs());
+    let silent = |_| {
+        End::Broken(anyhow!(
+            "the watch has been silent for {} s",
+            idle.as_secs()
+        ))
+    };
     let mut line = Vec::new();
     while let Some(frame) = timeout(idle, body.frame()).await.map_err(silent)? {
-        let Ok(data) = frame?.into_data() else {
+        let Ok(data) = frame
+            .map_err(|error| End::Broken(error.into()))?
+            .into_data()
+        else {
             continue;
         };
         for part in data.split_inclusive(|byte| *byte == b'\n') {
@@ -387,7 +418,8 @@ mod tests {
             take(line.as_bytes(), PODS, &mut version, &mut tell).map_err(|end| match end {
                 End::Expired => "expired".to_owned(),
                 End::Refused => "refused".to_owned(),
-                End::Failed(error) => format!("{error:#}"),
+                End::Busy(_) => "busy".to_owned(),
+                End::Broken(error) | End::Failed(error) => format!("{error:#}"),
             })
         };
         let object = |kind: &str, version: u32| {
@@ -419,7 +451,7 @@ mod tests {
         let mut ignore = |_: WatchEvent<Object<IgnoredAny>>| {};
         let idle = Duration::from_millis(10);
         let end = read_events(body, idle, PODS, &mut version, &mut ignore).await;
-        assert!(matches!(end, Err(End::Failed(why)) if why.to_string().contains("silent")));
+        assert!(matches!(end, Err(End::Broken(why)) if why.to_string().contains("silent")));
         assert_eq!(version, "7");
     }
 }
