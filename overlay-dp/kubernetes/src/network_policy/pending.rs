@@ -53,9 +53,11 @@ impl PolicyWorker {
                 self.waiting.push(waiting);
             } else {
                 let Key { namespace, name } = &waiting.pod;
+                let cause = self.problems().into_iter().next();
+                let cause = cause.as_deref();
                 let why = format!(
-                    "the network policies of pod {namespace}/{name} are not known here yet: does Kubernetes' API \
-                     server answer this host?"
+                    "the network policies of pod {namespace}/{name} are not known here yet: {}",
+                    cause.unwrap_or("does Kubernetes' API server answer this host?")
                 );
                 let _ = waiting.reply.send(Err(Unavailable(why).into()));
             }
@@ -72,10 +74,7 @@ impl PolicyWorker {
             pod.is_some_and(|pod| pod.is(waiting.uid.as_deref()))
         };
         let mut policies = of_namespace(policies, &waiting.pod.namespace);
-        policies.next().is_none()
-            || self.pods.is_refused()
-            || self.namespaces.is_refused()
-            || self.is_complete() && self.pods.all.as_ref().is_some_and(pod)
+        policies.next().is_none() || self.is_complete() && self.pods.all.as_ref().is_some_and(pod)
     }
 
     /// Whether everything that rules are made from is known.

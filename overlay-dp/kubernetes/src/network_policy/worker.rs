@@ -179,14 +179,12 @@ impl PolicyWorker {
         let failed = failed.unwrap_or_default();
         for (port, reply) in ready {
             let done = match failed.get(&port) {
-                Some(NftError::Other(why)) => {
+                Some(why) => {
                     self.here.remove(&port);
                     let why = format!("the rules of its network policies can't be loaded: {why}");
                     Err(Unavailable(why).into())
                 }
-                // Not an error, or no pod would ever start on a host without nftables. `verify`
-                // reports it.
-                Some(NftError::Missing | NftError::Unusable(_)) | None => Ok(()),
+                None => Ok(()),
             };
             let _ = reply.send(done);
         }
@@ -211,7 +209,7 @@ impl PolicyWorker {
     }
 
     /// The stale watches and the failed load, one line each.
-    fn problems(&self) -> Vec<String> {
+    pub fn problems(&self) -> Vec<String> {
         let is_needed = *self.needed.borrow();
         let failed = |why| format!("the rules of NetworkPolicy objects can't be loaded: {why}");
         let known = [
