@@ -8,9 +8,11 @@ mod engines;
 mod fuzz;
 mod kernels;
 mod machines;
+mod manifests;
 mod packages;
 mod previous;
 mod process;
+mod sources;
 mod test;
 
 use std::process::ExitCode;
@@ -43,6 +45,8 @@ enum Task {
     Machines(MachinesArgs),
     /// Write the manual pages to target/man
     Man,
+    /// Render the Helm chart to the plain Kubernetes manifests; needs helm
+    Manifests,
     /// Make a Debian package in target/debian
     Deb(DebArgs),
     /// As `test`, with a failure when something would be skipped (as CI=true does)
@@ -132,6 +136,7 @@ fn main() -> ExitCode {
         Task::Machines(args) => machines::run(args.pair.as_deref(), args.debug)
             .map(|passed| ExitCode::from(u8::from(!passed))),
         Task::Man => dist::man().map(|()| ExitCode::SUCCESS),
+        Task::Manifests => manifests::write().map(|()| ExitCode::SUCCESS),
         Task::Deb(args) => dist::deb(args.debug, args.arch).map(|_| ExitCode::SUCCESS),
         Task::Ci => test::all(true),
     };

@@ -2,16 +2,21 @@
 #
 #   kubectl apply -f overlay-dp.yaml
 #
-# Before that, set the image, and the pods' subnet below if 10.244.0.0/16 is taken. The Containerfile beside
-# this file builds the image. Any other will do that has /usr/bin/overlay-dp, cp, mv, sh and setpriv, and
-# nftables for egress, ports and network policies.
+# Before that, set the image, and the pods' subnet below if the cluster's range is not 10.244.0.0/16. The
+# Containerfile beside this file builds the image.
 apiVersion: v1
 kind: Namespace
 metadata:
-  name: overlay-dp
+  name: "overlay-dp"
   labels:
     # The agent is the node's network: it has the node's, and the capabilities below.
     pod-security.kubernetes.io/enforce: privileged
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: overlay-dp
+  namespace: "overlay-dp"
 ---
 # Where nodes join. The first one makes the overlay cluster, and fills this in. To join one that there is
 # already, say so yourself, with what 'overlay-dp token show' prints there:
@@ -23,41 +28,40 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: overlay-dp-join
-  namespace: overlay-dp
+  namespace: "overlay-dp"
 type: Opaque
 ---
 apiVersion: v1
-kind: ServiceAccount
+kind: ConfigMap
 metadata:
   name: overlay-dp
-  namespace: overlay-dp
+  namespace: "overlay-dp"
+data:
+  # As in the configuration below: nodes reach it also while they have no pod.
+  network: "uber-net"
+  # No 'dns' among the capabilities: pods ask the cluster's DNS, as kubelet tells them.
+  10-overlay-dp.conflist: |
+    {
+      "cniVersion": "1.0.0",
+      "cniVersions": ["0.4.0", "1.0.0", "1.1.0"],
+      "name": "uber-net",
+      "plugins": [
+        {
+          "type": "overlay-dp",
+          "network": "uber-net",
+          "subnet": "10.244.0.0/16",
+          "capabilities": {
+            "aliases": true,
+            "ips": true,
+            "mac": true,
+            "portMappings": true,
+            "bandwidth": true
+          }
+        }
+      ]
+    }
 ---
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: overlay-dp
-  namespace: overlay-dp
-rules:
-  - apiGroups: [""]
-    resources: [secrets]
-    resourceNames: [overlay-dp-join]
-    verbs: [get, update]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: overlay-dp
-  namespace: overlay-dp
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: Role
-  name: overlay-dp
-subjects:
-  - kind: ServiceAccount
-    name: overlay-dp
-    namespace: overlay-dp
----
-# Hosts go with their nodes, and NetworkPolicy objects are enforced.
+# Hosts go with their nodes, podCIDRs are checked, and NetworkPolicy objects are enforced.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -84,43 +88,38 @@ roleRef:
 subjects:
   - kind: ServiceAccount
     name: overlay-dp
-    namespace: overlay-dp
+    namespace: "overlay-dp"
 ---
-apiVersion: v1
-kind: ConfigMap
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
 metadata:
   name: overlay-dp
-  namespace: overlay-dp
-data:
-  # As in the configuration below: nodes reach it also while they have no pod.
-  network: uber-net
-  # No 'dns' among the capabilities: pods ask the cluster's DNS, as kubelet tells them.
-  10-overlay-dp.conflist: |
-    {
-      "cniVersion": "1.0.0",
-      "cniVersions": ["0.4.0", "1.0.0", "1.1.0"],
-      "name": "uber-net",
-      "plugins": [
-        {
-          "type": "overlay-dp",
-          "network": "uber-net",
-          "subnet": "10.244.0.0/16",
-          "capabilities": {
-            "aliases": true,
-            "ips": true,
-            "mac": true,
-            "portMappings": true,
-            "bandwidth": true
-          }
-        }
-      ]
-    }
+  namespace: "overlay-dp"
+rules:
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [overlay-dp-join]
+    verbs: [get, update]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: overlay-dp
+  namespace: "overlay-dp"
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: overlay-dp
+subjects:
+  - kind: ServiceAccount
+    name: overlay-dp
+    namespace: "overlay-dp"
 ---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: overlay-dp
-  namespace: overlay-dp
+  namespace: "overlay-dp"
   labels:
     app.kubernetes.io/name: overlay-dp
 spec:
@@ -135,6 +134,9 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: overlay-dp
+      annotations:
+        # Only a new pod installs a changed configuration.
+        checksum/network: "ea2d582051dc397b84b7620bf8a77d48f9c9790a999560a208115520a2ec5163"
     spec:
       hostNetwork: true
       hostPID: true
@@ -150,7 +152,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: install
-          image: overlay-dp:latest
+          image: "overlay-dp:latest"
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -158,10 +160,12 @@ spec:
             # Whole or not at all: a runtime may look at any time. The configuration comes last, as
             # it makes the node ready.
             - |
-              for dir in /host/bin /host/lib; do
-                cp /usr/bin/overlay-dp $dir/.overlay-dp.new
-                mv -f $dir/.overlay-dp.new $dir/overlay-dp
-              done
+              install_in() {
+                cp /usr/bin/overlay-dp $1/.overlay-dp.new
+                mv -f $1/.overlay-dp.new $1/overlay-dp
+              }
+              install_in /host/bin
+              if [ -w /host/lib/cni ]; then install_in /host/lib/cni; fi
               cp /config/10-overlay-dp.conflist /host/net.d/.overlay-dp.new
               mv -f /host/net.d/.overlay-dp.new /host/net.d/10-overlay-dp.conflist
           volumeMounts:
@@ -184,7 +188,7 @@ spec:
               drop: ["ALL"]
       containers:
         - name: agent
-          image: overlay-dp:latest
+          image: "overlay-dp:latest"
           imagePullPolicy: IfNotPresent
           command:
             # A node that has an agent already, as a systemd unit, keeps it.
@@ -244,16 +248,16 @@ spec:
       volumes:
         - name: cni-bin
           hostPath:
-            path: /opt/cni/bin
+            path: "/opt/cni/bin"
             type: DirectoryOrCreate
-        # Where Debian's containerd looks.
+        # The parent of /usr/lib/cni, which can't be created where it is read-only.
         - name: cni-lib
           hostPath:
-            path: /usr/lib/cni
+            path: "/usr/lib"
             type: DirectoryOrCreate
         - name: cni-conf
           hostPath:
-            path: /etc/cni/net.d
+            path: "/etc/cni/net.d"
             type: DirectoryOrCreate
         - name: run
           hostPath:
@@ -274,3 +278,4 @@ spec:
         - name: config
           configMap:
             name: overlay-dp
+# Generated from ../helm by 'cargo xtask manifests': 1fc16e9954d0e451

@@ -29,7 +29,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: remove
-          image: overlay-dp:latest
+          image: "overlay-dp:latest"
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -38,7 +38,8 @@ spec:
             - |
               rm -f /host/net.d/10-overlay-dp.conflist
               overlay-dp detach
-              rm -f /host/bin/overlay-dp /host/lib/overlay-dp
+              rm -f /host/bin/overlay-dp
+              if [ -w /host/lib/cni ]; then rm -f /host/lib/cni/overlay-dp; fi
           securityContext:
             privileged: true
           volumeMounts:
@@ -57,19 +58,23 @@ spec:
       containers:
         # Ready when all is removed.
         - name: done
-          image: overlay-dp:latest
+          image: "overlay-dp:latest"
           imagePullPolicy: IfNotPresent
           command: [sleep, infinity]
       volumes:
         - name: cni-bin
           hostPath:
-            path: /opt/cni/bin
+            path: "/opt/cni/bin"
+            type: DirectoryOrCreate
+        # The parent of /usr/lib/cni, which can't be created where it is read-only.
         - name: cni-lib
           hostPath:
-            path: /usr/lib/cni
+            path: "/usr/lib"
+            type: DirectoryOrCreate
         - name: cni-conf
           hostPath:
-            path: /etc/cni/net.d
+            path: "/etc/cni/net.d"
+            type: DirectoryOrCreate
         - name: run
           hostPath:
             path: /run
@@ -79,3 +84,4 @@ spec:
         - name: bpffs
           hostPath:
             path: /sys/fs/bpf
+# Generated from ../helm by 'cargo xtask manifests': 0284b9bbfaa97b80
