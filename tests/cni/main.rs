@@ -254,7 +254,8 @@ fn without_its_agent() {
         let added = one.add(lab.c(1), "a", "", &pods)?;
         agent.kill();
         code(&one.check(lab.c(1), "a", &pods, &added)?, 11)?;
-        code(&one.call("STATUS", None, &pods)?, 51)?;
+        // The data path goes on, so the node stays ready.
+        one.call("STATUS", None, &pods)?.ok()?;
         // Not ours: it stays.
         lab.c(2).run("ip link add eth0 type veth peer name other")?;
         for number in [1, 2] {

@@ -134,14 +134,18 @@ pub async fn gc(config: &Config) -> Result<()> {
     }
 }
 
-/// Whether ADD would succeed.
+/// Whether the node can run pods. That includes the time between two agents, in which ADD says to
+/// try again: containerd makes the node NotReady for any error, and Kubernetes then evicts pods
+/// whose network works.
 pub async fn status(config: &Config) -> Result<()> {
     let name = config.network()?;
     let instance = config.instance()?;
     if !agent_runs(&instance).await {
+        if instance.pin_dir().exists() {
+            return Ok(());
+        }
         let msg = format!("no agent answers on {}", instance.socket().display());
-        return Err(Error::new(LIMITED, msg)
-            .details("container names are not resolved, and changes on other hosts are not seen"));
+        return Err(Error::new(LIMITED, msg).details("no data path is attached"));
     }
     let usable = match network::find(&instance, &name).await {
         Ok(network) => config.make.check(&network),
