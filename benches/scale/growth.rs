@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use hyper::Method;
-use overlay_api::{ContainerAdd, PortCount, Protocol, Publish};
+use overlay_api::{ContainerAdd, PortCount, PortProtocol, Publish};
 use overlay_bench::process::cpu_with_children;
 use overlay_core::cluster_state::ServiceSpec;
 use overlay_lab::{Ns, check_signals};
@@ -251,7 +251,7 @@ fn published(number: usize) -> Result<Publish> {
         host_ip: None,
         host_port: (10_000 + number).try_into()?,
         port: 80,
-        protocol: Protocol::Tcp,
+        protocol: PortProtocol::Tcp,
         count: PortCount::ONE,
     })
 }

@@ -7,6 +7,7 @@
 
 mod input;
 mod nomad;
+mod sctp;
 mod speed;
 
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -148,7 +149,9 @@ fn a_port_of_the_host_leads_into_the_container() {
     test(BIN, three(), |lab| {
         let agent = lab.start_agent(1, "")?;
         let one = Runtime::new(lab.host(1));
-        let ports = json!([{ "hostPort": 8080, "containerPort": 80, "protocol": "tcp" }]);
+        let port =
+            |protocol| json!({ "hostPort": 8080, "containerPort": 80, "protocol": protocol });
+        let ports = ["tcp", "sctp"].map(port);
         let extra = json!({ "create": true, "runtimeConfig": { "portMappings": ports } });
         one.add(lab.c(1), "a", "", &conf("1.1.0", "uber-net", &extra))?;
         let listener = lab.c(1).within(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
@@ -156,6 +159,7 @@ fn a_port_of_the_host_leads_into_the_container() {
         let client = lab.router().within(|| Ok(TcpStream::connect(to)?))?;
         let (_, from) = listener.accept()?;
         ensure!(from == client.local_addr()?, "{from} is not the client");
+        sctp::reaches(lab.router(), to.into(), lab.c(1), 80)?;
         let inner = json!({ "create": true, "internal": true });
         let added = one.add(lab.c(2), "b", "", &conf("1.1.0", "inner", &inner))?;
         ensure!(added["routes"] == json!([]), "{added:#}");

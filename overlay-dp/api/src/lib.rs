@@ -49,7 +49,7 @@ use serde::{Deserialize, Serialize};
 
 pub use attachments::{Attachment, AttachmentRef};
 pub use instance::Instance;
-pub use publish::{PortCount, Protocol, Publish, split_protocol};
+pub use publish::{PortCount, PortProtocol, Protocol, Publish, split_protocol};
 pub use unavailable::Unavailable;
 pub use vteps::{ChecksumState, DataPath, LatencyInfo, VtepInfo};
 

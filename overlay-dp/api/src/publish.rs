@@ -10,6 +10,56 @@ pub use overlay_core::model::{PortCount, Protocol};
 use overlay_core::policy::PortRange;
 use serde::{Deserialize, Serialize};
 
+/// The protocol of a port that one host publishes. The cluster state only knows [`Protocol`].
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum PortProtocol {
+    /// TCP.
+    #[default]
+    Tcp,
+    /// UDP.
+    Udp,
+    /// SCTP.
+    Sctp,
+}
+
+impl PortProtocol {
+    /// All protocols.
+    pub const ALL: [PortProtocol; 3] = [PortProtocol::Tcp, PortProtocol::Udp, PortProtocol::Sctp];
+
+    /// The name in commands and output.
+    pub const fn name(self) -> &'static str {
+        match self {
+            PortProtocol::Tcp => "tcp",
+            PortProtocol::Udp => "udp",
+            PortProtocol::Sctp => "sctp",
+        }
+    }
+
+    /// Converts it for a service.
+    ///
+    /// # Errors
+    /// Returns an error for SCTP.
+    pub fn for_service(self) -> Result<Protocol> {
+        match self {
+            PortProtocol::Tcp => Ok(Protocol::Tcp),
+            PortProtocol::Udp => Ok(Protocol::Udp),
+            PortProtocol::Sctp => bail!("a service can't publish sctp: only tcp and udp"),
+        }
+    }
+}
+
+impl From<Protocol> for PortProtocol {
+    fn from(protocol: Protocol) -> PortProtocol {
+        match protocol {
+            Protocol::Tcp => PortProtocol::Tcp,
+            Protocol::Udp => PortProtocol::Udp,
+        }
+    }
+}
+
 /// Forwards a port of the host to a port of a container, or a range of ports to another.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Publish {
@@ -20,28 +70,40 @@ pub struct Publish {
     pub host_port: u16,
     /// The container's first port.
     pub port: u16,
-    /// TCP or UDP.
+    /// The transport protocol.
     #[serde(default)]
-    pub protocol: Protocol,
+    pub protocol: PortProtocol,
     /// The number of consecutive ports, on both sides; one if absent.
     #[serde(default)]
     pub count: PortCount,
 }
 
 impl Publish {
-    /// The ports without the host's address.
-    pub const fn mapping(&self) -> ServicePort {
-        ServicePort {
+    /// Converts it for a service.
+    ///
+    /// # Errors
+    /// Returns an error if it has an address, or a protocol that services lack.
+    pub fn for_service(&self) -> Result<ServicePort> {
+        ensure!(
+            self.host_ip.is_none(),
+            "services are published on all addresses of every host: use HOSTPORT:PORT"
+        );
+        Ok(ServicePort {
             host_port: self.host_port,
             port: self.port,
-            protocol: self.protocol,
+            protocol: self.protocol.for_service()?,
             count: self.count,
-        }
+        })
     }
 
     /// The host's ports.
     pub const fn host_ports(&self) -> PortRange {
-        self.mapping().host_ports()
+        self.count.starting_at(self.host_port)
+    }
+
+    /// The container's ports.
+    pub const fn ports(&self) -> PortRange {
+        self.count.starting_at(self.port)
     }
 
     /// Whether this is more than one port.
@@ -56,7 +118,7 @@ impl Publish {
     pub fn check(&self) -> Result<()> {
         let (host_port, port, count) = (self.host_port, self.port, self.count.get());
         ensure!(
-            self.mapping().is_valid(),
+            self.count.fits_from(host_port) && self.count.fits_from(port),
             "{host_port}:{port} with a count of {count} can't be published: use ports from 1 to 65535"
         );
         Ok(())
@@ -66,8 +128,8 @@ impl Publish {
     pub fn conflict(&self, other: &Publish) -> Option<u16> {
         let any = |ip: &Option<IpAddr>| ip.filter(|ip| !ip.is_unspecified()).is_none();
         let same_ip = any(&self.host_ip) || any(&other.host_ip) || self.host_ip == other.host_ip;
-        let shared = self.mapping().conflict(&other.mapping());
-        shared.filter(|_| same_ip)
+        let shared = self.host_ports().first_shared(other.host_ports());
+        shared.filter(|_| same_ip && self.protocol == other.protocol)
     }
 }
 
@@ -77,7 +139,7 @@ impl From<ServicePort> for Publish {
             host_ip: None,
             host_port: port.host_port,
             port: port.port,
-            protocol: port.protocol,
+            protocol: port.protocol.into(),
             count: port.count,
         }
     }
@@ -90,7 +152,8 @@ impl fmt::Display for Publish {
             Some(IpAddr::V6(ip)) => write!(f, "[{ip}]:")?,
             None => {}
         }
-        self.mapping().fmt(f)
+        let protocol = self.protocol.name();
+        write!(f, "{}:{}/{protocol}", self.host_ports(), self.ports())
     }
 }
 
@@ -134,16 +197,16 @@ impl FromStr for Publish {
     }
 }
 
-/// Splits off `/tcp` or `/udp`, in any case. Without either, the protocol is TCP.
+/// Splits off a protocol such as `/udp`, in any case. Without one, the protocol is TCP.
 ///
 /// # Errors
-/// Returns an error for any other protocol.
-pub fn split_protocol(text: &str) -> Result<(&str, Protocol)> {
+/// Returns an error for an unknown protocol.
+pub fn split_protocol(text: &str) -> Result<(&str, PortProtocol)> {
     let (ports, name) = text.rsplit_once('/').unwrap_or((text, "tcp"));
-    match name.to_ascii_lowercase().as_str() {
-        "tcp" => Ok((ports, Protocol::Tcp)),
-        "udp" => Ok((ports, Protocol::Udp)),
-        _ => bail!("'{name}' can't be published: only tcp and udp can"),
+    let mut all = PortProtocol::ALL.into_iter();
+    match all.find(|it| it.name().eq_ignore_ascii_case(name)) {
+        Some(protocol) => Ok((ports, protocol)),
+        None => bail!("'{name}' can't be published: only tcp and udp can, and a container's sctp"),
     }
 }
 
@@ -158,6 +221,7 @@ mod tests {
             "127.0.0.1:53:5353/udp",
             "[::1]:1:65535/tcp",
             "1-65535:1-65535/udp",
+            "3868:3868/sctp",
             "[::1]:5000-5009:6000-6009/tcp",
         ] {
             let publish: Publish = text.parse().unwrap();
@@ -179,7 +243,7 @@ mod tests {
             "80:0",
             "80:65536",
             "x:80:80",
-            "80:80/sctp",
+            "80:80/dccp",
             "-1:80",
             "1:2:3:4",
             "81-80:81-80",
@@ -193,6 +257,13 @@ mod tests {
                 "{bad}: {error}"
             );
         }
+    }
+
+    #[test]
+    fn services_have_no_address_and_no_sctp() {
+        let convert = |text: &str| text.parse::<Publish>().unwrap().for_service();
+        assert_eq!(convert("53:54/udp").unwrap().to_string(), "53:54/udp");
+        assert!(convert("10.0.0.1:53:53").is_err() && convert("53:53/sctp").is_err());
     }
 
     #[test]

@@ -5,8 +5,8 @@
 //! host's ports the driver has chosen. Such containers get [Docker's bridge](super::bridge) instead.
 
 use anyhow::{Context, Result, bail, ensure};
+use overlay_api::PortProtocol;
 use overlay_api::Publish;
-use overlay_core::model::Protocol;
 use serde::Deserialize;
 
 use super::Plugin;
@@ -38,8 +38,8 @@ struct PortBinding {
 impl PortBinding {
     fn publish(&self) -> Result<Publish> {
         let protocol = match self.proto {
-            TCP => Protocol::Tcp,
-            UDP => Protocol::Udp,
+            TCP => PortProtocol::Tcp,
+            UDP => PortProtocol::Udp,
             SCTP => bail!("sctp can't be published: only tcp and udp can"),
             other => bail!("protocol {other} can't be published: only tcp and udp can"),
         };

@@ -4,13 +4,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use overlay_api::Publish;
+use overlay_api::{PortProtocol, Publish};
 use overlay_core::backends::{BackendSet, State};
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::health::HealthCheck;
-use overlay_core::model::{
-    Endpoint, MacAddr, Network, Protocol, ServicePort, Vni, is_same_name, overlap,
-};
+use overlay_core::model::{Endpoint, MacAddr, Network, ServicePort, Vni, is_same_name, overlap};
 use overlay_core::policy::{PortRange, Selector};
 use overlay_core::tables::NetPolicies;
 
@@ -44,7 +42,7 @@ pub struct Port {
     /// The health check of its service.
     pub check: Option<HealthCheck>,
     /// The container's ports that are published, for it or for its service.
-    pub served: BTreeSet<(Protocol, PortRange)>,
+    pub served: BTreeSet<(PortProtocol, PortRange)>,
     /// The container's networks: this port's, then the others in the order of their ports.
     pub networks: Vec<Vni>,
     /// Whether the container is only on internal networks.
@@ -142,11 +140,11 @@ impl Inputs<'_> {
         let port = self.local.port_at(ifindex);
         let port = port.filter(|port| !port.endpoint.router)?;
         let endpoint = &port.endpoint;
-        let mut mappings: Vec<ServicePort> = port.publish.iter().map(Publish::mapping).collect();
+        let mut mappings = port.publish.clone();
         if endpoint.service.is_some() {
             let services = self.state.services().filter(|it| !it.publish.is_empty());
             let its = services.filter(|it| it.vni == endpoint.vni && endpoint.is_task_of(&it.name));
-            mappings.extend(its.flat_map(|it| &it.publish));
+            mappings.extend(its.flat_map(|it| &it.publish).copied().map(Publish::from));
         }
         let served = mappings.iter().map(|it| (it.protocol, it.ports()));
         let is_internal = |port: &ContainerPort| {

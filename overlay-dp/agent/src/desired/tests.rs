@@ -275,7 +275,7 @@ fn a_service_and_its_tasks_depend_on_each_other() {
     let served = &world.desired.ports[&1].served;
     assert_eq!(
         Vec::from_iter(served),
-        [&(Protocol::Tcp, PortRange::one(80))]
+        [&(Protocol::Tcp.into(), PortRange::one(80))]
     );
     world.attach(2, 2, &net, Some("web"));
     world.update();

@@ -9,9 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
 use anyhow::{Result, anyhow, bail};
-use overlay_api::Publish;
 use overlay_api::attachments::NETAVARK;
-use overlay_core::model::{Host, Protocol};
+use overlay_api::{PortProtocol, Publish};
+use overlay_core::model::Host;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, socket_with, sockopt};
 
@@ -131,7 +131,7 @@ fn refuse_listeners(publish: &Publish, addresses: &[IpAddr], me: &Host) -> Resul
     }
 }
 
-fn in_use(port: u16, protocol: Protocol) -> anyhow::Error {
+fn in_use(port: u16, protocol: PortProtocol) -> anyhow::Error {
     anyhow!(
         "port {port}/{} is in use on this host: stop what listens there, or publish another one",
         protocol.name()
@@ -144,7 +144,7 @@ fn open_sockets(publish: &Publish, addresses: &[IpAddr], by_podman: bool) -> Res
     for ip in addresses {
         let address = SocketAddr::new(*ip, publish.host_port);
         match hold(address, publish.protocol) {
-            Ok(socket) => sockets.push(socket),
+            Ok(socket) => sockets.extend(socket),
             // This host has no IPv6, so nobody can use the port that way.
             Err(Errno::AFNOSUPPORT | Errno::ADDRNOTAVAIL) if publish.host_ip.is_none() => {}
             Err(Errno::ADDRINUSE) if by_podman => {}
@@ -164,19 +164,22 @@ fn open_sockets(publish: &Publish, addresses: &[IpAddr], by_podman: bool) -> Res
 }
 
 /// Binds a port without using it. No other program can then bind it, not even with SO_REUSEADDR.
-fn hold(address: SocketAddr, protocol: Protocol) -> Result<OwnedFd, Errno> {
+fn hold(address: SocketAddr, protocol: PortProtocol) -> Result<Option<OwnedFd>, Errno> {
     let family = match address {
         SocketAddr::V4(_) => AddressFamily::INET,
         SocketAddr::V6(_) => AddressFamily::INET6,
     };
     let (kind, protocol) = match protocol {
-        Protocol::Tcp => (SocketType::STREAM, ipproto::TCP),
-        Protocol::Udp => (SocketType::DGRAM, ipproto::UDP),
+        PortProtocol::Tcp => (SocketType::STREAM, ipproto::TCP),
+        PortProtocol::Udp => (SocketType::DGRAM, ipproto::UDP),
+        // A socket would load the kernel's SCTP, which aborts the associations of stacks in user
+        // space.
+        PortProtocol::Sctp => return Ok(None),
     };
     let socket = socket_with(family, kind, SocketFlags::CLOEXEC, Some(protocol))?;
     if address.is_ipv6() {
         sockopt::set_ipv6_v6only(&socket, true)?;
     }
     bind(&socket, &address)?;
-    Ok(socket)
+    Ok(Some(socket))
 }

@@ -57,7 +57,7 @@ pub fn check_new_ports(
             return Err(taken(number, &publish, &format!("for service '{name}'")));
         }
         let has_first =
-            |it: &ServicePort| it.conflict(&publish.mapping()) == Some(publish.host_port);
+            |it: &ServicePort| Publish::from(*it).conflict(&publish) == Some(publish.host_port);
         check_unused(&publish, own.iter().any(has_first), me)?;
     }
     Ok(())
@@ -99,9 +99,10 @@ fn services_with<'a>(
     publish: &Publish,
     state: &'a ClusterState,
 ) -> impl Iterator<Item = (&'a str, u16)> + use<'a> {
-    let wanted = publish.mapping();
+    let wanted = publish.clone();
     state.services().filter_map(move |service| {
-        let number = service.publish.iter().find_map(|it| it.conflict(&wanted))?;
+        let mut ports = service.publish.iter().copied().map(Publish::from);
+        let number = ports.find_map(|it| it.conflict(&wanted))?;
         Some((service.name.as_str(), number))
     })
 }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use overlay_api::Publish;
-use overlay_core::model::{Host, Protocol};
+use overlay_api::{PortProtocol, Publish};
+use overlay_core::model::Host;
 use overlay_host::sockets;
 
 /// The addresses at which the host listens. Those of a protocol are read when first needed.
 pub struct Listeners<'a> {
     me: &'a Host,
-    known: BTreeMap<Protocol, Vec<SocketAddr>>,
+    known: BTreeMap<PortProtocol, Vec<SocketAddr>>,
 }
 
 impl Listeners<'_> {
@@ -35,10 +35,15 @@ impl Listeners<'_> {
     }
 }
 
-fn read(protocol: Protocol, me: &Host) -> Vec<SocketAddr> {
-    if protocol == Protocol::Tcp {
-        return sockets::tcp_listeners().collect();
+fn read(protocol: PortProtocol, me: &Host) -> Vec<SocketAddr> {
+    match protocol {
+        PortProtocol::Tcp => sockets::tcp_listeners().collect(),
+        PortProtocol::Udp => read_udp(me),
+        PortProtocol::Sctp => Vec::new(),
     }
+}
+
+fn read_udp(me: &Host) -> Vec<SocketAddr> {
     // The agent may need these at any time and address. Its other sockets have random ports, and only receive
     // replies, which are not translated.
     let own = [me.data_port, me.esp_port, me.control_port, me.gossip_port];

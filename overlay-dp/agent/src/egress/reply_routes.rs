@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
+use overlay_api::PortProtocol;
 use overlay_cluster::Cluster;
-use overlay_core::model::Protocol;
 use overlay_host::{Netlink, Published};
 
 use crate::desired::{Delta, Port};
@@ -62,7 +62,7 @@ impl ReplyRoutes {
         let endpoint = &port.endpoint;
         let network = self.cluster.state(|it| it.network(endpoint.vni).cloned());
         let network = network.context("that network no longer exists")?;
-        let udp_ports = served.iter().filter(|(of, _)| *of == Protocol::Udp);
+        let udp_ports = served.iter().filter(|(of, _)| *of == PortProtocol::Udp);
         let udp_ports: Vec<_> = udp_ports.map(|(_, it)| it.first..=it.last).collect();
         let published = Published {
             netns: &inside,

@@ -11,7 +11,8 @@ pub mod tests;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 
-use overlay_core::model::{MacAddr, Protocol, Vni};
+use overlay_api::PortProtocol;
+use overlay_core::model::{MacAddr, Vni};
 use overlay_core::tables::StaticEntry;
 use serde::{Deserialize, Serialize};
 
@@ -51,7 +52,7 @@ pub enum Lookup {
     /// The network namespace, as it is shown to users.
     Netns(String),
     /// A single port of the host that is published for the container.
-    HostPort(Protocol, u16),
+    HostPort(PortProtocol, u16),
     /// The containers for which a range of ports is published.
     HostRanges,
     /// A runtime's ID of the container.

@@ -187,7 +187,7 @@ fn lookups_follow_a_port_that_changes() {
     let mut state = LocalState::from_iter([added(task), added(port(2, 2))]);
     let keys = [
         Lookup::tasks(vni(), "wEB"),
-        Lookup::HostPort(Protocol::Tcp, 8080),
+        Lookup::HostPort(PortProtocol::Tcp, 8080),
         Lookup::Containers(vni()),
     ];
     let counts = |state: &LocalState| keys.clone().map(|key| state.find(&key).count());

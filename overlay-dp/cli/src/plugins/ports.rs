@@ -88,7 +88,7 @@ mod tests {
             "53-54:1053-1054/tcp 53-54:1053-1054/udp "
         );
         for bad in [
-            r#"[{"host_port":80,"container_port":80,"protocol":"sctp"}]"#,
+            r#"[{"host_port":80,"container_port":80,"protocol":"dccp"}]"#,
             r#"[{"host_port":80,"container_port":0}]"#,
             r#"[{"host_port":65535,"container_port":80,"range":2}]"#,
             r#"[{"host_port":80,"container_port":80,"host_ip":"x"}]"#,

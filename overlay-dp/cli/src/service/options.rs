@@ -42,11 +42,7 @@ impl From<CheckArgs> for CheckUpdate {
 
 /// Parses a port or range to publish on every host, at all its addresses.
 pub fn parse_port(text: &str) -> Result<ServicePort> {
-    let publish: Publish = short_form(text)?.parse()?;
-    if publish.host_ip.is_some() {
-        bail!("services are published on all addresses of every host: use HOSTPORT:PORT");
-    }
-    Ok(publish.mapping())
+    short_form(text)?.parse::<Publish>()?.for_service()
 }
 
 /// Parses `[HOSTPORT:]PORT[/PROTOCOL]`.
@@ -59,7 +55,7 @@ pub fn parse_selector(text: &str) -> Result<PortSelector> {
     Ok(PortSelector {
         host_ports: host_ports.map(str::parse).transpose()?,
         ports: ports.parse()?,
-        protocol,
+        protocol: protocol.for_service()?,
     })
 }
 

@@ -110,8 +110,7 @@ impl ServicePort {
 
     /// Whether all ports on both sides are from 1 to 65535.
     pub fn is_valid(&self) -> bool {
-        let fits = |first: u16| first > 0 && first.checked_add(self.count.get() - 1).is_some();
-        fits(self.host_port) && fits(self.port)
+        self.count.fits_from(self.host_port) && self.count.fits_from(self.port)
     }
 
     /// The lowest port of the hosts that both need.
@@ -178,6 +177,11 @@ impl PortCount {
     /// The number, which is at least 1.
     pub const fn get(self) -> u16 {
         self.0.get()
+    }
+
+    /// Whether this many ports from `first` on are all from 1 to 65535.
+    pub const fn fits_from(self, first: u16) -> bool {
+        first > 0 && first.checked_add(self.get() - 1).is_some()
     }
 
     /// This many ports from `first` on, but none beyond 65535.

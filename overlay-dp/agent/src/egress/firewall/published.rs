@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use overlay_api::{Protocol, Publish};
+use overlay_api::{PortProtocol, Publish};
 use overlay_netfilter::nftables::Field::{self, Destination, DestinationPort};
 use overlay_netfilter::nftables::{
     BaseChain, DnatPort, Family, Hook, Key, Rule, Set, Table, Value,
@@ -39,7 +39,7 @@ pub fn add_to(table: &mut Table, published: &[(Publish, Vec<Backend>)]) {
         let key = [Destination(family), Field::Protocol, DestinationPort];
         dispatch.push(of(family, Rule::new()).dispatch(&key, &map));
         table.sets.insert(map, Set::jumps(&key, at_one));
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
+        for protocol in PortProtocol::ALL {
             dispatch.push(add_ranges(table, family, protocol, &ranges));
         }
     }
@@ -81,7 +81,7 @@ fn add_chain(
 fn add_ranges(
     table: &mut Table,
     family: Family,
-    protocol: Protocol,
+    protocol: PortProtocol,
     ranges: &[(&Publish, String)],
 ) -> Rule {
     let everywhere: [IpAddr; 2] = match family {
@@ -109,7 +109,7 @@ fn address(publish: &Publish) -> Option<IpAddr> {
     publish.host_ip.filter(|ip| !ip.is_unspecified())
 }
 
-fn matching(family: Family, protocol: Protocol) -> Rule {
+fn matching(family: Family, protocol: PortProtocol) -> Rule {
     of(family, Rule::new()).is(Field::Protocol, Value::protocol(number_of(protocol)))
 }
 
@@ -119,7 +119,7 @@ fn target_port<'a>(table: &mut Table, publish: &Publish, chain: &'a str) -> Dnat
     if !publish.is_range() {
         return DnatPort::Fixed(publish.port);
     }
-    let (from, to) = (publish.host_ports(), publish.mapping().ports());
+    let (from, to) = (publish.host_ports(), publish.ports());
     if from == to {
         return DnatPort::Same;
     }

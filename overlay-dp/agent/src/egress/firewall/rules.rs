@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
-use overlay_api::Publish;
-use overlay_core::model::Protocol;
+use overlay_api::{PortProtocol, Publish};
 
 pub use crate::desired::Backend;
 use crate::desired::BridgeFilter;
@@ -60,9 +59,10 @@ pub fn is_addressed(publish: &Publish, protocol: u8, to: SocketAddr) -> bool {
 }
 
 /// A protocol's number in IP headers.
-pub fn number_of(protocol: Protocol) -> u8 {
+pub fn number_of(protocol: PortProtocol) -> u8 {
     match protocol {
-        Protocol::Tcp => overlay_common::wire::PROTO_TCP,
-        Protocol::Udp => overlay_common::wire::PROTO_UDP,
+        PortProtocol::Tcp => overlay_common::wire::PROTO_TCP,
+        PortProtocol::Udp => overlay_common::wire::PROTO_UDP,
+        PortProtocol::Sctp => overlay_common::wire::PROTO_SCTP,
     }
 }
