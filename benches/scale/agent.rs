@@ -163,5 +163,6 @@ pub fn container(ns: &Ns, network: &str, number: usize) -> ContainerAdd {
         allow_ips: Vec::new(),
         allow_prefixes: Vec::new(),
         pod: None,
+        config_differences: Vec::new(),
     }
 }

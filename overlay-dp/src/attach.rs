@@ -9,7 +9,7 @@ use overlay_api::Instance;
 use overlay_cli::attach::{AttachArgs, default_host_name};
 use overlay_cli::token_arg;
 use overlay_core::slowpath::FloodLimit;
-use overlay_kubernetes::join_secret::JoinSecret;
+use overlay_kubernetes::join_secret::{JoinSecret, host_name_of};
 
 use crate::front_ends::{Servers, docker_options};
 use crate::log;
@@ -66,17 +66,25 @@ async fn run(instance: &Instance, args: &AttachArgs, group: Option<u32>) -> Resu
 
 fn options(instance: &Instance, args: &AttachArgs, ports: UdpPorts) -> Result<Options> {
     let token = args.token.as_ref().map(|token| token.parse()).transpose();
-    let secret = args.join_secret.as_deref().map(JoinSecret::of_pod);
+    let given = args.host_name.clone();
+    let node = given.unwrap_or_else(|| default_host_name().into());
+    let secret = args.join_secret.as_deref();
+    let host_name = match secret {
+        Some(_) => host_name_of(&node),
+        None => node.parse().context("--host-name")?,
+    };
+    if *host_name != *node {
+        eprintln!(
+            "warning: the node's name is not valid here, so this host is called '{host_name}'"
+        );
+    }
+    let secret = secret.map(|name| JoinSecret::of_pod(name, &node));
     Ok(Options {
         instance: instance.clone(),
         iface: args.iface.clone(),
         join: args.join.clone(),
         token: token.context("--token")?,
-        host_name: args
-            .host_name
-            .clone()
-            .unwrap_or_else(default_host_name)
-            .into(),
+        host_name: host_name.into(),
         join_secret: secret.transpose().context("--join-secret")?,
         datapath: args.datapath,
         mtu: args.mtu,

@@ -97,6 +97,9 @@ fn containers_of_two_hosts_come_are_checked_and_go() {
         nomad::allocations_are_tasks_of_their_job(lab, [&one, &two], &config)?;
         input::every_command_takes_what_add_took(lab, &one)?;
         input::protection_is_not_dropped(lab, &one)?;
+        input::a_field_without_effect_is_reported(lab, &one)?;
+        input::a_dual_stack_network_gets_both_subnets(lab, &one)?;
+        input::similar_ids_get_different_names(lab, &one, &config)?;
         input::a_new_network_avoids_a_vpn(lab, &one)?;
         Ok(agents)
     });

@@ -6,11 +6,13 @@ use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use futures_util::{Stream, StreamExt as _, stream};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Bytes, Frame, Incoming};
+use hyper::header::RETRY_AFTER;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -48,6 +50,12 @@ struct Objects {
     secret: String,
     /// A collection that nobody may list.
     refused: Option<String>,
+    /// Whether lists and watches fail.
+    lacks_etcd: bool,
+    /// Until when lists and watches are told to retry later.
+    busy_until: Option<Instant>,
+    /// How many have been told so.
+    turned_away: usize,
 }
 
 type Body = StreamBody<stream::BoxStream<'static, Result<Frame<Bytes>, Infallible>>>;
@@ -167,6 +175,45 @@ impl ApiServer {
         self.0.era.send_modify(|era| *era += 1);
     }
 
+    /// Ends all connections, and fails lists and watches until [`ApiServer::restore_etcd`].
+    pub fn lose_etcd(&self) {
+        self.0.objects.lock().lacks_etcd = true;
+        self.0.era.send_modify(|era| *era += 1);
+    }
+
+    /// Goes back to the first version. The objects stay.
+    pub fn restore_etcd(&self) {
+        let mut objects = self.0.objects.lock();
+        objects.changes.clear();
+        objects.lacks_etcd = false;
+        self.0.version.send_replace(1);
+    }
+
+    /// Ends all connections, and asks clients to stay away for `time`.
+    pub fn overload(&self, time: Duration) {
+        self.0.objects.lock().busy_until = Some(Instant::now() + time);
+        self.0.era.send_modify(|era| *era += 1);
+    }
+
+    /// The number of requests for policies that came during an overload.
+    pub fn turned_away(&self) -> usize {
+        self.0.objects.lock().turned_away
+    }
+
+    /// The response to a list or a watch that can't be served now.
+    fn turn_away(&self, collection: &str) -> Option<Response<Body>> {
+        let mut objects = self.0.objects.lock();
+        if objects.lacks_etcd {
+            return Some(whole(StatusCode::SERVICE_UNAVAILABLE, "{}".to_owned()));
+        }
+        let left = objects.busy_until?.checked_duration_since(Instant::now())?;
+        objects.turned_away += usize::from(collection == "networkpolicies");
+        let mut response = whole(StatusCode::TOO_MANY_REQUESTS, "{}".to_owned());
+        let seconds = left.as_secs() + 1;
+        response.headers_mut().insert(RETRY_AFTER, seconds.into());
+        Some(response)
+    }
+
     /// Forbids agents to list a collection. `None` allows them all again.
     pub fn refuse(&self, collection: Option<&str>) {
         self.0.objects.lock().refused = collection.map(str::to_owned);
@@ -197,6 +244,9 @@ impl ApiServer {
         }
         if self.0.objects.lock().refused.as_ref() == Some(&collection) {
             return whole(StatusCode::FORBIDDEN, "{}".to_owned());
+        }
+        if let Some(response) = self.turn_away(&collection) {
+            return response;
         }
         if field("watch").is_some() {
             let since = field("resourceVersion").unwrap_or_default();

@@ -10,7 +10,7 @@ use super::pods::Pod;
 use super::{ATTACH, BIN, begin};
 
 const OPTIONS: &str = "--subnet 10.244.0.0/16 --gateway 10.244.0.9 --ip-range 10.244.128.0/17 \
-                       --multicast off --label team=red";
+                       --ipv6 --multicast off --label team=red";
 
 fn shown(host: &Host) -> Result<Vec<Value>> {
     let shown = host.overlay_json("network inspect uber-net")?;

@@ -11,6 +11,7 @@ mod changes;
 mod cluster_ips;
 mod differences;
 mod lost_state;
+mod operations;
 mod pods;
 mod services;
 
@@ -112,17 +113,24 @@ fn begin(lab: &Lab) -> Result<ApiServer> {
     let account = lab.dir().join("account");
     fs::create_dir(&account)?;
     let server = ApiServer::serve(lab.router(), SERVER, &account)?;
+    install(lab, "")?;
+    Ok(server)
+}
+
+/// Makes all hosts run the program with the API server's environment variables, and `more`.
+fn install(lab: &Lab, more: &str) -> Result<()> {
+    let account = lab.dir().join("account");
     let agent = std::env::var("OVERLAY_DP_BIN").unwrap_or_else(|_| BIN.to_owned());
     let program = lab.dir().join("overlay-dp");
     let text = format!(
-        "#!/bin/sh\nexec env {} OVERLAY_DP_SERVICE_ACCOUNT={} {agent} \"$@\"\n",
+        "#!/bin/sh\nexec env {more} {} OVERLAY_DP_SERVICE_ACCOUNT={} {agent} \"$@\"\n",
         ApiServer::variables(SERVER),
         account.display()
     );
     fs::write(&program, text)?;
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
     lab.hosts().iter().for_each(|host| host.install(&program));
-    Ok(server)
+    Ok(())
 }
 
 /// The permissions in an earlier overlay-dp.yaml don't cover network policies, and `verify` says

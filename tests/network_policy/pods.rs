@@ -28,19 +28,24 @@ fn network() -> Value {
 }
 
 /// The CNI arguments for a pod.
-fn arguments(path: &str) -> String {
+fn arguments(path: &str, uid: &str) -> String {
     let (namespace, name) = path.split_once('/').unwrap_or_default();
-    format!("IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};K8S_POD_UID={path}")
+    format!("IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};K8S_POD_UID={uid}")
 }
 
 /// Adds a pod with these labels to the API server. Its port 80 is named `http`.
 pub fn know(server: &ApiServer, path: &str, labels: Value) {
+    know_as(server, path, path, labels);
+}
+
+/// Same as [`know`], with another UID than the path.
+pub fn know_as(server: &ApiServer, path: &str, uid: &str, labels: Value) {
     let (namespace, name) = path.split_once('/').unwrap_or_default();
     let port = json!({ "name": "http", "containerPort": 80, "protocol": "TCP" });
     server.apply(
         "pods",
         json!({
-            "metadata": { "namespace": namespace, "name": name, "uid": path, "labels": labels },
+            "metadata": { "namespace": namespace, "name": name, "uid": uid, "labels": labels },
             "spec": { "containers": [{ "ports": [port] }] },
         }),
     );
@@ -49,8 +54,13 @@ pub fn know(server: &ApiServer, path: &str, labels: Value) {
 impl Pod {
     /// Attaches the pod as its container runtime would.
     pub fn attach(host: &Host, ns: &Ns, path: &'static str) -> Result<Pod> {
-        let id = path.replace('/', "-");
-        let added = Runtime::new(host).add(ns, &id, &arguments(path), &network())?;
+        Pod::attach_as(host, ns, path, path)
+    }
+
+    /// Same as [`Pod::attach`], with another UID than the path.
+    pub fn attach_as(host: &Host, ns: &Ns, path: &'static str, uid: &str) -> Result<Pod> {
+        let id = uid.replace('/', "-");
+        let added = Runtime::new(host).add(ns, &id, &arguments(path, uid), &network())?;
         let ips = added["ips"].as_array().context("no addresses")?.iter();
         let ip = |ip: &Value| ip["address"].as_str()?.split_once('/')?.0.parse().ok();
         Ok(Pod {

@@ -66,7 +66,8 @@ pub const LAB: [Package; 8] = [
 ];
 
 /// Programs that the tests need in addition to [`LAB`].
-pub const TESTS: [Package; 19] = [
+pub const TESTS: [Package; 20] = [
+    package("faketime", "faketime", "sets an agent's clock ahead"),
     package(
         "firewalld",
         "firewalld",

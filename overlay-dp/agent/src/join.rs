@@ -47,6 +47,10 @@ pub fn literal(join: &str) -> Option<IpAddr> {
 /// Decides whether to create, join, restore or resume a cluster.
 pub fn choose_start(options: &Options) -> Result<Start> {
     let dir = options.instance.cluster_dir();
+    // If only the clock is wrong, the join fails until it is set, and pods go on meanwhile.
+    if options.join_secret.is_some() && overlay_cluster::forget_if_expired(&dir)? {
+        tracing::warn!("by this host's clock, its certificate has expired: joining again");
+    }
     let stored = overlay_cluster::stored(&dir)?;
     if let Some(backup) = read_if_there(&options.instance.restore_file())? {
         if stored.is_some() || options.join.is_some() {

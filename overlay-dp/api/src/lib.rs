@@ -43,7 +43,7 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 #[cfg(doc)]
 use overlay_core::cluster_state::NetworkSpec;
-use overlay_core::model::{HostId, MacAddr, Multicast, Subnet, Vni};
+use overlay_core::model::{HostId, MacAddr, Multicast, Name, Subnet, Vni};
 use overlay_core::policy::RateLimit;
 use serde::{Deserialize, Serialize};
 
@@ -232,6 +232,10 @@ pub struct ContainerAdd {
     /// The Kubernetes pod that it is of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Pod>,
+    /// Where the runtime's configuration differs from the network, one line each. `verify` reports
+    /// those of the last request with the same [`Attachment::owner`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub config_differences: Vec<String>,
 }
 
 /// A Kubernetes pod, as its runtime knows it.
@@ -244,6 +248,15 @@ pub struct Pod {
     /// Tells it from an earlier one of that name.
     #[serde(default)]
     pub uid: Option<String>,
+}
+
+impl Pod {
+    /// The pod's name on a network where an earlier pod still has the usual one. Other hosts
+    /// recognize the pod by it. `None` without a UID.
+    pub fn unique_name(&self) -> Option<Name> {
+        let text = format!("{}.{}.{}", self.name, self.namespace, self.uid.as_ref()?);
+        Some(Name::derived_from(text.as_bytes()))
+    }
 }
 
 /// Asks to detach containers of this host.

@@ -94,6 +94,7 @@ impl AddArgs {
             allow_ips,
             allow_prefixes,
             pod: None,
+            config_differences: Vec::new(),
         })
     }
 }

@@ -88,7 +88,7 @@ pub struct AttachArgs {
     pub gossip_port: Option<u16>,
     /// Name of this host in the cluster [default: its hostname]
     #[arg(long, value_name = "NAME")]
-    pub host_name: Option<Name>,
+    pub host_name: Option<String>,
     /// Networks that this host itself reaches, also while it has no container there; repeat it, or
     /// separate them by commas
     #[arg(long, value_name = "NETWORK", value_delimiter = ',')]

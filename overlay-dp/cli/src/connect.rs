@@ -68,6 +68,7 @@ pub async fn connect(instance: &Instance, args: ConnectArgs) -> Result<Container
         allow_ips,
         allow_prefixes,
         pod: None,
+        config_differences: Vec::new(),
     };
     call(instance, Method::POST, "/v1/containers", Some(&request)).await
 }

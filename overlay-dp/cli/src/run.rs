@@ -111,6 +111,7 @@ pub async fn run(instance: &Instance, args: RunArgs) -> Result<ExitCode> {
         allow_ips,
         allow_prefixes,
         pod: None,
+        config_differences: Vec::new(),
     };
     let added: ContainerInfo =
         call(instance, Method::POST, "/v1/containers", Some(&request)).await?;

@@ -170,6 +170,23 @@ pub fn stored(state_dir: &Path) -> Result<Option<StoredSummary>, Error> {
     Ok(state::load(state_dir)?.map(summary))
 }
 
+/// Removes a worker's membership if its certificate has expired, so that the host can join anew.
+/// Returns whether it has. A manager certifies itself again instead.
+///
+/// # Errors
+/// Returns an error if there is a state file that can't be used or removed.
+pub fn forget_if_expired(state_dir: &Path) -> Result<bool, Error> {
+    let Some(stored) = state::load(state_dir)?.filter(|_| !state::has_raft(state_dir)) else {
+        return Ok(false);
+    };
+    let checked = stored.identity.check_today(stored.id);
+    let has_expired = matches!(checked, Err(Error::Expired { .. }));
+    if has_expired {
+        state::remove(state_dir)?;
+    }
+    Ok(has_expired)
+}
+
 fn peers(stored: &Stored) -> Vec<IpAddr> {
     let mut hosts: Vec<&Host> = stored.state.hosts().collect();
     hosts.retain(|host| host.id != stored.id);

@@ -42,7 +42,8 @@ mod transport;
 mod wire;
 
 pub use api::{
-    Config, ControlStatus, Counters, Event, Member, MemberState, Start, StoredSummary, stored,
+    Config, ControlStatus, Counters, Event, Member, MemberState, Start, StoredSummary,
+    forget_if_expired, stored,
 };
 pub use cluster::Cluster;
 pub use control::{literal, resolve};

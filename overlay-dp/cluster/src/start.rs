@@ -163,6 +163,11 @@ async fn resume(
     match (stored.identity.check_today(stored.id), &raft) {
         (Err(error), None) => return Err(error),
         // A manager can certify itself again.
+        (Err(Error::Expired { end, .. }), Some(_)) => {
+            tracing::warn!(
+                "by this host's clock, its certificate has expired on {end}: renewing it"
+            );
+        }
         (Err(error), Some(_)) => tracing::warn!("{error}"),
         (Ok(()), _) => {}
     }

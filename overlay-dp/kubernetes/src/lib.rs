@@ -4,10 +4,12 @@
 pub mod join_secret;
 pub mod network_policy;
 mod object;
+mod pod_range;
 mod server;
 mod watch;
 
 use object::{Object, or_default};
+pub use pod_range::PodRange;
 pub use server::ApiServer;
 use server::{NAMES, OBJECT};
 use watch::{Resource, WatchEvent, follow};

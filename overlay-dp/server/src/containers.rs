@@ -5,7 +5,7 @@ use axum::extract::State;
 use axum::{Json, Router};
 use overlay_agent::{Attach, Placement, Steps};
 use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove};
-use overlay_core::model::{Vni, is_same_name};
+use overlay_core::model::{Network, Vni, is_same_name};
 
 use super::ctx::{Ctx, info};
 use super::names;
@@ -39,21 +39,13 @@ async fn add_container(ctx: &Ctx, ask: ContainerAdd) -> Result<ContainerInfo> {
     }
     let network = ctx.network(&ask.network).await?;
     // Wait until the other hosts' endpoints are known, so that the container's first packet finds
-    // them. `whose_name` below does the same, without copying them all.
+    // them. `free_name` below does the same, without copying them all.
     let others = match ask.name.is_none() {
         true => ctx.cluster.look_up(network.vni).await,
         false => Vec::new(),
     };
     let name = names::of_container(&ask, &others)?;
-    if let Some(host) = ctx.cluster.whose_name(network.vni, &name).await {
-        let hosts = ctx.host_names();
-        bail!(
-            "the name '{}' is taken on '{}' by a container on host '{}': choose another",
-            name,
-            network.name,
-            hosts.get(&host).map_or("?", |h| h.name.as_str()),
-        );
-    }
+    let name = free_name(ctx, &network, &ask, name).await?;
     let asked = ask.ip.as_slice();
     ctx.addresses.check_unused(network.vni, asked).await?;
     steps.done("names");
@@ -70,6 +62,7 @@ async fn add_container(ctx: &Ctx, ask: ContainerAdd) -> Result<ContainerInfo> {
         allow_prefixes: ask.allow_prefixes,
         attachment: ask.attachment,
         pod: ask.pod,
+        config_differences: ask.config_differences,
         resolv_conf: ask.resolv_conf,
         publish: ask.publish,
         limit: ask.limit,
@@ -84,6 +77,31 @@ async fn add_container(ctx: &Ctx, ask: ContainerAdd) -> Result<ContainerInfo> {
         warning,
         ..info(&endpoint, &network.name, me.id, me.name, shown)
     })
+}
+
+/// Returns `name`, or a fallback if another container has it.
+async fn free_name(
+    ctx: &Ctx,
+    network: &Network,
+    ask: &ContainerAdd,
+    name: String,
+) -> Result<String> {
+    let Some(host) = ctx.cluster.whose_name(network.vni, &name).await else {
+        return Ok(name);
+    };
+    let hosts = ctx.host_names();
+    let taken = format!(
+        "the name '{name}' is taken on '{}' by a container on host '{}'",
+        network.name,
+        hosts.get(&host).map_or("?", |h| h.name.as_str()),
+    );
+    for other in names::fallbacks(ask, &name) {
+        if ctx.cluster.whose_name(network.vni, &other).await.is_none() {
+            tracing::warn!("{taken}, so the new one is called '{other}'");
+            return Ok(other.into());
+        }
+    }
+    bail!("{taken}: choose another")
 }
 
 async fn remove(

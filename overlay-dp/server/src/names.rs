@@ -1,10 +1,10 @@
 //! Container names.
 
 use anyhow::{Result, bail};
-use overlay_api::ContainerAdd;
+use overlay_api::{ContainerAdd, Pod};
 use overlay_core::model::{Endpoint, HostId, Name, check_name, check_new_name};
 
-/// Length of the random part of a task's name.
+/// Length of the random part of a task's name, and of a container's ID when that is its name.
 const ID_LEN: usize = 12;
 const ID_LETTERS: &[u8; 36] = b"abcdefghijklmnopqrstuvwxyz0123456789";
 
@@ -29,6 +29,22 @@ pub(super) fn of_container(ask: &ContainerAdd, others: &[(HostId, Endpoint)]) ->
     };
     check(&name)?;
     Ok(name)
+}
+
+/// The names that a runtime's container gets if `name` is taken, in the order of preference. There
+/// are none if a user has chosen `name`.
+pub(super) fn fallbacks(ask: &ContainerAdd, name: &str) -> Vec<Name> {
+    let Some(attachment) = &ask.attachment else {
+        return Vec::new();
+    };
+    let of_pod = ask.pod.as_ref().and_then(Pod::unique_name);
+    let is_id = name.len() == ID_LEN && attachment.id.starts_with(name);
+    if of_pod.is_none() && !is_id {
+        return Vec::new();
+    }
+    let of_id = format!("{}.{}", attachment.id, ask.ifname);
+    let of_id = Name::derived_from(of_id.as_bytes());
+    of_pod.into_iter().chain([of_id]).collect()
 }
 
 /// The lowest number, from 1, that no task of the service has, as far as this host knows.
@@ -81,6 +97,7 @@ mod tests {
             allow_ips: Vec::new(),
             allow_prefixes: Vec::new(),
             pod: None,
+            config_differences: Vec::new(),
         }
     }
 

@@ -217,7 +217,7 @@ async fn take_over(
     parts.statics().load().await;
     parts.ports.take_over(&mut parts.datapath).await?;
     if let Some(secret) = &options.join_secret {
-        parts.ports.protect_pods(secret, instance)?;
+        parts.ports.protect_pods(secret, &options)?;
     }
     reconciler.refresh_lans(&mut parts).await;
     parts.datapath.flush();

@@ -19,11 +19,13 @@ use overlay_api::{LocalContainer, NetnsSpec};
 use overlay_cluster::Cluster;
 use overlay_core::model::{Endpoint, Network, check_name};
 use overlay_host::{Netlink, Netns, PortSpec};
+use overlay_kubernetes::PodRange;
 use overlay_kubernetes::network_policy::NetworkPolicies;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
 
+use super::configs::ConfigDifferences;
 use super::names::PortNames;
 use super::veth::{host_mtu, set_offloads};
 use super::{Attach, Placement, resolv_conf};
@@ -54,6 +56,9 @@ pub struct Attacher {
     pub(super) offload: AtomicBool,
     /// Set in a Kubernetes cluster.
     pub(super) pods: OnceLock<NetworkPolicies>,
+    /// Set in a Kubernetes cluster.
+    pub(super) pod_range: OnceLock<PodRange>,
+    pub(super) configs: ConfigDifferences,
     pub(super) requests: mpsc::Sender<PortRequest>,
 }
 
@@ -186,6 +191,9 @@ impl Attacher {
             return Err(error);
         }
         spec.steps.done("state");
+        if let Some(attachment) = spec.attachment {
+            self.configs.set(attachment.owner, spec.config_differences);
+        }
         let Endpoint { name, ips, .. } = &port.endpoint;
         tracing::info!(container = %name, port = %port.local.port, ?ips, took = %spec.steps, "container attached");
         Ok(attached)

@@ -2,6 +2,7 @@
 
 mod attach;
 mod checksums;
+mod configs;
 mod displaced;
 mod docker;
 mod names;
@@ -77,6 +78,8 @@ impl Ports {
             names: PortNames::default(),
             offload: AtomicBool::new(!datapath.ports_use_xdp()),
             pods: Default::default(),
+            pod_range: Default::default(),
+            configs: Default::default(),
             requests: sender,
         };
         for port in store.ports() {
@@ -193,6 +196,10 @@ impl Ports {
         if let Err(error) = plug() {
             self.unplug(port, datapath).await;
             return Err(error);
+        }
+        // The cluster sends no event for our own endpoints, whose names may displace others.
+        if let Some(pods) = self.pods() {
+            pods.look();
         }
         Ok(self.save(vec![Change::Port(Box::new(port.clone()))]))
     }

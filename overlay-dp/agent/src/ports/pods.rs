@@ -5,29 +5,35 @@ use std::sync::Once;
 use anyhow::Result;
 use overlay_api::{Instance, Pod};
 use overlay_host::Netns;
+use overlay_kubernetes::PodRange;
 use overlay_kubernetes::join_secret::JoinSecret;
 use overlay_kubernetes::network_policy::{self, Container, NetworkPolicies};
 
 use super::{Attacher, Ports};
 use crate::local::{ContainerPort, copy, open_netns};
+use crate::options::Options;
 
 /// What the owner of an attachment starts with if the container may be a pod.
 const CNI: &str = "cni:";
 
 impl Ports {
-    /// Starts to enforce the network policies of the Kubernetes cluster that has `secret`.
+    /// Starts to enforce the network policies of the Kubernetes cluster that has `secret`, and to
+    /// compare the pods' network with that cluster's range.
     ///
     /// # Errors
     /// Returns an error if the thread for that can't be started.
-    pub fn protect_pods(&self, secret: &JoinSecret, instance: &Instance) -> Result<()> {
+    pub fn protect_pods(&self, secret: &JoinSecret, options: &Options) -> Result<()> {
         let pod = |port| Some(container(port, pod_netns(port)?));
         let policies = NetworkPolicies::start(
             secret.server().clone(),
             self.attacher.cluster.clone(),
-            instance,
+            &options.instance,
             self.store.ports().filter_map(pod).collect(),
         )?;
         self.attacher.pods.get_or_init(|| policies);
+        let (cluster, networks) = (self.attacher.cluster.clone(), options.connect.clone());
+        let range = PodRange::start(secret.server().clone(), secret.node(), cluster, networks);
+        self.attacher.pod_range.get_or_init(|| range);
         Ok(())
     }
 

@@ -41,6 +41,8 @@ pub struct Attach {
     pub attachment: Option<Attachment>,
     /// The Kubernetes pod that it belongs to.
     pub pod: Option<Pod>,
+    /// Where the runtime's configuration differs from the network.
+    pub config_differences: Vec<String>,
     /// Whether its namespace gets a resolv.conf.
     pub resolv_conf: bool,
     /// The container's ports that this host publishes.
@@ -88,6 +90,7 @@ impl Attach {
             bridge: None,
             attachment: None,
             pod: None,
+            config_differences: Vec::new(),
             resolv_conf: false,
             publish: Vec::new(),
             limit: None,

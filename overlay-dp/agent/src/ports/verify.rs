@@ -115,6 +115,12 @@ impl Inspector {
     ) -> Result<Vec<ContainerPort>> {
         self.check_leases(report);
         self.check_announcements(report);
+        self.attacher.configs.check(&self.ports, report);
+        if let Some(range) = self.attacher.pod_range.get() {
+            for problem in range.problems() {
+                report.add("config", "pod subnet", problem);
+            }
+        }
         let (cluster, mut broken) = (&self.attacher.cluster, Vec::new());
         for port in self.ports {
             let link = links.get(&port.ifindex());

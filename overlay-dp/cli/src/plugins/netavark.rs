@@ -284,6 +284,7 @@ async fn setup(netns: PathBuf, exec: Exec) -> Result<Value> {
         allow_ips: Vec::new(),
         allow_prefixes: Vec::new(),
         pod: None,
+        config_differences: Vec::new(),
     };
     let added: ContainerInfo =
         call(&instance, Method::POST, "/v1/containers", Some(&request)).await?;

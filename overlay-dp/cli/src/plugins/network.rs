@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
 use hyper::Method;
-use ipnetwork::IpNetwork;
+use ipnetwork::{IpNetwork, Ipv6Network};
 use overlay_api::client::call;
 use overlay_api::{Instance, NetworkDetail, NetworkInfo};
 use overlay_core::cluster_state::NetworkSpec;
@@ -20,6 +20,8 @@ pub struct Make {
     pub create: bool,
     /// The subnet. If it is set, the network may be created.
     pub subnet: Option<IpNetwork>,
+    /// The IPv6 subnet of a dual-stack network. If it is set, the network may be created.
+    pub subnet6: Option<Ipv6Network>,
     /// The gateway's address.
     pub gateway: Option<IpAddr>,
     /// The range for addresses that are assigned automatically.
@@ -41,7 +43,34 @@ pub struct Make {
 impl Make {
     /// Whether the network may be created.
     pub fn wanted(&self) -> bool {
-        self.create || self.subnet.is_some()
+        self.create || self.subnets().next().is_some()
+    }
+
+    fn subnets(&self) -> impl Iterator<Item = IpNetwork> {
+        self.subnet.into_iter().chain(self.subnet6.map(Into::into))
+    }
+
+    /// The fields that have no effect, because the existing network differs. One line each.
+    pub fn differences(&self, network: &NetworkInfo) -> Vec<String> {
+        let second = network.ipv6.map(|family| family.subnet);
+        let subnets: Vec<IpNetwork> = [network.subnet].into_iter().chain(second).collect();
+        let has_subnet = |wanted: &IpNetwork| {
+            let base = |subnet: &IpNetwork| (subnet.network(), subnet.prefix());
+            subnets.iter().any(|it| base(it) == base(wanted))
+        };
+        let lacking = self.subnets().filter(|it| !has_subnet(it));
+        let mut lacking: Vec<String> = lacking.map(|it| format!("the subnet {it}")).collect();
+        if self.ipv6 && self.subnet6.is_none() && !subnets.iter().any(IpNetwork::is_ipv6) {
+            lacking.push("IPv6".to_owned());
+        }
+        let gateway = self
+            .gateway
+            .filter(|ip| gateways(network).all(|it| it != *ip));
+        lacking.extend(gateway.map(|ip| format!("the gateway {ip}")));
+        let multicast = self.multicast.filter(|mode| *mode != network.multicast);
+        lacking.extend(multicast.map(|mode| format!("the multicast mode '{}'", mode.name())));
+        let line = |what| format!("asks for {what}, which network '{}' lacks", network.name);
+        lacking.into_iter().map(line).collect()
     }
 
     /// Checks that an existing network gives the protection that is asked for.
@@ -80,10 +109,10 @@ pub async fn find_or_make(instance: &Instance, name: &Name, make: &Make) -> Resu
 async fn create(instance: &Instance, name: &Name, make: &Make) -> Result<NetworkInfo> {
     let spec = NetworkSpec {
         name: name.to_string(),
-        subnets: make.subnet.into_iter().collect(),
+        subnets: make.subnets().collect(),
         gateways: make.gateway.into_iter().collect(),
         ip_range: make.ip_range,
-        ipv6: make.ipv6,
+        ipv6: make.ipv6 || make.subnet6.is_some(),
         internal: make.internal,
         encrypted: make.encrypted,
         multicast: make.multicast,

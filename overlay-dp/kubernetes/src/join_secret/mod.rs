@@ -18,7 +18,7 @@ use anyhow::{Context, Result, bail, ensure};
 use data_encoding::BASE64;
 use hyper::{Method, StatusCode};
 use overlay_cluster::Token;
-use overlay_core::model::check_name;
+use overlay_core::model::{Name, check_name};
 use serde_json::{Value, json};
 
 pub use controller::{Controller, MembershipLoss};
@@ -30,6 +30,8 @@ use crate::{ApiServer, NAMES, OBJECT};
 #[derive(Clone, Debug)]
 pub struct JoinSecret {
     server: ApiServer,
+    /// The name of this host's node.
+    node: String,
     /// `NAMESPACE/NAME`.
     shown: String,
     path: String,
@@ -55,12 +57,18 @@ pub struct Content {
 }
 
 impl JoinSecret {
-    /// The Secret with this name, in the namespace of the pod that this process runs in.
+    /// The Secret with this name, in the namespace of the pod that this process runs in, on the
+    /// node `node`.
     ///
     /// # Errors
     /// Returns an error outside of a pod, or if the name is invalid.
-    pub fn of_pod(name: &str) -> Result<JoinSecret> {
-        JoinSecret::at(ApiServer::of_pod()?, name)
+    pub fn of_pod(name: &str, node: &str) -> Result<JoinSecret> {
+        JoinSecret::at(ApiServer::of_pod()?, name, node)
+    }
+
+    /// The name of this host's node.
+    pub fn node(&self) -> &str {
+        &self.node
     }
 
     /// The API server that has the Secret.
@@ -68,11 +76,12 @@ impl JoinSecret {
         &self.server
     }
 
-    fn at(server: ApiServer, name: &str) -> Result<JoinSecret> {
+    fn at(server: ApiServer, name: &str, node: &str) -> Result<JoinSecret> {
         check_name(name)?;
         let namespace = server.namespace()?;
         Ok(JoinSecret {
             server,
+            node: node.to_owned(),
             shown: format!("{namespace}/{name}"),
             path: format!("/api/v1/namespaces/{namespace}/secrets/{name}"),
         })
@@ -101,7 +110,7 @@ impl JoinSecret {
         })
     }
 
-    /// Lists Kubernetes' nodes.
+    /// Lists Kubernetes' nodes, by the [names of their hosts](host_name_of).
     ///
     /// # Errors
     /// Returns an error if the API server doesn't list them.
@@ -110,8 +119,8 @@ impl JoinSecret {
         let (status, list) = call.await?;
         ensure!(status == StatusCode::OK, "nodes can't be listed: {status}");
         let items = list["items"].as_array().context("no list of nodes")?;
-        let name = |node: &Value| node["metadata"]["name"].as_str().map(str::to_owned);
-        Ok(items.iter().filter_map(name).collect())
+        let name = |node: &Value| node["metadata"]["name"].as_str().map(host_name_of);
+        Ok(items.iter().filter_map(name).map(String::from).collect())
     }
 
     /// Writes `join` and the nodes of `content` to the Secret. Returns false if somebody has changed
@@ -139,6 +148,12 @@ impl JoinSecret {
         let (status, _) = write.await?;
         Ok(status.is_success())
     }
+}
+
+/// The name of a node's host. Kubernetes allows longer names than we do.
+pub fn host_name_of(node: &str) -> Name {
+    let derived = |_| Name::derived_from(node.as_bytes());
+    node.parse().unwrap_or_else(derived)
 }
 
 /// A field of the Secret; empty if absent.

@@ -30,11 +30,19 @@ pub fn of_pods(
     let mut all = here;
     let mut taken: HashSet<IpAddr> = all.values().flatten().copied().collect();
     let mut unnamed: HashMap<IpAddr, &[IpAddr]> = HashMap::new();
+    let renamed = renamed(pods, endpoints);
+    let successors: HashSet<&Key> = renamed.values().copied().collect();
     for (name, ips) in endpoints {
         if ips.iter().any(|ip| taken.contains(ip)) {
             continue;
         }
-        match pod_of(name).filter(|pod| pods.contains_key(pod)) {
+        let by_name =
+            || pod_of(name).filter(|pod| pods.contains_key(pod) && !successors.contains(pod));
+        match renamed
+            .get(name.as_str())
+            .map(|pod| (*pod).clone())
+            .or_else(by_name)
+        {
             Some(pod) => {
                 taken.extend(ips);
                 all.entry(pod).or_default().extend(ips);
@@ -64,6 +72,28 @@ pub fn of_pods(
     all
 }
 
+/// The pods whose endpoints have their [unique names](overlay_api::Pod::unique_name), by these
+/// names. The endpoint with such a pod's usual name belongs to a predecessor.
+fn renamed<'a>(
+    pods: &'a BTreeMap<Key, Pod>,
+    endpoints: &'a [(String, Vec<IpAddr>)],
+) -> HashMap<&'a str, &'a Key> {
+    let names = endpoints.iter().map(|(name, _)| name.as_str());
+    let names: HashSet<&str> = names.filter(|name| !name.contains('.')).collect();
+    if names.is_empty() {
+        return HashMap::new();
+    }
+    let find = |(key, pod): (&'a Key, &Pod)| {
+        let named = overlay_api::Pod {
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
+            uid: Some(pod.static_uid.as_ref().unwrap_or(&pod.uid).clone()),
+        };
+        Some((*names.get(&*named.unique_name()?)?, key))
+    };
+    pods.iter().filter_map(find).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -74,6 +104,30 @@ mod tests {
 
     fn ips(list: &[&str]) -> Vec<IpAddr> {
         list.iter().map(|ip| ip.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn a_predecessor_with_the_same_name_is_not_the_pod() {
+        let pod = Pod {
+            uid: "2".to_owned(),
+            ..Pod::default()
+        };
+        let named = overlay_api::Pod {
+            namespace: "shop".to_owned(),
+            name: "db-0".to_owned(),
+            uid: Some(pod.uid.clone()),
+        };
+        let endpoints = [
+            ("db-0.shop".to_owned(), ips(&["10.244.0.2"])),
+            (named.unique_name().unwrap().into(), ips(&["10.244.0.3"])),
+        ];
+        let found = of_pods(
+            &[(key("db-0"), pod)].into(),
+            Addresses::new(),
+            &endpoints,
+            &[],
+        );
+        assert_eq!(found, [(key("db-0"), ips(&["10.244.0.3"]))].into());
     }
 
     #[test]

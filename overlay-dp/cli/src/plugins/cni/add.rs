@@ -103,6 +103,7 @@ fn request(
         allow_ips: Vec::new(),
         allow_prefixes: Vec::new(),
         pod: container.pod(),
+        config_differences: config.make.differences(network),
     })
 }
 

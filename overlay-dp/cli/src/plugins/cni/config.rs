@@ -24,7 +24,7 @@ use crate::plugins::ports::PortMapping;
 pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// The names of all fields that are read. Go ignores case when it reads names, so runtimes written
 /// in Go may spell them as in their structs, such as containerd's `HostPort`.
-const FIELDS: [&str; 34] = [
+const FIELDS: [&str; 35] = [
     "cniVersion",
     "name",
     "network",
@@ -32,6 +32,7 @@ const FIELDS: [&str; 34] = [
     "socket",
     "create",
     "subnet",
+    "subnet6",
     "gateway",
     "ipRange",
     "ipv6",
@@ -72,8 +73,8 @@ const IDENTITY: [&str; 5] = [
     "socket",
     VALID_ATTACHMENTS,
 ];
-/// What containerd sends as the burst if only the rate is set.
-const NO_BURST: u64 = u32::MAX as u64;
+/// What cri-dockerd, containerd and CRI-O send as the burst if only the rate is set, in bits.
+const NO_BURST: [u64; 4] = [0, i32::MAX as u64, u32::MAX as u64, u32::MAX as u64 * 8 - 1];
 /// The length of the container id's prefix that is the container's name if it has no other.
 const SHORT_ID: usize = 12;
 
@@ -141,7 +142,7 @@ pub struct Bandwidth {
 impl Bandwidth {
     /// Converts the limit to bytes, as the agent needs it.
     pub fn limit(&self) -> Option<RateLimit> {
-        let is_one = self.egress_burst != 0 && self.egress_burst != NO_BURST;
+        let is_one = !NO_BURST.contains(&self.egress_burst);
         let burst = is_one.then_some(self.egress_burst / 8);
         // Rounded up, because 0 would be no limit.
         enforceable(self.egress_rate.div_ceil(8), burst)

@@ -86,6 +86,10 @@ fn names_are_read_as_go_writes_them() {
         runtime.bandwidth.limit(),
         overlay_core::policy::RateLimit::new(1_000_000, None)
     );
+    let of_cri_o = json!({ "egressRate": 8_000_000, "egressBurst": 34_359_738_359_u64 });
+    let of_cri_o = config(json!({ "runtimeConfig": { "bandwidth": of_cri_o } })).unwrap();
+    let limit = of_cri_o.runtime_config.bandwidth.limit();
+    assert_eq!(limit, runtime.bandwidth.limit());
 
     let none = config(json!({ "cni.dev/valid-attachments": null })).unwrap();
     assert!(super::config::valid(&none).unwrap().is_empty());

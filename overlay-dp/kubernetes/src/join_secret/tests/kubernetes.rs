@@ -86,7 +86,7 @@ impl Kubernetes {
     }
 
     pub fn secret(&self, name: &str) -> JoinSecret {
-        JoinSecret::at(self.server.clone(), name).unwrap()
+        JoinSecret::at(self.server.clone(), name, "node").unwrap()
     }
 }
 
