@@ -3,7 +3,10 @@
 //! gap.
 
 use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use aya::programs::links::{FdLink, LinkError, PinnedLink};
@@ -21,6 +24,8 @@ use super::programs::{Linked, loaded};
 /// Priority and handle of the agent's filters on kernels without tcx (before 6.6).
 const TC_PRIORITY: u16 = 1;
 const TC_HANDLE: TcHandle = TcHandle::new(0, 0x4f56);
+/// How long the kernel may take to release a link on a busy host.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Value of [`Hook::attached`] for XDP.
 const XDP: &str = "xdp native";
 /// Values of [`Hook::attached`] for tcx.
@@ -243,7 +248,7 @@ impl Bpf {
             .retain(|late| (late.site, late.kind, late.ifindex) != (site, kind, ifindex));
         for pin in other_pins(&self.others, &pin).chain([pin]) {
             match std::fs::remove_file(&pin) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(error)
                         .with_context(|| format!("can't remove the pin {}", pin.display()));
                 }
@@ -280,7 +285,7 @@ impl Bpf {
                 }
             }
         }
-        let link = program.attach_new(to)?;
+        let link = once_released(|| program.attach_new(to))?;
         link.pin(pin)
             .with_context(|| format!("can't pin {}", pin.display()))?;
         Ok(())
@@ -313,6 +318,28 @@ impl Bpf {
     }
 }
 
+/// Repeats `attach` while the hook is occupied, for [`RELEASE_TIMEOUT`] at most. The kernel detaches
+/// an unpinned link only after an RCU grace period, so one of ours may still be there.
+fn once_released<T>(mut attach: impl FnMut() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    let is_occupied = |error: &anyhow::Error| {
+        let cause = error.root_cause().downcast_ref::<io::Error>();
+        let kind = cause.map(io::Error::kind);
+        matches!(
+            kind,
+            Some(ErrorKind::AlreadyExists | ErrorKind::ResourceBusy)
+        )
+    };
+    loop {
+        match attach() {
+            Err(error) if is_occupied(&error) && Instant::now() < deadline => {
+                thread::sleep(RELEASE_TIMEOUT / 200);
+            }
+            result => return result,
+        }
+    }
+}
+
 /// Removes the uplink program's clsact filters from all interfaces but these. They have no pins.
 ///
 /// # Errors
@@ -340,9 +367,32 @@ fn detach_filter(site: Site, interface: &str) {
 pub(super) fn pinned(pin: &Path) -> Result<Option<FdLink>> {
     match PinnedLink::from_pin(pin) {
         Ok(link) => Ok(Some(link.into())),
-        Err(LinkError::SyscallError(e)) if e.io_error.kind() == std::io::ErrorKind::NotFound => {
-            Ok(None)
-        }
+        Err(LinkError::SyscallError(e)) if e.io_error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error).with_context(|| format!("can't open the pin {}", pin.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aya::sys::SyscallError;
+
+    use super::*;
+
+    #[test]
+    fn only_an_occupied_hook_is_tried_again() {
+        let attempts = |kinds: &[ErrorKind]| {
+            let mut left = kinds.iter();
+            let attached = once_released(|| {
+                let Some(kind) = left.next() else {
+                    return Ok(());
+                };
+                let (call, io_error) = ("bpf_link_create", io::Error::from(*kind));
+                Err(ProgramError::from(SyscallError { call, io_error })).context("can't attach")
+            });
+            (attached.is_ok(), left.len())
+        };
+        let [exists, busy] = [ErrorKind::AlreadyExists, ErrorKind::ResourceBusy];
+        assert_eq!(attempts(&[exists, busy]), (true, 0));
+        assert_eq!(attempts(&[ErrorKind::NotFound, busy]), (false, 1));
     }
 }
