@@ -217,6 +217,7 @@ fn policies_are_enforced() {
         for from in [&bed.api, &bed.other, &bed.near] {
             passes(&from.ns, bed.at(80))?;
         }
+        egress(&bed)?;
         by_default(&mut bed)?;
         Ok(bed.agents)
     });
@@ -236,6 +237,57 @@ fn a_new_policy_survives_a_crash() {
         is_silent(&bed.api.ns, (bed.other.ip, 53).into())?;
         Ok([worker, lab.start_agent(1, &bed.args)?])
     });
+}
+
+/// Policies for what containers send. `other` and `near` are unrestricted.
+fn egress(bed: &Bed<'_>) -> Result<()> {
+    let (host, web) = (bed.lab.host(1), &bed.web.ns);
+    let add = |name: &str, rule: &str| {
+        host.overlay(&format!(
+            "policy add {name} --network uber-net --egress {rule}"
+        ))
+    };
+    Teller::serve(bed.lab.router(), 25, "router")?;
+    Teller::serve(&bed.api.ns, 53, "c2")?;
+    let outside = SocketAddr::from(([172, 31, 1, 1], 25));
+    let (other, api) = ((bed.other.ip, 53).into(), (bed.api.ip, 53).into());
+    let mut served = Told::connect(&bed.api.ns, bed.at(80))?;
+    add(
+        "smtp",
+        "--from container:c1 --to outside --proto tcp --port 25 --action deny",
+    )?;
+    is_silent(web, outside)?;
+    passes(web, other)?;
+    passes(&bed.near.ns, outside)?;
+    let trace = host.overlay_any("trace c1 172.31.1.1 --proto tcp --port 25")?;
+    ensure!(
+        trace.stdout.contains("policy 'smtp' denies it"),
+        "{trace:?}"
+    );
+
+    add("api", "--from service:web --to service:api")?;
+    passes(web, api)?;
+    is_silent(web, other)?;
+    // Its clients still get their replies.
+    served.echo(100_000)?;
+    ensure!(ask_udp(&bed.other.ns, bed.at(80))?.0 == "c1");
+    ensure!(ping(&bed.other.ns, bed.web.ip, 1, 3000, false)?.received == 1);
+    ensure!(ping(web, bed.other.ip, 1, 56, false)?.received == 0);
+
+    // More than the 32 rules that release 0.2.0 has room for.
+    for port in 21..=53 {
+        add(
+            &format!("port{port}"),
+            &format!("--from service:web --to container:c3 --proto udp --port {port}"),
+        )?;
+    }
+    ensure!(ask_udp(web, other)?.0 == "c3");
+    is_silent(web, other)?;
+    bed.lab.verify_clean(SOON)?;
+    host.overlay("policy rm smtp api")?;
+    let names: Vec<String> = (21..=53).map(|port| format!("port{port}")).collect();
+    host.overlay(&format!("policy rm {}", names.join(" ")))?;
+    passes(web, outside)
 }
 
 /// `trace` and the lists tell it.
@@ -313,7 +365,7 @@ fn repairs(bed: &Bed<'_>) -> Result<()> {
     let host = bed.lab.host(1);
     let pins = format!("/sys/fs/bpf/overlay-dp/{}", host.instance);
     let dirs = std::fs::read_dir(&pins)?.flatten();
-    let mut maps = dirs.map(|dir| dir.path().join("maps/OVL_POLICIES"));
+    let mut maps = dirs.map(|dir| dir.path().join("maps/OVL_FILTERS"));
     let map = maps.find(|map| map.exists()).context("no map")?;
     let listed = host.overlay_json("container ls --local")?;
     let mut rows = listed.as_array().context("no list")?.iter();
@@ -415,7 +467,7 @@ const BURST: u64 = 2 << 20;
 
 fn limits(datapath: &str) {
     let spec = LabSpec {
-        containers: 2,
+        containers: 3,
         ..LabSpec::default()
     };
     test(BIN, spec, |lab| {
@@ -443,6 +495,17 @@ fn limits(datapath: &str) {
         // The other direction has none.
         let back = received(&c2, &c1, 1)?;
         println!("{datapath}: {back} bytes back in 1 s");
+
+        let options = "--network uber-net --ingress-rate 80mbit --ingress-burst 2mb";
+        let c3 = Container::attach(lab.host(1), lab.c(3), "c3", options)?;
+        c3.wait_reaches(&c2, SOON)?;
+        let before = Instant::now();
+        let through = received(&c2, &c3, 2)?;
+        let most = RATE as f64 * before.elapsed().as_secs_f64() + BURST as f64;
+        ensure!(
+            through > BURST && (through as f64) < most,
+            "{through} bytes received of {most}"
+        );
 
         // It outlives the agent, and what it was filled with.
         agents.remove(0).kill();

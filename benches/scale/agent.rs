@@ -160,6 +160,7 @@ pub fn container(ns: &Ns, network: &str, number: usize) -> ContainerAdd {
         attachment: None,
         publish: Vec::new(),
         limit: None,
+        ingress_limit: None,
         allow_ips: Vec::new(),
         allow_prefixes: Vec::new(),
         pod: None,

@@ -8,7 +8,7 @@ use overlay_common::counters::{DropReason, Stat};
 use overlay_common::echo;
 use overlay_common::layout::Config;
 use overlay_common::outer::OuterV4;
-use overlay_common::policy;
+use overlay_common::policy::{self, Direction, Passage};
 use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::verdict::neighbour::{arp_reply, nd_reply};
 use overlay_common::verdict::{self, Tables};
@@ -25,7 +25,7 @@ use crate::maps::{Maps, lent};
 use crate::nat::{self, End, Rewrite};
 use crate::packet::{Buffer, Packet, global_functions};
 use crate::underlay::{self, Underlaid};
-use crate::{done, ended, ingress, log, service};
+use crate::{done, ended, ingress, log, monitor, service};
 
 /// See [`names::SINGLE_UDP`](overlay_common::layout::names::SINGLE_UDP).
 // SAFETY: nothing else has this name.
@@ -145,10 +145,25 @@ global_functions! {
         reply(packet, answered, Place::Left, Stat::EchoReplies)
     }
 
-    /// Whether the policies of the endpoint behind `port` admit the frame. Its Ethernet header is
-    /// at `at`.
-    fn admitted(packet: &mut P, at: u32, vni: u32, port: u32) -> bool {
-        policy::judge(packet, at as usize, &Maps, vni, port).is_ok()
+    /// Applies the filter of `port` to a frame for it. Its Ethernet header is at `at`.
+    fn filter_to(packet: &mut P, at: u32, vni: u32, port: u32) -> Admission {
+        let passage = policy::filter(packet, at as usize, &Maps, (vni, port), Direction::Ingress);
+        Admission::of(passage.map(drop))
+    }
+
+    /// Applies the filter of `port` to a frame from it.
+    fn filter_from(packet: &mut P, vni: u32, port: u32) -> Admission {
+        let passage = policy::filter(packet, 0, &Maps, (vni, port), Direction::Egress);
+        if passage == Ok(Passage::ViaHost) {
+            packet.mark_unfiltered();
+        }
+        Admission::of(passage.map(drop))
+    }
+
+    /// See [`monitor::report`].
+    fn report_drop(packet: &mut P, reason: u32) -> u32 {
+        monitor::report(packet, reason);
+        0
     }
 
     /// See [`conntrack::parse`].
@@ -157,11 +172,6 @@ global_functions! {
             conntrack::parse(packet, &Maps, scratch, at as usize, vni);
         }
         0
-    }
-
-    /// See [`policy::note_begun`].
-    fn begun(packet: &mut P, vni: u32, port: u32) -> Admission {
-        Admission::of(policy::note_begun(packet, &Maps, vni, port))
     }
 
     /// See [`ingress::enter`].

@@ -53,7 +53,7 @@ pub trait Key: Copy {
 }
 
 /// 2^32 divided by the golden ratio. Multiplying by this carries all differences to the upper bits.
-const GOLDEN: u32 = 0x9e37_79b1;
+pub const GOLDEN: u32 = 0x9e37_79b1;
 
 impl Key for u32 {
     #[inline(always)]
@@ -93,6 +93,12 @@ impl Key for Ip16 {
     }
 }
 
+/// The agent's counter.
+#[inline(always)]
+pub fn generation() -> u64 {
+    OVL_GENERATION.get(0).copied().unwrap_or(0)
+}
+
 /// Finds an element by its key: in this CPU's cache, or in the map itself with `ask`.
 ///
 /// The result is valid until `cache` is asked again, as no verdict uses two elements of one table
@@ -106,7 +112,7 @@ pub fn find<K: Key, V: Copy>(
 ) -> Option<&'static V> {
     // Both exist, because the rest of the hash is less than SLOTS.
     let slot = cache.get_ptr_mut(key.hash() >> (32 - SLOTS.ilog2()))?;
-    let generation = *OVL_GENERATION.get(0)?;
+    let generation = generation();
     // SAFETY: the slot is this CPU's own, and outlives the program's run. Nothing else uses it
     // meanwhile, because programs run one after the other, with bottom halves disabled. It contains
     // zeros or what was written here, which is a valid `Slot`. References returned before are no

@@ -2,7 +2,9 @@
 //! these places only costs a check of one word. They see every frame, while the kernel's own taps
 //! (AF_PACKET) miss those that XDP takes, and those that `redirect_peer` delivers.
 
-use aya_ebpf::helpers::{bpf_ktime_get_ns, bpf_xdp_get_buff_len};
+use aya_ebpf::helpers::{
+    bpf_ktime_get_ns, bpf_skb_load_bytes, bpf_xdp_get_buff_len, bpf_xdp_load_bytes,
+};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, PerfEventArray};
 use aya_ebpf::programs::{TcContext, XdpContext};
@@ -25,6 +27,12 @@ pub trait Mirror: Packet {
 
     /// Sends `header` and the frame's first `header.copied` bytes to the capturing process.
     fn mirror(&self, header: &Header);
+
+    /// Copies the frame's first `len` bytes, which it must have.
+    ///
+    /// # Safety
+    /// `to` must point to `len` writable bytes.
+    unsafe fn copy_head(&self, to: *mut u8, len: u32);
 }
 
 impl Mirror for Xdp {
@@ -38,6 +46,12 @@ impl Mirror for Xdp {
     fn mirror(&self, header: &Header) {
         OVL_CAPTURED.output(&XdpContext::new(self.ctx), header, header.copied);
     }
+
+    #[inline(always)]
+    unsafe fn copy_head(&self, to: *mut u8, len: u32) {
+        // SAFETY: `ctx` is the program's own context, and the caller promises the room.
+        unsafe { bpf_xdp_load_bytes(self.ctx, 0, to.cast(), len) };
+    }
 }
 
 impl Mirror for Skb {
@@ -49,6 +63,12 @@ impl Mirror for Skb {
     #[inline(always)]
     fn mirror(&self, header: &Header) {
         OVL_CAPTURED.output(&TcContext::new(self.ctx), header, header.copied);
+    }
+
+    #[inline(always)]
+    unsafe fn copy_head(&self, to: *mut u8, len: u32) {
+        // SAFETY: `ctx` is the program's own context, and the caller promises the room.
+        unsafe { bpf_skb_load_bytes(self.ctx.cast(), 0, to.cast(), len) };
     }
 }
 

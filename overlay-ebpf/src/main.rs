@@ -16,8 +16,10 @@ mod encap;
 mod ingress;
 mod log;
 mod maps;
+mod monitor;
 mod nat;
 mod packet;
+mod policy;
 mod service;
 mod underlay;
 
@@ -293,8 +295,8 @@ fn finish<P: Aside, const PORT: bool>(
 ) -> i32 {
     let done = verdict.and_then(|verdict| {
         let (at, vni, port) = verdict.policed();
-        if vni != 0 && !packet.admitted(at as u32, vni, port) {
-            return Err(DropReason::Policy);
+        if vni != 0 {
+            packet.filter_to(at as u32, vni, port).result()?;
         }
         let call = Call::new();
         let done = match *verdict {
@@ -308,14 +310,15 @@ fn finish<P: Aside, const PORT: bool>(
     ended(packet, done)
 }
 
-/// The hook's return value. Counts and logs drops.
+/// The hook's return value. Counts, logs and reports drops.
 #[inline(always)]
-fn ended<P: Packet>(packet: &P, done: Result<i32, DropReason>) -> i32 {
+fn ended<P: Aside>(packet: &P, done: Result<i32, DropReason>) -> i32 {
     match done {
         Ok(action) => action,
         Err(reason) => {
             count_drop(reason);
             log::dropped(reason, packet.ifindex());
+            packet.report_drop(reason as u32);
             P::DROP
         }
     }

@@ -19,7 +19,7 @@ use overlay_common::layout::{
     Config, FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry,
     VtepEntry,
 };
-use overlay_common::policy::PolicyEntry;
+use overlay_common::policy::{Direction, Filter, Passage};
 use overlay_common::prefix::{self, PrefixKey};
 use overlay_common::punt::CRYPT_QUEUES;
 use overlay_common::rate;
@@ -29,6 +29,7 @@ use overlay_common::wire::{Ip16, words};
 
 use crate::atomic::compare_exchange;
 use crate::cache::{self, OVL_CPU_FDB, OVL_CPU_PORTS, OVL_CPU_SENDERS, OVL_CPU_VTEPS};
+use crate::policy;
 
 #[map]
 static OVL_CONFIG: Array<Config> = Array::pinned(1, 0);
@@ -50,10 +51,8 @@ static OVL_PREFIXES: LpmTrie<[u32; 5], u32> = LpmTrie::pinned(1 << 18, BPF_F_NO_
 static OVL_VTEPS: HashMap<Ip16, VtepEntry> = HashMap::pinned(1 << 16, BPF_F_NO_PREALLOC);
 #[map]
 static OVL_SPIS: HashMap<u32, u32> = HashMap::pinned(1 << 16, BPF_F_NO_PREALLOC);
-#[map]
-static OVL_POLICIES: HashMap<u32, PolicyEntry> = HashMap::pinned(4096, BPF_F_NO_PREALLOC);
-/// Written by the programs: for each ifindex, until when the port's traffic so far has used up its
-/// rate. There is room for more ports than can exist, so that none is dropped for another.
+/// Written by the programs: for each port and direction, until when its traffic so far has used up
+/// its rate. There is room for more ports than can exist, so that none is dropped for another.
 #[map]
 static OVL_BUCKETS: LruHashMap<u32, u64> = LruHashMap::pinned(1 << 14, 0);
 #[map]
@@ -212,9 +211,18 @@ impl Tables for Maps {
     }
 
     #[inline(always)]
-    fn policy(&self, port: u32) -> Option<&PolicyEntry> {
-        // SAFETY: as for the tables above.
-        unsafe { OVL_POLICIES.get(port) }
+    fn filter(&self, port: u32) -> Option<&Filter> {
+        policy::filter(port)
+    }
+
+    #[inline(always)]
+    fn recall(&self, scratch: &Scratch, direction: Direction) -> Option<Passage> {
+        policy::recall(scratch, direction)
+    }
+
+    #[inline(always)]
+    fn remember(&self, scratch: &Scratch, direction: Direction, passage: Passage) {
+        policy::remember(scratch, direction, passage);
     }
 
     #[inline(always)]
@@ -228,8 +236,8 @@ impl Tables for Maps {
     }
 
     #[inline(always)]
-    fn charge(&self, port: u32, entry: &PortEntry, len: u32) -> bool {
-        ovl_charge(port, entry.rate, entry.burst_ns, len)
+    fn charge(&self, bucket: u32, (rate, burst_ns): (u64, u64), len: u32) -> bool {
+        ovl_charge(bucket, rate, burst_ns, len)
     }
 }
 

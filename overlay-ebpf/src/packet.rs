@@ -18,7 +18,7 @@ use overlay_common::bulk::{self, Segment};
 use overlay_common::conntrack::Scratch;
 use overlay_common::counters::DropReason;
 use overlay_common::ingress::Entrance;
-use overlay_common::layout::MARK_ADMITTED;
+use overlay_common::layout::{MARK_ADMITTED, MARK_FROM_HOST, MARK_UNFILTERED};
 use overlay_common::verdict::{Frame, Tables};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, PROTO_TCP, VLAN_ID_MASK, be16};
 
@@ -58,6 +58,10 @@ pub trait Packet: Frame {
 
     /// Shortens the frame to `len` bytes, which must be fewer than it has.
     fn cut(&mut self, len: u32) -> Result<(), DropReason>;
+
+    /// Sets [`MARK_UNFILTERED`]. Frames in XDP have no marks.
+    #[inline(always)]
+    fn mark_unfiltered(&mut self) {}
 
     /// Sends the frame out of an interface.
     fn redirect(&self, ifindex: u32) -> Result<i32, DropReason>;
@@ -300,8 +304,8 @@ macro_rules! conntrack_hooks {
         }
 
         #[inline(always)]
-        fn note_begun<T: Tables>(&self, _: &T, vni: u32, port: u32) -> Result<(), DropReason> {
-            self.begun(vni, port).result()
+        fn filter_egress<T: Tables>(&self, _: &T, vni: u32, port: u32) -> Result<(), DropReason> {
+            self.filter_from(vni, port).result()
         }
 
         #[inline(always)]
@@ -585,6 +589,11 @@ impl Frame for Skb {
     }
 
     #[inline(always)]
+    fn is_from_host(&self) -> bool {
+        context_word!(self.ctx, __sk_buff, mark) & MARK_FROM_HOST != 0
+    }
+
+    #[inline(always)]
     fn read_into(&self, offset: usize, to: &mut [u8]) -> bool {
         // SAFETY: `ctx` is the program's own context. The kernel turns these two reads into
         // pointers.
@@ -652,6 +661,12 @@ impl Packet for Skb {
             0 => Ok(()),
             _ => Err(DropReason::Helper),
         }
+    }
+
+    #[inline(always)]
+    fn mark_unfiltered(&mut self) {
+        // SAFETY: the context is valid while the program runs, and tcx programs may write this field.
+        unsafe { (*self.ctx).mark |= MARK_UNFILTERED };
     }
 
     #[inline(always)]

@@ -94,7 +94,18 @@ fn policies_apply(lab: &Lab, docker: &Dockerd, outside: &Outside) -> Result<()> 
     ensure!(Told::connect(&outside.ns, db)?.server == "db");
     add("never", &format!("{clients} --action deny"))?;
     ensure!(!connects(&outside.ns, db));
+    add(
+        "out",
+        "--egress --from service:db --to outside --proto tcp --port 1-6999",
+    )?;
+    ensure!(!connects(&ns, (outside.ip, 7000).into()));
+    add(
+        "server",
+        &format!("--egress --from service:db --to {}", outside.ip),
+    )?;
+    Told::connect(&ns, (outside.ip, 7000))?;
     host.overlay("verify")?;
+    host.overlay("policy rm out server")?;
 
     for name in ["range", "db", "others", "udp", "low", "clients", "never"] {
         host.overlay(&format!("policy rm {name}"))?;

@@ -1,13 +1,13 @@
 //! Pods, agents and API servers that come and go.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{AgentProc, Lab, Teller, wait_until};
+use overlay_lab::{AgentProc, Lab, Teller};
 use serde_json::json;
 
 use super::api_server::ApiServer;
 use super::differences::wait_for_difference;
 use super::pods::{Pod, know, only, who};
-use super::{ATTACH, Policies, SOON, app};
+use super::{ATTACH, Policies, app};
 
 /// A new pod's rules apply from its first packet on. If they aren't known, it isn't attached.
 pub fn new_pods_are_never_open(
@@ -44,25 +44,21 @@ pub fn the_api_server_may_be_away(
     web: &Pod,
     all: &[Pod],
 ) -> Result<()> {
+    let spec = json!({ "podSelector": app("web"), "ingress": [{ "from": [{ "podSelector": app("api") }] }] });
+    policies.apply("web", spec);
+    only("one pod is let in", all, &web.at(80), "shop/api")?;
     server.go_away(true);
     wait_for_difference(lab.host(1), "can't ask Kubernetes' API server")?;
     agents.remove(0).kill();
     agents.insert(0, lab.start_agent(1, ATTACH)?);
-    for _ in 0..5 {
+    for _ in 0..3 {
         let found = who(all, &web.at(80));
-        ensure!(found.is_empty(), "{found} reach a closed pod");
+        ensure!(found == "shop/api", "'{found}' reach the pod");
     }
     server.go_away(false);
     let spec = json!({ "podSelector": app("web"), "ingress": [{ "from": [{ "podSelector": app("spy") }] }] });
     policies.apply("web", spec);
     only("it is back", all, &web.at(80), "shop/spy")?;
-    // Restarting a firewall service does this.
-    lab.host(1).ns.run("nft flush ruleset")?;
-    web.ns.run("nft flush ruleset")?;
-    let repaired = || lab.host(1).overlay_any("verify --repair");
-    wait_until("its rules are back", SOON, || {
-        repaired().is_ok_and(|_| who(all, &web.at(80)) == "shop/spy")
-    })?;
     policies.delete("web")
 }
 
@@ -70,18 +66,12 @@ pub fn detach_leaves_nothing(
     lab: &Lab,
     policies: &Policies<'_>,
     agents: &mut Vec<AgentProc>,
-    api: &Pod,
+    all: &[Pod],
 ) -> Result<()> {
     policies.apply("default", json!({ "podSelector": {} }));
-    wait_until("its rules are there", SOON, || {
-        api.ns
-            .run("nft list tables")
-            .is_ok_and(|list| !list.is_empty())
-    })?;
+    only("it is closed", &all[..1], &all[1].at(80), "")?;
     lab.host(2).overlay("detach --force")?;
     agents.remove(1).ended()?;
-    let left = api.ns.run("nft list tables")?;
-    ensure!(left.is_empty(), "{left}");
     let left = lab.host(2).leftovers()?;
     ensure!(left.is_empty(), "{left:?}");
     Ok(())

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::api_server::ApiServer;
 use super::pods::{Pod, know, reaches};
-use super::{ATTACH, BIN, SOON, begin};
+use super::{ATTACH, BIN, Policies, SOON, begin};
 
 #[test]
 fn pods_see_who_asks_a_service_tcx() {
@@ -45,7 +45,7 @@ fn pods_see_who_asks_a_service(datapath: &str) {
                 let service = service(number, ip.is_ipv6());
                 asks(client, (direct, service), *ip).with_context(|| format!("{service}"))?;
                 let (name, seen) = ask_udp(&client.ns, service)?;
-                ensure!(name == pod.path && seen != *ip, "{name} {seen}");
+                ensure!(name == pod.path && seen == *ip, "{name} {seen}");
             }
         }
         client_ports(client, "32768 60999")?;
@@ -65,8 +65,7 @@ fn pods_see_who_asks_a_service(datapath: &str) {
     });
 }
 
-/// Where kube-proxy uses IPVS, the host's own rules can't tell the client's address from the host's.
-/// So a service's pods see the host. Only guests have IPVS: see `cargo xtask kernels`.
+/// Only guests have IPVS: see `cargo xtask kernels`.
 #[test]
 #[ignore = "needs a kernel with IPVS"]
 fn ipvs_leads_to_pods() {
@@ -91,16 +90,33 @@ fn ipvs_leads_to_pods() {
             }
         }
         ns.run("sysctl -qw net.ipv4.vs.conntrack=1")?;
+        // kube-proxy masquerades what a pod sends to itself.
+        ns.run("nft add table inet proxy")?;
+        ns.run("nft add chain inet proxy out { type nat hook postrouting priority 100 ; }")?;
+        for (family, ip) in ["ip", "ip6"].into_iter().zip(&client.ips) {
+            let ends = format!("{family} saddr {ip} {family} daddr {ip}");
+            ns.run(&format!("nft add rule inet proxy out {ends} masquerade"))?;
+        }
         for (number, pod) in pods.iter().enumerate() {
             for ip in &client.ips {
                 let service = service(number, ip.is_ipv6());
+                let is_right = |name: &str, seen| name == pod.path && (seen == *ip) == (number > 0);
                 let mut told = Told::connect(&client.ns, service)?;
-                ensure!(told.server == pod.path && told.client != *ip, "{told:?}");
+                ensure!(is_right(&told.server, told.client), "{told:?}");
                 told.echo(1 << 16)?;
                 let (name, seen) = ask_udp(&client.ns, service)?;
-                ensure!(name == pod.path && seen != *ip, "{name} {seen}");
+                ensure!(is_right(&name, seen), "{name} {seen}");
             }
         }
+        server.apply("namespaces", json!({ "metadata": { "name": "shop" } }));
+        let egress =
+            json!([{ "to": [{ "ipBlock": { "cidr": format!("{}/32", pods[2].ips[0]) } }] }]);
+        let spec = json!({ "podSelector": {}, "policyTypes": ["Egress"], "egress": egress });
+        Policies(&server).apply("out", spec);
+        wait_until("egress rules see the real destination", 6 * SOON, || {
+            Told::connect(&client.ns, service(2, false)).is_ok()
+                && !reaches(&client.ns, service(1, false))
+        })?;
         Ok(agents)
     });
 }
@@ -153,7 +169,7 @@ fn client_ports(client: &Pod, range: &str) -> Result<()> {
 }
 
 /// The address of the service whose only pod has this number.
-fn service(number: usize, is_ipv6: bool) -> SocketAddr {
+pub fn service(number: usize, is_ipv6: bool) -> SocketAddr {
     let last = 10 + number;
     let ip = match is_ipv6 {
         true => format!("[fd96::{last}]:80"),
@@ -164,7 +180,7 @@ fn service(number: usize, is_ipv6: bool) -> SocketAddr {
 
 /// Sets up a service for each pod, as kube-proxy does. It masquerades what a pod sends to itself,
 /// and what comes by a port of the node.
-fn proxy(host: &Host, pods: &[Pod]) -> Result<()> {
+pub fn proxy(host: &Host, pods: &[Pod]) -> Result<()> {
     let ns = &host.ns;
     ns.run("nft add table inet proxy")?;
     ns.run("nft add chain inet proxy in { type nat hook prerouting priority -100 ; }")?;

@@ -1,14 +1,14 @@
-//! `verify` finds what other programs change in the tables, and rules that can't be loaded.
+//! Other programs change the host's rules, and `verify` finds it.
 
-use std::io::Write as _;
-use std::process::Stdio;
+use std::net::UdpSocket;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Host, Lab, wait_until};
+use overlay_lab::{AgentProc, Host, Lab, wait_until};
 use serde_json::json;
 
-use super::pods::Pod;
-use super::{Policies, SOON, app};
+use super::pods::{Pod, only};
+use super::{ATTACH, Policies, SERVER, SOON, app};
 
 /// Waits until `verify` reports a difference with these words.
 pub fn wait_for_difference(host: &Host, words: &str) -> Result<()> {
@@ -20,88 +20,45 @@ pub fn wait_for_difference(host: &Host, words: &str) -> Result<()> {
     waited.with_context(|| format!("verify reports {found:?}"))
 }
 
-/// None of these changes alters the number of chains or rules.
-pub fn are_found_and_repaired(lab: &Lab, policies: &Policies<'_>, web: &Pod) -> Result<()> {
-    let host = lab.host(1);
-    // `nft` lists these ports and addresses in another form than they are loaded.
-    let ports = json!([{ "port": 4242 }, { "port": 4243, "endPort": 4250 }]);
-    let block = json!({ "cidr": "192.0.2.0/24", "except": ["192.0.2.7/32"] });
-    let from = json!([{ "podSelector": app("spy") }, { "ipBlock": block }]);
-    let ingress = json!([{ "from": from, "ports": ports }]);
-    policies.apply(
-        "web",
-        json!({ "podSelector": app("web"), "ingress": ingress }),
-    );
-    wait_until("the pod has its rules", SOON, || {
-        let rules = web.ns.run("nft list ruleset");
-        rules.is_ok_and(|rules| rules.contains("4242"))
-    })?;
-    lab.verify_clean(SOON)?;
-
-    let tables = web.ns.run("nft list tables")?;
-    let table = tables.trim().trim_start_matches("table ");
-    let judge = host
-        .ns
-        .run(&format!("nft --handle list chain {table} passing"))?;
-    let jump = judge.lines().find(|line| line.contains("jump judge"));
-    let handle = jump.and_then(|line| line.rsplit(' ').next());
-    let handle = handle.with_context(|| judge.clone())?;
-    for (ns, change, object) in [
-        (
-            &web.ns,
-            format!("add element {table} hosts-4 {{ 192.0.2.9 }}"),
-            "set hosts-4",
-        ),
-        (
-            &host.ns,
-            format!("replace rule {table} passing handle {handle} accept"),
-            "chain passing",
-        ),
-        (
-            &web.ns,
-            format!("add table {table} {{ flags dormant; }}"),
-            "flags dormant",
-        ),
-    ] {
-        ns.run(&format!("nft {change}"))?;
-        wait_for_difference(host, &format!("changed by another program: {object}"))?;
-        host.overlay_any("verify --repair")?;
-        let rules = ns.run("nft list ruleset")?;
-        let left = host.differences()?;
-        let is_left = left.iter().any(|line| line.contains(object));
-        ensure!(!is_left, "{left:?}: {rules}");
-    }
-    a_failed_load_is_reported(lab, policies, web, table)?;
-    policies.delete("web")
-}
-
-/// A table with the flag `owner` can only be changed by the process that has created it.
-fn a_failed_load_is_reported(
+/// `spy` is a pod of the first host. Its egress rules are partly in that host's nftables table.
+pub fn a_flushed_firewall_lets_nothing_out(
     lab: &Lab,
     policies: &Policies<'_>,
-    web: &Pod,
-    table: &str,
+    agents: &mut Vec<AgentProc>,
+    (web, spy): (&Pod, &[Pod]),
 ) -> Result<()> {
-    let mut nft = web.ns.cmd("nft", ["--interactive"]);
-    let mut owner = nft.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
-    let mut input = owner.stdin.take().context("no standard input")?;
-    writeln!(input, "delete table {table}")?;
-    writeln!(input, "add table {table} {{ flags owner; }}")?;
-    wait_until("the table has an owner", SOON, || {
-        let rules = web.ns.run("nft list ruleset");
-        rules.is_ok_and(|rules| rules.contains("flags owner"))
-    })?;
-    let ingress = json!([{ "ports": [{ "port": 4343 }] }]);
+    let host = lab.host(1);
+    let listen = |port| lab.router().within(|| Ok(UdpSocket::bind((SERVER, port))?));
+    let (allowed, denied) = (listen(4242)?, listen(4243)?);
+    let client = spy[0].ns.within(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    let arrives = |server: &UdpSocket| {
+        let sent = server.local_addr().and_then(|to| client.send_to(b"?", to));
+        let ready = sent.and(server.set_read_timeout(Some(Duration::from_millis(300))));
+        ready.is_ok() && server.recv(&mut [0; 9]).is_ok()
+    };
+    let to = json!([{ "ipBlock": { "cidr": "172.31.0.0/16" } }, { "podSelector": app("api") }]);
+    let egress = json!([{ "to": to, "ports": [{ "protocol": "UDP", "port": 4242 }] }]);
     policies.apply(
-        "web",
-        json!({ "podSelector": app("web"), "ingress": ingress }),
+        "spy",
+        json!({ "podSelector": app("spy"), "policyTypes": ["Egress"], "egress": egress }),
     );
-    wait_for_difference(lab.host(1), "NetworkPolicy objects can't be loaded")?;
-    drop(input);
-    owner.wait()?;
-    // The agent tries again by itself.
-    wait_until("the pod has its new rules", SOON * 3, || {
-        let rules = web.ns.run("nft list ruleset");
-        rules.is_ok_and(|rules| rules.contains("4343"))
-    })
+    only("it is isolated", spy, &web.at(80), "")?;
+    wait_until("one port is open", SOON, || arrives(&allowed))?;
+    ensure!(!arrives(&denied));
+    lab.verify_clean(SOON)?;
+    // What `nft` lists can be loaded again, as firewall services do.
+    let saved = lab.dir().join("ruleset");
+    std::fs::write(&saved, host.ns.run("nft list ruleset")?)?;
+    host.ns
+        .run(&format!("nft --check -f {}", saved.display()))?;
+
+    agents.remove(0).kill();
+    ensure!(arrives(&allowed) && !arrives(&denied), "without an agent");
+    host.ns.run("nft flush ruleset")?;
+    ensure!(!arrives(&denied), "without the table");
+    agents.insert(0, lab.start_agent(1, ATTACH)?);
+    wait_until("the table is back", SOON, || arrives(&allowed))?;
+    ensure!(!arrives(&denied));
+    policies.delete("spy")?;
+    wait_until("all ports are open", SOON, || arrives(&denied))
 }

@@ -10,10 +10,12 @@ mod big;
 mod changes;
 mod cluster_ips;
 mod differences;
+mod explain;
 mod lost_state;
 mod operations;
 mod pods;
 mod services;
+mod upgrade;
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -23,7 +25,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use api_server::ApiServer;
-use overlay_lab::{Lab, LabSpec, Teller, test, wait_until};
+use overlay_lab::{Host, Lab, LabSpec, Teller, Told, test, wait_until};
 use pods::{Pod, know, only, reaches, who};
 use serde_json::{Value, json};
 
@@ -90,8 +92,14 @@ fn policies_decide_who_reaches_whom() {
         ports(&policies, &web, &all)?;
         egress(&policies, &web, &all)?;
         services::services_and_clients_outside(lab, &policies, &web, &all)?;
+        explain::denials_name_their_policy(lab, &server, (&web, &all[..1]))?;
+        differences::a_flushed_firewall_lets_nothing_out(
+            lab,
+            &policies,
+            &mut agents,
+            (&web, &all[..1]),
+        )?;
         changes::new_pods_are_never_open(lab, &policies, &server, &all)?;
-        differences::are_found_and_repaired(lab, &policies, &web)?;
         changes::the_api_server_may_be_away(lab, &policies, &server, &mut agents, &web, &all)?;
 
         policies.delete("default")?;
@@ -101,9 +109,7 @@ fn policies_decide_who_reaches_whom() {
             &web.at(80),
             "shop/spy shop/api ops/api",
         )?;
-        let left = web.ns.run("nft list tables")?;
-        ensure!(left.is_empty(), "{left}");
-        changes::detach_leaves_nothing(lab, &policies, &mut agents, &all[1])?;
+        changes::detach_leaves_nothing(lab, &policies, &mut agents, &all)?;
         Ok(agents)
     });
 }
@@ -119,17 +125,23 @@ fn begin(lab: &Lab) -> Result<ApiServer> {
 
 /// Makes all hosts run the program with the API server's environment variables, and `more`.
 fn install(lab: &Lab, more: &str) -> Result<()> {
-    let account = lab.dir().join("account");
     let agent = std::env::var("OVERLAY_DP_BIN").unwrap_or_else(|_| BIN.to_owned());
-    let program = lab.dir().join("overlay-dp");
+    install_program(lab, lab.hosts(), &agent, more)
+}
+
+/// The same for some hosts, and any program.
+fn install_program(lab: &Lab, hosts: &[Host], agent: &str, more: &str) -> Result<()> {
     let text = format!(
         "#!/bin/sh\nexec env {more} {} OVERLAY_DP_SERVICE_ACCOUNT={} {agent} \"$@\"\n",
         ApiServer::variables(SERVER),
-        account.display()
+        lab.dir().join("account").display()
     );
-    fs::write(&program, text)?;
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
-    lab.hosts().iter().for_each(|host| host.install(&program));
+    for host in hosts {
+        let program = lab.dir().join(format!("overlay-dp-{}", host.instance));
+        fs::write(&program, &text)?;
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
+        host.install(&program);
+    }
     Ok(())
 }
 
@@ -146,17 +158,23 @@ fn old_permissions_are_said(lab: &Lab, server: &ApiServer) -> Result<()> {
     wait_until("verify finds nothing", SOON, || !says(words))
 }
 
-/// Existing connections continue when a policy arrives, even if the server is the next to send.
+/// When the first policy arrives, the connections that it allows go on, even if the server is the
+/// next to send. The others end.
 fn connections_go_on(policies: &Policies<'_>, web: &Pod, spy: &Pod) -> Result<()> {
     let listener = web.ns.within(|| Ok(TcpListener::bind("0.0.0.0:90")?))?;
-    let to = (web.ips[0], 90);
-    let mut client = spy.ns.within(|| Ok(TcpStream::connect(to)?))?;
+    let mut client = spy
+        .ns
+        .within(|| Ok(TcpStream::connect((web.ips[0], 90))?))?;
     let (mut served, _) = listener.accept()?;
     client.set_read_timeout(Some(SOON))?;
-    let spec = json!({ "podSelector": {}, "policyTypes": ["Ingress", "Egress"] });
-    policies.apply("default", spec);
+    let mut denied = Told::connect(&spy.ns, web.at(80)[0])?;
+    let rules = json!([{ "ports": [{ "port": 90 }] }]);
+    policies.apply(
+        "default",
+        json!({ "podSelector": {}, "ingress": rules, "egress": rules }),
+    );
     wait_until("new ones are dropped", SOON, || {
-        !reaches(&spy.ns, to.into())
+        !reaches(&spy.ns, web.at(80)[0])
     })?;
     for _ in 0..2 {
         served.write_all(b"news")?;
@@ -165,6 +183,13 @@ fn connections_go_on(policies: &Policies<'_>, web: &Pod, spy: &Pod) -> Result<()
         client.write_all(b"more")?;
         served.read_exact(&mut room)?;
     }
+    ensure!(denied.echo(1).is_err(), "a denied connection goes on");
+    // A pod can't remove the rules, and gets no names from the gateway.
+    ensure!(spy.ns.run("nft list tables")?.is_empty());
+    let dig = spy
+        .ns
+        .run_any("dig @10.244.0.1 +time=1 +tries=1 web.shop")?;
+    ensure!(!dig.status.success(), "{dig:?}");
     Ok(())
 }
 

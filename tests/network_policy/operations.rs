@@ -1,8 +1,9 @@
 //! What happens to clusters over the years: restores, overload, hanging kubelets, nodes that are off.
 
-use std::os::unix::fs::PermissionsExt as _;
+use std::io::Write as _;
+use std::process::Stdio;
+use std::slice;
 use std::time::Duration;
-use std::{fs, slice};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Lab, LabSpec, Teller, test, wait_until};
@@ -72,6 +73,12 @@ fn a_successor_takes_over_the_identity(lab: &Lab, server: &ApiServer, web: &Pod)
         &web.at(80),
         path,
     )?;
+    only(
+        "the second one is not",
+        slice::from_ref(&second),
+        &web.at(80),
+        "",
+    )?;
     Ok(third)
 }
 
@@ -121,28 +128,36 @@ fn a_pod_whose_rules_can_not_be_loaded_does_not_start() {
     };
     test(BIN, spec, |lab| {
         let server = begin(lab)?;
-        let nft = lab.dir().join("nft");
-        fs::write(
-            &nft,
-            "#!/bin/sh\necho Operation not supported >&2; exit 1\n",
+        let host = lab.host(1);
+        // A table with the flag `owner` can only be changed by the process that has created it.
+        let mut nft = host.ns.cmd("nft", ["--interactive"]);
+        let mut owner = nft.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+        let mut input = owner.stdin.take().context("no standard input")?;
+        writeln!(
+            input,
+            "add table inet overlay-dp_{} {{ flags owner; }}",
+            host.instance
         )?;
-        fs::set_permissions(&nft, fs::Permissions::from_mode(0o755))?;
-        install(lab, &format!("PATH={}:$PATH", lab.dir().display()))?;
+        wait_until("the table has an owner", SOON, || {
+            host.ns
+                .run("nft list ruleset")
+                .is_ok_and(|rules| rules.contains("flags owner"))
+        })?;
         Policies(&server).apply("default", json!({ "podSelector": {} }));
         let pods = ["shop/closed", "ops/open"];
         pods.iter().for_each(|pod| know(&server, pod, json!({})));
         let agent = lab.start_agent(1, ATTACH)?;
-        let host = lab.host(1);
-        wait_for_difference(host, "lacks nftables")?;
         let refused = Pod::attach(host, lab.c(1), pods[0]).err();
         let refused = format!("{:#}", refused.context("it is attached without rules")?);
-        ensure!(refused.contains("lacks nftables"), "{refused}");
+        ensure!(refused.contains("policies can't be loaded"), "{refused}");
         ensure!(lab.c(1).run("ip link show eth0").is_err());
         Pod::attach(host, lab.c(2), pods[1])?;
-        // `verify` goes on reporting the failure.
-        drop(agent);
-        lab.ends_without_agents();
-        Ok(())
+        drop(input);
+        owner.wait()?;
+        // The agent tries again by itself.
+        lab.verify_clean(SOON)?;
+        Pod::attach(host, lab.c(1), pods[0])?;
+        Ok(agent)
     });
 }
 

@@ -74,9 +74,23 @@ pub fn services_and_clients_outside(
         wait_until("clients outside come in", SOON, comes_in)?;
         policies.apply("web", from(block(&["203.0.113.9/32"])));
         wait_until("that one does not", SOON, || !comes_in())?;
-        // Every host reaches the pod, as kubelet's probes need.
-        let stats = ping(&host.ns, ip, 3, 56, false)?;
-        ensure!(stats.lost() == 0, "{}", stats.output);
     }
+    // The pod's own node always reaches it, as kubelet's probes need. Others need a policy.
+    let node = |number| reaches(&lab.host(number).ns, web.at(80)[0]);
+    ensure!(node(1) && !node(2));
+    ensure!(ping(&lab.host(1).ns, ip, 3, 56, false)?.lost() == 0);
+    let address = format!("{}/32", lab.host(2).ip);
+    policies.apply("web", from(json!([{ "ipBlock": { "cidr": address } }])));
+    wait_until("the other node comes in", SOON, || node(2))?;
+    // What its own node masquerades doesn't come from that node.
+    let ns = &lab.host(1).ns;
+    ns.run("nft add chain ip proxy out { type nat hook postrouting priority 100 ; }")?;
+    ns.run(&format!(
+        "nft add rule ip proxy out ip daddr {ip} masquerade"
+    ))?;
+    ensure!(!reaches(&outside.ns, (lab.host(1).ip, 30080).into()));
+    ensure!(reaches(&web.ns, service[0]), "a pod can't reach itself");
+    ns.run("nft flush chain ip proxy out")?;
+    policies.delete("default")?;
     policies.delete("web")
 }

@@ -122,9 +122,7 @@ fn the_debian_package_comes_and_goes() -> Result<()> {
         .arg("Depends")
         .output()?;
     let depends = String::from_utf8(depends.stdout)?;
-    for package in ["libc6", "nftables"] {
-        ensure!(depends.contains(package), "no {package}: {depends}");
-    }
+    ensure!(depends.contains("libc6"), "{depends}");
     let contents = Command::new("dpkg-deb").arg("-c").arg(&deb).output()?;
     let contents = String::from_utf8(contents.stdout)?;
     let readme = fs::read_to_string(root().join("README.md"))?;

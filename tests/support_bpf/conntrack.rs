@@ -7,9 +7,9 @@ use overlay_common::conntrack::tcp::{ACK, FIN, RST, SYN};
 use overlay_common::conntrack::{FlowKey, Peer, QUOTA_DIVISOR};
 use overlay_common::counters::DropReason;
 use overlay_common::layout::{
-    EntranceEntry, EntranceKey, FDB_ROUTER, FdbEntry, FdbKey, PORT_POLICED, PortEntry, names,
+    EntranceEntry, EntranceKey, FDB_ROUTER, FdbEntry, FdbKey, PortEntry, names,
 };
-use overlay_common::policy::PolicyEntry;
+use overlay_common::policy::Direction;
 use overlay_common::wire::map_v4;
 
 use super::checks::*;
@@ -47,9 +47,7 @@ impl Host {
         match why {
             Why::Vip => {}
             Why::Policy => {
-                place(A, FdbEntry::local(PORT_A).policed(true));
-                tables.policies.insert(PORT_A, PolicyEntry::SHUT);
-                tables.ports.get_mut(&PORT_A).unwrap().flags |= PORT_POLICED;
+                super::policy::police(&mut tables, Direction::Ingress, &[]);
             }
             Why::Ingress => {
                 place(R, FdbEntry::remote(map_v4(VTEP_R)).with(FDB_ROUTER));

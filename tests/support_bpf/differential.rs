@@ -6,17 +6,18 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use overlay_common::layout::{FDB_ROUTER, FdbEntry, FdbKey, PORT_ROUTER};
-use overlay_common::policy::{DENY, Rule};
+use overlay_common::policy::Direction;
 use overlay_common::punt::Kind;
 use overlay_common::verdict::testing::Memory;
-use overlay_common::wire::{Family, Mac, map_v4};
+use overlay_common::wire::{Family, Mac};
+use overlay_core::rules::Peer;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
 use super::checks::*;
 use super::frames::*;
 use super::object::{Beside, Hook, Object};
-use super::policy::{ANY, OF_R, police};
+use super::policy::{OF_R, allow, deny, police};
 use super::world::*;
 use super::{echo, model};
 
@@ -213,29 +214,17 @@ fn programs_and_native_verdicts_agree_over_ipv6() {
 #[test]
 fn programs_and_native_verdicts_agree_about_policies() {
     let mut tables = world(Family::V4, false);
-    let rules = [
-        Rule {
-            identity: OF_R,
-            protocol: TCP,
-            first_port: 2,
-            last_port: 4,
-            ..ANY
-        },
-        Rule {
-            protocol: UDP,
-            first_port: 4700,
-            last_port: 4788,
-            action: DENY,
-            ..ANY
-        },
-        Rule {
-            ip: map_v4(OUTSIDE),
-            mask: [0xff; 16],
-            outside: true,
-            ..ANY
-        },
+    let ingress = [
+        allow(Peer::Service(OF_R), Some((TCP, 2, 4))),
+        deny(Peer::Any, Some((UDP, 4700, 4788))),
+        allow(std::net::IpAddr::from(OUTSIDE).into(), None),
     ];
-    police(&mut tables, true, &rules);
+    police(&mut tables, Direction::Ingress, &ingress);
+    let egress = [
+        allow(Peer::Any, None),
+        deny(Peer::Outside, Some((TCP, 1, 3))),
+    ];
+    police(&mut tables, Direction::Egress, &egress);
     agree(tables, Family::V4);
 }
 

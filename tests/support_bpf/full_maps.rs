@@ -9,6 +9,7 @@ use overlay_api::instance::maps_dir;
 use overlay_bpf::Bpf;
 use overlay_common::counters::DropReason;
 use overlay_common::layout::{CryptFar, names};
+use overlay_common::policy::{RuleKey, Subject};
 use overlay_common::service::{Peer, RESERVED_SLOTS, SLOTS, SlotKey};
 use overlay_common::wire::map_v4;
 use overlay_core::tables::MapUpdate;
@@ -57,6 +58,25 @@ fn a_failed_write_is_reported_and_retried_unless_it_is_outdated() {
             .into_keys()
             .eq([3])
     );
+}
+
+#[test]
+fn a_rule_set_that_lacks_an_entry_does_not_get_its_shorter_prefixes() {
+    let Some((mut bpf, _pins)) = take_over(&[(names::RULES, 2)], |_| {}) else {
+        return;
+    };
+    let key = |table, value| RuleKey::new(table, Subject::IPV6, value, 128);
+    for key in [key(1, 1), key(1, 2)] {
+        bpf.apply(MapUpdate::SetRule(key, 7)).unwrap();
+    }
+    let written = |bpf: &Bpf| bpf.map_inspector().unwrap().contents().unwrap().rules;
+    for key in [key(2, 1), RuleKey::any(2)] {
+        bpf.apply(MapUpdate::SetRule(key, 7)).unwrap_err();
+    }
+    bpf.apply(MapUpdate::DelRule(key(1, 1))).unwrap();
+    assert_eq!(written(&bpf), [(key(1, 2), 7), (key(2, 1), 7)].into());
+    bpf.apply(MapUpdate::DelRule(key(1, 2))).unwrap();
+    assert_eq!(written(&bpf), [(key(2, 1), 7), (RuleKey::any(2), 7)].into());
 }
 
 #[test]

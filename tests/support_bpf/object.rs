@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use aya::maps::Map;
 use aya::maps::{Array, HashMap, MapData, PerCpuArray, RingBuf};
 use aya::programs::{Program, TestRun, TestRunOptions};
 use aya::{Ebpf, EbpfLoader, Pod};
 use overlay_common::conntrack::{Entry, Key, State};
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::layout::{Config, FdbKey, MARK_ADMITTED, names};
+use overlay_common::policy::RuleKey;
 use overlay_common::sizes;
 use overlay_common::verdict::testing::Memory;
 
@@ -197,7 +199,16 @@ impl Object {
         self.insert(names::NEIGHBOURS, &tables.neighbours);
         self.insert(names::FLOATING, &tables.floating);
         self.insert(names::VTEPS, &tables.vteps);
-        self.insert(names::POLICIES, &tables.policies);
+        let Some(Map::LpmTrie(trie)) = self.bpf.map(names::RULES) else {
+            panic!("no trie");
+        };
+        // With whole keys, a trie is written by the same system call as a hash map.
+        let trie = MapData::from_id(trie.info().unwrap().id()).unwrap();
+        let mut rules: HashMap<_, RuleKey, u64> = Map::HashMap(trie).try_into().unwrap();
+        for (key, value) in &tables.rules {
+            rules.insert(key, value, 0).unwrap();
+        }
+        self.insert(names::FILTERS, &tables.filters);
     }
 
     pub fn set_config(&mut self, config: Config) {
@@ -267,6 +278,8 @@ impl Object {
             change(&mut entry);
             map.insert(key, entry, 0).unwrap();
         }
+        // As if the cache of flows had aged, too.
+        self.count_up();
     }
 
     fn map<K: Pod, V: Pod>(&mut self, name: &str) -> HashMap<&mut MapData, K, V> {

@@ -1,11 +1,16 @@
-//! Policies, which are applied at the port that a frame is for, and rate limits of ports.
+//! Policies, which are applied at a container's port, and rate limits of ports.
+
+use std::net::IpAddr;
 
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::layout::{FdbEntry, FdbKey, PORT_POLICED, names};
-use overlay_common::policy::{ALLOW, DENY, MAX_RULES, PROTO_ICMP, PolicyEntry, Rule};
+use overlay_common::policy::Direction::{self, Egress, Ingress};
+use overlay_common::policy::ICMP;
 use overlay_common::punt::Kind;
 use overlay_common::verdict::testing::Memory;
 use overlay_common::wire::{Family, map_v4};
+use overlay_core::policy::{PolicyAction, PortRange};
+use overlay_core::rules::{Peer, Ports, Rule, RuleSet, digest};
 
 use super::checks::*;
 use super::frames::*;
@@ -14,25 +19,38 @@ use super::world::*;
 
 /// The identities of the services to which R and A belong.
 pub const OF_R: u32 = 77;
-pub const OF_A: u32 = 78;
+const OF_A: u32 = 78;
 
-pub const ANY: Rule = Rule {
-    ip: [0; 16],
-    mask: [0; 16],
-    family: None,
-    identity: 0,
-    first_port: 0,
-    last_port: u16::MAX,
-    protocol: 0,
-    action: ALLOW,
-    outside: false,
-};
+/// A rule for a protocol with its first and last port, or for all.
+pub fn allow(peer: Peer, ports: Option<(u8, u16, u16)>) -> Rule {
+    let ports = ports.map(|(protocol, first, last)| Ports {
+        protocol,
+        range: PortRange { first, last },
+    });
+    Rule {
+        ports: ports.map(|ports| vec![ports]),
+        ..Rule::allow(vec![peer])
+    }
+}
 
-/// Applies these policies to the endpoints behind both ports.
-pub fn police(tables: &mut Memory, closed: bool, rules: &[Rule]) {
-    let entry = PolicyEntry::new(closed, rules.iter().copied());
+pub fn deny(peer: Peer, ports: Option<(u8, u16, u16)>) -> Rule {
+    let action = PolicyAction::Deny;
+    Rule {
+        action,
+        ..allow(peer, ports)
+    }
+}
+
+/// Applies these rules to the endpoints behind both ports.
+pub fn police(tables: &mut Memory, direction: Direction, rules: &[Rule]) {
+    let set = RuleSet::compile(digest(&rules), rules.to_vec(), Vec::new());
+    tables.rules.extend(set.entries());
     for ifindex in [PORT_A, PORT_B] {
-        tables.policies.insert(ifindex, entry);
+        let filter = tables.filters.entry(ifindex).or_default();
+        match direction {
+            Ingress => filter.ingress.network = set.id(),
+            Egress => filter.egress.network = set.id(),
+        }
         tables.ports.get_mut(&ifindex).unwrap().flags |= PORT_POLICED;
     }
     let mut change = |ip, change: &dyn Fn(FdbEntry) -> FdbEntry| {
@@ -45,10 +63,20 @@ pub fn police(tables: &mut Memory, closed: bool, rules: &[Rule]) {
     change(B, &|entry| entry.policed(true));
 }
 
-fn policed(closed: bool, rules: &[Rule]) -> Option<Object> {
+fn tables_with(direction: Direction, rules: &[Rule]) -> Memory {
     let mut tables = tables_over(Family::V4);
-    police(&mut tables, closed, rules);
-    Object::load(&tables)
+    police(&mut tables, direction, rules);
+    tables
+}
+
+fn policed(rules: &[Rule]) -> Option<Object> {
+    Object::load(&tables_with(Ingress, rules))
+}
+
+fn sent(object: &mut Object, frame: &[u8]) {
+    for hook in PORT {
+        assert_eq!(object.run(hook, frame).drops, [], "{hook:?}");
+    }
 }
 
 fn segment(src: Ip4, dst: Ip4, ports: (u16, u16), flags: u8) -> Vec<u8> {
@@ -82,28 +110,11 @@ fn is_denied(object: &mut Object, inner: &[u8]) {
 #[test]
 fn only_what_a_rule_allows_comes_in() {
     let rules = [
-        Rule {
-            identity: OF_R,
-            protocol: TCP,
-            first_port: 80,
-            last_port: 90,
-            ..ANY
-        },
-        Rule {
-            protocol: TCP,
-            first_port: 85,
-            last_port: 85,
-            action: DENY,
-            ..ANY
-        },
-        Rule {
-            ip: map_v4([10, 0, 0, 4]),
-            mask: [0xff; 16],
-            protocol: UDP,
-            ..ANY
-        },
+        allow(Peer::Service(OF_R), Some((TCP, 80, 90))),
+        deny(Peer::Any, Some((TCP, 85, 85))),
+        allow(IpAddr::from(B).into(), Some((UDP, 0, u16::MAX))),
     ];
-    let Some(mut object) = policed(true, &rules) else {
+    let Some(mut object) = policed(&rules) else {
         return;
     };
     for (port, comes) in [
@@ -148,14 +159,8 @@ fn only_what_a_rule_allows_comes_in() {
 
 #[test]
 fn what_an_endpoint_has_begun_is_answered() {
-    let Some(mut object) = policed(true, &[]) else {
+    let Some(mut object) = policed(&[]) else {
         return;
-    };
-    let sent = |object: &mut Object, frame: &[u8]| {
-        for hook in PORT {
-            let outcome = object.run(hook, frame);
-            assert_eq!(outcome.drops, [], "{hook:?}");
-        }
     };
     let answers = [
         (
@@ -182,34 +187,83 @@ fn what_an_endpoint_has_begun_is_answered() {
     // connection.
     sent(&mut object, &segment(A, R, (80, 50_000), SYN | ACK));
     is_denied(&mut object, &segment(R, A, (50_000, 80), ACK));
-    sent(&mut object, &datagram(A, R, (80, 50_000)));
-    is_denied(&mut object, &datagram(R, A, (50_000, 80)));
+}
+
+#[test]
+fn a_new_rule_ends_the_flows_that_it_denies() {
+    let Some(mut object) = policed(&[allow(Peer::Any, None)]) else {
+        return;
+    };
+    let (request, reply) = (datagram(R, A, (123, 123)), datagram(A, R, (123, 123)));
+    for _ in 0..2 {
+        comes_in(&mut object, &request);
+        sent(&mut object, &reply);
+    }
+    object.fill(&tables_with(Ingress, &[]));
+    for _ in 0..2 {
+        is_denied(&mut object, &request);
+        sent(&mut object, &reply);
+    }
+}
+
+#[test]
+fn egress_rules_apply_to_all_but_replies() {
+    let rules = [allow(Peer::Service(OF_R), Some((TCP, 22, 22)))];
+    let Some(mut object) = Object::load(&tables_with(Egress, &rules)) else {
+        return;
+    };
+    let is_refused =
+        |object: &mut Object, frame: &[u8]| drops(object, &PORT, DropReason::Policy, frame);
+    sent(&mut object, &segment(A, R, (40_000, 22), SYN));
+    is_refused(&mut object, &segment(A, R, (40_000, 23), SYN));
+    is_refused(&mut object, &segment(A, B, (40_000, 22), SYN));
+    let icmp = |kind| {
+        let mut message = echo();
+        message[0] = kind;
+        eth(mac(R), mac(A), IP, &ipv4(A, R, 0, ICMP, &message))
+    };
+    for (request, reply) in [
+        (
+            segment(R, A, (40_000, 80), SYN),
+            segment(A, R, (80, 40_000), SYN | ACK),
+        ),
+        (
+            datagram(R, A, (2000, 50_000)),
+            datagram(A, R, (50_000, 2000)),
+        ),
+        (ping(8), icmp(0)),
+    ] {
+        is_refused(&mut object, &reply);
+        comes_in(&mut object, &request);
+        sent(&mut object, &reply);
+    }
+    // Neither a reply's ports nor a fragment without a first one get anything else out.
+    is_refused(&mut object, &segment(A, R, (80, 40_000), SYN));
+    is_refused(&mut object, &icmp(8));
+    let whole = ipv4(A, R, 0, UDP, &udp(1, 2, &[0; 64]));
+    is_refused(
+        &mut object,
+        &eth(mac(R), mac(A), IP, &fragment(whole, 0x0010)),
+    );
+    sent(
+        &mut object,
+        &eth(mac(R), mac(A), ARP, &arp(2, mac(A), A, mac(R), R)),
+    );
 }
 
 #[test]
 fn what_hides_its_ports_is_denied_if_anything_like_it_is() {
-    let tcp80 = Rule {
-        protocol: TCP,
-        first_port: 80,
-        last_port: 80,
-        ..ANY
-    };
+    let tcp80 = Some((TCP, 80, 80));
     let whole = ipv4(R, A, 0, TCP, &tcp(1000, 80, &[0; 64]));
     let fragment = |offset| eth(mac(A), mac(R), IP, &fragment(whole.clone(), offset));
     let mut options = eth(mac(A), mac(R), IP, &whole);
     options[14] = 0x46;
     fix_ipv4_checksum(&mut options[14..]);
-    for (rule, closed) in [
-        (tcp80, true),
-        (
-            Rule {
-                action: DENY,
-                ..tcp80
-            },
-            false,
-        ),
+    for (rules, closed) in [
+        (vec![allow(Peer::Any, tcp80)], true),
+        (vec![allow(Peer::Any, None), deny(Peer::Any, tcp80)], false),
     ] {
-        let Some(mut object) = policed(closed, &[rule]) else {
+        let Some(mut object) = policed(&rules) else {
             return;
         };
         let judged = if closed { comes_in } else { is_denied };
@@ -234,20 +288,19 @@ fn a_rule_for_one_ip_version_matches_no_other() {
         (Some(Family::V6), over_v6(map_v4(R))),
         (None, eth(mac(A), mac(R), 0x88b5, &[0; 46])),
     ];
-    let Some(mut object) = policed(true, &[]) else {
+    let Some(mut object) = policed(&[]) else {
         return;
     };
-    for family in [Some(Family::V4), Some(Family::V6)] {
-        for action in [ALLOW, DENY] {
-            let rule = Rule {
-                family,
-                action,
-                ..ANY
-            };
-            let entry = PolicyEntry::new(action == ALLOW, [rule]);
-            object.insert(names::POLICIES, &[(PORT_A, entry)].into());
+    for (family, range) in [(Family::V4, "0.0.0.0/0"), (Family::V6, "::/0")] {
+        let (range, except) = (range.parse().unwrap(), Vec::new());
+        let peer = Peer::Addresses { range, except };
+        for (rules, allows) in [
+            (vec![allow(peer.clone(), None)], true),
+            (vec![allow(Peer::Any, None), deny(peer, None)], false),
+        ] {
+            object.fill(&tables_with(Ingress, &rules));
             for (version, frame) in &frames {
-                match (*version == family) == (action == ALLOW) {
+                match (*version == Some(family)) == allows {
                     true => comes_in(&mut object, frame),
                     false => is_denied(&mut object, frame),
                 }
@@ -258,13 +311,8 @@ fn a_rule_for_one_ip_version_matches_no_other() {
 
 #[test]
 fn ipv6_fragments_are_filtered_by_the_first_one() {
-    let udp80 = Rule {
-        protocol: UDP,
-        first_port: 80,
-        last_port: 80,
-        ..ANY
-    };
-    let Some(mut object) = policed(true, &[udp80]) else {
+    let udp80 = allow(Peer::Any, Some((UDP, 80, 80)));
+    let Some(mut object) = policed(&[udp80]) else {
         return;
     };
     let fragment = |next: u8, offset: u8, port| {
@@ -286,34 +334,33 @@ fn ipv6_fragments_are_filtered_by_the_first_one() {
 }
 
 #[test]
-fn as_many_rules_as_there_can_be_are_all_looked_at() {
-    let mut rules = [Rule {
-        protocol: UDP,
-        first_port: 1,
-        last_port: 1,
-        ..ANY
-    }; MAX_RULES];
-    rules[MAX_RULES - 1] = Rule {
-        protocol: PROTO_ICMP,
-        ..ANY
-    };
-    let Some(mut object) = policed(true, &rules) else {
+fn there_may_be_any_number_of_rules() {
+    let odd = (1..2000)
+        .step_by(2)
+        .map(|port| allow(Peer::Any, Some((UDP, port, port))));
+    let rules: Vec<Rule> = odd
+        .chain([allow(Peer::Any, Some((ICMP, 0, u16::MAX)))])
+        .collect();
+    let Some(mut object) = policed(&rules) else {
         return;
     };
     comes_in(&mut object, &ping(8));
-    comes_in(&mut object, &datagram(R, A, (9, 1)));
-    is_denied(&mut object, &datagram(R, A, (9, 2)));
+    comes_in(&mut object, &datagram(R, A, (9, 1999)));
+    is_denied(&mut object, &datagram(R, A, (9, 1998)));
 }
 
 #[test]
-fn a_port_that_says_so_and_has_no_policy_gets_nothing() {
-    let mut tables = tables_over(Family::V4);
-    police(&mut tables, false, &[]);
-    tables.policies.clear();
-    let Some(mut object) = Object::load(&tables) else {
-        return;
-    };
-    is_denied(&mut object, &datagram(R, A, (1, 2)));
+fn a_port_whose_filter_or_rules_are_missing_gets_nothing() {
+    let open = || tables_with(Ingress, &[allow(Peer::Any, None)]);
+    let (mut no_filter, mut no_rules) = (open(), open());
+    no_filter.filters.clear();
+    no_rules.rules.clear();
+    for tables in [no_filter, no_rules] {
+        let Some(mut object) = Object::load(&tables) else {
+            return;
+        };
+        is_denied(&mut object, &datagram(R, A, (1, 2)));
+    }
 }
 
 #[test]

@@ -327,8 +327,7 @@ fn what_the_host_has_redirected_is_answered_by_way_of_the_host() {
         (outcome.stats[1], outcome.bytes)
     };
     for (port, packet) in (5000..).zip(PACKETS) {
-        let is_tcp = matches!(packet, Packet::Tcp4 | Packet::Tcp6);
-        for (port_hook, uplink) in PORT.into_iter().zip(UPLINK) {
+        for (port, (port_hook, uplink)) in (port..).step_by(100).zip(PORT.into_iter().zip(UPLINK)) {
             let what = format!("{packet:?} {port_hook:?}");
             let asked = packet.frame((mac(A), B), end(R), (port, 80));
             let answer = later(packet.frame(end(R), end(B), (80, port)));
@@ -338,16 +337,15 @@ fn what_the_host_has_redirected_is_answered_by_way_of_the_host() {
             assert_eq!(outcome.bytes[50..], asked, "{what}");
             let mut to_host = answer.clone();
             to_host[..6].copy_from_slice(&mac(A));
-            let led = if is_tcp {
-                (Stat::Routed, to_host)
-            } else {
-                direct
-            };
+            let led = (Stat::Routed, to_host);
             assert_eq!(arrives(&mut object, uplink, &answer), led, "{what}");
             // Other connections between the two are direct.
             let other = packet.frame(end(R), end(B), (80, port + 1000));
             let direct = (Stat::Decapsulated, other.clone());
             assert_eq!(arrives(&mut object, uplink, &other), direct, "{what}");
+            if !matches!(packet, Packet::Tcp4 | Packet::Tcp6) {
+                continue;
+            }
             // The server opens a connection of its own from that port.
             let syn = packet.frame(end(R), end(B), (80, port));
             assert_eq!(arrives(&mut object, uplink, &syn).1, syn, "{what}");

@@ -24,6 +24,7 @@ mod ifnames;
 mod join;
 mod json_file;
 mod local;
+mod monitor;
 mod multicast;
 mod options;
 pub mod peer;

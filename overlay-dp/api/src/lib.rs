@@ -28,6 +28,7 @@ pub mod http;
 pub mod instance;
 pub mod keys;
 pub mod mdb;
+pub mod monitor;
 pub mod overview;
 pub mod policies;
 mod publish;
@@ -170,6 +171,9 @@ pub struct LocalContainer {
     /// How much it may send; anything when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<RateLimit>,
+    /// How much it may receive; anything when absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingress_limit: Option<RateLimit>,
     /// Floating addresses that it may have besides its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow_ips: Vec<IpAddr>,
@@ -223,6 +227,9 @@ pub struct ContainerAdd {
     /// How much it may send.
     #[serde(default)]
     pub limit: Option<RateLimit>,
+    /// How much it may receive; anything when absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingress_limit: Option<RateLimit>,
     /// Floating addresses that it may have besides its own.
     #[serde(default)]
     pub allow_ips: Vec<IpAddr>,

@@ -12,7 +12,7 @@ use overlay_api::datapath::{Hook, HookKind};
 use overlay_common::layout::{
     FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
 };
-use overlay_common::policy::PolicyEntry;
+use overlay_common::policy::{Filter, RuleKey};
 use overlay_common::prefix::PrefixKey;
 use overlay_common::service::{Peer, SlotKey};
 use overlay_common::underlay::PathKey;
@@ -24,19 +24,23 @@ use crate::hooks::{kind_of, pinned};
 use crate::layouts::other_pins;
 use crate::{Bpf, Site};
 
-/// Reads the maps that follow the tables.
-pub struct MapInspector {
-    ports: HashMap<MapData, u32, PortEntry>,
-    networks: HashMap<MapData, u32, NetworkEntry>,
-    fdb: HashMap<MapData, FdbKey, FdbEntry>,
-    neighbours: HashMap<MapData, NeighbourKey, NeighbourEntry>,
-    floating: HashMap<MapData, FloatingKey, u32>,
-    prefixes: HashMap<MapData, PrefixKey, u32>,
-    paths: HashMap<MapData, PathKey, u32>,
-    vteps: HashMap<MapData, Ip16, VtepEntry>,
-    slots: HashMap<MapData, SlotKey, Peer>,
-    policies: HashMap<MapData, u32, PolicyEntry>,
+/// The maps that follow the tables.
+pub(super) struct TableMaps {
+    pub ports: HashMap<MapData, u32, PortEntry>,
+    pub networks: HashMap<MapData, u32, NetworkEntry>,
+    pub fdb: HashMap<MapData, FdbKey, FdbEntry>,
+    pub neighbours: HashMap<MapData, NeighbourKey, NeighbourEntry>,
+    pub floating: HashMap<MapData, FloatingKey, u32>,
+    pub prefixes: HashMap<MapData, PrefixKey, u32>,
+    pub paths: HashMap<MapData, PathKey, u32>,
+    pub vteps: HashMap<MapData, Ip16, VtepEntry>,
+    pub slots: HashMap<MapData, SlotKey, Peer>,
+    pub filters: HashMap<MapData, u32, Filter>,
+    pub rules: HashMap<MapData, RuleKey, u64>,
 }
+
+/// Reads the maps that follow the tables.
+pub struct MapInspector(TableMaps);
 
 /// Checks whether programs are still attached.
 pub struct HookInspector {
@@ -50,8 +54,8 @@ impl Bpf {
     /// # Errors
     /// Fails if the process has too many open files.
     pub fn map_inspector(&self) -> Result<MapInspector> {
-        let maps = &self.maps;
-        Ok(MapInspector {
+        let maps = &self.maps.tables;
+        Ok(MapInspector(TableMaps {
             ports: reopen(&maps.ports)?,
             networks: reopen(&maps.networks)?,
             fdb: reopen(&maps.fdb)?,
@@ -61,8 +65,9 @@ impl Bpf {
             paths: reopen(&maps.paths)?,
             vteps: reopen(&maps.vteps)?,
             slots: reopen(&maps.slots)?,
-            policies: reopen(&maps.policies)?,
-        })
+            filters: reopen(&maps.filters)?,
+            rules: reopen(&maps.rules)?,
+        }))
     }
 
     /// Lets another thread check the hooks.
@@ -81,16 +86,17 @@ impl MapInspector {
     /// Fails if the kernel refuses.
     pub fn contents(&self) -> Result<MapContents> {
         Ok(MapContents {
-            ports: self.ports.iter().collect::<Result<_, _>>()?,
-            networks: self.networks.iter().collect::<Result<_, _>>()?,
-            fdb: self.fdb.iter().collect::<Result<_, _>>()?,
-            neighbours: self.neighbours.iter().collect::<Result<_, _>>()?,
-            floating: self.floating.iter().collect::<Result<_, _>>()?,
-            prefixes: self.prefixes.iter().collect::<Result<_, _>>()?,
-            paths: self.paths.iter().collect::<Result<_, _>>()?,
-            vteps: self.vteps.iter().collect::<Result<_, _>>()?,
-            slots: self.slots.iter().collect::<Result<_, _>>()?,
-            policies: self.policies.iter().collect::<Result<_, _>>()?,
+            ports: self.0.ports.iter().collect::<Result<_, _>>()?,
+            networks: self.0.networks.iter().collect::<Result<_, _>>()?,
+            fdb: self.0.fdb.iter().collect::<Result<_, _>>()?,
+            neighbours: self.0.neighbours.iter().collect::<Result<_, _>>()?,
+            floating: self.0.floating.iter().collect::<Result<_, _>>()?,
+            prefixes: self.0.prefixes.iter().collect::<Result<_, _>>()?,
+            paths: self.0.paths.iter().collect::<Result<_, _>>()?,
+            vteps: self.0.vteps.iter().collect::<Result<_, _>>()?,
+            slots: self.0.slots.iter().collect::<Result<_, _>>()?,
+            filters: self.0.filters.iter().collect::<Result<_, _>>()?,
+            rules: self.0.rules.iter().collect::<Result<_, _>>()?,
         })
     }
 }
@@ -129,7 +135,9 @@ impl HookInspector {
     }
 }
 
-fn reopen<K: Pod, V: Pod>(map: &HashMap<MapData, K, V>) -> Result<HashMap<MapData, K, V>> {
+pub(super) fn reopen<K: Pod, V: Pod>(
+    map: &HashMap<MapData, K, V>,
+) -> Result<HashMap<MapData, K, V>> {
     let fd = map.map().fd().as_fd().try_clone_to_owned()?;
     Ok(Map::HashMap(MapData::from_fd(fd)?).try_into()?)
 }

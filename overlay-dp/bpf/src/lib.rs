@@ -5,9 +5,11 @@
 mod conntrack;
 mod counters;
 mod features;
+mod filters;
 mod hooks;
 mod inspector;
 mod layouts;
+mod monitor;
 mod programs;
 mod resolver;
 mod sizes;
@@ -22,24 +24,23 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{Ordering, fence};
 
 use anyhow::{Context, Result, bail};
-use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, XskMap};
+use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, RingBuf, XskMap};
 use aya::{Ebpf, EbpfLoader, Pod};
 use overlay_api::instance::{LAYOUT_VERSION, maps_dir};
+use overlay_common::conntrack::{Entry, Key};
 use overlay_common::layout::{
-    Config, CryptFar, FDB_BACKEND, FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey,
-    NetworkEntry, PortEntry, VtepEntry, names,
+    Config, CryptFar, FDB_BACKEND, FloatingKey, NeighbourEntry, NeighbourKey, names,
 };
-use overlay_common::policy::PolicyEntry;
-use overlay_common::prefix::PrefixKey;
-use overlay_common::service::{Peer, SlotKey};
-use overlay_common::underlay::{PathKey, Underlay};
+use overlay_common::underlay::Underlay;
 use overlay_common::wire::Ip16;
 use overlay_core::tables::Tables;
 
+use inspector::TableMaps;
 use layouts::Late;
 use updates::Backlog;
 
 pub use features::require_features;
+pub use filters::Tracker;
 pub use hooks::{Site, detach_uplink_filters};
 pub use inspector::{HookInspector, MapInspector};
 pub use resolver::{ResolverHook, ResolverProgram};
@@ -64,22 +65,18 @@ pub struct Bpf {
     backlog: Backlog,
     /// How many established connections conntrack has room for.
     conntrack_capacity: u32,
+    /// See [`Bpf::take_restricted`].
+    restricted: Vec<u32>,
 }
 
 struct Maps {
     generation: Array<MapData, u64>,
     config: Array<MapData, Config>,
-    ports: HashMap<MapData, u32, PortEntry>,
-    networks: HashMap<MapData, u32, NetworkEntry>,
-    fdb: HashMap<MapData, FdbKey, FdbEntry>,
-    neighbours: HashMap<MapData, NeighbourKey, NeighbourEntry>,
-    floating: HashMap<MapData, FloatingKey, u32>,
-    prefixes: HashMap<MapData, PrefixKey, u32>,
-    paths: HashMap<MapData, PathKey, u32>,
+    tables: TableMaps,
     underlay: Array<MapData, Underlay>,
-    vteps: HashMap<MapData, Ip16, VtepEntry>,
-    slots: HashMap<MapData, SlotKey, Peer>,
-    policies: HashMap<MapData, u32, PolicyEntry>,
+    transient: HashMap<MapData, Key, Entry>,
+    monitor: Array<MapData, u64>,
+    dropped: RingBuf<MapData>,
     connections: Array<MapData, i64>,
     drops: PerCpuArray<MapData, u64>,
     stats: PerCpuArray<MapData, u64>,
@@ -104,6 +101,7 @@ impl Bpf {
         let single_udp = u8::from(!overlay_host::kernel::has_udp_super_packets()?);
         let conntrack = conntrack::Setup::new(&maps_dir, sizes::connections(small));
         let old_drops = counters::unpin_short_drops(&maps_dir)?;
+        filters::unpin_outdated(&maps_dir)?;
         let mut loader = EbpfLoader::new();
         conntrack.configure(&mut loader, &maps_dir);
         for (name, entries) in sizes::here(small) {
@@ -134,6 +132,7 @@ impl Bpf {
             late: Vec::new(),
             backlog: Backlog::new(),
             conntrack_capacity: conntrack.capacity,
+            restricted: Vec::new(),
         })
     }
 
@@ -165,7 +164,12 @@ impl Bpf {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn neighbours(&self) -> Result<Vec<(NeighbourKey, NeighbourEntry)>> {
-        Ok(self.maps.neighbours.iter().collect::<Result<_, _>>()?)
+        Ok(self
+            .maps
+            .tables
+            .neighbours
+            .iter()
+            .collect::<Result<_, _>>()?)
     }
 
     /// Removes entries that are not in the tables, except those that lead to a VTEP for which
@@ -174,7 +178,7 @@ impl Bpf {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn sweep(&mut self, wanted: &Tables, keep: impl Fn(&Ip16) -> bool) -> Result<Swept> {
-        let swept = self.maps.sweep(wanted, keep);
+        let swept = self.maps.tables.sweep(wanted, keep);
         self.maps.forget()?;
         self.retry();
         Ok(swept?)
@@ -186,7 +190,7 @@ impl Bpf {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn expect_answers(&mut self) -> Result<()> {
-        let fdb = &mut self.maps.fdb;
+        let fdb = &mut self.maps.tables.fdb;
         let entries: Vec<_> = fdb.iter().collect::<Result<_, _>>()?;
         for (key, entry) in entries {
             let is_endpoint = !(entry.is_router() || entry.is_service() || entry.is_gateway());
@@ -231,21 +235,23 @@ impl Maps {
         Ok(Maps {
             generation: map(names::GENERATION)?.try_into()?,
             config: map(names::CONFIG)?.try_into()?,
-            ports: map(names::PORTS)?.try_into()?,
-            networks: map(names::NETWORKS)?.try_into()?,
-            fdb: map(names::FDB)?.try_into()?,
-            neighbours: map(names::NEIGHBOURS)?.try_into()?,
-            floating: map(names::FLOATING)?.try_into()?,
-            prefixes: match map(names::PREFIXES)? {
-                // With whole keys, a trie is read and written by the same system calls.
-                Map::LpmTrie(trie) => Map::HashMap(trie).try_into()?,
-                _ => bail!("{} is not a trie", names::PREFIXES),
+            tables: TableMaps {
+                ports: map(names::PORTS)?.try_into()?,
+                networks: map(names::NETWORKS)?.try_into()?,
+                fdb: map(names::FDB)?.try_into()?,
+                neighbours: map(names::NEIGHBOURS)?.try_into()?,
+                floating: map(names::FLOATING)?.try_into()?,
+                prefixes: by_whole_keys(map(names::PREFIXES)?)?,
+                paths: map(names::PATHS)?.try_into()?,
+                vteps: map(names::VTEPS)?.try_into()?,
+                slots: map(names::SLOTS)?.try_into()?,
+                filters: map(names::FILTERS)?.try_into()?,
+                rules: by_whole_keys(map(names::RULES)?)?,
             },
-            paths: map(names::PATHS)?.try_into()?,
             underlay: map(names::UNDERLAY)?.try_into()?,
-            vteps: map(names::VTEPS)?.try_into()?,
-            slots: map(names::SLOTS)?.try_into()?,
-            policies: map(names::POLICIES)?.try_into()?,
+            transient: map(names::CT_TRANSIENT)?.try_into()?,
+            monitor: map(names::MONITOR)?.try_into()?,
+            dropped: map(names::DROPPED)?.try_into()?,
             connections: map(names::CT_COUNT)?.try_into()?,
             drops: map(names::DROPS)?.try_into()?,
             stats: map(names::STATS)?.try_into()?,
@@ -253,6 +259,17 @@ impl Maps {
         })
     }
 
+    /// Invalidates what the programs have cached from the maps: see [`names::GENERATION`].
+    fn forget(&mut self) -> Result<(), MapError> {
+        // All CPUs must see the new entries before they see the new generation.
+        fence(Ordering::SeqCst);
+        let count = self.generation.get(&0, 0)?;
+        // Never 0, because it turns the cache off.
+        self.generation.set(0, count.wrapping_add(1).max(1), 0)
+    }
+}
+
+impl TableMaps {
     fn sweep(&mut self, wanted: &Tables, keep: impl Fn(&Ip16) -> bool) -> Result<Swept, MapError> {
         let mut swept = Swept::default();
         let mut kept_macs = HashSet::new();
@@ -294,8 +311,11 @@ impl Maps {
         sweep_map(&mut self.ports, &mut swept, |ifindex, _| {
             Stale::new(wanted.port_entry(*ifindex).is_some(), || false)
         })?;
-        sweep_map(&mut self.policies, &mut swept, |ifindex, _| {
-            Stale::new(wanted.policy_entry(*ifindex).is_some(), || false)
+        sweep_map(&mut self.filters, &mut swept, |ifindex, _| {
+            Stale::new(wanted.filter_entry(*ifindex).is_some(), || false)
+        })?;
+        sweep_map(&mut self.rules, &mut swept, |key, _| {
+            Stale::new(wanted.rule_entry(key).is_some(), || false)
         })?;
         sweep_map(&mut self.networks, &mut swept, |vni, _| {
             Stale::new(wanted.network_entry(*vni).is_some(), || false)
@@ -308,14 +328,13 @@ impl Maps {
             Stale::new(wanted.has_path(key) != Some(false), || false)
         })
     }
+}
 
-    /// Invalidates what the programs have cached from the maps: see [`names::GENERATION`].
-    fn forget(&mut self) -> Result<(), MapError> {
-        // All CPUs must see the new entries before they see the new generation.
-        fence(Ordering::SeqCst);
-        let count = self.generation.get(&0, 0)?;
-        // Never 0, because it turns the cache off.
-        self.generation.set(0, count.wrapping_add(1).max(1), 0)
+/// With whole keys, a trie is read and written by the same system calls as a hash map.
+fn by_whole_keys<K: Pod, V: Pod>(map: Map) -> Result<HashMap<MapData, K, V>> {
+    match map {
+        Map::LpmTrie(trie) => Ok(Map::HashMap(trie).try_into()?),
+        _ => bail!("a map of the BPF object is not a trie"),
     }
 }
 

@@ -34,7 +34,10 @@ impl Bpf {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn sweep_paths(&mut self, wanted: &Tables) -> Result<()> {
-        Ok(self.maps.sweep_paths(wanted, &mut Swept::default())?)
+        Ok(self
+            .maps
+            .tables
+            .sweep_paths(wanted, &mut Swept::default())?)
     }
 
     fn change_underlay(&mut self, change: impl FnOnce(Underlay) -> Underlay) -> Result<()> {

@@ -5,15 +5,17 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use aya::maps::MapError;
 use overlay_common::layout::{FdbKey, FloatingKey, NeighbourKey, names};
+use overlay_common::policy::RuleKey;
 use overlay_common::prefix::PrefixKey;
 use overlay_common::service::{RESERVED_SLOTS, SlotKey};
 use overlay_common::underlay::PathKey;
 use overlay_common::wire::Ip16;
 use overlay_core::tables::{MapContents, MapUpdate};
 
+use super::inspector::TableMaps;
 use super::{Bpf, Maps, absent_is_fine};
 
 /// How long to wait for the kernel to refill its stock of map elements: see [`is_out_of_stock`].
@@ -35,6 +37,7 @@ pub(super) enum Target {
     Path(PathKey),
     Vtep(Ip16),
     Slot(SlotKey),
+    Rule(RuleKey),
 }
 
 impl Bpf {
@@ -45,6 +48,15 @@ impl Bpf {
     /// for which there is no room is no error, because a reserved one stands in for it.
     pub fn apply(&mut self, update: MapUpdate) -> Result<()> {
         let (map, target) = target(&update);
+        match &update {
+            MapUpdate::SetFilter(ifindex, filter) => self.note_restriction(*ifindex, filter),
+            // This entry would also match what the missing one may deny.
+            MapUpdate::SetRule(key, _) if self.lacks_rule_before(key) => {
+                self.defer(update);
+                bail!("the BPF map {map} is incomplete");
+            }
+            _ => {}
+        }
         let mut done = self.maps.write(&update);
         if let MapUpdate::SetSlot(key, _) = &update
             && done.as_ref().is_err_and(is_full)
@@ -81,6 +93,13 @@ impl Bpf {
         self.backlog.values().map(BTreeMap::len).sum()
     }
 
+    /// Whether an entry of the same table with a longer prefix waits to be written.
+    fn lacks_rule_before(&self, key: &RuleKey) -> bool {
+        let longer = Target::Rule(RuleKey::first(key.table()))..Target::Rule(*key);
+        let waiting = self.backlog.get(names::RULES);
+        waiting.is_some_and(|waiting| waiting.range(longer).next().is_some())
+    }
+
     fn retry_map(&mut self, map: &str) {
         let Some(waiting) = self.backlog.get_mut(map) else {
             return;
@@ -108,7 +127,7 @@ impl Bpf {
 
     /// Moves a slot that isn't reserved from the map to the backlog.
     fn evict_slot(&mut self) -> Result<(), MapError> {
-        let slots = &mut self.maps.slots;
+        let slots = &mut self.maps.tables.slots;
         let spare = |key: &SlotKey| key.slot() >= RESERVED_SLOTS;
         let Some(key) = slots.keys().map_while(Result::ok).find(spare) else {
             return Ok(());
@@ -126,15 +145,19 @@ impl Bpf {
 
 impl Maps {
     fn write(&mut self, update: &MapUpdate) -> Result<(), MapError> {
-        patiently(|| self.write_once(update))?;
+        patiently(|| self.tables.write(update))?;
         // The programs cache the entries of these maps: see `names::GENERATION`.
         match target(update).0 {
-            names::PORTS | names::FDB | names::VTEPS => self.forget(),
+            names::PORTS | names::FDB | names::VTEPS | names::FILTERS | names::RULES => {
+                self.forget()
+            }
             _ => Ok(()),
         }
     }
+}
 
-    fn write_once(&mut self, update: &MapUpdate) -> Result<(), MapError> {
+impl TableMaps {
+    fn write(&mut self, update: &MapUpdate) -> Result<(), MapError> {
         match update {
             MapUpdate::SetPort(key, value) => self.ports.insert(key, value, 0),
             MapUpdate::DelPort(key) => absent_is_fine(self.ports.remove(key)),
@@ -158,8 +181,10 @@ impl Maps {
             },
             MapUpdate::SetVtep(key, value) => self.vteps.insert(key, value, 0),
             MapUpdate::DelVtep(key) => absent_is_fine(self.vteps.remove(key)),
-            MapUpdate::SetPolicy(key, value) => self.policies.insert(key, **value, 0),
-            MapUpdate::DelPolicy(key) => absent_is_fine(self.policies.remove(key)),
+            MapUpdate::SetFilter(key, value) => self.filters.insert(key, value, 0),
+            MapUpdate::DelFilter(key) => absent_is_fine(self.filters.remove(key)),
+            MapUpdate::SetRule(key, value) => self.rules.insert(key, value, 0),
+            MapUpdate::DelRule(key) => absent_is_fine(self.rules.remove(key)),
             MapUpdate::SetSlot(key, value) => self.slots.insert(key, value, 0),
             MapUpdate::DelSlot(key) => absent_is_fine(self.slots.remove(key)),
         }
@@ -172,7 +197,8 @@ fn target(update: &MapUpdate) -> (&'static str, Target) {
     match *update {
         U::SetPort(key, _) | U::DelPort(key) => (names::PORTS, Target::Number(key)),
         U::SetNetwork(key, _) | U::DelNetwork(key) => (names::NETWORKS, Target::Number(key)),
-        U::SetPolicy(key, _) | U::DelPolicy(key) => (names::POLICIES, Target::Number(key)),
+        U::SetFilter(key, _) | U::DelFilter(key) => (names::FILTERS, Target::Number(key)),
+        U::SetRule(key, _) | U::DelRule(key) => (names::RULES, Target::Rule(key)),
         U::SetFdb(key, _) | U::DelFdb(key) => (names::FDB, Target::Fdb(key)),
         U::SetNeighbour(key, _) | U::DelNeighbour(key) => {
             (names::NEIGHBOURS, Target::Neighbour(key))

@@ -91,6 +91,7 @@ impl AddArgs {
             attachment: None,
             publish: self.publish,
             limit: self.limit.limit(),
+            ingress_limit: self.limit.ingress_limit(),
             allow_ips,
             allow_prefixes,
             pod: None,

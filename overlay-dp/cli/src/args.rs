@@ -107,6 +107,8 @@ pub enum Command {
     Top(super::top::TopArgs),
     /// Trace a packet step by step through both hosts, and show where it would be dropped
     Trace(super::trace::TraceArgs),
+    /// Show the flows that this host drops, and why, as it happens
+    Monitor(super::monitor::MonitorArgs),
     /// Show the agent's state, hooks, VTEPs, counters and drops
     #[command(after_help = "Examples:
   overlay-dp status

@@ -65,6 +65,7 @@ pub async fn connect(instance: &Instance, args: ConnectArgs) -> Result<Container
         attachment: None,
         publish: Vec::new(),
         limit: None,
+        ingress_limit: None,
         allow_ips,
         allow_prefixes,
         pod: None,

@@ -15,6 +15,7 @@ mod key;
 mod limit;
 mod listing;
 mod mdb;
+mod monitor;
 pub mod plugins;
 mod policy;
 mod prune;
@@ -88,6 +89,7 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
         }
         Command::Version => version::version(instance, json).await,
         Command::Capture(args) => capture::capture(instance, json, *args).await,
+        Command::Monitor(args) => monitor::monitor(instance, json, args).await,
         Command::Top(args) => top::top(instance, json, args).await,
         Command::Trace(args) => trace::trace(instance, json, args).await,
         Command::Host(command) => admin::host(instance, json, command).await,

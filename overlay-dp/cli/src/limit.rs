@@ -5,7 +5,7 @@ use clap::Args;
 use overlay_common::rate::MAX_BURST_NS;
 use overlay_core::policy::RateLimit;
 
-/// How much a container may send.
+/// How much a container may send and receive.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub struct LimitArgs {
     /// Limit what the container may send, in bits per second, such as 100mbit; packets above are
@@ -16,12 +16,23 @@ pub struct LimitArgs {
     /// worth]
     #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "rate")]
     burst: Option<u64>,
+    /// Limit what the container may receive, like --rate
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    ingress_rate: Option<u64>,
+    /// Burst that --ingress-rate allows, like --burst
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "ingress_rate")]
+    ingress_burst: Option<u64>,
 }
 
 impl LimitArgs {
-    /// Converts to the API's type.
+    /// The limit for what it sends.
     pub fn limit(self) -> Option<RateLimit> {
         enforceable(self.rate?, self.burst)
+    }
+
+    /// The limit for what it receives.
+    pub fn ingress_limit(self) -> Option<RateLimit> {
+        enforceable(self.ingress_rate?, self.ingress_burst)
     }
 }
 

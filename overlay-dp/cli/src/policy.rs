@@ -7,7 +7,9 @@ use overlay_api::Instance;
 use overlay_api::client::call;
 use overlay_api::policies::{PolicyAdd, PolicyDefault, PolicyInfo};
 use overlay_core::model::is_same_name;
-use overlay_core::policy::{self, PolicyProtocol, PolicyRule, PortRange, Selector};
+use overlay_core::policy::{
+    self, PolicyDirection, PolicyProtocol, PolicyRule, PortRange, Selector,
+};
 
 use super::batch::Batch;
 use super::listing::Listing;
@@ -17,7 +19,7 @@ use super::{lines, path_part, print};
 /// The verbs.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
-    /// Allow or deny traffic to containers of a network, on all hosts
+    /// Allow or deny what containers of a network receive or send, on all hosts
     #[command(
         after_help = "Deny policies take precedence over allow policies; otherwise their order does not matter. A \
     container that is the --to of any allow policy accepts only what some policy allows. A container without \
@@ -27,12 +29,16 @@ pub enum PolicyCommand {
 WHO is any, service:NAME, container:NAME, an address or a subnet. --from also takes outside: the hosts themselves, and traffic \
     through their published ports.
 
+With --egress, the policy applies to what the --from containers send, and --to may be outside or any address. A \
+    container that is the --from of any such allow policy sends only what one of them allows, including DNS queries.
+
 Examples:
   overlay-dp policy add web-only --network uber-net --to service:web --from service:api --proto tcp --port 80
   overlay-dp policy add web-public --network uber-net --to service:web --from outside --proto tcp --port 80
   overlay-dp policy add no-db --network uber-net --to service:db --from service:web --action deny
   overlay-dp policy add backup --network uber-net --to service:db --from container:backup.1
-  overlay-dp policy add ping --network uber-net --to service:web --proto icmp"
+  overlay-dp policy add ping --network uber-net --to service:web --proto icmp
+  overlay-dp policy add smtp --network uber-net --egress --from service:web --to outside --proto tcp --port 25 --action deny"
     )]
     Add {
         /// Name of the policy
@@ -40,7 +46,10 @@ Examples:
         /// Network
         #[arg(long)]
         network: String,
-        /// Destination containers
+        /// Apply the policy to what the --from containers send
+        #[arg(long)]
+        egress: bool,
+        /// Destination of the traffic
         #[arg(long, value_name = "WHO", default_value = "any")]
         to: Selector,
         /// Source of the traffic
@@ -147,6 +156,7 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
         PolicyCommand::Add {
             name,
             network,
+            egress,
             to,
             from,
             proto,
@@ -163,6 +173,10 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
                     protocol: proto.map(Into::into),
                     ports,
                     action: action.into(),
+                    direction: match egress {
+                        true => PolicyDirection::Egress,
+                        false => PolicyDirection::Ingress,
+                    },
                 },
                 force,
             };
@@ -222,12 +236,25 @@ fn says(policy: &PolicyInfo) -> String {
         (Some(protocol), None) => protocol.name().to_owned(),
         (Some(protocol), Some(ports)) => format!("{} {ports}", protocol.name()),
     };
-    format!("{} {what} from {from} to {to}", action.name())
+    let way = match policy.rule.direction {
+        PolicyDirection::Ingress => "",
+        PolicyDirection::Egress => " (egress)",
+    };
+    format!("{} {what} from {from} to {to}{way}", action.name())
 }
 
 fn rows(policies: &[PolicyInfo]) -> String {
     table(
-        ["POLICY", "NETWORK", "ACTION", "FROM", "TO", "PROTO", "PORT"],
+        [
+            "POLICY",
+            "NETWORK",
+            "ACTION",
+            "FROM",
+            "TO",
+            "PROTO",
+            "PORT",
+            "DIRECTION",
+        ],
         policies.iter().map(|policy| {
             let rule = &policy.rule;
             [
@@ -238,6 +265,7 @@ fn rows(policies: &[PolicyInfo]) -> String {
                 rule.to.to_string(),
                 rule.protocol.map_or("any", |p| p.name()).to_owned(),
                 rule.ports.map_or("any".to_owned(), |p| p.to_string()),
+                rule.direction.name().to_owned(),
             ]
         }),
     )

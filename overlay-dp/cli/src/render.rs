@@ -14,6 +14,7 @@ use overlay_api::{
     ChecksumState, ContainerInfo, DataPath, FdbRow, NetworkDetail, NetworkInfo, Status, VtepInfo,
 };
 use overlay_core::model::{Multicast, Network};
+use overlay_core::policy::RateLimit;
 
 use crate::visible::visible;
 
@@ -202,9 +203,10 @@ pub fn container_details(containers: &[ContainerInfo]) -> String {
             if !local.publish.is_empty() {
                 rows.push(("published", list(&local.publish)));
             }
-            if let Some(limit) = &local.limit {
-                let (rate, burst) = (limit.rate / 125, limit.burst);
-                rows.push(("rate", format!("{rate} kbit/s, burst {burst} bytes")));
+            for (row, limit) in [("rate", local.limit), ("ingress rate", local.ingress_limit)] {
+                let text =
+                    |it: RateLimit| format!("{} kbit/s, burst {} bytes", it.rate / 125, it.burst);
+                rows.extend(limit.map(|limit| (row, text(limit))));
             }
             if !local.allow_ips.is_empty() {
                 rows.push(("floating", list(&local.allow_ips)));

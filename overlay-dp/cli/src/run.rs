@@ -108,6 +108,7 @@ pub async fn run(instance: &Instance, args: RunArgs) -> Result<ExitCode> {
         attachment: None,
         publish: args.publish,
         limit: args.limit.limit(),
+        ingress_limit: args.limit.ingress_limit(),
         allow_ips,
         allow_prefixes,
         pod: None,

@@ -14,5 +14,6 @@ pub mod maglev;
 pub mod model;
 pub mod multicast;
 pub mod policy;
+pub mod rules;
 pub mod slowpath;
 pub mod tables;

@@ -1,4 +1,4 @@
-//! Policies, which control who can reach the endpoints of a network, and rate limits. All hosts
+//! Policies, which control what the endpoints of a network may receive and send, and rate limits. All hosts
 //! agree on the policies. A container's rate limit is known only to its own host.
 
 use std::fmt;
@@ -6,12 +6,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
-use overlay_common::policy::{ALLOW, DENY, PROTO_ICMP, Rule};
-use overlay_common::wire::{Family, PROTO_TCP, PROTO_UDP, UNSPECIFIED, ip16};
+use overlay_common::policy::{Direction, ICMP};
+use overlay_common::wire::{PROTO_TCP, PROTO_UDP};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::format;
+use crate::format::{self, Since};
 use crate::model::{Endpoint, Vni, check_name, is_same_name};
+use crate::rules::{Peer, Ports, Rule};
 
 /// A named rule for a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +28,7 @@ pub struct Policy {
 /// The rule of a policy: which traffic it matches, and what happens to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRule {
-    /// The destination endpoints.
+    /// The destination.
     #[serde(default)]
     pub to: Selector,
     /// The source.
@@ -40,6 +41,39 @@ pub struct PolicyRule {
     /// Whether matching traffic is allowed.
     #[serde(default)]
     pub action: PolicyAction,
+    /// Which end of the traffic the rule applies to.
+    #[serde(default, with = "Since::<8>")]
+    pub direction: PolicyDirection,
+}
+
+/// Which end of the traffic a rule applies to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PolicyDirection {
+    /// To what the destination containers receive.
+    #[default]
+    Ingress,
+    /// To what the source containers send.
+    Egress,
+}
+
+impl PolicyDirection {
+    /// The name in output.
+    pub const fn name(self) -> &'static str {
+        match self {
+            PolicyDirection::Ingress => "ingress",
+            PolicyDirection::Egress => "egress",
+        }
+    }
+}
+
+impl From<PolicyDirection> for Direction {
+    fn from(direction: PolicyDirection) -> Direction {
+        match direction {
+            PolicyDirection::Ingress => Direction::Ingress,
+            PolicyDirection::Egress => Direction::Egress,
+        }
+    }
 }
 
 /// Selects the source or the destination of traffic.
@@ -82,7 +116,7 @@ pub struct PortRange {
 }
 
 /// What happens to traffic that a rule matches.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PolicyAction {
     /// It is allowed, unless another rule denies it.
@@ -128,36 +162,71 @@ pub enum PolicyError {
     /// Ports without a protocol that has ports.
     #[error("only tcp and udp have ports: add --proto tcp or --proto udp, or omit --port")]
     NoPorts,
-    /// The destination is outside, where policies don't apply.
+    /// An ingress policy for what is outside.
     #[error(
-        "--to outside is not possible: policies control who reaches a network's containers; 'network create --internal' makes a network without a route out"
+        "--to outside needs --egress: other policies control who reaches a network's containers"
     )]
     ToOutside,
     /// An address range with host bits set.
     #[error("{0} has host bits set: use {1}")]
     HostBits(IpNetwork, IpNetwork),
+    /// An egress policy for what is outside.
+    #[error("--from outside is not possible with --egress, which controls what containers send")]
+    FromOutside,
 }
 
 impl Policy {
-    /// The policy with the addresses of the source container in place of its name: one policy for
-    /// each address. Without such a container, the source is an address that nobody can have,
+    /// The policy with the addresses of the peer container in place of its name: one policy for
+    /// each address. Without such a container, the peer is an address that nobody can have,
     /// because an allow policy also denies what it doesn't allow.
     pub fn resolved<'a>(&self, endpoints: impl IntoIterator<Item = &'a Endpoint>) -> Vec<Policy> {
-        let Selector::Container(name) = &self.rule.from else {
+        let Selector::Container(name) = self.rule.peer() else {
             return vec![self.clone()];
         };
         let endpoints = endpoints.into_iter();
         let named = endpoints.filter(|it| !it.router && is_same_name(&it.name, name));
         let mut ips: Vec<IpAddr> = named.flat_map(|it| it.ips.iter().copied()).collect();
         if ips.is_empty() {
-            ips.push(Ipv4Addr::BROADCAST.into());
+            ips.push(Ipv4Addr::LOCALHOST.into());
         }
-        let from = |ip| {
+        let with = |ip| {
             let mut policy = self.clone();
-            policy.rule.from = Selector::Addresses(IpNetwork::from(ip));
+            let peer = match self.rule.direction {
+                PolicyDirection::Ingress => &mut policy.rule.from,
+                PolicyDirection::Egress => &mut policy.rule.to,
+            };
+            *peer = Selector::Addresses(IpNetwork::from(ip));
             policy
         };
-        ips.into_iter().map(from).collect()
+        ips.into_iter().map(with).collect()
+    }
+
+    /// The rule of a [resolved](Policy::resolved) policy.
+    pub fn compiled(&self) -> Rule {
+        let PolicyRule {
+            protocol, ports, ..
+        } = self.rule;
+        let peer = match self.rule.peer() {
+            Selector::Any => Some(Peer::Any),
+            Selector::Service(name) => Some(Peer::Service(identity(name))),
+            Selector::Container(_) => None,
+            Selector::Addresses(net) => Some(canonical(net).into()),
+            Selector::Outside => Some(Peer::Outside),
+        };
+        let ports = protocol.map(|protocol| Ports {
+            protocol: match protocol {
+                PolicyProtocol::Tcp => PROTO_TCP,
+                PolicyProtocol::Udp => PROTO_UDP,
+                PolicyProtocol::Icmp => ICMP,
+            },
+            range: ports.unwrap_or(PortRange::ALL),
+        });
+        Rule {
+            policy: self.name.clone(),
+            peers: peer.into_iter().collect(),
+            ports: ports.map(|ports| vec![ports]),
+            action: self.rule.action,
+        }
     }
 }
 
@@ -191,8 +260,11 @@ impl PolicyRule {
                 _ => {}
             }
         }
-        if self.to == Selector::Outside {
-            return Err(PolicyError::ToOutside);
+        if *self.subject() == Selector::Outside {
+            return Err(match self.direction {
+                PolicyDirection::Ingress => PolicyError::ToOutside,
+                PolicyDirection::Egress => PolicyError::FromOutside,
+            });
         }
         match (self.protocol, self.ports) {
             (_, Some(range)) if range.first == 0 || range.first > range.last => {
@@ -203,63 +275,35 @@ impl PolicyRule {
         }
     }
 
-    /// Whether the rule applies to traffic for an endpoint with this name, service and addresses.
+    /// The containers that the rule applies to.
+    pub const fn subject(&self) -> &Selector {
+        match self.direction {
+            PolicyDirection::Ingress => &self.to,
+            PolicyDirection::Egress => &self.from,
+        }
+    }
+
+    /// The other end of their traffic.
+    pub const fn peer(&self) -> &Selector {
+        match self.direction {
+            PolicyDirection::Ingress => &self.from,
+            PolicyDirection::Egress => &self.to,
+        }
+    }
+
+    /// Whether the rule applies to an endpoint with this name, service and addresses.
     pub fn is_about(
         &self,
         name: &str,
         service: Option<&str>,
         ips: impl Iterator<Item = IpAddr>,
     ) -> bool {
-        match &self.to {
+        match self.subject() {
             Selector::Any => true,
             Selector::Service(name) => service.is_some_and(|service| is_same_name(service, name)),
             Selector::Container(other) => is_same_name(name, other),
             Selector::Addresses(net) => { ips }.any(|ip| canonical(net).contains(ip)),
             Selector::Outside => false,
-        }
-    }
-
-    /// The most entries in the BPF maps that the rule becomes for one endpoint.
-    pub const fn cost(&self) -> usize {
-        match self.from {
-            // An IPv4, an IPv6 and a link-local address.
-            Selector::Container(_) => 3,
-            _ => 1,
-        }
-    }
-
-    /// Converts the rule to its form in the BPF maps, which know the sources of
-    /// [`Policy::resolved`] policies.
-    pub fn compiled(&self) -> Rule {
-        let range = self.ports.unwrap_or(PortRange {
-            first: 0,
-            last: u16::MAX,
-        });
-        let net = self.from.addresses();
-        Rule {
-            ip: net.map_or(UNSPECIFIED, |net| ip16(net.network())),
-            mask: net.as_ref().map_or(UNSPECIFIED, mask),
-            family: net.map(|net| match net {
-                IpNetwork::V4(_) => Family::V4,
-                IpNetwork::V6(_) => Family::V6,
-            }),
-            identity: match &self.from {
-                Selector::Service(name) => identity(name),
-                _ => 0,
-            },
-            first_port: range.first,
-            last_port: range.last,
-            protocol: match self.protocol {
-                None => 0,
-                Some(PolicyProtocol::Tcp) => PROTO_TCP,
-                Some(PolicyProtocol::Udp) => PROTO_UDP,
-                Some(PolicyProtocol::Icmp) => PROTO_ICMP,
-            },
-            action: match self.action {
-                PolicyAction::Allow => ALLOW,
-                PolicyAction::Deny => DENY,
-            },
-            outside: self.from == Selector::Outside,
         }
     }
 }
@@ -282,15 +326,6 @@ fn canonical(net: &IpNetwork) -> IpNetwork {
         (ip @ IpAddr::V4(_), Some(prefix)) => IpNetwork::new(ip, prefix).unwrap_or(*net),
         _ => *net,
     }
-}
-
-/// The netmask of a subnet, for addresses in IPv6 or IPv4-mapped form.
-fn mask(net: &IpNetwork) -> [u8; 16] {
-    let bits = match net {
-        IpNetwork::V4(net) => 96 + u32::from(net.prefix()),
-        IpNetwork::V6(net) => u32::from(net.prefix()),
-    };
-    u128::MAX.checked_shl(128 - bits).unwrap_or(0).to_be_bytes()
 }
 
 impl fmt::Display for Selector {
@@ -344,6 +379,12 @@ impl TryFrom<String> for Selector {
 }
 
 impl PortRange {
+    /// All ports, and the 0 of packets without any.
+    pub const ALL: PortRange = PortRange {
+        first: 0,
+        last: u16::MAX,
+    };
+
     /// The range of a single port.
     pub const fn one(port: u16) -> PortRange {
         PortRange {
@@ -399,12 +440,12 @@ impl TryFrom<String> for PortRange {
     }
 }
 
-/// A limit for the rate at which a container sends.
+/// A limit for the rate at which a container sends or receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateLimit {
     /// The rate in bytes per second, never 0.
     pub rate: u64,
-    /// The number of bytes that the container may send at once after a pause.
+    /// The number of bytes that may pass at once after a pause.
     pub burst: u64,
 }
 
@@ -434,6 +475,7 @@ mod tests {
             protocol: ports.map(|_| PolicyProtocol::Tcp),
             ports: ports.map(str::parse).transpose()?,
             action: PolicyAction::Allow,
+            direction: PolicyDirection::Ingress,
         };
         rule.check().map(|()| rule)
     }
@@ -527,30 +569,33 @@ mod tests {
         };
         assert_eq!(sources(&policy, &[endpoint]), ["10.0.0.5", "fd00::5"]);
         // Nobody is let in then.
-        assert_eq!(sources(&policy, &[]), ["255.255.255.255"]);
+        assert_eq!(sources(&policy, &[]), ["127.0.0.1"]);
         policy.rule.from = Selector::Any;
         assert_eq!(policy.resolved([]), [policy]);
     }
 
+    fn peers(rule: PolicyRule) -> Vec<Peer> {
+        let (name, vni) = (String::new(), Vni::new(4096).unwrap());
+        Policy { name, vni, rule }.compiled().peers
+    }
+
     #[test]
-    fn masks_are_those_of_mapped_addresses() {
-        let compiled = rule("any", "10.1.0.0/16", None).unwrap().compiled();
-        assert_eq!(compiled.mask[10..], [0xff, 0xff, 0xff, 0xff, 0, 0]);
-        assert_eq!(compiled.ip[10..], [0xff, 0xff, 10, 1, 0, 0]);
-        assert_eq!(rule("any", "::/0", None).unwrap().compiled().mask, [0; 16]);
-        assert_eq!(identity("web"), identity("web"));
-        assert_ne!(identity("web"), identity("api"));
+    fn an_egress_rule_applies_to_its_source_since_format_8() {
+        let mut egress = rule("10.0.0.9", "service:web", None).unwrap();
+        egress.direction = PolicyDirection::Egress;
+        assert!(egress.is_about("task", Some("web"), std::iter::empty()));
+        assert_eq!(format::needed(&egress).number(), 8);
+        assert_eq!(peers(egress.clone()), [IpAddr::from([10, 0, 0, 9]).into()]);
+        egress.to = Selector::Outside;
+        assert_eq!(egress.check(), Ok(()));
+        egress.from = Selector::Outside;
+        assert_eq!(egress.check(), Err(PolicyError::FromOutside));
     }
 
     #[test]
     fn an_address_range_stands_for_one_ip_version() {
-        let compiled = |from| rule("any", from, None).unwrap().compiled();
-        assert_eq!(compiled("any").family, None);
-        assert_eq!(compiled("0.0.0.0/0").family, Some(Family::V4));
-        for range in ["::/0", "::/80"] {
-            assert_eq!(compiled(range).family, Some(Family::V6), "{range}");
-        }
-        assert_eq!(compiled("::ffff:10.0.0.0/104"), compiled("10.0.0.0/8"));
+        let from = |from| peers(rule("any", from, None).unwrap());
+        assert_eq!(from("::ffff:10.0.0.0/104"), from("10.0.0.0/8"));
         let is_about = |to| {
             let ips = std::iter::once(Ipv4Addr::new(10, 0, 0, 2).into());
             rule(to, "any", None).unwrap().is_about("c1", None, ips)
@@ -562,6 +607,7 @@ mod tests {
     fn service_names_ignore_case() {
         let rule = rule("service:web", "service:API", None).unwrap();
         assert!(rule.is_about("task", Some("Web"), std::iter::empty()));
-        assert_eq!(rule.compiled().identity, identity("api"));
+        assert_eq!(peers(rule), [Peer::Service(identity("api"))]);
+        assert_ne!(identity("web"), identity("api"));
     }
 }

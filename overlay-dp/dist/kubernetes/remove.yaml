@@ -84,4 +84,4 @@ spec:
         - name: bpffs
           hostPath:
             path: /sys/fs/bpf
-# Generated from ../helm by 'cargo xtask manifests': 0284b9bbfaa97b80
+# Generated from ../helm by 'cargo xtask manifests': 110e98d233bed67b

@@ -50,6 +50,8 @@ pub struct Flow {
     pub to: SocketAddr,
     /// The address that replies, which differs from `to` after DNAT.
     pub by: SocketAddr,
+    /// The address that replies go to, which differs from `from` after SNAT.
+    pub reply_to: SocketAddr,
 }
 
 /// Deletes the entries that match `filter` and for which `is_stale` holds. Returns their number.
@@ -119,12 +121,13 @@ fn flow(attributes: &[ConntrackAttribute]) -> Option<Flow> {
             _ => {}
         }
     }
-    let ((protocol, from, to), (_, by, _)) = original.zip(reply)?;
+    let ((protocol, from, to), (_, by, reply_to)) = original.zip(reply)?;
     Some(Flow {
         protocol,
         from,
         to,
         by,
+        reply_to,
     })
 }
 

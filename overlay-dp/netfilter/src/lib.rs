@@ -10,3 +10,4 @@ pub mod conntrack;
 pub mod monitor;
 pub mod nftables;
 mod socket;
+pub mod trace;

@@ -34,7 +34,12 @@ async fn add(State(ctx): State<Ctx>, Body(ask): Body<ContainerAdd>) -> Answer<Co
 
 async fn add_container(ctx: &Ctx, ask: ContainerAdd) -> Result<ContainerInfo> {
     let mut steps = Steps::begin();
-    if ask.limit.is_some_and(|limit| limit.rate == 0) {
+    if ask
+        .limit
+        .iter()
+        .chain(&ask.ingress_limit)
+        .any(|limit| limit.rate == 0)
+    {
         bail!("the limit has a rate of 0: give bytes per second, or omit the limit");
     }
     let network = ctx.network(&ask.network).await?;
@@ -66,6 +71,7 @@ async fn add_container(ctx: &Ctx, ask: ContainerAdd) -> Result<ContainerInfo> {
         resolv_conf: ask.resolv_conf,
         publish: ask.publish,
         limit: ask.limit,
+        ingress_limit: ask.ingress_limit,
         steps,
         ..Attach::new(network.clone(), name, placement)
     };

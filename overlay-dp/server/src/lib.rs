@@ -12,6 +12,7 @@ mod fdb;
 mod keys;
 mod mdb;
 mod metrics;
+mod monitor;
 mod names;
 mod networks;
 mod overview;

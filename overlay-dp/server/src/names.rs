@@ -94,6 +94,7 @@ mod tests {
             attachment: None,
             publish: Vec::new(),
             limit: None,
+            ingress_limit: None,
             allow_ips: Vec::new(),
             allow_prefixes: Vec::new(),
             pod: None,

@@ -4,7 +4,7 @@ use anyhow::{Result, anyhow, ensure};
 use axum::extract::{Path, State};
 use axum::{Json, Router};
 use overlay_api::policies::{PolicyAdd, PolicyDefault, PolicyInfo};
-use overlay_core::cluster_state::{ClusterState, PolicySpec, Refusal};
+use overlay_core::cluster_state::{ClusterState, PolicySpec};
 use overlay_core::model::{Endpoint, Network, is_same_name};
 use overlay_core::policy::{Policy, PolicyAction, PolicyRule, Selector};
 
@@ -90,12 +90,8 @@ async fn add(State(ctx): State<Ctx>, Body(ask): Body<PolicyAdd>) -> Answer<Polic
         vni: network.vni,
         rule: ask.rule,
     };
-    // If the name is taken, the managers say that.
-    let is_full = |it: &ClusterState| it.policy(&new.name).is_none() && !it.has_room_for(&new);
-    if ctx.cluster.state(is_full) {
-        return Err(overlay_cluster::Error::Refused(Refusal::TooManyPolicies).into());
-    }
     let spec = PolicySpec {
+        unlimited: !ctx.cluster.state(|it| it.old_hosts_have_room_for(&new)),
         name: new.name,
         network: network.name,
         rule: new.rule,

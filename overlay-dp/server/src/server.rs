@@ -90,6 +90,7 @@ pub fn start(
         .merge(super::datapath::router())
         .merge(super::attachments::router())
         .merge(super::metrics::router())
+        .merge(super::monitor::router())
         .merge(super::overview::router())
         .merge(super::trace::router())
         .merge(super::docker::router())

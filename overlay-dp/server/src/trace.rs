@@ -7,6 +7,7 @@
 
 mod advice;
 mod arrive;
+mod cluster_ip;
 mod depart;
 mod packet;
 mod resolve;

@@ -109,9 +109,9 @@ counters! {
         BadMembership => "bad-membership",
         /// A container joined more groups than there is room for.
         TooManyGroups => "too-many-groups",
-        /// The policies of the destination endpoint don't admit the frame.
+        /// The policies of its sender or of its destination don't admit the frame.
         Policy => "policy",
-        /// A container sent more than its rate allows.
+        /// A container sent or was sent more than its rate allows.
         RateLimit => "rate-limit",
         /// A new connection, while the conntrack table is full of established ones.
         ConntrackFull => "conntrack-full",

@@ -23,8 +23,8 @@ pub(crate) use pod;
 /// change, too.
 pub mod names {
     /// `Array<u64>` with one entry: a counter that the agent increments after it has written to
-    /// `PORTS`, `FDB` or `VTEPS`. Programs may cache entries of these maps until it changes. While
-    /// it is 0, they don't.
+    /// `PORTS`, `FDB`, `VTEPS`, `FILTERS` or `RULES`. Programs may cache what these maps say until
+    /// it changes. While it is 0, they don't.
     pub const GENERATION: &str = "OVL_GENERATION";
     /// `Array<Config>` with one entry.
     pub const CONFIG: &str = "OVL_CONFIG";
@@ -63,8 +63,17 @@ pub mod names {
     pub const XSKS: &str = "OVL_XSKS";
     /// `HashMap<SlotKey, Peer>`: see [`crate::service`].
     pub const SLOTS: &str = "OVL_SLOTS";
-    /// `HashMap<u32 ifindex, PolicyEntry>`: see [`crate::policy`].
+    /// `HashMap<u32 ifindex, Filter>`: see [`crate::policy`].
+    pub const FILTERS: &str = "OVL_FILTERS";
+    /// `LpmTrie<RuleKey, u64>`: the rule sets of those filters.
+    pub const RULES: &str = "OVL_RULES";
+    /// The map in which releases up to 0.2.0 have the policies of ports.
     pub const POLICIES: &str = "OVL_POLICIES";
+    /// `Array<u64>` with one entry: until when to report drops, in nanoseconds of the monotonic
+    /// clock. See [`crate::monitor`].
+    pub const MONITOR: &str = "OVL_MONITOR";
+    /// `RingBuf` with these reports.
+    pub const DROPPED: &str = "OVL_DROPPED";
 
     /// `HashMap<Key, Entry>`: established TCP connections. See [`crate::conntrack`].
     pub const CT_TCP: &str = "OVL_CT_TCP";
@@ -155,6 +164,11 @@ impl CryptFar {
 /// The bit of the packet mark with which our nftables table admits a packet into a network. So
 /// networks stay closed while that table is gone.
 pub const MARK_ADMITTED: u32 = 0x1000;
+/// The same bit on packets that leave a network: their pod's egress rules haven't been applied yet.
+/// The host only routes them once our nftables table, which applies these, has cleared it.
+pub const MARK_UNFILTERED: u32 = MARK_ADMITTED;
+/// The bit with which that table marks what the host itself sends into a network.
+pub const MARK_FROM_HOST: u32 = 0x800;
 
 /// A port's flag: the host itself is behind it, so frames from it may have any source IP, if they
 /// have [`MARK_ADMITTED`].
@@ -166,7 +180,7 @@ pub const PORT_INTERCEPT_DNS: u32 = 2;
 pub const PORT_BACKEND: u32 = 4;
 /// A port's flag: its network is encrypted, so nothing that it sends leaves the host unencrypted.
 pub const PORT_ENCRYPTED: u32 = 8;
-/// A port's flag: policies restrict who may reach its endpoint. See [`FDB_POLICED`].
+/// A port's flag: it has a [`Filter`](crate::policy::Filter). See [`FDB_POLICED`].
 pub const PORT_POLICED: u32 = 16;
 /// A flag of the host's router port: the host may redirect its containers' connections to other
 /// containers. See [`crate::service::note_redirected`].
@@ -235,8 +249,8 @@ pub struct NetworkEntry {
     /// 1 if the network is encrypted. Frames from other hosts are only accepted if they were
     /// encrypted.
     pub encrypted: u8,
-    /// Zero.
-    pub _zero: u8,
+    /// 1 while the network is being switched to encryption, and accepts frames of both kinds.
+    pub mixed: u8,
     /// The network's IPv4 subnet.
     pub net4: [u8; 4],
     /// The netmask of `net4`.
@@ -255,7 +269,7 @@ impl NetworkEntry {
             mtu,
             router: [0; 6],
             encrypted: 0,
-            _zero: 0,
+            mixed: 0,
             net4: [0; 4],
             mask4: [0; 4],
             net6: UNSPECIFIED,
@@ -342,6 +356,8 @@ pub const FDB_POLICED: u32 = 32;
 /// A MAC's flag: its host is unreachable, and the entry only stays so that TCP connections survive
 /// the outage.
 pub const FDB_UNREACHABLE: u32 = 64;
+/// A MAC's flag: see [`NetworkEntry::mixed`].
+pub const FDB_MIXED: u32 = 128;
 
 impl FdbEntry {
     /// A MAC behind the VTEP with this address.
@@ -415,6 +431,12 @@ impl FdbEntry {
         self.flags & FDB_ENCRYPTED != 0
     }
 
+    /// Whether it has [`FDB_MIXED`].
+    #[inline(always)]
+    pub const fn is_mixed(&self) -> bool {
+        self.flags & FDB_MIXED != 0
+    }
+
     /// Whether it has [`FDB_POLICED`].
     #[inline(always)]
     pub const fn is_policed(&self) -> bool {
@@ -441,6 +463,11 @@ impl FdbEntry {
     /// Sets or clears [`FDB_ENCRYPTED`].
     pub const fn encrypted(self, encrypted: bool) -> FdbEntry {
         self.set(FDB_ENCRYPTED, encrypted)
+    }
+
+    /// Sets or clears [`FDB_MIXED`].
+    pub const fn mixed(self, mixed: bool) -> FdbEntry {
+        self.set(FDB_MIXED, mixed)
     }
 
     /// Sets or clears [`FDB_POLICED`].

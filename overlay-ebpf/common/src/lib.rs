@@ -18,6 +18,7 @@ pub mod echo;
 pub mod esp;
 pub mod ingress;
 pub mod layout;
+pub mod monitor;
 pub mod outer;
 pub mod policy;
 pub mod prefix;

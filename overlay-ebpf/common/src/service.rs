@@ -23,7 +23,6 @@ pub use crate::conntrack::{FlowKey, Peer};
 use crate::counters::DropReason;
 use crate::layout::{FdbKey, NeighbourKey, pod};
 use crate::outer::mix;
-use crate::policy::track_begun;
 use crate::verdict::Tables;
 use crate::wire::{Ip16, PROTO_TCP, PROTO_UDP, copy_mac, mac_eq, words};
 
@@ -139,7 +138,7 @@ pub fn choose<T: Tables + Slots>(
 #[inline(always)]
 pub fn find_reply<C: Conntrack>(table: &C, scratch: &mut Scratch, port: u32) -> bool {
     scratch.select(port, Kind::REPLY);
-    if !is_balanced(scratch) || !table.find(scratch) {
+    if !scratch.packet.has_flow() || !scratch.key.flow.has_ports() || !table.find(scratch) {
         return false;
     }
     // Replies open no connection. This is a new one, from a port that was used before.
@@ -155,15 +154,15 @@ pub fn find_reply<C: Conntrack>(table: &C, scratch: &mut Scratch, port: u32) -> 
 /// The frame comes from the host's router port.
 ///
 /// Such a frame still has the address of the container that has sent it. The reply is addressed to
-/// that container, which doesn't know its sender. Only the host can translate it. This is only for
-/// TCP, because the host masquerades everything else.
+/// that container, which doesn't know its sender. Only the host can translate it. The host
+/// masquerades protocols without ports.
 ///
 /// # Errors
 /// Refuses a new connection for which conntrack has no room.
 #[inline(always)]
 pub fn note_redirected<T: Tables>(tables: &T, scratch: &mut Scratch) -> Result<(), DropReason> {
     let (table, flow) = (tables.conntrack(), &scratch.packet.flow);
-    if !scratch.packet.has_header() || !flow.is_tcp() {
+    if !scratch.packet.has_header() || !flow.has_ports() {
         return Ok(());
     }
     // What the host sends itself has the router's own address, or one from outside.
@@ -180,11 +179,6 @@ pub fn note_redirected<T: Tables>(tables: &T, scratch: &mut Scratch) -> Result<(
     let Some(port) = client.port() else {
         return Ok(());
     };
-    // The client's policies must admit the replies. They only know that it has connected to the
-    // address that the host has replaced.
-    if client.is_policed() {
-        track_begun(table, scratch, port, true)?;
-    }
     scratch.select_reversed(port, Kind::REPLY);
     if table.find(scratch) {
         if !scratch.packet.is_syn() {

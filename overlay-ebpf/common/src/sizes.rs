@@ -7,6 +7,8 @@ pub const FDB: u32 = 1 << 20;
 pub const NEIGHBOURS: u32 = 1 << 20;
 /// `OVL_SLOTS`: [`SLOTS`](crate::service::SLOTS) for each VIP.
 pub const SLOTS: u32 = 1 << 20;
+/// `OVL_RULES`: the peers and ports of all rule sets. It takes no memory while it is empty.
+pub const RULES: u32 = 1 << 21;
 /// Established TCP connections that conntrack has room for.
 pub const CONNECTIONS: u32 = 1 << 18;
 /// `OVL_CT_ANSWERED`: answered flows of other protocols. One through a VIP has two entries.

@@ -37,7 +37,8 @@ pub fn read(scratch: &mut Scratch) -> bool {
     // SAFETY: an element's memory outlives the program's run, and any bytes are a valid value.
     let found = unsafe {
         match key.kind {
-            Kind::POLICY => OVL_BEGUN.get(&key.flow).is_some(),
+            Kind::OPENED => OVL_BEGUN.get(&key.flow).is_some(),
+            Kind::ACCEPTED => false,
             Kind::INGRESS => match entrance(key).and_then(|key| OVL_ENTRANCES.get(key)) {
                 Some(router) => {
                     entry.peer.set_router(&router.mac);
@@ -67,7 +68,8 @@ pub fn read(scratch: &mut Scratch) -> bool {
 pub fn remove(key: &Key) {
     if is_present() {
         let _ = match key.kind {
-            Kind::POLICY => OVL_BEGUN.remove(&key.flow),
+            Kind::OPENED => OVL_BEGUN.remove(&key.flow),
+            Kind::ACCEPTED => Ok(()),
             Kind::INGRESS => entrance(key).map_or(Ok(()), |key| OVL_ENTRANCES.remove(key)),
             _ => OVL_FLOWS.remove(&key.flow),
         };

@@ -58,13 +58,15 @@ fn spare() -> Option<*mut Spare> {
     Some(spare)
 }
 
-/// Whether a connection may be opened. Global functions can't return a `Result`.
+/// Whether a frame may pass. Global functions can't return a `Result`.
 #[derive(Clone, Copy)]
 #[repr(u32)]
 pub enum Admission {
     Admitted,
     Full,
     OverQuota,
+    Denied,
+    OverRate,
     /// The kernel refused to change the frame.
     Failed,
 }
@@ -77,6 +79,8 @@ impl Admission {
             Ok(()) => Admission::Admitted,
             Err(DropReason::ConntrackQuota) => Admission::OverQuota,
             Err(DropReason::ConntrackFull) => Admission::Full,
+            Err(DropReason::Policy) => Admission::Denied,
+            Err(DropReason::RateLimit) => Admission::OverRate,
             Err(_) => Admission::Failed,
         }
     }
@@ -88,6 +92,8 @@ impl Admission {
             Admission::Admitted => Ok(()),
             Admission::Full => Err(DropReason::ConntrackFull),
             Admission::OverQuota => Err(DropReason::ConntrackQuota),
+            Admission::Denied => Err(DropReason::Policy),
+            Admission::OverRate => Err(DropReason::RateLimit),
             Admission::Failed => Err(DropReason::Helper),
         }
     }

@@ -13,6 +13,8 @@ use overlay_bpf::{Bpf, detach_uplink_filters};
 use overlay_host::{LinkInfo, Netlink};
 
 use crate::local::LocalState;
+use crate::local::copy;
+use crate::policies::takeover;
 use crate::process::lock_instance;
 use crate::{egress, ports};
 
@@ -71,7 +73,9 @@ pub async fn remove(host: &Netlink, leftovers: &Leftovers<'_>) -> Vec<String> {
     let owner = instance.owner();
     if leftovers.with_firewall {
         undone.extend(egress::restore_host(instance, host).await);
-        undone.extend(ports::remove_pod_rules(instance));
+        let pods = copy::ports(instance);
+        let removed = pods.and_then(|pods| takeover::remove_old_tables(instance, &pods).ok()?);
+        undone.extend(removed.map(|name| format!("removed nftables table {name}")));
     }
     match host.links_owned_by(&owner).await {
         Ok(links) => {

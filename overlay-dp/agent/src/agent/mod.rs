@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, OptionFuture};
 use overlay_cluster::{Cluster, Event};
 use overlay_host::{HostEvent, Netlink};
 use tokio::sync::mpsc;
@@ -24,6 +24,7 @@ use stop::Exit;
 use crate::datapath::TAKEOVER_POLL_INTERVAL;
 use crate::multicast;
 use crate::options::Options;
+use crate::policies::Pods;
 use crate::process::{self, Lock, Signals};
 use crate::reconciler::{Components, Reconciler};
 
@@ -146,6 +147,8 @@ impl Agent {
                     parts.ports.set_ready(ifindex, ready, &parts.datapath);
                 }
                 () = parts.policies.wait() => parts.policies.enforce_saved(&mut parts.datapath),
+                Some(()) = OptionFuture::from(parts.pods.as_mut().map(Pods::wait)) => {}
+                () = parts.monitor.wait() => parts.monitor.stop(&mut parts.datapath, &mut parts.egress),
                 () = parts.egress.wait() => {}
                 () = slow.wait_for_updates() => parts.datapath.take_updates(),
                 () = slow.wait_for_members() => {

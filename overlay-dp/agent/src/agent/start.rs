@@ -24,8 +24,9 @@ use crate::egress::Egress;
 use crate::encryption::Encryption;
 use crate::join::{choose_start, join_command};
 use crate::local::{Change, Store, copy};
+use crate::monitor;
 use crate::options::Options;
-use crate::policies::Policies;
+use crate::policies::{Pods, Policies, takeover};
 use crate::ports::Ports;
 use crate::process::{Lock, service_manager};
 use crate::reconciler::{Components, Reconciler};
@@ -166,7 +167,7 @@ async fn take_over(
         ..
     } = checked;
     let instance = &options.instance;
-    let (prepared, encryption) = match checked.prepared {
+    let (mut prepared, encryption) = match checked.prepared {
         Some(prepared) => {
             let encryption = Encryption::new(prepared.crypt, &options, cluster)?;
             (prepared, encryption)
@@ -184,12 +185,19 @@ async fn take_over(
     service_manager::begins("attaching the eBPF programs, and restoring containers");
     set_uplink(&mut store, &uplink.name).await?;
     let (queries, is_restart) = (Arc::clone(&prepared.dns), store.ports().len() > 0);
-    let datapath = Datapath::engage(prepared, &options, &uplink)?;
-    steps.done("hooks");
-
     if options.is_in_kubernetes() {
         copy::attach(&mut store, instance, cluster, is_member).await?;
     }
+    let local = prepared.tables.read().local();
+    let found =
+        cluster.state(|state| takeover::filters(&mut prepared.bpf, local, &store, state))?;
+    let (pods, pod_rules) = options
+        .is_in_kubernetes()
+        .then(|| Pods::new(&store, found))
+        .unzip();
+    let datapath = Datapath::engage(prepared, &options, &uplink)?;
+    steps.done("hooks");
+
     for network in cluster.networks() {
         datapath.tables().write().network_add(network);
     }
@@ -209,6 +217,8 @@ async fn take_over(
         services: Services::new(datapath.tables()),
         policies: Policies::new(cluster, datapath.tables()),
         dns: Dns::start(queries, cluster, &options.resolv_conf, is_restart),
+        pods,
+        monitor: monitor::Monitor::default(),
         encryption,
         ports,
         datapath,
@@ -216,8 +226,8 @@ async fn take_over(
     let mut reconciler = Reconciler::start(&options, cluster, &host, &mut parts).await;
     parts.statics().load().await;
     parts.ports.take_over(&mut parts.datapath).await?;
-    if let Some(secret) = &options.join_secret {
-        parts.ports.protect_pods(secret, &options)?;
+    if let Some((secret, rules)) = options.join_secret.as_ref().zip(pod_rules) {
+        parts.ports.protect_pods(secret, &options, rules)?;
     }
     reconciler.refresh_lans(&mut parts).await;
     parts.datapath.flush();

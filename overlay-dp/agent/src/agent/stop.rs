@@ -161,9 +161,6 @@ impl Agent {
             ..
         } = self.parts;
         datapath.detach_uplink(underlay.uplink());
-        if let Some(pods) = ports.pods().cloned() {
-            pods.stop().await;
-        }
         egress.stop().await;
         // This waits for the journal, which must not be written once it has been removed.
         drop(ports);

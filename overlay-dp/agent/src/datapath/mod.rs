@@ -10,12 +10,14 @@ mod test_run;
 mod underlay;
 mod uplink_hook;
 mod verify;
+mod view;
 mod xsk_thread;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_api::datapath::{Datapath as Mode, Hook, HookKind};
@@ -23,6 +25,7 @@ use overlay_bpf::{Bpf, Site};
 use overlay_cluster::Event;
 use overlay_common::counters::DropReason;
 use overlay_common::layout::Config;
+use overlay_common::monitor::Report;
 use overlay_core::tables::Tables;
 use overlay_host::{HostEvent, PuntPair, Uplink};
 use parking_lot::RwLock;
@@ -41,6 +44,7 @@ pub use test_run::{Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRun
 pub use underlay::RENEW_INTERVAL;
 pub use uplink_hook::UplinkHookRequest;
 pub use verify::{Damage, HookCheck, Inspector, MISSING};
+pub use view::{Bytes, View};
 
 use crate::local::ContainerPort;
 use crate::options::Options;
@@ -245,6 +249,27 @@ impl Datapath {
         let fragments = ("fragment-to-service".to_owned(), fragments);
         let drops = self.bpf.drops()?.into_iter().map(total);
         Ok(drops.chain([fragments]).collect())
+    }
+
+    /// Has the programs and the slow path report dropped frames for so long, or no more.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub fn report_drops(&mut self, time: Option<Duration>) -> Result<()> {
+        self.slow.report_drops(time.is_some());
+        self.bpf.report_drops(time)
+    }
+
+    /// Reads up to `limit` reports of each of them.
+    pub fn take_drops(&mut self, limit: usize) -> Vec<Report> {
+        let fast = std::iter::from_fn(|| self.bpf.next_drop()).take(limit);
+        let slow = std::iter::from_fn(|| self.slow.next_drop()).take(limit);
+        fast.chain(slow).collect()
+    }
+
+    /// See [`Bpf::take_restricted`].
+    pub fn take_restricted(&mut self) -> Vec<u32> {
+        self.bpf.take_restricted()
     }
 
     /// Handles an event of the cluster.

@@ -8,13 +8,14 @@
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use crossbeam::queue::{ArrayQueue, SegQueue};
 use overlay_common::counters::DropReason;
 use overlay_common::layout::NeighbourKey;
+use overlay_common::monitor::Report;
 use overlay_common::wire::Mac;
 use overlay_core::slowpath::{DnsClient, FloodLimit, LEARNING, MdbEntry, Output, SlowPath};
 use overlay_core::tables::{MapUpdate, Tables};
@@ -35,6 +36,8 @@ const SHOW_AFTER: Duration = Duration::from_millis(200);
 const UPDATES: usize = 4096;
 /// Maximum number of announcements of floating addresses that wait for the agent.
 const ANNOUNCED: usize = 256;
+/// Maximum number of reports of dropped frames that wait for the agent.
+const REPORTS: usize = 256;
 
 /// What the agent asks of the thread.
 enum Command {
@@ -62,6 +65,9 @@ struct Shared {
     drops: [AtomicU64; DropReason::COUNT],
     /// Dropped fragments to services' VIPs.
     fragments: AtomicU64,
+    /// Whether to report dropped frames.
+    is_watched: AtomicBool,
+    reports: ArrayQueue<Report>,
 }
 
 /// The slow path and its thread. Dropping this stops the thread.
@@ -92,6 +98,8 @@ impl SlowThread {
             echo: watch::Sender::default(),
             drops: std::array::from_fn(|_| AtomicU64::new(0)),
             fragments: AtomicU64::new(0),
+            is_watched: AtomicBool::new(false),
+            reports: ArrayQueue::new(REPORTS),
         });
         let worker = SlowWorker {
             tables,
@@ -163,6 +171,16 @@ impl SlowThread {
     /// Number of fragments to services' VIPs that the slow path has dropped.
     pub fn fragments_to_services(&self) -> u64 {
         self.shared.fragments.load(Ordering::Relaxed)
+    }
+
+    /// Turns the reports of dropped frames on or off.
+    pub fn report_drops(&self, on: bool) {
+        self.shared.is_watched.store(on, Ordering::Relaxed);
+    }
+
+    /// The oldest of these reports that hasn't been read.
+    pub fn next_drop(&self) -> Option<Report> {
+        self.shared.reports.pop()
     }
 
     /// Number of frames that the slow path has dropped for this reason.
@@ -302,6 +320,13 @@ impl Output for Sender<'_> {
 
     fn fragment_to_service(&mut self) {
         count(&self.shared.fragments);
+    }
+
+    fn drop_frame(&mut self, reason: DropReason, frame: &[u8]) {
+        self.drop(reason);
+        if self.shared.is_watched.load(Ordering::Relaxed) {
+            let _ = self.shared.reports.push(Report::new(reason, 0, frame));
+        }
     }
 
     fn drop(&mut self, reason: DropReason) {

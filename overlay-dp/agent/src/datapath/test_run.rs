@@ -4,18 +4,13 @@
 use overlay_api::datapath::HookKind;
 use overlay_bpf::{Action, Site};
 use overlay_common::esp;
-use overlay_common::layout::{
-    Config, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
-};
-use overlay_common::policy::{self, PolicyEntry};
 use overlay_common::punt::{self, Kind};
-use overlay_common::verdict::{self, Frame, Tables as _, Verdict, Way, from_port, from_uplink};
-use overlay_common::wire::{ETH_LEN, ETH_P_IPV6, Family, Ip16, map_v4};
+use overlay_common::verdict::{self, Verdict, Way, from_port, from_uplink};
+use overlay_common::wire::{ETH_LEN, map_v4};
 use overlay_core::model::MacAddr;
-use overlay_core::tables::Tables;
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::Datapath;
+use super::{Bytes, Datapath, View};
 
 /// A frame, and where it arrives.
 #[derive(Clone, Debug)]
@@ -113,7 +108,8 @@ impl Datapath {
             None => from_uplink(&bytes, &view, Way::Clear),
         };
         let outcome = outcome(&verdict);
-        let policy = policy_of(run, &bytes, &view);
+        let inner = view.inner(&bytes, run.port.unwrap_or(0));
+        let policy = inner.and_then(|inner| view.denial(&bytes, inner));
         drop(tables);
         let mut frame = run.frame.clone();
         let (site, kind, ifindex) = match run.port {
@@ -211,95 +207,5 @@ fn outcome(verdict: &Verdict<'_>) -> TableOutcome {
             TableOutcome::Answered(MacAddr(*mac))
         }
         other => TableOutcome::Other(format!("{other:?}")),
-    }
-}
-
-/// Why the policies of the frame's destination deny it, if they do.
-fn policy_of(run: &TestRun, bytes: &Bytes<'_>, view: &View<'_>) -> Option<String> {
-    let (at, vni) = match run.port {
-        Some(ifindex) => (0, view.port(ifindex)?.vni),
-        None => {
-            let family = match punt::ethertype(&bytes.load(0)?) {
-                ETH_P_IPV6 => Family::V6,
-                _ => Family::V4,
-            };
-            let at = family.outer_len();
-            let [a, b, c] = bytes.load(at - 4)?;
-            (at, u32::from_be_bytes([0, a, b, c]))
-        }
-    };
-    let port = view.fdb(&FdbKey::new(vni, bytes.load(at)?))?.port()?;
-    policy::judge(bytes, at, view, vni, port).err()?;
-    let index = policy::deciding(bytes, at, view, vni, port);
-    let name = index.and_then(|index| Some(view.0.policy_at(port, index)?.name.clone()));
-    Some(match name {
-        Some(name) => format!("policy '{name}' denies it"),
-        None => "no policy allows it".to_owned(),
-    })
-}
-
-/// A frame in memory.
-struct Bytes<'a>(&'a [u8]);
-
-impl Frame for Bytes<'_> {
-    fn read<const N: usize, R>(
-        &self,
-        offset: usize,
-        take: impl FnOnce(&[u8; N]) -> R,
-    ) -> Option<R> {
-        self.0.get(offset..)?.first_chunk().map(take)
-    }
-
-    fn total_len(&self) -> u32 {
-        u32::try_from(self.0.len()).unwrap_or(u32::MAX)
-    }
-
-    fn gso_size(&self) -> u32 {
-        0
-    }
-}
-
-/// The agent's tables, as the verdict functions need them.
-struct View<'a>(&'a Tables);
-
-impl verdict::Tables for View<'_> {
-    fn config(&self) -> Option<&Config> {
-        Some(self.0.config())
-    }
-
-    fn port(&self, ifindex: u32) -> Option<&PortEntry> {
-        self.0.port_entry(ifindex)
-    }
-
-    fn network(&self, vni: u32) -> Option<&NetworkEntry> {
-        self.0.network_entry(vni)
-    }
-
-    fn fdb(&self, key: &FdbKey) -> Option<&FdbEntry> {
-        self.0.fdb_entry(key)
-    }
-
-    fn neighbour(&self, key: &NeighbourKey) -> Option<&NeighbourEntry> {
-        self.0.neighbour_entry(key.vni(), key.ip())
-    }
-
-    fn vtep(&self, ip: &Ip16) -> Option<&VtepEntry> {
-        self.0.vtep_entry(ip)
-    }
-
-    fn may_route(&self, port: u32, ip: &Ip16) -> bool {
-        self.0.may_route(port, ip)
-    }
-
-    fn may_use(&self, port: u32, ip: &Ip16) -> bool {
-        self.0.may_use(port, ip)
-    }
-
-    fn has_spi(&self, _: u32) -> bool {
-        false
-    }
-
-    fn policy(&self, port: u32) -> Option<&PolicyEntry> {
-        self.0.policy_entry(port)
     }
 }

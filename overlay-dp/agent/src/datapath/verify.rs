@@ -229,10 +229,17 @@ fn compare_maps(
     );
     compare(
         &mut found,
+        "rule of a policy",
+        (&wanted.rules, &have.rules),
+        MapUpdate::SetRule,
+        |key, _| Some(MapUpdate::DelRule(*key)),
+    );
+    compare(
+        &mut found,
         "policies of a port",
-        (&wanted.policies, &have.policies),
-        |port, entry| MapUpdate::SetPolicy(port, Box::new(entry)),
-        |port, _| Some(MapUpdate::DelPolicy(*port)),
+        (&wanted.filters, &have.filters),
+        MapUpdate::SetFilter,
+        |port, _| Some(MapUpdate::DelFilter(*port)),
     );
     // The map keeps the last next hop of a VTEP whose current one is unknown.
     let resolved = |contents: &MapContents| -> HashMap<_, _> {

@@ -100,7 +100,7 @@ pub struct Router {
 pub struct Policies {
     /// The policies as the cluster state has them.
     pub defined: NetPolicies,
-    /// The same, with addresses in place of the names of source containers.
+    /// The same, with addresses in place of the names of peer containers.
     pub resolved: NetPolicies,
     /// Those names, in lower case.
     pub sources: BTreeSet<String>,
@@ -222,7 +222,7 @@ impl Inputs<'_> {
         let mut endpoints = None;
         for policy in self.state.policies().filter(|policy| policy.vni == vni) {
             all.defined.policies.push(policy.clone());
-            let Selector::Container(source) = &policy.rule.from else {
+            let Selector::Container(source) = policy.rule.peer() else {
                 all.resolved.policies.push(policy.clone());
                 continue;
             };

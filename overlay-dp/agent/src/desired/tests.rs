@@ -115,9 +115,11 @@ impl World {
 
     fn allow_from(&mut self, name: &str, network: &str, container: &str) {
         let spec = PolicySpec {
+            unlimited: false,
             name: name.to_owned(),
             network: network.to_owned(),
             rule: PolicyRule {
+                direction: Default::default(),
                 to: Selector::Any,
                 from: Selector::Container(container.to_owned()),
                 protocol: None,
@@ -340,13 +342,14 @@ fn policies_close_dockers_bridge_from_the_start() {
     let is_isolated = |world: &mut World| {
         world.update();
         let filter = world.desired.ports[&1].bridge_filter.as_ref();
-        filter.map(|it| (it.is_isolated, it.rules.len()))
+        filter.map(|it| (!it.isolated.is_empty(), it.rules.len()))
     };
     world.attach(1, 1, &net, None);
     world.change(1, on_bridge(BridgeIps::NoneOf(Vec::new())));
     assert_eq!(is_isolated(&mut world), None);
     let add = |world: &mut World, name: &str, to: &str, from: &str, action| {
         let rule = PolicyRule {
+            direction: Default::default(),
             to: to.parse().unwrap(),
             from: from.parse().unwrap(),
             protocol: None,
@@ -355,6 +358,7 @@ fn policies_close_dockers_bridge_from_the_start() {
         };
         let (name, network) = (name.to_owned(), "net".to_owned());
         let spec = PolicySpec {
+            unlimited: false,
             name,
             network,
             rule,

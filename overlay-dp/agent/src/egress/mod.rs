@@ -12,6 +12,7 @@ mod reply_routes;
 mod routers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -22,6 +23,7 @@ use overlay_cluster::Cluster;
 use overlay_common::layout::FdbKey;
 use overlay_core::model::Vni;
 use overlay_host::Netlink;
+use overlay_kubernetes::network_policy::Container;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
@@ -56,6 +58,8 @@ pub struct Egress {
     reply_routes: ReplyRoutes,
     /// By the ifindex of each container's port.
     bridge_filters: BTreeMap<u32, BridgeFilter>,
+    /// The rules that pods and their rule sets have in the firewall.
+    pods: BTreeMap<Owner, Rules>,
     /// The services with ports that this host can't publish, each with the reasons.
     blocked: BTreeMap<String, (Service, Vec<String>)>,
     /// Whether a port has been released since those were last tried.
@@ -88,6 +92,7 @@ impl Egress {
             bound: BoundPorts::new(cluster.me()),
             reply_routes: ReplyRoutes::new(cluster, host),
             bridge_filters: BTreeMap::new(),
+            pods: BTreeMap::new(),
             blocked: BTreeMap::new(),
             has_released: false,
             waiting: Vec::new(),
@@ -150,6 +155,53 @@ impl Egress {
         self.reply_routes.on_port(delta).await;
     }
 
+    /// Sets the rules of all pods, by the ifindex of their ports.
+    pub fn on_pods(&mut self, pods: &BTreeMap<u32, Container>) {
+        let mut parts: BTreeMap<Owner, Rules> = BTreeMap::new();
+        for (ifindex, Container { ips, rules }) in pods {
+            if rules.iter().next().is_some() {
+                let egress = rules.egress.as_ref().map(|set| set.id());
+                let part = parts.entry(Owner::Pod(*ifindex)).or_default();
+                part.pods = ips.iter().map(|ip| (*ip, egress)).collect();
+            }
+            if let Some(set) = &rules.egress {
+                let part = parts.entry(Owner::RuleSet(set.id())).or_default();
+                part.rule_sets.insert(set.id(), Arc::clone(set));
+            }
+        }
+        for owner in self.pods.keys().filter(|it| !parts.contains_key(it)) {
+            self.firewall.set(owner.clone(), Rules::default());
+        }
+        for (owner, rules) in parts
+            .iter()
+            .filter(|(owner, it)| self.pods.get(owner) != Some(it))
+        {
+            self.firewall.set(owner.clone(), rules.clone());
+        }
+        self.pods = parts;
+    }
+
+    /// Whether the policies of the pod behind a port need the firewall.
+    pub fn filters_pod(&self, ifindex: u32) -> bool {
+        self.pods.contains_key(&Owner::Pod(ifindex))
+    }
+
+    /// Turns the traces of [denied packets](Firewall::denied_packets) on or off.
+    pub fn set_watched(&mut self, is_watched: bool) {
+        let rules = Rules {
+            is_watched,
+            ..Rules::default()
+        };
+        self.firewall.set(Owner::Monitor, rules);
+    }
+
+    /// See [`Firewall::applied`]. Returns `None` while the last agent's rules stay in place.
+    pub fn committed(&self) -> Option<Readiness> {
+        self.learning
+            .is_none()
+            .then(|| self.firewall.applied().boxed())
+    }
+
     /// Completes once the committed filters for Docker's gateway bridge are in effect.
     pub fn enforced(&self) -> impl Future<Output = ()> + Send + use<> {
         let applied = (!self.bridge_filters.is_empty()).then(|| self.firewall.applied());
@@ -199,7 +251,8 @@ impl Egress {
             self.firewall.commit(redirects);
         }
         for (vni, waiter) in std::mem::take(&mut self.waiting) {
-            let (state, filters) = (self.routers.state(vni), !self.bridge_filters.is_empty());
+            let state = self.routers.state(vni);
+            let filters = !self.bridge_filters.is_empty() || !self.pods.is_empty();
             if state == RouterState::Creating || (filters && self.learning.is_some()) {
                 self.waiting.push((vni, waiter));
                 continue;

@@ -64,6 +64,7 @@ impl ContainerPort {
                 false => 0,
             },
             limit: self.local.limit,
+            ingress_limit: self.local.ingress_limit,
             floating: self.local.allow_ips.clone(),
             prefixes: self.local.allow_prefixes.clone(),
         }
@@ -75,6 +76,12 @@ impl ContainerPort {
             publish: self.publish,
             ..self.local
         }
+    }
+
+    /// Whether a CNI runtime has attached it, as it does with Kubernetes' pods.
+    pub fn may_be_pod(&self) -> bool {
+        let attachment = self.local.attachment.as_ref();
+        attachment.is_some_and(|it| it.owner.starts_with("cni:"))
     }
 
     /// Whether the container's address on Docker's gateway bridge is yet to be learned.

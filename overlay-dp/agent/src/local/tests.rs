@@ -36,6 +36,7 @@ pub fn port(number: u8, ifindex: u32) -> ContainerPort {
             attachment: None,
             publish: Vec::new(),
             limit: None,
+            ingress_limit: None,
             allow_ips: Vec::new(),
             allow_prefixes: Vec::new(),
         },

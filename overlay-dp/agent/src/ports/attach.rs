@@ -1,7 +1,7 @@
 //! The pipeline that attaches an endpoint, for `container add`, CNI, netavark, Docker and routers:
 //!
 //! 1. Lease the addresses.
-//! 2. Create the veth pair, and load a pod's rules.
+//! 2. Create the veth pair, and compile a pod's rules.
 //! 3. Have the event loop plug the port in. This is the only step that runs there.
 //! 4. Wait until the port is in the journal, and write its resolv.conf.
 //!
@@ -168,8 +168,9 @@ impl Attacher {
         .await?;
         let plugged = match new {
             Ok(new) => {
-                self.request(|it| PortRequest::Plug(Box::new(new), it))
-                    .await
+                let ifindex = new.port.ifindex();
+                let plugged = self.request(|it| PortRequest::Plug(Box::new(new), it));
+                plugged.await.inspect_err(|_| self.forget_pod(ifindex))
             }
             Err(error) => Err(error),
         };
@@ -272,6 +273,7 @@ impl Attacher {
             attachment: spec.attachment.clone(),
             publish: Vec::new(),
             limit: spec.limit,
+            ingress_limit: spec.ingress_limit,
             allow_ips: spec.allow_ips.clone(),
             allow_prefixes: spec.allow_prefixes.clone(),
         };
@@ -287,7 +289,7 @@ impl Attacher {
             publish: spec.publish.clone(),
         };
         if let Some(pod) = &spec.pod {
-            self.protect_pod(&port, &inside, pod).await?;
+            self.protect_pod(&port, pod).await?;
             spec.steps.done("policies");
         }
         Ok(NewPort {
@@ -302,9 +304,6 @@ impl Attacher {
     async fn destroy(&self, name: &str) {
         if let Err(error) = self.host.delete_owned(name, &self.owner).await {
             tracing::error!(port = %name, %error, "can't delete a port");
-        }
-        if let Some(pods) = self.pods.get() {
-            pods.forget(name);
         }
     }
 

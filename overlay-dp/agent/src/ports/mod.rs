@@ -28,7 +28,6 @@ pub use attach::{Attached, Attacher, NewPort, PortRequest, stopping};
 use checksums::Checksums;
 pub use docker::{DockerName, SwarmTask};
 use names::PortNames;
-pub use pods::remove_pod_rules;
 pub use resolv_conf::{remove_of as remove_resolv_conf, search_domains};
 pub use spec::{Attach, Placement};
 pub use verify::{Inspector, check_port};
@@ -264,7 +263,7 @@ impl Ports {
     /// Removes all ports at once, and returns them.
     pub async fn remove_all(&mut self, datapath: &mut Datapath) -> Vec<ContainerPort> {
         let ports: Vec<ContainerPort> = self.store.ports().cloned().collect();
-        // The second copy must keep the pods: their rules are removed later.
+        // The second copy must keep the pods: an earlier release's rules are removed from them later.
         self.store.observe(|_| {});
         datapath.disable_ports(&ports);
         let alive = ports.iter().filter(|port| is_alive(port));
@@ -344,9 +343,7 @@ impl Ports {
     /// Removes what is left of a port once its interface is gone.
     fn clean_up(&self, port: &ContainerPort, datapath: &mut Datapath) {
         datapath.detach_port(port);
-        if let Some(pods) = self.pods() {
-            pods.forget(&port.local.port);
-        }
+        self.attacher.forget_pod(port.ifindex());
     }
 
     /// Removes the records of ports, withdraws their endpoints, and releases their addresses.

@@ -49,6 +49,8 @@ pub struct Attach {
     pub publish: Vec<Publish>,
     /// The rate limit for what it sends.
     pub limit: Option<RateLimit>,
+    /// The rate limit for what it receives.
+    pub ingress_limit: Option<RateLimit>,
     /// The steps that have been done for it so far.
     pub steps: Steps,
 }
@@ -94,6 +96,7 @@ impl Attach {
             resolv_conf: false,
             publish: Vec::new(),
             limit: None,
+            ingress_limit: None,
             steps: Steps::begin(),
         }
     }

@@ -69,15 +69,12 @@ impl Ports {
 }
 
 impl Attacher {
-    /// Restores the interfaces of these ports and the rules of all pods, and deletes leftover
+    /// Restores the interfaces of these ports, and deletes leftover
     /// interfaces. Errors are logged. Blocks the thread while it works in containers.
     pub async fn repair(&self, ports: &[ContainerPort]) {
         log_repair("leftover interfaces", self.remove_orphans().await);
         for port in ports {
             log_repair(&port.endpoint.name, self.restore(port).await);
-        }
-        if let Some(pods) = self.pods.get() {
-            pods.check(true).await;
         }
     }
 
@@ -137,7 +134,7 @@ impl Inspector {
             report.add("kernel", name, "a leftover interface of overlay-dp");
         }
         if let Some(pods) = self.attacher.pods.get() {
-            for problem in pods.check(false).await {
+            for problem in pods.problems() {
                 report.add("kernel", "network policies", problem);
             }
         }

@@ -23,7 +23,7 @@ const NEEDED: CapabilitySet = CapabilitySet::NET_ADMIN
     .union(CapabilitySet::SYS_ADMIN)
     .union(CapabilitySet::SYS_PTRACE);
 
-/// System calls that neither the agent nor `nft` needs, and that SYS_ADMIN and SYS_PTRACE would
+/// System calls that neither the agent nor `iptables` needs, and that SYS_ADMIN and SYS_PTRACE would
 /// allow. All others stay allowed: if a library begins to use another system call, that must not
 /// end the agent of a host in service.
 const DENIED: &[i64] = &[

@@ -9,8 +9,10 @@ mod restore;
 
 use std::collections::BTreeSet;
 
+use overlay_api::Instance;
 use overlay_cluster::{Cluster, Event};
 use overlay_core::cluster_state::{ClusterState, Version};
+use overlay_core::model::Network;
 use overlay_host::Netlink;
 
 use drift::Drift;
@@ -22,8 +24,9 @@ use crate::egress::Egress;
 use crate::encryption::Encryption;
 use crate::fdb::Statics;
 use crate::local::ContainerPort;
+use crate::monitor::Monitor;
 use crate::options::Options;
-use crate::policies::Policies;
+use crate::policies::{self, Pods, Policies};
 use crate::ports::Ports;
 use crate::report::Report;
 use crate::services::Services;
@@ -37,6 +40,9 @@ pub struct Components {
     pub egress: Egress,
     pub services: Services,
     pub policies: Policies,
+    /// `None` outside Kubernetes.
+    pub pods: Option<Pods>,
+    pub monitor: Monitor,
     pub dns: Dns,
     pub encryption: Encryption,
 }
@@ -47,7 +53,7 @@ pub struct Reconciler {
     host: Netlink,
     /// See [`Inputs::connect`].
     connect: Vec<String>,
-    is_in_kubernetes: bool,
+    instance: Instance,
     desired: Desired,
     /// The version of the cluster state that `desired` includes.
     version: Version,
@@ -87,7 +93,7 @@ impl Reconciler {
             cluster: cluster.clone(),
             host: host.clone(),
             connect: options.connect.clone(),
-            is_in_kubernetes: options.is_in_kubernetes(),
+            instance: options.instance.clone(),
             desired: Desired::default(),
             version: Version::default(),
             triggers: BTreeSet::from([Trigger::All]),
@@ -100,6 +106,7 @@ impl Reconciler {
             this.update(&mut desired, state, parts, &this.triggers)
         });
         parts.policies.load(&desired);
+        this.apply_pod_rules(parts);
         deltas.policies.clear();
         deltas.routers.clear();
         desired.routers.clear();
@@ -133,13 +140,37 @@ impl Reconciler {
         while let Some(deltas) = self.next_deltas(parts).await {
             apply(&deltas, parts).await;
         }
+        self.apply_pod_rules(parts);
         parts.datapath.flush();
+        policies::track_older(&mut parts.datapath, parts.ports.state());
         parts.policies.commit();
         // Programs with another map layout would give the replies to the containers.
-        let redirects = self.is_in_kubernetes && !parts.datapath.bpf().has_late_hooks();
+        let redirects = parts.pods.is_some() && !parts.datapath.bpf().has_late_hooks();
         let tables = parts.datapath.tables();
         parts.egress.commit(parts.ports.state(), tables, redirects);
         parts.encryption.reconcile(tables);
+        if let Some(pods) = &mut parts.pods
+            && pods.may_replace_old_tables()
+            && parts.datapath.bpf().backlog() == 0
+            && let Some(in_force) = parts.egress.committed()
+        {
+            let networks = self.cluster.networks();
+            let subnets = networks
+                .iter()
+                .flat_map(Network::subnets)
+                .map(|it| it.subnet);
+            let ports = (parts.ports.state(), subnets.collect());
+            pods.replace_old_tables(&self.instance, ports, in_force);
+        }
+    }
+
+    fn apply_pod_rules(&mut self, parts: &mut Components) {
+        if let Some(pods) = parts.pods.as_mut().and_then(Pods::take) {
+            self.revision += 1;
+            parts.egress.on_pods(&pods);
+            let rules = pods.into_iter().map(|(ifindex, pod)| (ifindex, pod.rules));
+            parts.datapath.tables().write().pods_set(rules.collect());
+        }
     }
 
     /// Reads the host's own subnets again, if they may have changed.

@@ -281,6 +281,7 @@ async fn setup(netns: PathBuf, exec: Exec) -> Result<Value> {
         publish: published(exec.port_mappings.as_deref().unwrap_or_default())
             .map_err(|error| anyhow!("{error}"))?,
         limit: None,
+        ingress_limit: None,
         allow_ips: Vec::new(),
         allow_prefixes: Vec::new(),
         pod: None,

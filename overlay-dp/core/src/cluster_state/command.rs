@@ -91,6 +91,9 @@ pub struct PolicySpec {
     pub network: String,
     /// The policy's rule.
     pub rule: PolicyRule,
+    /// Whether it may exceed [`MAX_OLD_RULES`](super::MAX_OLD_RULES), which older versions refuse.
+    #[serde(default, with = "Since::<8>")]
+    pub unlimited: bool,
 }
 
 /// A command of the managers' log. It includes all random values and times that are needed, so that

@@ -41,7 +41,6 @@ pub use id::{Proof, Signature, SignedUpdate, StateId};
 pub use lineage::{Absorbed, Relation};
 pub use machine::{MergeReport, Secrets, StateMachine, Takeover};
 pub use neighbours::MAX_MESH;
-pub use overlay_common::policy::MAX_RULES;
 pub use pool::{Claim, Grant};
 pub use ranges::{OffsetRange, OffsetSet};
 pub use refusal::Refusal;
@@ -61,9 +60,10 @@ pub const MAX_FIRST_HOSTS: usize = 1000;
 pub const MAX_NETWORKS: usize = 4096;
 /// The maximum number of services. Every host stores all of them.
 pub const MAX_SERVICES: usize = 4096;
-/// The maximum number of policies. Every host stores all of them. At most [`MAX_RULES`] may apply
-/// to the same endpoint.
+/// The maximum number of policies. Every host stores all of them.
 pub const MAX_POLICIES: usize = 4096;
+/// The maximum number of rules for the same endpoint in releases up to 0.2.0.
+pub const MAX_OLD_RULES: usize = 32;
 /// The maximum number of published ports of a service.
 pub const MAX_PUBLISHED: usize = 64;
 /// The maximum number of addresses that a host may have in one network.

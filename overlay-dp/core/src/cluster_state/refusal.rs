@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     MAX_FLOATING, MAX_HOST_OFFSETS, MAX_HOSTS, MAX_LABELS, MAX_NETWORK_OFFSETS, MAX_NETWORKS,
-    MAX_PIECES, MAX_POLICIES, MAX_PUBLISHED, MAX_RULES, MAX_SERVICES,
+    MAX_PIECES, MAX_POLICIES, MAX_PUBLISHED, MAX_SERVICES,
 };
 use crate::format::Only;
 use crate::health::CheckError;
@@ -190,10 +190,8 @@ pub enum Refusal {
     /// There is no policy with this name.
     #[error("there is no policy '{0}': `overlay-dp policy ls` lists them")]
     NoPolicy(String),
-    /// See [`MAX_POLICIES`] and [`MAX_RULES`].
-    #[error(
-        "too many: the limit is {MAX_POLICIES} policies, {MAX_RULES} of them for the same container"
-    )]
+    /// See [`MAX_POLICIES`].
+    #[error("too many: the limit is {MAX_POLICIES} policies")]
     TooManyPolicies,
     /// The policy's rule is invalid.
     #[error(transparent)]

@@ -81,6 +81,11 @@ pub trait Output {
 
     /// A frame, or one copy of it, was dropped.
     fn drop(&mut self, reason: DropReason);
+
+    /// This frame from the punt link was dropped as a whole.
+    fn drop_frame(&mut self, reason: DropReason, _frame: &[u8]) {
+        self.drop(reason);
+    }
 }
 
 /// The slow path. Its state is the rate limit of each port, the multicast groups that ports have
@@ -111,7 +116,7 @@ impl SlowPath {
     /// [`LEARNING`] has passed, it doesn't rely on the group memberships it knows.
     pub fn handle(&mut self, tables: &Tables, frame: &[u8], now: Duration, out: &mut impl Output) {
         if let Err(reason) = self.decide(tables, frame, now, out) {
-            out.drop(reason);
+            out.drop_frame(reason, frame);
         }
     }
 
@@ -244,6 +249,6 @@ impl SlowPath {
 /// The missing entry didn't come in time. A neighbour request is not lost: it has also been flooded.
 fn given_up(kept: &PendingFrame, out: &mut impl Output) {
     if matches!(kept.lack, MissingEntry::Source(_)) {
-        out.drop(DropReason::UnknownSource);
+        out.drop_frame(DropReason::UnknownSource, kept.frame());
     }
 }

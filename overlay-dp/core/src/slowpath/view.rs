@@ -3,8 +3,7 @@
 use overlay_common::layout::{
     Config, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
 };
-use overlay_common::policy::PolicyEntry;
-use overlay_common::service::FlowKey;
+use overlay_common::policy::{Filter, RuleKey, Rules};
 use overlay_common::verdict::neighbour::{parse_arp, parse_nd};
 use overlay_common::verdict::{self, Frame};
 use overlay_common::wire::{
@@ -111,13 +110,16 @@ impl verdict::Tables for View<'_> {
         false
     }
 
-    fn policy(&self, port: u32) -> Option<&PolicyEntry> {
-        self.tables.policy_entry(port)
+    /// The programs apply a sender's filter before they punt a frame, and a destination's when the
+    /// agent sends the frame there. Only they have conntrack.
+    fn filter(&self, _: u32) -> Option<&Filter> {
+        Some(&Filter::OPEN)
     }
+}
 
-    /// Only the programs know. They check what may be a reply once more, on its way to the port.
-    fn has_begun(&self, _: &FlowKey) -> bool {
-        true
+impl Rules for View<'_> {
+    fn rule(&self, _: &RuleKey) -> Option<u64> {
+        None
     }
 }
 

@@ -17,12 +17,13 @@
 //! - Encryption of a network is marked in three places: in its ports' entries, so that nothing they
 //!   send leaves in the clear; in its MACs' entries, so that nothing received in the clear is
 //!   accepted; and in its own entry, for frames without such an entry.
-//! - A port's policy entry is written before the entries of the port and its MAC say that there is
+//! - A port's filter is written before the entries of the port and its MAC say that there is
 //!   one, and is deleted after they no longer do.
 //! - No entry ever refers to a missing one: a VTEP is written before the FDB entries behind it, and
 //!   a port before its FDB entry. They are deleted in the opposite order.
 
 mod claims;
+mod filters;
 mod groups;
 mod input;
 mod local;
@@ -43,7 +44,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use overlay_common::layout::{
-    Config, PORT_BACKEND, PORT_ENCRYPTED, PORT_REDIRECTS, PORT_ROUTER, VtepEntry,
+    Config, PORT_BACKEND, PORT_ENCRYPTED, PORT_POLICED, PORT_REDIRECTS, PORT_ROUTER, VtepEntry,
 };
 use overlay_common::wire::{Family, Ip16};
 
@@ -58,6 +59,7 @@ pub use updates::{MapContents, MapUpdate};
 
 use crate::model::{Endpoint, MacAddr, Network, Vni};
 use claims::Owner;
+use filters::Filters;
 use net::Net;
 use port::{Port, Ports};
 use prefixes::Prefixes;
@@ -78,6 +80,7 @@ pub struct Tables {
     unreachable: Unreachable,
     ports: Ports,
     prefixes: Prefixes,
+    filters: Filters,
     /// Sequence number of the latest claim.
     seq: u64,
     updates: Updates,
@@ -104,6 +107,7 @@ impl Tables {
             unreachable: Unreachable::default(),
             ports: Ports::new(),
             prefixes: Prefixes::default(),
+            filters: Filters::default(),
             seq: 0,
             updates: Updates::default(),
         })
@@ -334,7 +338,12 @@ impl Tables {
     /// Sets the policies of a network.
     pub fn policies_set(&mut self, vni: Vni, policies: NetPolicies) {
         let net = net_or_new(&mut self.nets, vni, &self.local);
-        net.set_policies(policies, &mut self.ports, &mut self.updates);
+        if net.policies != policies {
+            net.policies = policies;
+            for ifindex in net.ports.clone() {
+                self.refilter(ifindex);
+            }
+        }
         self.forget_net_if_empty(vni);
     }
 
@@ -402,15 +411,8 @@ impl Tables {
             options.flags |= PORT_ENCRYPTED;
         }
         let mut port = Port::new(endpoint, record, net.inner_mtu(), options);
-        port.set_policy(&net.policies);
         // With other floating addresses it is another port.
         let old = old.filter(|old| old.floating == port.floating);
-        let is_same = |old: &Port| {
-            old.entry == port.entry && old.name == port.name && old.record.is_of(endpoint)
-        };
-        if old.is_some_and(is_same) {
-            return Ok(());
-        }
         // An endpoint that keeps its network, MAC and addresses, but changes its service, for
         // example, must not lose traffic meanwhile: update it in place.
         if let Some(old) = old
@@ -420,26 +422,17 @@ impl Tables {
             && let Some(net) = self.nets.get_mut(&endpoint.vni.get())
         {
             let record = Record::of_endpoint(endpoint, Some(&old.record), &mut self.seq);
-            let port = Port { record, ..port };
-            let (before, now) = (old.policy.as_deref(), port.policy.as_deref());
-            net.tell_policy(ifindex, before, now, &mut self.updates);
-            // The entry of its MAC depends on this, and changes before the policy entry is deleted.
-            let opened = now.is_none() && net.policed.remove(&ifindex);
-            if net.active && port.entry != old.entry {
-                let update = MapUpdate::SetPort(ifindex, port.entry);
-                self.updates.push(update);
+            let mut port = Port { record, ..port };
+            port.entry.flags |= old.entry.flags & PORT_POLICED;
+            if old.entry != port.entry && net.active {
+                self.updates.push(MapUpdate::SetPort(ifindex, port.entry));
             }
-            let owner = Owner::Port(ifindex);
-            net.replace(
-                owner,
-                Some(&old.record),
-                Some(&port.record),
-                &mut self.updates,
-            );
-            if opened && net.active {
-                self.updates.push(MapUpdate::DelPolicy(ifindex));
+            if !old.record.is_of(endpoint) {
+                let (owner, updates) = (Owner::Port(ifindex), &mut self.updates);
+                net.replace(owner, Some(&old.record), Some(&port.record), updates);
             }
             self.ports.insert(ifindex, port);
+            self.refilter(ifindex);
             return Ok(());
         }
         self.port_down(ifindex);
@@ -447,8 +440,13 @@ impl Tables {
         self.updates.extend(floating);
         let net = net_or_new(&mut self.nets, endpoint.vni, &self.local);
         net.ports.insert(ifindex);
-        let policy = port.policy.as_deref();
-        net.tell_policy(ifindex, None, policy, &mut self.updates);
+        if self
+            .filters
+            .set(ifindex, &port, &net.policies, &mut self.updates)
+        {
+            port.entry.flags |= PORT_POLICED;
+            net.policed.insert(ifindex);
+        }
         if net.active {
             let update = MapUpdate::SetPort(ifindex, port.entry);
             self.updates.push(update);
@@ -488,7 +486,8 @@ impl Tables {
         if net.active {
             self.updates.push(MapUpdate::DelPort(ifindex));
         }
-        net.forget_policy(ifindex, &mut self.updates);
+        net.policed.remove(&ifindex);
+        self.filters.remove(ifindex, &mut self.updates);
         let floating = port.floating_keys(ifindex).map(MapUpdate::DelFloating);
         self.updates.extend(floating);
         net.ports.remove(&ifindex);

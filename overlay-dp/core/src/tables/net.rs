@@ -7,15 +7,14 @@ use ipnetwork::IpNetwork;
 use overlay_common::esp;
 use overlay_common::layout::{
     FDB_BACKEND, FDB_ROUTER, FDB_UNREACHABLE, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey,
-    NetworkEntry, PORT_ENCRYPTED, PortEntry,
+    NetworkEntry, PORT_ENCRYPTED, PORT_POLICED, PortEntry,
 };
-use overlay_common::policy::PolicyEntry;
 use overlay_common::wire::Ip16;
 
 use super::claims::{Claims, Class, Owner};
 use super::input::LocalVtep;
 use super::policies::NetPolicies;
-use super::port::Ports;
+use super::port::{Port, Ports};
 use super::record::Record;
 use super::services::Services;
 use super::updates::{MapUpdate, Updates};
@@ -53,8 +52,7 @@ pub(super) struct Net {
     pub ports: BTreeSet<u32>,
     pub services: Services,
     pub policies: NetPolicies,
-    /// The ports with a policy entry. The map has it before the port's entry says so, and for as
-    /// long as it does.
+    /// The ports with a filter.
     pub policed: BTreeSet<u32>,
     /// Whether it is in the maps.
     pub active: bool,
@@ -208,66 +206,26 @@ impl Net {
         updates.extend(deleted.into_iter());
     }
 
-    /// Replaces the network's policies.
-    pub fn set_policies(
-        &mut self,
-        policies: NetPolicies,
-        ports: &mut Ports,
-        updates: &mut Updates,
-    ) {
-        if self.policies == policies {
+    /// Records whether a port has a filter, in its entry and in that of its MAC.
+    pub fn set_policed(&mut self, ifindex: u32, port: &mut Port, is: bool, updates: &mut Updates) {
+        let has_changed = match is {
+            true => self.policed.insert(ifindex),
+            false => self.policed.remove(&ifindex),
+        };
+        if !has_changed {
             return;
         }
-        self.policies = policies;
-        let mut open = Vec::new();
-        for ifindex in self.ports.clone() {
-            let Some(port) = ports.get_mut(&ifindex) else {
-                continue;
-            };
-            let (before, entry) = (port.policy.take(), port.entry);
-            port.set_policy(&self.policies);
-            self.tell_policy(ifindex, before.as_deref(), port.policy.as_deref(), updates);
-            if port.entry != entry && self.active {
-                updates.push(MapUpdate::SetPort(ifindex, port.entry));
-            }
-            let (mac, rank) = (
-                port.record.mac,
-                Owner::Port(ifindex).rank(port.record.mac_seq),
-            );
-            let before = self.fdb(mac).copied();
-            if let Some(entry) = self.macs.get_mut(mac, rank).and_then(Option::as_mut) {
-                *entry = entry.policed(port.policy.is_some());
-            }
-            self.tell_mac(mac, before, updates);
-            if port.policy.is_none() {
-                open.push(ifindex);
-            }
+        port.entry.flags ^= PORT_POLICED;
+        if self.active {
+            updates.push(MapUpdate::SetPort(ifindex, port.entry));
         }
-        for ifindex in open {
-            self.forget_policy(ifindex, updates);
+        let Record { mac, mac_seq, .. } = port.record;
+        let before = self.fdb(mac).copied();
+        let entry = self.macs.get_mut(mac, Owner::Port(ifindex).rank(mac_seq));
+        if let Some(entry) = entry.and_then(Option::as_mut) {
+            *entry = entry.policed(is);
         }
-    }
-
-    /// Writes a port's policy entry. Must come before everything that refers to it.
-    pub fn tell_policy(
-        &mut self,
-        ifindex: u32,
-        before: Option<&PolicyEntry>,
-        now: Option<&PolicyEntry>,
-        updates: &mut Updates,
-    ) {
-        let Some(now) = now else { return };
-        self.policed.insert(ifindex);
-        if self.active && before != Some(now) {
-            updates.push(MapUpdate::SetPolicy(ifindex, Box::new(*now)));
-        }
-    }
-
-    /// Deletes a port's policy entry, after everything that referred to it.
-    pub fn forget_policy(&mut self, ifindex: u32, updates: &mut Updates) {
-        if self.policed.remove(&ifindex) && self.active {
-            updates.push(MapUpdate::DelPolicy(ifindex));
-        }
+        self.tell_mac(mac, before, updates);
     }
 
     /// Sets or removes this host's router port. While there is one, the gateway's MAC is behind it.
@@ -414,8 +372,6 @@ impl Net {
         for local in [false, true] {
             if local {
                 updates.push(MapUpdate::SetNetwork(vni, self.entry));
-                let set = |(ifindex, entry)| MapUpdate::SetPolicy(ifindex, Box::new(entry));
-                updates.extend(self.policy_entries(ports).map(set));
                 let set = |(ifindex, entry)| MapUpdate::SetPort(ifindex, entry);
                 updates.extend(self.port_entries(ports).map(set));
             }
@@ -440,7 +396,6 @@ impl Net {
             updates.extend(self.fdb_entries(Some(local)).map(delete));
             if local {
                 updates.extend(self.ports.iter().copied().map(MapUpdate::DelPort));
-                updates.extend(self.policed.iter().copied().map(MapUpdate::DelPolicy));
                 updates.push(MapUpdate::DelNetwork(self.vni.get()));
             }
         }
@@ -455,15 +410,6 @@ impl Net {
     ) -> impl Iterator<Item = (u32, PortEntry)> + 'a {
         let entry = |ifindex: &u32| Some((*ifindex, ports.get(ifindex)?.entry));
         self.ports.iter().filter_map(entry)
-    }
-
-    /// The network's entries in the policy map.
-    pub fn policy_entries<'a>(
-        &'a self,
-        ports: &'a Ports,
-    ) -> impl Iterator<Item = (u32, PolicyEntry)> + 'a {
-        let policed = self.policed.iter();
-        policed.filter_map(|ifindex| Some((*ifindex, **ports.get(ifindex)?.policy.as_ref()?)))
     }
 
     /// The network's entries in the FDB map. `local` selects those behind ports, or all the others.

@@ -1,18 +1,19 @@
-//! The policies of one network, and which of them apply to each of its ports.
+//! The policies of one network, and the rules that they give each of its ports.
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use overlay_common::policy::{MAX_RULES, PolicyEntry};
+use overlay_common::policy::Direction;
 
 use super::port::Port;
 use crate::policy::{Policy, PolicyAction};
+use crate::rules::{Peer, Rule};
 
 /// The policies of one network: who may reach whom.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetPolicies {
     /// [Resolved](Policy::resolved), in the order of their names.
     pub policies: Vec<Policy>,
-    /// Whether everything that no policy allows is denied.
+    /// Whether containers receive only what a policy allows.
     pub deny: bool,
 }
 
@@ -22,33 +23,28 @@ impl NetPolicies {
         self.policies.is_empty() && !self.deny
     }
 
-    /// The policies that apply to the endpoint behind a port.
-    pub(super) fn about<'a>(&'a self, port: &'a Port) -> impl Iterator<Item = &'a Policy> {
+    /// The rules for one direction of a port; `None` if it is open. If a policy allows something,
+    /// everything else is denied.
+    pub(super) fn rules(&self, port: &Port, direction: Direction) -> Option<Vec<Rule>> {
         let record = &port.record;
-        let ips = || record.ips.iter().map(|(ip, _)| address(ip));
-        // Policies don't apply to what the host itself receives.
-        let all = self.policies.iter().filter(|_| !record.router);
-        all.filter(move |policy| {
-            let rule = &policy.rule;
-            rule.is_about(&port.name, record.service.as_deref(), ips())
-        })
-    }
-
-    /// The policy entry of a port; `None` if everyone may reach it. If a policy allows
-    /// something, everything else is denied.
-    pub(super) fn entry(&self, port: &Port) -> Option<Box<PolicyEntry>> {
-        if port.record.router {
+        if record.router {
             return None;
         }
-        let count = self.about(port).count();
-        if count > MAX_RULES {
-            // Managers don't accept that many.
-            return Some(Box::new(PolicyEntry::SHUT));
+        let ips = || record.ips.iter().map(|(ip, _)| address(ip));
+        let applies = |Policy { rule, .. }: &&Policy| {
+            Direction::from(rule.direction) == direction
+                && rule.is_about(&port.name, record.service.as_deref(), ips())
+        };
+        let policies = self.policies.iter().filter(applies);
+        let mut rules: Vec<Rule> = policies.map(Policy::compiled).collect();
+        let is_isolated = (self.deny && direction == Direction::Ingress)
+            || rules.iter().any(|rule| rule.action == PolicyAction::Allow);
+        match is_isolated {
+            true => {}
+            false if rules.is_empty() => return None,
+            false => rules.push(Rule::allow(vec![Peer::Any])),
         }
-        let mut rules = self.about(port).map(|policy| &policy.rule);
-        let closed = self.deny || rules.any(|rule| rule.action == PolicyAction::Allow);
-        let rules = self.about(port).map(|policy| policy.rule.compiled());
-        (closed || count > 0).then(|| Box::new(PolicyEntry::new(closed, rules)))
+        Some(rules)
     }
 }
 

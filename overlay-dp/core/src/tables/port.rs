@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use overlay_common::layout::{FloatingKey, PORT_BACKEND, PORT_POLICED, PortEntry};
-use overlay_common::policy::PolicyEntry;
+use overlay_common::layout::{FloatingKey, PORT_BACKEND, PortEntry};
 use overlay_common::rate::burst_ns;
 use overlay_common::wire::{Ip16, UNSPECIFIED, ip16, map_v4, unmap_v4};
 
-use super::policies::NetPolicies;
 use super::record::Record;
 use crate::model::{Endpoint, Vni};
 use crate::policy::RateLimit;
@@ -21,8 +19,7 @@ pub(super) struct Port {
     pub name: Box<str>,
     pub record: Record,
     pub entry: PortEntry,
-    /// Who may reach it; `None` for everybody.
-    pub policy: Option<Box<PolicyEntry>>,
+    pub ingress_limit: Option<RateLimit>,
     /// The floating addresses that its endpoint may use.
     pub floating: Box<[Ip16]>,
 }
@@ -34,6 +31,8 @@ pub struct PortOptions {
     pub flags: u32,
     /// Rate limit for what its container sends.
     pub limit: Option<RateLimit>,
+    /// Rate limit for what its container receives.
+    pub ingress_limit: Option<RateLimit>,
     /// Floating addresses that its container may use besides its own.
     pub floating: Vec<IpAddr>,
     /// Prefixes that its container may send from as a router.
@@ -46,6 +45,7 @@ impl Port {
         let PortOptions {
             flags,
             limit,
+            ingress_limit,
             floating,
             ..
         } = options;
@@ -68,7 +68,7 @@ impl Port {
             name: endpoint.name.as_str().into(),
             record,
             entry,
-            policy: None,
+            ingress_limit,
             floating: floating.into_iter().map(ip16).collect(),
         }
     }
@@ -78,15 +78,6 @@ impl Port {
         self.floating
             .iter()
             .map(move |ip| FloatingKey::new(ifindex, ip))
-    }
-
-    /// Applies the network's policies to the port.
-    pub fn set_policy(&mut self, policies: &NetPolicies) {
-        self.policy = policies.entry(self);
-        self.entry.flags &= !PORT_POLICED;
-        if self.policy.is_some() {
-            self.entry.flags |= PORT_POLICED;
-        }
     }
 }
 

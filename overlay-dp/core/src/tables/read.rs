@@ -7,7 +7,6 @@ use overlay_common::esp;
 use overlay_common::layout::{
     Config, FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NetworkEntry, PortEntry, VtepEntry,
 };
-use overlay_common::policy::PolicyEntry;
 use overlay_common::service::{Peer, SlotKey};
 use overlay_common::wire::Ip16;
 
@@ -17,7 +16,6 @@ use super::record::Record;
 use super::{MapContents, NetPolicies, NextHop, Tables};
 use crate::backends::{BackendSet, Health};
 use crate::model::{MacAddr, Network, Vni};
-use crate::policy::Policy;
 
 /// Where a MAC is, and who says so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,9 +111,8 @@ impl Tables {
                 .collect(),
             vteps: vteps.map(|(ip, vtep)| (*ip, vtep.entry)).collect(),
             slots: HashMap::new(),
-            policies: active()
-                .flat_map(|net| net.policy_entries(&self.ports))
-                .collect(),
+            filters: self.filters.ports.clone(),
+            rules: self.filters.entries.clone(),
         };
         move || MapContents {
             slots: slots.into_iter().flatten().collect(),
@@ -257,13 +254,6 @@ impl Tables {
         self.slot_entry(&SlotKey::new(vni, vip, 0)).is_some()
     }
 
-    /// The map's entry for the policies that apply to the endpoint behind a port.
-    pub fn policy_entry(&self, ifindex: u32) -> Option<&PolicyEntry> {
-        let port = self.ports.get(&ifindex)?;
-        self.active(port.vni.get())?;
-        port.policy.as_deref()
-    }
-
     /// The policies of a network, unless it has none.
     pub fn policies_of(&self, vni: Vni) -> Option<&NetPolicies> {
         let policies = &self.nets.get(&vni.get())?.policies;
@@ -274,13 +264,6 @@ impl Tables {
     pub fn policies(&self) -> impl Iterator<Item = (Vni, &NetPolicies)> {
         let nets = self.nets.values().filter(|net| !net.policies.is_empty());
         nets.map(|net| (net.vni, &net.policies))
-    }
-
-    /// The policy behind the rule at `index` in a port's policy entry.
-    pub fn policy_at(&self, ifindex: u32, index: usize) -> Option<&Policy> {
-        let port = self.ports.get(&ifindex)?;
-        let net = self.active(port.vni.get())?;
-        net.policies.about(port).nth(index)
     }
 
     /// The VIPs of the service with this MAC, if its network is in the maps.

@@ -6,7 +6,7 @@ use std::hash::Hash;
 use overlay_common::layout::{
     FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
 };
-use overlay_common::policy::PolicyEntry;
+use overlay_common::policy::{Filter, RuleKey};
 use overlay_common::prefix::PrefixKey;
 use overlay_common::service::{Peer, SlotKey};
 use overlay_common::underlay::PathKey;
@@ -37,8 +37,10 @@ pub enum MapUpdate {
     DelVtep(Ip16),
     SetSlot(SlotKey, Peer),
     DelSlot(SlotKey),
-    SetPolicy(u32, Box<PolicyEntry>),
-    DelPolicy(u32),
+    SetFilter(u32, Filter),
+    DelFilter(u32),
+    SetRule(RuleKey, u64),
+    DelRule(RuleKey),
 }
 
 /// The whole content of each BPF map.
@@ -62,8 +64,10 @@ pub struct MapContents {
     pub vteps: HashMap<Ip16, VtepEntry>,
     /// Which backend has which slot of a service's table.
     pub slots: HashMap<SlotKey, Peer>,
-    /// Who may reach the endpoints behind ports, by ifindex.
-    pub policies: HashMap<u32, PolicyEntry>,
+    /// What restricts the traffic of ports, by ifindex.
+    pub filters: HashMap<u32, Filter>,
+    /// The rule sets of these filters.
+    pub rules: HashMap<RuleKey, u64>,
 }
 
 impl MapContents {
@@ -106,10 +110,10 @@ impl MapContents {
             }
             U::SetVtep(key, _) | U::DelVtep(key) => of(&self.vteps, key, U::SetVtep, U::DelVtep),
             U::SetSlot(key, _) | U::DelSlot(key) => of(&self.slots, key, U::SetSlot, U::DelSlot),
-            U::SetPolicy(key, _) | U::DelPolicy(key) => {
-                let set = |key, entry| U::SetPolicy(key, Box::new(entry));
-                of(&self.policies, key, set, U::DelPolicy)
+            U::SetFilter(key, _) | U::DelFilter(key) => {
+                of(&self.filters, key, U::SetFilter, U::DelFilter)
             }
+            U::SetRule(key, _) | U::DelRule(key) => of(&self.rules, key, U::SetRule, U::DelRule),
         }
     }
 }

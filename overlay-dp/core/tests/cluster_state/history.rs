@@ -323,6 +323,7 @@ pub fn publish(name: &str, host_port: u16, count: u16) -> Command {
 
 pub fn policy(name: &str, network: &str, port: u16) -> Command {
     let rule = PolicyRule {
+        direction: Default::default(),
         to: "any".parse().unwrap(),
         from: "any".parse().unwrap(),
         protocol: Some(PolicyProtocol::Tcp),
@@ -330,6 +331,7 @@ pub fn policy(name: &str, network: &str, port: u16) -> Command {
         action: PolicyAction::Allow,
     };
     let spec = PolicySpec {
+        unlimited: false,
         name: name.into(),
         network: network.into(),
         rule,

@@ -1,6 +1,8 @@
 //! Policies: which can be added, and when they are removed.
 
-use overlay_core::cluster_state::{Command, MAX_RULES, PolicySpec, Refusal, Reply, ServiceSpec};
+use overlay_core::cluster_state::{
+    Command, MAX_OLD_RULES, PolicySpec, Refusal, Reply, ServiceSpec,
+};
 use overlay_core::policy::{
     Policy, PolicyAction, PolicyError, PolicyProtocol, PolicyRule, Selector,
 };
@@ -9,6 +11,7 @@ use super::*;
 
 fn rule(to: &str, from: &str) -> PolicyRule {
     PolicyRule {
+        direction: Default::default(),
         to: to.parse().unwrap(),
         from: from.parse().unwrap(),
         protocol: Some(PolicyProtocol::Tcp),
@@ -19,6 +22,7 @@ fn rule(to: &str, from: &str) -> PolicyRule {
 
 fn add(rig: &mut Rig, name: &str, network: &str, rule: PolicyRule) -> Result<Policy, Refusal> {
     let spec = PolicySpec {
+        unlimited: false,
         name: name.into(),
         network: network.into(),
         rule,
@@ -134,11 +138,11 @@ fn what_can_not_be_is_refused() {
 }
 
 #[test]
-fn about_one_container_there_are_so_many_at_most() {
+fn more_rules_for_one_container_than_old_hosts_have_room_for_need_format_8() {
     let mut rig = Rig::new(1);
     rig.create(spec("net", &[])).unwrap();
     rig.create(spec("other", &[])).unwrap();
-    let half = MAX_RULES / 2;
+    let half = MAX_OLD_RULES / 2;
     for n in 0..half {
         add(&mut rig, &format!("any{n}"), "net", rule("any", "any")).unwrap();
         add(
@@ -165,6 +169,15 @@ fn about_one_container_there_are_so_many_at_most() {
     let c1 = add(&mut rig, "c1", "net", rule("container:c1", "any"));
     assert_eq!(c1, Err(Refusal::TooManyPolicies));
     add(&mut rig, "elsewhere", "other", rule("any", "any")).unwrap();
+    let spec = PolicySpec {
+        name: "c1".into(),
+        network: "net".into(),
+        rule: rule("container:c1", "any"),
+        unlimited: true,
+    };
+    let command = Command::PolicyAdd { spec };
+    assert_eq!(overlay_core::format::needed(&command).number(), 8);
+    rig.apply(command).unwrap();
 }
 
 /// DNS doesn't tell such names apart, and neither do the rules.
@@ -172,7 +185,7 @@ fn about_one_container_there_are_so_many_at_most() {
 fn names_in_upper_and_lower_case_are_one_containers() {
     let mut rig = Rig::new(1);
     rig.create(spec("net", &[])).unwrap();
-    for n in 0..MAX_RULES {
+    for n in 0..MAX_OLD_RULES {
         let to = ["container:web", "container:Web"][n % 2];
         add(&mut rig, &format!("p{n}"), "net", rule(to, "any")).unwrap();
     }
@@ -190,8 +203,8 @@ fn all_spellings_of_a_service_share_its_room() {
         vni,
         rule: rule(to, "any"),
     };
-    for number in 0..MAX_RULES {
-        assert!(rig.state().has_room_for(&policy("service:Web")));
+    for number in 0..MAX_OLD_RULES {
+        assert!(rig.state().old_hosts_have_room_for(&policy("service:Web")));
         add(
             &mut rig,
             &format!("p{number}"),
@@ -200,8 +213,8 @@ fn all_spellings_of_a_service_share_its_room() {
         )
         .unwrap();
     }
-    assert!(!rig.state().has_room_for(&policy("service:Web")));
-    assert!(rig.state().has_room_for(&policy("service:db")));
+    assert!(!rig.state().old_hosts_have_room_for(&policy("service:Web")));
+    assert!(rig.state().old_hosts_have_room_for(&policy("service:db")));
     // Managers of earlier releases accept it, so these must, too.
     add(&mut rig, "last", "net", rule("service:Web", "any")).unwrap();
 }

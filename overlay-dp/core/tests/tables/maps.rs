@@ -1,5 +1,6 @@
 //! A stand-in for the BPF maps that notices forbidden updates.
 
+use overlay_common::policy::{Filter, RuleKey};
 use overlay_core::tables::{MapContents, MapUpdate, Tables};
 
 /// Applies all pending updates, and compares the result with the snapshot. Returns the updates.
@@ -34,16 +35,24 @@ fn apply(maps: &mut MapContents, update: MapUpdate) {
         MapUpdate::DelVtep(key) => maps.vteps.remove(&key).is_some(),
         MapUpdate::SetSlot(key, peer) => maps.slots.insert(key, peer) != Some(peer),
         MapUpdate::DelSlot(key) => maps.slots.remove(&key).is_some(),
-        MapUpdate::SetPolicy(key, ref entry) => maps.policies.insert(key, **entry) != Some(**entry),
-        MapUpdate::DelPolicy(key) => maps.policies.remove(&key).is_some(),
+        MapUpdate::SetFilter(key, entry) => maps.filters.insert(key, entry) != Some(entry),
+        MapUpdate::DelFilter(key) => maps.filters.remove(&key).is_some(),
+        MapUpdate::SetRule(key, value) => maps.rules.insert(key, value) != Some(value),
+        MapUpdate::DelRule(key) => maps.rules.remove(&key).is_some(),
     };
     assert!(changed, "{update:?} changes nothing");
 }
 
 /// No entry may ever refer to a missing one.
 fn check_references(maps: &MapContents, update: &MapUpdate) {
-    // A port or MAC that is marked as policed needs a policy entry.
-    let policed = |ifindex| maps.policies.contains_key(&ifindex);
+    for id in maps.filters.values().flat_map(Filter::ids) {
+        let is_whole = |table| maps.rules.contains_key(&RuleKey::any(table));
+        let mut tables = maps.rules.iter().filter(|(key, _)| key.table() == id);
+        let is_whole = is_whole(id) && tables.all(|(_, table)| is_whole(*table));
+        assert!(is_whole, "a rule set is incomplete after {update:?}");
+    }
+    // A port or MAC that is marked as policed needs a filter.
+    let policed = |ifindex| maps.filters.contains_key(&ifindex);
     if let Some((ifindex, _)) = maps
         .ports
         .iter()

@@ -1,11 +1,14 @@
-//! Which policy entries ports have, and when.
+//! Which filters ports have, and when.
+
+use std::sync::Arc;
 
 use overlay_common::layout::FdbKey;
-use overlay_common::policy::{ALLOW, MAX_RULES, PolicyEntry, judge};
+use overlay_common::policy::{Direction, filter};
 use overlay_common::verdict::testing::{Memory, Slice};
 use overlay_core::policy::{
     Policy, PolicyAction, PolicyProtocol, PolicyRule, RateLimit, Selector, identity,
 };
+use overlay_core::rules::{Peer, Rule, RuleSet, RuleSets};
 use overlay_core::tables::{MapContents, MapUpdate, NetPolicies, PortOptions};
 use proptest::prelude::*;
 
@@ -24,6 +27,7 @@ fn policy(name: &str, to: &str, from: &str, action: PolicyAction) -> Policy {
         name: name.to_owned(),
         vni: vni(1),
         rule: PolicyRule {
+            direction: Default::default(),
             to: to.parse().unwrap(),
             from: from.parse().unwrap(),
             protocol: None,
@@ -45,7 +49,7 @@ fn a_policy_is_about_whom_it_names() {
     tables.port_up(7, &task(2, Some("web"))).unwrap();
     tables.port_up(8, &task(3, None)).unwrap();
     drain(&mut tables, &mut maps);
-    assert!(maps.policies.is_empty());
+    assert!(maps.filters.is_empty());
     assert_eq!(
         maps.fdb[&FdbKey::new(1, mac(2).0)].identity(),
         identity("web")
@@ -55,34 +59,24 @@ fn a_policy_is_about_whom_it_names() {
     let web = policy("web", "service:web", "service:api", PolicyAction::Allow);
     set(&mut tables, std::slice::from_ref(&web), false);
     drain(&mut tables, &mut maps);
-    assert_eq!(maps.policies.keys().copied().collect::<Vec<_>>(), [7]);
-    let entry = maps.policies[&7];
-    assert_eq!((entry.otherwise, entry.count), (0, 1));
-    assert_eq!(entry.used(), [web.rule.compiled().into()]);
-    let compiled = web.rule.compiled();
-    assert_eq!(
-        (compiled.identity, compiled.action),
-        (identity("api"), ALLOW)
-    );
+    assert_eq!(maps.filters.keys().copied().collect::<Vec<_>>(), [7]);
 
-    // A deny policy doesn't deny anything else. An address stands for whoever has it.
+    // An address stands for whoever has it.
     let other = policy("other", "10.0.0.3", "any", PolicyAction::Deny);
     set(&mut tables, &[other.clone(), web.clone()], false);
     drain(&mut tables, &mut maps);
-    assert_eq!(maps.policies[&8].otherwise, ALLOW);
-    assert_eq!(tables.policy_at(8, 0), Some(&other));
-    assert_eq!(tables.policy_at(7, 0), Some(&web));
+    let alone = maps.filters[&8];
 
     // An endpoint that joins the service is policed from then on, without an interruption. One that
     // leaves it no longer is.
     tables.port_up(8, &task(3, Some("web"))).unwrap();
     let updates = drain(&mut tables, &mut maps);
-    assert_eq!(maps.policies[&8].count, 2);
+    assert_ne!(maps.filters[&8], alone);
     assert!(!updates.iter().any(|u| matches!(u, MapUpdate::DelPort(_))));
     set(&mut tables, std::slice::from_ref(&web), false);
     tables.port_up(8, &task(3, None)).unwrap();
     drain(&mut tables, &mut maps);
-    assert!(!maps.policies.contains_key(&8) && !maps.ports[&8].is_policed());
+    assert!(!maps.filters.contains_key(&8) && !maps.ports[&8].is_policed());
 
     // If the network denies by default, this applies to all ports except the host's own.
     set(&mut tables, &[], true);
@@ -92,11 +86,11 @@ fn a_policy_is_about_whom_it_names() {
     };
     tables.port_up(9, &router).unwrap();
     drain(&mut tables, &mut maps);
-    assert_eq!(maps.policies.len(), 2);
-    assert_eq!(maps.policies[&8], PolicyEntry::SHUT);
+    assert_eq!(maps.filters.len(), 2);
+    assert_eq!(maps.filters[&8], maps.filters[&7], "they share a rule set");
     set(&mut tables, &[], false);
     drain(&mut tables, &mut maps);
-    assert!(maps.policies.is_empty());
+    assert!(maps.filters.is_empty() && maps.rules.is_empty());
 }
 
 #[test]
@@ -121,16 +115,32 @@ fn policies_are_there_before_a_port_carries_anything() {
 }
 
 #[test]
-fn more_rules_than_there_can_be_shut_the_port() {
+fn a_new_peer_of_many_pods_is_one_update() {
     let (mut tables, mut maps) = (tables(), MapContents::default());
     tables.network_add(network(1));
-    let all: Vec<Policy> = (0..=MAX_RULES)
-        .map(|n| policy(&format!("p{n}"), "any", "any", PolicyAction::Allow))
-        .collect();
-    set(&mut tables, &all, false);
-    tables.port_up(7, &task(2, None)).unwrap();
+    let pods = |peers: u8| {
+        let peers = (0..peers).map(|last| Peer::from(std::net::IpAddr::from([10, 9, 0, last])));
+        let set = RuleSet::compile(1, vec![Rule::allow(peers.collect())], Vec::new());
+        let rules = RuleSets {
+            ingress: Some(Arc::new(set)),
+            egress: None,
+        };
+        (10..20).map(|ifindex| (ifindex, rules.clone())).collect()
+    };
+    // The rules come before their ports.
+    tables.pods_set(pods(100));
+    for last in 10..20 {
+        tables.port_up(last.into(), &task(last, None)).unwrap();
+    }
     drain(&mut tables, &mut maps);
-    assert_eq!(maps.policies[&7], PolicyEntry::SHUT);
+    assert!(maps.ports.values().all(|port| port.is_policed()));
+    for peers in [101, 100] {
+        tables.pods_set(pods(peers));
+        assert_eq!(drain(&mut tables, &mut maps).len(), 1);
+    }
+    tables.pods_set([].into());
+    drain(&mut tables, &mut maps);
+    assert!(maps.filters.is_empty() && maps.rules.is_empty());
 }
 
 #[test]
@@ -181,6 +191,7 @@ fn any_policy() -> impl Strategy<Value = PolicyRule> {
         "it can't be",
         |(to, from, protocol, ports, allow)| {
             let rule = PolicyRule {
+                direction: Default::default(),
                 to: to.parse().unwrap(),
                 from: from.parse().unwrap(),
                 protocol,
@@ -277,13 +288,14 @@ proptest! {
         let memory = Memory {
             fdb: maps.fdb.clone(),
             neighbours: maps.neighbours.clone(),
-            policies: maps.policies.clone(),
+            filters: maps.filters.clone(),
+            rules: maps.rules.clone(),
             ..Memory::default()
         };
         let mut frame = packet(sender, protocol, port);
         // ICMP has no ports: what is in their place must not matter.
         let judged = !maps.ports[&7].is_policed()
-            || judge(&Slice::new(&frame), 0, &memory, 1, 7).is_ok();
+            || filter(&Slice::new(&frame), 0, &memory, (1, 7), Direction::Ingress).is_ok();
         prop_assert_eq!(judged, expected);
 
         // Nobody is admitted with the address of another container. A host forwards for others.
@@ -292,7 +304,7 @@ proptest! {
         let is_host = SENDERS[sender].2;
         prop_assert!(
             is_host || !maps.ports[&7].is_policed()
-                || judge(&Slice::new(&frame), 0, &memory, 1, 7).is_err()
+                || filter(&Slice::new(&frame), 0, &memory, (1, 7), Direction::Ingress).is_err()
         );
     }
 }

@@ -1,5 +1,5 @@
 # The image that ../../kubernetes/Containerfile builds. Any other will do that has /usr/bin/overlay-dp, cp, mv,
-# sh, setpriv and nft.
+# sh and setpriv.
 image: overlay-dp:latest
 imagePullPolicy: IfNotPresent
 

@@ -148,9 +148,11 @@ impl Scene {
 
     fn protect(&mut self, n: usize, network: &Network) {
         let spec = PolicySpec {
+            unlimited: false,
             name: self.name(),
             network: network.name.clone(),
             rule: PolicyRule {
+                direction: Default::default(),
                 to: "any".parse().unwrap(),
                 from: "any".parse().unwrap(),
                 protocol: Some(PolicyProtocol::Tcp),

@@ -1,18 +1,17 @@
-//! Compiles policies to chains of nftables rules. Pods with the same rules share a chain.
-//!
-//! A chain returns for packets that are allowed, and drops all others. The same chain works in the
-//! pod's network namespace and on hosts.
+//! Compiles the policies that select a pod to its rule sets. Pods with the same policies share them.
 
-use std::collections::hash_map::DefaultHasher;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hash::{Hash, Hasher as _};
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
+use overlay_common::policy::Direction;
+use overlay_core::policy::PolicyAction;
+use overlay_core::rules::{self, Ports, RuleSet, RuleSets, digest};
 
-use super::matches::{block, family, has_name, is_every_pod, is_selector, named, parse, ports};
-use super::objects::{Direction, Key, Labels, NamedPort, Peer, Pod, Policy, Rule, of_namespace};
-use super::table::{Chain, Element, Kind, Set, Table, both};
+use super::matches::{Block, has_name, is_every_pod, is_selector, named, ports};
+use super::objects::{Key, Labels, NamedPort, Peer, Pod, Policy, Rule, of_namespace};
+use super::pod_networks::{PodNetworks, Router};
 
 /// The addresses of each pod that has any.
 pub type Addresses = BTreeMap<Key, Vec<IpAddr>>;
@@ -24,273 +23,181 @@ pub struct World<'a> {
     pub namespaces: &'a BTreeMap<Key, Labels>,
     pub pods: &'a BTreeMap<Key, Pod>,
     pub addresses: &'a Addresses,
-    /// The pods' subnets.
-    pub subnets: &'a [IpNetwork],
+    pub networks: &'a PodNetworks,
 }
 
-/// The chains for a pod's incoming and outgoing traffic. `None` if no policy restricts that
-/// direction.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Chains {
-    pub ingress: Option<String>,
-    pub egress: Option<String>,
-}
-
-#[derive(Debug, Default)]
-pub struct Compiled {
-    /// All pods that a policy selects.
-    pub pods: BTreeMap<Key, Chains>,
-    chains: BTreeMap<String, Vec<String>>,
-    sets: BTreeMap<String, Set>,
-}
-
-impl Compiled {
-    /// Adds a chain to a table, with the sets that it uses.
-    pub fn add_to(&self, table: &mut Table, chain: &str) {
-        if table.chains.contains_key(chain) {
-            return;
-        }
-        let Some(rules) = self.chains.get(chain) else {
-            return;
-        };
-        for set in rules.iter().filter_map(|rule| set_of(rule)) {
-            if let Some(it) = self.sets.get(set) {
-                table.sets.insert(set.to_owned(), it.clone());
-            }
-        }
-        let rules = rules.clone();
-        table
-            .chains
-            .insert(chain.to_owned(), Chain { hook: "", rules });
-    }
-}
-
-/// The set that a rule uses. No rule uses more than one.
-fn set_of(rule: &str) -> Option<&str> {
-    rule.split_once('@')?.1.split(' ').next()
-}
-
-pub fn compile(world: World<'_>) -> Compiled {
-    let policies: Vec<(&Key, &Policy)> = world.policies.iter().collect();
-    let mut selected: BTreeMap<&Key, [Vec<usize>; 2]> = BTreeMap::new();
-    for (index, (key, policy)) in policies.iter().enumerate() {
-        let pods = of_namespace(world.pods, &key.namespace);
-        for (pod, _) in pods.filter(|(_, pod)| policy.pod_selector.matches(&pod.labels)) {
-            let lists = selected.entry(pod).or_default();
-            for direction in [Direction::Ingress, Direction::Egress] {
-                if policy.is_about(direction) {
-                    lists[direction as usize].push(index);
-                }
-            }
-        }
-    }
-    let mut compiler = Compiler {
-        world,
-        policies,
-        known: HashMap::new(),
-        done: Compiled::default(),
-    };
-    for (pod, [ingress, egress]) in selected {
-        let ports = world.pods.get(pod).map_or(&[][..], |pod| &pod.ports);
-        let chains = Chains {
-            ingress: compiler.chain(Direction::Ingress, ingress, ports),
-            egress: compiler.chain(Direction::Egress, egress, &[]),
-        };
-        compiler.done.pods.insert(pod.clone(), chains);
-    }
-    compiler.done
-}
-
-struct Compiler<'a> {
+pub struct Compiler<'a> {
     world: World<'a>,
-    policies: Vec<(&'a Key, &'a Policy)>,
-    /// Names of finished chains by direction and policies. If those refer to ports by name, the
-    /// pod's named ports are part of the key.
-    known: HashMap<(Direction, Vec<usize>, Vec<NamedPort>), String>,
-    done: Compiled,
+    /// The rule sets so far, by their ids.
+    known: HashMap<u64, Arc<RuleSet>>,
 }
 
-impl Compiler<'_> {
-    /// Returns the chain for a pod with these policies. `own` are its named ports.
-    fn chain(
-        &mut self,
-        direction: Direction,
-        policies: Vec<usize>,
-        own: &[NamedPort],
-    ) -> Option<String> {
+impl<'a> Compiler<'a> {
+    pub fn new(world: World<'a>) -> Compiler<'a> {
+        let known = HashMap::new();
+        Compiler { world, known }
+    }
+
+    /// The rule sets of a pod.
+    pub fn rules(&mut self, key: &Key, pod: &Pod) -> RuleSets {
+        RuleSets::new(|direction| self.rule_set(key, pod, direction))
+    }
+
+    /// The rule set that has been compiled for the same policies as an earlier one, if any.
+    pub fn same_as(&self, earlier: &RuleSet) -> Option<Arc<RuleSet>> {
+        self.known.get(&earlier.id()).cloned()
+    }
+
+    fn rule_set(&mut self, key: &Key, pod: &Pod, direction: Direction) -> Option<Arc<RuleSet>> {
+        let mut policies: Vec<_> = of_namespace(self.world.policies, &key.namespace).collect();
+        policies.retain(|(_, it)| it.is_about(direction) && it.pod_selector.matches(&pod.labels));
         if policies.is_empty() {
             return None;
         }
-        let has_names = |index: &usize| {
-            let rules = self.policies[*index].1.rules(direction).iter();
-            rules.flat_map(|rule| &rule.ports).any(has_name)
-        };
-        let own = match policies.iter().any(has_names) {
-            true => own,
+        let all = || policies.iter().flat_map(|(_, it)| it.rules(direction));
+        let has_names = all().flat_map(|rule| &rule.ports).any(has_name);
+        let own = match has_names && direction == Direction::Ingress {
+            true => &pod.ports[..],
             false => &[],
         };
-        let key = (direction, policies, own.to_vec());
-        if let Some(known) = self.known.get(&key) {
-            return Some(known.clone());
+        // The id doesn't depend on which pods there are, so a new peer changes only its own entries.
+        let id = digest(&(direction, &policies, own));
+        if let Some(known) = self.known.get(&id) {
+            return Some(Arc::clone(known));
         }
-        let mut allowed = BTreeSet::new();
-        for index in &key.1 {
-            let (name, policy) = self.policies[*index];
-            for rule in policy.rules(direction) {
-                allowed.extend(self.rules(&name.namespace, rule, direction, own));
-            }
-        }
-        let mut rules: Vec<String> = allowed.into_iter().collect();
-        // Count drops, for whoever looks into the pod's table to find out why packets are lost.
-        rules.push("counter drop".to_owned());
-        let kind = match direction {
-            Direction::Ingress => "ingress",
-            Direction::Egress => "egress",
-        };
-        // The name depends on the content only, so it stays the same when other chains change.
-        let name = format!("{kind}-{}", digest(&rules));
-        self.done.chains.insert(name.clone(), rules);
-        self.known.insert(key, name.clone());
-        Some(name)
-    }
-
-    fn rules(
-        &mut self,
-        namespace: &str,
-        rule: &Rule,
-        direction: Direction,
-        own: &[NamedPort],
-    ) -> Vec<String> {
-        let field = match direction {
-            Direction::Ingress => "saddr",
-            Direction::Egress => "daddr",
-        };
-        let ports = ports(&rule.ports, own);
-        let mut all = Vec::new();
-        for peer in self.peers(namespace, &rule.peers, field) {
-            all.extend(ports.iter().map(|port| format!("{peer}{port}return")));
-        }
-        if direction == Direction::Egress && rule.ports.iter().any(has_name) {
-            // The same name can mean another port number in each receiving pod.
-            let name = self.sets("ports", &(namespace, rule), Kind::Ports, |compiler| {
-                compiler.named_ports(namespace, rule)
+        let mut allowed = Vec::new();
+        for rule in all() {
+            allowed.push(rules::Rule {
+                policy: String::new(),
+                peers: self.peers(&key.namespace, &rule.peers, direction),
+                ports: ports(&rule.ports, own),
+                action: PolicyAction::Allow,
             });
-            for (ip, family) in [("ip", 4), ("ip6", 6)] {
-                let key = format!("{ip} daddr . meta l4proto . th dport");
-                all.push(format!("{key} @{name}-{family} return"));
+            if direction == Direction::Egress && rule.ports.iter().any(has_name) {
+                allowed.extend(self.to_named_ports(&key.namespace, rule));
             }
         }
-        all
+        if direction == Direction::Ingress {
+            let outdated = self
+                .world
+                .networks
+                .routers
+                .iter()
+                .filter(|it| it.is_outdated);
+            let hosts = outdated
+                .map(|it| it.ip.into())
+                .chain([rules::Peer::OwnHost]);
+            allowed.push(rules::Rule::allow(hosts.collect()));
+        }
+        let name = |(key, _): &(&Key, _)| format!("{}/{}", key.namespace, key.name);
+        let set = RuleSet::compile(id, allowed, policies.iter().map(name).collect());
+        Some(Arc::clone(self.known.entry(id).or_insert(Arc::new(set))))
     }
 
-    /// Matches for peers, each followed by a space. A single empty one matches everybody.
-    fn peers(&mut self, namespace: &str, peers: &[Peer], field: &str) -> Vec<String> {
+    fn peers(&self, namespace: &str, peers: &[Peer], direction: Direction) -> Vec<rules::Peer> {
         if peers.is_empty() {
-            return vec![String::new()];
+            return vec![rules::Peer::Any];
         }
-        let blocks = peers.iter().filter_map(|peer| peer.ip_block.as_ref());
-        let mut all: Vec<String> = blocks.filter_map(|it| block(it, field)).collect();
-        if peers.iter().any(is_every_pod) {
-            // This replaces a set with the addresses of all pods.
-            let subnets = self.world.subnets.iter();
-            all.extend(subnets.map(|subnet| format!("{} {field} {subnet} ", family(*subnet))));
-        }
-        let selectors: Vec<&Peer> = peers
+        let blocks = peers
             .iter()
-            .filter(|peer| is_selector(peer) && !is_every_pod(peer))
-            .collect();
-        if !selectors.is_empty() {
-            let is_own = |peer: &&Peer| peer.namespace_selector.is_none();
-            let own = selectors.iter().any(is_own).then_some(namespace);
-            let name = self.sets("pods", &(own, &selectors), Kind::Addresses, |compiler| {
-                let pods = compiler.pods_of(namespace, &selectors).into_iter();
-                let ips = pods.flat_map(|(key, _)| compiler.ips(key));
-                ips.map(Element::Address).collect()
-            });
-            all.push(format!("ip {field} @{name}-4 "));
-            all.push(format!("ip6 {field} @{name}-6 "));
+            .filter_map(|peer| Block::parse(peer.ip_block.as_ref()?));
+        let mut all: Vec<_> = blocks.flat_map(|it| self.block(it, direction)).collect();
+        if peers.iter().any(is_every_pod) {
+            all.extend(self.every_pod(direction));
         }
+        let selectors = peers
+            .iter()
+            .filter(|it| is_selector(it) && !is_every_pod(it));
+        let pods = selectors.flat_map(|peer| self.pods_of(namespace, peer));
+        all.extend(pods.flat_map(|(key, _)| self.ips(key)).map(Into::into));
         all
     }
 
-    /// Adds one set per address family, unless another chain already has them. Their name is
-    /// derived from what they are made for, `made_for`.
-    fn sets(
-        &mut self,
-        what: &str,
-        made_for: &impl Hash,
-        kind: Kind,
-        elements: impl FnOnce(&Self) -> BTreeSet<Element>,
-    ) -> String {
-        let name = format!("{what}-{}", digest(made_for));
-        if !self.done.sets.contains_key(&format!("{name}-4")) {
-            let sets = both(&name, kind, elements(self));
-            self.done.sets.extend(sets);
+    /// Packets from a node come from its router. They count as those of the node's own address, if
+    /// the block mentions that.
+    fn block(&self, mut block: Block, direction: Direction) -> Vec<rules::Peer> {
+        let mut routers = Vec::new();
+        for Router { ip, node, .. } in &self.world.networks.routers {
+            let node = node.filter(|node| node.is_ipv4() == ip.is_ipv4());
+            match node.filter(|node| direction == Direction::Ingress && block.range.contains(*node))
+            {
+                Some(node) if block.contains(node) => routers.push((*ip).into()),
+                Some(_) => block.except.push((*ip).into()),
+                None => {}
+            }
         }
-        name
+        let Block { range, except } = block;
+        routers.push(rules::Peer::Addresses { range, except });
+        routers
     }
 
-    fn ips(&self, pod: &Key) -> impl Iterator<Item = IpAddr> {
+    /// Stands in for the addresses of all pods.
+    fn every_pod(&self, direction: Direction) -> Vec<rules::Peer> {
+        if direction == Direction::Ingress {
+            return vec![rules::Peer::Container];
+        }
+        let PodNetworks {
+            subnets,
+            gateways,
+            routers,
+        } = self.world.networks;
+        let others = || gateways.iter().chain(routers.iter().map(|it| &it.ip));
+        let pods_in = |range: &IpNetwork| {
+            let except = others().filter(|ip| range.contains(**ip));
+            let (range, except) = (*range, except.map(|ip| (*ip).into()).collect());
+            rules::Peer::Addresses { range, except }
+        };
+        subnets.iter().map(pods_in).collect()
+    }
+
+    fn ips(&self, pod: &Key) -> impl Iterator<Item = IpAddr> + use<'a> {
         self.world.addresses.get(pod).into_iter().flatten().copied()
     }
 
-    fn pods_of(&self, namespace: &str, selectors: &[&Peer]) -> Vec<(&Key, &Pod)> {
-        let mut all = Vec::new();
-        for peer in selectors {
-            let namespaces: Vec<&str> = match &peer.namespace_selector {
-                None => vec![namespace],
-                Some(selector) => {
-                    let all = self.world.namespaces.iter();
-                    let all = all.filter(|(_, labels)| selector.matches(labels));
-                    all.map(|(key, _)| key.name.as_str()).collect()
-                }
-            };
-            let is_meant = |pod: &Pod| {
-                let selector = peer.pod_selector.as_ref();
-                selector.is_none_or(|selector| selector.matches(&pod.labels))
-            };
-            for namespace in namespaces {
-                let pods = of_namespace(self.world.pods, namespace);
-                all.extend(pods.filter(|(_, pod)| is_meant(pod)));
+    fn pods_of(&self, namespace: &str, peer: &Peer) -> Vec<(&'a Key, &'a Pod)> {
+        let namespaces: Vec<&str> = match &peer.namespace_selector {
+            None => vec![namespace],
+            Some(selector) => {
+                let all = self.world.namespaces.iter();
+                let all = all.filter(|(_, labels)| selector.matches(labels));
+                all.map(|(key, _)| key.name.as_str()).collect()
             }
-        }
-        all
+        };
+        let is_meant = |(_, pod): &(&Key, &Pod)| {
+            let selector = peer.pod_selector.as_ref();
+            selector.is_none_or(|selector| selector.matches(&pod.labels))
+        };
+        let pods = namespaces.into_iter();
+        let pods = pods.flat_map(|namespace| of_namespace(self.world.pods, namespace));
+        pods.filter(is_meant).collect()
     }
 
-    /// The ports that a rule refers to by name, for each pod that it allows as a destination.
-    fn named_ports(&self, namespace: &str, rule: &Rule) -> BTreeSet<Element> {
-        let selectors: Vec<&Peer> = rule.peers.iter().filter(|it| is_selector(it)).collect();
+    /// The rules for the ports that an egress rule refers to by name. The same name can mean another
+    /// number in each receiving pod.
+    fn to_named_ports(&self, namespace: &str, rule: &Rule) -> Vec<rules::Rule> {
+        let mut meant: Vec<(&[NamedPort], IpAddr)> = Vec::new();
+        let selectors = rule.peers.iter().filter(|it| is_selector(it));
+        for (key, pod) in selectors.flat_map(|peer| self.pods_of(namespace, peer)) {
+            meant.extend(self.ips(key).map(|ip| (&pod.ports[..], ip)));
+        }
         let blocks = rule.peers.iter().filter_map(|peer| peer.ip_block.as_ref());
-        let blocks: Vec<(IpNetwork, Vec<IpNetwork>)> = blocks.filter_map(parse).collect();
-        let mut meant: Vec<(&Pod, IpAddr)> = Vec::new();
-        for (key, pod) in self.pods_of(namespace, &selectors) {
-            meant.extend(self.ips(key).map(|ip| (pod, ip)));
-        }
+        let blocks: Vec<Block> = blocks.filter_map(Block::parse).collect();
         if rule.peers.is_empty() || !blocks.is_empty() {
-            let is_in = |ip: IpAddr| {
-                let mut blocks = blocks.iter();
-                rule.peers.is_empty()
-                    || blocks.any(|(cidr, except)| {
-                        cidr.contains(ip) && !except.iter().any(|it| it.contains(ip))
-                    })
-            };
+            let is_in = |ip: &IpAddr| blocks.is_empty() || blocks.iter().any(|it| it.contains(*ip));
             for (key, pod) in self.world.pods {
-                let ips = self.ips(key).filter(|ip| is_in(*ip));
-                meant.extend(ips.map(|ip| (pod, ip)));
+                meant.extend(self.ips(key).filter(is_in).map(|ip| (&pod.ports[..], ip)));
             }
         }
-        let mut found = BTreeSet::new();
-        for (pod, ip) in meant {
-            for (protocol, port) in rule.ports.iter().filter_map(|port| named(port, &pod.ports)) {
-                found.insert(Element::Port(ip, protocol, port));
+        let mut peers: BTreeMap<Ports, Vec<rules::Peer>> = BTreeMap::new();
+        for (own, ip) in meant {
+            for port in rule.ports.iter().filter_map(|port| named(port, own)) {
+                peers.entry(port).or_default().push(ip.into());
             }
         }
-        found
+        let allow = |(port, peers)| rules::Rule {
+            ports: Some(vec![port]),
+            ..rules::Rule::allow(peers)
+        };
+        peers.into_iter().map(allow).collect()
     }
-}
-
-fn digest(it: &impl Hash) -> String {
-    let mut hasher = DefaultHasher::new();
-    it.hash(&mut hasher);
-    format!("{:016x}", hasher.finish())
 }

@@ -2,8 +2,7 @@
 
 use serde::de::IgnoredAny;
 
-use super::base_chains::{of_host, of_pod};
-use super::compile::{World, compile};
+use super::compile::{Compiler, World};
 use super::objects::{Key, Pod, PodSpec, PodStatus, Policy};
 use super::pod_networks::PodNetworks;
 use crate::Object;
@@ -22,16 +21,12 @@ pub fn object(bytes: &[u8]) {
         namespace: String::new(),
         name: key.namespace.clone(),
     };
-    let addresses = [(key.clone(), pod.ips.clone())].into();
-    let compiled = compile(World {
+    let world = World {
         policies: &[(key.clone(), policy.into())].into(),
         namespaces: &[(its_namespace, namespace.into())].into(),
-        pods: &[(key.clone(), pod)].into(),
-        addresses: &addresses,
-        subnets: &[],
-    });
-    let _ = of_host(&compiled, &addresses, &[&key].into()).script(None, "t");
-    if let Some(chains) = compiled.pods.get(&key) {
-        let _ = of_pod(&compiled, chains, &PodNetworks::default(), &[].into()).script(None, "t");
-    }
+        pods: &[(key.clone(), pod.clone())].into(),
+        addresses: &[(key.clone(), pod.ips.clone())].into(),
+        networks: &PodNetworks::default(),
+    };
+    Compiler::new(world).rules(&key, &pod);
 }

@@ -1,54 +1,56 @@
-//! Enforces Kubernetes NetworkPolicy objects with nftables.
+//! Turns Kubernetes NetworkPolicy objects into the rule sets of this host's pods.
 //!
-//! `resources` follows policies, namespaces and pods at the API server. `compile` turns them into
-//! chains of rules, and `base_chains` decides where those are entered. A single thread, the
-//! `worker`, loads the tables. It owns everything that is known, so it needs no locks.
+//! `resources` follows policies, namespaces and pods at the API server, and `compile` makes rule
+//! sets of them. A single thread, the `worker`, owns everything that is known, so it needs no locks.
+//! It publishes the rules, and the agent enforces them.
 
 mod addresses;
-mod base_chains;
 mod cache;
 mod compile;
-mod connections;
 #[doc(hidden)]
 pub mod fuzzing;
-mod listing;
-mod load;
+mod local;
 mod matches;
 mod objects;
 mod pending;
 mod pod_networks;
 mod resources;
 mod selector;
-mod table;
-mod tables;
 #[cfg(test)]
 mod tests;
 mod worker;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::mpsc::{Sender, channel};
 
 use anyhow::{Result, bail};
-use overlay_api::Instance;
 use overlay_cluster::Cluster;
-use overlay_host::{Netns, nft};
+use overlay_core::rules::RuleSets;
 use tokio::sync::{oneshot, watch};
 
 use crate::ApiServer;
 use objects::Key;
 use worker::{PolicyWorker, WorkerMessage};
 
-const ENDED: &str = "the thread that enforces network policies has ended: restart the agent";
+const ENDED: &str = "the thread that compiles network policies has ended: restart the agent";
 
 /// A container of this host that may be a pod.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Container {
-    /// Its port's interface on the host.
-    pub port: String,
-    /// Its network namespace.
-    pub netns: Netns,
     /// Its addresses.
     pub ips: Vec<IpAddr>,
+    /// Its rules.
+    pub rules: RuleSets,
+}
+
+/// The rules of this host's pods.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PodRules {
+    /// By the ifindex of their ports. Rule sets with the same id are equal.
+    pub containers: BTreeMap<u32, Container>,
+    /// False while they are those of an earlier agent, because too little is known.
+    pub is_current: bool,
 }
 
 /// A handle to the worker thread.
@@ -59,21 +61,20 @@ pub struct NetworkPolicies {
 }
 
 impl NetworkPolicies {
-    /// Starts the worker with the containers that exist already. Rules from an earlier agent stay
-    /// until everything is known.
+    /// Starts the worker, which publishes to `rules`. The containers in there keep their rules until
+    /// everything is known.
     ///
     /// # Errors
     /// Returns an error if the thread can't be started.
     pub fn start(
         server: ApiServer,
         cluster: Cluster,
-        instance: &Instance,
-        here: Vec<Container>,
+        rules: watch::Sender<PodRules>,
     ) -> Result<NetworkPolicies> {
         let (asks, received) = channel();
         let needed = resources::follow_all(server, &asks);
-        let worker = PolicyWorker::new(cluster, table_name(instance), needed, here);
-        let problems = worker.published.subscribe();
+        let worker = PolicyWorker::new(cluster, needed, rules);
+        let problems = worker.problems.subscribe();
         std::thread::Builder::new()
             .name("policies".to_owned())
             .spawn(move || worker.run(&received))?;
@@ -88,27 +89,38 @@ impl NetworkPolicies {
         self.admit(None, pod).await
     }
 
-    /// Returns once a pod's rules are loaded. Its port must not carry traffic before that.
+    /// Returns once the rules of a pod with these addresses are published. The port with this
+    /// ifindex must not carry traffic before that.
     ///
     /// # Errors
-    /// Returns an error if the rules can't be loaded. A later attempt may succeed.
-    pub async fn protect(&self, container: Container, pod: &overlay_api::Pod) -> Result<()> {
-        self.admit(Some(container), pod).await
+    /// Same as [`NetworkPolicies::know`].
+    pub async fn protect(
+        &self,
+        ifindex: u32,
+        ips: &[IpAddr],
+        pod: &overlay_api::Pod,
+    ) -> Result<()> {
+        self.admit(Some((ifindex, ips.to_vec())), pod).await
     }
 
-    async fn admit(&self, container: Option<Container>, pod: &overlay_api::Pod) -> Result<()> {
-        let key = Key {
-            namespace: pod.namespace.clone(),
-            name: pod.name.clone(),
-        };
-        let uid = pod.uid.clone();
-        let done = self.ask(|reply| WorkerMessage::Admit(container, key, uid, reply));
-        done.await.unwrap_or_else(|| bail!("{ENDED}"))
+    async fn admit(&self, port: Option<(u32, Vec<IpAddr>)>, pod: &overlay_api::Pod) -> Result<()> {
+        let (reply, answer) = oneshot::channel();
+        self.tell(WorkerMessage::Admit(pending::PendingPod {
+            port,
+            pod: Key {
+                namespace: pod.namespace.clone(),
+                name: pod.name.clone(),
+            },
+            uid: pod.uid.clone(),
+            since: std::time::Instant::now(),
+            reply,
+        }));
+        answer.await.unwrap_or_else(|_| bail!("{ENDED}"))
     }
 
     /// Forgets a port that is gone.
-    pub fn forget(&self, port: &str) {
-        self.tell(WorkerMessage::Forget(port.to_owned()));
+    pub fn forget(&self, ifindex: u32) {
+        self.tell(WorkerMessage::Forget(ifindex));
     }
 
     /// Tells the worker that the cluster's endpoints, hosts or networks may have changed.
@@ -116,8 +128,7 @@ impl NetworkPolicies {
         self.tell(WorkerMessage::Look);
     }
 
-    /// Returns what the worker knows to be wrong, one line per problem: stale watches, and rules
-    /// that failed to load. Doesn't wait for the worker, and doesn't read the kernel's rules.
+    /// The stale watches, one line each.
     pub fn problems(&self) -> Vec<String> {
         match self.problems.has_changed() {
             Ok(_) => self.problems.borrow().clone(),
@@ -125,46 +136,8 @@ impl NetworkPolicies {
         }
     }
 
-    /// Returns the [`problems`](Self::problems), and the tables whose contents have changed in the
-    /// kernel. With `repair`, these have been repaired if possible.
-    pub async fn check(&self, repair: bool) -> Vec<String> {
-        let found = self
-            .ask(|reply| WorkerMessage::Check { repair, reply })
-            .await;
-        found.unwrap_or_else(|| vec![ENDED.to_owned()])
-    }
-
-    /// Stops the worker. The rules stay loaded.
-    pub async fn stop(self) {
-        self.ask(WorkerMessage::Stop).await;
-    }
-
     fn tell(&self, ask: WorkerMessage) {
-        // If the worker has stopped, it doesn't need to know.
+        // If the worker has ended, `problems` says so.
         let _ = self.asks.send(ask);
     }
-
-    async fn ask<T>(&self, ask: impl FnOnce(oneshot::Sender<T>) -> WorkerMessage) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
-        self.tell(ask(reply));
-        answer.await.ok()
-    }
-}
-
-/// The name of the table, on the host and in pods.
-fn table_name(instance: &Instance) -> String {
-    format!("overlay-dp-policies_{}", instance.name())
-}
-
-/// Removes the tables from the host and from these containers. Says so if the host had one.
-pub fn remove(instance: &Instance, containers: &[Netns]) -> Option<String> {
-    let table = table_name(instance);
-    let delete = ["delete", "table", "inet", &table];
-    for inside in containers {
-        // Usually there is none, so ignore errors.
-        let _ = nft::ask(Some(inside), &delete);
-    }
-    let gone = nft::ask(None, &delete);
-    gone.is_ok()
-        .then(|| format!("removed nftables table {table}"))
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use overlay_common::policy::Direction;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -154,7 +155,7 @@ impl From<Object<IgnoredAny>> for Labels {
 }
 
 /// `NetworkPolicySpec` of networking.k8s.io/v1.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Policy {
     #[serde(deserialize_with = "or_default")]
@@ -171,12 +172,6 @@ impl From<Object<Policy>> for Policy {
     fn from(object: Object<Policy>) -> Policy {
         object.spec
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Direction {
-    Ingress,
-    Egress,
 }
 
 impl Policy {

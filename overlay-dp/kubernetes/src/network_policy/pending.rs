@@ -1,15 +1,17 @@
-//! New pods, whose ports carry no traffic until their rules are loaded.
+//! New pods, whose ports carry no traffic until their rules are known.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use overlay_api::Unavailable;
 use overlay_cluster::MemberState;
+use overlay_core::rules::RuleSets;
 use tokio::sync::oneshot;
 
 use super::Container;
-use super::load::{Here, Loaded};
+use super::local::Local;
 use super::objects::{Key, Pod, of_namespace};
 use super::worker::PolicyWorker;
 
@@ -21,8 +23,8 @@ const HOST_WAIT: Duration = Duration::from_secs(10);
 
 /// A pod that waits until its rules can be compiled.
 pub struct PendingPod {
-    /// Where to load them then; `None` if that comes later.
-    pub container: Option<Container>,
+    /// The ifindex of its port, and its addresses; `None` if these come later.
+    pub port: Option<(u32, Vec<IpAddr>)>,
     pub pod: Key,
     /// As its runtime gave it.
     pub uid: Option<String>,
@@ -32,28 +34,28 @@ pub struct PendingPod {
 
 impl PolicyWorker {
     /// Accepts new pods whose rules can be compiled, and refuses those that have waited too long.
-    /// Returns the port and the pending reply of each accepted pod.
-    pub fn admit(&mut self) -> Vec<(String, oneshot::Sender<Result<()>>)> {
+    /// Returns the pending replies of those that now have a container.
+    pub fn admit(&mut self) -> Vec<oneshot::Sender<Result<()>>> {
         let mut ready = Vec::new();
         for waiting in std::mem::take(&mut self.waiting) {
             if self.can_judge(&waiting) {
-                let Some(container) = waiting.container else {
+                let Some((ifindex, ips)) = waiting.port else {
                     let _ = waiting.reply.send(Ok(()));
                     continue;
                 };
-                let port = container.port.clone();
-                let here = Here {
-                    container,
+                let rules = RuleSets::default();
+                let local = Local {
+                    container: Container { ips, rules },
                     pod: Some(waiting.pod),
-                    loaded: Loaded::nothing(),
+                    uid: waiting.uid,
                 };
-                self.here.insert(port.clone(), here);
-                ready.push((port, waiting.reply));
+                self.local.insert(ifindex, local);
+                ready.push(waiting.reply);
             } else if waiting.since.elapsed() < POD_WAIT {
                 self.waiting.push(waiting);
             } else {
                 let Key { namespace, name } = &waiting.pod;
-                let cause = self.problems().into_iter().next();
+                let cause = self.stale_watches().into_iter().next();
                 let cause = cause.as_deref();
                 let why = format!(
                     "the network policies of pod {namespace}/{name} are not known here yet: {}",

@@ -1,6 +1,6 @@
 //! What the cluster knows about the networks that this host is in.
 
-use std::collections::BTreeSet;
+use std::collections::HashMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
@@ -11,16 +11,28 @@ use overlay_cluster::Cluster;
 pub struct PodNetworks {
     /// The pods' own subnets.
     pub subnets: Vec<IpNetwork>,
-    /// The addresses of all hosts' routers in these networks.
-    pub hosts: BTreeSet<IpAddr>,
-    /// The addresses of this host's routers, and the gateways.
-    pub near: BTreeSet<IpAddr>,
+    /// The gateways of these subnets.
+    pub gateways: Vec<IpAddr>,
+    /// The routers of all nodes.
+    pub routers: Vec<Router>,
+}
+
+/// An address from which a node reaches pods, also for what it masquerades.
+#[derive(Clone, Debug)]
+pub struct Router {
+    pub ip: IpAddr,
+    /// The node's own address, by which policies know it.
+    pub node: Option<IpAddr>,
+    /// Whether the node runs a release up to 0.2.0. These masquerade more, and apply the
+    /// destination's rules themselves before that.
+    pub is_outdated: bool,
 }
 
 /// Returns the names and addresses of all containers in this host's networks, and what is around
 /// them.
 pub fn look(cluster: &Cluster) -> (Vec<(String, Vec<IpAddr>)>, PodNetworks) {
-    let me = cluster.me().id;
+    let members = cluster.members().into_iter();
+    let nodes: HashMap<_, _> = members.map(|it| (it.host.id, it.host.vtep)).collect();
     let (mut named, mut around) = (Vec::new(), PodNetworks::default());
     // The kernel also gives each interface a link-local address.
     around.subnets.extend("fe80::/10".parse::<IpNetwork>().ok());
@@ -29,7 +41,7 @@ pub fn look(cluster: &Cluster) -> (Vec<(String, Vec<IpAddr>)>, PodNetworks) {
         if endpoints.is_empty() {
             continue;
         }
-        around.near.extend(network.gateways());
+        around.gateways.extend(network.gateways());
         let subnets = network.subnets().map(|family| family.subnet);
         around.subnets.extend(subnets);
         for (host, endpoint) in endpoints {
@@ -37,10 +49,11 @@ pub fn look(cluster: &Cluster) -> (Vec<(String, Vec<IpAddr>)>, PodNetworks) {
                 named.push((endpoint.name, endpoint.ips));
                 continue;
             }
-            if host == me {
-                around.near.extend(&endpoint.ips);
-            }
-            around.hosts.extend(&endpoint.ips);
+            around.routers.extend(endpoint.ips.iter().map(|ip| Router {
+                ip: *ip,
+                node: nodes.get(&host).copied(),
+                is_outdated: endpoint.network_id.is_none(),
+            }));
         }
     }
     (named, around)

@@ -1,15 +1,17 @@
 //! Which rules policies are compiled to.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
+use overlay_common::policy::{Direction, Query, Subject};
+use overlay_common::wire::{PROTO_SCTP, PROTO_TCP, PROTO_UDP, ip16};
+use overlay_core::rules::RuleSets;
 use serde_json::{Value, json};
 
-use super::base_chains::{of_host, of_pod};
 use super::cache::ObjectCache;
-use super::compile::{Addresses, Compiled, World, compile};
-use super::objects::{Direction, Key, Labels, Pod, Policy};
-use super::pod_networks::PodNetworks;
-use super::table::{Element, Table};
+use super::compile::{Addresses, Compiler, World};
+use super::objects::{Key, Labels, Pod, Policy};
+use super::pod_networks::{PodNetworks, Router};
 use crate::WatchEvent;
 
 /// Pods and namespaces as the API server lists them. `shop/web` is the pod `web` in the namespace
@@ -18,6 +20,7 @@ struct Cluster {
     pods: BTreeMap<Key, Pod>,
     namespaces: BTreeMap<Key, Labels>,
     addresses: Addresses,
+    networks: PodNetworks,
 }
 
 fn key(path: &str) -> Key {
@@ -72,11 +75,36 @@ fn cluster() -> Cluster {
             vec![namespace("shop", "red"), namespace("ops", "blue")],
         ),
         pods,
+        networks: PodNetworks {
+            subnets: vec!["10.244.0.0/16".parse().unwrap()],
+            gateways: vec![[10, 244, 0, 1].into()],
+            routers: vec![Router {
+                ip: [10, 244, 9, 9].into(),
+                node: Some([192, 168, 1, 5].into()),
+                is_outdated: false,
+            }],
+        },
     }
 }
 
+/// The pods, the gateway, another node's router, and addresses outside, without `10.244.`.
+const PEERS: [&str; 10] = [
+    "0.2",
+    "0.3",
+    "0.4",
+    "1.2",
+    "1.3",
+    "0.1",
+    "9.9",
+    "10.0.0.1",
+    "10.1.0.1",
+    "2001:db8::1",
+];
+const PODS: &str = "0.2 0.3 0.4 1.2 1.3";
+
 impl Cluster {
-    fn compile(&self, specs: &[Value]) -> Compiled {
+    /// The rules of a pod, with these policies in the namespace `shop`.
+    fn rules(&self, specs: &[Value], pod: &str) -> RuleSets {
         let policy = |(number, spec): (usize, &Value)| {
             let name = number.to_string();
             json!({ "metadata": { "namespace": "shop", "name": name }, "spec": spec })
@@ -85,61 +113,63 @@ impl Cluster {
             "networkpolicies",
             specs.iter().enumerate().map(policy).collect(),
         );
-        compile(World {
+        let world = World {
             policies: &policies,
             namespaces: &self.namespaces,
             pods: &self.pods,
             addresses: &self.addresses,
-            subnets: &["10.244.0.0/16".parse().unwrap()],
-        })
-    }
-
-    /// The rules for a pod's traffic in one direction, with these policies in the namespace `shop`.
-    /// Sets are replaced by their addresses, without `10.244.`. Returns `None` if the pod isn't
-    /// isolated.
-    fn allowed(&self, specs: &[Value], pod: &str, direction: Direction) -> Option<Vec<String>> {
-        let compiled = self.compile(specs);
-        let chains = compiled.pods.get(&key(pod))?;
-        let chain = match direction {
-            Direction::Ingress => chains.ingress.as_ref()?,
-            Direction::Egress => chains.egress.as_ref()?,
+            networks: &self.networks,
         };
-        let mut table = Table::default();
-        compiled.add_to(&mut table, chain);
-        let rules = table.chains[chain].rules.iter();
-        let mut shown: Vec<String> = rules.filter_map(|rule| shown(&table, rule)).collect();
-        assert_eq!(shown.pop().as_deref(), Some("counter drop"));
-        shown.sort();
-        Some(shown)
+        Compiler::new(world).rules(&key(pod), &self.pods[&key(pod)])
+    }
+
+    /// The [`PEERS`] that are allowed on a port. Returns `None` if the pod isn't isolated.
+    fn allowed(
+        &self,
+        specs: &[Value],
+        (pod, direction): (&str, Direction),
+        (protocol, port): (u8, u16),
+    ) -> Option<String> {
+        let rules = self.rules(specs, pod);
+        let set = rules.get(direction)?;
+        let passes = |peer: &&str| {
+            let ip: IpAddr = peer.parse().or(format!("10.244.{peer}").parse()).unwrap();
+            let is_pod = PODS.split(' ').any(|pod| pod == *peer);
+            set.admits(&Query {
+                ip: ip16(ip),
+                family: if ip.is_ipv4() {
+                    Subject::IPV4
+                } else {
+                    Subject::IPV6
+                },
+                role: if is_pod {
+                    Subject::CONTAINER
+                } else {
+                    Subject::NONE
+                },
+                protocol,
+                port,
+                ..Query::default()
+            })
+        };
+        Some(
+            PEERS
+                .into_iter()
+                .filter(passes)
+                .collect::<Vec<_>>()
+                .join(" "),
+        )
     }
 }
 
-/// Returns `None` for a rule with an IPv6 set, because these pods have no IPv6 addresses.
-fn shown(table: &Table, rule: &str) -> Option<String> {
-    let Some((before, after)) = rule.split_once('@') else {
-        return Some(rule.trim_end_matches("return").trim().to_owned());
-    };
-    let (set, after) = after.split_once(' ')?;
-    let elements = table.sets[set]
-        .elements
-        .iter()
-        .map(|element| match element {
-            Element::Address(ip) => ip.to_string().replace("10.244.", ""),
-            other => other.to_string().replace("10.244.", ""),
-        });
-    let elements: Vec<String> = elements.collect();
-    let after = after.trim_end_matches("return").trim();
-    let text = format!("{before}{{{}}} {after}", elements.join(" "));
-    rule.starts_with("ip ").then(|| text.trim().to_owned())
-}
-
+const HTTP: (u8, u16) = (PROTO_TCP, 80);
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
 
 #[test]
 fn what_a_policy_is_about_by_default() {
     let cluster = cluster();
-    let open = cluster.allowed(&[], "shop/web", IN);
+    let open = cluster.allowed(&[], ("shop/web", IN), HTTP);
     assert_eq!(open, None);
     for (spec, ingress, egress) in [
         (json!({ "podSelector": {} }), true, false),
@@ -166,10 +196,14 @@ fn what_a_policy_is_about_by_default() {
         ),
     ] {
         let specs = [spec];
-        let closed = |direction| cluster.allowed(&specs, "shop/web", direction).is_some();
+        let closed = |direction| {
+            cluster
+                .allowed(&specs, ("shop/web", direction), HTTP)
+                .is_some()
+        };
         assert_eq!((closed(IN), closed(OUT)), (ingress, egress), "{specs:?}");
         // A policy only selects pods in its own namespace.
-        assert_eq!(cluster.allowed(&specs, "ops/web", IN), None);
+        assert_eq!(cluster.allowed(&specs, ("ops/web", IN), HTTP), None);
     }
 }
 
@@ -178,105 +212,128 @@ fn peers_are_pods_namespaces_both_or_addresses() {
     let cluster = cluster();
     let web = json!({ "matchLabels": { "app": "web" } });
     let blue = json!({ "matchLabels": { "team": "blue" } });
-    for (from, wanted) in [
-        (json!(null), vec![""]),
-        (json!([]), vec![""]),
-        (json!([{ "podSelector": web }]), vec!["ip saddr {0.2}"]),
-        (
-            json!([{ "podSelector": {} }]),
-            vec!["ip saddr {0.2 0.3 0.4}"],
-        ),
-        (
-            json!([{ "namespaceSelector": blue }]),
-            vec!["ip saddr {1.2 1.3}"],
-        ),
+    let block =
+        |cidr: &str, except: &[&str]| json!([{ "ipBlock": { "cidr": cidr, "except": except } }]);
+    for (peers, wanted) in [
+        (json!(null), &*PEERS.join(" ")),
+        (json!([]), &PEERS.join(" ")),
+        (json!([{ "podSelector": web }]), "0.2"),
+        (json!([{ "podSelector": {} }]), "0.2 0.3 0.4"),
+        (json!([{ "namespaceSelector": blue }]), "1.2 1.3"),
         (
             json!([{ "namespaceSelector": blue, "podSelector": web }]),
-            vec!["ip saddr {1.2}"],
+            "1.2",
         ),
         (
             json!([{ "namespaceSelector": blue }, { "podSelector": web }]),
-            vec!["ip saddr {0.2 1.2 1.3}"],
+            "0.2 1.2 1.3",
         ),
         (
             json!([{ "namespaceSelector": {}, "podSelector": web }]),
-            vec!["ip saddr {0.2 1.2}"],
+            "0.2 1.2",
         ),
+        (json!([{ "namespaceSelector": {} }]), PODS),
         (
-            json!([{ "namespaceSelector": {} }]),
-            vec!["ip saddr 10.244.0.0/16"],
+            block("10.0.0.0/8", &["10.1.0.0/16", "10.244.0.0/16"]),
+            "10.0.0.1",
         ),
-        (
-            json!([{ "ipBlock": { "cidr": "10.0.0.0/8", "except": ["10.1.0.0/16", "10.2.0.0/16"] } }]),
-            vec!["ip saddr 10.0.0.0/8 ip saddr != { 10.1.0.0/16, 10.2.0.0/16 }"],
-        ),
-        (
-            json!([{ "ipBlock": { "cidr": "2001:db8::/32" } }]),
-            vec!["ip6 saddr 2001:db8::/32"],
-        ),
+        (block("2001:db8::/32", &[]), "2001:db8::1"),
         // These match nobody: they are invalid, of an unknown kind, or select no pods.
-        (json!([{ "ipBlock": { "cidr": "everywhere" } }]), vec![]),
-        (
-            json!([{ "ipBlock": { "cidr": "10.0.0.0/8", "except": ["?"] } }]),
-            vec![],
-        ),
-        (json!([{ "planetSelector": {} }]), vec![]),
+        (block("everywhere", &[]), ""),
+        (block("10.0.0.0/8", &["?"]), ""),
+        (json!([{ "planetSelector": {} }]), ""),
         (
             json!([{ "podSelector": { "matchLabels": { "app": "none" } } }]),
-            vec!["ip saddr {}"],
+            "",
         ),
     ] {
-        let spec = json!({ "podSelector": {}, "ingress": [{ "from": from }] });
-        let allowed = cluster.allowed(&[spec], "shop/db", IN).unwrap();
-        assert_eq!(allowed, wanted, "{from}");
+        let spec = [
+            json!({ "podSelector": {}, "ingress": [{ "from": peers }], "egress": [{ "to": peers }] }),
+        ];
+        for direction in Direction::ALL {
+            let allowed = cluster.allowed(&spec, ("shop/db", direction), HTTP);
+            assert_eq!(allowed.unwrap(), wanted, "{direction:?} {peers}");
+        }
     }
+}
+
+#[test]
+fn other_nodes_are_known_by_their_own_addresses() {
+    let mut cluster = cluster();
+    let admits_node = |cluster: &Cluster, cidr: &str, except: &[&str]| {
+        let from = json!([{ "ipBlock": { "cidr": cidr, "except": except } }]);
+        let spec = json!({ "podSelector": {}, "ingress": [{ "from": from }] });
+        cluster
+            .allowed(&[spec], ("shop/db", IN), HTTP)
+            .unwrap()
+            .contains("9.9")
+    };
+    assert!(admits_node(&cluster, "192.168.0.0/16", &[]));
+    assert!(admits_node(&cluster, "10.244.0.0/16", &[]));
+    assert!(!admits_node(&cluster, "0.0.0.0/0", &["192.168.1.0/24"]));
+    assert!(!admits_node(&cluster, "192.0.2.0/24", &[]));
+    cluster.networks.routers[0].is_outdated = true;
+    assert!(admits_node(&cluster, "192.0.2.0/24", &[]));
 }
 
 #[test]
 fn ports_are_numbers_ranges_or_names() {
     let cluster = cluster();
-    let allowed = |ports: &Value, pod: &str| {
+    let is_open = |ports: &Value, pod: &str, port| {
         let spec = json!({ "podSelector": {}, "ingress": [{ "ports": ports }] });
-        cluster.allowed(&[spec], pod, IN).unwrap()
+        !cluster
+            .allowed(&[spec], (pod, IN), port)
+            .unwrap()
+            .is_empty()
     };
     let numbers = json!([
         { "port": 80 }, { "protocol": "TCP", "port": 8000, "endPort": 8010 }, { "protocol": "UDP", "port": 53 },
         { "protocol": "SCTP" }, { "protocol": "QUIC", "port": 1 }, { "port": 9, "endPort": 8 },
     ]);
-    let wanted = [
-        "sctp dport { 0-65535 }",
-        "tcp dport { 80, 8000-8010 }",
-        "udp dport { 53 }",
-    ];
-    assert_eq!(allowed(&numbers, "shop/web"), wanted);
+    let tried = [1, 8, 9, 53, 80, 7999, 8000, 8010, 8011];
+    for (protocol, wanted) in [
+        (PROTO_TCP, &[80, 8000, 8010][..]),
+        (PROTO_UDP, &[53]),
+        (PROTO_SCTP, &tried),
+    ] {
+        let open = tried
+            .into_iter()
+            .filter(|it| is_open(&numbers, "shop/web", (protocol, *it)));
+        assert_eq!(open.collect::<Vec<_>>(), wanted);
+    }
     // The name is looked up in the pod's own ports. If it isn't there, no port is allowed.
     let name = json!([{ "port": "http" }]);
-    assert_eq!(allowed(&name, "shop/web"), ["tcp dport { 80 }"]);
-    assert_eq!(allowed(&name, "shop/api"), ["tcp dport { 8080 }"]);
-    assert!(allowed(&name, "shop/db").is_empty());
-    assert!(allowed(&json!([{ "protocol": "UDP", "port": "http" }]), "shop/web").is_empty());
+    for (pod, wanted) in [
+        ("shop/web", [true, false]),
+        ("shop/api", [false, true]),
+        ("shop/db", [false; 2]),
+    ] {
+        assert_eq!(
+            [80, 8080].map(|it| is_open(&name, pod, (PROTO_TCP, it))),
+            wanted,
+            "{pod}"
+        );
+    }
+    let udp = json!([{ "protocol": "UDP", "port": "http" }]);
+    assert!(!is_open(&udp, "shop/web", (PROTO_UDP, 80)));
 
     // For outgoing traffic, the receiving pods' names count.
     let sent = |to: Value| {
         let rule = json!({ "to": to, "ports": [{ "port": "http" }, { "port": 443 }] });
-        let spec = json!({ "podSelector": {}, "policyTypes": ["Egress"], "egress": [rule] });
-        cluster.allowed(&[spec], "shop/db", OUT).unwrap()
+        let spec = [json!({ "podSelector": {}, "policyTypes": ["Egress"], "egress": [rule] })];
+        [80, 81, 8080, 443].map(|it| {
+            cluster
+                .allowed(&spec, ("shop/db", OUT), (PROTO_TCP, it))
+                .unwrap()
+        })
     };
-    let key = "ip daddr . meta l4proto . th dport";
-    let own = sent(json!([{ "podSelector": {} }]));
-    let wanted = [
-        format!("{key} {{0.2 . tcp . 80 0.3 . tcp . 8080}}"),
-        "ip daddr {0.2 0.3 0.4} tcp dport { 443 }".to_owned(),
-    ];
-    assert_eq!(own, wanted);
-    let all = sent(json!([]));
     assert_eq!(
-        all[0],
-        format!("{key} {{0.2 . tcp . 80 0.3 . tcp . 8080 1.2 . tcp . 81}}")
+        sent(json!([{ "podSelector": {} }])),
+        ["0.2", "", "0.3", "0.2 0.3 0.4"]
     );
-    let block =
-        sent(json!([{ "ipBlock": { "cidr": "10.244.0.0/16", "except": ["10.244.0.0/24"] } }]));
-    assert_eq!(block[0], format!("{key} {{1.2 . tcp . 81}}"));
+    assert_eq!(sent(json!([]))[..3], ["0.2", "1.2", "0.3"]);
+    let block = json!([{ "ipBlock": { "cidr": "10.244.0.0/16", "except": ["10.244.0.0/24"] } }]);
+    assert_eq!(sent(block)[..3], ["", "1.2", ""]);
 }
 
 #[test]
@@ -290,39 +347,27 @@ fn policies_add_up() {
         json!({ "podSelector": {} }),
         allow("web", 80),
         allow("api", 81),
-        allow("api", 81),
+        allow("db", 81),
     ];
-    let wanted = [
-        "ip saddr {0.2} tcp dport { 80 }",
-        "ip saddr {0.3} tcp dport { 81 }",
-    ];
-    assert_eq!(cluster.allowed(&specs, "shop/db", IN).unwrap(), wanted);
+    let allowed = |port| {
+        cluster
+            .allowed(&specs, ("shop/db", IN), (PROTO_TCP, port))
+            .unwrap()
+    };
+    assert_eq!([80, 81, 82].map(allowed), ["0.2", "0.3 0.4", ""]);
 }
 
 #[test]
-fn pods_with_the_same_rules_share_a_chain_and_hosts_have_them_all() {
-    let cluster = cluster();
-    let specs = [json!({ "podSelector": {}, "policyTypes": ["Ingress", "Egress"] })];
-    let compiled = cluster.compile(&specs);
-    let db = key("shop/db");
-    let host = of_host(&compiled, &cluster.addresses, &[&db].into());
-    let elements = |set: &str| host.sets[set].elements.len();
-    assert_eq!(
-        (
-            elements("ingress-4"),
-            elements("egress-4"),
-            elements("itself-4")
-        ),
-        (3, 1, 1)
-    );
-    // The pods' ingress and egress chain, and `judge`, `passing` and `sending`.
-    assert_eq!(host.chains.len(), 5);
-    let pod = of_pod(
-        &compiled,
-        &compiled.pods[&db],
-        &PodNetworks::default(),
-        &[].into(),
-    );
-    assert_eq!(pod.chains.len(), 4);
-    assert!(of_host(&cluster.compile(&[]), &cluster.addresses, &[&db].into()).is_empty());
+fn a_rule_set_depends_on_policies_but_not_on_which_pods_there_are() {
+    let mut cluster = cluster();
+    let specs = [json!({ "podSelector": {}, "ingress": [{ "from": [{ "podSelector": {} }] }] })];
+    let before = cluster.rules(&specs, "shop/db").ingress.unwrap();
+    assert_eq!(cluster.rules(&specs, "shop/web").ingress.unwrap(), before);
+    assert_eq!(before.isolated_by(), ["shop/0"]);
+    cluster.addresses.remove(&key("shop/api"));
+    let after = cluster.rules(&specs, "shop/db").ingress.unwrap();
+    assert_eq!(after.id(), before.id());
+    assert_eq!(after.entries().len() + 1, before.entries().len());
+    let other = cluster.rules(&[json!({ "podSelector": {} })], "shop/db");
+    assert_ne!(other.ingress.unwrap().id(), before.id());
 }

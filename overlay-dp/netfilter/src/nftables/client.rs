@@ -107,6 +107,23 @@ impl Nftables {
     }
 
     /// Whether a table exists, and is not dormant.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn has_table(&mut self, name: &str) -> io::Result<bool> {
+        self.is_active(Family::Inet, name)
+    }
+
+    /// The packets that the rules of a chain have [counted](Rule::count).
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn packets(&mut self, table: &str, chain: &str) -> io::Result<u64> {
+        let rules = self.rules(Family::Inet, table, chain)?;
+        Ok(rules.iter().filter_map(Rule::packets).sum())
+    }
+
+    /// The same as [`Nftables::has_table`], for any family.
     pub(super) fn is_active(&mut self, family: Family, table: &str) -> io::Result<bool> {
         let mut active = false;
         let request = NfTablesMessage::GetTable(named(table));

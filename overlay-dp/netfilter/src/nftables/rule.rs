@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use netlink_packet_core::DefaultNla;
+use netlink_packet_core::{DefaultNla, Nla as _};
 use netlink_packet_netfilter::nftables::{
     Bitwise, Cmp, DataAttribute, Expressions, Immediate, Lookup, Meta, MetaKey, Operator, Payload,
     Register, Verdict, VerdictAttribute,
@@ -19,6 +19,9 @@ pub(super) const NF_ACCEPT: u32 = 1;
 pub(super) const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
 pub(super) const CT_STATUS: u32 = 2;
+const NFTA_FIB_F_SADDR: u32 = 1;
+const NFTA_FIB_F_DADDR: u32 = 2;
+const NFTA_COUNTER_PACKETS: u16 = 2;
 
 /// What conntrack knows of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,19 +106,44 @@ impl Rule {
             .compare(Operator::Equal, vec![0])
     }
 
-    /// `FIELD & MASK == VALUE`
-    pub fn is_masked(self, field: Field, mask: Value, value: Value) -> Rule {
+    /// `ct direction reply`
+    pub fn is_reply(self) -> Rule {
+        // NFTA_CT_DREG, NFTA_CT_KEY
+        self.other("ct", &[(1, 1), (2, CT_DIRECTION)])
+            .compare(Operator::Equal, vec![1])
+    }
+
+    /// Requires an address to be in the subnet with this network address and netmask.
+    pub fn is_within(self, field: Field, network: IpAddr, mask: IpAddr) -> Rule {
+        let mask = Value::from(mask).0;
         self.load(field, 0)
-            .bitwise(&mask.0, &vec![0; mask.0.len()])
-            .compare(Operator::Equal, value.0)
+            .bitwise(&mask, &vec![0; mask.len()])
+            .compare(Operator::Equal, Value::from(network).0)
     }
 
     /// `fib daddr type local`
     pub fn to_local(self) -> Rule {
-        let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
-        // NFTA_FIB_DREG, _RESULT (ADDRTYPE), _FLAGS (DADDR)
-        self.other("fib", &[(1, 1), (2, 3), (3, 2)])
-            .compare(Operator::Equal, local.to_vec())
+        self.local_address(NFTA_FIB_F_DADDR)
+    }
+
+    /// `fib saddr type local`
+    pub fn is_from_local(self) -> Rule {
+        self.local_address(NFTA_FIB_F_SADDR)
+    }
+
+    /// `counter`
+    pub fn count(self) -> Rule {
+        self.other("counter", &[])
+    }
+
+    /// `meta nftrace set 1`. While such a rule exists, all chains of the host are slower.
+    pub fn trace(self) -> Rule {
+        let store = vec![
+            Meta::Key(MetaKey::NftraceBit),
+            Meta::SourceRegister(Register::Reg1),
+        ];
+        self.constant(Register::Reg1, Value(vec![1]))
+            .push(Expressions::Meta(store))
     }
 
     /// `meta mark & BITS != 0`
@@ -247,6 +275,29 @@ impl Rule {
             _ => false,
         };
         self.0.len() == listed.0.len() && self.0.iter().zip(&listed.0).all(same)
+    }
+
+    /// The packets that a listed rule has counted.
+    pub(super) fn packets(&self) -> Option<u64> {
+        let counter = self.0.iter().find_map(|expression| match expression {
+            Expressions::Other {
+                expression_type,
+                attributes,
+            } if expression_type == "counter" => Some(attributes),
+            _ => None,
+        })?;
+        let is_packets =
+            |it: &&DefaultNla| it.kind() == NFTA_COUNTER_PACKETS && it.value_len() == 8;
+        let mut bytes = [0; 8];
+        counter.iter().find(is_packets)?.emit_value(&mut bytes);
+        Some(u64::from_be_bytes(bytes))
+    }
+
+    fn local_address(self, address: u32) -> Rule {
+        let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
+        // NFTA_FIB_DREG, _RESULT (ADDRTYPE), _FLAGS
+        self.other("fib", &[(1, 1), (2, 3), (3, address)])
+            .compare(Operator::Equal, local.to_vec())
     }
 
     fn push(mut self, expression: Expressions) -> Rule {

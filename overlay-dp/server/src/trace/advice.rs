@@ -94,10 +94,12 @@ pub fn about(reason: &str) -> &'static str {
              groups: look at it with 'overlay-dp capture'"
         }
         "policy" => {
-            "the receiver's policies deny it: see 'overlay-dp policy ls', and allow it with \
-             'overlay-dp policy add'"
+            "a policy of the sender or the receiver must allow it: see 'overlay-dp policy ls', or \
+             'kubectl get networkpolicy'"
         }
-        "rate-limit" => "the container exceeds its --rate: see 'overlay-dp container ls --json'",
+        "rate-limit" => {
+            "the container exceeds its --rate or --ingress-rate: see 'overlay-dp container ls --json'"
+        }
         "conntrack-full" => {
             "the host's conntrack table is full of established connections: see 'conntrack' in \
              'overlay-dp status --json', and spread the containers over more hosts"

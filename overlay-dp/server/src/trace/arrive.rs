@@ -116,7 +116,7 @@ pub async fn delivered(ctx: &Ctx, here: &str, ifindex: u32, to: Option<IpAddr>) 
     Ok(match (up, is_meant) {
         (true, true) => {
             let step = step.detail("firewall rules inside the container are not checked");
-            with_network_policies(says(step, "reaches its interface"), &port)
+            says(step, "reaches its interface")
         }
         (false, _) => says(step, "its interface is down").advice(format!(
             "set {} up in the container, or add the container again",
@@ -127,18 +127,6 @@ pub async fn delivered(ctx: &Ctx, here: &str, ifindex: u32, to: Option<IpAddr>) 
                      the sending container",
         ),
     })
-}
-
-/// Notes that Kubernetes' network policies may apply to a port, which a trace can't evaluate.
-pub fn with_network_policies(step: Step, port: &ContainerPort) -> Step {
-    let attachment = port.local.attachment.as_ref();
-    match attachment.is_some_and(|attachment| attachment.owner.starts_with("cni:")) {
-        true => step.unchecked(format!(
-            "Kubernetes network policies of {}",
-            port.endpoint.name
-        )),
-        false => step,
-    }
 }
 
 /// Gives a frame the outer addresses that it arrives with, behind the 1:1 NATs of both hosts. A host

@@ -1,6 +1,6 @@
 //! The sending host's part of a trace. It asks the receiving host for the rest.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, Result};
 use overlay_agent::peer;
@@ -11,10 +11,10 @@ use overlay_api::trace::{Protocol, Step, Trace, TraceRequest};
 use overlay_api::{DataPath, VtepInfo};
 use overlay_core::model::{MacAddr, Network};
 
-use super::arrive::{delivered, with_network_policies};
+use super::arrive::delivered;
 use super::packet::{self, Ends};
 use super::resolve::{self, LocatedEndpoint};
-use super::{Arrival, PATIENCE, advice, both, host_name, untried};
+use super::{Arrival, PATIENCE, advice, both, cluster_ip, host_name, untried};
 use crate::ctx::Ctx;
 use crate::peers;
 
@@ -37,7 +37,7 @@ pub async fn depart(
     let src = *src.with_context(|| format!("'{name}' has no address of the family of {dst}"))?;
     let mut walk = Walk {
         ctx,
-        ask,
+        ask: ask.clone(),
         network,
         port: &port,
         here: ctx.cluster.me().name,
@@ -63,7 +63,8 @@ pub async fn depart(
 
 struct Walk<'a> {
     ctx: &'a Ctx,
-    ask: &'a TraceRequest,
+    /// The request, with the port that the packet has now.
+    ask: TraceRequest,
     network: &'a Network,
     port: &'a ContainerPort,
     here: String,
@@ -92,6 +93,9 @@ impl Walk<'_> {
         if !self.container().await? {
             return Ok(());
         }
+        if !self.is_near() && !self.cluster_ip().await {
+            return Ok(());
+        }
         // Only a network with a router here has IPv6 routes beside the bridge.
         let is_routed = self.dst.is_ipv6() && !self.network.is_swarm();
         if self.port.bridge.is_some() && !self.is_near() && !is_routed {
@@ -115,6 +119,21 @@ impl Walk<'_> {
         };
         let frame = packet::build(&ends, self.ask.protocol, self.ask.port, self.ask.size)?;
         self.sent(frame, to).await
+    }
+
+    /// Follows kube-proxy's DNAT, if the destination is a ClusterIP. Returns whether the packet goes
+    /// on.
+    async fn cluster_ip(&mut self) -> bool {
+        let to = SocketAddr::new(self.dst, self.ask.port);
+        let Some((step, next)) = cluster_ip::follow(self.ctx, self.ask.protocol, to).await else {
+            return true;
+        };
+        self.steps.push(step);
+        if let Some(next) = next {
+            (self.dst, self.ask.port) = (next.ip(), next.port());
+        }
+        // A pod may always reach itself.
+        next.is_some() && self.dst != self.src
     }
 
     /// Whether the container can send.
@@ -149,7 +168,7 @@ impl Walk<'_> {
         };
         let good = problem.is_none();
         self.steps.push(match problem {
-            None => with_network_policies(step, self.port),
+            None => step,
             Some((says, advice)) => Step {
                 good: false,
                 says: says.to_owned(),
@@ -257,7 +276,11 @@ impl Walk<'_> {
                 step.says = "given to a port of this host".to_owned();
                 self.steps.push(step);
                 let ends = (self.src, self.dst);
-                let last = match self.ctx.trace_router(*ifindex, self.ask, ends).await? {
+                let last = match self
+                    .ctx
+                    .trace_router(*ifindex, &self.ask, ends, result.policy.clone())
+                    .await?
+                {
                     Some(step) => step,
                     None => delivered(self.ctx, &self.here, *ifindex, to.map(|_| self.dst)).await?,
                 };

@@ -3,7 +3,8 @@
 use super::parser::{Headers, tcp};
 use crate::layout::pod;
 use crate::wire::{
-    Ip16, Mac, PROTO_TCP, UNSPECIFIED, copy_ip, copy_mac, half, ip_eq, put_half, zero_ip,
+    Ip16, Mac, PROTO_SCTP, PROTO_TCP, PROTO_UDP, UNSPECIFIED, copy_ip, copy_mac, half, ip_eq,
+    put_half, zero_ip,
 };
 
 /// How long an entry may be idle, in seconds.
@@ -40,6 +41,12 @@ impl FlowKey {
     #[inline(always)]
     pub const fn is_tcp(&self) -> bool {
         self.protocol == PROTO_TCP as u32
+    }
+
+    /// Whether the protocol has ports.
+    #[inline(always)]
+    pub const fn has_ports(&self) -> bool {
+        matches!(self.protocol as u8, PROTO_TCP | PROTO_UDP | PROTO_SCTP)
     }
 
     /// Copies `other` in words: see [`copy_ip`].
@@ -86,7 +93,9 @@ impl Kind {
     /// replies. The peer has a port if the flow has an [alias](crate::ingress) in its place.
     pub const INGRESS: Kind = Kind(2);
     /// A container with policies has opened it. The flow is that container's, and there is no peer.
-    pub const POLICY: Kind = Kind(3);
+    pub const OPENED: Kind = Kind(3);
+    /// A container with policies has accepted it. The flow is its client's, and there is no peer.
+    pub const ACCEPTED: Kind = Kind(4);
 
     /// The number of quotas that a port has.
     pub const QUOTAS: usize = 3;
@@ -95,7 +104,10 @@ impl Kind {
     /// of several kinds, so a single quota would count it more than once.
     #[inline(always)]
     pub const fn quota(self) -> usize {
-        self.0.saturating_sub(1) as usize
+        match self {
+            Kind::ACCEPTED => Kind::OPENED.0 as usize - 1,
+            _ => self.0.saturating_sub(1) as usize,
+        }
     }
 }
 

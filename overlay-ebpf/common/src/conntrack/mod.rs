@@ -14,7 +14,7 @@ pub use entry::{Direction, Entry, FlowKey, Key, Kind, Peer, State, timeout};
 pub use parser::{FragmentKey, Headers, Part, parse, tcp};
 
 use crate::counters::DropReason;
-use crate::policy::Seen;
+use crate::policy::Evaluation;
 use crate::wire::{Mac, mac_eq};
 
 /// A port may hold this fraction of the table's connections in each of the three
@@ -40,8 +40,8 @@ pub struct Scratch {
     pub entry: Entry,
     /// The key of a fragment's datagram.
     pub fragment: FragmentKey,
-    /// What policies see of the frame.
-    pub seen: Seen,
+    /// What policies work on.
+    pub policy: Evaluation,
 }
 
 /// The table of connections. The default methods are those of a table that is always empty, which

@@ -4,8 +4,8 @@ use super::{Conntrack, FlowKey, Scratch};
 use crate::layout::pod;
 use crate::verdict::Frame;
 use crate::wire::{
-    ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, PROTO_ICMP, PROTO_ICMPV6,
-    PROTO_SCTP, PROTO_TCP, PROTO_UDP, be16, ip_eq, map_v4, word, zero_ip,
+    ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, PROTO_ICMP, PROTO_ICMPV6, be16,
+    ip_eq, map_v4, word, zero_ip,
 };
 
 /// The flags in a TCP header.
@@ -163,6 +163,30 @@ impl Headers {
         self.has_header() && self.flow.is_tcp() && self.tcp_flags() & (tcp::RST | tcp::ACK) == 0
     }
 
+    /// Whether it is UDP, SCTP, or a TCP segment that neither opens nor closes its connection.
+    #[inline(always)]
+    pub const fn is_routine(&self) -> bool {
+        const STATE: u8 = tcp::FIN | tcp::SYN | tcp::RST | tcp::ACK;
+        self.has_header()
+            && match self.flow.is_tcp() {
+                true => self.tcp_flags() & STATE == tcp::ACK,
+                false => self.has_ports(),
+            }
+    }
+
+    /// Whether it is ICMP or ICMPv6.
+    #[inline(always)]
+    pub const fn is_icmp(&self) -> bool {
+        self.flow.protocol == PROTO_ICMP as u32
+    }
+
+    /// Whether it is an echo request.
+    #[inline(always)]
+    pub const fn is_ping(&self) -> bool {
+        let request = if self.is_v4() { 8 } else { 128 };
+        self.has_header() && self.is_icmp() && self.icmp_type() == request
+    }
+
     /// The type of an ICMP message.
     #[inline(always)]
     pub const fn icmp_type(&self) -> u8 {
@@ -177,12 +201,12 @@ impl Headers {
     /// Whether its protocol has ports.
     #[inline(always)]
     pub const fn has_ports(&self) -> bool {
-        matches!(self.flow.protocol as u8, PROTO_TCP | PROTO_UDP | PROTO_SCTP)
+        self.flow.has_ports()
     }
 
     #[inline(always)]
     const fn is_icmp_error(&self) -> bool {
-        self.flow.protocol == PROTO_ICMP as u32
+        self.is_icmp()
             && match self.is_v4() {
                 true => matches!(self.icmp_type(), 3 | 11 | 12),
                 false => self.icmp_type() < 128,
@@ -221,7 +245,7 @@ impl Headers {
         let at = self.transport_at as usize;
         let complete = if self.flow.is_tcp() && !quoted {
             frame.read_into(at, &mut self.transport[..14])
-        } else if self.has_ports() || self.flow.protocol == PROTO_ICMP as u32 {
+        } else if self.has_ports() || self.is_icmp() {
             frame.read_into(at, &mut self.transport[..4])
         } else {
             true

@@ -27,14 +27,14 @@ pub use router::{Leaving, entrance, leave, leave_then};
 pub(crate) use router::{is_outside4, is_outside6};
 pub use uplink::{Way, from_uplink, from_uplink_then};
 
-use crate::conntrack::{self, Conntrack, FlowKey, Scratch, Untracked};
+use crate::conntrack::{self, Conntrack, Scratch, Untracked};
 use crate::counters::DropReason;
 use crate::ingress::Entrance;
 use crate::layout::{
     Config, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
 };
 use crate::outer::{Meta, mix};
-use crate::policy::{self, PolicyEntry};
+use crate::policy::{self, Direction, Filter, Passage, Rules};
 use crate::punt::Reason;
 use crate::wire::{
     ETH_LEN, ETH_P_8021AD, ETH_P_8021Q, ETH_P_IP, Family, IPV4_LEN, Ip16, Mac, MacHalves,
@@ -90,6 +90,11 @@ pub trait Frame {
         true
     }
 
+    /// Whether the packet has [`MARK_FROM_HOST`](crate::layout::MARK_FROM_HOST).
+    fn is_from_host(&self) -> bool {
+        false
+    }
+
     // The programs make each of the following a function of its own.
 
     /// Calls [`conntrack::parse`] for this frame.
@@ -100,15 +105,15 @@ pub trait Frame {
         conntrack::parse(self, tables.conntrack(), scratch, at, vni);
     }
 
-    /// Calls [`policy::note_begun`] for this frame, which comes from `port`.
+    /// Calls [`policy::filter`] for this frame, which comes from `port`.
     ///
     /// # Errors
     /// As for that function.
-    fn note_begun<T: Tables>(&self, tables: &T, vni: u32, port: u32) -> Result<(), DropReason>
+    fn filter_egress<T: Tables>(&self, tables: &T, vni: u32, port: u32) -> Result<(), DropReason>
     where
         Self: Sized,
     {
-        policy::note_begun(self, tables, vni, port)
+        policy::filter(self, 0, tables, (vni, port), Direction::Egress).map(drop)
     }
 
     /// Calls [`note_redirected`](crate::service::note_redirected) for this frame. Only the programs
@@ -130,7 +135,7 @@ pub trait Frame {
 }
 
 /// The forwarding tables, for reading.
-pub trait Tables {
+pub trait Tables: Rules {
     /// This host's configuration. `None` until the agent has written it.
     fn config(&self) -> Option<&Config>;
     /// The port with this ifindex.
@@ -163,16 +168,17 @@ pub trait Tables {
         &Untracked
     }
 
-    /// The policies for the endpoint behind a port.
-    fn policy(&self, _: u32) -> Option<&PolicyEntry> {
+    /// The filter of a port.
+    fn filter(&self, port: u32) -> Option<&Filter>;
+
+    /// What [`Tables::remember`] has cached for the parsed frame's flow. Only the programs have
+    /// such a cache.
+    fn recall(&self, _: &Scratch, _: Direction) -> Option<Passage> {
         None
     }
 
-    /// Whether to assume that a policed endpoint has started a flow that isn't tracked. This is for
-    /// tables without conntrack, whose frames the programs check again.
-    fn has_begun(&self, _: &FlowKey) -> bool {
-        false
-    }
+    /// Caches that a filter has admitted the parsed frame.
+    fn remember(&self, _: &Scratch, _: Direction, _: Passage) {}
 
     /// Gives `then` memory to work in. In the programs, this isn't on the stack, and calls must not
     /// be nested.
@@ -180,9 +186,9 @@ pub trait Tables {
         Some(then(&mut Scratch::default()))
     }
 
-    /// Charges a port for what it sends. Returns false if its rate limit doesn't allow that: see
-    /// [`crate::rate`]. Only the programs do so, because they have a clock.
-    fn charge(&self, _: u32, _: &PortEntry, _: u32) -> bool {
+    /// Charges a token bucket with this rate and burst for a frame's length. Returns false if they
+    /// don't allow that: see [`crate::rate`]. Only the programs do so, because they have a clock.
+    fn charge(&self, _bucket: u32, _limit: (u64, u64), _len: u32) -> bool {
         true
     }
 }
@@ -365,7 +371,9 @@ fn admitted<'t, F: Frame, T: Tables>(
 ) -> Verdict<'t> {
     let admitted = decided.and_then(|verdict| match verdict.policed() {
         (_, 0, _) => Ok(verdict),
-        (at, vni, port) => policy::judge(frame, at, tables, vni, port).map(|()| verdict),
+        (at, vni, port) => {
+            policy::filter(frame, at, tables, (vni, port), Direction::Ingress).map(|_| verdict)
+        }
     });
     admitted.unwrap_or_else(Verdict::Drop)
 }

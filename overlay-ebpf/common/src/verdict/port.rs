@@ -215,9 +215,11 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
         let balanced = place.is_some_and(|place| place.is_service());
         if self.entry.rate != 0
             && !balanced
-            && !self
-                .tables
-                .charge(self.ifindex, self.entry, self.frame.total_len())
+            && !self.tables.charge(
+                self.ifindex,
+                (self.entry.rate, self.entry.burst_ns),
+                self.frame.total_len(),
+            )
         {
             return Err(DropReason::RateLimit);
         }
@@ -226,7 +228,7 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
         }
         if self.entry.flags & (PORT_POLICED | PORT_REDIRECTS) != 0 && !balanced {
             if self.entry.is_policed() {
-                self.frame.note_begun(self.tables, vni, self.ifindex)?;
+                self.frame.filter_egress(self.tables, vni, self.ifindex)?;
             }
             if self.entry.flags & PORT_REDIRECTS != 0 {
                 self.frame.note_redirected(vni)?;

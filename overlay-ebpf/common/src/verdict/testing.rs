@@ -9,7 +9,7 @@ use crate::layout::{
     Config, FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry,
     VtepEntry,
 };
-use crate::policy::PolicyEntry;
+use crate::policy::{Filter, RuleKey, Rules};
 use crate::prefix::{self, PrefixKey};
 use crate::wire::Ip16;
 
@@ -83,8 +83,10 @@ pub struct Memory {
     pub vteps: HashMap<Ip16, VtepEntry>,
     /// The SPIs with which other hosts encrypt for this one, as on the wire.
     pub spis: HashSet<u32>,
-    /// Policies by the ifindex of their port.
-    pub policies: HashMap<u32, PolicyEntry>,
+    /// Filters by the ifindex of their port.
+    pub filters: HashMap<u32, Filter>,
+    /// The rule sets of the filters.
+    pub rules: HashMap<RuleKey, u64>,
     /// The tracked connections. They never expire, and replies through VIPs aren't found.
     pub connections: RefCell<HashMap<Key, Entry>>,
     /// The ports of fragmented datagrams.
@@ -128,12 +130,18 @@ impl Tables for Memory {
         self.spis.contains(&spi)
     }
 
-    fn policy(&self, port: u32) -> Option<&PolicyEntry> {
-        self.policies.get(&port)
+    fn filter(&self, port: u32) -> Option<&Filter> {
+        self.filters.get(&port)
     }
 
     fn conntrack(&self) -> &impl Conntrack {
         self
+    }
+}
+
+impl Rules for Memory {
+    fn rule(&self, key: &RuleKey) -> Option<u64> {
+        key.covering().find_map(|key| self.rules.get(&key).copied())
     }
 }
 

@@ -317,7 +317,9 @@ fn inner<'t, F: Frame, T: Tables, R>(
     // Each FDB entry says whether its network is encrypted. So unencrypted traffic needs no further
     // lookup.
     let encrypted = source.is_some_and(|source| source.is_encrypted());
-    refuse_way(outer.way, encrypted)?;
+    if !source.is_some_and(|source| source.is_mixed()) {
+        refuse_way(outer.way, encrypted)?;
+    }
     if eth.is_tagged() {
         return Err(DropReason::InnerVlan);
     }
@@ -381,7 +383,9 @@ fn refuse_sender<T: Tables>(
 ) -> Result<(), DropReason> {
     tables.vtep(&outer.src).ok_or(DropReason::UnknownVtep)?;
     let network = tables.network(outer.vni).ok_or(DropReason::UnknownVni)?;
-    refuse_way(outer.way, network.is_encrypted())?;
+    if network.mixed == 0 {
+        refuse_way(outer.way, network.is_encrypted())?;
+    }
     if eth.is_tagged() {
         return Err(DropReason::InnerVlan);
     }

@@ -16,6 +16,7 @@ use futures_util::future::LocalBoxFuture;
 use ipnetwork::IpNetwork;
 use overlay_api::Detached;
 use overlay_cluster::Cluster;
+use overlay_kubernetes::ApiServer;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -38,6 +39,8 @@ pub struct AgentHandle {
     pub keys: Arc<KeyBook>,
     /// The nonce of the last echo that came back through the data path.
     pub echoes: watch::Receiver<u64>,
+    /// Kubernetes' API server, if this host is a node.
+    pub kubernetes: Option<ApiServer>,
     attacher: Arc<Attacher>,
     /// The host's resolv.conf.
     resolv_conf: Arc<Path>,
@@ -61,6 +64,7 @@ impl AgentHandle {
             addresses,
             keys: Arc::clone(parts.encryption.keys()),
             echoes: parts.datapath.slow().echoes(),
+            kubernetes: options.join_secret.as_ref().map(|it| it.server().clone()),
             attacher: Arc::clone(parts.ports.attacher()),
             resolv_conf: options.resolv_conf.as_path().into(),
             encrypt_networks: options.encrypt_networks,

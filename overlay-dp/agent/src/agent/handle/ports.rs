@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use overlay_api::Publish;
 use overlay_api::attachments::AttachmentRef;
+use overlay_api::{Publish, Unavailable};
 use overlay_core::model::{Network, Vni};
 use tokio::time::timeout;
 
@@ -33,6 +33,15 @@ impl AgentHandle {
             if port.is_joining_bridge() {
                 self.attacher.undo(&port).await?;
                 bail!("the network's policies can't be enforced on Docker's bridge: {problem}");
+            }
+            let ifindex = port.ifindex();
+            if self
+                .call(move |it| it.parts.egress.filters_pod(ifindex))
+                .await?
+            {
+                self.attacher.undo(&port).await?;
+                let why = format!("the rules of its network policies can't be loaded: {problem}");
+                return Err(Unavailable(why).into());
             }
             tracing::warn!(%network, "there is no route out of this host: {problem}");
         }

@@ -5,8 +5,10 @@ use std::net::IpAddr;
 use anyhow::Result;
 use overlay_api::datapath::UplinkHook;
 use overlay_api::mdb::MdbRow;
+use overlay_api::monitor::DroppedFlows;
 use overlay_api::trace::{Step, TraceRequest};
 use overlay_api::{FdbRow, Status, VtepInfo};
+use overlay_common::counters::DropReason;
 use overlay_core::model::HostId;
 use overlay_host::Netlink;
 use tokio::task::spawn_blocking;
@@ -20,10 +22,26 @@ use crate::{fdb, multicast, verify};
 impl AgentHandle {
     /// The state of this host, without the conflicts that only managers know.
     pub async fn status(&self) -> Result<Status> {
-        let (mut status, hooks) = self.call(|agent| status(agent)).await??;
+        let known =
+            self.call(|agent| (status(agent), agent.parts.egress.firewall().denied_count()));
+        let (status, denied) = known.await?;
+        let (mut status, hooks) = status?;
         let links = verify::links(&Netlink::new()?).await?;
         status.hooks = spawn_blocking(move || hooks.current(&links)).await?;
+        *status
+            .drops
+            .entry(DropReason::Policy.name().to_owned())
+            .or_default() += denied.await;
         Ok(status)
+    }
+
+    /// See [`overlay_api::monitor`]. The flows have no names yet.
+    pub async fn dropped_flows(&self, after: Option<u64>) -> Result<DroppedFlows> {
+        let polled = self.call(move |Agent { parts, .. }| {
+            let sources = (&mut parts.datapath, &mut parts.egress);
+            parts.monitor.poll(after, sources, parts.ports.state())
+        });
+        polled.await?
     }
 
     /// How the other VTEPs are reached, sorted by address.
@@ -74,18 +92,20 @@ impl AgentHandle {
     }
 
     /// Traces a packet with this source and destination through the host's routes and firewalls.
-    /// Returns `None` if the port with this ifindex is no router.
+    /// `denial` says why its sender's egress rules deny it, if they do. Returns `None` if the port
+    /// with this ifindex is no router.
     pub async fn trace_router(
         &self,
         ifindex: u32,
         request: &TraceRequest,
         ends: (IpAddr, IpAddr),
+        denial: Option<String>,
     ) -> Result<Option<Step>> {
         let port = self.port_at(ifindex).await?;
         let Some(router) = port.filter(|port| port.endpoint.router) else {
             return Ok(None);
         };
-        let departure = Departure::new(&router.local.ifname, request, ends);
+        let departure = Departure::new(&router.local.ifname, request, ends, denial);
         let here = self.cluster.me().name;
         let step = self.call(|it| it.parts.egress.firewall().trace(here, departure));
         step.await?.await.map(Some)

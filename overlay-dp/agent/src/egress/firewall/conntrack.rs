@@ -204,6 +204,7 @@ mod tests {
             from: "203.0.113.9:40000".parse().unwrap(),
             to: to.parse().unwrap(),
             by: by.parse().unwrap(),
+            reply_to: "203.0.113.9:40000".parse().unwrap(),
         }
     }
 

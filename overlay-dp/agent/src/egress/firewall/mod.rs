@@ -11,6 +11,7 @@ mod iptables;
 mod marks;
 mod obstacles;
 mod parts;
+mod pods;
 mod published;
 mod reconcile;
 mod rules;
@@ -23,9 +24,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use futures_util::future::OptionFuture;
 use overlay_api::Instance;
 use overlay_api::trace::Step;
 use overlay_host::Netlink;
+use overlay_netfilter::nftables::Nftables;
+use overlay_netfilter::trace::Traces;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -56,6 +60,8 @@ pub struct Firewall {
     /// The number of the last request that was handled, and what went wrong.
     applied: watch::Receiver<(u64, Option<String>)>,
     took_over: bool,
+    /// The name of our nftables table.
+    table: String,
     reconciler: Arc<Mutex<Reconciler>>,
     task: JoinHandle<()>,
 }
@@ -91,6 +97,7 @@ impl Firewall {
             wanted,
             applied,
             took_over,
+            table: table::name(instance),
             reconciler,
             task,
         })
@@ -167,6 +174,19 @@ impl Firewall {
             };
             all.await.unwrap_or_else(|error| vec![format!("{error:#}")])
         }
+    }
+
+    /// How many packets the egress rules of pods have denied here, since the table was loaded.
+    pub fn denied_count(&self) -> impl Future<Output = u64> + Send + use<> {
+        let table = self.staged.redirects.then(|| self.table.clone());
+        let read = |table: String| Nftables::open().ok()?.packets(&table, pods::DENIED).ok();
+        let count = OptionFuture::from(table.map(|table| spawn_blocking(move || read(table))));
+        async { count.await.and_then(|count| count.ok()?).unwrap_or(0) }
+    }
+
+    /// The headers of such packets, while the rules are [watched](Rules::is_watched).
+    pub fn denied_packets(&self, traces: &mut Traces, limit: usize) -> Vec<Vec<u8>> {
+        traces.read(&self.table, pods::WATCHED, limit)
     }
 
     /// The step of a trace in which this host, whose name is `here`, routes a container's packet.

@@ -11,7 +11,7 @@ use overlay_host::{Netlink, Routed};
 use overlay_netfilter::nftables::{Family, Hook, Interface, Nftables, Packet, Prediction, Status};
 
 use super::rules::Rules;
-use super::{firewalld, iptables};
+use super::{firewalld, iptables, pods};
 use crate::ifnames::{ROUTER_PREFIX, name_of};
 
 /// Documentation addresses, whose route is the default route. Nothing is sent to them.
@@ -97,7 +97,11 @@ pub async fn predict(hook: Hook, packets: Vec<Packet>) -> Result<Vec<(Packet, Pr
         let all = Nftables::open()?.predict(hook, &packets)?;
         let all = packets.iter().zip(all);
         let all = all.flat_map(|(packet, found)| found.into_iter().map(|it| (packet.clone(), it)));
-        std::io::Result::Ok(all.collect())
+        // What the egress rules of pods deny is no obstacle.
+        std::io::Result::Ok(
+            all.filter(|(_, it)| it.dropped_in != pods::DENIED)
+                .collect(),
+        )
     });
     predicted
         .await?

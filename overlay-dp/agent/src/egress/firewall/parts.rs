@@ -21,6 +21,12 @@ pub enum Owner {
     Port(u32),
     /// All containers on Docker's gateway bridge. Several ports may have the same address there.
     Bridge,
+    /// The network policies of the pod behind the port with this ifindex.
+    Pod(u32),
+    /// The egress rules with this id, which pods share.
+    RuleSet(u64),
+    /// `overlay-dp monitor`.
+    Monitor,
 }
 
 /// New rules for some objects.
@@ -104,6 +110,9 @@ fn merge<'a>(parts: impl Iterator<Item = &'a Rules>, redirects: bool) -> Rules {
         all.containers.extend(&part.containers);
         all.vips.extend(&part.vips);
         all.bridge_filters.extend(part.bridge_filters.clone());
+        all.pods.extend(&part.pods);
+        all.rule_sets.extend(part.rule_sets.clone());
+        all.is_watched |= part.is_watched;
     }
     all
 }

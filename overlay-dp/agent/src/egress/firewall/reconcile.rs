@@ -1,8 +1,11 @@
 //! Makes the host match the rules, and compares it with them. Everything here blocks the thread.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, Result, anyhow};
 use overlay_api::Instance;
-use overlay_host::Netlink;
+use overlay_common::layout::MARK_UNFILTERED;
+use overlay_host::{Netlink, RoutingRule};
 use overlay_netfilter::nftables::{Nftables, Table};
 use tokio::runtime::Handle;
 
@@ -99,7 +102,7 @@ impl Reconciler {
         }
         due.forwarding |= (has_routers, has_ipv6) != (had_routers, had_ipv6);
         due.firewalls |= has_routers && !had_routers;
-        due.routing |= before.routers != after.routers;
+        due.routing |= before.routers != after.routers || before.redirects != after.redirects;
         let root = sysctl::ROOT.as_ref();
         let sysctls = &mut self.marks.made.sysctls;
         let routers = self.parts.routers();
@@ -115,6 +118,11 @@ impl Reconciler {
         let transit = sysctls.transit(root);
         self.marks.made.table = true;
         self.marks.save()?;
+        let routed = if due.routing {
+            self.route(after.redirects)
+        } else {
+            Ok(())
+        };
         // The table filters what the other steps let in, so they must not happen without it.
         let was_replaced = self.load((&before, &after), transit, due.table)?;
         let steps = [
@@ -124,7 +132,7 @@ impl Reconciler {
                 true => self.forget_connections(&before, &self.parts.all(), true),
                 false => self.forget_connections(&before, &after, false),
             },
-            if due.routing { self.route() } else { Ok(()) },
+            routed,
             if due.firewalls {
                 self.open_firewalls()
             } else {
@@ -190,14 +198,20 @@ impl Reconciler {
         Ok(())
     }
 
-    fn route(&self) -> Result<()> {
-        let subnets = self
-            .parts
-            .routers()
-            .flat_map(|interface| &interface.subnets);
-        let subnets = subnets.copied().collect();
-        for subnet in Handle::current().block_on(self.host.set_subnet_rules(&subnets))? {
-            tracing::info!(%subnet, "added a routing rule");
+    fn route(&self, has_pods: bool) -> Result<()> {
+        let mut rules = BTreeSet::new();
+        for EgressInterface { ifname, subnets } in self.parts.routers() {
+            for subnet in subnets {
+                rules.insert(RoutingRule::Subnet(*subnet));
+                rules.extend(has_pods.then(|| RoutingRule::Marked {
+                    ifname: ifname.clone(),
+                    mark: MARK_UNFILTERED,
+                    ipv6: subnet.is_ipv6(),
+                }));
+            }
+        }
+        for rule in Handle::current().block_on(self.host.set_routing_rules(&rules))? {
+            tracing::info!(?rule, "added a routing rule");
         }
         Ok(())
     }

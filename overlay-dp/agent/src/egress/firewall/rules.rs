@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use overlay_api::{PortProtocol, Publish};
+use overlay_core::rules::RuleSet;
 
 pub use crate::desired::Backend;
 use crate::desired::BridgeFilter;
@@ -19,12 +21,19 @@ pub struct Rules {
     /// The addresses of this host's containers, each with the ifindex of its port.
     pub containers: BTreeSet<(IpAddr, u32)>,
     /// Whether containers keep their addresses when another program, such as Kubernetes' kube-proxy,
-    /// redirects their TCP connections to containers of the same network.
+    /// redirects their connections to containers of the same network.
     pub redirects: bool,
     /// The services' virtual IPs, which only matter if `redirects` is set.
     pub vips: Vec<IpAddr>,
     /// What may reach containers through Docker's gateway bridge, by the ifindex of their ports.
     pub bridge_filters: BTreeMap<u32, BridgeFilter>,
+    /// The addresses of the pods that have network policies, each with the id of its egress rules.
+    /// Like the next two fields, this only matters if `redirects` is set.
+    pub pods: BTreeMap<IpAddr, Option<u64>>,
+    /// These egress rules, by their ids.
+    pub rule_sets: BTreeMap<u64, Arc<RuleSet>>,
+    /// Whether to trace the packets that they deny.
+    pub is_watched: bool,
 }
 
 /// The host's interface in a network, for egress and published ports.

@@ -7,7 +7,7 @@
 use overlay_api::Instance;
 use overlay_common::layout::MARK_ADMITTED;
 use overlay_common::policy::EPHEMERAL;
-use overlay_common::wire::PROTO_TCP;
+use overlay_common::wire::{PROTO_SCTP, PROTO_TCP, PROTO_UDP};
 use overlay_netfilter::nftables::Field::{
     self, Destination, InputKind, InputName, OutputName, Protocol, ReversePathName, Source,
     SourcePort,
@@ -18,7 +18,7 @@ use overlay_netfilter::nftables::{
 
 use super::rules::Rules;
 use super::sysctl::Transit;
-use super::{bridge, published};
+use super::{bridge, pods, published};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// Marks the first packet of a connection that must be masqueraded. This is the bit that CNI's
@@ -26,6 +26,9 @@ use crate::ifnames::ROUTER_PREFIX;
 const MASQUERADE: u32 = 0x2000;
 /// The first byte of IPv4's loopback addresses.
 const LOOPBACK: [u8; 1] = [127];
+
+/// The protocols whose replies the programs can give to the host.
+const WITH_PORTS: [u8; 3] = [PROTO_TCP, PROTO_UDP, PROTO_SCTP];
 
 /// The key of sets of interfaces that are paired with themselves.
 const IN_AND_OUT: [Field; 2] = [InputName, OutputName];
@@ -43,6 +46,9 @@ pub fn build(rules: &Rules, transit: &Transit) -> Table {
     masquerade(&mut table, rules);
     published::add_to(&mut table, &rules.published);
     bridge::add_to(&mut table, &rules.bridge_filters);
+    if rules.redirects {
+        pods::add_to(&mut table, rules);
+    }
     table
 }
 
@@ -151,27 +157,37 @@ fn masquerade(table: &mut Table, rules: &Rules) {
 /// Lets containers keep their addresses when their traffic comes back into the network. Returns the
 /// rules for the exceptions.
 ///
-/// The BPF programs give the host the replies of TCP connections. Everything else is masqueraded,
-/// and so is what was sent to an address of this host, such as a published port, or goes to a
-/// virtual IP, which the programs translate once more.
+/// The BPF programs give the host the replies of protocols with ports. Everything else is
+/// masqueraded, and so is what was sent to a published port of this host, or goes to a virtual IP,
+/// which the programs translate once more.
 fn keep_clients(table: &mut Table, rules: &Rules) -> Vec<Rule> {
     let to_host = from_router().conntrack(Status::New).to_local();
     let before_dnat = BaseChain::filter(Hook::Prerouting, -150);
     add(table, "asked", before_dnat, [to_host.mark(0, MASQUERADE)]);
     // The client may use the same port for a direct connection to the same container. Conntrack
     // doesn't see those, so it can't tell the two apart by itself.
-    let other_port = Family::ALL.map(|family| {
-        of(family, hairpin())
-            .is(Protocol, Value::protocol(PROTO_TCP))
-            .at_least(SourcePort, Value::port(EPHEMERAL))
-            .snat_port(family, 1024..=EPHEMERAL - 1)
-    });
+    let other_ports = |family| {
+        WITH_PORTS.map(|protocol| {
+            of(family, hairpin())
+                .is(Protocol, Value::protocol(protocol))
+                .at_least(SourcePort, Value::port(EPHEMERAL))
+                .snat_port(family, 1024..=EPHEMERAL - 1)
+        })
+    };
     // After all chains that masquerade: the first one that translates a source wins.
     let last = BaseChain::nat(Hook::Postrouting, 110);
-    add(table, "redirected", last, other_port);
+    add(
+        table,
+        "redirected",
+        last,
+        Family::ALL.into_iter().flat_map(other_ports),
+    );
+    // With IPVS, the addresses of services are the host's, too. But it doesn't use conntrack's DNAT.
+    let published = hairpin().is_marked(MASQUERADE).mark(MASQUERADE, 0);
+    let without = |rule: Rule, protocol| rule.is_not(Protocol, Value::protocol(protocol));
     let mut masqueraded = vec![
-        hairpin().is_marked(MASQUERADE).mark(MASQUERADE, 0),
-        hairpin().is_not(Protocol, Value::protocol(PROTO_TCP)),
+        published.conntrack(Status::Dnat),
+        WITH_PORTS.into_iter().fold(hairpin(), without),
     ];
     for family in Family::ALL {
         let (set, key) = (format!("vips-{}", label(family)), [Destination(family)]);
@@ -206,11 +222,11 @@ fn routers() -> Value {
     Value::prefix(ROUTER_PREFIX)
 }
 
-fn from_router() -> Rule {
+pub(super) fn from_router() -> Rule {
     Rule::new().is(InputName, routers())
 }
 
-fn to_router() -> Rule {
+pub(super) fn to_router() -> Rule {
     Rule::new().is(OutputName, routers())
 }
 

@@ -19,11 +19,18 @@ pub struct Departure {
     destination: IpAddr,
     protocol: u8,
     port: Option<u16>,
+    denial: Option<String>,
 }
 
 impl Departure {
-    /// The packet of a trace, which comes in on the router interface `ifname`.
-    pub fn new(ifname: &str, ask: &TraceRequest, (source, destination): (IpAddr, IpAddr)) -> Self {
+    /// The packet of a trace, which comes in on the router interface `ifname`. `denial` says why its
+    /// sender's egress rules deny it, if they do.
+    pub fn new(
+        ifname: &str,
+        ask: &TraceRequest,
+        (source, destination): (IpAddr, IpAddr),
+        denial: Option<String>,
+    ) -> Self {
         let (protocol, port) = match ask.protocol {
             Protocol::Icmp if source.is_ipv4() => (libc::IPPROTO_ICMP as u8, None),
             Protocol::Icmp => (PROTO_ICMPV6, None),
@@ -36,6 +43,7 @@ impl Departure {
             destination,
             protocol,
             port,
+            denial,
         }
     }
 
@@ -72,6 +80,12 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
             return Ok(step.advice(format!("'{command}' on the host says why")));
         }
     };
+    if let Some(denial) = departure.denial.as_ref().filter(|_| hook == Hook::Forward) {
+        let step = step(false, &format!("dropped: policy ({denial})"));
+        return Ok(
+            step.advice("a policy of the sender must allow it: see 'kubectl get networkpolicy'")
+        );
+    }
     let mut passes = match &output {
         Some(output) if output.name.starts_with(ROUTER_PREFIX) => {
             let step = step(false, "dropped: networks don't reach each other");

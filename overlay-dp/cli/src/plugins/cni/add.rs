@@ -100,6 +100,7 @@ fn request(
         publish: published(&config.runtime_config.port_mappings)
             .map_err(|error| Error::new(CONFIG, format!("portMappings: {error}")))?,
         limit: config.runtime_config.bandwidth.limit(),
+        ingress_limit: config.runtime_config.bandwidth.ingress_limit(),
         allow_ips: Vec::new(),
         allow_prefixes: Vec::new(),
         pod: container.pod(),

@@ -24,7 +24,7 @@ use crate::plugins::ports::PortMapping;
 pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// The names of all fields that are read. Go ignores case when it reads names, so runtimes written
 /// in Go may spell them as in their structs, such as containerd's `HostPort`.
-const FIELDS: [&str; 35] = [
+const FIELDS: [&str; 37] = [
     "cniVersion",
     "name",
     "network",
@@ -60,6 +60,8 @@ const FIELDS: [&str; 35] = [
     "bandwidth",
     "egressRate",
     "egressBurst",
+    "ingressRate",
+    "ingressBurst",
 ];
 /// The field for [`valid`].
 const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
@@ -129,24 +131,33 @@ impl Default for Aliases {
     }
 }
 
-/// Limits what the container sends. There is no limit for what it receives.
+/// Limits what the container sends and receives. Rates are in bits per second, and 0 is no limit.
+/// Bursts are in bits.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Bandwidth {
-    /// In bits per second; 0 for no limit.
     egress_rate: u64,
-    /// In bits.
     egress_burst: u64,
+    ingress_rate: u64,
+    ingress_burst: u64,
 }
 
 impl Bandwidth {
-    /// Converts the limit to bytes, as the agent needs it.
+    /// The limit for what it sends.
     pub fn limit(&self) -> Option<RateLimit> {
-        let is_one = !NO_BURST.contains(&self.egress_burst);
-        let burst = is_one.then_some(self.egress_burst / 8);
-        // Rounded up, because 0 would be no limit.
-        enforceable(self.egress_rate.div_ceil(8), burst)
+        in_bytes(self.egress_rate, self.egress_burst)
     }
+
+    /// The limit for what it receives.
+    pub fn ingress_limit(&self) -> Option<RateLimit> {
+        in_bytes(self.ingress_rate, self.ingress_burst)
+    }
+}
+
+fn in_bytes(rate: u64, burst: u64) -> Option<RateLimit> {
+    let burst = (!NO_BURST.contains(&burst)).then_some(burst / 8);
+    // Rounded up, because 0 would be no limit.
+    enforceable(rate.div_ceil(8), burst)
 }
 
 /// The DNS settings for the container.

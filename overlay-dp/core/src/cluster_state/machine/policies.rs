@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster_state::{Change, ClusterState, MAX_POLICIES, MAX_RULES, PolicySpec, Refusal};
+use crate::cluster_state::{
+    Change, ClusterState, MAX_OLD_RULES, MAX_POLICIES, PolicySpec, Refusal,
+};
 use crate::model::{Network, check_name};
 use crate::policy::{Policy, Selector};
 
@@ -18,20 +20,21 @@ pub(super) fn add(
         return Err(Refusal::PolicyExists(spec.name.clone()));
     }
     let network = network(state, &spec.network)?;
-    if let Selector::Addresses(net) = &spec.rule.to {
-        if !network.subnets().any(|s| s.subnet.contains(net.ip())) {
-            return Err(Refusal::address(net.ip(), network));
-        }
-        if let Some(offset) = network.offset_of(net.ip())
-            && let Some(service) = state.vip_at(network.vni, offset)
-            && network.address_at(offset).contains(&net.ip())
-            && matches!(net.prefix(), 32 | 128)
-        {
-            return Err(Refusal::PolicyToVip {
-                ip: net.ip(),
-                service: service.name.clone(),
-            });
-        }
+    if let Selector::Addresses(net) = spec.rule.subject()
+        && !network.subnets().any(|s| s.subnet.contains(net.ip()))
+    {
+        return Err(Refusal::address(net.ip(), network));
+    }
+    if let Selector::Addresses(net) = &spec.rule.to
+        && let Some(offset) = network.offset_of(net.ip())
+        && let Some(service) = state.vip_at(network.vni, offset)
+        && network.address_at(offset).contains(&net.ip())
+        && matches!(net.prefix(), 32 | 128)
+    {
+        return Err(Refusal::PolicyToVip {
+            ip: net.ip(),
+            service: service.name.clone(),
+        });
     }
     let policy = Policy {
         name: spec.name.clone(),
@@ -39,8 +42,8 @@ pub(super) fn add(
         rule: spec.rule.clone(),
     };
     // Managers of all releases must decide alike, so the case of service names counts here.
-    let most = most_about_one(state, &policy, str::to_owned);
-    if state.policies().count() >= MAX_POLICIES || most > MAX_RULES {
+    let fits = spec.unlimited || most_about_one(state, &policy, str::to_owned) <= MAX_OLD_RULES;
+    if state.policies().count() >= MAX_POLICIES || !fits {
         return Err(Refusal::TooManyPolicies);
     }
     changes.push(Change::PolicySet(policy.clone()));
@@ -79,10 +82,10 @@ fn network<'f>(state: &'f ClusterState, name: &str) -> Result<&'f Network, Refus
 }
 
 impl ClusterState {
-    /// Whether at most [`MAX_RULES`] rules apply to any endpoint after adding this policy. Unlike
-    /// the managers' check, this counts all spellings of a service's name together.
-    pub fn has_room_for(&self, policy: &Policy) -> bool {
-        most_about_one(self, policy, str::to_ascii_lowercase) <= MAX_RULES
+    /// Whether releases up to 0.2.0 have room for the rules of all endpoints after adding this policy.
+    /// Unlike the managers' check, this counts all spellings of a service's name together.
+    pub fn old_hosts_have_room_for(&self, policy: &Policy) -> bool {
+        most_about_one(self, policy, str::to_ascii_lowercase) <= MAX_OLD_RULES
     }
 }
 
@@ -97,7 +100,12 @@ fn most_about_one(state: &ClusterState, new: &Policy, service_key: fn(&str) -> S
             Selector::Container(name) => containers.entry(name.to_ascii_lowercase()).or_insert(0),
             _ => &mut others,
         };
-        *cost += rule.cost();
+        // A container has an IPv4, an IPv6 and a link-local address.
+        *cost += if matches!(rule.from, Selector::Container(_)) {
+            3
+        } else {
+            1
+        };
     }
     // An endpoint has one name, and may be a task of one service.
     let most = |costs: BTreeMap<String, usize>| costs.into_values().max().unwrap_or(0);

@@ -99,10 +99,9 @@ impl<'a> Merger<'a> {
     fn add_policy(&mut self, what: String, policy: Policy, rank: Rank, idle: &mut Vec<&Policy>) {
         let mut checked = self.check_policy(&policy);
         while checked == Err(Refusal::TooManyPolicies) && rank.trusted && rank.has_containers {
-            let Some(at) = idle.iter().rposition(|other| other.vni == policy.vni) else {
+            let Some(other) = idle.pop() else {
                 break;
             };
-            let other = idle.remove(at);
             if self.state.policy(&other.name) == Some(other) {
                 let line = format!("{}: no room beside {what}", self.describe_policy(other));
                 self.report.dropped.push(line);
@@ -122,7 +121,7 @@ impl<'a> Merger<'a> {
     fn check_policy(&self, policy: &Policy) -> Result<(), Refusal> {
         check_name(&policy.name)?;
         policy.rule.check()?;
-        match self.state.policies.len() < MAX_POLICIES && self.state.has_room_for(policy) {
+        match self.state.policies.len() < MAX_POLICIES {
             true => Ok(()),
             false => Err(Refusal::TooManyPolicies),
         }

@@ -1,7 +1,11 @@
-//! Copies the networks' policies to the tables. Each host filters what its own containers receive.
+//! Copies the networks' policies to the tables. Each host filters the traffic of its own containers.
 //!
 //! A change is enforced only once the cluster state is on disk. The next agent starts with the saved
 //! state, so after a crash it would lift a policy that was already in force.
+
+mod connections;
+mod pods;
+pub mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,6 +17,9 @@ use overlay_core::tables::NetPolicies;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
+
+pub use connections::track_older;
+pub use pods::Pods;
 
 use crate::datapath::{Datapath, SharedTables};
 use crate::desired::{self, Delta, Desired};
@@ -49,7 +56,7 @@ impl Policies {
         }
     }
 
-    /// Applies the change of a network's policies. If only the addresses of source containers have
+    /// Applies the change of a network's policies. If only the addresses of peer containers have
     /// changed, there is nothing to save, and their frames must not arrive before the rules do.
     pub fn on_policies(&mut self, Delta { key, before, after }: &Delta<Vni, desired::Policies>) {
         let is_redefined =

@@ -1,5 +1,4 @@
-//! Routing rules that send packets for overlay subnets to the main table, which has the routes to
-//! them. Without these, a rule such as a VPN's `lookup 52` would capture replies to containers.
+//! Our routing rules.
 
 use std::collections::BTreeSet;
 
@@ -19,30 +18,66 @@ const PROTOCOL: RouteProtocol = RouteProtocol::Other(179);
 const PRIORITY: u32 = 4789;
 const RT_TABLE_LOCAL: u8 = 255;
 
+/// One of our routing rules.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RoutingRule {
+    /// Sends packets for an overlay subnet to the main table, which has the route to it. Without
+    /// this, a rule such as a VPN's `lookup 52` would capture replies to containers.
+    Subnet(IpNetwork),
+    /// Drops packets that come in on an interface with a bit of their mark set.
+    Marked {
+        /// The interface.
+        ifname: String,
+        /// The bit.
+        mark: u32,
+        /// The address family.
+        ipv6: bool,
+    },
+}
+
+impl RoutingRule {
+    fn is_ipv6(&self) -> bool {
+        match self {
+            RoutingRule::Subnet(subnet) => subnet.is_ipv6(),
+            RoutingRule::Marked { ipv6, .. } => *ipv6,
+        }
+    }
+
+    /// Its priority, if that of the rules for subnets is `of_subnets`.
+    fn priority(&self, of_subnets: u32) -> u32 {
+        match self {
+            RoutingRule::Subnet(_) => of_subnets,
+            RoutingRule::Marked { .. } => of_subnets.saturating_sub(1),
+        }
+    }
+}
+
 impl Netlink {
-    /// Makes the host have a rule for exactly these subnets. Returns those whose rule was added.
+    /// Makes the host have exactly these rules of ours. Returns those that were added.
     ///
     /// # Errors
     /// Fails if the kernel refuses.
-    pub async fn set_subnet_rules(&self, subnets: &BTreeSet<IpNetwork>) -> Result<Vec<IpNetwork>> {
+    pub async fn set_routing_rules(&self, all: &BTreeSet<RoutingRule>) -> Result<Vec<RoutingRule>> {
         let mut added = Vec::new();
         for ipv6 in [false, true] {
             let rules = self.rules(ipv6).await?;
             let priority = priority_among(&rules);
-            let wanted = subnets.iter().filter(|subnet| subnet.is_ipv6() == ipv6);
-            let mut missing: BTreeSet<IpNetwork> = wanted.copied().collect();
+            let mut missing = all.clone();
+            missing.retain(|rule| rule.is_ipv6() == ipv6);
             let mut surplus = rules;
             surplus.retain(|rule| {
-                let mut keeps = |subnet| priority_of(rule) <= priority && missing.remove(&subnet);
-                is_ours(rule) && !destination(rule).is_some_and(&mut keeps)
+                let mut keeps = |it: RoutingRule| {
+                    priority_of(rule) <= it.priority(priority) && missing.remove(&it)
+                };
+                is_ours(rule) && !decode(rule).is_some_and(&mut keeps)
             });
             // A rule that moves is added before it is deleted.
-            for subnet in missing {
+            for rule in missing {
                 let mut request = self.handle.rule().add();
-                *request.message_mut() = rule_for(subnet, priority);
+                *request.message_mut() = encode(&rule, rule.priority(priority));
                 let done = request.execute().await;
-                done.map_err(|e| Error::netlink(format!("add a routing rule for {subnet}"), e))?;
-                added.push(subnet);
+                done.map_err(|e| Error::netlink("add a routing rule", e))?;
+                added.push(rule);
             }
             for rule in surplus {
                 match self.handle.rule().del(rule).execute().await {
@@ -101,28 +136,52 @@ fn is_ours(rule: &RuleMessage) -> bool {
     rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
 }
 
-fn destination(rule: &RuleMessage) -> Option<IpNetwork> {
-    rule.attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RuleAttribute::Destination(ip) => IpNetwork::new(*ip, rule.header.dst_len).ok(),
-            _ => None,
-        })
+fn decode(rule: &RuleMessage) -> Option<RoutingRule> {
+    let (mut ifname, mut mark) = (None, None);
+    for attribute in &rule.attributes {
+        match attribute {
+            RuleAttribute::Destination(ip) => {
+                let subnet = IpNetwork::new(*ip, rule.header.dst_len);
+                return subnet.ok().map(RoutingRule::Subnet);
+            }
+            RuleAttribute::Iifname(name) => ifname = Some(name.clone()),
+            RuleAttribute::FwMark(bits) => mark = Some(*bits),
+            _ => {}
+        }
+    }
+    Some(RoutingRule::Marked {
+        ifname: ifname?,
+        mark: mark?,
+        ipv6: rule.header.family == AddressFamily::Inet6,
+    })
 }
 
-fn rule_for(subnet: IpNetwork, priority: u32) -> RuleMessage {
+fn encode(wanted: &RoutingRule, priority: u32) -> RuleMessage {
     let mut rule = RuleMessage::default();
-    rule.header.family = match subnet {
-        IpNetwork::V4(_) => AddressFamily::Inet,
-        IpNetwork::V6(_) => AddressFamily::Inet6,
+    rule.header.family = match wanted.is_ipv6() {
+        false => AddressFamily::Inet,
+        true => AddressFamily::Inet6,
     };
-    rule.header.dst_len = subnet.prefix();
-    rule.header.table = RouteHeader::RT_TABLE_MAIN;
-    rule.header.action = RuleAction::ToTable;
     rule.attributes = vec![
-        RuleAttribute::Destination(subnet.ip()),
         RuleAttribute::Priority(priority),
         RuleAttribute::Protocol(PROTOCOL),
     ];
+    match wanted {
+        RoutingRule::Subnet(subnet) => {
+            rule.header.dst_len = subnet.prefix();
+            rule.header.table = RouteHeader::RT_TABLE_MAIN;
+            rule.header.action = RuleAction::ToTable;
+            rule.attributes
+                .push(RuleAttribute::Destination(subnet.ip()));
+        }
+        RoutingRule::Marked { ifname, mark, .. } => {
+            rule.header.action = RuleAction::Blackhole;
+            rule.attributes.extend([
+                RuleAttribute::Iifname(ifname.clone()),
+                RuleAttribute::FwMark(*mark),
+                RuleAttribute::FwMask(*mark),
+            ]);
+        }
+    }
     rule
 }

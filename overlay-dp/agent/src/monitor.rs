@@ -1,0 +1,190 @@
+//! Collects the flows whose packets are dropped, while somebody runs `overlay-dp monitor`.
+//!
+//! The programs, the slow path and the nftables table each report into a bounded queue. Clients poll,
+//! and each request empties these queues into a log that all clients share.
+
+use std::collections::{HashMap, VecDeque};
+use std::net::Ipv6Addr;
+use std::time::Duration;
+
+use anyhow::Result;
+use overlay_api::monitor::{DroppedFlow, DroppedFlows, FlowEnd};
+use overlay_common::conntrack::{self, FlowKey, Scratch, Untracked};
+use overlay_common::counters::DropReason;
+use overlay_common::monitor::Report;
+use overlay_common::verdict::Frame as _;
+use overlay_common::wire::{ETH_P_IP, ETH_P_IPV6, Ip16, be16};
+use overlay_core::model::{MacAddr, Vni};
+use overlay_core::tables::Tables;
+use overlay_netfilter::trace::Traces;
+use tokio::time::{Instant, sleep_until};
+
+use crate::datapath::{Bytes, Datapath, View};
+use crate::egress::Egress;
+use crate::local::LocalState;
+
+/// How long drops are reported after a client's last request.
+const LEASE: Duration = Duration::from_secs(3);
+/// The most reports that one request reads from each queue.
+const MAX_REPORTS: usize = 2048;
+/// The most flows that one request adds to the log.
+const MAX_FLOWS: usize = 256;
+/// The most flows that the log keeps for slower clients.
+const MAX_LOG: usize = 4096;
+
+/// The log, while somebody watches.
+#[derive(Default)]
+pub struct Monitor {
+    session: Option<Session>,
+    /// The number of flows that were ever added to the log.
+    count: u64,
+}
+
+struct Session {
+    until: Instant,
+    log: VecDeque<DroppedFlow>,
+    /// `None` on a kernel without nftables.
+    traces: Option<Traces>,
+}
+
+impl Monitor {
+    /// Returns the flows from position `after` on, or from now on. Starts to watch, or goes on.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub fn poll(
+        &mut self,
+        after: Option<u64>,
+        (datapath, egress): (&mut Datapath, &mut Egress),
+        local: &LocalState,
+    ) -> Result<DroppedFlows> {
+        if self.session.is_none() {
+            // What is left in the queues is old.
+            datapath.take_drops(MAX_REPORTS);
+            egress.set_watched(true);
+        }
+        let session = self.session.get_or_insert_with(|| Session {
+            until: Instant::now(),
+            log: VecDeque::new(),
+            traces: Traces::open().ok(),
+        });
+        session.until = Instant::now() + LEASE;
+        datapath.report_drops(Some(LEASE))?;
+        let mut reports = datapath.take_drops(MAX_REPORTS);
+        let tables = datapath.tables().read();
+        let denied = session.traces.iter_mut();
+        let denied =
+            denied.flat_map(|traces| egress.firewall().denied_packets(traces, MAX_REPORTS));
+        reports.extend(denied.filter_map(|packet| report_of(&packet, &tables, local)));
+
+        let flows = summarize(&reports, &tables);
+        self.count += flows.len() as u64;
+        session.log.extend(flows);
+        session
+            .log
+            .drain(..session.log.len().saturating_sub(MAX_LOG));
+        let wanted = self.count.saturating_sub(after.unwrap_or(self.count));
+        let skipped = session.log.len().saturating_sub(wanted as usize);
+        Ok(DroppedFlows {
+            flows: session.log.range(skipped..).cloned().collect(),
+            next: self.count,
+        })
+    }
+
+    /// Waits until nobody watches any more. Call [`Monitor::stop`] next. Cancel safe.
+    pub async fn wait(&self) {
+        match &self.session {
+            Some(session) => sleep_until(session.until).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Stops the reports.
+    pub fn stop(&mut self, datapath: &mut Datapath, egress: &mut Egress) {
+        self.session = None;
+        egress.set_watched(false);
+        // The programs' deadline passes anyway.
+        let _ = datapath.report_drops(None);
+    }
+}
+
+/// Makes a frame of the headers of a pod's packet that the nftables table has dropped.
+fn report_of(packet: &[u8], tables: &Tables, local: &LocalState) -> Option<Report> {
+    let ethertype = if packet.first()? >> 4 == 4 {
+        ETH_P_IP
+    } else {
+        ETH_P_IPV6
+    };
+    let mut frame = [&[0; 12][..], &ethertype.to_be_bytes(), packet].concat();
+    let source = Ipv6Addr::from_octets(parse(&frame, 0).flow.src).to_canonical();
+    let port = local
+        .containers()
+        .find(|it| it.endpoint.ips.contains(&source))?;
+    frame[..6].copy_from_slice(&tables.network(port.endpoint.vni)?.gateway_mac().0);
+    frame[6..12].copy_from_slice(&port.endpoint.mac.0);
+    Some(Report::new(DropReason::Policy, port.ifindex(), &frame))
+}
+
+/// One entry for each flow and reason, in the order of their first packets.
+fn summarize(reports: &[Report], tables: &Tables) -> Vec<DroppedFlow> {
+    let (view, mut flows) = (View(tables), Vec::<DroppedFlow>::new());
+    let mut known: HashMap<(u32, u32, FlowKey), usize> = HashMap::new();
+    for report in reports {
+        let frame = Bytes(report.frame());
+        let inner = view.inner(&frame, report.ifindex);
+        let at = inner.map_or(0, |inner| inner.at);
+        let Scratch { packet, .. } = parse(frame.0, at);
+        let (flow, vni) = (packet.flow, inner.map_or(0, |inner| inner.vni));
+        if let Some(index) = known.get(&(report.reason, vni, flow)) {
+            flows[*index].packets += 1;
+            continue;
+        }
+        let Some(reason) = DropReason::ALL.get(report.reason as usize) else {
+            continue;
+        };
+        if flows.len() == MAX_FLOWS {
+            continue;
+        }
+        let is_ip = packet.version != 0;
+        let end = |mac_at, ip: Ip16, port| FlowEnd {
+            name: None,
+            mac: frame.load(mac_at).filter(|_| inner.is_some()).map(MacAddr),
+            ip: is_ip.then(|| Ipv6Addr::from_octets(ip).to_canonical()),
+            port: (packet.has_header() && packet.has_ports()).then_some(port),
+        };
+        let [s0, s1, d0, d1] = flow.ports;
+        let denied = inner.filter(|_| *reason == DropReason::Policy);
+        known.insert((report.reason, vni, flow), flows.len());
+        flows.push(DroppedFlow {
+            vni: Vni::new(vni),
+            network: None,
+            from: end(at + 6, flow.src, be16(s0, s1)),
+            to: end(at, flow.dst, be16(d0, d1)),
+            protocol: protocol(&packet),
+            reason: reason.name().to_owned(),
+            policy: denied.and_then(|inner| view.denial(&frame, inner)),
+            packets: 1,
+        });
+    }
+    flows
+}
+
+fn parse(frame: &[u8], at: usize) -> Scratch {
+    let mut scratch = Scratch::default();
+    conntrack::parse(&Bytes(frame), &Untracked, &mut scratch, at, 0);
+    scratch
+}
+
+fn protocol(packet: &conntrack::Headers) -> String {
+    match (packet.part, packet.version, packet.flow.protocol) {
+        (conntrack::Part::Arp, ..) => "arp",
+        (_, 0, _) => "ethernet",
+        (.., 0) => "ip",
+        (.., 1) => "icmp",
+        (.., 6) => "tcp",
+        (.., 17) => "udp",
+        (.., 132) => "sctp",
+        (.., number) => return number.to_string(),
+    }
+    .to_owned()
+}

@@ -1,0 +1,90 @@
+//! Keeps policies in force while an agent takes over from an earlier one.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use overlay_api::Instance;
+use overlay_bpf::Bpf;
+use overlay_common::wire::PROTO_TCP;
+use overlay_core::cluster_state::ClusterState;
+use overlay_core::rules::RuleSets;
+use overlay_core::tables::{LocalVtep, MapUpdate, NetPolicies, Tables};
+use overlay_netfilter::conntrack::{self, Filter, Flow};
+use overlay_netfilter::nftables::Nftables;
+
+use crate::local::{ContainerPort, LocalState, open_netns};
+
+/// Returns the rules that the last agent has given to pods, by ifindex.
+///
+/// Releases up to 0.2.0 leave no filters, and without one our programs drop a policed port's frames.
+/// So those of the networks' policies are written here, before the programs are attached.
+///
+/// # Errors
+/// Returns an error if the kernel refuses.
+pub fn filters(
+    bpf: &mut Bpf,
+    host: LocalVtep,
+    local: &LocalState,
+    state: &ClusterState,
+) -> Result<BTreeMap<u32, RuleSets>> {
+    let found = bpf.take_over_filters(|ifindex| local.port_at(ifindex).is_some())?;
+    if !found.is_empty() {
+        return Ok(found);
+    }
+    let mut tables = Tables::new(host)?;
+    for vni in local.networks() {
+        let endpoints = || local.ports().map(|port| &port.endpoint);
+        let policies = state.policies().filter(|it| it.vni == vni);
+        let policies = policies.flat_map(|it| it.resolved(endpoints().filter(|it| it.vni == vni)));
+        let (policies, deny) = (policies.collect(), state.denies(vni));
+        tables.policies_set(vni, NetPolicies { policies, deny });
+    }
+    for port in local.containers() {
+        // The takeover of the port itself reports an error.
+        let _ = tables.port_up_with(port.ifindex(), &port.endpoint, port.options());
+    }
+    while let Some(update) = tables.poll_update() {
+        if matches!(update, MapUpdate::SetRule(..) | MapUpdate::SetFilter(..)) {
+            bpf.apply(update)?;
+        }
+    }
+    Ok(found)
+}
+
+/// Removes the nftables tables in which releases up to 0.2.0 have the rules of pods, from these
+/// containers and from the host. Returns the table's name if the host had one. Blocks the thread.
+///
+/// # Errors
+/// Returns an error if the host's table can't be removed.
+pub fn remove_old_tables(instance: &Instance, pods: &[ContainerPort]) -> Result<Option<String>> {
+    let name = format!("overlay-dp-policies_{}", instance.name());
+    let remove = || {
+        let mut nftables = Nftables::open()?;
+        let exists = nftables.has_table(&name)?;
+        exists.then(|| nftables.remove(&name)).transpose()
+    };
+    for port in pods {
+        let inside = open_netns(&port.netns).and_then(|inside| inside.run(remove));
+        if let Ok(Err(error)) = inside {
+            tracing::warn!(container = %port.endpoint.name, %error, "can't remove nftables table {name}");
+        }
+    }
+    Ok(remove()?.map(|()| name))
+}
+
+/// Deletes the conntrack entries of these pods' flows to services that such a release has
+/// masqueraded. Their servers would take them for the host's. `is_pod` says whether an address is
+/// in the pods' subnets. Blocks the thread.
+///
+/// # Errors
+/// Returns an error if the kernel refuses.
+pub fn forget_masqueraded(is_pod: impl Fn(std::net::IpAddr) -> bool) -> Result<usize> {
+    let is_stale = |flow: &Flow| {
+        let is_masqueraded = flow.reply_to.ip() != flow.from.ip();
+        flow.protocol != PROTO_TCP
+            && is_masqueraded
+            && is_pod(flow.from.ip())
+            && is_pod(flow.by.ip())
+    };
+    Ok(conntrack::delete(Filter::All, is_stale)?)
+}

@@ -1,0 +1,128 @@
+//! `monitor`
+
+use std::io::{ErrorKind, Write as _};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Args;
+use hyper::Method;
+use overlay_api::Instance;
+use overlay_api::client::call;
+use overlay_api::monitor::{DroppedFlow, DroppedFlows, FlowEnd, MonitorRequest};
+use overlay_core::model::is_same_name;
+use serde::Serialize;
+use time::OffsetDateTime;
+
+use super::visible::{visible, visible_json};
+
+/// How often to ask the agent.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The options of `monitor`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Each line is a flow whose packets this host has dropped in the last 200 ms. Under heavy loss, the \
+lines are a sample: 'overlay-dp status' has the totals. With --json, each line is an object.
+
+Examples:
+  overlay-dp monitor
+  overlay-dp monitor --container web.1 --reason policy
+  overlay-dp monitor --json --count 10"
+)]
+pub struct MonitorArgs {
+    /// Only flows from or to this container
+    #[arg(long, value_name = "NAME")]
+    container: Option<String>,
+    /// Only drops for this reason, as 'overlay-dp status' names it
+    #[arg(long, value_name = "REASON", hide_possible_values = true, value_parser = reasons())]
+    reason: Option<String>,
+    /// Stop after so many lines
+    #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct Line<'a> {
+    /// RFC 3339, in UTC.
+    time: &'a str,
+    #[serde(flatten)]
+    flow: &'a DroppedFlow,
+}
+
+fn reasons() -> clap::builder::PossibleValuesParser {
+    let all = overlay_common::counters::DropReason::ALL.iter();
+    clap::builder::PossibleValuesParser::new(all.map(|reason| reason.name()))
+}
+
+impl MonitorArgs {
+    fn selects(&self, flow: &DroppedFlow) -> bool {
+        let mut names = [&flow.from, &flow.to].into_iter().flat_map(|end| &end.name);
+        let is_named = |wanted: &String| names.any(|name| is_same_name(name, wanted));
+        self.container.as_ref().is_none_or(is_named)
+            && self.reason.as_ref().is_none_or(|it| *it == flow.reason)
+    }
+}
+
+pub(super) async fn monitor(instance: &Instance, json: bool, args: MonitorArgs) -> Result<()> {
+    let (mut ask, mut printed) = (MonitorRequest::default(), 0);
+    loop {
+        let dropped: DroppedFlows = call(instance, Method::POST, "/v1/monitor", Some(&ask)).await?;
+        if ask.after.replace(dropped.next).is_none() {
+            eprintln!("watching the drops of this host");
+        }
+        let now = OffsetDateTime::now_utc();
+        let (hour, minute, second, milli) = now.to_hms_milli();
+        let time = format!(
+            "{}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z",
+            now.date()
+        );
+        for flow in dropped.flows.iter().filter(|flow| args.selects(flow)) {
+            let line = match json {
+                true => {
+                    visible_json(&serde_json::to_string(&Line { time: &time, flow })?).into_owned()
+                }
+                false => visible(&format!("{time} {}", text(flow)), &[]).into_owned(),
+            };
+            match writeln!(std::io::stdout(), "{line}") {
+                Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
+                written => written?,
+            }
+            printed += 1;
+            if args.count == Some(printed) {
+                return Ok(());
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn text(flow: &DroppedFlow) -> String {
+    let network = match (&flow.network, flow.vni) {
+        (Some(name), _) => name.clone(),
+        (None, Some(vni)) => format!("VNI {vni}"),
+        (None, None) => "underlay".to_owned(),
+    };
+    let (from, to) = (end(&flow.from), end(&flow.to));
+    let mut line = format!("{network} {} {from} > {to}: {}", flow.protocol, flow.reason);
+    if let Some(policy) = &flow.policy {
+        line += &format!(" ({policy})");
+    }
+    if flow.packets > 1 {
+        line += &format!(", {} packets", flow.packets);
+    }
+    line
+}
+
+fn end(end: &FlowEnd) -> String {
+    let address = match (end.ip, end.port, end.mac) {
+        (Some(ip), Some(port), _) => SocketAddr::new(ip, port).to_string(),
+        (Some(ip), None, _) => ip.to_string(),
+        (None, _, Some(mac)) => mac.to_string(),
+        (None, _, None) => "?".to_owned(),
+    };
+    match &end.name {
+        Some(name) => format!("{address} ({name})"),
+        None => address,
+    }
+}

@@ -1,0 +1,249 @@
+//! Rule sets: what policies of either kind, ours or Kubernetes', mean for one direction of a
+//! container's traffic. See [`overlay_common::policy`] for their form in the BPF maps.
+
+mod compile;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::hash::{Hash, Hasher};
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
+
+use ipnetwork::IpNetwork;
+use overlay_common::conntrack::Scratch;
+use overlay_common::policy::{self, ALLOW, Direction, Query, RuleKey, Rules, Subject};
+use sha2::{Digest as _, Sha256};
+
+use crate::policy::{PolicyAction, PortRange};
+
+/// The other side of a container's traffic.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Peer {
+    /// Everything, also frames that aren't IP.
+    Any,
+    /// The addresses of one IP version that are in `range`, but in none of `except`.
+    Addresses {
+        /// The addresses that match.
+        range: IpNetwork,
+        /// The parts of it that don't.
+        except: Vec<IpNetwork>,
+    },
+    /// The tasks of the service with this [`identity`](crate::policy::identity).
+    Service(u32),
+    /// See [`Subject::OUTSIDE`].
+    Outside,
+    /// See [`Subject::OWN_HOST`].
+    OwnHost,
+    /// See [`Subject::CONTAINER`].
+    Container,
+}
+
+impl<T: Into<IpNetwork>> From<T> for Peer {
+    fn from(range: T) -> Peer {
+        let (range, except) = (range.into(), Vec::new());
+        Peer::Addresses { range, except }
+    }
+}
+
+/// Destination ports of one protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Ports {
+    /// The IP protocol number. [`policy::ICMP`] stands for both IP versions.
+    pub protocol: u8,
+    /// The ports. Packets of a protocol without any have port 0.
+    pub range: PortRange,
+}
+
+/// Allows or denies the traffic with any of the peers, to any of the ports.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Rule {
+    /// The name of the policy that it comes from.
+    pub policy: String,
+    /// The peers.
+    pub peers: Vec<Peer>,
+    /// `None` for all protocols and ports.
+    pub ports: Option<Vec<Ports>>,
+    /// What happens to that traffic.
+    pub action: PolicyAction,
+}
+
+impl Rule {
+    /// Allows all traffic with these peers. It belongs to no policy.
+    pub fn allow(peers: Vec<Peer>) -> Rule {
+        Rule {
+            policy: String::new(),
+            peers,
+            ports: None,
+            action: PolicyAction::Allow,
+        }
+    }
+}
+
+/// Compiled rules. A packet passes if one of them allows it, and none denies it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RuleSet {
+    id: u64,
+    entries: BTreeMap<RuleKey, u64>,
+    /// The rules that deny, to name them.
+    denials: Vec<Rule>,
+    /// The names of the policies that isolate the container.
+    isolated_by: Vec<String>,
+}
+
+/// The rule sets of a container. Without one, a direction is open.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RuleSets {
+    /// For what it receives.
+    pub ingress: Option<Arc<RuleSet>>,
+    /// For what it sends.
+    pub egress: Option<Arc<RuleSet>>,
+}
+
+impl RuleSets {
+    /// Calls `of` for each direction.
+    pub fn new(of: impl FnMut(Direction) -> Option<Arc<RuleSet>>) -> RuleSets {
+        let [ingress, egress] = Direction::ALL.map(of);
+        RuleSets { ingress, egress }
+    }
+
+    /// The rule set of a direction.
+    pub fn get(&self, direction: Direction) -> Option<&Arc<RuleSet>> {
+        match direction {
+            Direction::Ingress => self.ingress.as_ref(),
+            Direction::Egress => self.egress.as_ref(),
+        }
+    }
+
+    /// The rule sets that there are.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<RuleSet>> {
+        self.ingress.iter().chain(&self.egress)
+    }
+}
+
+impl RuleSet {
+    /// Compiles rules. Containers with the same `id`, a [`digest`], share the entries in the maps.
+    ///
+    /// A rule set with a new id replaces the old one atomically. One with the same id is changed in
+    /// place, so it may only differ in the single addresses that it allows.
+    pub fn compile(id: u64, mut rules: Vec<Rule>, isolated_by: Vec<String>) -> RuleSet {
+        let entries = compile::entries(id, &rules);
+        rules.retain(|rule| rule.action == PolicyAction::Deny);
+        RuleSet {
+            id,
+            entries,
+            denials: rules,
+            isolated_by,
+        }
+    }
+
+    /// Finds a rule set among all entries of the map. The names of its policies are unknown.
+    pub fn find(id: u64, all: &BTreeMap<RuleKey, u64>) -> RuleSet {
+        let mut entries: BTreeMap<_, _> = table(all, id).collect();
+        let mut tables: Vec<u64> = entries.values().copied().collect();
+        tables.sort_unstable();
+        tables.dedup();
+        entries.extend(tables.into_iter().flat_map(|id| table(all, id)));
+        RuleSet {
+            id,
+            entries,
+            denials: Vec::new(),
+            isolated_by: Vec::new(),
+        }
+    }
+
+    /// Its id, which is also that of its table of peers.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Its entries in the map.
+    pub fn entries(&self) -> &BTreeMap<RuleKey, u64> {
+        &self.entries
+    }
+
+    /// The names of the policies that isolate the container.
+    pub fn isolated_by(&self) -> &[String] {
+        &self.isolated_by
+    }
+
+    /// The address ranges, longest first, each with the id of its port table. `None` stands for all
+    /// other addresses.
+    pub fn ranges(&self) -> impl Iterator<Item = (Option<IpNetwork>, u64)> {
+        table(&self.entries, self.id).filter_map(|(key, ports)| {
+            let Some((subject, value, len)) = key.prefix() else {
+                return Some((None, ports));
+            };
+            let ip = Ipv6Addr::from_bits(value);
+            let (ip, len) = match subject {
+                Subject::IPV4 => (ip.to_canonical(), len.checked_sub(compile::MAPPING_BITS)?),
+                Subject::IPV6 => (IpAddr::V6(ip), len),
+                _ => return None,
+            };
+            Some((Some(IpNetwork::new(ip, len.try_into().ok()?).ok()?), ports))
+        })
+    }
+
+    /// The ports in a port table, narrowest first, each with whether they pass. `None` stands for all
+    /// others.
+    pub fn ports(&self, id: u64) -> impl Iterator<Item = (Option<Ports>, bool)> {
+        table(&self.entries, id).map(|(key, actions)| {
+            let ports = key.prefix().and_then(|(subject, value, len)| {
+                let first = (value >> compile::PORT_SHIFT) as u16;
+                let last = first | u16::MAX.checked_shr(len).unwrap_or(0);
+                let (protocol, range) = (subject.as_protocol()?, PortRange { first, last });
+                Some(Ports { protocol, range })
+            });
+            (ports, actions == ALLOW)
+        })
+    }
+
+    /// Whether a packet passes, as the programs decide it.
+    pub fn admits(&self, query: &Query) -> bool {
+        let mut scratch = Scratch::default();
+        scratch.policy.query = *query;
+        policy::admits(self, &mut scratch, self.id)
+    }
+
+    /// The name of the first policy that denies a packet.
+    pub fn denied_by(&self, query: &Query) -> Option<&str> {
+        let denies = |rule: &&Rule| {
+            let alone = vec![(*rule).clone(), Rule::allow(vec![Peer::Any])];
+            !RuleSet::compile(self.id, alone, Vec::new()).admits(query)
+        };
+        Some(&self.denials.iter().find(denies)?.policy)
+    }
+}
+
+impl Rules for RuleSet {
+    fn rule(&self, key: &RuleKey) -> Option<u64> {
+        key.covering().find_map(|it| self.entries.get(&it).copied())
+    }
+}
+
+/// An id for a rule set that is made from `source`. It is never 0, and nobody can choose policies
+/// that get the id of another's.
+pub fn digest(source: &impl Hash) -> u64 {
+    struct Digest(Sha256);
+
+    impl Hasher for Digest {
+        fn write(&mut self, bytes: &[u8]) {
+            self.0.update(bytes);
+        }
+
+        fn finish(&self) -> u64 {
+            let hash: [u8; 32] = self.0.clone().finalize().into();
+            u64::from_le_bytes(std::array::from_fn(|at| hash[at]))
+        }
+    }
+
+    let mut digest = Digest(Sha256::new());
+    source.hash(&mut digest);
+    digest.finish().max(1)
+}
+
+/// The entries of one table, longest prefix first.
+fn table(all: &BTreeMap<RuleKey, u64>, id: u64) -> impl Iterator<Item = (RuleKey, u64)> {
+    let entries = all.range(RuleKey::first(id)..=RuleKey::any(id));
+    entries.map(|(key, value)| (*key, *value))
+}

@@ -1,0 +1,145 @@
+//! Compiled rules decide as the rules are written.
+
+use overlay_common::policy::HIDDEN;
+use overlay_common::wire::ip16;
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use super::*;
+
+const RANGES: [&str; 8] = [
+    "0.0.0.0/0",
+    "10.0.0.0/8",
+    "10.1.0.0/16",
+    "10.1.0.0/31",
+    "10.1.0.1/32",
+    "::/0",
+    "fd00::/64",
+    "fd00::1/128",
+];
+const ADDRESSES: [&str; 7] = [
+    "192.0.2.1",
+    "10.0.0.1",
+    "10.1.0.0",
+    "10.1.0.1",
+    "10.1.0.2",
+    "fd00::1",
+    "fd00::2",
+];
+const PORTS: [u16; 8] = [0, 1, 79, 80, 81, 1024, 40_000, 65_535];
+
+fn range() -> impl Strategy<Value = IpNetwork> {
+    select(&RANGES[..]).prop_map(|text| text.parse().unwrap())
+}
+
+fn rule() -> impl Strategy<Value = Rule> {
+    let named = [Peer::Any, Peer::Service(7), Peer::Outside, Peer::OwnHost];
+    let addresses = (range(), prop::collection::vec(range(), 0..2));
+    let addresses = addresses.prop_map(|(range, except)| Peer::Addresses { range, except });
+    let peers = prop::collection::vec(prop_oneof![select(named.to_vec()), addresses], 0..3);
+    let ports = (select(vec![6, 17]), select(&PORTS[..]), select(&PORTS[..]));
+    let ports = ports.prop_map(|(protocol, first, last)| Ports {
+        protocol,
+        range: PortRange { first, last },
+    });
+    let ports = prop::option::of(prop::collection::vec(ports, 1..3));
+    (peers, ports, prop::bool::weighted(0.7)).prop_map(|(peers, ports, allows)| Rule {
+        policy: String::new(),
+        peers,
+        ports,
+        action: if allows {
+            PolicyAction::Allow
+        } else {
+            PolicyAction::Deny
+        },
+    })
+}
+
+fn packet() -> impl Strategy<Value = (IpAddr, Query)> {
+    let group = select(vec![Subject::NONE, Subject::SERVICE, Subject::OUTSIDE]);
+    let role = select(vec![Subject::NONE, Subject::OWN_HOST]);
+    let what = (select(vec![HIDDEN, 1, 6, 17]), select(&PORTS[..]));
+    (select(&ADDRESSES[..]), group, 7..9u32, role, what).prop_map(
+        |(ip, group, identity, role, (protocol, port))| {
+            let ip: IpAddr = ip.parse().unwrap();
+            let query = Query {
+                ip: ip16(ip),
+                family: if ip.is_ipv4() {
+                    Subject::IPV4
+                } else {
+                    Subject::IPV6
+                },
+                group,
+                identity: if group == Subject::SERVICE {
+                    identity
+                } else {
+                    0
+                },
+                role,
+                port,
+                protocol,
+            };
+            (ip, query)
+        },
+    )
+}
+
+fn matches(rule: &Rule, ip: IpAddr, query: &Query) -> bool {
+    let is_peer = |peer: &Peer| match peer {
+        Peer::Any => true,
+        Peer::Addresses { range, except } => {
+            range.contains(ip) && !except.iter().any(|it| it.contains(ip))
+        }
+        Peer::Service(identity) => query.identity == *identity,
+        Peer::Outside => query.group == Subject::OUTSIDE,
+        Peer::OwnHost => query.role == Subject::OWN_HOST,
+        Peer::Container => query.role == Subject::CONTAINER,
+    };
+    let is_port = |it: &Ports| it.protocol == query.protocol && it.range.contains(query.port);
+    let may_hide = query.protocol == HIDDEN && rule.action == PolicyAction::Deny;
+    rule.peers.iter().any(is_peer)
+        && (may_hide
+            || rule
+                .ports
+                .as_ref()
+                .is_none_or(|all| all.iter().any(is_port)))
+}
+
+proptest! {
+    #[test]
+    fn the_trie_decides_as_the_rules_do(
+        mut rules in prop::collection::vec(rule(), 0..6),
+        packets in prop::collection::vec(packet(), 8),
+    ) {
+        for (number, rule) in rules.iter_mut().enumerate() {
+            rule.policy = number.to_string();
+        }
+        let set = RuleSet::compile(1, rules.clone(), Vec::new());
+        prop_assert_eq!(&RuleSet::find(1, &set.entries).entries, &set.entries);
+        for (ip, query) in packets {
+            let first = |action| rules.iter().find(|it| it.action == action && matches(it, ip, &query));
+            let denial = first(PolicyAction::Deny).map(|rule| rule.policy.as_str());
+            let passes = first(PolicyAction::Allow).is_some() && denial.is_none();
+            prop_assert_eq!((set.admits(&query), set.denied_by(&query)), (passes, denial));
+
+            // The host's nftables table takes the first range and the first ports that match.
+            if (query.group, query.role) == (Subject::NONE, Subject::NONE) {
+                let (_, table) = set.ranges().find(|(it, _)| it.is_none_or(|it| it.contains(ip))).unwrap();
+                let is_port = |it: Ports| it.protocol == query.protocol && it.range.contains(query.port);
+                let listed = set.ports(table).find(|(it, _)| it.is_none_or(is_port));
+                prop_assert_eq!(listed.map(|(_, passes)| passes), Some(passes));
+            }
+        }
+    }
+}
+
+#[test]
+fn one_more_peer_is_one_more_entry() {
+    let with = |count: u8| {
+        let peers = (0..count).map(|last| IpAddr::from([10, 0, 0, last]).into());
+        RuleSet::compile(1, vec![Rule::allow(peers.collect())], Vec::new()).entries
+    };
+    let (small, large) = (with(200), with(201));
+    assert_eq!(large.len(), small.len() + 1);
+    assert!(small.iter().all(|(key, value)| large[key] == *value));
+}

@@ -1,0 +1,188 @@
+//! The filters of ports, and the rule sets that they share.
+//!
+//! A rule set is written before a filter refers to it, and deleted when none does any more.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use overlay_common::policy::{Direction, Filter, Query, RuleKey, Sets};
+use overlay_common::rate::burst_ns;
+
+use super::port::Port;
+use super::updates::Updates;
+use super::{MapUpdate, NetPolicies, Tables};
+use crate::rules::{RuleSet, RuleSets, digest};
+
+#[derive(Debug, Default)]
+pub(super) struct Filters {
+    /// The rules of Kubernetes' policies, by ifindex. They may come before their ports.
+    pods: BTreeMap<u32, RuleSets>,
+    /// What is in the map of filters.
+    pub ports: HashMap<u32, Filter>,
+    /// What is in the map of rules.
+    pub entries: HashMap<RuleKey, u64>,
+    /// The rule sets by their ids, each with the number of references to it.
+    sets: HashMap<u64, (Arc<RuleSet>, usize)>,
+}
+
+impl Tables {
+    /// Sets the rules of all pods, by the ifindex of their ports. Rule sets with the same id must be
+    /// equal.
+    pub fn pods_set(&mut self, pods: BTreeMap<u32, RuleSets>) {
+        let before = std::mem::replace(&mut self.filters.pods, pods);
+        let now = &self.filters.pods;
+        let changed = before
+            .keys()
+            .chain(now.keys().filter(|it| !before.contains_key(it)));
+        let changed = changed.filter(|it| before.get(it) != now.get(it));
+        for ifindex in changed.copied().collect::<Vec<_>>() {
+            self.refilter(ifindex);
+        }
+    }
+
+    /// The map's entry for the filter of a port.
+    pub fn filter_entry(&self, ifindex: u32) -> Option<&Filter> {
+        self.filters.ports.get(&ifindex)
+    }
+
+    /// The map's entry for exactly this key of a rule set.
+    pub fn rule_entry(&self, key: &RuleKey) -> Option<u64> {
+        self.filters.entries.get(key).copied()
+    }
+
+    /// Says why the policies of a port deny a packet that is no reply, if they do.
+    pub fn denial(&self, ifindex: u32, direction: Direction, query: &Query) -> Option<String> {
+        let Sets { network, pod } = self.filter_entry(ifindex)?.sets(direction);
+        let denying = |id| Some(&self.filters.sets.get(id)?.0).filter(|it| !it.admits(query));
+        let way = match direction {
+            Direction::Ingress => "ingress",
+            Direction::Egress => "egress",
+        };
+        if let Some(set) = denying(network) {
+            return Some(match (set.denied_by(query), direction) {
+                (Some(name), _) => format!("policy '{name}' denies it"),
+                (None, Direction::Ingress) => "no policy allows it".to_owned(),
+                (None, Direction::Egress) => "no egress policy allows it".to_owned(),
+            });
+        }
+        Some(match denying(pod)?.isolated_by() {
+            [] => format!("no NetworkPolicy allows this {way}"),
+            names => format!("NetworkPolicy {} allows no such {way}", names.join(", ")),
+        })
+    }
+
+    /// Gives a port the filter that its policies call for now.
+    pub(super) fn refilter(&mut self, ifindex: u32) {
+        let Some(port) = self.ports.get_mut(&ifindex) else {
+            return;
+        };
+        let Some(net) = self.nets.get_mut(&port.vni.get()) else {
+            return;
+        };
+        let is_policed = self
+            .filters
+            .set(ifindex, port, &net.policies, &mut self.updates);
+        net.set_policed(ifindex, port, is_policed, &mut self.updates);
+        if !is_policed {
+            self.filters.remove(ifindex, &mut self.updates);
+        }
+    }
+}
+
+impl Filters {
+    /// Writes the filter of a port. Returns false if it needs none. Then an earlier one stays until
+    /// it is [removed](Filters::remove).
+    pub fn set(
+        &mut self,
+        ifindex: u32,
+        port: &Port,
+        policies: &NetPolicies,
+        updates: &mut Updates,
+    ) -> bool {
+        let network = RuleSets::new(|direction| {
+            let rules = policies.rules(port, direction)?;
+            let id = digest(&rules);
+            Some(match self.sets.get(&id) {
+                Some((known, _)) => Arc::clone(known),
+                None => Arc::new(RuleSet::compile(id, rules, Vec::new())),
+            })
+        });
+        let pod = self.pods.get(&ifindex).cloned().unwrap_or_default();
+        let id = |sets: &RuleSets, direction| sets.get(direction).map_or(0, |set| set.id());
+        let [ingress, egress] = Direction::ALL.map(|direction| Sets {
+            network: id(&network, direction),
+            pod: id(&pod, direction),
+        });
+        let limit = port.ingress_limit;
+        let filter = Filter {
+            ingress,
+            egress,
+            rate: limit.map_or(0, |limit| limit.rate),
+            burst_ns: limit.map_or(0, |limit| burst_ns(limit.burst, limit.rate)),
+        };
+        if filter == Filter::OPEN {
+            return false;
+        }
+        for set in network.iter().chain(pod.iter()) {
+            self.acquire(set, updates);
+        }
+        let before = self.ports.insert(ifindex, filter);
+        if before != Some(filter) {
+            updates.push(MapUpdate::SetFilter(ifindex, filter));
+        }
+        self.release(&before.unwrap_or_default(), updates);
+        true
+    }
+
+    /// Deletes the filter of a port, after everything that said that it has one.
+    pub fn remove(&mut self, ifindex: u32, updates: &mut Updates) {
+        if let Some(filter) = self.ports.remove(&ifindex) {
+            updates.push(MapUpdate::DelFilter(ifindex));
+            self.release(&filter, updates);
+        }
+    }
+
+    /// Adds a reference to a rule set, and writes the entries that differ from those in the map.
+    fn acquire(&mut self, set: &Arc<RuleSet>, updates: &mut Updates) {
+        let (before, count) = self.sets.remove(&set.id()).unzip();
+        let count = count.unwrap_or(0) + 1;
+        self.sets.insert(set.id(), (Arc::clone(set), count));
+        if before.as_ref().is_some_and(|it| Arc::ptr_eq(it, set)) {
+            return;
+        }
+        // Port tables come before the peers that lead to them.
+        for of_peers in [false, true] {
+            let entries = set.entries().iter();
+            for (key, value) in entries.filter(|(key, _)| (key.table() == set.id()) == of_peers) {
+                if self.entries.insert(*key, *value) != Some(*value) {
+                    updates.push(MapUpdate::SetRule(*key, *value));
+                }
+            }
+        }
+        if let Some(before) = before {
+            self.delete(&before, |key| !set.entries().contains_key(key), updates);
+        }
+    }
+
+    fn release(&mut self, filter: &Filter, updates: &mut Updates) {
+        for id in filter.ids() {
+            match self.sets.remove(&id) {
+                Some((set, 1)) => self.delete(&set, |_| true, updates),
+                Some((set, count)) => drop(self.sets.insert(id, (set, count - 1))),
+                None => {}
+            }
+        }
+    }
+
+    /// Deletes entries in the reverse order, so that no shorter prefix ever takes the place of one
+    /// that denies.
+    fn delete(&mut self, set: &RuleSet, is_gone: impl Fn(&RuleKey) -> bool, updates: &mut Updates) {
+        for of_peers in [true, false] {
+            let keys = set.entries().keys().rev();
+            for key in keys.filter(|key| (key.table() == set.id()) == of_peers && is_gone(key)) {
+                self.entries.remove(key);
+                updates.push(MapUpdate::DelRule(*key));
+            }
+        }
+    }
+}

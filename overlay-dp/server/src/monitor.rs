@@ -1,0 +1,39 @@
+//! Serves [`overlay_api::monitor`].
+
+use std::collections::BTreeMap;
+
+use axum::extract::State;
+use axum::{Json, Router};
+use overlay_api::monitor::{DroppedFlows, FlowEnd, MonitorRequest};
+use overlay_core::model::{Endpoint, HostId};
+
+use super::ctx::Ctx;
+use super::routing::post;
+use super::server::{Answer, Body};
+
+pub(super) fn router() -> Router<Ctx> {
+    Router::new().route("/v1/monitor", post(monitor))
+}
+
+async fn monitor(State(ctx): State<Ctx>, Body(ask): Body<MonitorRequest>) -> Answer<DroppedFlows> {
+    let mut dropped = ctx.dropped_flows(ask.after).await?;
+    let mut endpoints = BTreeMap::new();
+    for flow in &mut dropped.flows {
+        let Some(vni) = flow.vni else { continue };
+        flow.network = ctx.cluster.state(|it| Some(it.network(vni)?.name.clone()));
+        let all = endpoints
+            .entry(vni)
+            .or_insert_with(|| ctx.cluster.endpoints(vni));
+        flow.from.name = name(&flow.from, all);
+        flow.to.name = name(&flow.to, all);
+    }
+    Ok(Json(dropped))
+}
+
+/// A container is known by its MAC, which it can't forge. Behind a router, only the address tells.
+fn name(end: &FlowEnd, endpoints: &[(HostId, Endpoint)]) -> Option<String> {
+    let all = || endpoints.iter().map(|(_, endpoint)| endpoint);
+    let by_mac = all().find(|it| !it.router && Some(it.mac) == end.mac);
+    let by_ip = || all().find(|it| end.ip.is_some_and(|ip| it.ips.contains(&ip)));
+    Some(by_mac.or_else(by_ip)?.name.clone())
+}

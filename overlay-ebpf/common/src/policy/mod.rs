@@ -1,0 +1,385 @@
+//! Policies: what a container may receive and send. They apply on the host's side of its port.
+//!
+//! A port with a [`Filter`] has [`PORT_POLICED`](crate::layout::PORT_POLICED), and its MAC's entry
+//! has [`FDB_POLICED`](crate::layout::FDB_POLICED). For others, only this bit is checked. Rules
+//! decide about the packets of the side that has opened a connection. Conntrack recognizes the
+//! replies, which need no rule.
+//!
+//! A peer is identified by its MAC, which is bound to its port or its VTEP. Its address must not
+//! belong to another MAC.
+//!
+//! What a pod sends through its host may be for a Kubernetes service, whose real destination only
+//! shows after kube-proxy's DNAT. So the host's nftables table applies the pod's egress rules to
+//! that, and the program only [marks](crate::layout::MARK_UNFILTERED) it.
+
+mod rules;
+
+pub use rules::{ALLOW, DENY, Direction, Filter, HIDDEN, ICMP, Query, RuleKey, Sets, Subject};
+
+use crate::conntrack::{self, Conntrack, Headers, Kind, Part, Scratch};
+use crate::counters::DropReason;
+use crate::layout::{FdbEntry, FdbKey, NeighbourKey};
+use crate::verdict::{Frame, Tables, is_outside4, is_outside6};
+use crate::wire::{PROTO_ICMPV6, be16, copy_ip, mac_eq, unmap_v4, words};
+
+/// Clients' ports start here (the default of Linux's `ip_local_port_range`).
+pub const EPHEMERAL: u16 = 32768;
+/// Added to a port's ifindex, this is the key of the token bucket for what the port receives.
+const INGRESS_BUCKET: u32 = 1 << 31;
+const PROTO_IGMP: u8 = 2;
+
+/// How an admitted packet goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u32)]
+pub enum Passage {
+    /// Straight to its destination.
+    Direct = 1,
+    /// Through the host. It filters a pod's packet, and sends the reply to a redirected connection
+    /// to the port again.
+    ViaHost,
+}
+
+/// The map with the rule sets.
+pub trait Rules {
+    /// The value of the longest prefix of a key.
+    fn rule(&self, key: &RuleKey) -> Option<u64>;
+
+    /// Calls [`actions`]. The programs make this a function of its own.
+    fn actions(&self, scratch: &mut Scratch) -> u32
+    where
+        Self: Sized,
+    {
+        actions(self, &mut scratch.policy)
+    }
+}
+
+/// The state of one evaluation, in the [`Scratch`].
+#[derive(Default)]
+#[repr(C)]
+pub struct Evaluation {
+    /// What the rules see.
+    pub query: Query,
+    /// The key that is being looked up.
+    pub key: RuleKey,
+    /// The ifindex of the container's port.
+    pub port: u32,
+    /// Not 0 if the container's own host has sent the packet.
+    pub from_host: u32,
+    /// Not 0 if the container sends the packet to its host.
+    to_host: u32,
+}
+
+/// Applies the filter of `port` to a frame of its container, on the network `vni`. The frame's
+/// Ethernet header is at `at`.
+///
+/// # Errors
+/// Returns the reason if the frame must be dropped: a policy, the rate, or a full conntrack table.
+#[inline(always)]
+pub fn filter<F: Frame, T: Tables>(
+    frame: &F,
+    at: usize,
+    tables: &T,
+    (vni, port): (u32, u32),
+    direction: Direction,
+) -> Result<Passage, DropReason> {
+    let passage = tables.with_scratch(|scratch| {
+        frame.parse(tables, scratch, at, vni);
+        scratch.policy.port = port;
+        scratch.policy.from_host = frame.is_from_host().into();
+        if let Some(passage) = tables.recall(scratch, direction) {
+            return Ok(passage);
+        }
+        let filter = tables.filter(port).ok_or(DropReason::Policy)?;
+        let passage = match needs_no_rule(frame, tables, &scratch.packet, direction) {
+            true => Passage::Direct,
+            false => evaluate(tables, scratch, filter, direction)?,
+        };
+        if direction == Direction::Egress || filter.rate == 0 {
+            tables.remember(scratch, direction, passage);
+        } else if passage == Passage::Direct {
+            let len = frame.total_len().wrapping_sub(at as u32);
+            if !tables.charge(port | INGRESS_BUCKET, (filter.rate, filter.burst_ns), len) {
+                return Err(DropReason::RateLimit);
+            }
+        }
+        Ok(passage)
+    });
+    passage.unwrap_or(Err(DropReason::Policy))
+}
+
+/// What the rules see of a frame, to explain their decision to users. Returns `None` if no rule
+/// can admit it.
+pub fn query<F: Frame, T: Tables>(
+    frame: &F,
+    at: usize,
+    tables: &T,
+    vni: u32,
+    direction: Direction,
+) -> Option<Query> {
+    let mut scratch = Scratch::default();
+    frame.parse(tables, &mut scratch, at, vni);
+    identify(tables, &mut scratch, direction).then_some(scratch.policy.query)
+}
+
+/// Whether a rule set admits the packet that `scratch.policy.query` describes.
+#[inline(always)]
+pub fn admits<T: Rules>(tables: &T, scratch: &mut Scratch, set: u64) -> bool {
+    if set == 0 {
+        return true;
+    }
+    let Evaluation { query, key, .. } = &mut scratch.policy;
+    key.set(set, query.family, words(&query.ip));
+    let mut all = tables.actions(scratch);
+    let Evaluation { query, key, .. } = &mut scratch.policy;
+    if query.group != Subject::NONE {
+        key.set(set, query.group, [query.identity.to_be(), 0, 0, 0]);
+        all |= tables.actions(scratch);
+    }
+    let Evaluation { query, key, .. } = &mut scratch.policy;
+    if query.role != Subject::NONE {
+        key.set(set, query.role, [0; 4]);
+        all |= tables.actions(scratch);
+    }
+    u64::from(all) == ALLOW
+}
+
+/// The actions for the query's protocol and port, in the port table of the peer that is the key.
+#[inline(always)]
+pub fn actions<T: Rules>(tables: &T, Evaluation { query, key, .. }: &mut Evaluation) -> u32 {
+    let Some(table) = tables.rule(key) else {
+        return DENY as u32;
+    };
+    let port = (u32::from(query.port) << 16).to_be();
+    key.set(table, Subject::protocol(query.protocol), [port, 0, 0, 0]);
+    tables.rule(key).unwrap_or(DENY) as u32
+}
+
+/// Whether a frame passes without a rule: address resolution and group membership. A container
+/// also receives ICMP errors and replies, and fragments after the first one, to which the rules
+/// apply.
+#[inline(always)]
+fn needs_no_rule<F: Frame, T: Tables>(
+    frame: &F,
+    tables: &T,
+    packet: &Headers,
+    direction: Direction,
+) -> bool {
+    let is_ingress = direction == Direction::Ingress;
+    match packet.part {
+        Part::Arp => true,
+        Part::Orphan | Part::Fragment | Part::Error => is_ingress,
+        Part::Header if packet.is_icmp() => match (packet.is_v4(), packet.icmp_type()) {
+            (false, 130..=137 | 143) => {
+                let network = tables.network(packet.flow.vni);
+                is_ingress || !network.is_some_and(|it| is_outside6(it, &packet.flow.dst))
+            }
+            (false, 0..=127 | 129) | (true, 0 | 3 | 11 | 12) => is_ingress,
+            _ => false,
+        },
+        Part::Hidden => is_membership(frame, packet),
+        Part::Header | Part::NotIp | Part::Invalid => false,
+    }
+}
+
+/// Whether a packet with options is IGMP or MLD to a group.
+#[inline(always)]
+fn is_membership<F: Frame>(frame: &F, packet: &Headers) -> bool {
+    let mut h = [0; 10];
+    match packet.is_v4() {
+        true => {
+            packet.flow.dst[12] >> 4 == 0xe
+                && frame.read_into(packet.ip_at as usize, &mut h)
+                && h[9] == PROTO_IGMP
+        }
+        false => {
+            packet.flow.dst[0] == 0xff
+                && frame.read_into(packet.transport_at as usize, &mut h)
+                && matches!(h, [PROTO_ICMPV6, 0, .., 130..=132 | 143, _])
+        }
+    }
+}
+
+#[inline(always)]
+fn evaluate<T: Tables>(
+    tables: &T,
+    scratch: &mut Scratch,
+    filter: &Filter,
+    direction: Direction,
+) -> Result<Passage, DropReason> {
+    if !filter.ingress.restrict() && !filter.egress.restrict() {
+        let passage = find_translated(tables.conntrack(), scratch, direction);
+        return Ok(passage.unwrap_or(Passage::Direct));
+    }
+    let sets = filter.sets(direction);
+    if !identify(tables, scratch, direction) && sets.restrict() {
+        return Err(DropReason::Policy);
+    }
+    if let Some(passage) = find_reply(tables.conntrack(), scratch, direction) {
+        return Ok(passage);
+    }
+    let is_deferred = scratch.policy.to_host != 0;
+    if !admits(tables, scratch, sets.network) || !(is_deferred || admits(tables, scratch, sets.pod))
+    {
+        return Err(DropReason::Policy);
+    }
+    track(tables.conntrack(), scratch, filter, direction)?;
+    Ok(match scratch.policy.to_host != 0 && sets.pod != 0 {
+        true => Passage::ViaHost,
+        false => Passage::Direct,
+    })
+}
+
+/// Fills in the query for the parsed frame. Returns false if the frame is invalid, or has another
+/// endpoint's address as that of the peer.
+///
+/// A sender's own host has checked its address. But a container with `CAP_NET_RAW` can leave a
+/// checksum to the kernel or the NIC, and have it written over the address after that check.
+#[inline(always)]
+fn identify<T: Tables>(tables: &T, scratch: &mut Scratch, direction: Direction) -> bool {
+    let Scratch {
+        macs,
+        flow,
+        packet,
+        policy,
+        ..
+    } = scratch;
+    if packet.part == Part::Invalid {
+        return false;
+    }
+    let is_ingress = direction == Direction::Ingress;
+    let (mac, ip) = match is_ingress {
+        true => (&macs[1], &flow.src),
+        false => (&macs[0], &flow.dst),
+    };
+    let query = &mut policy.query;
+    copy_ip(&mut query.ip, ip);
+    query.family = match packet.version {
+        4 => Subject::IPV4,
+        6 => Subject::IPV6,
+        _ => Subject::NONE,
+    };
+    query.port = be16(flow.ports[2], flow.ports[3]);
+    query.protocol = flow.protocol as u8;
+    (query.group, query.role, policy.to_host) = (Subject::NONE, Subject::NONE, 0);
+
+    // The caller may still use its result of `Tables::fdb`.
+    let peer = tables.sender(&FdbKey::new(flow.vni, *mac));
+    query.identity = peer.map_or(0, FdbEntry::identity);
+    let owner = tables.neighbour(&NeighbourKey::new(flow.vni, query.ip));
+    let is_foreign = owner.is_some_and(|owner| !mac_eq(&owner.mac, mac));
+    let Some(peer) = peer else {
+        return !is_foreign;
+    };
+    if !peer.is_router() && !peer.is_gateway() {
+        query.role = Subject::CONTAINER;
+        if query.identity != 0 {
+            query.group = Subject::SERVICE;
+        }
+        return !is_foreign;
+    }
+    (query.group, query.identity) = (Subject::OUTSIDE, 0);
+    let is_own_host = peer.port().is_some();
+    if !is_ingress {
+        // The agent answers for the gateway's own addresses.
+        let is_routed = peer.is_router()
+            || tables
+                .network(flow.vni)
+                .is_some_and(|it| match packet.is_v4() {
+                    true => is_outside4(it, unmap_v4(&query.ip)),
+                    false => is_outside6(it, &query.ip),
+                });
+        policy.to_host = (is_own_host && is_routed).into();
+    } else if is_own_host && policy.from_host != 0 {
+        query.role = Subject::OWN_HOST;
+    } else if is_foreign {
+        query.role = Subject::CONTAINER;
+    }
+    true
+}
+
+/// Looks up the connection to which the parsed frame is a reply.
+#[inline(always)]
+fn find_reply<C: Conntrack>(
+    table: &C,
+    scratch: &mut Scratch,
+    direction: Direction,
+) -> Option<Passage> {
+    if !scratch.packet.has_flow() || scratch.packet.is_syn() || scratch.packet.is_ping() {
+        return None;
+    }
+    let kind = match direction {
+        Direction::Ingress => Kind::OPENED,
+        Direction::Egress => Kind::ACCEPTED,
+    };
+    scratch.select_reversed(scratch.policy.port, kind);
+    if table.find(scratch) {
+        scratch.update(table, conntrack::Direction::Reply);
+        return Some(Passage::Direct);
+    }
+    find_translated(table, scratch, direction)
+}
+
+/// The same for connections whose replies have another address or port than the rules have seen:
+/// those through a VIP or the host, and those from outside with an alias.
+#[inline(always)]
+fn find_translated<C: Conntrack>(
+    table: &C,
+    scratch: &mut Scratch,
+    direction: Direction,
+) -> Option<Passage> {
+    let is_ingress = direction == Direction::Ingress;
+    let kind = if is_ingress {
+        Kind::REPLY
+    } else {
+        Kind::INGRESS
+    };
+    scratch.select(scratch.policy.port, kind);
+    if !table.find(scratch) {
+        return None;
+    }
+    Some(match is_ingress && scratch.entry.peer.is_router() {
+        true => Passage::ViaHost,
+        false => Passage::Direct,
+    })
+}
+
+/// Tracks the connection of an admitted packet that is no reply.
+///
+/// TCP connections count against a quota, so they only get an entry if their replies need one. One
+/// that is older than the filter gets it if its ports show which side is the client.
+#[inline(always)]
+fn track<C: Conntrack>(
+    table: &C,
+    scratch: &mut Scratch,
+    filter: &Filter,
+    direction: Direction,
+) -> Result<(), DropReason> {
+    let packet = &scratch.packet;
+    let [s0, s1, d0, d1] = packet.flow.ports;
+    let (from_client, to_server) = (be16(s0, s1) >= EPHEMERAL, be16(d0, d1) < EPHEMERAL);
+    let (kind, replies, looks_new) = match direction {
+        // Clients of a Kubernetes service come from lower ports.
+        Direction::Ingress => (Kind::ACCEPTED, &filter.egress, to_server),
+        Direction::Egress => (Kind::OPENED, &filter.ingress, from_client && to_server),
+    };
+    let (is_tcp, is_syn) = (packet.flow.is_tcp(), packet.is_syn());
+    let has_free_replies = match is_tcp {
+        true => !replies.restrict(),
+        false => packet.is_icmp() && direction == Direction::Egress,
+    };
+    if !packet.has_header() || has_free_replies {
+        return Ok(());
+    }
+    scratch.select(scratch.policy.port, kind);
+    if table.find(scratch) {
+        if !is_syn {
+            scratch.update(table, conntrack::Direction::Original);
+            return Ok(());
+        }
+        table.remove(scratch);
+    }
+    match !is_tcp || is_syn || looks_new {
+        true => scratch.create(table),
+        false => Ok(()),
+    }
+}

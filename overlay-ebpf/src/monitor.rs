@@ -1,0 +1,44 @@
+//! Reports dropped frames while somebody runs `overlay-dp monitor`.
+
+use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::{Array, RingBuf};
+use overlay_common::monitor::{HEAD_LEN, RING_SIZE, Report};
+
+use crate::capture::Mirror;
+
+#[map]
+static OVL_MONITOR: Array<u64> = Array::with_max_entries(1, 0);
+#[map]
+static OVL_DROPPED: RingBuf = RingBuf::with_byte_size(RING_SIZE, 0);
+
+/// The agent polls the ring buffer.
+const BPF_RB_NO_WAKEUP: u64 = 1;
+
+/// Reports a frame that is dropped for the reason with this index, unless nobody watches or the
+/// ring buffer is full.
+#[inline(always)]
+pub fn report<P: Mirror>(packet: &P, reason: u32) {
+    let until = OVL_MONITOR.get(0).copied().unwrap_or(0);
+    // SAFETY: the helper takes no arguments.
+    if until == 0 || unsafe { bpf_ktime_get_coarse_ns() } > until {
+        return;
+    }
+    // In a register of its own, the verifier sees the bounds of the length.
+    let len = core::hint::black_box(u64::from(packet.len_now().min(HEAD_LEN as u32)));
+    if len == 0 || len > HEAD_LEN as u64 {
+        return;
+    }
+    let Some(mut entry) = OVL_DROPPED.reserve::<Report>(0) else {
+        return;
+    };
+    let report = entry.as_mut_ptr();
+    // SAFETY: the entry has room for a report, and `len` is at most the length of its head.
+    unsafe {
+        (*report).reason = reason;
+        (*report).ifindex = packet.ifindex();
+        (*report).len = len as u32;
+        packet.copy_head((&raw mut (*report).head).cast(), len as u32);
+    }
+    entry.submit(BPF_RB_NO_WAKEUP);
+}

@@ -1,0 +1,158 @@
+//! The maps of policies, and a cache of their decisions for each CPU.
+//!
+//! A cached flow skips the rules and conntrack. Its slot lasts for at most a second, so that its
+//! conntrack entry stays fresh, and until the agent changes a map: see [`crate::cache`].
+
+use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
+use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::lpm_trie::Key;
+use aya_ebpf::maps::{HashMap, LpmTrie, PerCpuArray};
+use overlay_common::conntrack::{FlowKey, Scratch};
+use overlay_common::policy::{self, Direction, Filter, Passage, RuleKey, Rules};
+use overlay_common::sizes;
+use overlay_common::wire::{half, ip_eq, word};
+
+use crate::atomic::exchange;
+use crate::cache::{GOLDEN, generation};
+use crate::maps::{Maps, aligned, lent};
+
+#[map]
+static OVL_FILTERS: HashMap<u32, Filter> = HashMap::pinned(4096, BPF_F_NO_PREALLOC);
+/// The key that the helper takes is a [`RuleKey`]. The value is a `u64`, which the trie only aligns
+/// to four bytes.
+#[map]
+static OVL_RULES: LpmTrie<[u32; 7], [u32; 2]> = LpmTrie::pinned(sizes::RULES, BPF_F_NO_PREALLOC);
+#[map]
+static OVL_CPU_FLOWS: PerCpuArray<[Slot; 2]> = PerCpuArray::with_max_entries(SLOTS, 0);
+
+/// The number of connections in the cache: a power of two.
+const SLOTS: u32 = 512;
+/// Nanoseconds shifted by this are about seconds.
+const SECOND_SHIFT: u32 = 30;
+
+/// The decision about one direction of a connection.
+#[repr(C)]
+struct Slot {
+    /// The agent's counter before the maps were asked.
+    generation: u64,
+    second: u32,
+    /// A [`Passage`], or 0 unless the packet that the slot was filled for has been admitted.
+    passage: u32,
+    port: u32,
+    from_host: u32,
+    macs: [u32; 3],
+    flow: FlowKey,
+}
+
+/// The filter of a port.
+#[inline(always)]
+pub fn filter(port: u32) -> Option<&'static Filter> {
+    // SAFETY: as for the tables in `maps`: not preallocated, and only written by the agent.
+    unsafe { OVL_FILTERS.get(port) }.map(aligned)
+}
+
+impl Rules for Maps {
+    #[inline(always)]
+    fn rule(&self, key: &RuleKey) -> Option<u64> {
+        // SAFETY: both types are eight words, of which the first is the length.
+        let key = unsafe { &*(&raw const *key).cast::<Key<[u32; 7]>>() };
+        let [low, high] = *aligned(OVL_RULES.get(key)?);
+        Some(u64::from(low) | u64::from(high) << 32)
+    }
+
+    #[inline(always)]
+    fn actions(&self, scratch: &mut Scratch) -> u32 {
+        ovl_actions(scratch)
+    }
+}
+
+/// See [`policy::actions`]. This is a global function: see
+/// [`global_functions`](crate::packet::global_functions).
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_actions(scratch: *mut Scratch) -> u32 {
+    match lent(scratch) {
+        Some(scratch) => policy::actions(&Maps, &mut scratch.policy),
+        None => policy::DENY as u32,
+    }
+}
+
+/// The cached decision about the parsed frame. If there is none, its slot is ready for
+/// [`remember`].
+#[inline(always)]
+pub fn recall(scratch: &Scratch, direction: Direction) -> Option<Passage> {
+    let slots = slots(scratch)?;
+    if !scratch.packet.is_routine() {
+        // The packet may change the connection's state.
+        slots[0].passage = 0;
+        slots[1].passage = 0;
+        return None;
+    }
+    let slot = slot(slots, direction);
+    // SAFETY: the helper takes no arguments.
+    let second = (unsafe { bpf_ktime_get_coarse_ns() } >> SECOND_SHIFT) as u32;
+    let (generation, flow) = (generation(), &scratch.flow);
+    let [dst, src] = &scratch.macs;
+    let middle = u32::from(half(dst, 4)) << 16 | u32::from(half(src, 0));
+    let macs = [word(dst, 0), middle, word(src, 2)];
+    let difference = (slot.second ^ second)
+        | (slot.port ^ scratch.policy.port)
+        | (slot.from_host ^ scratch.policy.from_host)
+        | (slot.macs[0] ^ macs[0])
+        | (slot.macs[1] ^ macs[1])
+        | (slot.macs[2] ^ macs[2])
+        | (slot.flow.protocol ^ flow.protocol)
+        | (word(&slot.flow.ports, 0) ^ word(&flow.ports, 0));
+    if difference == 0
+        && generation != 0
+        && slot.generation == generation
+        && ip_eq(&slot.flow.src, &flow.src)
+        && ip_eq(&slot.flow.dst, &flow.dst)
+    {
+        return match slot.passage {
+            0 => None,
+            1 => Some(Passage::Direct),
+            _ => Some(Passage::ViaHost),
+        };
+    }
+    // SAFETY: an aligned word of this CPU's own slot. The exchange is a barrier, so the maps are
+    // read after the generation.
+    unsafe { exchange(&raw mut slot.generation, generation) };
+    (slot.second, slot.passage) = (second, 0);
+    (slot.port, slot.from_host) = (scratch.policy.port, scratch.policy.from_host);
+    (slot.macs[0], slot.macs[1], slot.macs[2]) = (macs[0], macs[1], macs[2]);
+    slot.flow.set(flow);
+    None
+}
+
+/// Caches that the parsed frame was admitted.
+#[inline(always)]
+pub fn remember(scratch: &Scratch, direction: Direction, passage: Passage) {
+    if scratch.packet.is_routine()
+        && let Some(slots) = slots(scratch)
+    {
+        slot(slots, direction).passage = passage as u32;
+    }
+}
+
+#[inline(always)]
+fn slot(slots: &mut [Slot; 2], direction: Direction) -> &mut Slot {
+    // The compiler knows the range of a direction, but the verifier must see the mask.
+    &mut slots[core::hint::black_box(direction as usize) & 1]
+}
+
+/// The slots for both directions of the parsed frame's connection.
+#[inline(always)]
+fn slots(Scratch { flow, policy, .. }: &Scratch) -> Option<&'static mut [Slot; 2]> {
+    let ports = u32::from(half(&flow.ports, 0) ^ half(&flow.ports, 2));
+    let hash = (word(&flow.src, 12) ^ word(&flow.dst, 12) ^ ports).wrapping_add(policy.port << 8);
+    let slots = OVL_CPU_FLOWS.get_ptr_mut(hash.wrapping_mul(GOLDEN) >> (32 - SLOTS.ilog2()))?;
+    // SAFETY: this CPU's own element, which is aligned and outlives the program's run. Any bytes are
+    // valid slots, and no caller uses an earlier result.
+    unsafe {
+        core::hint::assert_unchecked(slots.is_aligned());
+        Some(&mut *slots)
+    }
+}

@@ -1,0 +1,107 @@
+//! Nodes are upgraded from the last release while policies are in force.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::ensure;
+use overlay_lab::{LabSpec, Teller, released, test, wait_until};
+use serde_json::json;
+
+use super::cluster_ips::{proxy, service};
+use super::pods::{Pod, know, only, reaches};
+use super::{ATTACH, BIN, Policies, SOON, app, begin, install_program};
+
+#[test]
+fn policies_hold_and_connections_go_on() {
+    let spec = LabSpec {
+        containers: 3,
+        ..LabSpec::default()
+    };
+    test(BIN, spec, |lab| {
+        let server = begin(lab)?;
+        install_program(lab, lab.hosts(), &released(BIN), "")?;
+        let mut agents = vec![lab.start_agent(1, ATTACH)?, lab.start_agent(2, ATTACH)?];
+        server.apply("namespaces", json!({ "metadata": { "name": "shop" } }));
+        let mut pods = Vec::new();
+        for (number, path) in (1..).zip(["shop/client", "shop/spy", "shop/web"]) {
+            know(
+                &server,
+                path,
+                json!({ "app": path.trim_start_matches("shop/") }),
+            );
+            pods.push(Pod::attach(lab.host(number / 3 + 1), lab.c(number), path)?);
+        }
+        proxy(lab.host(1), &pods)?;
+        let (client, spy, web) = (&pods[0], &pods[1], &pods[2]);
+        Teller::serve(&web.ns, 80, "web")?;
+        let policies = Policies(&server);
+        policies.apply(
+            "default",
+            json!({ "podSelector": {}, "policyTypes": ["Ingress", "Egress"] }),
+        );
+        let (from, to) = (
+            json!([{ "podSelector": app("client") }]),
+            json!([{ "podSelector": app("web") }]),
+        );
+        policies.apply(
+            "in",
+            json!({ "podSelector": app("web"), "ingress": [{ "from": from }] }),
+        );
+        policies.apply(
+            "out",
+            json!({ "podSelector": app("client"), "egress": [{ "to": to }] }),
+        );
+        let targets = [web.at(80)[0], service(2, false)];
+        only("policies apply", &pods[..2], &targets, "shop/client")?;
+
+        let listener = web.ns.within(|| Ok(TcpListener::bind("0.0.0.0:90")?))?;
+        let mut idle = client
+            .ns
+            .within(|| Ok(TcpStream::connect((web.ips[0], 90))?))?;
+        idle.set_read_timeout(Some(SOON))?;
+        let (mut served, _) = listener.accept()?;
+        let udp = client.ns.within(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+        udp.set_read_timeout(Some(Duration::from_millis(200)))?;
+        let answers =
+            |to: SocketAddr| udp.send_to(b"?", to).is_ok() && udp.recv(&mut [0; 99]).is_ok();
+        ensure!(answers(targets[1]));
+
+        // The server's node comes first, and gets masqueraded UDP from the other one.
+        for number in [2, 1] {
+            let is_done = AtomicBool::new(false);
+            std::thread::scope(|scope| {
+                let leak = scope.spawn(|| {
+                    let mut tries = targets
+                        .iter()
+                        .cycle()
+                        .take_while(|_| !is_done.load(Ordering::Relaxed));
+                    tries.find(|to| reaches(&spy.ns, **to)).copied()
+                });
+                let mut replace = || {
+                    agents.remove(number - 1).stop()?;
+                    install_program(lab, &lab.hosts()[number - 1..number], BIN, "")?;
+                    agents.insert(number - 1, lab.start_agent(number, ATTACH)?);
+                    let places = [&lab.host(number).ns, &pods[2 * (number - 1)].ns];
+                    wait_until("the old tables are gone", 2 * SOON, || {
+                        let is_clean = |tables: String| !tables.contains("policies");
+                        places
+                            .iter()
+                            .all(|ns| ns.run("nft list tables").is_ok_and(is_clean))
+                    })
+                };
+                let replaced = replace();
+                is_done.store(true, Ordering::Relaxed);
+                let leak = leak.join().expect("no panic");
+                ensure!(leak.is_none(), "{leak:?} was open");
+                replaced
+            })?;
+            only("policies still apply", &pods[..2], &targets, "shop/client")?;
+            wait_until("the UDP flow goes on", SOON, || answers(targets[1]))?;
+        }
+        served.write_all(b"news")?;
+        idle.read_exact(&mut [0; 4])?;
+        Ok(agents)
+    });
+}
