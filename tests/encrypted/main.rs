@@ -16,6 +16,7 @@ mod keys;
 mod linux;
 mod linux_frames;
 mod slow_path;
+mod switch;
 mod versions;
 mod wire;
 

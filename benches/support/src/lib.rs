@@ -129,6 +129,7 @@ pub fn tables(remote: u32) -> Result<Tables> {
         ipv6: None,
         internal: false,
         encrypted: false,
+        switched: overlay_core::model::Encryption::Off,
         multicast: Some(Multicast::Flood),
         labels: Default::default(),
     });

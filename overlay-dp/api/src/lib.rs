@@ -6,6 +6,7 @@
 //! | `GET /v1/networks` | | list of [`NetworkInfo`] |
 //! | `POST /v1/networks` | [`NetworkSpec`] | [`NetworkInfo`] |
 //! | `GET /v1/networks/{name}` | | [`NetworkDetail`] |
+//! | `POST /v1/networks/{name}/update` | [`NetworkUpdate`] | [`NetworkInfo`] |
 //! | `DELETE /v1/networks/{name}` | | [`NetworkInfo`] |
 //! | `GET /v1/containers` | | list of [`ContainerInfo`] |
 //! | `POST /v1/containers` | [`ContainerAdd`] | [`ContainerInfo`] |
@@ -82,6 +83,9 @@ pub struct NetworkInfo {
     /// Between hosts its frames are encrypted.
     #[serde(default)]
     pub encrypted: bool,
+    /// Whether a switch to encryption has begun, but not ended.
+    #[serde(default)]
+    pub switching: bool,
     /// What becomes of its broadcast and multicast.
     pub multicast: Multicast,
     /// Whether nobody chose that: then it is by the network's size.
@@ -99,6 +103,14 @@ pub struct NetworkInfo {
     /// Where its containers here look for short names.
     #[serde(default)]
     pub search: Vec<String>,
+}
+
+/// The settings that a network should have.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NetworkUpdate {
+    /// Whether its traffic between hosts is encrypted. This can't be turned off again.
+    pub encrypted: bool,
 }
 
 /// What a network's containers have as resolv.conf.

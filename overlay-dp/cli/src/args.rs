@@ -197,6 +197,16 @@ pub enum NetworkCommand {
         #[arg(required = true)]
         names: Vec<String>,
     },
+    /// Change a network while its containers run
+    #[command(after_help = "Example:
+  overlay-dp network update --encrypted uber-net")]
+    Update {
+        /// Name of the network
+        name: String,
+        /// Encrypt traffic between hosts from now on; connections stay open
+        #[arg(long, required = true)]
+        encrypted: bool,
+    },
     /// Connect a container of this host to a further network
     Connect(super::connect::ConnectArgs),
     /// Disconnect a container of this host from a network

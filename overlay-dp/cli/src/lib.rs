@@ -178,6 +178,12 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
             let found = Batch::of(&names, ask).await;
             found.print(json, render::network_details)
         }
+        NetworkCommand::Update { name, encrypted } => {
+            let path = format!("/v1/networks/{}/update", path_part(&name));
+            let update = overlay_api::NetworkUpdate { encrypted };
+            let network: NetworkInfo = call(instance, Method::POST, &path, Some(&update)).await?;
+            print(json, &network, || format!("{}: encrypted", network.name))
+        }
         NetworkCommand::Connect(args) => {
             let added = connect::connect(instance, args).await?;
             print(json, &added, || render::container_added(&added))

@@ -87,7 +87,8 @@ fn options(n: &NetworkInfo) -> String {
     };
     let internal = n.internal.then(|| "internal".to_owned());
     let encrypted = n.encrypted.then(|| "encrypted".to_owned());
-    let all: Vec<String> = [internal, encrypted, multicast]
+    let switching = n.switching.then(|| "switching to encrypted".to_owned());
+    let all: Vec<String> = [internal, encrypted, switching, multicast]
         .into_iter()
         .flatten()
         .collect();
@@ -119,6 +120,8 @@ pub fn network_details(details: &[NetworkDetail]) -> String {
             },
             if n.encrypted {
                 "yes: ESP, AES-256-GCM, between hosts"
+            } else if n.switching {
+                "halfway: 'network update --encrypted' completes the switch"
             } else {
                 "no"
             },

@@ -9,7 +9,7 @@ use overlay_core::cluster_state::{
     SignedUpdate, StateId, Version,
 };
 use overlay_core::format::{Hint, Only};
-use overlay_core::model::{Host, HostId, MacAddr, Vni};
+use overlay_core::model::{Encryption, Host, HostId, MacAddr, Vni};
 use overlay_raft::RequestId;
 use serde::{Deserialize, Serialize};
 
@@ -164,6 +164,11 @@ pub enum Request {
     /// Asks where managers were seen, if the cluster state has other addresses. Only managers may
     /// send this.
     MovedManagers(Only<8>),
+    NetworkSwitch {
+        name: String,
+        to: Encryption,
+        since: Only<8>,
+    },
 }
 
 /// A manager's answer to a [`Request`].

@@ -2,6 +2,7 @@
 
 mod address;
 mod allowed_ip;
+mod encryption;
 mod ids;
 mod name;
 mod service;
@@ -18,6 +19,7 @@ use crate::format::{self, Hint, Since};
 
 pub use address::is_public;
 pub use allowed_ip::AllowedIp;
+pub use encryption::Encryption;
 pub use ids::{HostId, MacAddr, NetworkId, Vni};
 pub use name::{Name, check_name, check_new_name, is_same_name};
 pub use service::{EndpointMode, PortCount, PortSelector, Protocol, Service, ServicePort};
@@ -38,7 +40,7 @@ pub struct Network {
     pub ipv6: Option<Subnet>,
     /// Whether the network has no way in or out.
     pub internal: bool,
-    /// Whether traffic between hosts is encrypted.
+    /// Whether traffic between hosts is encrypted, and other traffic is refused.
     pub encrypted: bool,
     /// How broadcast and multicast are handled, if the user has chosen it: see
     /// [`Network::multicast_mode`].
@@ -46,6 +48,9 @@ pub struct Network {
     /// The user's labels, as names and values.
     #[serde(default, with = "Since::<7>")]
     pub labels: BTreeMap<String, String>,
+    /// How far `network update --encrypted` has got: see [`Network::encryption`].
+    #[serde(default, with = "Since::<8>")]
+    pub switched: Encryption,
 }
 
 /// How a network handles broadcast and multicast. ARP and neighbour discovery always work.
@@ -129,10 +134,10 @@ impl Subnet {
 }
 
 impl Network {
-    /// The network's identity. A network never changes, so its definition identifies it.
+    /// The network's identity: a hash of the definition that it was created with.
     pub fn id(&self) -> NetworkId {
         // As a number, it would take nine or ten bytes in each endpoint.
-        NetworkId(format::fingerprint(self).to_be_bytes())
+        NetworkId(format::fingerprint(&self.original()).to_be_bytes())
     }
 
     /// The network's subnets, one or two, IPv4 first.

@@ -175,6 +175,7 @@ mod tests {
             ipv6: None,
             internal: false,
             encrypted: false,
+            switched: overlay_core::model::Encryption::Off,
             multicast: None,
             labels: Default::default(),
         };

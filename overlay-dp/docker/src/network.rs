@@ -327,7 +327,7 @@ fn check_promises(network: &Network, wanted: &NetworkSpec) -> Result<()> {
     );
     ensure!(
         network.encrypted || !wanted.encrypted,
-        "network '{}' of the cluster is not encrypted: omit -o {ENCRYPTED_OPTION}, or choose another name",
+        "network '{}' of the cluster is not encrypted: run 'overlay-dp network update --encrypted {0}', or omit -o {ENCRYPTED_OPTION}",
         network.name
     );
     Ok(())

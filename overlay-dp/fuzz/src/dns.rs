@@ -20,6 +20,7 @@ fn names() -> Names {
         ipv6: None,
         internal: false,
         encrypted: false,
+        switched: overlay_core::model::Encryption::Off,
         multicast: None,
         labels: Default::default(),
     });

@@ -64,6 +64,7 @@ fn build() -> Result<Tables, overlay_core::tables::Error> {
         }),
         internal: false,
         encrypted: false,
+        switched: overlay_core::model::Encryption::Off,
         multicast: None,
         labels: Default::default(),
     });

@@ -48,7 +48,7 @@ pub enum Event {
     },
     /// A host was removed from the cluster. Its endpoints went down first.
     MemberLeft(HostId),
-    /// A network was created.
+    /// A network was created, or has taken a step towards encryption.
     NetworkAdded(Network),
     /// A network was removed.
     NetworkRemoved(Network),

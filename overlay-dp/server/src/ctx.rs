@@ -113,6 +113,7 @@ impl Ctx {
             hosts: self.cluster.state(|f| f.participants(network.vni).len()),
             endpoints: attached.then_some(endpoints.len()),
             search: self.search_domains(&network.name),
+            switching: network.encryption().is_mixed(),
             name: network.name,
             vni: network.vni,
             subnet: network.subnet,

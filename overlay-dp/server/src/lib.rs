@@ -24,6 +24,7 @@ mod seen_by_others;
 mod self_test;
 mod server;
 mod services;
+mod switch;
 mod trace;
 mod web;
 

@@ -6,7 +6,7 @@ use alphanumeric_sort::compare_str;
 use anyhow::anyhow;
 use axum::extract::{Path, State};
 use axum::{Json, Router};
-use overlay_api::{NetworkDetail, NetworkInfo};
+use overlay_api::{NetworkDetail, NetworkInfo, NetworkUpdate};
 use overlay_core::cluster_state::{NetworkSpec, Refusal};
 use overlay_core::model::SWARM_LABEL;
 use overlay_core::model::check_new_name;
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::ctx::Ctx;
 use super::routing::{delete, get, post};
 use super::server::{ANSWER_WAIT, Answer, Body};
+use super::switch;
 
 /// How long the removal of a network waits for other hosts to return their addresses.
 const GIVE_BACK_WAIT: Duration = Duration::from_secs(2);
@@ -23,6 +24,7 @@ pub(super) fn router() -> Router<Ctx> {
     Router::new()
         .route("/v1/networks", get(networks).merge(post(create)))
         .route("/v1/networks/{name}", get(network).merge(delete(remove)))
+        .route("/v1/networks/{name}/update", post(update))
 }
 
 async fn networks(State(ctx): State<Ctx>) -> Answer<Vec<NetworkInfo>> {
@@ -64,6 +66,24 @@ async fn create(State(ctx): State<Ctx>, Body(spec): Body<NetworkSpec>) -> Answer
     }
     let network = ctx.create_network(spec).await?;
     Ok(Json(ctx.network_info(network)))
+}
+
+async fn update(
+    State(ctx): State<Ctx>,
+    Path(name): Path<String>,
+    Body(update): Body<NetworkUpdate>,
+) -> Answer<NetworkInfo> {
+    ctx.cluster.refresh().await?;
+    let network = ctx.network(&name).await?;
+    if update.encrypted {
+        let ctx = ctx.clone();
+        // In a task of its own, so that it completes even if the client disconnects.
+        let switched = tokio::spawn(async move { switch::encrypt(&ctx, &network).await });
+        switched.await.map_err(anyhow::Error::from)??;
+    } else if network.encryption().is_prepared() {
+        return Err(anyhow!("encryption can't be turned off: create another network").into());
+    }
+    Ok(Json(ctx.network_info(ctx.network(&name).await?)))
 }
 
 async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<NetworkInfo> {

@@ -5,12 +5,12 @@ use anyhow::{Result, anyhow};
 use overlay_agent::peer::response;
 use overlay_api::trace::TraceRequest;
 use overlay_cluster::PeerRequest;
-use overlay_core::model::HostId;
+use overlay_core::model::{Encryption, HostId, Vni};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::ctx::Ctx;
-use super::{docker, far_hosts, recovery, seen_by_others, self_test, trace};
+use super::{docker, far_hosts, recovery, seen_by_others, self_test, switch, trace};
 
 /// A request, sent as JSON. An agent that doesn't know it answers with an error: it runs another version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -36,6 +36,8 @@ pub(super) enum Question {
     Hosts,
     /// The conflicts that the manager there has found. Answer: a list of [`overlay_api::admin::Conflict`].
     Conflicts,
+    /// Whether a network has reached this step there. Answer: nothing, or an error that says why not.
+    Switched(Vni, Encryption),
 }
 
 /// Answers requests until the agent stops.
@@ -69,6 +71,7 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
         Question::Storage => response(Ok(ctx.cluster.storage_problem())),
         Question::Hosts => response(Ok(far_hosts::seen(ctx))),
         Question::Conflicts => response(Ok(recovery::own_conflicts(ctx))),
+        Question::Switched(vni, step) => response(switch::has_reached(ctx, vni, step).await),
         Question::Clock => response(Ok(seen_by_others::seconds())),
         Question::Docker(network) => response(docker::follow(ctx, &network).await),
     }

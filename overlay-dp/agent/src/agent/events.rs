@@ -17,6 +17,9 @@ impl Agent {
             parts.statics().remove_network(network.vni);
         }
         parts.datapath.on_cluster(&event);
+        if let Event::NetworkAdded(network) = &event {
+            parts.ports.fit_mtu(network, &parts.datapath).await;
+        }
         parts.underlay.on_cluster(&event, &parts.datapath).await;
         parts.dns.on_cluster(&event);
         parts.encryption.on_cluster(&event, &self.cluster);

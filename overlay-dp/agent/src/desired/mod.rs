@@ -103,7 +103,9 @@ impl Trigger {
     pub fn of_update(update: &StateUpdate) -> Vec<Trigger> {
         let trigger = |change: &Change| match change {
             Change::NetworkSet { network, .. } => Some(Trigger::Network(network.vni)),
-            Change::NetworkGone(vni) => Some(Trigger::Network(*vni)),
+            Change::NetworkGone(vni) | Change::NetworkSwitched { vni, .. } => {
+                Some(Trigger::Network(*vni))
+            }
             Change::ServiceSet(service) => Some(Trigger::Service(service.name.clone())),
             Change::ServiceGone(name) => Some(Trigger::Service(name.clone())),
             Change::PolicySet(policy) => Some(Trigger::Policy(policy.name.clone())),

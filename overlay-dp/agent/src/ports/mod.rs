@@ -5,6 +5,7 @@ mod checksums;
 mod configs;
 mod displaced;
 mod docker;
+mod mtu;
 mod names;
 mod pods;
 mod prefixes;

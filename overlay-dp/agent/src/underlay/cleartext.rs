@@ -25,8 +25,8 @@ impl Underlay {
                 if let Some(host) = hosts.find(is_remote) {
                     tracing::warn!(
                         "network '{}' is not encrypted, and reaches host {} at the public address {}: \
-                         anyone on the way can read and forge its traffic; use a network made with \
-                         'network create --encrypted'",
+                         anyone on the way can read and forge its traffic; run \
+                         'overlay-dp network update --encrypted {0}'",
                         network.name,
                         host.name,
                         host.vtep

@@ -7,8 +7,8 @@ use super::Underlay;
 
 /// What is wrong with a VTEP for which the host has such a policy.
 pub(super) const PAST_IPSEC: &str = "an IPsec policy of this host covers this VTEP, but the frames \
-                                     of unencrypted networks go there in the clear: use networks \
-                                     made with 'network create --encrypted'";
+                                     of unencrypted networks go there in the clear: switch them \
+                                     with 'network update --encrypted'";
 
 impl Underlay {
     /// The VTEPs to which frames leave unencrypted that an IPsec policy would protect. There are

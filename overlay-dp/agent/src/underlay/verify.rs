@@ -42,6 +42,13 @@ impl Underlay {
         for vtep in self.past_ipsec(sends_in_clear) {
             report.add("underlay", vtep, PAST_IPSEC);
         }
+        for network in self.cluster.networks() {
+            if network.encryption().is_mixed() {
+                let problem = "its switch to encryption is not complete, so it accepts frames in \
+                               the clear: run 'overlay-dp network update --encrypted' again";
+                report.add("underlay", &network.name, problem);
+            }
+        }
         for vtep in self.tables.read().vteps() {
             let is_told = problems.contains_key(&vtep.ip);
             if vtep.next_hop.is_none() && alive.contains(&vtep.ip) && !is_told {

@@ -78,16 +78,15 @@ impl Make {
     /// # Errors
     /// Fails if it should be internal or encrypted, and isn't.
     pub fn check(&self, network: &NetworkInfo) -> Result<()> {
-        for (option, is_asked, is_so) in [
-            ("internal", self.internal, network.internal),
-            ("encrypted", self.encrypted, network.encrypted),
-        ] {
-            ensure!(
-                is_so || !is_asked,
-                "network '{}' of the cluster is not {option}: omit '{option}', or choose another name",
-                network.name
-            );
-        }
+        let name = &network.name;
+        ensure!(
+            network.internal || !self.internal,
+            "network '{name}' of the cluster is not internal: omit 'internal', or choose another name"
+        );
+        ensure!(
+            network.encrypted || !self.encrypted,
+            "network '{name}' of the cluster is not encrypted: run 'overlay-dp network update --encrypted {name}', or omit 'encrypted'"
+        );
         Ok(())
     }
 }

@@ -17,6 +17,7 @@ fn network(internal: bool) -> NetworkInfo {
         ipv6: None,
         internal,
         encrypted: false,
+        switching: false,
         multicast: Multicast::Snoop,
         multicast_by_size: true,
         labels: Default::default(),

@@ -6,7 +6,7 @@ use overlay_core::cluster_state::{
     Version,
 };
 use overlay_core::format::Only;
-use overlay_core::model::{MacAddr, Network, Service, Vni};
+use overlay_core::model::{Encryption, MacAddr, Network, Service, Vni};
 use overlay_core::policy::Policy;
 
 use super::Cluster;
@@ -79,6 +79,16 @@ impl Cluster {
         ask(&self.node, Request::NetworkEverywhere { name })
             .await
             .map(|_| ())
+    }
+
+    /// Takes a network one step towards `to`, unless it is that far already.
+    ///
+    /// # Errors
+    /// Returns an error if the managers refuse or don't answer.
+    pub async fn network_switch(&self, name: &str, to: Encryption) -> Result<(), Error> {
+        let (name, since) = (name.to_owned(), Only);
+        let request = Request::NetworkSwitch { name, to, since };
+        ask(&self.node, request).await.map(drop)
     }
 
     /// Creates a service. [`Cluster::state`] includes it when this returns. With `leave`, the

@@ -364,6 +364,7 @@ async fn member(
         Request::NetworkCreate { spec, avoid } => Command::NetworkCreate { spec, avoid },
         Request::NetworkRemove { name } => Command::NetworkRemove { name },
         Request::NetworkEverywhere { name } => Command::NetworkEverywhere { name },
+        Request::NetworkSwitch { name, to, since } => Command::NetworkSwitch { name, to, since },
         Request::ServiceCreate { spec, leave } => Command::ServiceCreate {
             spec,
             from: leave.then_some(from),

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::pool::{Claim, Grant, Pool};
 use super::{ClusterState, OffsetRange, Version, WaitingHost};
 use crate::format::Only;
-use crate::model::{Host, HostId, MacAddr, Network, Service, Vni};
+use crate::model::{Encryption, Host, HostId, MacAddr, Network, Service, Vni};
 use crate::policy::Policy;
 
 /// One difference between two versions of the cluster state.
@@ -108,6 +108,15 @@ pub enum Change {
         /// a single host.
         since: Only<7>,
     },
+    /// A network has taken a step towards encryption.
+    NetworkSwitched {
+        /// The network.
+        vni: Vni,
+        /// The step that it has reached.
+        to: Encryption,
+        /// Keeps this change out of older formats.
+        since: Only<8>,
+    },
 }
 
 /// What a copy of the cluster state needs to become current.
@@ -202,6 +211,9 @@ impl ClusterState {
                 self.everywhere.remove(vni);
                 self.denying.remove(vni);
                 self.policies.retain(|_, policy| policy.vni != *vni);
+            }
+            Change::NetworkSwitched { vni, to, .. } => {
+                self.in_pool(*vni, |pool| pool.network.switch(*to));
             }
             Change::NetworkEverywhere(vni) => {
                 self.everywhere.insert(*vni);

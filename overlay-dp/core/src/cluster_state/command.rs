@@ -10,8 +10,8 @@ use super::{Absorbed, Change, OffsetRange, Version};
 use crate::format::{Only, Since};
 use crate::health::{CheckUpdate, HealthCheck};
 use crate::model::{
-    EndpointMode, Host, HostId, MacAddr, Multicast, Network, PortSelector, Service, ServicePort,
-    Vni,
+    Encryption, EndpointMode, Host, HostId, MacAddr, Multicast, Network, PortSelector, Service,
+    ServicePort, Vni,
 };
 use crate::policy::{Policy, PolicyRule};
 
@@ -252,6 +252,16 @@ pub enum Command {
         name: String,
         /// The requested changes.
         update: ServiceUpdate,
+        /// Keeps this command from managers that don't know it.
+        since: Only<8>,
+    },
+    /// Takes a network one step towards encryption. Succeeds without a change if it is that far
+    /// already.
+    NetworkSwitch {
+        /// The network's name.
+        name: String,
+        /// The step.
+        to: Encryption,
         /// Keeps this command from managers that don't know it.
         since: Only<8>,
     },

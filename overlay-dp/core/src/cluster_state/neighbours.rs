@@ -37,7 +37,8 @@ impl ClusterState {
     /// Whether a network has so many hosts that they hear of each other through the managers. An
     /// encrypted one never counts as large: each two of its hosts need a connection for their keys.
     pub fn is_large(&self, vni: Vni) -> bool {
-        let plain = self.pools.get(&vni).filter(|pool| !pool.network.encrypted);
+        let pool = self.pools.get(&vni);
+        let plain = pool.filter(|pool| !pool.network.encryption().is_prepared());
         plain.is_some_and(|pool| pool.holders().nth(MAX_MESH).is_some())
     }
 

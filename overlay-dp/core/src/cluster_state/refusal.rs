@@ -348,6 +348,18 @@ pub enum Refusal {
     /// Options of a health check were given for a service without one.
     #[error("service '{0}' has no health check: add --check tcp:PORT or --check http:PORT/PATH")]
     NoCheck(String, Only<8>),
+    /// A network has too many hosts to switch it to encryption.
+    #[error(
+        "network '{network}' spans more than {most} hosts, and encryption needs a connection between each two of them: move its containers to smaller networks"
+    )]
+    TooLargeToEncrypt {
+        /// The network's name.
+        network: String,
+        /// The largest number of hosts.
+        most: u32,
+        /// Keeps this refusal out of older formats.
+        since: Only<8>,
+    },
 }
 
 impl Refusal {

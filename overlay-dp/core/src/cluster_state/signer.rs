@@ -147,6 +147,9 @@ fn touched_records<'a>(state: &'a ClusterState, change: &Change) -> Vec<Record<'
             all.extend(state.pools.values().flat_map(|pool| of_host(pool, *id)));
         }
         Change::NetworkSet { network, .. } => all.extend(pool(&network.vni).flat_map(of_pool)),
+        Change::NetworkSwitched { vni, .. } => {
+            all.extend(pool(vni).map(|pool| Record::Network(&pool.network, pool.chosen)));
+        }
         Change::NetworkGone(vni) => {
             all.extend(pool(vni).flat_map(of_pool));
             all.extend(everywhere(vni).into_iter().chain(denying(vni)));

@@ -140,7 +140,7 @@ impl Tables {
         if net.network.as_ref() == Some(&network) {
             return;
         }
-        net.set_encrypted(network.encrypted, &mut self.ports, &mut self.updates);
+        net.set_encryption(network.encryption(), &mut self.ports, &mut self.updates);
         let old = net.gateway.take();
         let ips: Vec<IpAddr> = network.gateways().collect();
         let new = Record::new(network.gateway_mac(), &ips, old.as_ref(), &mut self.seq);
@@ -407,7 +407,7 @@ impl Tables {
             };
         }
         let net = net_or_new(&mut self.nets, endpoint.vni, &self.local);
-        if net.encrypted {
+        if net.encryption.seals() {
             options.flags |= PORT_ENCRYPTED;
         }
         let mut port = Port::new(endpoint, record, net.inner_mtu(), options);

@@ -19,7 +19,7 @@ use super::record::Record;
 use super::services::Services;
 use super::updates::{MapUpdate, Updates};
 use crate::backends::Health;
-use crate::model::{MacAddr, Network, Vni};
+use crate::model::{Encryption, MacAddr, Network, Vni};
 use crate::multicast::Group;
 use crate::policy::identity;
 
@@ -36,8 +36,8 @@ pub(super) struct Net {
     pub mtu: u32,
     /// See [`LocalVtep::redirects`].
     redirects: bool,
-    /// Whether the network is encrypted, or was when it was last known.
-    pub encrypted: bool,
+    /// As it was when the network was last known.
+    pub encryption: Encryption,
     pub entry: NetworkEntry,
     /// The value is `None` for the gateway's MAC while there is no router port: it is not in the
     /// FDB then.
@@ -68,7 +68,7 @@ impl Net {
             router: None,
             mtu,
             redirects,
-            encrypted: false,
+            encryption: Encryption::Off,
             entry: NetworkEntry::closed(mtu),
             macs: Claims::default(),
             ips: Claims::default(),
@@ -137,7 +137,7 @@ impl Net {
                     entry.identified(new.identity)
                 }),
             };
-            let entry = entry.map(|entry| entry.encrypted(self.encrypted));
+            let entry = entry.map(|entry| with_encryption(entry, self.encryption));
             self.macs.set(new.mac, rank, entry);
             self.tell_mac(new.mac, before, updates);
             let entry = NeighbourEntry {
@@ -249,7 +249,7 @@ impl Net {
 
     /// The largest packet that its containers may send, in bytes.
     pub fn inner_mtu(&self) -> u32 {
-        match self.encrypted {
+        match self.encryption.is_prepared() {
             true => esp::inner_mtu(self.mtu),
             false => self.mtu,
         }
@@ -262,23 +262,22 @@ impl Net {
         self.fit_ports(ports);
     }
 
-    /// Updates all entries if the network's encryption changes. This happens only if another
-    /// network gets the same VNI.
-    pub fn set_encrypted(&mut self, encrypted: bool, ports: &mut Ports, updates: &mut Updates) {
-        if self.encrypted == encrypted {
+    /// Updates all entries in place, so that no frame is lost.
+    pub fn set_encryption(&mut self, to: Encryption, ports: &mut Ports, updates: &mut Updates) {
+        if self.encryption == to {
             return;
         }
-        // Entries leave the maps as they were for the old network.
-        let active = self.active;
-        self.deactivate(updates);
-        self.encrypted = encrypted;
-        self.entry = self.network_entry();
+        self.encryption = to;
         for entry in self.macs.values_mut().flatten() {
-            *entry = entry.encrypted(encrypted);
+            *entry = with_encryption(*entry, to);
         }
         self.fit_ports(ports);
-        if active {
-            self.activate(ports, updates);
+        self.set_entry(self.network_entry(), updates);
+        if self.active {
+            let set = |(ifindex, entry)| MapUpdate::SetPort(ifindex, entry);
+            updates.extend(self.port_entries(ports).map(set));
+            let set = |(key, entry)| MapUpdate::SetFdb(key, entry);
+            updates.extend(self.fdb_entries(None).map(set));
         }
     }
 
@@ -287,7 +286,7 @@ impl Net {
             if let Some(port) = ports.get_mut(ifindex) {
                 port.entry.mtu = self.inner_mtu();
                 port.entry.flags &= !PORT_ENCRYPTED;
-                if self.encrypted {
+                if self.encryption.seals() {
                     port.entry.flags |= PORT_ENCRYPTED;
                 }
             }
@@ -303,12 +302,13 @@ impl Net {
 
     fn gateway_entry(&self) -> Option<FdbEntry> {
         let (ifindex, _) = self.router?;
-        Some(FdbEntry::gateway(ifindex).encrypted(self.encrypted))
+        Some(with_encryption(FdbEntry::gateway(ifindex), self.encryption))
     }
 
     fn network_entry(&self) -> NetworkEntry {
         let mut entry = NetworkEntry::closed(self.inner_mtu());
-        entry.encrypted = self.encrypted.into();
+        entry.encrypted = self.encryption.seals().into();
+        entry.mixed = self.encryption.is_mixed().into();
         if let (Some((_, mac)), Some(network)) = (self.router, &self.network) {
             entry.router = mac.0;
             for family in network.subnets() {
@@ -445,4 +445,9 @@ fn count(vteps: &mut BTreeMap<Ip16, usize>, vtep: Ip16, before: bool, after: boo
             }
         }
     }
+}
+
+fn with_encryption(entry: FdbEntry, encryption: Encryption) -> FdbEntry {
+    let entry = entry.encrypted(encryption.seals());
+    entry.mixed(encryption.is_mixed())
 }

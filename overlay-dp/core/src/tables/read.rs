@@ -181,7 +181,7 @@ impl Tables {
 
     /// The largest packet that a container on `network` may send, in bytes.
     pub fn mtu_of(&self, network: &Network) -> u32 {
-        match network.encrypted {
+        match network.encryption().is_prepared() {
             true => esp::inner_mtu(self.local.mtu),
             false => self.local.mtu,
         }
@@ -189,7 +189,9 @@ impl Tables {
 
     /// Whether this host has a port in an encrypted network.
     pub fn needs_keys(&self) -> bool {
-        self.nets.values().any(|net| net.active && net.encrypted)
+        self.nets
+            .values()
+            .any(|net| net.active && net.encryption.is_prepared())
     }
 
     /// All networks that exist.

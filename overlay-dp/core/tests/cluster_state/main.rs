@@ -18,6 +18,7 @@ mod policies;
 mod service_updates;
 mod services;
 mod signatures;
+mod switch;
 
 use std::net::IpAddr;
 

@@ -46,6 +46,7 @@ fn network(number: u32) -> Network {
         ipv6: None,
         internal: false,
         encrypted: false,
+        switched: overlay_core::model::Encryption::Off,
         multicast: None,
         labels: Default::default(),
     }

@@ -148,7 +148,7 @@ impl ClusterView {
                 Change::NetworkSet { network: set, .. } => {
                     all.networks.entry(set.vni).or_insert(network(set.vni));
                 }
-                Change::NetworkGone(vni) => {
+                Change::NetworkGone(vni) | Change::NetworkSwitched { vni, .. } => {
                     all.networks.entry(*vni).or_insert(network(*vni));
                 }
                 Change::Granted {
@@ -239,6 +239,12 @@ impl ClusterView {
         let changed = differences.networks.iter();
         let changed = changed.filter(|(vni, before)| state.network(**vni) != before.as_ref());
         for (vni, before) in changed {
+            let is_same =
+                |network: &&Network| before.as_ref().is_some_and(|it| it.id() == network.id());
+            if let Some(network) = state.network(*vni).filter(is_same) {
+                self.events.push_back(Event::NetworkAdded(network.clone()));
+                continue;
+            }
             if let Some(before) = before {
                 self.recheck_all(*vni, false, |_, _| false);
                 self.events.push_back(Event::NetworkRemoved(before.clone()));

@@ -377,7 +377,7 @@ impl Walk<'_> {
             ifindex: 0,
             next_hop: vtep.next_hop.unwrap_or(MacAddr([0; 6])),
             mtu: 0,
-            sealed: self.network.encrypted,
+            sealed: self.network.encryption().seals(),
         };
         if to.sealed && !self.seal(&to) {
             return Ok(());

@@ -4,7 +4,7 @@ use anyhow::{Result, anyhow};
 use ipnetwork::IpNetwork;
 use overlay_api::FdbRow;
 use overlay_core::cluster_state::NetworkSpec;
-use overlay_core::model::{MacAddr, Network, ServicePort, Vni};
+use overlay_core::model::{Encryption, MacAddr, Network, ServicePort, Vni};
 use overlay_core::tables::StaticEntry;
 
 use super::AgentHandle;
@@ -17,6 +17,15 @@ impl AgentHandle {
     pub async fn create_network(&self, mut spec: NetworkSpec) -> Result<Network> {
         spec.encrypted |= self.encrypt_networks;
         subnets::create(&self.cluster, spec, &self.routes().await?).await
+    }
+
+    /// How the data path carries a network's frames. `None` if it doesn't know the network.
+    pub async fn encryption_of(&self, vni: Vni) -> Result<Option<Encryption>> {
+        self.call(move |agent| {
+            let tables = agent.parts.datapath.tables().read();
+            tables.network(vni).map(Network::encryption)
+        })
+        .await
     }
 
     /// What new networks should keep clear of.

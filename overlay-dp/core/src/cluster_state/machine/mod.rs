@@ -228,6 +228,7 @@ impl StateMachine {
             }
             Command::NetworkRemove { name } => networks::remove(state, name, changes)?,
             Command::NetworkEverywhere { name } => networks::everywhere(state, name, changes)?,
+            Command::NetworkSwitch { name, to, .. } => networks::switch(state, name, *to, changes)?,
             Command::Grant { host, vni, want } => {
                 let asked = grants::Asked::new(state, *host, *vni, version)?;
                 return asked.grant(*want, changes);

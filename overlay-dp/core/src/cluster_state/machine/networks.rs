@@ -8,10 +8,11 @@ use ipnetwork::IpNetwork;
 use super::grants::holding_hosts;
 use super::subnets::Subnets;
 use crate::cluster_state::{
-    Change, ClusterState, FIRST_VNI, MAX_LABELS, MAX_NETWORKS, MAX_PIECES, NetworkSpec,
+    Change, ClusterState, FIRST_VNI, MAX_LABELS, MAX_MESH, MAX_NETWORKS, MAX_PIECES, NetworkSpec,
     OffsetRange, Refusal,
 };
-use crate::model::{Network, Subnet, Vni, check_name};
+use crate::format::Only;
+use crate::model::{Encryption, Network, Subnet, Vni, check_name};
 
 /// Returns the network for a spec, and the offsets from which its addresses are assigned
 /// automatically.
@@ -66,6 +67,7 @@ pub(super) fn plan(
         encrypted: spec.encrypted,
         multicast: spec.multicast,
         labels: spec.labels.clone(),
+        switched: Encryption::Off,
     };
     if let Some(gateway) = spec
         .gateways
@@ -202,6 +204,30 @@ pub(super) fn everywhere(
         .vni;
     if !state.is_everywhere(vni) {
         changes.push(Change::NetworkEverywhere(vni));
+    }
+    Ok(())
+}
+
+/// See [`Command::NetworkSwitch`](crate::cluster_state::Command::NetworkSwitch).
+pub(super) fn switch(
+    state: &ClusterState,
+    name: &str,
+    to: Encryption,
+    changes: &mut Vec<Change>,
+) -> Result<(), Refusal> {
+    let network = state.network_named(name);
+    let network = network.ok_or_else(|| Refusal::NoNetwork(name.to_owned()))?;
+    let (vni, since) = (network.vni, Only);
+    if state.is_large(vni) {
+        return Err(Refusal::TooLargeToEncrypt {
+            network: name.to_owned(),
+            most: MAX_MESH as u32,
+            since,
+        });
+    }
+    // Never more than one step, because hosts that are two steps apart lose each other's frames.
+    if let Some(to) = network.encryption().next().filter(|next| *next <= to) {
+        changes.push(Change::NetworkSwitched { vni, to, since });
     }
     Ok(())
 }

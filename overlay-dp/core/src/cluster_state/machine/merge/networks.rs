@@ -8,7 +8,8 @@ use crate::cluster_state::lineage::Object;
 use crate::cluster_state::machine::networks;
 use crate::cluster_state::pool::Pool;
 use crate::cluster_state::{Change, ClusterState, FIRST_VNI, Refusal};
-use crate::model::{Network, Vni, overlap};
+use crate::format::Only;
+use crate::model::{Encryption, Network, Vni, overlap};
 
 impl<'a> Merger<'a> {
     pub(super) fn merge_networks(&mut self) {
@@ -91,21 +92,30 @@ impl<'a> Merger<'a> {
         });
         let state = cleared.as_ref().unwrap_or(&self.state);
         let vni = pool.network.vni;
-        let spec = source.spec_of(vni).ok_or(Refusal::NoVni(vni))?;
+        let mut spec = source.spec_of(vni).ok_or(Refusal::NoVni(vni))?;
+        // Its identity depends on how it was created. A switch follows with the settings.
+        spec.encrypted = pool.network.original().encrypted;
         let (network, pool) = networks::plan(state, &spec, &[], [0; 6], FIRST_VNI)?;
         Ok(Change::NetworkSet { network, pool })
     }
 
-    /// A network denies by default, and is in every Docker, if any state says so.
+    /// A network denies by default, is encrypted, and is in every Docker, if any state says so.
     fn merge_settings(&mut self, vni: Vni) {
-        let (mut everywhere, mut deny) = (false, false);
+        let (mut everywhere, mut deny, mut to) = (false, false, Encryption::Off);
         for source in &self.sources {
             let Some(pool) = self.same_pool(source.state, vni) else {
                 continue;
             };
+            to = to.max(pool.network.encryption());
             everywhere |= source.state.is_everywhere(vni);
             deny |= source.state.denies(vni)
                 && !self.was_deleted(source, vni, &Object::DefaultDeny(pool.id));
+        }
+        if let Some(network) = self.state.network(vni).filter(|it| it.encryption() < to) {
+            let what = format!("encryption of network {}", network.name);
+            self.report.taken_in.push(what);
+            let since = Only;
+            self.apply(Change::NetworkSwitched { vni, to, since });
         }
         if everywhere && !self.state.is_everywhere(vni) {
             self.apply(Change::NetworkEverywhere(vni));
