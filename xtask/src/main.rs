@@ -7,6 +7,7 @@ mod ebpf;
 mod engines;
 mod fuzz;
 mod kernels;
+mod kubernetes;
 mod machines;
 mod manifests;
 mod packages;
@@ -43,6 +44,8 @@ enum Task {
     Kernels(KernelsArgs),
     /// The package on two whole machines with Linux 6.1 and 6.12, booted by QEMU
     Machines(MachinesArgs),
+    /// A real Kubernetes cluster in network namespaces, and checks of what its users expect
+    Kubernetes(kubernetes::Options),
     /// Write the manual pages to target/man
     Man,
     /// Render the Helm chart to the plain Kubernetes manifests; needs helm
@@ -135,6 +138,9 @@ fn main() -> ExitCode {
             .map(|passed| ExitCode::from(u8::from(!passed))),
         Task::Machines(args) => machines::run(args.pair.as_deref(), args.debug)
             .map(|passed| ExitCode::from(u8::from(!passed))),
+        Task::Kubernetes(options) => {
+            kubernetes::check(&options).map(|passed| ExitCode::from(u8::from(!passed)))
+        }
         Task::Man => dist::man().map(|()| ExitCode::SUCCESS),
         Task::Manifests => manifests::write().map(|()| ExitCode::SUCCESS),
         Task::Deb(args) => dist::deb(args.debug, args.arch).map(|_| ExitCode::SUCCESS),

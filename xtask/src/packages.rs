@@ -58,11 +58,13 @@ pub const LAB: [Package; 8] = [
     ),
     package("ethtool", "ethtool", "sets offloads of the lab's links"),
     package("procps", "sysctl", "turns the lab's router on"),
-    package(
-        "nftables",
-        "nft",
-        "network policies, and the firewalls of labs",
-    ),
+    package("nftables", "nft", "the firewalls of labs"),
+];
+
+/// Programs that the Kubernetes cluster needs in addition to [`ENGINES`].
+pub const KUBERNETES: [Package; 2] = [
+    package("openssl", "openssl", "makes the API server's certificate"),
+    package("python3", "python3", "packs the pods' images"),
 ];
 
 /// Programs that the tests need in addition to [`LAB`].

@@ -29,7 +29,8 @@ pub enum Release {
 }
 
 impl Release {
-    fn commit(self) -> &'static str {
+    /// The commit that it was made from.
+    pub fn commit(self) -> &'static str {
         match self {
             Release::First => "bed39b326a18c66f0ae1ba311704cad5fca0700e",
             Release::Last => "3c76982d7b763ebfbf7b139348ec7f2134fb4030",
