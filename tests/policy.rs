@@ -4,7 +4,7 @@
 //!   c1 (web), c4 ── host1 172.31.1.5 ─ router ─ host2 192.168.1.5 ── c2 (api), c3
 //! ```
 
-use std::io::{ErrorKind, Read as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
@@ -150,6 +150,13 @@ fn policies_are_enforced() {
         let mut kept = Told::connect(&bed.api.ns, bed.at(80))?;
         let mut own = Told::connect(&bed.web.ns, (bed.other.ip, 53))?;
         live.echo(1000)?;
+        let listener = bed.web.ns.within(|| Ok(TcpListener::bind(bed.at(82))?))?;
+        let mut client = bed
+            .other
+            .ns
+            .within(|| Ok(TcpStream::connect(bed.at(82))?))?;
+        let (mut without_listener, _) = listener.accept()?;
+        drop(listener);
 
         bed.asked().overlay(WEB_ONLY)?;
         wait_until("the policy is known on the other host", SOON, || {
@@ -160,6 +167,10 @@ fn policies_are_enforced() {
             live.echo(1000).is_err(),
             "a connection goes on that is denied"
         );
+        client.write_all(b"?")?;
+        without_listener.set_read_timeout(Some(SILENCE))?;
+        let got = without_listener.read(&mut [0]);
+        ensure!(got.is_err(), "it counts as the server's own: {got:?}");
         kept.echo(100_000)?;
         own.echo(100_000)?;
         bed.only_api_gets_in()?;
@@ -436,7 +447,6 @@ fn received(from: &Container, to: &Container, seconds: u64) -> Result<u64> {
     stream.set_read_timeout(Some(SOON))?;
     let end = Instant::now() + Duration::from_secs(seconds);
     let sender = std::thread::spawn(move || {
-        use std::io::Write as _;
         let chunk = vec![0; 1 << 16];
         while Instant::now() < end && out.write_all(&chunk).is_ok() {}
         let _ = out.shutdown(std::net::Shutdown::Both);

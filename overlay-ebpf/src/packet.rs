@@ -585,7 +585,9 @@ impl Frame for Skb {
 
     #[inline(always)]
     fn is_admitted(&self) -> bool {
-        context_word!(self.ctx, __sk_buff, mark) & MARK_ADMITTED != 0
+        // IPVS forwards without the routing rule that drops unfiltered packets.
+        context_word!(self.ctx, __sk_buff, mark) & (MARK_ADMITTED | MARK_UNFILTERED)
+            == MARK_ADMITTED
     }
 
     #[inline(always)]

@@ -82,8 +82,8 @@ pub struct Outcome {
 #[derive(Clone, Copy, Default)]
 pub struct Beside {
     pub gso_size: u32,
-    /// Whether it lacks [`MARK_ADMITTED`].
-    pub unmarked: bool,
+    /// The packet's mark, unless it is [`MARK_ADMITTED`].
+    pub mark: Option<u32>,
 }
 
 /// The cost of loading a program.
@@ -309,9 +309,8 @@ impl Object {
         let mut out = vec![0; frame.len() + 256];
         let mut context = [0; SK_BUFF];
         context[GSO_SIZE..GSO_SIZE + 4].copy_from_slice(&beside.gso_size.to_ne_bytes());
-        if !beside.unmarked {
-            context[MARK..MARK + 4].copy_from_slice(&MARK_ADMITTED.to_ne_bytes());
-        }
+        let mark = beside.mark.unwrap_or(MARK_ADMITTED);
+        context[MARK..MARK + 4].copy_from_slice(&mark.to_ne_bytes());
         let options = TestRunOptions {
             data_in: Some(frame),
             data_out: Some(&mut out),

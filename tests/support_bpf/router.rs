@@ -1,7 +1,9 @@
 //! What keeps networks and the host's loopback closed without our nftables table.
 
 use overlay_common::counters::DropReason;
-use overlay_common::layout::{FDB_ROUTER, FdbEntry, FdbKey, PORT_ROUTER};
+use overlay_common::layout::{
+    FDB_ROUTER, FdbEntry, FdbKey, MARK_ADMITTED, MARK_UNFILTERED, PORT_ROUTER,
+};
 use overlay_common::punt::Kind;
 
 use super::checks::*;
@@ -24,19 +26,25 @@ fn the_host_only_forwards_marked_packets_into_a_network() {
         return;
     };
     let datagram = udp(1000, 2000, b"hello");
-    for (src, unmarked) in [(A, true), (NOBODY, true), (NOBODY, false)] {
+    let unfiltered = Some(MARK_ADMITTED | MARK_UNFILTERED);
+    for (src, mark) in [
+        (A, Some(0)),
+        (NOBODY, Some(0)),
+        (NOBODY, unfiltered),
+        (NOBODY, None),
+    ] {
         let v6 = ipv6(ip6(src), ip6(R), 0, UDP, 64, &datagram);
         for frame in [
             to(R, &ipv4(src, R, 0, UDP, &datagram)),
             eth(mac(R), mac(A), IP6, &v6),
         ] {
             let beside = Beside {
-                unmarked,
+                mark,
                 ..Beside::default()
             };
             let outcome = object.run_with(Hook::PortTc, &frame, beside).unwrap();
-            let refused = (src != A && unmarked).then_some(DropReason::NotAdmitted);
-            assert_eq!(outcome.drops, refused.as_slice(), "{src:?} {unmarked}");
+            let refused = (src != A && mark.is_some()).then_some(DropReason::NotAdmitted);
+            assert_eq!(outcome.drops, refused.as_slice(), "{src:?} {mark:?}");
         }
     }
 }

@@ -164,9 +164,10 @@ impl CryptFar {
 /// The bit of the packet mark with which our nftables table admits a packet into a network. So
 /// networks stay closed while that table is gone.
 pub const MARK_ADMITTED: u32 = 0x1000;
-/// The same bit on packets that leave a network: their pod's egress rules haven't been applied yet.
-/// The host only routes them once our nftables table, which applies these, has cleared it.
-pub const MARK_UNFILTERED: u32 = MARK_ADMITTED;
+/// The bit on packets that leave a network before their pod's egress rules have been applied. Until
+/// that table, which applies these, has cleared it, the host doesn't route them, and no network
+/// admits them.
+pub const MARK_UNFILTERED: u32 = 0x400;
 /// The bit with which that table marks what the host itself sends into a network.
 pub const MARK_FROM_HOST: u32 = 0x800;
 

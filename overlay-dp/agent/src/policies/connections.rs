@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use anyhow::Result;
 use overlay_bpf::Tracker;
-use overlay_common::policy::Direction;
+use overlay_common::policy::{Direction, EPHEMERAL};
 use overlay_host::sockets;
 
 use crate::datapath::Datapath;
@@ -34,17 +34,27 @@ pub fn track_older(datapath: &mut Datapath, local: &LocalState) {
 }
 
 fn track(port: &ContainerPort, tracker: &mut Tracker) -> Result<()> {
-    let (listening, connections) = open_netns(&port.netns)?.run(|| {
+    let (listening, connections, first_ephemeral) = open_netns(&port.netns)?.run(|| {
         let listening: HashSet<u16> = sockets::tcp_listeners().map(|it| it.port()).collect();
-        (listening, sockets::tcp_connections().collect::<Vec<_>>())
+        let connections: Vec<_> = sockets::tcp_connections().collect();
+        (listening, connections, first_ephemeral_port())
     })?;
     let place = (port.endpoint.vni.get(), port.ifindex());
     for socket in connections.iter().filter(|it| !it.local.ip().is_loopback()) {
-        let opened = match listening.contains(&socket.local.port()) {
+        // A server may have closed its listener, but then its port is not that of a client.
+        let port = socket.local.port();
+        let opened = match listening.contains(&port) || port < first_ephemeral {
             true => Direction::Ingress,
             false => Direction::Egress,
         };
         tracker.add(place, (socket.local, socket.peer), opened)?;
     }
     Ok(())
+}
+
+/// The lowest port that the kernel gives to clients in the thread's namespace.
+fn first_ephemeral_port() -> u16 {
+    let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range");
+    let first = |range: String| range.split_whitespace().next()?.parse().ok();
+    range.ok().and_then(first).unwrap_or(EPHEMERAL)
 }

@@ -23,6 +23,7 @@ pub use pods::Pods;
 
 use crate::datapath::{Datapath, SharedTables};
 use crate::desired::{self, Delta, Desired};
+use crate::local::LocalState;
 use crate::report::{Report, network_name};
 
 /// How long a slow disk may delay a change of policies.
@@ -122,10 +123,16 @@ impl Policies {
     }
 
     /// Compares the policies in the tables with the desired ones.
-    pub fn check(&self, desired: &Desired, report: &mut Report) {
+    pub fn check(&self, desired: &Desired, local: &LocalState, report: &mut Report) {
         for vni in self.differences(desired) {
             let problem = "its policies differ from the cluster state";
             report.add("tables", network_name(&self.cluster, vni), problem);
+        }
+        for port in self.tables.read().ports_with_too_many_rules() {
+            let problem = "its policies combine too many peers and ports, so they deny everything: \
+                           use address ranges and port ranges";
+            let name = local.port_at(port).map_or("?", |port| &port.endpoint.name);
+            report.add("tables", name, problem);
         }
     }
 

@@ -197,7 +197,7 @@ impl Reconciler {
             report.add("tables", subject, "a change has not been applied");
         }
         parts.services.check(&desired, report);
-        parts.policies.check(&desired, report);
+        parts.policies.check(&desired, parts.ports.state(), report);
         parts.egress.check(report);
     }
 

@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 use overlay_common::policy::{ALLOW, DENY, HIDDEN, RuleKey, Subject};
 use overlay_common::wire::ip16;
 
-use super::{Peer, Rule, digest};
+use super::{MAX_ENTRIES, Peer, Rule, digest};
 use crate::policy::{PolicyAction, PortRange};
 
 /// The bits in front of an IPv4 address in its mapped form.
@@ -51,8 +51,8 @@ impl<V> Prefixes<V> {
     }
 }
 
-/// The entries of the rule set with this id.
-pub fn entries(id: u64, rules: &[Rule]) -> BTreeMap<RuleKey, u64> {
+/// The entries of the rule set with this id. `None` if it takes more than [`MAX_ENTRIES`].
+pub fn entries(id: u64, rules: &[Rule]) -> Option<BTreeMap<RuleKey, u64>> {
     // Each value is the index of a rule, and that of one of its peers.
     let (mut included, mut excluded) = (Prefixes::new(), Prefixes::new());
     for (rule, Rule { peers, .. }) in rules.iter().enumerate() {
@@ -65,7 +65,8 @@ pub fn entries(id: u64, rules: &[Rule]) -> BTreeMap<RuleKey, u64> {
             }
         }
     }
-    let mut all = BTreeMap::new();
+    // Equal port tables share their entries, but each has taken its time.
+    let (mut all, mut made) = (BTreeMap::new(), 0);
     let mut tables: HashMap<BTreeSet<usize>, u64> = HashMap::new();
     let keys = included.values.keys().chain(excluded.values.keys());
     for key in keys.copied().chain([RuleKey::any(id)]) {
@@ -74,14 +75,18 @@ pub fn entries(id: u64, rules: &[Rule]) -> BTreeMap<RuleKey, u64> {
         let matching = peers.map(|(rule, _)| *rule).collect();
         let table = *tables.entry(matching).or_insert_with_key(|matching| {
             let ports = port_table(matching.iter().map(|index| &rules[*index]));
+            made += ports.len();
             // Rule sets share no tables, so each can be deleted as a whole.
             let table = digest(&(id, &ports));
             all.extend(ports.into_iter().map(|(key, it)| (key.in_table(table), it)));
             table
         });
         all.insert(key, table);
+        if all.len().max(made) > MAX_ENTRIES {
+            return None;
+        }
     }
-    all
+    Some(all)
 }
 
 /// The actions of these rules, by protocol and port.

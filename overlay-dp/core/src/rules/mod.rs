@@ -17,6 +17,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::policy::{PolicyAction, PortRange};
 
+/// The largest number of entries in one rule set, so that no single policy fills the host's map.
+pub const MAX_ENTRIES: usize = 1 << 17;
+
 /// The other side of a container's traffic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Peer {
@@ -78,6 +81,29 @@ impl Rule {
             action: PolicyAction::Allow,
         }
     }
+
+    /// Whether it applies to a packet. Hidden ports may be the denied ones, but don't count as
+    /// allowed.
+    fn matches(&self, query: &Query) -> bool {
+        let ip = match query.family {
+            Subject::IPV4 => Some(Ipv6Addr::from(query.ip).to_canonical()),
+            Subject::IPV6 => Some(IpAddr::from(query.ip)),
+            _ => None,
+        };
+        let is_in = |range: &IpNetwork| ip.is_some_and(|ip| range.contains(ip));
+        let is_peer = |peer: &Peer| match peer {
+            Peer::Any => true,
+            Peer::Addresses { range, except } => is_in(range) && !except.iter().any(is_in),
+            Peer::Service(identity) => query.identity == *identity,
+            Peer::Outside => query.group == Subject::OUTSIDE,
+            Peer::OwnHost => query.role == Subject::OWN_HOST,
+            Peer::Container => query.role == Subject::CONTAINER,
+        };
+        let is_port = |it: &Ports| it.protocol == query.protocol && it.range.contains(query.port);
+        let may_hide = query.protocol == policy::HIDDEN && self.action == PolicyAction::Deny;
+        let mut ports = self.ports.iter();
+        (may_hide || ports.all(|all| all.iter().any(is_port))) && self.peers.iter().any(is_peer)
+    }
 }
 
 /// Compiled rules. A packet passes if one of them allows it, and none denies it.
@@ -89,6 +115,7 @@ pub struct RuleSet {
     denials: Vec<Rule>,
     /// The names of the policies that isolate the container.
     isolated_by: Vec<String>,
+    is_too_large: bool,
 }
 
 /// The rule sets of a container. Without one, a direction is open.
@@ -126,14 +153,28 @@ impl RuleSet {
     ///
     /// A rule set with a new id replaces the old one atomically. One with the same id is changed in
     /// place, so it may only differ in the single addresses that it allows.
+    ///
+    /// If the rules take more than [`MAX_ENTRIES`], the result denies all but [`Peer::OwnHost`].
     pub fn compile(id: u64, mut rules: Vec<Rule>, isolated_by: Vec<String>) -> RuleSet {
-        let entries = compile::entries(id, &rules);
+        let Some(entries) = compile::entries(id, &rules) else {
+            let own = rules.iter().flat_map(|rule| &rule.peers);
+            let own = own
+                .filter(|peer| **peer == Peer::OwnHost)
+                .cloned()
+                .collect();
+            let closed = RuleSet::compile(digest(&id), vec![Rule::allow(own)], isolated_by);
+            return RuleSet {
+                is_too_large: true,
+                ..closed
+            };
+        };
         rules.retain(|rule| rule.action == PolicyAction::Deny);
         RuleSet {
             id,
             entries,
             denials: rules,
             isolated_by,
+            is_too_large: false,
         }
     }
 
@@ -149,6 +190,7 @@ impl RuleSet {
             entries,
             denials: Vec::new(),
             isolated_by: Vec::new(),
+            is_too_large: false,
         }
     }
 
@@ -165,6 +207,11 @@ impl RuleSet {
     /// The names of the policies that isolate the container.
     pub fn isolated_by(&self) -> &[String] {
         &self.isolated_by
+    }
+
+    /// Whether its rules were too many, so that it denies everything.
+    pub fn is_too_large(&self) -> bool {
+        self.is_too_large
     }
 
     /// The address ranges, longest first, each with the id of its port table. `None` stands for all
@@ -207,10 +254,7 @@ impl RuleSet {
 
     /// The name of the first policy that denies a packet.
     pub fn denied_by(&self, query: &Query) -> Option<&str> {
-        let denies = |rule: &&Rule| {
-            let alone = vec![(*rule).clone(), Rule::allow(vec![Peer::Any])];
-            !RuleSet::compile(self.id, alone, Vec::new()).admits(query)
-        };
+        let denies = |rule: &&Rule| rule.matches(query);
         Some(&self.denials.iter().find(denies)?.policy)
     }
 }

@@ -84,27 +84,6 @@ fn packet() -> impl Strategy<Value = (IpAddr, Query)> {
     )
 }
 
-fn matches(rule: &Rule, ip: IpAddr, query: &Query) -> bool {
-    let is_peer = |peer: &Peer| match peer {
-        Peer::Any => true,
-        Peer::Addresses { range, except } => {
-            range.contains(ip) && !except.iter().any(|it| it.contains(ip))
-        }
-        Peer::Service(identity) => query.identity == *identity,
-        Peer::Outside => query.group == Subject::OUTSIDE,
-        Peer::OwnHost => query.role == Subject::OWN_HOST,
-        Peer::Container => query.role == Subject::CONTAINER,
-    };
-    let is_port = |it: &Ports| it.protocol == query.protocol && it.range.contains(query.port);
-    let may_hide = query.protocol == HIDDEN && rule.action == PolicyAction::Deny;
-    rule.peers.iter().any(is_peer)
-        && (may_hide
-            || rule
-                .ports
-                .as_ref()
-                .is_none_or(|all| all.iter().any(is_port)))
-}
-
 proptest! {
     #[test]
     fn the_trie_decides_as_the_rules_do(
@@ -117,7 +96,7 @@ proptest! {
         let set = RuleSet::compile(1, rules.clone(), Vec::new());
         prop_assert_eq!(&RuleSet::find(1, &set.entries).entries, &set.entries);
         for (ip, query) in packets {
-            let first = |action| rules.iter().find(|it| it.action == action && matches(it, ip, &query));
+            let first = |action| rules.iter().find(|it| it.action == action && it.matches(&query));
             let denial = first(PolicyAction::Deny).map(|rule| rule.policy.as_str());
             let passes = first(PolicyAction::Allow).is_some() && denial.is_none();
             prop_assert_eq!((set.admits(&query), set.denied_by(&query)), (passes, denial));
@@ -142,4 +121,40 @@ fn one_more_peer_is_one_more_entry() {
     let (small, large) = (with(200), with(201));
     assert_eq!(large.len(), small.len() + 1);
     assert!(small.iter().all(|(key, value)| large[key] == *value));
+}
+
+#[test]
+fn rules_that_would_fill_the_map_deny_all_but_the_own_host() {
+    let to_ports = |peer: Peer, ports: std::ops::Range<u16>| {
+        let one = |first| Ports {
+            protocol: 6,
+            range: PortRange { first, last: first },
+        };
+        Rule {
+            ports: Some(ports.map(one).collect()),
+            ..Rule::allow(vec![peer])
+        }
+    };
+    let own = |n: u16| to_ports(Peer::Service(n.into()), n..n + 1);
+    let common = [
+        to_ports(Peer::Any, 1000..1400),
+        Rule::allow(vec![Peer::OwnHost]),
+    ];
+    let mut query = Query {
+        port: 1000,
+        protocol: 6,
+        ..Query::default()
+    };
+    let compile = |peers| {
+        RuleSet::compile(
+            1,
+            (1..peers).map(own).chain(common.clone()).collect(),
+            Vec::new(),
+        )
+    };
+    let (small, large) = (compile(10), compile(400));
+    assert!(!small.is_too_large() && small.admits(&query));
+    assert!(large.is_too_large() && !large.admits(&query) && large.entries.len() < 10);
+    query.role = Subject::OWN_HOST;
+    assert!(large.admits(&query));
 }

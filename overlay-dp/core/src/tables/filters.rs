@@ -89,6 +89,17 @@ impl Tables {
     }
 }
 
+impl Tables {
+    /// The ifindexes of the ports with a rule set that [is too large](RuleSet::is_too_large).
+    pub fn ports_with_too_many_rules(&self) -> impl Iterator<Item = u32> {
+        let Filters { ports, sets, .. } = &self.filters;
+        let is_too_large = |id| sets.get(&id).is_some_and(|(set, _)| set.is_too_large());
+        let ports = ports.iter();
+        ports
+            .filter_map(move |(ifindex, filter)| filter.ids().any(is_too_large).then_some(*ifindex))
+    }
+}
+
 impl Filters {
     /// Writes the filter of a port. Returns false if it needs none. Then an earlier one stays until
     /// it is [removed](Filters::remove).

@@ -69,6 +69,7 @@ fn tables() -> Tables {
         ipv6: None,
         internal: false,
         encrypted: false,
+        switched: overlay_core::model::Encryption::Off,
         multicast: Some(Multicast::Flood),
         labels: Default::default(),
     });

@@ -199,6 +199,7 @@ impl Rig {
                 ipv6: None,
                 internal: false,
                 encrypted: false,
+                switched: overlay_core::model::Encryption::Off,
                 multicast: Some(Multicast::Flood),
                 labels: Default::default(),
             });
@@ -214,6 +215,7 @@ impl Rig {
             }),
             internal: false,
             encrypted: false,
+            switched: overlay_core::model::Encryption::Off,
             multicast: Some(Multicast::Flood),
             labels: Default::default(),
         });

@@ -280,8 +280,8 @@ fn identify<T: Tables>(tables: &T, scratch: &mut Scratch, direction: Direction) 
     (query.group, query.identity) = (Subject::OUTSIDE, 0);
     let is_own_host = peer.port().is_some();
     if !is_ingress {
-        // The agent answers for the gateway's own addresses.
-        let is_routed = peer.is_router()
+        // The agent answers for the gateway's own addresses, and other containers need no router.
+        let is_routed = peer.is_router() && !is_foreign
             || tables
                 .network(flow.vni)
                 .is_some_and(|it| match packet.is_v4() {
