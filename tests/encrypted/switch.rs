@@ -64,6 +64,15 @@ fn a_live_network_is_switched_without_loss() {
         let second = lab.start_agent(2, "")?;
         wait_for_host2(false)?;
 
+        // The step that can't be undone waits for proof that ESP gets through.
+        let firewall = "add table inet closed { chain drops { type filter hook forward priority 0; udp dport 4500 drop; }; }";
+        lab.router().run(&format!("nft {firewall}"))?;
+        lab.host(1)
+            .overlay_fails(UPDATE, &["halfway", "open UDP port 4500"])?;
+        ensure!(ping(&c1.ns, c2.ip, 3, 56, false)?.lost() == 0);
+        ensure!(lab.host(2).overlay("network ls")?.contains("switching"));
+        lab.router().run("nft delete table inet closed")?;
+
         let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let connection = scope.spawn(|| exchange(c1, c2, &is_done));

@@ -14,7 +14,14 @@ const OPTIONS: &str = "--subnet 10.244.0.0/16 --gateway 10.244.0.9 --ip-range 10
 
 fn shown(host: &Host) -> Result<Vec<Value>> {
     let shown = host.overlay_json("network inspect uber-net")?;
-    let fields = ["vni", "subnet", "gateway", "multicast", "labels"];
+    let fields = [
+        "vni",
+        "subnet",
+        "gateway",
+        "multicast",
+        "labels",
+        "encrypted",
+    ];
     Ok(fields.map(|field| shown[0][field].clone()).into())
 }
 
@@ -30,6 +37,7 @@ fn its_pods_and_their_network_go_on_in_a_new_cluster() {
         let agent = lab.start_agent(1, ATTACH)?;
         host.overlay(&format!("network create uber-net {OPTIONS}"))?;
         let old = Pod::attach(host, lab.c(1), "shop/old")?;
+        host.overlay("network update --encrypted uber-net")?;
         let before = shown(host)?;
         agent.kill();
         fs::remove_dir_all(format!("/var/lib/overlay-dp/{}", host.instance))?;

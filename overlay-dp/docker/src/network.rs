@@ -234,6 +234,25 @@ impl Plugin {
         Ok(NetworkSpec { vni, ..spec })
     }
 
+    /// Notes which networks have been switched to encryption, so that none is created again without.
+    pub(super) fn record_encryption(&self) -> Result<()> {
+        let is_switched = |network: &DockerNetwork| {
+            let is_so = |it: &Network| it.encryption().is_prepared();
+            let cluster = &self.agent.cluster;
+            !network.spec.encrypted
+                && cluster.state(|it| it.network_named(&network.name).is_some_and(is_so))
+        };
+        if !self.store.read(|it| it.networks.values().any(is_switched)) {
+            return Ok(());
+        }
+        self.store.change(|records| {
+            for network in records.networks.values_mut() {
+                network.spec.encrypted |= is_switched(network);
+            }
+            Ok(())
+        })
+    }
+
     /// Creates a network again that Docker still has, but the cluster no longer does.
     pub(super) async fn make_again(&self, subnet: IpNetwork) -> Result<Network> {
         let spec = self.store.read(|records| {

@@ -10,7 +10,12 @@ use overlay_common::wire::{
     map_v4,
 };
 
-use crate::sa::Sas;
+use crate::sa::{Outbound, Sas};
+
+/// The next header of a dummy packet (RFC 4303 section 2.6).
+const NO_NEXT_HEADER: u8 = 59;
+/// The length of a dummy packet's text: not less than that of any frame.
+const DUMMY_LEN: usize = 64;
 
 /// UDP ports of the data plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,6 +147,18 @@ pub fn seal(sas: &Sas, ports: Ports, frame: &[u8], out: &mut [u8]) -> Result<usi
     Ok(len)
 }
 
+/// The UDP payload of a dummy packet. Its receiver only counts it, which shows that ESP gets there.
+///
+/// # Errors
+/// Returns the reason if it can't be sealed.
+pub fn dummy(sa: &Outbound) -> Result<Vec<u8>, DropReason> {
+    let mut text = [0; DUMMY_LEN];
+    text[DUMMY_LEN - 1] = NO_NEXT_HEADER;
+    let header = sa.next_header()?;
+    let (iv, icv) = sa.seal(&header, &mut text)?;
+    Ok([&header[..], &iv, &text, &icv].concat())
+}
+
 /// Writes the padding 1, 2, 3 …, its length, and the next header, which is UDP (RFC 4303 section
 /// 2.4).
 fn write_trailer(trailer: &mut [u8]) {
@@ -157,7 +174,7 @@ fn write_trailer(trailer: &mut [u8]) {
 }
 
 /// Opens an ESP packet from the VTEP in its outer source address. `out` then has the VXLAN frame,
-/// with the packet's outer IP header. Returns how much of `out` is used.
+/// with the packet's outer IP header. Returns how much of `out` is used, which is 0 for a [`dummy`].
 ///
 /// # Errors
 /// Returns the reason if the packet is refused.
@@ -184,6 +201,9 @@ pub fn open(sas: &Sas, ports: Ports, frame: &[u8], out: &mut [u8]) -> Result<usi
     let room = out.get_mut(outer.udp_at..outer.udp_at + sealed.len());
     let text = room.ok_or(DropReason::PuntTooBig)?;
     sa.open(header, *iv, (sealed, icv), text)?;
+    if text.last() == Some(&NO_NEXT_HEADER) {
+        return Ok(0);
+    }
 
     let inside = payload(text).filter(|inside| be16(inside[2], inside[3]) == ports.data);
     let len = outer.udp_at + inside.ok_or(MALFORMED)?.len();

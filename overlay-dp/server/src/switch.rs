@@ -4,25 +4,25 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use futures_util::future::try_join_all;
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::join_all;
 use overlay_agent::peer;
 use overlay_cluster::{Member, MemberState};
-use overlay_core::model::{Encryption, HostId, Network, Vni};
+use overlay_core::model::{Encryption, Host, HostId, Network, Vni};
 use tokio::time::{Instant, sleep};
 
 use super::ctx::Ctx;
 use super::peers::Question;
 
 /// How long hosts may take for one step.
-const STEP_WAIT: Duration = Duration::from_secs(20);
+const STEP_WAIT: Duration = Duration::from_secs(15);
 /// The pause before a host is asked again. It also lets frames of the last step arrive.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Runs the remaining steps. If one fails, the network keeps working at that step.
 pub(super) async fn encrypt(ctx: &Ctx, network: &Network) -> Result<()> {
     let (name, mut step) = (&network.name, network.encryption());
-    if step == Encryption::On {
+    if network.encrypted && network.switched == Encryption::Off {
         return Ok(());
     }
     check_hosts(&ctx.cluster.members())?;
@@ -31,7 +31,7 @@ pub(super) async fn encrypt(ctx: &Ctx, network: &Network) -> Result<()> {
         confirmed.with_context(|| match step {
             Encryption::Off => format!("network '{name}' is unchanged"),
             Encryption::On => {
-                format!("network '{name}' is encrypted, but a host has not confirmed it")
+                format!("network '{name}' is encrypted, but a host may still accept frames in the clear: run this command again")
             }
             _ => format!("network '{name}' is switched halfway: run this command again"),
         })?;
@@ -59,11 +59,11 @@ fn check_hosts(members: &[Member]) -> Result<()> {
     Ok(())
 }
 
-/// Waits until all hosts of the network have taken a step.
+/// Waits until all hosts of the network have taken a step. All are asked in each round, because
+/// that makes them send the probes that the others wait for.
 async fn confirm(ctx: &Ctx, vni: Vni, step: Encryption) -> Result<()> {
     let (names, deadline) = (ctx.host_names(), Instant::now() + STEP_WAIT);
-    let hosts = ctx.cluster.state(|state| state.participants(vni));
-    let confirm_host = async |host: HostId| loop {
+    let ask = async |host: HostId| {
         let answer = match host == ctx.cluster.me().id {
             true => has_reached(ctx, vni, step).await,
             false => {
@@ -71,20 +71,21 @@ async fn confirm(ctx: &Ctx, vni: Vni, step: Encryption) -> Result<()> {
                 peer::ask(&ctx.cluster, host, &question, peer::TIMEOUT).await
             }
         };
-        sleep(PAUSE).await;
-        match answer {
-            Err(_) if Instant::now() < deadline => {}
-            answer => {
-                let name = names.get(&host).map_or("?", |host| &host.name);
-                return answer.with_context(|| format!("host {name}"));
-            }
-        }
+        let name = names.get(&host).map_or("?", |host| &host.name);
+        answer.with_context(|| format!("host {name}"))
     };
-    try_join_all(hosts.into_iter().map(confirm_host)).await?;
-    Ok(())
+    loop {
+        let hosts = ctx.cluster.state(|state| state.participants(vni));
+        let answers = join_all(hosts.into_iter().map(ask)).await;
+        let confirmed: Result<()> = answers.into_iter().collect();
+        sleep(PAUSE).await;
+        if confirmed.is_ok() || Instant::now() >= deadline {
+            return confirmed;
+        }
+    }
 }
 
-/// Checks that this host has taken a step, and has the keys that the next one needs.
+/// Checks that this host has taken a step, and is ready for the next one.
 pub(super) async fn has_reached(ctx: &Ctx, vni: Vni, step: Encryption) -> Result<()> {
     let reached = ctx.encryption_of(vni).await?;
     ensure!(reached >= Some(step), "it has not heard of the change");
@@ -93,15 +94,27 @@ pub(super) async fn has_reached(ctx: &Ctx, vni: Vni, step: Encryption) -> Result
     if step != Encryption::Accepting || !hosts.remove(&ctx.cluster.me().id) {
         return Ok(());
     }
-    for row in ctx.keys.rows() {
-        if row.outbound.is_some() {
-            hosts.remove(&row.host);
-        }
-    }
-    if let Some(host) = hosts.first().and_then(|id| ctx.host_names().remove(id)) {
-        bail!(
-            "it has no keys for host {}: see 'overlay-dp key ls'",
-            host.name
+    let mut peers: Vec<Host> = ctx.host_names().into_values().collect();
+    peers.retain(|host| hosts.contains(&host.id));
+    check_paths(ctx, &peers)
+}
+
+/// Sends a probe to each peer, and checks that one has come from each.
+fn check_paths(ctx: &Ctx, peers: &[Host]) -> Result<()> {
+    let probe = |peer: &Host| {
+        let sent = ctx.keys.probe(ctx.cluster.local_addr(), peer.vtep);
+        sent.with_context(|| format!("can't send encrypted packets to host {}", peer.name))
+    };
+    let sent: Vec<Result<()>> = peers.iter().map(probe).collect();
+    sent.into_iter().collect::<Result<()>>()?;
+    let mut heard = ctx.keys.rows();
+    heard.retain(|row| row.inbound.iter().any(|sa| sa.packets > 0));
+    for peer in peers {
+        ensure!(
+            heard.iter().any(|row| row.host == peer.id),
+            "encrypted packets from host {} don't arrive: open UDP port {} between them",
+            peer.name,
+            ctx.cluster.me().esp_port
         );
     }
     Ok(())

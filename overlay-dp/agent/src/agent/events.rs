@@ -103,6 +103,15 @@ impl Agent {
         let plugged = parts.ports.plug(&new, &mut parts.datapath).await;
         let saved = plugged.inspect_err(|_| parts.egress.release(&new.port))?;
         let NewPort { port, sandbox, .. } = new;
+        // The network may have been switched to encryption since the interface was made.
+        let network = self
+            .cluster
+            .state(|it| it.network(port.endpoint.vni).cloned());
+        if let Some(network) = network.filter(|it| it.switched.is_prepared())
+            && parts.datapath.tables().read().mtu_of(&network) < port.local.mtu
+        {
+            parts.ports.fit_mtu(&network, &parts.datapath).await;
+        }
         if let Some(sandbox) = sandbox.filter(|_| port.intercept_dns) {
             parts.dns.serve_docker(&port, sandbox).await;
         }

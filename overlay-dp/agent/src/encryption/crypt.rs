@@ -10,6 +10,7 @@ mod placement;
 mod spin;
 mod worker;
 
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +20,8 @@ use anyhow::{Context, Result};
 use overlay_bpf::Spis;
 use overlay_common::counters::DropReason;
 use overlay_common::punt;
-use overlay_esp::frame::Ports;
+use overlay_common::wire::ip16;
+use overlay_esp::frame::{self, Ports};
 use overlay_esp::sa::Sas;
 use overlay_gso::socket::PacketSocket;
 use parking_lot::{Mutex, RwLock};
@@ -60,6 +62,12 @@ impl CryptState {
     /// How many frames were dropped for this reason.
     pub fn drops(&self, reason: DropReason) -> u64 {
         self.drops[reason as usize].load(Ordering::Relaxed)
+    }
+
+    /// A dummy packet for a VTEP, and where to send it. `None` if there is no key.
+    pub fn dummy(&self, vtep: IpAddr) -> Option<(Vec<u8>, SocketAddr)> {
+        let packet = frame::dummy(self.sas().outbound.get(&ip16(vtep))?).ok()?;
+        Some((packet, SocketAddr::new(vtep, self.ports.esp)))
     }
 
     fn sas(&self) -> Arc<Sas> {

@@ -5,11 +5,11 @@
 //! connections that hosts have anyway, on which both have shown their certificates. Keys are only
 //! kept in memory. None of this blocks the agent's loop.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use overlay_cluster::Member;
 use overlay_common::wire::ip16;
 use overlay_core::model::HostId;
@@ -74,6 +74,16 @@ impl KeyBook {
     /// The keys in use, as shown to users.
     pub fn rows(&self) -> Vec<PeerKeys> {
         self.keys.lock().rows(self.begin.elapsed()).collect()
+    }
+
+    /// Sends an encrypted dummy packet from the address `own` to a VTEP, whose key counts it.
+    ///
+    /// # Errors
+    /// Returns an error if there is no key, or the kernel refuses.
+    pub fn probe(&self, own: IpAddr, vtep: IpAddr) -> Result<()> {
+        let (packet, to) = self.crypt.dummy(vtep).context("there is no key")?;
+        UdpSocket::bind((own, 0))?.send_to(&packet, to)?;
+        Ok(())
     }
 
     /// Answers another host's agent.

@@ -2,11 +2,13 @@
 //! lost its membership joins again by itself, and keeps its containers with this. Like the
 //! containers, the copy only lasts until the next boot.
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 use overlay_api::Instance;
 use overlay_cluster::Cluster;
 use overlay_core::cluster_state::{ClusterState, NetworkSpec};
-use overlay_core::model::Endpoint;
+use overlay_core::model::{Encryption, Endpoint};
 use serde::{Deserialize, Serialize};
 
 use super::{Change, ContainerPort, Store};
@@ -19,6 +21,9 @@ const FILE: &str = "containers.json";
 struct Containers {
     /// The requests that create the containers' networks again.
     networks: Vec<NetworkSpec>,
+    /// Those that were created without encryption and then switched, with the step reached.
+    #[serde(default)]
+    switched: BTreeMap<String, Encryption>,
     ports: Vec<ContainerPort>,
 }
 
@@ -39,13 +44,19 @@ pub async fn attach(
     }
     let cluster = cluster.clone();
     store.observe(move |local| {
-        let specs = |state: &ClusterState| {
-            let networks = local.networks();
-            networks.filter_map(|vni| state.spec_of(vni)).collect()
+        let mut copy = Containers {
+            ports: local.ports().cloned().collect(),
+            ..Containers::default()
         };
-        let networks = cluster.state(specs);
-        let ports = local.ports().cloned().collect();
-        if let Err(error) = file.save(&Containers { networks, ports }) {
+        cluster.state(|state| {
+            for network in local.networks().filter_map(|vni| state.network(vni)) {
+                copy.networks.extend(state.spec_of(network.vni));
+                if network.switched.is_prepared() {
+                    copy.switched.insert(network.name.clone(), network.switched);
+                }
+            }
+        });
+        if let Err(error) = file.save(&copy) {
             tracing::warn!("{error:#}");
         }
     });
@@ -64,12 +75,17 @@ pub fn ports(instance: &Instance) -> Option<Vec<ContainerPort>> {
 
 /// Replaces the store's ports with those of the copy whose networks are the same in this cluster.
 async fn adopt(store: &mut Store, file: &JsonFile<Containers>, cluster: &Cluster) -> Result<()> {
-    let Containers { networks, ports } = file.load().unwrap_or_else(|error| {
+    let Containers {
+        networks,
+        switched,
+        ports,
+    } = file.load().unwrap_or_else(|error| {
         tracing::warn!("can't go on with earlier containers: {error:#}");
         Containers::default()
     });
     for spec in networks {
-        ensure_network(cluster, spec).await;
+        let step = switched.get(&spec.name).copied().unwrap_or_default();
+        ensure_network(cluster, spec, step).await;
     }
     let has_network = |state: &ClusterState, endpoint: &Endpoint| {
         let (network, mut ips) = (state.network(endpoint.vni), endpoint.ips.iter());
@@ -87,14 +103,24 @@ async fn adopt(store: &mut Store, file: &JsonFile<Containers>, cluster: &Cluster
     store.change(changes).wait().await
 }
 
-/// Creates a network again if it is missing, because the cluster may be a new one.
-async fn ensure_network(cluster: &Cluster, spec: NetworkSpec) {
+/// Creates a network again if it is missing, because the cluster may be a new one. One that was
+/// switched takes the same steps, so that it has the identity that its ports know.
+async fn ensure_network(cluster: &Cluster, mut spec: NetworkSpec, switched: Encryption) {
     let name = spec.name.clone();
     if cluster.state(|state| state.network_named(&name).is_some()) {
         return;
     }
-    match cluster.network_create(spec, Vec::new()).await {
-        Ok(_) => tracing::info!(network = %name, "made the network again"),
+    spec.encrypted &= !switched.is_prepared();
+    let made = async {
+        let mut step = cluster.network_create(spec, Vec::new()).await?.encryption();
+        while let Some(next) = step.next().filter(|next| *next <= switched) {
+            cluster.network_switch(&name, next).await?;
+            step = next;
+        }
+        anyhow::Ok(())
+    };
+    match made.await {
+        Ok(()) => tracing::info!(network = %name, "made the network again"),
         Err(error) => tracing::warn!(network = %name, %error, "can't make the network again"),
     }
 }
@@ -107,7 +133,9 @@ mod tests {
     fn what_release_0_2_0_wrote_is_read() {
         let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/3c76982");
         let file = JsonFile::<Containers>::new(dir.as_ref(), FILE).unwrap();
-        let Containers { networks, ports } = file.load().unwrap();
+        let Containers {
+            networks, ports, ..
+        } = file.load().unwrap();
         let networks: Vec<_> = networks
             .iter()
             .map(|n| (&n.name[..], n.encrypted))

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
 use overlay_api::NetnsSpec;
-use overlay_core::model::Endpoint;
+use overlay_core::model::{Encryption, Endpoint};
 
 use super::Ports;
 use crate::datapath::Datapath;
@@ -77,6 +77,16 @@ impl Ports {
         if let Some(pid) = named.pid {
             if let Err(error) = self.find_inside(&mut port, pid).await {
                 tracing::debug!(port = %port.local.port, pid, "the interface inside: {error:#}");
+            }
+            // A switch to encryption can't reach the interface while Docker moves it.
+            let network = self
+                .attacher
+                .cluster
+                .state(|it| it.network(port.endpoint.vni).map(|it| it.switched));
+            if network.is_some_and(Encryption::is_prepared)
+                && let Err(error) = self.lower_mtu(&port, port.local.mtu).await
+            {
+                tracing::debug!(port = %port.local.port, "its MTU: {error:#}");
             }
             if let Err(error) = self.add_swarm_ipv6(&before, &port).await {
                 tracing::warn!(container = %port.endpoint.name, "can't add its IPv6 address: {error:#}");

@@ -26,12 +26,12 @@ impl Ports {
             port.local.mtu = mtu;
             changes.push(Change::Port(Box::new(port)));
         }
-        if !changes.is_empty() {
-            self.save(changes);
-        }
+        // Also without changes, so that the copy of the containers records the step.
+        self.save(changes);
     }
 
-    async fn lower_mtu(&self, port: &ContainerPort, mtu: u32) -> Result<()> {
+    /// Makes sure that a container's interface has at most this MTU.
+    pub(super) async fn lower_mtu(&self, port: &ContainerPort, mtu: u32) -> Result<()> {
         let (host, ifname) = (&self.attacher.host, &port.local.ifname);
         let inside = port.open_container(host).await?;
         let link = host.container_link(&inside, ifname).await?;

@@ -8,6 +8,7 @@ use overlay_core::model::{Network, SWARM_LABEL, check_name, overlap};
 use serde_json::json;
 
 use crate::options::Wanted;
+use crate::records::Records;
 use crate::wire::GENERIC;
 use crate::{NETWORK_OPTION, Plugin, SWARM_DRIVER, client};
 
@@ -89,6 +90,13 @@ impl Plugin {
         }
         let created = async {
             let mut spec = cluster.state(|state| spec_for(state, theirs))?;
+            // It may have been switched before the cluster lost it.
+            let was_encrypted = |it: &Records| {
+                it.networks
+                    .get(&theirs.id)
+                    .is_some_and(|it| it.spec.encrypted)
+            };
+            spec.encrypted |= self.store.read(was_encrypted);
             let ids = format!("{swarm}/{}", theirs.id);
             spec.labels.insert(SWARM_LABEL.to_owned(), ids);
             self.agent.create_network(spec).await

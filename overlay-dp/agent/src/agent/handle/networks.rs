@@ -1,8 +1,9 @@
 //! Networks, services, policies and static entries.
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use ipnetwork::IpNetwork;
 use overlay_api::FdbRow;
+use overlay_common::esp;
 use overlay_core::cluster_state::NetworkSpec;
 use overlay_core::model::{Encryption, MacAddr, Network, ServicePort, Vni};
 use overlay_core::tables::StaticEntry;
@@ -12,6 +13,9 @@ use crate::egress::check_new_ports;
 use crate::ports;
 use crate::subnets::{self, Routes};
 
+/// Below this, the kernel removes IPv6 from an interface.
+const IPV6_MIN_MTU: u32 = 1280;
+
 impl AgentHandle {
     /// Creates a network with this host's default for encryption, and subnets that fit its routes.
     pub async fn create_network(&self, mut spec: NetworkSpec) -> Result<Network> {
@@ -20,12 +24,21 @@ impl AgentHandle {
     }
 
     /// How the data path carries a network's frames. `None` if it doesn't know the network.
+    ///
+    /// # Errors
+    /// Fails if this host's containers couldn't use the network with encryption.
     pub async fn encryption_of(&self, vni: Vni) -> Result<Option<Encryption>> {
-        self.call(move |agent| {
+        let asked = self.call(move |agent| {
             let tables = agent.parts.datapath.tables().read();
-            tables.network(vni).map(Network::encryption)
-        })
-        .await
+            let (network, mtu) = (tables.network(vni), esp::inner_mtu(tables.local().mtu));
+            let has_ipv6 = |it: &Network| it.gateways().any(|ip| ip.is_ipv6());
+            ensure!(
+                mtu >= IPV6_MIN_MTU || !network.is_some_and(has_ipv6),
+                "encryption leaves an MTU of {mtu} there, and IPv6 needs {IPV6_MIN_MTU}: raise the uplink's"
+            );
+            Ok(network.map(Network::encryption))
+        });
+        asked.await?
     }
 
     /// What new networks should keep clear of.

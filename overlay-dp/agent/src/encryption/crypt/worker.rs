@@ -189,6 +189,7 @@ impl Output {
             made = make(&self.sas, ports, &mut self.packet);
         }
         let len = match made {
+            Ok(0) => return,
             Ok(len) => len,
             Err(reason) => return self.shared.count_drop(reason),
         };
