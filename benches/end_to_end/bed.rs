@@ -29,11 +29,13 @@ pub enum Peer {
     Auto,
     /// `Auto` with an encrypted network.
     Encrypted,
+    /// `Auto` with ingress and egress policies for both containers.
+    Policies,
     Wireguard,
 }
 
 impl Peer {
-    pub const ALL: [Peer; 8] = [
+    pub const ALL: [Peer; 9] = [
         Peer::Bare,
         Peer::Kernel,
         Peer::Docker,
@@ -41,10 +43,11 @@ impl Peer {
         Peer::Tcx,
         Peer::Auto,
         Peer::Encrypted,
+        Peer::Policies,
         Peer::Wireguard,
     ];
     /// Names on the command line.
-    const NAMES: [&'static str; 8] = [
+    const NAMES: [&'static str; 9] = [
         "bare",
         "kernel",
         "docker",
@@ -52,6 +55,7 @@ impl Peer {
         "tcx",
         "auto",
         "encrypted",
+        "policies",
         "wireguard-go",
     ];
     /// The default peers: those that need no other software, and don't pay for encryption.
@@ -63,7 +67,7 @@ impl Peer {
             Peer::Bare | Peer::Kernel | Peer::Docker | Peer::Wireguard => None,
             Peer::Xdp => Some("xdp"),
             Peer::Tcx => Some("tcx"),
-            Peer::Auto | Peer::Encrypted => Some("auto"),
+            Peer::Auto | Peer::Encrypted | Peer::Policies => Some("auto"),
         }
     }
 }
@@ -78,6 +82,7 @@ impl fmt::Display for Peer {
             Peer::Tcx => "overlay-dp tcx",
             Peer::Auto => "overlay-dp auto",
             Peer::Encrypted => "overlay-dp encrypted",
+            Peer::Policies => "overlay-dp policies",
             Peer::Wireguard => "wireguard-go",
         })
     }
@@ -133,7 +138,7 @@ impl Bed {
                 ends = docker.ends.clone();
                 docker.ips
             }
-            Peer::Xdp | Peer::Tcx | Peer::Auto | Peer::Encrypted => {
+            Peer::Xdp | Peer::Tcx | Peer::Auto | Peer::Encrypted | Peer::Policies => {
                 let datapath = peer.datapath().context("no overlay-dp")?;
                 let args = format!("--datapath {datapath}");
                 let network = match peer {
@@ -142,6 +147,9 @@ impl Bed {
                 };
                 let started = Overlay::start_network(&lab, &[&args, &args], network);
                 let overlay = overlay.insert(started.with_context(|| lab.logs())?);
+                if peer == Peer::Policies {
+                    add_policies(&lab)?;
+                }
                 [overlay.c(1).ip, overlay.c(2).ip]
             }
         };
@@ -194,6 +202,19 @@ impl Bed {
             punted: count(&first, "punted")? + count(&second, "punted")?,
         }))
     }
+}
+
+/// Isolates all containers in both directions, but allows what is measured.
+fn add_policies(lab: &Lab) -> Result<()> {
+    let denied = (1..=48).map(|n| format!("--action deny --proto tcp --port {n}"));
+    let allowed = ["--proto tcp --port 1024-65535", "--proto udp"].map(str::to_owned);
+    for (number, rule) in denied.chain(allowed).enumerate() {
+        for (name, peer) in [("in", "--from"), ("out", "--egress --to")] {
+            let policy = format!("{name}{number} --network uber-net {peer} 10.0.0.0/8 {rule}");
+            lab.host(1).overlay(&format!("policy add {policy}"))?;
+        }
+    }
+    Ok(())
 }
 
 /// Counters of frames.

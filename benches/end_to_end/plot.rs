@@ -28,6 +28,7 @@ fn color(peer: Peer) -> RGBColor {
         Peer::Tcx => RGBColor(60, 130, 190),
         Peer::Auto => RGBColor(40, 150, 90),
         Peer::Encrypted => RGBColor(190, 70, 90),
+        Peer::Policies => RGBColor(150, 150, 40),
         Peer::Wireguard => RGBColor(120, 60, 60),
     }
 }

@@ -160,7 +160,7 @@ impl Series {
             Peer::Docker => self.of_docker.as_ref(),
             Peer::Auto => self.of_auto.as_ref(),
             Peer::Wireguard => self.of_wireguard.as_ref(),
-            Peer::Xdp | Peer::Tcx | Peer::Encrypted => None,
+            Peer::Xdp | Peer::Tcx | Peer::Encrypted | Peer::Policies => None,
         }
     }
 }

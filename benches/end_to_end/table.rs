@@ -86,13 +86,18 @@ fn ratios(report: &Report) -> Table {
         let names = ours.iter().filter_map(|peer| peer.datapath());
         header.push(format!("to docker: {}", joined(names)));
     }
-    // The cost of encryption, compared with none and with WireGuard.
-    let encrypted = report.takes_part(Peer::Encrypted);
-    let others = [Peer::Auto, Peer::Wireguard].into_iter();
-    let others: Vec<Peer> = others
-        .filter(|peer| encrypted && report.takes_part(*peer))
-        .collect();
-    header.extend(others.iter().map(|peer| format!("encrypted to {peer}")));
+    // The costs of encryption and of policies.
+    let mut costs = vec![
+        ("encrypted", Peer::Encrypted, Peer::Auto),
+        ("encrypted", Peer::Encrypted, Peer::Wireguard),
+        ("policies", Peer::Policies, Peer::Auto),
+    ];
+    costs.retain(|(_, peer, other)| report.takes_part(*peer) && report.takes_part(*other));
+    header.extend(
+        costs
+            .iter()
+            .map(|(name, _, other)| format!("{name} to {other}")),
+    );
     header.push("goal".to_owned());
     table.set_header(header);
     for line in &report.lines {
@@ -101,12 +106,9 @@ fn ratios(report: &Report) -> Table {
         if docker {
             cells.push(to_docker(line, &ours));
         }
-        let encrypted = line.of(Peer::Encrypted);
-        cells.extend(
-            others
-                .iter()
-                .map(|peer| one(encrypted.and_then(|of| of.ratio_to(*peer)))),
-        );
+        for (_, peer, other) in &costs {
+            cells.push(one(line.of(*peer).and_then(|of| of.ratio_to(*other))));
+        }
         if cells.iter().all(|cell| cell == "-") {
             continue;
         }
