@@ -1,10 +1,10 @@
 //! The maps of policies, and a cache of their decisions for each CPU.
 //!
-//! A cached flow skips the rules and conntrack. Its slot lasts for at most a second, so that its
+//! A cached flow skips the rules and conntrack. Its slot lasts for a second or so, so that its
 //! conntrack entry stays fresh, and until the agent changes a map: see [`crate::cache`].
 
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
-use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
+use aya_ebpf::helpers::bpf_jiffies64;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::Key;
 use aya_ebpf::maps::{HashMap, LpmTrie, PerCpuArray};
@@ -28,15 +28,15 @@ static OVL_CPU_FLOWS: PerCpuArray<[Slot; 2]> = PerCpuArray::with_max_entries(SLO
 
 /// The number of connections in the cache: a power of two.
 const SLOTS: u32 = 512;
-/// Nanoseconds shifted by this are about seconds.
-const SECOND_SHIFT: u32 = 30;
+/// Jiffies shifted by this count periods of 0.13 to 1.3 s. Reading them takes no call.
+const PERIOD_SHIFT: u32 = 7;
 
 /// The decision about one direction of a connection.
 #[repr(C)]
 struct Slot {
     /// The agent's counter before the maps were asked.
     generation: u64,
-    second: u32,
+    period: u32,
     /// A [`Passage`], or 0 unless the packet that the slot was filled for has been admitted.
     passage: u32,
     port: u32,
@@ -90,14 +90,14 @@ pub fn recall(scratch: &Scratch, direction: Direction) -> Option<Passage> {
         slots[1].passage = 0;
         return None;
     }
-    let slot = slot(slots, direction);
+    let slot = &mut slots[direction as usize];
     // SAFETY: the helper takes no arguments.
-    let second = (unsafe { bpf_ktime_get_coarse_ns() } >> SECOND_SHIFT) as u32;
+    let period = (unsafe { bpf_jiffies64() } >> PERIOD_SHIFT) as u32;
     let (generation, flow) = (generation(), &scratch.flow);
     let [dst, src] = &scratch.macs;
     let middle = u32::from(half(dst, 4)) << 16 | u32::from(half(src, 0));
     let macs = [word(dst, 0), middle, word(src, 2)];
-    let difference = (slot.second ^ second)
+    let difference = (slot.period ^ period)
         | (slot.port ^ scratch.policy.port)
         | (slot.from_host ^ scratch.policy.from_host)
         | (slot.macs[0] ^ macs[0])
@@ -120,7 +120,7 @@ pub fn recall(scratch: &Scratch, direction: Direction) -> Option<Passage> {
     // SAFETY: an aligned word of this CPU's own slot. The exchange is a barrier, so the maps are
     // read after the generation.
     unsafe { exchange(&raw mut slot.generation, generation) };
-    (slot.second, slot.passage) = (second, 0);
+    (slot.period, slot.passage) = (period, 0);
     (slot.port, slot.from_host) = (scratch.policy.port, scratch.policy.from_host);
     (slot.macs[0], slot.macs[1], slot.macs[2]) = (macs[0], macs[1], macs[2]);
     slot.flow.set(flow);
@@ -133,14 +133,8 @@ pub fn remember(scratch: &Scratch, direction: Direction, passage: Passage) {
     if scratch.packet.is_routine()
         && let Some(slots) = slots(scratch)
     {
-        slot(slots, direction).passage = passage as u32;
+        slots[direction as usize].passage = passage as u32;
     }
-}
-
-#[inline(always)]
-fn slot(slots: &mut [Slot; 2], direction: Direction) -> &mut Slot {
-    // The compiler knows the range of a direction, but the verifier must see the mask.
-    &mut slots[core::hint::black_box(direction as usize) & 1]
 }
 
 /// The slots for both directions of the parsed frame's connection.

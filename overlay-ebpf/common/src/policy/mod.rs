@@ -82,28 +82,32 @@ pub fn filter<F: Frame, T: Tables>(
     (vni, port): (u32, u32),
     direction: Direction,
 ) -> Result<Passage, DropReason> {
-    let passage = tables.with_scratch(|scratch| {
-        frame.parse(tables, scratch, at, vni);
-        scratch.policy.port = port;
-        scratch.policy.from_host = frame.is_from_host().into();
-        if let Some(passage) = tables.recall(scratch, direction) {
-            return Ok(passage);
-        }
-        let filter = tables.filter(port).ok_or(DropReason::Policy)?;
-        let passage = match needs_no_rule(frame, tables, &scratch.packet, direction) {
-            true => Passage::Direct,
-            false => evaluate(tables, scratch, filter, direction)?,
-        };
-        if direction == Direction::Egress || filter.rate == 0 {
-            tables.remember(scratch, direction, passage);
-        } else if passage == Passage::Direct {
-            let len = frame.total_len().wrapping_sub(at as u32);
-            if !tables.charge(port | INGRESS_BUCKET, (filter.rate, filter.burst_ns), len) {
-                return Err(DropReason::RateLimit);
+    // Inlined, so that each direction gets its own code.
+    let passage = tables.with_scratch(
+        #[inline(always)]
+        |scratch| {
+            frame.parse(tables, scratch, at, vni);
+            scratch.policy.port = port;
+            scratch.policy.from_host = frame.is_from_host().into();
+            if let Some(passage) = tables.recall(scratch, direction) {
+                return Ok(passage);
             }
-        }
-        Ok(passage)
-    });
+            let filter = tables.filter(port).ok_or(DropReason::Policy)?;
+            let passage = match needs_no_rule(frame, tables, &scratch.packet, direction) {
+                true => Passage::Direct,
+                false => evaluate(tables, scratch, filter, direction)?,
+            };
+            if direction == Direction::Egress || filter.rate == 0 {
+                tables.remember(scratch, direction, passage);
+            } else if passage == Passage::Direct {
+                let len = frame.total_len().wrapping_sub(at as u32);
+                if !tables.charge(port | INGRESS_BUCKET, (filter.rate, filter.burst_ns), len) {
+                    return Err(DropReason::RateLimit);
+                }
+            }
+            Ok(passage)
+        },
+    );
     passage.unwrap_or(Err(DropReason::Policy))
 }
 
