@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use overlay_lab::{LabSpec, Load, Teller, iperf3, test, wait_until};
+use overlay_lab::{LabSpec, Teller, test, wait_until};
 use serde_json::json;
 
 use super::pods::{Pod, know, reaches};
@@ -47,13 +47,6 @@ fn a_big_cluster() {
         }
         let (web, spy) = (&pods[0], &pods[1]);
         Teller::serve(&web.ns, 80, "web")?;
-        let tcp = |what: &str| -> Result<()> {
-            let run = iperf3(&spy.ns, &web.ns, web.ips[0], Load::Tcp, 3)?;
-            println!("TCP {what}: {:.2} Gbit/s", run.gbit);
-            Ok(())
-        };
-        tcp("without policies")?;
-        tcp("without policies")?;
 
         let timed = |what: &str, is_open: bool| -> Result<()> {
             let begin = Instant::now();
@@ -83,8 +76,6 @@ fn a_big_cluster() {
         timed("one change", false)?;
         policies.apply("web", json!({ "podSelector": {}, "ingress": from }));
         timed("one change", true)?;
-        tcp("with policies")?;
-        tcp("with policies")?;
         let status = fs::read_to_string(format!("/proc/{}/status", agents[0].pid()))?;
         let memory = status.lines().find(|line| line.starts_with("VmRSS"));
         println!("the agent: {}", memory.context("no memory")?);
