@@ -24,11 +24,14 @@ pub fn report<P: Mirror>(packet: &P, reason: u32) {
     if until == 0 || unsafe { bpf_ktime_get_coarse_ns() } > until {
         return;
     }
-    // In a register of its own, the verifier sees the bounds of the length.
-    let len = core::hint::black_box(u64::from(packet.len_now().min(HEAD_LEN as u32)));
-    if len == 0 || len > HEAD_LEN as u64 {
+    // The verifier must see that the length is at least 1. Linux 6.1 doesn't learn that from a
+    // comparison with 0.
+    let last = u64::from(packet.len_now().min(HEAD_LEN as u32)).wrapping_sub(1);
+    let last = core::hint::black_box(last);
+    if last >= HEAD_LEN as u64 {
         return;
     }
+    let len = last + 1;
     let Some(mut entry) = OVL_DROPPED.reserve::<Report>(0) else {
         return;
     };
