@@ -210,6 +210,9 @@ fn only_vxlan_comes_out() {
     let body = [0; 22];
     let good = udp(4789, 30, &[&body[..], &[0, 17]].concat());
     assert!(opened(&inward, &packet(&good)).is_ok());
+    // Nothing comes out of a dummy packet, whatever it contains.
+    let dummy = udp(4789, 30, &[&body[..], &[0, 59]].concat());
+    assert_eq!(opened(&inward, &packet(&dummy)), Ok(Vec::new()));
     // Bytes after the datagram, which hide its length.
     let hidden = udp(
         4789,
@@ -221,7 +224,6 @@ fn only_vxlan_comes_out() {
     for bad in [
         udp(53, 30, &[&body[..], &[0, 17]].concat()),
         udp(4789, 30, &[&body[..], &[0, 6]].concat()),
-        udp(4789, 30, &[&body[..], &[0, 59]].concat()),
         udp(4789, 30, &[&body[..], &[200, 17]].concat()),
         udp(4789, 30, &[&body[..], &[5, 5, 5, 5, 4, 17]].concat()),
         udp(4789, 32, &[&body[..], &[0, 17]].concat()),
