@@ -6,7 +6,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use anyhow::{Context, Result};
-use overlay_lab::{Lab, LabSpec, Ns, Overlay};
+use overlay_lab::{Container, Lab, LabSpec, Ns, Overlay, released};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -31,11 +31,15 @@ pub enum Peer {
     Encrypted,
     /// `Auto` with ingress and egress policies for both containers.
     Policies,
+    /// `Auto`, with `c2` as the task of a service that `c1` reaches by its VIP.
+    Vip,
+    /// `Encrypted` with the binary in `OVERLAY_DP_PREVIOUS_BIN`.
+    Previous,
     Wireguard,
 }
 
 impl Peer {
-    pub const ALL: [Peer; 9] = [
+    pub const ALL: [Peer; 11] = [
         Peer::Bare,
         Peer::Kernel,
         Peer::Docker,
@@ -44,10 +48,12 @@ impl Peer {
         Peer::Auto,
         Peer::Encrypted,
         Peer::Policies,
+        Peer::Vip,
+        Peer::Previous,
         Peer::Wireguard,
     ];
     /// Names on the command line.
-    const NAMES: [&'static str; 9] = [
+    const NAMES: [&'static str; 11] = [
         "bare",
         "kernel",
         "docker",
@@ -56,10 +62,13 @@ impl Peer {
         "auto",
         "encrypted",
         "policies",
+        "vip",
+        "previous",
         "wireguard-go",
     ];
-    /// The default peers: those that need no other software, and don't pay for encryption.
-    pub const UNASKED: [&'static str; 5] = ["bare", "kernel", "xdp", "tcx", "auto"];
+    /// The default peers: those that need no other software.
+    pub const UNASKED: [&'static str; 7] =
+        ["bare", "kernel", "xdp", "tcx", "auto", "encrypted", "vip"];
 
     /// Its `--datapath`, if it is overlay-dp.
     pub fn datapath(self) -> Option<&'static str> {
@@ -67,7 +76,9 @@ impl Peer {
             Peer::Bare | Peer::Kernel | Peer::Docker | Peer::Wireguard => None,
             Peer::Xdp => Some("xdp"),
             Peer::Tcx => Some("tcx"),
-            Peer::Auto | Peer::Encrypted | Peer::Policies => Some("auto"),
+            Peer::Auto | Peer::Encrypted | Peer::Policies | Peer::Vip | Peer::Previous => {
+                Some("auto")
+            }
         }
     }
 }
@@ -83,6 +94,8 @@ impl fmt::Display for Peer {
             Peer::Auto => "overlay-dp auto",
             Peer::Encrypted => "overlay-dp encrypted",
             Peer::Policies => "overlay-dp policies",
+            Peer::Vip => "overlay-dp VIP",
+            Peer::Previous => "previous encrypted",
             Peer::Wireguard => "wireguard-go",
         })
     }
@@ -126,7 +139,11 @@ impl Bed {
     }
 
     fn make(peer: Peer) -> Result<Bed> {
-        let lab = Lab::new(&LabSpec::default(), Path::new(BIN))?;
+        let bin = match peer {
+            Peer::Previous => released(BIN),
+            _ => BIN.to_owned(),
+        };
+        let lab = Lab::new(&LabSpec::default(), Path::new(&bin))?;
         let mut ends = [1, 2].map(|number| lab.c(number).clone());
         let (mut overlay, mut docker, mut wireguard) = (None, None, None);
         let [from, to] = match peer {
@@ -138,11 +155,17 @@ impl Bed {
                 ends = docker.ends.clone();
                 docker.ips
             }
-            Peer::Xdp | Peer::Tcx | Peer::Auto | Peer::Encrypted | Peer::Policies => {
+            Peer::Xdp
+            | Peer::Tcx
+            | Peer::Auto
+            | Peer::Encrypted
+            | Peer::Policies
+            | Peer::Vip
+            | Peer::Previous => {
                 let datapath = peer.datapath().context("no overlay-dp")?;
                 let args = format!("--datapath {datapath}");
                 let network = match peer {
-                    Peer::Encrypted => "--encrypted",
+                    Peer::Encrypted | Peer::Previous => "--encrypted",
                     _ => "",
                 };
                 let started = Overlay::start_network(&lab, &[&args, &args], network);
@@ -150,7 +173,10 @@ impl Bed {
                 if peer == Peer::Policies {
                     add_policies(&lab)?;
                 }
-                [overlay.c(1).ip, overlay.c(2).ip]
+                match peer {
+                    Peer::Vip => [overlay.c(1).ip, make_task(&lab, overlay.c(2))?],
+                    _ => [overlay.c(1).ip, overlay.c(2).ip],
+                }
             }
         };
         Ok(Bed {
@@ -202,6 +228,23 @@ impl Bed {
             punted: count(&first, "punted")? + count(&second, "punted")?,
         }))
     }
+}
+
+/// Makes a container of host2 the only task of a service, and returns the service's VIP.
+fn make_task(lab: &Lab, container: &Container) -> Result<IpAddr> {
+    let host = lab.host(2);
+    container.detach(host)?;
+    let service = host.overlay_json("service create web --network uber-net")?;
+    Container::attach(
+        host,
+        &container.ns,
+        "web.1",
+        "--network uber-net --service web",
+    )?;
+    let vip = service["vips"][0].as_str();
+    Ok(vip
+        .with_context(|| format!("no VIP in {service}"))?
+        .parse()?)
 }
 
 /// Isolates all containers in both directions, but allows what is measured.

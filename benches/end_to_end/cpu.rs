@@ -1,9 +1,10 @@
-//! The machine's CPU time.
+//! The machine's CPUs, and their time.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
+use rustix::thread::{CpuSet, sched_setaffinity};
 
 /// `USER_HZ`, the unit of times in /proc.
 const TICKS_PER_SECOND: u64 = 100;
@@ -44,4 +45,16 @@ impl IdleTime {
         let all = (now.at - self.at) * self.cpus;
         Ok(all.saturating_sub(now.idle.saturating_sub(self.idle)))
     }
+}
+
+/// Runs `job` in a thread that may use all CPUs, as may the threads and processes that it starts.
+pub fn on_any_cpu<T: Send>(job: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    let unpinned = || {
+        let mut all = CpuSet::new();
+        (0..CpuSet::MAX_CPU).for_each(|cpu| all.set(cpu));
+        sched_setaffinity(None, &all)?;
+        job()
+    };
+    let result = std::thread::scope(|scope| scope.spawn(unpinned).join());
+    result.map_err(|_| anyhow!("a thread panicked"))?
 }

@@ -15,8 +15,8 @@ const SLACK: f64 = 0.10;
 /// Fails if round trips take longer than promised.
 pub fn class(report: &Report) -> Result<()> {
     let limits = report.lines.iter().filter_map(|line| match line.metric {
-        Metric::UdpP50 | Metric::TcpP50 => Some((line, P50_LIMIT)),
-        Metric::UdpP99 | Metric::TcpP99 => Some((line, P99_LIMIT)),
+        Metric::UdpP50 | Metric::TcpP50 | Metric::LoadedP50 => Some((line, P50_LIMIT)),
+        Metric::UdpP99 | Metric::TcpP99 | Metric::LoadedP99 => Some((line, P99_LIMIT)),
         _ => None,
     });
     let mut slow = Vec::new();
@@ -31,7 +31,7 @@ pub fn class(report: &Report) -> Result<()> {
         let ours = line
             .series
             .iter()
-            .filter(|series| series.peer.datapath().is_some());
+            .filter(|series| series.peer.datapath().is_some() && series.peer != Peer::Previous);
         slow.extend(
             ours.filter(over).map(|series| {
                 format!("{} of {} is not below {limit} µs", line.name(), series.peer)

@@ -17,17 +17,19 @@
 //! differences large: a slightly slower peer finds its receiver asleep more often.
 //!
 //! Fails if overlay-dp misses the latency promised to users (round trips with p50 below 1 ms and p99 below 5
-//! ms), with `--strict` if a goal is missed, and with `--baseline` if a ratio to kernel vxlan has become worse.
+//! ms, also under load), with `--strict` if a goal is missed, and with `--baseline` if a ratio to kernel vxlan has become worse.
 
 mod args;
 mod bed;
 mod bpf;
 mod cpu;
 mod docker;
+mod http;
 mod judge;
 mod kernel_vxlan;
 mod link;
 mod live;
+mod loaded;
 mod metric;
 mod plot;
 mod report;

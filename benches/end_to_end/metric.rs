@@ -6,6 +6,7 @@ use overlay_lab::Wire;
 use serde::{Deserialize, Serialize};
 
 use crate::bed::Peer;
+use crate::http::Requests;
 
 /// Metrics that are measured together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +15,8 @@ pub enum Case {
     TcpRoundTrip,
     UdpRate,
     Stream,
+    Loaded,
+    Http(Requests),
     ToSocket,
     Encap,
     Decap,
@@ -28,17 +31,28 @@ impl Case {
         Case::Stream,
     ];
 
+    /// Cases that take long, and are only measured on the first wire.
+    pub const ON_ONE_WIRE: [Case; 4] = [
+        Case::Loaded,
+        Case::Http(Requests::KeepAlive),
+        Case::Http(Requests::Close),
+        Case::Http(Requests::Large),
+    ];
+
     /// Cases with live frames, for which the kind of wire doesn't matter.
     pub const LIVE: [Case; 3] = [Case::ToSocket, Case::Encap, Case::Decap];
 
     /// Whether this can be measured with a peer.
     pub fn is_for(self, peer: Peer) -> bool {
         match self {
+            Case::Http(_) => !matches!(peer, Peer::Bare | Peer::Xdp | Peer::Tcx),
+            // Only the server of that case listens on another address than the client's target.
+            _ if peer == Peer::Vip => false,
             // The kernel reuses the page of a sent frame, whose addresses routing has changed by
             // then. Docker's path is that of kernel vxlan, but its ends are out of reach.
             Case::ToSocket | Case::Encap => !matches!(
                 peer,
-                Peer::Bare | Peer::Docker | Peer::Encrypted | Peer::Wireguard
+                Peer::Bare | Peer::Docker | Peer::Encrypted | Peer::Previous | Peer::Wireguard
             ),
             // Frames passed on by tcx are skbs already, so the container's XDP program doesn't see them.
             Case::Decap => matches!(peer, Peer::Kernel | Peer::Xdp),
@@ -53,6 +67,10 @@ impl Case {
             Case::TcpRoundTrip => &[Metric::TcpP50, Metric::TcpP99],
             Case::UdpRate => &[Metric::UdpRate, Metric::UdpLoss],
             Case::Stream => &[Metric::Stream, Metric::StreamCpu],
+            Case::Loaded => &[Metric::LoadedP50, Metric::LoadedP99],
+            Case::Http(Requests::KeepAlive) => &[Metric::HttpKeepAlive],
+            Case::Http(Requests::Close) => &[Metric::HttpClose],
+            Case::Http(Requests::Large) => &[Metric::HttpLarge],
             Case::ToSocket => &[Metric::ToSocket],
             Case::Encap => &[Metric::Encap],
             Case::Decap => &[Metric::Decap],
@@ -71,6 +89,11 @@ pub enum Metric {
     UdpLoss,
     Stream,
     StreamCpu,
+    LoadedP50,
+    LoadedP99,
+    HttpKeepAlive,
+    HttpClose,
+    HttpLarge,
     ToSocket,
     Encap,
     Decap,
@@ -81,6 +104,8 @@ impl Metric {
         match self {
             Metric::UdpP50 | Metric::UdpP99 | Metric::TcpP50 | Metric::TcpP99 => "µs",
             Metric::UdpRate | Metric::ToSocket | Metric::Encap | Metric::Decap => "k/s",
+            Metric::LoadedP50 | Metric::LoadedP99 => "µs",
+            Metric::HttpKeepAlive | Metric::HttpClose | Metric::HttpLarge => "k/s",
             Metric::UdpLoss => "%",
             Metric::Stream => "Gbit/s",
             Metric::StreamCpu => "CPU s/GB",
@@ -90,7 +115,9 @@ impl Metric {
     pub fn more_is_better(self) -> bool {
         match self {
             Metric::UdpP50 | Metric::UdpP99 | Metric::TcpP50 | Metric::TcpP99 => false,
+            Metric::LoadedP50 | Metric::LoadedP99 => false,
             Metric::UdpLoss | Metric::StreamCpu => false,
+            Metric::HttpKeepAlive | Metric::HttpClose | Metric::HttpLarge => true,
             Metric::UdpRate | Metric::Stream => true,
             Metric::ToSocket | Metric::Encap | Metric::Decap => true,
         }
@@ -107,7 +134,8 @@ impl Metric {
             Metric::UdpP50 | Metric::TcpP50 => goal(Some(0.75), Some(1.0)),
             Metric::UdpP99 | Metric::TcpP99 => goal(Some(0.75), Some(1.05)),
             Metric::UdpRate => goal(Some(1.34), Some(1.05)),
-            Metric::UdpLoss => goal(None, None),
+            Metric::UdpLoss | Metric::LoadedP50 | Metric::LoadedP99 => goal(None, None),
+            Metric::HttpKeepAlive | Metric::HttpClose | Metric::HttpLarge => goal(Some(1.10), None),
             Metric::Stream => match wire {
                 None => goal(None, None),
                 Some(Wire::Gso) => goal(Some(1.10), Some(0.95)),
@@ -146,6 +174,11 @@ impl fmt::Display for Metric {
             Metric::UdpLoss => "UDP 64 B loss",
             Metric::Stream => "TCP stream",
             Metric::StreamCpu => "TCP stream CPU",
+            Metric::LoadedP50 => "latency under load p50",
+            Metric::LoadedP99 => "latency under load p99",
+            Metric::HttpKeepAlive => "HTTP keep-alive",
+            Metric::HttpClose => "HTTP connections",
+            Metric::HttpLarge => "HTTP 100 kB",
             Metric::ToSocket => "live frames to a socket",
             Metric::Encap => "live frames encap",
             Metric::Decap => "live frames decap",

@@ -29,6 +29,8 @@ fn color(peer: Peer) -> RGBColor {
         Peer::Auto => RGBColor(40, 150, 90),
         Peer::Encrypted => RGBColor(190, 70, 90),
         Peer::Policies => RGBColor(150, 150, 40),
+        Peer::Vip => RGBColor(40, 170, 170),
+        Peer::Previous => RGBColor(220, 150, 160),
         Peer::Wireguard => RGBColor(120, 60, 60),
     }
 }

@@ -50,6 +50,8 @@ pub struct Series {
     pub of_auto: Option<Summary>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub of_wireguard: Option<Summary>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub of_previous: Option<Summary>,
     /// One value per round.
     pub values: Vec<f64>,
     /// Histogram of all round trips of this metric and the next: each bucket's upper limit in
@@ -95,7 +97,7 @@ impl Line {
             of.map(|series| series.values.clone())
         };
         let (kernel, bare) = (values_of(Peer::Kernel), values_of(Peer::Bare));
-        let docker = values_of(Peer::Docker);
+        let (docker, previous) = (values_of(Peer::Docker), values_of(Peer::Previous));
         let (auto, wireguard) = (values_of(Peer::Auto), values_of(Peer::Wireguard));
         for series in &mut series {
             series.of_kernel = ratios(&series.values, kernel.as_deref());
@@ -103,6 +105,7 @@ impl Line {
             series.of_docker = ratios(&series.values, docker.as_deref());
             series.of_auto = ratios(&series.values, auto.as_deref());
             series.of_wireguard = ratios(&series.values, wireguard.as_deref());
+            series.of_previous = ratios(&series.values, previous.as_deref());
         }
         Line {
             metric,
@@ -147,6 +150,7 @@ impl Series {
             of_docker: None,
             of_auto: None,
             of_wireguard: None,
+            of_previous: None,
             values,
             histogram: buckets.unwrap_or_default(),
         }
@@ -160,7 +164,8 @@ impl Series {
             Peer::Docker => self.of_docker.as_ref(),
             Peer::Auto => self.of_auto.as_ref(),
             Peer::Wireguard => self.of_wireguard.as_ref(),
-            Peer::Xdp | Peer::Tcx | Peer::Encrypted | Peer::Policies => None,
+            Peer::Previous => self.of_previous.as_ref(),
+            Peer::Xdp | Peer::Tcx | Peer::Encrypted | Peer::Policies | Peer::Vip => None,
         }
     }
 }

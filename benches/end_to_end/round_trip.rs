@@ -100,14 +100,17 @@ impl RoundTrips {
         self.rounds += 1;
         Ok(())
     }
-}
 
-impl Probe for RoundTrips {
-    fn slice(&mut self, length: Duration) -> Result<Vec<f64>> {
+    /// Measures round trips with a `pause` before each. Returns their p50 and p99 in µs.
+    pub fn measure(&mut self, length: Duration, pause: Duration) -> Result<Vec<f64>> {
         let mut times = Histogram::<u64>::new(3)?;
         let start = Instant::now();
         let mut now = start;
         while now - start < length || times.len() < AT_LEAST {
+            if !pause.is_zero() {
+                thread::sleep(pause);
+                now = Instant::now();
+            }
             let asked = now;
             self.round()?;
             now = Instant::now();
@@ -116,6 +119,12 @@ impl Probe for RoundTrips {
         self.times.add(&times)?;
         let micros = |quantile| times.value_at_quantile(quantile) as f64 / 1e3;
         Ok(vec![micros(0.5), micros(0.99)])
+    }
+}
+
+impl Probe for RoundTrips {
+    fn slice(&mut self, length: Duration) -> Result<Vec<f64>> {
+        self.measure(length, Duration::ZERO)
     }
 
     fn carried(&self) -> Carried {

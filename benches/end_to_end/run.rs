@@ -10,7 +10,9 @@ use overlay_lab::{Wire, check_signals};
 use crate::args::Args;
 use crate::bed::{Bed, Counted, Peer};
 use crate::bpf::Sender;
+use crate::http::Http;
 use crate::live::{ToSink, ToSocket};
+use crate::loaded::Loaded;
 use crate::metric::Case;
 use crate::report::{Line, Series};
 use crate::round_trip::{Protocol, RoundTrips};
@@ -51,6 +53,9 @@ pub fn all(beds: &[Bed], args: &Args) -> Result<Vec<Line>> {
     for &wire in &args.wires {
         measure_all(&Case::ON_ANY_WIRE, Some(wire), beds, args, &mut lines)?;
     }
+    if let Some(&wire) = args.wires.first() {
+        measure_all(&Case::ON_ONE_WIRE, Some(wire), beds, args, &mut lines)?;
+    }
     // These come last, as they turn GRO on where it is off otherwise.
     measure_all(&Case::LIVE, None, beds, args, &mut lines)?;
     ensure!(
@@ -85,6 +90,13 @@ fn measure_all(
         bed.lab.set_wire(wire.unwrap_or(Wire::Gso))?;
     }
     for case in cases {
+        if matches!(case, Case::Http(_)) && !Http::is_installed() {
+            eprintln!(
+                "{} IS NOT MEASURED: 'apt-get install nginx-light wrk'",
+                name(case)
+            );
+            continue;
+        }
         eprintln!("{} …", name(case));
         let measured = measure(case, beds, args).with_context(|| name(case))?;
         let measured = measured.into_lines(wire).into_iter();
@@ -169,6 +181,8 @@ fn open(case: Case, bed: &Bed, args: &Args) -> Result<Box<dyn Probe>> {
         Case::TcpRoundTrip => Box::new(RoundTrips::open(Protocol::Tcp, bed, args.last_cpu())?),
         Case::UdpRate => Box::new(UdpRate::open(bed)?),
         Case::Stream => Box::new(Stream::open(bed, &args.stream_cpus)?),
+        Case::Loaded => Box::new(Loaded::open(bed, args.last_cpu())?),
+        Case::Http(requests) => Box::new(Http::open(requests, bed)?),
         Case::ToSocket => Box::new(ToSocket::open(bed, args.watching_cpu)?),
         Case::Encap => Box::new(ToSink::encap(bed, args.watching_cpu)?),
         Case::Decap => Box::new(ToSink::decap(bed, args.watching_cpu)?),
@@ -177,6 +191,7 @@ fn open(case: Case, bed: &Bed, args: &Args) -> Result<Box<dyn Probe>> {
 
 fn length(case: Case) -> Duration {
     let millis = match case {
+        Case::Loaded | Case::Http(_) => 250,
         _ if test_mode() => 10,
         // The kernel reports idle times in steps of 10 ms.
         Case::Stream => 200,

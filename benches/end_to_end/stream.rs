@@ -14,8 +14,10 @@ use crate::bed::Bed;
 use crate::cpu::IdleTime;
 use crate::run::{Carried, Probe};
 
-const CHUNK: usize = 128 << 10;
-const STUCK: Duration = Duration::from_secs(5);
+/// The size of a write, in bytes.
+pub const CHUNK: usize = 128 << 10;
+/// After this time without progress, a stream has failed.
+pub const STUCK: Duration = Duration::from_secs(5);
 /// The default on most hosts, which sends as fast as it may. Others, such as BBR, pace packets at
 /// an estimated rate, and leave the CPU idle in between.
 const CONGESTION_CONTROL: &str = "cubic";
@@ -97,7 +99,7 @@ impl Stream {
 }
 
 /// Connects with [`CONGESTION_CONTROL`]. That is set before, as a socket that ever used BBR keeps its pacing.
-fn connect(to: SocketAddr) -> Result<TcpStream> {
+pub fn connect(to: SocketAddr) -> Result<TcpStream> {
     let family = match to {
         SocketAddr::V4(_) => AddressFamily::INET,
         SocketAddr::V6(_) => AddressFamily::INET6,

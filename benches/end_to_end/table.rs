@@ -86,11 +86,14 @@ fn ratios(report: &Report) -> Table {
         let names = ours.iter().filter_map(|peer| peer.datapath());
         header.push(format!("to docker: {}", joined(names)));
     }
-    // The costs of encryption and of policies.
+    // The costs of encryption, policies and VIPs.
     let mut costs = vec![
         ("encrypted", Peer::Encrypted, Peer::Auto),
         ("encrypted", Peer::Encrypted, Peer::Wireguard),
+        ("encrypted", Peer::Encrypted, Peer::Previous),
+        ("previous", Peer::Previous, Peer::Wireguard),
         ("policies", Peer::Policies, Peer::Auto),
+        ("VIP", Peer::Vip, Peer::Auto),
     ];
     costs.retain(|(_, peer, other)| report.takes_part(*peer) && report.takes_part(*other));
     header.extend(

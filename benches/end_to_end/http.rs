@@ -1,0 +1,109 @@
+//! An application: nginx in `c2` answers the requests of wrk in `c1`. Both may use any CPU.
+
+use std::fs;
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use overlay_lab::{Background, Ns, program, wait_until};
+use tempfile::TempDir;
+
+use crate::bed::Bed;
+use crate::cpu::on_any_cpu;
+use crate::run::{Carried, Probe};
+
+const PORT: u16 = 8080;
+const CONNECTIONS: u32 = 32;
+/// One process, which is all that must be killed afterwards.
+const CONFIG: &str = "daemon off; master_process off; pid nginx.pid; error_log stderr;
+events {}
+http {
+    access_log off; keepalive_requests 1000000000; sendfile on;
+    client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
+    server { listen PORT backlog=1024; root .; }
+}";
+
+/// What the client asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Requests {
+    /// 100 bytes, over connections that stay open.
+    KeepAlive,
+    /// The same, with a connection for each request.
+    Close,
+    /// 100 kB, over connections that stay open.
+    Large,
+}
+
+/// A running server, and the client's command.
+pub struct Http {
+    client: Ns,
+    address: SocketAddr,
+    header: &'static str,
+    requests: u64,
+    _server: Background,
+    _root: TempDir,
+}
+
+impl Http {
+    /// Whether nginx and wrk are installed.
+    pub fn is_installed() -> bool {
+        program("nginx").is_some() && program("wrk").is_some()
+    }
+
+    /// Starts the server.
+    pub fn open(requests: Requests, bed: &Bed) -> Result<Http> {
+        let root = TempDir::new()?;
+        let (len, header) = match requests {
+            Requests::KeepAlive => (100, "Connection: keep-alive"),
+            Requests::Close => (100, "Connection: close"),
+            Requests::Large => (100_000, "Connection: keep-alive"),
+        };
+        fs::write(root.path().join("page"), vec![b'x'; len])?;
+        let config = CONFIG.replace("PORT", &PORT.to_string());
+        fs::write(root.path().join("nginx.conf"), config)?;
+        let nginx = format!("nginx -e stderr -c nginx.conf -p {}", root.path().display());
+        let server = on_any_cpu(|| bed.c2().start(&nginx))?;
+        let address = SocketAddr::new(bed.to, PORT);
+        wait_until("nginx listens", Duration::from_secs(10), || {
+            bed.c1().within(|| Ok(TcpStream::connect(address)?)).is_ok()
+        })?;
+        Ok(Http {
+            client: bed.c1().clone(),
+            address,
+            header,
+            requests: 0,
+            _server: server,
+            _root: root,
+        })
+    }
+}
+
+impl Probe for Http {
+    fn slice(&mut self, length: Duration) -> Result<Vec<f64>> {
+        // wrk's own duration is in whole seconds. It also reports when it is interrupted.
+        let wrk = format!(
+            "--preserve-status -s INT {} wrk -t1 -c{CONNECTIONS} -d10s http://{}/page -H",
+            length.as_secs_f64(),
+            self.address
+        );
+        let command = self
+            .client
+            .cmd("timeout", wrk.split(' ').chain([self.header]));
+        let done = on_any_cpu(|| Background::start(command))?.finish(Duration::from_secs(20))?;
+        let report = done.ok()?;
+        ensure!(
+            !report.contains("Socket errors") && !report.contains("Non-2xx"),
+            "{report}"
+        );
+        let words: Vec<&str> = report.split_whitespace().collect();
+        let requests = words.windows(2).find(|pair| pair[1] == "requests");
+        let rate = words.windows(2).find(|pair| pair[0] == "Requests/sec:");
+        let (requests, rate) = requests.zip(rate).with_context(|| report.clone())?;
+        self.requests += requests[0].parse::<u64>()?;
+        Ok(vec![rate[1].parse::<f64>()? / 1e3])
+    }
+
+    fn carried(&self) -> Carried {
+        Carried::Encapsulated(self.requests)
+    }
+}

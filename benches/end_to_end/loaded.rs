@@ -1,0 +1,94 @@
+//! Round trips beside TCP streams that take all they can get, on all CPUs.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use hdrhistogram::Histogram;
+
+use crate::bed::Bed;
+use crate::cpu::on_any_cpu;
+use crate::round_trip::{Protocol, RoundTrips};
+use crate::run::{Carried, Probe};
+use crate::stream::{CHUNK, STUCK, connect};
+
+const STREAMS: usize = 4;
+/// The time in which the streams fill the queues on their way.
+const RAMP_UP: Duration = Duration::from_millis(50);
+/// The pause between two round trips.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// The connections of the round trips and of the streams.
+pub struct Loaded {
+    trips: RoundTrips,
+    /// The sending and the receiving end of each stream.
+    streams: Vec<(TcpStream, TcpStream)>,
+}
+
+impl Loaded {
+    /// Connects `c1` with `c2`. Round trips are answered on `cpu`.
+    pub fn open(bed: &Bed, cpu: usize) -> Result<Loaded> {
+        let listener = bed.c2().within(|| Ok(TcpListener::bind((bed.to, 0))?))?;
+        let address = listener.local_addr()?;
+        let stream = |_| {
+            let from = bed.c1().within(|| connect(address))?;
+            let (to, _) = listener.accept()?;
+            to.set_read_timeout(Some(STUCK))?;
+            Ok((from, to))
+        };
+        Ok(Loaded {
+            trips: RoundTrips::open(Protocol::Udp, bed, cpu)?,
+            streams: (0..STREAMS).map(stream).collect::<Result<_>>()?,
+        })
+    }
+}
+
+impl Probe for Loaded {
+    fn slice(&mut self, length: Duration) -> Result<Vec<f64>> {
+        let is_over = &AtomicBool::new(false);
+        thread::scope(|scope| {
+            let ends = self.streams.iter().flat_map(|(from, to)| {
+                let sender = scope.spawn(|| on_any_cpu(|| Ok(send(from, is_over)?)));
+                [sender, scope.spawn(|| on_any_cpu(|| Ok(receive(to)?)))]
+            });
+            let ends: Vec<_> = ends.collect();
+            thread::sleep(RAMP_UP);
+            let values = self.trips.measure(length, PAUSE);
+            is_over.store(true, Ordering::Relaxed);
+            for end in ends {
+                end.join()
+                    .map_err(|_| anyhow!("an end of a stream panicked"))??;
+            }
+            values
+        })
+    }
+
+    fn carried(&self) -> Carried {
+        self.trips.carried()
+    }
+
+    fn histogram(&self) -> Option<&Histogram<u64>> {
+        self.trips.histogram()
+    }
+}
+
+/// Sends chunks of zeros until the slice is over, and then one of ones.
+fn send(mut stream: &TcpStream, is_over: &AtomicBool) -> io::Result<()> {
+    let chunk = vec![0; CHUNK];
+    while !is_over.load(Ordering::Relaxed) {
+        stream.write_all(&chunk)?;
+    }
+    stream.write_all(&vec![1; CHUNK])
+}
+
+/// Receives what [`send`] sends.
+fn receive(mut stream: &TcpStream) -> io::Result<()> {
+    let mut chunk = vec![0; CHUNK];
+    while chunk[0] == 0 {
+        stream.read_exact(&mut chunk)?;
+    }
+    Ok(())
+}
