@@ -102,7 +102,8 @@ pub fn record<W: Write>(
             || is_full(summary, wanted)
     };
     let mut copying = Some(tap.copy(control)?);
-    while copying.is_some() {
+    while let Some(running) = &mut copying {
+        running.check()?;
         let mut wait = end.map_or(TURN, |end| TURN.min(end - Instant::now().min(end)));
         if is_over(&summary) {
             // One more turn, for what is still in the buffers.

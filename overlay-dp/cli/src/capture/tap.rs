@@ -6,9 +6,9 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use aya::maps::perf::{PerfEvent, PerfEventArrayBuffer};
-use aya::maps::{Array, Map, MapData, PerfEventArray};
+use aya::maps::{Array, Map, MapData, MapError, PerfEventArray};
 use overlay_api::Instance;
 use overlay_api::instance::maps_dir;
 use overlay_common::capture::{Control, Header, Place};
@@ -115,11 +115,12 @@ impl Tap {
         let (end, ended) = mpsc::channel();
         // In a thread of its own, because whoever reads the capture can hold up the one that writes it.
         let renewing = thread::Builder::new().spawn(move || {
-            while ended.recv_timeout(RENEWAL) == Err(RecvTimeoutError::Timeout)
-                && renew(&mut map).is_ok()
-            {}
+            while ended.recv_timeout(RENEWAL) == Err(RecvTimeoutError::Timeout) {
+                renew(&mut map)?;
+            }
             // If this fails, copying ends at the deadline.
             let _ = map.set(0, Control::default(), 0);
+            Ok(())
         })?;
         Ok(Copying {
             end,
@@ -165,7 +166,23 @@ impl Tap {
 /// The programs copy frames as long as this exists.
 pub struct Copying {
     end: mpsc::Sender<()>,
-    renewing: Option<JoinHandle<()>>,
+    renewing: Option<JoinHandle<Result<(), MapError>>>,
+}
+
+impl Copying {
+    /// Checks that the programs still copy.
+    ///
+    /// # Errors
+    /// Returns an error if their deadline could not be renewed.
+    pub fn check(&mut self) -> Result<()> {
+        let Some(ended) = self.renewing.take_if(|thread| thread.is_finished()) else {
+            return Ok(());
+        };
+        let ended = ended.join().map_err(|_| anyhow!("a thread panicked"))?;
+        ended.context(
+            "the capture has ended, because the kernel refused to extend it: start it again",
+        )
+    }
 }
 
 impl Drop for Copying {
@@ -191,5 +208,24 @@ fn lock(instance: &Instance) -> Result<OwnedFd> {
             bail!("another 'overlay-dp capture' is running: stop it first")
         }
         Err(error) => Err(error).with_context(|| format!("can't lock {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_renewal_is_an_error() {
+        let renewing = thread::spawn(|| Err(MapError::KeyNotFound));
+        while !renewing.is_finished() {
+            thread::yield_now();
+        }
+        let mut copying = Copying {
+            end: mpsc::channel().0,
+            renewing: Some(renewing),
+        };
+        let error = copying.check().unwrap_err();
+        assert!(error.to_string().starts_with("the capture has ended"));
     }
 }
