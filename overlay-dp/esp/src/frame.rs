@@ -3,14 +3,14 @@
 
 use overlay_common::checksum;
 use overlay_common::counters::DropReason;
-use overlay_common::esp::{ALIGN, FRONT_LEN, HEADER_LEN, ICV_LEN, IV_LEN, TRAILER_LEN};
+use overlay_common::esp::{self, ALIGN, FRONT_LEN, HEADER_LEN, ICV_LEN, IV_LEN, TRAILER_LEN};
 use overlay_common::punt::{self, Kind};
 use overlay_common::wire::{
     ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Ip16, PROTO_UDP, UDP_LEN, VXLAN_LEN, be16,
     map_v4,
 };
 
-use crate::sa::{Outbound, Sas};
+use crate::sa::{Outbound, Sas, Sealed};
 
 /// The next header of a dummy packet (RFC 4303 section 2.6).
 const NO_NEXT_HEADER: u8 = 59;
@@ -113,7 +113,7 @@ pub fn seal(sas: &Sas, ports: Ports, frame: &[u8], out: &mut [u8]) -> Result<usi
         .write(Kind::ToVtep, frame, out)
         .ok_or(DropReason::PuntTooBig)?;
     let (front, rest) = out.split_at_mut(text_at);
-    let (text, icv) = rest.split_at_mut(sealed_len);
+    let (text, end) = rest.split_at_mut(sealed_len);
 
     let (payload, trailer) = text.split_at_mut(inside.len());
     payload.copy_from_slice(inside);
@@ -123,9 +123,8 @@ pub fn seal(sas: &Sas, ports: Ports, frame: &[u8], out: &mut [u8]) -> Result<usi
     payload[6..8].fill(0);
     write_trailer(trailer);
 
-    let header = sa.next_header()?;
-    let (iv, tag) = sa.seal(&header, text)?;
-    icv.copy_from_slice(&tag);
+    let Sealed { header, iv, icv } = sa.seal(esp::subspace(be16(udp[0], udp[1])), text)?;
+    end.copy_from_slice(&icv);
     let datagram = front.get_mut(outer.udp_at..).unwrap_or_default();
     let udp_len = u16::try_from(FRONT_LEN + sealed_len + ICV_LEN);
     let udp_len = udp_len.map_err(|_| DropReason::PuntTooBig)?;
@@ -154,8 +153,7 @@ pub fn seal(sas: &Sas, ports: Ports, frame: &[u8], out: &mut [u8]) -> Result<usi
 pub fn dummy(sa: &Outbound) -> Result<Vec<u8>, DropReason> {
     let mut text = [0; DUMMY_LEN];
     text[DUMMY_LEN - 1] = NO_NEXT_HEADER;
-    let header = sa.next_header()?;
-    let (iv, icv) = sa.seal(&header, &mut text)?;
+    let Sealed { header, iv, icv } = sa.seal(0, &mut text)?;
     Ok([&header[..], &iv, &text, &icv].concat())
 }
 

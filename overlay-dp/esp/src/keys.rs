@@ -54,6 +54,9 @@ pub struct KeyRequest {
     pub holds: Option<u32>,
     /// Whether the asking host wants a new secret in any case.
     pub renew: bool,
+    /// Whether the asking host has a replay window for each subspace. Release 0.2.0 has one in all.
+    #[serde(default)]
+    pub subspaces: bool,
 }
 
 /// What the other host answers.
@@ -63,6 +66,9 @@ pub struct KeyResponse {
     pub give: Option<Secret>,
     /// The SPI with which the answering host sends to the one that asked.
     pub holds: Option<u32>,
+    /// See [`KeyRequest::subspaces`].
+    #[serde(default)]
+    pub subspaces: bool,
 }
 
 /// The keys in use with one host, without anything secret.
@@ -193,7 +199,7 @@ impl Keys {
             return;
         };
         peer.answered(answer.holds, now, &self.timing);
-        self.changed |= peer.take(answer.give.as_ref(), now);
+        self.changed |= peer.take(answer.give.as_ref(), answer.subspaces, now);
     }
 
     /// A host that was asked hasn't answered.
@@ -213,7 +219,7 @@ impl Keys {
     ) -> Option<KeyResponse> {
         let taken = self.spis();
         let peer = self.peers.get_mut(&from)?;
-        self.changed |= peer.take(talk.give.as_ref(), now);
+        self.changed |= peer.take(talk.give.as_ref(), talk.subspaces, now);
         peer.heard(talk.holds, now, &self.timing);
         let lacks = talk.renew || !peer.has_given(talk.holds);
         let given = match self.active && lacks && peer.may_be_given() {
@@ -226,6 +232,7 @@ impl Keys {
         Some(KeyResponse {
             give: given,
             holds: peer.holds(),
+            subspaces: true,
         })
     }
 

@@ -1,4 +1,7 @@
 //! Security associations: keys in use, each for one direction.
+//!
+//! An IV is three zeros, a [subspace](overlay_common::esp::SUBSPACES) and the sequence number. It
+//! is part of the nonce, so the ICV also proves the subspace.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,12 +9,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use overlay_common::counters::DropReason;
-use overlay_common::esp::{HEADER_LEN, ICV_LEN, IV_LEN};
+use overlay_common::esp::{HEADER_LEN, ICV_LEN, IV_LEN, SUBSPACES};
 use overlay_common::wire::Ip16;
 use parking_lot::Mutex;
 
 use crate::secret::{SALT_LEN, Secret};
 use crate::window::Window;
+
+/// The offset of the subspace in an IV.
+const SUBSPACE: usize = 3;
 
 /// AES-GCM as used by ESP (RFC 4106). The key is wiped when dropped.
 struct Cipher {
@@ -36,22 +42,40 @@ impl Cipher {
     }
 }
 
+/// What a subspace keeps, in a cache line of its own, because each is used by another worker.
+#[derive(Default)]
+#[repr(align(64))]
+struct Apart<T>(T);
+
 /// For sending to another host, with a secret that it has given to this one.
 pub struct Outbound {
     spi: u32,
     cipher: Cipher,
-    /// Number of sequence numbers used.
-    taken: AtomicU64,
+    /// Number of sequence numbers used in each subspace that the receiver knows.
+    taken: Box<[Apart<AtomicU64>]>,
+}
+
+/// What protects a packet, apart from its ciphertext.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sealed {
+    /// The SPI and the sequence number.
+    pub header: [u8; HEADER_LEN],
+    /// The IV, which is never used twice (RFC 4106 section 3.1).
+    pub iv: [u8; IV_LEN],
+    /// The integrity check value.
+    pub icv: [u8; ICV_LEN],
 }
 
 impl Outbound {
     /// Starts at the first sequence number, so a secret may only be used for one of these:
-    /// otherwise IVs would repeat. `None` if the cipher refuses the secret.
-    pub fn new(secret: &Secret) -> Option<Outbound> {
+    /// otherwise IVs would repeat. Unless the receiver `has_subspaces`, there is one sequence of
+    /// numbers as in RFC 4303. `None` if the cipher refuses the secret.
+    pub fn new(secret: &Secret, has_subspaces: bool) -> Option<Outbound> {
+        let subspaces = if has_subspaces { SUBSPACES } else { 1 };
         Some(Outbound {
             spi: secret.spi(),
             cipher: Cipher::new(secret)?,
-            taken: AtomicU64::new(0),
+            taken: (0..subspaces).map(|_| Apart::default()).collect(),
         })
     }
 
@@ -62,43 +86,29 @@ impl Outbound {
 
     /// Number of packets sealed.
     pub fn packets(&self) -> u64 {
-        self.taken.load(Ordering::Relaxed).min(u32::MAX.into())
+        let taken = |Apart(taken): &Apart<AtomicU64>| taken.load(Ordering::Relaxed);
+        let each = self.taken.iter().map(taken);
+        each.map(|taken| taken.min(u32::MAX.into())).sum()
     }
 
-    /// The SPI and the next sequence number, which is never used twice.
+    /// Seals `text` in place, with the next sequence number of `subspace`.
     ///
     /// # Errors
-    /// Returns [`DropReason::NoKey`] if there is none left. Sending must then wait for another key.
-    pub fn next_header(&self) -> Result<[u8; HEADER_LEN], DropReason> {
-        let taken = self.taken.fetch_add(1, Ordering::Relaxed);
+    /// Returns [`DropReason::NoKey`] if no number is left. Sending must then wait for another key.
+    pub fn seal(&self, subspace: u8, text: &mut [u8]) -> Result<Sealed, DropReason> {
+        let (subspace, Apart(taken)) = match self.taken.get(usize::from(subspace)) {
+            Some(taken) => (subspace, taken),
+            None => (0, &self.taken[0]),
+        };
+        let taken = taken.fetch_add(1, Ordering::Relaxed);
         let number = u32::try_from(taken + 1).map_err(|_| DropReason::NoKey)?;
-        let mut header = [0; HEADER_LEN];
-        header[..4].copy_from_slice(&self.spi.to_be_bytes());
-        header[4..].copy_from_slice(&number.to_be_bytes());
-        Ok(header)
-    }
-
-    /// Seals `text` in place, and returns the IV and the ICV. The IV is the sequence number, since
-    /// RFC 4106 section 3.1 only requires that none is used twice.
-    ///
-    /// # Errors
-    /// Returns an error if the cipher refuses, which it doesn't for any length that fits in a
-    /// frame.
-    pub fn seal(
-        &self,
-        header: &[u8; HEADER_LEN],
-        text: &mut [u8],
-    ) -> Result<([u8; IV_LEN], [u8; ICV_LEN]), DropReason> {
-        let mut iv = [0; IV_LEN];
-        iv[IV_LEN - 4..].copy_from_slice(&header[4..]);
+        let header = (u64::from(self.spi) << 32 | u64::from(number)).to_be_bytes();
+        let iv = (u64::from(subspace) << 32 | u64::from(number)).to_be_bytes();
         let (nonce, aad) = (self.cipher.nonce(iv), Aad::from(header));
-        let sealed = self
-            .cipher
-            .key
-            .seal_in_place_separate_tag(nonce, aad, text)
-            .map_err(|_| DropReason::NoKey)?;
-        let icv = sealed.as_ref().first_chunk().ok_or(DropReason::NoKey)?;
-        Ok((iv, *icv))
+        let tag = self.cipher.key.seal_in_place_separate_tag(nonce, aad, text);
+        let tag = tag.map_err(|_| DropReason::NoKey)?;
+        let icv = *tag.as_ref().first_chunk().ok_or(DropReason::NoKey)?;
+        Ok(Sealed { header, iv, icv })
     }
 }
 
@@ -108,8 +118,14 @@ pub struct Inbound {
     /// The only VTEP that may send with it.
     peer: Ip16,
     cipher: Cipher,
-    window: Mutex<Window>,
-    packets: AtomicU64,
+    subspaces: [Apart<Mutex<Received>>; SUBSPACES as usize],
+}
+
+/// The genuine packets of one subspace.
+#[derive(Default)]
+struct Received {
+    window: Window,
+    packets: u64,
 }
 
 impl Inbound {
@@ -119,8 +135,7 @@ impl Inbound {
             spi: secret.spi(),
             peer,
             cipher: Cipher::new(secret)?,
-            window: Mutex::default(),
-            packets: AtomicU64::new(0),
+            subspaces: Default::default(),
         })
     }
 
@@ -136,12 +151,13 @@ impl Inbound {
 
     /// Number of genuine packets received.
     pub fn packets(&self) -> u64 {
-        self.packets.load(Ordering::Relaxed)
+        self.subspaces.iter().map(|it| it.0.lock().packets).sum()
     }
 
-    /// The highest sequence number of a genuine packet.
-    pub fn highest(&self) -> u32 {
-        self.window.lock().highest()
+    /// Number of packets that the sender is known to have sealed, including those that were lost.
+    pub fn sent(&self) -> u64 {
+        let highest = |it: &Apart<Mutex<Received>>| u64::from(it.0.lock().window.highest());
+        self.subspaces.iter().map(highest).sum()
     }
 
     /// Opens `sealed` into `text`, which must have the same length.
@@ -158,7 +174,10 @@ impl Inbound {
     ) -> Result<(), DropReason> {
         let [_, _, _, _, number @ ..] = *header;
         let number = u32::from_be_bytes(number);
-        if !self.window.lock().may_take(number) {
+        // Other implementations may have any IV, but only one sequence of numbers. A packet's
+        // subspace then is still always the same, so none is accepted twice.
+        let Apart(received) = &self.subspaces[usize::from(iv[SUBSPACE] % SUBSPACES)];
+        if !received.lock().window.may_take(number) {
             return Err(DropReason::Replay);
         }
         let (nonce, aad) = (self.cipher.nonce(iv), Aad::from(header));
@@ -167,10 +186,11 @@ impl Inbound {
             .open_separate_gather(nonce, aad, sealed, icv, text)
             .map_err(|_| DropReason::BadIcv)?;
         // Only genuine packets may advance the window.
-        if !self.window.lock().take(number) {
+        let mut received = received.lock();
+        if !received.window.take(number) {
             return Err(DropReason::Replay);
         }
-        self.packets.fetch_add(1, Ordering::Relaxed);
+        received.packets += 1;
         Ok(())
     }
 }

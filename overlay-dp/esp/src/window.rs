@@ -4,8 +4,8 @@
 /// Words of 64 numbers each. One more than the window needs, because the newest word is only partly
 /// used.
 ///
-/// All workers of both hosts share one key. While one of them waits for its CPU, with a ring of
-/// 1024 frames in front of it at either end, the others go on as fast as they can.
+/// The flows of a subspace overtake each other in the queues of a NIC, and sparse ones overtake
+/// the others in front of a worker.
 const WORDS: usize = 257;
 const BITS: u32 = 64;
 

@@ -29,6 +29,19 @@ pub const ALIGN: usize = 4;
 
 /// Length of everything between the outer IP header and the encrypted part.
 pub const FRONT_LEN: usize = UDP_LEN + HEADER_LEN + IV_LEN;
+
+/// The number of sequence number subspaces of a security association. Each has its own counter and
+/// replay window, so that workers which wait for their CPU don't fall out of each other's window.
+pub const SUBSPACES: u8 = 8;
+/// The offset from the UDP header of the IV's byte that names the subspace.
+pub const SUBSPACE_AT: usize = UDP_LEN + HEADER_LEN + 3;
+
+/// The subspace in which a frame with this outer source port is sealed.
+#[inline(always)]
+pub const fn subspace(source_port: u16) -> u8 {
+    source_port as u8 % SUBSPACES
+}
+
 /// Length of the headers of the VXLAN datagram and of the inner frame.
 const INSIDE: u32 = (UDP_LEN + VXLAN_LEN + ETH_LEN) as u32;
 /// Length of everything between the outer IP header and the inner packet without ESP.

@@ -12,7 +12,7 @@ use crate::secret::Secret;
 
 /// After this many packets a new key is due. Sequence numbers have 32 bits, so three times as many
 /// are left for while the hosts can't talk.
-const ENOUGH_PACKETS: u32 = 1 << 30;
+const ENOUGH_PACKETS: u64 = 1 << 30;
 /// Maximum number of secrets given to a host that may or may not have arrived.
 const UNHEARD: usize = 3;
 /// Wait after a failure. It doubles with each further one.
@@ -124,7 +124,7 @@ impl Peer {
             Some(newest) => {
                 !newest.heard
                     || now >= newest.since + timing.lifetime
-                    || newest.sa.highest() >= ENOUGH_PACKETS
+                    || newest.sa.sent() >= ENOUGH_PACKETS
             }
         };
         let look_first = std::mem::take(&mut self.look_first) && !renew;
@@ -134,6 +134,7 @@ impl Peer {
             give: if new { give(self) } else { None },
             holds: self.holds(),
             renew,
+            subspaces: true,
         }
     }
 
@@ -220,11 +221,11 @@ impl Peer {
 
     /// Sends to the host with this secret from now on. Returns true if it is a new one. One that
     /// arrives twice keeps its sequence numbers.
-    pub fn take(&mut self, secret: Option<&Secret>, now: Duration) -> bool {
+    pub fn take(&mut self, secret: Option<&Secret>, subspaces: bool, now: Duration) -> bool {
         let Some(secret) = secret.filter(|secret| Some(secret.spi()) != self.holds()) else {
             return false;
         };
-        match Outbound::new(secret) {
+        match Outbound::new(secret, subspaces) {
             Some(sa) => self.outbound = Some((Arc::new(sa), now)),
             None => return false,
         }

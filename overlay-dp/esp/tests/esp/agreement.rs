@@ -189,6 +189,7 @@ fn who_was_removed_is_forgotten_at_once() {
         give: Secret::new(4711, [0; 32], [0; 4]),
         holds: None,
         renew: true,
+        subspaces: true,
     };
     let mut draw = || Secret::new(5000, [0; 32], [0; 4]);
     let answer = pair.keys[0].asked(id(1), &talk, pair.now, &mut draw);

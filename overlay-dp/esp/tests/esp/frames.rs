@@ -10,7 +10,7 @@ use overlay_common::outer::{OuterV4, OuterV6};
 use overlay_common::punt::{self, Kind};
 use overlay_common::wire::{Family, Ip16, map_v4};
 use overlay_esp::frame::{Ports, open, seal};
-use overlay_esp::sa::{Inbound, Outbound, Sas};
+use overlay_esp::sa::{Inbound, Outbound, Sas, Sealed};
 use overlay_esp::secret::Secret;
 use overlay_frames::Ends;
 use pcap_file::DataLink;
@@ -39,7 +39,7 @@ fn sas(family: Family) -> (Sas, Sas) {
     };
     let (mut out, mut inward) = (Sas::default(), Sas::default());
     out.outbound
-        .insert(to, Arc::new(Outbound::new(&secret()).unwrap()));
+        .insert(to, Arc::new(Outbound::new(&secret(), true).unwrap()));
     inward
         .inbound
         .insert(SPI, Arc::new(Inbound::new(&secret(), from).unwrap()));
@@ -187,9 +187,8 @@ fn only_vxlan_comes_out() {
     let (out, inward) = sas(Family::V4);
     let sa = &out.outbound[&map_v4(B)];
     let packet = |text: &[u8]| {
-        let header = sa.next_header().unwrap();
         let mut text = text.to_vec();
-        let (iv, icv) = sa.seal(&header, &mut text).unwrap();
+        let Sealed { header, iv, icv } = sa.seal(0, &mut text).unwrap();
         let udp_len = 8 + 8 + 8 + text.len() + 16;
         let mut frame = vxlan(Family::V4, &[0; 14])[..34].to_vec();
         frame.extend([0xc1, 0x23, 0x11, 0x94]);

@@ -3,8 +3,9 @@
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use overlay_common::counters::DropReason;
 use overlay_common::wire::map_v4;
-use overlay_esp::sa::{Inbound, Outbound};
+use overlay_esp::sa::{Inbound, Outbound, Sealed};
 use overlay_esp::secret::Secret;
+use overlay_esp::window;
 
 fn bytes(hex: &str) -> Vec<u8> {
     let pair = |pair: &[u8]| u8::from_str_radix(str::from_utf8(pair).unwrap(), 16).unwrap();
@@ -80,29 +81,49 @@ fn an_esp_packet() {
     assert_eq!(again, Err(DropReason::Replay));
 }
 
-/// Sequence numbers start at 1, the IV is the same number, and they are combined as in RFC 4106.
+/// Sequence numbers start at 1, the IV is the subspace and the same number, and they are combined as
+/// in RFC 4106.
 #[test]
 fn what_is_sealed_is_aes_256_gcm_with_the_salt_and_the_sequence_number() {
     let secret = Secret::new(256, [7; 32], *b"salt").unwrap();
-    let sa = Outbound::new(&secret).unwrap();
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &[7; 32]).unwrap());
-    for number in 1..=3_u8 {
-        let header = sa.next_header().unwrap();
-        assert_eq!(header, [0, 0, 1, 0, 0, 0, 0, number]);
-        let mut sealed = *b"what is to be sealed";
-        let (iv, icv) = sa.seal(&header, &mut sealed).unwrap();
-        assert_eq!(iv, [0, 0, 0, 0, 0, 0, 0, number]);
-        let mut nonce = [0; 12];
-        nonce[..4].copy_from_slice(b"salt");
-        nonce[11] = number;
-        let mut expected = *b"what is to be sealed";
-        let nonce = Nonce::assume_unique_for_key(nonce);
-        let tag = key
-            .seal_in_place_separate_tag(nonce, Aad::from(header), &mut expected)
-            .unwrap();
-        assert_eq!((sealed, &icv[..]), (expected, tag.as_ref()));
+    let with_subspaces = [(0, 1), (5, 1), (5, 2), (0, 2)];
+    let without = [(0, 1), (0, 2), (0, 3), (0, 4)];
+    for (has_subspaces, ivs) in [(true, with_subspaces), (false, without)] {
+        let sa = Outbound::new(&secret, has_subspaces).unwrap();
+        for (asked, (subspace, number)) in [0, 5, 5, 0].into_iter().zip(ivs) {
+            let mut text = *b"what is to be sealed";
+            let Sealed { header, iv, icv } = sa.seal(asked, &mut text).unwrap();
+            assert_eq!(header, [0, 0, 1, 0, 0, 0, 0, number]);
+            assert_eq!(iv, [0, 0, 0, subspace, 0, 0, 0, number]);
+            let nonce = Nonce::try_assume_unique_for_key(&[&b"salt"[..], &iv].concat()).unwrap();
+            let mut expected = *b"what is to be sealed";
+            let tag = key.seal_in_place_separate_tag(nonce, Aad::from(header), &mut expected);
+            assert_eq!((text, &icv[..]), (expected, tag.unwrap().as_ref()));
+        }
+        assert_eq!(sa.packets(), 4);
     }
-    assert_eq!(sa.packets(), 3);
+}
+
+#[test]
+fn each_subspace_has_its_own_replay_window() {
+    let secret = Secret::new(256, [7; 32], *b"salt").unwrap();
+    let outbound = Outbound::new(&secret, true).unwrap();
+    let inbound = Inbound::new(&secret, map_v4([192, 0, 2, 1])).unwrap();
+    let seal = |subspace| outbound.seal(subspace, &mut []).unwrap();
+    let open = |it: Sealed| inbound.open(&it.header, it.iv, (&[], &it.icv), &mut []);
+    let (delayed, overtaken) = (seal(1), seal(2));
+    for _ in 0..window::SIZE {
+        assert_eq!(open(seal(2)), Ok(()));
+    }
+    assert_eq!(open(overtaken), Err(DropReason::Replay));
+    assert_eq!(open(delayed), Ok(()));
+    assert_eq!(open(delayed), Err(DropReason::Replay));
+    let mut moved = delayed;
+    moved.iv[3] = 3;
+    assert_eq!(open(moved), Err(DropReason::BadIcv));
+    let size = u64::from(window::SIZE);
+    assert_eq!((inbound.packets(), inbound.sent()), (size + 1, size + 2));
 }
 
 #[test]
