@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use aya::programs::{SchedClassifier, TcAttachType};
 use overlay_bpf::Bpf;
 use overlay_common::counters::DropReason;
-use overlay_common::layout::{CryptFar, names};
+use overlay_common::layout::names;
 use overlay_lab::Ns;
 
 /// Counts and drops all frames for a container, before its network stack handles them. It uses the
@@ -18,7 +18,7 @@ pub struct Sink {
 impl Sink {
     pub fn new(container: &Ns, ifname: &str) -> Result<Sink> {
         let pins = PathBuf::from(format!("/sys/fs/bpf/ovl-sink-{}", std::process::id()));
-        let bpf = Bpf::load(&pins, false, false, CryptFar::NONE);
+        let bpf = Bpf::load(&pins, false, false, 0);
         // The maps live as long as they are open, so nothing is left behind, however this process ends.
         Bpf::unpin_all(&pins)?;
         let mut bpf = bpf?;

@@ -92,6 +92,7 @@ fn options(instance: &Instance, args: &AttachArgs, ports: UdpPorts) -> Result<Op
         data_port: ports.data,
         esp_port: args.esp_port,
         key_lifetime: args.key_lifetime,
+        crypt_workers: args.crypt_workers,
         encrypt_networks: args.encrypt_networks,
         flood: FloodLimit {
             frames: args.flood_limit,

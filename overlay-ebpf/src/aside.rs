@@ -1,7 +1,6 @@
 //! Actions that most frames don't need. They are global functions, so that the verifier has less to
 //! check: see [`global_functions`].
 
-use aya_ebpf::helpers::bpf_get_smp_processor_id;
 use overlay_common::capture::Place;
 use overlay_common::conntrack::{self, Scratch};
 use overlay_common::counters::{DropReason, Stat};
@@ -18,7 +17,7 @@ use overlay_common::wire::{
 
 use crate::capture::{self, Mirror};
 use crate::conntrack::Admission;
-use crate::crypt::Open;
+use crate::crypt::{self, Open};
 use crate::decap::Decap;
 use crate::encap::{Encap, Kept};
 use crate::maps::{Maps, lent};
@@ -80,6 +79,7 @@ global_functions! {
             if is_to_be_cut(packet, kind) {
                 return packet.redirect(config.punt_ifindex);
             }
+            crypt::enqueue(packet, kind)?;
             match kind {
                 Kind::ToSeal => done(packet.redirect(config.crypt_ifindex), Stat::ToSeal),
                 _ => done(packet.have_opened(config), Stat::ToOpen),
@@ -339,12 +339,7 @@ pub fn mark<P: Packet>(
     reason: Option<Reason>,
 ) -> Result<&'static Config, DropReason> {
     let config = Maps.config().ok_or(DropReason::NoAgent)?;
-    let from = match kind {
-        // SAFETY: the helper takes no arguments.
-        Kind::ToSeal | Kind::ToOpen => unsafe { bpf_get_smp_processor_id() },
-        _ => packet.ifindex(),
-    };
-    let marker = punt::encode(kind, reason, from, ETH_P_IP);
+    let marker = punt::encode(kind, reason, packet.ifindex(), ETH_P_IP);
     let addresses: &[u8; 12] = marker.first_chunk().ok_or(DropReason::Helper)?;
     packet.store(0, addresses)?;
     Ok(config)

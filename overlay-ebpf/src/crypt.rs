@@ -1,21 +1,75 @@
-//! The way of ESP packets to the crypt workers. They mostly come one by one, so it has to be short.
+//! The way of frames to the crypt workers. ESP packets mostly come one by one, so it has to be short.
 
+use aya_ebpf::bindings::BPF_F_MMAPABLE;
+use aya_ebpf::helpers::{bpf_get_smp_processor_id, bpf_ktime_get_coarse_ns};
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::Array;
 use overlay_common::counters::DropReason;
-use overlay_common::layout::{Config, CryptFar};
-use overlay_common::punt::ETH_P_TO_OPEN;
-use overlay_common::verdict::Frame as _;
+use overlay_common::esp;
+use overlay_common::fair_queue::{self, Entry, Ticket};
+use overlay_common::layout::Config;
+use overlay_common::punt::{ETH_P_TO_OPEN, Kind};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, IPV4_LEN, IPV6_LEN};
 
+use crate::maps::aligned;
 use crate::packet::{Packet, Skb, Xdp};
 
 /// See [`names::CRYPT_FAR`](overlay_common::layout::names::CRYPT_FAR).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
-static OVL_CRYPT_FAR: CryptFar = CryptFar::NONE;
+static OVL_CRYPT_FAR: u32 = 0;
+
+/// Pinned, because a restarted agent's workers begin with the last agent's programs.
+#[map]
+static OVL_CRYPT_FLOWS: Array<Entry> = Array::pinned(fair_queue::FLOWS, BPF_F_MMAPABLE);
+
+/// Admits a marked frame to a worker's queue, and writes its [`Ticket`].
+///
+/// # Errors
+/// Returns [`DropReason::CryptOverload`] if its flow's backlog is too long.
+#[inline(always)]
+pub fn enqueue<P: Packet>(packet: &mut P, kind: Kind) -> Result<(), DropReason> {
+    let flow = match packet.load(ETH_LEN - 2).map(u16::from_be_bytes) {
+        Some(ETH_P_IP) => flow_index(packet, kind, ETH_LEN + IPV4_LEN),
+        _ => flow_index(packet, kind, ETH_LEN + IPV6_LEN),
+    };
+    let entry = OVL_CRYPT_FLOWS.get_ptr_mut(u32::from(flow));
+    let entry = entry.ok_or(DropReason::Helper)?;
+    // SAFETY: the helpers take nothing. The entry is aligned, lives as long as the map, and any bytes
+    // are valid in it. Another CPU may write it meanwhile, which at worst misjudges one frame.
+    let (served, state, now, cpu) = unsafe {
+        aligned(&*entry);
+        let served = (&raw const (*entry).served).read_volatile();
+        let now = bpf_ktime_get_coarse_ns() >> fair_queue::TICK_SHIFT;
+        (served, &mut (*entry).flow, now, bpf_get_smp_processor_id())
+    };
+    let class = state.admit(served, now as u16, packet.total_len());
+    let ticket = Ticket {
+        flow,
+        class: class.ok_or(DropReason::CryptOverload)?,
+        position: state.position,
+        cpu: cpu as u16,
+    };
+    packet.store(Ticket::AT, &ticket.to_bytes())
+}
+
+#[inline(always)]
+fn flow_index<P: Packet>(packet: &P, kind: Kind, udp_at: usize) -> u16 {
+    let port = packet.load(udp_at).map_or(0, u16::from_be_bytes);
+    let subspace = match kind {
+        // Loads are of even offsets.
+        Kind::ToOpen => match packet.load(udp_at + esp::SUBSPACE_AT - 1) {
+            Some([_, subspace]) => subspace,
+            None => 0,
+        },
+        _ => esp::subspace(port),
+    };
+    fair_queue::flow_index(kind, port, subspace)
+}
 
 /// Frames that can be given to a crypt worker, to be decrypted.
 pub trait Open: Packet {
-    /// Gives the frame, which has its marker, to the worker of its flow.
+    /// Gives the frame, which has its ticket, to the workers.
     fn have_opened(&mut self, config: &Config) -> Result<i32, DropReason>;
 }
 
@@ -30,17 +84,9 @@ impl Open for Skb {
     /// The frame arrives on the far end without being sent on the near one.
     #[inline(always)]
     fn have_opened(&mut self, _: &Config) -> Result<i32, DropReason> {
+        self.store(ETH_LEN - 2, &ETH_P_TO_OPEN.to_be_bytes())?;
         // SAFETY: this constant is set before the program is loaded. The read is volatile, because
         // the compiler must not assume the value from above.
-        let far = unsafe { (&raw const OVL_CRYPT_FAR).read_volatile() };
-        // The sender has made the source port of the inner flow's hash.
-        let port = match self.load(ETH_LEN - 2).map(u16::from_be_bytes) {
-            Some(ETH_P_IP) => self.load(ETH_LEN + IPV4_LEN),
-            _ => self.load(ETH_LEN + IPV6_LEN),
-        };
-        let port = u32::from(port.map_or(0, u16::from_be_bytes));
-        self.store(ETH_LEN - 2, &ETH_P_TO_OPEN.to_be_bytes())?;
-        self.set_queue(port.checked_rem(far.queues).unwrap_or(0));
-        self.enter(far.ifindex)
+        self.enter(unsafe { (&raw const OVL_CRYPT_FAR).read_volatile() })
     }
 }

@@ -506,13 +506,6 @@ impl Skb {
         redirected(unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) })
     }
 
-    /// Chooses the queue on which the frame [enters](Skb::enter) an interface.
-    #[inline(always)]
-    pub fn set_queue(&mut self, queue: u32) {
-        // SAFETY: the context is valid while the program runs, and tcx programs may write this field.
-        unsafe { (*self.ctx).queue_mapping = queue };
-    }
-
     /// Overwrites the frame's first bytes.
     #[inline(always)]
     pub fn store_words<const N: usize>(&mut self, words: &[u64; N]) -> Result<(), DropReason> {

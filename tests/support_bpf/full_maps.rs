@@ -8,7 +8,7 @@ use aya::maps::{PerCpuArray, PerCpuValues};
 use overlay_api::instance::maps_dir;
 use overlay_bpf::Bpf;
 use overlay_common::counters::DropReason;
-use overlay_common::layout::{CryptFar, names};
+use overlay_common::layout::names;
 use overlay_common::policy::{RuleKey, Subject};
 use overlay_common::service::{Peer, RESERVED_SLOTS, SLOTS, SlotKey};
 use overlay_common::wire::map_v4;
@@ -28,7 +28,7 @@ fn take_over(sizes: &[(&str, u32)], earlier: impl FnOnce(&mut aya::Ebpf)) -> Opt
     }
     let loader = loader.default_map_pin_directory(&maps);
     earlier(&mut loader.load(&object).unwrap());
-    let bpf = Bpf::load(&pins.0, false, true, CryptFar::NONE).unwrap();
+    let bpf = Bpf::load(&pins.0, false, true, 0).unwrap();
     Some((bpf, pins))
 }
 

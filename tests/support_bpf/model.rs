@@ -4,6 +4,8 @@
 
 use overlay_common::conntrack::{Scratch, parse};
 use overlay_common::counters::{DropReason, Stat};
+use overlay_common::esp;
+use overlay_common::fair_queue::{Flow, Ticket, flow_index};
 use overlay_common::ingress;
 use overlay_common::outer::{OuterV4, OuterV6};
 use overlay_common::punt::{self, Kind, Reason};
@@ -225,9 +227,23 @@ impl Run<'_> {
     }
 
     fn give_to_crypt(&mut self, kind: Kind, stat: Stat) -> Result<(), DropReason> {
-        let cpu = rustix::thread::sched_getcpu() as u32;
-        let marker = punt::encode(kind, None, cpu, 0x0800);
-        self.outcome.bytes[..12].copy_from_slice(&marker[..12]);
+        let bytes = &mut self.outcome.bytes;
+        let udp = &bytes[if bytes[12..14] == [8, 0] { 34 } else { 54 }..];
+        let port = u16::from_be_bytes([udp[0], udp[1]]);
+        let subspace = match kind {
+            Kind::ToOpen => udp.get(esp::SUBSPACE_AT).copied().unwrap_or(0),
+            _ => esp::subspace(port),
+        };
+        // Each frame is the first of its flow.
+        let mut flow = Flow::default();
+        let ticket = Ticket {
+            flow: flow_index(kind, port, subspace),
+            class: flow.admit(0, 0, bytes.len() as u32).unwrap(),
+            position: flow.position,
+            cpu: rustix::thread::sched_getcpu() as u16,
+        };
+        bytes[..6].copy_from_slice(&punt::encode(kind, None, 0, 0)[..6]);
+        bytes[6..12].copy_from_slice(&ticket.to_bytes());
         if kind == Kind::ToOpen && !self.hook.is_xdp() {
             self.outcome.bytes[12..14].copy_from_slice(&[0x88, 0xb5]);
         }

@@ -12,8 +12,10 @@ use aya::programs::{Program, TestRun, TestRunOptions};
 use aya::{Ebpf, EbpfLoader, Pod};
 use overlay_common::conntrack::{Entry, Key, State};
 use overlay_common::counters::{DropReason, Stat};
+use overlay_common::fair_queue::{self, Ticket};
 use overlay_common::layout::{Config, FdbKey, MARK_ADMITTED, names};
 use overlay_common::policy::RuleKey;
+use overlay_common::punt;
 use overlay_common::sizes;
 use overlay_common::verdict::testing::Memory;
 
@@ -325,6 +327,7 @@ impl Object {
             _ => unreachable!(),
         }?;
         out.truncate(result.data_size_out as usize);
+        self.forget_flow(&out);
         let mut outcome = Outcome {
             action: hook.action(result.return_value),
             bytes: out,
@@ -336,6 +339,17 @@ impl Object {
             outcome.stats = advance(&self.bpf, names::STATS, Stat::ALL, &mut self.stats);
         }
         Ok(outcome)
+    }
+
+    /// Clears the backlog that a frame for the crypt workers has left, because none serves it.
+    fn forget_flow(&mut self, frame: &[u8]) {
+        let marker = frame.first_chunk().filter(|it| punt::decode(it).is_some());
+        if let Some(ticket) = marker.and_then(Ticket::read) {
+            let map = self.bpf.map_mut(names::CRYPT_FLOWS).unwrap();
+            let mut flows: Array<_, fair_queue::Entry> = map.try_into().unwrap();
+            let idle = fair_queue::Entry::default();
+            flows.set(ticket.flow.into(), idle, 0).unwrap();
+        }
     }
 
     /// What the programs have logged, as records in aya-log's format.

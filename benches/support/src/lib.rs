@@ -17,7 +17,7 @@ use anyhow::{Context, Result, bail, ensure};
 use aya::programs::{Program, TestRun, TestRunOptions};
 use criterion::Criterion;
 use overlay_bpf::Bpf;
-use overlay_common::layout::{Config, CryptFar};
+use overlay_common::layout::Config;
 use overlay_common::wire::{Mac, map_v4};
 use overlay_core::model::{Endpoint, MacAddr, Multicast, Network, Vni};
 use overlay_core::tables::{LocalVtep, MapUpdate, NextHop, Tables};
@@ -156,7 +156,7 @@ impl Programs {
     pub fn load(tables: &mut Tables) -> Result<Programs> {
         overlay_host::bpffs::ensure_mounted(Path::new("/sys/fs/bpf"))?;
         let pins = PathBuf::from(format!("/sys/fs/bpf/ovl-bench-{}", std::process::id()));
-        let bpf = Bpf::load(&pins, false, false, CryptFar::NONE);
+        let bpf = Bpf::load(&pins, false, false, 0);
         // The maps live as long as they are open, so nothing is left behind, however this process ends.
         Bpf::unpin_all(&pins)?;
         let mut programs = Programs { bpf: bpf? };

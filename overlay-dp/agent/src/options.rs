@@ -36,6 +36,8 @@ pub struct Options {
     pub flood: FloodLimit,
     /// How long a key of encrypted networks is used.
     pub key_lifetime: Duration,
+    /// The number of crypt workers. The default is one for each CPU.
+    pub crypt_workers: Option<u8>,
     /// Whether all networks that are created on this host are encrypted.
     pub encrypt_networks: bool,
     /// UDP port for joins and other requests to managers.

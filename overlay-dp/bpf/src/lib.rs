@@ -4,6 +4,7 @@
 
 mod conntrack;
 mod counters;
+mod crypt_flows;
 mod features;
 mod filters;
 mod hooks;
@@ -29,7 +30,7 @@ use aya::{Ebpf, EbpfLoader, Pod};
 use overlay_api::instance::{LAYOUT_VERSION, maps_dir};
 use overlay_common::conntrack::{Entry, Key};
 use overlay_common::layout::{
-    Config, CryptFar, FDB_BACKEND, FloatingKey, NeighbourEntry, NeighbourKey, names,
+    Config, FDB_BACKEND, FloatingKey, NeighbourEntry, NeighbourKey, names,
 };
 use overlay_common::underlay::Underlay;
 use overlay_common::wire::Ip16;
@@ -39,6 +40,7 @@ use inspector::TableMaps;
 use layouts::Late;
 use updates::Backlog;
 
+pub use crypt_flows::CryptFlows;
 pub use features::require_features;
 pub use filters::Tracker;
 pub use hooks::{Site, detach_uplink_filters};
@@ -85,11 +87,12 @@ struct Maps {
 
 impl Bpf {
     /// Loads the BPF object. Takes over the maps that are pinned below `pin_dir`, and creates and
-    /// pins the missing ones: `small` ones, or as large as this machine allows.
+    /// pins the missing ones: `small` ones, or as large as this machine allows. `crypt_far` is the
+    /// ifindex of the crypt link's far end, or 0 if there is none.
     ///
     /// # Errors
     /// Fails if the kernel refuses the object or a map.
-    pub fn load(pin_dir: &Path, log: bool, small: bool, crypt: CryptFar) -> Result<Bpf> {
+    pub fn load(pin_dir: &Path, log: bool, small: bool, crypt_far: u32) -> Result<Bpf> {
         let maps_dir = maps_dir(pin_dir);
         let links = pin_dir.join(LAYOUT_VERSION).join(LINKS);
         for dir in [&maps_dir, &links] {
@@ -111,7 +114,7 @@ impl Bpf {
             .default_map_pin_directory(&maps_dir)
             .override_global("AYA_LOG_LEVEL", &level, true)
             .override_global(names::SINGLE_UDP, &single_udp, true)
-            .override_global(names::CRYPT_FAR, &crypt, true)
+            .override_global(names::CRYPT_FAR, &crypt_far, true)
             .load(OBJECT)
             .context("the kernel rejected the eBPF programs")?;
         drop(loader);

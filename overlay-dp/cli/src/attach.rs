@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use overlay_api::datapath::{Datapath, OnExit};
+use overlay_common::punt::CRYPT_QUEUES;
 use overlay_core::model::Name;
 use overlay_core::slowpath::FloodLimit;
 
@@ -70,6 +71,9 @@ pub struct AttachArgs {
     /// Key rotation interval for encrypted networks
     #[arg(long, default_value = "12h", value_name = "TIME", value_parser = parse_lifetime)]
     pub key_lifetime: Duration,
+    /// Workers that encrypt and decrypt, 1 to 8 [default: one for each CPU]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(CRYPT_QUEUES)))]
+    pub crypt_workers: Option<u8>,
     /// Encrypt all networks that are created on this host, as 'network create --encrypted' does
     #[arg(long)]
     pub encrypt_networks: bool,

@@ -10,31 +10,61 @@ use crate::batch::{Batch, FRAMES};
 /// also counts its own overhead for each frame.
 const BUFFER: libc::c_int = 2 << 20;
 
+/// From linux/if_packet.h: sets the program of a fanout group.
+const PACKET_FANOUT_DATA: libc::c_int = 22;
+/// From linux/filter.h: a program returns its accumulator.
+const BPF_A: u32 = 0x10;
+
 /// A packet socket (packet(7)) on an interface. It receives and sends super-packets as well as
 /// single frames.
 pub struct PacketSocket(OwnedFd);
 
 impl PacketSocket {
-    /// Opens `count` sockets that share the frames which the interface receives. They are
-    /// distributed by receive queue.
+    /// Opens a socket for all frames that the interface receives.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`PacketSocket::open_group`].
+    pub fn open(ifindex: u32) -> io::Result<PacketSocket> {
+        let socket = PacketSocket::bind(ifindex)?;
+        socket.set(libc::SOL_SOCKET, libc::SO_DETACH_FILTER, &0)?;
+        Ok(socket)
+    }
+
+    /// Opens `count` sockets that share the frames which the interface receives. A frame's byte at
+    /// the offset `at`, masked with `mask` and modulo `count`, is the index of its socket.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses a socket. `EAFNOSUPPORT` may also come from a
     /// sandbox.
-    pub fn open(ifindex: u32, count: u32) -> io::Result<Vec<PacketSocket>> {
+    pub fn open_group(
+        ifindex: u32,
+        count: u32,
+        (at, mask): (u8, u8),
+    ) -> io::Result<Vec<PacketSocket>> {
         let mut sockets: Vec<PacketSocket> = Vec::new();
         for _ in 0..count {
             let socket = PacketSocket::bind(ifindex)?;
             // The kernel chooses an unused fanout group for the first socket, and the others join
             // it.
             let group = match sockets.first() {
-                Some(first) => first.get(libc::PACKET_FANOUT)? & 0xffff,
+                Some(first) => first.get::<1>(libc::PACKET_FANOUT)?[0] & 0xffff,
                 None => (libc::PACKET_FANOUT_FLAG_UNIQUEID as libc::c_int) << 16,
             };
-            let by_queue = (libc::PACKET_FANOUT_QM as libc::c_int) << 16;
-            socket.set(libc::SOL_PACKET, libc::PACKET_FANOUT, &(group | by_queue))?;
-            socket.set(libc::SOL_SOCKET, libc::SO_DETACH_FILTER, &0)?;
+            let mode = (libc::PACKET_FANOUT_CBPF as libc::c_int) << 16;
+            socket.set(libc::SOL_PACKET, libc::PACKET_FANOUT, &(group | mode))?;
             sockets.push(socket);
+        }
+        let at = (libc::SKF_LL_OFF + i32::from(at)).cast_unsigned();
+        let select = [
+            (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, at),
+            (libc::BPF_ALU | libc::BPF_AND | libc::BPF_K, mask.into()),
+            (libc::BPF_RET | BPF_A, 0),
+        ];
+        if let Some(first) = sockets.first() {
+            first.set_program(libc::SOL_PACKET, PACKET_FANOUT_DATA, select)?;
+        }
+        for socket in &sockets {
+            socket.set(libc::SOL_SOCKET, libc::SO_DETACH_FILTER, &0)?;
         }
         Ok(sockets)
     }
@@ -49,17 +79,8 @@ impl PacketSocket {
         // SAFETY: a descriptor just opened, which nothing else owns.
         let socket = PacketSocket(unsafe { OwnedFd::from_raw_fd(fd) });
 
-        let mut nothing = libc::sock_filter {
-            code: (libc::BPF_RET | libc::BPF_K) as u16,
-            jt: 0,
-            jf: 0,
-            k: 0,
-        };
-        let filter = libc::sock_fprog {
-            len: 1,
-            filter: &raw mut nothing,
-        };
-        socket.set(libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &filter)?;
+        let nothing = [(libc::BPF_RET | libc::BPF_K, 0)];
+        socket.set_program(libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, nothing)?;
         socket.set(libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &BUFFER)?;
         socket.set(libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &BUFFER)?;
         socket.set(libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, &1)?;
@@ -119,17 +140,46 @@ impl PacketSocket {
         Ok(())
     }
 
+    /// The number of frames that were dropped since the last call, because the receive buffer was full.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub fn take_drops(&self) -> io::Result<u32> {
+        let [_packets, drops] = self.get(libc::PACKET_STATISTICS)?;
+        Ok(drops.cast_unsigned())
+    }
+
+    /// Sets an option to a classic BPF program without jumps: opcodes and their constants.
+    fn set_program<const N: usize>(
+        &self,
+        level: libc::c_int,
+        option: libc::c_int,
+        program: [(u32, u32); N],
+    ) -> io::Result<()> {
+        let mut instructions = program.map(|(code, k)| libc::sock_filter {
+            code: code as u16,
+            jt: 0,
+            jf: 0,
+            k,
+        });
+        let program = libc::sock_fprog {
+            len: N as u16,
+            filter: instructions.as_mut_ptr(),
+        };
+        self.set(level, option, &program)
+    }
+
     fn set<T>(&self, level: libc::c_int, option: libc::c_int, value: &T) -> io::Result<()> {
         let len = size_of::<T>() as libc::socklen_t;
         let value = std::ptr::from_ref(value).cast();
         // SAFETY: pointer and length are those of `value`, which outlives the call. Of the options
-        // above, one takes a `sock_fprog`, whose own pointer leads to as many instructions as it
+        // above, two take a `sock_fprog`, whose own pointer leads to as many instructions as it
         // says. The others take an int.
         done(unsafe { libc::setsockopt(self.0.as_raw_fd(), level, option, value, len) })
     }
 
-    fn get(&self, option: libc::c_int) -> io::Result<libc::c_int> {
-        let mut value: libc::c_int = 0;
+    fn get<const N: usize>(&self, option: libc::c_int) -> io::Result<[libc::c_int; N]> {
+        let mut value = [0; N];
         let mut len = size_of_val(&value) as libc::socklen_t;
         let (to, fd) = ((&raw mut value).cast(), self.0.as_raw_fd());
         // SAFETY: the kernel writes at most `len` bytes to `value`, for which any bytes are valid,

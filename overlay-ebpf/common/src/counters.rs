@@ -122,6 +122,9 @@ counters! {
         NotAdmitted => "not-admitted",
         /// A tunnel packet on an interface by which this host doesn't reach its sender.
         WrongInterface => "wrong-interface",
+        /// A frame for a crypt worker that doesn't keep up: its flow's backlog is too long, or the
+        /// worker's queue is full.
+        CryptOverload => "crypt-overload",
     }
 }
 

@@ -50,6 +50,8 @@ pub mod names {
     /// `HashMap<u32 SPI as on the wire, u32>`: the SPIs with which other hosts encrypt for this
     /// one. The value has no meaning.
     pub const SPIS: &str = "OVL_SPIS";
+    /// `Array<Entry>`: see [`crate::fair_queue`].
+    pub const CRYPT_FLOWS: &str = "OVL_CRYPT_FLOWS";
     /// `PerCpuArray<u64>` indexed by [`crate::counters::DropReason`].
     pub const DROPS: &str = "OVL_DROPS";
     /// `PerCpuArray<u64>` indexed by [`crate::counters::Stat`].
@@ -116,7 +118,8 @@ pub mod names {
     /// A constant of the programs. Not 0 if the kernel's packet sockets don't support UDP
     /// super-packets.
     pub const SINGLE_UDP: &str = "OVL_SINGLE_UDP";
-    /// A constant of the programs: a [`CryptFar`](super::CryptFar).
+    /// A constant of the programs, a `u32`: the ifindex of the crypt link's far end. It isn't in
+    /// [`Config`](super::Config), so that the maps of release 0.1.0 stay usable.
     pub const CRYPT_FAR: &str = "OVL_CRYPT_FAR";
     /// A constant of the programs, a `u32`: how many connections [`CT_TCP`] has room for.
     pub const CT_CAPACITY: &str = "OVL_CT_CAPACITY";
@@ -140,26 +143,6 @@ pub struct Config {
     pub esp_port: u16,
 }
 pod!(Config, 28);
-
-/// The far end of the crypt link. It is no part of [`Config`], so that agents can take over the
-/// maps of release 0.1.0 as they are.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CryptFar {
-    /// Its ifindex.
-    pub ifindex: u32,
-    /// How many receive queues it has.
-    pub queues: u32,
-}
-pod!(CryptFar, 8);
-
-impl CryptFar {
-    /// For programs that have no crypt link. Their ESP packets are lost.
-    pub const NONE: CryptFar = CryptFar {
-        ifindex: 0,
-        queues: 0,
-    };
-}
 
 /// The bit of the packet mark with which our nftables table admits a packet into a network. So
 /// networks stay closed while that table is gone.

@@ -16,6 +16,7 @@ pub mod conntrack;
 pub mod counters;
 pub mod echo;
 pub mod esp;
+pub mod fair_queue;
 pub mod ingress;
 pub mod layout;
 pub mod monitor;

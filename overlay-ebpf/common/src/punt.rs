@@ -10,7 +10,7 @@
 //!
 //! The crypt link is another such pair of interfaces, between the programs and the workers that
 //! encrypt and decrypt frames of encrypted networks ([`esp`](crate::esp)). Frames there have the
-//! same markers. On the way to a worker, a [CPU](Marker::cpu) takes the place of the ifindex.
+//! same markers. On the way to a worker, they end with a [ticket](crate::fair_queue::Ticket).
 //!
 //! The lengths in a punted frame's outer headers have no meaning, because the frame may have been
 //! segmented since. Only the frame's real length counts.
@@ -127,11 +127,6 @@ pub struct Marker {
 }
 
 impl Marker {
-    /// For a frame that has reached a crypt worker: the CPU on which a program has handed it over.
-    pub const fn cpu(&self) -> u32 {
-        self.ifindex
-    }
-
     /// Whether a port's program has encapsulated the frame itself, and only sent it over the punt
     /// link and back to have it segmented. The agent hasn't seen it.
     #[inline(always)]
@@ -148,7 +143,7 @@ pub const TOO_BIG_KEEP: u32 = 590;
 /// XDP without fragments, rounded down. Segments of super-packets are no larger.
 pub const MTU: u32 = 3498;
 
-/// The maximum number of queues of the crypt link. Each has a worker of its own.
+/// The maximum number of queues of the crypt link, and of workers.
 pub const CRYPT_QUEUES: u32 = 8;
 
 /// The EtherType that tcx programs give to [`Kind::ToOpen`] frames: IEEE 802's for local use. With

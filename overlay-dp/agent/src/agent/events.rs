@@ -65,7 +65,7 @@ impl Agent {
         let unconfirmed = || parts.underlay.unconfirmed(parts.ports.state().networks());
         parts.datapath.sweep(unconfirmed);
         let running = parts.datapath.on_tick(parts.underlay.uplink());
-        let running = running.and(parts.encryption.check_running());
+        let running = running.and(parts.encryption.on_tick());
         if let Err(error) = running.and(parts.dns.check_running()) {
             self.fail(error);
         }

@@ -182,6 +182,7 @@ async fn take_over(
             (prepared.await?, encryption)
         }
     };
+    encryption.open_flows(&options)?;
     service_manager::begins("attaching the eBPF programs, and restoring containers");
     set_uplink(&mut store, &uplink.name).await?;
     let (queries, is_restart) = (Arc::clone(&prepared.dns), store.ports().len() > 0);

@@ -36,7 +36,7 @@ use proof::Proof;
 pub use proof::load as load_proof;
 pub use proof::{Evidence, XdpLoss};
 use setup::Plan;
-pub use setup::{Prepared, crypt_link, prepare};
+pub use setup::{Prepared, crypt_link, crypt_queues, prepare};
 pub use slow::SlowThread;
 pub use takeover::POLL_INTERVAL as TAKEOVER_POLL_INTERVAL;
 use takeover::Takeover;

@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::Result;
 use overlay_api::datapath::{Datapath, Hook, HookKind};
 use overlay_bpf::{Bpf, Site};
-use overlay_common::layout::{Config, CryptFar};
+use overlay_common::layout::Config;
 use overlay_common::punt;
 use overlay_core::tables::{LocalVtep, Tables};
 use overlay_host::offload::{self, Offload};
@@ -117,10 +117,7 @@ pub async fn prepare(
         &options.instance.pin_dir(),
         options.bpf_log,
         options.small_maps,
-        CryptFar {
-            ifindex: crypt.far_ifindex,
-            queues: crypt.queues,
-        },
+        crypt.far_ifindex,
     )?;
     if options.datapath == Datapath::Xdp {
         tracing::warn!("--datapath xdp: {XDP_COSTS}");
@@ -180,12 +177,15 @@ pub async fn prepare(
     })
 }
 
-/// Creates the crypt link, or finds the one that an earlier agent left. It has a queue for each
-/// CPU, up to [`punt::CRYPT_QUEUES`], and each queue has a worker.
-pub async fn crypt_link(host: &Netlink, owner: &str) -> Result<PuntPair> {
+/// The number of CPUs that the agent may use, up to [`punt::CRYPT_QUEUES`].
+pub fn crypt_queues() -> u32 {
     let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
-    let queues = u32::try_from(cpus).map_or(punt::CRYPT_QUEUES, |n| n.min(punt::CRYPT_QUEUES));
-    let link = host.create_punt_pair(CRYPT_NEAR, CRYPT_FAR, punt::MTU, queues, owner);
+    u32::try_from(cpus).map_or(punt::CRYPT_QUEUES, |n| n.min(punt::CRYPT_QUEUES))
+}
+
+/// Creates the crypt link, or finds the one that an earlier agent left.
+pub async fn crypt_link(host: &Netlink, owner: &str) -> Result<PuntPair> {
+    let link = host.create_punt_pair(CRYPT_NEAR, CRYPT_FAR, punt::MTU, crypt_queues(), owner);
     Ok(link.await?)
 }
 

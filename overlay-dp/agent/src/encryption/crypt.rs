@@ -1,33 +1,34 @@
 //! The crypt workers: threads that encrypt packets to containers on other hosts, and decrypt
-//! packets from them, for encrypted networks. Each has a packet socket on the crypt link, which
-//! receives from a queue of its own and exchanges GSO packets with the kernel. `overlay-esp` does
-//! the encryption.
+//! packets from them, for encrypted networks. Each has two packet sockets on the crypt link, its
+//! [queues](overlay_common::fair_queue), which exchange GSO packets with the kernel. `overlay-esp`
+//! does the encryption.
 //!
 //! The workers know nothing about networks and make no decisions about frames. The BPF programs
 //! hand them the packets to encrypt, and check decrypted packets like all others from the underlay.
 
 mod placement;
+mod queue;
 mod spin;
 mod worker;
 
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use anyhow::{Context, Result};
-use overlay_bpf::Spis;
+use overlay_bpf::{CryptFlows, Spis};
 use overlay_common::counters::DropReason;
-use overlay_common::punt;
+use overlay_common::fair_queue::Ticket;
 use overlay_common::wire::ip16;
 use overlay_esp::frame::{self, Ports};
 use overlay_esp::sa::Sas;
 use overlay_gso::socket::PacketSocket;
 use parking_lot::{Mutex, RwLock};
-use rustix::event::{EventfdFlags, eventfd};
+use rustix::io::Errno;
 
-use worker::CryptWorker;
+use worker::{CryptWorker, Stop};
 
 /// What the workers and the agent share.
 pub struct CryptState {
@@ -35,6 +36,9 @@ pub struct CryptState {
     sas: RwLock<Arc<Sas>>,
     /// The BPF map of SPIs whose packets the programs hand to the workers.
     spis: Mutex<Spis>,
+    /// Missing while the programs of a release without fair queuing run.
+    flows: OnceLock<CryptFlows>,
+    may_spin: AtomicBool,
     drops: [AtomicU64; DropReason::COUNT],
 }
 
@@ -45,8 +49,29 @@ impl CryptState {
             ports,
             sas: RwLock::default(),
             spis: Mutex::new(spis),
+            flows: OnceLock::new(),
+            may_spin: AtomicBool::new(false),
             drops: std::array::from_fn(|_| AtomicU64::new(0)),
         })
+    }
+
+    /// Makes the workers report their progress in the map below `pin_dir`, unless they do already.
+    ///
+    /// # Errors
+    /// Returns an error if the map is missing or can't be used.
+    pub fn open_flows(&self, pin_dir: &Path) -> Result<()> {
+        if self.flows.get().is_none() {
+            let flows = CryptFlows::open(pin_dir)?;
+            self.flows.get_or_init(|| flows);
+        }
+        Ok(())
+    }
+
+    /// Lets workers spin only without a CPU quota: they would use it up, and the kernel would then
+    /// stop the whole agent until the next period.
+    pub fn check_cpu_quota(&self) {
+        let has_spare_cpus = overlay_host::sched::has_spare_cpus();
+        self.may_spin.store(has_spare_cpus, Ordering::Relaxed);
     }
 
     /// Replaces the security associations in use.
@@ -74,16 +99,13 @@ impl CryptState {
         Arc::clone(&self.sas.read())
     }
 
-    fn count_drop(&self, reason: DropReason) {
-        self.drops[reason as usize].fetch_add(1, Ordering::Relaxed);
+    fn may_spin(&self) -> bool {
+        self.may_spin.load(Ordering::Relaxed)
     }
-}
 
-/// Tells the workers to stop.
-struct Stop {
-    asked: AtomicBool,
-    /// Becomes readable when the workers are to stop, which wakes those that wait for frames.
-    event: OwnedFd,
+    fn count_drops(&self, reason: DropReason, count: u64) {
+        self.drops[reason as usize].fetch_add(count, Ordering::Relaxed);
+    }
 }
 
 /// The running workers. Dropping them stops them.
@@ -103,39 +125,58 @@ impl CryptThreads {
         }
     }
 
-    /// Starts a worker for each queue of the crypt link, unless they are running already.
-    /// `far_ifindex` is the end of the link that the workers use.
+    /// Starts `count` workers, unless they are running already. `far_ifindex` is the end of the
+    /// crypt link that they use.
     ///
     /// # Errors
     /// Returns an error if a socket or a thread can't be created. No worker is left running then.
-    pub fn start(&mut self, far_ifindex: u32, queues: u32) -> Result<()> {
+    pub fn start(&mut self, far_ifindex: u32, count: u32) -> Result<()> {
         if self.stop.is_some() {
             return Ok(());
         }
+        self.shared.check_cpu_quota();
+        self.spawn_all(far_ifindex, count)
+            .inspect_err(|_| self.end())
+    }
+
+    fn spawn_all(&mut self, far_ifindex: u32, count: u32) -> Result<()> {
         let joins_udp = overlay_host::kernel::has_udp_super_packets()?;
-        let sockets = PacketSocket::open(far_ifindex, queues.min(punt::CRYPT_QUEUES)).context(
+        let sockets = PacketSocket::open_group(far_ifindex, 2 * count, Ticket::QUEUE).context(
             "can't open a packet socket (a systemd unit of your own needs AF_PACKET in \
              RestrictAddressFamilies=)",
         )?;
-        let stop = Arc::new(Stop {
-            asked: AtomicBool::new(false),
-            event: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
-        });
-        // From here on, dropping `self` stops the workers that have started.
-        self.stop = Some(Arc::clone(&stop));
-        for (queue, socket) in sockets.into_iter().enumerate() {
-            let worker = CryptWorker::new(socket, Arc::clone(&self.shared), joins_udp);
-            let (name, stop) = (format!("crypt-{queue}"), Arc::clone(&stop));
-            let thread = std::thread::Builder::new().name(name);
-            let thread = thread.spawn(move || worker.run(&stop));
-            match thread {
-                Ok(thread) => self.threads.push(thread),
-                Err(error) => {
-                    self.end();
-                    return Err(error).context("can't start a crypt worker");
-                }
-            }
+        let stop = Arc::clone(self.stop.insert(Arc::new(Stop::new()?)));
+        let mut sockets = sockets.into_iter();
+        let pairs = std::iter::from_fn(|| sockets.next().zip(sockets.next()));
+        for (index, (bulk, sparse)) in pairs.enumerate() {
+            let worker = Arc::new(CryptWorker::new(
+                sparse,
+                Arc::clone(&self.shared),
+                joins_udp,
+            ));
+            let other = Arc::clone(&worker);
+            let run_sparse = move |stop: &Stop| other.run_sparse(stop);
+            self.spawn(format!("crypt-sparse-{index}"), &stop, run_sparse)?;
+            let run_bulk = move |stop: &Stop| worker.run_bulk(bulk, stop);
+            self.spawn(format!("crypt-{index}"), &stop, run_bulk)?;
         }
+        Ok(())
+    }
+
+    fn spawn(
+        &mut self,
+        name: String,
+        stop: &Arc<Stop>,
+        run: impl FnOnce(&Stop) -> Result<(), Errno> + Send + 'static,
+    ) -> Result<()> {
+        let stop = Arc::clone(stop);
+        let thread = std::thread::Builder::new().name(name).spawn(move || {
+            if let Err(error) = run(&stop) {
+                tracing::error!(%error, "a crypt worker ends: it can't wait for frames");
+            }
+        });
+        self.threads
+            .push(thread.context("can't start a crypt worker")?);
         Ok(())
     }
 
@@ -148,8 +189,7 @@ impl CryptThreads {
         let Some(stop) = self.stop.take() else {
             return;
         };
-        stop.asked.store(true, Ordering::Release);
-        if let Err(error) = rustix::io::write(&stop.event, &1_u64.to_ne_bytes()) {
+        if let Err(error) = stop.ask() {
             tracing::error!(%error, "can't stop the crypt workers");
             return;
         }

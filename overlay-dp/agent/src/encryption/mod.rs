@@ -39,6 +39,8 @@ pub struct Encryption {
     /// The crypt link, a veth pair between the BPF programs and the workers.
     link: PuntPair,
     workers: CryptThreads,
+    /// How many workers to start.
+    worker_count: u32,
     shared: Arc<CryptState>,
     keys: Arc<KeyBook>,
     /// Why the workers couldn't be started, if so. Encrypted networks carry no traffic then.
@@ -71,6 +73,9 @@ impl Encryption {
         Ok(Encryption {
             link,
             workers: CryptThreads::none(Arc::clone(&shared)),
+            worker_count: options
+                .crypt_workers
+                .map_or_else(datapath::crypt_queues, u32::from),
             shared,
             keys,
             problem: None,
@@ -90,8 +95,18 @@ impl Encryption {
     ) -> Result<Encryption> {
         let link = datapath::crypt_link(host, &options.instance.owner()).await?;
         let mut encryption = Encryption::new(link, options, cluster)?;
+        // The programs of older releases have no such map.
+        let _ = encryption.open_flows(options);
         encryption.set_needed(true);
         Ok(encryption)
+    }
+
+    /// Connects the workers with the fair queuing of the programs, once these are loaded.
+    ///
+    /// # Errors
+    /// Returns an error if the BPF map of flows can't be used.
+    pub fn open_flows(&self, options: &Options) -> Result<()> {
+        self.shared.open_flows(&options.instance.pin_dir())
     }
 
     /// The keys.
@@ -115,11 +130,12 @@ impl Encryption {
         }
     }
 
-    /// Checks that the workers still run.
+    /// Follows changes of the CPU quota, and checks that the workers still run.
     ///
     /// # Errors
     /// Returns an error if one has ended.
-    pub fn check_running(&self) -> Result<()> {
+    pub fn on_tick(&self) -> Result<()> {
+        self.shared.check_cpu_quota();
         let are_running = self.workers.are_running();
         ensure!(are_running, "a crypt worker stopped unexpectedly");
         Ok(())
@@ -145,8 +161,10 @@ impl Encryption {
         if !needed {
             return;
         }
-        let (far, queues) = (self.link.far_ifindex, self.link.queues);
-        let problem = self.workers.start(far, queues).err();
+        let problem = self
+            .workers
+            .start(self.link.far_ifindex, self.worker_count)
+            .err();
         let problem = problem.map(|error| format!("{error:#}"));
         if let Some(problem) = &problem
             && self.problem.as_ref() != Some(problem)

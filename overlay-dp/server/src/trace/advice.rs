@@ -116,6 +116,10 @@ pub fn about(reason: &str) -> &'static str {
             "the host forwarded it into a network past our nftables table, or it is for the host's \
              loopback address: see 'overlay-dp verify' on this host"
         }
+        "crypt-overload" => {
+            "the flow sends more than a crypt worker handles, or no agent runs: give the agent more \
+             CPU time, or use several connections"
+        }
         "no-agent" | "punt-queue-full" | "not-punted" => {
             "check that the agent is running and keeps up: 'overlay-dp status'"
         }

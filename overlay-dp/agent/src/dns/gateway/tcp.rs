@@ -61,8 +61,7 @@ pub(super) async fn serve(shared: Arc<Shared>) {
 impl Stack {
     async fn create() -> io::Result<Stack> {
         let open = |ifindex| {
-            let socket = PacketSocket::open(ifindex, 1)?.pop();
-            let socket = socket.ok_or(io::ErrorKind::NotFound)?;
+            let socket = PacketSocket::open(ifindex)?;
             let listener = listen((PrivateStack::IP, PORT).into())?;
             Ok((socket.as_fd().try_clone_to_owned()?, listener))
         };

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::time::{Duration, Instant};
 
-use overlay_common::punt::{Kind, Marker};
+use overlay_common::punt::Kind;
 use rustix::process::getpid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -19,6 +19,9 @@ const CHECK: Duration = Duration::from_millis(1);
 const LATE: Duration = Duration::from_micros(700);
 /// How many frames then don't vote. So on a busy CPU, only one in as many is late.
 const BACKOFF: u32 = 500;
+
+/// The kind of a frame, and the CPU on which a program has handed it over.
+pub type Origin = (Kind, u32);
 
 /// Where the thread that has made this runs.
 pub struct Placement {
@@ -44,8 +47,8 @@ impl Placement {
         }
     }
 
-    /// Notes that a packet with this marker came alone, or, with `None`, that there was more to do. Pins or frees the thread.
-    pub fn follow(&mut self, lone: Option<Marker>) {
+    /// Notes that a packet of this origin came alone, or, with `None`, that there was more to do. Pins or frees the thread.
+    pub fn follow(&mut self, lone: Option<Origin>) {
         self.election.vote(lone);
         if self.was_late() {
             self.election.back_off();
@@ -118,17 +121,17 @@ struct Election {
 }
 
 impl Election {
-    fn vote(&mut self, lone: Option<Marker>) {
+    fn vote(&mut self, lone: Option<Origin>) {
         self.ignored = self.ignored.saturating_sub(1);
-        let Some(marker) = lone.filter(|_| self.ignored == 0) else {
+        let Some((kind, cpu)) = lone.filter(|_| self.ignored == 0) else {
             (self.lead, self.winner) = (0, None);
             return;
         };
         // Between the CPU of a container and that of the uplink, which brings as many answers, the container's wins.
-        if marker.kind == Kind::ToSeal {
-            self.count(marker.cpu());
+        if kind == Kind::ToSeal {
+            self.count(cpu);
         }
-        self.count(marker.cpu());
+        self.count(cpu);
     }
 
     fn count(&mut self, cpu: u32) {
@@ -160,17 +163,9 @@ mod tests {
 
     use super::*;
 
-    fn from(kind: Kind, cpu: u32) -> Marker {
-        Marker {
-            kind,
-            reason: None,
-            ifindex: cpu,
-        }
-    }
-
     fn winner(election: &mut Election, count: u32, turns: &[(Kind, u32)]) -> Option<u32> {
         for (kind, cpu) in turns.iter().cycle().take(count as usize) {
-            election.vote(Some(from(*kind, *cpu)));
+            election.vote(Some((*kind, *cpu)));
         }
         election.winner
     }
@@ -202,10 +197,10 @@ mod tests {
             let mut placement = Placement::new();
             let own = || sched_getaffinity(None).unwrap();
             let (all, cpu) = (own(), rustix::thread::sched_getcpu());
-            (0..LEAD).for_each(|_| placement.follow(Some(from(Kind::ToOpen, u32::MAX))));
+            (0..LEAD).for_each(|_| placement.follow(Some((Kind::ToOpen, u32::MAX))));
             assert!(own() == all, "there is no such CPU");
 
-            let (mut placement, frame) = (Placement::new(), from(Kind::ToOpen, cpu as u32));
+            let (mut placement, frame) = (Placement::new(), (Kind::ToOpen, cpu as u32));
             (0..LEAD).for_each(|_| placement.follow(Some(frame)));
             assert!(own().count() == 1 && own().is_set(cpu));
             let (over, began) = (AtomicBool::new(false), Instant::now());

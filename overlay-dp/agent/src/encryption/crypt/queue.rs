@@ -1,12 +1,11 @@
-//! A crypt worker. It splits the GSO packets that it reads, encrypts or decrypts each packet, and
-//! merges consecutive packets again.
+//! One queue of a crypt worker. It splits the GSO packets that were read, encrypts or decrypts each
+//! packet, and merges consecutive packets again.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
 
 use overlay_common::counters::DropReason;
-use overlay_common::punt::{self, Kind, Marker};
+use overlay_common::fair_queue::Ticket;
+use overlay_common::punt::{self, Kind};
 use overlay_common::wire::{
     ETH_LEN, IPV6_LEN, OUTER_V4_LEN, OUTER_V6_LEN, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
 };
@@ -17,167 +16,172 @@ use overlay_gso::coalesce::SuperPacket;
 use overlay_gso::offload::{Checksum, Offload};
 use overlay_gso::segment::{finish_checksum, segment};
 use overlay_gso::socket::PacketSocket;
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::io::Errno;
 
-use super::placement::Placement;
-use super::spin::SpinBudget;
-use super::{CryptState, Stop};
+use super::CryptState;
 
-/// How long a spinning worker waits for the rest of a TCP GSO packet. Each part that it sends
-/// alone wakes the receiver, and is acknowledged.
-const REST_OF_TCP: Duration = Duration::from_micros(30);
 /// Buffer size for a single packet. Those of an encrypted network are smaller.
 const LARGEST_PACKET: usize = 1 << 16;
+/// While the backlog lasts, the socket's drops are counted after this many batches.
+const DROPS_INTERVAL: u32 = 64;
 
-/// A worker with all its buffers.
-pub struct CryptWorker {
+/// A queue's socket and output buffers.
+pub struct Queue {
     output: Output,
-    sealed: SuperPacket,
-    opened: SuperPacket,
+    sealed: Unsent,
+    opened: Unsent,
+    /// The full batches since the socket's drops were counted. It can't overflow without one.
+    full_batches: u32,
+}
+
+/// The results of one direction that wait to be sent.
+struct Unsent {
+    packet: SuperPacket,
+    /// The tickets of the frames that are finished once the packet is sent.
+    tickets: Vec<Ticket>,
 }
 
 /// Encrypts or decrypts packets, and sends the results.
 struct Output {
-    socket: PacketSocket,
+    socket: Arc<PacketSocket>,
     shared: Arc<CryptState>,
     sas: Arc<Sas>,
     packet: Box<[u8]>,
 }
 
-impl CryptWorker {
+impl Queue {
     /// `joins_udp` says whether the kernel accepts UDP GSO packets.
-    pub fn new(socket: PacketSocket, shared: Arc<CryptState>, joins_udp: bool) -> CryptWorker {
-        CryptWorker {
+    pub fn new(socket: Arc<PacketSocket>, shared: Arc<CryptState>, joins_udp: bool) -> Queue {
+        let unsent = || Unsent {
+            packet: SuperPacket::new(joins_udp),
+            tickets: Vec::new(),
+        };
+        Queue {
             output: Output {
                 socket,
                 sas: shared.sas(),
                 shared,
                 packet: vec![0; LARGEST_PACKET].into(),
             },
-            sealed: SuperPacket::new(joins_udp),
-            opened: SuperPacket::new(joins_udp),
+            sealed: unsent(),
+            opened: unsent(),
+            full_batches: 0,
         }
     }
 
-    /// Runs until it is told to stop.
-    pub(super) fn run(mut self, stop: &Stop) {
-        let (mut batch, mut budget) = (Batch::default(), SpinBudget::new());
-        let mut placement = Placement::new();
-        let mut now = Instant::now();
-        let mut lap = || {
-            let before = std::mem::replace(&mut now, Instant::now());
-            now - before
-        };
-        let mut idle = Duration::ZERO;
-        // This is checked after every batch, so that a flood can't delay the stop.
-        while !stop.asked.load(Ordering::Acquire) {
-            if let Err(error) = self.output.socket.receive(&mut batch) {
-                tracing::debug!(%error, "a frame for a crypt worker is lost");
-                self.output.shared.count_drop(DropReason::NotPunted);
-            }
-            if !batch.is_empty() {
-                let lone = lone_packet(&mut batch);
-                self.pass_all(&mut batch);
-                placement.follow(lone);
-                budget.worked(lap());
-                idle = Duration::ZERO;
-            }
-            if batch.is_full() {
-                continue;
-            }
-            if !(budget.is_left() && self.opened.expects_more() && idle < REST_OF_TCP) {
-                self.output.send(&mut self.opened);
-            }
-            if budget.is_left() {
-                std::thread::yield_now();
-            } else if let Err(error) = self.sleep(stop) {
-                tracing::error!(%error, "a crypt worker ends: it can't wait for frames");
-                return;
-            }
-            let pause = lap();
-            budget.paused(pause);
-            idle += pause;
+    /// Replaces the frames in `batch` by some of those that wait, or by none.
+    pub fn receive(&mut self, batch: &mut Batch) {
+        let Output { socket, shared, .. } = &self.output;
+        if let Err(error) = socket.receive(batch) {
+            tracing::debug!(%error, "a frame for a crypt worker is lost");
+            shared.count_drops(DropReason::NotPunted, 1);
         }
-    }
-
-    /// Waits for a frame, or to be stopped.
-    fn sleep(&self, stop: &Stop) -> Result<(), Errno> {
-        let socket = PollFd::new(&self.output.socket, PollFlags::IN);
-        let event = PollFd::new(&stop.event, PollFlags::IN);
-        match poll(&mut [socket, event], None) {
-            Ok(_) | Err(Errno::INTR) => Ok(()),
-            Err(error) => Err(error),
+        self.full_batches += u32::from(batch.is_full());
+        if self.full_batches >= if batch.is_full() { DROPS_INTERVAL } else { 1 } {
+            self.full_batches = 0;
+            let dropped = socket.take_drops().unwrap_or(0);
+            shared.count_drops(DropReason::CryptOverload, dropped.into());
         }
     }
 
     /// Handles the frames that were read, and sends the results, except for decrypted packets that
     /// the next batch may continue.
-    fn pass_all(&mut self, batch: &mut Batch) {
+    pub fn pass_all(&mut self, batch: &mut Batch) {
         self.output.sas = self.output.shared.sas();
-        let opened_before = self.opened.pushed();
+        let opened_before = self.opened.packet.pushed();
         for frame in batch.frames() {
             let passed = frame.and_then(|(offload, frame)| self.pass(&offload, frame));
             if passed.is_none() {
-                self.output.shared.count_drop(DropReason::NotPunted);
+                self.output.shared.count_drops(DropReason::NotPunted, 1);
             }
             // Acknowledgements in particular must not wait while GSO packets are encrypted.
-            if !self.opened.can_grow() {
-                self.output.send(&mut self.opened);
+            if !self.opened.packet.can_grow() {
+                self.flush();
             }
         }
         self.output.send(&mut self.sealed);
-        let may_go_on = batch.is_full() || self.opened.expects_more();
-        if !may_go_on || self.opened.pushed() == opened_before {
-            self.output.send(&mut self.opened);
+        let may_go_on = batch.is_full() || self.expects_more();
+        if !may_go_on || self.opened.packet.pushed() == opened_before {
+            self.flush();
         }
+    }
+
+    /// Whether decrypted TCP segments wait for the rest of their GSO packet.
+    pub fn expects_more(&self) -> bool {
+        self.opened.packet.expects_more()
+    }
+
+    /// Sends the decrypted packets that [`Queue::pass_all`] has kept.
+    pub fn flush(&mut self) {
+        self.output.send(&mut self.opened);
+    }
+
+    /// How many packets were ever encrypted or decrypted.
+    pub fn passed(&self) -> u64 {
+        self.sealed.packet.pushed() + self.opened.packet.pushed()
     }
 
     /// Encrypts or decrypts all packets of a frame. Returns `None` if it isn't a frame for the
     /// workers, or if its headers and `offload` don't agree.
     fn pass(&mut self, offload: &Offload, frame: &mut [u8]) -> Option<()> {
-        let output = &mut self.output;
-        let marker = punt::decode(frame.first_chunk()?)?;
+        let marker = frame.first_chunk()?;
+        let (kind, ticket) = (punt::decode(marker)?.kind, Ticket::read(marker));
         let ip_at = inner_ip_at(frame)?;
-        match marker.kind {
+        let output = &mut self.output;
+        match kind {
             Kind::ToSeal => {
-                // Computing the checksum must not change the headers by which the BPF program has
-                // judged the packet.
-                if let Some(checksum) = offload.checksum
-                    && !is_in_place(frame, ip_at, checksum)?
-                {
-                    return None;
-                }
-                segment(frame, offload, ip_at, |packet| {
-                    if let Some(checksum) = offload.checksum {
-                        finish_checksum(packet, checksum);
-                    }
-                    output.add(&mut self.sealed, ETH_LEN, |sas, ports, out| {
-                        frame::seal(sas, ports, packet, out)
-                    });
-                })?;
+                let sealed = output.seal(&mut self.sealed, offload, frame, ip_at);
+                self.sealed.tickets.extend(ticket);
                 // The receiver waits for the end of a GSO packet.
                 if offload.segments.is_some() {
                     output.send(&mut self.sealed);
                 }
-                Some(())
+                sealed
             }
-            Kind::ToOpen => segment(frame, offload, ETH_LEN, |packet| {
-                output.add(&mut self.opened, ip_at, |sas, ports, out| {
-                    frame::open(sas, ports, packet, out)
+            Kind::ToOpen => {
+                let opened = segment(frame, offload, ETH_LEN, |packet| {
+                    output.add(&mut self.opened, ip_at, |sas, ports, out| {
+                        frame::open(sas, ports, packet, out)
+                    });
                 });
-            }),
+                self.opened.tickets.extend(ticket);
+                opened
+            }
             _ => None,
         }
     }
 }
 
 impl Output {
-    /// Creates a packet with `make` and adds it to `joined`. The new packet's IP header is at
+    /// Encrypts all packets of a frame whose inner IP header is at `ip_at`.
+    fn seal(
+        &mut self,
+        sealed: &mut Unsent,
+        offload: &Offload,
+        frame: &mut [u8],
+        ip_at: usize,
+    ) -> Option<()> {
+        // Computing the checksum must not change the headers by which the BPF program has judged
+        // the packet.
+        if let Some(checksum) = offload.checksum
+            && !is_in_place(frame, ip_at, checksum)?
+        {
+            return None;
+        }
+        segment(frame, offload, ip_at, |packet| {
+            if let Some(checksum) = offload.checksum {
+                finish_checksum(packet, checksum);
+            }
+            self.add(sealed, ETH_LEN, |sas, ports, out| {
+                frame::seal(sas, ports, packet, out)
+            });
+        })
+    }
+
+    /// Creates a packet with `make` and adds it to `unsent`. The new packet's IP header is at
     /// `ip_at`.
     fn add(
         &mut self,
-        joined: &mut SuperPacket,
+        unsent: &mut Unsent,
         ip_at: usize,
         make: impl Fn(&Sas, frame::Ports, &mut [u8]) -> Result<usize, DropReason>,
     ) {
@@ -191,32 +195,27 @@ impl Output {
         let len = match made {
             Ok(0) => return,
             Ok(len) => len,
-            Err(reason) => return self.shared.count_drop(reason),
+            Err(reason) => return self.shared.count_drops(reason, 1),
         };
-        if !joined.push(&self.packet[..len], ip_at) {
-            self.send(joined);
-            joined.push(&self.packet[..len], ip_at);
+        if !unsent.packet.push(&self.packet[..len], ip_at) {
+            self.send(unsent);
+            unsent.packet.push(&self.packet[..len], ip_at);
         }
     }
 
-    /// Sends what has been merged.
-    fn send(&self, joined: &mut SuperPacket) {
-        let Some(frame) = joined.take() else {
-            return;
-        };
-        if let Err(error) = self.socket.send(frame) {
+    /// Sends what has been merged, and reports the frames that it came from as served.
+    fn send(&self, unsent: &mut Unsent) {
+        if let Some(frame) = unsent.packet.take()
+            && let Err(error) = self.socket.send(frame)
+        {
             tracing::debug!(%error, "can't send a frame");
-            self.shared.count_drop(DropReason::PuntQueueFull);
+            self.shared.count_drops(DropReason::PuntQueueFull, 1);
+        }
+        let tickets = unsent.tickets.drain(..);
+        if let Some(flows) = self.shared.flows.get() {
+            tickets.for_each(|ticket| flows.served(ticket));
         }
     }
-}
-
-/// The marker of the batch's packet, if it has only one.
-fn lone_packet(batch: &mut Batch) -> Option<Marker> {
-    let mut frames = batch.frames();
-    let (offload, frame) = frames.next()??;
-    let is_alone = offload.segments.is_none() && frames.next().is_none();
-    punt::decode(frame.first_chunk()?).filter(|_| is_alone)
 }
 
 /// Where the inner IP header of a VXLAN frame is, for the IP version of its outer header.
