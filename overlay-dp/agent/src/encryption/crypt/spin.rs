@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use rustix::thread::sched_getaffinity;
+
 /// How many times as long as it has worked a worker may spin. So one that works less than a third of the time sleeps.
 const PER_WORK: i64 = 2;
 /// The longest spin, in nanoseconds.
@@ -15,6 +17,13 @@ const DEEPEST: i64 = -4_000_000;
 const TAKEN: Duration = Duration::from_micros(1500);
 /// For how long a worker doesn't spin after that. One that sleeps gets the CPU back sooner.
 const BACKOFF: Duration = Duration::from_millis(50);
+
+/// Whether the calling thread may use several CPUs, and no cgroup quota limits its time on them.
+pub fn has_spare_cpus() -> bool {
+    // This is the smaller one of the quota and the number of CPUs.
+    let usable = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
+    usable > 1 && sched_getaffinity(None).is_ok_and(|cpus| cpus.count() as usize <= usable)
+}
 
 /// The time that a worker may spin: work earns it, and pauses use it up.
 pub struct SpinBudget {

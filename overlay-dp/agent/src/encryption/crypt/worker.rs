@@ -25,8 +25,6 @@ use super::spin::SpinBudget;
 /// How long a spinning thread waits for the rest of a TCP GSO packet. Each part that it sends
 /// alone wakes the receiver, and is acknowledged.
 const REST_OF_TCP: Duration = Duration::from_micros(30);
-/// The sparse thread's time slice: the shortest that the kernel grants.
-const SPARSE_SLICE: Duration = Duration::from_micros(100);
 /// By how many packets the bulk queue may overtake the sparse one. Both share replay windows.
 const MAX_LEAD: u64 = overlay_esp::window::SIZE as u64 / 4;
 /// More batches than a socket holds.
@@ -101,9 +99,6 @@ impl CryptWorker {
     /// # Errors
     /// Returns an error if it can't wait for frames.
     pub fn run_sparse(&self, stop: &Stop) -> Result<(), Errno> {
-        if let Err(error) = overlay_host::sched::set_time_slice(SPARSE_SLICE) {
-            tracing::warn!(%error, "encrypted packets may be delayed on busy CPUs");
-        }
         let mut placement = Placement::new();
         while !stop.is_asked() {
             let mut sparse = self.sparse.lock();
