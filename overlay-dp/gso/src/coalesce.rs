@@ -21,9 +21,12 @@ const SPECIAL: u8 = 0x02 | 0x04 | 0x20 | 0x80;
 /// must stay as they are, because they tell fragments apart.
 const DONT_FRAGMENT: u16 = 0x4000;
 
+/// More than all headers in front of a payload.
+const MAX_HEADERS: usize = 256;
+
 /// A buffer for a frame and for the packets that are merged into it.
 pub struct SuperPacket {
-    /// The frame, with room for its [`Offload`] in front.
+    /// The frame, with room for its [`Offload`] in front, and for another frame behind.
     bytes: Box<[u8]>,
     /// The frame's length in bytes. 0 if there is no frame.
     len: usize,
@@ -49,7 +52,7 @@ impl SuperPacket {
     /// such super-packets since Linux 6.2.
     pub fn new(joins_udp: bool) -> SuperPacket {
         SuperPacket {
-            bytes: vec![0; OFFLOAD_LEN + LARGEST].into(),
+            bytes: vec![0; OFFLOAD_LEN + 2 * LARGEST].into(),
             len: 0,
             flow: None,
             joins_udp,
@@ -62,18 +65,62 @@ impl SuperPacket {
     pub fn push(&mut self, frame: &[u8], ip_at: usize) -> bool {
         let segment = Segment::read(frame, ip_at)
             .filter(|segment| self.joins_udp || segment.protocol != GsoType::Udp);
+        let (before, room) = self.bytes[OFFLOAD_LEN..][..LARGEST].split_at_mut(self.len);
         let payload = match (&self.flow, &segment) {
-            _ if self.len == 0 => frame,
-            (Some(flow), Some(segment)) if self.is_followed(flow, segment, frame) => {
+            _ if before.is_empty() => frame,
+            (Some(flow), Some(segment)) if flow.is_followed(segment, before, frame) => {
                 &frame[segment.payload_at..]
             }
             _ => return false,
         };
-        let begin = OFFLOAD_LEN + self.len;
-        let Some(room) = self.bytes.get_mut(begin..begin + payload.len()) else {
+        let Some(room) = room.get_mut(..payload.len()) else {
             return false;
         };
         room.copy_from_slice(payload);
+        self.append(segment, payload.len());
+        true
+    }
+
+    /// Lets `make` write a frame and return its length. If it continues a super-packet, it is
+    /// merged without being copied, and the result is 0. Otherwise it is in `aside`, to be
+    /// [pushed](SuperPacket::push), and the result is its length.
+    ///
+    /// # Errors
+    /// Returns the error of `make`. Nothing is added then.
+    pub fn make<E>(
+        &mut self,
+        aside: &mut [u8],
+        make: impl FnOnce(&mut [u8]) -> Result<usize, E>,
+    ) -> Result<usize, E> {
+        let is_growing = |flow: &&Flow| flow.count > 1 && self.len >= 2 * flow.first.payload_at;
+        let Some(flow) = self.flow.as_ref().filter(is_growing) else {
+            return make(aside);
+        };
+        // The frame's headers cover the end of the last payload for a moment.
+        let Segment {
+            ip_at, payload_at, ..
+        } = flow.first;
+        let (before, room) = self.bytes[OFFLOAD_LEN..].split_at_mut(self.len - payload_at);
+        let mut covered = [0; MAX_HEADERS];
+        covered[..payload_at].copy_from_slice(&room[..payload_at]);
+        let made = make(&mut room[..aside.len().min(LARGEST)]);
+        let frame = &room[..*made.as_ref().unwrap_or(&0)];
+        let merged = Segment::read(frame, ip_at).filter(|segment| {
+            self.len + segment.size <= LARGEST && flow.is_followed(segment, before, frame)
+        });
+        if merged.is_none() {
+            aside[..frame.len()].copy_from_slice(frame);
+        }
+        room[..payload_at].copy_from_slice(&covered[..payload_at]);
+        let Some(segment) = merged else {
+            return made;
+        };
+        self.append(merged, segment.size);
+        Ok(0)
+    }
+
+    /// Accounts for the `len` bytes that were written behind the frame.
+    fn append(&mut self, segment: Option<Segment>, len: usize) {
         match (&mut self.flow, segment) {
             (Some(flow), Some(segment)) if self.len > 0 => {
                 flow.count += 1;
@@ -92,9 +139,8 @@ impl SuperPacket {
                 });
             }
         }
-        self.len += payload.len();
+        self.len += len;
         self.pushed += 1;
-        true
     }
 
     /// How many frames were ever added.
@@ -113,19 +159,6 @@ impl SuperPacket {
         self.can_grow() && self.flow.as_ref().is_some_and(is_tcp)
     }
 
-    fn is_followed(&self, flow: &Flow, segment: &Segment, frame: &[u8]) -> bool {
-        let Flow { first, .. } = flow;
-        let before = &self.bytes[OFFLOAD_LEN..][..self.len];
-        let follows = !flow.ended
-            && (segment.protocol != GsoType::Udp || flow.count < MOST_OF_UDP)
-            && segment.size <= first.size
-            && (segment.protocol == GsoType::Udp || segment.number == flow.next)
-            && first.is_like(segment, before, frame);
-        // The kernel computes a super-packet's checksums anew. So a packet with a wrong checksum
-        // must not be merged, or it would get a correct one.
-        follows && segment.is_sound(frame) && (flow.count > 1 || first.is_sound(before))
-    }
-
     /// Takes the frame out, with its [`Offload`] in front, ready for the device. Returns `None` if
     /// there is no frame.
     pub fn take(&mut self) -> Option<&[u8]> {
@@ -137,6 +170,22 @@ impl SuperPacket {
             None => [0; OFFLOAD_LEN],
         };
         (len > 0).then_some(bytes)
+    }
+}
+
+impl Flow {
+    /// Whether `frame` is its next packet. `before` begins with the first one's headers, and is all
+    /// of that packet while there is no other.
+    fn is_followed(&self, segment: &Segment, before: &[u8], frame: &[u8]) -> bool {
+        let Flow { first, .. } = self;
+        let follows = !self.ended
+            && (segment.protocol != GsoType::Udp || self.count < MOST_OF_UDP)
+            && segment.size <= first.size
+            && (segment.protocol == GsoType::Udp || segment.number == self.next)
+            && first.is_like(segment, before, frame);
+        // The kernel computes a super-packet's checksums anew. So a packet with a wrong checksum
+        // must not be merged, or it would get a correct one.
+        follows && segment.is_sound(frame) && (self.count > 1 || first.is_sound(before))
     }
 }
 
@@ -197,15 +246,16 @@ impl Segment {
         }
         let payload_at = l4_at + l4_len;
         let size = frame.len().checked_sub(payload_at)?;
-        (size > 0 && len == ip.len() && flags & SPECIAL == 0).then_some(Segment {
-            protocol,
-            ip_at,
-            l4_at,
-            payload_at,
-            size,
-            number,
-            flags,
-        })
+        (size > 0 && payload_at <= MAX_HEADERS && len == ip.len() && flags & SPECIAL == 0)
+            .then_some(Segment {
+                protocol,
+                ip_at,
+                l4_at,
+                payload_at,
+                size,
+                number,
+                flags,
+            })
     }
 
     /// Whether the headers of both are the same, except for fields that may differ between the
@@ -233,15 +283,20 @@ impl Segment {
             _ => [l4 + 4..l4 + 8, l4 + 13..l4 + 14, l4 + 16..l4 + 18],
         };
         let end = self.payload_at;
-        let mut at = 0;
-        let same = [o0, o1, o2, i0, i1, l0, l1, l2, end..end]
-            .into_iter()
-            .all(|differs| {
-                let same = frame.get(at..differs.start) == others.get(at..differs.start);
-                at = differs.end;
-                same
-            });
-        same && other.payload_at == end && (self.flags ^ other.flags) & !ENDS == 0
+        if other.payload_at != end || (self.flags ^ other.flags) & !ENDS != 0 {
+            return false;
+        }
+        let mut changed = [0; MAX_HEADERS];
+        for (changed, (a, b)) in changed
+            .iter_mut()
+            .zip(frame[..end].iter().zip(&others[..end]))
+        {
+            *changed = a ^ b;
+        }
+        for differs in [o0, o1, o2, i0, i1, l0, l1, l2] {
+            changed[differs].fill(0);
+        }
+        changed.iter().fold(0, |all, changed| all | changed) == 0
     }
 
     /// The checksum of the pseudo-header, for a packet of this flow that fills `frame`.

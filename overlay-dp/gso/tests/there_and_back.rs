@@ -128,6 +128,46 @@ fn what_was_joined_is_cut_as_it_was() {
     }
 }
 
+/// Returns whether the packet was merged in place.
+fn make(joined: &mut SuperPacket, packet: &[u8]) -> bool {
+    let mut aside = [0; 2 * SIZE];
+    let made = joined.make(&mut aside, |out| {
+        out[..packet.len()].copy_from_slice(packet);
+        Ok::<_, ()>(packet.len())
+    });
+    let len = made.expect("it was made");
+    assert!(len == 0 || aside[..len] == *packet);
+    len == 0
+}
+
+#[test]
+fn what_is_made_in_place_is_what_pushing_gives() {
+    for kind in Kind::all() {
+        let (mut made, mut pushed) = (SuperPacket::new(true), SuperPacket::new(true));
+        for number in 0..100 {
+            let packet = kind.packet(number, SIZE, false);
+            let mut wrong = packet.clone();
+            *wrong.last_mut().expect("a payload") ^= 1;
+            assert!(!make(&mut made, &wrong), "{kind:?}");
+            let failed = made.make(&mut [0; 2 * SIZE], |out| {
+                out.fill(0xee);
+                Err("forged")
+            });
+            assert_eq!(failed, Err("forged"));
+
+            let fits = pushed.push(&packet, kind.ip_at());
+            assert_eq!(make(&mut made, &packet), fits && number > 1, "{kind:?}");
+            if number <= 1 {
+                assert!(made.push(&packet, kind.ip_at()));
+            }
+            if !fits {
+                break;
+            }
+        }
+        assert_eq!(made.take(), pushed.take(), "{kind:?}");
+    }
+}
+
 #[test]
 fn a_single_packet_stays_as_it_is() {
     for kind in Kind::all() {

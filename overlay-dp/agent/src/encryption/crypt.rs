@@ -70,7 +70,8 @@ impl CryptState {
     /// Lets workers spin only without a CPU quota: they would use it up, and the kernel would then
     /// stop the whole agent until the next period.
     pub fn check_cpu_quota(&self) {
-        self.may_spin.store(spin::has_spare_cpus(), Ordering::Relaxed);
+        self.may_spin
+            .store(spin::has_spare_cpus(), Ordering::Relaxed);
     }
 
     /// Replaces the security associations in use.

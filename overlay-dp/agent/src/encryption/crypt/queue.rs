@@ -186,11 +186,15 @@ impl Output {
         make: impl Fn(&Sas, frame::Ports, &mut [u8]) -> Result<usize, DropReason>,
     ) {
         let ports = self.shared.ports;
-        let mut made = make(&self.sas, ports, &mut self.packet);
+        let mut made = unsent
+            .packet
+            .make(&mut self.packet, |out| make(&self.sas, ports, out));
         if matches!(made, Err(DropReason::UnknownSpi | DropReason::NoKey)) {
             // The key may have been negotiated since the batch began.
             self.sas = self.shared.sas();
-            made = make(&self.sas, ports, &mut self.packet);
+            made = unsent
+                .packet
+                .make(&mut self.packet, |out| make(&self.sas, ports, out));
         }
         let len = match made {
             Ok(0) => return,
