@@ -17,7 +17,7 @@ use overlay_common::wire::{
 
 use crate::capture::{self, Mirror};
 use crate::conntrack::Admission;
-use crate::crypt::{self, Open};
+use crate::crypt::{self, Crypt};
 use crate::decap::Decap;
 use crate::encap::{Encap, Kept};
 use crate::maps::{Maps, lent};
@@ -32,8 +32,8 @@ use crate::{done, ended, ingress, log, monitor, service};
 static OVL_SINGLE_UDP: u8 = 0;
 
 /// Everything that hooks can do with a frame.
-pub trait Hook: Encap + Decap + Rewrite + Mirror + Open + Underlaid {}
-impl<P: Encap + Decap + Rewrite + Mirror + Open + Underlaid> Hook for P {}
+pub trait Hook: Encap + Decap + Rewrite + Mirror + Crypt + Underlaid {}
+impl<P: Encap + Decap + Rewrite + Mirror + Crypt + Underlaid> Hook for P {}
 
 /// What has become of a frame to a VIP.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -80,10 +80,8 @@ global_functions! {
                 return packet.redirect(config.punt_ifindex);
             }
             crypt::enqueue(packet, kind)?;
-            match kind {
-                Kind::ToSeal => done(packet.redirect(config.crypt_ifindex), Stat::ToSeal),
-                _ => done(packet.have_opened(config), Stat::ToOpen),
-            }
+            let stat = if matches!(kind, Kind::ToSeal) { Stat::ToSeal } else { Stat::ToOpen };
+            done(packet.to_workers(config), stat)
         });
         ended(packet, given)
     }

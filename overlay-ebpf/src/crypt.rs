@@ -8,11 +8,15 @@ use overlay_common::counters::DropReason;
 use overlay_common::esp;
 use overlay_common::fair_queue::{self, Entry, Ticket};
 use overlay_common::layout::Config;
-use overlay_common::punt::{ETH_P_TO_OPEN, Kind};
+use overlay_common::punt::{ETH_P_TO_CRYPT, Kind};
+use overlay_common::verdict::Frame as _;
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, IPV4_LEN, IPV6_LEN};
 
 use crate::maps::aligned;
 use crate::packet::{Packet, Skb, Xdp};
+
+/// An ordinary GSO packet with outer headers is smaller.
+const LARGEST_FRAME: u32 = 66_000;
 
 /// See [`names::CRYPT_FAR`](overlay_common::layout::names::CRYPT_FAR).
 // SAFETY: nothing else has this name.
@@ -43,7 +47,8 @@ pub fn enqueue<P: Packet>(packet: &mut P, kind: Kind) -> Result<(), DropReason> 
         let now = bpf_ktime_get_coarse_ns() >> fair_queue::TICK_SHIFT;
         (served, &mut (*entry).flow, now, bpf_get_smp_processor_id())
     };
-    let class = state.admit(served, now as u16, packet.total_len());
+    let len = fair_queue::segmented_len(packet.total_len(), packet.gso_size());
+    let class = state.admit(served, now as u16, len);
     let ticket = Ticket {
         flow,
         class: class.ok_or(DropReason::CryptOverload)?,
@@ -67,24 +72,28 @@ fn flow_index<P: Packet>(packet: &P, kind: Kind, udp_at: usize) -> u16 {
     fair_queue::flow_index(kind, port, subspace)
 }
 
-/// Frames that can be given to a crypt worker, to be decrypted.
-pub trait Open: Packet {
+/// Frames that can be given to a crypt worker.
+pub trait Crypt: Packet {
     /// Gives the frame, which has its ticket, to the workers.
-    fn have_opened(&mut self, config: &Config) -> Result<i32, DropReason>;
+    fn to_workers(&mut self, config: &Config) -> Result<i32, DropReason>;
 }
 
-impl Open for Xdp {
+impl Crypt for Xdp {
     #[inline(always)]
-    fn have_opened(&mut self, config: &Config) -> Result<i32, DropReason> {
+    fn to_workers(&mut self, config: &Config) -> Result<i32, DropReason> {
         self.redirect(config.crypt_ifindex)
     }
 }
 
-impl Open for Skb {
+impl Crypt for Skb {
     /// The frame arrives on the far end without being sent on the near one.
     #[inline(always)]
-    fn have_opened(&mut self, _: &Config) -> Result<i32, DropReason> {
-        self.store(ETH_LEN - 2, &ETH_P_TO_OPEN.to_be_bytes())?;
+    fn to_workers(&mut self, config: &Config) -> Result<i32, DropReason> {
+        // The workers have no room for BIG TCP, so the link has to segment it.
+        if self.total_len() > LARGEST_FRAME {
+            return self.redirect(config.crypt_ifindex);
+        }
+        self.store(ETH_LEN - 2, &ETH_P_TO_CRYPT.to_be_bytes())?;
         // SAFETY: this constant is set before the program is loaded. The read is volatile, because
         // the compiler must not assume the value from above.
         self.enter(unsafe { (&raw const OVL_CRYPT_FAR).read_volatile() })

@@ -5,7 +5,7 @@
 use overlay_common::conntrack::{Scratch, parse};
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::esp;
-use overlay_common::fair_queue::{Flow, Ticket, flow_index};
+use overlay_common::fair_queue::{Flow, Ticket, flow_index, segmented_len};
 use overlay_common::ingress;
 use overlay_common::outer::{OuterV4, OuterV6};
 use overlay_common::punt::{self, Kind, Reason};
@@ -236,15 +236,16 @@ impl Run<'_> {
         };
         // Each frame is the first of its flow.
         let mut flow = Flow::default();
+        let len = segmented_len(bytes.len() as u32, self.beside.gso_size);
         let ticket = Ticket {
             flow: flow_index(kind, port, subspace),
-            class: flow.admit(0, 0, bytes.len() as u32).unwrap(),
+            class: flow.admit(0, 0, len).unwrap(),
             position: flow.position,
             cpu: rustix::thread::sched_getcpu() as u16,
         };
         bytes[..6].copy_from_slice(&punt::encode(kind, None, 0, 0)[..6]);
         bytes[6..12].copy_from_slice(&ticket.to_bytes());
-        if kind == Kind::ToOpen && !self.hook.is_xdp() {
+        if !self.hook.is_xdp() {
             self.outcome.bytes[12..14].copy_from_slice(&[0x88, 0xb5]);
         }
         self.outcome.stats.push(stat);

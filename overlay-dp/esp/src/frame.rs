@@ -39,8 +39,8 @@ impl Outer {
     fn read(frame: &[u8]) -> Option<Outer> {
         let eth: &[u8; ETH_LEN] = frame.first_chunk()?;
         let ethertype = match (punt::ethertype(eth), frame.get(ETH_LEN)? >> 4) {
-            (punt::ETH_P_TO_OPEN, 4) => ETH_P_IP,
-            (punt::ETH_P_TO_OPEN, _) => ETH_P_IPV6,
+            (punt::ETH_P_TO_CRYPT, 4) => ETH_P_IP,
+            (punt::ETH_P_TO_CRYPT, _) => ETH_P_IPV6,
             (ethertype, _) => ethertype,
         };
         match ethertype {

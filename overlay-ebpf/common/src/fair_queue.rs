@@ -123,6 +123,17 @@ impl Flow {
     }
 }
 
+/// The length that a frame counts with: a GSO packet's includes headers for each segment. `gso_size`
+/// is 0 for other frames.
+#[inline(always)]
+pub fn segmented_len(len: u32, gso_size: u32) -> u32 {
+    const HEADERS: u32 = 128;
+    /// Keeps a backlog within the range of positions.
+    const LONGEST: u32 = 1 << 20;
+    let segments = len.checked_div(gso_size).unwrap_or(0);
+    LONGEST.min(len + segments * HEADERS)
+}
+
 /// The index of the [`Entry`] for a frame with this outer source port, which the sender has derived
 /// from the inner flow. All frames of a [subspace](crate::esp::subspace) go to one worker.
 #[inline(always)]

@@ -146,9 +146,9 @@ pub const MTU: u32 = 3498;
 /// The maximum number of queues of the crypt link, and of workers.
 pub const CRYPT_QUEUES: u32 = 8;
 
-/// The EtherType that tcx programs give to [`Kind::ToOpen`] frames: IEEE 802's for local use. With
+/// The EtherType that tcx programs give to frames for the crypt workers: IEEE 802's for local use. With
 /// that of IP, the kernel would clone each frame for its own stack, only to drop it there.
-pub const ETH_P_TO_OPEN: u16 = 0x88b5;
+pub const ETH_P_TO_CRYPT: u16 = 0x88b5;
 
 /// Writes a marker, as an Ethernet header with `ethertype`.
 #[inline(always)]

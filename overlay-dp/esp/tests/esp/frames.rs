@@ -123,7 +123,7 @@ fn there_and_back() {
             assert_eq!(back[12..], frame[12..], "{family:?} {len}");
             assert_eq!(opened(&inward, &esp), Err(DropReason::Replay));
             let mut by_tcx = sealed(&out, &frame);
-            by_tcx[12..14].copy_from_slice(&punt::ETH_P_TO_OPEN.to_be_bytes());
+            by_tcx[12..14].copy_from_slice(&punt::ETH_P_TO_CRYPT.to_be_bytes());
             assert_eq!(opened(&inward, &by_tcx), Ok(back));
         }
     }

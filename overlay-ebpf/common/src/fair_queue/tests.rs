@@ -53,6 +53,13 @@ fn the_sparse_queue_holds_few_frames_of_a_flow() {
 }
 
 #[test]
+fn a_gso_packet_of_tiny_segments_is_not_sparse() {
+    let class = |gso_size| Entry::default().admit(1, segmented_len(5000, gso_size));
+    assert_eq!([0, 1400].map(class), [Some(Class::Sparse); 2]);
+    assert_eq!(class(1), Some(Class::Bulk));
+}
+
+#[test]
 fn a_burst_is_absorbed_up_to_the_limit() {
     let mut entry = Entry::default();
     let admitted = (0..100).filter(|_| entry.admit(7, GSO).is_some());
