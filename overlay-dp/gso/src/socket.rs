@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
 
 use crate::batch::{Batch, FRAMES};
+use crate::outbox::Outbox;
 
 /// Size of the receive buffer and of the send buffer, in bytes. The kernel doubles it, because it
 /// also counts its own overhead for each frame.
@@ -138,6 +139,34 @@ impl PacketSocket {
     pub fn send(&self, bytes: &[u8]) -> io::Result<()> {
         rustix::io::write(&self.0, bytes)?;
         Ok(())
+    }
+
+    /// Sends all frames of `outbox`, and empties it. Returns how many the kernel didn't accept.
+    pub fn send_all(&self, outbox: &mut Outbox) -> u64 {
+        if outbox.is_empty() {
+            return 0;
+        }
+        // SAFETY: both are made of numbers and raw pointers, for which zeros are valid.
+        let (mut parts, mut messages): ([libc::iovec; FRAMES], [libc::mmsghdr; FRAMES]) =
+            unsafe { std::mem::zeroed() };
+        let mut count = 0;
+        for ((frame, part), message) in outbox.frames().zip(&mut parts).zip(&mut messages) {
+            (part.iov_len, part.iov_base) = (frame.len(), frame.as_ptr().cast_mut().cast());
+            message.msg_hdr.msg_iov = part;
+            message.msg_hdr.msg_iovlen = 1;
+            count += 1;
+        }
+        let (mut next, mut refused) = (0, 0);
+        while next < count {
+            let (fd, rest) = (self.0.as_raw_fd(), &mut messages[next..count]);
+            // SAFETY: each of these messages leads to a part, and that to a frame of the length that
+            // it says, which the kernel only reads. All outlive the call.
+            let sent = unsafe { libc::sendmmsg(fd, rest.as_mut_ptr(), rest.len() as u32, 0) };
+            refused += u64::from(sent < 1);
+            next += sent.max(1) as usize;
+        }
+        outbox.clear();
+        refused
     }
 
     /// The number of frames that were dropped since the last call, because the receive buffer was full.

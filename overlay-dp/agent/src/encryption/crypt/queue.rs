@@ -14,6 +14,7 @@ use overlay_esp::sa::Sas;
 use overlay_gso::batch::Batch;
 use overlay_gso::coalesce::SuperPacket;
 use overlay_gso::offload::{Checksum, Offload};
+use overlay_gso::outbox::Outbox;
 use overlay_gso::segment::{finish_checksum, segment};
 use overlay_gso::socket::PacketSocket;
 
@@ -46,6 +47,9 @@ struct Output {
     shared: Arc<CryptState>,
     sas: Arc<Sas>,
     packet: Box<[u8]>,
+    outbox: Outbox,
+    /// The tickets of the frames that are finished once the outbox is sent.
+    tickets: Vec<Ticket>,
 }
 
 impl Queue {
@@ -61,6 +65,8 @@ impl Queue {
                 sas: shared.sas(),
                 shared,
                 packet: vec![0; LARGEST_PACKET].into(),
+                outbox: Outbox::default(),
+                tickets: Vec::new(),
             },
             sealed: unsent(),
             opened: unsent(),
@@ -93,16 +99,16 @@ impl Queue {
             if passed.is_none() {
                 self.output.shared.count_drops(DropReason::NotPunted, 1);
             }
-            // Acknowledgements in particular must not wait while GSO packets are encrypted.
             if !self.opened.packet.can_grow() {
-                self.flush();
+                self.output.finish(&mut self.opened);
             }
         }
-        self.output.send(&mut self.sealed);
+        self.output.finish(&mut self.sealed);
         let may_go_on = batch.is_full() || self.expects_more();
         if !may_go_on || self.opened.packet.pushed() == opened_before {
-            self.flush();
+            self.output.finish(&mut self.opened);
         }
+        self.output.send_outbox();
     }
 
     /// Whether decrypted TCP segments wait for the rest of their GSO packet.
@@ -112,7 +118,8 @@ impl Queue {
 
     /// Sends the decrypted packets that [`Queue::pass_all`] has kept.
     pub fn flush(&mut self) {
-        self.output.send(&mut self.opened);
+        self.output.finish(&mut self.opened);
+        self.output.send_outbox();
     }
 
     /// How many packets were ever encrypted or decrypted.
@@ -129,11 +136,15 @@ impl Queue {
         let output = &mut self.output;
         match kind {
             Kind::ToSeal => {
+                // Acknowledgements in particular must not wait while a GSO packet is encrypted.
+                if offload.segments.is_some() {
+                    output.send_outbox();
+                }
                 let sealed = output.seal(&mut self.sealed, offload, frame, ip_at);
                 self.sealed.tickets.extend(ticket);
                 // The receiver waits for the end of a GSO packet.
                 if offload.segments.is_some() {
-                    output.send(&mut self.sealed);
+                    output.finish(&mut self.sealed);
                 }
                 sealed
             }
@@ -202,20 +213,37 @@ impl Output {
             Err(reason) => return self.shared.count_drops(reason, 1),
         };
         if !unsent.packet.push(&self.packet[..len], ip_at) {
-            self.send(unsent);
+            self.finish(unsent);
             unsent.packet.push(&self.packet[..len], ip_at);
         }
     }
 
-    /// Sends what has been merged, and reports the frames that it came from as served.
-    fn send(&self, unsent: &mut Unsent) {
-        if let Some(frame) = unsent.packet.take()
-            && let Err(error) = self.socket.send(frame)
-        {
-            tracing::debug!(%error, "can't send a frame");
-            self.shared.count_drops(DropReason::PuntQueueFull, 1);
+    /// Takes what has been merged. A small frame goes to the outbox, and a large one is sent.
+    fn finish(&mut self, unsent: &mut Unsent) {
+        let frame = unsent.packet.take();
+        if let Some(frame) = frame.filter(|frame| !self.outbox.push(frame)) {
+            self.send_outbox();
+            if let Err(error) = self.socket.send(frame) {
+                tracing::debug!(%error, "can't send a frame");
+                self.shared.count_drops(DropReason::PuntQueueFull, 1);
+            }
         }
-        let tickets = unsent.tickets.drain(..);
+        self.tickets.append(&mut unsent.tickets);
+        if self.outbox.is_empty() {
+            self.report_served();
+        }
+    }
+
+    fn send_outbox(&mut self) {
+        let refused = self.socket.send_all(&mut self.outbox);
+        if refused > 0 {
+            self.shared.count_drops(DropReason::PuntQueueFull, refused);
+        }
+        self.report_served();
+    }
+
+    fn report_served(&mut self) {
+        let tickets = self.tickets.drain(..);
         if let Some(flows) = self.shared.flows.get() {
             tickets.for_each(|ticket| flows.served(ticket));
         }
