@@ -34,8 +34,8 @@ static OVL_CRYPT_FLOWS: Array<Entry> = Array::pinned(fair_queue::FLOWS, BPF_F_MM
 #[inline(always)]
 pub fn enqueue<P: Packet>(packet: &mut P, kind: Kind) -> Result<(), DropReason> {
     let flow = match packet.load(ETH_LEN - 2).map(u16::from_be_bytes) {
-        Some(ETH_P_IP) => flow_index(packet, kind, ETH_LEN + IPV4_LEN),
-        _ => flow_index(packet, kind, ETH_LEN + IPV6_LEN),
+        Some(ETH_P_IP) => flow_index(packet, kind, ETH_LEN + IPV4_LEN, 4),
+        _ => flow_index(packet, kind, ETH_LEN + IPV6_LEN, 16),
     };
     let entry = OVL_CRYPT_FLOWS.get_ptr_mut(u32::from(flow));
     let entry = entry.ok_or(DropReason::Helper)?;
@@ -58,18 +58,19 @@ pub fn enqueue<P: Packet>(packet: &mut P, kind: Kind) -> Result<(), DropReason> 
     packet.store(Ticket::AT, &ticket.to_bytes())
 }
 
+/// All frames of a [subspace](esp::SUBSPACES) get the same worker. The outer IP header ends at
+/// `udp_at`, with two addresses of `address_len` bytes.
 #[inline(always)]
-fn flow_index<P: Packet>(packet: &P, kind: Kind, udp_at: usize) -> u16 {
+fn flow_index<P: Packet>(packet: &P, kind: Kind, udp_at: usize, address_len: usize) -> u16 {
+    // Loads begin at even offsets.
+    let odd_byte = |at: usize| packet.load(at - 1).map_or(0, |[_, byte]| byte);
     let port = packet.load(udp_at).map_or(0, u16::from_be_bytes);
-    let subspace = match kind {
-        // Loads are of even offsets.
-        Kind::ToOpen => match packet.load(udp_at + esp::SUBSPACE_AT - 1) {
-            Some([_, subspace]) => subspace,
-            None => 0,
-        },
+    let lane = match kind {
+        // The sender's address spreads the hosts that have only one subspace.
+        Kind::ToOpen => odd_byte(udp_at + esp::SUBSPACE_AT) ^ odd_byte(udp_at - address_len - 1),
         _ => esp::subspace(port),
     };
-    fair_queue::flow_index(kind, port, subspace)
+    fair_queue::flow_index(kind, port, lane)
 }
 
 /// Frames that can be given to a crypt worker.

@@ -228,17 +228,21 @@ impl Run<'_> {
 
     fn give_to_crypt(&mut self, kind: Kind, stat: Stat) -> Result<(), DropReason> {
         let bytes = &mut self.outcome.bytes;
-        let udp = &bytes[if bytes[12..14] == [8, 0] { 34 } else { 54 }..];
-        let port = u16::from_be_bytes([udp[0], udp[1]]);
-        let subspace = match kind {
-            Kind::ToOpen => udp.get(esp::SUBSPACE_AT).copied().unwrap_or(0),
+        let (source_end, udp_at) = if bytes[12..14] == [8, 0] {
+            (29, 34)
+        } else {
+            (37, 54)
+        };
+        let port = u16::from_be_bytes([bytes[udp_at], bytes[udp_at + 1]]);
+        let lane = match kind {
+            Kind::ToOpen => bytes.get(udp_at + esp::SUBSPACE_AT).unwrap_or(&0) ^ bytes[source_end],
             _ => esp::subspace(port),
         };
         // Each frame is the first of its flow.
         let mut flow = Flow::default();
         let len = segmented_len(bytes.len() as u32, self.beside.gso_size);
         let ticket = Ticket {
-            flow: flow_index(kind, port, subspace),
+            flow: flow_index(kind, port, lane),
             class: flow.admit(0, 0, len).unwrap(),
             position: flow.position,
             cpu: rustix::thread::sched_getcpu() as u16,

@@ -131,7 +131,9 @@ fn summarize(reports: &[Report], tables: &Tables) -> Vec<DroppedFlow> {
     let mut known: HashMap<(u32, u32, FlowKey), usize> = HashMap::new();
     for report in reports {
         let frame = Bytes(report.frame());
-        let inner = view.inner(&frame, report.ifindex);
+        // Such a frame has outer headers, even if it comes from a port.
+        let is_encapsulated = report.reason == DropReason::CryptOverload as u32;
+        let inner = view.inner(&frame, if is_encapsulated { 0 } else { report.ifindex });
         let at = inner.map_or(0, |inner| inner.at);
         let Scratch { packet, .. } = parse(frame.0, at);
         let (flow, vni) = (packet.flow, inner.map_or(0, |inner| inner.vni));

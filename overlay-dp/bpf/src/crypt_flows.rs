@@ -77,6 +77,12 @@ impl CryptFlows {
         }
     }
 
+    /// The position of the last frame of a flow that was reported as served.
+    pub fn position_served(&self, flow: u16) -> Option<u16> {
+        let entry = self.table().get(usize::from(flow))?;
+        Some(entry[SERVED].load(Ordering::Acquire))
+    }
+
     fn table(&self) -> &Table {
         // SAFETY: the mapping is page-aligned, has the size of a table, and lasts until `self` is
         // dropped. Any bytes are valid atomics, which programs may change at any time.

@@ -115,12 +115,18 @@ impl Flow {
             } else {
                 Class::Bulk
             };
-        self.position = self.position.wrapping_add((len / UNIT + PER_FRAME) as u16);
+        self.position = self.position.wrapping_add(cost(len));
         self.last = now;
         self.recent = recent.min(MEMORY * ALLOWED) as u16;
         self.sparse = u8::from(matches!(class, Class::Sparse));
         Some(class)
     }
+}
+
+/// By how much a frame of this [length](segmented_len) advances its flow's position.
+#[inline(always)]
+pub const fn cost(len: u32) -> u16 {
+    (len / UNIT + PER_FRAME) as u16
 }
 
 /// The length that a frame counts with: a GSO packet's includes headers for each segment. `gso_size`
@@ -135,9 +141,9 @@ pub fn segmented_len(len: u32, gso_size: u32) -> u32 {
 }
 
 /// The index of the [`Entry`] for a frame with this outer source port, which the sender has derived
-/// from the inner flow. All frames of a [subspace](crate::esp::subspace) go to one worker.
+/// from the inner flow. The low bits of `lane` choose the worker.
 #[inline(always)]
-pub const fn flow_index(kind: Kind, port: u16, subspace: u8) -> u16 {
+pub const fn flow_index(kind: Kind, port: u16, lane: u8) -> u16 {
     const HALF: u16 = FLOWS as u16 / 2;
     const LOW: u16 = SUBSPACES as u16 - 1;
     let direction = if matches!(kind, Kind::ToOpen) {
@@ -145,7 +151,7 @@ pub const fn flow_index(kind: Kind, port: u16, subspace: u8) -> u16 {
     } else {
         0
     };
-    direction | (port & (HALF - 1) & !LOW) | (subspace as u16 & LOW)
+    direction | (port & (HALF - 1) & !LOW) | (lane as u16 & LOW)
 }
 
 /// The last six bytes of the marker on a frame for a crypt worker. Older releases write none.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use overlay_common::fair_queue::{Class, Ticket};
+use overlay_common::fair_queue::{Class, Ticket, cost, segmented_len};
 use overlay_common::punt;
 use overlay_gso::batch::Batch;
 use overlay_gso::socket::PacketSocket;
@@ -137,8 +137,14 @@ impl CryptWorker {
         while !stop.is_asked() {
             queue.receive(&mut batch);
             if !batch.is_empty() {
-                if follows_sparse(&mut batch) || queue.passed() >= lead_ends {
-                    self.drain_sparse();
+                for (flow, position) in sparse_predecessors(&mut batch) {
+                    let flows = self.shared.flows.get();
+                    self.drain_sparse(|| {
+                        flows.and_then(|it| it.position_served(flow)) == Some(position)
+                    });
+                }
+                if queue.passed() >= lead_ends {
+                    self.drain_sparse(|| false);
                     lead_ends = queue.passed() + MAX_LEAD;
                 }
                 let lone = lone_packet(&mut batch);
@@ -166,25 +172,33 @@ impl CryptWorker {
         Ok(())
     }
 
-    /// Returns when all frames that are in the sparse queue now have been sent.
-    fn drain_sparse(&self) {
-        let (queue, batch) = &mut *self.sparse.lock();
+    /// Serves the sparse queue until `is_done`, or until all frames that are there now have been sent.
+    fn drain_sparse(&self, is_done: impl Fn() -> bool) {
         for _ in 0..MAX_BACKLOG {
+            if is_done() {
+                return;
+            }
+            let (queue, batch) = &mut *self.sparse.lock();
             queue.receive(batch);
             queue.pass_all(batch);
+            queue.flush();
             if !batch.is_full() {
-                break;
+                return;
             }
         }
-        queue.flush();
     }
 }
 
-/// Whether a frame of the batch must wait for frames in the sparse queue.
-fn follows_sparse(batch: &mut Batch) -> bool {
-    let frames = batch.frames().flatten();
-    let mut tickets = frames.filter_map(|(_, frame)| Ticket::read(frame.first_chunk()?));
-    tickets.any(|ticket| ticket.class == Class::BulkAfterSparse)
+/// The flows and positions of the frames in the sparse queue that frames of the batch must follow.
+fn sparse_predecessors(batch: &mut Batch) -> impl Iterator<Item = (u16, u16)> {
+    batch.frames().flatten().filter_map(|(offload, frame)| {
+        let ticket = Ticket::read(frame.first_chunk()?)?;
+        (ticket.class == Class::BulkAfterSparse).then(|| {
+            let gso_size = offload.segments.map_or(0, |it| it.size.into());
+            let cost = cost(segmented_len(frame.len() as u32, gso_size));
+            (ticket.flow, ticket.position.wrapping_sub(cost))
+        })
+    })
 }
 
 /// The origin of the batch's packet, if it has only one.
