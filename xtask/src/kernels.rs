@@ -40,7 +40,7 @@ struct Tests {
 /// [`Tests::only_on`] for no kernel.
 const ASKED: Option<&str> = Some("");
 
-const TESTS: [Tests; 10] = [
+const TESTS: [Tests; 11] = [
     Tests {
         target: "bpf_programs",
         chosen: &[],
@@ -77,6 +77,12 @@ const TESTS: [Tests; 10] = [
         chosen: &["linux", "--ignored"],
         emulated: &["linux_frames", "--ignored"],
         only_on: None,
+    },
+    Tests {
+        target: "crypt_queues",
+        chosen: &[],
+        emulated: &["flows"],
+        only_on: ASKED,
     },
     Tests {
         target: "uplinks",

@@ -1,0 +1,275 @@
+//! The queues in front of the crypt workers. Threads are stopped with ptrace, so that nothing
+//! depends on their speed.
+//!
+//! ```text
+//!   c1 ─ host1 (8 workers) ── router ── host2 (8 workers) ─ c2
+//! ```
+
+use std::collections::HashMap;
+use std::fs;
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::ptrace;
+use nix::sys::socket::{setsockopt, sockopt};
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
+use overlay_lab::{Lab, LabSpec, Overlay, test, wait_until};
+use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
+
+const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+const WORKERS: usize = 8;
+const SPARSE: &str = "crypt-sparse-";
+const BULK: &str = "crypt-";
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[test]
+fn flows_are_spread_kept_in_order_and_counted() {
+    test(BIN, LabSpec::default(), |lab| {
+        let args = format!("--crypt-workers {WORKERS}");
+        let overlay = Overlay::start_network(lab, &[&args, &args], "--encrypted")?;
+        // A flow that moves to another CPU may be reordered on its way to the programs.
+        let mut cpu = CpuSet::new();
+        cpu.set(sched_getcpu());
+        sched_setaffinity(None, &cpu)?;
+        let mut bed = Bed::new(lab, &overlay)?;
+        bed.every_worker_has_flows().context("all workers")?;
+        bed.a_burst_follows_its_sparse_beginning()
+            .context("order")?;
+        bed.a_backlog_delays_nobody_else().context("overload")?;
+        bed.a_delayed_worker_sees_no_replays().context("replay")?;
+        Ok(overlay.agents)
+    });
+}
+
+/// Numbered datagrams from `c1` to `c2`.
+struct Bed<'a> {
+    lab: &'a Lab,
+    overlay: &'a Overlay,
+    inbox: UdpSocket,
+    sent: u64,
+    arrived: u64,
+    /// The number of each flow's last datagram.
+    last: HashMap<SocketAddr, u64>,
+}
+
+impl<'a> Bed<'a> {
+    fn new(lab: &'a Lab, overlay: &'a Overlay) -> Result<Bed<'a>> {
+        let to = overlay.c(2);
+        let inbox = to.ns.within(|| Ok(UdpSocket::bind((to.ip, 0))?))?;
+        setsockopt(&inbox, sockopt::RcvBufForce, &(128 << 20))?;
+        inbox.set_nonblocking(true)?;
+        Ok(Bed {
+            lab,
+            overlay,
+            inbox,
+            sent: 0,
+            arrived: 0,
+            last: HashMap::new(),
+        })
+    }
+
+    fn every_worker_has_flows(&mut self) -> Result<()> {
+        let flows = self.flows(200)?;
+        for host in [1, 2] {
+            // Each thread that is let go adds datagrams to those that have arrived.
+            let stopped = self.stop(host, SPARSE)?;
+            self.send(&flows, 1, 8)?;
+            for thread in stopped {
+                let before = self.arrived;
+                drop(thread);
+                self.wait("one more worker has had flows", |bed| bed.arrived > before)?;
+                self.settle()?;
+            }
+            self.wait("all arrives", |bed| bed.arrived == bed.sent)?;
+        }
+        Ok(())
+    }
+
+    fn a_burst_follows_its_sparse_beginning(&mut self) -> Result<()> {
+        let flow = self.flows(1)?;
+        let _stopped = self.stop(1, SPARSE)?;
+        self.send(&flow, 40, 1200)?;
+        self.wait("the burst arrives", |bed| bed.arrived >= bed.sent - 20)
+    }
+
+    fn a_backlog_delays_nobody_else(&mut self) -> Result<()> {
+        self.settle()?;
+        let stopped = self.stop(1, BULK)?;
+        // More than the flows' limits, and more than the sockets hold.
+        self.send(&self.flows(16)?, 2000, 1200)?;
+        // One of them may have the hash of a flow above.
+        let flooded = self.sent;
+        self.send(&self.flows(4)?, 1, 1200)?;
+        self.wait("a sparse flow passes", |bed| {
+            bed.last.values().any(|last| *last > flooded)
+        })?;
+        drop(stopped);
+        self.wait_accounted()?;
+        ensure!(self.arrived < self.sent, "nothing was too much");
+        Ok(())
+    }
+
+    fn a_delayed_worker_sees_no_replays(&mut self) -> Result<()> {
+        let flows = self.flows(64)?;
+        let delayed = self.stop(2, BULK)?.pop();
+        let window_passed = self.arrived + u64::from(overlay_esp::window::SIZE);
+        for _ in 0..100 {
+            self.send(&flows, 60, 600)?;
+            self.settle()?;
+            if self.arrived > window_passed {
+                break;
+            }
+        }
+        ensure!(self.arrived > window_passed, "the other workers are stuck");
+        drop(delayed);
+        self.settle()?;
+        let drops = &self.lab.host(2).overlay_json("status")?["drops"];
+        ensure!(drops["replay"] == 0, "{drops}");
+        self.wait_accounted()
+    }
+
+    fn flows(&self, count: usize) -> Result<Vec<UdpSocket>> {
+        let to = self.inbox.local_addr()?;
+        let flow = |_| {
+            let socket = UdpSocket::bind((self.overlay.c(1).ip, 0))?;
+            socket.connect(to)?;
+            // Datagrams that wait for a worker must not make it block.
+            setsockopt(&socket, sockopt::SndBufForce, &(64 << 20))?;
+            Ok(socket)
+        };
+        self.overlay
+            .c(1)
+            .ns
+            .within(|| (0..count).map(flow).collect())
+    }
+
+    /// Sends `count` datagrams of `len` bytes on each flow.
+    fn send(&mut self, flows: &[UdpSocket], count: usize, len: usize) -> Result<()> {
+        let mut datagram = vec![0; len];
+        for flow in flows {
+            for _ in 0..count {
+                self.sent += 1;
+                datagram[..8].copy_from_slice(&self.sent.to_be_bytes());
+                flow.send(&datagram)?;
+                // Linux 6.1 may leave the datagrams to ksoftirqd, whose queue must not overflow.
+                if self.sent.is_multiple_of(200) {
+                    std::thread::sleep(Duration::from_millis(1));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads what has arrived. Fails if it is out of order.
+    fn receive(&mut self) -> Result<()> {
+        let mut number = [0; 8];
+        while let Ok((_, from)) = self.inbox.recv_from(&mut number) {
+            let number = u64::from_be_bytes(number);
+            let last = self.last.insert(from, number).unwrap_or(0);
+            ensure!(last < number, "{number} came after {last}");
+            self.arrived += 1;
+        }
+        Ok(())
+    }
+
+    fn wait(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<()> {
+        let mut received = Ok(());
+        let waited = wait_until(what, TIMEOUT, || {
+            received = self.receive();
+            received.is_err() || is_done(self)
+        });
+        received?;
+        waited.with_context(|| format!("{} of {} have arrived", self.arrived, self.sent))
+    }
+
+    /// Waits until the workers that run have nothing left to do.
+    fn settle(&mut self) -> Result<()> {
+        let threads = [(1, SPARSE), (1, BULK), (2, SPARSE), (2, BULK)];
+        let threads = threads
+            .into_iter()
+            .map(|(host, kind)| self.threads(host, kind));
+        let threads = threads.collect::<Result<Vec<_>>>()?.concat();
+        self.wait("the workers are idle", |_| threads.iter().all(is_waiting))?;
+        self.receive()
+    }
+
+    /// Waits until each datagram has arrived or is counted as overload.
+    fn wait_accounted(&mut self) -> Result<()> {
+        let dropped = |bed: &Self| -> Option<u64> {
+            let of = |host| {
+                let status = bed.lab.host(host).overlay_json("status").ok()?;
+                status["drops"]["crypt-overload"].as_u64()
+            };
+            Some(of(1)? + of(2)?)
+        };
+        self.wait("each loss is counted", |bed| {
+            dropped(bed).is_some_and(|dropped| bed.arrived + dropped >= bed.sent)
+        })?;
+        self.settle()?;
+        // The containers' kernels may have lost a few packets of their own.
+        let excess = self.arrived + dropped(self).context("no status")? - self.sent;
+        ensure!(excess < 10, "{excess} drops too many are counted");
+        Ok(())
+    }
+
+    /// The workers' threads of one kind.
+    fn threads(&self, host: usize, prefix: &str) -> Result<Vec<Pid>> {
+        let mut threads = Vec::new();
+        for task in fs::read_dir(format!(
+            "/proc/{}/task",
+            self.overlay.agents[host - 1].pid()
+        ))? {
+            let task = task?;
+            let name = fs::read_to_string(task.path().join("comm")).unwrap_or_default();
+            let index = name.trim().strip_prefix(prefix);
+            if index.is_some_and(|index| index.parse::<u8>().is_ok()) {
+                threads.push(Pid::from_raw(task.file_name().to_string_lossy().parse()?));
+            }
+        }
+        ensure!(
+            threads.len() == WORKERS,
+            "{} threads {prefix}N",
+            threads.len()
+        );
+        Ok(threads)
+    }
+
+    fn stop(&self, host: usize, prefix: &str) -> Result<Vec<Stopped>> {
+        let threads = self.threads(host, prefix)?;
+        threads.into_iter().map(Stopped::new).collect()
+    }
+}
+
+/// Whether a worker's thread waits for frames, and so holds no lock.
+fn is_waiting(thread: &Pid) -> bool {
+    let call = fs::read_to_string(format!("/proc/{thread}/syscall")).unwrap_or_default();
+    call.starts_with(&format!("{} ", libc::SYS_ppoll))
+}
+
+/// A thread that doesn't run until this is dropped.
+struct Stopped(Pid);
+
+impl Stopped {
+    fn new(thread: Pid) -> Result<Stopped> {
+        for _ in 0..1000 {
+            ptrace::seize(thread, ptrace::Options::empty())?;
+            let stopped = Stopped(thread);
+            ptrace::interrupt(thread)?;
+            waitpid(thread, Some(WaitPidFlag::__WALL))?;
+            if is_waiting(&thread) {
+                return Ok(stopped);
+            }
+            drop(stopped);
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        anyhow::bail!("the thread {thread} never waits")
+    }
+}
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        let _ = ptrace::detach(self.0, None);
+    }
+}
