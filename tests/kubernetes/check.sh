@@ -1,5 +1,5 @@
 #!/bin/bash
-# check.sh [NAME...]: runs checks/NAME.sh, or all but 'upgrade' and 'removal', and prints a line for each case. Each has a namespace of
+# check.sh [NAME...]: runs checks/NAME.sh, or all but 'upgrade', 'encrypted' and 'removal', and prints a line for each case. Each has a namespace of
 # its name, $NS, which KEEP=1 leaves there.
 . "$(dirname "$0")/lib.sh"
 
@@ -45,13 +45,13 @@ starts() {
     in_its "$1" get events --field-selector "type=Warning,involvedObject.name=${1#*/}" -o jsonpath='{.items[-1].message}' | tail -c 300
 }
 ready() { k wait --for=condition=Ready pods --all --timeout=90s > /dev/null; sleep 2; }
-agent_of() { kc -n overlay-dp get pods --field-selector "spec.nodeName=$1" -o jsonpath='overlay-dp/{.items[0].metadata.name}'; }
+agent_of() { kc -n overlay-dp get pods --field-selector "spec.nodeName=$1" --sort-by .metadata.creationTimestamp -o jsonpath='overlay-dp/{.items[-1].metadata.name}'; }
 rolled_out() { works kc -n overlay-dp rollout status daemonset/overlay-dp --timeout=240s; }
 verified() { local n; for n in $NODES; do soon 15 "verify on $n" '^0$|exit 0' eval "odp $n verify; echo exit \$?"; done; }
 SEES='^[^ ]+ sees [^ ]+$'                      # one server has answered every time
 ALL='^(web-[^ ]+ sees [^ ]+ ?){3}$'            # all three of the service 'web' have
 
-(($#)) || set -- $(basename -s .sh "$LAB"/checks/*.sh | grep -vxE 'upgrade|removal')
+(($#)) || set -- $(basename -s .sh "$LAB"/checks/*.sh | grep -vxE 'upgrade|encrypted|removal')
 status=0
 for NS; do
   echo "== $NS"

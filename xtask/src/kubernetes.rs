@@ -13,7 +13,7 @@ use crate::{ebpf, packages};
 /// The cluster to make, and what to check on it.
 #[derive(Args)]
 pub struct Options {
-    /// Names in tests/kubernetes/checks [default: all but 'removal']
+    /// Names in tests/kubernetes/checks [default: all but 'encrypted' and 'removal']
     checks: Vec<String>,
     /// The mode of kube-proxy
     #[arg(long, default_value = "iptables", value_parser = ["iptables", "nftables"])]

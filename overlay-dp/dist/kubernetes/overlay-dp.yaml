@@ -136,7 +136,9 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      maxUnavailable: 1
+      # Encrypted traffic needs an agent, so the next pod starts beside the old one.
+      maxSurge: 1
+      maxUnavailable: 0
   template:
     metadata:
       labels:
@@ -198,10 +200,27 @@ spec:
           image: "overlay-dp:latest"
           imagePullPolicy: IfNotPresent
           command:
-            # A node that has an agent already, as a systemd unit, keeps it.
             - sh
             - -c
-            - while overlay-dp status >/dev/null 2>&1; do sleep 10; done; exec "$@"
+            # At its first start, a pod ends the agent of the pod that it replaces. Kubernetes then goes
+            # on to the next node, even if the new agent fails. So it first waits until all hosts have
+            # had agents for ten seconds. A node that has an agent as a systemd unit keeps it.
+            - |
+              find_agent() { pid=$(overlay-dp status --json 2>/dev/null | sed -n 's/^  "pid": \([0-9]*\).*/\1/p'); [ "$pid" ]; }
+              is_of_pod() { grep -qs -e --join-secret=overlay-dp-join "/proc/$pid/cmdline"; }
+              calm=0
+              while [ ! -e /pod/started ] && find_agent && is_of_pod; do
+                calm=$((calm + 1))
+                if overlay-dp host ls --json | grep '"state":' | grep -qvE 'alive|suspect'; then
+                  echo "waiting: a host's agent is down (overlay-dp host ls); delete the old pod to go on"
+                  calm=0; sleep 2
+                elif [ "$calm" -le 10 ]; then sleep 1
+                else kill "$pid"; timeout 30 tail -s 0.005 --pid="$pid" -f /dev/null; break
+                fi
+              done
+              touch /pod/started
+              while overlay-dp status >/dev/null 2>&1; do sleep 10; done
+              exec "$@"
             - agent
             # What the systemd unit leaves the agent, and IPC_LOCK: a pod can't say how much memory
             # its AF_XDP socket may lock.
@@ -228,7 +247,14 @@ spec:
                   key: network
           readinessProbe:
             exec:
-              command: ["/usr/bin/overlay-dp", "status"]
+              command:
+                - sh
+                - -c
+                # If another pod's agent counted, a broken version would spread to all nodes.
+                - |
+                  find_agent() { pid=$(overlay-dp status --json 2>/dev/null | sed -n 's/^  "pid": \([0-9]*\).*/\1/p'); [ "$pid" ]; }
+                  is_of_pod() { grep -qs -e --join-secret=overlay-dp-join "/proc/$pid/cmdline"; }
+                  find_agent && { [ "/proc/$pid/ns/mnt" -ef /proc/self/ns/mnt ] || ! is_of_pod; }
             periodSeconds: 10
             timeoutSeconds: 5
           resources:
@@ -252,6 +278,8 @@ spec:
             - name: netns
               mountPath: /run/netns
               mountPropagation: HostToContainer
+            - name: pod
+              mountPath: /pod
       volumes:
         - name: cni-bin
           hostPath:
@@ -282,7 +310,9 @@ spec:
           hostPath:
             path: /run/netns
             type: DirectoryOrCreate
+        - name: pod
+          emptyDir: {}
         - name: config
           configMap:
             name: overlay-dp
-# Generated from ../helm by 'cargo xtask manifests': 606aa9555d3938b8
+# Generated from ../helm by 'cargo xtask manifests': d9d242013b00f9f8

@@ -84,4 +84,4 @@ spec:
         - name: bpffs
           hostPath:
             path: /sys/fs/bpf
-# Generated from ../helm by 'cargo xtask manifests': 110e98d233bed67b
+# Generated from ../helm by 'cargo xtask manifests': a30cc33baf79791e

@@ -1,5 +1,5 @@
-# The image that ../../kubernetes/Containerfile builds. Any other will do that has /usr/bin/overlay-dp, cp, mv,
-# sh and setpriv.
+# The image that ../../kubernetes/Containerfile builds. Any other will do that has /usr/bin/overlay-dp, sh,
+# GNU coreutils, grep, sed and setpriv.
 image: overlay-dp:latest
 imagePullPolicy: IfNotPresent
 
@@ -14,6 +14,10 @@ network:
   # For dual stack: a /64 of the cluster's IPv6 range.
   subnet6: ""
   encrypted: false
+
+# Whether an update starts a node's new pod before it ends the old one. Encrypted traffic otherwise
+# pauses for seconds. The node needs room for both, or the new pod preempts another one.
+overlap: true
 
 metrics:
   # The nodes' port for Prometheus metrics and the status page, which have no password. 0 turns them off.

@@ -3,6 +3,11 @@ image: {{ .Values.image | quote }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
 {{- end }}
 
+{{- define "overlay-dp.findAgent" -}}
+find_agent() { pid=$(overlay-dp status --json 2>/dev/null | sed -n 's/^  "pid": \([0-9]*\).*/\1/p'); [ "$pid" ]; }
+is_of_pod() { grep -qs -e --join-secret=overlay-dp-join "/proc/$pid/cmdline"; }
+{{- end }}
+
 {{- define "overlay-dp.cniMounts" -}}
 - name: cni-bin
   mountPath: /host/bin

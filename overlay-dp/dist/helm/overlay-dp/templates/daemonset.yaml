@@ -13,7 +13,13 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
+      {{- if .Values.overlap }}
+      # Encrypted traffic needs an agent, so the next pod starts beside the old one.
+      maxSurge: 1
+      maxUnavailable: 0
+      {{- else }}
       maxUnavailable: 1
+      {{- end }}
   template:
     metadata:
       labels:
@@ -74,10 +80,26 @@ spec:
         - name: agent
           {{- include "overlay-dp.image" . | nindent 10 }}
           command:
-            # A node that has an agent already, as a systemd unit, keeps it.
             - sh
             - -c
-            - while overlay-dp status >/dev/null 2>&1; do sleep 10; done; exec "$@"
+            # At its first start, a pod ends the agent of the pod that it replaces. Kubernetes then goes
+            # on to the next node, even if the new agent fails. So it first waits until all hosts have
+            # had agents for ten seconds. A node that has an agent as a systemd unit keeps it.
+            - |
+              {{- include "overlay-dp.findAgent" . | nindent 14 }}
+              calm=0
+              while [ ! -e /pod/started ] && find_agent && is_of_pod; do
+                calm=$((calm + 1))
+                if overlay-dp host ls --json | grep '"state":' | grep -qvE 'alive|suspect'; then
+                  echo "waiting: a host's agent is down (overlay-dp host ls); delete the old pod to go on"
+                  calm=0; sleep 2
+                elif [ "$calm" -le 10 ]; then sleep 1
+                else kill "$pid"; timeout 30 tail -s 0.005 --pid="$pid" -f /dev/null; break
+                fi
+              done
+              touch /pod/started
+              while overlay-dp status >/dev/null 2>&1; do sleep 10; done
+              exec "$@"
             - agent
             # What the systemd unit leaves the agent, and IPC_LOCK: a pod can't say how much memory
             # its AF_XDP socket may lock.
@@ -97,9 +119,12 @@ spec:
             {{- if .Values.metrics.fromPods }}
             - --metrics-containers
             {{- end }}
+            {{- if not .Values.overlap }}
+          # Two pods that declare a port don't fit on one node.
           ports:
             - name: metrics
               containerPort: {{ int .Values.metrics.port }}
+            {{- end }}
             {{- end }}
           env:
             - name: NODE
@@ -113,7 +138,13 @@ spec:
                   key: network
           readinessProbe:
             exec:
-              command: ["/usr/bin/overlay-dp", "status"]
+              command:
+                - sh
+                - -c
+                # If another pod's agent counted, a broken version would spread to all nodes.
+                - |
+                  {{- include "overlay-dp.findAgent" . | nindent 18 }}
+                  find_agent && { [ "/proc/$pid/ns/mnt" -ef /proc/self/ns/mnt ] || ! is_of_pod; }
             periodSeconds: 10
             timeoutSeconds: 5
           resources:
@@ -137,6 +168,8 @@ spec:
             - name: netns
               mountPath: /run/netns
               mountPropagation: HostToContainer
+            - name: pod
+              mountPath: /pod
       volumes:
         {{- include "overlay-dp.cniVolumes" . | nindent 8 }}
         - name: run
@@ -155,6 +188,8 @@ spec:
           hostPath:
             path: /run/netns
             type: DirectoryOrCreate
+        - name: pod
+          emptyDir: {}
         - name: config
           configMap:
             name: overlay-dp
