@@ -112,7 +112,11 @@ impl RoundTrips {
                 now = Instant::now();
             }
             let asked = now;
-            self.round()?;
+            match self.round() {
+                // Under load a datagram may be lost, which counts as the time that was waited for it.
+                Err(error) if !pause.is_zero() && is_timeout(&error) => {}
+                result => result?,
+            }
             now = Instant::now();
             times.record(u64::try_from((now - asked).as_nanos())?)?;
         }
@@ -144,6 +148,11 @@ impl Drop for RoundTrips {
             Socket::Tcp(stream) => drop(stream.shutdown(std::net::Shutdown::Both)),
         }
     }
+}
+
+fn is_timeout(error: &anyhow::Error) -> bool {
+    let error = error.downcast_ref::<std::io::Error>();
+    error.is_some_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
 /// Runs an answering end on its own thread. It ends with the asking end, or else with this process.
