@@ -143,8 +143,11 @@ impl PacketSocket {
 
     /// Sends all frames of `outbox`, and empties it. Returns how many the kernel didn't accept.
     pub fn send_all(&self, outbox: &mut Outbox) -> u64 {
-        if outbox.is_empty() {
-            return 0;
+        // The simpler call takes less time.
+        if outbox.frames().nth(1).is_none() {
+            let refused = outbox.frames().any(|frame| self.send(frame).is_err());
+            outbox.clear();
+            return refused.into();
         }
         // SAFETY: both are made of numbers and raw pointers, for which zeros are valid.
         let (mut parts, mut messages): ([libc::iovec; FRAMES], [libc::mmsghdr; FRAMES]) =
