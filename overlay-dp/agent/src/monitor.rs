@@ -15,11 +15,12 @@ use overlay_common::monitor::Report;
 use overlay_common::verdict::Frame as _;
 use overlay_common::wire::{ETH_P_IP, ETH_P_IPV6, Ip16, be16};
 use overlay_core::model::{MacAddr, Vni};
+use overlay_core::slowpath::Bytes;
 use overlay_core::tables::Tables;
 use overlay_netfilter::trace::Traces;
 use tokio::time::{Instant, sleep_until};
 
-use crate::datapath::{Bytes, Datapath, View};
+use crate::datapath::{Datapath, View};
 use crate::egress::Egress;
 use crate::local::LocalState;
 
@@ -130,12 +131,12 @@ fn summarize(reports: &[Report], tables: &Tables) -> Vec<DroppedFlow> {
     let (view, mut flows) = (View(tables), Vec::<DroppedFlow>::new());
     let mut known: HashMap<(u32, u32, FlowKey), usize> = HashMap::new();
     for report in reports {
-        let frame = Bytes(report.frame());
+        let frame = Bytes::whole(report.frame());
         // Such a frame has outer headers, even if it comes from a port.
         let is_encapsulated = report.reason == DropReason::CryptOverload as u32;
         let inner = view.inner(&frame, if is_encapsulated { 0 } else { report.ifindex });
         let at = inner.map_or(0, |inner| inner.at);
-        let Scratch { packet, .. } = parse(frame.0, at);
+        let Scratch { packet, .. } = parse(report.frame(), at);
         let (flow, vni) = (packet.flow, inner.map_or(0, |inner| inner.vni));
         if let Some(index) = known.get(&(report.reason, vni, flow)) {
             flows[*index].packets += 1;
@@ -173,7 +174,7 @@ fn summarize(reports: &[Report], tables: &Tables) -> Vec<DroppedFlow> {
 
 fn parse(frame: &[u8], at: usize) -> Scratch {
     let mut scratch = Scratch::default();
-    conntrack::parse(&Bytes(frame), &Untracked, &mut scratch, at, 0);
+    conntrack::parse(&Bytes::whole(frame), &Untracked, &mut scratch, at, 0);
     scratch
 }
 

@@ -44,7 +44,7 @@ pub use test_run::{Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRun
 pub use underlay::RENEW_INTERVAL;
 pub use uplink_hook::UplinkHookRequest;
 pub use verify::{Damage, HookCheck, Inspector, MISSING};
-pub use view::{Bytes, View};
+pub use view::View;
 
 use crate::local::ContainerPort;
 use crate::options::Options;

@@ -8,9 +8,10 @@ use overlay_common::punt::{self, Kind};
 use overlay_common::verdict::{self, Verdict, Way, from_port, from_uplink};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, map_v4};
 use overlay_core::model::MacAddr;
+use overlay_core::slowpath::Bytes;
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::{Bytes, Datapath, View};
+use super::{Datapath, View};
 
 /// A frame, and where it arrives.
 #[derive(Clone, Debug)]
@@ -98,7 +99,7 @@ impl Datapath {
     /// Evaluates a frame. `uplink` is the uplink's ifindex.
     pub fn test_run(&mut self, run: &TestRun, is_router: bool, uplink: u32) -> TestRunResult {
         let tables = self.tables.read();
-        let (bytes, view) = (Bytes(&run.frame), View(&tables));
+        let (bytes, view) = (Bytes::whole(&run.frame), View(&tables));
         let verdict = match run.port {
             Some(ifindex) => match from_port(&bytes, &view, ifindex) {
                 Verdict::Leave(leaving) => verdict::leave(&bytes, &view, &leaving),

@@ -1,16 +1,14 @@
-//! Lets the verdict code read frames in memory and the agent's tables, and explains its decisions.
+//! Lets the verdict code read the agent's tables, and explains its decisions.
 
 use overlay_common::layout::{
     Config, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
 };
 use overlay_common::policy::{self, Direction, Filter, RuleKey, Rules};
 use overlay_common::punt::{self, Kind};
-use overlay_common::verdict::{self, Frame, Tables as _};
+use overlay_common::verdict::{self, Frame as _, Tables as _};
 use overlay_common::wire::{ETH_LEN, ETH_P_IPV6, Family, Ip16, UDP_LEN, VXLAN_LEN};
+use overlay_core::slowpath::Bytes;
 use overlay_core::tables::Tables;
-
-/// A frame in memory.
-pub struct Bytes<'a>(pub &'a [u8]);
 
 /// The agent's tables, as the verdict functions need them.
 pub struct View<'a>(pub &'a Tables);
@@ -65,24 +63,6 @@ impl View<'_> {
         };
         let ends = [(from, Direction::Egress), (to, Direction::Ingress)];
         ends.into_iter().find_map(of)
-    }
-}
-
-impl Frame for Bytes<'_> {
-    fn read<const N: usize, R>(
-        &self,
-        offset: usize,
-        take: impl FnOnce(&[u8; N]) -> R,
-    ) -> Option<R> {
-        self.0.get(offset..)?.first_chunk().map(take)
-    }
-
-    fn total_len(&self) -> u32 {
-        u32::try_from(self.0.len()).unwrap_or(u32::MAX)
-    }
-
-    fn gso_size(&self) -> u32 {
-        0
     }
 }
 

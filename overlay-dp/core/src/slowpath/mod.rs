@@ -46,6 +46,7 @@ pub use query::DnsClient;
 use snoop::Snooper;
 pub use snoop::{LEARNING, MdbEntry};
 use uplink::FromUplink;
+pub use view::Bytes;
 
 /// Receives the slow path's decisions.
 pub trait Output {

@@ -14,7 +14,7 @@ use overlay_common::wire::{
 use crate::tables::Tables;
 
 /// A frame in memory.
-pub(super) struct Bytes<'a> {
+pub struct Bytes<'a> {
     bytes: &'a [u8],
     gso_size: u32,
 }
