@@ -37,6 +37,7 @@ pub mod punt;
 mod route_lookup;
 pub mod routes;
 mod routing_rules;
+pub mod sched;
 pub mod sockets;
 pub mod stats;
 mod sysctl;

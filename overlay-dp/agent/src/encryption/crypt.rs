@@ -9,6 +9,7 @@
 mod placement;
 mod queue;
 mod spin;
+mod urgency;
 mod worker;
 
 use std::net::{IpAddr, SocketAddr};
@@ -28,6 +29,7 @@ use overlay_gso::socket::PacketSocket;
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 
+use urgency::Urgency;
 use worker::{CryptWorker, Stop};
 
 /// What the workers and the agent share.
@@ -39,6 +41,7 @@ pub struct CryptState {
     /// Missing while the programs of a release without fair queuing run.
     flows: OnceLock<CryptFlows>,
     may_spin: AtomicBool,
+    urgency: Urgency,
     drops: [AtomicU64; DropReason::COUNT],
 }
 
@@ -51,6 +54,7 @@ impl CryptState {
             spis: Mutex::new(spis),
             flows: OnceLock::new(),
             may_spin: AtomicBool::new(false),
+            urgency: Urgency::new(),
             drops: std::array::from_fn(|_| AtomicU64::new(0)),
         })
     }

@@ -54,9 +54,14 @@ impl SpinBudget {
         }
     }
 
+    /// Whether it has lately worked a third of the time or more.
+    pub fn is_busy(&self) -> bool {
+        self.nanoseconds > 0
+    }
+
     /// Whether it may spin now.
     pub fn is_left(&self) -> bool {
-        self.nanoseconds > 0 && self.backoff.is_zero()
+        self.is_busy() && self.backoff.is_zero()
     }
 
     fn add(&mut self, time: Duration, factor: i64) {

@@ -99,8 +99,9 @@ impl CryptWorker {
     /// # Errors
     /// Returns an error if it can't wait for frames.
     pub fn run_sparse(&self, stop: &Stop) -> Result<(), Errno> {
-        let mut placement = Placement::new();
+        let (mut placement, mut has_short_slice) = (Placement::new(), false);
         while !stop.is_asked() {
+            self.shared.urgency.apply(&mut has_short_slice);
             let mut sparse = self.sparse.lock();
             let (queue, batch) = &mut *sparse;
             queue.receive(batch);
@@ -151,6 +152,9 @@ impl CryptWorker {
                 queue.pass_all(&mut batch);
                 placement.follow(lone);
                 budget.worked(lap());
+                if budget.is_busy() {
+                    self.shared.urgency.raise();
+                }
                 idle = Duration::ZERO;
             }
             if batch.is_full() {

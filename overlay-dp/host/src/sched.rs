@@ -1,0 +1,30 @@
+//! How the kernel schedules this process.
+#![allow(unsafe_code)]
+
+use std::io;
+use std::time::Duration;
+
+/// Asks for time slices of this length for the calling thread, or for the default. With short ones, it
+/// preempts other threads when it wakes, but gets no larger share of the CPU. Kernels before 6.12
+/// ignore this.
+///
+/// # Errors
+/// Returns an error if the kernel refuses.
+pub fn set_time_slice(slice: Option<Duration>) -> io::Result<()> {
+    // SAFETY: it consists of numbers, for which zeros are valid.
+    let mut attr: libc::sched_attr = unsafe { std::mem::zeroed() };
+    // SAFETY: the kernel writes at most the given size to `attr`, for which any bytes are valid.
+    let read = unsafe {
+        let size = size_of_val(&attr);
+        libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attr, size, 0)
+    };
+    if read != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    attr.sched_runtime = slice.unwrap_or_default().as_nanos() as u64;
+    // SAFETY: the kernel only reads `attr`, up to the size that it has written there.
+    match unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attr, 0) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
