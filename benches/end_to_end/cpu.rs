@@ -4,7 +4,8 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
-use rustix::thread::{CpuSet, sched_setaffinity};
+use rustix::process::setpriority_process;
+use rustix::thread::{CpuSet, gettid, sched_setaffinity};
 
 /// `USER_HZ`, the unit of times in /proc.
 const TICKS_PER_SECOND: u64 = 100;
@@ -49,12 +50,23 @@ impl IdleTime {
 
 /// Runs `job` in a thread that may use all CPUs, as may the threads and processes that it starts.
 pub fn on_any_cpu<T: Send>(job: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    let unpinned = || {
+    in_thread(|| {
         let mut all = CpuSet::new();
         (0..CpuSet::MAX_CPU).for_each(|cpu| all.set(cpu));
         sched_setaffinity(None, &all)?;
         job()
-    };
-    let result = std::thread::scope(|scope| scope.spawn(unpinned).join());
+    })
+}
+
+/// Runs `job` in a thread with the highest priority, which the threads that it starts inherit.
+pub fn preferred<T: Send>(job: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    in_thread(|| {
+        setpriority_process(Some(gettid()), -20)?;
+        job()
+    })
+}
+
+fn in_thread<T: Send>(job: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    let result = std::thread::scope(|scope| scope.spawn(job).join());
     result.map_err(|_| anyhow!("a thread panicked"))?
 }

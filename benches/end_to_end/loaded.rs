@@ -1,4 +1,5 @@
-//! Round trips beside TCP streams that take all they can get, on all CPUs.
+//! Round trips beside TCP streams that take all they can get, on all CPUs. The ends of the round
+//! trips have priority, so that the network is measured, and not their own wait for a CPU.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -10,7 +11,7 @@ use anyhow::{Result, anyhow};
 use hdrhistogram::Histogram;
 
 use crate::bed::Bed;
-use crate::cpu::on_any_cpu;
+use crate::cpu::{on_any_cpu, preferred};
 use crate::round_trip::{Protocol, RoundTrips};
 use crate::run::{Carried, Probe};
 use crate::stream::{CHUNK, STUCK, connect};
@@ -40,7 +41,7 @@ impl Loaded {
             Ok((from, to))
         };
         Ok(Loaded {
-            trips: RoundTrips::open(Protocol::Udp, bed, cpu)?,
+            trips: preferred(|| RoundTrips::open(Protocol::Udp, bed, cpu))?,
             streams: (0..STREAMS).map(stream).collect::<Result<_>>()?,
         })
     }
@@ -56,7 +57,7 @@ impl Probe for Loaded {
             });
             let ends: Vec<_> = ends.collect();
             thread::sleep(RAMP_UP);
-            let values = self.trips.measure(length, PAUSE);
+            let values = preferred(|| self.trips.measure(length, PAUSE));
             is_over.store(true, Ordering::Relaxed);
             for end in ends {
                 end.join()

@@ -46,7 +46,7 @@ impl Case {
     pub fn is_for(self, peer: Peer) -> bool {
         match self {
             Case::Http(_) => !matches!(peer, Peer::Bare | Peer::Xdp | Peer::Tcx),
-            // Only the server of that case listens on another address than the client's target.
+            // The other cases bind to the address that they send to.
             _ if peer == Peer::Vip => false,
             // The kernel reuses the page of a sent frame, whose addresses routing has changed by
             // then. Docker's path is that of kernel vxlan, but its ends are out of reach.
