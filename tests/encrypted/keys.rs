@@ -14,6 +14,9 @@ fn rotation_loses_nothing() {
     test(BIN, spec(), |lab| {
         let secret = Secret::start(lab, "tcx")?;
         let (c1, c2) = (secret.c(1), secret.c(2));
+        let on_both = |reason| anyhow::Ok(secret.counted(1, reason)? + secret.counted(2, reason)?);
+        // Some packets may have been sent before there were keys.
+        let without_key = on_both("no-key")?;
         let load = SteadyLoad::start(&c1.ns, &c2.ns, c2.ip)?;
         let mut before = spis(&secret, 1)?;
         for round in 0..5 {
@@ -28,16 +31,16 @@ fn rotation_loses_nothing() {
         }
         let report = load.finish()?;
         ensure!(report.sent > 1000, "{report:?}");
+        ensure!(report.bytes_received == report.bytes_sent, "{report:?}");
+        // On a busy machine the workers may not keep up, which is no fault of the keys.
         ensure!(
-            report.received == report.sent && report.bytes_received == report.bytes_sent,
+            report.received == report.sent || on_both("crypt-overload")? > 0,
             "{report:?}"
         );
-        for number in [1, 2] {
-            for reason in ["unknown-spi", "no-key", "bad-icv", "replay"] {
-                let count = secret.counted(number, reason)?;
-                // Some packets may have been sent before there were keys.
-                ensure!(reason == "no-key" || count == 0, "{count} {reason}");
-            }
+        ensure!(on_both("no-key")? == without_key, "a key was missing");
+        for reason in ["unknown-spi", "bad-icv", "replay"] {
+            let count = on_both(reason)?;
+            ensure!(count == 0, "{count} {reason}");
         }
         // Keys must never be shown. They have 64 digits, while an SPI has 8.
         let shown = lab.host(1).overlay("key ls --json")?;

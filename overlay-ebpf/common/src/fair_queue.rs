@@ -37,6 +37,9 @@ const MAX_DROPS: u8 = INTERVAL.ilog2() as u8 + 1;
 /// A frame is admitted if none was for this many ticks, because the backlog may consist of frames
 /// that no worker will ever report.
 const PROBE: u32 = 4;
+/// After this many ticks without progress, a worker counts as waiting for its CPU. That time is no
+/// sign of a flow that sends too much.
+const STALLED: u16 = 4;
 /// The bytes that a sparse flow may send in a tick.
 const SPARSE_BYTES: u32 = 32 << 10;
 /// [`Flow::recent`] is counted in units of this many bytes.
@@ -64,7 +67,7 @@ pub struct Entry {
     /// The rest, which only programs write.
     pub flow: Flow,
 }
-pod!(Entry, 12);
+pod!(Entry, 16);
 
 /// What the programs remember of a flow. Positions and ticks wrap around.
 #[repr(C)]
@@ -76,6 +79,9 @@ pub struct Flow {
     last: u16,
     /// The tick at which the backlog was last short, or a frame was dropped for its length.
     since: u16,
+    /// [`Entry::served`] at the last frame, and the tick at which it was seen to change.
+    served: u16,
+    progress: u16,
     /// A leaky bucket of the bytes that were admitted.
     recent: u16,
     /// The number of drops since the backlog was short.
@@ -92,6 +98,11 @@ impl Flow {
         // This is negative if two CPUs have raced, until a worker has finished the next frame.
         let backlog = self.position.wrapping_sub(served) as i16;
         let idle = u32::from(now.wrapping_sub(self.last));
+        if served != self.served {
+            (self.served, self.progress) = (served, now);
+        } else if now.wrapping_sub(self.progress) >= STALLED {
+            self.since = now;
+        }
         if backlog <= TARGET / 2 || idle >= PROBE {
             (self.since, self.drops) = (now, 0);
         } else if backlog >= LIMIT {

@@ -67,6 +67,19 @@ fn a_burst_is_absorbed_up_to_the_limit() {
 }
 
 #[test]
+fn a_steady_flow_loses_nothing_while_its_worker_waits() {
+    let mut entry = Entry::default();
+    for now in 0..50 {
+        assert!((0..50).all(|_| entry.admit(now, 100).is_some()), "{now}");
+    }
+    // The worker needs some ticks to catch up.
+    for now in 50..60 {
+        entry.served += 1000;
+        assert!(entry.admit(now, 100).is_some(), "{now}");
+    }
+}
+
+#[test]
 fn a_flow_recovers_when_its_backlog_was_lost() {
     let mut entry = Entry::default();
     while entry.admit(7, GSO).is_some() {}
