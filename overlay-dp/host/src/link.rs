@@ -41,8 +41,6 @@ pub struct LinkInfo {
     pub alias: Option<String>,
     /// Interface group (`IFLA_GROUP`), 0 by default.
     pub group: u32,
-    /// Number of receive queues, set when the interface is created.
-    pub rx_queues: u32,
     /// For a veth, its peer's index in the peer's namespace. For a VLAN, the lower interface's index.
     pub peer_index: Option<u32>,
     /// ID of the peer's namespace, if that is another one.
@@ -117,7 +115,6 @@ impl LinkInfo {
             kind: String::new(),
             alias: None,
             group: 0,
-            rx_queues: 0,
             peer_index: None,
             link_netnsid: None,
             xdp: None,
@@ -129,7 +126,6 @@ impl LinkInfo {
                 LinkAttribute::IfAlias(alias) => link.alias = Some(alias.clone()),
                 LinkAttribute::Group(group) => link.group = *group,
                 LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
-                LinkAttribute::NumRxQueues(queues) => link.rx_queues = *queues,
                 LinkAttribute::Address(bytes) if ethernet => link.mac = mac(bytes),
                 LinkAttribute::Link(index) => link.peer_index = Some(*index),
                 LinkAttribute::LinkNetNsId(id) => link.link_netnsid = Some(*id),

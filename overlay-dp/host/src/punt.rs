@@ -14,8 +14,6 @@ pub struct PuntPair {
     pub near_ifindex: u32,
     /// Interface index of the `far` end.
     pub far_ifindex: u32,
-    /// Number of queues per end and direction, set when the pair is created.
-    pub queues: u32,
 }
 
 impl Netlink {
@@ -78,7 +76,6 @@ impl Netlink {
             return Ok(Some(PuntPair {
                 near_ifindex: a.index,
                 far_ifindex: b.index,
-                queues: b.rx_queues.max(1),
             }));
         }
         for link in links.iter().flatten() {

@@ -20,7 +20,6 @@ pub(crate) fn links(text: &str) -> Vec<LinkInfo> {
             kind: kind.to_owned(),
             alias: None,
             group: 0,
-            rx_queues: 1,
             peer_index: None,
             link_netnsid: None,
             xdp: None,
