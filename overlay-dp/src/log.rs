@@ -8,7 +8,8 @@ use tracing_subscriber::fmt;
 use tracing_subscriber::prelude::*;
 
 /// The log levels of libraries, if `RUST_LOG` isn't set.
-const LIBRARIES: [(&str, LevelFilter); 5] = [
+const LIBRARIES: [(&str, LevelFilter); 6] = [
+    ("is", LevelFilter::ERROR),
     ("openraft", LevelFilter::OFF),
     ("quinn", LevelFilter::WARN),
     ("quinn_udp", LevelFilter::ERROR),

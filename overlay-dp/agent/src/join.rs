@@ -3,22 +3,34 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail};
-use overlay_cluster::Start;
+use overlay_cluster::{Cluster, Start};
 use overlay_common::esp;
-use overlay_core::model::Host;
+use overlay_core::cluster_state::ClusterState;
+use overlay_core::model::{Host, NatTraversal};
 use overlay_kubernetes::join_secret;
 
 use crate::options::Options;
 use crate::udp_ports::UdpPorts;
 
 /// The command that joins another host to the cluster of `me`.
-pub fn join_command(me: &Host, token: &str) -> String {
-    let address = join_address(me);
+pub fn join_command(cluster: &Cluster, me: &Host, token: &str) -> String {
+    cluster.state(|state| command(state, me, token))
+}
+
+fn command(state: &ClusterState, me: &Host, token: &str) -> String {
+    let (address, settings) = (address(state, me), state.nat_traversal());
+    let usual_tls_port = NatTraversal::default().tls_port.unwrap_or_default();
+    let tls_port = settings.and_then(|settings| settings.tls_port);
     // The gossip port may differ between hosts, but firewalls are simpler if it doesn't.
     let ports = [
         ("--data-port", me.data_port, UdpPorts::DEFAULT.data),
         ("--gossip-port", me.gossip_port, UdpPorts::DEFAULT.gossip),
         ("--esp-port", me.esp_port, esp::PORT),
+        (
+            "--tls-port",
+            tls_port.unwrap_or(usual_tls_port),
+            usual_tls_port,
+        ),
     ];
     let unusual = ports.iter().filter(|(_, port, usual)| port != usual);
     let unusual: String = unusual
@@ -27,9 +39,23 @@ pub fn join_command(me: &Host, token: &str) -> String {
     format!("overlay-dp attach --join {address} --token {token}{unusual}")
 }
 
-/// The address at which hosts join this one. Includes the port if it isn't the default.
-pub fn join_address(me: &Host) -> String {
-    join_secret::address(me.vtep, me.control_port)
+/// The address at which hosts join this one. Includes the port if it isn't the default. A relay's
+/// public address comes first, because all hosts reach it.
+pub fn join_address(cluster: &Cluster, me: &Host) -> String {
+    cluster.state(|state| address(state, me))
+}
+
+fn address(state: &ClusterState, me: &Host) -> String {
+    let relay = state.nat_traversal().and_then(|it| it.relays.first());
+    let mut managers = std::iter::once(me).chain(state.managers());
+    let manager = managers.find(|host| !host.is_behind_nat()).unwrap_or(me);
+    let port = manager.control_port;
+    match relay.map(|relay| (relay, relay.parse())) {
+        None => join_secret::address(manager.vtep, port),
+        Some((_, Ok(ip))) => join_secret::address(ip, port),
+        Some((name, Err(_))) if port == overlay_cluster::CONTROL_PORT => name.clone(),
+        Some((name, Err(_))) => format!("{name}:{port}"),
+    }
 }
 
 /// The address to join, without the quotes, URL scheme and slashes that people paste with it.
@@ -122,6 +148,7 @@ mod tests {
             gossip_port: 7946,
             manager: true,
         };
+        let join_command = |me, token| command(&ClusterState::default(), &me, token);
         let command = |rest: &str| format!("overlay-dp attach --join 172.31.1.5{rest}");
         for (me, wanted) in [
             (me(4789, 4500, 2377), " --token T"),
@@ -132,13 +159,13 @@ mod tests {
                 " --token T --data-port 4790 --esp-port 4501",
             ),
         ] {
-            assert_eq!(join_command(&me, "T"), command(wanted));
+            assert_eq!(join_command(me, "T"), command(wanted));
         }
         let beside_swarm = Host {
             gossip_port: 7947,
             ..me(4790, 4500, 2377)
         };
         let wanted = command(" --token T --data-port 4790 --gossip-port 7947");
-        assert_eq!(join_command(&beside_swarm, "T"), wanted);
+        assert_eq!(join_command(beside_swarm, "T"), wanted);
     }
 }

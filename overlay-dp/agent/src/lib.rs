@@ -26,6 +26,7 @@ mod json_file;
 mod local;
 mod monitor;
 mod multicast;
+mod nat_traversal;
 mod options;
 pub mod peer;
 mod policies;

@@ -44,6 +44,12 @@ pub struct Options {
     pub control_port: u16,
     /// UDP port for gossip.
     pub gossip_port: u16,
+    /// Whether a manager turns NAT traversal on.
+    pub nat_traversal: bool,
+    /// UDP port for NAT traversal.
+    pub path_port: Option<u16>,
+    /// The relays' TCP port.
+    pub tls_port: Option<u16>,
     /// The host's name in the cluster.
     pub host_name: String,
     /// The resolv.conf that names the host's resolvers, for names outside the overlay.

@@ -36,7 +36,7 @@ pub struct HostInfo {
     pub leader: bool,
     /// `alive`, `suspect` or `down`.
     pub state: String,
-    /// Its VTEP's address.
+    /// Its VTEP's address. For a host behind NAT, its id in 100::/64.
     pub vtep: IpAddr,
     /// Round-trip time of the control connection to it, in microseconds.
     pub rtt_us: Option<u64>,
@@ -130,6 +130,9 @@ pub struct ClusterInfo {
     /// What the last restore or recovery on this host has done, since its agent started.
     #[serde(default)]
     pub last_recovery: Option<Recovery>,
+    /// NAT traversal, if it is on.
+    #[serde(default)]
+    pub nat_traversal: Option<crate::nat_traversal::NatTraversalInfo>,
     /// Version of this host's copy of the cluster state: `epoch.index`.
     pub version: String,
     /// Number of hosts.

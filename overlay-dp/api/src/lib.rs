@@ -30,6 +30,7 @@ pub mod instance;
 pub mod keys;
 pub mod mdb;
 pub mod monitor;
+pub mod nat_traversal;
 pub mod overview;
 pub mod policies;
 mod publish;
@@ -53,7 +54,7 @@ pub use attachments::{Attachment, AttachmentRef};
 pub use instance::Instance;
 pub use publish::{PortCount, PortProtocol, Protocol, Publish, split_protocol};
 pub use unavailable::Unavailable;
-pub use vteps::{ChecksumState, DataPath, LatencyInfo, VtepInfo};
+pub use vteps::{ChecksumState, DataPath, LatencyInfo, PathInfo, PathKind, VtepInfo};
 
 use datapath::Hook;
 

@@ -1,6 +1,7 @@
 //! Measured paths to the other hosts.
 
-use std::net::IpAddr;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 
 use overlay_core::model::{HostId, MacAddr};
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,76 @@ pub struct VtepInfo {
     pub next_hop: Option<MacAddr>,
     /// The interface it is reached through.
     pub interface: Option<String>,
+    /// The path through NATs, if its address only stands for its host.
+    #[serde(default)]
+    pub path: Option<PathInfo>,
+}
+
+/// How a host is reached that a NAT separates from this one. All traffic there is encrypted.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PathInfo {
+    /// The kind of path.
+    pub kind: PathKind,
+    /// The other end of a direct path.
+    pub address: Option<SocketAddr>,
+    /// The relay's name.
+    pub relay: Option<String>,
+    /// Why it isn't direct: `no-relay`, `silent`, `no-udp-here`, `no-udp-there`, `checking` or
+    /// `checks-failed`.
+    pub reason: Option<String>,
+    /// The same in words.
+    pub explanation: Option<String>,
+}
+
+/// The kind of a path through NATs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PathKind {
+    /// UDP between the two hosts.
+    Direct,
+    /// TLS on TCP between the two hosts, one of which is a relay.
+    Tcp,
+    /// Through a third host.
+    Relayed,
+    /// No way answers.
+    None,
+    /// Neither host needs a path.
+    Idle,
+}
+
+impl PathKind {
+    /// The name in JSON and in metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            PathKind::Direct => "direct",
+            PathKind::Tcp => "tcp",
+            PathKind::Relayed => "relayed",
+            PathKind::None => "none",
+            PathKind::Idle => "idle",
+        }
+    }
+}
+
+impl PathInfo {
+    /// The way in a few words.
+    pub fn way(&self) -> String {
+        match (&self.address, &self.relay) {
+            (Some(address), _) => format!("direct to {address}"),
+            (_, Some(relay)) => format!("relayed by {relay}"),
+            _ if self.kind == PathKind::Tcp => "TCP".to_owned(),
+            _ => self.kind.name().to_owned(),
+        }
+    }
+}
+
+/// The way, and why it isn't direct.
+impl fmt::Display for PathInfo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.explanation {
+            Some(explanation) => write!(f, "{}; {explanation}", self.way()),
+            None => f.write_str(&self.way()),
+        }
+    }
 }
 
 /// Whether a data path answers probes.

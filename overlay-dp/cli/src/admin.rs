@@ -17,6 +17,7 @@ use tempfile::NamedTempFile;
 
 use super::batch::Batch;
 use super::listing::Listing;
+use super::nat_traversal::{self, NatTraversalCommand};
 use super::{lines, path_part, print, render};
 
 /// `host`
@@ -112,6 +113,9 @@ pub enum ClusterCommand {
   overlay-dp cluster status
   overlay-dp cluster status --json | jq .quorum")]
     Status,
+    /// Let hosts behind NAT be members
+    #[command(subcommand)]
+    NatTraversal(NatTraversalCommand),
     /// Back up the cluster to a file: networks, hosts, addresses, tokens, and the CA with its key
     #[command(
         after_help = "Anyone who has this file can act as a manager: protect it like a private key.
@@ -231,6 +235,7 @@ pub(super) async fn cluster(
                 format!("{}: {bytes} bytes", file.display())
             })
         }
+        ClusterCommand::NatTraversal(command) => nat_traversal::run(instance, json, command).await,
         ClusterCommand::Restore { file } => restore(instance, json, &file).await,
         ClusterCommand::Recover { force, trust } => {
             let ask = Some(&RecoverRequest { force, trust });

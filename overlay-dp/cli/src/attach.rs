@@ -28,6 +28,7 @@ Examples:
   overlay-dp attach                                    # later: resume membership
   overlay-dp attach --iface eth1                       # the other hosts are not behind the default route
   overlay-dp attach --advertise-addr 198.51.100.1      # a cloud server's public address
+  overlay-dp attach --nat-traversal                    # hosts behind NAT may join this one
   overlay-dp attach --on-exit keep                     # under systemd: restarts don't stop traffic"
 )]
 pub struct AttachArgs {
@@ -90,6 +91,16 @@ pub struct AttachArgs {
     /// Swarm]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub gossip_port: Option<u16>,
+    /// Let hosts behind NAT join, as 'cluster nat-traversal on' does; for a manager
+    #[arg(long)]
+    pub nat_traversal: bool,
+    /// UDP port for NAT traversal: a worker's own, or with --nat-traversal the relays' [default: the
+    /// relays', 4501 at first; behind NAT, any]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub path_port: Option<u16>,
+    /// The relays' TCP port, for joining where UDP is blocked, and for --nat-traversal; 0 for none
+    #[arg(long, default_value_t = 443, value_name = "PORT")]
+    pub tls_port: u16,
     /// Name of this host in the cluster [default: its hostname]
     #[arg(long, value_name = "NAME")]
     pub host_name: Option<String>,

@@ -16,6 +16,7 @@ mod limit;
 mod listing;
 mod mdb;
 mod monitor;
+mod nat_traversal;
 pub mod plugins;
 mod policy;
 mod prune;

@@ -281,6 +281,18 @@ pub fn fdb(rows: &[FdbRow]) -> String {
 
 /// `vtep ls`
 pub fn vteps(vteps: &[VtepInfo]) -> String {
+    let reasons = vteps.iter().filter_map(|vtep| {
+        let why = vtep.path.as_ref()?.explanation.as_ref()?;
+        Some(format!("\n{}: {why}", vtep.host_name))
+    });
+    let reasons: String = reasons.collect();
+    match reasons.is_empty() {
+        true => vtep_table(vteps),
+        false => format!("{}\n{reasons}", vtep_table(vteps)),
+    }
+}
+
+fn vtep_table(vteps: &[VtepInfo]) -> String {
     table(
         [
             "ADDRESS",
@@ -293,6 +305,7 @@ pub fn vteps(vteps: &[VtepInfo]) -> String {
             "PATH MTU",
             "CHECKSUMS",
             "INTERFACE",
+            "PATH",
         ],
         vteps.iter().map(|v| {
             let path = match v.data_path {
@@ -303,7 +316,7 @@ pub fn vteps(vteps: &[VtepInfo]) -> String {
             let dash = || "-".to_owned();
             let time = |us: Option<u64>| us.map_or_else(dash, duration);
             [
-                v.address.to_string(),
+                vtep_address(v.address),
                 v.host_name.clone(),
                 v.state.clone(),
                 path.to_owned(),
@@ -317,9 +330,20 @@ pub fn vteps(vteps: &[VtepInfo]) -> String {
                     ChecksumState::Unknown => "unknown".to_owned(),
                 },
                 v.interface.clone().unwrap_or_else(dash),
+                v.path
+                    .as_ref()
+                    .map_or("direct".to_owned(), overlay_api::PathInfo::way),
             ]
         }),
     )
+}
+
+/// A VTEP's address, unless that only stands for a host.
+fn vtep_address(address: std::net::IpAddr) -> String {
+    match overlay_core::model::is_path_addr(address) {
+        true => "(NAT)".to_owned(),
+        false => address.to_string(),
+    }
 }
 
 /// Formats microseconds, with at most three digits.

@@ -2,7 +2,8 @@
 //! cluster state has the address that it advertises. This table has what differs from that.
 //!
 //! The agent gets each host with the address in use as its VTEP, so to the data path and the keys a
-//! change here is the same as a host that has moved.
+//! change here is the same as a host that has moved. If either of two hosts is behind NAT, they use
+//! each other's path addresses, unless they have proven private ones.
 
 mod file;
 pub mod private;
@@ -10,10 +11,11 @@ mod table;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{Host, HostId};
+use overlay_core::model::{Host, HostId, is_path_addr};
 use overlay_gossip::{ClusterView, Event};
 use parking_lot::Mutex;
 use quinn::{ClientConfig, Connection};
@@ -22,10 +24,10 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 use crate::error::Error;
+use crate::gossip;
 use crate::node::Node;
 use crate::pki::host_name;
 use crate::transport::StreamError;
-use crate::{control, gossip};
 use table::{InUse, Table};
 
 pub use file::{Kept, remove};
@@ -34,12 +36,21 @@ pub use file::{Kept, remove};
 const HEAD_START: Duration = Duration::from_millis(250);
 /// How often a call that isn't answered checks whether the host has another address by now.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a call checks whether there is a path yet.
+const PATH_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a host that has moved calls the managers in vain before it tries its path to them.
+const PATH_FALLBACK: Duration = Duration::from_secs(5);
 /// The shortest time between two writes of the file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The table, and its file. The table's lock is never held while another one is taken.
 pub struct Addresses {
+    me: HostId,
     table: Mutex<Table>,
+    /// Whether this host is behind NAT, as far as the agent has been told.
+    is_behind_nat: AtomicBool,
+    /// Since when calls have found that the managers don't know this host's address.
+    unannounced_since: Mutex<Option<Instant>>,
     /// What the file has.
     saved: Arc<tokio::sync::Mutex<Kept>>,
     /// Signals that the file lacks something.
@@ -48,7 +59,7 @@ pub struct Addresses {
 
 impl Addresses {
     /// Starts with the file's addresses, as far as the cluster state still allows them.
-    pub fn new(kept: Kept, state: &ClusterState) -> Addresses {
+    pub fn new(me: HostId, kept: Kept, state: &ClusterState) -> Addresses {
         let mut table = Table::default();
         for (host, ip) in kept
             .in_use
@@ -64,7 +75,10 @@ impl Addresses {
             table.evict(family.subnet, None);
         }
         Addresses {
+            me,
             table: Mutex::new(table),
+            is_behind_nat: state.host(me).is_some_and(Host::is_behind_nat).into(),
+            unannounced_since: Mutex::default(),
             saved: Arc::new(kept.into()),
             unsaved: Notify::new(),
         }
@@ -82,8 +96,22 @@ impl Addresses {
 
     /// A host as the agent gets it: with the address in use as its VTEP.
     pub fn resolve(&self, host: Host) -> Host {
-        let vtep = self.get(host.id).unwrap_or(host.vtep);
+        let vtep = self.get(host.id);
+        let vtep = vtep.unwrap_or_else(|| self.default_for(host.id, host.vtep));
         Host { vtep, ..host }
+    }
+
+    /// The address of a host that advertises `vtep`, unless the table has one.
+    pub fn default_for(&self, host: HostId, vtep: IpAddr) -> IpAddr {
+        match self.is_behind_nat() && host != self.me {
+            true => host.path_addr(),
+            false => vtep,
+        }
+    }
+
+    /// Whether this host's own VTEP is its path address.
+    pub fn is_behind_nat(&self) -> bool {
+        self.is_behind_nat.load(Ordering::Relaxed)
     }
 }
 
@@ -143,6 +171,9 @@ impl Node {
 
     /// Brings the table in line with an event of the view, and the event in line with the table.
     pub fn with_addresses(&self, view: &ClusterView, event: Event) -> Event {
+        if event == Event::StateChanged {
+            self.follow_own_record(view);
+        }
         let mut table = self.addresses.table.lock();
         let evicted = match &event {
             Event::MemberUp(host) => table.evict(host.vtep.into(), Some(host.id)),
@@ -166,6 +197,17 @@ impl Node {
         }
     }
 
+    /// When this host has moved behind NAT, all others have moved for its agent.
+    fn follow_own_record(&self, view: &ClusterView) {
+        let Some(is) = view.state().host(self.me).map(Host::is_behind_nat) else {
+            return;
+        };
+        if self.addresses.is_behind_nat.swap(is, Ordering::Relaxed) != is {
+            let hosts = view.state().hosts().map(|host| host.id);
+            self.tell_moved(view, hosts.filter(|id| *id != self.me));
+        }
+    }
+
     /// Tells the agent that other addresses are in use for these hosts. The view's lock keeps that in
     /// order with the other events.
     fn tell_moved(&self, view: &ClusterView, hosts: impl IntoIterator<Item = HostId>) {
@@ -186,7 +228,7 @@ impl Node {
         let manager = self.state(|state| Some(state.host(host).filter(|it| it.manager)?.vtep));
         let mut table = self.addresses.table.lock();
         match manager {
-            Some(vtep) if vtep != ip => table.seen.insert(host, ip),
+            Some(vtep) if vtep != ip && !is_path_addr(ip) => table.seen.insert(host, ip),
             _ => table.seen.remove(&host),
         };
     }
@@ -200,24 +242,29 @@ impl Node {
         config: ClientConfig,
     ) -> Result<Connection, StreamError> {
         const SHUT_DOWN: StreamError = StreamError::Protocol("this host has shut down");
-        let socket = self.gossip_socket().ok_or(SHUT_DOWN)?;
         let (mut attempts, mut tried) = (JoinSet::new(), Vec::new());
         let mut failure = None;
         loop {
-            let mut untried = self.addresses.table.lock().candidates(host, addr.ip());
-            untried.extend(self.state(|state| state.host(host).map(|it| it.vtep)));
+            let mut untried = self.candidates(host, addr.ip());
             untried.retain(|ip| !tried.contains(ip));
+            // QUIC would only repeat a lost first packet after a second.
+            let awaits_path = untried.contains(&host.path_addr()) && !self.paths.want(host);
+            untried.retain(|ip| !(awaits_path && is_path_addr(*ip)));
             if let Some(&ip) = untried.first() {
                 tried.push(ip);
                 let to = SocketAddr::new(ip, addr.port());
-                let connecting = control::connect(&socket, config.clone(), to, &host_name(host));
+                let connecting = self.connect(config.clone(), to, &host_name(host));
                 attempts.spawn(async move { Ok(connecting?.await?) });
             }
-            let pause = if untried.is_empty() {
-                POLL_INTERVAL
-            } else {
-                HEAD_START
+            let pause = match untried.is_empty() {
+                true if awaits_path => PATH_POLL_INTERVAL,
+                true => POLL_INTERVAL,
+                false => HEAD_START,
             };
+            if awaits_path && attempts.is_empty() {
+                sleep(pause).await;
+                continue;
+            }
             match timeout(pause, attempts.join_next()).await {
                 Ok(Some(Ok(Ok(connection)))) => {
                     self.note_address(host, connection.remote_address().ip());
@@ -228,5 +275,25 @@ impl Node {
                 Err(_) => {}
             }
         }
+    }
+
+    /// The addresses at which to call a host that advertises `vtep`, the best one first.
+    fn candidates(&self, host: HostId, vtep: IpAddr) -> Vec<IpAddr> {
+        let default = |vtep| self.addresses.default_for(host, vtep);
+        let mut all = self.addresses.table.lock().candidates(host, default(vtep));
+        all.extend(self.state(|state| state.host(host).map(|it| default(it.vtep))));
+        // The managers may not hear of a new address in any other way, if UDP is blocked there.
+        let has_paths = self.state(|state| state.nat_traversal().is_some());
+        if has_paths && self.is_manager(host) && self.is_long_unannounced() {
+            all.push(host.path_addr());
+        }
+        all
+    }
+
+    fn is_long_unannounced(&self) -> bool {
+        let is_unannounced = self.unknown_info().is_some();
+        let mut since = self.addresses.unannounced_since.lock();
+        *since = since.or(Some(Instant::now())).filter(|_| is_unannounced);
+        since.is_some_and(|since| since.elapsed() >= PATH_FALLBACK)
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay_core::cluster_state::Version;
-use overlay_core::model::{Host, HostId};
+use overlay_core::model::{Host, HostId, NatTraversal};
 pub use overlay_gossip::Event;
 
 use crate::control;
@@ -35,6 +35,10 @@ pub struct Config {
     pub control_port: u16,
     /// UDP port for gossip.
     pub gossip_port: u16,
+    /// UDP port for NAT traversal on a worker, instead of the cluster's or any.
+    pub path_port: Option<u16>,
+    /// The managers' TCP port, for joining where UDP is blocked.
+    pub tls_port: Option<u16>,
     /// How long to keep the endpoints of a host that is down.
     pub retention: Duration,
 }
@@ -55,6 +59,8 @@ impl Config {
             esp_port: 4500,
             control_port: control::DEFAULT_PORT,
             gossip_port: 7946,
+            path_port: None,
+            tls_port: NatTraversal::default().tls_port,
             retention: Duration::from_secs(600),
         }
     }
@@ -135,7 +141,7 @@ pub struct StoredSummary {
     pub managers: Vec<SocketAddr>,
     /// Number of hosts in the cluster, as last known.
     pub hosts: usize,
-    /// The addresses of the other hosts as last known, the managers' first.
+    /// The addresses of the other hosts as last known, the managers' first. None is behind NAT.
     pub peers: Vec<IpAddr>,
     /// This host with its ports, as last known.
     pub host: Option<Host>,
@@ -160,6 +166,7 @@ pub fn stored(state_dir: &Path) -> Result<Option<StoredSummary>, Error> {
         managers: stored
             .state
             .managers()
+            .filter(|host| !host.is_behind_nat())
             .map(|host| SocketAddr::new(host.vtep, host.control_port))
             .collect(),
         hosts: stored.state.hosts().count(),
@@ -189,7 +196,12 @@ pub fn forget_if_expired(state_dir: &Path) -> Result<bool, Error> {
 
 fn peers(stored: &Stored) -> Vec<IpAddr> {
     let mut hosts: Vec<&Host> = stored.state.hosts().collect();
-    hosts.retain(|host| host.id != stored.id);
+    // The routes of a host behind NAT to the others' addresses say nothing about its uplink.
+    let is_behind_nat = stored
+        .state
+        .host(stored.id)
+        .is_some_and(Host::is_behind_nat);
+    hosts.retain(|host| host.id != stored.id && !host.is_behind_nat() && !is_behind_nat);
     hosts.sort_by_key(|host| !host.manager);
     hosts.iter().map(|host| host.vtep).collect()
 }

@@ -2,6 +2,7 @@
 
 mod endpoints;
 mod membership;
+mod nat_traversal;
 mod networks;
 mod recover;
 mod secrets;
@@ -61,8 +62,8 @@ impl Cluster {
 
     /// The VTEP of a host, as in [`Member::host`].
     pub fn vtep_of(&self, host: HostId) -> Option<IpAddr> {
-        let advertised = self.state(|state| state.host(host).map(|host| host.vtep))?;
-        Some(self.node.addresses.get(host).unwrap_or(advertised))
+        let host = self.state(|state| state.host(host).cloned())?;
+        Some(self.node.addresses.resolve(host).vtep)
     }
 
     /// Why this manager can't store changes, if it is one and can't.

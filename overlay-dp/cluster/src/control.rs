@@ -4,6 +4,7 @@
 mod admit;
 mod client;
 mod join;
+mod placement;
 mod resolve;
 mod server;
 

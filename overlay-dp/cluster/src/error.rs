@@ -63,7 +63,7 @@ pub enum Error {
     JoinAtWorker(SocketAddr),
     /// There is no answer from that address, or not from a manager.
     #[error(
-        "can't join at {addr}/udp: {problem}; check that the first host runs, that this is its --control-port (2377 by default), and that no firewall drops it"
+        "can't join at {addr}/udp: {problem}; check that the first host runs, that this is its --control-port (2377 by default), and that no firewall drops it; where UDP is blocked, run 'overlay-dp cluster nat-traversal on' on a manager"
     )]
     Join {
         /// The manager's address.

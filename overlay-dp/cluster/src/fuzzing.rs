@@ -103,3 +103,8 @@ pub fn state_file_seed() -> Vec<u8> {
     );
     text.into_bytes()
 }
+
+/// Parses the answer to a path's handshake, and a relay's TCP stream.
+pub fn relay(bytes: &[u8]) {
+    crate::paths::parse_for_fuzzer(bytes);
+}

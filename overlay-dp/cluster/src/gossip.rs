@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::{ClusterState, SignedUpdate, StateId};
-use overlay_core::model::{Endpoint, Host, HostId, Vni};
+use overlay_core::model::{Endpoint, Host, HostId, Vni, is_path_addr};
 use overlay_gossip::swim::{Id, Liveness, Output};
 use overlay_gossip::{ClusterView, Swim};
 use parking_lot::Mutex;
@@ -40,6 +40,9 @@ const MAX_LINKS: usize = 4;
 /// Upper limit for the round trips that timers are based on, so that a host that answers late can't
 /// make others wait forever.
 const FARTHEST: Duration = Duration::from_secs(1);
+/// What is added to the round trip on a path. SWIM then waits about four seconds, which is longer
+/// than a change of path takes.
+const PATH_ALLOWANCE: Duration = Duration::from_millis(700);
 /// How long a restarted host has to publish its endpoints again.
 const SETTLE: Duration = Duration::from_secs(5);
 
@@ -133,7 +136,10 @@ impl Gossip {
     /// none. At most [`FARTHEST`].
     pub fn round_trip(&self, host: HostId) -> Duration {
         let link = self.link(host);
-        link.map_or(Duration::ZERO, |link| link.rtt().min(FARTHEST))
+        link.map_or(Duration::ZERO, |link| {
+            let is_on_path = is_path_addr(link.remote_address().ip());
+            (link.rtt() + PATH_ALLOWANCE * u32::from(is_on_path)).min(FARTHEST)
+        })
     }
 
     /// Two hosts may call each other at the same moment. Then the call of the one with the lower id
@@ -374,6 +380,7 @@ fn state_changed(node: &Node) {
     let left = std::mem::take(&mut *node.gossip.left.lock());
     for host in left {
         node.swim(|swim, _| swim.forget(host));
+        node.paths.remove(host);
         let links = node.gossip.links.lock().remove(&host);
         for link in links.unwrap_or_default() {
             CloseReason::NotAMember.say(&link);

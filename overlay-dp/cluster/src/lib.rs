@@ -32,6 +32,7 @@ mod hex;
 mod journal;
 mod managers;
 mod node;
+mod paths;
 mod peers;
 mod pki;
 mod recovery;
@@ -46,10 +47,11 @@ pub use api::{
     forget_if_expired, stored,
 };
 pub use cluster::Cluster;
-pub use control::{literal, resolve};
+pub use control::{DEFAULT_PORT as CONTROL_PORT, literal, resolve};
 pub use error::Error;
 pub use file::replace as replace_file;
 pub use journal::Journal;
+pub use paths::{EspReceiver, PathCounter, PathCounters, PathEvent, PathLayer};
 pub use peers::PeerRequest;
 pub use recovery::{Conflict, RecoverOptions, RecoveryReport};
 pub use start::describe_backup;

@@ -272,6 +272,7 @@ pub async fn announce(node: Arc<Node>) {
 pub fn control_addr(node: &Node, host: HostId) -> Option<SocketAddr> {
     node.state(|state| {
         let host = state.host(host)?;
-        Some(SocketAddr::new(host.vtep, host.control_port))
+        let ip = node.addresses.default_for(host.id, host.vtep);
+        Some(SocketAddr::new(ip, host.control_port))
     })
 }

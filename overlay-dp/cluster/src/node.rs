@@ -15,17 +15,18 @@ use parking_lot::Mutex;
 use quinn::{ClientConfig, Endpoint};
 use tokio::sync::{Semaphore, mpsc, watch};
 
-use crate::addresses::{Addresses, private};
+use crate::addresses::Addresses;
 use crate::api::{Counters, Event};
 use crate::error::Error;
 use crate::gossip::Gossip;
 use crate::managers::{self, Raft};
+use crate::paths::PathLayer;
 use crate::pki::Identity;
 use crate::recovery::Recovery;
 use crate::state::{Store, Unsaved};
 use crate::transport::{self, Sender};
 use crate::wire::HostInfo;
-use crate::{control, gossip, peers, recovery};
+use crate::{control, peers};
 
 mod sockets;
 
@@ -57,6 +58,7 @@ pub struct Node {
     pub recovery: Recovery,
     pub gossip: Gossip,
     pub addresses: Addresses,
+    pub paths: Arc<PathLayer>,
     /// Questions from other hosts' agents to this one's.
     pub peers: peers::PeerRequests,
     /// Signals that the cluster state or this host's own info has changed.
@@ -80,6 +82,9 @@ struct Tls {
     gossip: ClientConfig,
     control: ClientConfig,
     path: ClientConfig,
+    session: ClientConfig,
+    relay_client: Arc<rustls::ClientConfig>,
+    relay_server: Arc<rustls::ServerConfig>,
 }
 
 impl Tls {
@@ -88,6 +93,9 @@ impl Tls {
             gossip: transport::gossip_client(identity.client(transport::GOSSIP)?),
             control: transport::control_client(identity.client(transport::CONTROL)?),
             path: transport::gossip_client(identity.client(transport::PATH)?),
+            session: transport::control_client(identity.client(transport::SESSION)?),
+            relay_client: Arc::new(identity.tls_client(transport::RELAY)?),
+            relay_server: Arc::new(identity.tls_server(transport::RELAY, true)?),
             identity,
         })
     }
@@ -136,6 +144,7 @@ impl Node {
             recovery: Recovery::default(),
             gossip: parts.gossip,
             addresses: parts.addresses,
+            paths: PathLayer::new(parts.me, SocketAddr::new(parts.local, 0)),
             peers: peers::PeerRequests::default(),
             changed: watch::Sender::new(()),
             counted: Counted::default(),
@@ -171,6 +180,7 @@ impl Node {
         self.gossip.clear();
         let sockets = std::mem::take(&mut *self.sockets.lock());
         sockets.close().await;
+        self.paths.close();
         if let Err(error) = self.save_addresses().await {
             tracing::debug!(%error, "can't save the addresses of other hosts");
         }
@@ -204,11 +214,15 @@ impl Node {
     /// This host, as it announces itself, but in the role that the cluster state gives it.
     pub fn host(&self) -> Host {
         let manager = self.state(|state| state.host(self.me).is_some_and(|me| me.manager));
-        self.info.lock().host(self.me, manager)
+        self.info().host(self.me, manager)
     }
 
     pub fn info(&self) -> HostInfo {
-        self.info.lock().clone()
+        let mut info = self.info.lock().clone();
+        if self.addresses.is_behind_nat() {
+            info.vtep = self.me.path_addr();
+        }
+        info
     }
 
     pub fn local(&self) -> IpAddr {
@@ -292,7 +306,19 @@ impl Node {
         self.tls.lock().path.clone()
     }
 
-    /// The gossip socket, from which all outgoing connections are made.
+    pub fn session_client(&self) -> ClientConfig {
+        self.tls.lock().session.clone()
+    }
+
+    pub fn relay_client(&self) -> Arc<rustls::ClientConfig> {
+        self.tls.lock().relay_client.clone()
+    }
+
+    pub fn relay_server(&self) -> Arc<rustls::ServerConfig> {
+        self.tls.lock().relay_server.clone()
+    }
+
+    /// The gossip socket, from which all outgoing connections are made, except for those on paths.
     pub fn gossip_socket(&self) -> Option<Endpoint> {
         self.sockets.lock().gossip.clone()
     }
@@ -315,11 +341,7 @@ impl Node {
         self.identity(|identity| sockets::certify_gossip(&socket, identity))?;
         let before = self.sockets.lock().gossip.replace(socket.clone());
         let served = self.clone();
-        let serve = move |connection| match transport::SURVEY.is_of(&connection) {
-            true => recovery::accepted(&served, connection),
-            false if transport::PATH.is_of(&connection) => private::accepted(&served, connection),
-            false => gossip::accepted(&served, connection),
-        };
+        let serve = move |connection| served.serve(connection);
         self.spawn(transport::accept(socket, serve));
         Ok(before)
     }

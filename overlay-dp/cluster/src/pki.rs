@@ -36,7 +36,7 @@ mod former;
 mod joiner;
 
 pub use former::{former_host, request_for};
-pub use joiner::{Presented, joiner};
+pub use joiner::{Presented, joiner, tls_joiner};
 
 /// A name that only managers' certificates have. A joiner sends its secret to nobody else.
 pub const MANAGER_NAME: &str = "managers.overlay-dp";
@@ -311,6 +311,11 @@ impl Identity {
 
     /// TLS settings for a port. With `open`, clients may connect without a certificate.
     pub fn server(&self, protocol: Protocol, open: bool) -> Result<QuicServerConfig, Error> {
+        QuicServerConfig::try_from(self.tls_server(protocol, open)?).map_err(crypto)
+    }
+
+    /// The same for TCP.
+    pub fn tls_server(&self, protocol: Protocol, open: bool) -> Result<ServerConfig, Error> {
         let builder = WebPkiClientVerifier::builder_with_provider(roots(&self.ca)?, provider());
         let builder = if open {
             builder.allow_unauthenticated()
@@ -327,11 +332,16 @@ impl Identity {
         config.alpn_protocols = protocol.served_names();
         // A resumed session would skip the check of certificates.
         config.send_tls13_tickets = 0;
-        QuicServerConfig::try_from(config).map_err(crypto)
+        Ok(config)
     }
 
     /// TLS settings for connecting to another host by its [`host_name`].
     pub fn client(&self, protocol: Protocol) -> Result<QuicClientConfig, Error> {
+        QuicClientConfig::try_from(self.tls_client(protocol)?).map_err(crypto)
+    }
+
+    /// The same for TCP.
+    pub fn tls_client(&self, protocol: Protocol) -> Result<ClientConfig, Error> {
         let mut config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(crypto)?
@@ -340,7 +350,7 @@ impl Identity {
             .map_err(crypto)?;
         config.alpn_protocols = protocol.names();
         config.resumption = rustls::client::Resumption::disabled();
-        QuicClientConfig::try_from(config).map_err(crypto)
+        Ok(config)
     }
 
     /// This host's certificate, followed by the CA's, so that a joiner can compare that with its

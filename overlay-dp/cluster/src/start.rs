@@ -24,7 +24,7 @@ use crate::recovery::{self, Outcome};
 use crate::state::{self, Store, Stored};
 use crate::token::{Token, fingerprint, new_secret};
 use crate::transport::CloseReason;
-use crate::{control, pki, transport};
+use crate::{control, paths, pki, transport};
 
 /// Capacity of the event channel to the agent. Further events wait in a queue of their own.
 const EVENTS: usize = 1024;
@@ -120,7 +120,7 @@ async fn rejoin(
             return Err(Error::OtherMembership("it is a manager there".to_owned()));
         }
         check_copy(config, &stored, gossip).await?;
-        let identity = control::rejoin(gossip, &addr, token, &config.info(), &stored).await;
+        let identity = control::rejoin(gossip, &addr, token, config, &stored).await;
         stored.identity = identity.map_err(|error| Error::OtherMembership(error.to_string()))?;
         tracing::info!("this host has joined the cluster that was recovered from its own");
     }
@@ -181,7 +181,11 @@ async fn resume(
 /// Fails if the state directory is a copy, for example of a virtual machine. That is so if this
 /// host's address has changed and another host still uses its certificate at the old one.
 async fn check_copy(config: &Config, stored: &Stored, gossip: &Endpoint) -> Result<(), Error> {
-    let before = stored.state.host(stored.id);
+    // Relays notice the copies of hosts behind NAT.
+    let before = stored
+        .state
+        .host(stored.id)
+        .filter(|it| !it.is_behind_nat());
     let Some(before) = before.filter(|before| ![config.vtep, config.local].contains(&before.vtep))
     else {
         return Ok(());
@@ -225,7 +229,7 @@ async fn begin(
         Start::Join { addr, token } | Start::Rejoin { addr, token } => {
             // If the token makes it a manager, it becomes one once it runs.
             return Ok(Beginning {
-                stored: control::join(gossip, &addr, &token, &info).await?,
+                stored: control::join(gossip, &addr, &token, config).await?,
                 raft: None,
                 origin: Origin::Managers,
             });
@@ -307,7 +311,7 @@ async fn run(
         local: config.local,
         identity: stored.identity.clone(),
         store,
-        addresses: Addresses::new(kept.clone(), &stored.state),
+        addresses: Addresses::new(stored.id, kept.clone(), &stored.state),
         gossip: Gossip::new(stored, config.retention),
         events,
         backlog: backlog.clone(),
@@ -328,6 +332,7 @@ async fn run(
     if let Some(control) = control {
         node.open_control(control)?;
     }
+    node.spawn(paths::run(node.clone(), config.path_port, kept.join_addr));
     node.spawn(gossip::keep_all(node.clone()));
     node.spawn(gossip::run_timers(node.clone()));
     node.spawn(gossip::run_clock(node.clone()));

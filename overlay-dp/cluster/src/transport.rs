@@ -60,6 +60,29 @@ pub const PATH: Protocol = Protocol {
     companions: &[],
 };
 
+/// Gives two hosts the key of their path.
+pub const SESSION: Protocol = Protocol {
+    prefix: "overlay-dp/session/",
+    since: Format::SIGNED,
+    companions: &[],
+};
+/// All that members say to each other on paths.
+pub const ON_PATHS: Protocol = Protocol {
+    companions: &[GOSSIP, SURVEY, CONTROL],
+    ..SESSION
+};
+/// What a relay accepts from someone without a session: handshakes and joins.
+pub const AT_RELAYS: Protocol = Protocol {
+    companions: &[CONTROL],
+    ..SESSION
+};
+/// Datagrams in TLS on TCP.
+pub const RELAY: Protocol = Protocol {
+    prefix: "overlay-dp/relay/",
+    since: Format::SIGNED,
+    companions: &[],
+};
+
 impl Protocol {
     /// The ALPN names for all formats that this version knows, latest first. The server picks the
     /// first of its own that the client offers too.

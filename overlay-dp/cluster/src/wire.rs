@@ -9,7 +9,7 @@ use overlay_core::cluster_state::{
     SignedUpdate, StateId, Version,
 };
 use overlay_core::format::{Hint, Only};
-use overlay_core::model::{Encryption, Host, HostId, MacAddr, Vni};
+use overlay_core::model::{Encryption, Host, HostId, MacAddr, NatTraversal, Vni, is_path_addr};
 use overlay_raft::RequestId;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +27,15 @@ pub struct HostInfo {
 }
 
 impl HostInfo {
+    /// If it has any path address, it gets that of `id`. A joiner doesn't know its id.
+    #[must_use]
+    pub fn placed(mut self, id: HostId) -> HostInfo {
+        if is_path_addr(self.vtep) {
+            self.vtep = id.path_addr();
+        }
+        self
+    }
+
     pub fn host(&self, id: HostId, manager: bool) -> Host {
         Host {
             id,
@@ -54,6 +63,18 @@ pub struct RequestEnvelope {
     /// lost.
     #[serde(default, with = "Hint::<7>")]
     pub again: bool,
+    /// For requests that announce an address.
+    #[serde(default, with = "Hint::<8>")]
+    pub route: Option<Route>,
+}
+
+/// The addresses of a request as its sender sees them. The manager finds NATs by comparing.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Route {
+    /// That of the sender's socket.
+    pub local: IpAddr,
+    /// The one that a joiner has called.
+    pub called: Option<IpAddr>,
 }
 
 impl RequestEnvelope {
@@ -64,6 +85,7 @@ impl RequestEnvelope {
             request,
             id: None,
             again: false,
+            route: None,
         }
     }
 }
@@ -71,7 +93,8 @@ impl RequestEnvelope {
 /// The sender is always taken from its certificate, never from the request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Needs no certificate.
+    /// Needs no certificate. With NAT traversal, a manager passes it on to the leader, which the joiner
+    /// may not reach.
     Join {
         secret: Secret,
         csr: Vec<u8>,
@@ -169,6 +192,21 @@ pub enum Request {
         to: Encryption,
         since: Only<8>,
     },
+    /// Only managers may send this.
+    NatTraversal(Option<NatTraversal>, Only<8>),
+}
+
+impl Request {
+    /// Whether only managers may send it.
+    pub fn needs_manager(&self) -> bool {
+        matches!(
+            self,
+            Request::SetRole { .. }
+                | Request::HostRemove { .. }
+                | Request::TokenRotate { .. }
+                | Request::NatTraversal(..)
+        )
+    }
 }
 
 /// A manager's answer to a [`Request`].

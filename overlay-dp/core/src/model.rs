@@ -5,6 +5,7 @@ mod allowed_ip;
 mod encryption;
 mod ids;
 mod name;
+mod nat_traversal;
 mod service;
 mod swarm;
 
@@ -22,6 +23,7 @@ pub use allowed_ip::AllowedIp;
 pub use encryption::Encryption;
 pub use ids::{HostId, MacAddr, NetworkId, Vni};
 pub use name::{Name, check_name, check_new_name, is_same_name};
+pub use nat_traversal::{NatTraversal, is_path_addr};
 pub use service::{EndpointMode, PortCount, PortSelector, Protocol, Service, ServicePort};
 pub use swarm::SWARM_LABEL;
 
@@ -289,7 +291,7 @@ pub struct Host {
     /// The hostname, for display.
     pub name: String,
     /// The host's address on the underlay: the outer source address of every encapsulated frame
-    /// that it sends.
+    /// that it sends. For a host behind NAT, its [`HostId::path_addr`].
     pub vtep: IpAddr,
     /// The UDP port of the VTEP, 4789 by default.
     pub data_port: u16,

@@ -1,17 +1,21 @@
 //! Turns VXLAN frames into ESP packets and back on the crypt link, from one buffer into another and
 //! without allocating.
 
+use std::net::Ipv6Addr;
+
 use overlay_common::checksum;
 use overlay_common::counters::DropReason;
-use overlay_common::esp::{self, ALIGN, FRONT_LEN, HEADER_LEN, ICV_LEN, IV_LEN, TRAILER_LEN};
+use overlay_common::esp::{self, ALIGN, HEADER_LEN, ICV_LEN, IV_LEN, TRAILER_LEN};
 use overlay_common::punt::{self, Kind};
 use overlay_common::wire::{
     ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Ip16, PROTO_UDP, UDP_LEN, VXLAN_LEN, be16,
-    map_v4,
+    ip16, map_v4,
 };
+use overlay_core::model::HostId;
 
 use crate::sa::{Outbound, Sas, Sealed};
 
+const MALFORMED: DropReason = DropReason::MalformedEsp;
 /// The next header of a dummy packet (RFC 4303 section 2.6).
 const NO_NEXT_HEADER: u8 = 59;
 /// The length of a dummy packet's text: not less than that of any frame.
@@ -96,7 +100,48 @@ impl Outer {
 /// # Errors
 /// Returns the reason if the frame can't be sealed.
 pub fn seal(sas: &Sas, ports: Ports, frame: &[u8], out: &mut [u8]) -> Result<usize, DropReason> {
+    const TOO_BIG: DropReason = DropReason::PuntTooBig;
     let outer = Outer::read(frame).ok_or(DropReason::NotPunted)?;
+    let esp_at = outer.udp_at + UDP_LEN;
+    let room = out.get_mut(esp_at..).ok_or(TOO_BIG)?;
+    let (esp_len, [s0, s1]) = seal_payload(sas, ports, (&outer, frame), room)?;
+    let out = &mut out[..esp_at + esp_len];
+    outer.write(Kind::ToVtep, frame, out).ok_or(TOO_BIG)?;
+    let [d0, d1] = ports.esp.to_be_bytes();
+    let udp_len = u16::try_from(UDP_LEN + esp_len).map_err(|_| TOO_BIG)?;
+    let [l0, l1] = udp_len.to_be_bytes();
+    // No checksum, because ESP's own check is stronger (RFC 3948 section 2.1, RFC 6935).
+    out[outer.udp_at..esp_at].copy_from_slice(&[s0, s1, d0, d1, l0, l1, 0, 0]);
+    Ok(out.len())
+}
+
+/// The host that a VXLAN frame is for, if its outer destination is a path address.
+pub fn path_host(frame: &[u8]) -> Option<HostId> {
+    HostId::of_path_addr(Ipv6Addr::from(Outer::read(frame)?.dst).into())
+}
+
+/// Same as [`seal`], but `out` only gets the ESP packet.
+///
+/// # Errors
+/// Returns the reason if the frame can't be sealed.
+pub fn seal_for_path(
+    sas: &Sas,
+    ports: Ports,
+    frame: &[u8],
+    out: &mut [u8],
+) -> Result<usize, DropReason> {
+    let outer = Outer::read(frame).ok_or(DropReason::NotPunted)?;
+    Ok(seal_payload(sas, ports, (&outer, frame), out)?.0)
+}
+
+/// Writes the ESP packet. Returns its length, and the frame's outer source port.
+#[inline]
+fn seal_payload(
+    sas: &Sas,
+    ports: Ports,
+    (outer, frame): (&Outer, &[u8]),
+    out: &mut [u8],
+) -> Result<(usize, [u8; 2]), DropReason> {
     let sa = sas.outbound.get(&outer.dst).ok_or(DropReason::NoKey)?;
     let inside = frame.get(outer.udp_at..).ok_or(DropReason::Truncated)?;
     let udp: &[u8; UDP_LEN] = inside.first_chunk().ok_or(DropReason::Truncated)?;
@@ -106,13 +151,9 @@ pub fn seal(sas: &Sas, ports: Ports, frame: &[u8], out: &mut [u8]) -> Result<usi
     }
 
     let sealed_len = (inside.len() + TRAILER_LEN).next_multiple_of(ALIGN);
-    let text_at = outer.udp_at + FRONT_LEN;
-    let len = text_at + sealed_len + ICV_LEN;
+    let len = HEADER_LEN + IV_LEN + sealed_len + ICV_LEN;
     let out = out.get_mut(..len).ok_or(DropReason::PuntTooBig)?;
-    outer
-        .write(Kind::ToVtep, frame, out)
-        .ok_or(DropReason::PuntTooBig)?;
-    let (front, rest) = out.split_at_mut(text_at);
+    let (front, rest) = out.split_at_mut(HEADER_LEN + IV_LEN);
     let (text, end) = rest.split_at_mut(sealed_len);
 
     let (payload, trailer) = text.split_at_mut(inside.len());
@@ -124,26 +165,10 @@ pub fn seal(sas: &Sas, ports: Ports, frame: &[u8], out: &mut [u8]) -> Result<usi
     write_trailer(trailer);
 
     let Sealed { header, iv, icv } = sa.seal(esp::subspace(be16(udp[0], udp[1])), text)?;
+    front[..HEADER_LEN].copy_from_slice(&header);
+    front[HEADER_LEN..].copy_from_slice(&iv);
     end.copy_from_slice(&icv);
-    let datagram = front.get_mut(outer.udp_at..).unwrap_or_default();
-    let udp_len = u16::try_from(FRONT_LEN + sealed_len + ICV_LEN);
-    let udp_len = udp_len.map_err(|_| DropReason::PuntTooBig)?;
-    let fields: [&[u8]; 6] = [
-        &udp[..2],
-        &ports.esp.to_be_bytes(),
-        &udp_len.to_be_bytes(),
-        // No checksum, because ESP's own check is stronger (RFC 3948 section 2.1, RFC 6935).
-        &[0; 2],
-        &header,
-        &iv,
-    ];
-    let mut at = 0;
-    for field in fields {
-        let place = datagram.get_mut(at..at + field.len());
-        place.ok_or(DropReason::PuntTooBig)?.copy_from_slice(field);
-        at += field.len();
-    }
-    Ok(len)
+    Ok((len, [udp[0], udp[1]]))
 }
 
 /// The UDP payload of a dummy packet. Its receiver only counts it, which shows that ESP gets there.
@@ -177,7 +202,6 @@ fn write_trailer(trailer: &mut [u8]) {
 /// # Errors
 /// Returns the reason if the packet is refused.
 pub fn open(sas: &Sas, ports: Ports, frame: &[u8], out: &mut [u8]) -> Result<usize, DropReason> {
-    const MALFORMED: DropReason = DropReason::MalformedEsp;
     let outer = Outer::read(frame).ok_or(MALFORMED)?;
     let datagram = frame.get(outer.udp_at..).ok_or(MALFORMED)?;
     let (udp, _) = datagram.split_first_chunk::<UDP_LEN>().ok_or(MALFORMED)?;
@@ -185,6 +209,44 @@ pub fn open(sas: &Sas, ports: Ports, frame: &[u8], out: &mut [u8]) -> Result<usi
     // A driver may have padded the frame.
     let datagram = datagram.get(..udp_len).ok_or(MALFORMED)?;
     let esp = datagram.get(UDP_LEN..).ok_or(MALFORMED)?;
+    open_payload(sas, ports, (&outer, frame), esp, out)
+}
+
+/// Same as [`open`], for an ESP packet that has come by a path. Both outer addresses are the
+/// sender's path address.
+///
+/// # Errors
+/// Returns the reason if the packet is refused.
+pub fn open_from_path(
+    sas: &Sas,
+    ports: Ports,
+    (from, esp): (HostId, &[u8]),
+    out: &mut [u8],
+) -> Result<usize, DropReason> {
+    const HOP_LIMIT: u8 = 64;
+    let addr = ip16(from.path_addr());
+    let mut head = [0; ETH_LEN + IPV6_LEN];
+    let (fixed, addresses) = head[ETH_LEN..].split_at_mut(8);
+    fixed.copy_from_slice(&[6 << 4, 0, 0, 0, 0, 0, PROTO_UDP, HOP_LIMIT]);
+    addresses.copy_from_slice([addr; 2].as_flattened());
+    let outer = Outer {
+        udp_at: head.len(),
+        ethertype: ETH_P_IPV6,
+        src: addr,
+        dst: addr,
+    };
+    open_payload(sas, ports, (&outer, &head), esp, out)
+}
+
+/// `frame` begins with the headers that `outer` describes.
+#[inline]
+fn open_payload(
+    sas: &Sas,
+    ports: Ports,
+    (outer, frame): (&Outer, &[u8]),
+    esp: &[u8],
+    out: &mut [u8],
+) -> Result<usize, DropReason> {
     let (header, rest) = esp.split_first_chunk::<HEADER_LEN>().ok_or(MALFORMED)?;
     let (iv, rest) = rest.split_first_chunk::<IV_LEN>().ok_or(MALFORMED)?;
     let (sealed, icv) = rest.split_last_chunk::<ICV_LEN>().ok_or(MALFORMED)?;

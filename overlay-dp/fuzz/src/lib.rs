@@ -59,6 +59,18 @@ pub const TARGETS: &[Target] = &[
         seeds: gossip::swim_seeds,
     },
     Target {
+        name: "path",
+        about: "datagrams at a relay, and members' pings and connectivity checks",
+        run: overlay_path::fuzzing::input,
+        seeds: overlay_path::fuzzing::seeds,
+    },
+    Target {
+        name: "relay",
+        about: "a relay's TCP stream, and the handshake of a path",
+        run: overlay_cluster::fuzzing::relay,
+        seeds: || vec![vec![0, 2, 4, 0, 0, 1, 5], vec![0, 7]],
+    },
+    Target {
         name: "control",
         about: "requests to managers and their answers, joins among them",
         run: control::requests,

@@ -26,9 +26,17 @@ impl PacketSocket {
     /// # Errors
     /// Returns the same errors as [`PacketSocket::open_group`].
     pub fn open(ifindex: u32) -> io::Result<PacketSocket> {
-        let socket = PacketSocket::bind(ifindex)?;
+        let socket = PacketSocket::bind(ifindex, libc::ETH_P_ALL)?;
         socket.set(libc::SOL_SOCKET, libc::SO_DETACH_FILTER, &0)?;
         Ok(socket)
+    }
+
+    /// Opens a socket that only sends.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`PacketSocket::open_group`].
+    pub fn open_for_sending(ifindex: u32) -> io::Result<PacketSocket> {
+        PacketSocket::bind(ifindex, 0)
     }
 
     /// Opens `count` sockets that share the frames which the interface receives. A frame's byte at
@@ -44,7 +52,7 @@ impl PacketSocket {
     ) -> io::Result<Vec<PacketSocket>> {
         let mut sockets: Vec<PacketSocket> = Vec::new();
         for _ in 0..count {
-            let socket = PacketSocket::bind(ifindex)?;
+            let socket = PacketSocket::bind(ifindex, libc::ETH_P_ALL)?;
             // The kernel chooses an unused fanout group for the first socket, and the others join
             // it.
             let group = match sockets.first() {
@@ -72,7 +80,7 @@ impl PacketSocket {
 
     /// Opens a socket with a filter that drops everything. Until it has joined its fanout group, it
     /// would also receive the frames of the other sockets.
-    fn bind(ifindex: u32) -> io::Result<PacketSocket> {
+    fn bind(ifindex: u32, protocol: libc::c_int) -> io::Result<PacketSocket> {
         let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
         // SAFETY: the arguments are numbers.
         let fd = unsafe { libc::socket(libc::AF_PACKET, kind, 0) };
@@ -89,7 +97,7 @@ impl PacketSocket {
 
         let address = libc::sockaddr_ll {
             sll_family: libc::AF_PACKET as u16,
-            sll_protocol: (libc::ETH_P_ALL as u16).to_be(),
+            sll_protocol: (protocol as u16).to_be(),
             sll_ifindex: ifindex as libc::c_int,
             sll_hatype: 0,
             sll_pkttype: 0,

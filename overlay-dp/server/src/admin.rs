@@ -20,11 +20,11 @@ use overlay_core::cluster_state::OffsetRange;
 use overlay_core::model::{HostId, Network, is_same_name};
 
 use super::ctx::Ctx;
-use super::far_hosts;
 use super::peers::Question;
 use super::recovery;
 use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
+use super::{far_hosts, nat_traversal};
 
 /// Timeout for asking a manager whether it can store changes.
 const STORAGE_PATIENCE: Duration = Duration::from_secs(1);
@@ -38,6 +38,7 @@ pub(super) fn router() -> Router<Ctx> {
         .route("/v1/cluster", get(cluster))
         .route("/v1/cluster/backup", get(backup))
         .route("/v1/verify", post(verify))
+        .merge(nat_traversal::router())
         .merge(recovery::router())
 }
 
@@ -218,8 +219,8 @@ async fn token(State(ctx): State<Ctx>, Body(ask): Body<TokenRequest>) -> Answer<
         return Err(anyhow!("no manager is known here").into());
     };
     Ok(Json(TokenInfo {
-        join_command: join_command(&door, &token),
-        address: join_address(&door),
+        join_command: join_command(&ctx.cluster, &door, &token),
+        address: join_address(&ctx.cluster, &door),
         token,
     }))
 }
@@ -245,6 +246,7 @@ pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
         may_fail: able.saturating_sub(managers.len() / 2 + 1),
         broken,
         conflicts,
+        nat_traversal: nat_traversal::info(ctx),
         last_recovery: recovery::last(ctx),
         version: control.version.to_string(),
         hosts: members.len(),

@@ -14,6 +14,7 @@ mod mdb;
 mod metrics;
 mod monitor;
 mod names;
+mod nat_traversal;
 mod networks;
 mod overview;
 mod peers;

@@ -28,7 +28,7 @@ async fn recover(State(ctx): State<Ctx>, Body(ask): Body<RecoverRequest>) -> Ans
     let mut recovery = shown(report, force);
     if recovery.done && recovery.new_ca {
         let token = ctx.cluster.token(false).await?.to_string();
-        recovery.join_command = Some(join_command(&ctx.cluster.me(), &token));
+        recovery.join_command = Some(join_command(&ctx.cluster, &ctx.cluster.me(), &token));
     }
     Ok(Json(recovery))
 }

@@ -26,8 +26,13 @@ pub(super) async fn watch(ctx: Ctx) {
     let (mut clock_told, mut name_told) = (false, false);
     let mut pause = SOON;
     loop {
-        tokio::time::sleep(pause).await;
-        let others = some_others(&ctx);
+        let _ = tokio::time::timeout(pause, nat_traversal_begins(&ctx)).await;
+        // A host on a path says nothing about this one's address, unless there is no other.
+        let mut others = some_others(&ctx, |host| !host.is_behind_nat());
+        let is_callable = !others.is_empty() && !ctx.cluster.me().is_behind_nat();
+        if others.is_empty() {
+            others = some_others(&ctx, |_| true);
+        }
         let me = ctx.cluster.me();
         let twin = ctx
             .cluster
@@ -55,11 +60,14 @@ pub(super) async fn watch(ctx: Ctx) {
             (_, true) => 0,
             (_, false) => failures.saturating_add(1),
         };
-        if failures == FAILURES {
+        if failures >= FAILURES && is_callable && use_paths(&ctx).await {
+            failures = 0;
+        }
+        if failures == FAILURES && is_callable {
             tracing::warn!(
                 "other hosts ({names}) can't reach this one at {} (port {}/udp), so its containers don't reach \
                  theirs: open the port in firewalls between them; behind a 1:1 NAT, give the public address to \
-                 --advertise-addr; behind other NAT, attach the interface of a VPN that all hosts share",
+                 --advertise-addr; behind other NAT, run 'overlay-dp cluster nat-traversal on' on a manager",
                 me.vtep,
                 me.data_port
             );
@@ -77,6 +85,42 @@ pub(super) async fn watch(ctx: Ctx) {
             false if failures > FAILURES => 10 * SOON,
             false => SOON,
         };
+    }
+}
+
+/// Has a worker reached by paths, if the cluster has them and a manager can't reach it either.
+/// Returns whether it is now. A manager stays as it is, because others may need it as their relay.
+async fn use_paths(ctx: &Ctx) -> bool {
+    if ctx.cluster.me().manager || !has_nat_traversal(ctx) {
+        return false;
+    }
+    let managers = some_others(ctx, |host| host.manager && !host.is_behind_nat());
+    let answers = join_all(managers.iter().map(|host| reaches_me(ctx, host.id))).await;
+    if answers.contains(&Some(true)) || !answers.contains(&Some(false)) {
+        return false;
+    }
+    let moved = ctx.cluster.move_behind_nat().await;
+    match &moved {
+        Ok(()) => {
+            tracing::warn!("other hosts can't reach this one, so it counts as behind NAT now")
+        }
+        Err(error) => tracing::debug!(%error, "can't switch to NAT traversal"),
+    }
+    moved.is_ok()
+}
+
+fn has_nat_traversal(ctx: &Ctx) -> bool {
+    ctx.cluster.state(|state| state.nat_traversal().is_some())
+}
+
+/// Returns when NAT traversal has been turned on.
+async fn nat_traversal_begins(ctx: &Ctx) {
+    let mut was_on = has_nat_traversal(ctx);
+    loop {
+        ctx.cluster.state_changed().await;
+        if !std::mem::replace(&mut was_on, has_nat_traversal(ctx)) && was_on {
+            return;
+        }
     }
 }
 

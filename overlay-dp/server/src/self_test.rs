@@ -96,7 +96,7 @@ pub(super) async fn watch(ctx: Ctx) {
 /// Runs one test.
 pub(super) async fn test(ctx: &Ctx) -> Seen {
     let me = SocketAddr::new(ctx.cluster.local_addr(), ctx.cluster.me().data_port);
-    let others = some_others(ctx);
+    let others = some_others(ctx, |host| !host.is_behind_nat());
     let vteps: Vec<SocketAddr> = others.iter().map(data_port).collect();
     if vteps.is_empty() {
         return Seen::Nobody;
@@ -134,12 +134,16 @@ pub(super) async fn reach(ctx: &Ctx, host: HostId) -> Result<bool> {
     let mut members = ctx.cluster.members().into_iter();
     let asking = members.find(|member| member.host.id == host);
     let asking = asking.context("the requesting host is not known here yet")?;
+    if asking.host.is_behind_nat() {
+        let status = ctx.cluster.paths().status(host);
+        return Ok(status.is_some_and(|status| status.way.is_some()));
+    }
     let me = ctx.cluster.local_addr();
     Ok(echo::answers(me, &[data_port(&asking.host)]).await?)
 }
 
-/// Up to [`ASKED`] neighbours that are up, starting at a random one.
-pub(super) fn some_others(ctx: &Ctx) -> Vec<Host> {
+/// Up to [`ASKED`] neighbours that are up and `wanted`, starting at a random one.
+pub(super) fn some_others(ctx: &Ctx, wanted: impl Fn(&Host) -> bool) -> Vec<Host> {
     let up = |member: &Member| member.neighbour && member.state == MemberState::Alive;
     let mut hosts: Vec<Host> = ctx
         .cluster
@@ -147,6 +151,7 @@ pub(super) fn some_others(ctx: &Ctx) -> Vec<Host> {
         .into_iter()
         .filter(up)
         .map(|member| member.host)
+        .filter(wanted)
         .collect();
     if !hosts.is_empty() {
         let first = rand::random::<u32>() as usize % hosts.len();

@@ -2,7 +2,7 @@
 //! writes these maps, except for conntrack, rates and counters, which the programs write.
 
 use crate::esp;
-use crate::wire::{Ip16, Mac, MacHalves, UNSPECIFIED, ip_eq, words};
+use crate::wire::{Ip16, Mac, MacHalves, UNSPECIFIED, ip_eq, is_path_addr, words};
 
 /// Declares that a type consists of plain bytes, so that the agent may put it into a BPF map, and
 /// proves its size.
@@ -210,10 +210,16 @@ impl PortEntry {
         self.flags & PORT_POLICED != 0
     }
 
+    /// Whether what it sends to a VTEP is encrypted.
+    #[inline(always)]
+    pub const fn seals_to(&self, vtep: &VtepEntry) -> bool {
+        self.is_encrypted() | is_path_addr(&vtep.src_ip)
+    }
+
     /// The largest inner packet that it can send to a VTEP, in bytes.
     #[inline(always)]
     pub const fn mtu_to(&self, vtep: &VtepEntry) -> u32 {
-        if self.is_encrypted() {
+        if self.seals_to(vtep) {
             esp::inner_mtu(vtep.mtu)
         } else {
             vtep.mtu
@@ -587,7 +593,8 @@ pod!(EntranceEntry, 8);
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VtepEntry {
-    /// The outer source address, which is always the VTEP address that this host has announced.
+    /// The outer source address: this host's VTEP address, or the other one's if that is a
+    /// [path address](is_path_addr).
     pub src_ip: Ip16,
     /// The interface to send on, or 0 while the next hop isn't resolved.
     pub ifindex: u32,

@@ -54,6 +54,18 @@ pub enum Family {
     V6,
 }
 
+/// The first half of path addresses: 100::/64, which no host has on an interface (RFC 6666).
+pub const PATH_PREFIX: [u8; 8] = [1, 0, 0, 0, 0, 0, 0, 0];
+
+/// Whether a VTEP's address only stands for a host that the agent reaches through a NAT. Frames for
+/// it go to the crypt workers, and only decrypted ones are accepted from it, on any network.
+#[inline(always)]
+pub const fn is_path_addr(vtep: &Ip16) -> bool {
+    // The rest of 100::/32 is unassigned, so one word decides.
+    let [a, b, c, d, ..] = PATH_PREFIX;
+    words(vtep)[0] == u32::from_ne_bytes([a, b, c, d])
+}
+
 impl Family {
     /// The family of a VTEP's address. A host's IPv6 address never starts with 32 zero bits:
     /// `::/32` only contains the unspecified address, the loopback address, and IPv4 addresses in

@@ -24,7 +24,6 @@ use crate::egress::Egress;
 use crate::encryption::Encryption;
 use crate::join::{choose_start, join_command};
 use crate::local::{Change, Store, copy};
-use crate::monitor;
 use crate::options::Options;
 use crate::policies::{Pods, Policies, takeover};
 use crate::ports::Ports;
@@ -33,6 +32,7 @@ use crate::reconciler::{Components, Reconciler};
 use crate::services::Services;
 use crate::steps::Steps;
 use crate::underlay::{DataPort, Underlay, find_uplink};
+use crate::{monitor, nat_traversal};
 
 /// How long a host that has just joined waits for contact with another one.
 const CONTACT_WAIT: Duration = Duration::from_secs(2);
@@ -106,6 +106,7 @@ pub(super) async fn start(
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }
+        nat_traversal::apply_option(&agent.options, &cluster, is_alone).await?;
         if !is_alone && !is_member {
             first_contact(&cluster).await;
         }
@@ -139,6 +140,8 @@ async fn start_cluster(
         control_port: options.control_port,
         gossip_port: options.gossip_port,
         local: uplink.addr,
+        path_port: options.path_port,
+        tls_port: options.tls_port,
         ..overlay_cluster::Config::new(
             options.instance.cluster_dir(),
             &options.host_name,
@@ -324,7 +327,7 @@ async fn announce(agent: &Agent, is_new: bool, steps: &Steps) {
     } else if is_new {
         match agent.cluster.token(false).await {
             Ok(token) => {
-                let command = join_command(&me, &token.to_string());
+                let command = join_command(&agent.cluster, &me, &token.to_string());
                 tracing::info!("to add a host, run there: {command}");
             }
             Err(error) => tracing::warn!(%error, "no join token yet"),

@@ -116,6 +116,7 @@ impl Trigger {
             }
             Change::HostSet(_)
             | Change::HostGone(_)
+            | Change::NatTraversal(..)
             | Change::NetworkEverywhere(_)
             | Change::MacClaimed { .. }
             | Change::MacReleased { .. }

@@ -6,6 +6,7 @@
 //! The workers know nothing about networks and make no decisions about frames. The BPF programs
 //! hand them the packets to encrypt, and check decrypted packets like all others from the underlay.
 
+mod path;
 mod placement;
 mod queue;
 mod spin;
@@ -20,6 +21,7 @@ use std::thread::JoinHandle;
 
 use anyhow::{Context, Result};
 use overlay_bpf::{CryptFlows, Spis};
+use overlay_cluster::PathLayer;
 use overlay_common::counters::DropReason;
 use overlay_common::fair_queue::Ticket;
 use overlay_common::wire::ip16;
@@ -29,12 +31,15 @@ use overlay_gso::socket::PacketSocket;
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 
+use queue::Queue;
 use urgency::Urgency;
 use worker::{CryptWorker, Stop};
 
 /// What the workers and the agent share.
 pub struct CryptState {
     ports: Ports,
+    /// Carries ESP for path addresses.
+    pub paths: Arc<PathLayer>,
     sas: RwLock<Arc<Sas>>,
     /// The BPF map of SPIs whose packets the programs hand to the workers.
     spis: Mutex<Spis>,
@@ -47,9 +52,10 @@ pub struct CryptState {
 
 impl CryptState {
     /// Starts without keys, so nothing can be encrypted or decrypted yet.
-    pub fn new(ports: Ports, spis: Spis) -> Arc<CryptState> {
+    pub fn new(ports: Ports, spis: Spis, paths: Arc<PathLayer>) -> Arc<CryptState> {
         Arc::new(CryptState {
             ports,
+            paths,
             sas: RwLock::default(),
             spis: Mutex::new(spis),
             flows: OnceLock::new(),
@@ -164,6 +170,10 @@ impl CryptThreads {
             let run_bulk = move |stop: &Stop| worker.run_bulk(bulk, stop);
             self.spawn(format!("crypt-{index}"), &stop, run_bulk)?;
         }
+        // What comes by a path is decrypted by the thread that has received it.
+        let socket = PacketSocket::open_for_sending(far_ifindex)?;
+        let queue = Queue::new(Arc::new(socket), Arc::clone(&self.shared), joins_udp);
+        self.shared.paths.set_esp_receiver(Some(Box::new(queue)));
         Ok(())
     }
 
@@ -193,6 +203,7 @@ impl CryptThreads {
         let Some(stop) = self.stop.take() else {
             return;
         };
+        self.shared.paths.set_esp_receiver(None);
         if let Err(error) = stop.ask() {
             tracing::error!(%error, "can't stop the crypt workers");
             return;

@@ -15,6 +15,7 @@ use overlay_common::wire::ip16;
 use overlay_core::model::HostId;
 use overlay_esp::keys::{KeyRequest, KeyResponse, Keys, PeerKeys, Timing};
 use overlay_esp::secret::Secret;
+use overlay_path::wire::Channel;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -82,7 +83,10 @@ impl KeyBook {
     /// Returns an error if there is no key, or the kernel refuses.
     pub fn probe(&self, own: IpAddr, vtep: IpAddr) -> Result<()> {
         let (packet, to) = self.crypt.dummy(vtep).context("there is no key")?;
-        UdpSocket::bind((own, 0))?.send_to(&packet, to)?;
+        match HostId::of_path_addr(vtep) {
+            Some(host) => self.crypt.paths.send_one(host, Channel::Esp, &packet),
+            None => _ = UdpSocket::bind((own, 0))?.send_to(&packet, to)?,
+        }
         Ok(())
     }
 

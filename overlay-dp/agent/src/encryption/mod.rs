@@ -59,7 +59,8 @@ impl Encryption {
             data: options.data_port,
             esp: options.esp_port,
         };
-        let shared = CryptState::new(ports, Spis::open(&options.instance.pin_dir())?);
+        let spis = Spis::open(&options.instance.pin_dir())?;
+        let shared = CryptState::new(ports, spis, Arc::clone(cluster.paths()));
         let keys = KeyBook::new(Arc::clone(&shared), options.key_lifetime);
         let members = cluster.members();
         keys.set_idle(&members);

@@ -86,7 +86,7 @@ fn read_spec(options: &Options) -> Result<UplinkSpec> {
     let stored = overlay_cluster::stored(&options.instance.cluster_dir()).unwrap_or(None);
     let local = dir.exists().then(|| LocalState::load(&dir).ok()).flatten();
     let previous_name = local.and_then(|local| local.uplink().map(str::to_owned));
-    let own = stored.as_ref().and_then(|it| Some(it.host.as_ref()?.vtep));
+    let own = stored.as_ref().and_then(own_address);
     let join = options.join.as_deref().and_then(literal);
     let peers = stored.iter().flat_map(|it| &it.peers).copied();
     Ok(UplinkSpec {
@@ -106,9 +106,12 @@ fn read_spec(options: &Options) -> Result<UplinkSpec> {
 fn typical_address(stored: &StoredSummary) -> Option<IpAddr> {
     let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = stored.peers.iter().partition(|ip| ip.is_ipv4());
     let most = if v6.len() > v4.len() { v6 } else { v4 };
-    most.first()
-        .copied()
-        .or(stored.host.as_ref().map(|it| it.vtep))
+    most.first().copied().or(own_address(stored))
+}
+
+fn own_address(stored: &StoredSummary) -> Option<IpAddr> {
+    let host = stored.host.as_ref().filter(|host| !host.is_behind_nat());
+    host.map(|host| host.vtep)
 }
 
 /// Also returns why the interface was chosen, unless the user has named it.

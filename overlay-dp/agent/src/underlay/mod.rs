@@ -7,6 +7,7 @@ mod hosts;
 mod ipsec;
 mod lans;
 mod next_hops;
+mod path_status;
 mod probe;
 mod status;
 mod uplink;
@@ -32,7 +33,7 @@ pub use data_port::{DataPort, DataPortTaken};
 use lans::Lans;
 use next_hops::{NO_MAC, NextHops, Outcome};
 pub use probe::once as echo;
-use probe::{Prober, Report};
+use probe::{PathProbes, Prober, Report};
 use uplink::UplinkWatch;
 pub use verify::{check_cluster, silent_vteps};
 
@@ -88,6 +89,7 @@ impl Underlay {
         datapath: &Datapath,
     ) -> Result<Underlay> {
         let (socket, sums) = (echo_socket(uplink.addr)?, !datapath.ports_use_xdp());
+        let paths = PathProbes::new(cluster.paths(), uplink.addr);
         let mut next_hops = NextHops::default();
         // An earlier agent may have left hooks on other interfaces.
         next_hops.look_soon();
@@ -105,7 +107,7 @@ impl Underlay {
             renewal: Instant::now(),
             hook_problem: None,
             has_ingress_filters: false,
-            prober: Prober::start(socket, options.data_port, sums)?,
+            prober: Prober::start(socket, paths, options.data_port, sums)?,
             members: HashMap::new(),
             down_since: HashMap::new(),
             started: Instant::now(),

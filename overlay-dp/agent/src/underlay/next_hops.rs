@@ -14,7 +14,6 @@ use std::ops::RangeBounds;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
-use overlay_common::wire::{Family, ip16};
 use overlay_core::tables::NextHop;
 use overlay_host::{HostEvent, Netlink, Uplink};
 
@@ -81,6 +80,8 @@ pub struct Hop {
     pub dst_mac: Option<[u8; 6]>,
     /// MTU of interface and route, in bytes.
     pub mtu: u32,
+    /// How much of it the outer headers take, without those of ESP.
+    pub overhead: u32,
 }
 
 /// The result of looking up a VTEP.
@@ -149,7 +150,7 @@ impl NextHops {
             let moved = way.chosen.filter(|hop| before.map(key) != Some(key(*hop)));
             outcomes.push(Outcome {
                 vtep,
-                next_hop: way.next_hop(vtep),
+                next_hop: way.next_hop(),
                 moved: moved.map(|hop| hop.mtu),
                 cleared: was_blocked && !way.is_blocked(vtep),
             });
@@ -169,12 +170,12 @@ impl NextHops {
     pub fn path_mtu(&mut self, vtep: IpAddr, mtu: Option<u32>) -> Option<NextHop> {
         let way = self.ways.get_mut(&vtep)?;
         way.path_mtu = mtu;
-        way.next_hop(vtep)
+        way.next_hop()
     }
 
     /// The next hop of a VTEP for the tables, if it is known.
     pub fn next_hop(&self, vtep: IpAddr) -> Option<NextHop> {
-        self.ways.get(&vtep)?.next_hop(vtep)
+        self.ways.get(&vtep)?.next_hop()
     }
 
     /// The interfaces over which a VTEP's tunnels may run.
@@ -341,14 +342,14 @@ impl VtepRoute {
         }
     }
 
-    fn next_hop(&self, vtep: IpAddr) -> Option<NextHop> {
+    fn next_hop(&self) -> Option<NextHop> {
         let hop = self.chosen?;
         let mtu = self.path_mtu.map_or(hop.mtu, |mtu| mtu.min(hop.mtu));
         Some(NextHop {
             ifindex: hop.ifindex,
             src_mac: hop.src_mac,
             dst_mac: hop.dst_mac?,
-            mtu: mtu.saturating_sub(Family::of(&ip16(vtep)).overhead()),
+            mtu: mtu.saturating_sub(hop.overhead),
         })
     }
 }

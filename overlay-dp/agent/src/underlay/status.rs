@@ -8,11 +8,12 @@ use overlay_api::{
     ChecksumState, DataPath, LatencyInfo, ProbeCounters, UplinkStatus, VtepInfo, VtepStatus,
 };
 use overlay_cluster::{Member, MemberState};
-use overlay_core::model::{Host, MacAddr};
+use overlay_core::model::{Host, HostId, MacAddr};
 use overlay_core::tables::{NextHop, VtepRow};
 
 use super::Underlay;
 use super::next_hops::NO_MAC;
+use super::path_status::path_info;
 use crate::ifnames::name_of;
 
 /// A data path that has never answered counts as silent after this many lost probes.
@@ -88,6 +89,7 @@ impl Underlay {
                 loss_percent: (probes > 0).then(|| lost as f64 * 100.0 / probes as f64),
                 path_mtu: report.and_then(|report| report.mtu),
                 checksums: report.map_or(ChecksumState::Unknown, |report| report.checksums),
+                path: HostId::of_path_addr(vtep.ip).map(|host| path_info(&self.cluster, host)),
                 next_hop: vtep.next_hop.and_then(mac_of),
                 interface: vtep.next_hop.and_then(|hop| {
                     names
@@ -115,6 +117,10 @@ impl Underlay {
                 })
         };
         let described = |host: Host| {
+            if host.is_behind_nat() {
+                let path = path_info(&self.cluster, host.id);
+                return (host, format!("probes on its path get no answer: {path}"));
+            }
             let problem = format!(
                 "its agent answers, but its data path does not: allow {}/udp between {} and this host",
                 host.data_port, host.vtep

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
-use overlay_core::model::Vni;
+use overlay_core::model::{Vni, is_path_addr};
 use overlay_host::uplink::family_of;
 use overlay_host::{HostEvent, Uplink, UplinkSpec};
 
@@ -158,6 +158,7 @@ impl Underlay {
     fn uplink_spec(&self) -> UplinkSpec {
         let uplink = &self.uplink;
         let peers = self.members.values().map(|host| host.vtep);
+        let peers = peers.filter(|vtep| !is_path_addr(*vtep));
         UplinkSpec {
             iface: self.options.iface.clone().or(Some(uplink.holder.clone())),
             advertise: self.options.advertise,

@@ -28,6 +28,9 @@ impl Underlay {
         if let Some(problem) = &self.hook_problem {
             report.add("underlay", "hooks", problem);
         }
+        for problem in self.cluster.paths().problems() {
+            report.add("underlay", "NAT traversal", problem);
+        }
         let problems: HashMap<IpAddr, &str> = self.next_hops.problems().collect();
         for member in self.members.values() {
             if let Some(problem) = problems.get(&member.vtep) {

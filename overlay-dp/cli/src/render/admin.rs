@@ -6,7 +6,7 @@ use overlay_api::admin::Finding;
 use overlay_api::admin::{ClusterInfo, HostDetail, HostInfo};
 use time::OffsetDateTime;
 
-use super::{containers, list, table};
+use super::{containers, list, table, vtep_address};
 
 /// `host ls`
 pub fn hosts(hosts: &[HostInfo]) -> String {
@@ -18,7 +18,7 @@ pub fn hosts(hosts: &[HostInfo]) -> String {
                 h.id.to_string(),
                 role(h).to_owned(),
                 h.state.clone(),
-                h.vtep.to_string(),
+                vtep_address(h.vtep),
                 h.rtt_us
                     .map_or("-".into(), |us| format!("{:.2} ms", us as f64 / 1000.0)),
                 version(h),
@@ -78,7 +78,7 @@ pub fn host_details(details: &[HostDetail]) -> String {
             h.id,
             role(h),
             h.state,
-            h.vtep,
+            vtep_address(h.vtep),
             version(h),
             certificate(d, SystemTime::now()),
             d.data_port,
@@ -128,6 +128,8 @@ pub fn cluster(c: &ClusterInfo) -> String {
     let broken: String = broken
         .map(|(name, why)| format!("\nBROKEN     {name} can't store changes: {why}"))
         .collect();
+    let paths = c.nat_traversal.as_ref().map(crate::nat_traversal::render);
+    let paths = paths.map_or_else(String::new, |text| format!("\n\n{text}"));
     let conflicts = super::recovery::conflicts(&c.conflicts);
     let recovery = c.last_recovery.as_ref().map(super::recovery::details);
     let recovery = recovery.map_or_else(String::new, |details| {
@@ -137,7 +139,7 @@ pub fn cluster(c: &ClusterInfo) -> String {
         )
     });
     format!(
-        "hosts      {}\nnetworks   {}\nversion    {}\nleader     {}\nquorum     {agree}{broken}{conflicts}\n\n{}{recovery}",
+        "hosts      {}\nnetworks   {}\nversion    {}\nleader     {}\nquorum     {agree}{broken}{conflicts}\n\n{}{paths}{recovery}",
         c.hosts,
         c.networks,
         c.version,

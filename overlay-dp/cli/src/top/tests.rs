@@ -59,6 +59,7 @@ fn snapshot() -> Snapshot {
         vteps: vec![VtepInfo {
             address: "192.168.1.5".parse().unwrap(),
             host: None::<HostId>,
+            path: None,
             host_name: "host2".to_owned(),
             state: "down".to_owned(),
             data_path: DataPath::Silent,

@@ -19,21 +19,24 @@ const FILE: &str = "peers.json";
 pub struct Kept {
     /// The managers' DNS name, as it was last given for joining.
     pub join_name: Option<String>,
+    /// The same, or the address that was given. A host behind NAT looks for a relay there.
+    pub join_addr: Option<String>,
     /// The addresses that are used in place of advertised ones, ordered by host.
     pub in_use: Vec<(HostId, IpAddr)>,
 }
 
 impl Kept {
-    /// Reads the file of a host that `resumes`, and adds the manager that the user has named if
-    /// that is a name.
+    /// Reads the file of a host that `resumes`, and adds the manager that the user has named.
     pub fn open(dir: &Path, resumes: bool, manager: Option<&str>) -> Result<Kept, Error> {
         if !resumes {
             remove(dir);
         }
         let mut kept = Kept::load(dir)?;
+        let before = kept.clone();
         let name = manager.filter(|manager| control::literal(manager).is_none());
-        if name.is_some() && name != kept.join_name.as_deref() {
-            kept.join_name = name.map(str::to_owned);
+        kept.join_name = name.map(str::to_owned).or(kept.join_name);
+        kept.join_addr = manager.map(str::to_owned).or(kept.join_addr);
+        if kept != before {
             kept.save(dir)?;
         }
         Ok(kept)

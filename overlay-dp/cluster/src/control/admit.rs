@@ -53,6 +53,7 @@ pub(super) async fn join(
         return Err(denied(too_old(needed)));
     }
     let id = HostId(rand::rng().random_range(1..=u64::MAX));
+    let info = info.placed(id);
     // Certify first, so that a bad request doesn't leave a host without a certificate in the
     // cluster state.
     let cert = certify(raft, csr, id, manager)?;
@@ -101,7 +102,14 @@ pub(super) async fn rejoin(
     let cert = certify(raft, csr, id, manager)?;
     node.recovery.claims.vouch_for(id);
     if read(raft, |state| state.state().host(id).is_none())? {
-        add(node, raft, Format::LATEST, info.host(id, false), None).await?;
+        add(
+            node,
+            raft,
+            Format::LATEST,
+            info.placed(id).host(id, false),
+            None,
+        )
+        .await?;
     }
     if manager {
         raft.propose(Command::SetRole { id, manager }).await?;

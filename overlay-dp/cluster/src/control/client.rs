@@ -22,7 +22,7 @@ use crate::transport::{
     self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, Pulse, StreamError, receive, send,
     while_alive,
 };
-use crate::wire::{Leader, Request, RequestEnvelope, Response};
+use crate::wire::{Leader, Request, RequestEnvelope, Response, Route};
 
 /// How long to wait for a connection before trying the next manager, unless gossip says that this
 /// one is alive.
@@ -82,6 +82,10 @@ pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Er
         id: Some(RequestId {
             number: rand::random(),
             since: have.version,
+        }),
+        route: matches!(request, Request::Update(_)).then(|| Route {
+            local: node.local(),
+            called: None,
         }),
         ..RequestEnvelope::new(have, request)
     };
@@ -269,7 +273,7 @@ async fn attempt(
             sent = Some(format);
             return Ok((
                 format,
-                server::answer(node, Some(node.as_sender()), format, ask.clone()).await,
+                server::answer(node, node.as_sender(), ask.clone()).await,
             ));
         }
         let connection = reach(node, id, addr).await?;

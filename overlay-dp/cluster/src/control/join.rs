@@ -5,18 +5,20 @@ use std::time::Duration;
 
 use overlay_core::cluster_state::{StateUpdate, Version};
 use overlay_core::format::Only;
-use quinn::Endpoint;
+use quinn::{ClientConfig, Connection, Endpoint};
 use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::client::{connect, exchange_on};
 use super::resolve_for;
+use crate::api::Config;
 use crate::error::Error;
+use crate::paths::streams::Tunnel;
 use crate::pki::{self, MANAGER_NAME, Presented};
 use crate::state::Stored;
 use crate::token::Token;
-use crate::transport::{self, CONTROL, CloseReason, GOSSIP, PATIENCE, StreamError};
-use crate::wire::{HostInfo, Leader, Request, RequestEnvelope, Response};
+use crate::transport::{self, CONTROL, CloseReason, GOSSIP, PATIENCE, RELAY, StreamError};
+use crate::wire::{Leader, Request, RequestEnvelope, Response, Route};
 
 /// How long the managers may take to find a leader, from the first answer on.
 const SEARCH: Duration = Duration::from_secs(15);
@@ -28,6 +30,10 @@ const CROWDED: Duration = Duration::from_secs(30);
 /// How long a host that doesn't answer as a manager has to prove that it is a worker.
 const WORKER_PATIENCE: Duration = Duration::from_secs(2);
 
+/// How long UDP has to answer before TCP is tried too. QUIC sends three times by then. A host that
+/// joins by TCP counts as behind NAT.
+const UDP_HEAD_START: Duration = Duration::from_millis(3500);
+
 /// What is said of an answer that no manager should give.
 const SENSELESS: &str =
     "the manager's answer makes no sense; see its log, or join at another manager";
@@ -38,15 +44,15 @@ pub async fn join(
     endpoint: &Endpoint,
     addr: &str,
     token: &Token,
-    info: &HostInfo,
+    config: &Config,
 ) -> Result<Stored, Error> {
     let (key, csr) = pki::new_request()?;
     let request = Request::Join {
         secret: token.secret,
         csr,
-        info: info.clone(),
+        info: config.info(),
     };
-    let (addr, ca, answer) = ask_admission(endpoint, addr, token, info, request).await?;
+    let (addr, ca, answer) = ask_admission(endpoint, addr, token, config, request).await?;
     let problem = SENSELESS;
     let Response::Joined { id, cert, news } = answer else {
         return Err(Error::NotAdmitted { addr, problem });
@@ -67,7 +73,7 @@ pub async fn rejoin(
     endpoint: &Endpoint,
     addr: &str,
     token: &Token,
-    info: &HostInfo,
+    config: &Config,
     stored: &Stored,
 ) -> Result<pki::Identity, Error> {
     let former = &stored.identity;
@@ -75,10 +81,10 @@ pub async fn rejoin(
         secret: token.secret,
         csr: pki::request_for(&former.key)?,
         former_cert: former.cert.clone(),
-        info: info.clone(),
+        info: config.info(),
         since: Only,
     };
-    let (addr, ca, answer) = ask_admission(endpoint, addr, token, info, request).await?;
+    let (addr, ca, answer) = ask_admission(endpoint, addr, token, config, request).await?;
     let Response::Renewed { cert } = answer else {
         let problem = SENSELESS;
         return Err(Error::NotAdmitted { addr, problem });
@@ -94,13 +100,13 @@ async fn ask_admission(
     endpoint: &Endpoint,
     addr: &str,
     token: &Token,
-    info: &HostInfo,
+    config: &Config,
     request: Request,
 ) -> Result<(SocketAddr, Vec<u8>, Response), Error> {
     let ask = RequestEnvelope::new(Version::default(), request);
-    let mut addresses = resolve_for(addr, info.vtep).await?;
+    let mut addresses = resolve_for(addr, config.vtep).await?;
     loop {
-        match ask_admission_at(endpoint, addresses.remove(0), token, info, &ask).await {
+        match ask_admission_at(endpoint, addresses.remove(0), token, config, &ask).await {
             // A name may also stand for hosts that are down, or no longer managers.
             Err(error @ (Error::Join { .. } | Error::JoinAtWorker(_) | Error::OtherCluster(_)))
                 if !addresses.is_empty() =>
@@ -117,14 +123,14 @@ async fn ask_admission_at(
     endpoint: &Endpoint,
     given: SocketAddr,
     token: &Token,
-    info: &HostInfo,
+    config: &Config,
     ask: &RequestEnvelope,
 ) -> Result<(SocketAddr, Vec<u8>, Response), Error> {
     let begun = Instant::now();
     let mut searching = None;
     let mut addr = given;
     loop {
-        let (ca, answer) = call_stranger(endpoint, addr, token, ask, info.gossip_port).await?;
+        let (ca, answer) = call_stranger(endpoint, addr, token, ask, config).await?;
         let problem = |problem| Error::NotAdmitted { addr, problem };
         let Some(answer) = answer else {
             if begun.elapsed() > CROWDED {
@@ -168,16 +174,36 @@ async fn call_stranger(
     addr: SocketAddr,
     token: &Token,
     ask: &RequestEnvelope,
-    gossip_port: u16,
+    config: &Config,
 ) -> Result<(Vec<u8>, Option<Response>), Error> {
     let (crypto, presented) = pki::joiner(token.ca, CONTROL)?;
-    let config = transport::control_client(crypto);
+    let client = transport::control_client(crypto);
+    let route = Some(Route {
+        local: config.local,
+        called: Some(addr.ip()),
+    });
     let answer = async {
-        let connecting = connect(endpoint, config, addr, MANAGER_NAME)?;
+        let by_udp = connect(endpoint, client.clone(), addr, MANAGER_NAME)?;
+        let connecting = async {
+            tokio::select! {
+                connection = by_udp => connection.map(|it| (it, None)),
+                Some((connection, tunnel)) = by_tcp(addr, token, client, config) => {
+                    Ok((connection, Some(tunnel)))
+                }
+            }
+        };
         // A slow manager can't be told from a missing one before its first packet.
         let connected = timeout(PATIENCE, connecting).await;
-        let connection = connected.map_err(|_| StreamError::Timeout(PATIENCE))??;
-        match exchange_on(&connection, ask).await {
+        let (connection, _tunnel) = connected.map_err(|_| StreamError::Timeout(PATIENCE))??;
+        match exchange_on(
+            &connection,
+            &RequestEnvelope {
+                route,
+                ..ask.clone()
+            },
+        )
+        .await
+        {
             Err(error) if error.closed(CloseReason::Done) => Ok(None),
             answer => answer.map(Some),
         }
@@ -198,7 +224,7 @@ async fn call_stranger(
     };
     match answer {
         Ok(answer) => Ok((ca, answer)),
-        Err(_) if ca.is_empty() && is_worker(endpoint, addr, token, gossip_port).await => {
+        Err(_) if ca.is_empty() && is_worker(endpoint, addr, token, config.gossip_port).await => {
             Err(Error::JoinAtWorker(addr))
         }
         Err(error) => Err(Error::Join {
@@ -206,6 +232,23 @@ async fn call_stranger(
             problem: error.to_string(),
         }),
     }
+}
+
+/// Connects through the manager's TCP port, which only relays have, if UDP takes long.
+async fn by_tcp(
+    addr: SocketAddr,
+    token: &Token,
+    client: ClientConfig,
+    config: &Config,
+) -> Option<(Connection, Tunnel)> {
+    sleep(UDP_HEAD_START).await;
+    let addr = SocketAddr::new(addr.ip(), config.tls_port?);
+    let (tls, _) = pki::tls_joiner(token.ca, RELAY).ok()?;
+    let tunnel = Tunnel::open(addr, tls).await;
+    let tunnel = tunnel.inspect_err(|error| tracing::debug!(%addr, %error, "can't join by TCP"));
+    let tunnel = tunnel.ok()?;
+    let connecting = connect(&tunnel.endpoint, client, tunnel.addr, MANAGER_NAME).ok()?;
+    Some((connecting.await.ok()?, tunnel))
 }
 
 /// Whether there is a worker of the token's cluster at this address. Only managers have a control

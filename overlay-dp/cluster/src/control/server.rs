@@ -12,6 +12,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::admit::{check_can_manage, check_info, join, rejoin, renew};
+use super::placement::is_behind_nat;
+use super::{exchange_on, reach};
 use crate::managers::Raft;
 use crate::node::{Node, count};
 use crate::recovery::{self, Access};
@@ -49,7 +51,7 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
 /// Serves another manager, which keeps its connection open for Raft.
 async fn many(node: &Arc<Node>, from: Sender, connection: &Connection) -> Result<(), StreamError> {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(MANAGER_STREAMS));
-    let Sender { host, format, .. } = from;
+    let host = from.host;
     let mut requests = JoinSet::new();
     loop {
         tokio::select! {
@@ -61,7 +63,7 @@ async fn many(node: &Arc<Node>, from: Sender, connection: &Connection) -> Result
                 };
                 let node = node.clone();
                 requests.spawn(async move {
-                    serve(&node, Some(from), format, (out, inward), MAX_FROM_MANAGER).await
+                    serve(&node, Client::Member(from), (out, inward), MAX_FROM_MANAGER).await
                 });
             }
             Some(ended) = requests.join_next() => {
@@ -91,21 +93,38 @@ async fn one(
     };
     let opened = timeout(PATIENCE, connection.accept_bi()).await;
     let (out, inward) = opened.map_err(|_| StreamError::Timeout(PATIENCE))??;
-    let format = transport::format(connection);
-    serve(node, from, format, (out, inward), limit).await
+    let joiner = || Client::Joiner(connection.remote_address(), transport::format(connection));
+    serve(
+        node,
+        from.map_or_else(joiner, Client::Member),
+        (out, inward),
+        limit,
+    )
+    .await
+}
+
+/// Who has sent a request.
+#[derive(Clone, Copy)]
+enum Client {
+    Member(Sender),
+    /// Someone without a certificate: its address, and the latest format that both sides know.
+    Joiner(SocketAddr, Format),
 }
 
 async fn serve(
     node: &Arc<Node>,
-    from: Option<Sender>,
-    format: Format,
+    from: Client,
     (mut out, mut inward): (SendStream, RecvStream),
     limit: usize,
 ) -> Result<(), StreamError> {
+    let (Client::Member(Sender { format, .. }) | Client::Joiner(_, format)) = from;
     let ask: RequestEnvelope = receive_within(&mut inward, format, limit, PATIENCE)
         .await
         .inspect_err(|_| count(&node.counted.messages_refused))?;
-    let answer = answer(node, from, format, ask).await;
+    let answer = match from {
+        Client::Member(from) => answer(node, from, ask).await,
+        Client::Joiner(addr, _) => answer_joiner(node, addr, format, ask).await,
+    };
     let sent = send(&mut out, format, &answer, MAX_FROM_MANAGER).await;
     if let Err(StreamError::Encode(EncodeError::Newer(needed))) = sent {
         let no = Response::Denied(too_old(needed));
@@ -148,84 +167,105 @@ pub(super) fn denied(text: impl Into<String>) -> RequestError {
     RequestError::Denied(text.into())
 }
 
-/// Answers a request. `from` is the host that the client's certificate names, and `format` is the
-/// latest that both sides know.
-pub async fn answer(
-    node: &Arc<Node>,
-    from: Option<Sender>,
-    format: Format,
-    ask: RequestEnvelope,
-) -> Response {
+/// Answers a request of the host that the client's certificate names.
+pub async fn answer(node: &Arc<Node>, from: Sender, ask: RequestEnvelope) -> Response {
     // A new manager has no cluster state until the others have sent it.
     let is_raft = matches!(ask.request, Request::Raft(_));
     let ready = |raft: &Raft| is_raft || raft.read(|_| ()).is_some();
     let Some(raft) = node.raft().filter(ready) else {
         return Response::NotLeader(None);
     };
-    let result = match (from, ask) {
-        (
-            Some(from),
-            RequestEnvelope {
-                request: Request::Raft(message),
-                ..
-            },
-        ) => voter(node, &raft, from.host, message).await,
+    let is_manager = node.is_manager(from.host);
+    let result = match ask.request {
+        Request::Raft(message) => voter(node, &raft, from.host, message).await,
         // This needs no quorum, which may depend on it.
-        (
-            Some(from),
-            RequestEnvelope {
-                request: Request::MovedManagers(_),
-                ..
-            },
-        ) if node.is_manager(from.host) => Ok(Response::MovedManagers(node.addresses.seen(), Only)),
-        (Some(from), ask) => member(node, &raft, from, ask).await,
-        (
-            None,
-            RequestEnvelope {
-                request: Request::Join { secret, csr, info },
-                ..
-            },
-        ) => join(node, &raft, format, (&secret, &csr), info).await,
-        (
-            None,
-            RequestEnvelope {
-                request:
-                    Request::Rejoin {
-                        secret,
-                        csr,
-                        former_cert,
-                        info,
-                        ..
-                    },
-                ..
-            },
-        ) => rejoin(node, &raft, (&secret, &csr), &former_cert, info).await,
-        (None, _) => Err(denied("this needs a member's certificate: join first")),
+        Request::MovedManagers(_) if is_manager => {
+            Ok(Response::MovedManagers(node.addresses.seen(), Only))
+        }
+        request @ (Request::Join { .. } | Request::Rejoin { .. }) if is_manager => {
+            admit(node, &raft, from.format, request).await
+        }
+        _ => member(node, &raft, from, ask).await,
     };
-    result.unwrap_or_else(|no| {
-        if from.is_none() && !matches!(no, RequestError::Raft(ProposeError::NotLeader(_))) {
-            count(&node.counted.joins_refused);
-            tracing::warn!("a join was refused");
+    result.unwrap_or_else(|error| refusal(&raft, from.format, error))
+}
+
+/// Answers someone without a certificate. `format` is the latest that both sides know.
+async fn answer_joiner(
+    node: &Arc<Node>,
+    from: SocketAddr,
+    format: Format,
+    mut ask: RequestEnvelope,
+) -> Response {
+    let Some(raft) = node.raft().filter(|raft| raft.read(|_| ()).is_some()) else {
+        return Response::NotLeader(None);
+    };
+    if let Request::Join { info, .. } | Request::Rejoin { info, .. } = &mut ask.request
+        && is_behind_nat(node, None, (info.vtep, from.ip()), ask.route)
+    {
+        info.vtep = HostId(0).path_addr();
+    }
+    let error = match admit(node, &raft, format, ask.request.clone()).await {
+        Ok(response) => return response,
+        Err(error) => error,
+    };
+    let RequestError::Raft(ProposeError::NotLeader(leader)) = error else {
+        count(&node.counted.joins_refused);
+        tracing::warn!("a join was refused");
+        return refusal(&raft, format, error);
+    };
+    let has_paths = node.state(|state| state.nat_traversal().is_some());
+    match leader.and_then(|id| locate(&raft, id)) {
+        // The joiner may reach no other manager than this one.
+        Some(Leader { id, addr }) if has_paths && format >= Format::SIGNED => {
+            let passed = async { exchange_on(&reach(node, id, addr).await?, &ask).await };
+            match passed.await {
+                Ok(Response::NotLeader(_)) | Err(_) => Response::NoQuorum,
+                Ok(response) => response,
+            }
         }
-        match no {
-            RequestError::Raft(ProposeError::Refused(refusal)) => Response::Refused(refusal),
-            RequestError::Raft(ProposeError::NotLeader(leader)) => {
-                Response::NotLeader(leader.and_then(|id| locate(&raft, id)))
-            }
-            RequestError::Raft(ProposeError::NoQuorum) => Response::NoQuorum,
-            RequestError::Raft(ProposeError::Unknown) => Response::Unknown,
-            RequestError::Raft(ProposeError::TooLarge(size)) => {
-                Response::Denied(ProposeError::TooLarge(size).to_string())
-            }
-            RequestError::Raft(error) => Response::Broken(error.to_string()),
-            RequestError::Conflict(text) if format >= Format::SIGNED => {
-                Response::Conflict(text, Only)
-            }
-            RequestError::Denied(text) | RequestError::Conflict(text) => Response::Denied(text),
-            RequestError::NotYet(text) => Response::Broken(text.to_owned()),
-            RequestError::NotAMember(version) => Response::NotAMember(version),
+        leader => Response::NotLeader(leader),
+    }
+}
+
+async fn admit(
+    node: &Arc<Node>,
+    raft: &Raft,
+    format: Format,
+    request: Request,
+) -> Result<Response, RequestError> {
+    match request {
+        Request::Join { secret, csr, info } => {
+            join(node, raft, format, (&secret, &csr), info).await
         }
-    })
+        Request::Rejoin {
+            secret,
+            csr,
+            former_cert,
+            info,
+            ..
+        } => rejoin(node, raft, (&secret, &csr), &former_cert, info).await,
+        _ => Err(denied("this needs a member's certificate: join first")),
+    }
+}
+
+fn refusal(raft: &Raft, format: Format, error: RequestError) -> Response {
+    match error {
+        RequestError::Raft(ProposeError::Refused(refusal)) => Response::Refused(refusal),
+        RequestError::Raft(ProposeError::NotLeader(leader)) => {
+            Response::NotLeader(leader.and_then(|id| locate(raft, id)))
+        }
+        RequestError::Raft(ProposeError::NoQuorum) => Response::NoQuorum,
+        RequestError::Raft(ProposeError::Unknown) => Response::Unknown,
+        RequestError::Raft(ProposeError::TooLarge(size)) => {
+            Response::Denied(ProposeError::TooLarge(size).to_string())
+        }
+        RequestError::Raft(error) => Response::Broken(error.to_string()),
+        RequestError::Conflict(text) if format >= Format::SIGNED => Response::Conflict(text, Only),
+        RequestError::Denied(text) | RequestError::Conflict(text) => Response::Denied(text),
+        RequestError::NotYet(text) => Response::Broken(text.to_owned()),
+        RequestError::NotAMember(version) => Response::NotAMember(version),
+    }
 }
 
 fn locate(raft: &Raft, id: HostId) -> Option<Leader> {
@@ -282,6 +322,7 @@ async fn member(
         request,
         id,
         again,
+        route,
     } = ask;
     let from = sender.host;
     // The update includes the effect of the request.
@@ -312,10 +353,7 @@ async fn member(
             })?));
         }
     }
-    if let Request::SetRole { .. } | Request::HostRemove { .. } | Request::TokenRotate { .. } =
-        request
-        && !is_manager(raft, from)?
-    {
+    if request.needs_manager() && !is_manager(raft, from)? {
         return Err(denied(
             "only managers may do this: run it on one, `overlay-dp host ls` lists them",
         ));
@@ -349,8 +387,12 @@ async fn member(
             raft.ensure_linear().await?;
             return renew(raft, from, &csr);
         }
-        Request::Update(info) => {
+        Request::Update(mut info) => {
             check_info(&info)?;
+            let has_moved = node.state(|it| it.host(from).is_some_and(|it| it.vtep != info.vtep));
+            if has_moved && is_behind_nat(node, Some(from), (info.vtep, sender.addr.ip()), route) {
+                info.vtep = from.path_addr();
+            }
             Command::HostUpdate {
                 id: from,
                 name: info.name,
@@ -430,6 +472,7 @@ async fn member(
             manager,
             secret: new_secret().to_vec(),
         },
+        Request::NatTraversal(settings, since) => Command::NatTraversal(settings, since),
         Request::Leave => Command::HostRemove { id: from },
     };
     let (_, reply) = match id {

@@ -100,7 +100,7 @@ async fn opened(
             let Request::ClusterState = ask.request else {
                 return Err(StreamError::Protocol("a request on the wrong port"));
             };
-            let answer = control::answer(&node, Some(from), format, ask).await;
+            let answer = control::answer(&node, from, ask).await;
             send(&mut out, format, &answer, MAX_FROM_MANAGER).await?;
             let _ = out.finish();
             Ok(())

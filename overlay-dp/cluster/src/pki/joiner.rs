@@ -39,6 +39,18 @@ pub fn joiner(
     ca: Fingerprint,
     protocol: Protocol,
 ) -> Result<(QuicClientConfig, Arc<OnceLock<Presented>>), Error> {
+    let (config, presented) = tls_joiner(ca, protocol)?;
+    Ok((
+        QuicClientConfig::try_from(config).map_err(crypto)?,
+        presented,
+    ))
+}
+
+/// The same for TCP.
+pub fn tls_joiner(
+    ca: Fingerprint,
+    protocol: Protocol,
+) -> Result<(ClientConfig, Arc<OnceLock<Presented>>), Error> {
     let presented = Arc::new(OnceLock::new());
     let verifier = JoinVerifier {
         ca,
@@ -53,10 +65,7 @@ pub fn joiner(
         .with_no_client_auth();
     config.alpn_protocols = protocol.names();
     config.resumption = rustls::client::Resumption::disabled();
-    Ok((
-        QuicClientConfig::try_from(config).map_err(crypto)?,
-        presented,
-    ))
+    Ok((config, presented))
 }
 
 /// Trusts only the CA whose hash is in the token. This runs during the handshake, so there is never

@@ -151,9 +151,7 @@ async fn catch_up(node: &Arc<Node>, addr: SocketAddr) -> bool {
 
 /// Asks whoever has a manager's certificate at this address.
 async fn ask(node: &Node, addr: SocketAddr, request: Request) -> Result<Response, StreamError> {
-    let socket = node.gossip_socket();
-    let socket = socket.ok_or(StreamError::Protocol("this host has shut down"))?;
-    let connecting = control::connect(&socket, node.control_client(), addr, MANAGER_NAME)?;
+    let connecting = node.connect(node.control_client(), addr, MANAGER_NAME)?;
     let connected = timeout(PATIENCE, connecting).await;
     let connection = connected.map_err(|_| StreamError::Timeout(PATIENCE))??;
     if let Some(host) = transport::peer(&connection) {

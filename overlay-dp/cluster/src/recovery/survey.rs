@@ -248,8 +248,14 @@ impl Surveyor {
         if self.socket.local_addr().is_ok_and(|own| own == addr) {
             return Err(StreamError::Protocol("this host has its address"));
         }
-        let connecting =
-            control::connect(&self.socket, self.client.clone(), addr, &host_name(host))?;
+        let (client, name) = (self.client.clone(), host_name(host));
+        let connecting = match &self.node {
+            Some(node) => {
+                let ip = node.addresses.default_for(host, addr.ip());
+                node.connect(client, SocketAddr::new(ip, addr.port()), &name)?
+            }
+            None => control::connect(&self.socket, client, addr, &name)?,
+        };
         let limit = match query.with_state || self.alive.contains(&host) {
             true => PATIENCE,
             false => CONNECT_TIMEOUT,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::pool::{Claim, Grant, Pool};
 use super::{ClusterState, OffsetRange, Version, WaitingHost};
 use crate::format::Only;
-use crate::model::{Encryption, Host, HostId, MacAddr, Network, Service, Vni};
+use crate::model::{Encryption, Host, HostId, MacAddr, NatTraversal, Network, Service, Vni};
 use crate::policy::Policy;
 
 /// One difference between two versions of the cluster state.
@@ -117,6 +117,8 @@ pub enum Change {
         /// Keeps this change out of older formats.
         since: Only<8>,
     },
+    /// NAT traversal was turned on, changed, or turned off.
+    NatTraversal(Option<NatTraversal>, Only<8>),
 }
 
 /// What a copy of the cluster state needs to become current.
@@ -215,6 +217,7 @@ impl ClusterState {
             Change::NetworkSwitched { vni, to, .. } => {
                 self.in_pool(*vni, |pool| pool.network.switch(*to));
             }
+            Change::NatTraversal(settings, _) => self.nat_traversal.clone_from(settings),
             Change::NetworkEverywhere(vni) => {
                 self.everywhere.insert(*vni);
             }

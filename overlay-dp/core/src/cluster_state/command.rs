@@ -10,8 +10,8 @@ use super::{Absorbed, Change, OffsetRange, Version};
 use crate::format::{Only, Since};
 use crate::health::{CheckUpdate, HealthCheck};
 use crate::model::{
-    Encryption, EndpointMode, Host, HostId, MacAddr, Multicast, Network, PortSelector, Service,
-    ServicePort, Vni,
+    Encryption, EndpointMode, Host, HostId, MacAddr, Multicast, NatTraversal, Network,
+    PortSelector, Service, ServicePort, Vni,
 };
 use crate::policy::{Policy, PolicyRule};
 
@@ -265,6 +265,8 @@ pub enum Command {
         /// Keeps this command from managers that don't know it.
         since: Only<8>,
     },
+    /// Turns NAT traversal on, changes it, or turns it off.
+    NatTraversal(Option<NatTraversal>, Only<8>),
 }
 
 /// What a host asks for in a network.

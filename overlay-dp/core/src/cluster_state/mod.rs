@@ -13,8 +13,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::format;
-use crate::model::{Host, HostId, MacAddr, Network, Service, Vni, is_same_name};
+use crate::format::{self, Since};
+use crate::model::{Host, HostId, MacAddr, NatTraversal, Network, Service, Vni, is_same_name};
 use crate::policy::Policy;
 
 mod change;
@@ -112,6 +112,8 @@ pub struct ClusterState {
     policies: BTreeMap<String, Policy>,
     /// Networks that drop traffic unless a policy allows it.
     denying: BTreeSet<Vni>,
+    #[serde(default, with = "Since::<8>")]
+    nat_traversal: Option<NatTraversal>,
 }
 
 impl ClusterState {
@@ -133,6 +135,11 @@ impl ClusterState {
     /// The managers, which agree on the cluster state.
     pub fn managers(&self) -> impl Iterator<Item = &Host> {
         self.hosts().filter(|host| host.manager)
+    }
+
+    /// The settings for hosts behind NAT, if there may be any.
+    pub fn nat_traversal(&self) -> Option<&NatTraversal> {
+        self.nat_traversal.as_ref()
     }
 
     /// All networks, by VNI.

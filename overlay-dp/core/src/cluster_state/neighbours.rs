@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use super::ClusterState;
-use crate::model::{HostId, Vni};
+use crate::model::{Host, HostId, Vni};
 
 /// How many hosts on each side of a host, in the order of their ids, watch it.
 const WATCHERS: usize = 4;
@@ -14,8 +14,9 @@ pub const MAX_MESH: usize = 32;
 impl ClusterState {
     /// The hosts that need a connection with this one: managers, hosts with a grant in a network in
     /// which this one has a grant, too, unless it is [large](ClusterState::is_large), and its
-    /// [watchers](ClusterState::watchers). A manager needs one with every host. If a host is another
-    /// one's neighbour, that is also its own.
+    /// [watchers](ClusterState::watchers). A manager needs one with every host. A host behind NAT
+    /// needs one in large networks too, for its keys. If a host is another one's neighbour, that is
+    /// also its own.
     pub fn neighbours(&self, host: HostId) -> BTreeSet<HostId> {
         let Some(own) = self.hosts.get(&host) else {
             return BTreeSet::new();
@@ -25,8 +26,11 @@ impl ClusterState {
         if !own.manager {
             near.append(&mut self.watchers(host));
             for vni in self.networks_of(host) {
-                if !self.is_large(vni) {
+                if !self.is_large(vni) || own.is_behind_nat() {
                     near.append(&mut self.participants(vni));
+                } else if self.nat_traversal.is_some() {
+                    let hosts = self.participants(vni).into_iter();
+                    near.extend(hosts.filter(|id| self.host(*id).is_some_and(Host::is_behind_nat)));
                 }
             }
         }

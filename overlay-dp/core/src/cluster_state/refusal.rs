@@ -11,7 +11,9 @@ use super::{
 };
 use crate::format::Only;
 use crate::health::CheckError;
-use crate::model::{HostId, MacAddr, ModelError, Network, PortSelector, Protocol, Vni};
+use crate::model::{
+    HostId, MacAddr, ModelError, NatTraversal, Network, PortSelector, Protocol, Vni,
+};
 use crate::policy::PolicyError;
 
 /// Why a command was refused. It has then changed nothing, except that the host may be recorded as
@@ -34,7 +36,7 @@ pub enum Refusal {
     TooManyHosts,
     /// Another host has the same VTEP.
     #[error(
-        "VTEP {vtep} belongs to host {name} ({host}): choose another --advertise-addr, or remove that host"
+        "VTEP {vtep} belongs to host {name} ({host}): choose another --advertise-addr, or remove that host; if this one is behind NAT, run 'overlay-dp cluster nat-traversal on' on a manager"
     )]
     VtepTaken {
         /// The requested VTEP.
@@ -360,6 +362,28 @@ pub enum Refusal {
         /// Keeps this refusal out of older formats.
         since: Only<8>,
     },
+    /// A relay is given by something else than an address or a name.
+    #[error(
+        "'{0}' is not an IP address or a DNS name: give a manager's public one, without a port"
+    )]
+    RelayName(String, Only<8>),
+    /// See [`NatTraversal::MAX_RELAYS`].
+    #[error(
+        "there can be {} relay addresses: a DNS name may stand for several",
+        NatTraversal::MAX_RELAYS
+    )]
+    TooManyRelays(Only<8>),
+    /// The relays' UDP port is one that hosts use already.
+    #[error("UDP port {0} can't be used, or the cluster uses it already: choose another one")]
+    RelayPort(u16, Only<8>),
+    /// NAT traversal is in use.
+    #[error("host {0} is behind NAT, and would be cut off: remove such hosts first")]
+    BehindNat(String, Only<8>),
+    /// No relay would be left.
+    #[error(
+        "all managers would be behind NAT, so no host could call one: promote a host that the others reach, or give a manager's public address to 'overlay-dp cluster nat-traversal on --relay'"
+    )]
+    NoRelay(Only<8>),
 }
 
 impl Refusal {

@@ -17,7 +17,7 @@ use super::{
     Version,
 };
 use crate::format::canonical;
-use crate::model::{Host, HostId, MacAddr, Network, Service, Vni};
+use crate::model::{Host, HostId, MacAddr, NatTraversal, Network, Service, Vni};
 use crate::policy::Policy;
 
 /// What is hashed. Stored signatures depend on this encoding, so variants may only be appended.
@@ -35,6 +35,7 @@ enum Record<'a> {
     Floating(Vni, u32, HostId, Version),
     Service(&'a Service),
     Policy(&'a Policy),
+    NatTraversal(&'a NatTraversal),
 }
 
 /// The signing key, and the hash of the current state's contents.
@@ -129,6 +130,7 @@ fn all_records(state: &ClusterState) -> Vec<Record<'_>> {
     all.extend(state.denying.iter().copied().map(Record::Denying));
     all.extend(state.services().map(Record::Service));
     all.extend(state.policies().map(Record::Policy));
+    all.extend(state.nat_traversal().map(Record::NatTraversal));
     all
 }
 
@@ -180,6 +182,7 @@ fn touched_records<'a>(state: &'a ClusterState, change: &Change) -> Vec<Record<'
             all.extend(state.policy(name).map(Record::Policy));
         }
         Change::PolicyDefault { vni, .. } => all.extend(denying(vni)),
+        Change::NatTraversal(..) => all.extend(state.nat_traversal().map(Record::NatTraversal)),
     }
     all
 }

@@ -23,7 +23,7 @@ impl Tables {
         self.local.vtep = ip;
         self.config.vtep = key;
         for (ip, vtep) in &mut self.vteps {
-            vtep.entry.src_ip = key;
+            vtep.entry.src_ip = super::vtep::source(key, ip);
             if vtep.is_known() {
                 self.updates.push(MapUpdate::SetVtep(*ip, vtep.entry));
             }

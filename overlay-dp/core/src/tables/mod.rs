@@ -216,15 +216,16 @@ impl Tables {
         let Some(vtep) = self.vteps.get_mut(&key).filter(|vtep| vtep.is_known()) else {
             return;
         };
+        let src_ip = vtep::source(self.config.vtep, &key);
         let entry = match hop {
             Some(hop) => VtepEntry {
-                src_ip: self.config.vtep,
+                src_ip,
                 ifindex: hop.ifindex,
                 mtu: hop.mtu,
                 src_mac: hop.src_mac,
                 dst_mac: hop.dst_mac,
             },
-            None => unresolved(self.config.vtep),
+            None => unresolved(src_ip),
         };
         if entry != vtep.entry {
             vtep.entry = entry;
@@ -289,6 +290,9 @@ impl Tables {
         check(entry.mac, &entry.ips)?;
         self.evict_claims(entry.vni, entry.mac, &entry.ips);
         let name = (entry.vni, entry.mac);
+        if crate::model::is_path_addr(entry.vtep) {
+            return Err(Error::Vtep(entry.vtep));
+        }
         let mut old = self.statics.get(&name);
         if old.is_some_and(|(vtep, old)| *vtep == key && old.is(entry.mac, &entry.ips)) {
             return Ok(());
@@ -520,7 +524,7 @@ impl Tables {
         if vtep.endpoints.is_empty() {
             self.vteps.remove(&key);
         } else {
-            vtep.entry = unresolved(self.config.vtep);
+            vtep.entry = unresolved(vtep.entry.src_ip);
         }
     }
 
@@ -529,7 +533,9 @@ impl Tables {
         if key == self.config.vtep {
             return Err(Error::OwnVtep(ip));
         }
-        self.check_family(ip, &key)?;
+        if !crate::model::is_path_addr(ip) {
+            self.check_family(ip, &key)?;
+        }
         Ok(key)
     }
 
@@ -546,6 +552,7 @@ fn net_or_new<'n>(nets: &'n mut BTreeMap<u32, Net>, vni: Vni, local: &LocalVtep)
         .or_insert_with(|| Net::new(vni, local))
 }
 
-fn vtep_or_new(vteps: &mut BTreeMap<Ip16, Vtep>, key: Ip16, src_ip: Ip16) -> &mut Vtep {
-    vteps.entry(key).or_insert_with(|| Vtep::new(src_ip))
+fn vtep_or_new(vteps: &mut BTreeMap<Ip16, Vtep>, key: Ip16, own: Ip16) -> &mut Vtep {
+    let new = || Vtep::new(vtep::source(own, &key));
+    vteps.entry(key).or_insert_with(new)
 }

@@ -187,11 +187,15 @@ impl Tables {
         }
     }
 
-    /// Whether this host has a port in an encrypted network.
+    /// Whether this host has a port in an encrypted network, or has any port and reaches a host by
+    /// its path address.
     pub fn needs_keys(&self) -> bool {
+        let first = overlay_common::wire::ip16(crate::model::HostId(0).path_addr());
+        let next = self.vteps.range(first..).next();
+        let has_path = next.is_some_and(|(ip, _)| overlay_common::wire::is_path_addr(ip));
         self.nets
             .values()
-            .any(|net| net.active && net.encryption.is_prepared())
+            .any(|net| net.active && (has_path || net.encryption.is_prepared()))
     }
 
     /// All networks that exist.

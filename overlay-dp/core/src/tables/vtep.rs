@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use overlay_common::layout::VtepEntry;
-use overlay_common::wire::{Family, Ip16, map_v4};
+use overlay_common::wire::{Family, Ip16, is_path_addr, map_v4};
 
 use super::Error;
 use super::record::{Record, is_one_hosts};
@@ -39,6 +39,11 @@ impl Vtep {
     pub fn is_known(&self) -> bool {
         self.host || self.statics > 0
     }
+}
+
+/// The outer source of frames from `own` to the VTEP `key`: see [`VtepEntry::src_ip`].
+pub(super) fn source(own: Ip16, key: &Ip16) -> Ip16 {
+    if is_path_addr(key) { *key } else { own }
 }
 
 /// The entry of a VTEP without a next hop.

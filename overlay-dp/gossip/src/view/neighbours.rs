@@ -101,10 +101,12 @@ impl ClusterView {
     /// Whether a new cluster state may make other hosts neighbours.
     pub(super) fn concern_neighbours(&self, differences: &Differences) -> bool {
         let has = |vni: Vni| self.state.grants(self.me, vni).next().is_some();
-        let mut touched = differences
-            .logs
-            .keys()
-            .filter(|(_, vni)| self.is_meshed(*vni));
+        let is_behind_nat = |id| self.state.host(id).is_some_and(|it| it.is_behind_nat());
+        let has_paths = self.state.nat_traversal().is_some();
+        let needs_keys =
+            |host| has_paths && (host == self.me || is_behind_nat(host) || is_behind_nat(self.me));
+        let touched = differences.logs.keys();
+        let mut touched = touched.filter(|(host, vni)| self.is_meshed(*vni) || needs_keys(*host));
         differences.all
             || !differences.hosts.is_empty()
             || touched.any(|(host, vni)| *host == self.me || self.wants(*vni) || has(*vni))

@@ -195,6 +195,7 @@ impl ClusterView {
                 | Change::ServiceGone(_)
                 | Change::PolicySet(_)
                 | Change::PolicyGone(_)
+                | Change::NatTraversal(..)
                 | Change::PolicyDefault { .. } => {}
             }
         }

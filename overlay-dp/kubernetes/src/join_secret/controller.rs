@@ -175,6 +175,7 @@ impl Controller {
         let managers = |state: &overlay_core::cluster_state::ClusterState| {
             let managers = state.managers();
             managers
+                .filter(|host| !host.is_behind_nat())
                 .map(|host| address(host.vtep, host.control_port))
                 .collect()
         };

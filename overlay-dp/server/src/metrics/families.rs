@@ -2,6 +2,8 @@
 //!
 //! The meaning of a name never changes. The encoder appends the unit, always a base unit, and `_total` for counters.
 
+mod paths;
+
 use std::collections::BTreeMap;
 use std::fmt::Error;
 
@@ -42,6 +44,7 @@ impl Collector for All {
         self.datapath(&mut to)?;
         self.containers(&mut to)?;
         self.vteps(&mut to)?;
+        self.paths(&mut to)?;
         self.cluster(&mut to)?;
         self.dns(&mut to)
     }

@@ -7,7 +7,7 @@ use etherparse::{Ipv4Header, Ipv6Header};
 use overlay_agent::{ContainerPort, ProgramOutcome, TableOutcome, TestRun, TestRunResult};
 use overlay_api::trace::Step;
 use overlay_common::wire::ETH_LEN;
-use overlay_core::model::{HostId, is_public};
+use overlay_core::model::{HostId, is_path_addr, is_public};
 
 use super::{Arrival, advice, both, untried};
 use crate::ctx::Ctx;
@@ -140,6 +140,9 @@ fn translate(ctx: &Ctx, from: HostId, frame: &mut [u8]) -> Result<()> {
         .vtep;
     let (advertised, local) = (ctx.cluster.me().vtep, ctx.cluster.local_addr());
     let arriving = |src: IpAddr, dst: IpAddr| {
+        if is_path_addr(vtep) {
+            return Ok((vtep, vtep));
+        }
         ensure!(
             src == vtep || is_public(vtep),
             "{src} is not the requesting host's VTEP"

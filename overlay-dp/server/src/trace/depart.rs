@@ -8,7 +8,7 @@ use overlay_agent::{
     ContainerPort, Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult,
 };
 use overlay_api::trace::{Protocol, Step, Trace, TraceRequest};
-use overlay_api::{DataPath, VtepInfo};
+use overlay_api::{DataPath, PathKind, VtepInfo};
 use overlay_core::model::{MacAddr, Network};
 
 use super::arrive::delivered;
@@ -377,7 +377,7 @@ impl Walk<'_> {
             ifindex: 0,
             next_hop: vtep.next_hop.unwrap_or(MacAddr([0; 6])),
             mtu: 0,
-            sealed: self.network.encryption().seals(),
+            sealed: self.network.encryption().seals() || vtep.path.is_some(),
         };
         if to.sealed && !self.seal(&to) {
             return Ok(());
@@ -499,6 +499,23 @@ impl Walk<'_> {
             .path_mtu
             .map_or(String::new(), |mtu| format!(", path MTU {mtu}"));
         let silent = vtep.data_path == DataPath::Silent;
+        if let Some(path) = &vtep.path {
+            let works = !silent && path.kind != PathKind::None;
+            let step = self.step(
+                "path",
+                works,
+                format!("to {}: {}", vtep.host_name, path.way()),
+            );
+            let step = step.detail(format!(
+                "{}, {}: {latency}{loss}{mtu}",
+                vtep.host_name, vtep.state
+            ));
+            return match (&path.explanation, works) {
+                (Some(why), true) => step.detail(format!("not direct UDP: {why}")),
+                (Some(why), false) => step.advice(why),
+                (None, _) => step,
+            };
+        }
         let says = match silent {
             false if to.next_hop.0 == [0; 6] => format!("by {interface}"),
             false => format!("by {interface}, next hop {}", to.next_hop),

@@ -101,6 +101,16 @@ function way(o, from, to) {
   return measured && measured.vteps.find((vtep) => vtep.host === to);
 }
 
+/** A host behind NAT has no address that others could call. */
+function address(host) {
+  return host.vtep.startsWith('100::') ? 'behind NAT' : host.vtep;
+}
+
+function pathText(path) {
+  if (path.relay) return 'relayed by ' + path.relay;
+  return { direct: 'direct through NAT', tcp: 'TCP', none: 'no path' }[path.kind] ?? path.kind;
+}
+
 function quality(vtep) {
   if (!vtep || vtep.data_path === 'unknown') return '';
   if (vtep.data_path === 'silent') return 'bad';
@@ -133,7 +143,7 @@ function showTopology(o) {
     if (own.length > 3) shown.push('… ' + (own.length - 3) + ' more');
     parts.push(draw('rect', { x, y, width: boxWidth, height: 96, rx: 7, class: host.state + (host.this ? ' me' : '') }));
     parts.push(draw('text', { x: x + 9, y: y + 19, class: 'title' }, host.name.slice(0, 20) + (host.leader ? ' ★' : '')));
-    parts.push(draw('text', { x: x + 9, y: y + 34, class: 'soft' }, host.vtep + (host.manager ? ', manager' : '')));
+    parts.push(draw('text', { x: x + 9, y: y + 34, class: 'soft' }, address(host) + (host.manager ? ', manager' : '')));
     shown.forEach((line, n) => parts.push(draw('text', { x: x + 9, y: y + 51 + 13 * n, class: 'soft' }, line.slice(0, 26))));
   });
   const svg = byId('topology');
@@ -154,6 +164,10 @@ function showLatency(o) {
         cell.append(make('small', 'p99 ' + milliseconds(vtep.latency.p99_us) + ', ' + (vtep.loss_percent ?? 0).toFixed(0) + ' %'));
       } else if (from.problem) {
         cell.append(make('small', 'not told'));
+      }
+      if (vtep && vtep.path) {
+        cell.append(make('small', pathText(vtep.path) + (vtep.path.reason ? ' (' + vtep.path.reason + ')' : '')));
+        cell.title = vtep.path.explanation ?? vtep.path.address ?? '';
       }
       cells.push(cell);
     }

@@ -6,7 +6,7 @@ use crate::layout::PORT_ROUTER;
 use crate::punt::{self, Kind};
 use crate::wire::{
     ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, Ip16, OUTER_V4_LEN, UDP_LEN, be16,
-    map_v4,
+    is_path_addr, map_v4,
 };
 
 /// Decides about a frame that came in on the near end of the punt link or the crypt link. Frames
@@ -98,10 +98,10 @@ fn forward<'t, F: Frame, T: Tables, R>(
         let vxlan: [u8; 8] = frame.load(udp_at + UDP_LEN).ok_or(DropReason::Truncated)?;
         let vni = u32::from_be_bytes([0, vxlan[4], vxlan[5], vxlan[6]]);
         let network = tables.network(vni).ok_or(DropReason::UnknownVni)?;
-        if network.is_encrypted() {
+        if network.is_encrypted() | is_path_addr(dst) {
             return Ok(act(Verdict::Seal));
         }
-    } else if port != config.esp_port {
+    } else if port != config.esp_port || is_path_addr(dst) {
         return Err(DropReason::NotPunted);
     }
     Ok(act(Verdict::Forward {

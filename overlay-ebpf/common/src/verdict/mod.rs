@@ -221,7 +221,7 @@ pub enum Verdict<'t> {
         meta: Meta,
         /// The VNI of its network.
         vni: u32,
-        /// Whether the network is encrypted. Then a crypt worker gets the frame, and sends it on.
+        /// Whether it is to be encrypted. Then a crypt worker gets the frame, and sends it on.
         seal: bool,
         /// The VNI if the destination has [`FDB_BACKEND`](crate::layout::FDB_BACKEND), else 0.
         task: u32,

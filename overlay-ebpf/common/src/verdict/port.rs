@@ -299,7 +299,7 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
             dst,
             meta,
             vni,
-            seal: self.entry.is_encrypted(),
+            seal: self.entry.seals_to(vtep),
             task: if entry.is_backend() { vni } else { 0 },
         }))
     }

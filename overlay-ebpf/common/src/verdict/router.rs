@@ -158,7 +158,7 @@ where
             meta,
             vni,
             mac,
-            seal: entry.is_encrypted(),
+            seal: entry.seals_to(vtep),
             aliased,
         }));
     }

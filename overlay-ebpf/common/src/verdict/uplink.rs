@@ -11,7 +11,7 @@ use crate::outer::decap_ecn;
 use crate::punt::Reason;
 use crate::wire::{
     ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, Ip16, PROTO_UDP, UDP_LEN,
-    VXLAN_FLAG_VNI, VXLAN_LEN, be16, half, ip_eq, map_v4,
+    VXLAN_FLAG_VNI, VXLAN_LEN, be16, half, ip_eq, is_path_addr, map_v4,
 };
 
 /// The UDP length of a checksum probe. Its checksum is computed with addresses in the form that the
@@ -131,7 +131,9 @@ fn over_ipv6<'t, F: Frame, T: Tables, R>(
     let Some(dst) = frame.load::<16>(ETH_LEN + 24) else {
         return Ok(act(Verdict::Pass));
     };
-    if !ip_eq(&dst, &config.vtep) {
+    // The agent gives what comes by a path that address at both ends.
+    let is_by_path = matches!(way, Way::Sealed) && is_path_addr(&dst);
+    if !is_by_path && !ip_eq(&dst, &config.vtep) {
         return Ok(act(Verdict::Pass));
     }
     // Load these separately. If two values are loaded together and one of them fails, the other has
@@ -146,6 +148,10 @@ fn over_ipv6<'t, F: Frame, T: Tables, R>(
     let Some(src) = frame.load::<16>(ETH_LEN + 8) else {
         return Ok(act(Verdict::Pass));
     };
+    // A path address never comes from the wire.
+    if matches!(way, Way::Clear) && is_path_addr(&src) {
+        return Err(DropReason::UnknownVtep);
+    }
     let ip = OuterIp {
         family: Family::V6,
         src,
@@ -318,7 +324,7 @@ fn inner<'t, F: Frame, T: Tables, R>(
     // lookup.
     let encrypted = source.is_some_and(|source| source.is_encrypted());
     if !source.is_some_and(|source| source.is_mixed()) {
-        refuse_way(outer.way, encrypted)?;
+        refuse_way(outer, encrypted)?;
     }
     if eth.is_tagged() {
         return Err(DropReason::InnerVlan);
@@ -361,12 +367,12 @@ fn inner<'t, F: Frame, T: Tables, R>(
 }
 
 /// An encrypted network only accepts encrypted frames, and other networks only accept unencrypted
-/// ones.
+/// ones, except from path addresses.
 #[inline(always)]
-fn refuse_way(way: Way, encrypted: bool) -> Result<(), DropReason> {
-    match (way, encrypted) {
+fn refuse_way(outer: &Outer, encrypted: bool) -> Result<(), DropReason> {
+    match (outer.way, encrypted) {
         (Way::Clear, true) => Err(DropReason::ClearForEncrypted),
-        (Way::Sealed, false) => Err(DropReason::SealedForClear),
+        (Way::Sealed, false) if !is_path_addr(&outer.src) => Err(DropReason::SealedForClear),
         _ => Ok(()),
     }
 }
@@ -384,7 +390,7 @@ fn refuse_sender<T: Tables>(
     tables.vtep(&outer.src).ok_or(DropReason::UnknownVtep)?;
     let network = tables.network(outer.vni).ok_or(DropReason::UnknownVni)?;
     if network.mixed == 0 {
-        refuse_way(outer.way, network.is_encrypted())?;
+        refuse_way(outer, network.is_encrypted())?;
     }
     if eth.is_tagged() {
         return Err(DropReason::InnerVlan);

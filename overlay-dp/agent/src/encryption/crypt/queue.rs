@@ -9,6 +9,7 @@ use overlay_common::punt::{self, Kind};
 use overlay_common::wire::{
     ETH_LEN, IPV6_LEN, OUTER_V4_LEN, OUTER_V6_LEN, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
 };
+use overlay_core::model::HostId;
 use overlay_esp::frame;
 use overlay_esp::sa::Sas;
 use overlay_gso::batch::Batch;
@@ -19,6 +20,7 @@ use overlay_gso::segment::{finish_checksum, segment};
 use overlay_gso::socket::PacketSocket;
 
 use super::CryptState;
+use super::path::PathBatch;
 
 /// Buffer size for a single packet. Those of an encrypted network are smaller.
 const LARGEST_PACKET: usize = 1 << 16;
@@ -37,6 +39,8 @@ pub struct Queue {
 /// The results of one direction that wait to be sent.
 struct Unsent {
     packet: SuperPacket,
+    /// Sealed packets for a path address.
+    by_path: PathBatch,
     /// The tickets of the frames that are finished once the packet is sent.
     tickets: Vec<Ticket>,
 }
@@ -57,9 +61,12 @@ impl Queue {
     pub fn new(socket: Arc<PacketSocket>, shared: Arc<CryptState>, joins_udp: bool) -> Queue {
         let unsent = || Unsent {
             packet: SuperPacket::new(joins_udp),
+            by_path: PathBatch::new(Arc::clone(&shared.paths)),
             tickets: Vec::new(),
         };
         Queue {
+            sealed: unsent(),
+            opened: unsent(),
             output: Output {
                 socket,
                 sas: shared.sas(),
@@ -68,8 +75,6 @@ impl Queue {
                 outbox: Outbox::default(),
                 tickets: Vec::new(),
             },
-            sealed: unsent(),
-            opened: unsent(),
             full_batches: 0,
         }
     }
@@ -92,7 +97,7 @@ impl Queue {
     /// Handles the frames that were read, and sends the results, except for decrypted packets that
     /// the next batch may continue.
     pub fn pass_all(&mut self, batch: &mut Batch) {
-        self.output.sas = self.output.shared.sas();
+        self.reload_keys();
         let opened_before = self.opened.packet.pushed();
         for frame in batch.frames() {
             let passed = frame.and_then(|(offload, frame)| self.pass(&offload, frame));
@@ -111,6 +116,23 @@ impl Queue {
         self.output.send_outbox();
     }
 
+    /// Decrypts an ESP packet that has come by a path. [`Queue::flush`] sends the rest.
+    pub fn open_from_path(&mut self, from: HostId, packet: &[u8]) {
+        let open = |sas: &Sas, ports, out: &mut [u8]| {
+            frame::open_from_path(sas, ports, (from, packet), out)
+        };
+        self.output
+            .add(&mut self.opened, OUTER_V6_LEN + ETH_LEN, open);
+        if !self.opened.packet.can_grow() {
+            self.output.finish(&mut self.opened);
+        }
+    }
+
+    /// Stops using keys that have ended.
+    pub fn reload_keys(&mut self) {
+        self.output.sas = self.output.shared.sas();
+    }
+
     /// Whether decrypted TCP segments wait for the rest of their GSO packet.
     pub fn expects_more(&self) -> bool {
         self.opened.packet.expects_more()
@@ -124,7 +146,7 @@ impl Queue {
 
     /// How many packets were ever encrypted or decrypted.
     pub fn passed(&self) -> u64 {
-        self.sealed.packet.pushed() + self.opened.packet.pushed()
+        self.sealed.packet.pushed() + self.sealed.by_path.added() + self.opened.packet.pushed()
     }
 
     /// Encrypts or decrypts all packets of a frame. Returns `None` if it isn't a frame for the
@@ -178,9 +200,19 @@ impl Output {
         {
             return None;
         }
+        let path_host = frame::path_host(frame);
         segment(frame, offload, ip_at, |packet| {
             if let Some(checksum) = offload.checksum {
                 finish_checksum(packet, checksum);
+            }
+            if let Some(host) = path_host {
+                let seal = |out: &mut [u8]| {
+                    frame::seal_for_path(&self.sas, self.shared.ports, packet, out)
+                };
+                if let Err(reason) = sealed.by_path.add(host, seal) {
+                    self.shared.count_drops(reason, 1);
+                }
+                return;
             }
             self.add(sealed, ETH_LEN, |sas, ports, out| {
                 frame::seal(sas, ports, packet, out)
@@ -220,6 +252,7 @@ impl Output {
 
     /// Takes what has been merged. A small frame goes to the outbox, and a large one is sent.
     fn finish(&mut self, unsent: &mut Unsent) {
+        unsent.by_path.send();
         let frame = unsent.packet.take();
         if let Some(frame) = frame.filter(|frame| !self.outbox.push(frame)) {
             self.send_outbox();

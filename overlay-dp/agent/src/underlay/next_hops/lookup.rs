@@ -4,10 +4,15 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
+use overlay_common::wire::Family;
+use overlay_core::model::is_path_addr;
 use overlay_host::{Error, Framing, LinkInfo, Neighbour, Netlink, Result, UnderlayPath, Uplink};
 
 use super::{Hop, NO_MAC};
 use crate::ifnames::ROUTER_PREFIX;
+
+/// Paths cross the internet, which has no jumbo frames.
+const MAX_PATH_MTU: u32 = 1500;
 
 /// How a VTEP is reached.
 pub struct Found {
@@ -42,6 +47,9 @@ impl<'a> RouteLookup<'a> {
         uplink: &Uplink,
         before: Option<Hop>,
     ) -> Result<Found> {
+        if is_path_addr(vtep) {
+            return Ok(by_path(vtep, uplink));
+        }
         let (mut paths, mut problem) = (Vec::new(), Error::NoRoute(vtep));
         // Replies may take another way and arrive on the uplink, but not from behind a VPN.
         let mut accepts_on_uplink = true;
@@ -73,7 +81,7 @@ impl<'a> RouteLookup<'a> {
         if paths.iter().any(|path| !path.is_dead) {
             paths.retain(|path| !path.is_dead);
         }
-        let hop = self.choose(&paths, before, problem).await?;
+        let hop = self.choose(vtep, &paths, before, problem).await?;
         Ok(Found {
             via,
             interfaces,
@@ -84,6 +92,7 @@ impl<'a> RouteLookup<'a> {
     /// The first path whose neighbour is known, or else the first that is up.
     async fn choose(
         &mut self,
+        vtep: IpAddr,
         paths: &[UnderlayPath],
         before: Option<Hop>,
         mut problem: Error,
@@ -104,6 +113,7 @@ impl<'a> RouteLookup<'a> {
                 src_mac: link.mac.map_or(NO_MAC, |mac| mac.0),
                 dst_mac: None,
                 mtu: path.mtu.map_or(link_mtu, |mtu| mtu.min(link_mtu)),
+                overhead: overhead(vtep),
             };
             if link.mac.is_none() {
                 hop.dst_mac = Some(NO_MAC);
@@ -156,6 +166,27 @@ impl<'a> RouteLookup<'a> {
         self.neighbours.insert((ip, ifindex), found);
         Ok(found)
     }
+}
+
+/// The kernel routes what goes to a path address, when the agent sends it.
+fn by_path(vtep: IpAddr, uplink: &Uplink) -> Found {
+    let hop = Hop {
+        gateway: vtep,
+        ifindex: uplink.ifindex,
+        src_mac: NO_MAC,
+        dst_mac: Some(NO_MAC),
+        mtu: uplink.mtu.min(MAX_PATH_MTU),
+        overhead: overhead(uplink.addr) + overlay_path::wire::HEADER_LEN as u32,
+    };
+    Found {
+        via: Vec::new(),
+        interfaces: vec![uplink.ifindex],
+        hop,
+    }
+}
+
+fn overhead(ip: IpAddr) -> u32 {
+    Family::of(&ip16(ip)).overhead()
 }
 
 fn key(path: &UnderlayPath) -> (IpAddr, u32) {

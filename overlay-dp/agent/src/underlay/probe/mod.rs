@@ -10,6 +10,7 @@
 //! An answer is as long as its request, so a path's MTU is that of its narrower direction.
 
 mod agenda;
+mod by_path;
 mod checksums;
 pub mod once;
 mod pmtu;
@@ -27,12 +28,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_common::echo;
+use overlay_core::model::HostId;
 use overlay_host::set_udp_checksums;
 use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
+pub use by_path::PathProbes;
 pub use schedule::{Counters, Report};
 
 use schedule::{Probe, ProbeSchedule, headers};
@@ -69,7 +72,12 @@ impl Prober {
     ///
     /// # Errors
     /// Returns an error if tokio can't use the socket.
-    pub fn start(socket: std::net::UdpSocket, port: u16, sums: bool) -> io::Result<Prober> {
+    pub fn start(
+        socket: std::net::UdpSocket,
+        paths: PathProbes,
+        port: u16,
+        sums: bool,
+    ) -> io::Result<Prober> {
         let shared = Arc::new(Shared {
             core: Mutex::new(ProbeSchedule::new(sums)),
             begin: Instant::now(),
@@ -79,7 +87,7 @@ impl Prober {
         });
         let socket = Arc::new(UdpSocket::from_std(socket)?);
         let (sender, receiver) = watch::channel(Some(socket));
-        let task = tokio::spawn(run(Arc::clone(&shared), receiver)).abort_handle();
+        let task = tokio::spawn(run(Arc::clone(&shared), receiver, paths)).abort_handle();
         Ok(Prober {
             shared,
             socket: sender,
@@ -196,7 +204,11 @@ impl Shared {
     }
 }
 
-async fn run(shared: Arc<Shared>, mut sockets: watch::Receiver<Option<Arc<UdpSocket>>>) {
+async fn run(
+    shared: Arc<Shared>,
+    mut sockets: watch::Receiver<Option<Arc<UdpSocket>>>,
+    mut paths: PathProbes,
+) {
     let mut probes = Vec::with_capacity(BATCH);
     let mut output = vec![0; LARGEST];
     let mut input = vec![0; LARGEST];
@@ -207,9 +219,12 @@ async fn run(shared: Arc<Shared>, mut sockets: watch::Receiver<Option<Arc<UdpSoc
         if let Some(socket) = &socket {
             take_answers(&shared, socket, &mut input);
         }
+        paths.take_all(&shared);
         let deadline = shared.due(&mut probes);
         for probe in probes.drain(..) {
-            if let Some(socket) = &socket {
+            if let Some(host) = HostId::of_path_addr(probe.to) {
+                paths.send(host, probe);
+            } else if let Some(socket) = &socket {
                 send(socket, shared.port, probe, &mut output);
             }
         }
@@ -221,6 +236,7 @@ async fn run(shared: Arc<Shared>, mut sockets: watch::Receiver<Option<Arc<UdpSoc
         };
         tokio::select! {
             () = receive(&shared, socket.as_deref(), &mut input) => {}
+            () = paths.receive(&shared) => {}
             () = sleep => {}
             () = shared.changed.notified() => {}
             changed = sockets.changed() => if changed.is_err() {

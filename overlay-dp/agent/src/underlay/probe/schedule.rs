@@ -9,6 +9,7 @@ use overlay_api::{ChecksumState, DataPath};
 use overlay_common::echo;
 use overlay_common::wire::{IPV4_LEN, IPV6_LEN, UDP_LEN};
 use overlay_core::cluster_state::MAX_MESH;
+use overlay_core::model::is_path_addr;
 
 use super::agenda::Agenda;
 use super::pmtu::PmtuProbe;
@@ -116,13 +117,23 @@ impl ProbeSchedule {
                 target.mtu.path_changed(limit);
                 target.sums.path_changed(now);
             }
-            None => drop(
-                self.targets
-                    .insert(vtep, ProbeTarget::new(limit, now, self.sums)),
-            ),
+            None => drop(self.targets.insert(
+                vtep,
+                ProbeTarget::new(limit, now, self.sums && !is_path_addr(vtep)),
+            )),
         }
         self.agenda.changed(vtep);
         self.news.insert(vtep);
+    }
+
+    /// Probes a VTEP now, and searches for its MTU again, because the path behind its address is
+    /// another one.
+    pub fn path_changed(&mut self, vtep: IpAddr, now: Duration) {
+        if let Some(target) = self.targets.get_mut(&vtep) {
+            target.mtu.path_silent();
+            target.due = target.due.min(now);
+            self.agenda.changed(vtep);
+        }
     }
 
     /// Stops probing a VTEP.
@@ -343,8 +354,12 @@ impl ProbeSchedule {
     }
 }
 
-/// Size of the IP and UDP headers in front of a probe's payload, in bytes.
+/// Size of the IP and UDP headers in front of a probe's payload, in bytes. For a path address, the
+/// most that there may be.
 pub fn headers(to: IpAddr) -> u32 {
+    if is_path_addr(to) {
+        return (IPV6_LEN + UDP_LEN + overlay_path::wire::HEADER_LEN) as u32;
+    }
     let ip = if to.to_canonical().is_ipv4() {
         IPV4_LEN
     } else {

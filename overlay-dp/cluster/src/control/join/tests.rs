@@ -33,17 +33,10 @@ async fn a_join_that_may_have_taken_effect_is_repeated() {
             let _ = out.stopped().await;
         }
     };
-    let info = HostInfo {
-        name: "host2".to_owned(),
-        vtep: Ipv4Addr::LOCALHOST.into(),
-        data_port: 4789,
-        esp_port: 4500,
-        control_port: 2377,
-        gossip_port: 7946,
-    };
+    let config = Config::new("", "host2", Ipv4Addr::LOCALHOST.into());
     let addr = socket.local_addr().unwrap().to_string();
     tokio::select! {
-        joined = join(&joiner, &addr, &token, &info) => panic!("{:?}", joined.err()),
+        joined = join(&joiner, &addr, &token, &config) => panic!("{:?}", joined.err()),
         () = asked_twice => {}
     }
 }

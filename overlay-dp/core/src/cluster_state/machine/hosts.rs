@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use super::nat_traversal::keep_a_relay;
 use crate::cluster_state::{Change, ClusterState, Refusal};
 use crate::model::{Host, HostId, check_name};
 
@@ -41,6 +42,9 @@ pub(super) fn update(
     let before = member(state, host.id)?;
     if *before != host {
         check(state, &host, Some(host.id))?;
+        if host.manager && host.is_behind_nat() {
+            keep_a_relay(state, host.id)?;
+        }
         changes.push(Change::HostSet(host));
     }
     Ok(())
@@ -86,7 +90,7 @@ fn keep_a_manager(state: &ClusterState, id: HostId) -> Result<(), Refusal> {
     if state.managers().all(|host| host.id == id) {
         return Err(Refusal::LastManager(id));
     }
-    Ok(())
+    keep_a_relay(state, id)
 }
 
 /// Checks whether a host can be a member with these settings. `instead_of` is the member that it
@@ -97,7 +101,8 @@ fn check(state: &ClusterState, host: &Host, instead_of: Option<HostId>) -> Resul
         IpAddr::V4(ip) => ip.is_unspecified() || ip.is_multicast() || ip.is_broadcast(),
         IpAddr::V6(ip) => ip.is_unspecified() || ip.is_multicast(),
     };
-    if unusable {
+    let has_path = state.nat_traversal().is_some() && host.vtep == host.id.path_addr();
+    if unusable || host.is_behind_nat() && !has_path {
         return Err(Refusal::Vtep(host.vtep));
     }
     for other in state.hosts().filter(|other| Some(other.id) != instead_of) {

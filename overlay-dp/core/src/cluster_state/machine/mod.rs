@@ -15,6 +15,7 @@ use crate::model::Host;
 mod grants;
 mod hosts;
 mod merge;
+mod nat_traversal;
 mod networks;
 mod policies;
 mod recovery;
@@ -271,6 +272,9 @@ impl StateMachine {
             }
             Command::HostAddLarge { host, replace, .. } => {
                 hosts::add(state, host, *replace, MAX_HOSTS, changes)?;
+            }
+            Command::NatTraversal(settings, _) => {
+                nat_traversal::set(state, settings.as_ref(), changes)?;
             }
             Command::Merge {
                 base,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::{Merger, Source};
 use crate::cluster_state::machine::hosts;
 use crate::cluster_state::{Change, MAX_HOSTS, Trust};
+use crate::format::Only;
 use crate::model::{Host, HostId};
 
 impl<'a> Merger<'a> {
@@ -23,6 +24,16 @@ impl<'a> Merger<'a> {
             self.apply(Change::HostSet(Host { manager, ..host }));
         }
         self.managers = managers;
+    }
+
+    /// Takes the latest settings that any trusted state has, because hosts behind NAT need some.
+    pub(super) fn merge_nat_traversal(&mut self) {
+        let mut trusted = self.sources.iter().filter(|source| source.is_trusted());
+        let latest = trusted.find_map(|source| source.state.nat_traversal());
+        if latest.is_some() && latest != self.state.nat_traversal() {
+            self.report.taken_in.push("NAT traversal".to_owned());
+            self.apply(Change::NatTraversal(latest.cloned(), Only));
+        }
     }
 
     pub(super) fn merge_hosts(&mut self) {

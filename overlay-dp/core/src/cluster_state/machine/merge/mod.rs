@@ -133,6 +133,7 @@ impl<'a> Merger<'a> {
 
     /// Merges all sources. Each step depends on the results of the earlier ones.
     pub fn run(mut self) -> Merged<'a> {
+        self.merge_nat_traversal();
         self.merge_hosts();
         self.merge_networks();
         let services = self.choose_services();

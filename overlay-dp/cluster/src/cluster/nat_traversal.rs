@@ -1,0 +1,41 @@
+//! Hosts behind NAT: the cluster's setting, and this host's paths.
+
+use std::sync::Arc;
+
+use overlay_core::format::Only;
+use overlay_core::model::NatTraversal;
+
+use super::Cluster;
+use crate::control::ask;
+use crate::error::Error;
+use crate::paths::PathLayer;
+use crate::wire::{HostInfo, Request};
+
+impl Cluster {
+    /// The paths to hosts whose VTEP is their path address.
+    pub fn paths(&self) -> &Arc<PathLayer> {
+        &self.node.paths
+    }
+
+    /// Turns NAT traversal on, changes it, or turns it off.
+    ///
+    /// # Errors
+    /// Returns an error if this host isn't a manager, if a host runs an older version, or if the
+    /// managers refuse or don't answer.
+    pub async fn set_nat_traversal(&self, settings: Option<NatTraversal>) -> Result<(), Error> {
+        let request = Request::NatTraversal(settings, Only);
+        ask(&self.node, request).await.map(drop)
+    }
+
+    /// Has other hosts reach this one by paths from now on, because they can't call it.
+    ///
+    /// # Errors
+    /// Returns an error if NAT traversal is off, or if the managers don't answer.
+    pub async fn move_behind_nat(&self) -> Result<(), Error> {
+        let info = HostInfo {
+            vtep: self.node.me.path_addr(),
+            ..self.node.info()
+        };
+        ask(&self.node, Request::Update(info)).await.map(drop)
+    }
+}

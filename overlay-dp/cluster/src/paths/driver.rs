@@ -1,0 +1,197 @@
+//! Opens and closes the sockets as the cluster state says, runs the timers, and carries out the
+//! commands that need a task.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_core::model::HostId;
+use overlay_path::{Command, DuplicateHost, Paths};
+use tokio::task::JoinSet;
+use tokio::time::sleep_until;
+
+use super::{PathEvent, describe, handshake, relays, streams, udp};
+use crate::node::Node;
+
+/// How soon a port that is in use is tried again.
+const BIND_RETRY: Duration = Duration::from_secs(2);
+/// The maximum number of handshakes that this host has begun. Further ones are asked for again.
+const MAX_HANDSHAKES: usize = 256;
+/// How long this host counts as a clone after another one has said so.
+const DUPLICATE_HOLD: Duration = Duration::from_secs(15);
+const DUPLICATE: &str = "another machine runs with a copy of this host's state directory, and was there first: run \
+                         'overlay-dp detach' here, and join with a token";
+
+struct Driver {
+    node: Arc<Node>,
+    /// The port of `attach --path-port`.
+    own_port: Option<u16>,
+    /// The port that the UDP socket was opened for. 0 stands for any.
+    udp_port: Option<u16>,
+    /// The TCP port, and the task that serves it.
+    listener: Option<(u16, JoinSet<()>)>,
+    handshakes: JoinSet<Result<(), DuplicateHost>>,
+    last_duplicate: Option<Instant>,
+}
+
+/// Runs for as long as the host does. `joined` is the address or name at which it has joined.
+pub async fn run(node: Arc<Node>, own_port: Option<u16>, joined: Option<String>) {
+    node.spawn(relays::follow(node.clone(), joined));
+    let (layer, mut changed) = (node.paths.clone(), node.changed.subscribe());
+    let mut driver = Driver {
+        node,
+        own_port,
+        udp_port: None,
+        listener: None,
+        handshakes: JoinSet::new(),
+        last_duplicate: None,
+    };
+    let mut retry = driver.reconcile();
+    loop {
+        let commands = std::mem::take(&mut *layer.commands.lock());
+        commands.into_iter().for_each(|it| driver.carry_out(it));
+        let deadline = layer.paths.read().deadline();
+        tokio::select! {
+            _ = changed.changed() => retry = driver.reconcile(),
+            () = sleep_until(retry.unwrap_or(deadline).into()), if retry.is_some() => {
+                retry = driver.reconcile();
+            }
+            () = layer.wake.notified() => {}
+            () = sleep_until(deadline.into()), if driver.udp_port.is_some() => {
+                layer.change(Paths::tick);
+            }
+            Some(done) = driver.handshakes.join_next() => {
+                if let Ok(Err(DuplicateHost)) = done {
+                    driver.last_duplicate = Some(Instant::now());
+                    retry = driver.reconcile();
+                }
+            }
+        }
+    }
+}
+
+impl Driver {
+    /// Brings the sockets in line with the cluster state. Returns when to try again, if there is a
+    /// problem.
+    fn reconcile(&mut self) -> Option<Instant> {
+        let node = self.node.clone();
+        let settings = node.state(|state| state.nat_traversal().cloned());
+        let is_relay = settings.is_some() && node.is_manager(node.me);
+        let udp_port = settings.as_ref().map(|settings| match self.own_port {
+            _ if is_relay => settings.port,
+            Some(port) => port,
+            // Hosts that share a NAT must not compete for one public port.
+            None if node.addresses.is_behind_nat() => 0,
+            None => settings.port,
+        });
+        let tls_port = settings.and_then(|it| it.tls_port).filter(|_| is_relay);
+        let mut problems = Vec::new();
+        problems.extend(self.open_udp(udp_port).err());
+        problems.extend(self.listen(tls_port).err());
+        if udp_port.is_some() {
+            problems.extend(node.open_paths(is_relay).err().map(|it| it.to_string()));
+            self.configure(is_relay);
+        }
+        let duplicate = self
+            .last_duplicate
+            .filter(|at| at.elapsed() < DUPLICATE_HOLD);
+        problems.extend(duplicate.map(|_| DUPLICATE.to_owned()));
+        let mut known = node.paths.problems.lock();
+        for problem in problems.iter().filter(|it| !known.contains(it)) {
+            tracing::error!("{problem}");
+        }
+        *known = problems;
+        (!known.is_empty()).then(|| Instant::now() + BIND_RETRY)
+    }
+
+    fn configure(&self, is_relay: bool) {
+        let node = &self.node;
+        let local = SocketAddr::new(node.local(), node.paths.port().unwrap_or(0));
+        let subnets = node.state(|state| {
+            let subnets = state.networks().flat_map(|network| network.subnets());
+            subnets.map(|family| family.subnet).collect()
+        });
+        node.paths.change(|paths, _| {
+            paths.set_relay(is_relay);
+            paths.set_local(local);
+            paths.set_forbidden(subnets);
+        });
+    }
+
+    fn open_udp(&mut self, port: Option<u16>) -> Result<(), String> {
+        if port == self.udp_port {
+            return Ok(());
+        }
+        let Some(port) = port else {
+            self.udp_port = None;
+            self.node.paths.close();
+            return Ok(());
+        };
+        let Err(error) = self.replace_socket(port) else {
+            return Ok(());
+        };
+        // With any port, this host can at least call others.
+        if self.udp_port.is_none() {
+            let _ = self.replace_socket(0);
+        }
+        let remedy = match self.own_port == Some(port) {
+            true => "attach --path-port",
+            false => "cluster nat-traversal on --port",
+        };
+        Err(port_problem(&format!("{port}/udp"), &error, remedy))
+    }
+
+    fn replace_socket(&mut self, port: u16) -> io::Result<()> {
+        let socket = udp::Socket::open(port, &self.node.paths)?;
+        if let Some(before) = self.node.paths.socket.write().replace(socket) {
+            before.stop();
+        }
+        self.udp_port = Some(port);
+        Ok(())
+    }
+
+    fn listen(&mut self, port: Option<u16>) -> Result<(), String> {
+        self.listener.take_if(|(own, _)| Some(*own) != port);
+        let Some(port) = port.filter(|_| self.listener.is_none()) else {
+            return Ok(());
+        };
+        let remedy = "cluster nat-traversal on --tls-port";
+        let listener = streams::listen(port);
+        let listener = listener.map_err(|it| port_problem(&format!("{port}/tcp"), &it, remedy))?;
+        let mut task = JoinSet::new();
+        task.spawn(streams::accept(self.node.clone(), listener));
+        self.listener = Some((port, task));
+        Ok(())
+    }
+
+    fn carry_out(&mut self, command: Command) {
+        let node = &self.node;
+        match command {
+            Command::Handshake(target) if self.handshakes.len() < MAX_HANDSHAKES => {
+                self.handshakes.spawn(handshake::call(node.clone(), target));
+            }
+            Command::Handshake(_) | Command::Send(..) => {}
+            Command::Connect(id, addr) => streams::connect(node, id, addr),
+            Command::Close(id) => node.paths.streams.close(id),
+            Command::Changed(host, way) => {
+                let name_of = |id: HostId| {
+                    let name = node.state(|state| Some(state.host(id)?.name.clone()));
+                    name.unwrap_or_else(|| id.to_string())
+                };
+                tracing::info!(host = %name_of(host), path = %describe(way, name_of), "path changed");
+                node.paths.tell(PathEvent::Changed(host));
+            }
+        }
+    }
+}
+
+fn port_problem(port: &str, error: &io::Error, remedy: &str) -> String {
+    let cause = match error.kind() {
+        ErrorKind::AddrInUse => "another program uses it".to_owned(),
+        _ => error.to_string(),
+    };
+    format!(
+        "can't open port {port} for hosts behind NAT ({cause}): free it, or choose another with 'overlay-dp {remedy}'"
+    )
+}

@@ -1,0 +1,129 @@
+//! Gives two hosts a session key: a short QUIC connection on which both show their certificates, and
+//! from which both export the key (RFC 8446 section 7.5).
+
+use std::sync::Arc;
+
+use overlay_core::format::Format;
+use overlay_core::model::HostId;
+use overlay_path::{DuplicateHost, Keying, Target};
+use quinn::Connection;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::quic;
+use crate::control;
+use crate::node::{Node, count};
+use crate::pki::{MANAGER_NAME, host_name};
+use crate::transport::{self, CloseReason, PATIENCE, StreamError, receive, send};
+
+/// The maximum size of a message, in bytes.
+const MAX_SIZE: usize = 64;
+const LABEL: &[u8] = b"EXPORTER-overlay-dp-session";
+
+/// The server's answer to the client's instance.
+#[derive(Debug, Serialize, Deserialize)]
+enum Answer {
+    /// The server's own instance.
+    Keyed(u64),
+    /// Another machine with the client's certificate was there first.
+    Duplicate,
+}
+
+/// Does the client's side. Returns an error if this host is a clone.
+pub(super) async fn call(node: Arc<Node>, target: Target) -> Result<(), DuplicateHost> {
+    match timeout(PATIENCE, exchange(&node, target)).await {
+        Ok(Ok(Answer::Duplicate)) => return Err(DuplicateHost),
+        Ok(Err(error)) => tracing::debug!(?target, %error, "no session"),
+        Ok(Ok(Answer::Keyed(_))) | Err(_) => {}
+    }
+    Ok(())
+}
+
+async fn exchange(node: &Node, target: Target) -> Result<Answer, StreamError> {
+    let config = node.session_client();
+    let (connecting, called) = match target {
+        Target::Host(host) => {
+            let addr = quic::member_addr(host);
+            (node.connect(config, addr, &host_name(host))?, None)
+        }
+        Target::Relay(remote) => {
+            let endpoint = node.sockets.lock().strangers.clone();
+            let endpoint = endpoint.ok_or(StreamError::Protocol("this host has shut down"))?;
+            let addr = quic::addr_of(remote);
+            let connecting = control::connect(&endpoint, config, addr, MANAGER_NAME)?;
+            (connecting, Some(remote))
+        }
+    };
+    let connection = connecting.await?;
+    let host = member(node, &connection).ok_or(StreamError::Protocol("it is no member"))?;
+    let format = transport::format(&connection);
+    let (mut out, mut inward) = connection.open_bi().await?;
+    send(&mut out, format, &node.paths.instance, MAX_SIZE).await?;
+    let answer = receive(&mut inward, format, MAX_SIZE).await?;
+    if let Answer::Keyed(instance) = answer {
+        let keying = keying(&connection, instance)?;
+        let keyed = |paths: &mut overlay_path::Paths, now| paths.keyed(host, &keying, called, now);
+        if node.paths.change(keyed).is_err() {
+            tracing::debug!(%host, "its clone has answered");
+        }
+    }
+    CloseReason::Done.say(&connection);
+    Ok(answer)
+}
+
+/// Does the server's side.
+pub fn accepted(node: &Arc<Node>, connection: Connection) {
+    let Some(host) = member(node, &connection) else {
+        count(&node.counted.strangers_refused);
+        return CloseReason::NotAMember.say(&connection);
+    };
+    let served = node.clone();
+    node.spawn(async move {
+        if let Ok(Err(error)) = timeout(PATIENCE, serve(&served, host, &connection)).await {
+            tracing::debug!(%host, %error, "no session");
+        }
+        CloseReason::Done.say(&connection);
+    });
+}
+
+async fn serve(node: &Node, host: HostId, connection: &Connection) -> Result<(), StreamError> {
+    let format = transport::format(connection);
+    let (mut out, mut inward) = connection.accept_bi().await?;
+    let keying = keying(connection, receive(&mut inward, format, MAX_SIZE).await?)?;
+    let keyed = |paths: &mut overlay_path::Paths, now| paths.keyed(host, &keying, None, now);
+    let answer = match node.paths.change(keyed) {
+        Ok(()) => Answer::Keyed(node.paths.instance),
+        Err(DuplicateHost) => Answer::Duplicate,
+    };
+    send(&mut out, format, &answer, MAX_SIZE).await?;
+    connection.closed().await;
+    Ok(())
+}
+
+/// The host at the other end, if it is a member. A client also takes a manager that it doesn't know
+/// yet, because it has no other way to hear of it.
+fn member(node: &Node, connection: &Connection) -> Option<HostId> {
+    let host = transport::peer(connection)?;
+    let is_new_relay = connection.side().is_client() && transport::is_manager(connection);
+    (is_new_relay || node.state(|state| state.host(host).is_some())).then_some(host)
+}
+
+fn keying(connection: &Connection, instance: u64) -> Result<Keying, StreamError> {
+    let mut key = [0; 32];
+    let exported = connection.export_keying_material(&mut key, LABEL, &[]);
+    exported.map_err(|_| StreamError::Protocol("TLS exports no key"))?;
+    Ok(Keying {
+        key,
+        instance,
+        is_confirmed: connection.side().is_client(),
+    })
+}
+
+/// Parses the bytes as a server's answer, and as a TCP stream.
+pub fn parse_for_fuzzer(bytes: &[u8]) {
+    let _ = transport::decode::<Answer>(Format::LATEST, bytes);
+    let mut bytes = bytes.to_vec();
+    let mut frames = super::streams::framing::Frames::new(&mut bytes);
+    frames.by_ref().for_each(drop);
+    let _ = frames.left();
+}

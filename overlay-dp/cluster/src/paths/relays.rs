@@ -1,0 +1,93 @@
+//! Where this host looks for relays: at the managers' VTEPs, at the operator's names, and where it
+//! has joined.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_core::cluster_state::ClusterState;
+use overlay_path::RelayAddr;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::control;
+use crate::node::Node;
+
+/// How often names are resolved again.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
+/// The same while a relay isn't reached. It may have a new address.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// The maximum number of addresses of one name.
+const MAX_ADDRESSES: usize = 8;
+
+/// Keeps the addresses up to date, for as long as the host runs. `joined` is that of `--join`.
+pub async fn follow(node: Arc<Node>, joined: Option<String>) {
+    let mut changed = node.changed.subscribe();
+    let mut resolved: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
+    let (mut lookups, mut last_lookup) = (JoinSet::new(), Instant::now());
+    let mut before = BTreeSet::new();
+    loop {
+        changed.borrow_and_update();
+        let joined = joined.as_ref().filter(|_| node.addresses.is_behind_nat());
+        let settings = node.state(|state| state.nat_traversal().cloned());
+        let named = settings
+            .iter()
+            .flat_map(|it| it.relays.iter().chain(joined));
+        let names: BTreeSet<&String> = named.collect();
+        resolved.retain(|name, _| names.contains(name));
+        let has_gap = resolved.values().any(Vec::is_empty)
+            || node.paths.relays().iter().any(|it| it.remote.is_none());
+        let interval = if has_gap {
+            RETRY_INTERVAL
+        } else {
+            RESOLVE_INTERVAL
+        };
+        let is_due = lookups.is_empty() && last_lookup.elapsed() >= interval;
+        for name in names {
+            if is_due || !resolved.contains_key(name) {
+                resolved.entry(name.clone()).or_default();
+                lookups.spawn(resolve(name.clone()));
+                last_lookup = Instant::now();
+            }
+        }
+        let addrs = node.state(|state| addresses(&node, state, &resolved));
+        if addrs != before {
+            node.paths
+                .change(|paths, now| paths.set_relay_addrs(&addrs, now));
+            before = addrs;
+        }
+        tokio::select! {
+            _ = changed.changed() => {}
+            // The last addresses stay while the resolver fails.
+            Some(done) = lookups.join_next() => resolved.extend(done.ok().flatten()),
+            () = sleep(RETRY_INTERVAL), if settings.is_some() => {}
+        }
+    }
+}
+
+async fn resolve(name: String) -> Option<(String, Vec<IpAddr>)> {
+    let found = control::resolve(&name).await;
+    let found = found.inspect_err(|error| tracing::debug!(%error, "can't find a relay"));
+    let ips: BTreeSet<IpAddr> = found.ok()?.iter().map(SocketAddr::ip).collect();
+    Some((name, ips.into_iter().take(MAX_ADDRESSES).collect()))
+}
+
+fn addresses(
+    node: &Node,
+    state: &ClusterState,
+    resolved: &BTreeMap<String, Vec<IpAddr>>,
+) -> BTreeSet<RelayAddr> {
+    let Some(settings) = state.nat_traversal() else {
+        return BTreeSet::new();
+    };
+    let managers = state.managers().filter(|host| !host.is_behind_nat());
+    let own = [node.local(), node.info().vtep];
+    let ips = managers.map(|host| host.vtep);
+    let ips = ips.chain(resolved.values().flatten().copied());
+    let addr = |ip| RelayAddr {
+        udp: SocketAddr::new(ip, settings.port),
+        tcp_port: settings.tls_port,
+    };
+    ips.filter(|ip| !own.contains(ip)).map(addr).collect()
+}

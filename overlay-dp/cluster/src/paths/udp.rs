@@ -1,0 +1,141 @@
+//! The UDP socket of all paths, with segmentation and receive offload, and the thread that reads it.
+
+use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use overlay_path::{Link, Remote};
+use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
+use rustix::net::sockopt;
+use socket2::{Domain, Type};
+
+use super::{PathLayer, quic};
+
+/// The size of the socket's buffers, in bytes. They are a relay's only queues for UDP.
+const BUFFER: usize = 2 << 20;
+/// The number of GRO packets that are read at a time.
+const BATCH: usize = 8;
+/// The largest GRO packet, in bytes.
+const MAX_RECEIVED: usize = 1 << 16;
+/// The largest GSO packet, in bytes.
+const MAX_SENT: usize = 65_000;
+
+pub struct Socket {
+    socket: UdpSocket,
+    state: UdpSocketState,
+    addr: SocketAddr,
+    is_stopped: AtomicBool,
+    /// Wakes the thread when it is to stop.
+    event: OwnedFd,
+}
+
+/// Binds a socket to a port of all addresses, in both families if the host has IPv6. A relay's
+/// public address need not be on its uplink.
+pub fn bind_any(kind: Type, port: u16) -> io::Result<socket2::Socket> {
+    let (socket, ip) = match socket2::Socket::new(Domain::IPV6, kind, None) {
+        Ok(socket) => {
+            socket.set_only_v6(false)?;
+            (socket, IpAddr::from(Ipv6Addr::UNSPECIFIED))
+        }
+        Err(_) => {
+            let socket = socket2::Socket::new(Domain::IPV4, kind, None)?;
+            (socket, Ipv4Addr::UNSPECIFIED.into())
+        }
+    };
+    socket.set_reuse_address(kind == Type::STREAM)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&SocketAddr::new(ip, port).into())?;
+    Ok(socket)
+}
+
+impl Socket {
+    /// Opens the socket, and starts its thread. The kernel chooses the port if that is 0.
+    pub fn open(port: u16, layer: &Arc<PathLayer>) -> io::Result<Arc<Socket>> {
+        let socket = UdpSocket::from(bind_any(Type::DGRAM, port)?);
+        // The defaults work too, with more drops.
+        let _ = sockopt::set_socket_recv_buffer_size_force(&socket, BUFFER);
+        let _ = sockopt::set_socket_send_buffer_size_force(&socket, BUFFER);
+        let socket = Arc::new(Socket {
+            state: UdpSocketState::new((&socket).into())?,
+            addr: socket.local_addr()?,
+            socket,
+            is_stopped: AtomicBool::new(false),
+            event: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
+        });
+        let (read, layer) = (socket.clone(), layer.clone());
+        let thread = std::thread::Builder::new().name("paths".to_owned());
+        thread.spawn(move || read.receive(&layer))?;
+        Ok(socket)
+    }
+
+    pub fn port(&self) -> u16 {
+        self.addr.port()
+    }
+
+    /// Ends the thread.
+    pub fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Release);
+        let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
+    }
+
+    /// Sends datagrams of `stride` bytes each. Returns false if the kernel refuses any.
+    pub fn send(
+        &self,
+        (from, to): (Option<IpAddr>, SocketAddr),
+        all: &[u8],
+        stride: usize,
+    ) -> bool {
+        let destination = match to {
+            SocketAddr::V4(to) if self.addr.is_ipv6() => {
+                (to.ip().to_ipv6_mapped(), to.port()).into()
+            }
+            to => to,
+        };
+        let segments = (MAX_SENT / stride).clamp(1, self.state.max_gso_segments());
+        all.chunks(segments * stride).all(|contents| {
+            let transmit = Transmit {
+                destination,
+                ecn: None,
+                contents,
+                segment_size: Some(stride).filter(|stride| *stride < contents.len()),
+                src_ip: from,
+            };
+            let sent = self.state.try_send((&self.socket).into(), &transmit);
+            sent.is_ok()
+        })
+    }
+
+    fn receive(&self, layer: &PathLayer) {
+        let mut storage = vec![0; BATCH * MAX_RECEIVED];
+        let buffers = storage.chunks_mut(MAX_RECEIVED).map(IoSliceMut::new);
+        let mut buffers: Vec<IoSliceMut<'_>> = buffers.collect();
+        let mut metas = [RecvMeta::default(); BATCH];
+        while !self.is_stopped.load(Ordering::Acquire) {
+            let socket = (&self.socket).into();
+            // Nothing has arrived, or an ICMP error, which anybody may have sent.
+            let count = self
+                .state
+                .recv(socket, &mut buffers, &mut metas)
+                .unwrap_or(0);
+            for (buffer, meta) in buffers.iter_mut().zip(&metas[..count]) {
+                let from = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
+                let link = Link {
+                    remote: Remote::Udp(from),
+                    local: meta.dst_ip.map(|ip| ip.to_canonical()),
+                };
+                if let Some(datagrams) = buffer.get_mut(..meta.len).filter(|_| quic::is_real(from))
+                {
+                    layer.dispatch(link, datagrams, meta.stride);
+                }
+            }
+            layer.flush();
+            if count < BATCH {
+                let socket = PollFd::new(&self.socket, PollFlags::IN);
+                let _ = poll(&mut [socket, PollFd::new(&self.event, PollFlags::IN)], None);
+            }
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Serves [`overlay_api::nat_traversal`].
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::{Json, Router};
+use overlay_api::nat_traversal::{NatTraversalInfo, NatTraversalRequest, RelayContact};
+use overlay_cluster::PathCounter;
+use overlay_core::model::NatTraversal;
+use overlay_path::{RelayStatus, Remote};
+
+use super::ctx::Ctx;
+use super::routing::post;
+use super::server::{Answer, Body};
+
+/// How long this host has to open its ports, so that the answer has their problems.
+const SETTLE: Duration = Duration::from_millis(200);
+
+pub(super) fn router() -> Router<Ctx> {
+    Router::new().route("/v1/cluster/nat-traversal", post(set))
+}
+
+async fn set(
+    State(ctx): State<Ctx>,
+    Body(ask): Body<NatTraversalRequest>,
+) -> Answer<Option<NatTraversalInfo>> {
+    let before = ctx.cluster.state(|state| state.nat_traversal().cloned());
+    let before = before.unwrap_or_default();
+    let settings = NatTraversal {
+        port: ask.port.unwrap_or(before.port),
+        tls_port: ask.tls_port.or(before.tls_port).filter(|port| *port != 0),
+        relays: ask.relays.unwrap_or(before.relays),
+    };
+    ctx.cluster
+        .set_nat_traversal(ask.on.then_some(settings))
+        .await?;
+    tokio::time::sleep(SETTLE).await;
+    Ok(Json(info(&ctx)))
+}
+
+/// `None` if NAT traversal is off.
+pub(super) fn info(ctx: &Ctx) -> Option<NatTraversalInfo> {
+    let settings = ctx.cluster.state(|state| state.nat_traversal().cloned())?;
+    let (paths, counters) = (ctx.cluster.paths(), ctx.cluster.paths().counters());
+    let name_of = |id| {
+        ctx.cluster
+            .state(|state| Some(state.host(id)?.name.clone()))
+    };
+    let contact = |relay: RelayStatus| RelayContact {
+        address: relay.addr.udp.ip(),
+        host_name: relay.host.and_then(name_of),
+        transport: relay.remote.map(|remote| match remote {
+            Remote::Udp(_) => "udp".to_owned(),
+            Remote::Stream(_) => "tcp".to_owned(),
+        }),
+    };
+    let drops = PathCounter::DROPS.map(|(it, name)| (name.to_owned(), counters.get(it)));
+    Some(NatTraversalInfo {
+        settings,
+        behind_nat: ctx.cluster.me().is_behind_nat(),
+        local_port: paths.port(),
+        contacts: paths.relays().into_iter().map(contact).collect(),
+        problems: paths.problems(),
+        relayed_packets: counters.get(PathCounter::Relayed),
+        relayed_bytes: counters.get(PathCounter::RelayedBytes),
+        drops: drops.into(),
+    })
+}
