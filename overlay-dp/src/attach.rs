@@ -65,6 +65,12 @@ async fn run(instance: &Instance, args: &AttachArgs, group: Option<u32>) -> Resu
 }
 
 fn options(instance: &Instance, args: &AttachArgs, ports: UdpPorts) -> Result<Options> {
+    // It would be sent to the resolver as a name.
+    let is_token = |join: &String| join.parse::<overlay_agent::Token>().is_ok();
+    anyhow::ensure!(
+        !args.join.as_ref().is_some_and(is_token),
+        "--join takes a manager's address: give the token to --token"
+    );
     let token = args.token.as_ref().map(|token| token.parse()).transpose();
     let given = args.host_name.clone();
     let node = given.unwrap_or_else(|| default_host_name().into());

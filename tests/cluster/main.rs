@@ -13,6 +13,7 @@ mod large;
 mod pains;
 mod quorum;
 mod recovery;
+mod tokens;
 mod trust;
 
 use std::time::Duration;

@@ -84,6 +84,16 @@ fn hosts_of_both_versions_are_one_cluster() {
                 for line in SINCE_FORMAT_8 {
                     lab.host(number).overlay_fails(line, &words)?;
                 }
+                // The first upgraded manager.
+                if number == 2 {
+                    for line in [
+                        "cluster nat-traversal on",
+                        "token create",
+                        "cluster rotate-ca",
+                    ] {
+                        lab.host(number).overlay_fails(line, &["upgrade"])?;
+                    }
+                }
             }
         }
         let mut gone = BTreeSet::new();

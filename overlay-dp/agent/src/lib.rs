@@ -54,6 +54,7 @@ pub use json_file::JsonFile;
 pub use local::fuzzing;
 pub use local::{Bridge, BridgeIps, ContainerPort};
 pub use options::Options;
+pub use overlay_cluster::Token;
 pub use ports::{Attach, DockerName, Placement, SwarmTask};
 pub use process::service_manager::{failed as rest_after_failure, status as tell_service_manager};
 pub use process::{Expelled, privileges};

@@ -130,6 +130,9 @@ pub struct ClusterInfo {
     /// What the last restore or recovery on this host has done, since its agent started.
     #[serde(default)]
     pub last_recovery: Option<Recovery>,
+    /// Whether `cluster rotate-ca` has begun and not ended, so that two CAs are trusted.
+    #[serde(default)]
+    pub rotating_ca: bool,
     /// NAT traversal, if it is on.
     #[serde(default)]
     pub nat_traversal: Option<crate::nat_traversal::NatTraversalInfo>,

@@ -35,6 +35,7 @@ pub mod overview;
 pub mod policies;
 mod publish;
 pub mod services;
+pub mod tokens;
 pub mod trace;
 mod unavailable;
 mod vteps;

@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use hyper::Method;
+use overlay_api::Instance;
 use overlay_api::admin::{
     ClusterInfo, Finding, HostDetail, HostInfo, HostRemove, RecoverRequest, Recovery, Role,
-    TokenRequest, VerifyRequest,
+    VerifyRequest,
 };
 use overlay_api::client::{agent_runs, call, fetch};
-use overlay_api::{Instance, TokenInfo};
+use overlay_api::tokens::RotatedCa;
 use tempfile::NamedTempFile;
 
 use super::batch::Batch;
@@ -81,30 +82,6 @@ Example:
     },
 }
 
-/// `token`
-#[derive(Debug, Subcommand)]
-pub enum TokenCommand {
-    /// Print the join token, and the command that joins a host
-    #[command(after_help = "Examples:
-  overlay-dp token show
-  overlay-dp token show --manager
-  overlay-dp token show --json | jq -r .token")]
-    Show {
-        /// Use the token for joining as a manager
-        #[arg(long)]
-        manager: bool,
-    },
-    /// Replace the join token: the old one stops working, and hosts that have joined stay
-    #[command(after_help = "Examples:
-  overlay-dp token rotate
-  overlay-dp token rotate --manager")]
-    Rotate {
-        /// Use the token for joining as a manager
-        #[arg(long)]
-        manager: bool,
-    },
-}
-
 /// `cluster`
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
@@ -116,6 +93,15 @@ pub enum ClusterCommand {
     /// Let hosts behind NAT be members
     #[command(subcommand)]
     NatTraversal(NatTraversalCommand),
+    /// Replace the cluster's CA and all certificates, while traffic goes on
+    #[command(
+        after_help = "Run this on a manager, after removing one that is no longer trusted. All hosts must be up. It \
+    ends all join tokens, and makes earlier backups useless.
+
+Example:
+  overlay-dp cluster rotate-ca && overlay-dp cluster backup /root/overlay-dp.backup"
+    )]
+    RotateCa,
     /// Back up the cluster to a file: networks, hosts, addresses, tokens, and the CA with its key
     #[command(
         after_help = "Anyone who has this file can act as a manager: protect it like a private key.
@@ -197,27 +183,6 @@ async fn roles(instance: &Instance, json: bool, hosts: &[String], manager: bool)
     })
 }
 
-pub(super) async fn token(instance: &Instance, json: bool, command: TokenCommand) -> Result<()> {
-    let ask = match command {
-        TokenCommand::Show { manager } => TokenRequest {
-            manager,
-            rotate: false,
-        },
-        TokenCommand::Rotate { manager } => TokenRequest {
-            manager,
-            rotate: true,
-        },
-    };
-    let token: TokenInfo = call(instance, Method::POST, "/v1/token", Some(&ask)).await?;
-    print(json, &token, || {
-        let what = if ask.manager { "manager" } else { "host" };
-        format!(
-            "{}\n\nTo add a {what}, run there:\n  {}",
-            token.token, token.join_command
-        )
-    })
-}
-
 pub(super) async fn cluster(
     instance: &Instance,
     json: bool,
@@ -236,6 +201,17 @@ pub(super) async fn cluster(
             })
         }
         ClusterCommand::NatTraversal(command) => nat_traversal::run(instance, json, command).await,
+        ClusterCommand::RotateCa => {
+            let done: RotatedCa =
+                call(instance, Method::POST, "/v1/cluster/rotate-ca", none).await?;
+            print(json, &done, || {
+                format!(
+                    "All {} hosts use the new CA {}.\nEarlier tokens and backups no longer work: run 'overlay-dp \
+                     cluster backup' now.",
+                    done.hosts, done.fingerprint
+                )
+            })
+        }
         ClusterCommand::Restore { file } => restore(instance, json, &file).await,
         ClusterCommand::Recover { force, trust } => {
             let ask = Some(&RecoverRequest { force, trust });

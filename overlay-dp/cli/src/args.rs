@@ -7,12 +7,13 @@ use clap::{Parser, Subcommand};
 use ipnetwork::IpNetwork;
 use overlay_core::model::{MacAddr, Multicast, Vni};
 
-use super::admin::{ClusterCommand, HostCommand, TokenCommand};
+use super::admin::{ClusterCommand, HostCommand};
 use super::attach::{AttachArgs, DetachArgs};
 use super::key::KeyCommand;
 use super::listing::Listing;
 use super::mdb::MdbCommand;
 use super::service::ServiceCommand;
+use super::token::TokenCommand;
 
 /// VXLAN overlay networks for containers, with an eBPF data plane and without an orchestrator.
 #[derive(Debug, Parser)]

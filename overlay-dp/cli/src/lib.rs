@@ -24,6 +24,7 @@ mod render;
 mod run;
 mod search_path;
 mod service;
+mod token;
 pub mod token_arg;
 mod top;
 mod trace;
@@ -94,7 +95,7 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
         Command::Top(args) => top::top(instance, json, args).await,
         Command::Trace(args) => trace::trace(instance, json, args).await,
         Command::Host(command) => admin::host(instance, json, command).await,
-        Command::Token(command) => admin::token(instance, json, command).await,
+        Command::Token(command) => token::token(instance, json, command).await,
         Command::Cluster(command) => admin::cluster(instance, json, command).await,
         Command::Verify { repair } => admin::verify(instance, json, repair).await,
         Command::Vtep(VtepCommand::Ls(listing)) => {
@@ -319,12 +320,14 @@ fn lines<T>(all: &[T], line: impl Fn(&T) -> String) -> String {
 
 /// Prints an error, in one line on standard error.
 pub fn complain(json: bool, error: &anyhow::Error) {
+    // A token may have been pasted in the place of any argument.
+    let error = overlay_cluster::redact(&format!("{error:#}"));
     match json {
         true => {
-            let json = serde_json::json!({ "error": format!("{error:#}") }).to_string();
+            let json = serde_json::json!({ "error": error }).to_string();
             eprintln!("{}", visible_json(&json));
         }
-        false => eprintln!("overlay-dp: {}", visible(&format!("{error:#}"), &[])),
+        false => eprintln!("overlay-dp: {}", visible(&error, &[])),
     }
 }
 

@@ -1,6 +1,5 @@
 //! Reports errors in the command line, as text or JSON.
 
-use std::borrow::Cow;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -17,11 +16,13 @@ pub fn say(error: &Error) -> ExitCode {
         complain(true, &anyhow!("{}", in_one_line(error)));
     } else {
         let text = error.render().to_string();
-        match visible(&text, &['\n', '\t']) {
+        let redacted = overlay_cluster::redact(&text);
+        let shown = visible(&redacted, &['\n', '\t']);
+        match shown == text {
             // Printing fails if the reader has closed the pipe, which is fine.
-            Cow::Borrowed(_) => drop(error.print()),
-            // The message repeats an argument with control characters, which could garble the terminal.
-            Cow::Owned(shown) => eprint!("{shown}"),
+            true => drop(error.print()),
+            // The message repeats a token, or control characters, which could garble the terminal.
+            false => eprint!("{shown}"),
         }
     }
     u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from)

@@ -1,5 +1,6 @@
 //! The agent's handle to the cluster.
 
+mod authority;
 mod endpoints;
 mod membership;
 mod nat_traversal;

@@ -52,7 +52,7 @@ pub enum Error {
     },
     /// The host to join belongs to another cluster. The secret was not sent.
     #[error(
-        "the host at {0} belongs to another cluster than the token (or the connection is intercepted): the secret was not sent; copy --join and --token from the same host"
+        "the host at {0} belongs to another cluster than the token (or the token is from before 'cluster rotate-ca', or the connection is intercepted): the secret was not sent; copy --join and --token from the same host"
     )]
     OtherCluster(SocketAddr),
     /// The host to join is a worker. Only managers admit hosts, and only they get the token's

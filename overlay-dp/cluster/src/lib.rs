@@ -55,7 +55,7 @@ pub use paths::{EspReceiver, PathCounter, PathCounters, PathEvent, PathLayer};
 pub use peers::PeerRequest;
 pub use recovery::{Conflict, RecoverOptions, RecoveryReport};
 pub use start::describe_backup;
-pub use token::{Token, TokenError};
+pub use token::{Token, TokenError, redact};
 
 #[cfg(test)]
 mod hostile_tests;

@@ -118,11 +118,28 @@ async fn step(node: &Arc<Node>) -> Result<bool, Error> {
     let Some(manager) = role else {
         return Ok(true);
     };
-    let (is_manager, due) = node.identity(|identity| (identity.is_manager(), identity.is_due()));
-    if is_manager != manager || due {
+    let (identity, trusted) = (node.identity(pki::Identity::clone), trusted_cas(node));
+    let wanted = identity.clone().trusting(&trusted);
+    if wanted.other_ca != identity.other_ca {
+        node.set_identity(wanted).await?;
+    }
+    let has_old_ca =
+        || node.identity(|own| trusted.first().is_some_and(|issuer| *issuer != own.ca));
+    if identity.is_manager() != manager || identity.is_due() || has_old_ca() {
         renew(node).await?;
     }
-    Ok(true)
+    // The manager that has signed may not have applied the last step of a rotation yet.
+    Ok(!has_old_ca())
+}
+
+/// The CAs that the cluster state names. A state from before a recovery with a new CA names none
+/// that counts.
+fn trusted_cas(node: &Node) -> Vec<Vec<u8>> {
+    let mut trusted = node.state(|state| state.trusted_cas().to_vec());
+    if !node.identity(|identity| trusted.contains(&identity.ca)) {
+        trusted.clear();
+    }
+    trusted
 }
 
 /// Whether the other managers no longer count on this host's vote.
@@ -209,12 +226,19 @@ pub async fn renew(node: &Arc<Node>) -> Result<(), Error> {
             else {
                 return Err(Error::Crypto("can't renew a certificate".into()));
             };
-            let ca = node.identity(|identity| identity.ca.clone());
-            pki::Identity::new(ca, cert, key)
+            // During a rotation, either CA may have issued it.
+            let cas: Vec<Vec<u8>> = node.identity(|it| it.cas().map(<[u8]>::to_vec).collect());
+            let mut all = cas
+                .into_iter()
+                .map(|ca| pki::Identity::new(ca, cert.clone(), key.clone()));
+            let identity = all.find(|identity| identity.check(node.me).is_ok());
+            identity
+                .ok_or_else(|| Error::Crypto("no trusted CA has issued the certificate".into()))?
         }
     };
     identity.check(node.me)?;
-    node.set_identity(identity).await
+    node.set_identity(identity.trusting(&trusted_cas(node)))
+        .await
 }
 
 /// Applies this manager's own Raft state to the view, until it stops being a manager.

@@ -24,11 +24,13 @@ use crate::paths::PathLayer;
 use crate::pki::Identity;
 use crate::recovery::Recovery;
 use crate::state::{Store, Unsaved};
+use crate::token::ca_name;
 use crate::transport::{self, Sender};
 use crate::wire::HostInfo;
 use crate::{control, peers};
 
 mod sockets;
+mod trust;
 
 pub use sockets::Sockets;
 
@@ -48,6 +50,7 @@ pub struct Node {
     local: Mutex<IpAddr>,
     store: Store,
     tls: Mutex<Tls>,
+    retired_cas: watch::Sender<u64>,
     pub sockets: Mutex<Sockets>,
     /// Only set on managers.
     raft: Mutex<Option<Raft>>,
@@ -137,6 +140,7 @@ impl Node {
             local: Mutex::new(parts.local),
             store: parts.store,
             tls: Mutex::new(Tls::new(parts.identity)?),
+            retired_cas: watch::Sender::new(0),
             sockets: Mutex::default(),
             raft: Mutex::default(),
             leader: Mutex::new(None),
@@ -281,7 +285,8 @@ impl Node {
         look(&self.tls.lock().identity)
     }
 
-    /// Saves another certificate, then uses it for new connections. Existing ones stay open.
+    /// Saves another certificate, then uses it for new connections. Existing ones stay open, unless
+    /// their CA is no longer trusted.
     pub async fn set_identity(&self, identity: Identity) -> Result<(), Error> {
         let identity = self.identity(|previous| identity.after(previous));
         let tls = Tls::new(identity.clone())?;
@@ -290,7 +295,18 @@ impl Node {
             .certify(kept, |have| self.state_since(have))
             .await?;
         self.sockets.lock().certify(&identity)?;
-        *self.tls.lock() = tls;
+        let before = std::mem::replace(&mut *self.tls.lock(), tls).identity;
+        if !before.cas().eq(identity.cas()) {
+            let cas: Vec<String> = identity.cas().map(ca_name).collect();
+            tracing::info!(
+                trusted = cas.join(","),
+                "changed the CAs; the first has certified this host"
+            );
+        }
+        if before.cas().any(|ca| identity.cas().all(|own| own != ca)) {
+            self.retired_cas.send_modify(|count| *count += 1);
+            self.paths.rekey();
+        }
         Ok(())
     }
 

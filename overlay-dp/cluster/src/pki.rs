@@ -30,6 +30,7 @@ use time::{Duration, OffsetDateTime};
 
 use crate::error::Error;
 use crate::hex;
+use crate::token::{Fingerprint, fingerprint};
 use crate::transport::{CONTROL, Protocol};
 
 mod former;
@@ -45,7 +46,7 @@ const HOST_DOMAIN: &str = ".hosts.overlay-dp";
 const BACKDATED: Duration = Duration::days(30);
 /// Lifetime of a host's certificate.
 const VALID: Duration = Duration::days(90);
-/// Lifetime of the CA's certificate, which can't be renewed without creating a new cluster.
+/// Lifetime of the CA's certificate.
 const CA_VALID: Duration = Duration::days(20 * 365);
 /// Age at which a host renews its certificate, by its own clock. That leaves two thirds of the
 /// lifetime for finding a manager.
@@ -206,7 +207,7 @@ fn day(seconds: u64) -> String {
 }
 
 /// The current time, in seconds since 1970.
-fn wall_clock() -> u64 {
+pub fn wall_clock() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.unwrap_or_default().as_secs()
 }
@@ -222,8 +223,14 @@ pub struct Identity {
     pub key: Vec<u8>,
     /// When this host got the certificate, in seconds since 1970 by its own clock.
     certified: u64,
-    /// The CA that this host trusted before the cluster was recovered without its key. Empty if
-    /// there was none. The host's configuration may still have a token of that one.
+    /// The CA that this host trusts besides `ca`, during a rotation. Empty if there is none.
+    #[serde(default, with = "hex", skip_serializing_if = "Vec::is_empty")]
+    pub other_ca: Vec<u8>,
+    /// The fingerprints of the CAs before `former_ca`, one after the other.
+    #[serde(default, with = "hex", skip_serializing_if = "Vec::is_empty")]
+    earlier_cas: Vec<u8>,
+    /// This host's CA before the last rotation or recovery. Empty if there was none. The host's
+    /// configuration may still have a token of that one.
     #[serde(default, with = "hex", skip_serializing_if = "Vec::is_empty")]
     pub former_ca: Vec<u8>,
 }
@@ -237,6 +244,8 @@ impl Identity {
             cert,
             key,
             certified,
+            other_ca: Vec::new(),
+            earlier_cas: Vec::new(),
             former_ca: Vec::new(),
         }
     }
@@ -244,11 +253,53 @@ impl Identity {
     /// This identity as the successor of `previous`.
     #[must_use]
     pub fn after(self, previous: &Identity) -> Identity {
-        let former_ca = match previous.ca == self.ca {
-            true => previous.former_ca.clone(),
-            false => previous.ca.clone(),
-        };
-        Identity { former_ca, ..self }
+        let (mut former_ca, mut earlier_cas) =
+            (previous.former_ca.clone(), previous.earlier_cas.clone());
+        if previous.ca != self.ca {
+            earlier_cas.extend(
+                (!former_ca.is_empty())
+                    .then(|| fingerprint(&former_ca))
+                    .iter()
+                    .flatten(),
+            );
+            former_ca.clone_from(&previous.ca);
+        }
+        Identity {
+            earlier_cas,
+            former_ca,
+            ..self
+        }
+    }
+
+    /// This identity, trusting its own CA and the other one of `cas`.
+    #[must_use]
+    pub fn trusting(self, cas: &[Vec<u8>]) -> Identity {
+        let other_ca = cas.iter().find(|ca| **ca != self.ca).cloned();
+        Identity {
+            other_ca: other_ca.unwrap_or_default(),
+            ..self
+        }
+    }
+
+    /// The CAs that this host trusts, its own first.
+    pub fn cas(&self) -> impl Iterator<Item = &[u8]> {
+        let all = [&self.ca, &self.other_ca].into_iter();
+        all.filter(|ca| !ca.is_empty()).map(Vec::as_slice)
+    }
+
+    /// Whether this host's CA was another one before, with this fingerprint.
+    pub fn had_ca(&self, ca: &Fingerprint) -> bool {
+        fingerprint(&self.former_ca) == *ca || self.earlier_cas.as_chunks().0.contains(ca)
+    }
+
+    /// Whether a trusted CA has issued another host's certificate.
+    pub fn trusts(&self, cert: &CertificateDer<'_>) -> bool {
+        let name = host_of(cert).and_then(|id| ServerName::try_from(host_name(id)).ok());
+        name.zip(verifier(self.cas()).ok())
+            .is_some_and(|(name, verifier)| {
+                let verified = verifier.verify_server_cert(cert, &[], &name, &[], UnixTime::now());
+                verified.is_ok()
+            })
     }
 
     /// Checks that certificate, key and CA belong together, so that a state file assembled from two
@@ -282,7 +333,7 @@ impl Identity {
 
     fn verify(&self, name: &str, at: UnixTime) -> Result<(), Error> {
         let name = ServerName::try_from(name).map_err(crypto)?;
-        verifier(&self.ca)?
+        verifier([self.ca.as_slice()])?
             .verify_server_cert(&self.leaf(), &[], &name, &[], at)
             .map_err(crypto)?;
         Ok(())
@@ -316,7 +367,7 @@ impl Identity {
 
     /// The same for TCP.
     pub fn tls_server(&self, protocol: Protocol, open: bool) -> Result<ServerConfig, Error> {
-        let builder = WebPkiClientVerifier::builder_with_provider(roots(&self.ca)?, provider());
+        let builder = WebPkiClientVerifier::builder_with_provider(roots(self.cas())?, provider());
         let builder = if open {
             builder.allow_unauthenticated()
         } else {
@@ -345,7 +396,7 @@ impl Identity {
         let mut config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(crypto)?
-            .with_webpki_verifier(verifier(&self.ca)?)
+            .with_webpki_verifier(verifier(self.cas())?)
             .with_client_auth_cert(self.chain(), self.private_key())
             .map_err(crypto)?;
         config.alpn_protocols = protocol.names();
@@ -368,16 +419,18 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-fn roots(ca: &[u8]) -> Result<Arc<RootCertStore>, Error> {
+fn roots<'a>(cas: impl IntoIterator<Item = &'a [u8]>) -> Result<Arc<RootCertStore>, Error> {
     let mut roots = RootCertStore::empty();
-    roots
-        .add(CertificateDer::from(ca.to_vec()))
-        .map_err(crypto)?;
+    for ca in cas {
+        roots.add(CertificateDer::from(ca)).map_err(crypto)?;
+    }
     Ok(Arc::new(roots))
 }
 
-fn verifier(ca: &[u8]) -> Result<Arc<WebPkiServerVerifier>, Error> {
-    WebPkiServerVerifier::builder_with_provider(roots(ca)?, provider())
+fn verifier<'a>(
+    cas: impl IntoIterator<Item = &'a [u8]>,
+) -> Result<Arc<WebPkiServerVerifier>, Error> {
+    WebPkiServerVerifier::builder_with_provider(roots(cas)?, provider())
         .build()
         .map_err(crypto)
 }

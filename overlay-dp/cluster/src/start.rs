@@ -111,11 +111,10 @@ async fn rejoin(
     gossip: &Endpoint,
     wire: &Arc<RaftTransport>,
 ) -> Result<Beginning, Error> {
-    let is_of = |ca: &[u8]| fingerprint(ca) == token.ca;
-    if is_of(&stored.identity.former_ca) {
+    if stored.identity.had_ca(&token.ca) {
         return resume(config, stored, gossip, wire).await;
     }
-    if !is_of(&stored.identity.ca) {
+    if stored.identity.cas().all(|ca| fingerprint(ca) != token.ca) {
         if state::has_raft(&config.state_dir) {
             return Err(Error::OtherMembership("it is a manager there".to_owned()));
         }
@@ -268,7 +267,7 @@ pub fn new_secrets() -> Result<(Secrets, [u8; 6]), Error> {
         ca_key: authority.key,
         worker_token: new_secret().to_vec(),
         manager_token: new_secret().to_vec(),
-        former_ca: None,
+        ..Secrets::default()
     };
     let mut ula: [u8; 6] = rand::rng().random();
     ula[0] = 0xfd;

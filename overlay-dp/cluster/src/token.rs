@@ -103,6 +103,33 @@ impl FromStr for Token {
     }
 }
 
+/// Names a CA to users: its fingerprint, in hex.
+pub fn ca_name(cert: &[u8]) -> String {
+    HEXLOWER.encode(&fingerprint(cert))
+}
+
+/// Hides the join tokens in a text, and words that may be the end of one that was cut in two.
+pub fn redact(text: &str) -> String {
+    let is_part = |c: char| c.is_ascii_alphanumeric() || c == '-' || is_dash(c);
+    let hide = |word: &str| {
+        let plain = word.replace(is_dash, "-").to_ascii_uppercase();
+        let is_hex = |part: &str| part.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let last = plain.rsplit('-').next().unwrap_or_default();
+        let is_token = plain
+            .split_once(PREFIX)
+            .is_some_and(|(_, rest)| !rest.is_empty());
+        is_token || last.len() == 2 * size_of::<Secret>() && is_hex(last)
+    };
+    let pieces = text.split_inclusive(|c| !is_part(c)).map(|piece| {
+        let word = piece.trim_end_matches(|c| !is_part(c));
+        match hide(word) {
+            true => format!("<join token>{}", &piece[word.len()..]),
+            false => piece.to_owned(),
+        }
+    });
+    pieces.collect()
+}
+
 /// Whitespace, invisible characters such as a byte order mark or a soft hyphen, the backslash of a
 /// continued line, and the mark of a quoted one.
 fn is_blank(c: char) -> bool {
@@ -145,6 +172,25 @@ mod tests {
 
     fn token() -> Token {
         Token::of(b"a certificate", &[7; 16]).unwrap()
+    }
+
+    #[test]
+    fn tokens_are_redacted_and_nothing_else() {
+        let text = token().to_string();
+        let secret = text.rsplit('-').next().unwrap();
+        for given in [
+            &text,
+            &text.to_lowercase(),
+            &text[..90],
+            &text[60..],
+            secret,
+        ] {
+            let shown = redact(&format!("unexpected argument '{given}' found"));
+            assert_eq!(shown, "unexpected argument '<join token>' found");
+        }
+        for harmless in ["starts with OVTKN-1-", "no host 'a-b'", &"ab".repeat(32)] {
+            assert_eq!(redact(harmless), harmless);
+        }
     }
 
     #[test]

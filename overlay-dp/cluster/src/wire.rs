@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 use overlay_core::cluster_state::{
-    self, LeaseRequest, NetworkSpec, OffsetRange, PolicySpec, Refusal, ServiceSpec, ServiceUpdate,
-    SignedUpdate, StateId, Version,
+    self, CaRotation, LeaseRequest, LimitedToken, NetworkSpec, OffsetRange, PolicySpec, Refusal,
+    ServiceSpec, ServiceUpdate, SignedUpdate, StateId, Version,
 };
 use overlay_core::format::{Hint, Only};
 use overlay_core::model::{Encryption, Host, HostId, MacAddr, NatTraversal, Vni, is_path_addr};
@@ -194,6 +194,12 @@ pub enum Request {
     },
     /// Only managers may send this.
     NatTraversal(Option<NatTraversal>, Only<8>),
+    /// Only managers may send this.
+    TokenCreate(LimitedToken, Only<8>),
+    /// Only managers may send this.
+    TokenRemove(String, Only<8>),
+    /// Only managers may send this.
+    RotateCa(CaRotation, Only<8>),
 }
 
 impl Request {
@@ -205,6 +211,9 @@ impl Request {
                 | Request::HostRemove { .. }
                 | Request::TokenRotate { .. }
                 | Request::NatTraversal(..)
+                | Request::TokenCreate(..)
+                | Request::TokenRemove(..)
+                | Request::RotateCa(..)
         )
     }
 }

@@ -9,11 +9,8 @@ use axum::extract::{Path, State};
 use axum::{Json, Router};
 use futures_util::future::join_all;
 use overlay_agent::peer;
-use overlay_agent::{join_address, join_command};
-use overlay_api::TokenInfo;
 use overlay_api::admin::{
-    ClusterInfo, Finding, HostAddresses, HostDetail, HostInfo, HostRemove, Role, TokenRequest,
-    VerifyRequest,
+    ClusterInfo, Finding, HostAddresses, HostDetail, HostInfo, HostRemove, Role, VerifyRequest,
 };
 use overlay_cluster::{Member, MemberState};
 use overlay_core::cluster_state::OffsetRange;
@@ -24,7 +21,7 @@ use super::peers::Question;
 use super::recovery;
 use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
-use super::{far_hosts, nat_traversal};
+use super::{far_hosts, nat_traversal, rotate_ca, tokens};
 
 /// Timeout for asking a manager whether it can store changes.
 const STORAGE_PATIENCE: Duration = Duration::from_secs(1);
@@ -34,12 +31,13 @@ pub(super) fn router() -> Router<Ctx> {
         .route("/v1/hosts", get(hosts))
         .route("/v1/hosts/{host}", get(host).merge(delete(host_remove)))
         .route("/v1/hosts/{host}/role", post(role))
-        .route("/v1/token", post(token))
         .route("/v1/cluster", get(cluster))
         .route("/v1/cluster/backup", get(backup))
         .route("/v1/verify", post(verify))
         .merge(nat_traversal::router())
         .merge(recovery::router())
+        .merge(rotate_ca::router())
+        .merge(tokens::router())
 }
 
 fn host_info(leader: Option<HostId>, member: &Member) -> HostInfo {
@@ -206,25 +204,6 @@ async fn role(
     Ok(Json(host_info(leader, &find(&ctx, &id.to_string())?)))
 }
 
-async fn token(State(ctx): State<Ctx>, Body(ask): Body<TokenRequest>) -> Answer<TokenInfo> {
-    let token = match ask.rotate {
-        true => ctx.cluster.token_rotate(ask.manager).await?,
-        false => ctx.cluster.token(ask.manager).await?,
-    };
-    let token = token.to_string();
-    // Hosts can join at any manager. Choose this host if it is one.
-    let me = ctx.cluster.me();
-    let managers = ctx.cluster.state(|state| state.managers().next().cloned());
-    let Some(door) = Some(me).filter(|me| me.manager).or(managers) else {
-        return Err(anyhow!("no manager is known here").into());
-    };
-    Ok(Json(TokenInfo {
-        join_command: join_command(&ctx.cluster, &door, &token),
-        address: join_address(&ctx.cluster, &door),
-        token,
-    }))
-}
-
 async fn cluster(State(ctx): State<Ctx>) -> Answer<ClusterInfo> {
     Ok(Json(cluster_info(&ctx).await))
 }
@@ -246,6 +225,7 @@ pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
         may_fail: able.saturating_sub(managers.len() / 2 + 1),
         broken,
         conflicts,
+        rotating_ca: rotate_ca::is_incomplete(ctx),
         nat_traversal: nat_traversal::info(ctx),
         last_recovery: recovery::last(ctx),
         version: control.version.to_string(),
@@ -300,6 +280,14 @@ async fn verify(State(ctx): State<Ctx>, Body(ask): Body<VerifyRequest>) -> Answe
         place: "cluster".to_owned(),
         subject: format!("host {}", conflict.host),
         problem: conflict.problem,
+        repaired: false,
+    }));
+    found.extend(rotate_ca::is_incomplete(&ctx).then(|| Finding {
+        place: "cluster".to_owned(),
+        subject: "CA".to_owned(),
+        problem: "its rotation is not complete, so the old one is still trusted: run 'overlay-dp cluster \
+                  rotate-ca' again"
+            .to_owned(),
         repaired: false,
     }));
     let swarm = ctx.docker.iter().flat_map(|it| it.swarm_problems());

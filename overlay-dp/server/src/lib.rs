@@ -3,6 +3,7 @@
 
 mod admin;
 mod attachments;
+mod confirm;
 mod containers;
 mod ctx;
 mod datapath;
@@ -20,12 +21,14 @@ mod overview;
 mod peers;
 mod policies;
 mod recovery;
+mod rotate_ca;
 mod routing;
 mod seen_by_others;
 mod self_test;
 mod server;
 mod services;
 mod switch;
+mod tokens;
 mod trace;
 mod web;
 

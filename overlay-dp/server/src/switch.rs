@@ -2,22 +2,14 @@
 //! confirmed the one before.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use futures_util::future::join_all;
 use overlay_agent::peer;
-use overlay_cluster::{Member, MemberState};
 use overlay_core::model::{Encryption, Host, HostId, Network, Vni};
-use tokio::time::{Instant, sleep};
 
+use super::confirm::{check_hosts, confirm};
 use super::ctx::Ctx;
 use super::peers::Question;
-
-/// How long hosts may take for one step.
-const STEP_WAIT: Duration = Duration::from_secs(15);
-/// The pause before a host is asked again. It also lets frames of the last step arrive.
-const PAUSE: Duration = Duration::from_millis(200);
 
 /// Runs the remaining steps. If one fails, the network keeps working at that step.
 pub(super) async fn encrypt(ctx: &Ctx, network: &Network) -> Result<()> {
@@ -27,7 +19,7 @@ pub(super) async fn encrypt(ctx: &Ctx, network: &Network) -> Result<()> {
     }
     check_hosts(&ctx.cluster.members())?;
     loop {
-        let confirmed = confirm(ctx, network.vni, step).await;
+        let confirmed = confirm_step(ctx, network.vni, step).await;
         confirmed.with_context(|| match step {
             Encryption::Off => format!("network '{name}' is unchanged"),
             Encryption::On => {
@@ -43,46 +35,22 @@ pub(super) async fn encrypt(ctx: &Ctx, network: &Network) -> Result<()> {
     }
 }
 
-/// A host that is down may go on forwarding with the old settings.
-fn check_hosts(members: &[Member]) -> Result<()> {
-    for member in members {
-        let host = &member.host.name;
-        ensure!(
-            !member.outdated,
-            "host {host} runs an older version of overlay-dp: upgrade all hosts first"
-        );
-        ensure!(
-            member.state != MemberState::Down,
-            "host {host} is down: start it, or remove it with 'overlay-dp host rm'"
-        );
-    }
-    Ok(())
-}
-
 /// Waits until all hosts of the network have taken a step. All are asked in each round, because
 /// that makes them send the probes that the others wait for.
-async fn confirm(ctx: &Ctx, vni: Vni, step: Encryption) -> Result<()> {
-    let (names, deadline) = (ctx.host_names(), Instant::now() + STEP_WAIT);
-    let ask = async |host: HostId| {
-        let answer = match host == ctx.cluster.me().id {
-            true => has_reached(ctx, vni, step).await,
-            false => {
-                let question = Question::Switched(vni, step);
-                peer::ask(&ctx.cluster, host, &question, peer::TIMEOUT).await
-            }
-        };
-        let name = names.get(&host).map_or("?", |host| &host.name);
-        answer.with_context(|| format!("host {name}"))
-    };
-    loop {
-        let hosts = ctx.cluster.state(|state| state.participants(vni));
-        let answers = join_all(hosts.into_iter().map(ask)).await;
-        let confirmed: Result<()> = answers.into_iter().collect();
-        sleep(PAUSE).await;
-        if confirmed.is_ok() || Instant::now() >= deadline {
-            return confirmed;
+async fn confirm_step(ctx: &Ctx, vni: Vni, step: Encryption) -> Result<()> {
+    let ask = async |host: HostId| match host == ctx.cluster.me().id {
+        true => has_reached(ctx, vni, step).await,
+        false => {
+            let question = Question::Switched(vni, step);
+            peer::ask(&ctx.cluster, host, &question, peer::TIMEOUT).await
         }
-    }
+    };
+    confirm(
+        ctx,
+        || ctx.cluster.state(|state| state.participants(vni)),
+        ask,
+    )
+    .await
 }
 
 /// Checks that this host has taken a step, and is ready for the next one.

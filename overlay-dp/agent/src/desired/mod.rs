@@ -117,6 +117,7 @@ impl Trigger {
             Change::HostSet(_)
             | Change::HostGone(_)
             | Change::NatTraversal(..)
+            | Change::TrustedCas(..)
             | Change::NetworkEverywhere(_)
             | Change::MacClaimed { .. }
             | Change::MacReleased { .. }

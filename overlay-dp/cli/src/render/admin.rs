@@ -130,6 +130,12 @@ pub fn cluster(c: &ClusterInfo) -> String {
         .collect();
     let paths = c.nat_traversal.as_ref().map(crate::nat_traversal::render);
     let paths = paths.map_or_else(String::new, |text| format!("\n\n{text}"));
+    let rotating = match c.rotating_ca {
+        true => {
+            "\nCA         being replaced; if no 'overlay-dp cluster rotate-ca' runs, run it again"
+        }
+        false => "",
+    };
     let conflicts = super::recovery::conflicts(&c.conflicts);
     let recovery = c.last_recovery.as_ref().map(super::recovery::details);
     let recovery = recovery.map_or_else(String::new, |details| {
@@ -139,7 +145,7 @@ pub fn cluster(c: &ClusterInfo) -> String {
         )
     });
     format!(
-        "hosts      {}\nnetworks   {}\nversion    {}\nleader     {}\nquorum     {agree}{broken}{conflicts}\n\n{}{paths}{recovery}",
+        "hosts      {}\nnetworks   {}\nversion    {}\nleader     {}\nquorum     {agree}{broken}{conflicts}{rotating}\n\n{}{paths}{recovery}",
         c.hosts,
         c.networks,
         c.version,

@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use overlay_core::cluster_state::Secrets;
+use overlay_core::cluster_state::{LimitedToken, Secrets};
+use overlay_core::format::Only;
 use tokio::time::timeout;
 
 use super::Cluster;
 use crate::control::ask;
 use crate::error::Error;
+use crate::pki::{Identity, wall_clock};
 use crate::state;
-use crate::token::{Token, fingerprint};
+use crate::token::{Token, fingerprint, new_secret};
 use crate::wire::Request;
 
 /// How long a manager waits for its copy of the cluster state to catch up. Without a quorum it
@@ -17,10 +19,10 @@ use crate::wire::Request;
 const CATCH_UP: Duration = Duration::from_secs(2);
 
 impl Cluster {
-    /// Whether a token belongs to this host's cluster.
+    /// Whether a token belongs to this host's cluster, even if its CA has been replaced since.
     pub fn is_of(&self, token: &Token) -> bool {
-        let ca = self.node.identity(|identity| fingerprint(&identity.ca));
-        ca == token.ca
+        let is_of = |it: &Identity| fingerprint(&it.ca) == token.ca || it.had_ca(&token.ca);
+        self.node.identity(is_of)
     }
 
     /// The token with which other hosts join, as managers or as workers.
@@ -48,6 +50,50 @@ impl Cluster {
         self.token(manager).await
     }
 
+    /// Makes a token that expires after `ttl`, or admits `uses` hosts, or both.
+    ///
+    /// # Errors
+    /// Returns an error if this host isn't a manager, or if the managers refuse or don't answer.
+    pub async fn token_create(
+        &self,
+        manager: bool,
+        ttl: Option<Duration>,
+        uses: Option<u32>,
+    ) -> Result<(Token, LimitedToken), Error> {
+        let secret = new_secret();
+        let limited = LimitedToken {
+            secret: secret.to_vec(),
+            manager,
+            expiry: ttl.map(|ttl| wall_clock().saturating_add(ttl.as_secs())),
+            uses,
+        };
+        self.secret(|_| ())?;
+        ask(&self.node, Request::TokenCreate(limited.clone(), Only)).await?;
+        self.catch_up().await;
+        let ca = self.secret(|secrets| fingerprint(&secrets.ca_cert))?;
+        Ok((Token { ca, secret }, limited))
+    }
+
+    /// Those of these tokens that are still valid.
+    ///
+    /// # Errors
+    /// Returns an error if this host isn't a manager.
+    pub async fn limited_tokens(&self) -> Result<Vec<LimitedToken>, Error> {
+        self.catch_up().await;
+        let mut tokens = self.secret(|secrets| secrets.tokens.clone())?;
+        tokens.retain(|token| token.is_valid(wall_clock()));
+        Ok(tokens)
+    }
+
+    /// Removes one by its [id](LimitedToken::id).
+    ///
+    /// # Errors
+    /// Returns an error if this host isn't a manager, or if the managers refuse or don't answer.
+    pub async fn token_remove(&self, id: &str) -> Result<(), Error> {
+        let request = Request::TokenRemove(id.to_owned(), Only);
+        ask(&self.node, request).await.map(drop)
+    }
+
     /// A backup for [`Start::Restore`]: everything that the managers agree on, including the
     /// cluster's secrets.
     ///
@@ -66,7 +112,7 @@ impl Cluster {
 
     /// Waits until this manager's copy includes everything agreed on so far, or [`CATCH_UP`] is
     /// over.
-    async fn catch_up(&self) {
+    pub(super) async fn catch_up(&self) {
         if let Some(raft) = self.node.raft()
             && let Ok(Err(error)) = timeout(CATCH_UP, raft.ensure_linear()).await
         {
@@ -74,7 +120,7 @@ impl Cluster {
         }
     }
 
-    fn secret<R>(&self, look: impl FnOnce(&Secrets) -> R) -> Result<R, Error> {
+    pub(super) fn secret<R>(&self, look: impl FnOnce(&Secrets) -> R) -> Result<R, Error> {
         let raft = self.node.raft();
         let read = raft.and_then(|raft| raft.read(|state| look(state.secrets())));
         read.ok_or_else(|| self.not_manager())

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use overlay_core::cluster_state::{self, Command, Refusal, StateId};
+use overlay_core::cluster_state::{self, Command, LimitedToken, Refusal, Secrets, StateId};
 use overlay_core::format::{self, Format, Only};
 use overlay_core::model::{Host, HostId, check_name};
 use overlay_raft::ProposeError;
-use rand::RngExt;
+use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 use super::server::{RequestError, denied, is_manager, read, too_old};
@@ -42,7 +42,7 @@ pub(super) async fn join(
     (secret, csr): (&Secret, &[u8]),
     info: HostInfo,
 ) -> Result<Response, RequestError> {
-    let manager = check_token(raft, secret).await?;
+    let Admission { manager, token } = check_token(raft, secret).await?;
     recovery::check_change(node, raft).await?;
     if manager {
         check_can_manage(raft, known)?;
@@ -52,7 +52,7 @@ pub(super) async fn join(
     if needed > known {
         return Err(denied(too_old(needed)));
     }
-    let id = HostId(rand::rng().random_range(1..=u64::MAX));
+    let id = read(raft, |state| id_of(state.secrets(), secret, csr))?;
     let info = info.placed(id);
     // Certify first, so that a bad request doesn't leave a host without a certificate in the
     // cluster state.
@@ -67,7 +67,20 @@ pub(super) async fn join(
     // alone doesn't identify it: behind NAT, another machine can have the same one.
     let replace = read(raft, same_vtep)?
         .filter(|other| *other != node.me && !node.gossip.live().contains(other));
-    add(node, raft, known, info.host(id, manager), replace).await?;
+    let host = info.host(id, manager);
+    match token {
+        None => add(node, raft, known, host, replace).await?,
+        Some(token) => {
+            let add = Command::HostAddByToken {
+                host,
+                replace,
+                token,
+                now: pki::wall_clock(),
+                since: Only,
+            };
+            raft.propose(add).await?;
+        }
+    }
     let news = read(raft, |state| state.update_for(StateId::default(), known))?;
     Ok(Response::Joined { id, cert, news })
 }
@@ -80,7 +93,12 @@ pub(super) async fn rejoin(
     former_cert: &[u8],
     info: HostInfo,
 ) -> Result<Response, RequestError> {
-    let manager = check_token(raft, secret).await?;
+    let Admission { manager, token } = check_token(raft, secret).await?;
+    if token.is_some() {
+        return Err(denied(
+            "after a recovery, use the token of 'overlay-dp token show'",
+        ));
+    }
     // Only the leader takes in the host's copy of the cluster state.
     if raft.leader() != Some(node.me) {
         return Err(ProposeError::NotLeader(raft.leader()).into());
@@ -117,21 +135,39 @@ pub(super) async fn rejoin(
     Ok(Response::Renewed { cert })
 }
 
-/// Checks a token's secret. Returns whether it is that of managers.
-async fn check_token(raft: &Raft, secret: &Secret) -> Result<bool, RequestError> {
+/// A joiner's id. A request that is repeated because its answer was lost adds no second host, and
+/// uses no token twice. The CA's key keeps the joiner from choosing its id.
+fn id_of(secrets: &Secrets, secret: &Secret, csr: &[u8]) -> HostId {
+    let hash = Sha256::new()
+        .chain_update(&secrets.ca_key)
+        .chain_update(secret);
+    let hash: [u8; 32] = hash.chain_update(csr).finalize().into();
+    HostId(u64::from_be_bytes(std::array::from_fn(|at| hash[at])).max(1))
+}
+
+/// What a token allows.
+struct Admission {
+    manager: bool,
+    /// Its id, if it is limited. The state machine checks the limits.
+    token: Option<String>,
+}
+
+/// Checks a token's secret.
+async fn check_token(raft: &Raft, secret: &Secret) -> Result<Admission, RequestError> {
     // The tokens may just have been replaced at another manager.
     raft.ensure_linear().await?;
-    let (worker, manager) = read(raft, |state| {
+    let admission = read(raft, |state| {
         let same = |token: &[u8]| bool::from(token.ct_eq(secret));
         let secrets = state.secrets();
-        (same(&secrets.worker_token), same(&secrets.manager_token))
+        let limited = secrets.tokens.iter().find(|token| same(&token.secret));
+        let manager = same(&secrets.manager_token) || limited.is_some_and(|it| it.manager);
+        let token = limited.map(LimitedToken::id);
+        (manager || token.is_some() || same(&secrets.worker_token))
+            .then_some(Admission { manager, token })
     })?;
-    if !worker && !manager {
-        return Err(denied(
-            "the token is not valid for this cluster: copy the whole token from a manager again",
-        ));
-    }
-    Ok(manager)
+    admission.ok_or_else(|| {
+        denied("the token is not valid for this cluster: copy the whole token from a manager again")
+    })
 }
 
 /// Checks that a host that knows the format `known` can read the managers' state.

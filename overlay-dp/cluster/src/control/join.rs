@@ -144,7 +144,7 @@ async fn ask_admission_at(
         };
         let leader = match answer {
             Response::NotLeader(leader) => leader,
-            // It may still take effect. Then the next attempt replaces the host that it has added.
+            // It may still take effect. Then the next attempt finds the host that it has added.
             Response::NoQuorum | Response::Unknown | Response::Broken(_) => None,
             Response::Refused(refusal) => return Err(Error::Refused(refusal)),
             Response::Denied(text) => return Err(Error::Denied(text)),

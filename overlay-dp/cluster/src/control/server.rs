@@ -16,6 +16,7 @@ use super::placement::is_behind_nat;
 use super::{exchange_on, reach};
 use crate::managers::Raft;
 use crate::node::{Node, count};
+use crate::pki;
 use crate::recovery::{self, Access};
 use crate::token::new_secret;
 use crate::transport::{
@@ -37,9 +38,18 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
         if let Some(from) = from {
             served.note_address(from.host, from.addr.ip());
         }
-        let ended = match from {
-            Some(from) if served.is_manager(from.host) => many(&served, from, &connection).await,
-            _ => one(&served, from, &connection).await,
+        let serve = async {
+            match from {
+                Some(from) if served.is_manager(from.host) => {
+                    many(&served, from, &connection).await
+                }
+                _ => one(&served, from, &connection).await,
+            }
+        };
+        let ended = tokio::select! {
+            biased;
+            () = served.distrusted(&connection) => Ok(()),
+            ended = serve => ended,
         };
         if let Err(error) = ended {
             tracing::debug!(from = %connection.remote_address(), %error, "control");
@@ -473,6 +483,13 @@ async fn member(
             secret: new_secret().to_vec(),
         },
         Request::NatTraversal(settings, since) => Command::NatTraversal(settings, since),
+        Request::TokenCreate(token, since) => Command::TokenCreate {
+            token,
+            now: pki::wall_clock(),
+            since,
+        },
+        Request::TokenRemove(id, since) => Command::TokenRemove(id, since),
+        Request::RotateCa(rotation, since) => Command::RotateCa(rotation, since),
         Request::Leave => Command::HostRemove { id: from },
     };
     let (_, reply) = match id {

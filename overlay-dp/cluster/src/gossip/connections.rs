@@ -113,6 +113,10 @@ async fn run(node: Arc<Node>, connection: Connection, host: HostId) {
         connection.closed().await
     };
     let ended = tokio::select! {
+        () = node.distrusted(&connection) => {
+            CloseReason::Done.say(&connection);
+            ConnectionError::LocallyClosed
+        }
         ended = negotiate => ended,
         ended = connection.closed() => ended,
         ended = datagrams(&node, &connection, host) => ended,

@@ -40,6 +40,8 @@ struct Peer {
 struct State {
     connection: Option<Connection>,
     dialing: bool,
+    /// See [`Node::retired_cas`], as of the last check of the connection.
+    retired_cas: u64,
     /// Since when requests have gone unanswered, or when the connection was last found alive.
     waiting: Option<(Instant, Pulse)>,
 }
@@ -138,7 +140,12 @@ impl Peer {
         let dialed = {
             let mut state = self.state.lock();
             let stale = state.is_stale();
-            let live = |connection: &Connection| connection.close_reason().is_none();
+            let retired = node.retired_cas();
+            let may_be_distrusted = std::mem::replace(&mut state.retired_cas, retired) != retired;
+            let live = |connection: &Connection| {
+                connection.close_reason().is_none()
+                    && (!may_be_distrusted || node.trusts(connection))
+            };
             match state.connection.take() {
                 Some(connection) if live(&connection) && !stale => {
                     state.connection = Some(connection.clone());
@@ -177,5 +184,6 @@ impl Peer {
 
 async fn dial(node: &Node, to: HostId) -> Option<Connection> {
     let addr = control_addr(node, to)?;
-    control::reach(node, to, addr).await.ok()
+    let connection = control::reach(node, to, addr).await.ok()?;
+    node.trusts(&connection).then_some(connection)
 }

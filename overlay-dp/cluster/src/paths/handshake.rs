@@ -103,7 +103,7 @@ async fn serve(node: &Node, host: HostId, connection: &Connection) -> Result<(),
 /// The host at the other end, if it is a member. A client also takes a manager that it doesn't know
 /// yet, because it has no other way to hear of it.
 fn member(node: &Node, connection: &Connection) -> Option<HostId> {
-    let host = transport::peer(connection)?;
+    let host = transport::peer(connection).filter(|_| node.trusts(connection))?;
     let is_new_relay = connection.side().is_client() && transport::is_manager(connection);
     (is_new_relay || node.state(|state| state.host(host).is_some())).then_some(host)
 }

@@ -25,7 +25,7 @@ pub fn former_host(ca: &[u8], cert: &[u8], csr: &[u8]) -> Option<HostId> {
     let cert = CertificateDer::from(cert);
     let host = host_of(&cert)?;
     let name = ServerName::try_from(host_name(host)).ok()?;
-    let verifier = verifier(ca).ok()?;
+    let verifier = verifier([ca]).ok()?;
     let verified = verifier.verify_server_cert(&cert, &[], &name, &[], UnixTime::now());
     verified.ok()?;
     let request = CertificateSigningRequestParams::from_der(&csr.into()).ok()?;

@@ -102,7 +102,7 @@ impl ServerCertVerifier for JoinVerifier {
                 end: day(end),
             });
         }
-        let verified = verifier(ca)
+        let verified = verifier([ca.as_ref()])
             .map_err(|_| rustls::Error::from(CertificateError::BadEncoding))?
             .verify_server_cert(end_entity, &[], server_name, ocsp_response, now);
         let _ = self.presented.set(match &verified {

@@ -16,13 +16,9 @@ fn a_certificate_names_its_host_and_only_a_manager_is_one() {
         let cert = CertificateDer::from(identity.cert.as_slice());
         assert_eq!(host_of(&cert), Some(HostId(0xabc)));
         let name = ServerName::try_from(MANAGER_NAME).unwrap();
-        let verified = verifier(&authority.cert).unwrap().verify_server_cert(
-            &cert,
-            &[],
-            &name,
-            &[],
-            UnixTime::now(),
-        );
+        let verified = verifier([authority.cert.as_slice()])
+            .unwrap()
+            .verify_server_cert(&cert, &[], &name, &[], UnixTime::now());
         assert_eq!(verified.is_ok(), manager);
         // Other hosts refuse the certificate after that.
         let end = identity.end().unwrap();

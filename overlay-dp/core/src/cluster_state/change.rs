@@ -119,6 +119,8 @@ pub enum Change {
     },
     /// NAT traversal was turned on, changed, or turned off.
     NatTraversal(Option<NatTraversal>, Only<8>),
+    /// See [`ClusterState::trusted_cas`].
+    TrustedCas(Vec<Vec<u8>>, Only<8>),
 }
 
 /// What a copy of the cluster state needs to become current.
@@ -218,6 +220,7 @@ impl ClusterState {
                 self.in_pool(*vni, |pool| pool.network.switch(*to));
             }
             Change::NatTraversal(settings, _) => self.nat_traversal.clone_from(settings),
+            Change::TrustedCas(certs, _) => self.trusted_cas.clone_from(certs),
             Change::NetworkEverywhere(vni) => {
                 self.everywhere.insert(*vni);
             }

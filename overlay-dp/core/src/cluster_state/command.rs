@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use super::{Absorbed, Change, OffsetRange, Version};
+use super::{Absorbed, CaRotation, Change, LimitedToken, OffsetRange, Version};
 use crate::format::{Only, Since};
 use crate::health::{CheckUpdate, HealthCheck};
 use crate::model::{
@@ -267,6 +267,32 @@ pub enum Command {
     },
     /// Turns NAT traversal on, changes it, or turns it off.
     NatTraversal(Option<NatTraversal>, Only<8>),
+    /// Adds a join token.
+    TokenCreate {
+        /// The token.
+        token: LimitedToken,
+        /// The time, in seconds since 1970.
+        now: u64,
+        /// Keeps this command from managers that don't know it.
+        since: Only<8>,
+    },
+    /// Removes the token with this [id](LimitedToken::id).
+    TokenRemove(String, Only<8>),
+    /// Same as [`Command::HostAddLarge`], and counts a use of a token.
+    HostAddByToken {
+        /// The host.
+        host: Host,
+        /// See [`Command::HostAdd`].
+        replace: Option<HostId>,
+        /// The token's [id](LimitedToken::id).
+        token: String,
+        /// The time, in seconds since 1970.
+        now: u64,
+        /// Keeps this command from managers that don't know it.
+        since: Only<8>,
+    },
+    /// Takes one step towards a new CA.
+    RotateCa(CaRotation, Only<8>),
 }
 
 /// What a host asks for in a network.

@@ -30,6 +30,7 @@ mod ranges;
 mod refusal;
 mod signer;
 mod survey;
+mod token;
 
 pub use change::{Change, Gap, StateUpdate};
 pub use check::{MAX_ALIASES, RecordFault};
@@ -39,12 +40,13 @@ pub use command::{
 pub use history::History;
 pub use id::{Proof, Signature, SignedUpdate, StateId};
 pub use lineage::{Absorbed, Relation};
-pub use machine::{MergeReport, Secrets, StateMachine, Takeover};
+pub use machine::{CaRotation, CaStep, MergeReport, Secrets, StateMachine, Takeover};
 pub use neighbours::MAX_MESH;
 pub use pool::{Claim, Grant};
 pub use ranges::{OffsetRange, OffsetSet};
 pub use refusal::Refusal;
 pub use survey::{StateCopy, Survey, Trust, Usage, Witness};
+pub use token::LimitedToken;
 
 use pool::{Pool, Share};
 
@@ -114,6 +116,8 @@ pub struct ClusterState {
     denying: BTreeSet<Vni>,
     #[serde(default, with = "Since::<8>")]
     nat_traversal: Option<NatTraversal>,
+    #[serde(default, with = "Since::<8>")]
+    trusted_cas: Vec<Vec<u8>>,
 }
 
 impl ClusterState {
@@ -140,6 +144,12 @@ impl ClusterState {
     /// The settings for hosts behind NAT, if there may be any.
     pub fn nat_traversal(&self) -> Option<&NatTraversal> {
         self.nat_traversal.as_ref()
+    }
+
+    /// The certificates of the CAs that hosts trust, the one that issues first. There are two during
+    /// a [rotation](CaStep), and none before the first.
+    pub fn trusted_cas(&self) -> &[Vec<u8>] {
+        &self.trusted_cas
     }
 
     /// All networks, by VNI.

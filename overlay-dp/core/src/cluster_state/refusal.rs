@@ -384,6 +384,26 @@ pub enum Refusal {
         "all managers would be behind NAT, so no host could call one: promote a host that the others reach, or give a manager's public address to 'overlay-dp cluster nat-traversal on --relay'"
     )]
     NoRelay(Only<8>),
+    /// See [`LimitedToken::MAX`](super::LimitedToken::MAX).
+    #[error(
+        "there are {} valid tokens, the maximum: remove some with 'overlay-dp token rm'",
+        super::LimitedToken::MAX
+    )]
+    TooManyTokens(Only<8>),
+    /// No token has that id. The text isn't repeated, because it may be a token itself.
+    #[error("there is no such token: see 'overlay-dp token ls'")]
+    NoToken(Only<8>),
+    /// The token's time is over.
+    #[error("the token has expired: make another with 'overlay-dp token create' on a manager")]
+    TokenExpired(Only<8>),
+    /// The token has admitted all its hosts.
+    #[error("the token is used up: make another with 'overlay-dp token create' on a manager")]
+    TokenUsedUp(Only<8>),
+    /// The step doesn't follow the last one.
+    #[error(
+        "another rotation of the CA is under way: run this command again when that one has ended"
+    )]
+    OtherRotation(Only<8>),
 }
 
 impl Refusal {

@@ -36,6 +36,7 @@ enum Record<'a> {
     Service(&'a Service),
     Policy(&'a Policy),
     NatTraversal(&'a NatTraversal),
+    TrustedCa(usize, &'a [u8]),
 }
 
 /// The signing key, and the hash of the current state's contents.
@@ -131,7 +132,13 @@ fn all_records(state: &ClusterState) -> Vec<Record<'_>> {
     all.extend(state.services().map(Record::Service));
     all.extend(state.policies().map(Record::Policy));
     all.extend(state.nat_traversal().map(Record::NatTraversal));
+    all.extend(trusted_cas(state));
     all
+}
+
+fn trusted_cas(state: &ClusterState) -> impl Iterator<Item = Record<'_>> {
+    let all = state.trusted_cas.iter().enumerate();
+    all.map(|(at, cert)| Record::TrustedCa(at, cert))
 }
 
 /// The records that `change` may add, alter or remove. Any others among them are the same before
@@ -182,6 +189,7 @@ fn touched_records<'a>(state: &'a ClusterState, change: &Change) -> Vec<Record<'
             all.extend(state.policy(name).map(Record::Policy));
         }
         Change::PolicyDefault { vni, .. } => all.extend(denying(vni)),
+        Change::TrustedCas(..) => all.extend(trusted_cas(state)),
         Change::NatTraversal(..) => all.extend(state.nat_traversal().map(Record::NatTraversal)),
     }
     all

@@ -1,6 +1,7 @@
 //! The cluster state: its rules one by one, then random commands against a naive model, then hosts
 //! that hold addresses in a cluster that loses replies and falls apart.
 
+mod admission;
 mod check;
 mod cluster;
 mod conflicts;

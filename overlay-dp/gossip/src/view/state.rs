@@ -196,6 +196,7 @@ impl ClusterView {
                 | Change::PolicySet(_)
                 | Change::PolicyGone(_)
                 | Change::NatTraversal(..)
+                | Change::TrustedCas(..)
                 | Change::PolicyDefault { .. } => {}
             }
         }

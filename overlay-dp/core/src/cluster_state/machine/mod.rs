@@ -5,13 +5,15 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::lineage::{Lineage, Trail};
+use super::signer::Signer;
 use super::{
-    Change, ClusterState, Command, FIRST_VNI, History, MAX_FIRST_HOSTS, MAX_HOSTS, Refusal, Reply,
-    StateUpdate, Version,
+    Change, ClusterState, Command, FIRST_VNI, History, LimitedToken, MAX_FIRST_HOSTS, MAX_HOSTS,
+    Refusal, Reply, StateUpdate, Version,
 };
 use crate::format::{Only, Since};
 use crate::model::Host;
 
+mod authority;
 mod grants;
 mod hosts;
 mod merge;
@@ -21,7 +23,9 @@ mod policies;
 mod recovery;
 mod services;
 mod subnets;
+mod tokens;
 
+pub use authority::{CaRotation, CaStep};
 pub use merge::MergeReport;
 pub use recovery::Takeover;
 
@@ -40,6 +44,12 @@ pub struct Secrets {
     /// certified keep their identity when they join.
     #[serde(default, with = "Since::<8>")]
     pub former_ca: Option<Vec<u8>>,
+    /// The tokens of `token create`.
+    #[serde(default, with = "Since::<8>")]
+    pub tokens: Vec<LimitedToken>,
+    /// The key of a CA that hosts trust, but that doesn't issue yet.
+    #[serde(default, with = "Since::<8>")]
+    pub next_ca_key: Option<Vec<u8>>,
 }
 
 impl fmt::Debug for Secrets {
@@ -123,7 +133,8 @@ impl StateMachine {
     }
 
     /// Continues from a host's copy of the state, with new secrets.
-    pub fn from_copy(state: ClusterState, secrets: Secrets, ula: [u8; 6]) -> StateMachine {
+    pub fn from_copy(mut state: ClusterState, secrets: Secrets, ula: [u8; 6]) -> StateMachine {
+        state.trusted_cas.clear();
         StateMachine::from(Stored {
             next_vni: vni_after(FIRST_VNI, &state),
             state,
@@ -275,6 +286,28 @@ impl StateMachine {
             }
             Command::NatTraversal(settings, _) => {
                 nat_traversal::set(state, settings.as_ref(), changes)?;
+            }
+            Command::TokenCreate { token, now, .. } => {
+                tokens::create(&mut self.secrets, token, *now)?
+            }
+            Command::TokenRemove(id, _) => tokens::remove(&mut self.secrets, id)?,
+            Command::HostAddByToken {
+                host,
+                replace,
+                token,
+                now,
+                ..
+            } => tokens::admit(
+                (state, &mut self.secrets),
+                (token, *now),
+                host,
+                *replace,
+                changes,
+            )?,
+            Command::RotateCa(rotation, _) => {
+                authority::rotate((state, &mut self.secrets), rotation, changes)?;
+                // States are signed with the CA's key, which a former manager knows.
+                self.trail.signer = Signer::new(&self.secrets, state);
             }
             Command::Merge {
                 base,

@@ -368,7 +368,7 @@ pub fn first_state() -> StateMachine {
         ca_key: vec![2; 120],
         worker_token: vec![3; 16],
         manager_token: vec![4; 16],
-        former_ca: None,
+        ..Secrets::default()
     };
     StateMachine::new(host(1, true), secrets, [0xfd, 1, 2, 3, 4, 5], 1)
 }

@@ -1,0 +1,135 @@
+//! Tokens that end, and the CA that all tokens name.
+
+use anyhow::{Context, Result, ensure};
+use overlay_lab::strangers::{CONTROL_PORT, GOSSIP_PORT, Identity, is_welcome};
+use overlay_lab::{
+    Cluster, Container, Lab, SteadyLoad, all_reach_each_other, join_args, test, token, wait_until,
+};
+
+use crate::{BIN, HEALED, SOON, spec};
+
+/// Checks that a token doesn't admit host `number`, and isn't repeated.
+fn refuses(lab: &Lab, number: usize, token: &str, why: &str) -> Result<()> {
+    let line = format!(
+        "attach --iface eth0 --join {} --token {token}",
+        lab.host(1).ip
+    );
+    let done = lab.host(number).overlay_any(&line)?;
+    let secret = token.rsplit('-').next().unwrap_or_default();
+    ensure!(!done.stderr.contains(secret), "{}", done.stderr);
+    done.fails_with(&[why])
+}
+
+#[test]
+fn limited_tokens_end() {
+    test(BIN, spec(3), |lab| {
+        let mut cluster = Cluster::start_on(lab, 1, 1, "")?;
+        let manager = lab.host(1);
+        let create = |options: &str| -> Result<[String; 2]> {
+            let new = manager.overlay_json(&format!("token create {options}"))?;
+            Ok(["id", "token"].map(|field| new[field].as_str().unwrap_or_default().to_owned()))
+        };
+        let [_, brief] = create("--ttl 1s")?;
+        let [_, once] = create("--ttl 1h --uses 1")?;
+        let [removed_id, removed] = create("--uses 5")?;
+        let [id, managers] = create("--ttl 0 --uses 2 --manager")?;
+        manager.overlay_fails("token create --ttl 0", &["uses"])?;
+        let join = |token: &str| format!("--join {} --token {token}", manager.ip);
+
+        cluster.join(2, &join(&once))?;
+        manager.overlay(&format!("token rm {removed_id}"))?;
+        wait_until("only one token is left", SOON, || {
+            manager
+                .overlay("token ls -q")
+                .is_ok_and(|ids| ids.trim() == id)
+        })?;
+        refuses(lab, 3, &once, "used up")?;
+        refuses(lab, 3, &brief, "expired")?;
+        refuses(lab, 3, &removed, "not valid")?;
+        // A member's configuration may keep its token.
+        cluster.restart_with(2, &join(&once))?;
+        lab.host(2).overlay_fails("token create", &["manager"])?;
+
+        cluster.join(3, &join(&managers))?;
+        wait_until("the new manager knows what is left", SOON, || {
+            let left = lab.host(3).overlay_json("token ls");
+            left.is_ok_and(|left| left[0]["id"] == *id && left[0]["uses_left"] == 1)
+        })?;
+        let secret = managers.rsplit('-').next().context("no secret")?;
+        for line in [
+            "attach",
+            "attach --iface eth0 --join",
+            "token rm",
+            "host rm",
+            "network inspect",
+            "",
+        ] {
+            let done = manager.overlay_any(&format!("{line} {managers}"))?;
+            let said = done.stdout + &done.stderr;
+            ensure!(
+                !done.status.success() && !said.contains(secret),
+                "{line}: {said}"
+            );
+        }
+        ensure!(!lab.logs().contains(secret));
+        lab.verify_clean(HEALED)
+    });
+}
+
+#[test]
+fn the_ca_is_replaced_under_traffic() {
+    test(BIN, spec(5), |lab| {
+        let mut cluster = Cluster::start_on(lab, 4, 3, "--on-exit keep")?;
+        let (old_token, old_join) = (token(lab.host(1), true)?, join_args(lab.host(1), false)?);
+        // A manager can copy any host's certificate, because it has the CA's key.
+        let forged = Identity::of(lab.host(4))?;
+        let ports = [CONTROL_PORT, GOSSIP_PORT].map(|port| (lab.host(1).ip, port));
+        lab.host(1).overlay("network create vault --encrypted")?;
+        let attach = |n: usize| {
+            Container::attach(lab.host(n), lab.c(n), &format!("c{n}"), "--network vault")
+        };
+        let mut containers = vec![attach(1)?, attach(4)?];
+        all_reach_each_other(&containers, SOON)?;
+
+        cluster.kill(3);
+        wait_until("host3 is down", HEALED, || {
+            cluster.states(2).is_ok_and(|states| states[&3] == "down")
+        })?;
+        lab.host(2)
+            .overlay_fails("cluster rotate-ca", &["host3", "down"])?;
+        lab.host(2).overlay("host rm host3 --force")?;
+        lab.host(4)
+            .overlay_fails("cluster rotate-ca", &["manager"])?;
+        let limited = lab.host(1).overlay_json("token create")?;
+
+        let load = SteadyLoad::start(&containers[0].ns, &containers[1].ns, containers[1].ip)?;
+        lab.host(2).overlay("cluster rotate-ca")?;
+        let rotated = lab.host(1).overlay_json("cluster rotate-ca")?;
+        let report = load.finish()?;
+        // An overloaded machine may drop a few, but a pause of 0.1 s would cost 2000.
+        ensure!(
+            report.sent - report.received < 200 && report.bytes_received == report.bytes_sent,
+            "{report:?}"
+        );
+        for number in [1, 2, 4] {
+            ensure!(rotated["fingerprint"] == Identity::of(lab.host(number))?.fingerprint());
+        }
+        for to in ports {
+            ensure!(!is_welcome(lab.router(), to, Some(&forged))?, "at {to:?}");
+        }
+        for token in [
+            old_token.as_str(),
+            limited["token"].as_str().context("no token")?,
+        ] {
+            refuses(lab, 5, token, "rotate-ca")?;
+        }
+
+        // Members restart with the tokens in their configuration, and new hosts join.
+        cluster.restart_with(4, &old_join)?;
+        cluster.restart_with(1, "")?;
+        cluster.join(5, &join_args(lab.host(2), false)?)?;
+        containers.push(attach(5)?);
+        all_reach_each_other(&containers, HEALED)?;
+        lab.verify_clean(HEALED)
+    });
+}
