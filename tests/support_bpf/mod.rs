@@ -11,6 +11,7 @@ mod ingress;
 mod model;
 pub mod object;
 mod over_ipv6;
+mod path;
 mod policy;
 mod port;
 mod router;

@@ -200,7 +200,7 @@ impl Lab {
                     small_maps: false,
                     agents: Arc::default(),
                 };
-                connect(&router, &host, spec.mtu)?;
+                connect(&router, &host.ns, &host, spec.mtu)?;
                 Ok(host)
             })
             .collect::<Result<_>>()?;
@@ -361,8 +361,8 @@ fn underlay_ip(number: usize) -> Result<Ipv4Addr> {
     })
 }
 
-pub(crate) fn connect(router: &Ns, host: &Host, mtu: u32) -> Result<()> {
-    let ns = &host.ns;
+/// Gives `ns` the host's cable and address. It is the host's own namespace, or that of its NAT.
+pub(crate) fn connect(router: &Ns, ns: &Ns, host: &Host, mtu: u32) -> Result<()> {
     let port = host.router_port();
     let gateway = host.gateway();
     ns.add_veth_with_mtu("eth0", router, &port, mtu)?;

@@ -40,6 +40,7 @@ mod power;
 mod probe;
 mod process;
 mod remove;
+mod site;
 mod skip;
 mod snapshot;
 mod steady_load;
@@ -70,6 +71,7 @@ pub use process::{
     Background, Done, check_signals, emulated, program, stop_on_signals, wait_until,
 };
 pub use remove::{kept_labs, remove_kept, remove_stale};
+pub use site::{Nat, Site};
 pub use skip::{require_root, skip};
 pub use snapshot::Snapshot;
 pub use steady_load::{LoadReport, SteadyLoad};

@@ -36,6 +36,6 @@ impl Lab {
     pub fn power_on(&self, number: usize) -> Result<()> {
         let host = self.host(number);
         host.ns.create_again()?;
-        connect(self.router(), host, self.mtu())
+        connect(self.router(), &host.ns, host, self.mtu())
     }
 }
