@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::args::Args;
 use crate::docker::{self, Docker};
+use crate::through_nat::ThroughNat;
 use crate::wireguard::Wireguard;
 use crate::{kernel_vxlan, routed};
 
@@ -36,10 +37,16 @@ pub enum Peer {
     /// `Encrypted` with the binary in `OVERLAY_DP_PREVIOUS_BIN`.
     Previous,
     Wireguard,
+    /// Both hosts are behind NAT.
+    Nat,
+    /// The same, through a relay.
+    Relayed,
+    Nebula,
+    NebulaRelayed,
 }
 
 impl Peer {
-    pub const ALL: [Peer; 11] = [
+    pub const ALL: [Peer; 15] = [
         Peer::Bare,
         Peer::Kernel,
         Peer::Docker,
@@ -51,9 +58,13 @@ impl Peer {
         Peer::Vip,
         Peer::Previous,
         Peer::Wireguard,
+        Peer::Nat,
+        Peer::Relayed,
+        Peer::Nebula,
+        Peer::NebulaRelayed,
     ];
     /// Names on the command line.
-    const NAMES: [&'static str; 11] = [
+    const NAMES: [&'static str; 15] = [
         "bare",
         "kernel",
         "docker",
@@ -65,15 +76,28 @@ impl Peer {
         "vip",
         "previous",
         "wireguard-go",
+        "nat",
+        "relayed",
+        "nebula",
+        "nebula-relayed",
     ];
     /// The default peers: those that need no other software.
     pub const UNASKED: [&'static str; 7] =
         ["bare", "kernel", "xdp", "tcx", "auto", "encrypted", "vip"];
 
-    /// Its `--datapath`, if it is overlay-dp.
+    /// Whether its hosts are behind NAT.
+    pub fn is_through_nat(self) -> bool {
+        matches!(
+            self,
+            Peer::Nat | Peer::Relayed | Peer::Nebula | Peer::NebulaRelayed
+        )
+    }
+
+    /// Its `--datapath`, if it is overlay-dp between hosts that reach each other.
     pub fn datapath(self) -> Option<&'static str> {
         match self {
             Peer::Bare | Peer::Kernel | Peer::Docker | Peer::Wireguard => None,
+            Peer::Nat | Peer::Relayed | Peer::Nebula | Peer::NebulaRelayed => None,
             Peer::Xdp => Some("xdp"),
             Peer::Tcx => Some("tcx"),
             Peer::Auto | Peer::Encrypted | Peer::Policies | Peer::Vip | Peer::Previous => {
@@ -97,6 +121,10 @@ impl fmt::Display for Peer {
             Peer::Vip => "overlay-dp VIP",
             Peer::Previous => "previous encrypted",
             Peer::Wireguard => "wireguard-go",
+            Peer::Nat => "overlay-dp NAT",
+            Peer::Relayed => "overlay-dp relayed",
+            Peer::Nebula => "Nebula",
+            Peer::NebulaRelayed => "Nebula relayed",
         })
     }
 }
@@ -123,6 +151,7 @@ pub struct Bed {
     overlay: Option<Overlay>,
     _docker: Option<Docker>,
     _wireguard: Option<Wireguard>,
+    _through_nat: Option<ThroughNat>,
     pub lab: Lab,
 }
 
@@ -143,13 +172,24 @@ impl Bed {
             Peer::Previous => released(BIN),
             _ => BIN.to_owned(),
         };
-        let lab = Lab::new(&LabSpec::default(), Path::new(&bin))?;
+        let spec = LabSpec {
+            hosts: if peer.is_through_nat() { 3 } else { 2 },
+            ..LabSpec::default()
+        };
+        let lab = Lab::new(&spec, Path::new(&bin))?;
         let mut ends = [1, 2].map(|number| lab.c(number).clone());
-        let (mut overlay, mut docker, mut wireguard) = (None, None, None);
+        let (mut overlay, mut docker, mut wireguard, mut through_nat) = (None, None, None, None);
         let [from, to] = match peer {
             Peer::Bare => routed::build(&lab)?,
             Peer::Kernel => kernel_vxlan::build(&lab)?,
             Peer::Wireguard => wireguard.insert(Wireguard::start(&lab)?).ips,
+            Peer::Nat | Peer::Relayed | Peer::Nebula | Peer::NebulaRelayed => {
+                let is_nebula = matches!(peer, Peer::Nebula | Peer::NebulaRelayed);
+                let is_relayed = matches!(peer, Peer::Relayed | Peer::NebulaRelayed);
+                through_nat
+                    .insert(ThroughNat::start(&lab, is_nebula, is_relayed)?)
+                    .ips
+            }
             Peer::Docker => {
                 let docker = docker.insert(Docker::start(&lab)?);
                 ends = docker.ends.clone();
@@ -187,6 +227,7 @@ impl Bed {
             overlay,
             _docker: docker,
             _wireguard: wireguard,
+            _through_nat: through_nat,
             lab,
         })
     }

@@ -39,6 +39,7 @@ mod run;
 mod stats;
 mod stream;
 mod table;
+mod through_nat;
 mod udp_rate;
 mod wireguard;
 

@@ -45,6 +45,7 @@ impl Case {
     /// Whether this can be measured with a peer.
     pub fn is_for(self, peer: Peer) -> bool {
         match self {
+            Case::ToSocket | Case::Encap if peer.is_through_nat() => false,
             Case::Http(_) => !matches!(peer, Peer::Bare | Peer::Xdp | Peer::Tcx),
             // The other cases bind to the address that they send to.
             _ if peer == Peer::Vip => false,

@@ -32,6 +32,10 @@ fn color(peer: Peer) -> RGBColor {
         Peer::Vip => RGBColor(40, 170, 170),
         Peer::Previous => RGBColor(220, 150, 160),
         Peer::Wireguard => RGBColor(120, 60, 60),
+        Peer::Nat => RGBColor(30, 90, 60),
+        Peer::Relayed => RGBColor(120, 200, 150),
+        Peer::Nebula => RGBColor(70, 70, 160),
+        Peer::NebulaRelayed => RGBColor(160, 160, 220),
     }
 }
 

@@ -52,6 +52,9 @@ pub struct Series {
     pub of_wireguard: Option<Summary>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub of_previous: Option<Summary>,
+    /// To Nebula: through its relay for a relayed peer, and direct for others.
+    #[serde(default)]
+    pub of_nebula: Option<Summary>,
     /// One value per round.
     pub values: Vec<f64>,
     /// Histogram of all round trips of this metric and the next: each bucket's upper limit in
@@ -99,7 +102,14 @@ impl Line {
         let (kernel, bare) = (values_of(Peer::Kernel), values_of(Peer::Bare));
         let (docker, previous) = (values_of(Peer::Docker), values_of(Peer::Previous));
         let (auto, wireguard) = (values_of(Peer::Auto), values_of(Peer::Wireguard));
+        let (nebula, nebula_relayed) = (values_of(Peer::Nebula), values_of(Peer::NebulaRelayed));
         for series in &mut series {
+            let same_way = if series.peer == Peer::Relayed {
+                &nebula_relayed
+            } else {
+                &nebula
+            };
+            series.of_nebula = ratios(&series.values, same_way.as_deref());
             series.of_kernel = ratios(&series.values, kernel.as_deref());
             series.of_bare = ratios(&series.values, bare.as_deref());
             series.of_docker = ratios(&series.values, docker.as_deref());
@@ -151,6 +161,7 @@ impl Series {
             of_auto: None,
             of_wireguard: None,
             of_previous: None,
+            of_nebula: None,
             values,
             histogram: buckets.unwrap_or_default(),
         }
@@ -165,6 +176,8 @@ impl Series {
             Peer::Auto => self.of_auto.as_ref(),
             Peer::Wireguard => self.of_wireguard.as_ref(),
             Peer::Previous => self.of_previous.as_ref(),
+            Peer::Nebula | Peer::NebulaRelayed => self.of_nebula.as_ref(),
+            Peer::Nat | Peer::Relayed => None,
             Peer::Xdp | Peer::Tcx | Peer::Encrypted | Peer::Policies | Peer::Vip => None,
         }
     }

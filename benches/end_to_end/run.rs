@@ -86,7 +86,10 @@ fn measure_all(
         eprintln!("LIVE FRAMES ARE NOT MEASURED: the kernel does not let this process send any");
         return Ok(());
     }
-    for bed in beds {
+    // A TUN device between the two hosts would bypass their NATs.
+    let has_wire = |bed: &&Bed| wire != Some(Wire::Tun) || !bed.peer.is_through_nat();
+    let beds: Vec<&Bed> = beds.iter().filter(has_wire).collect();
+    for bed in &beds {
         bed.lab.set_wire(wire.unwrap_or(Wire::Gso))?;
     }
     for case in cases {
@@ -98,7 +101,7 @@ fn measure_all(
             continue;
         }
         eprintln!("{} …", name(case));
-        let measured = measure(case, beds, args).with_context(|| name(case))?;
+        let measured = measure(case, &beds, args).with_context(|| name(case))?;
         let measured = measured.into_lines(wire).into_iter();
         lines.extend(measured.filter(|line| args.wants(&line.name())));
     }
@@ -118,7 +121,7 @@ struct Slices {
     histogram: Option<Histogram<u64>>,
 }
 
-fn measure(case: Case, beds: &[Bed], args: &Args) -> Result<Measured> {
+fn measure(case: Case, beds: &[&Bed], args: &Args) -> Result<Measured> {
     let beds = beds.iter().filter(|bed| case.is_for(bed.peer));
     let mut turns = beds
         .map(|bed| Turns::open(case, bed, args).with_context(|| bed.peer.to_string()))

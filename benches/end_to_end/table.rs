@@ -92,6 +92,8 @@ fn ratios(report: &Report) -> Table {
         ("encrypted", Peer::Encrypted, Peer::Wireguard),
         ("encrypted", Peer::Encrypted, Peer::Previous),
         ("previous", Peer::Previous, Peer::Wireguard),
+        ("NAT", Peer::Nat, Peer::Nebula),
+        ("relayed", Peer::Relayed, Peer::NebulaRelayed),
         ("policies", Peer::Policies, Peer::Auto),
         ("VIP", Peer::Vip, Peer::Auto),
     ];
