@@ -17,7 +17,7 @@ use super::{PathLayer, quic};
 /// The size of the socket's buffers, in bytes. They are a relay's only queues for UDP.
 const BUFFER: usize = 2 << 20;
 /// The number of GRO packets that are read at a time.
-const BATCH: usize = 8;
+const BATCH: usize = 32;
 /// The largest GRO packet, in bytes.
 const MAX_RECEIVED: usize = 1 << 16;
 /// The largest GSO packet, in bytes.
@@ -120,6 +120,7 @@ impl Socket {
                 .state
                 .recv(socket, &mut buffers, &mut metas)
                 .unwrap_or(0);
+            coalesce(&mut buffers, &mut metas[..count]);
             for (buffer, meta) in buffers.iter_mut().zip(&metas[..count]) {
                 let from = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
                 let link = Link {
@@ -137,5 +138,77 @@ impl Socket {
                 let _ = poll(&mut [socket, PollFd::new(&self.event, PollFlags::IN)], None);
             }
         }
+    }
+}
+
+/// Does what GRO would, where the NIC's driver doesn't: appends datagrams to those before them, so
+/// that a relay sends them with one call. What was moved gets the length 0.
+fn coalesce(buffers: &mut [IoSliceMut<'_>], metas: &mut [RecvMeta]) {
+    let mut first = 0;
+    for next in 1..metas.len() {
+        let (run, more) = (metas[first], metas[next]);
+        let fits = (run.addr, run.dst_ip) == (more.addr, more.dst_ip)
+            && run.len > 0
+            && run.len.is_multiple_of(run.stride)
+            && (more.stride == run.stride || more.len <= more.stride.min(run.stride))
+            && run.len + more.len <= MAX_SENT;
+        if !fits {
+            first = next;
+            continue;
+        }
+        let (before, rest) = buffers.split_at_mut(next);
+        before[first][run.len..][..more.len].copy_from_slice(&rest[0][..more.len]);
+        (metas[first].len, metas[next].len) = (run.len + more.len, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+
+    fn datagrams(buffers: &[IoSliceMut<'_>], metas: &[RecvMeta]) -> Vec<(u16, Vec<u8>)> {
+        let of = |(buffer, meta): (&IoSliceMut<'_>, &RecvMeta)| {
+            let all = buffer[..meta.len].chunks(meta.stride.max(1));
+            Vec::from_iter(all.map(|it| (meta.addr.port(), it.to_vec())))
+        };
+        buffers.iter().zip(metas).flat_map(of).collect()
+    }
+
+    #[test]
+    fn coalescing_keeps_datagrams_their_senders_and_their_order() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut storage: Vec<u8> = (0..=250).cycle().take(BATCH * MAX_RECEIVED).collect();
+        let mut buffers = Vec::from_iter(storage.chunks_mut(MAX_RECEIVED).map(IoSliceMut::new));
+        let mut moved = 0;
+        for _ in 0..100 {
+            let mut metas = [(); BATCH].map(|()| {
+                let shapes = [
+                    (0, 0),
+                    (90, 90),
+                    (900, 900),
+                    (990, 900),
+                    (36_000, 900),
+                    (180, 90),
+                ];
+                let (len, stride) = shapes[rng.random_range(0..shapes.len())];
+                RecvMeta {
+                    addr: (Ipv4Addr::LOCALHOST, rng.random_range(0..8) / 7).into(),
+                    len,
+                    stride,
+                    ..RecvMeta::default()
+                }
+            });
+            let (before, empty) = (
+                datagrams(&buffers, &metas),
+                metas.iter().filter(|it| it.len == 0).count(),
+            );
+            coalesce(&mut buffers, &mut metas);
+            assert!(datagrams(&buffers, &metas) == before);
+            moved += metas.iter().filter(|it| it.len == 0).count() - empty;
+        }
+        assert!(moved > 100);
     }
 }
