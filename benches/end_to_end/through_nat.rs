@@ -9,7 +9,7 @@ use overlay_lab::{AgentProc, Background, Container, Lab, Nat, join_args, ping, w
 
 const SOON: Duration = Duration::from_secs(30);
 const NEBULA_PORT: u16 = 4242;
-/// Gives Nebula's direct datagrams the size of overlay-dp's. Its default is 1300.
+/// The largest with which relayed datagrams fit into 1500 bytes. The default is 1300.
 const NEBULA_MTU: u16 = 1408;
 
 /// The processes of all three hosts. Dropping them stops them.
@@ -87,11 +87,12 @@ fn nebula(lab: &Lab) -> Result<ThroughNat> {
             "nebula-cert sign -name host{number} -ip 10.42.0.{number}/24 -ca-crt {dir}/ca.crt \
              -ca-key {dir}/ca.key -out-crt {own}.crt -out-key {own}.key"
         ))?;
+        // Both hosts have the same private address. Nebula loses packets if it tries that.
         let role = match number {
             3 => "lighthouse: { am_lighthouse: true }\nrelay: { am_relay: true }".to_owned(),
             _ => format!(
                 "static_host_map: {{ 10.42.0.3: ['{}:{NEBULA_PORT}'] }}
-lighthouse: {{ hosts: [10.42.0.3] }}
+lighthouse: {{ hosts: [10.42.0.3], local_allow_list: {{ 0.0.0.0/0: false }} }}
 relay: {{ relays: [10.42.0.3] }}",
                 relay.ip
             ),
