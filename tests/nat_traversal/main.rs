@@ -10,6 +10,7 @@
 //! Hosts 3 to 6 have the same private address.
 
 mod junk;
+mod membership;
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};

@@ -165,6 +165,11 @@ impl ApiServer {
         self.0.version.send_replace(version);
     }
 
+    /// The join Secret, as it was last written.
+    pub fn secret(&self) -> String {
+        self.0.objects.lock().secret.clone()
+    }
+
     /// Ends all connections, and forgets all earlier changes. With `true`, no new connections are
     /// served until this is called with `false`.
     pub fn go_away(&self, is_away: bool) {

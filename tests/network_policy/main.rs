@@ -12,6 +12,7 @@ mod cluster_ips;
 mod differences;
 mod explain;
 mod lost_state;
+mod new_ca;
 mod operations;
 mod pods;
 mod services;

@@ -74,7 +74,7 @@ pub fn check(
     let mut announced = BTreeSet::new();
     for network in cluster.networks() {
         for (host, groups) in cluster.groups(network.vni) {
-            let vtep = cluster.state(|state| Some(state.host(host)?.vtep));
+            let vtep = cluster.vtep_of(host);
             let row = |group| Some((network.vni, group, vtep?));
             announced.extend(groups.into_iter().filter_map(row));
         }

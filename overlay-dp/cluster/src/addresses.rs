@@ -9,6 +9,7 @@ mod file;
 pub mod private;
 mod table;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -51,6 +52,8 @@ pub struct Addresses {
     is_behind_nat: AtomicBool,
     /// Since when calls have found that the managers don't know this host's address.
     unannounced_since: Mutex<Option<Instant>>,
+    /// The hosts whose private addresses pass gossip but no tunnel packets.
+    unusable: Mutex<BTreeSet<HostId>>,
     /// What the file has.
     saved: Arc<tokio::sync::Mutex<Kept>>,
     /// Signals that the file lacks something.
@@ -79,6 +82,7 @@ impl Addresses {
             table: Mutex::new(table),
             is_behind_nat: state.host(me).is_some_and(Host::is_behind_nat).into(),
             unannounced_since: Mutex::default(),
+            unusable: Mutex::default(),
             saved: Arc::new(kept.into()),
             unsaved: Notify::new(),
         }
@@ -167,6 +171,13 @@ impl Node {
             let had_other = self.addresses.table.lock().remove(host);
             self.tell_moved(view, had_other.then_some(host));
         });
+    }
+
+    /// Goes back to the path to a host, until the agent restarts. That ends the proof, so the other
+    /// host follows.
+    pub fn prefer_path(&self, host: HostId) {
+        self.addresses.unusable.lock().insert(host);
+        self.use_advertised(host);
     }
 
     /// Brings the table in line with an event of the view, and the event in line with the table.

@@ -380,7 +380,7 @@ fn state_changed(node: &Node) {
     let left = std::mem::take(&mut *node.gossip.left.lock());
     for host in left {
         node.swim(|swim, _| swim.forget(host));
-        node.paths.remove(host);
+        node.paths.remove_soon(host);
         let links = node.gossip.links.lock().remove(&host);
         for link in links.unwrap_or_default() {
             CloseReason::NotAMember.say(&link);

@@ -20,7 +20,7 @@ mod udp;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use overlay_core::model::HostId;
 use overlay_path::wire::{Channel, HEADER_LEN};
@@ -36,6 +36,8 @@ pub(crate) use handshake::{accepted, parse_for_fuzzer};
 
 /// How many events may wait for the prober. Further ones are dropped.
 const EVENTS: usize = 1024;
+/// How long the path to a removed host is kept.
+const FAREWELL: Duration = Duration::from_secs(1);
 
 /// Takes the ESP packets that arrive.
 pub trait EspReceiver: Send {
@@ -156,9 +158,13 @@ impl PathLayer {
         })
     }
 
-    /// Forgets a host that is no longer a member.
-    pub(crate) fn remove(&self, host: HostId) {
-        self.change(|paths, _| paths.remove(host));
+    /// Forgets a host that is no longer a member, once it has been told so. Its keys are gone already.
+    pub(crate) fn remove_soon(self: &Arc<Self>, host: HostId) {
+        let layer = self.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(FAREWELL).await;
+            layer.change(|paths, _| paths.remove(host));
+        });
     }
 
     /// See [`Paths::rekey`].

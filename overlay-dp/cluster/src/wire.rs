@@ -194,8 +194,8 @@ pub enum Request {
     },
     /// Only managers may send this.
     NatTraversal(Option<NatTraversal>, Only<8>),
-    /// Only managers may send this.
-    TokenCreate(LimitedToken, Only<8>),
+    /// Only managers may send this. The leader's clock turns the seconds into the token's expiry.
+    TokenCreate(LimitedToken, Option<u64>, Only<8>),
     /// Only managers may send this.
     TokenRemove(String, Only<8>),
     /// Only managers may send this.

@@ -21,7 +21,7 @@ pub(super) fn router() -> Router<Ctx> {
 
 /// Whether two CAs are trusted.
 pub(super) fn is_incomplete(ctx: &Ctx) -> bool {
-    ctx.cluster.state(|state| state.trusted_cas().len() > 1)
+    ctx.cluster.wanted_cas().len() > 1 || ctx.cluster.own_cas().len() > 1
 }
 
 async fn rotate(State(ctx): State<Ctx>) -> Answer<RotatedCa> {
@@ -76,9 +76,14 @@ pub(super) fn uses(ctx: &Ctx, cas: &[String]) -> Result<()> {
         ctx.cluster.own_cas() == cas,
         "it has not followed the last step: see its log"
     );
-    if cas.len() == 1 {
-        // Someone with the old CA's key may have posed as a host to get its keys.
+    Ok(())
+}
+
+/// Replaces the keys of encrypted traffic whenever a CA is retired. Someone with its key may have
+/// posed as a host to get them.
+pub(super) async fn replace_keys(ctx: Ctx) {
+    let mut retirements = ctx.cluster.retirements();
+    while retirements.changed().await.is_ok() {
         ctx.keys.rotate();
     }
-    Ok(())
 }

@@ -1,11 +1,12 @@
 //! Warns if other hosts can't reach this one, if clocks differ, or if two hosts have the same name.
 //! Nothing else reports these: a host behind NAT or a firewall joins like any other.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use overlay_agent::peer;
 use overlay_core::model::{Host, is_same_name};
+use tokio::time::timeout;
 
 use super::ctx::Ctx;
 use super::peers::Question;
@@ -17,6 +18,9 @@ const SELDOM: Duration = Duration::from_secs(600);
 const SOON: Duration = Duration::from_secs(2);
 /// Consecutive failures before the warning.
 const FAILURES: u8 = 2;
+/// How long a worker must be unreachable to count as behind NAT, which is for good. That is longer
+/// than a reload of a firewall takes, or the self-test's return from XDP.
+const UNREACHABLE: Duration = Duration::from_secs(40);
 /// How much clocks may differ.
 const APART: Duration = Duration::from_secs(60);
 
@@ -24,9 +28,9 @@ const APART: Duration = Duration::from_secs(60);
 pub(super) async fn watch(ctx: Ctx) {
     let mut failures = 0_u8;
     let (mut clock_told, mut name_told) = (false, false);
-    let mut pause = SOON;
+    let (mut pause, mut first_failure) = (SOON, Instant::now());
     loop {
-        let _ = tokio::time::timeout(pause, nat_traversal_begins(&ctx)).await;
+        let has_begun = timeout(pause, nat_traversal_begins(&ctx)).await.is_ok();
         // A host on a path says nothing about this one's address, unless there is no other.
         let mut others = some_others(&ctx, |host| !host.is_behind_nat());
         let is_callable = !others.is_empty() && !ctx.cluster.me().is_behind_nat();
@@ -60,7 +64,11 @@ pub(super) async fn watch(ctx: Ctx) {
             (_, true) => 0,
             (_, false) => failures.saturating_add(1),
         };
-        if failures >= FAILURES && is_callable && use_paths(&ctx).await {
+        if failures <= 1 {
+            first_failure = Instant::now();
+        }
+        let is_lasting = has_begun || first_failure.elapsed() >= UNREACHABLE;
+        if failures >= FAILURES && is_lasting && is_callable && use_paths(&ctx).await {
             failures = 0;
         }
         if failures == FAILURES && is_callable {

@@ -34,7 +34,7 @@ pub struct Site {
 }
 
 impl Site {
-    /// The address of every host behind a NAT.
+    /// The address of the first host of every site.
     pub const PRIVATE: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 5);
 
     /// Takes the next public address. The kernel forgets the mappings of the old one.
@@ -48,6 +48,15 @@ impl Site {
             .run(&format!("ip addr add {}/24 dev eth0", self.public))?;
         let route = format!("ip route replace default via {}", self.gateway);
         self.ns.run(&route).map(drop)
+    }
+
+    /// Moves `host`, whose agent doesn't run yet, into this site, at 192.168.78.5.
+    ///
+    /// # Errors
+    /// Returns an error if a command fails.
+    pub fn add_neighbour(&self, host: &Host) -> Result<()> {
+        host.ns.run("ip link del eth0")?;
+        add_lan(&self.ns, "lan2", host, Ipv4Addr::new(192, 168, 78, 5), 1500)
     }
 
     /// How many mappings it has made so far.
@@ -71,7 +80,7 @@ impl Lab {
         let ns = self.add_container(&format!("site{number}"))?;
         host.ns.run("ip link del eth0")?;
         connect(self.router(), &ns, host, self.mtu())?;
-        add_lan(&ns, host, self.mtu())?;
+        add_lan(&ns, "lan", host, Site::PRIVATE, self.mtu())?;
         let (allowed, ports) = match nat {
             Nat::KeepsPorts => ("", ""),
             Nat::ChangesPorts => ("", "fully-random"),
@@ -84,7 +93,7 @@ impl Lab {
                chain through {{
                  type filter hook forward priority 0; policy drop
                  ct state established,related accept
-                 iifname lan {allowed} accept
+                 iifname != eth0 {allowed} accept
                }}
                chain out {{ type nat hook postrouting priority 100; oifname eth0 counter masquerade {ports}; }}
              }}\n"
@@ -100,17 +109,14 @@ impl Lab {
     }
 }
 
-fn add_lan(site: &Ns, host: &Host, mtu: u32) -> Result<()> {
-    let gateway = Ipv4Addr::from_bits(Site::PRIVATE.to_bits() - 4);
-    host.ns.add_veth_with_mtu("eth0", site, "lan", mtu)?;
+fn add_lan(site: &Ns, name: &str, host: &Host, ip: Ipv4Addr, mtu: u32) -> Result<()> {
+    let gateway = Ipv4Addr::from_bits(ip.to_bits() - 4);
+    host.ns.add_veth_with_mtu("eth0", site, name, mtu)?;
     for (ns, line) in [
         (site, "sysctl -qw net.ipv4.ip_forward=1".to_owned()),
-        (site, format!("ip addr add {gateway}/24 dev lan")),
-        (site, "ip link set lan up".to_owned()),
-        (
-            &host.ns,
-            format!("ip addr add {}/24 dev eth0", Site::PRIVATE),
-        ),
+        (site, format!("ip addr add {gateway}/24 dev {name}")),
+        (site, format!("ip link set {name} up")),
+        (&host.ns, format!("ip addr add {ip}/24 dev eth0")),
         (&host.ns, "ip link set eth0 up".to_owned()),
         (&host.ns, format!("ip route add default via {gateway}")),
     ] {

@@ -56,8 +56,12 @@ enum Outcome {
 }
 
 impl Offer {
-    fn of(node: &Node) -> Offer {
-        let local = node.local();
+    fn of(node: &Node, to: HostId) -> Offer {
+        // Nobody pairs with a path address.
+        let local = match node.addresses.unusable.lock().contains(&to) {
+            true => node.me.path_addr(),
+            false => node.local(),
+        };
         Offer {
             local,
             is_translated: local != node.info().vtep,
@@ -130,7 +134,7 @@ async fn decide(
 ) -> Result<Outcome, StreamError> {
     let (mut out, mut inward) = gossip.open_bi().await?;
     out.write_all(&[OFFER_ADDRESS]).await?;
-    let (own, format) = (Offer::of(node), transport::format(gossip));
+    let (own, format) = (Offer::of(node, host), transport::format(gossip));
     let theirs: Offer = receive_within(&mut inward, format, MAX_SIZE, PATIENCE).await?;
     let may_pair = own.may_pair_with(theirs);
     if may_pair && node.state(|state| is_free_for(state, host, theirs.local)) {
@@ -162,7 +166,7 @@ pub async fn follow(
     format: Format,
     (mut out, mut inward): (SendStream, RecvStream),
 ) -> Result<(), StreamError> {
-    send(&mut out, format, &Offer::of(node), MAX_SIZE).await?;
+    send(&mut out, format, &Offer::of(node, host), MAX_SIZE).await?;
     if !receive_within::<bool>(&mut inward, format, MAX_SIZE, PATIENCE).await? {
         node.use_advertised(host);
         send(&mut out, format, &(), MAX_SIZE).await?;
@@ -211,7 +215,7 @@ async fn check(node: &Arc<Node>, host: HostId, proof: &Connection) -> Result<InU
     let format = transport::format(proof);
     let (theirs, called): (Offer, IpAddr) =
         receive_within(&mut inward, format, MAX_SIZE, PATIENCE).await?;
-    let own = Offer::of(node);
+    let own = Offer::of(node, host);
     let is_untranslated = proof.remote_address().ip() == theirs.local && called == own.local;
     if !is_untranslated || !own.may_pair_with(theirs) || host > node.me {
         return Err(StreamError::Protocol("it has not come from that address"));
@@ -272,6 +276,7 @@ mod tests {
             ("10.0.0.1*", "10.0.0.1*", false),
             ("10.0.0.1*", "fd00::2*", false),
             ("10.0.0.1*", "198.51.100.1*", false),
+            ("fd00::1*", "100::2*", false),
             ("10.0.0.1*", "127.0.0.1*", false),
             ("10.0.0.1*", "169.254.0.1*", false),
             ("10.0.0.1*", "224.0.0.1*", false),

@@ -2,6 +2,7 @@
 
 use overlay_core::cluster_state::{CaRotation, CaStep};
 use overlay_core::format::Only;
+use tokio::sync::watch;
 
 use super::Cluster;
 use crate::control::ask;
@@ -55,6 +56,11 @@ impl Cluster {
         ask(&self.node, Request::RotateCa(rotation, Only))
             .await
             .map(drop)
+    }
+
+    /// Changes whenever this host has stopped trusting a CA.
+    pub fn retirements(&self) -> watch::Receiver<u64> {
+        self.node.retirements()
     }
 
     /// The fingerprints of the CAs that all hosts are to trust, the one that issues first.

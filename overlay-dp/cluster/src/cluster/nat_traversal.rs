@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_core::format::Only;
-use overlay_core::model::NatTraversal;
+use overlay_core::model::{Host, HostId, NatTraversal};
 
 use super::Cluster;
 use crate::control::ask;
@@ -25,6 +25,19 @@ impl Cluster {
     pub async fn set_nat_traversal(&self, settings: Option<NatTraversal>) -> Result<(), Error> {
         let request = Request::NatTraversal(settings, Only);
         ask(&self.node, request).await.map(drop)
+    }
+
+    /// Reaches a host by its path, if there can be one, and the two use their private addresses.
+    /// Returns whether that is so.
+    pub fn prefer_path(&self, host: HostId) -> bool {
+        let is_behind_nat =
+            |id| self.state(|state| state.host(id).is_some_and(Host::is_behind_nat));
+        let has_choice = self.node.addresses.get(host).is_some()
+            && (is_behind_nat(host) || is_behind_nat(self.node.me));
+        if has_choice {
+            self.node.prefer_path(host);
+        }
+        has_choice
     }
 
     /// Has other hosts reach this one by paths from now on, because they can't call it.

@@ -21,7 +21,8 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 impl Cluster {
     /// Whether a token belongs to this host's cluster, even if its CA has been replaced since.
     pub fn is_of(&self, token: &Token) -> bool {
-        let is_of = |it: &Identity| fingerprint(&it.ca) == token.ca || it.had_ca(&token.ca);
+        let is_of =
+            |it: &Identity| it.cas().any(|ca| fingerprint(ca) == token.ca) || it.had_ca(&token.ca);
         self.node.identity(is_of)
     }
 
@@ -61,14 +62,15 @@ impl Cluster {
         uses: Option<u32>,
     ) -> Result<(Token, LimitedToken), Error> {
         let secret = new_secret();
+        let ttl = ttl.map(|ttl| ttl.as_secs());
         let limited = LimitedToken {
             secret: secret.to_vec(),
             manager,
-            expiry: ttl.map(|ttl| wall_clock().saturating_add(ttl.as_secs())),
+            expiry: ttl.map(|ttl| wall_clock().saturating_add(ttl)),
             uses,
         };
         self.secret(|_| ())?;
-        ask(&self.node, Request::TokenCreate(limited.clone(), Only)).await?;
+        ask(&self.node, Request::TokenCreate(limited.clone(), ttl, Only)).await?;
         self.catch_up().await;
         let ca = self.secret(|secrets| fingerprint(&secrets.ca_cert))?;
         Ok((Token { ca, secret }, limited))

@@ -33,6 +33,8 @@ const WORKER_PATIENCE: Duration = Duration::from_secs(2);
 /// How long UDP has to answer before TCP is tried too. QUIC sends three times by then. A host that
 /// joins by TCP counts as behind NAT.
 const UDP_HEAD_START: Duration = Duration::from_millis(3500);
+/// How long UDP has to answer once TCP has.
+const LAST_UDP_TRY: Duration = Duration::from_secs(1);
 
 /// What is said of an answer that no manager should give.
 const SENSELESS: &str =
@@ -187,8 +189,11 @@ async fn call_stranger(
         let connecting = async {
             tokio::select! {
                 connection = by_udp => connection.map(|it| (it, None)),
-                Some((connection, tunnel)) = by_tcp(addr, token, client, config) => {
-                    Ok((connection, Some(tunnel)))
+                Some((connection, tunnel)) = by_tcp(addr, token, client.clone(), config) => {
+                    // The manager may only just have started.
+                    let again = async { connect(endpoint, client, addr, MANAGER_NAME).ok()?.await.ok() };
+                    let again = timeout(LAST_UDP_TRY, again).await.ok().flatten();
+                    Ok(again.map_or((connection, Some(tunnel)), |it| (it, None)))
                 }
             }
         };

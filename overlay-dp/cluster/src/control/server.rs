@@ -483,11 +483,11 @@ async fn member(
             secret: new_secret().to_vec(),
         },
         Request::NatTraversal(settings, since) => Command::NatTraversal(settings, since),
-        Request::TokenCreate(token, since) => Command::TokenCreate {
-            token,
-            now: pki::wall_clock(),
-            since,
-        },
+        Request::TokenCreate(mut token, ttl, since) => {
+            let now = pki::wall_clock();
+            token.expiry = ttl.map(|ttl| now.saturating_add(ttl));
+            Command::TokenCreate { token, now, since }
+        }
         Request::TokenRemove(id, since) => Command::TokenRemove(id, since),
         Request::RotateCa(rotation, since) => Command::RotateCa(rotation, since),
         Request::Leave => Command::HostRemove { id: from },

@@ -31,7 +31,11 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
             serve(node, connection, host);
         }
         Some(host) if transport::is_manager(&connection) => {
-            node.spawn(unknown_manager(node.clone(), connection, host));
+            let served = node.clone();
+            node.spawn(async move {
+                let handled = unknown_manager(served.clone(), connection.clone(), host);
+                served.while_trusted(&connection, handled).await;
+            });
         }
         _ => {
             count(&node.counted.strangers_refused);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use overlay_core::format::Format;
 use overlay_core::model::HostId;
-use overlay_path::{DuplicateHost, Keying, Target};
-use quinn::Connection;
+use overlay_path::{DuplicateHost, Keying, Remote, Target};
+use quinn::{ClientConfig, Connection, ConnectionError};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -15,6 +15,7 @@ use crate::control;
 use crate::node::{Node, count};
 use crate::pki::{MANAGER_NAME, host_name};
 use crate::transport::{self, CloseReason, PATIENCE, StreamError, receive, send};
+use crate::wire::{Request, RequestEnvelope, Response};
 
 /// The maximum size of a message, in bytes.
 const MAX_SIZE: usize = 64;
@@ -40,34 +41,67 @@ pub(super) async fn call(node: Arc<Node>, target: Target) -> Result<(), Duplicat
 }
 
 async fn exchange(node: &Node, target: Target) -> Result<Answer, StreamError> {
-    let config = node.session_client();
-    let (connecting, called) = match target {
+    let (connection, called) = match target {
         Target::Host(host) => {
-            let addr = quic::member_addr(host);
-            (node.connect(config, addr, &host_name(host))?, None)
+            let (config, addr) = (node.session_client(), quic::member_addr(host));
+            (node.connect(config, addr, &host_name(host))?.await?, None)
         }
-        Target::Relay(remote) => {
-            let endpoint = node.sockets.lock().strangers.clone();
-            let endpoint = endpoint.ok_or(StreamError::Protocol("this host has shut down"))?;
-            let addr = quic::addr_of(remote);
-            let connecting = control::connect(&endpoint, config, addr, MANAGER_NAME)?;
-            (connecting, Some(remote))
-        }
+        Target::Relay(remote) => (
+            call_relay(node, node.session_client(), remote).await?,
+            Some(remote),
+        ),
     };
-    let connection = connecting.await?;
-    let host = member(node, &connection).ok_or(StreamError::Protocol("it is no member"))?;
-    let format = transport::format(&connection);
+    let answer = get_session(node, &connection, called).await;
+    if let (Some(remote), Some(ConnectionError::ApplicationClosed(close))) =
+        (called, connection.close_reason())
+        && close.error_code == CloseReason::NotAMember.code()
+    {
+        ask_membership(node, remote).await?;
+    }
+    answer
+}
+
+async fn call_relay(
+    node: &Node,
+    config: ClientConfig,
+    remote: Remote,
+) -> Result<Connection, StreamError> {
+    let endpoint = node.sockets.lock().strangers.clone();
+    let endpoint = endpoint.ok_or(StreamError::Protocol("this host has shut down"))?;
+    Ok(control::connect(&endpoint, config, quic::addr_of(remote), MANAGER_NAME)?.await?)
+}
+
+/// Asks a relay that has refused a session for the cluster state, which takes no path. This host
+/// has been removed, or the relay was restored and learns from the request that it lacks something.
+async fn ask_membership(node: &Node, remote: Remote) -> Result<(), StreamError> {
+    let connection = call_relay(node, node.control_client(), remote).await?;
+    let request = RequestEnvelope::new(node.state_id(), Request::ClusterState);
+    if member(node, &connection).is_some()
+        && let Response::NotAMember(_) = control::exchange_on(&connection, &request).await?
+    {
+        node.expel();
+    }
+    Ok(())
+}
+
+async fn get_session(
+    node: &Node,
+    connection: &Connection,
+    called: Option<Remote>,
+) -> Result<Answer, StreamError> {
+    let host = member(node, connection).ok_or(StreamError::Protocol("it is no member"))?;
+    let format = transport::format(connection);
     let (mut out, mut inward) = connection.open_bi().await?;
     send(&mut out, format, &node.paths.instance, MAX_SIZE).await?;
     let answer = receive(&mut inward, format, MAX_SIZE).await?;
     if let Answer::Keyed(instance) = answer {
-        let keying = keying(&connection, instance)?;
+        let keying = keying(connection, instance)?;
         let keyed = |paths: &mut overlay_path::Paths, now| paths.keyed(host, &keying, called, now);
         if node.paths.change(keyed).is_err() {
             tracing::debug!(%host, "its clone has answered");
         }
     }
-    CloseReason::Done.say(&connection);
+    CloseReason::Done.say(connection);
     Ok(answer)
 }
 
@@ -101,11 +135,20 @@ async fn serve(node: &Node, host: HostId, connection: &Connection) -> Result<(),
 }
 
 /// The host at the other end, if it is a member. A client also takes a manager that it doesn't know
-/// yet, because it has no other way to hear of it.
+/// yet, because it has no other way to hear of it. A restored manager takes a host whose state it needs.
 fn member(node: &Node, connection: &Connection) -> Option<HostId> {
     let host = transport::peer(connection).filter(|_| node.trusts(connection))?;
-    let is_new_relay = connection.side().is_client() && transport::is_manager(connection);
-    (is_new_relay || node.state(|state| state.host(host).is_some())).then_some(host)
+    let is_new_relay = || {
+        connection.side().is_client()
+            && transport::is_manager(connection)
+            && !node.view(|view| view.removed().any(|removed| removed == host))
+    };
+    let is_returning = || {
+        node.raft()
+            .is_some_and(|raft| node.recovery.claims.has_mergeable(host, &raft))
+    };
+    (node.state(|state| state.host(host).is_some()) || is_new_relay() || is_returning())
+        .then_some(host)
 }
 
 fn keying(connection: &Connection, instance: u64) -> Result<Keying, StreamError> {

@@ -59,6 +59,15 @@ impl Claims {
         self.claims.lock().values().copied().collect()
     }
 
+    /// Whether a host has a state that is about to be merged.
+    pub fn has_mergeable(&self, host: HostId, raft: &Raft) -> bool {
+        let claim = self.claims.lock().get(&host).copied();
+        let is_mergeable = |machine: &StateMachine| {
+            claim.is_some_and(|it| it.is_open(machine) && self.is_mergeable(&it, machine))
+        };
+        raft.read(is_mergeable) == Some(true)
+    }
+
     /// Whether a host must get no updates, whatever its version suggests.
     pub fn has_diverged(&self, host: HostId) -> bool {
         let claims = self.claims.lock();

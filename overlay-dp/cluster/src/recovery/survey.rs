@@ -58,9 +58,12 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
     }
     let served = node.clone();
     node.spawn(async move {
-        if let Ok(Err(error)) = timeout(ANSWER_TIMEOUT, serve(&served, &connection)).await {
-            tracing::debug!(from = %connection.remote_address(), %error, "survey");
-        }
+        let answer = async {
+            if let Ok(Err(error)) = timeout(ANSWER_TIMEOUT, serve(&served, &connection)).await {
+                tracing::debug!(from = %connection.remote_address(), %error, "survey");
+            }
+        };
+        served.while_trusted(&connection, answer).await;
         CloseReason::Done.say(&connection);
     });
 }

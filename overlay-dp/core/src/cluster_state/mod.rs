@@ -147,7 +147,7 @@ impl ClusterState {
     }
 
     /// The certificates of the CAs that hosts trust, the one that issues first. There are two during
-    /// a [rotation](CaStep), and none before the first.
+    /// a [rotation](CaStep), and none before the first rotation or [`LimitedToken`].
     pub fn trusted_cas(&self) -> &[Vec<u8>] {
         &self.trusted_cas
     }

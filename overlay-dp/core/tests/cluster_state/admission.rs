@@ -131,5 +131,10 @@ fn nat_traversal_stays_on_while_a_host_needs_it() {
         set(&mut rig, None),
         Some(Refusal::BehindNat("host2".to_owned(), Only))
     );
+    let moved = NatTraversal {
+        port: 4600,
+        ..NatTraversal::default()
+    };
+    assert!(set(&mut rig, Some(moved)).is_some());
     assert!(reloaded(&rig.machine).state().nat_traversal().is_some());
 }

@@ -288,7 +288,7 @@ impl StateMachine {
                 nat_traversal::set(state, settings.as_ref(), changes)?;
             }
             Command::TokenCreate { token, now, .. } => {
-                tokens::create(&mut self.secrets, token, *now)?
+                tokens::create((state, &mut self.secrets), (token, *now), changes)?
             }
             Command::TokenRemove(id, _) => tokens::remove(&mut self.secrets, id)?,
             Command::HostAddByToken {

@@ -9,10 +9,14 @@ pub(super) fn set(
     settings: Option<&NatTraversal>,
     changes: &mut Vec<Change>,
 ) -> Result<(), Refusal> {
+    let port_of = |settings: Option<&NatTraversal>| settings.map(|it| it.port);
     match (settings, state.hosts().find(|host| host.is_behind_nat())) {
+        // Such a host only hears of a new port through the old one.
+        (_, Some(host)) if port_of(settings) != port_of(state.nat_traversal()) => {
+            return Err(Refusal::BehindNat(host.name.clone(), Only));
+        }
         (Some(settings), _) => check(state, settings)?,
-        (None, Some(host)) => return Err(Refusal::BehindNat(host.name.clone(), Only)),
-        (None, None) => {}
+        (None, _) => {}
     }
     if state.nat_traversal() != settings {
         changes.push(Change::NatTraversal(settings.cloned(), Only));

@@ -6,7 +6,11 @@ use crate::format::Only;
 use crate::model::{Host, HostId};
 
 /// Adds a token, and forgets those that have ended.
-pub(super) fn create(secrets: &mut Secrets, token: &LimitedToken, now: u64) -> Result<(), Refusal> {
+pub(super) fn create(
+    (state, secrets): (&ClusterState, &mut Secrets),
+    (token, now): (&LimitedToken, u64),
+    changes: &mut Vec<Change>,
+) -> Result<(), Refusal> {
     let valid = secrets.tokens.iter().filter(|token| token.is_valid(now));
     if valid.count() >= LimitedToken::MAX {
         return Err(Refusal::TooManyTokens(Only));
@@ -14,6 +18,11 @@ pub(super) fn create(secrets: &mut Secrets, token: &LimitedToken, now: u64) -> R
     secrets.tokens.retain(|token| token.is_valid(now));
     if secrets.tokens.iter().all(|it| it.secret != token.secret) {
         secrets.tokens.push(token.clone());
+    }
+    // This gives the public state format 8 for good. A host of an earlier release that joined now
+    // would keep the token from being removed.
+    if state.trusted_cas().is_empty() {
+        changes.push(Change::TrustedCas(vec![secrets.ca_cert.clone()], Only));
     }
     Ok(())
 }

@@ -1,0 +1,66 @@
+//! Two hosts of one site, and their only manager.
+//!
+//! ```text
+//!   host1 ── router ── site ─┬─ host2
+//!                            └─ host3
+//! ```
+
+use anyhow::{Context, ensure};
+use overlay_lab::{
+    Cluster, Container, LabSpec, Nat, all_reach_each_other, join_args, test, wait_until,
+};
+
+use super::{BIN, SOON, path, wait_path};
+
+#[test]
+fn hosts_behind_nat_are_full_members() {
+    let spec = LabSpec {
+        hosts: 3,
+        containers: 3,
+        ..LabSpec::default()
+    };
+    test(BIN, spec, |lab| {
+        let site = lab.put_behind_nat(2, Nat::KeepsPorts)?;
+        site.add_neighbour(lab.host(3))?;
+        let mut cluster = Cluster::start_on(lab, 1, 1, "--on-exit keep")?;
+        let manager = lab.host(1);
+        manager.overlay("cluster nat-traversal on")?;
+        let backup = lab.dir().join("backup").display().to_string();
+        manager.overlay(&format!("cluster backup {backup}"))?;
+        cluster.join_all(2..=3, &join_args(manager, false)?)?;
+        manager.overlay("network create uber-net")?;
+        let add = |n: usize| Container::add(lab, n, lab.c(n), &format!("c{n}"));
+        let mut containers = vec![add(2)?, add(3)?];
+
+        // They use the programs' own path with each other, for as long as it works.
+        wait_until("host2 sends to host3's private address", SOON, || {
+            path(lab.host(2), 3).is_ok_and(|path| path.is_null())
+        })?;
+        all_reach_each_other(&containers, SOON)?;
+        site.ns
+            .run("nft insert rule ip site through udp dport 4789 drop")?;
+        wait_path(lab, (2, 3), "address", "192.168.78.5")?;
+        all_reach_each_other(&containers, SOON)?;
+
+        // The backup knows neither these hosts nor their network.
+        cluster.power_off(1)?;
+        manager.wipe_disk()?;
+        lab.power_on(1)?;
+        manager.overlay(&format!("cluster restore {backup}"))?;
+        cluster.restart(1)?;
+        cluster.wait_settled(SOON)?;
+        containers.push(add(1)?);
+        all_reach_each_other(&containers, SOON)?;
+
+        // A host leaves, and another learns that it was removed while it was off.
+        lab.host(2).overlay("detach")?;
+        cluster.take(2).context("no agent")?.ended()?;
+        cluster.kill(3);
+        manager.overlay("host rm host3 --force")?;
+        let mut removed = lab.spawn_agent(3, "")?;
+        removed.ended()?;
+        ensure!(removed.log().contains("removed from its cluster"));
+        manager.overlay("cluster nat-traversal off")?;
+        lab.verify_clean(SOON)
+    });
+}
