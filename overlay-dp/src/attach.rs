@@ -44,7 +44,20 @@ pub async fn attach(
 
 async fn run(instance: &Instance, args: &AttachArgs, group: Option<u32>) -> Result<()> {
     let docker = docker_options(instance, args)?;
-    let is_in_swarm = || overlay_docker::is_in_swarm(&docker);
+    let options = options(instance, args, choose_ports(instance, args).await?)?;
+    let mut servers = Servers::new(&options, args, group)?;
+    let Err(error) = overlay_agent::run(options, &mut servers).await else {
+        return Ok(());
+    };
+    match error.downcast_ref::<DataPortTaken>() {
+        Some(taken) if overlay_docker::is_in_swarm(&docker).await => Err(anyhow!(taken.by_swarm())),
+        _ => Err(error),
+    }
+}
+
+/// The ports that `attach` takes with these arguments.
+pub async fn choose_ports(instance: &Instance, args: &AttachArgs) -> Result<UdpPorts> {
+    let docker = docker_options(instance, args)?;
     let given = UdpPorts {
         data: args.data_port,
         gossip: args.gossip_port,
@@ -52,19 +65,12 @@ async fn run(instance: &Instance, args: &AttachArgs, group: Option<u32>) -> Resu
     // Kubernetes nodes can't tell each other about their choice.
     let is_founder =
         args.join.is_none() && args.join_secret.is_none() && !instance.restore_file().exists();
-    let ports = UdpPorts::choose(instance, given, is_founder, is_in_swarm()).await;
-    let options = options(instance, args, ports)?;
-    let mut servers = Servers::new(&options, args, group)?;
-    let Err(error) = overlay_agent::run(options, &mut servers).await else {
-        return Ok(());
-    };
-    match error.downcast_ref::<DataPortTaken>() {
-        Some(taken) if is_in_swarm().await => Err(anyhow!(taken.by_swarm())),
-        _ => Err(error),
-    }
+    let is_in_swarm = overlay_docker::is_in_swarm(&docker);
+    Ok(UdpPorts::choose(instance, given, is_founder, is_in_swarm).await)
 }
 
-fn options(instance: &Instance, args: &AttachArgs, ports: UdpPorts) -> Result<Options> {
+/// The agent's options.
+pub fn options(instance: &Instance, args: &AttachArgs, ports: UdpPorts) -> Result<Options> {
     // It would be sent to the resolver as a name.
     let is_token = |join: &String| join.parse::<overlay_agent::Token>().is_ok();
     anyhow::ensure!(

@@ -1,9 +1,10 @@
 //! overlay-dp: agent and command line in one binary.
 //!
-//! `attach` runs the agent, and `detach` uses its code when no agent is running. All other commands
-//! ask the running agent, and are in `overlay_cli`.
+//! `attach` runs the agent. `doctor` uses its code, and so does `detach` when no agent is running. All
+//! other commands ask the running agent, and are in `overlay_cli`.
 
 mod attach;
+mod doctor;
 mod front_ends;
 mod log;
 
@@ -13,7 +14,7 @@ use anyhow::{Context as _, Result};
 use overlay_api::Instance;
 use overlay_api::client::agent_runs;
 use overlay_cli::args::{Cli, Command};
-use overlay_cli::{plugins, usage};
+use overlay_cli::{plugins, token_arg, usage};
 
 /// Errors are one line on standard error.
 fn main() -> ExitCode {
@@ -40,6 +41,10 @@ fn run(cli: Cli) -> Result<ExitCode> {
     let instance = Instance::new(&cli.instance).context("--instance")?;
     let (group, threads) = match &cli.command {
         Command::Attach(args) => (attach::reduce_privileges(args)?, args.threads),
+        Command::Doctor(_) => {
+            token_arg::hide();
+            (None, 2)
+        }
         _ => (None, 2),
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -49,6 +54,10 @@ fn run(cli: Cli) -> Result<ExitCode> {
     runtime.block_on(async {
         match cli.command {
             Command::Attach(args) => Ok(attach::attach(&instance, cli.json, *args, group).await),
+            Command::Doctor(args) => {
+                doctor::doctor(&instance, cli.json, &args).await?;
+                Ok(ExitCode::SUCCESS)
+            }
             Command::Detach(_) if !agent_runs(&instance).await => {
                 let plugins = Box::pin(front_ends::uninstall(&instance));
                 let detached = overlay_agent::clean_up_after_dead_agent(&instance, plugins).await?;

@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail};
-use overlay_cluster::{Cluster, Start};
+use overlay_cluster::{Cluster, Config, Start};
 use overlay_common::esp;
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::{Host, NatTraversal};
+use overlay_host::Uplink;
 use overlay_kubernetes::join_secret;
 
 use crate::options::Options;
@@ -68,6 +69,24 @@ pub fn address_of(join: &str) -> &str {
 /// The address of `ADDRESS`, `ADDRESS:PORT` or `[ADDRESS]:PORT`. Returns `None` if it is a name.
 pub fn literal(join: &str) -> Option<IpAddr> {
     Some(overlay_cluster::literal(address_of(join))?.ip())
+}
+
+/// This host as the cluster is to know it.
+pub fn cluster_config(options: &Options, uplink: &Uplink) -> Config {
+    Config {
+        data_port: options.data_port,
+        esp_port: options.esp_port,
+        control_port: options.control_port,
+        gossip_port: options.gossip_port,
+        local: uplink.addr,
+        path_port: options.path_port,
+        tls_port: options.tls_port,
+        ..Config::new(
+            options.instance.cluster_dir(),
+            &options.host_name,
+            uplink.advertised(),
+        )
+    }
 }
 
 /// Decides whether to create, join, restore or resume a cluster.

@@ -17,6 +17,7 @@ mod agent;
 mod datapath;
 mod desired;
 mod dns;
+pub mod doctor;
 mod egress;
 mod encryption;
 mod fdb;

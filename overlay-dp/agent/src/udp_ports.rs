@@ -46,7 +46,8 @@ impl UdpPorts {
                 data: host.data_port,
                 gossip: host.gossip_port,
             }),
-            None if (may_move.data && is_data_port_taken(instance).await)
+            None if (may_move.data
+                && is_data_port_taken(instance, UdpPorts::DEFAULT.data).await)
                 || (may_move.gossip && is_taken(UdpPorts::DEFAULT.gossip))
                 || ((may_move.data || may_move.gossip) && is_in_swarm.await) =>
             {
@@ -69,8 +70,7 @@ impl UdpPorts {
 }
 
 /// An agent that has crashed in its first start may have left its own device on the port.
-async fn is_data_port_taken(instance: &Instance) -> bool {
-    let port = UdpPorts::DEFAULT.data;
+pub async fn is_data_port_taken(instance: &Instance, port: u16) -> bool {
     let is_ours = async {
         let host = Netlink::new().ok()?;
         let device = host.vxlan_on(port).await.ok()??;
@@ -80,7 +80,8 @@ async fn is_data_port_taken(instance: &Instance) -> bool {
     is_taken(port) && is_ours.await != Some(true)
 }
 
-fn is_taken(port: u16) -> bool {
+/// Whether a socket has this UDP port.
+pub fn is_taken(port: u16) -> bool {
     let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
     let mut errors = any
         .into_iter()

@@ -25,6 +25,7 @@ pub mod attachments;
 pub mod client;
 pub mod datapath;
 pub mod docker;
+pub mod doctor;
 pub mod http;
 pub mod instance;
 pub mod keys;

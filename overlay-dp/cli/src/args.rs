@@ -54,6 +54,8 @@ pub enum Command {
     Attach(Box<AttachArgs>),
     /// Leave the cluster, and remove everything overlay-dp created on this host
     Detach(DetachArgs),
+    /// Check whether 'attach' would work here, without changing anything
+    Doctor(Box<super::doctor::DoctorArgs>),
     /// Manage networks
     #[command(subcommand)]
     Network(NetworkCommand),

@@ -11,6 +11,7 @@ mod connect;
 mod datapath;
 mod docker;
 mod docs;
+pub mod doctor;
 mod key;
 mod limit;
 mod listing;
@@ -66,7 +67,7 @@ pub fn parse() -> Result<Cli, clap::Error> {
 /// Returns an error if no agent runs, or the agent's own error message.
 ///
 /// # Panics
-/// Panics for `attach`, for which the caller runs the agent.
+/// Panics for `attach` and `doctor`, for which the caller runs the agent's code.
 pub async fn run(instance: &Instance, json: bool, command: Command) -> Result<ExitCode> {
     match command {
         Command::Run(args) => return run::run(instance, *args).await,
@@ -81,7 +82,11 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
     let get = Method::GET;
     let none = None::<&()>;
     match command {
-        Command::Attach(_) | Command::Run(_) | Command::Completion(_) | Command::Man(_) => {
+        Command::Attach(_)
+        | Command::Doctor(_)
+        | Command::Run(_)
+        | Command::Completion(_)
+        | Command::Man(_) => {
             unreachable!("handled by the caller")
         }
         Command::Detach(args) => detach(instance, json, &args).await,

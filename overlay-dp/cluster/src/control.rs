@@ -9,7 +9,7 @@ mod resolve;
 mod server;
 
 pub use client::{ask, connect, exchange, exchange_on, leader, nonsense, reach, voters};
-pub use join::{join, rejoin};
+pub use join::{find_manager, join, rejoin};
 pub use resolve::{literal, resolve, resolve_for};
 pub use server::{RequestError, accepted, answer};
 

@@ -47,7 +47,7 @@ pub use api::{
     forget_if_expired, stored,
 };
 pub use cluster::Cluster;
-pub use control::{DEFAULT_PORT as CONTROL_PORT, literal, resolve};
+pub use control::{DEFAULT_PORT as CONTROL_PORT, find_manager, literal, resolve};
 pub use error::Error;
 pub use file::replace as replace_file;
 pub use journal::Journal;

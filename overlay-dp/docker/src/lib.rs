@@ -160,11 +160,19 @@ pub fn start(
     }))
 }
 
+/// Checks that Docker answers, and returns whether this host is in a swarm.
+///
+/// # Errors
+/// Returns an error if it doesn't answer in time.
+pub async fn ask_swarm(options: &Options) -> anyhow::Result<bool> {
+    let client = Client::new(options.daemon.clone());
+    let info = tokio::time::timeout(SWARM_TIMEOUT, client.swarm()).await??;
+    Ok(info.local_node_state != NodeState::Inactive)
+}
+
 /// Whether Docker says that this host is in a swarm.
 pub async fn is_in_swarm(options: &Options) -> bool {
-    let client = Client::new(options.daemon.clone());
-    let asked = tokio::time::timeout(SWARM_TIMEOUT, client.swarm()).await;
-    matches!(asked, Ok(Ok(info)) if info.local_node_state != NodeState::Inactive)
+    ask_swarm(options).await.unwrap_or(false)
 }
 
 impl Docker {

@@ -22,7 +22,7 @@ use crate::datapath::{self, Datapath, Prepared};
 use crate::dns::Dns;
 use crate::egress::Egress;
 use crate::encryption::Encryption;
-use crate::join::{choose_start, join_command};
+use crate::join::{choose_start, cluster_config, join_command};
 use crate::local::{Change, Store, copy};
 use crate::options::Options;
 use crate::policies::{Pods, Policies, takeover};
@@ -134,20 +134,7 @@ async fn start_cluster(
     uplink: &Uplink,
     start: Start,
 ) -> Result<(Cluster, mpsc::Receiver<Event>)> {
-    let config = overlay_cluster::Config {
-        data_port: options.data_port,
-        esp_port: options.esp_port,
-        control_port: options.control_port,
-        gossip_port: options.gossip_port,
-        local: uplink.addr,
-        path_port: options.path_port,
-        tls_port: options.tls_port,
-        ..overlay_cluster::Config::new(
-            options.instance.cluster_dir(),
-            &options.host_name,
-            uplink.advertised(),
-        )
-    };
+    let config = cluster_config(options, uplink);
     Ok(match (&options.join_secret, start) {
         (Some(secret), Start::New) => join_secret::start(secret, &config).await,
         (_, start) => Cluster::start(config, start).await?,

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep_until};
 
 use bound::BoundPorts;
 pub use conflicts::check_new_ports;
-pub use firewall::{Departure, has_changed_host, restore_host};
+pub use firewall::{Departure, has_changed_host, outlook, restore_host};
 use firewall::{EgressInterface, Firewall, Owner, Rules};
 use reply_routes::ReplyRoutes;
 pub use routers::CreateRouter;

@@ -87,7 +87,7 @@ impl std::error::Error for DataPortTaken {}
 
 /// An error that names what uses the port, and what to do. It suggests another port only for a new
 /// cluster, since an existing one keeps its port.
-async fn taken(host: &Netlink, port: u16) -> anyhow::Error {
+pub async fn taken(host: &Netlink, port: u16) -> anyhow::Error {
     match host.vxlan_on(port).await {
         Ok(Some(device)) => anyhow!(
             "port {port}/udp is used by interface {device}: delete it if it is not needed, or \

@@ -29,7 +29,7 @@ use overlay_core::tables::NextHop;
 use overlay_host::{HostEvent, Netlink, Uplink};
 
 use data_port::echo_socket;
-pub use data_port::{DataPort, DataPortTaken};
+pub use data_port::{DataPort, DataPortTaken, taken as data_port_error};
 use lans::Lans;
 use next_hops::{NO_MAC, NextHops, Outcome};
 pub use probe::once as echo;

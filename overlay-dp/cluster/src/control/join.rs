@@ -132,7 +132,7 @@ async fn ask_admission_at(
     let mut searching = None;
     let mut addr = given;
     loop {
-        let (ca, answer) = call_stranger(endpoint, addr, token, ask, config).await?;
+        let (ca, answer) = call_stranger(endpoint, addr, token, Some(ask), config).await?;
         let problem = |problem| Error::NotAdmitted { addr, problem };
         let Some(answer) = answer else {
             if begun.elapsed() > CROWDED {
@@ -169,13 +169,49 @@ async fn ask_admission_at(
     }
 }
 
+/// Connects to a manager as a host that joins does, but sends no request, and so no secret. Returns
+/// the first of the name's addresses that answers. Without a token, any cluster's manager will do.
+///
+/// # Errors
+/// Returns the error that joining would.
+pub async fn find_manager(
+    addr: &str,
+    token: Option<&Token>,
+    config: &Config,
+) -> Result<SocketAddr, Error> {
+    let endpoint = transport::bind(SocketAddr::new(config.local, 0), "--iface")?;
+    let of_no_cluster = Token {
+        ca: [0; _],
+        secret: [0; _],
+    };
+    let mut addresses = resolve_for(addr, config.vtep).await?;
+    let found = loop {
+        let addr = addresses.remove(0);
+        match call_stranger(
+            &endpoint,
+            addr,
+            token.unwrap_or(&of_no_cluster),
+            None,
+            config,
+        )
+        .await
+        {
+            Err(Error::OtherCluster(_)) if token.is_none() => break Ok(addr),
+            Err(_) if !addresses.is_empty() => {}
+            outcome => break outcome.map(|_| addr),
+        }
+    };
+    transport::close(endpoint).await;
+    found
+}
+
 /// Sends a request to a manager without having a certificate. Returns the cluster's CA certificate and
-/// the answer, which is `None` if the manager has no time for it.
+/// the answer, which is `None` if the manager has no time for it, or there is no request.
 async fn call_stranger(
     endpoint: &Endpoint,
     addr: SocketAddr,
     token: &Token,
-    ask: &RequestEnvelope,
+    ask: Option<&RequestEnvelope>,
     config: &Config,
 ) -> Result<(Vec<u8>, Option<Response>), Error> {
     let (crypto, presented) = pki::joiner(token.ca, CONTROL)?;
@@ -200,15 +236,11 @@ async fn call_stranger(
         // A slow manager can't be told from a missing one before its first packet.
         let connected = timeout(PATIENCE, connecting).await;
         let (connection, _tunnel) = connected.map_err(|_| StreamError::Timeout(PATIENCE))??;
-        match exchange_on(
-            &connection,
-            &RequestEnvelope {
-                route,
-                ..ask.clone()
-            },
-        )
-        .await
-        {
+        let Some(ask) = ask.cloned() else {
+            CloseReason::Done.say(&connection);
+            return Ok(None);
+        };
+        match exchange_on(&connection, &RequestEnvelope { route, ..ask }).await {
             Err(error) if error.closed(CloseReason::Done) => Ok(None),
             answer => answer.map(Some),
         }

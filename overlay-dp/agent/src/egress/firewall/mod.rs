@@ -10,6 +10,7 @@ mod firewalld;
 mod iptables;
 mod marks;
 mod obstacles;
+pub mod outlook;
 mod parts;
 mod pods;
 mod published;

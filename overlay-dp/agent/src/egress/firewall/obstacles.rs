@@ -129,7 +129,7 @@ pub fn obstacle(hook: Hook, packet: &Packet, prediction: &Prediction) -> Obstacl
             format!("run: firewall-cmd --zone=trusted --change-interface={ROUTER_PREFIX}+")
         }
         // iptables can't handle rules that nft has added to its tables.
-        _ if base.table == iptables::TABLE && base.chain == base.chain.to_uppercase() => {
+        _ if is_of_iptables(prediction) => {
             format!("accept {ROUTER_PREFIX}+ in iptables' chain {dropped_in}")
         }
         Hook::Input => format!("to allow them, run: {}", rule("iifname")),
@@ -143,6 +143,11 @@ pub fn obstacle(hook: Hook, packet: &Packet, prediction: &Prediction) -> Obstacl
         cause: format!("nftables chain '{base}' drops {what}{inner}"),
         remedy,
     }
+}
+
+/// Whether iptables has made the base chain.
+pub fn is_of_iptables(Prediction { base, .. }: &Prediction) -> bool {
+    base.table == iptables::TABLE && base.chain == base.chain.to_uppercase()
 }
 
 /// A packet in the opposite direction.

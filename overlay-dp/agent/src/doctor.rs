@@ -1,0 +1,228 @@
+//! Runs the checks of the agent's start without starting it, and without changing the host.
+
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, TcpListener};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_api::doctor::{Check, Level};
+use overlay_cluster::Start;
+use overlay_common::punt;
+use overlay_core::model::NatTraversal;
+use overlay_host::{Netlink, Netns, Uplink};
+use overlay_netfilter::nftables::{Hook, Nftables};
+use rustix::io::Errno;
+
+use crate::egress::outlook::{self, Listener};
+use crate::join::{address_of, choose_start, cluster_config};
+use crate::options::Options;
+use crate::udp_ports::{is_data_port_taken, is_taken};
+use crate::underlay::{data_port_error, find_uplink};
+
+/// Checks what `attach` would need with these options. If an agent `is_running`, it has its ports.
+pub async fn check(options: &Options, is_running: bool) -> Vec<Check> {
+    let privileges = overlay_host::caps::check_privileges();
+    if let Err(error) = privileges {
+        return vec![Check::of("privileges", Err(error.into()))];
+    }
+    let mut checks = kernel();
+    let (host, uplink) = match uplink(options).await {
+        Ok((host, uplink, check)) => {
+            checks.push(check);
+            (host, uplink)
+        }
+        Err(error) => {
+            checks.push(Check::of("uplink", Err(error)));
+            return checks;
+        }
+    };
+    let (membership, is_manager) = membership(options);
+    checks.push(membership);
+    let listeners = listeners(options, is_manager);
+    if !is_running {
+        checks.extend(ports(&host, options, &listeners).await);
+    }
+    checks.extend(firewall(&uplink, &listeners).await);
+    if let Some(join) = &options.join {
+        let config = cluster_config(options, &uplink);
+        let found =
+            overlay_cluster::find_manager(address_of(join), options.token.as_ref(), &config);
+        let found = found.await.map(|addr| match options.token {
+            Some(_) => format!("a manager of the token's cluster answers at {addr}"),
+            None => format!(
+                "a manager answers at {addr}; with --token, its cluster and clock are checked too"
+            ),
+        });
+        checks.push(Check::of("manager", found.map_err(Into::into)));
+    }
+    checks
+}
+
+fn kernel() -> Vec<Check> {
+    let has_vxlan = || -> Result<bool> {
+        overlay_bpf::require_features()?;
+        overlay_xsk::check_support()?;
+        let types = std::fs::read_to_string("/proc/filesystems").context("can't read /proc")?;
+        ensure!(
+            types.split_whitespace().any(|name| name == "bpf"),
+            "the kernel has no BPF file system: use one with CONFIG_BPF_SYSCALL"
+        );
+        Netns::run_in_empty(try_devices).context("can't create a network namespace")?
+    };
+    let release = overlay_host::kernel::release();
+    let has_vxlan = has_vxlan();
+    let lacks_vxlan = matches!(has_vxlan, Ok(false));
+    let found = has_vxlan.map(|_| format!("{release} has eBPF, AF_XDP, veth and nftables"));
+    let mut checks = vec![Check::of("kernel", found)];
+    let slow = "it has no vxlan device, so bulk transfers take more CPU: install the module vxlan";
+    checks.extend(lacks_vxlan.then(|| Check::new("kernel", Level::Warning, slow)));
+    checks
+}
+
+/// Creates the agent's kinds of interfaces in a namespace that ends with the thread. Returns
+/// whether the kernel has vxlan devices.
+fn try_devices() -> Result<bool> {
+    const OWNER: &str = "overlay-dp:doctor";
+    let rules = Nftables::open().and_then(|mut it| it.predict(Hook::Input, &[]));
+    rules.context("nftables doesn't answer, and egress needs it: install the module nf_tables")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let host = Netlink::new()?;
+        let pair = host
+            .create_punt_pair("near", "far", punt::MTU, 1, OWNER)
+            .await;
+        pair.context("can't create a veth pair: install the module veth")?;
+        match host
+            .create_outer_gro(overlay_common::wire::VXLAN_PORT, OWNER)
+            .await
+        {
+            Err(error) if error.errno() == Some(Errno::OPNOTSUPP.raw_os_error()) => Ok(false),
+            created => Ok(created.map(|()| true)?),
+        }
+    })
+}
+
+async fn uplink(options: &Options) -> Result<(Netlink, Uplink, Check)> {
+    let host = Netlink::new()?;
+    let uplink = find_uplink::find(&host, options).await?;
+    find_uplink::check_family(&uplink, options.join.as_deref())?;
+    let mtu = find_uplink::inner_mtu(&uplink, options.mtu)?;
+    let Uplink { name, addr, .. } = &uplink;
+    let public = uplink
+        .public
+        .map(|public| format!(", advertised as {public}"));
+    let check = match uplink.up {
+        true => Ok(format!(
+            "{name} with {addr}{}; containers get an MTU of {mtu}",
+            public.unwrap_or_default()
+        )),
+        false => Err(anyhow::anyhow!(
+            "{name} has no carrier: plug it in, or choose another with --iface"
+        )),
+    };
+    Ok((host, uplink, Check::of("uplink", check)))
+}
+
+/// Says what `attach` would do, and whether this host would be a manager.
+fn membership(options: &Options) -> (Check, bool) {
+    const JOINS: &str = "attach would join a cluster";
+    let stored = overlay_cluster::stored(&options.instance.cluster_dir()).unwrap_or(None);
+    // The way to a manager can be checked before there is a token.
+    if stored.is_none() && options.join.is_some() && options.token.is_none() {
+        return (Check::new("cluster", Level::Ok, JOINS), false);
+    }
+    let start = choose_start(options);
+    let is_founder = matches!(start, Ok(Start::New | Start::Restore(_)));
+    let text = start.map(|start| match start {
+        Start::New => "attach would create a cluster",
+        Start::Restore(_) => "attach would restore a backup",
+        Start::Join { .. } => JOINS,
+        _ => "this host is a member",
+    });
+    let is_manager = is_founder || stored.is_some_and(|stored| stored.manager);
+    (Check::of("cluster", text.map(str::to_owned)), is_manager)
+}
+
+/// The ports that have sockets. The programs take tunnel packets before any firewall.
+fn listeners(options: &Options, is_manager: bool) -> Vec<Listener> {
+    let udp = |port, option| Listener {
+        port,
+        is_tcp: false,
+        option,
+    };
+    let mut all = vec![udp(options.gossip_port, "--gossip-port")];
+    all.extend(is_manager.then(|| udp(options.control_port, "--control-port")));
+    let relay_port = options.nat_traversal.then(|| NatTraversal::default().port);
+    all.extend(
+        options
+            .path_port
+            .or(relay_port)
+            .map(|port| udp(port, "--path-port")),
+    );
+    let tls_port = options.tls_port.filter(|_| options.nat_traversal);
+    all.extend(tls_port.map(|port| Listener {
+        is_tcp: true,
+        ..udp(port, "--tls-port")
+    }));
+    all
+}
+
+async fn ports(host: &Netlink, options: &Options, listeners: &[Listener]) -> Vec<Check> {
+    let mut problems = Vec::new();
+    if is_data_port_taken(&options.instance, options.data_port).await {
+        problems.push(data_port_error(host, options.data_port).await.to_string());
+    }
+    let name = |it: &Listener| format!("{}/{}", it.port, it.protocol());
+    let is_in_use = |it: &&Listener| match it.is_tcp {
+        true => TcpListener::bind((Ipv4Addr::UNSPECIFIED, it.port))
+            .is_err_and(|it| it.kind() == ErrorKind::AddrInUse),
+        false => is_taken(it.port),
+    };
+    problems.extend(listeners.iter().filter(is_in_use).map(|it| {
+        format!(
+            "port {} is in use: stop the program that uses it (see 'ss -lntup'), or choose another with {}",
+            name(it),
+            it.option
+        )
+    }));
+    let names: Vec<String> = listeners.iter().map(name).collect();
+    let free = format!("{}/udp, {} are free", options.data_port, names.join(", "));
+    or_else_ok(
+        "ports",
+        problems.into_iter().map(|it| (Level::Problem, it)),
+        free,
+    )
+}
+
+async fn firewall(uplink: &Uplink, listeners: &[Listener]) -> Vec<Check> {
+    let found = tokio::try_join!(
+        outlook::closed_ports(uplink, listeners),
+        outlook::closed_egress(uplink)
+    );
+    let (ports, egress) = match found {
+        Ok(found) => found,
+        Err(error) => return vec![Check::of("firewall", Err(error))],
+    };
+    let ports = ports.into_iter().map(|text| (Level::Problem, text));
+    let all = ports.chain(egress.into_iter().map(|text| (Level::Warning, text)));
+    or_else_ok(
+        "firewall",
+        all,
+        "no nftables chain of this host is in the way".to_owned(),
+    )
+}
+
+fn or_else_ok(
+    subject: &str,
+    findings: impl Iterator<Item = (Level, String)>,
+    ok: String,
+) -> Vec<Check> {
+    let mut all: Vec<Check> = findings
+        .map(|(level, text)| Check::new(subject, level, text))
+        .collect();
+    if all.is_empty() {
+        all.push(Check::new(subject, Level::Ok, ok));
+    }
+    all
+}

@@ -1,0 +1,130 @@
+//! `doctor` finds what would keep an agent from working, and changes nothing.
+//!
+//! ```text
+//!   host1 eth0 172.31.1.5/24 ── router ── 192.168.1.5/24 eth0 host2
+//! ```
+
+use std::fs;
+use std::net::UdpSocket;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use overlay_lab::{Host, LabSpec, test};
+use serde_json::Value;
+
+const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+
+/// Runs `doctor`, and returns the texts of a subject's findings at a level.
+fn findings(host: &Host, options: &str, subject: &str, level: &str) -> Result<String> {
+    let done = host.overlay_any(&format!("doctor --json {options}"))?;
+    let checks: Vec<Value> = serde_json::from_str(&done.stdout).context(done.stderr)?;
+    let has_problem = checks.iter().any(|it| it["level"] == "problem");
+    ensure!(done.status.success() != has_problem, "{checks:?}");
+    let found = checks
+        .iter()
+        .filter(|it| it["subject"] == subject && it["level"] == level);
+    let texts: Vec<&str> = found.filter_map(|it| it["text"].as_str()).collect();
+    ensure!(!texts.is_empty(), "no {level} of {subject} in {checks:#?}");
+    Ok(texts.join("\n"))
+}
+
+/// Runs the `nft` commands that remedies name.
+fn follow(host: &Host, remedies: &str) -> Result<()> {
+    for rest in remedies.split("nft '").skip(1) {
+        let command = rest.split('\'').next().unwrap_or_default();
+        host.ns.run(&format!("nft {command}"))?;
+    }
+    Ok(())
+}
+
+fn state_of(host: &Host) -> Result<String> {
+    let dirs = ["/var/lib", "/run", "/sys/fs/bpf"];
+    let exist = dirs.map(|dir| {
+        Path::new(dir)
+            .join("overlay-dp")
+            .join(&host.instance)
+            .exists()
+    });
+    let shown = [
+        "ip -br link",
+        "nft list ruleset",
+        "ip rule",
+        "sysctl net.ipv4.conf",
+    ];
+    let shown: Result<String> = shown.iter().map(|line| host.ns.run(line)).collect();
+    Ok(format!("{exist:?}{}", shown?))
+}
+
+#[test]
+fn before_and_after_the_first_attach() {
+    test(BIN, LabSpec::default(), |lab| {
+        let (first, second) = (lab.host(1), lab.host(2));
+        let before = state_of(second)?;
+        second.overlay("doctor")?;
+        ensure!(findings(second, "--mtu 9000", "uplink", "problem")?.contains("1450"));
+        let taken = second.ns.within(|| {
+            Ok([
+                UdpSocket::bind("0.0.0.0:4789")?,
+                UdpSocket::bind("0.0.0.0:2377")?,
+            ])
+        })?;
+        let ports = findings(second, "--data-port 4789", "ports", "problem")?;
+        ensure!(
+            ports.contains("--data-port 4790") && ports.contains("--control-port"),
+            "{ports}"
+        );
+        drop(taken);
+
+        // The remedies work as they are printed.
+        for line in [
+            "add table inet own",
+            "add chain inet own in { type filter hook input priority 0; policy drop; }",
+            "add chain inet own through { type filter hook forward priority 0; policy drop; }",
+        ] {
+            second.ns.run(&format!("nft {line}"))?;
+        }
+        follow(
+            second,
+            &findings(second, "--nat-traversal", "firewall", "problem")?,
+        )?;
+        follow(
+            second,
+            &findings(second, "--nat-traversal", "firewall", "warning")?,
+        )?;
+        findings(second, "--nat-traversal", "firewall", "ok")?;
+        second.ns.run("nft delete table inet own")?;
+
+        let agent = lab.start_agent(1, "")?;
+        let token = first.overlay_json("token create --uses 1")?;
+        let token = token["token"].as_str().context("no token")?;
+        let join = format!("--join {}", first.ip);
+        findings(second, &join, "manager", "ok")?;
+        findings(second, &format!("{join} --token {token}"), "manager", "ok")?;
+        let foreign = format!("OVTKN-1-{}-{}", "ab".repeat(32), "cd".repeat(16));
+        let refusal = findings(
+            second,
+            &format!("{join} --token {foreign}"),
+            "manager",
+            "problem",
+        )?;
+        ensure!(refusal.contains("another cluster"), "{refusal}");
+        ensure!(state_of(second)? == before);
+        ensure!(first.overlay_json("token ls")?[0]["uses_left"] == 1);
+
+        // A token has ended up in a label.
+        first.overlay(&format!("network create uber-net --label note={token}"))?;
+        let path = lab.dir().join("report");
+        let report = format!("--report {}", path.display());
+        findings(first, &report, "agent", "ok")?;
+        let text = fs::read_to_string(&path)?;
+        ensure!(
+            text.contains("uber-net") && text.contains("172.31.1.5/24"),
+            "{text}"
+        );
+        ensure!(!text.contains(&token[token.len() - 32..]) && text.contains("<join token>"));
+        ensure!(fs::metadata(&path)?.permissions().mode() & 0o777 == 0o600);
+        first.overlay_fails(&format!("doctor {report}"), &["exists"])?;
+        Ok(agent)
+    });
+}
