@@ -1,5 +1,6 @@
 //! Builds the agent for another CPU architecture than this machine's.
 
+use std::fmt;
 use std::path::Path;
 use std::process::Command;
 
@@ -10,7 +11,7 @@ use crate::packages::{self, Package, package};
 use crate::process::{cargo, find_program, output, run, step};
 
 /// The CPU architectures that the agent runs on, by Debian's names.
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Architecture {
     /// x86-64
     Amd64,
@@ -18,7 +19,22 @@ pub enum Architecture {
     Arm64,
 }
 
+impl fmt::Display for Architecture {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Amd64 => "amd64",
+            Self::Arm64 => "arm64",
+        })
+    }
+}
+
 impl Architecture {
+    /// Whether it is not this machine's.
+    #[must_use]
+    pub fn is_foreign(self) -> bool {
+        self.name() != std::env::consts::ARCH
+    }
+
     /// The architecture's name in Rust.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -73,7 +89,14 @@ pub fn build(architecture: Architecture, profile: &str) -> Result<()> {
     step(format!("building overlay-dp ({profile}, {target})"));
     let variable = target.replace('-', "_");
     run(cargo()
-        .args(["build", "--package", "overlay-dp", "--profile", profile])
+        .args([
+            "build",
+            "--locked",
+            "--package",
+            "overlay-dp",
+            "--profile",
+            profile,
+        ])
         .args(["--target", &target])
         .env(format!("CC_{variable}"), compiler)
         .env(

@@ -1,17 +1,14 @@
 //! `man` and `deb`: builds the manual pages and the Debian package.
 
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
 use crate::cross::{self, Architecture};
-use crate::process::{AGENT_AS_TESTED, cargo, output, root, run, step, tools};
-use crate::{ebpf, packages};
-
-const CARGO_DEB_VERSION: &str = "3.8.0";
+use crate::process::{AGENT_AS_TESTED, cargo, output, root, run, step};
+use crate::{cargo_tools, ebpf, glibc, packages};
 
 /// Where Debian's shells look for completions, below /usr/share, and the names of the files.
 const COMPLETIONS: [(&str, &str, &str); 3] = [
@@ -19,9 +16,6 @@ const COMPLETIONS: [(&str, &str, &str); 3] = [
     ("zsh", "zsh/vendor-completions", "_overlay-dp"),
     ("fish", "fish/vendor_completions.d", "overlay-dp.fish"),
 ];
-
-/// Where container runtimes look for their plugins.
-const PLUGINS: [&str; 2] = ["cni/overlay-dp", "netavark/overlay-dp"];
 
 /// Writes the manual pages to target/man.
 ///
@@ -43,19 +37,23 @@ pub fn man() -> Result<()> {
 pub fn deb(debug: bool, architecture: Option<Architecture>) -> Result<PathBuf> {
     packages::ensure(&[&packages::DEB])?;
     ebpf::build()?;
-    let cargo_deb = cargo_deb()?;
+    let cargo_deb = cargo_tools::CARGO_DEB.ensure()?;
     let profile = if debug { "dev" } else { "release" };
-    let foreign = architecture.filter(|wanted| wanted.name() != std::env::consts::ARCH);
+    let foreign = architecture.filter(|wanted| wanted.is_foreign());
     let mut packaging = Command::new(cargo_deb);
+    // The program writes its own manual pages and completions, so one that runs here is needed.
+    let native = binary(profile)?;
+    let mut packed = native.clone();
     if let Some(foreign) = foreign {
-        // Manual pages and completions are written by the program itself, so one that runs here is
-        // needed.
-        assets(&binary("dev")?)?;
         cross::build(foreign, profile)?;
         packaging.args(["--target", &foreign.target()]);
-    } else {
-        assets(&binary(profile)?)?;
+        let target = root().join("target");
+        packed = target
+            .join(foreign.target())
+            .join(packed.strip_prefix(&target)?);
     }
+    assets(&native, &packed.with_file_name("deb-assets"))?;
+    glibc::check(&packed)?;
     if debug {
         // Compressing well takes longer than building.
         packaging.arg("--fast");
@@ -87,7 +85,7 @@ fn binary(profile: &str) -> Result<PathBuf> {
         build.args(AGENT_AS_TESTED);
         "debug"
     } else {
-        build.args(["--package", "overlay-dp", "--profile", profile]);
+        build.args(["--locked", "--package", "overlay-dp", "--profile", profile]);
         profile
     };
     run(&mut build)?;
@@ -100,10 +98,11 @@ fn write_man(binary: &Path, dir: &Path) -> Result<()> {
 }
 
 /// Creates the files that cargo-deb packs besides the binary: see `overlay-dp/Cargo.toml`.
-fn assets(binary: &Path) -> Result<()> {
-    let dir = root().join("target/deb-assets");
-    let _ = fs::remove_dir_all(&dir);
+fn assets(binary: &Path, dir: &Path) -> Result<()> {
+    let _ = fs::remove_dir_all(dir);
     write_man(binary, &dir.join("man"))?;
+    // cargo-deb compresses nothing that is below target.
+    run(Command::new("gzip").arg("-9nr").arg(dir.join("man")))?;
     for (shell, place, name) in COMPLETIONS {
         let script = output(Command::new(binary).args(["completion", shell]))
             .with_context(|| format!("no completion for {shell}"))?;
@@ -111,44 +110,7 @@ fn assets(binary: &Path) -> Result<()> {
         fs::create_dir_all(&place)?;
         fs::write(place.join(name), script)?;
     }
-    for plugin in PLUGINS {
-        let link = dir.join("lib").join(plugin);
-        fs::create_dir_all(link.parent().context("a plugin without a directory")?)?;
-        symlink("../../bin/overlay-dp", link)?;
-    }
     Ok(())
-}
-
-/// Returns cargo-deb from target/tools, in the pinned version. Compiles it if it isn't there.
-///
-/// # Errors
-/// Returns an error if it can't be compiled.
-pub fn cargo_deb() -> Result<PathBuf> {
-    let tools = tools()?;
-    let program = tools.join("bin/cargo-deb");
-    let version = output(Command::new(&program).arg("--version")).unwrap_or_default();
-    if version.split_whitespace().last() == Some(CARGO_DEB_VERSION) {
-        return Ok(program);
-    }
-    step(format!(
-        "compiling cargo-deb {CARGO_DEB_VERSION} into target/tools (once, a few minutes)"
-    ));
-    run(cargo()
-        .args([
-            "install",
-            "cargo-deb",
-            "--version",
-            CARGO_DEB_VERSION,
-            "--locked",
-            "--force",
-            // A debug build, because optimizing takes long.
-            "--debug",
-        ])
-        .arg("--root")
-        .arg(&tools)
-        // This isn't a project of this workspace, so it must not use its target directory.
-        .current_dir("/"))?;
-    Ok(program)
 }
 
 fn count(dir: &Path) -> Result<usize> {

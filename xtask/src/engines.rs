@@ -2,7 +2,7 @@
 //! packages from a newer Debian.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -38,6 +38,17 @@ pub fn build() -> Result<PathBuf> {
     ));
     let partial = tree.with_extension("partial");
     let _ = fs::remove_dir_all(&partial);
+    run(&mut mmdebstrap(RELEASE, PACKAGES, &partial)?)?;
+    fs::rename(&partial, &tree)?;
+    Ok(tree)
+}
+
+/// The command that makes a minimal Debian with some `packages`, from this machine's mirror. `target`
+/// is a directory, or an archive if its name ends with `.tar`.
+///
+/// # Errors
+/// Returns an error if apt knows no mirror.
+pub fn mmdebstrap(release: &str, packages: &str, target: &Path) -> Result<Command> {
     let format = ["indextargets", "--format", "$(REPO_URI)"];
     let ours = ["Identifier: Packages", "Origin: Debian", "Component: main"];
     let mirrors = output(Command::new("apt-get").args(format).args(ours)).unwrap_or_default();
@@ -45,22 +56,15 @@ pub fn build() -> Result<PathBuf> {
     let mirror = mirror.context("apt has no mirror of Debian's")?;
     let mut unpack = Command::new("mmdebstrap");
     unpack
-        .args([
-            "--quiet",
-            "--variant=minbase",
-            "--mode=root",
-            "--format=directory",
-        ])
-        .args(["--keyring", KEYS, "--include", PACKAGES])
+        .args(["--quiet", "--variant=minbase", "--mode=root"])
+        .args(["--keyring", KEYS, "--include", packages])
         .args([
             "--aptopt=APT::Install-Recommends false",
             "--aptopt=Acquire::Check-Valid-Until false",
         ])
         .args(LEFT_OUT.map(|path| format!("--dpkgopt=path-exclude={path}")))
-        .arg(RELEASE)
-        .arg(&partial)
-        .arg(format!("deb {mirror} {RELEASE} main"));
-    run(&mut unpack)?;
-    fs::rename(&partial, &tree)?;
-    Ok(tree)
+        .arg(release)
+        .arg(target)
+        .arg(format!("deb {mirror} {release} main"));
+    Ok(unpack)
 }

@@ -1,11 +1,14 @@
 //! `cargo xtask`: builds the eBPF programs, runs the demo lab and the tests. No product logic.
 
+mod arm64;
+mod cargo_tools;
 mod cross;
 mod demo;
 mod dist;
 mod ebpf;
 mod engines;
 mod fuzz;
+mod glibc;
 mod kernels;
 mod kubernetes;
 mod machines;
@@ -13,6 +16,7 @@ mod manifests;
 mod packages;
 mod previous;
 mod process;
+mod release;
 mod sources;
 mod test;
 
@@ -44,6 +48,8 @@ enum Task {
     Kernels(KernelsArgs),
     /// The package on two whole machines with Linux 6.1 and 6.12, booted by QEMU
     Machines(MachinesArgs),
+    /// The arm64 package on an emulated ARM machine: two hosts, plain and encrypted
+    Arm64,
     /// A real Kubernetes cluster in network namespaces, and checks of what its users expect
     Kubernetes(kubernetes::Options),
     /// Write the manual pages to target/man
@@ -52,6 +58,12 @@ enum Task {
     Manifests,
     /// Make a Debian package in target/debian
     Deb(DebArgs),
+    /// Make a release in target/dist: packages, tarballs, images, the Helm chart, checksums; needs helm
+    Dist {
+        /// For one kind of CPU only
+        #[arg(long, value_name = "ARCH")]
+        arch: Option<cross::Architecture>,
+    },
     /// As `test`, with a failure when something would be skipped (as CI=true does)
     Ci,
 }
@@ -141,9 +153,11 @@ fn main() -> ExitCode {
         Task::Kubernetes(options) => {
             kubernetes::check(&options).map(|passed| ExitCode::from(u8::from(!passed)))
         }
+        Task::Arm64 => arm64::check().map(|passed| ExitCode::from(u8::from(!passed))),
         Task::Man => dist::man().map(|()| ExitCode::SUCCESS),
         Task::Manifests => manifests::write().map(|()| ExitCode::SUCCESS),
         Task::Deb(args) => dist::deb(args.debug, args.arch).map(|_| ExitCode::SUCCESS),
+        Task::Dist { arch } => release::make(arch).map(|()| ExitCode::SUCCESS),
         Task::Ci => test::all(true),
     };
     outcome.unwrap_or_else(|error| {

@@ -156,18 +156,11 @@ pub const ENGINES: [Package; 1] = [package(
 pub const FUZZ: [Package; 1] = [package("g++", "c++", "compiles libFuzzer")];
 
 /// Programs that build a Debian package.
-pub const DEB: [Package; 2] = [
-    package(
-        "dpkg-dev",
-        "dpkg-shlibdeps",
-        "finds what the package depends on",
-    ),
-    package(
-        "binutils",
-        "strip",
-        "leaves debug information out of the package",
-    ),
-];
+pub const DEB: [Package; 1] = [package(
+    "binutils",
+    "readelf",
+    "checks what the binary needs, and strips it",
+)];
 
 impl Package {
     fn is_missing(&self) -> bool {

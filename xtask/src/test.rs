@@ -8,7 +8,7 @@ use std::thread;
 use anyhow::{Context, Result, bail};
 
 use crate::process::{cargo, find_program, is_root, output, root, run, step};
-use crate::{dist, ebpf, engines, packages, previous};
+use crate::{cargo_tools, ebpf, engines, packages, previous};
 
 /// Labs can outnumber the CPUs, because they mostly wait.
 const LABS_FOR_EACH_CORE: usize = 4;
@@ -104,7 +104,7 @@ fn lint() -> Result<()> {
 fn install(strict: bool) -> Result<Option<PathBuf>> {
     // One test builds a package, and installs it in a copy of this system.
     packages::ensure(&[&packages::LAB, &packages::TESTS, &packages::DEB])?;
-    dist::cargo_deb()?;
+    cargo_tools::CARGO_DEB.ensure()?;
     match packages::ensure(&[&packages::KERNELS]) {
         Err(error) if !strict => step(format!(
             "NO QEMU ({error:#}): LINUX 6.1 AND 6.12 ARE NOT TRIED"
