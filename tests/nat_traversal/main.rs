@@ -139,6 +139,14 @@ fn paths_are_shown(lab: &Lab) -> Result<()> {
         let words = ["relayed by host", "hole punching has failed"];
         ensure!(words.iter().all(|it| shown.contains(it)), "{shown}");
     }
+    // The addresses that only stand for hosts would mean nothing to a reader.
+    for line in ["status", "vtep ls", "host ls", "fdb show"] {
+        let shown = host.overlay(line)?;
+        ensure!(
+            shown.contains("(NAT)") && !shown.contains("100::"),
+            "{line}: {shown}"
+        );
+    }
     let metrics = host.metrics()?;
     let labels = ["path_info", r#"peer="host5""#, r#"path="relayed""#];
     let is_shown = |line: &str| labels.iter().all(|it| line.contains(it));

@@ -9,7 +9,7 @@ use overlay_api::keys::{KeyInfo, SaInfo};
 
 use super::listing::Listing;
 use super::print;
-use super::render::table;
+use super::render::{table, vtep_address};
 
 /// Subcommands of `key`.
 #[derive(Debug, Subcommand)]
@@ -54,7 +54,7 @@ fn rows(keys: &[KeyInfo]) -> String {
         let state = if sa.current { "in use" } else { "accepted" };
         [
             key.host_name.clone(),
-            key.vtep.map_or("-".to_owned(), |vtep| vtep.to_string()),
+            key.vtep.map_or("-".to_owned(), vtep_address),
             direction.to_owned(),
             sa.spi.clone(),
             state.to_owned(),

@@ -8,7 +8,7 @@ use overlay_api::client::call;
 use overlay_api::mdb::MdbRow;
 
 use super::listing::Listing;
-use super::render::table;
+use super::render::{table, vtep_address};
 
 /// Subcommands of `mdb`.
 #[derive(Debug, Subcommand)]
@@ -50,8 +50,7 @@ fn groups(rows: &[MdbRow]) -> String {
             or_none(&row.container),
             or_none(&row.port),
             or_none(&row.host_name),
-            row.vtep
-                .map_or_else(|| "-".to_owned(), |vtep| vtep.to_string()),
+            row.vtep.map_or_else(|| "-".to_owned(), vtep_address),
         ]
     });
     let header = ["NETWORK", "GROUP", "CONTAINER", "PORT", "HOST", "VTEP"];

@@ -264,7 +264,7 @@ pub fn fdb(rows: &[FdbRow]) -> String {
         rows.iter().map(|r| {
             let to = match (&r.port, r.vtep) {
                 (Some(port), _) => format!("dev {port}"),
-                (None, Some(vtep)) => format!("dst {vtep}"),
+                (None, Some(vtep)) => format!("dst {}", vtep_address(vtep)),
                 (None, None) => "-".to_owned(),
             };
             [
@@ -339,7 +339,7 @@ fn vtep_table(vteps: &[VtepInfo]) -> String {
 }
 
 /// A VTEP's address, unless that only stands for a host.
-fn vtep_address(address: std::net::IpAddr) -> String {
+pub fn vtep_address(address: std::net::IpAddr) -> String {
     match overlay_core::model::is_path_addr(address) {
         true => "(NAT)".to_owned(),
         false => address.to_string(),
@@ -407,7 +407,7 @@ pub fn status(s: &Status) -> String {
         ["VTEP", "HOST", "STATE", "NEXT HOP", "MTU"],
         s.vteps.iter().map(|v| {
             [
-                v.address.to_string(),
+                vtep_address(v.address),
                 v.host_name.clone(),
                 v.state.clone(),
                 match (v.next_hop, v.ifindex) {

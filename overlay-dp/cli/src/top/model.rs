@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Sort;
 use super::state::State;
-use crate::render::{duration, table};
+use crate::render::{duration, table, vtep_address};
 
 /// A snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -350,7 +350,7 @@ pub fn vtep_cells(v: &VtepInfo) -> [String; 8] {
     let dash = || "-".to_owned();
     [
         v.host_name.clone(),
-        v.address.to_string(),
+        vtep_address(v.address),
         v.state.clone(),
         match v.data_path {
             DataPath::Answers => "answers",
