@@ -125,15 +125,10 @@ pub fn choose_start(options: &Options) -> Result<Start> {
             token: token.clone(),
         }),
         (Some(_), None, _) => Ok(Start::Resume),
-        (Some(stored), Some(addr), Some(token)) => {
-            if stored.is_of(token) {
-                tracing::info!("this host is already a member of that cluster: resuming");
-            }
-            Ok(Start::Rejoin {
-                addr: (*addr).to_owned(),
-                token: token.clone(),
-            })
-        }
+        (Some(_), Some(addr), Some(token)) => Ok(Start::Rejoin {
+            addr: (*addr).to_owned(),
+            token: token.clone(),
+        }),
         (Some(_), Some(addr), None) => Ok(Start::ResumeAt((*addr).to_owned())),
         (None, Some(_), None) => {
             bail!("--join needs --token: 'overlay-dp token show' on a manager prints both")

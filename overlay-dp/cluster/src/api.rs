@@ -11,7 +11,7 @@ pub use overlay_gossip::Event;
 use crate::control;
 use crate::error::Error;
 use crate::state::{self, Stored};
-use crate::token::{Fingerprint, Token, fingerprint};
+use crate::token::Token;
 use crate::wire::HostInfo;
 
 /// This host's settings, and where it keeps its state.
@@ -145,14 +145,6 @@ pub struct StoredSummary {
     pub peers: Vec<IpAddr>,
     /// This host with its ports, as last known.
     pub host: Option<Host>,
-    ca: Fingerprint,
-}
-
-impl StoredSummary {
-    /// Whether the token belongs to the stored cluster.
-    pub fn is_of(&self, token: &Token) -> bool {
-        self.ca == token.ca
-    }
 }
 
 /// Returns the cluster that this host could resume, if there is one.
@@ -172,7 +164,6 @@ pub fn stored(state_dir: &Path) -> Result<Option<StoredSummary>, Error> {
         hosts: stored.state.hosts().count(),
         peers: peers(&stored),
         host: stored.state.host(stored.id).cloned(),
-        ca: fingerprint(&stored.identity.ca),
     };
     Ok(state::load(state_dir)?.map(summary))
 }

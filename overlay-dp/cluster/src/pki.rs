@@ -287,6 +287,11 @@ impl Identity {
         all.filter(|ca| !ca.is_empty()).map(Vec::as_slice)
     }
 
+    /// Whether one of these has this fingerprint.
+    pub fn has_ca(&self, ca: &Fingerprint) -> bool {
+        self.cas().any(|it| fingerprint(it) == *ca)
+    }
+
     /// Whether this host's CA was another one before, with this fingerprint.
     pub fn had_ca(&self, ca: &Fingerprint) -> bool {
         fingerprint(&self.former_ca) == *ca || self.earlier_cas.as_chunks().0.contains(ca)

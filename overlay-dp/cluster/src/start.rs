@@ -22,7 +22,7 @@ use crate::managers::{self, Raft, RaftTransport};
 use crate::node::{self, Node, Parts};
 use crate::recovery::{self, Outcome};
 use crate::state::{self, Store, Stored};
-use crate::token::{Token, fingerprint, new_secret};
+use crate::token::{Token, new_secret};
 use crate::transport::CloseReason;
 use crate::{control, paths, pki, transport};
 
@@ -114,7 +114,9 @@ async fn rejoin(
     if stored.identity.had_ca(&token.ca) {
         return resume(config, stored, gossip, wire).await;
     }
-    if stored.identity.cas().all(|ca| fingerprint(ca) != token.ca) {
+    if stored.identity.has_ca(&token.ca) {
+        tracing::info!("this host is already a member of that cluster: resuming");
+    } else {
         if state::has_raft(&config.state_dir) {
             return Err(Error::OtherMembership("it is a manager there".to_owned()));
         }

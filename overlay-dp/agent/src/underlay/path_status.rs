@@ -8,10 +8,7 @@ use overlay_path::{Obstacle, Remote, Way};
 /// Describes the path to a host that is known by its path address.
 pub fn path_info(cluster: &Cluster, host: HostId) -> PathInfo {
     let status = cluster.paths().status(host);
-    let name_of = |id: HostId| {
-        let name = cluster.state(|state| Some(state.host(id)?.name.clone()));
-        name.unwrap_or_else(|| id.to_string())
-    };
+    let name_of = |id: HostId| cluster.state(|state| state.host_label(id));
     let (kind, address, relay) = match status.map(|status| status.way) {
         None => (PathKind::Idle, None, None),
         Some(None) => (PathKind::None, None, None),

@@ -21,8 +21,7 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 impl Cluster {
     /// Whether a token belongs to this host's cluster, even if its CA has been replaced since.
     pub fn is_of(&self, token: &Token) -> bool {
-        let is_of =
-            |it: &Identity| it.cas().any(|ca| fingerprint(ca) == token.ca) || it.had_ca(&token.ca);
+        let is_of = |it: &Identity| it.has_ca(&token.ca) || it.had_ca(&token.ca);
         self.node.identity(is_of)
     }
 
@@ -73,7 +72,9 @@ impl Cluster {
         ask(&self.node, Request::TokenCreate(limited.clone(), ttl, Only)).await?;
         self.catch_up().await;
         let ca = self.secret(|secrets| fingerprint(&secrets.ca_cert))?;
-        Ok((Token { ca, secret }, limited))
+        // The expiry that counts is the one by the leader's clock.
+        let stored = self.secret(|it| it.tokens.iter().find(|it| it.secret == secret).cloned())?;
+        Ok((Token { ca, secret }, stored.unwrap_or(limited)))
     }
 
     /// Those of these tokens that are still valid.

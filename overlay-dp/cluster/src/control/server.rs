@@ -39,21 +39,17 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
             served.note_address(from.host, from.addr.ip());
         }
         let serve = async {
-            match from {
+            let ended = match from {
                 Some(from) if served.is_manager(from.host) => {
                     many(&served, from, &connection).await
                 }
                 _ => one(&served, from, &connection).await,
+            };
+            if let Err(error) = ended {
+                tracing::debug!(from = %connection.remote_address(), %error, "control");
             }
         };
-        let ended = tokio::select! {
-            biased;
-            () = served.distrusted(&connection) => Ok(()),
-            ended = serve => ended,
-        };
-        if let Err(error) = ended {
-            tracing::debug!(from = %connection.remote_address(), %error, "control");
-        }
+        served.while_trusted(&connection, serve).await;
         CloseReason::Done.say(&connection);
     });
 }

@@ -175,10 +175,7 @@ impl Driver {
             Command::Connect(id, addr) => streams::connect(node, id, addr),
             Command::Close(id) => node.paths.streams.close(id),
             Command::Changed(host, way) => {
-                let name_of = |id: HostId| {
-                    let name = node.state(|state| Some(state.host(id)?.name.clone()));
-                    name.unwrap_or_else(|| id.to_string())
-                };
+                let name_of = |id: HostId| node.state(|state| state.host_label(id));
                 tracing::info!(host = %name_of(host), path = %describe(way, name_of), "path changed");
                 node.paths.tell(PathEvent::Changed(host));
             }

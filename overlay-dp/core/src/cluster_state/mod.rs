@@ -131,6 +131,12 @@ impl ClusterState {
         self.hosts.get(&id)
     }
 
+    /// A host's name, for messages. A host that isn't known is called by its id.
+    pub fn host_label(&self, id: HostId) -> String {
+        self.host(id)
+            .map_or_else(|| id.to_string(), |host| host.name.clone())
+    }
+
     /// All hosts, by id.
     pub fn hosts(&self) -> impl Iterator<Item = &Host> {
         self.hosts.values()
