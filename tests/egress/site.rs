@@ -1,6 +1,7 @@
 //! One host with a dual-stack container whose ports are published, and a machine outside.
 
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -63,6 +64,17 @@ impl Site<'_> {
             let what = format!("{when}, {} reaches {to} port {port}", from.label());
             wait_until(&what, 3 * SOON, || connects(from, to, port))?;
         }
+        // A client of `localhost` must get on to 127.0.0.1 without a timeout.
+        let to = SocketAddr::from((Ipv6Addr::LOCALHOST, 8080));
+        let tried = self
+            .host
+            .ns
+            .within(|| Ok(TcpStream::connect_timeout(&to, SOON)))?;
+        let is_refused = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+        ensure!(
+            tried.as_ref().is_err_and(is_refused),
+            "{when}, {to}: {tried:?}"
+        );
         let mut found = Ok(Vec::new());
         let clean = wait_until("verify is clean", SOON, || {
             found = self.host.differences();

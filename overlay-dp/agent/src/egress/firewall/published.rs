@@ -4,7 +4,7 @@
 //! Single ports are in hash maps. Ranges are in interval maps, which the kernel copies for each
 //! change.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use overlay_api::{PortProtocol, Publish};
 use overlay_netfilter::nftables::Field::{self, Destination, DestinationPort};
@@ -20,7 +20,11 @@ const ANY_ADDRESS: [Field; 3] = [Field::Family, Field::Protocol, DestinationPort
 
 /// Adds the chains and maps for these ports.
 pub fn add_to(table: &mut Table, published: &[(Publish, Vec<Backend>)]) {
-    let (mut dispatch, mut at_any) = (Vec::new(), Vec::new());
+    // IPv6 has no route_localnet, so the container's reply to ::1 would be dropped. A client that
+    // is refused instead tries 127.0.0.1 next.
+    let loopback = IpAddr::from(Ipv6Addr::LOCALHOST);
+    let to_loopback = of(Family::Ipv6, Rule::new()).is(Destination(Family::Ipv6), loopback);
+    let (mut dispatch, mut at_any) = (vec![to_loopback.leave()], Vec::new());
     for family in Family::ALL {
         let (mut at_one, mut ranges) = (Vec::new(), Vec::new());
         for (publish, backends) in published {
