@@ -206,9 +206,9 @@ pub(super) async fn cluster(
                 call(instance, Method::POST, "/v1/cluster/rotate-ca", none).await?;
             print(json, &done, || {
                 format!(
-                    "All {} hosts use the new CA {}.\nEarlier tokens and backups no longer work: run 'overlay-dp \
+                    "The new CA {} is in use on all hosts ({}).\nEarlier tokens and backups no longer work: run 'overlay-dp \
                      cluster backup' now.",
-                    done.hosts, done.fingerprint
+                    done.fingerprint, done.hosts
                 )
             })
         }

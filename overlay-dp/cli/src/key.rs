@@ -35,7 +35,9 @@ pub(super) async fn key(instance: &Instance, json: bool, command: KeyCommand) ->
     let none = None::<&()>;
     match command {
         KeyCommand::Ls(listing) => {
-            let all: Vec<KeyInfo> = call(instance, Method::GET, "/v1/keys", none).await?;
+            let mut all: Vec<KeyInfo> = call(instance, Method::GET, "/v1/keys", none).await?;
+            // The table has no row for a host without keys, and -q follows the table.
+            all.retain(|it| json || !it.inbound.is_empty() || it.outbound.is_some());
             listing.print(json, &all, |it| it.host_name.clone(), rows)
         }
         KeyCommand::Rotate => {

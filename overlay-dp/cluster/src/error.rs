@@ -106,7 +106,7 @@ pub enum Error {
     },
     /// No manager can be reached, or the managers have no quorum.
     #[error(
-        "the cluster's managers have no quorum ({problem}): networks and new addresses have to wait; existing traffic and attaching with leased addresses continue to work"
+        "the cluster's managers can't be reached, or have no quorum ({problem}): networks and new addresses have to wait; existing traffic and attaching with leased addresses continue to work"
     )]
     NoManager {
         /// The underlying problem.

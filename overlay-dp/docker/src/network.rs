@@ -307,8 +307,9 @@ impl Plugin {
             let Some(family) = network.subnets().find(|family| family.subnet == *subnet) else {
                 self.remember(&network.name);
                 bail!(
-                    "network '{}' of the cluster has {}, and {subnet} was chosen before its name was known: repeat the \
-                     command within two minutes, or add --ipam-opt {NETWORK_OPTION}={0} (or --subnet {})",
+                    "network '{}' of the cluster has {}, not {subnet}: give --subnet {}. If you gave none, it was \
+                     chosen before the name was known: repeat the command within two minutes, or add --ipam-opt \
+                     {NETWORK_OPTION}={0}",
                     network.name,
                     subnets(network),
                     network.subnet,

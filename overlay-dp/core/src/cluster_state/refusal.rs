@@ -159,7 +159,7 @@ pub enum Refusal {
     TooManyNetworks,
     /// Hosts have addresses in the network.
     #[error(
-        "network '{network}' is in use on {hosts}: remove the containers and Docker networks that use it there first"
+        "network '{network}' is in use on {hosts}: first remove what uses it there: containers, Docker networks, or 'attach --connect'"
     )]
     InUse {
         /// The network's name.

@@ -261,7 +261,7 @@ fn a_network_in_use_stays() {
     rig.ask(2, vni, LeaseRequest::Addresses(3)).unwrap();
     let remove = || Command::NetworkRemove { name: "a".into() };
     let refusal = rig.apply(remove()).unwrap_err();
-    let line = "network 'a' is in use on host2: remove the containers and Docker networks that use it there first";
+    let line = "network 'a' is in use on host2: first remove what uses it there: containers, Docker networks, or 'attach --connect'";
     assert_eq!(refusal.to_string(), line);
     rig.give_back(2, vni, 0, u32::MAX);
     rig.apply(remove()).unwrap();
