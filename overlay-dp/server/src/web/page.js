@@ -68,7 +68,7 @@ function showFacts(o) {
   const drops = Object.values(s.drops).reduce((a, b) => a + b, 0);
   const facts = [
     ['Hosts alive', alive + ' of ' + o.hosts.length, alive === o.hosts.length ? 'good' : 'bad'],
-    ['Managers', o.cluster.managers.length + (o.cluster.quorum ? ', can agree' : ', can NOT agree'), o.cluster.quorum ? 'good' : 'bad'],
+    ['Managers', o.cluster.managers.length + (o.cluster.quorum ? ', quorum' : ', NO quorum'), o.cluster.quorum ? 'good' : 'bad'],
     ...(o.cluster.conflicts.length ? [['History', 'in conflict: see overlay-dp cluster status', 'bad']] : []),
     ['Leader', leader ? leader.name : 'not known'],
     ['Networks', o.networks.length],
@@ -124,6 +124,10 @@ function showTopology(o) {
     const angle = Math.PI + (2 * Math.PI * i) / hosts.length;
     return [width / 2 + Math.cos(angle) * (width / 2 - 110), height / 2 + Math.sin(angle) * (height / 2 - 75)];
   });
+  // An odd number of hosts leaves a gap on the right.
+  const xs = place.map(([x]) => x);
+  const shift = (width - Math.min(...xs) - Math.max(...xs)) / 2;
+  for (const point of place) point[0] += shift;
   const parts = [];
   for (let a = 0; a < hosts.length; a++) {
     for (let b = a + 1; b < hosts.length; b++) {
@@ -131,7 +135,7 @@ function showTopology(o) {
       const [[x1, y1], [x2, y2]] = [place[a], place[b]];
       parts.push(draw('line', { x1, y1, x2, y2, class: quality(vtep) }));
       if (vtep && vtep.latency && hosts.length <= 8) {
-        const at = { x: (x1 + x2) / 2, y: (y1 + y2) / 2 - 5, class: 'soft', 'text-anchor': 'middle' };
+        const at = { x: (x1 + x2) / 2, y: (y1 + y2) / 2 + 4, class: 'soft label', 'text-anchor': 'middle' };
         parts.push(draw('text', at, milliseconds(vtep.latency.average_us)));
       }
     }
@@ -163,7 +167,7 @@ function showLatency(o) {
       if (vtep && vtep.latency) {
         cell.append(make('small', 'p99 ' + milliseconds(vtep.latency.p99_us) + ', ' + (vtep.loss_percent ?? 0).toFixed(0) + ' %'));
       } else if (from.problem) {
-        cell.append(make('small', 'not told'));
+        cell.append(make('small', 'no report'));
       }
       if (vtep && vtep.path) {
         cell.append(make('small', pathText(vtep.path) + (vtep.path.reason ? ' (' + vtep.path.reason + ')' : '')));
