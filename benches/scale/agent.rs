@@ -165,5 +165,6 @@ pub fn container(ns: &Ns, network: &str, number: usize) -> ContainerAdd {
         allow_prefixes: Vec::new(),
         pod: None,
         config_differences: Vec::new(),
+        runtime_binds_ports: false,
     }
 }

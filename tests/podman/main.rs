@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{AgentProc, Debian, Lab, LabSpec, join_args, test, wait_until};
+use overlay_lab::{AgentProc, Debian, Lab, LabSpec, Teller, Told, join_args, test, wait_until};
 use pod::{Podman, is_installed};
 use serde_json::Value;
 
@@ -52,7 +52,8 @@ fn with_cni() {
 
 /// The network is there on both, by whatever means.
 fn carries_and_goes(lab: &Lab, one: &Podman, two: &Podman) -> Result<()> {
-    one.container("web", "--network uber-net --network-alias www")?;
+    one.container("web", "--network uber-net --network-alias www -p 8080:80")?;
+    is_published(lab, one)?;
     two.container(
         "db",
         "--network uber-net:ip=10.0.0.77,mac=02:42:00:00:00:77",
@@ -105,6 +106,15 @@ fn carries_and_goes(lab: &Lab, one: &Podman, two: &Podman) -> Result<()> {
     // podman keeps the one that could not start.
     two.run("rm -f -t 0 web")?;
     one.run("rm -f -t 0 web")?;
+    Ok(())
+}
+
+/// The host's port 8080 leads to port 80 of `web`, although podman binds it, too.
+fn is_published(lab: &Lab, podman: &Podman) -> Result<()> {
+    let pid = podman.run("inspect --format {{.State.Pid}} web")?.parse()?;
+    Teller::serve(&lab.adopt("web", pid)?, 80, "web")?;
+    let told = Told::connect(lab.router(), (lab.host(1).ip, 8080))?;
+    ensure!(told.server == "web", "{told:?}");
     Ok(())
 }
 

@@ -258,6 +258,9 @@ pub struct ContainerAdd {
     /// those of the last request with the same [`Attachment::owner`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub config_differences: Vec<String>,
+    /// Whether its runtime binds the published ports on the host, so that the agent must not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runtime_binds_ports: bool,
 }
 
 /// A Kubernetes pod, as its runtime knows it.

@@ -96,6 +96,7 @@ impl AddArgs {
             allow_prefixes,
             pod: None,
             config_differences: Vec::new(),
+            runtime_binds_ports: false,
         })
     }
 }

@@ -70,6 +70,7 @@ pub async fn connect(instance: &Instance, args: ConnectArgs) -> Result<Container
         allow_prefixes,
         pod: None,
         config_differences: Vec::new(),
+        runtime_binds_ports: false,
     };
     call(instance, Method::POST, "/v1/containers", Some(&request)).await
 }

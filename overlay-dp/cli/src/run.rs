@@ -113,6 +113,7 @@ pub async fn run(instance: &Instance, args: RunArgs) -> Result<ExitCode> {
         allow_prefixes,
         pod: None,
         config_differences: Vec::new(),
+        runtime_binds_ports: false,
     };
     let added: ContainerInfo =
         call(instance, Method::POST, "/v1/containers", Some(&request)).await?;

@@ -68,6 +68,7 @@ async fn add_container(ctx: &Ctx, ask: ContainerAdd) -> Result<ContainerInfo> {
         attachment: ask.attachment,
         pod: ask.pod,
         config_differences: ask.config_differences,
+        runtime_binds_ports: ask.runtime_binds_ports,
         resolv_conf: ask.resolv_conf,
         publish: ask.publish,
         limit: ask.limit,

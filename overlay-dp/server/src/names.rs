@@ -99,6 +99,7 @@ mod tests {
             allow_prefixes: Vec::new(),
             pod: None,
             config_differences: Vec::new(),
+            runtime_binds_ports: false,
         }
     }
 

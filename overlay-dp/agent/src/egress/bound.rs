@@ -40,42 +40,36 @@ impl BoundPorts {
         BoundPorts { me, owners }
     }
 
-    /// Occupies the ports that a container publishes, and releases its others.
+    /// Occupies the ports that a container publishes, and releases its others. podman does that
+    /// itself: since version 5 before it sets up the network, and earlier ones after it.
     ///
     /// # Errors
     /// Same as [`BoundPorts::bind`].
     pub fn bind_container(&mut self, port: &ContainerPort) -> Result<()> {
         let attachment = port.local.attachment.as_ref();
-        let by_podman = attachment.is_some_and(|it| it.owner.starts_with(NETAVARK));
+        // Releases up to 0.2.0 don't store `runtime_binds_ports`.
+        if port.runtime_binds_ports || attachment.is_some_and(|it| it.owner.starts_with(NETAVARK)) {
+            return Ok(());
+        }
         let owner = Owner::Port(port.ifindex());
         self.retain(&owner, &port.publish);
         let mut publish = port.publish.iter();
-        publish.try_for_each(|it| self.bind(&owner, it, &port.endpoint.ips, by_podman))
+        publish.try_for_each(|it| self.bind(&owner, it, &port.endpoint.ips))
     }
 
-    /// Occupies a port, in the address families of `ips`. podman 5 binds its containers' ports
-    /// itself before it sets up their network, so with `by_podman` they may be in use.
+    /// Occupies a port, in the address families of `ips`.
     ///
     /// # Errors
     /// Returns an error if a program on the host uses the port, or if the host doesn't have the
     /// address.
-    pub fn bind(
-        &mut self,
-        owner: &Owner,
-        publish: &Publish,
-        ips: &[IpAddr],
-        by_podman: bool,
-    ) -> Result<()> {
+    pub fn bind(&mut self, owner: &Owner, publish: &Publish, ips: &[IpAddr]) -> Result<()> {
         if !self
             .owners
             .get(owner)
             .is_some_and(|it| it.contains_key(publish))
         {
-            let mut watched = addresses(publish, ips);
-            let _sockets = open_sockets(publish, &watched, by_podman)?;
-            if by_podman {
-                watched.clear();
-            }
+            let watched = addresses(publish, ips);
+            let _sockets = open_sockets(publish, &watched)?;
             refuse_listeners(publish, &watched, &self.me)?;
             let bound = self.owners.entry(owner.clone()).or_default();
             bound.insert(publish.clone(), Bound { _sockets, watched });
@@ -112,7 +106,7 @@ pub fn check_unused(publish: &Publish, is_bound: bool, me: &Host) -> Result<()> 
     let any = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
     let addresses = addresses(publish, &any);
     if !is_bound {
-        open_sockets(publish, &addresses, false)?;
+        open_sockets(publish, &addresses)?;
     }
     refuse_listeners(publish, &addresses, me)
 }
@@ -139,7 +133,7 @@ fn in_use(port: u16, protocol: PortProtocol) -> anyhow::Error {
 }
 
 /// Binds the first port at each address.
-fn open_sockets(publish: &Publish, addresses: &[IpAddr], by_podman: bool) -> Result<Vec<OwnedFd>> {
+fn open_sockets(publish: &Publish, addresses: &[IpAddr]) -> Result<Vec<OwnedFd>> {
     let mut sockets = Vec::new();
     for ip in addresses {
         let address = SocketAddr::new(*ip, publish.host_port);
@@ -147,7 +141,6 @@ fn open_sockets(publish: &Publish, addresses: &[IpAddr], by_podman: bool) -> Res
             Ok(socket) => sockets.extend(socket),
             // This host has no IPv6, so nobody can use the port that way.
             Err(Errno::AFNOSUPPORT | Errno::ADDRNOTAVAIL) if publish.host_ip.is_none() => {}
-            Err(Errno::ADDRINUSE) if by_podman => {}
             Err(Errno::ADDRINUSE) => return Err(in_use(publish.host_port, publish.protocol)),
             Err(Errno::ADDRNOTAVAIL) => bail!("{ip} is not an address of this host"),
             Err(Errno::ACCESS) => bail!(

@@ -358,9 +358,7 @@ impl Egress {
             let mut problems = Vec::new();
             for (publish, backends) in ports.into_iter().zip(&service.backends) {
                 let free = conflicts::check_service(&publish, local);
-                match free
-                    .and_then(|()| self.bound.bind(&owner, &publish, &service.gateways, false))
-                {
+                match free.and_then(|()| self.bound.bind(&owner, &publish, &service.gateways)) {
                     Ok(()) => rules.published.push((publish, backends.clone())),
                     Err(error) => problems.push(format!("{error:#}")),
                 }

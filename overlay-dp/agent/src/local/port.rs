@@ -31,6 +31,9 @@ pub struct ContainerPort {
     /// Its ports that this host publishes.
     #[serde(default)]
     pub publish: Vec<Publish>,
+    /// Whether its runtime binds the published ports on the host, so that the agent must not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runtime_binds_ports: bool,
     /// Set if Docker provides the container's egress and published ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge: Option<Bridge>,

@@ -287,6 +287,7 @@ impl Attacher {
             bridge: spec.bridge.clone(),
             docker: spec.docker.as_ref().map(|(id, _)| id.clone()),
             publish: spec.publish.clone(),
+            runtime_binds_ports: spec.runtime_binds_ports,
         };
         if let Some(pod) = &spec.pod {
             self.protect_pod(&port, pod).await?;

@@ -43,6 +43,8 @@ pub struct Attach {
     pub pod: Option<Pod>,
     /// Where the runtime's configuration differs from the network.
     pub config_differences: Vec<String>,
+    /// Whether its runtime binds the published ports on the host, so that the agent must not.
+    pub runtime_binds_ports: bool,
     /// Whether its namespace gets a resolv.conf.
     pub resolv_conf: bool,
     /// The container's ports that this host publishes.
@@ -93,6 +95,7 @@ impl Attach {
             attachment: None,
             pod: None,
             config_differences: Vec::new(),
+            runtime_binds_ports: false,
             resolv_conf: false,
             publish: Vec::new(),
             limit: None,

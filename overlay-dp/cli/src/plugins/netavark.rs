@@ -286,6 +286,7 @@ async fn setup(netns: PathBuf, exec: Exec) -> Result<Value> {
         allow_prefixes: Vec::new(),
         pod: None,
         config_differences: Vec::new(),
+        runtime_binds_ports: true,
     };
     let added: ContainerInfo =
         call(&instance, Method::POST, "/v1/containers", Some(&request)).await?;

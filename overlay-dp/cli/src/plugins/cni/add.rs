@@ -105,6 +105,7 @@ fn request(
         allow_prefixes: Vec::new(),
         pod: container.pod(),
         config_differences: config.make.differences(network),
+        runtime_binds_ports: container.is_podmans(),
     })
 }
 

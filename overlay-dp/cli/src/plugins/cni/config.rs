@@ -405,6 +405,13 @@ impl Container {
         })
     }
 
+    /// Whether podman runs it. No other runtime names a pod, but no namespace.
+    pub fn is_podmans(&self) -> bool {
+        self.args.get("K8S_POD_NAME").is_some()
+            && self.pod().is_none()
+            && self.allocation().is_none()
+    }
+
     /// Identifies the attachment in requests to the agent.
     pub fn reference(&self, config: &Config) -> AttachmentRef {
         AttachmentRef {
