@@ -7,10 +7,12 @@
 use std::fs;
 use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::UnixListener;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Host, LabSpec, test};
+use overlay_lab::{Background, Host, LabSpec, test};
 use serde_json::Value;
 
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
@@ -126,5 +128,40 @@ fn before_and_after_the_first_attach() {
         ensure!(fs::metadata(&path)?.permissions().mode() & 0o777 == 0o600);
         first.overlay_fails(&format!("doctor {report}"), &["exists"])?;
         Ok(agent)
+    });
+}
+
+#[test]
+fn an_unsynchronized_clock_and_engines_that_need_attention() {
+    test(BIN, LabSpec::default(), |lab| {
+        let (programs, socket) = (lab.dir().join("bin"), lab.dir().join("docker.sock"));
+        fs::create_dir(&programs)?;
+        for name in ["timedatectl", "nomad"] {
+            fs::write(programs.join(name), "#!/bin/sh\necho no\n")?;
+            fs::set_permissions(programs.join(name), fs::Permissions::from_mode(0o755))?;
+        }
+        // What a Docker leaves that was killed.
+        drop(UnixListener::bind(&socket)?);
+        let line = format!(
+            "doctor --docker-socket {} --docker-plugin {}",
+            socket.display(),
+            lab.dir().join("plugin.sock").display()
+        );
+        let path = format!("PATH={}", programs.display());
+        let doctor = Background::start(lab.host(1).overlay_cmd_under(&path, &line))?;
+        let shown = doctor.finish(Duration::from_secs(30))?.ok()?;
+        let nomad = match Path::new("/opt/cni/bin/overlay-dp").exists() {
+            true => ["ok", "nomad", "/opt/cni/bin"],
+            false => ["warning", "nomad", "ln -s"],
+        };
+        for words in [
+            ["warning", "clock", "timedatectl set-ntp true"],
+            ["warning", "docker", "start Docker"],
+            nomad,
+        ] {
+            let has_all = |line: &str| words.iter().all(|word| line.contains(word));
+            ensure!(shown.lines().any(has_all), "no {words:?} in:\n{shown}");
+        }
+        Ok(())
     });
 }
