@@ -1,5 +1,6 @@
 //! `test` and `ci`: everything that a change must pass.
 
+use std::env;
 use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
@@ -125,23 +126,24 @@ fn cores() -> usize {
 }
 
 fn tests(which: &[&str], strict: bool, variables: &[(&str, Option<PathBuf>)]) -> Result<ExitCode> {
-    let nextest = find_program("cargo-nextest").is_some();
     let mut command = cargo();
-    if nextest {
-        let config = root().join(".ci/nextest.toml");
-        command
-            .args(["nextest", "run", "--no-fail-fast", "--config-file"])
-            .arg(config)
-            .arg("--test-threads")
-            .arg((LABS_FOR_EACH_CORE * cores()).to_string())
-            .args(which);
-    } else {
-        // One test at a time, because only nextest knows which ones disturb each other.
-        command
-            .args(["test", "--no-fail-fast"])
-            .args(which)
-            .args(["--", "--test-threads=1"]);
+    // `cargo test` can't be told which tests disturb each other, so it would have to run them one
+    // at a time.
+    if find_program("cargo-nextest").is_none() {
+        let mut dir = cargo_tools::CARGO_NEXTEST.ensure()?;
+        dir.pop();
+        let path = env::var_os("PATH").unwrap_or_default();
+        command.env(
+            "PATH",
+            env::join_paths(env::split_paths(&path).chain([dir]))?,
+        );
     }
+    command
+        .args(["nextest", "run", "--no-fail-fast", "--config-file"])
+        .arg(root().join(".ci/nextest.toml"))
+        .arg("--test-threads")
+        .arg((LABS_FOR_EACH_CORE * cores()).to_string())
+        .args(which);
     // The tests must use the binary that is built with them.
     command.env_remove("OVERLAY_DP_BIN");
     for (name, path) in variables {
