@@ -39,7 +39,7 @@ pub fn run(datapath: Option<&str>, keep: bool) -> Result<ExitCode> {
 
     overlay_lab::stop_on_signals()?;
     step("making two hosts, a router and two containers");
-    let lab = Lab::new(&LabSpec::default(), &target.join("debug/overlay-dp"))?;
+    let lab = Lab::new(&LabSpec::default(), &target.join("quick/overlay-dp"))?;
     println!("{PICTURE}");
     println!("They are network namespaces, here called host1, host2, c1, c2, on this machine");
     println!(
@@ -60,17 +60,8 @@ pub fn run(datapath: Option<&str>, keep: bool) -> Result<ExitCode> {
 /// Starts a build without optimization, which takes longer than everything else. Containers' packets don't pass through the
 /// agent anyway.
 fn start_build() -> Result<Child> {
-    let mut build = cargo();
-    build.args(["build", "--package", "overlay-dp"]);
-    // What the tests need to be fast.
-    for package in ["aya-obj", "mio", "overlay-esp", "overlay-gso", "tokio"] {
-        let level = format!("profile.dev.package.{package}.opt-level=0");
-        build.args(["--config", &level]);
-    }
-    build
-        .env("CARGO_INCREMENTAL", "0")
-        // What only debuggers and backtraces need.
-        .env("CARGO_PROFILE_DEV_DEBUG", "0")
+    cargo()
+        .args(["build", "--profile", "quick", "--package", "overlay-dp"])
         .stdin(Stdio::null())
         .spawn()
         .context("can't start cargo")
@@ -371,7 +362,7 @@ fn add(lab: &Lab, number: usize) -> Result<Container> {
 }
 
 fn print_usage(lab: &Lab) {
-    let binary = "target/debug/overlay-dp";
+    let binary = "target/quick/overlay-dp";
     println!("\nThe lab is left running. To enter it:");
     for container in lab.containers() {
         println!("    nsenter --net={} bash", container.path().display());
