@@ -99,9 +99,10 @@ fn add(sum: &mut [f64; 2], slice: [f64; 2]) {
         .for_each(|(sum, rate)| *sum += rate);
 }
 
-/// Measures the throughput to the guest, and from it.
+/// Measures the throughput to the guest, and from it. Both are by the guest's clock, which the load
+/// on this machine doesn't affect.
 fn slice(guest: &Guest) -> Result<[f64; 2]> {
-    let measure = |way: &str| {
+    let measure = |way: &str, guests_sum: &str| {
         listens(guest, "", 5400)?;
         let client = format!("iperf3 -J -t 5 -p 5400 -c {} {way}", guest.ip);
         let done = guest
@@ -109,10 +110,10 @@ fn slice(guest: &Guest) -> Result<[f64; 2]> {
             .start(&client)?
             .finish(Duration::from_secs(60))?;
         end(&done.stdout, |end| {
-            end["sum_received"]["bits_per_second"].as_f64()
+            end[guests_sum]["bits_per_second"].as_f64()
         })
     };
-    Ok([measure("")?, measure("-R")?])
+    Ok([measure("", "sum_received")?, measure("-R", "sum_sent")?])
 }
 
 /// Waits until iperf3's server listens. It stops and starts again after each client.
@@ -125,7 +126,7 @@ fn listens(guest: &Guest, within: &str, port: u16) -> Result<()> {
         .map(drop)
 }
 
-fn end(report: &str, read: fn(&Value) -> Option<f64>) -> Result<f64> {
+fn end(report: &str, read: impl Fn(&Value) -> Option<f64>) -> Result<f64> {
     let parsed: Value = serde_json::from_str(report).with_context(|| report.to_owned())?;
     read(&parsed["end"]).with_context(|| format!("iperf3: {}", parsed["error"]))
 }
