@@ -189,7 +189,12 @@ pub(super) fn ports_of(which: &AttachmentRef, local: &LocalState) -> Vec<Contain
 }
 
 async fn within_timeout(readiness: Readiness) -> Option<String> {
-    let late = |_| Some("the managers have not leased this host an address for it yet".to_owned());
+    let late = |_| {
+        Some(format!(
+            "it is not ready after {EGRESS_TIMEOUT:?}: this host is busy, or the managers have not leased it an \
+             address yet"
+        ))
+    };
     timeout(EGRESS_TIMEOUT, readiness)
         .await
         .unwrap_or_else(late)
