@@ -94,6 +94,9 @@ pub fn all(guests: &mut [Guest; 2], package: &Path, accel: Accel) -> Result<()> 
         ))?;
     }
     step("no warnings of the kernels", || both(guests, no_warnings))?;
+    // A guest that counts instructions has a slower clock than the other one, whose agent would
+    // seem to flood it with pings and handshakes.
+    both(guests, |guest| guest.run("systemctl stop overlay-dp"))?;
     for guest in guests {
         step(
             &format!("{}: its own TCP, with the agent to without", guest.name),
