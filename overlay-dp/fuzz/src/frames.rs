@@ -117,7 +117,7 @@ fn agent(frame: &Slice<'_>, tables: &Memory) {
             assert!(frame.bytes.len() >= family.outer_len() + ETH_LEN);
         }
         Verdict::Forward { ifindex, .. } => assert!(ifindex != 0),
-        Verdict::Drop(_) | Verdict::Seal => {}
+        Verdict::Drop(_) | Verdict::Seal | Verdict::Open => {}
         other => panic!("{other:?} is nothing for the agent"),
     }
 }
