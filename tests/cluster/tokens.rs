@@ -29,10 +29,11 @@ fn limited_tokens_end() {
             let new = manager.overlay_json(&format!("token create {options}"))?;
             Ok(["id", "token"].map(|field| new[field].as_str().unwrap_or_default().to_owned()))
         };
-        let [_, brief] = create("--ttl 1s")?;
         let [_, once] = create("--ttl 1h --uses 1")?;
         let [removed_id, removed] = create("--uses 5")?;
         let [id, managers] = create("--ttl 0 --uses 2 --manager")?;
+        // Last, because making a token forgets those that have ended.
+        let [_, brief] = create("--ttl 1s")?;
         manager.overlay_fails("token create --ttl 0", &["uses"])?;
         let join = |token: &str| format!("--join {} --token {token}", manager.ip);
 

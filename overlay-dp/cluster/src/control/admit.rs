@@ -166,7 +166,10 @@ async fn check_token(raft: &Raft, secret: &Secret) -> Result<Admission, RequestE
             .then_some(Admission { manager, token })
     })?;
     admission.ok_or_else(|| {
-        denied("the token is not valid for this cluster: copy the whole token from a manager again")
+        denied(
+            "the token is not valid for this cluster: it was mistyped, or has ended or been \
+             replaced. Get another on a manager, with 'overlay-dp token show' or 'token create'",
+        )
     })
 }
 
