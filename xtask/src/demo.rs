@@ -62,6 +62,8 @@ pub fn run(datapath: Option<&str>, keep: bool) -> Result<ExitCode> {
 fn start_build() -> Result<Child> {
     cargo()
         .args(["build", "--profile", "quick", "--package", "overlay-dp"])
+        // With xtask's features, the dependencies that it has compiled are used again.
+        .args(["--package", "xtask"])
         .stdin(Stdio::null())
         .spawn()
         .context("can't start cargo")
