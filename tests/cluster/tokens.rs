@@ -103,14 +103,26 @@ fn the_ca_is_replaced_under_traffic() {
             .overlay_fails("cluster rotate-ca", &["manager"])?;
         let limited = lab.host(1).overlay_json("token create")?;
 
+        let dropped = |reason: &str| -> Result<u64> {
+            let on = |number| {
+                let count = lab.host(number).overlay_json("status")?["drops"][reason].as_u64();
+                count.with_context(|| format!("no {reason} in the status"))
+            };
+            Ok(on(1)? + on(4)?)
+        };
+        let for_keys = || anyhow::Ok(dropped("no-key")? + dropped("unknown-spi")?);
+        let before = for_keys()?;
         let load = SteadyLoad::start(&containers[0].ns, &containers[1].ns, containers[1].ip)?;
         lab.host(2).overlay("cluster rotate-ca")?;
         let rotated = lab.host(1).overlay_json("cluster rotate-ca")?;
         let report = load.finish()?;
-        // An overloaded machine may drop a few, but a pause of 0.1 s would cost 2000.
+        ensure!(for_keys()? == before, "a key was missing: {report:?}");
+        ensure!(report.bytes_received == report.bytes_sent, "{report:?}");
+        // On a busy machine the workers may not keep up. Otherwise a pause of 0.1 s would cost 2000.
+        let overload = dropped("crypt-overload")?;
         ensure!(
-            report.sent - report.received < 200 && report.bytes_received == report.bytes_sent,
-            "{report:?}"
+            report.sent - report.received < overload + 200,
+            "{report:?}, {overload} by overload"
         );
         for number in [1, 2, 4] {
             ensure!(rotated["fingerprint"] == Identity::of(lab.host(number))?.fingerprint());
