@@ -6,7 +6,7 @@ use overlay_lab::{
     Cluster, Container, Lab, SteadyLoad, all_reach_each_other, join_args, test, token, wait_until,
 };
 
-use crate::{BIN, HEALED, SOON, spec};
+use crate::{BIN, HEALED, SOON, drops, spec};
 
 /// Checks that a token doesn't admit host `number`, and isn't repeated.
 fn refuses(lab: &Lab, number: usize, token: &str, why: &str) -> Result<()> {
@@ -103,13 +103,7 @@ fn the_ca_is_replaced_under_traffic() {
             .overlay_fails("cluster rotate-ca", &["manager"])?;
         let limited = lab.host(1).overlay_json("token create")?;
 
-        let dropped = |reason: &str| -> Result<u64> {
-            let on = |number| {
-                let count = lab.host(number).overlay_json("status")?["drops"][reason].as_u64();
-                count.with_context(|| format!("no {reason} in the status"))
-            };
-            Ok(on(1)? + on(4)?)
-        };
+        let dropped = |why| anyhow::Ok(drops(lab.host(1), why)? + drops(lab.host(4), why)?);
         let for_keys = || anyhow::Ok(dropped("no-key")? + dropped("unknown-spi")?);
         let before = for_keys()?;
         let load = SteadyLoad::start(&containers[0].ns, &containers[1].ns, containers[1].ip)?;

@@ -15,7 +15,7 @@ use overlay_lab::{
     AgentProc, Cluster, Container, Host, Lab, join_args, parse_mac, test, token, wait_until,
 };
 
-use crate::{BIN, HEALED, SECOND, SOON, one_on_each, spec};
+use crate::{BIN, HEALED, SECOND, SOON, drops, one_on_each, spec};
 
 /// Where the containers of these tests take datagrams.
 const PORT: u16 = 9999;
@@ -320,12 +320,6 @@ impl Drop for Stream<'_> {
         // The sockets are closed when their threads have seen that.
         thread::sleep(SECOND / 4);
     }
-}
-
-fn drops(host: &Host, reason: &str) -> Result<u64> {
-    let status = host.overlay_json("status")?;
-    // What was never counted is not listed.
-    Ok(status["drops"][reason].as_u64().unwrap_or_default())
 }
 
 /// The payload of an outer UDP datagram: a VXLAN header and a datagram from one container to
