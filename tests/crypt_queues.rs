@@ -198,10 +198,7 @@ impl<'a> Bed<'a> {
     /// Waits until each datagram has arrived or is counted as overload.
     fn wait_accounted(&mut self) -> Result<()> {
         let dropped = |bed: &Self| -> Option<u64> {
-            let of = |host| {
-                let status = bed.lab.host(host).overlay_json("status").ok()?;
-                status["drops"]["crypt-overload"].as_u64()
-            };
+            let of = |host| bed.lab.host(host).drops("crypt-overload").ok();
             Some(of(1)? + of(2)?)
         };
         self.wait("each loss is counted", |bed| {

@@ -158,12 +158,6 @@ fn received(socket: &UdpSocket) -> usize {
     count
 }
 
-fn counted(host: &Host, reason: &str) -> Result<u64> {
-    let status = host.overlay_json("status")?;
-    let count = status["drops"][reason].as_u64();
-    count.with_context(|| format!("no {reason} in {status}"))
-}
-
 fn spec() -> LabSpec {
     LabSpec {
         hosts: 3,
@@ -181,9 +175,9 @@ fn members_alone_get_it() {
             wait_until("a group without members goes nowhere", SOON, || {
                 world.send(group).is_ok_and(|on_wire| on_wire == [0, 0])
             })?;
-            let before = counted(lab.host(1), "no-member")?;
+            let before = lab.host(1).drops("no-member")?;
             ensure!(world.send(group)? == [0, 0]);
-            let dropped = counted(lab.host(1), "no-member")? - before;
+            let dropped = lab.host(1).drops("no-member")? - before;
             ensure!(dropped >= COUNT as u64, "only {dropped} were counted");
 
             let (two, four) = (world.join(2, group)?, world.join(4, group)?);
@@ -215,7 +209,7 @@ fn members_alone_get_it() {
         }
         for host in lab.hosts() {
             for reason in ["bad-membership", "too-many-groups", "flood-limit"] {
-                let count = counted(host, reason)?;
+                let count = host.drops(reason)?;
                 ensure!(count == 0, "{count} {reason} on {}", host.ns.label());
             }
         }
@@ -249,7 +243,7 @@ fn what_one_container_sends_is_limited() {
             "{} of {sent}",
             all.len()
         );
-        let dropped = usize::try_from(counted(lab.host(1), "flood-limit")?)?;
+        let dropped = usize::try_from(lab.host(1).drops("flood-limit")?)?;
         ensure!(dropped >= sent - most, "{dropped} of {sent} are counted");
         // Another one's is its own, and neighbours are found all the same.
         ensure!(world.c(1).reaches(world.c(2)), "unicast goes on");
@@ -272,7 +266,7 @@ fn a_large_network_carries_none_unless_it_is_told_to() {
         let four = world.join(4, GROUP4.into())?;
         ensure!(world.send(GROUP4.into())? == [0, 0]);
         ensure!(received(&four) == 0);
-        ensure!(counted(lab.host(1), "multicast-off")? >= COUNT as u64);
+        ensure!(lab.host(1).drops("multicast-off")? >= COUNT as u64);
         lab.host(1)
             .overlay("network create told --subnet 10.8.0.0/16 --multicast snoop")?;
         let told = lab.host(2).overlay_json("network inspect told")?;

@@ -126,13 +126,6 @@ fn is_silent_udp(from: &Ns, to: SocketAddr) -> Result<()> {
     Ok(())
 }
 
-fn dropped(host: &Host, reason: &str) -> Result<u64> {
-    let status = host.overlay_json("status")?;
-    status["drops"][reason]
-        .as_u64()
-        .with_context(|| format!("{status}"))
-}
-
 const WEB_ONLY: &str = "policy add web-only --network uber-net --to service:web --from service:api \
                         --proto tcp --port 80";
 
@@ -174,8 +167,8 @@ fn policies_are_enforced() {
         kept.echo(100_000)?;
         own.echo(100_000)?;
         bed.only_api_gets_in()?;
-        ensure!(dropped(host1, "policy")? > 0);
-        ensure!(dropped(host2, "policy")? == 0);
+        ensure!(host1.drops("policy")? > 0);
+        ensure!(host2.drops("policy")? == 0);
         says_why(&bed)?;
         by_name(&bed)?;
         services_and_names(&bed)?;
@@ -501,7 +494,7 @@ fn limits(datapath: &str) {
         ensure!((through as f64) < most, "{through} bytes of at most {most}");
         // However busy the machine: a limit that lets hardly anything through is a fault.
         ensure!(through > RATE, "only {through} bytes in 4 s");
-        ensure!(dropped(lab.host(1), "rate-limit")? > 0);
+        ensure!(lab.host(1).drops("rate-limit")? > 0);
         // The other direction has none.
         let back = received(&c2, &c1, 1)?;
         println!("{datapath}: {back} bytes back in 1 s");

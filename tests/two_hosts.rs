@@ -245,12 +245,7 @@ fn nested_tunnel(from: &Container, to: &Container) -> Result<()> {
 }
 
 fn foreign_addresses_are_not_sent(host: &Host, from: &Container, to: &Container) -> Result<()> {
-    let drops = || -> Result<u64> {
-        let status = host.overlay_json("status")?;
-        status["drops"]["spoofed-ip"]
-            .as_u64()
-            .with_context(|| format!("{:#}", status["drops"]))
-    };
+    let drops = || host.drops("spoofed-ip");
     let before = drops()?;
     let foreign: IpAddr = "10.0.0.99".parse()?;
     from.ns.run(&format!("ip addr add {foreign}/32 dev eth0"))?;

@@ -73,9 +73,7 @@ fn wrong_outer_source() {
         })?;
         wait_data_path(lab.host(1), "answers")?;
         wait_data_path(lab.host(2), "answers")?;
-        let strangers = || -> Result<Value> {
-            Ok(lab.host(1).overlay_json("status")?["drops"]["unknown-vtep"].clone())
-        };
+        let strangers = || lab.host(1).drops("unknown-vtep");
         let before = strangers()?;
         // Another source would be a stranger's, and dropped.
         for to in [(&c1, &c2), (&c2, &c1)] {

@@ -19,7 +19,7 @@ mod trust;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Cluster, Container, Host, Lab, LabSpec, PingRun, start_ping};
+use overlay_lab::{Cluster, Container, Lab, LabSpec, PingRun, start_ping};
 
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
 const SECOND: Duration = Duration::from_secs(1);
@@ -35,12 +35,6 @@ fn spec(hosts: usize) -> LabSpec {
         containers: hosts,
         ..LabSpec::default()
     }
-}
-
-/// How many packets a host has dropped for this reason.
-fn drops(host: &Host, reason: &str) -> Result<u64> {
-    let count = host.overlay_json("status")?["drops"][reason].as_u64();
-    count.with_context(|| format!("no {reason} in the status"))
 }
 
 /// `uber-net`, and in it `test.n` in namespace n on host n, for each host of the cluster.

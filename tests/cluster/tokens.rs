@@ -6,7 +6,7 @@ use overlay_lab::{
     Cluster, Container, Lab, SteadyLoad, all_reach_each_other, join_args, test, token, wait_until,
 };
 
-use crate::{BIN, HEALED, SOON, drops, spec};
+use crate::{BIN, HEALED, SOON, spec};
 
 /// Checks that a token doesn't admit host `number`, and isn't repeated.
 fn refuses(lab: &Lab, number: usize, token: &str, why: &str) -> Result<()> {
@@ -103,7 +103,7 @@ fn the_ca_is_replaced_under_traffic() {
             .overlay_fails("cluster rotate-ca", &["manager"])?;
         let limited = lab.host(1).overlay_json("token create")?;
 
-        let dropped = |why| anyhow::Ok(drops(lab.host(1), why)? + drops(lab.host(4), why)?);
+        let dropped = |why| anyhow::Ok(lab.host(1).drops(why)? + lab.host(4).drops(why)?);
         let for_keys = || anyhow::Ok(dropped("no-key")? + dropped("unknown-spi")?);
         let before = for_keys()?;
         let load = SteadyLoad::start(&containers[0].ns, &containers[1].ns, containers[1].ip)?;

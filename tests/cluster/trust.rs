@@ -15,7 +15,7 @@ use overlay_lab::{
     AgentProc, Cluster, Container, Host, Lab, join_args, parse_mac, test, token, wait_until,
 };
 
-use crate::{BIN, HEALED, SECOND, SOON, drops, one_on_each, spec};
+use crate::{BIN, HEALED, SECOND, SOON, one_on_each, spec};
 
 /// Where the containers of these tests take datagrams.
 const PORT: u16 = 9999;
@@ -164,7 +164,7 @@ fn a_removed_host_is_cut_off_at_once() {
             ensure!(!tables.contains(&c3.mac), "host{number}: {tables}");
             ensure!(!tables.contains("host3"), "host{number}: {tables}");
         }
-        ensure!(drops(lab.host(1), "unknown-vtep")? > 100);
+        ensure!(lab.host(1).drops("unknown-vtep")? > 100);
         ensure!(!c1.reaches(c3), "frames still go there");
 
         strangers_are_not_welcome(lab, &revoked)?;
@@ -213,9 +213,9 @@ fn strangers_inject_nothing(lab: &Lab, c1: &Container, c2: &Container) -> Result
         while arrived && listening.recv_from(&mut [0; 64]).is_ok() {}
         Ok(arrived)
     };
-    let before = drops(lab.host(1), "unknown-vtep")?;
+    let before = lab.host(1).drops("unknown-vtep")?;
     ensure!(!send(lab.host(5))?, "a stranger's frame was delivered");
-    let counted = drops(lab.host(1), "unknown-vtep")? - before;
+    let counted = lab.host(1).drops("unknown-vtep")? - before;
     ensure!(
         counted >= 10,
         "{counted} of 10 frames counted as unknown-vtep"

@@ -61,7 +61,7 @@ pub fn denials_name_their_policy(
         );
         wait_until(&denial, SOON, || says("10.96.0.10", 80, &[&denial]).is_ok())?;
         only("it is closed", spy, &[to], "")?;
-        let before = denied(host)?;
+        let before = host.drops("policy")?;
         let flow = first_drop(host, || reaches(&spy[0].ns, to))?;
         let wanted = json!(["spy.shop", "web.shop", 80, "tcp", "uber-net", denial]);
         let (from, to) = (&flow["from"], &flow["to"]);
@@ -74,7 +74,7 @@ pub fn denials_name_their_policy(
             flow["policy"]
         ]);
         ensure!(found == wanted, "{flow:#}");
-        ensure!(denied(host)? > before, "{direction} isn't counted");
+        ensure!(host.drops("policy")? > before, "{direction} isn't counted");
     }
     says("203.0.113.9", 80, &["NetworkPolicy shop/shut"])?;
     wait_until("nothing is traced any more", SOON, || {
@@ -83,11 +83,6 @@ pub fn denials_name_their_policy(
             .is_ok_and(|rules| !rules.contains("nftrace"))
     })?;
     policies.delete("shut")
-}
-
-fn denied(host: &Host) -> Result<u64> {
-    let status = host.overlay_json("status")?;
-    status["drops"]["policy"].as_u64().context("no counter")
 }
 
 /// The first line of `monitor` about the pod `spy`, while `send` is repeated.

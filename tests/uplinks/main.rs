@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use overlay_frames::{Ends, tagged};
 use overlay_lab::{
-    AgentProc, Container, Host, Lab, LabSpec, Load, Overlay, PacketSocket, emulated, iperf3,
-    parse_mac, ping, test, token, wait_until,
+    AgentProc, Container, Lab, LabSpec, Load, Overlay, PacketSocket, emulated, iperf3, parse_mac,
+    ping, test, token, wait_until,
 };
 
 use shape::{Shape, run};
@@ -92,14 +92,6 @@ fn carries_tcp(from: &Container, to: &Container) -> Result<()> {
     Ok(())
 }
 
-/// How many packets a host has refused for the interface that they came in on.
-fn wrong_interface(host: &Host) -> Result<u64> {
-    let status = host.overlay_json("status")?;
-    status["drops"]["wrong-interface"]
-        .as_u64()
-        .context("no such counter")
-}
-
 /// Checks that host2 sends no tunnel packet on eth0, although only the default route is left.
 fn stays_in_the_vpn(lab: &Lab, overlay: &Overlay) -> Result<()> {
     let ns = &lab.host(2).ns;
@@ -137,11 +129,12 @@ fn tun_over_ipv6_with_xdp() {
 fn a_host_behind_a_tunnel_is_not_believed_on_the_lan() {
     on(Shape::BehindTun, "auto", |lab, overlay| {
         let (one, two) = (lab.host(1), &lab.host(2).ns);
-        let before = wrong_interface(one)?;
+        let before = one.drops("wrong-interface")?;
         let spoofer = PacketSocket::open(lab.router(), "to-host1")?;
         spoofer.send(&datagram(lab, overlay)?)?;
         wait_until("it is refused", NOTICED, || {
-            wrong_interface(one).is_ok_and(|count| count > before)
+            one.drops("wrong-interface")
+                .is_ok_and(|count| count > before)
         })?;
         // Once the routes say so, the LAN is the way, and the tunnel needs no program.
         two.run("ip route del 172.31.1.5 dev vpn0")?;

@@ -143,6 +143,16 @@ impl Host {
         let text = self.overlay(&format!("{line} --json"))?;
         serde_json::from_str(&text).with_context(|| format!("overlay-dp {line}: not JSON: {text}"))
     }
+
+    /// Returns how many packets the host has dropped for `reason`.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Host::overlay_json`], and one if `status` has no such counter.
+    pub fn drops(&self, reason: &str) -> Result<u64> {
+        let drops = &self.overlay_json("status")?["drops"];
+        let count = drops[reason].as_u64();
+        count.with_context(|| format!("no {reason} in {drops}"))
+    }
 }
 
 /// What a test has to verify at its end.
