@@ -15,7 +15,7 @@ const BUILD: &str = r#"
 dir=$1
 podman() {
     command podman --root $dir/root --runroot $dir/run --tmpdir $dir/tmp \
-        --cgroup-manager cgroupfs --runtime runc "$@"
+        --storage-driver vfs --cgroup-manager cgroupfs --runtime runc "$@"
 }
 mkdir $dir/context
 cp "$2" $dir/context
