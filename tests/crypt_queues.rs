@@ -125,8 +125,8 @@ impl<'a> Bed<'a> {
         ensure!(self.arrived > window_passed, "the other workers are stuck");
         drop(delayed);
         self.settle()?;
-        let drops = &self.lab.host(2).overlay_json("status")?["drops"];
-        ensure!(drops["replay"] == 0, "{drops}");
+        let replayed = self.lab.host(2).drops("replay")?;
+        ensure!(replayed == 0, "{replayed} dropped as replays");
         self.wait_accounted()
     }
 

@@ -10,7 +10,7 @@ mod router;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use overlay_lab::{Container, Lab, LabSpec, Overlay, ping, test, wait_until};
 
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
@@ -98,9 +98,7 @@ fn others_can_not_have_it(lab: &Lab, overlay: &Overlay, holder: &Container) -> R
         thief.ns.run(&format!("ip addr del {ip} dev eth0"))?;
     }
     is_at(&overlay.containers, holder)?;
-    let status = host.overlay_json("status")?;
-    let dropped = status["drops"]["spoofed-neighbour"].as_u64();
-    ensure!(dropped.context("no such counter")? > 0, "{status}");
+    ensure!(host.drops("spoofed-neighbour")? > 0);
 
     let netns = lab.add_container("other")?;
     let add = format!(
