@@ -86,8 +86,9 @@ fn carries_and_goes(lab: &Lab, one: &Podman, two: &Podman) -> Result<()> {
         let rows = lab.host(host).overlay_json("container ls --local")?;
         ensure!(rows[0]["name"] == name, "{rows:#}");
     }
-    // One ends, and one is removed.
-    one.run("stop -t 0 web")?;
+    // One ends, so that podman's cleanup process detaches it, and one is removed. The lab still holds the namespace
+    // of `web`, so only the plugin can remove its port.
+    one.run("kill web")?;
     two.run("rm -f -t 0 db")?;
     for host in lab.hosts() {
         wait_until("both are gone", SOON, || {

@@ -82,12 +82,13 @@ network_config_dir="{at}/net"
         Ok(podman)
     }
 
-    /// A network that podman reads and does not make.
+    /// Installs a CNI configuration for this host's agent. It must name the instance, because podman 4.3 cleans up
+    /// after a container in a process that doesn't inherit the environment.
     pub fn conflist(&self, text: &str) -> Result<()> {
-        Ok(fs::write(
-            self.dir.join("net/10-overlay-dp.conflist"),
-            text,
-        )?)
+        let mut config: serde_json::Value = serde_json::from_str(text)?;
+        config["plugins"][0]["instance"] = self.host.instance.as_str().into();
+        let path = self.dir.join("net/10-overlay-dp.conflist");
+        Ok(fs::write(path, config.to_string())?)
     }
 
     /// An image of busybox, and places for this machine's programs.
