@@ -212,6 +212,11 @@ fn netavark_calls() {
         let subnets = serde_json::json!([{ "subnet": "10.0.0.0/24", "gateway": "10.0.0.9" }]);
         for (field, value, words) in [
             ("options", serde_json::json!({ "nosuch": "1" }), "nosuch"),
+            (
+                "options",
+                serde_json::json!({ "socket": lab.dir().join("nosuch") }),
+                "correct the path",
+            ),
             ("internal", true.into(), "is not internal"),
             ("ipv6_enabled", true.into(), "has no IPv6"),
             ("subnets", subnets, "omit --gateway"),

@@ -50,6 +50,11 @@ pub async fn fetch<B: Serialize>(
                      the group given to 'attach --group'",
                 socket.display()
             )
+        } else if !instance.has_default_socket() {
+            anyhow!(
+                "no agent answers on {} ({error}): correct the path, or omit the socket option",
+                socket.display()
+            )
         } else if instance.is_starting() {
             anyhow!(
                 "the agent is starting, or waiting for its uplink: see its log ('systemctl status \

@@ -66,8 +66,16 @@ impl Instance {
 
     /// The unix socket of the local API.
     pub fn socket(&self) -> PathBuf {
-        let usual = || self.run_dir().join("api.sock");
-        self.socket.clone().unwrap_or_else(usual)
+        self.socket.clone().unwrap_or_else(|| self.default_socket())
+    }
+
+    /// Whether [`Instance::socket`] is the one that this instance's agent listens on.
+    pub fn has_default_socket(&self) -> bool {
+        self.socket() == self.default_socket()
+    }
+
+    fn default_socket(&self) -> PathBuf {
+        self.run_dir().join("api.sock")
     }
 
     /// Locked by the running agent.
