@@ -306,8 +306,9 @@ async fn without_the_manager_only_agreements_wait() {
     let error = error.unwrap_err();
     assert!(matches!(error, Error::NoManager { .. }), "{error}");
     let text = error.to_string();
+    let manager = format!("manager host1 at {}", one.control_addr());
     assert!(
-        text.contains(&one.control_addr()) && text.contains("continue to work"),
+        text.contains(&manager) && text.contains("continue to work"),
         "{text}"
     );
     assert!(!two.cluster.control().quorum);

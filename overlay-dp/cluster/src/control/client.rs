@@ -113,15 +113,15 @@ pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Er
             match answer {
                 Ok((_, Response::NotLeader(leader))) => {
                     hint = leader.filter(|leader| leader.id != id);
-                    problems.add(id, addr, "has no leader");
+                    problems.add(node, id, addr, "has no leader");
                 }
-                Ok((_, Response::NoQuorum)) => problems.add(id, addr, "has no majority"),
+                Ok((_, Response::NoQuorum)) => problems.add(node, id, addr, "has no majority"),
                 Ok((format, Response::Unknown)) => {
                     ask.again = true;
                     forgotten |= format == Format::FIRST;
-                    problems.add(id, addr, "has no majority");
+                    problems.add(node, id, addr, "has no majority");
                 }
-                Ok((_, Response::Broken(problem))) => problems.add(id, addr, &problem),
+                Ok((_, Response::Broken(problem))) => problems.add(node, id, addr, &problem),
                 Ok((_, Response::NotAMember(_))) => {
                     node.expel();
                     return Err(Error::Expelled);
@@ -146,7 +146,7 @@ pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Er
                 Err(Failed { error, sent }) => {
                     ask.again |= sent.is_some();
                     forgotten |= sent == Some(Format::FIRST);
-                    problems.add(id, addr, &error.to_string());
+                    problems.add(node, id, addr, &error.to_string());
                 }
             }
             ask.have = node.state_id();
@@ -240,9 +240,11 @@ struct Problems {
 }
 
 impl Problems {
-    fn add(&mut self, id: HostId, addr: SocketAddr, problem: &str) {
+    fn add(&mut self, node: &Node, id: HostId, addr: SocketAddr, problem: &str) {
+        let name = node.state(|state| state.host(id).map(|host| host.name.clone()));
+        let name = name.unwrap_or_else(|| id.to_string());
         let comma = if self.text.is_empty() { "" } else { ", " };
-        let _ = write!(self.text, "{comma}manager {id} at {addr}/udp: {problem}");
+        let _ = write!(self.text, "{comma}manager {name} at {addr}/udp: {problem}");
     }
 
     fn error(self) -> Error {
