@@ -1,6 +1,7 @@
 //! The record of a port.
 
-use std::net::IpAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
 use overlay_api::{LocalContainer, NetnsSpec, Publish};
@@ -124,7 +125,26 @@ pub fn check_may_publish(network: &Network, publish: &[Publish]) -> anyhow::Resu
         "'{}' is an internal network: no ports can be published on it",
         network.name
     );
-    publish.iter().try_for_each(Publish::check)
+    publish.iter().try_for_each(Publish::check)?;
+    check_ipv6_loopback(publish)
+}
+
+/// The kernel forwards nothing to or from `::1`. A port there is only accepted next to the same one at 127.0.0.1,
+/// where clients of `localhost` go next.
+fn check_ipv6_loopback(publish: &[Publish]) -> anyhow::Result<()> {
+    let at = |ip: IpAddr| publish.iter().filter(move |it| it.host_ip == Some(ip));
+    let served: BTreeSet<&Publish> = at(Ipv4Addr::LOCALHOST.into()).collect();
+    for port in at(Ipv6Addr::LOCALHOST.into()) {
+        let fallback = Publish {
+            host_ip: Some(Ipv4Addr::LOCALHOST.into()),
+            ..port.clone()
+        };
+        anyhow::ensure!(
+            served.contains(&fallback),
+            "{port} can't be published, because Linux doesn't forward connections to ::1: use {fallback}"
+        );
+    }
+    Ok(())
 }
 
 /// Opens a network namespace.

@@ -283,3 +283,17 @@ fn check_manager(dir: &tempfile::TempDir) {
     let leases: JsonFile<Leases> = JsonFile::new(dir.path(), "addresses.json").unwrap();
     assert_ne!(leases.load().unwrap(), Leases::default());
 }
+
+#[test]
+fn a_port_at_the_ipv6_loopback_needs_the_same_at_the_ipv4_one() {
+    let network = crate::desired::tests::World::new().network("net", false);
+    let check = |text: &str| {
+        let ports: Vec<_> = text.split(' ').map(|it| it.parse().unwrap()).collect();
+        check_may_publish(&network, &ports).map_err(|error| error.to_string())
+    };
+    assert_eq!(check("[::1]:8080:80 127.0.0.1:8080:80 [::]:53:53"), Ok(()));
+    for text in ["[::1]:8080:80", "[::1]:8080:80 127.0.0.1:8080:80/udp"] {
+        let error = check(text).unwrap_err();
+        assert!(error.ends_with("use 127.0.0.1:8080:80/tcp"), "{error}");
+    }
+}
