@@ -191,8 +191,7 @@ impl Inputs<'_> {
                 || services.any(|service| service.vni == vni && !service.publish.is_empty())
         };
         let network = self.state.network(vni);
-        // Swarm has no address for a router. Its containers leave through Docker's gateway bridge.
-        let network = network.filter(|it| !it.internal && !it.is_swarm() && is_used(it));
+        let network = network.filter(|it| why_no_router(it).is_none() && is_used(it));
         let port = self.local.router(vni).cloned();
         (network.is_some() || port.is_some()).then(|| Router {
             conflict: network.and_then(|network| self.conflict(network)),
@@ -246,4 +245,14 @@ fn backends_of(tasks: &BackendSet<IpAddr>, port: &ServicePort) -> Vec<Backend> {
         draining: state == State::Draining,
     };
     all.into_iter().map(backend).collect()
+}
+
+/// Why no host has a router in a network, if so.
+pub fn why_no_router(network: &Network) -> Option<&'static str> {
+    match (network.internal, network.is_swarm()) {
+        (true, _) => Some("it is internal"),
+        // Its containers leave through Docker's gateway bridge.
+        (_, true) => Some("Swarm assigns its addresses"),
+        _ => None,
+    }
 }

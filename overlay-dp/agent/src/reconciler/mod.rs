@@ -18,7 +18,7 @@ use overlay_host::Netlink;
 use drift::Drift;
 
 use crate::datapath::Datapath;
-use crate::desired::{Deltas, Desired, Inputs, Trigger};
+use crate::desired::{Deltas, Desired, Inputs, Trigger, why_no_router};
 use crate::dns::Dns;
 use crate::egress::Egress;
 use crate::encryption::Encryption;
@@ -199,6 +199,21 @@ impl Reconciler {
         parts.services.check(&desired, report);
         parts.policies.check(&desired, parts.ports.state(), report);
         parts.egress.check(report);
+        self.check_connect(report);
+    }
+
+    /// Reports the networks for which `attach --connect` has no effect. They may have been created after the agent's
+    /// start, so `attach` can't refuse them.
+    fn check_connect(&self, report: &mut Report) {
+        for name in &self.connect {
+            let why = (self.cluster).state(|it| it.find_network(name).and_then(why_no_router));
+            if let Some(why) = why {
+                let problem = format!(
+                    "hosts can't connect to this network, because {why}: remove it from 'attach --connect'"
+                );
+                report.add("config", name, problem);
+            }
+        }
     }
 
     /// Corrects what [`Reconciler::check`] finds, and restores the interfaces on the host. `restored`
