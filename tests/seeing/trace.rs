@@ -16,7 +16,8 @@ fn a_trace_follows_a_packet_to_its_end() {
             ..LabSpec::default()
         };
         test(BIN, spec, |lab| {
-            let overlay = Overlay::start(lab, &format!("--datapath {datapath}"))?;
+            let overlay =
+                Overlay::start(lab, &format!("--datapath {datapath} --connect held,closed"))?;
             // Its router solicitations would restore the entry that is deleted below.
             overlay
                 .c(1)
@@ -166,8 +167,18 @@ fn it_arrives_elsewhere(lab: &Lab) -> Result<()> {
         stays["arrives"] == false && stays.to_string().contains("is internal"),
         "{stays:#}"
     );
+    let found = host.differences()?.join("\n");
+    ensure!(
+        found.contains("it is internal: remove it from 'attach --connect'"),
+        "{found}"
+    );
     host.overlay(&format!("container rm {}", shut.name))?;
-    // Only unused networks are pruned.
+    // Only unused networks are pruned, which excludes the one that the hosts are connected to.
+    let held = host.overlay_json("network create held")?;
+    wait_until("a host has its port there", Duration::from_secs(10), || {
+        let show = format!("ip link show ovr-{}", held["vni"]);
+        host.ns.run(&show).is_ok()
+    })?;
     host.overlay_fails("network prune", &["closed", "--force"])?;
     let gone = host.overlay("network prune --force")?;
     ensure!(gone.trim() == "closed", "{gone}");

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 
-use crate::{ErrorBody, Instance, Unavailable, http};
+use crate::{ErrorBody, InUse, Instance, Unavailable, http};
 
 /// Maximum size of an answer, in bytes.
 const ANSWER_LIMIT: usize = 256 << 20;
@@ -81,6 +81,7 @@ pub async fn fetch<B: Serialize>(
     if !status.is_success() {
         match serde_json::from_slice::<ErrorBody>(&bytes) {
             Ok(body) if status == StatusCode::SERVICE_UNAVAILABLE => bail!(Unavailable(body.error)),
+            Ok(body) if status == StatusCode::CONFLICT => bail!(InUse(body.error)),
             Ok(body) => bail!("{}", body.error),
             Err(_) => bail!(
                 "the agent answered {status}: {}",

@@ -27,6 +27,7 @@ pub mod datapath;
 pub mod docker;
 pub mod doctor;
 pub mod http;
+mod in_use;
 pub mod instance;
 pub mod keys;
 pub mod mdb;
@@ -53,6 +54,7 @@ use overlay_core::policy::RateLimit;
 use serde::{Deserialize, Serialize};
 
 pub use attachments::{Attachment, AttachmentRef};
+pub use in_use::InUse;
 pub use instance::Instance;
 pub use publish::{PortCount, PortProtocol, Protocol, Publish, split_protocol};
 pub use unavailable::Unavailable;

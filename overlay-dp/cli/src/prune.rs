@@ -8,7 +8,7 @@ use clap::Args;
 use hyper::Method;
 use overlay_api::client::call;
 use overlay_api::services::ServiceDetail;
-use overlay_api::{Instance, NetworkInfo};
+use overlay_api::{InUse, Instance, NetworkInfo};
 
 use super::batch::Batch;
 use super::{has_label, lines, network_detail, path_part};
@@ -27,7 +27,7 @@ pub struct PruneArgs {
     labels: Vec<String>,
 }
 
-/// Removes the networks without containers or services on any host.
+/// Removes the networks that nothing uses on any host.
 pub async fn prune(instance: &Instance, json: bool, args: PruneArgs) -> Result<()> {
     let none = None::<&()>;
     let networks: Vec<NetworkInfo> = call(instance, Method::GET, "/v1/networks", none).await?;
@@ -53,9 +53,13 @@ pub async fn prune(instance: &Instance, json: bool, args: PruneArgs) -> Result<(
     }
     let ask = async |name: &String| {
         let path = format!("/v1/networks/{}", path_part(name));
-        call(instance, Method::DELETE, &path, none).await
+        match call(instance, Method::DELETE, &path, none).await {
+            // Only the managers know what else holds a network: Docker, or 'attach --connect'.
+            Err(error) if error.is::<InUse>() => Ok(Vec::new()),
+            removed => removed.map(|network| vec![network]),
+        }
     };
-    let gone: Batch<NetworkInfo> = Batch::of(&unused, ask).await;
+    let gone: Batch<NetworkInfo> = Batch::of(&unused, ask).await.concat();
     gone.print(json, |gone| lines(gone, |network| network.name.clone()))
 }
 
@@ -65,7 +69,7 @@ fn confirm(networks: &[String]) -> Result<bool> {
     if !std::io::stdin().is_terminal() {
         bail!("this would remove {names} on all hosts: add --force to do it without a question");
     }
-    eprint!("This removes {names} on all hosts. Continue? [y/N] ");
+    eprint!("This removes {names} on all hosts, unless a host still uses them. Continue? [y/N] ");
     std::io::stderr().flush()?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;

@@ -6,7 +6,7 @@ use alphanumeric_sort::compare_str;
 use anyhow::anyhow;
 use axum::extract::{Path, State};
 use axum::{Json, Router};
-use overlay_api::{NetworkDetail, NetworkInfo, NetworkUpdate};
+use overlay_api::{InUse, NetworkDetail, NetworkInfo, NetworkUpdate};
 use overlay_core::cluster_state::{NetworkSpec, Refusal};
 use overlay_core::model::SWARM_LABEL;
 use overlay_core::model::check_new_name;
@@ -95,9 +95,10 @@ async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<Netw
     let deadline = Instant::now() + GIVE_BACK_WAIT;
     loop {
         match ctx.cluster.network_remove(&name).await {
-            Err(overlay_cluster::Error::Refused(Refusal::InUse { .. }))
-                if Instant::now() < deadline =>
-            {
+            Err(error @ overlay_cluster::Error::Refused(Refusal::InUse { .. })) => {
+                if Instant::now() >= deadline {
+                    return Err(InUse(error.to_string()).into());
+                }
                 sleep(GIVE_BACK_WAIT / 20).await;
             }
             done => break done?,

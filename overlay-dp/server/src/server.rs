@@ -12,7 +12,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use overlay_agent::AgentHandle;
-use overlay_api::{Detach, Detached, ErrorBody, Instance, Status, Unavailable, VtepInfo};
+use overlay_api::{Detach, Detached, ErrorBody, InUse, Instance, Status, Unavailable, VtepInfo};
 use overlay_docker::Plugin;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;
@@ -117,9 +117,12 @@ pub(super) struct ApiError(StatusCode, String);
 impl<E: Into<anyhow::Error>> From<E> for ApiError {
     fn from(error: E) -> ApiError {
         let error = error.into();
-        let status = match error.is::<Unavailable>() {
-            true => StatusCode::SERVICE_UNAVAILABLE,
-            false => StatusCode::BAD_REQUEST,
+        let status = if error.is::<Unavailable>() {
+            StatusCode::SERVICE_UNAVAILABLE
+        } else if error.is::<InUse>() {
+            StatusCode::CONFLICT
+        } else {
+            StatusCode::BAD_REQUEST
         };
         ApiError(status, format!("{error:#}"))
     }
