@@ -26,8 +26,8 @@ pub mod client;
 pub mod datapath;
 pub mod docker;
 pub mod doctor;
+mod errors;
 pub mod http;
-mod in_use;
 pub mod instance;
 pub mod keys;
 pub mod mdb;
@@ -39,7 +39,6 @@ mod publish;
 pub mod services;
 pub mod tokens;
 pub mod trace;
-mod unavailable;
 mod vteps;
 
 use std::collections::BTreeMap;
@@ -54,10 +53,9 @@ use overlay_core::policy::RateLimit;
 use serde::{Deserialize, Serialize};
 
 pub use attachments::{Attachment, AttachmentRef};
-pub use in_use::InUse;
+pub use errors::{InUse, Unavailable};
 pub use instance::Instance;
 pub use publish::{PortCount, PortProtocol, Protocol, Publish, split_protocol};
-pub use unavailable::Unavailable;
 pub use vteps::{ChecksumState, DataPath, LatencyInfo, PathInfo, PathKind, VtepInfo};
 
 use datapath::Hook;

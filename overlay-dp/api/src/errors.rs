@@ -1,0 +1,11 @@
+//! The errors that clients recognise by their status.
+
+/// Status 503: the request fails now, and may succeed in a moment.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Unavailable(pub String);
+
+/// Status 409: the object can't be removed, because something still uses it.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct InUse(pub String);
