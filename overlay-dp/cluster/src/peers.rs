@@ -112,10 +112,7 @@ pub async fn ask(
     may_repeat: bool,
 ) -> Result<Vec<u8>, Error> {
     let silent = |problem: String| Error::HostSilent {
-        name: node.state(|state| {
-            let host_name = state.host(host).map(|host| host.name.clone());
-            host_name.unwrap_or_else(|| host.to_string())
-        }),
+        name: node.state(|state| state.host_label(host)),
         problem,
     };
     let deadline = Instant::now() + patience;

@@ -185,6 +185,5 @@ fn host_name(cluster: &Cluster, id: HostId) -> String {
     if id == cluster.me().id {
         return "this host".to_owned();
     }
-    let name = cluster.state(|state| Some(state.host(id)?.name.clone()));
-    name.unwrap_or_else(|| id.to_string())
+    cluster.state(|state| state.host_label(id))
 }

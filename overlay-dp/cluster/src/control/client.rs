@@ -241,8 +241,7 @@ struct Problems {
 
 impl Problems {
     fn add(&mut self, node: &Node, id: HostId, addr: SocketAddr, problem: &str) {
-        let name = node.state(|state| state.host(id).map(|host| host.name.clone()));
-        let name = name.unwrap_or_else(|| id.to_string());
+        let name = node.state(|state| state.host_label(id));
         let comma = if self.text.is_empty() { "" } else { ", " };
         let _ = write!(self.text, "{comma}manager {name} at {addr}/udp: {problem}");
     }

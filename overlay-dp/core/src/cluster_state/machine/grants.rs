@@ -296,7 +296,7 @@ pub(super) fn refuse_floating(
     let Some(hosts) = pool.floating().get(&offset) else {
         return Ok(());
     };
-    let names = hosts.keys().map(|host| name_of(state, *host));
+    let names = hosts.keys().map(|host| state.host_label(*host));
     Err(Refusal::Floating {
         ip,
         hosts: names.collect::<Vec<_>>().join(", "),
@@ -339,7 +339,7 @@ pub(super) fn holders(state: &ClusterState, pool: &Pool) -> String {
     let mut parts: Vec<String> = holders
         .iter()
         .take(5)
-        .map(|(host, count)| format!("{count} by {}", name_of(state, *host)))
+        .map(|(host, count)| format!("{count} by {}", state.host_label(*host)))
         .collect();
     if let more @ 1.. = holders.len().saturating_sub(5) {
         parts.push(format!("others by {more} more hosts"));
@@ -355,7 +355,7 @@ pub(super) fn holders(state: &ClusterState, pool: &Pool) -> String {
 
 /// The names of up to five hosts that have addresses in a network.
 pub(super) fn holding_hosts(state: &ClusterState, pool: &Pool) -> String {
-    let names = pool.holders().map(|(host, _)| name_of(state, host));
+    let names = pool.holders().map(|(host, _)| state.host_label(host));
     let mut names: Vec<String> = names.collect();
     names.sort();
     let more = names.len().saturating_sub(5);
@@ -364,9 +364,4 @@ pub(super) fn holding_hosts(state: &ClusterState, pool: &Pool) -> String {
         0 => names.join(", "),
         _ => format!("{} and {more} more", names.join(", ")),
     }
-}
-
-fn name_of(state: &ClusterState, id: HostId) -> String {
-    let host = state.host(id);
-    host.map_or_else(|| id.to_string(), |host| host.name.clone())
 }
