@@ -14,7 +14,7 @@ use overlay_core::tables::NetPolicies;
 
 use super::bridge::{self, BridgeFilter};
 use super::swarm::Announcements;
-use crate::local::{ContainerPort, LocalState, Lookup};
+use crate::local::{ContainerPort, LocalState, Lookup, why_no_router};
 
 /// Everything that the desired state depends on.
 pub struct Inputs<'a> {
@@ -245,14 +245,4 @@ fn backends_of(tasks: &BackendSet<IpAddr>, port: &ServicePort) -> Vec<Backend> {
         draining: state == State::Draining,
     };
     all.into_iter().map(backend).collect()
-}
-
-/// Why no host has a router in a network, if so.
-pub fn why_no_router(network: &Network) -> Option<&'static str> {
-    match (network.internal, network.is_swarm()) {
-        (true, _) => Some("it is internal"),
-        // Its containers leave through Docker's gateway bridge.
-        (_, true) => Some("Swarm assigns its addresses"),
-        _ => None,
-    }
 }

@@ -16,9 +16,7 @@ use overlay_core::cluster_state::{Change, StateUpdate};
 use overlay_core::model::Vni;
 
 pub use bridge::BridgeFilter;
-pub use derive::{
-    Backend, Inputs, Policies, Port, Router, Service, Vip, health_check, why_no_router,
-};
+pub use derive::{Backend, Inputs, Policies, Port, Router, Service, Vip, health_check};
 pub use swarm::SwarmVips;
 
 use crate::local::{ContainerPort, Lookup};

@@ -163,10 +163,20 @@ pub fn with_prefixes(network: &Network, endpoint: &Endpoint) -> Vec<(IpAddr, u8)
 }
 
 /// An endpoint's default gateways. A router has none because the host has its own default route,
-/// and neither internal networks nor those of Swarm have routers.
+/// and neither has an endpoint of a network without routers.
 pub fn gateways_for(network: &Network, endpoint: &Endpoint) -> Vec<IpAddr> {
-    match endpoint.router || network.internal || network.is_swarm() {
+    match endpoint.router || why_no_router(network).is_some() {
         true => Vec::new(),
         false => network.gateways().collect(),
+    }
+}
+
+/// Why no host has a router in a network, if so.
+pub fn why_no_router(network: &Network) -> Option<&'static str> {
+    match (network.internal, network.is_swarm()) {
+        (true, _) => Some("it is internal"),
+        // Its containers leave through Docker's gateway bridge.
+        (_, true) => Some("Swarm assigns its addresses"),
+        _ => None,
     }
 }

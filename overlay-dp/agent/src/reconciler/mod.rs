@@ -18,12 +18,12 @@ use overlay_host::Netlink;
 use drift::Drift;
 
 use crate::datapath::Datapath;
-use crate::desired::{Deltas, Desired, Inputs, Trigger, why_no_router};
+use crate::desired::{Deltas, Desired, Inputs, Trigger};
 use crate::dns::Dns;
 use crate::egress::Egress;
 use crate::encryption::Encryption;
 use crate::fdb::Statics;
-use crate::local::ContainerPort;
+use crate::local::{ContainerPort, why_no_router};
 use crate::monitor::Monitor;
 use crate::options::Options;
 use crate::policies::{self, Pods, Policies};
