@@ -84,4 +84,4 @@ spec:
         - name: bpffs
           hostPath:
             path: /sys/fs/bpf
-# Generated from ../helm by 'cargo xtask manifests': a30cc33baf79791e
+# Generated from ../helm by 'cargo xtask manifests': f6ed98220a477a8a
