@@ -87,6 +87,16 @@ impl<'a> FromPort<'a> {
         if self.reason == Reason::TooBig {
             return too_big::answer(self, limiter, now, sink);
         }
+        // The programs have applied the sender's filter without knowing the destination, so neither
+        // its service nor its name could match. The sender's next frame finds the entry.
+        let filter = self.tables.filter_entry(self.ifindex);
+        if self.reason == Reason::UnknownDestination
+            && matches!(verdict, Verdict::Encap { .. } | Verdict::Switch { .. })
+            && filter.is_some_and(|filter| filter.egress.restrict())
+        {
+            self.fill_fdb(sink);
+            return Err(DropReason::UnknownDestination);
+        }
         match verdict {
             Verdict::Encap {
                 vtep, dst, meta, ..

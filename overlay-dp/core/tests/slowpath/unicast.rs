@@ -4,7 +4,8 @@ use overlay_common::layout::{FdbEntry, FdbKey};
 use overlay_common::outer::{mix, source_port};
 use overlay_common::punt::Reason;
 use overlay_common::wire::map_v4;
-use overlay_core::tables::MapUpdate;
+use overlay_core::policy::{Policy, PolicyAction, PolicyDirection, PolicyRule, Selector};
+use overlay_core::tables::{MapUpdate, NetPolicies};
 
 use super::packets::*;
 use super::rig::*;
@@ -30,6 +31,33 @@ fn a_destination_that_only_the_map_lacks() {
     assert_eq!(out.updates, [MapUpdate::SetFdb(key, FdbEntry::local(12))]);
     let sent = out.only();
     assert_eq!((sent.to, sent.vni, sent.inner), (To::Port(12), 1, frame));
+}
+
+#[test]
+fn a_frame_that_was_filtered_without_its_destination_is_not_sent() {
+    let mut rig = Rig::new();
+    let vni = endpoint(1, 11).vni;
+    let rule = PolicyRule {
+        direction: PolicyDirection::Egress,
+        from: Selector::Any,
+        to: Selector::Service("db".to_owned()),
+        protocol: None,
+        ports: None,
+        action: PolicyAction::Deny,
+    };
+    let name = "no-db".to_owned();
+    let (policies, deny) = (vec![Policy { name, vni, rule }], false);
+    rig.tables.policies_set(vni, NetPolicies { policies, deny });
+    for last in [2, 12] {
+        let frame = udp4(11, mac(last), v4(last), 10);
+        let mut out = rig.port(Reason::UnknownDestination, &frame);
+        let updates = std::mem::take(&mut out.updates);
+        assert!(
+            matches!(updates[..], [MapUpdate::SetFdb(..)]),
+            "{updates:?}"
+        );
+        out.dropped(DropReason::UnknownDestination);
+    }
 }
 
 #[test]
