@@ -273,7 +273,7 @@ impl Node {
             }
             while let Some(output) = swim.poll() {
                 match output {
-                    Output::Up(host) => self.view(|view| view.up(host)),
+                    Output::Up(host) => self.publish_if(|view| view.up(host)),
                     Output::Down(host) => self.view(|view| view.down(host, now)),
                     Output::Silent { host, found } => {
                         let concerned = self.view(|view| view.concerned(host, found));

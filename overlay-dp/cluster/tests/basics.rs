@@ -159,6 +159,9 @@ async fn a_host_hears_of_its_own_networks_and_can_look_at_others() {
     three.events_now();
     two.attached(network.vni);
     two.events_until(|event| *event == up(three.id(), &c)).await;
+    // A verdict about a host's data path may arrive after the host is back.
+    two.cluster.forget_host(three.id());
+    assert_eq!(two.cluster.endpoints(network.vni).len(), 1);
     three.cluster.clone().shutdown().await;
     two.events_until(|event| *event == Event::MemberDown(three.id()))
         .await;

@@ -314,17 +314,20 @@ impl ClusterView {
         is_peer.then(|| self.peers.entry(host).or_default())
     }
 
-    /// `host` is alive. Must be called before any of its logs are taken.
-    pub fn up(&mut self, host: HostId) {
+    /// `host` is alive. Must be called before any of its logs are taken. Returns true if it must be
+    /// asked for its logs again: then poll its follower, whose stream may have stayed open.
+    pub fn up(&mut self, host: HostId) -> bool {
         let Some(peer) = self.peers.get_mut(&host) else {
-            return;
+            return false;
         };
+        let revision = peer.revision;
         if peer.down.take().is_some() {
             peer.ask_anew();
             let member = self.state.host(host).cloned();
             self.events.extend(member.map(Event::MemberUp));
         }
         self.set_lost(host, false);
+        self.revision(host) != revision
     }
 
     /// `host` no longer answers. Its endpoints stay, since its data path may still work.

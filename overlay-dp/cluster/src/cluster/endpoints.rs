@@ -108,9 +108,13 @@ impl Cluster {
         look.whose_name(name, Instant::now() + LOOK).await
     }
 
-    /// Withdraws a host's endpoints at once, for when its data path is dead too. They come back
-    /// when the host does.
+    /// Withdraws the endpoints of a host that is down, because its data path is dead too. They come
+    /// back when the host does. Does nothing if it is already back.
     pub fn forget_host(&self, host: HostId) {
-        self.node.publish(|view| view.forget(host));
+        self.node.publish(|view| {
+            if !view.is_up(host) {
+                view.forget(host);
+            }
+        });
     }
 }

@@ -1,8 +1,9 @@
-//! Each two hosts have one connection with each other.
+//! The connections between hosts, and the streams on them.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
+use overlay_core::cluster_state::{LeaseRequest, NetworkSpec};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
@@ -42,13 +43,12 @@ fn links(hosts: &[Cluster]) -> Vec<usize> {
     pairs.map(|(from, to)| with(from, to)).collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_host_has_one_connection_with_each_other_one() {
-    let dirs = [(); 4].map(|()| TempDir::new().unwrap());
+/// Starts a cluster with one host for each directory, at addresses in 127.`net`.0.0/24.
+async fn cluster(net: u8, dirs: &[TempDir]) -> (Vec<Config>, Vec<Cluster>) {
     let configs: Vec<Config> = (1..)
-        .zip(&dirs)
+        .zip(dirs)
         .map(|(n, dir)| {
-            let vtep = IpAddr::V4(Ipv4Addr::new(127, 68, 0, n));
+            let vtep = IpAddr::V4(Ipv4Addr::new(127, net, 0, n));
             Config::new(dir.path(), format!("host{n}"), vtep)
         })
         .collect();
@@ -58,6 +58,45 @@ async fn a_restarted_host_has_one_connection_with_each_other_one() {
         let addr = format!("{}:{}", configs[0].vtep, configs[0].control_port);
         hosts.push(start(config, Start::Join { addr, token }).await);
     }
+    (configs, hosts)
+}
+
+/// A connection survives a short outage. Its streams then sleep until the next digest, which may be
+/// 40 s away.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_host_that_is_back_is_asked_for_its_endpoints_at_once() {
+    let dirs = [(); 2].map(|()| TempDir::new().unwrap());
+    let (_, hosts) = cluster(168, &dirs).await;
+    let spec = NetworkSpec {
+        name: "net".to_owned(),
+        ..NetworkSpec::default()
+    };
+    let network = hosts[0].network_create(spec, Vec::new()).await.unwrap();
+    let want = LeaseRequest::Addresses(1);
+    hosts[1].grant(network.vni, want).await.unwrap();
+    hosts[0].refresh().await.unwrap();
+    hosts[0].set_interest([network.vni].into());
+
+    let (node, peer) = (&hosts[0].node, hosts[1].node.gossip.swim.lock().me());
+    let streams = node.gossip.news.subscribe();
+    node.swim(|swim, now| {
+        node.view(|view| {
+            view.down(peer.host(), now);
+            view.forget(peer.host());
+        });
+        swim.forget(peer.host());
+        swim.connected(peer, now);
+    });
+    assert!(streams.has_changed().unwrap());
+    for host in hosts {
+        host.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_host_has_one_connection_with_each_other_one() {
+    let dirs = [(); 4].map(|()| TempDir::new().unwrap());
+    let (configs, mut hosts) = cluster(68, &dirs).await;
     for restarted in [0, 1] {
         hosts.remove(restarted).shutdown().await;
         // The others call it meanwhile.
