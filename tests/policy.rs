@@ -173,9 +173,6 @@ fn policies_are_enforced() {
         by_name(&bed)?;
         services_and_names(&bed)?;
 
-        // The agent must have removed the service's VIP. Its successor would only do that in its
-        // first sweep, after half a minute.
-        lab.verify_clean(SOON)?;
         // Without an agent it holds as well, and while the next one starts.
         bed.agents.remove(0).kill();
         bed.only_api_gets_in()?;

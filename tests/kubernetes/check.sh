@@ -47,7 +47,6 @@ starts() {
 ready() { k wait --for=condition=Ready pods --all --timeout=90s > /dev/null; sleep 2; }
 agent_of() { kc -n overlay-dp get pods --field-selector "spec.nodeName=$1" --sort-by .metadata.creationTimestamp -o jsonpath='overlay-dp/{.items[-1].metadata.name}'; }
 rolled_out() { works kc -n overlay-dp rollout status daemonset/overlay-dp --timeout=240s; }
-# A restarted agent deletes the stale entries of its maps after 30 s.
 verified() { local n; for n in $NODES; do soon 45 "verify on $n" '^0$|exit 0' eval "odp $n verify; echo exit \$?"; done; }
 SEES='^[^ ]+ sees [^ ]+$'                      # one server has answered every time
 ALL='^(web-[^ ]+ sees [^ ]+ ?){3}$'            # all three of the service 'web' have

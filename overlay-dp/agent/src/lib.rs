@@ -5,7 +5,7 @@
 //!   agent                                        the event loop, which routes events
 //!   reconciler, verify                           apply and check the desired state
 //!   ports | underlay | egress | services | policies | dns | encryption
-//!   desired | datapath | addresses
+//!   desired | datapath | addresses | remote
 //!   local                                        the ports and static entries, and their journal
 //! ```
 //!
@@ -34,6 +34,7 @@ mod policies;
 mod ports;
 mod process;
 mod reconciler;
+mod remote;
 mod report;
 mod services;
 mod steps;

@@ -83,13 +83,12 @@ impl Snapshot {
 
     async fn check_here(self) -> Result<Checked> {
         let (cluster, mut report) = (&self.cluster, self.report);
-        let silent = underlay::silent_vteps(cluster);
-        underlay::check_cluster(cluster, &self.tables, &silent, &mut report);
+        underlay::check_cluster(cluster, &self.tables, &mut report);
         multicast::check(cluster, &self.tables, self.groups.as_deref(), &mut report);
         let host = Netlink::new()?;
         let links = links(&host).await?;
         let damage = Damage {
-            datapath: self.datapath.check(&silent, &links, &mut report)?,
+            datapath: self.datapath.check(&links, &mut report)?,
             ports: self.ports.check(&host, &links, &mut report).await?,
         };
         if let Some(name) = self.data_port
@@ -128,6 +127,6 @@ pub async fn repair(
     ports.on_host(&HostEvent::Overrun, datapath).await;
     ports.announce_all();
     multicast::announce_groups(cluster, datapath);
-    parts.underlay.reload_tables().await;
+    parts.underlay.reload_tables(datapath).await;
     reconciler.repair(&damage.ports, parts).await;
 }

@@ -19,7 +19,6 @@ mod test_run;
 mod underlay;
 mod updates;
 
-use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{Ordering, fence};
@@ -29,12 +28,8 @@ use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, RingBuf, Xs
 use aya::{Ebpf, EbpfLoader, Pod};
 use overlay_api::instance::{LAYOUT_VERSION, maps_dir};
 use overlay_common::conntrack::{Entry, Key};
-use overlay_common::layout::{
-    Config, FDB_BACKEND, FloatingKey, NeighbourEntry, NeighbourKey, names,
-};
+use overlay_common::layout::{Config, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, names};
 use overlay_common::underlay::Underlay;
-use overlay_common::wire::Ip16;
-use overlay_core::tables::Tables;
 
 use inspector::TableMaps;
 use layouts::Late;
@@ -175,33 +170,12 @@ impl Bpf {
             .collect::<Result<_, _>>()?)
     }
 
-    /// Removes entries that are not in the tables, except those that lead to a VTEP for which
-    /// `keep` returns true.
+    /// The entries of the FDB map.
     ///
     /// # Errors
     /// Fails if the kernel refuses.
-    pub fn sweep(&mut self, wanted: &Tables, keep: impl Fn(&Ip16) -> bool) -> Result<Swept> {
-        let swept = self.maps.tables.sweep(wanted, keep);
-        self.maps.forget()?;
-        self.retry();
-        Ok(swept?)
-    }
-
-    /// Marks the endpoints that an earlier agent has left as [`FDB_BACKEND`], because this host
-    /// redirects connections to them. Their hosts may not have announced them yet.
-    ///
-    /// # Errors
-    /// Fails if the kernel refuses.
-    pub fn expect_answers(&mut self) -> Result<()> {
-        let fdb = &mut self.maps.tables.fdb;
-        let entries: Vec<_> = fdb.iter().collect::<Result<_, _>>()?;
-        for (key, entry) in entries {
-            let is_endpoint = !(entry.is_router() || entry.is_service() || entry.is_gateway());
-            if is_endpoint && !entry.is_backend() {
-                fdb.insert(key, entry.with(FDB_BACKEND), 0)?;
-            }
-        }
-        Ok(self.maps.forget()?)
+    pub fn fdb(&self) -> Result<Vec<(FdbKey, FdbEntry)>> {
+        Ok(self.maps.tables.fdb.iter().collect::<Result<_, _>>()?)
     }
 
     /// Whether an earlier agent has left pinned links below `pin_dir`.
@@ -272,67 +246,6 @@ impl Maps {
     }
 }
 
-impl TableMaps {
-    fn sweep(&mut self, wanted: &Tables, keep: impl Fn(&Ip16) -> bool) -> Result<Swept, MapError> {
-        let mut swept = Swept::default();
-        let mut kept_macs = HashSet::new();
-        sweep_map(&mut self.fdb, &mut swept, |key, entry| {
-            if wanted.fdb_entry(key).is_some() {
-                return Stale::No;
-            }
-            if entry.port().is_some() || !keep(entry.vtep()) {
-                return Stale::Yes;
-            }
-            kept_macs.insert((key.vni(), key.mac()));
-            Stale::Kept
-        })?;
-        sweep_map(&mut self.neighbours, &mut swept, |key, entry| {
-            let is_wanted = wanted.neighbour_entry(key.vni(), key.ip()).is_some();
-            Stale::new(is_wanted, || kept_macs.contains(&(key.vni(), entry.mac)))
-        })?;
-        let floating: HashSet<FloatingKey> = wanted.floating().collect();
-        sweep_map(&mut self.floating, &mut swept, |key, _| {
-            Stale::new(floating.contains(key), || false)
-        })?;
-        // Those of ports go first, so that none is left without the reserved ones.
-        for reserved in [false, true] {
-            sweep_map(&mut self.prefixes, &mut swept, |key, _| {
-                Stale::new(
-                    wanted.has_prefix(key) || key.is_reserved() != reserved,
-                    || false,
-                )
-            })?;
-        }
-        self.sweep_paths(wanted, &mut swept)?;
-        sweep_map(&mut self.slots, &mut swept, |key, peer| {
-            let is_wanted = wanted.slot_entry(key).is_some();
-            Stale::new(is_wanted, || kept_macs.contains(&(key.vni(), peer.mac)))
-        })?;
-        sweep_map(&mut self.vteps, &mut swept, |ip, _| {
-            Stale::new(wanted.vtep_entry(ip).is_some(), || keep(ip))
-        })?;
-        sweep_map(&mut self.ports, &mut swept, |ifindex, _| {
-            Stale::new(wanted.port_entry(*ifindex).is_some(), || false)
-        })?;
-        sweep_map(&mut self.filters, &mut swept, |ifindex, _| {
-            Stale::new(wanted.filter_entry(*ifindex).is_some(), || false)
-        })?;
-        sweep_map(&mut self.rules, &mut swept, |key, _| {
-            Stale::new(wanted.rule_entry(key).is_some(), || false)
-        })?;
-        sweep_map(&mut self.networks, &mut swept, |vni, _| {
-            Stale::new(wanted.network_entry(*vni).is_some(), || false)
-        })?;
-        Ok(swept)
-    }
-
-    fn sweep_paths(&mut self, wanted: &Tables, swept: &mut Swept) -> Result<(), MapError> {
-        sweep_map(&mut self.paths, swept, |key, _| {
-            Stale::new(wanted.has_path(key) != Some(false), || false)
-        })
-    }
-}
-
 /// With whole keys, a trie is read and written by the same system calls as a hash map.
 fn by_whole_keys<K: Pod, V: Pod>(map: Map) -> Result<HashMap<MapData, K, V>> {
     match map {
@@ -349,53 +262,4 @@ fn absent_is_fine(result: Result<(), MapError>) -> Result<(), MapError> {
         }
         other => other,
     }
-}
-
-/// The result of a sweep.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Swept {
-    /// Number of removed entries.
-    pub removed: usize,
-    /// Number of entries that are not in the tables, but were kept.
-    pub kept: usize,
-}
-
-/// Whether a sweep removes an entry.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stale {
-    No,
-    Kept,
-    Yes,
-}
-
-impl Stale {
-    fn new(is_wanted: bool, is_kept: impl FnOnce() -> bool) -> Stale {
-        match is_wanted {
-            true => Stale::No,
-            false if is_kept() => Stale::Kept,
-            false => Stale::Yes,
-        }
-    }
-}
-
-fn sweep_map<K: Pod, V: Pod>(
-    map: &mut HashMap<MapData, K, V>,
-    swept: &mut Swept,
-    mut judge: impl FnMut(&K, &V) -> Stale,
-) -> Result<(), MapError> {
-    // Collect the keys first: deleting an entry during the iteration would restart it.
-    let mut gone = Vec::new();
-    for entry in map.iter() {
-        let (key, value) = entry?;
-        match judge(&key, &value) {
-            Stale::No => {}
-            Stale::Kept => swept.kept += 1,
-            Stale::Yes => gone.push(key),
-        }
-    }
-    for key in gone {
-        absent_is_fine(map.remove(&key))?;
-        swept.removed += 1;
-    }
-    Ok(())
 }

@@ -7,7 +7,7 @@ use overlay_common::underlay::Underlay;
 use overlay_core::tables::Tables;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::{Bpf, Swept};
+use super::{Bpf, absent_is_fine};
 
 impl Bpf {
     /// Makes the programs use the next hops in the map for this long from now.
@@ -34,10 +34,13 @@ impl Bpf {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn sweep_paths(&mut self, wanted: &Tables) -> Result<()> {
-        Ok(self
-            .maps
-            .tables
-            .sweep_paths(wanted, &mut Swept::default())?)
+        let paths = &mut self.maps.tables.paths;
+        // Collect the keys first: deleting an entry during the iteration would restart it.
+        let keys: Vec<_> = paths.keys().collect::<Result<_, _>>()?;
+        for key in keys.iter().filter(|it| wanted.has_path(it) == Some(false)) {
+            absent_is_fine(paths.remove(key))?;
+        }
+        Ok(())
     }
 
     fn change_underlay(&mut self, change: impl FnOnce(Underlay) -> Underlay) -> Result<()> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use overlay_core::cluster_state::Version;
 use overlay_core::model::{Host, HostId, NatTraversal};
-pub use overlay_gossip::Event;
+pub use overlay_gossip::{Announcements, Event};
 
 use crate::control;
 use crate::error::Error;
@@ -245,6 +245,15 @@ pub struct Member {
     pub outdated: bool,
     /// Whether it is this host.
     pub me: bool,
+}
+
+/// Identifies the starts of this host. Every release gives each start a new number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Incarnations {
+    /// That of the start before this one.
+    pub previous: u64,
+    /// That of this start.
+    pub current: u64,
 }
 
 /// Numbers of messages and connections refused since the start.

@@ -17,7 +17,7 @@ use rand::rngs::StdRng;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, sleep_until};
 
-use crate::api::{Event, Member, MemberState};
+use crate::api::{Event, Incarnations, Member, MemberState};
 use crate::node::{Node, count};
 use crate::state::{Stored, Unsaved};
 use crate::transport::CloseReason;
@@ -54,6 +54,7 @@ pub struct Gossip {
     /// The connections to each host, newest last.
     links: Mutex<BTreeMap<HostId, Vec<Connection>>>,
     pub releases: Releases,
+    pub incarnations: Incarnations,
     /// Signals that the view has changed, so that streams may have something to send or to ask for.
     news: watch::Sender<()>,
     /// Signals that this manager has something to pass on about large networks.
@@ -71,7 +72,8 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    pub fn new(stored: Stored, retention: Duration) -> Gossip {
+    /// `previous` is the incarnation of this host's last start.
+    pub fn new(stored: Stored, previous: u64, retention: Duration) -> Gossip {
         let (me, incarnation) = (stored.id, stored.incarnation);
         let rng = StdRng::from_rng(&mut rand::rng());
         let now = Instant::now();
@@ -82,6 +84,10 @@ impl Gossip {
             view: Mutex::new(view),
             links: Mutex::default(),
             releases: Releases::default(),
+            incarnations: Incarnations {
+                previous,
+                current: incarnation,
+            },
             news: watch::Sender::new(()),
             reflected: watch::Sender::new(()),
             heard: watch::Sender::new(()),
@@ -319,6 +325,7 @@ impl Node {
 }
 
 /// A temporary interest in a network, which need not be attached here.
+#[must_use = "dropping it ends the interest"]
 pub struct NetworkSubscription {
     node: Arc<Node>,
     vni: Vni,

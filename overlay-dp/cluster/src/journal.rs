@@ -117,9 +117,17 @@ impl<C: Serialize + DeserializeOwned> Journal<C> {
     pub fn text(changes: &[C]) -> io::Result<Vec<u8>> {
         let mut bytes = line(&Head { journal: FORMAT })?;
         for change in changes {
-            bytes.extend(line(&[change])?);
+            bytes.extend(Journal::line(change)?);
         }
         Ok(bytes)
+    }
+
+    /// What to append to a [`Journal::text`] for one more change.
+    ///
+    /// # Errors
+    /// Returns an error if JSON can't express it.
+    pub fn line(change: &C) -> io::Result<Vec<u8>> {
+        line(&[change])
     }
 
     /// The changes in all complete lines, and where these end.

@@ -43,13 +43,14 @@ mod transport;
 mod wire;
 
 pub use api::{
-    Config, ControlStatus, Counters, Event, Member, MemberState, Start, StoredSummary,
-    forget_if_expired, stored,
+    Announcements, Config, ControlStatus, Counters, Event, Incarnations, Member, MemberState,
+    Start, StoredSummary, forget_if_expired, stored,
 };
 pub use cluster::Cluster;
 pub use control::{DEFAULT_PORT as CONTROL_PORT, find_manager, literal, resolve};
 pub use error::Error;
 pub use file::replace as replace_file;
+pub use gossip::NetworkSubscription;
 pub use journal::Journal;
 pub use paths::{EspReceiver, PathCounter, PathCounters, PathEvent, PathLayer};
 pub use peers::PeerRequest;

@@ -297,7 +297,8 @@ async fn run(
         }
         None => None,
     };
-    stored.incarnation = wall_clock().max(stored.incarnation + 1);
+    let previous = stored.incarnation;
+    stored.incarnation = wall_clock().max(previous + 1);
     let store = Store::create(&config.state_dir, &stored)?;
     state::keep_new_raft(&config.state_dir)?;
     let resumes = matches!(origin, Origin::Disk);
@@ -313,7 +314,7 @@ async fn run(
         identity: stored.identity.clone(),
         store,
         addresses: Addresses::new(stored.id, kept.clone(), &stored.state),
-        gossip: Gossip::new(stored, config.retention),
+        gossip: Gossip::new(stored, previous, config.retention),
         events,
         backlog: backlog.clone(),
     })?;

@@ -6,6 +6,7 @@ mod encryption;
 mod ids;
 mod name;
 mod nat_traversal;
+pub mod placeholder;
 mod service;
 mod swarm;
 

@@ -2,7 +2,7 @@
 //! agree on the policies. A container's rate limit is known only to its own host.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
@@ -11,7 +11,7 @@ use overlay_common::wire::{PROTO_TCP, PROTO_UDP};
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::format::{self, Since};
-use crate::model::{Endpoint, Vni, check_name, is_same_name};
+use crate::model::{Vni, check_name, is_same_name, placeholder};
 use crate::rules::{Peer, Ports, Rule};
 
 /// A named rule for a network.
@@ -176,32 +176,8 @@ pub enum PolicyError {
 }
 
 impl Policy {
-    /// The policy with the addresses of the peer container in place of its name: one policy for
-    /// each address. Without such a container, the peer is an address that nobody can have,
-    /// because an allow policy also denies what it doesn't allow.
-    pub fn resolved<'a>(&self, endpoints: impl IntoIterator<Item = &'a Endpoint>) -> Vec<Policy> {
-        let Selector::Container(name) = self.rule.peer() else {
-            return vec![self.clone()];
-        };
-        let endpoints = endpoints.into_iter();
-        let named = endpoints.filter(|it| !it.router && is_same_name(&it.name, name));
-        let mut ips: Vec<IpAddr> = named.flat_map(|it| it.ips.iter().copied()).collect();
-        if ips.is_empty() {
-            ips.push(Ipv4Addr::LOCALHOST.into());
-        }
-        let with = |ip| {
-            let mut policy = self.clone();
-            let peer = match self.rule.direction {
-                PolicyDirection::Ingress => &mut policy.rule.from,
-                PolicyDirection::Egress => &mut policy.rule.to,
-            };
-            *peer = Selector::Addresses(IpNetwork::from(ip));
-            policy
-        };
-        ips.into_iter().map(with).collect()
-    }
-
-    /// The rule of a [resolved](Policy::resolved) policy.
+    /// The policy's rule. One whose peer is a container has no peers yet: only the tables know that
+    /// container's addresses.
     pub fn compiled(&self) -> Rule {
         let PolicyRule {
             protocol, ports, ..
@@ -312,6 +288,9 @@ impl PolicyRule {
 /// services may have the same number. This gives nobody more rights, because whoever can choose a
 /// service's name to match another's number could also use the other's name.
 pub fn identity(service: &str) -> u32 {
+    if let Some(identity) = placeholder::service_identity(service) {
+        return identity;
+    }
     // FNV-1a.
     let step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
     let folded = service.bytes().map(|byte| byte.to_ascii_lowercase());
@@ -466,7 +445,7 @@ impl RateLimit {
 mod tests {
     use super::*;
     use crate::format::Format;
-    use crate::model::MacAddr;
+    use std::net::Ipv4Addr;
 
     fn rule(to: &str, from: &str, ports: Option<&str>) -> Result<PolicyRule, PolicyError> {
         let rule = PolicyRule {
@@ -540,38 +519,6 @@ mod tests {
         let of = |from| format::needed(&rule("any", from, None).unwrap());
         assert_eq!(of("service:web"), Format::FIRST);
         assert_eq!(of("container:web").number(), 7);
-    }
-
-    #[test]
-    fn a_source_container_is_known_by_its_addresses() {
-        let mut policy = Policy {
-            name: "backup".to_owned(),
-            vni: Vni::new(4096).unwrap(),
-            rule: rule("service:db", "container:c1", None).unwrap(),
-        };
-        let endpoint = Endpoint {
-            name: "C1".to_owned(),
-            vni: policy.vni,
-            mac: MacAddr([2, 0, 0, 0, 0, 5]),
-            ips: vec!["10.0.0.5".parse().unwrap(), "fd00::5".parse().unwrap()],
-            aliases: Vec::new(),
-            service: None,
-            router: false,
-            unready: false,
-            network_id: None,
-            swarm_vip: None,
-        };
-        let sources = |policy: &Policy, endpoints: &[Endpoint]| {
-            let resolved = policy.resolved(endpoints).into_iter();
-            resolved
-                .map(|it| it.rule.from.to_string())
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(sources(&policy, &[endpoint]), ["10.0.0.5", "fd00::5"]);
-        // Nobody is let in then.
-        assert_eq!(sources(&policy, &[]), ["127.0.0.1"]);
-        policy.rule.from = Selector::Any;
-        assert_eq!(policy.resolved([]), [policy]);
     }
 
     fn peers(rule: PolicyRule) -> Vec<Peer> {

@@ -6,6 +6,7 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::{A, AAAA, HINFO, PTR, SOA, SRV};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use overlay_core::backends::{BackendSet, Health};
+use overlay_core::model::placeholder::is_placeholder;
 use overlay_core::model::{Endpoint, ServicePort, Vni};
 
 use crate::encode;
@@ -230,9 +231,14 @@ impl Answering<'_> {
         endpoints.filter_map(|key| self.zone.endpoint(key))
     }
 
-    /// `<name>.<network>`; `None` for the few names that DNS can't express, such as `a..b`.
+    /// `<name>.<network>`; `None` for the few names that DNS can't express, such as `a..b`, and
+    /// for placeholders.
     fn full_name(&self, name: &str) -> Option<Name> {
-        let network = self.zone.network.as_ref()?;
+        let network = self
+            .zone
+            .network
+            .as_ref()
+            .filter(|_| !is_placeholder(name))?;
         to_dns(&format!("{name}.{}", network.name))
     }
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
+use overlay_core::model::placeholder::is_placeholder;
 use overlay_core::model::{Endpoint, HostId, Network, ServicePort, Vni};
 
 /// The names in all networks whose endpoints this host knows.
@@ -242,15 +243,18 @@ impl Zone {
     }
 
     fn insert(&mut self, key: Key, endpoint: Endpoint) {
-        add(&mut self.named, inverted(&endpoint.name), &key);
+        // Without a name of its own, an endpoint is only found as a task.
+        if !is_placeholder(&endpoint.name) {
+            add(&mut self.named, inverted(&endpoint.name), &key);
+            for ip in &endpoint.ips {
+                add(&mut self.addresses, *ip, &key);
+            }
+        }
         for name in other_names(&endpoint) {
             add(&mut self.called, inverted(name), &key);
         }
         if let Some(service) = &endpoint.service {
             add(&mut self.services, service.to_ascii_lowercase(), &key);
-        }
-        for ip in &endpoint.ips {
-            add(&mut self.addresses, *ip, &key);
         }
         self.endpoints.insert(key, endpoint);
     }

@@ -23,13 +23,13 @@ mod wire;
 pub use log::{MAX_ENDPOINTS, MAX_WAITING, OwnLogs};
 pub use session::{Fault, Follower, Leader};
 pub use swim::Swim;
-pub use view::ClusterView;
+pub use view::{Announcements, ClusterView};
 pub use wire::{MAX_FRAME, Position};
 
 /// What the agent must act on. It starts with an [`Event::NetworkAdded`] for every network that is
-/// already known. A host's [`Event::MemberUp`] comes before its first endpoint, and an endpoint's
-/// events come between those of its network. Endpoints are only reported for networks that this
-/// host is interested in.
+/// already known. A host's [`Event::MemberUp`] comes before its first endpoint, unless that was
+/// [restored](ClusterView::restore), and an endpoint's events come between those of its network.
+/// Endpoints are only reported for networks that this host is interested in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A host is up, or its addresses have changed. A new host counts as up if this one needs no

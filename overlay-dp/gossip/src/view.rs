@@ -1,7 +1,7 @@
 //! What this host knows of the cluster, and what its agent must be told. Sans-IO.
 //!
 //! The cluster state comes from the managers, and each host's endpoints from that host
-//! ([`PeerLog`]). The agent sees an endpoint only if both agree on it ([`ClusterState::check`]),
+//! ([`PeerLog`]). The agent sees an endpoint only if both agree on it ([`ClusterState::check_addresses`]),
 //! whichever arrives first.
 //!
 //! A host is followed in networks that this one is interested in and the other has a grant in.
@@ -25,6 +25,7 @@ mod client;
 mod logs;
 mod neighbours;
 mod reflector;
+mod restore;
 mod signed;
 mod state;
 
@@ -32,6 +33,7 @@ use client::Client;
 use neighbours::Neighbours;
 pub(crate) use reflector::Move;
 use reflector::Reflector;
+pub use restore::Announcements;
 
 /// The queue of events keeps room for so many.
 const KEPT_EVENTS: usize = 64;
@@ -50,6 +52,8 @@ struct Peer {
     revision: u64,
     /// Its endpoints were withdrawn by [`ClusterView::forget`].
     forgotten: bool,
+    /// It has restored endpoints, and the agent has not been told whether it is up.
+    awaited: bool,
 }
 
 /// What this host knows of the cluster.
@@ -321,6 +325,7 @@ impl ClusterView {
             return false;
         };
         let revision = peer.revision;
+        peer.awaited = false;
         if peer.down.take().is_some() {
             peer.ask_anew();
             let member = self.state.host(host).cloned();
@@ -335,11 +340,19 @@ impl ClusterView {
         let Some(peer) = self.peer(host) else {
             return;
         };
-        if peer.down.is_none() {
+        if std::mem::take(&mut peer.awaited) || peer.down.is_none() {
             peer.down = Some(now);
             self.events.push_back(Event::MemberDown(host));
         }
         self.set_lost(host, true);
+    }
+
+    /// Starts the retention time of a host that is down again, because its data path answers.
+    pub fn retain(&mut self, host: HostId, now: Instant) {
+        let peer = self.peers.get_mut(&host);
+        if let Some(since) = peer.and_then(|peer| peer.down.as_mut()) {
+            *since = now;
+        }
     }
 
     /// Withdraws a host's endpoints at once, because its data path is dead too. They come back when
@@ -372,6 +385,7 @@ impl ClusterView {
     /// replaces a reflector that is down. Call this a few times a second.
     pub fn expire(&mut self, now: Instant) {
         self.tick_client(now);
+        self.report_absent(now);
         let late = self.peers.iter().filter(|(_, peer)| {
             let silence = peer.down.map(|since| now.saturating_duration_since(since));
             peer.account.records > 0 && silence.is_some_and(|silence| silence >= self.retention)

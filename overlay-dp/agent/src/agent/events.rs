@@ -12,6 +12,7 @@ use crate::underlay::Due;
 impl Agent {
     pub(super) async fn on_cluster(&mut self, event: Event) {
         let parts = &mut self.parts;
+        parts.remote.on_cluster(&event);
         parts.ports.on_cluster(&event, &mut parts.datapath).await;
         if let Event::NetworkRemoved(network) = &event {
             parts.statics().remove_network(network.vni);
@@ -20,7 +21,7 @@ impl Agent {
         if let Event::NetworkAdded(network) = &event {
             parts.ports.fit_mtu(network, &parts.datapath).await;
         }
-        parts.underlay.on_cluster(&event, &parts.datapath).await;
+        parts.underlay.on_cluster(&event, &mut parts.datapath).await;
         parts.dns.on_cluster(&event);
         parts.encryption.on_cluster(&event, &self.cluster);
         self.reconciler.on_cluster(&event, parts);
@@ -62,8 +63,7 @@ impl Agent {
         let parts = &mut self.parts;
         parts.underlay.on_tick(sends_in_clear).await;
         parts.egress.retry().await;
-        let unconfirmed = || parts.underlay.unconfirmed(parts.ports.state().networks());
-        parts.datapath.sweep(unconfirmed);
+        parts.remote.retry();
         let running = parts.datapath.on_tick(parts.underlay.uplink());
         let running = running.and(parts.encryption.on_tick());
         if let Err(error) = running.and(parts.dns.check_running()) {

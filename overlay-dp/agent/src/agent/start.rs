@@ -10,7 +10,7 @@ use anyhow::Result;
 use futures_util::FutureExt as _;
 use overlay_api::Instance;
 use overlay_api::datapath::OnExit;
-use overlay_bpf::Spis;
+use overlay_bpf::{Bpf, Spis};
 use overlay_cluster::{Cluster, Event, Start};
 use overlay_host::{HostEvent, Monitor, Netlink, Uplink};
 use overlay_kubernetes::join_secret::{self, Controller};
@@ -29,6 +29,7 @@ use crate::policies::{Pods, Policies, takeover};
 use crate::ports::Ports;
 use crate::process::{Lock, service_manager};
 use crate::reconciler::{Components, Reconciler};
+use crate::remote::Remote;
 use crate::services::Services;
 use crate::steps::Steps;
 use crate::underlay::{DataPort, Underlay, find_uplink};
@@ -71,6 +72,7 @@ pub(super) async fn start(
     let is_member = start.resumes();
     let store = Store::open(&options.instance.state_dir())?;
     overlay_host::bpffs::ensure_mounted(Instance::BPFFS.as_ref())?;
+    let has_maps = Bpf::is_pinned(&options.instance.pin_dir());
     steps.done("checks");
     // Until there are new keys, encrypted networks carry nothing. So if the last agent had any, they
     // come first, and are negotiated while the kernel checks the programs.
@@ -99,8 +101,9 @@ pub(super) async fn start(
         prepared,
     };
     let finish = async {
+        let remote = Remote::open(&checked.options.instance, &cluster, has_maps)?;
         let events = (cluster_events, host_events);
-        let mut agent = take_over(checked, &cluster, events, &mut steps).await?;
+        let mut agent = take_over(checked, (&cluster, remote), events, &mut steps).await?;
         agent.metrics = metrics;
         match std::fs::remove_file(agent.options.instance.restore_file()) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
@@ -144,7 +147,7 @@ async fn start_cluster(
 /// Creates the components, and changes what an earlier agent left.
 async fn take_over(
     checked: Checked,
-    cluster: &Cluster,
+    (cluster, mut remote): (&Cluster, Remote),
     (cluster_events, host_events): (mpsc::Receiver<Event>, mpsc::Receiver<HostEvent>),
     steps: &mut Steps,
 ) -> Result<Agent> {
@@ -179,9 +182,10 @@ async fn take_over(
     if options.is_in_kubernetes() {
         copy::attach(&mut store, instance, cluster, is_member).await?;
     }
+    let known = remote.restore(&prepared.bpf, &store).await?;
+    steps.done("endpoints");
     let local = prepared.tables.read().local();
-    let found =
-        cluster.state(|state| takeover::filters(&mut prepared.bpf, local, &store, state))?;
+    let found = takeover::filters(&mut prepared.bpf, local, &store, (cluster, &known))?;
     let (pods, pod_rules) = options
         .is_in_kubernetes()
         .then(|| Pods::new(&store, found))
@@ -209,13 +213,21 @@ async fn take_over(
         policies: Policies::new(cluster, datapath.tables()),
         dns: Dns::start(queries, cluster, &options.resolv_conf, is_restart),
         pods,
+        remote,
         monitor: monitor::Monitor::default(),
         encryption,
         ports,
         datapath,
     };
-    let mut reconciler = Reconciler::start(&options, cluster, &host, &mut parts).await;
+    // The tables get all that is known before the maps change, so that traffic never meets a
+    // part of it.
     parts.statics().load().await;
+    for event in known {
+        parts.underlay.on_cluster(&event, &mut parts.datapath).await;
+        parts.dns.on_cluster(&event);
+    }
+    parts.ports.load(&parts.datapath);
+    let mut reconciler = Reconciler::start(&options, cluster, &host, &mut parts).await;
     parts.ports.take_over(&mut parts.datapath).await?;
     if let Some((secret, rules)) = options.join_secret.as_ref().zip(pod_rules) {
         parts.ports.protect_pods(secret, &options, rules)?;

@@ -26,6 +26,7 @@ use overlay_cluster::Event;
 use overlay_common::counters::DropReason;
 use overlay_common::layout::Config;
 use overlay_common::monitor::Report;
+use overlay_core::model::Endpoint;
 use overlay_core::tables::Tables;
 use overlay_host::{HostEvent, PuntPair, Uplink};
 use parking_lot::RwLock;
@@ -146,6 +147,9 @@ impl Datapath {
     /// Like [`Datapath::flush`], but returns the first error. Later updates are still written.
     fn try_flush(&mut self) -> Result<()> {
         let mut result = Ok(());
+        if !self.takeover.has_maps {
+            return result;
+        }
         loop {
             let Some(update) = self.tables.write().poll_update() else {
                 break;
@@ -174,6 +178,25 @@ impl Datapath {
                 tracing::error!("{error:#}");
             }
         }
+    }
+
+    /// Adds or changes another host's endpoint. The slow path only sees it once the maps have it: the
+    /// programs filter what the slow path delivers, and need the endpoint's rules and service for that.
+    ///
+    /// # Errors
+    /// Returns an error if the tables reject it.
+    pub fn add_endpoint(&mut self, vtep: IpAddr, endpoint: &Endpoint) -> Result<()> {
+        self.flush();
+        let mut tables = self.tables.write();
+        tables.endpoint_up(vtep, endpoint)?;
+        while self.takeover.has_maps
+            && let Some(update) = tables.poll_update()
+        {
+            if let Err(error) = self.bpf.apply(update) {
+                tracing::error!("{error:#}");
+            }
+        }
+        Ok(())
     }
 
     /// Adds a port to the tables, or updates it there.
@@ -283,7 +306,6 @@ impl Datapath {
                 tracing::info!(network = %network.name, "network removed");
                 self.tables.write().network_remove(network.vni);
             }
-            Event::MemberUp(_) | Event::MemberLeft(_) => self.on_membership_change(),
             _ => {}
         }
     }

@@ -88,7 +88,7 @@ pub struct Prepared {
     pub bpf: Bpf,
     /// The forwarding tables.
     pub tables: Arc<RwLock<Tables>>,
-    /// The running slow path.
+    /// The slow path, which has yet to begin.
     pub slow: SlowThread,
     /// Containers' DNS queries, which the slow path queues here.
     pub dns: Arc<DnsQueue>,
@@ -153,9 +153,6 @@ pub async fn prepare(
         mtu: inner_mtu,
         redirects: options.is_in_kubernetes(),
     };
-    if local.redirects {
-        bpf.expect_answers()?;
-    }
     let tables = Arc::new(RwLock::new(Tables::new(local)?));
     let dns = Arc::new(DnsQueue::new()?);
     let slow = SlowThread::start(xsk, Arc::clone(&tables), Arc::clone(&dns), options.flood)?;

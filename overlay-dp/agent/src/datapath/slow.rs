@@ -7,8 +7,8 @@
 //! The agent tells the other hosts.
 
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -73,11 +73,13 @@ struct Shared {
 /// The slow path and its thread. Dropping this stops the thread.
 pub struct SlowThread {
     shared: Arc<Shared>,
+    /// Dropping this lets the thread begin, so it must come before `thread`.
+    hold: Option<mpsc::Sender<()>>,
     thread: XskThread,
 }
 
 impl SlowThread {
-    /// Starts the thread on a socket.
+    /// Starts the thread on a socket. Frames wait there until [`SlowThread::begin`].
     ///
     /// # Errors
     /// Returns an error if the kernel provides no thread or file descriptor.
@@ -101,7 +103,9 @@ impl SlowThread {
             is_watched: AtomicBool::new(false),
             reports: ArrayQueue::new(REPORTS),
         });
+        let (hold, held) = mpsc::channel();
         let worker = SlowWorker {
+            held: Some(held),
             tables,
             shared: Arc::clone(&shared),
             slow: SlowPath::new(flood),
@@ -110,7 +114,16 @@ impl SlowThread {
             shown: (None, Duration::ZERO),
         };
         let thread = XskThread::start("slow-path", xsk, Some(dns.wakeups()), worker)?;
-        Ok(SlowThread { shared, thread })
+        Ok(SlowThread {
+            shared,
+            hold: Some(hold),
+            thread,
+        })
+    }
+
+    /// Lets the thread handle frames. Call this once the tables are complete, and in the maps.
+    pub fn begin(&mut self) {
+        self.hold = None;
     }
 
     /// The socket that receives punted frames.
@@ -191,6 +204,8 @@ impl SlowThread {
 
 /// The thread's own state.
 struct SlowWorker {
+    /// Is closed by [`SlowThread::begin`].
+    held: Option<mpsc::Receiver<()>>,
     tables: Arc<RwLock<Tables>>,
     shared: Arc<Shared>,
     slow: SlowPath,
@@ -223,6 +238,10 @@ impl SlowWorker {
 
 impl Worker for SlowWorker {
     fn batch(&mut self, xsk: &mut Xsk) {
+        if let Some(held) = self.held.take() {
+            let _ = held.recv();
+            self.begin = Instant::now();
+        }
         let now = self.begin.elapsed();
         while let Some(command) = self.shared.commands.pop() {
             match command {

@@ -1,11 +1,9 @@
-//! Takes over the data path of an earlier agent: removes its stale map entries, and replaces its
+//! Takes over the data path of an earlier agent: brings its maps up to date, and replaces its
 //! programs if their maps have another layout.
 
-use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use overlay_bpf::Swept;
-use overlay_common::wire::Ip16;
+use anyhow::Result;
 
 use super::Datapath;
 
@@ -20,13 +18,8 @@ pub struct Takeover {
     started: Instant,
     /// Whether all endpoints were known at the last check.
     was_known: bool,
-    /// Whether the maps may have entries to sweep.
-    is_sweep_due: bool,
-    /// Whether the last sweep kept entries, because their hosts weren't alive.
-    has_kept_entries: bool,
-    /// Whether there has been a tick since the start. By the next one, all live hosts have
-    /// announced their endpoints.
-    has_ticked: bool,
+    /// Whether the maps follow the tables. Until then they stay as the last agent has left them.
+    pub has_maps: bool,
 }
 
 impl Takeover {
@@ -34,14 +27,26 @@ impl Takeover {
         Takeover {
             started: Instant::now(),
             was_known: false,
-            is_sweep_due: true,
-            has_kept_entries: true,
-            has_ticked: false,
+            has_maps: false,
         }
     }
 }
 
 impl Datapath {
+    /// Makes the maps equal to the tables, follows the tables from now on, and lets the slow path
+    /// begin. The tables must have all that is known: whatever else is in the maps is removed.
+    ///
+    /// # Errors
+    /// Returns an error if the maps can't be read.
+    pub fn take_over_maps(&mut self) -> Result<()> {
+        let have = self.bpf.map_inspector()?.contents()?;
+        self.tables.write().rebase_updates(&have);
+        self.takeover.has_maps = true;
+        self.flush();
+        self.slow.begin();
+        Ok(())
+    }
+
     /// Replaces the programs of another layout once our maps have everything that the old ones
     /// have. `is_known` says that all hosts have announced their endpoints in our containers'
     /// networks, and that these are in the tables.
@@ -62,32 +67,6 @@ impl Datapath {
         match self.bpf.swap() {
             Ok(()) => tracing::info!("another version's data path has been replaced"),
             Err(error) => tracing::error!("{error:#}"),
-        }
-    }
-
-    /// Notes that a host has come up or left, which may make entries stale that were kept for it.
-    pub(super) fn on_membership_change(&mut self) {
-        self.takeover.is_sweep_due |= self.takeover.has_kept_entries;
-    }
-
-    /// Removes entries of an earlier agent from the maps, if nobody has confirmed them since. Call
-    /// this at each tick. `unconfirmed` returns the VTEPs whose entries must stay, and whether some
-    /// of their hosts are about to confirm them.
-    pub fn sweep(&mut self, unconfirmed: impl FnOnce() -> (HashSet<Ip16>, bool)) {
-        let takeover = &mut self.takeover;
-        if !std::mem::replace(&mut takeover.has_ticked, true) || !takeover.is_sweep_due {
-            return;
-        }
-        let (vteps, is_awaited) = unconfirmed();
-        takeover.is_sweep_due = is_awaited;
-        match self.bpf.sweep(&self.tables.read(), |ip| vteps.contains(ip)) {
-            Ok(Swept { removed, kept }) => {
-                takeover.has_kept_entries = kept > 0;
-                if removed > 0 {
-                    tracing::info!(removed, "removed stale entries from the BPF maps");
-                }
-            }
-            Err(error) => tracing::warn!("can't look for stale entries in the BPF maps: {error:#}"),
         }
     }
 }

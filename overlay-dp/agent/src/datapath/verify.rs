@@ -1,14 +1,11 @@
 //! Compares the BPF maps with the tables, and the kernel's hooks with those that were attached.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fmt::Debug;
-use std::hash::Hash;
 
 use anyhow::Result;
 use overlay_api::datapath::Hook;
 use overlay_bpf::{HookInspector, MapInspector};
-use overlay_common::layout::FdbKey;
-use overlay_common::wire::Ip16;
 use overlay_core::tables::{MapContents, MapUpdate};
 use overlay_host::LinkInfo;
 
@@ -112,20 +109,14 @@ impl HookCheck {
 }
 
 impl Inspector {
-    /// Runs the check. Entries behind the `silent` VTEPs may stay in the maps until their hosts are
-    /// forgotten.
+    /// Runs the check.
     ///
     /// # Errors
     /// Returns an error if the maps can't be read.
-    pub fn check(
-        self,
-        silent: &HashSet<Ip16>,
-        links: &HashMap<u32, LinkInfo>,
-        report: &mut Report,
-    ) -> Result<Damage> {
+    pub fn check(self, links: &HashMap<u32, LinkInfo>, report: &mut Report) -> Result<Damage> {
         let have = self.maps.contents()?;
         let mut damage = Damage {
-            updates: compare_maps(&(self.wanted)(), &have, silent, report),
+            updates: compare_maps(&(self.wanted)(), &have, report),
             hooks: Vec::new(),
         };
         for hook in &self.hooks.hooks {
@@ -145,151 +136,36 @@ impl Inspector {
 }
 
 /// Reports where the maps differ from the tables, and returns the updates that repair them.
-fn compare_maps(
-    wanted: &MapContents,
-    have: &MapContents,
-    silent: &HashSet<Ip16>,
-    report: &mut Report,
-) -> Vec<MapUpdate> {
-    let mut updates = Vec::new();
-    let mut found = (report, &mut updates);
-    let kept = |vtep: &Ip16| silent.contains(vtep);
-    compare(
-        &mut found,
-        "port",
-        (&wanted.ports, &have.ports),
-        MapUpdate::SetPort,
-        |key, _| Some(MapUpdate::DelPort(*key)),
-    );
-    compare(
-        &mut found,
-        "network",
-        (&wanted.networks, &have.networks),
-        MapUpdate::SetNetwork,
-        |key, _| Some(MapUpdate::DelNetwork(*key)),
-    );
-    compare(
-        &mut found,
-        "FDB entry",
-        (&wanted.fdb, &have.fdb),
-        MapUpdate::SetFdb,
-        |key, entry| {
-            let is_kept = entry.port().is_none() && kept(entry.vtep());
-            (!is_kept).then_some(MapUpdate::DelFdb(*key))
-        },
-    );
-    let behind_silent = |vni, mac| {
-        let entry = have.fdb.get(&FdbKey::new(vni, mac));
-        entry.is_some_and(|entry| entry.port().is_none() && kept(entry.vtep()))
-    };
-    compare(
-        &mut found,
-        "neighbour",
-        (&wanted.neighbours, &have.neighbours),
-        MapUpdate::SetNeighbour,
-        |key, entry| {
-            let is_kept = behind_silent(key.vni(), entry.mac);
-            (!is_kept).then_some(MapUpdate::DelNeighbour(*key))
-        },
-    );
-    compare(
-        &mut found,
-        "floating address",
-        (&wanted.floating, &have.floating),
-        |key, _| MapUpdate::SetFloating(key),
-        |key, _| Some(MapUpdate::DelFloating(*key)),
-    );
-    compare(
-        &mut found,
-        "source prefix",
-        (&wanted.prefixes, &have.prefixes),
-        |key, _| MapUpdate::SetPrefix(key),
-        |key, _| Some(MapUpdate::DelPrefix(*key)),
-    );
-    // The map keeps the last paths of a VTEP that has no route.
-    let has_no_route = |ip| {
-        wanted
-            .vteps
-            .get(&ip)
-            .map_or(kept(&ip), |it| it.ifindex == 0)
-    };
-    compare(
-        &mut found,
-        "path",
-        (&wanted.paths, &have.paths),
-        |key, _| MapUpdate::SetPath(key),
-        |key, _| (!has_no_route(key.ip())).then_some(MapUpdate::DelPath(*key)),
-    );
-    compare(
-        &mut found,
-        "service slot",
-        (&wanted.slots, &have.slots),
-        MapUpdate::SetSlot,
-        |key, peer| (!behind_silent(key.vni(), peer.mac)).then_some(MapUpdate::DelSlot(*key)),
-    );
-    compare(
-        &mut found,
-        "rule of a policy",
-        (&wanted.rules, &have.rules),
-        MapUpdate::SetRule,
-        |key, _| Some(MapUpdate::DelRule(*key)),
-    );
-    compare(
-        &mut found,
-        "policies of a port",
-        (&wanted.filters, &have.filters),
-        MapUpdate::SetFilter,
-        |port, _| Some(MapUpdate::DelFilter(*port)),
-    );
-    // The map keeps the last next hop of a VTEP whose current one is unknown.
-    let resolved = |contents: &MapContents| -> HashMap<_, _> {
-        let vteps = contents.vteps.iter();
-        let unknown = |ip| wanted.vteps.get(ip).is_some_and(|e| e.ifindex == 0);
-        vteps
-            .filter(|(ip, _)| !unknown(*ip))
-            .map(|(ip, entry)| (*ip, *entry))
-            .collect()
-    };
-    compare(
-        &mut found,
-        "VTEP",
-        (&resolved(wanted), &resolved(have)),
-        MapUpdate::SetVtep,
-        |key, _| (!kept(key)).then_some(MapUpdate::DelVtep(*key)),
-    );
+fn compare_maps(wanted: &MapContents, have: &MapContents, report: &mut Report) -> Vec<MapUpdate> {
+    let updates = have.updates_to(wanted);
+    for update in &updates {
+        let present = have.update_for(update);
+        tracing::debug!("the maps have {present:?}, expected {update:?}");
+        let problem = match (present.is_deletion(), update.is_deletion()) {
+            (true, _) => "missing",
+            (false, false) => "differs",
+            (false, true) => "is left over",
+        };
+        let (what, key) = entry_of(update);
+        report.add("maps", format!("{key:?}"), format!("{what} {problem}"));
+    }
     updates
 }
 
-/// Reports where a map differs from the tables. `delete` returns the update that removes a surplus
-/// entry, or `None` if the entry should stay.
-fn compare<K, V>(
-    (report, updates): &mut (&mut Report, &mut Vec<MapUpdate>),
-    what: &str,
-    (wanted, have): (&HashMap<K, V>, &HashMap<K, V>),
-    set: impl Fn(K, V) -> MapUpdate,
-    delete: impl Fn(&K, &V) -> Option<MapUpdate>,
-) where
-    K: Copy + Debug + Eq + Hash,
-    V: Copy + Debug + PartialEq,
-{
-    for (key, value) in wanted {
-        let problem = match have.get(key) {
-            None => format!("{what} missing"),
-            Some(other) if other != value => {
-                tracing::debug!("{what} {key:?} is {other:?}, expected {value:?}");
-                format!("{what} differs")
-            }
-            Some(_) => continue,
-        };
-        report.add("maps", format!("{key:?}"), problem);
-        updates.push(set(*key, *value));
-    }
-    for (key, value) in have.iter().filter(|(key, _)| !wanted.contains_key(key)) {
-        if let Some(update) = delete(key, value) {
-            tracing::debug!("{what} {key:?} is left over: {value:?}");
-            let problem = format!("{what} is left over");
-            report.add("maps", format!("{key:?}"), problem);
-            updates.push(update);
-        }
+/// What users call the entry that an update changes, and its key.
+fn entry_of(update: &MapUpdate) -> (&'static str, &dyn Debug) {
+    use MapUpdate as U;
+    match update {
+        U::SetPort(key, _) | U::DelPort(key) => ("port", key),
+        U::SetNetwork(key, _) | U::DelNetwork(key) => ("network", key),
+        U::SetFdb(key, _) | U::DelFdb(key) => ("FDB entry", key),
+        U::SetNeighbour(key, _) | U::DelNeighbour(key) => ("neighbour", key),
+        U::SetFloating(key) | U::DelFloating(key) => ("floating address", key),
+        U::SetPrefix(key) | U::DelPrefix(key) => ("source prefix", key),
+        U::SetPath(key) | U::DelPath(key) => ("path", key),
+        U::SetSlot(key, _) | U::DelSlot(key) => ("service slot", key),
+        U::SetRule(key, _) | U::DelRule(key) => ("rule of a policy", key),
+        U::SetFilter(key, _) | U::DelFilter(key) => ("policies of a port", key),
+        U::SetVtep(key, _) | U::DelVtep(key) => ("VTEP", key),
     }
 }

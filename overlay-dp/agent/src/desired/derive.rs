@@ -9,7 +9,7 @@ use overlay_core::backends::{BackendSet, State};
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::health::HealthCheck;
 use overlay_core::model::{Endpoint, MacAddr, Network, ServicePort, Vni, is_same_name, overlap};
-use overlay_core::policy::{PortRange, Selector};
+use overlay_core::policy::PortRange;
 use overlay_core::tables::NetPolicies;
 
 use super::bridge::{self, BridgeFilter};
@@ -28,8 +28,6 @@ pub struct Inputs<'a> {
     pub connect: &'a [String],
     /// The tasks of a service, on all hosts.
     pub backends: &'a dyn Fn(Vni, &str) -> BackendSet<IpAddr>,
-    /// The endpoints of a network, on all hosts.
-    pub endpoints: &'a dyn Fn(Vni) -> Vec<Endpoint>,
     /// The VIPs that Swarm's tasks announce in a network.
     pub swarm_vips: &'a dyn Fn(Vni) -> Announcements,
 }
@@ -95,17 +93,6 @@ pub struct Router {
     pub port: Option<ContainerPort>,
 }
 
-/// The policies of a network.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Policies {
-    /// The policies as the cluster state has them.
-    pub defined: NetPolicies,
-    /// The same, with addresses in place of the names of peer containers.
-    pub resolved: NetPolicies,
-    /// Those names, in lower case.
-    pub sources: BTreeSet<String>,
-}
-
 impl Vip {
     pub(super) fn at(network: &Network, offset: u32) -> Vip {
         Vip {
@@ -119,13 +106,6 @@ impl Router {
     /// The network, if the router should exist.
     pub fn wanted(&self) -> Option<&Network> {
         self.needed_by.as_ref().filter(|_| self.conflict.is_none())
-    }
-}
-
-impl Policies {
-    pub(super) fn contains(&self, name: &str) -> bool {
-        let mut policies = self.defined.policies.iter();
-        policies.any(|policy| policy.name == name)
     }
 }
 
@@ -213,25 +193,16 @@ impl Inputs<'_> {
             network.name
         ))
     }
+}
 
-    pub(super) fn policies(&self, vni: Vni) -> Option<Policies> {
-        let mut all = Policies::default();
-        all.resolved.deny = self.state.denies(vni);
-        all.defined.deny = all.resolved.deny;
-        let mut endpoints = None;
-        for policy in self.state.policies().filter(|policy| policy.vni == vni) {
-            all.defined.policies.push(policy.clone());
-            let Selector::Container(source) = policy.rule.peer() else {
-                all.resolved.policies.push(policy.clone());
-                continue;
-            };
-            all.sources.insert(source.to_ascii_lowercase());
-            let endpoints = endpoints.get_or_insert_with(|| (self.endpoints)(vni));
-            let resolved = policy.resolved(endpoints.iter());
-            all.resolved.policies.extend(resolved);
-        }
-        (!all.resolved.is_empty()).then_some(all)
-    }
+/// The policies of a network, if it has any.
+pub fn policies(state: &ClusterState, vni: Vni) -> Option<NetPolicies> {
+    let policies = state.policies().filter(|policy| policy.vni == vni);
+    let all = NetPolicies {
+        policies: policies.cloned().collect(),
+        deny: state.denies(vni),
+    };
+    (!all.is_empty()).then_some(all)
 }
 
 fn backends_of(tasks: &BackendSet<IpAddr>, port: &ServicePort) -> Vec<Backend> {

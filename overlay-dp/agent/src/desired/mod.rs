@@ -14,9 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_core::cluster_state::{Change, StateUpdate};
 use overlay_core::model::Vni;
+use overlay_core::tables::NetPolicies;
 
 pub use bridge::BridgeFilter;
-pub use derive::{Backend, Inputs, Policies, Port, Router, Service, Vip, health_check};
+pub use derive::{Backend, Inputs, Port, Router, Service, Vip, health_check, policies};
 pub use swarm::SwarmVips;
 
 use crate::local::{ContainerPort, Lookup};
@@ -31,7 +32,7 @@ pub struct Desired {
     /// The routers that are needed, or exist.
     pub routers: BTreeMap<Vni, Router>,
     /// The policies of the networks that have any.
-    pub policies: BTreeMap<Vni, Policies>,
+    pub policies: BTreeMap<Vni, NetPolicies>,
     /// The VIPs of Swarm's networks that have any.
     pub swarm_vips: BTreeMap<Vni, SwarmVips>,
 }
@@ -57,8 +58,6 @@ pub enum Trigger {
     Port(u32, Vni),
     /// The tasks of the service with this name, on any host.
     Backends(Vni, String),
-    /// The endpoint with this name, on any host.
-    Endpoint(Vni, String),
 }
 
 /// A change of one object's desired state. `None` stands for an object that shouldn't exist.
@@ -83,7 +82,7 @@ pub struct Deltas {
     /// See [`Desired::routers`].
     pub routers: Vec<Delta<Vni, Router>>,
     /// See [`Desired::policies`].
-    pub policies: Vec<Delta<Vni, Policies>>,
+    pub policies: Vec<Delta<Vni, NetPolicies>>,
     /// See [`Desired::swarm_vips`].
     pub swarm_vips: Vec<Delta<Vni, SwarmVips>>,
 }
@@ -144,7 +143,7 @@ impl Desired {
             }),
             routers: recompute(&mut self.routers, stale.routers, |key| inputs.router(*key)),
             policies: recompute(&mut self.policies, stale.policies, |key| {
-                inputs.policies(*key)
+                policies(inputs.state, *key)
             }),
             swarm_vips: recompute(&mut self.swarm_vips, stale.swarm_vips, |key| {
                 swarm::vips(inputs.state, *key, || (inputs.swarm_vips)(*key))
@@ -186,7 +185,8 @@ impl Desired {
                     }
                 }
                 Trigger::Policy(name) => {
-                    let before = self.policies.iter().filter(|(_, it)| it.contains(name));
+                    let has_it = |all: &NetPolicies| all.policies.iter().any(|it| it.name == *name);
+                    let before = self.policies.iter().filter(|(_, all)| has_it(all));
                     redefined.extend(before.map(|(vni, _)| vni));
                     redefined.extend(state.policy(name).map(|it| it.vni));
                 }
@@ -197,16 +197,11 @@ impl Desired {
                     let before = self.ports.get(ifindex).map(|it| &it.port);
                     for port in before.into_iter().chain(local.port_at(*ifindex)) {
                         stale.ports.extend(siblings(port));
-                        let source = self.source_of_policy(*vni, &port.endpoint.name);
-                        stale.policies.extend(source);
                     }
                 }
                 Trigger::Backends(vni, name) => {
                     backends.insert((*vni, name.to_ascii_lowercase()));
                     stale.swarm_vips.insert(*vni);
-                }
-                Trigger::Endpoint(vni, name) => {
-                    stale.policies.extend(self.source_of_policy(*vni, name));
                 }
             }
         }
@@ -223,13 +218,6 @@ impl Desired {
             stale.services.extend(changed.map(|(name, _)| name.clone()));
         }
         stale
-    }
-
-    /// Returns `vni` if a policy of that network has the container as its source.
-    fn source_of_policy(&self, vni: Vni, container: &str) -> Option<Vni> {
-        let sources = &self.policies.get(&vni)?.sources;
-        let is_source = sources.contains(&container.to_ascii_lowercase());
-        is_source.then_some(vni)
     }
 
     fn everything(&self, Inputs { state, local, .. }: &Inputs<'_>) -> Stale {

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use overlay_core::backends::Health;
 use overlay_core::cluster_state::{
-    Command, LeaseRequest, NetworkSpec, PolicySpec, Reply, Secrets, ServiceSpec, StateId,
-    StateMachine,
+    ClusterState, Command, LeaseRequest, NetworkSpec, PolicySpec, Reply, Secrets, ServiceSpec,
+    StateId, StateMachine,
 };
 use overlay_core::format::Format;
 use overlay_core::model::{
@@ -63,7 +63,11 @@ impl World {
         self.managers.state().network_named(name).unwrap().clone()
     }
 
-    fn swarm_network(&mut self, name: &str) -> Network {
+    pub fn state(&self) -> &ClusterState {
+        self.managers.state()
+    }
+
+    pub fn swarm_network(&mut self, name: &str) -> Network {
         let spec = NetworkSpec {
             name: name.to_owned(),
             labels: [(SWARM_LABEL.to_owned(), format!("swarm/{name}"))].into(),
@@ -164,8 +168,6 @@ impl World {
             let tasks = containers(Lookup::tasks(vni, name));
             tasks.map(|it| (it.ips[0], Health::of(it))).collect()
         };
-        let endpoints =
-            |vni| -> Vec<Endpoint> { containers(Lookup::Containers(vni)).cloned().collect() };
         let swarm_vips = |vni| {
             let announced =
                 |it: &Endpoint| Some((Health::of(it), it.service.clone()?, it.swarm_vip?));
@@ -178,7 +180,6 @@ impl World {
             lans: &self.lans,
             connect: &[],
             backends: &backends,
-            endpoints: &endpoints,
             swarm_vips: &swarm_vips,
         })
     }
@@ -284,20 +285,6 @@ fn a_service_and_its_tasks_depend_on_each_other() {
     let backends = world.desired.services["web"].backends[0].iter();
     let ips: Vec<IpAddr> = backends.map(|backend| backend.ip).collect();
     assert_eq!(ips, [11, 12].map(|offset| net.address_at(offset)[0]));
-}
-
-#[test]
-fn a_policy_follows_the_address_of_its_source() {
-    let mut world = World::new();
-    let net = world.network("net", false);
-    world.allow_from("p", "net", "C1");
-    world.update();
-    world.attach(1, 1, &net, None);
-    world.update();
-    let source = &world.desired.policies[&net.vni].resolved.policies[0]
-        .rule
-        .from;
-    assert_eq!(*source, Selector::Addresses(net.address_at(11)[0].into()));
 }
 
 #[test]

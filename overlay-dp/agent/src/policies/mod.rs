@@ -22,7 +22,7 @@ pub use connections::track_older;
 pub use pods::Pods;
 
 use crate::datapath::{Datapath, SharedTables};
-use crate::desired::{self, Delta, Desired};
+use crate::desired::{Delta, Desired};
 use crate::local::LocalState;
 use crate::report::{Report, network_name};
 
@@ -57,19 +57,10 @@ impl Policies {
         }
     }
 
-    /// Applies the change of a network's policies. If only the addresses of peer containers have
-    /// changed, there is nothing to save, and their frames must not arrive before the rules do.
-    pub fn on_policies(&mut self, Delta { key, before, after }: &Delta<Vni, desired::Policies>) {
-        let is_redefined =
-            before.as_ref().map(|it| &it.defined) != after.as_ref().map(|it| &it.defined);
-        let policies = after.as_ref().map(|it| it.resolved.clone());
-        if is_redefined || self.is_changing(*key) {
-            self.queued
-                .networks
-                .insert(*key, policies.unwrap_or_default());
-        } else {
-            self.install(*key, policies.unwrap_or_default());
-        }
+    /// Queues the change of a network's policies.
+    pub fn on_policies(&mut self, Delta { key, after, .. }: &Delta<Vni, NetPolicies>) {
+        let policies = after.clone().unwrap_or_default();
+        self.queued.networks.insert(*key, policies);
     }
 
     /// Starts to save the cluster state for the queued changes, unless a save is in progress.
@@ -114,11 +105,10 @@ impl Policies {
         async move { drop(enforced.await) }
     }
 
-    /// Enforces all desired policies at once. At the start, they come from the saved state, and must
-    /// be in the maps before the ports are.
+    /// Enforces all desired policies at once. At the start, they come from the saved state.
     pub fn load(&self, desired: &Desired) {
         for (vni, policies) in &desired.policies {
-            self.install(*vni, policies.resolved.clone());
+            self.install(*vni, policies.clone());
         }
     }
 
@@ -127,6 +117,13 @@ impl Policies {
         for vni in self.differences(desired) {
             let problem = "its policies differ from the cluster state";
             report.add("tables", network_name(&self.cluster, vni), problem);
+        }
+        for vni in desired.policies.keys() {
+            if self.tables.read().has_unnamed_peers(*vni) {
+                let problem = "some containers' names are unknown here, so policies by name don't \
+                               admit them: start the agents that 'overlay-dp host ls' shows as down";
+                report.add("tables", network_name(&self.cluster, *vni), problem);
+            }
         }
         for port in self.tables.read().ports_with_too_many_rules() {
             let problem = "its policies combine too many peers and ports, so they deny everything: \
@@ -145,7 +142,7 @@ impl Policies {
 
     /// Queues a network's policies again, if the tables have others.
     pub fn repair_network(&mut self, vni: Vni, desired: &Desired) {
-        let wanted = desired.policies.get(&vni).map(|it| &it.resolved);
+        let wanted = desired.policies.get(&vni);
         if wanted != self.tables.read().policies_of(vni) {
             self.set(vni, desired);
         }
@@ -153,7 +150,7 @@ impl Policies {
 
     /// Queues the policies that `desired` has for a network.
     fn set(&mut self, vni: Vni, desired: &Desired) {
-        let policies = desired.policies.get(&vni).map(|it| it.resolved.clone());
+        let policies = desired.policies.get(&vni).cloned();
         self.queued
             .networks
             .insert(vni, policies.unwrap_or_default());
@@ -162,7 +159,7 @@ impl Policies {
     /// The networks whose policies differ, without a change being under way.
     fn differences(&self, desired: &Desired) -> BTreeSet<Vni> {
         let tables = self.tables.read();
-        let wanted = |vni: &Vni| desired.policies.get(vni).map(|it| &it.resolved);
+        let wanted = |vni: &Vni| desired.policies.get(vni);
         let all = tables.policies().map(|(vni, _)| vni);
         all.chain(desired.policies.keys().copied())
             .filter(|vni| !self.is_changing(*vni) && wanted(vni) != tables.policies_of(*vni))

@@ -5,19 +5,21 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use overlay_api::Instance;
 use overlay_bpf::Bpf;
+use overlay_cluster::{Cluster, Event};
 use overlay_common::wire::PROTO_TCP;
-use overlay_core::cluster_state::ClusterState;
 use overlay_core::rules::RuleSets;
-use overlay_core::tables::{LocalVtep, MapUpdate, NetPolicies, Tables};
+use overlay_core::tables::{LocalVtep, MapUpdate, Tables};
 use overlay_netfilter::conntrack::{self, Filter, Flow};
 use overlay_netfilter::nftables::Nftables;
 
+use crate::desired;
 use crate::local::{ContainerPort, LocalState, open_netns};
 
 /// Returns the rules that the last agent has given to pods, by ifindex.
 ///
 /// Releases up to 0.2.0 leave no filters, and without one our programs drop a policed port's frames.
-/// So those of the networks' policies are written here, before the programs are attached.
+/// So those of the networks' policies are written here, before the programs are attached. `remote`
+/// are the events for other hosts' endpoints, which policies may name.
 ///
 /// # Errors
 /// Returns an error if the kernel refuses.
@@ -25,7 +27,7 @@ pub fn filters(
     bpf: &mut Bpf,
     host: LocalVtep,
     local: &LocalState,
-    state: &ClusterState,
+    (cluster, remote): (&Cluster, &[Event]),
 ) -> Result<BTreeMap<u32, RuleSets>> {
     let found = bpf.take_over_filters(|ifindex| local.port_at(ifindex).is_some())?;
     if !found.is_empty() {
@@ -33,11 +35,16 @@ pub fn filters(
     }
     let mut tables = Tables::new(host)?;
     for vni in local.networks() {
-        let endpoints = || local.ports().map(|port| &port.endpoint);
-        let policies = state.policies().filter(|it| it.vni == vni);
-        let policies = policies.flat_map(|it| it.resolved(endpoints().filter(|it| it.vni == vni)));
-        let (policies, deny) = (policies.collect(), state.denies(vni));
-        tables.policies_set(vni, NetPolicies { policies, deny });
+        let policies = cluster.state(|state| desired::policies(state, vni));
+        tables.policies_set(vni, policies.unwrap_or_default());
+    }
+    for event in remote {
+        if let Event::EndpointUp { host, endpoint } = event
+            && tables.policies_of(endpoint.vni).is_some()
+            && let Some(vtep) = cluster.vtep_of(*host)
+        {
+            let _ = tables.endpoint_up(vtep, endpoint);
+        }
     }
     for port in local.containers() {
         // The takeover of the port itself reports an error.

@@ -7,10 +7,18 @@ use crate::datapath::Datapath;
 use crate::local::{ContainerPort, Lookup};
 
 impl Ports {
+    /// Adds the last agent's ports to the tables.
+    pub fn load(&self, datapath: &Datapath) {
+        for port in self.store.ports().filter(|port| is_alive(port)) {
+            // The takeover of the port itself reports an error.
+            let _ = datapath.set_port(port);
+        }
+    }
+
     /// Makes the last agent's ports carry traffic. Those that it hadn't finished are removed.
     ///
     /// # Errors
-    /// Returns an error if the journal can't be written, or the host's interfaces can't be listed.
+    /// Returns an error if the journal can't be written, or the kernel can't be queried.
     pub async fn take_over(&mut self, datapath: &mut Datapath) -> Result<()> {
         let addresses = &self.attacher.addresses;
         for entry in self.store.statics() {
@@ -31,6 +39,7 @@ impl Ports {
         if !gone.is_empty() {
             tracing::info!(containers = %gone.join(", "), "earlier containers are gone, as after a reboot");
         }
+        datapath.take_over_maps()?;
         for port in alive {
             self.take_over_port(port, datapath).await;
         }

@@ -28,6 +28,7 @@ use crate::monitor::Monitor;
 use crate::options::Options;
 use crate::policies::{self, Pods, Policies};
 use crate::ports::Ports;
+use crate::remote::Remote;
 use crate::report::Report;
 use crate::services::Services;
 use crate::underlay::Underlay;
@@ -37,6 +38,7 @@ pub struct Components {
     pub datapath: Datapath,
     pub ports: Ports,
     pub underlay: Underlay,
+    pub remote: Remote,
     pub egress: Egress,
     pub services: Services,
     pub policies: Policies,
@@ -117,20 +119,11 @@ impl Reconciler {
         this
     }
 
-    /// Records what an event of the cluster changes, beyond the cluster state and the tables.
-    pub fn on_cluster(&mut self, event: &Event, parts: &mut Components) {
-        match event {
-            Event::EndpointUp { endpoint, .. }
-            | Event::EndpointChanged { endpoint, .. }
-            | Event::EndpointDown { endpoint, .. } => {
-                let trigger = Trigger::Endpoint(endpoint.vni, endpoint.name.clone());
-                self.triggers.insert(trigger);
-            }
-            // The policies have waited for the tables to have the network.
-            Event::NetworkAdded(network) | Event::NetworkRemoved(network) => {
-                parts.policies.repair_network(network.vni, &self.desired);
-            }
-            _ => {}
+    /// Handles an event of the cluster.
+    pub fn on_cluster(&self, event: &Event, parts: &mut Components) {
+        // The policies have waited for the tables to have the network.
+        if let Event::NetworkAdded(network) | Event::NetworkRemoved(network) = event {
+            parts.policies.repair_network(network.vni, &self.desired);
         }
     }
 
@@ -199,6 +192,7 @@ impl Reconciler {
         parts.services.check(&desired, report);
         parts.policies.check(&desired, parts.ports.state(), report);
         parts.egress.check(report);
+        parts.remote.check(report);
         self.check_connect(report);
     }
 
@@ -262,10 +256,6 @@ impl Reconciler {
         parts: &Components,
         triggers: &BTreeSet<Trigger>,
     ) -> Deltas {
-        let endpoints = |vni| {
-            let endpoints = self.cluster.endpoints(vni).into_iter();
-            endpoints.map(|(_, endpoint)| endpoint).collect()
-        };
         let swarm_vips = |vni| {
             let tables = parts.datapath.tables().read();
             let all = tables.swarm_vips(vni).into_iter();
@@ -278,7 +268,6 @@ impl Reconciler {
             lans: parts.underlay.lans(),
             connect: &self.connect,
             backends: &|vni, name| parts.datapath.tables().read().backends(vni, name),
-            endpoints: &endpoints,
             swarm_vips: &swarm_vips,
         };
         desired.update(&inputs, triggers)

@@ -5,12 +5,12 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use overlay_api::DataPath;
 use overlay_cluster::{Event, MemberState};
-use overlay_common::wire::{Ip16, ip16};
 use overlay_core::model::{Endpoint, Host, HostId, Vni};
 use overlay_core::tables::{Origin, Tables};
 
-use super::{Underlay, silent_vteps};
+use super::Underlay;
 use crate::datapath::Datapath;
 
 /// How long a host may have been cut off before it is reported down.
@@ -33,14 +33,14 @@ impl Underlay {
     }
 
     /// Handles an event of the cluster.
-    pub async fn on_cluster(&mut self, event: &Event, datapath: &Datapath) {
+    pub async fn on_cluster(&mut self, event: &Event, datapath: &mut Datapath) {
         match event {
             Event::MemberUp(host) => {
                 if let Some(since) = self.down_since.remove(&host.id) {
                     let away = since.elapsed() + DETECTION_TIME;
                     datapath.slow().host_returned(away);
                 }
-                self.on_host_up(host).await;
+                self.on_host_up(host, datapath).await;
             }
             Event::MemberDown(id) => {
                 tracing::warn!(host = %self.name_of(*id), "host down: its endpoints stay while its data path answers");
@@ -81,7 +81,7 @@ impl Underlay {
             }
             Event::EndpointUp { host, endpoint } | Event::EndpointChanged { host, endpoint } => {
                 if let Some(vtep) = self.vtep_of(*host) {
-                    self.endpoint_up(vtep, endpoint);
+                    endpoint_up(vtep, endpoint, datapath);
                 }
             }
             Event::EndpointDown { host, endpoint } => {
@@ -112,20 +112,9 @@ impl Underlay {
         host.map_or("-".to_owned(), |host| host.name.clone())
     }
 
-    /// The VTEPs whose hosts haven't confirmed their endpoints in these networks since the start,
-    /// and whether some of these hosts are alive.
-    pub fn unconfirmed(&self, networks: impl Iterator<Item = Vni>) -> (HashSet<Ip16>, bool) {
-        let (mut vteps, mut is_awaited) = (silent_vteps(&self.cluster), false);
-        // A host of a large network counts as alive even if no manager has told of it yet.
-        for host in networks.flat_map(|vni| self.cluster.incomplete(vni)) {
-            is_awaited |= self.vtep_of(host).is_some_and(|ip| vteps.insert(ip16(ip)));
-        }
-        (vteps, is_awaited)
-    }
-
     /// Brings the tables in line with the cluster state and gossip: adds everything again, and
     /// removes what neither has.
-    pub async fn reload_tables(&mut self) {
+    pub async fn reload_tables(&mut self, datapath: &mut Datapath) {
         let networks = self.cluster.networks();
         let agreed: HashSet<Vni> = networks.iter().map(|network| network.vni).collect();
         let gone = |tables: &Tables| -> Vec<Vni> {
@@ -169,7 +158,7 @@ impl Underlay {
         for (vtep, host) in hosts {
             self.add_vtep(vtep).await;
             self.members.insert(host.id, host.clone());
-            self.reload_endpoints(&host);
+            self.reload_endpoints(&host, datapath);
         }
     }
 
@@ -187,6 +176,16 @@ impl Underlay {
         self.cluster.forget_host(id);
     }
 
+    /// Keeps the endpoints of the hosts whose agents are down, for as long as their data paths answer.
+    pub(super) fn retain_answering_hosts(&self) {
+        for id in self.down_since.keys() {
+            let report = self.vtep_of(*id).and_then(|vtep| self.prober.report(vtep));
+            if report.is_some_and(|report| report.path == DataPath::Answers) {
+                self.cluster.retain_host(*id);
+            }
+        }
+    }
+
     /// Probes the hosts again whose agents don't answer, because a problem on this side is over.
     pub(super) fn probe_again(&self, which: &dyn Fn(IpAddr) -> bool) {
         for member in self.cluster.members() {
@@ -198,18 +197,18 @@ impl Underlay {
         }
     }
 
-    async fn on_host_up(&mut self, host: &Host) {
+    async fn on_host_up(&mut self, host: &Host, datapath: &mut Datapath) {
         tracing::info!(host = %host.name, vtep = %host.vtep, "host up");
         self.add_vtep(host.vtep).await;
         self.prober.trust(host.vtep);
         let old = self.members.insert(host.id, host.clone());
         if let Some(old) = old.filter(|old| old.vtep != host.vtep) {
             self.remove_vtep(old.vtep);
-            self.reload_endpoints(host);
+            self.reload_endpoints(host, datapath);
             // Another host may have taken over the old address while this one was down.
             if let Some(heir) = self.host_at(old.vtep).cloned() {
                 self.add_vtep(heir.vtep).await;
-                self.reload_endpoints(&heir);
+                self.reload_endpoints(&heir, datapath);
             }
         }
         if self.uplink.holder != self.uplink.name {
@@ -240,11 +239,11 @@ impl Underlay {
 
     /// Adds a host's endpoints and groups to the tables again, for example because it has moved to
     /// another VTEP.
-    fn reload_endpoints(&mut self, host: &Host) {
+    fn reload_endpoints(&self, host: &Host, datapath: &mut Datapath) {
         for network in self.cluster.networks() {
             for (owner, endpoint) in self.cluster.endpoints(network.vni) {
                 if owner == host.id {
-                    self.endpoint_up(host.vtep, &endpoint);
+                    endpoint_up(host.vtep, &endpoint, datapath);
                 }
             }
             for (owner, groups) in self.cluster.groups(network.vni) {
@@ -253,12 +252,6 @@ impl Underlay {
                     tables.groups_set(host.vtep, network.vni, &groups);
                 }
             }
-        }
-    }
-
-    fn endpoint_up(&mut self, vtep: IpAddr, endpoint: &Endpoint) {
-        if let Err(error) = self.tables.write().endpoint_up(vtep, endpoint) {
-            tracing::warn!(endpoint = %endpoint.name, %error, "endpoint rejected");
         }
     }
 
@@ -274,5 +267,11 @@ impl Underlay {
             .get(&id)
             .map(|h| h.vtep)
             .filter(|v| *v != self.uplink.addr)
+    }
+}
+
+fn endpoint_up(vtep: IpAddr, endpoint: &Endpoint, datapath: &mut Datapath) {
+    if let Err(error) = datapath.add_endpoint(vtep, endpoint) {
+        tracing::warn!(endpoint = %endpoint.name, %error, "endpoint rejected");
     }
 }

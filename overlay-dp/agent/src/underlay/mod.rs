@@ -35,7 +35,7 @@ use next_hops::{NO_MAC, NextHops, Outcome};
 pub use probe::once as echo;
 use probe::{PathProbes, Prober, Report};
 use uplink::UplinkWatch;
-pub use verify::{check_cluster, silent_vteps};
+pub use verify::check_cluster;
 
 use crate::datapath::{Datapath, RENEW_INTERVAL, SharedTables};
 use crate::ifnames::ROUTER_PREFIX;
@@ -181,6 +181,7 @@ impl Underlay {
     pub async fn on_tick(&mut self, sends_in_clear: bool) {
         self.warn_of_ipsec(sends_in_clear);
         self.warn_of_cleartext();
+        self.retain_answering_hosts();
         self.tables
             .write()
             .expire_unreachable(self.started.elapsed());

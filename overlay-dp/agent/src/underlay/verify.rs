@@ -65,9 +65,8 @@ impl Underlay {
     }
 }
 
-/// The VTEPs of hosts that aren't alive. Entries behind them stay in the maps until these hosts are
-/// forgotten.
-pub fn silent_vteps(cluster: &Cluster) -> HashSet<Ip16> {
+/// The VTEPs of hosts that aren't alive.
+fn silent_vteps(cluster: &Cluster) -> HashSet<Ip16> {
     let members = cluster.members().into_iter();
     let silent = members.filter(|member| !member.me && member.state != MemberState::Alive);
     silent.map(|member| ip16(member.host.vtep)).collect()
@@ -75,13 +74,8 @@ pub fn silent_vteps(cluster: &Cluster) -> HashSet<Ip16> {
 
 /// Checks gossip, and the tables against it. This reads all endpoints, so it doesn't belong in the
 /// event loop.
-pub fn check_cluster(
-    cluster: &Cluster,
-    tables: &SharedTables,
-    silent: &HashSet<Ip16>,
-    report: &mut Report,
-) {
-    check_gossip(cluster, silent, report);
+pub fn check_cluster(cluster: &Cluster, tables: &SharedTables, report: &mut Report) {
+    check_gossip(cluster, &silent_vteps(cluster), report);
     check_tables(cluster, tables, report);
 }
 

@@ -7,7 +7,9 @@ use overlay_core::model::{Endpoint, HostId, Vni};
 use overlay_core::multicast::Group;
 
 use super::{Cluster, LOOK};
+use crate::api::{Announcements, Event, Incarnations};
 use crate::error::Error;
+use crate::gossip::NetworkSubscription;
 
 impl Cluster {
     /// Announces an endpoint of this host, or a change to it, to all hosts.
@@ -116,5 +118,47 @@ impl Cluster {
                 view.forget(host);
             }
         });
+    }
+
+    /// Keeps the endpoints of a host that is down for another retention time, because its data
+    /// path answers.
+    pub fn retain_host(&self, host: HostId) {
+        self.node.view(|view| view.retain(host, Instant::now()));
+    }
+
+    /// Identifies this start of the host, and the one before.
+    pub fn incarnations(&self) -> Incarnations {
+        self.node.gossip.incarnations
+    }
+
+    /// Follows a network without reporting its endpoints as events.
+    pub fn subscribe(&self, vni: Vni) -> NetworkSubscription {
+        self.node.look(vni)
+    }
+
+    /// What another host has in the networks of [`Cluster::set_interest`].
+    pub fn announcements(&self, host: HostId) -> Announcements {
+        self.node.view(|view| view.announcements(host))
+    }
+
+    /// Restores what a host had before this one's restart, in the networks that are followed. It
+    /// counts until that host has announced what it has now, or is dead.
+    pub fn restore(&self, host: HostId, known: &Announcements) {
+        self.node.view(|view| view.restore(host, known));
+    }
+
+    /// The first [`Cluster::set_interest`] after a start. Returns the events for what is known by
+    /// now instead of queueing them, so that the caller can apply all of them before it goes on.
+    /// The `dead` hosts are [forgotten](Cluster::forget_host) by these events.
+    pub fn start_interest(&self, networks: BTreeSet<Vni>, dead: &BTreeSet<HostId>) -> Vec<Event> {
+        self.node.publish(|view| {
+            view.set_interest(networks);
+            for host in dead {
+                if !view.is_up(*host) {
+                    view.forget(*host);
+                }
+            }
+            std::iter::from_fn(|| view.poll_event()).collect()
+        })
     }
 }

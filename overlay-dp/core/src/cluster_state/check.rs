@@ -100,6 +100,14 @@ impl ClusterState {
         for name in endpoint.aliases.iter().chain(&endpoint.service) {
             check_name(name)?;
         }
+        self.check_addresses(host, endpoint)
+    }
+
+    /// The part of [`ClusterState::check`] that concerns the endpoint's network, MAC and addresses.
+    ///
+    /// # Errors
+    /// Returns what is wrong with these.
+    pub fn check_addresses(&self, host: HostId, endpoint: &Endpoint) -> Result<(), RecordFault> {
         let addresses = routable(endpoint)?;
         if self.host(host).is_none() {
             return Err(RecordFault::NoHost(host));

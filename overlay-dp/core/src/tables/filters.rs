@@ -8,6 +8,7 @@ use std::sync::Arc;
 use overlay_common::policy::{Direction, Filter, Query, RuleKey, Sets};
 use overlay_common::rate::burst_ns;
 
+use super::names::Names;
 use super::port::Port;
 use super::updates::Updates;
 use super::{MapUpdate, NetPolicies, Tables};
@@ -79,9 +80,12 @@ impl Tables {
         let Some(net) = self.nets.get_mut(&port.vni.get()) else {
             return;
         };
-        let is_policed = self
-            .filters
-            .set(ifindex, port, &net.policies, &mut self.updates);
+        let is_policed = self.filters.set(
+            ifindex,
+            port,
+            (&net.policies, &self.names),
+            &mut self.updates,
+        );
         net.set_policed(ifindex, port, is_policed, &mut self.updates);
         if !is_policed {
             self.filters.remove(ifindex, &mut self.updates);
@@ -107,11 +111,11 @@ impl Filters {
         &mut self,
         ifindex: u32,
         port: &Port,
-        policies: &NetPolicies,
+        (policies, names): (&NetPolicies, &Names),
         updates: &mut Updates,
     ) -> bool {
         let network = RuleSets::new(|direction| {
-            let rules = policies.rules(port, direction)?;
+            let rules = policies.rules(port, direction, names)?;
             let id = digest(&rules);
             Some(match self.sets.get(&id) {
                 Some((known, _)) => Arc::clone(known),

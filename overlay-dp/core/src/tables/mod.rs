@@ -19,15 +19,18 @@
 //!   accepted; and in its own entry, for frames without such an entry.
 //! - A port's filter is written before the entries of the port and its MAC say that there is
 //!   one, and is deleted after they no longer do.
+//! - The rules that name an endpoint are written before its entries, and deleted after them.
 //! - No entry ever refers to a missing one: a VTEP is written before the FDB entries behind it, and
 //!   a port before its FDB entry. They are deleted in the opposite order.
 
 mod claims;
+mod difference;
 mod filters;
 mod groups;
 mod input;
 mod local;
 mod moves;
+mod names;
 mod net;
 mod paths;
 mod policies;
@@ -60,6 +63,7 @@ pub use updates::{MapContents, MapUpdate};
 use crate::model::{Endpoint, MacAddr, Network, Vni};
 use claims::Owner;
 use filters::Filters;
+use names::Names;
 use net::Net;
 use port::{Port, Ports};
 use prefixes::Prefixes;
@@ -81,6 +85,7 @@ pub struct Tables {
     ports: Ports,
     prefixes: Prefixes,
     filters: Filters,
+    names: Names,
     /// Sequence number of the latest claim.
     seq: u64,
     updates: Updates,
@@ -108,6 +113,7 @@ impl Tables {
             ports: Ports::new(),
             prefixes: Prefixes::default(),
             filters: Filters::default(),
+            names: Names::default(),
             seq: 0,
             updates: Updates::default(),
         })
@@ -121,6 +127,14 @@ impl Tables {
     /// The next change to make in the maps; `None` when there is none left.
     pub fn poll_update(&mut self) -> Option<MapUpdate> {
         self.updates.pop()
+    }
+
+    /// Replaces the waiting updates with those that lead straight from `have` to the tables' present
+    /// state. Maps that already carry traffic must not see the states in between.
+    pub fn rebase_updates(&mut self, have: &MapContents) {
+        while self.updates.pop().is_some() {}
+        let updates = have.updates_to(&self.snapshot());
+        self.updates.extend(updates.into_iter());
     }
 
     /// The next service whose [`Tables::backends`] may have changed, by network and name.
@@ -207,6 +221,9 @@ impl Tables {
         } else if !vtep.is_known() {
             self.vteps.remove(&key);
         }
+        for ((vni, name), record) in &endpoints {
+            self.remove_name(*vni, name, record);
+        }
     }
 
     /// Sets the next hop to a VTEP; `None` if it is not, or no longer, resolved. It is removed with
@@ -245,16 +262,22 @@ impl Tables {
         let (retained, name) = (self.unreachable.remove(&retained), (retained.1, retained.2));
         self.evict_claims(endpoint.vni, endpoint.mac, &endpoint.ips);
         let vtep = vtep_or_new(&mut self.vteps, key, self.config.vtep);
-        let old = retained.as_ref().or(vtep.endpoints.get(&name));
-        if old.is_some_and(|old| old.is_of(endpoint)) {
+        let old = retained.or_else(|| vtep.endpoints.get(&name).cloned());
+        if old.as_ref().is_some_and(|old| old.is_of(endpoint)) {
             return Ok(());
         }
-        let new = Record::of_endpoint(endpoint, old, &mut self.seq);
-        if vtep.host {
+        let new = Record::of_endpoint(endpoint, old.as_ref(), &mut self.seq);
+        let is_known = vtep.host;
+        vtep.endpoints.insert(name, new.clone());
+        self.add_name(endpoint.vni, &endpoint.name, &new);
+        if is_known {
             let net = net_or_new(&mut self.nets, endpoint.vni, &self.local);
-            net.replace(Owner::Host(key), old, Some(&new), &mut self.updates);
+            let owner = Owner::Host(key);
+            net.replace(owner, old.as_ref(), Some(&new), &mut self.updates);
         }
-        vtep.endpoints.insert(name, new);
+        if let Some(old) = old {
+            self.remove_name(endpoint.vni, &endpoint.name, &old);
+        }
         Ok(())
     }
 
@@ -270,14 +293,15 @@ impl Tables {
         if !held.is_some_and(|held| held.is(endpoint.mac, &endpoint.ips)) {
             return;
         }
-        let record = vtep.endpoints.remove(&name);
+        let Some(record) = vtep.endpoints.remove(&name) else {
+            return;
+        };
         if vtep.host {
-            if let Some(record) = record {
-                self.withdraw(endpoint.vni, Owner::Host(key), &record);
-            }
+            self.withdraw(endpoint.vni, Owner::Host(key), &record);
         } else if !vtep.is_known() && vtep.endpoints.is_empty() {
             self.vteps.remove(&key);
         }
+        self.remove_name(endpoint.vni, &endpoint.name, &record);
     }
 
     /// Adds a static entry, by which the user puts an endpoint behind a VTEP. Replaces an entry for
@@ -399,8 +423,9 @@ impl Tables {
         }
         check(endpoint.mac, &endpoint.ips)?;
         self.evict_claims(endpoint.vni, endpoint.mac, &endpoint.ips);
-        let old = self.ports.get(&ifindex);
         let record = Record::of_endpoint(endpoint, None, &mut self.seq);
+        self.add_name(endpoint.vni, &endpoint.name, &record);
+        let old = self.ports.get(&ifindex);
         if endpoint.router {
             options.flags |= PORT_ROUTER;
         }
@@ -435,8 +460,11 @@ impl Tables {
                 let (owner, updates) = (Owner::Port(ifindex), &mut self.updates);
                 net.replace(owner, Some(&old.record), Some(&port.record), updates);
             }
-            self.ports.insert(ifindex, port);
+            let old = self.ports.insert(ifindex, port);
             self.refilter(ifindex);
+            if let Some(old) = old {
+                self.remove_name(old.vni, &old.name, &old.record);
+            }
             return Ok(());
         }
         self.port_down(ifindex);
@@ -444,10 +472,12 @@ impl Tables {
         self.updates.extend(floating);
         let net = net_or_new(&mut self.nets, endpoint.vni, &self.local);
         net.ports.insert(ifindex);
-        if self
-            .filters
-            .set(ifindex, &port, &net.policies, &mut self.updates)
-        {
+        if self.filters.set(
+            ifindex,
+            &port,
+            (&net.policies, &self.names),
+            &mut self.updates,
+        ) {
             port.entry.flags |= PORT_POLICED;
             net.policed.insert(ifindex);
         }
@@ -495,7 +525,9 @@ impl Tables {
         let floating = port.floating_keys(ifindex).map(MapUpdate::DelFloating);
         self.updates.extend(floating);
         net.ports.remove(&ifindex);
-        self.ports.remove(&ifindex);
+        if let Some(port) = self.ports.remove(&ifindex) {
+            self.remove_name(vni, &port.name, &port.record);
+        }
         self.forget_net_if_empty(vni);
     }
 

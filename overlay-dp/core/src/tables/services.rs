@@ -25,13 +25,14 @@ struct Service {
     /// Claims for its VIPs, by the service's name as it was spelt; empty while only backends are
     /// known. Release 0.1.0 allowed names that differ only in case.
     vips: BTreeMap<Box<str>, Record>,
-    /// Backends by MAC and VTEP: an endpoint that moves may be known behind both VTEPs for a while.
+    /// Backends by MAC, VTEP and claim. For a while, an endpoint that moves may be known behind both
+    /// VTEPs, and one that was replaced beside its successor.
     backends: Backends,
     /// The backend of each slot, by VIP; empty if there are no backends.
     tables: BTreeMap<Ip16, Arc<[Peer]>>,
 }
 
-type Backends = BTreeMap<(MacAddr, Ip16), Backend>;
+type Backends = BTreeMap<(MacAddr, Ip16, u64), Backend>;
 
 #[derive(Debug)]
 struct Backend {
@@ -114,7 +115,7 @@ impl Services {
         if let (Some(old), Some(name)) = (old, &before)
             && let Some(service) = self.all.get_mut(name)
         {
-            service.backends.remove(&(old.mac, behind));
+            service.backends.remove(&(old.mac, behind, old.mac_seq));
         }
         if let (Some(new), Some(name)) = (new, &after) {
             let service = self.all.entry(name.clone()).or_default();
@@ -124,7 +125,9 @@ impl Services {
                 health: new.health,
                 swarm_vip: new.swarm_vip,
             };
-            service.backends.insert((new.mac, behind), backend);
+            service
+                .backends
+                .insert((new.mac, behind, new.mac_seq), backend);
         }
         let mut updates = Vec::new();
         for name in before
@@ -191,7 +194,7 @@ fn key(name: &str) -> String {
 /// A VIP's table; empty if no ready backend has an address of its family.
 fn table(vip: Ip16, backends: &Backends) -> Arc<[Peer]> {
     let fits = |ip: &&Ip16| Family::of(ip) == Family::of(&vip);
-    let peer = |((mac, _), backend): (&(MacAddr, Ip16), &Backend)| {
+    let peer = |((mac, ..), backend): (&(MacAddr, Ip16, u64), &Backend)| {
         let ip = backend.ips.iter().find(fits)?;
         let peer = Peer {
             ip: *ip,

@@ -126,6 +126,7 @@ impl Tables {
         for key in keys {
             if let Some(record) = self.unreachable.remove(&key) {
                 self.withdraw(key.1, Owner::Host(key.0), &record);
+                self.remove_name(key.1, &key.2, &record);
             }
         }
     }

@@ -43,6 +43,27 @@ pub enum MapUpdate {
     DelRule(RuleKey),
 }
 
+impl MapUpdate {
+    /// Whether this deletes an entry.
+    pub fn is_deletion(&self) -> bool {
+        use MapUpdate as U;
+        matches!(
+            self,
+            U::DelPort(_)
+                | U::DelNetwork(_)
+                | U::DelFdb(_)
+                | U::DelNeighbour(_)
+                | U::DelFloating(_)
+                | U::DelPrefix(_)
+                | U::DelPath(_)
+                | U::DelVtep(_)
+                | U::DelSlot(_)
+                | U::DelFilter(_)
+                | U::DelRule(_)
+        )
+    }
+}
+
 /// The whole content of each BPF map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapContents {

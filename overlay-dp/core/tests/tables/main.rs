@@ -3,6 +3,7 @@
 mod cases;
 mod maps;
 mod model;
+mod names;
 mod policies;
 mod services;
 mod unreachable;

@@ -15,7 +15,7 @@ pub fn drain(tables: &mut Tables, maps: &mut MapContents) -> Vec<MapUpdate> {
 }
 
 /// Every update must change something.
-fn apply(maps: &mut MapContents, update: MapUpdate) {
+pub fn apply(maps: &mut MapContents, update: MapUpdate) {
     let changed = match update {
         MapUpdate::SetPort(key, entry) => maps.ports.insert(key, entry) != Some(entry),
         MapUpdate::DelPort(key) => maps.ports.remove(&key).is_some(),

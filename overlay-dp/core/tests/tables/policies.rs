@@ -22,7 +22,7 @@ fn task(last: u8, service: Option<&str>) -> Endpoint {
     }
 }
 
-fn policy(name: &str, to: &str, from: &str, action: PolicyAction) -> Policy {
+pub fn policy(name: &str, to: &str, from: &str, action: PolicyAction) -> Policy {
     Policy {
         name: name.to_owned(),
         vni: vni(1),
@@ -166,7 +166,7 @@ const SENDERS: [(u8, Option<&str>, bool); 4] = [
 ];
 
 /// Last byte of the address of the port's endpoint.
-const RECEIVER: u8 = 20;
+pub const RECEIVER: u8 = 20;
 
 fn any_policy() -> impl Strategy<Value = PolicyRule> {
     let who = prop::sample::select(vec![
@@ -235,8 +235,7 @@ fn may(rules: &[PolicyRule], deny: bool, sender: usize, protocol: u8, port: u16)
 }
 
 /// A packet that opens a connection.
-fn packet(sender: usize, protocol: u8, port: u16) -> Vec<u8> {
-    let (last, ..) = SENDERS[sender];
+pub fn packet_from(last: u8, protocol: u8, port: u16) -> Vec<u8> {
     let mut frame = [&mac(RECEIVER).0[..], &mac(last).0, &[8, 0, 0x45]].concat();
     frame.resize(60, 0);
     frame[23] = protocol;
@@ -249,6 +248,19 @@ fn packet(sender: usize, protocol: u8, port: u16) -> Vec<u8> {
         _ => {}
     }
     frame
+}
+
+/// Whether the filter of port 7 admits a frame.
+pub fn admits(maps: &MapContents, frame: &[u8]) -> bool {
+    let memory = Memory {
+        fdb: maps.fdb.clone(),
+        neighbours: maps.neighbours.clone(),
+        filters: maps.filters.clone(),
+        rules: maps.rules.clone(),
+        ..Memory::default()
+    };
+    !maps.ports[&7].is_policed()
+        || filter(&Slice::new(frame), 0, &memory, (1, 7), Direction::Ingress).is_ok()
 }
 
 proptest! {
@@ -267,13 +279,10 @@ proptest! {
             ..task(last, service)
         });
         let receiver = task(RECEIVER, Some("web"));
-        let policies = rules.iter().enumerate().flat_map(|(n, rule)| {
-            let policy = Policy {
-                name: n.to_string(),
-                vni: vni(1),
-                rule: rule.clone(),
-            };
-            policy.resolved(senders.iter().chain([&receiver]))
+        let policies = rules.iter().enumerate().map(|(n, rule)| Policy {
+            name: n.to_string(),
+            vni: vni(1),
+            rule: rule.clone(),
         });
         let policies = NetPolicies { policies: policies.collect(), deny };
         tables.policies_set(vni(1), policies);
@@ -285,26 +294,14 @@ proptest! {
         }
         drain(&mut tables, &mut maps);
         let expected = may(&rules, deny, sender, protocol, port);
-        let memory = Memory {
-            fdb: maps.fdb.clone(),
-            neighbours: maps.neighbours.clone(),
-            filters: maps.filters.clone(),
-            rules: maps.rules.clone(),
-            ..Memory::default()
-        };
-        let mut frame = packet(sender, protocol, port);
+        let mut frame = packet_from(SENDERS[sender].0, protocol, port);
         // ICMP has no ports: what is in their place must not matter.
-        let judged = !maps.ports[&7].is_policed()
-            || filter(&Slice::new(&frame), 0, &memory, (1, 7), Direction::Ingress).is_ok();
-        prop_assert_eq!(judged, expected);
+        prop_assert_eq!(admits(&maps, &frame), expected);
 
         // Nobody is admitted with the address of another container. A host forwards for others.
         let other = if sender == 0 { 1 } else { 0 };
         frame[29] = SENDERS[other].0;
         let is_host = SENDERS[sender].2;
-        prop_assert!(
-            is_host || !maps.ports[&7].is_policed()
-                || filter(&Slice::new(&frame), 0, &memory, (1, 7), Direction::Ingress).is_err()
-        );
+        prop_assert!(is_host || !maps.ports[&7].is_policed() || !admits(&maps, &frame));
     }
 }

@@ -207,6 +207,33 @@ impl PeerLog {
         diffs
     }
 
+    /// Adds an endpoint that was known before this host's restart, unless the owner has said better
+    /// since. Like those of an earlier incarnation, it stays until the owner has settled.
+    pub fn restore(
+        &mut self,
+        endpoint: Arc<Endpoint>,
+        account: &mut Account,
+        allowed: impl Fn(&Endpoint) -> bool,
+    ) -> Option<Diff> {
+        if self.is_complete() || self.records.contains_key(endpoint.name.as_str()) {
+            return None;
+        }
+        let mark = Mark {
+            visible: allowed(&endpoint),
+            before: true,
+        };
+        Diff::between(None, self.insert(endpoint, mark, account))
+    }
+
+    /// The same for the groups that had members.
+    pub fn restore_groups(&mut self, groups: &[Group], account: &mut Account) {
+        if !self.has_groups {
+            self.set_groups(groups, account);
+            // They are not the owner's word, so a reflector must not pass them on.
+            self.has_groups = false;
+        }
+    }
+
     /// Drops everything. A snapshot brings it back.
     pub fn forget(&mut self, account: &mut Account) -> Vec<Diff> {
         self.have = Position::default();
@@ -292,28 +319,37 @@ impl PeerLog {
         allowed: impl Fn(&Endpoint) -> bool,
     ) -> Option<Diff> {
         let old = self.remove(&endpoint.name, account);
-        let visible = endpoint.vni == self.vni && allowed(&endpoint);
         if endpoint.vni != self.vni || !well_formed(&endpoint) {
             account.refused += 1;
             return Diff::between(old, None);
         }
+        let mark = Mark {
+            visible: allowed(&endpoint),
+            before: false,
+        };
+        Diff::between(old, self.insert(endpoint, mark, account))
+    }
+
+    /// Returns the endpoint if there was room for it, and it is visible.
+    fn insert(
+        &mut self,
+        endpoint: Arc<Endpoint>,
+        mark: Mark,
+        account: &mut Account,
+    ) -> Option<Arc<Endpoint>> {
         let bytes = account.bytes + cost(&endpoint);
         let full = account.records >= MAX_ENDPOINTS || bytes > MAX_BYTES;
-        if full || (!visible && account.waiting >= MAX_WAITING) {
+        if full || (!mark.visible && account.waiting >= MAX_WAITING) {
             account.refused += 1;
             self.lacks = true;
-            return Diff::between(old, None);
+            return None;
         }
         account.records += 1;
         account.bytes = bytes;
-        account.waiting += usize::from(!visible);
-        self.waiting += usize::from(!visible);
-        let mark = Mark {
-            visible,
-            before: false,
-        };
+        account.waiting += usize::from(!mark.visible);
+        self.waiting += usize::from(!mark.visible);
         self.records.insert(ByName(endpoint.clone()), mark);
-        Diff::between(old, visible.then_some(endpoint))
+        mark.visible.then_some(endpoint)
     }
 
     fn down(&mut self, name: &str, account: &mut Account) -> Option<Diff> {

@@ -25,7 +25,7 @@ impl ClusterView {
         if let Some(peer) = self.peers.get_mut(&host)
             && let Some(log) = peer.logs.get_mut(&vni)
         {
-            let allowed = |endpoint: &Endpoint| state.check(host, endpoint).is_ok();
+            let allowed = |endpoint: &Endpoint| state.check_addresses(host, endpoint).is_ok();
             let (had, copy) = (log.have().seq, changes.clone());
             let diffs = log.changes(incarnation, first, changes, &mut peer.account, allowed)?;
             let applied = (first..=log.have().seq).zip(copy);
@@ -51,7 +51,7 @@ impl ClusterView {
         if let Some(peer) = self.peers.get_mut(&host)
             && let Some(log) = peer.logs.get_mut(&vni)
         {
-            let allowed = |endpoint: &Endpoint| state.check(host, endpoint).is_ok();
+            let allowed = |endpoint: &Endpoint| state.check_addresses(host, endpoint).is_ok();
             let (is_newer, records) = (at > log.have(), (endpoints, groups));
             let diffs = log.snapshot(at, settled, records, &mut peer.account, allowed);
             if is_newer {

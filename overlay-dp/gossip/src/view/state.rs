@@ -256,7 +256,8 @@ impl ClusterView {
                 if before.is_some() && self.attached.contains(vni) {
                     self.tell_all_groups(*vni, BTreeSet::clone);
                 }
-                let allowed = |host, endpoint: &Endpoint| state.check(host, endpoint).is_ok();
+                let allowed =
+                    |host, endpoint: &Endpoint| state.check_addresses(host, endpoint).is_ok();
                 self.recheck_all(*vni, true, allowed);
             }
         }
@@ -339,7 +340,7 @@ impl ClusterView {
         let (mut all, had) = (Vec::new(), log.have());
         for Touched { part, .. } in touched.iter().filter(|touched| touched.allows == show) {
             let is_touched = |endpoint: &Endpoint| part.has(endpoint, network);
-            let allowed = |endpoint: &Endpoint| state.check(host, endpoint).is_ok();
+            let allowed = |endpoint: &Endpoint| state.check_addresses(host, endpoint).is_ok();
             all.extend(log.recheck(show, is_touched, &mut peer.account, allowed));
         }
         if log.have() < had {

@@ -293,12 +293,15 @@ fn endpoints_outlive_their_hosts_agent_until_they_are_forgotten() {
     world.view.expire(now + 2 * RETENTION);
     assert_eq!(world.events(), [Event::MemberUp(host(PEER)), up(PEER, &e)]);
     world.view.down(PEER, now);
+    let now = now + RETENTION / 2;
+    world.view.retain(PEER, now);
     world.view.expire(now + RETENTION - Duration::from_secs(1));
     assert_eq!(world.events(), [Event::MemberDown(PEER)]);
     world.view.expire(now + RETENTION);
     let lost = [Event::MemberUnreachable(PEER), down(PEER, &e)];
     assert_eq!(world.events(), lost);
-    world.view.up(PEER);
+    assert!(world.view.up(PEER), "it must be asked again");
+    assert!(!world.view.up(PEER));
     assert_eq!(world.events(), [Event::MemberUp(host(PEER))]);
     let resynced = || Event::MemberResynced {
         host: PEER,
