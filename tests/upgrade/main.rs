@@ -13,6 +13,7 @@ mod cluster;
 mod idle;
 mod offered;
 mod recovery;
+mod requests;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -204,6 +205,15 @@ impl<'a> Bed<'a> {
         self.task.detach(self.lab.host(2))?;
         Ok(self.overlay)
     }
+}
+
+/// The major, minor and patch version of the host's binary.
+fn installed_version(host: &Host) -> Result<(u32, u32, u32)> {
+    let shown = host.overlay("--version")?;
+    let version = shown.split_whitespace().nth(1).context("no version")?;
+    let mut numbers = version.split('.').map(str::parse);
+    let mut next = || anyhow::Ok(numbers.next().context("too few numbers")??);
+    Ok((next()?, next()?, next()?))
 }
 
 fn pins_of(host: &Host) -> PathBuf {

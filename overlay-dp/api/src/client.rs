@@ -1,13 +1,17 @@
 //! The client of the agent's API.
 
 use anyhow::{Context, Result, anyhow, bail};
+use http_body_util::Full;
 use hyper::body::Bytes;
-use hyper::{Method, Request, StatusCode};
+use hyper::client::conn::http1::SendRequest;
+use hyper::{Method, Request, StatusCode, Uri, header};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::net::UnixStream;
 
-use crate::{ErrorBody, InUse, Instance, Unavailable, http};
+use crate::requests::{Outgoing, Release};
+use crate::{AgentVersion, ErrorBody, InUse, Instance, Unavailable, http};
 
 /// Maximum size of an answer, in bytes.
 const ANSWER_LIMIT: usize = 256 << 20;
@@ -20,16 +24,15 @@ pub async fn agent_runs(instance: &Instance) -> bool {
 /// Sends a request, and parses the answer.
 ///
 /// # Errors
-/// Returns an error if no agent runs, or the agent's own error message.
+/// Returns an error if no agent runs, [`Unsupported`](crate::Unsupported) if it is too old for the
+/// request, or the agent's own error message.
 pub async fn call<B: Serialize, A: DeserializeOwned>(
     instance: &Instance,
     method: Method,
     path: &str,
     body: Option<&B>,
 ) -> Result<A> {
-    let bytes = fetch(instance, method, path, body).await?;
-    serde_json::from_slice(&bytes)
-        .context("unexpected answer from the agent: do agent and command have the same version?")
+    parse(&fetch(instance, method, path, body).await?)
 }
 
 /// Sends a request, and returns the raw answer.
@@ -42,8 +45,25 @@ pub async fn fetch<B: Serialize>(
     path: &str,
     body: Option<&B>,
 ) -> Result<Bytes> {
-    let socket = instance.socket();
-    let stream = UnixStream::connect(&socket).await.map_err(|error| {
+    let uri: Uri = path.parse()?;
+    let body = body.map(serde_json::to_value).transpose()?;
+    let mut request = Outgoing::new(&method, &uri, body);
+    let mut agent = Connection::open(instance).await?;
+    if request.depends_on_agent() {
+        // On the same connection, so that a restart can't put another version behind the socket.
+        request.adapt_to(agent.release().await?)?;
+    }
+    let (status, bytes) = agent.exchange(method, uri, request.body).await?;
+    body_or_error(status, bytes)
+}
+
+/// A connection to the agent.
+struct Connection(SendRequest<Full<Bytes>>);
+
+impl Connection {
+    async fn open(instance: &Instance) -> Result<Connection> {
+        let socket = instance.socket();
+        let stream = UnixStream::connect(&socket).await.map_err(|error| {
         if error.kind() == std::io::ErrorKind::PermissionDenied {
             anyhow!(
                 "no permission to use the agent's socket {}: run as root, or as a member of \
@@ -69,15 +89,57 @@ pub async fn fetch<B: Serialize>(
             )
         }
     })?;
-    let request = Request::builder()
-        .method(method)
-        .uri(path)
-        .header("host", "overlay-dp");
-    let response = http::send(stream, request, body)
-        .await
-        .context("the agent stopped before it answered")?;
-    let status = response.status();
-    let bytes = http::read(response, ANSWER_LIMIT, "the agent's").await?;
+        Ok(Connection(http::handshake(stream).await?))
+    }
+
+    async fn release(&mut self) -> Result<Release> {
+        let mut get = async |path| {
+            self.exchange(Method::GET, Uri::from_static(path), None)
+                .await
+        };
+        let (status, bytes) = match get("/v1/version").await? {
+            // Releases up to 0.3.0 only have their version in the status, which takes longer.
+            (StatusCode::NOT_FOUND, _) => get("/v1/status").await?,
+            response => response,
+        };
+        let AgentVersion { version } = parse(&body_or_error(status, bytes)?)?;
+        Release::parse(&version)
+            .with_context(|| format!("the agent has the invalid version '{version}'"))
+    }
+
+    async fn exchange(
+        &mut self,
+        method: Method,
+        uri: Uri,
+        body: Option<Value>,
+    ) -> Result<(StatusCode, Bytes)> {
+        let request = Request::builder()
+            .method(method)
+            .uri(uri)
+            .header(header::HOST, "overlay-dp")
+            .header(header::CONTENT_TYPE, "application/json")
+            .body(body.map(|it| it.to_string()).unwrap_or_default().into())?;
+        let response = async {
+            self.0.ready().await?;
+            self.0.send_request(request).await
+        };
+        let response = response
+            .await
+            .context("the agent stopped before it answered")?;
+        let status = response.status();
+        Ok((
+            status,
+            http::read(response, ANSWER_LIMIT, "the agent's").await?,
+        ))
+    }
+}
+
+fn parse<A: DeserializeOwned>(bytes: &[u8]) -> Result<A> {
+    serde_json::from_slice(bytes)
+        .context("unexpected answer from the agent: do agent and command have the same version?")
+}
+
+fn body_or_error(status: StatusCode, bytes: Bytes) -> Result<Bytes> {
     if !status.is_success() {
         match serde_json::from_slice::<ErrorBody>(&bytes) {
             Ok(body) if status == StatusCode::SERVICE_UNAVAILABLE => bail!(Unavailable(body.error)),

@@ -1,4 +1,4 @@
-//! The errors that clients recognise by their status.
+//! The errors that clients recognise.
 
 /// Status 503: the request fails now, and may succeed in a moment.
 #[derive(Debug, thiserror::Error)]
@@ -9,3 +9,8 @@ pub struct Unavailable(pub String);
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct InUse(pub String);
+
+/// The running agent is too old for the request, so the client has not sent it.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Unsupported(pub String);

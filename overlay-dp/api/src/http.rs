@@ -4,6 +4,7 @@
 use anyhow::{Result, anyhow};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Response, header, http::request};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
@@ -32,10 +33,17 @@ pub async fn send_bytes(
     request: request::Builder,
     body: Bytes,
 ) -> Result<Response<Incoming>> {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
+    let mut sender = handshake(stream).await?;
     Ok(sender.send_request(request.body(Full::new(body))?).await?)
+}
+
+/// Starts HTTP on a connection, for any number of requests.
+pub(crate) async fn handshake(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> Result<SendRequest<Full<Bytes>>> {
+    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    Ok(sender)
 }
 
 /// Reads a response of at most `limit` bytes. `whose` is for the error message, such as `Docker's`.

@@ -2,6 +2,7 @@
 //!
 //! | request | body | answer |
 //! |---|---|---|
+//! | `GET /v1/version` | | [`AgentVersion`] |
 //! | `GET /v1/status` | | [`Status`] |
 //! | `GET /v1/networks` | | list of [`NetworkInfo`] |
 //! | `POST /v1/networks` | [`NetworkSpec`] | [`NetworkInfo`] |
@@ -19,6 +20,7 @@
 //! | `GET /v1/metrics` | | OpenMetrics text |
 //!
 //! The rest is in [`admin`], [`attachments`], [`datapath`], [`mdb`], [`overview`], [`policies`], [`services`] and [`trace`]. An error is a 4xx or 5xx status with an [`ErrorBody`].
+//! A new route, field or enum value must be listed in [`requests`].
 
 pub mod admin;
 pub mod attachments;
@@ -36,6 +38,7 @@ pub mod nat_traversal;
 pub mod overview;
 pub mod policies;
 mod publish;
+pub mod requests;
 pub mod services;
 pub mod tokens;
 pub mod trace;
@@ -53,7 +56,7 @@ use overlay_core::policy::RateLimit;
 use serde::{Deserialize, Serialize};
 
 pub use attachments::{Attachment, AttachmentRef};
-pub use errors::{InUse, Unavailable};
+pub use errors::{InUse, Unavailable, Unsupported};
 pub use instance::Instance;
 pub use publish::{PortCount, PortProtocol, Protocol, Publish, split_protocol};
 pub use vteps::{ChecksumState, DataPath, LatencyInfo, PathInfo, PathKind, VtepInfo};
@@ -65,6 +68,13 @@ use datapath::Hook;
 pub struct ErrorBody {
     /// The line.
     pub error: String,
+}
+
+/// The version of the running agent.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AgentVersion {
+    /// The same as [`Status::version`].
+    pub version: String,
 }
 
 /// A network.
@@ -110,7 +120,6 @@ pub struct NetworkInfo {
 
 /// The settings that a network should have.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct NetworkUpdate {
     /// Whether its traffic between hosts is encrypted. This can't be turned off again.
     pub encrypted: bool,

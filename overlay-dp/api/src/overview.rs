@@ -12,6 +12,14 @@ use serde::{Deserialize, Serialize};
 use crate::admin::{ClusterInfo, HostInfo};
 use crate::{ContainerInfo, NetworkInfo, Status, VtepInfo};
 
+/// The query parameters.
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub struct OverviewQuery {
+    /// Whether to ask the other hosts, too.
+    #[serde(default)]
+    pub cluster: bool,
+}
+
 /// The cluster as this host sees it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Overview {

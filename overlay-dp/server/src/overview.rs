@@ -8,10 +8,9 @@ use axum::extract::{Query, State};
 use axum::{Json, Router};
 use futures_util::future::join_all;
 use overlay_agent::peer;
-use overlay_api::overview::{LatencyRow, Overview, PortTraffic};
+use overlay_api::overview::{LatencyRow, Overview, OverviewQuery, PortTraffic};
 use overlay_api::{ContainerInfo, NetworkInfo};
 use overlay_host::LinkStats;
-use serde::Deserialize;
 
 use super::admin::{cluster_info, host_infos};
 use super::ctx::Ctx;
@@ -24,17 +23,11 @@ const MAX_ROWS: usize = 64;
 /// Timeout for a row.
 const ROW_WAIT: Duration = Duration::from_millis(800);
 
-#[derive(Deserialize)]
-struct Ask {
-    #[serde(default)]
-    cluster: bool,
-}
-
 pub(super) fn router() -> Router<Ctx> {
     Router::new().route("/v1/overview", get(overview))
 }
 
-async fn overview(State(ctx): State<Ctx>, Query(ask): Query<Ask>) -> Answer<Overview> {
+async fn overview(State(ctx): State<Ctx>, Query(ask): Query<OverviewQuery>) -> Answer<Overview> {
     Ok(Json(gather(&ctx, ask.cluster).await?))
 }
 

@@ -7,12 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use axum::extract::{FromRequest, State};
+use axum::body::Bytes;
+use axum::extract::rejection::JsonRejection;
+use axum::extract::{FromRequest, Request, State};
 use axum::http::StatusCode;
+use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use overlay_agent::AgentHandle;
-use overlay_api::{Detach, Detached, ErrorBody, InUse, Instance, Status, Unavailable, VtepInfo};
+use overlay_api::requests::{self, RESTART, Unknown};
+use overlay_api::{
+    AgentVersion, Detach, Detached, ErrorBody, InUse, Instance, Status, Unavailable, VtepInfo,
+};
 use overlay_docker::Plugin;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;
@@ -23,6 +29,7 @@ use super::ctx::Ctx;
 use super::routing::{get, post};
 use super::web::Web;
 
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// How long requests in progress may take when the agent stops.
 pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
@@ -78,6 +85,7 @@ pub fn start(
     ];
     beside.extend(web.map(|web| tokio::spawn(web.serve(ctx.clone()))));
     let router = Router::new()
+        .route("/v1/version", get(version))
         .route("/v1/status", get(status))
         .route("/v1/vteps", get(vteps))
         .route("/v1/detach", post(detach))
@@ -96,8 +104,7 @@ pub fn start(
         .merge(super::overview::router())
         .merge(super::trace::router())
         .merge(super::docker::router())
-        .fallback(no_such_route)
-        .method_not_allowed_fallback(no_such_method)
+        .layer(middleware::from_fn(refuse_unknown))
         .with_state(ctx);
     let (stop, stopped) = oneshot::channel::<()>();
     let task = tokio::spawn(async move {
@@ -134,23 +141,38 @@ pub(super) struct Body<T>(pub T);
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
     type Rejection = ApiError;
 
-    async fn from_request(request: axum::extract::Request, state: &S) -> Result<Body<T>, ApiError> {
+    async fn from_request(request: Request, state: &S) -> Result<Body<T>, ApiError> {
         match Json::from_request(request, state).await {
             Ok(Json(body)) => Ok(Body(body)),
+            // Such as an enum value that this version doesn't have.
+            Err(JsonRejection::JsonDataError(error)) => {
+                Err(ApiError(error.status(), with_remedy(&error.body_text())))
+            }
             Err(rejection) => Err(ApiError(rejection.status(), rejection.body_text())),
         }
     }
 }
 
-async fn no_such_route() -> ApiError {
-    ApiError(StatusCode::NOT_FOUND, "the API has no such path".to_owned())
+/// Refuses a request of which a handler would ignore a part, as one from a newer client may have.
+async fn refuse_unknown(request: Request, next: Next) -> Result<Response, ApiError> {
+    let (head, body) = request.into_parts();
+    let body = Bytes::from_request(Request::new(body), &()).await;
+    let body = body.map_err(|rejection| ApiError(rejection.status(), rejection.body_text()))?;
+    if let Err(unknown) = requests::check(&head.method, &head.uri, &body) {
+        let status = match unknown {
+            Unknown::Path => StatusCode::NOT_FOUND,
+            Unknown::Method => StatusCode::METHOD_NOT_ALLOWED,
+            Unknown::Parameter(_) => StatusCode::BAD_REQUEST,
+            Unknown::Field(_) => StatusCode::UNPROCESSABLE_ENTITY,
+        };
+        return Err(ApiError(status, with_remedy(&unknown.to_string())));
+    }
+    Ok(next.run(Request::from_parts(head, body.into())).await)
 }
 
-async fn no_such_method() -> ApiError {
-    ApiError(
-        StatusCode::METHOD_NOT_ALLOWED,
-        "the API has no such method for this path".to_owned(),
-    )
+/// Completes the message for a request that is either wrong or meant for a later version.
+fn with_remedy(problem: &str) -> String {
+    format!("{problem}: correct the request, or if it needs a version after {VERSION}, {RESTART}")
 }
 
 impl IntoResponse for ApiError {
@@ -161,6 +183,11 @@ impl IntoResponse for ApiError {
 }
 
 pub(super) type Answer<T> = Result<Json<T>, ApiError>;
+
+async fn version() -> Json<AgentVersion> {
+    let version = VERSION.to_owned();
+    Json(AgentVersion { version })
+}
 
 async fn status(State(ctx): State<Ctx>) -> Answer<Status> {
     let mut status = ctx.status().await?;

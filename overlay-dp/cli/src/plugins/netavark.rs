@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::network::{Make, find_or_make, gateways, on_link};
-use super::ports::{PortMapping, published};
+use super::ports::{PortMapping, attach, published};
 use super::{block_on, offline};
 
 const API_VERSION: &str = "1.0.0";
@@ -288,8 +288,7 @@ async fn setup(netns: PathBuf, exec: Exec) -> Result<Value> {
         config_differences: Vec::new(),
         runtime_binds_ports: true,
     };
-    let added: ContainerInfo =
-        call(&instance, Method::POST, "/v1/containers", Some(&request)).await?;
+    let added = attach(&instance, request).await?;
     if let Some(ip) = ips.iter().find(|ip| !added.ips.contains(ip)) {
         remove(&instance, &exec.reference()).await?;
         bail!("{ip} can't be given together with {}", ips[0]);

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::config::{Config, Container};
 use super::error::{CONFIG, ENVIRONMENT, Error, NO_CONTAINER, Result, TRY_AGAIN};
 use crate::plugins::network;
-use crate::plugins::ports::published;
+use crate::plugins::ports::{attach, published};
 
 /// Attaches a container, and returns the result in the CNI format.
 pub async fn add(config: &Config, container: &Container) -> Result<Value> {
@@ -35,7 +35,7 @@ pub async fn add(config: &Config, container: &Container) -> Result<Value> {
         .map_err(|error| Error::new(CONFIG, format!("{error:#}")))?;
     let ips = config.ips(&container.args)?;
     let request = request(config, container, &network, netns, &ips)?;
-    let added: ContainerInfo = call(&instance, Method::POST, "/v1/containers", Some(&request))
+    let added = attach(&instance, request)
         .await
         .map_err(|error| Error::refused(&error))?;
     let finished = async {
