@@ -385,16 +385,18 @@ async fn a_host_that_moved_is_found() {
 #[test]
 fn what_the_released_versions_stored_is_read() {
     let released = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released");
-    for (host, manager) in [
-        ("bed39b3/h1", true),
-        ("bed39b3/h2", false),
-        ("3c76982/h1", true),
-        ("3c76982/h2", false),
+    for (host, manager, address) in [
+        ("bed39b3/h1", true, "172.31.1.5:2377"),
+        ("bed39b3/h2", false, "172.31.1.5:2377"),
+        ("3c76982/h1", true, "172.31.1.5:2377"),
+        ("3c76982/h2", false, "172.31.1.5:2377"),
+        ("0fd87a7e/h1", true, "198.51.100.1:2377"),
+        ("0fd87a7e/h2", false, "198.51.100.1:2377"),
     ] {
         let dir = std::path::Path::new(released).join(host).join("cluster");
         let stored = stored(&dir).unwrap().unwrap();
         assert_eq!((stored.manager, stored.hosts), (manager, 2));
-        assert_eq!(stored.managers, ["172.31.1.5:2377".parse().unwrap()]);
+        assert_eq!(stored.managers, [address.parse().unwrap()]);
     }
 }
 

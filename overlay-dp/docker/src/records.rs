@@ -257,4 +257,25 @@ mod tests {
             });
         }
     }
+
+    #[test]
+    fn what_release_0_3_0_wrote_on_a_swarm_node_is_read() {
+        let dir = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/released/0fd87a7e/h1"
+        );
+        Store::open(dir.as_ref(), true).unwrap().read(|records| {
+            assert!(records.installed_in.is_some() && records.only_manager_of.is_some());
+            assert_eq!((records.pools.len(), records.endpoints.len()), (1, 2));
+            for endpoint in records.endpoints.values() {
+                let network = &records.networks[&endpoint.network];
+                let is_task = network.name == "swarm-net";
+                assert_eq!((network.swarm, endpoint.bridged), (is_task, is_task));
+                assert_eq!(endpoint.publish.len(), if is_task { 0 } else { 2 });
+                assert!(endpoint.network_id.is_some() && endpoint.sandbox.is_some());
+            }
+            assert_eq!(records.held["uber-net"].keys().collect::<Vec<_>>(), [&8]);
+            assert_eq!(records.held["swarm-net"].keys().collect::<Vec<_>>(), [&3]);
+        });
+    }
 }

@@ -144,4 +144,20 @@ mod tests {
         let ports: Vec<_> = ports.iter().map(|port| &port.endpoint.name[..]).collect();
         assert_eq!(ports, ["h1.gw", "web.1", "sec", "h1.gw"]);
     }
+
+    #[test]
+    fn what_release_0_3_0_wrote_is_read() {
+        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/0fd87a7e");
+        let file = JsonFile::<Containers>::new(dir.as_ref(), FILE).unwrap();
+        let copy = file.load().unwrap();
+        let networks: Vec<_> = copy.networks.iter().map(|it| &it.name[..]).collect();
+        assert_eq!(networks, ["uber-net", "secret", "late", "swarm-net"]);
+        assert_eq!(copy.switched, [("late".to_owned(), Encryption::On)].into());
+        assert_eq!(copy.ports.len(), 8);
+        assert!(copy.ports.iter().all(|it| it.endpoint.network_id.is_some()));
+        assert_eq!(
+            copy.ports[4].publish[0].to_string(),
+            "5000-5009:6000-6009/udp"
+        );
+    }
 }

@@ -243,13 +243,13 @@ fn released(host: &str) -> tempfile::TempDir {
 
 #[test]
 fn what_release_0_1_0_wrote_is_there_again() {
-    check_manager(&released("bed39b3/h1"));
+    check_manager(&released("bed39b3/h1"), &[]);
 }
 
 #[test]
 fn what_release_0_2_0_wrote_is_there_again() {
     let manager = released("3c76982/h1");
-    check_manager(&manager);
+    check_manager(&manager, &[]);
     let state = LocalState::load(manager.path()).unwrap();
     let web = state.ports().nth(1).unwrap();
     assert_eq!(web.endpoint.aliases, ["www"]);
@@ -266,10 +266,39 @@ fn what_release_0_2_0_wrote_is_there_again() {
     assert_eq!(pod.unwrap().owner, "cni:uber-net");
 }
 
-/// The samples of all releases have this on their manager.
-fn check_manager(dir: &tempfile::TempDir) {
+#[test]
+fn what_release_0_3_0_wrote_is_there_again() {
+    let manager = released("0fd87a7e/h1");
+    let task = "task.1.fmf9tbkoz9ggzz5cwsiftq22s";
+    check_manager(&manager, &["media", "h1.gw", "app", task]);
+    let state = LocalState::load(manager.path()).unwrap();
+    let port = |name| state.ports().find(|it| it.endpoint.name == name).unwrap();
+    assert!(state.ports().all(|it| it.endpoint.network_id.is_some()));
+    let media = port("media");
+    let publish: Vec<_> = media.publish.iter().map(ToString::to_string).collect();
+    assert_eq!(publish, ["5000-5009:6000-6009/udp", "3868:3868/sctp"]);
+    assert_eq!(media.local.ingress_limit.map(|it| it.rate), Some(2_500_000));
+    assert_eq!(media.local.allow_prefixes[0].to_string(), "192.168.77.0/24");
+    assert!(port("app").docker.is_some() && port("app").intercept_dns);
+    assert_eq!(
+        port(task).bridge.as_ref().unwrap().ifname,
+        "docker_gwbridge"
+    );
+    assert_eq!(port(task).endpoint.swarm_vip, Some([10, 200, 1, 2].into()));
+
+    let proof = crate::datapath::load_proof(manager.path());
+    assert!(format!("{proof:?}").contains("veth"), "{proof:?}");
+
+    let worker = LocalState::load(released("0fd87a7e/h2").path()).unwrap();
+    assert_eq!(names(&worker), ["h2.gw", "web.2", "c4"]);
+    assert!(worker.ports().last().unwrap().runtime_binds_ports);
+}
+
+/// The samples of all releases have this on their manager, and later ones have `more_ports`.
+fn check_manager(dir: &tempfile::TempDir, more_ports: &[&str]) {
     let state = JournalFile::open(dir.path()).unwrap().state;
-    assert_eq!(names(&state), ["h1.gw", "web.1", "sec", "h1.gw"]);
+    let common = ["h1.gw", "web.1", "sec", "h1.gw"];
+    assert_eq!(names(&state), [&common, more_ports].concat());
     let web = state.ports().nth(1).unwrap();
     assert_eq!(web.local.limit.map(|limit| limit.rate), Some(1_250_000));
     assert_eq!((web.publish[0].host_port, web.publish[0].port), (9090, 90));

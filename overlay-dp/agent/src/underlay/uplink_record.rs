@@ -114,4 +114,20 @@ mod tests {
             assert_eq!(found, applies, "{iface:?} {advertise}");
         }
     }
+
+    #[test]
+    fn what_release_0_3_0_wrote_is_read() {
+        let dir = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/released/0fd87a7e/h1"
+        );
+        let file = JsonFile::<Option<Record>>::new(dir.as_ref(), FILE).unwrap();
+        let Record { iface, uplink } = file.load().unwrap().unwrap();
+        assert_eq!(
+            (iface.as_deref(), &uplink.holder[..]),
+            (Some("eth0"), "eth0")
+        );
+        assert_eq!(uplink.addr, IpAddr::from([172, 31, 1, 5]));
+        assert_eq!(uplink.public, Some([198, 51, 100, 1].into()));
+    }
 }

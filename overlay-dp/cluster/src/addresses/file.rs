@@ -73,3 +73,22 @@ impl Kept {
 pub fn remove(dir: &Path) {
     let _ = fs::remove_file(dir.join(FILE));
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_release_0_3_0_wrote_is_read() {
+        let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released");
+        let expected = Kept {
+            join_name: Some("manager.example".to_owned()),
+            join_addr: Some("manager.example".to_owned()),
+            in_use: vec![(HostId(0x5664_5895_d106_8d21), [172, 31, 1, 5].into())],
+        };
+        assert_eq!(
+            Kept::load(&released.join("0fd87a7e/h2/cluster")).unwrap(),
+            expected
+        );
+    }
+}

@@ -293,3 +293,30 @@ fn the_journals_of_release_0_2_0_are_read() {
         assert_eq!(state.policies().count(), 2);
     }
 }
+
+#[test]
+fn the_files_and_journals_of_release_0_3_0_are_read() {
+    let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released/0fd87a7e");
+    let open = |host: &str| load(&sample.join(host).join("cluster")).unwrap().unwrap();
+    let (manager, worker, recovered) = (open("h1"), open("h2"), open("recovered"));
+    assert_eq!(manager.state_id(), worker.state_id());
+    for stored in [&manager, &worker, &recovered] {
+        let state = &stored.state;
+        assert!(state.denies(state.network_named("secret").unwrap().vni));
+        assert_eq!(state.policies().count(), 36);
+        assert_eq!(state.nat_traversal().unwrap().port, 4600);
+        assert!(stored.signature.is_some() && !stored.identity.former_ca.is_empty());
+    }
+    // A third host has left, which only the journal says.
+    let third = HostId(0x26aa_23dd_5db2_ff67);
+    assert_eq!(worker.removed, [third]);
+    assert_eq!(recovered.removed, [third, manager.id]);
+    assert!(worker.identity.other_ca.is_empty() && !recovered.identity.other_ca.is_empty());
+    // All that it has is written again, such as the hashes of earlier CAs.
+    let file = fs::read(path(&sample.join("recovered/cluster"))).unwrap();
+    let written: serde_json::Value = serde_json::from_slice(&file).unwrap();
+    assert_eq!(
+        serde_json::to_value(&recovered.identity).unwrap(),
+        written["identity"]
+    );
+}

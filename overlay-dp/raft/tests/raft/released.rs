@@ -4,8 +4,9 @@
 use std::path::Path;
 
 use super::common::{Cluster, file, network};
-use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{EndpointMode, HostId, Vni};
+use overlay_core::cluster_state::{ClusterState, StateMachine};
+use overlay_core::model::{Encryption, EndpointMode, HostId, Vni};
+use overlay_core::policy::PolicyDirection;
 use overlay_raft::read_backup;
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released");
@@ -15,10 +16,10 @@ struct Sample {
     commit: &'static str,
     manager: HostId,
     /// Checks everything that was agreed on there.
-    check: fn(&ClusterState, HostId),
+    check: fn(&StateMachine, HostId),
 }
 
-const SAMPLES: [Sample; 2] = [
+const SAMPLES: [Sample; 3] = [
     Sample {
         commit: "bed39b3",
         manager: HostId(0x460a_2ab6_c9b4_4935),
@@ -29,9 +30,47 @@ const SAMPLES: [Sample; 2] = [
         manager: HostId(0xa445_a0f3_85c7_efb0),
         check: check_0_2_0,
     },
+    Sample {
+        commit: "0fd87a7e",
+        manager: HostId(0x5664_5895_d106_8d21),
+        check: check_0_3_0,
+    },
 ];
 
-fn check_0_1_0(state: &ClusterState, manager: HostId) {
+fn check_0_1_0(machine: &StateMachine, manager: HostId) {
+    check_format_6(machine.state(), manager, &[]);
+}
+
+fn check_0_2_0(machine: &StateMachine, manager: HostId) {
+    check_format_6(machine.state(), manager, &[]);
+    check_format_7(machine.state());
+}
+
+fn check_0_3_0(machine: &StateMachine, manager: HostId) {
+    let state = machine.state();
+    check_format_6(state, manager, &[("late", 4099), ("swarm-net", 4100)]);
+    check_format_7(state);
+    check_format_8(state);
+    let tokens = machine.secrets().tokens.iter();
+    let tokens: Vec<_> = tokens
+        .map(|it| (it.id(), it.manager, it.expiry, it.uses))
+        .collect();
+    let expected = [
+        (
+            "a386179d1416".to_owned(),
+            false,
+            Some(2_113_790_845),
+            Some(5),
+        ),
+        ("a64338491643".to_owned(), true, None, Some(1)),
+    ];
+    assert_eq!(tokens, expected);
+    // The CA has been rotated.
+    assert_eq!(state.trusted_cas(), [&machine.secrets().ca_cert[..]]);
+}
+
+/// What all samples have. Later ones have `more_networks`.
+fn check_format_6(state: &ClusterState, manager: HostId, more_networks: &[(&str, u32)]) {
     let hosts: Vec<_> = state.hosts().map(|h| (&h.name[..], h.manager)).collect();
     assert_eq!(hosts.len(), 2);
     assert!(hosts.contains(&("h1", true)) && hosts.contains(&("h2", false)));
@@ -39,10 +78,8 @@ fn check_0_1_0(state: &ClusterState, manager: HostId) {
         .networks()
         .map(|n| (&n.name[..], n.vni.get()))
         .collect();
-    assert_eq!(
-        networks,
-        [("uber-net", 4096), ("secret", 4097), ("lan", 4098)]
-    );
+    let common = [("uber-net", 4096), ("secret", 4097), ("lan", 4098)];
+    assert_eq!(networks, [&common, more_networks].concat());
     let [uber, secret, lan] =
         ["uber-net", "secret", "lan"].map(|n| state.network_named(n).unwrap());
     assert!(secret.encrypted && secret.ipv6.is_some() && !lan.encrypted && lan.internal);
@@ -69,14 +106,28 @@ fn check_0_1_0(state: &ClusterState, manager: HostId) {
     assert!(state.granted(manager, Vni::new(4096).unwrap()).len() > 1);
 }
 
-/// It has all that the earlier sample has, and what needs format 7.
-fn check_0_2_0(state: &ClusterState, manager: HostId) {
-    check_0_1_0(state, manager);
+fn check_format_7(state: &ClusterState) {
     let labels = &state.network_named("lan").unwrap().labels;
     assert_eq!((&labels["team"][..], &labels["stage"][..]), ("red", ""));
     let policy = state.policy("by-name").unwrap();
     assert_eq!(policy.rule.from.to_string(), "container:web.2");
     assert!(state.is_floating(policy.vni, 100));
+}
+
+fn check_format_8(state: &ClusterState) {
+    let ports = state.service("ftp").unwrap().publish.iter();
+    let ports: Vec<_> = ports.map(ToString::to_string).collect();
+    assert_eq!(ports, ["21:21/tcp", "21000-21099:21000-21099/tcp"]);
+    let smtp = &state.policy("smtp").unwrap().rule;
+    assert_eq!(smtp.direction, PolicyDirection::Egress);
+    let late = state.network_named("late").unwrap();
+    assert_eq!(late.switched, Encryption::On);
+    let of_one_container = state.policies().filter(|it| it.vni == late.vni);
+    assert_eq!(of_one_container.count(), 33);
+    let nat = state.nat_traversal().unwrap();
+    assert_eq!((nat.port, nat.tls_port), (4600, Some(8443)));
+    let swarm = state.network_named("swarm-net").unwrap();
+    assert!(swarm.labels.contains_key("overlay-dp.swarm"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,11 +141,33 @@ async fn a_managers_file_goes_on() {
         cluster.open(id.0).await;
         let manager = cluster.get(id.0);
         manager.ensure_linear().await.unwrap();
-        manager
-            .read(|machine| (sample.check)(machine.state(), id))
-            .unwrap();
+        manager.read(|machine| (sample.check)(machine, id)).unwrap();
         manager.propose(network("new")).await.unwrap();
     }
+}
+
+/// The worker has recovered the cluster and removed the manager, and was killed in a rotation of the CA.
+#[tokio::test(start_paused = true)]
+async fn a_recovered_managers_file_goes_on() {
+    let (mut cluster, id) = (Cluster::one().await, 0x04bc_2b09_3015_5e60);
+    let dir = cluster.path(id);
+    std::fs::create_dir(&dir).unwrap();
+    let sample = Path::new(RELEASED).join("0fd87a7e/recovered/cluster/raft/raft.redb");
+    std::fs::copy(sample, file(&dir)).unwrap();
+    cluster.open(id).await;
+    let manager = cluster.get(id);
+    manager.ensure_linear().await.unwrap();
+    let check = |machine: &StateMachine| {
+        let (state, secrets) = (machine.state(), machine.secrets());
+        assert_eq!(state.network_named("lan").unwrap().labels["team"], "red");
+        check_format_8(state);
+        assert_eq!(state.version().epoch, 1_798_430_881);
+        assert_eq!(state.trusted_cas().len(), 2);
+        assert!(machine.has_removed(SAMPLES[2].manager));
+        assert!(secrets.former_ca.is_some() && secrets.next_ca_key.is_some());
+    };
+    manager.read(check).unwrap();
+    manager.propose(network("new")).await.unwrap();
 }
 
 #[test]
@@ -102,6 +175,6 @@ fn a_backup_has_all_that_was_agreed_on() {
     for sample in SAMPLES {
         let backup = Path::new(RELEASED).join(sample.commit).join("backup");
         let machine = read_backup(&std::fs::read(backup).unwrap()).unwrap();
-        (sample.check)(machine.state(), sample.manager);
+        (sample.check)(&machine, sample.manager);
     }
 }

@@ -127,14 +127,18 @@ mod tests {
     /// `tests/released` has the files that the releases left.
     #[test]
     fn what_the_released_versions_changed_is_known() {
-        for release in ["bed39b3", "3c76982"] {
+        for (release, iptables, sysctls) in [
+            ("bed39b3", &[][..], 3),
+            ("3c76982", &[], 3),
+            ("0fd87a7e", &["iptables"], 5),
+        ] {
             let root = env!("CARGO_MANIFEST_DIR");
             let dir = format!("{root}/../../tests/released/{release}/h1");
             let file: JsonFile<Stored> = JsonFile::new(dir.as_ref(), FILE).unwrap();
             let made = file.load().unwrap().made;
-            assert!(made.table && made.iptables.is_empty());
+            assert!(made.table && made.iptables.iter().eq(iptables));
             let written = serde_json::to_value(&made).unwrap();
-            assert_eq!(written["sysctls"].as_array().unwrap().len(), 3);
+            assert_eq!(written["sysctls"].as_array().unwrap().len(), sysctls);
         }
     }
 }
