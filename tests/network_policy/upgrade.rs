@@ -1,4 +1,4 @@
-//! Nodes are upgraded from the last release while policies are in force.
+//! Nodes are upgraded from a release, and rolled back, while policies are in force.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -21,7 +21,8 @@ fn policies_hold_and_connections_go_on() {
     };
     test(BIN, spec, |lab| {
         let server = begin(lab)?;
-        install_program(lab, lab.hosts(), &released(BIN), "")?;
+        let released = released(BIN);
+        install_program(lab, lab.hosts(), &released, "")?;
         let mut agents = vec![lab.start_agent(1, ATTACH)?, lab.start_agent(2, ATTACH)?];
         server.apply("namespaces", json!({ "metadata": { "name": "shop" } }));
         let mut pods = Vec::new();
@@ -69,7 +70,12 @@ fn policies_hold_and_connections_go_on() {
         ensure!(answers(targets[1]));
 
         // The server's node comes first, and gets masqueraded UDP from the other one.
-        for number in [2, 1] {
+        let mut steps = vec![(2, BIN), (1, BIN)];
+        // After a rollback to 0.2.0, pods have no policies until the agent has listed them.
+        if lab.host(1).overlay_json("status")?["version"] != "0.2.0" {
+            steps.extend([(2, released.as_str()), (2, BIN)]);
+        }
+        for (number, bin) in steps {
             let is_done = AtomicBool::new(false);
             std::thread::scope(|scope| {
                 let leak = scope.spawn(|| {
@@ -81,15 +87,16 @@ fn policies_hold_and_connections_go_on() {
                 });
                 let mut replace = || {
                     agents.remove(number - 1).stop()?;
-                    install_program(lab, &lab.hosts()[number - 1..number], BIN, "")?;
+                    install_program(lab, &lab.hosts()[number - 1..number], bin, "")?;
                     agents.insert(number - 1, lab.start_agent(number, ATTACH)?);
                     let places = [&lab.host(number).ns, &pods[2 * (number - 1)].ns];
-                    wait_until("the old tables are gone", 2 * SOON, || {
+                    wait_until("the tables of release 0.2.0 are gone", 2 * SOON, || {
                         let is_clean = |tables: String| !tables.contains("policies");
                         places
                             .iter()
                             .all(|ns| ns.run("nft list tables").is_ok_and(is_clean))
-                    })
+                    })?;
+                    only("policies still apply", &pods[..2], &targets, "shop/client")
                 };
                 let replaced = replace();
                 is_done.store(true, Ordering::Relaxed);
@@ -97,7 +104,6 @@ fn policies_hold_and_connections_go_on() {
                 ensure!(leak.is_none(), "{leak:?} was open");
                 replaced
             })?;
-            only("policies still apply", &pods[..2], &targets, "shop/client")?;
             wait_until("the UDP flow goes on", SOON, || answers(targets[1]))?;
         }
         served.write_all(b"news")?;

@@ -12,15 +12,16 @@ use overlay_lab::{
 };
 
 use super::offered::{offered, recorded};
-use super::{BIN, NOTICED};
+use super::{BIN, NOTICED, installed_version};
 
 /// Managers and workers in turn: host 1 made the cluster.
 const ORDER: [usize; 5] = [4, 2, 1, 5, 3];
 /// The release that knows no labels.
 const FIRST: &str = Format::FIRST.release();
 const LABELLED: &str = "network create shop --label team=red";
-/// What no host of release 0.2.0 may be left for.
-const SINCE_FORMAT_8: [&str; 2] = [
+/// What needs release 0.3.0 on all hosts.
+const SINCE_FORMAT_8: [&str; 3] = [
+    "policy add smtp --network uber-net --egress --from service:web --proto tcp --port 25 --action deny",
     "service create ftp --network uber-net --publish 21000-21099:21000-21099",
     "service update web --publish-add 8443:443",
 ];
@@ -62,6 +63,7 @@ fn hosts_of_both_versions_are_one_cluster() {
         lab.verify_clean(NOTICED)?;
         let shown = first.overlay("--version")?;
         let version = shown.split_whitespace().nth(1).context("no version")?;
+        let has_format_8 = installed_version(first)? >= (0, 3, 0);
         let mut before = offered(first)?;
         // This is the record to put into tests/released.
         let record = format!("{}/interface-{version}.txt", env!("CARGO_TARGET_TMPDIR"));
@@ -79,7 +81,13 @@ fn hosts_of_both_versions_are_one_cluster() {
                 let words = ["upgrade", &format!("host{old}")];
                 lab.host(number).overlay_fails(LABELLED, &words)?;
             }
-            if let Some(old) = old.first().filter(|_| version != Format::LATEST.release()) {
+            if has_format_8 && done == 1 {
+                for line in SINCE_FORMAT_8 {
+                    lab.host(number).overlay(line)?;
+                }
+                has_features_of_format_8(first)?;
+            }
+            if let Some(old) = old.first().filter(|_| !has_format_8) {
                 let words = ["0.3.0", "first upgrade", &format!("host{old}")];
                 for line in SINCE_FORMAT_8 {
                     lab.host(number).overlay_fails(line, &words)?;
@@ -113,6 +121,9 @@ fn hosts_of_both_versions_are_one_cluster() {
             lab.verify_clean(NOTICED)?;
             if version != FIRST {
                 has_labels(lab.host(number))?;
+            }
+            if has_format_8 {
+                has_features_of_format_8(lab.host(number))?;
             }
         }
         if version == FIRST {
@@ -156,6 +167,17 @@ fn has_labels(host: &Host) -> Result<()> {
     let found = host.overlay_json("network ls --label team=red")?;
     ensure!(found[0]["name"] == "shop", "{found}");
     Ok(())
+}
+
+/// The host knows what [`SINCE_FORMAT_8`] has created.
+fn has_features_of_format_8(host: &Host) -> Result<()> {
+    wait_until("the host has the ports and the policy", NOTICED, || {
+        let services = host.overlay("service ls").unwrap_or_default();
+        let policy = host.overlay_json("policy inspect smtp").unwrap_or_default();
+        services.contains("21000-21099")
+            && services.contains("8443")
+            && policy[0]["direction"] == "egress"
+    })
 }
 
 /// What the release can't know is on disk: it says so, and leaves all as it is.

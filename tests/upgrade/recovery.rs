@@ -8,32 +8,53 @@ use overlay_lab::{
     wait_until,
 };
 
-use super::{BIN, NOTICED};
+use super::{BIN, NOTICED, installed_version};
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
+/// What the backups of all releases have.
+const NETWORKS: &str = "lan secret uber-net";
+const SERVICES: &str = "db web";
 
 #[test]
 fn a_backup_of_0_1_0_restores() {
-    restores("bed39b3", &["web-only"]);
+    restores("bed39b3", NETWORKS, SERVICES, "web-only");
 }
 
 #[test]
 fn a_backup_of_0_2_0_restores() {
-    restores("3c76982", &["by-name", "web-only"]);
+    restores("3c76982", NETWORKS, SERVICES, "by-name web-only");
+}
+
+#[test]
+fn a_backup_of_0_3_0_restores() {
+    let numbered: Vec<String> = (1..=33).map(|number| format!("p{number}")).collect();
+    restores(
+        "0fd87a7e",
+        &format!("{NETWORKS} late swarm-net"),
+        &format!("{SERVICES} ftp"),
+        &format!("by-name web-only smtp {}", numbered.join(" ")),
+    );
 }
 
 /// None of the backup's hosts is left.
-fn restores(commit: &str, policies: &[&str]) {
+fn restores(commit: &str, networks: &str, services: &str, policies: &str) {
     test(BIN, LabSpec::default(), |lab| {
         let (manager, worker) = (lab.host(1), lab.host(2));
         manager.overlay(&format!("cluster restore {RELEASED}/{commit}/backup"))?;
         let first = lab.start_agent(1, "")?;
-        // The backup's worker had the address of host2.
+        // The backup's worker may have had the address of host2.
         manager.overlay("host rm --force h2")?;
         let second = lab.start_agent(2, &join_args(manager, false)?)?;
-        ensure!(names(worker, "network")? == ["lan", "secret", "uber-net"]);
-        ensure!(names(worker, "service")? == ["db", "web"]);
-        ensure!(names(worker, "policy")? == policies);
+        for (kind, expected) in [
+            ("network", networks),
+            ("service", services),
+            ("policy", policies),
+        ] {
+            let mut expected: Vec<&str> = expected.split(' ').collect();
+            expected.sort_unstable();
+            let found = names(worker, kind)?;
+            ensure!(found == expected, "{found:?}");
+        }
 
         // Its worker hasn't answered, so at first hosts only get addresses that they reclaim.
         let attach = |host, ns: &Ns| Container::attach(host, ns, ns.label(), "--network lan");
@@ -48,8 +69,7 @@ fn restores(commit: &str, policies: &[&str]) {
     });
 }
 
-/// The release doesn't know which state an update was made for, so the manager must send none, not
-/// even when its own version has caught up.
+/// The manager comes back from a snapshot, and nothing that the worker knows is lost.
 #[test]
 fn a_released_worker_is_ahead_of_its_manager() {
     let released = released(BIN);
@@ -69,34 +89,10 @@ fn a_released_worker_is_ahead_of_its_manager() {
         cluster.power_off(1)?;
         snapshot.roll_back()?;
         cluster.power_on(1)?;
-        wait_until("the manager reports the worker", NOTICED, || {
-            is_reported(manager, "upgrade that host")
-        })?;
-        // One worker's unsigned claim doesn't block the cluster.
-        let (ahead, mut created) = (version(worker)?, 0);
-        while version(manager)? <= ahead {
-            created += 1;
-            ensure!(created < 50, "the manager's version doesn't catch up");
-            manager.overlay(&format!("network create other{created}"))?;
-        }
-        // Neither the response to a request nor a new session brings it changes.
-        worker.overlay_fails("network create refused", &["overlay-dp cluster recover"])?;
-        cluster.restart_with(2, "")?;
-        wait_until("the hosts see each other", NOTICED, || {
-            let states = cluster.states(2);
-            states.is_ok_and(|states| states.values().all(|state| state == "alive"))
-        })?;
-        ensure!(is_reported(manager, "upgrade that host"));
-        ensure!(names(worker, "network")? == ["later"] && version(worker)? == ahead);
-
-        worker.install(Path::new(BIN));
-        cluster.restart_with(2, "")?;
-        wait_until("the manager names the remedy", NOTICED, || {
-            is_reported(manager, "--trust")
-        })?;
-        let preview = manager.overlay("cluster recover")?;
-        ensure!(preview.contains("it is discarded, unless"), "{preview}");
-        let report = manager.overlay("cluster recover --force --trust host2")?;
+        let (report, created) = match installed_version(worker)? >= (0, 3, 0) {
+            true => recover_signed(manager, worker)?,
+            false => recover_unsigned(&mut cluster, manager, worker)?,
+        };
         ensure!(report.contains("network later"), "{report}");
         wait_until("both have all networks", NOTICED, || {
             let has_all =
@@ -108,6 +104,57 @@ fn a_released_worker_is_ahead_of_its_manager() {
         new.wait_reaches(&kept, NOTICED)?;
         lab.verify_clean(NOTICED)
     });
+}
+
+/// The release hands over its signed state, so a recovery merges it without an upgrade. Returns the
+/// recovery's report, and how many further networks have been created.
+fn recover_signed(manager: &Host, worker: &Host) -> Result<(String, usize)> {
+    wait_until("the manager reports the worker", NOTICED, || {
+        is_reported(manager, "cluster recover --force")
+    })?;
+    worker.overlay_fails("network create refused", &["cluster recover"])?;
+    ensure!(names(worker, "network")? == ["later"]);
+    let report = manager.overlay("cluster recover --force")?;
+    worker.overlay("network create other")?;
+    Ok((report, 1))
+}
+
+/// Releases up to 0.2.0 don't know which state an update was made for, so the manager must send
+/// none, not even when its own version has caught up. Returns the same as [`recover_signed`].
+fn recover_unsigned(
+    cluster: &mut Cluster,
+    manager: &Host,
+    worker: &Host,
+) -> Result<(String, usize)> {
+    wait_until("the manager reports the worker", NOTICED, || {
+        is_reported(manager, "upgrade that host")
+    })?;
+    // One worker's unsigned claim doesn't block the cluster.
+    let (ahead, mut created) = (version(worker)?, 0);
+    while version(manager)? <= ahead {
+        created += 1;
+        ensure!(created < 50, "the manager's version doesn't catch up");
+        manager.overlay(&format!("network create other{created}"))?;
+    }
+    // Neither the response to a request nor a new session brings it changes.
+    worker.overlay_fails("network create refused", &["overlay-dp cluster recover"])?;
+    cluster.restart_with(2, "")?;
+    wait_until("the hosts see each other", NOTICED, || {
+        let states = cluster.states(2);
+        states.is_ok_and(|states| states.values().all(|state| state == "alive"))
+    })?;
+    ensure!(is_reported(manager, "upgrade that host"));
+    ensure!(names(worker, "network")? == ["later"] && version(worker)? == ahead);
+
+    worker.install(Path::new(BIN));
+    cluster.restart_with(2, "")?;
+    wait_until("the manager names the remedy", NOTICED, || {
+        is_reported(manager, "--trust")
+    })?;
+    let preview = manager.overlay("cluster recover")?;
+    ensure!(preview.contains("it is discarded, unless"), "{preview}");
+    let report = manager.overlay("cluster recover --force --trust host2")?;
+    Ok((report, created))
 }
 
 /// Whether `verify` on the manager reports host2, with these words in the remedy.

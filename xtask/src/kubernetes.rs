@@ -24,6 +24,15 @@ pub struct Options {
     /// Start with the last release, and upgrade it under traffic before the checks
     #[arg(long, conflicts_with = "dual")]
     upgrade: bool,
+    /// Which release to upgrade from
+    #[arg(
+        long,
+        value_enum,
+        default_value_t,
+        requires = "upgrade",
+        value_name = "RELEASE"
+    )]
+    from: Release,
     /// Leave the cluster running; tests/kubernetes/down.sh removes it
     #[arg(long)]
     keep: bool,
@@ -66,8 +75,8 @@ fn start_command(options: &Options) -> Result<Command> {
         .env("PROXY", &options.proxy)
         .env("DUAL", if options.dual { "1" } else { "" });
     if options.upgrade {
-        let release = Release::default();
-        let binary = previous::build(release)?.context("the last release can't be built")?;
+        let release = options.from;
+        let binary = previous::build(release)?.context("the release can't be built")?;
         up.env("PREVIOUS", binary).env("RELEASE", release.commit());
     }
     Ok(up)

@@ -23,8 +23,10 @@ pub const VARIABLE: &str = "OVERLAY_DP_PREVIOUS_BIN";
 pub enum Release {
     #[value(name = "0.1.0")]
     First,
-    #[default]
     #[value(name = "0.2.0")]
+    Second,
+    #[default]
+    #[value(name = "0.3.0")]
     Last,
 }
 
@@ -33,7 +35,8 @@ impl Release {
     pub fn commit(self) -> &'static str {
         match self {
             Release::First => "bed39b326a18c66f0ae1ba311704cad5fca0700e",
-            Release::Last => "3c76982d7b763ebfbf7b139348ec7f2134fb4030",
+            Release::Second => "3c76982d7b763ebfbf7b139348ec7f2134fb4030",
+            Release::Last => "0fd87a7edba64be6dbe3e0b8faae13f02faeb6a9",
         }
     }
 
@@ -50,7 +53,7 @@ object = { version = "*", default-features = false, features = ["build"] }
 tokio = { version = "*", features = ["test-util"] }
 "#
             }
-            Release::Last => "",
+            Release::Second | Release::Last => "",
         }
     }
 

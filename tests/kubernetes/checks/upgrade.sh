@@ -1,4 +1,4 @@
-# The last release is replaced under traffic, with policies in force. Needs a cluster that was started with it.
+# A release is replaced under traffic, with policies in force. Needs a cluster that was started with it.
 pod client n1; pod spy n1; pod server n2; service server server; ready
 policy in "podSelector: {matchLabels: {app: server}}, ingress: [{from: [{podSelector: {matchLabels: {app: client}}}]}]"
 policy out "podSelector: {matchLabels: {app: client}}, policyTypes: [Egress], egress: [{to: [{podSelector: {}}]}]"
@@ -13,7 +13,9 @@ keeps_trying() {
 keeps_trying spy "$server" 8080 > "$RUN/denied-pod" 2>&1 &
 keeps_trying spy "$(vip_of server)" 80 > "$RUN/denied-service" 2>&1 &
 keeps_trying client "$OUTSIDE" 8080 > "$RUN/denied-outside" 2>&1 &
-t "the release has its tables" overlay-dp-policies on n1 nft list tables
+t "a release runs" 'overlay-dp:previous' kc -n overlay-dp get daemonset/overlay-dp -o wide
+# Release 0.2.0 has the policies in nftables.
+! says ' 0\.2\.0$' odp n1 --version || t "the release has its tables" overlay-dp-policies on n1 nft list tables
 kc apply -f "$RUN/overlay-dp.yaml" > /dev/null
 t "rolled out" '^yes' rolled_out
 sleep 10; x client touch /done; x spy touch /done; wait
