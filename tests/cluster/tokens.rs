@@ -106,18 +106,16 @@ fn the_ca_is_replaced_under_traffic() {
         let dropped = |why| anyhow::Ok(lab.host(1).drops(why)? + lab.host(4).drops(why)?);
         let for_keys = || anyhow::Ok(dropped("no-key")? + dropped("unknown-spi")?);
         let before = for_keys()?;
-        let load = SteadyLoad::start(&containers[0].ns, &containers[1].ns, containers[1].ip)?;
+        let load =
+            SteadyLoad::start_windowed(&containers[0].ns, &containers[1].ns, containers[1].ip)?;
         lab.host(2).overlay("cluster rotate-ca")?;
+        load.wait_for(500)?;
         let rotated = lab.host(1).overlay_json("cluster rotate-ca")?;
+        load.wait_for(500)?;
         let report = load.finish()?;
         ensure!(for_keys()? == before, "a key was missing: {report:?}");
         ensure!(report.bytes_received == report.bytes_sent, "{report:?}");
-        // On a busy machine the workers may not keep up. Otherwise a pause of 0.1 s would cost 2000.
-        let overload = dropped("crypt-overload")?;
-        ensure!(
-            report.sent - report.received < overload + 200,
-            "{report:?}, {overload} by overload"
-        );
+        ensure!(report.received == report.sent, "{report:?}");
         for number in [1, 2, 4] {
             ensure!(rotated["fingerprint"] == Identity::of(lab.host(number))?.fingerprint());
         }

@@ -17,7 +17,7 @@ fn rotation_loses_nothing() {
         let on_both = |reason| anyhow::Ok(secret.counted(1, reason)? + secret.counted(2, reason)?);
         // Some packets may have been sent before there were keys.
         let without_key = on_both("no-key")?;
-        let load = SteadyLoad::start(&c1.ns, &c2.ns, c2.ip)?;
+        let load = SteadyLoad::start_windowed(&c1.ns, &c2.ns, c2.ip)?;
         let mut before = spis(&secret, 1)?;
         for round in 0..5 {
             let rotated = lab.host(round % 2 + 1).overlay("key rotate")?;
@@ -28,17 +28,14 @@ fn rotation_loses_nothing() {
                 || spis(&secret, 1).is_ok_and(|now| now.iter().all(|spi| !before.contains(spi))),
             )?;
             before = spis(&secret, 1)?;
+            load.wait_for(250)?;
         }
         let report = load.finish()?;
         ensure!(report.sent > 1000, "{report:?}");
         ensure!(report.bytes_received == report.bytes_sent, "{report:?}");
-        // On a busy machine the workers may not keep up, which is no fault of the keys.
-        ensure!(
-            report.received == report.sent || on_both("crypt-overload")? > 0,
-            "{report:?}"
-        );
+        ensure!(report.received == report.sent, "{report:?}");
         ensure!(on_both("no-key")? == without_key, "a key was missing");
-        for reason in ["unknown-spi", "bad-icv", "replay"] {
+        for reason in ["unknown-spi", "bad-icv", "replay", "crypt-overload"] {
             let count = on_both(reason)?;
             ensure!(count == 0, "{count} {reason}");
         }
