@@ -206,9 +206,8 @@ fn load(from: &Container, to: &Container) -> Result<()> {
     ensure!(tcp.gbit > least(0.1), "{tcp:?}");
     for (mbit, payload) in [(100, 1400), (10, 64), (50, 8000)] {
         let udp = iperf3(&from.ns, &to.ns, to.ip, Load::Udp { mbit, payload }, 1)?;
-        // A busy machine may lose a few in its queues.
         ensure!(
-            udp.datagrams > 0 && udp.lost * 1000 <= udp.datagrams,
+            udp.datagrams > 0 && udp.uncounted == 0,
             "{payload}: {udp:?}"
         );
     }

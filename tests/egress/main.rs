@@ -91,7 +91,7 @@ fn carries(c: &Container, outside: &Outside) -> Result<()> {
             1,
         )?;
         ensure!(
-            udp.datagrams > 0 && udp.lost * 100 <= udp.datagrams,
+            udp.datagrams > 0 && udp.uncounted == 0,
             "{payload}: {udp:?}"
         );
     }

@@ -38,6 +38,9 @@ pub struct Traffic {
     pub lost: u64,
     /// UDP datagrams that arrived, but were dropped because iperf3 was too slow, as on a busy machine.
     pub overrun: u64,
+    /// Lost UDP datagrams that no interface of the lab has counted as dropped. A busy machine may
+    /// drop some in the queues of its veths.
+    pub uncounted: u64,
 }
 
 /// Minimum rate to expect of a TCP stream, in Gbit/s: `gbit`, or a fifth of it on emulated CPUs. A
@@ -78,6 +81,15 @@ pub fn iperf3(
         }
     };
     let overrun_before = nstat(server, "UdpRcvbufErrors")?;
+    let link_drops = || match load {
+        Load::Tcp => Ok(0),
+        Load::Udp { .. } => server
+            .of_same_lab()?
+            .iter()
+            .map(link_drops)
+            .sum::<Result<u64>>(),
+    };
+    let drops_before = link_drops()?;
     let done = client
         .start(&format!(
             "iperf3 --client {address} --json --connect-timeout {connect} --time {seconds} {kind}"
@@ -86,11 +98,26 @@ pub fn iperf3(
     let report: Value = serde_json::from_str(&done.stdout)
         .with_context(|| format!("{}: {}{}", done.command, done.stdout, done.stderr))?;
     let overrun = nstat(server, "UdpRcvbufErrors")? - overrun_before;
-    traffic(&report, load, overrun)
+    let dropped = link_drops()?.saturating_sub(drops_before);
+    traffic(&report, load, overrun, dropped)
         .with_context(|| format!("{} → {}", client.label(), server.label()))
 }
 
-fn traffic(report: &Value, load: Load, overrun: u64) -> Result<Traffic> {
+/// The packets that a namespace's interfaces have dropped, in both directions.
+fn link_drops(ns: &Ns) -> Result<u64> {
+    const DROP_COLUMNS: [usize; 2] = [3, 11];
+    let table = ns.within(|| Ok(std::fs::read_to_string("/proc/thread-self/net/dev")?))?;
+    let mut sum = 0;
+    for (_, row) in table.lines().filter_map(|line| line.split_once(':')) {
+        for column in DROP_COLUMNS {
+            let count = row.split_whitespace().nth(column);
+            sum += count.context("too few counters")?.parse::<u64>()?;
+        }
+    }
+    Ok(sum)
+}
+
+fn traffic(report: &Value, load: Load, overrun: u64, dropped: u64) -> Result<Traffic> {
     if let Some(error) = report["error"].as_str() {
         bail!("iperf3: {error}");
     }
@@ -113,6 +140,7 @@ fn traffic(report: &Value, load: Load, overrun: u64) -> Result<Traffic> {
         datagrams,
         lost: lost.saturating_sub(overrun),
         overrun,
+        uncounted: lost.saturating_sub(overrun + dropped),
     })
 }
 
@@ -127,7 +155,7 @@ mod tests {
             "sum_sent": {"bits_per_second": 3e9, "retransmits": 7},
             "sum_received": {"bits_per_second": 2e9},
         }});
-        let got = traffic(&tcp, Load::Tcp, 0).unwrap();
+        let got = traffic(&tcp, Load::Tcp, 0, 0).unwrap();
         assert_eq!((got.gbit, got.retransmits), (2.0, 7));
         let load = Load::Udp {
             mbit: 1,
@@ -135,9 +163,10 @@ mod tests {
         };
         let udp = json!({"end": {"sum":
             {"bits_per_second": 1e9, "packets": 100, "lost_packets": 25}}});
-        let got = traffic(&udp, load, 5).unwrap();
+        let got = traffic(&udp, load, 5, 12).unwrap();
         assert_eq!((got.gbit, got.datagrams, got.lost), (0.75, 100, 20));
+        assert_eq!(got.uncounted, 8);
         let refused = json!({"error": "unable to connect to server"});
-        assert!(traffic(&refused, load, 0).is_err());
+        assert!(traffic(&refused, load, 0, 0).is_err());
     }
 }

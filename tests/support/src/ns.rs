@@ -74,6 +74,18 @@ impl Ns {
         &self.label
     }
 
+    /// All namespaces of its lab.
+    pub(crate) fn of_same_lab(&self) -> Result<Vec<Ns>> {
+        let prefix = &self.name[..self.name.len() - self.label.len()];
+        let mut all = Vec::new();
+        for entry in fs::read_dir("/run/netns")? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            let label = name.strip_prefix(prefix).map(str::to_owned);
+            all.extend(label.map(|label| Ns { name, label }));
+        }
+        Ok(all)
+    }
+
     /// The file that names it.
     pub fn path(&self) -> PathBuf {
         PathBuf::from("/run/netns").join(&self.name)
