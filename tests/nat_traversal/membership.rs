@@ -42,6 +42,19 @@ fn hosts_behind_nat_are_full_members() {
         wait_path(lab, (2, 3), "address", "192.168.78.5")?;
         all_reach_each_other(&containers, SOON)?;
 
+        // A host that is cut off names the ports that its paths take.
+        let closed =
+            "chain drops { type filter hook forward priority 0; th dport { 443, 4501 } drop; };";
+        lab.router()
+            .run(&format!("nft add table inet closed {{ {closed} }}"))?;
+        let remedy = format!("allow 4501/udp or 443/tcp to {}", manager.ip);
+        wait_until(&remedy, SOON, || {
+            let found = lab.host(2).differences();
+            found.is_ok_and(|found| found.concat().contains(&remedy))
+        })?;
+        lab.router().run("nft delete table inet closed")?;
+        all_reach_each_other(&containers, SOON)?;
+
         // The backup knows neither these hosts nor their network.
         cluster.power_off(1)?;
         manager.wipe_disk()?;

@@ -61,6 +61,9 @@ impl Snapshot {
         let mut report = Report::default();
         reconciler.check(parts, &mut report);
         parts.underlay.check(parts.sends_in_clear(), &mut report);
+        for (host, problem) in parts.encryption.faults(cluster, parts.datapath.tables()) {
+            report.add("underlay", host.name, problem);
+        }
         Ok(Snapshot {
             datapath: parts.datapath.inspector(&mut report)?,
             report,

@@ -1,7 +1,7 @@
 //! Turns VXLAN frames into ESP packets and back on the crypt link, from one buffer into another and
 //! without allocating.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use overlay_common::checksum;
 use overlay_common::counters::DropReason;
@@ -13,13 +13,16 @@ use overlay_common::wire::{
 };
 use overlay_core::model::HostId;
 
-use crate::sa::{Outbound, Sas, Sealed};
+use crate::sa::{DUMMY_SUBSPACE, Outbound, Sas, Sealed};
 
 const MALFORMED: DropReason = DropReason::MalformedEsp;
 /// The next header of a dummy packet (RFC 4303 section 2.6).
 const NO_NEXT_HEADER: u8 = 59;
 /// The length of a dummy packet's text: not less than that of any frame.
 const DUMMY_LEN: usize = 64;
+/// The source port of a dummy packet, from the range that frames have.
+const DUMMY_PORT: u16 = 49152;
+const HOP_LIMIT: u8 = 64;
 
 /// UDP ports of the data plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,8 +181,56 @@ fn seal_payload(
 pub fn dummy(sa: &Outbound) -> Result<Vec<u8>, DropReason> {
     let mut text = [0; DUMMY_LEN];
     text[DUMMY_LEN - 1] = NO_NEXT_HEADER;
-    let Sealed { header, iv, icv } = sa.seal(0, &mut text)?;
+    let Sealed { header, iv, icv } = sa.seal(DUMMY_SUBSPACE, &mut text)?;
     Ok([&header[..], &iv, &text, &icv].concat())
+}
+
+/// Puts the outer headers in front of a [`dummy`], and marks it like the output of [`seal`]. `None`
+/// if the addresses are of different families.
+pub fn dummy_frame(dummy: &[u8], ports: Ports, (src, dst): (IpAddr, IpAddr)) -> Option<Vec<u8>> {
+    const DONT_FRAGMENT: u8 = 0x40;
+    let (ethertype, ip) = match (src, dst) {
+        (IpAddr::V4(src), IpAddr::V4(dst)) => {
+            let fixed = [
+                0x45,
+                0,
+                0,
+                0,
+                0,
+                0,
+                DONT_FRAGMENT,
+                0,
+                HOP_LIMIT,
+                PROTO_UDP,
+                0,
+                0,
+            ];
+            (
+                ETH_P_IP,
+                [&fixed[..], &src.octets(), &dst.octets()].concat(),
+            )
+        }
+        (IpAddr::V6(src), IpAddr::V6(dst)) => {
+            let fixed = [6 << 4, 0, 0, 0, 0, 0, PROTO_UDP, HOP_LIMIT];
+            (
+                ETH_P_IPV6,
+                [&fixed[..], &src.octets(), &dst.octets()].concat(),
+            )
+        }
+        _ => return None,
+    };
+    let outer = Outer {
+        udp_at: ETH_LEN + ip.len(),
+        ethertype,
+        src: ip16(src),
+        dst: ip16(dst),
+    };
+    let udp_len = u16::try_from(UDP_LEN + dummy.len()).ok()?;
+    let udp = [DUMMY_PORT, ports.esp, udp_len, 0].map(u16::to_be_bytes);
+    let frame = [&[0; ETH_LEN][..], &ip, udp.as_flattened(), dummy].concat();
+    let mut out = frame.clone();
+    outer.write(Kind::ToVtep, &frame, &mut out)?;
+    Some(out)
 }
 
 /// Writes the padding 1, 2, 3 …, its length, and the next header, which is UDP (RFC 4303 section
@@ -223,7 +274,6 @@ pub fn open_from_path(
     (from, esp): (HostId, &[u8]),
     out: &mut [u8],
 ) -> Result<usize, DropReason> {
-    const HOP_LIMIT: u8 = 64;
     let addr = ip16(from.path_addr());
     let mut head = [0; ETH_LEN + IPV6_LEN];
     let (fixed, addresses) = head[ETH_LEN..].split_at_mut(8);

@@ -8,8 +8,11 @@
 //!
 //! No secret is given twice, not even if the first answer was lost: a host that has forgotten what
 //! it sent would start counting from 1 again, and reuse an IV.
+//!
+//! The same messages show whether ESP packets get through: see [`Keys::probe`].
 
 mod peer;
+mod probe;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::sa::Sas;
 use crate::secret::Secret;
 use peer::Peer;
+pub use probe::{Reachability, Receipt};
 
 /// How long keys are used, and how often they are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +61,9 @@ pub struct KeyRequest {
     /// Whether the asking host has a replay window for each subspace. Release 0.2.0 has one in all.
     #[serde(default)]
     pub subspaces: bool,
+    /// Whether the asking host has found that its ESP packets don't reach the other one.
+    #[serde(default)]
+    pub lost: bool,
 }
 
 /// What the other host answers.
@@ -69,6 +76,13 @@ pub struct KeyResponse {
     /// See [`KeyRequest::subspaces`].
     #[serde(default)]
     pub subspaces: bool,
+    /// What has arrived with the key that the asking host sends with from now on. Releases up to
+    /// 0.3.0 send none.
+    #[serde(default)]
+    pub receipt: Option<Receipt>,
+    /// Whether the answering host has found that its ESP packets don't reach the one that asked.
+    #[serde(default)]
+    pub lost: bool,
 }
 
 /// The keys in use with one host, without anything secret.
@@ -185,6 +199,18 @@ impl Keys {
         Some((host, talk))
     }
 
+    /// Starts a probe of the host that [`Keys::poll`] has returned. Returns its VTEP if a
+    /// [dummy packet](crate::frame::dummy) must be sent there ahead of the request.
+    pub fn probe(&mut self, host: HostId, now: Duration) -> Option<Ip16> {
+        self.peers.get_mut(&host)?.start_probe(now)
+    }
+
+    /// What the probes have shown about a host.
+    pub fn reachability(&self, host: HostId) -> Reachability {
+        let peer = self.peers.get(&host);
+        peer.map(Peer::reachability).unwrap_or_default()
+    }
+
     /// When to call [`Keys::poll`] next.
     pub fn wake_at(&self) -> Option<Duration> {
         self.peers
@@ -195,11 +221,14 @@ impl Keys {
 
     /// Takes the answer of a host that was asked.
     pub fn answered(&mut self, host: HostId, answer: &KeyResponse, now: Duration) {
+        let hosts = self.peers.len();
         let Some(peer) = self.peers.get_mut(&host) else {
             return;
         };
         peer.answered(answer.holds, now, &self.timing);
         self.changed |= peer.take(answer.give.as_ref(), answer.subspaces, now);
+        peer.set_inbound_lost(answer.lost);
+        peer.on_receipt(answer.receipt, now, hosts);
     }
 
     /// A host that was asked hasn't answered.
@@ -217,9 +246,15 @@ impl Keys {
         now: Duration,
         draw: Draw<'_>,
     ) -> Option<KeyResponse> {
-        let taken = self.spis();
+        let (taken, hosts) = (self.spis(), self.peers.len());
         let peer = self.peers.get_mut(&from)?;
-        self.changed |= peer.take(talk.give.as_ref(), talk.subspaces, now);
+        if peer.take(talk.give.as_ref(), talk.subspaces, now) {
+            self.changed = true;
+            // The host may just have got its first container, so a closed port must show soon.
+            peer.ask_by(now + probe::interval(hosts));
+        }
+        // A host without keys sends no requests, whose responses would clear this.
+        peer.set_inbound_lost(talk.lost && self.active);
         peer.heard(talk.holds, now, &self.timing);
         let lacks = talk.renew || !peer.has_given(talk.holds);
         let given = match self.active && lacks && peer.may_be_given() {
@@ -230,6 +265,8 @@ impl Keys {
             peer.look_soon(now);
         }
         Some(KeyResponse {
+            receipt: peer.receipt(given.as_ref().map(Secret::spi).or(talk.holds)),
+            lost: peer.reachability().outbound_lost(),
             give: given,
             holds: peer.holds(),
             subspaces: true,

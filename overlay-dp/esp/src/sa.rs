@@ -18,6 +18,8 @@ use crate::window::Window;
 
 /// The offset of the subspace in an IV.
 const SUBSPACE: usize = 3;
+/// The subspace of [dummy packets](crate::frame::dummy). Every release has it.
+pub(crate) const DUMMY_SUBSPACE: u8 = 0;
 
 /// AES-GCM as used by ESP (RFC 4106). The key is wiped when dropped.
 struct Cipher {
@@ -91,6 +93,12 @@ impl Outbound {
         each.map(|taken| taken.min(u32::MAX.into())).sum()
     }
 
+    /// The next sequence number in the subspace of dummy packets.
+    pub(crate) fn next_dummy_number(&self) -> u64 {
+        let Apart(taken) = &self.taken[usize::from(DUMMY_SUBSPACE)];
+        taken.load(Ordering::Relaxed) + 1
+    }
+
     /// Seals `text` in place, with the next sequence number of `subspace`.
     ///
     /// # Errors
@@ -158,6 +166,12 @@ impl Inbound {
     pub fn sent(&self) -> u64 {
         let highest = |it: &Apart<Mutex<Received>>| u64::from(it.0.lock().window.highest());
         self.subspaces.iter().map(highest).sum()
+    }
+
+    /// The highest sequence number received in the subspace of dummy packets.
+    pub(crate) fn highest_dummy_number(&self) -> u32 {
+        let Apart(received) = &self.subspaces[usize::from(DUMMY_SUBSPACE)];
+        received.lock().window.highest()
     }
 
     /// Opens `sealed` into `text`, which must have the same length.

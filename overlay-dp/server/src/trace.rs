@@ -11,6 +11,7 @@ mod cluster_ip;
 mod depart;
 mod packet;
 mod resolve;
+mod underlay;
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -13,7 +13,7 @@ mod spin;
 mod urgency;
 mod worker;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -25,9 +25,12 @@ use overlay_cluster::PathLayer;
 use overlay_common::counters::DropReason;
 use overlay_common::fair_queue::Ticket;
 use overlay_common::wire::ip16;
+use overlay_core::model::HostId;
 use overlay_esp::frame::{self, Ports};
 use overlay_esp::sa::Sas;
+use overlay_gso::offload::OFFLOAD_LEN;
 use overlay_gso::socket::PacketSocket;
+use overlay_path::wire::Channel;
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 
@@ -39,7 +42,9 @@ use worker::{CryptWorker, Stop};
 pub struct CryptState {
     ports: Ports,
     /// Carries ESP for path addresses.
-    pub paths: Arc<PathLayer>,
+    paths: Arc<PathLayer>,
+    /// Sends dummy packets on the crypt link, once the workers run.
+    sender: OnceLock<Arc<PacketSocket>>,
     sas: RwLock<Arc<Sas>>,
     /// The BPF map of SPIs whose packets the programs hand to the workers.
     spis: Mutex<Spis>,
@@ -56,6 +61,7 @@ impl CryptState {
         Arc::new(CryptState {
             ports,
             paths,
+            sender: OnceLock::new(),
             sas: RwLock::default(),
             spis: Mutex::new(spis),
             flows: OnceLock::new(),
@@ -99,10 +105,24 @@ impl CryptState {
         self.drops[reason as usize].load(Ordering::Relaxed)
     }
 
-    /// A dummy packet for a VTEP, and where to send it. `None` if there is no key.
-    pub fn dummy(&self, vtep: IpAddr) -> Option<(Vec<u8>, SocketAddr)> {
-        let packet = frame::dummy(self.sas().outbound.get(&ip16(vtep))?).ok()?;
-        Some((packet, SocketAddr::new(vtep, self.ports.esp)))
+    /// Sends a dummy packet from the address `own` to a VTEP. It leaves as the workers' packets do,
+    /// because those of a UDP socket would meet the host's firewall and IPsec policies.
+    ///
+    /// # Errors
+    /// Returns an error if there is no key or no worker, or if the kernel refuses.
+    pub fn send_dummy(&self, own: IpAddr, vtep: IpAddr) -> Result<()> {
+        let sas = self.sas();
+        let sa = sas.outbound.get(&ip16(vtep));
+        let dummy = sa.and_then(|sa| frame::dummy(sa).ok());
+        let dummy = dummy.context("there is no key")?;
+        if let Some(host) = HostId::of_path_addr(vtep) {
+            self.paths.send_one(host, Channel::Esp, &dummy);
+            return Ok(());
+        }
+        let frame = frame::dummy_frame(&dummy, self.ports, (own, vtep));
+        let frame = frame.context("its address is of another family")?;
+        let socket = self.sender.get().context("no crypt worker runs")?;
+        Ok(socket.send(&[&[0; OFFLOAD_LEN][..], &frame].concat())?)
     }
 
     fn sas(&self) -> Arc<Sas> {
@@ -171,8 +191,9 @@ impl CryptThreads {
             self.spawn(format!("crypt-{index}"), &stop, run_bulk)?;
         }
         // What comes by a path is decrypted by the thread that has received it.
-        let socket = PacketSocket::open_for_sending(far_ifindex)?;
-        let queue = Queue::new(Arc::new(socket), Arc::clone(&self.shared), joins_udp);
+        let socket = Arc::new(PacketSocket::open_for_sending(far_ifindex)?);
+        self.shared.sender.get_or_init(|| Arc::clone(&socket));
+        let queue = Queue::new(socket, Arc::clone(&self.shared), joins_udp);
         self.shared.paths.set_esp_receiver(Some(Box::new(queue)));
         Ok(())
     }

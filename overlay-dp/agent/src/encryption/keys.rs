@@ -5,17 +5,16 @@
 //! connections that hosts have anyway, on which both have shown their certificates. Keys are only
 //! kept in memory. None of this blocks the agent's loop.
 
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 use overlay_cluster::Member;
 use overlay_common::wire::ip16;
 use overlay_core::model::HostId;
-use overlay_esp::keys::{KeyRequest, KeyResponse, Keys, PeerKeys, Timing};
+use overlay_esp::keys::{KeyRequest, KeyResponse, Keys, PeerKeys, Reachability, Timing};
 use overlay_esp::secret::Secret;
-use overlay_path::wire::Channel;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -77,17 +76,17 @@ impl KeyBook {
         self.keys.lock().rows(self.begin.elapsed()).collect()
     }
 
+    /// Whether ESP packets pass between this host and another one.
+    pub fn reachability(&self, host: HostId) -> Reachability {
+        self.keys.lock().reachability(host)
+    }
+
     /// Sends an encrypted dummy packet from the address `own` to a VTEP, whose key counts it.
     ///
     /// # Errors
     /// Returns an error if there is no key, or the kernel refuses.
     pub fn probe(&self, own: IpAddr, vtep: IpAddr) -> Result<()> {
-        let (packet, to) = self.crypt.dummy(vtep).context("there is no key")?;
-        match HostId::of_path_addr(vtep) {
-            Some(host) => self.crypt.paths.send_one(host, Channel::Esp, &packet),
-            None => _ = UdpSocket::bind((own, 0))?.send_to(&packet, to)?,
-        }
-        Ok(())
+        self.crypt.send_dummy(own, vtep)
     }
 
     /// Answers another host's agent.
@@ -117,15 +116,20 @@ impl KeyBook {
         }
     }
 
-    /// Negotiates keys for as long as the agent runs. `ask` sends a message to a host.
-    pub async fn run<F>(self: Arc<Self>, ask: impl Fn(HostId, KeyRequest) -> F)
-    where
+    /// Negotiates keys for as long as the agent runs. `own` returns this host's local address, and
+    /// `ask` sends a message to a host.
+    pub async fn run<F>(
+        self: Arc<Self>,
+        own: impl Fn() -> IpAddr,
+        ask: impl Fn(HostId, KeyRequest) -> F,
+    ) where
         F: Future<Output = Result<KeyResponse>> + Send + 'static,
     {
         let mut asking = JoinSet::new();
         loop {
             let (due, wake_at) = self.due(AT_ONCE - asking.len());
             for (host, talk) in due {
+                self.probe_ahead(own(), host);
                 let answer = ask(host, talk);
                 asking.spawn(async move { (host, answer.await) });
             }
@@ -160,6 +164,16 @@ impl KeyBook {
         }
         self.publish(&mut keys);
         (due, keys.wake_at())
+    }
+
+    /// Sends the probe that precedes a request. If that fails, it counts as lost.
+    fn probe_ahead(&self, own: IpAddr, host: HostId) {
+        let vtep = self.keys.lock().probe(host, self.begin.elapsed());
+        if let Some(vtep) = vtep
+            && let Err(error) = self.probe(own, Ipv6Addr::from(vtep).to_canonical())
+        {
+            tracing::debug!(%host, "can't send an ESP probe: {error:#}");
+        }
     }
 
     fn heard(&self, host: HostId, answer: Result<KeyResponse>) {

@@ -2,6 +2,7 @@
 //! These run from the first container on such a network on.
 
 mod crypt;
+mod faults;
 mod keys;
 
 use std::sync::Arc;
@@ -67,10 +68,11 @@ impl Encryption {
         for member in members.iter().filter(|member| !member.me) {
             keys.set_peer(member.host.id, member.host.vtep);
         }
-        let cluster = cluster.clone();
-        tokio::spawn(
-            Arc::clone(&keys).run(move |host, keys| negotiate(cluster.clone(), host, keys)),
-        );
+        let (local, cluster) = (cluster.clone(), cluster.clone());
+        tokio::spawn(Arc::clone(&keys).run(
+            move || local.local_addr(),
+            move |host, keys| negotiate(cluster.clone(), host, keys),
+        ));
         Ok(Encryption {
             link,
             workers: CryptThreads::none(Arc::clone(&shared)),

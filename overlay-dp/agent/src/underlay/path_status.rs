@@ -3,7 +3,7 @@
 use overlay_api::{PathInfo, PathKind};
 use overlay_cluster::Cluster;
 use overlay_core::model::HostId;
-use overlay_path::{Obstacle, Remote, Way};
+use overlay_path::{Obstacle, RelayAddr, RelayStatus, Remote, Way};
 
 /// Describes the path to a host that is known by its path address.
 pub fn path_info(cluster: &Cluster, host: HostId) -> PathInfo {
@@ -24,6 +24,25 @@ pub fn path_info(cluster: &Cluster, host: HostId) -> PathInfo {
         reason: obstacle.map(|obstacle| reason(obstacle).0.to_owned()),
         explanation: obstacle.map(|obstacle| reason(obstacle).1.to_owned()),
     }
+}
+
+/// Names the ports to open if this host is behind NAT and reaches no relay. All that it sends to
+/// managers takes these, so it is cut off.
+pub fn relay_problem(cluster: &Cluster) -> Option<String> {
+    let relays = cluster.paths().relays();
+    let is_cut_off = !relays.is_empty() && relays.iter().all(|it| it.remote.is_none());
+    let ports = |relay: &RelayStatus| {
+        let RelayAddr { udp, tcp_port } = relay.addr;
+        let tcp = tcp_port.map_or(String::new(), |port| format!(" or {port}/tcp"));
+        format!("{}/udp{tcp} to {}", udp.port(), udp.ip())
+    };
+    (is_cut_off && cluster.me().is_behind_nat()).then(|| {
+        let ports: Vec<String> = relays.iter().map(ports).collect();
+        format!(
+            "this host reaches no relay: unless the managers are down, allow {}",
+            ports.join(", ")
+        )
+    })
 }
 
 /// A name for programs, and a text for people.

@@ -13,7 +13,8 @@ use overlay_core::tables::{NextHop, VtepRow};
 
 use super::Underlay;
 use super::next_hops::NO_MAC;
-use super::path_status::path_info;
+use super::path_status::{path_info, relay_problem};
+use super::probe::Report;
 use crate::ifnames::name_of;
 
 /// A data path that has never answered counts as silent after this many lost probes.
@@ -102,38 +103,67 @@ impl Underlay {
         tables.vteps().map(info).collect()
     }
 
-    /// The hosts whose agent answers, but whose data path doesn't.
+    /// The live hosts whose data path doesn't answer although it is needed, each with the remedy.
     pub fn silent_data_paths(&self) -> Vec<(Host, String)> {
-        let members = self.cluster.members().into_iter();
-        // Without a connection, a host is only assumed to be alive.
-        let alive = members.filter(|m| !m.me && m.state == MemberState::Alive && m.rtt.is_some());
-        let is_silent = |host: &Host| {
-            self.prober
+        let has_encrypted = self.tables.read().networks().any(|it| it.encrypted);
+        let fault = |member: Member| {
+            let host = member.host;
+            let is_silent = self
+                .prober
                 .report(host.vtep)
-                .is_some_and(|report| match report.path {
-                    DataPath::Answers => false,
-                    DataPath::Silent => true,
-                    DataPath::Unknown => report.lost >= LOST_PROBES,
-                })
-        };
-        let described = |host: Host| {
-            if host.is_behind_nat() {
-                let path = path_info(&self.cluster, host.id);
-                return (host, format!("probes on its path get no answer: {path}"));
+                .is_some_and(|it| is_silent(&it));
+            if member.me || member.state != MemberState::Alive || !is_silent {
+                return None;
             }
-            let problem = format!(
-                "its agent answers, but its data path does not: allow {}/udp between {} and this host",
+            let is_used = self
+                .tables
+                .read()
+                .shared_with(host.vtep)
+                .any(|it| !it.seals());
+            let allow = format!(
+                "allow {}/udp between {} and this host",
                 host.data_port, host.vtep
             );
-            (host, problem)
+            // Without a connection, a host is only assumed to be alive, as most in a large network.
+            let problem = match (host.is_behind_nat(), member.rtt.is_some()) {
+                (true, true) => format!(
+                    "probes on its path get no answer: {}",
+                    path_info(&self.cluster, host.id)
+                ),
+                // A cluster with encrypted networks may keep the data port closed on purpose.
+                (false, true) if is_used || !has_encrypted => {
+                    format!("its agent answers, but its data path does not: {allow}")
+                }
+                (false, false) if is_used => {
+                    format!("its data path does not answer: unless it is down, {allow}")
+                }
+                _ => return None,
+            };
+            Some((host, problem))
         };
-        let hosts = alive.map(|member| member.host);
-        hosts.filter(is_silent).map(described).collect()
+        self.cluster
+            .members()
+            .into_iter()
+            .filter_map(fault)
+            .collect()
+    }
+
+    /// Why this host is cut off behind its NAT, if it is.
+    pub fn relay_problem(&self) -> Option<String> {
+        relay_problem(&self.cluster)
     }
 
     fn members_by_vtep(&self) -> HashMap<IpAddr, Member> {
         let members = self.cluster.members().into_iter();
         members.map(|member| (member.host.vtep, member)).collect()
+    }
+}
+
+fn is_silent(report: &Report) -> bool {
+    match report.path {
+        DataPath::Answers => false,
+        DataPath::Silent => true,
+        DataPath::Unknown => report.lost >= LOST_PROBES,
     }
 }
 

@@ -28,7 +28,13 @@ impl Underlay {
         if let Some(problem) = &self.hook_problem {
             report.add("underlay", "hooks", problem);
         }
-        for problem in self.cluster.paths().problems() {
+        for problem in self
+            .cluster
+            .paths()
+            .problems()
+            .into_iter()
+            .chain(self.relay_problem())
+        {
             report.add("underlay", "NAT traversal", problem);
         }
         let problems: HashMap<IpAddr, &str> = self.next_hops.problems().collect();

@@ -198,6 +198,14 @@ impl Tables {
             .any(|net| net.active && (has_path || net.encryption.is_prepared()))
     }
 
+    /// The encryption of each network that has both a port here and an endpoint behind a VTEP.
+    pub fn shared_with(&self, vtep: IpAddr) -> impl Iterator<Item = crate::model::Encryption> {
+        let vtep = overlay_common::wire::ip16(vtep);
+        let nets = self.nets.values();
+        let shared = nets.filter(move |net| net.active && net.vteps.contains_key(&vtep));
+        shared.map(|net| net.encryption)
+    }
+
     /// All networks that exist.
     pub fn networks(&self) -> impl Iterator<Item = &Network> {
         self.nets.values().filter_map(|net| net.network.as_ref())

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_common::wire::Ip16;
+use overlay_common::wire::{Ip16, is_path_addr};
 use overlay_core::model::HostId;
 
+use super::probe::{Probe, Reachability, Receipt};
 use super::{KeyRequest, PeerKeys, SaStatus, Timing};
 use crate::sa::{Inbound, Outbound, Sas};
 use crate::secret::Secret;
@@ -45,6 +46,7 @@ pub(super) struct Peer {
     /// The next talk gives no secret, because one is already on its way.
     look_first: bool,
     renew: bool,
+    probe: Probe,
 }
 
 /// The security association for what `peer` sends with a secret that it was given.
@@ -63,6 +65,7 @@ impl Peer {
             failures: 0,
             look_first: false,
             renew: false,
+            probe: Probe::default(),
         }
     }
 
@@ -71,6 +74,8 @@ impl Peer {
     pub fn is_at(&mut self, vtep: Ip16) -> bool {
         self.due = Duration::ZERO;
         self.failures = 0;
+        // It may be back with another release.
+        self.probe = Probe::default();
         if self.vtep == vtep {
             return false;
         }
@@ -85,6 +90,7 @@ impl Peer {
         self.due = Duration::ZERO;
         self.failures = 0;
         self.look_first = false;
+        self.probe = Probe::default();
     }
 
     pub fn rotate(&mut self) {
@@ -135,6 +141,7 @@ impl Peer {
             holds: self.holds(),
             renew,
             subspaces: true,
+            lost: self.reachability().outbound_lost(),
         }
     }
 
@@ -148,7 +155,8 @@ impl Peer {
         }
         if newest {
             self.failures = 0;
-            self.due = now + timing.check;
+            // A rotation may have been ordered while the request was under way.
+            self.due = if self.renew { now } else { now + timing.check };
         } else {
             self.retry(now);
         }
@@ -157,7 +165,40 @@ impl Peer {
     pub fn failed(&mut self, now: Duration) {
         // A request to renew is repeated.
         self.renew |= self.asked.take() == Some(true);
+        self.probe = Probe::default();
         self.retry(now);
+    }
+
+    /// Returns the host's VTEP if a dummy packet must be sent there now.
+    pub fn start_probe(&mut self, now: Duration) -> Option<Ip16> {
+        let (sa, _) = self.outbound.as_ref()?;
+        self.probe.start(sa, now).then_some(self.vtep)
+    }
+
+    /// What has arrived with a key. A path through NAT has no ESP port, and probes of its own.
+    pub fn receipt(&self, spi: Option<u32>) -> Option<Receipt> {
+        let given = self.inbound.iter().find(|it| Some(it.sa.spi()) == spi)?;
+        (!is_path_addr(&self.vtep)).then(|| Receipt::of(&given.sa))
+    }
+
+    /// Handles the receipt of a response. `hosts` is the number of other hosts.
+    pub fn on_receipt(&mut self, receipt: Option<Receipt>, now: Duration, hosts: usize) {
+        if let Some(wait) = self.probe.on_response(receipt, now, hosts) {
+            self.ask_by(now + wait);
+        }
+    }
+
+    pub fn set_inbound_lost(&mut self, lost: bool) {
+        self.probe.reachability.inbound_lost = lost;
+    }
+
+    pub fn reachability(&self) -> Reachability {
+        self.probe.reachability
+    }
+
+    /// Makes the next request due at this time at the latest.
+    pub fn ask_by(&mut self, time: Duration) {
+        self.due = self.due.min(time);
     }
 
     fn retry(&mut self, now: Duration) {
@@ -195,7 +236,7 @@ impl Peer {
     /// An answer gave the host a secret. Asks again soon, to see whether it arrived.
     pub fn look_soon(&mut self, now: Duration) {
         self.look_first = true;
-        self.due = self.due.min(now + SOON);
+        self.ask_by(now + SOON);
     }
 
     /// How many of the secrets given may or may not have arrived. If there are too many, the host

@@ -173,6 +173,18 @@ fn rotation_is_hitless() {
 }
 
 #[test]
+fn a_rotation_during_a_request_is_not_delayed() {
+    let mut pair = Pair::new([true, true]);
+    pair.settle(second(2));
+    let (now, [asking, asked]) = (second(20), &mut pair.keys);
+    let (_, request) = asking.poll(now, &mut || None).unwrap();
+    asking.rotate();
+    let response = asked.asked(id(0), &request, now, &mut || None).unwrap();
+    asking.answered(id(1), &response, now);
+    assert_eq!(asking.wake_at(), Some(now));
+}
+
+#[test]
 fn who_was_removed_is_forgotten_at_once() {
     let mut pair = Pair::new([true, true]);
     pair.settle(second(2));
@@ -190,6 +202,7 @@ fn who_was_removed_is_forgotten_at_once() {
         holds: None,
         renew: true,
         subspaces: true,
+        lost: false,
     };
     let mut draw = || Secret::new(5000, [0; 32], [0; 4]);
     let answer = pair.keys[0].asked(id(1), &talk, pair.now, &mut draw);

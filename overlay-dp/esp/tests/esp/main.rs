@@ -2,5 +2,6 @@
 
 mod agreement;
 mod frames;
+mod probes;
 mod vectors;
 mod window;

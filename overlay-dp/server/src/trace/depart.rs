@@ -7,14 +7,14 @@ use overlay_agent::peer;
 use overlay_agent::{
     ContainerPort, Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult,
 };
+use overlay_api::VtepInfo;
 use overlay_api::trace::{Protocol, Step, Trace, TraceRequest};
-use overlay_api::{DataPath, PathKind, VtepInfo};
 use overlay_core::model::{MacAddr, Network};
 
 use super::arrive::delivered;
 use super::packet::{self, Ends};
 use super::resolve::{self, LocatedEndpoint};
-use super::{Arrival, PATIENCE, advice, both, cluster_ip, host_name, untried};
+use super::{Arrival, PATIENCE, advice, both, cluster_ip, host_name, underlay, untried};
 use crate::ctx::Ctx;
 use crate::peers;
 
@@ -441,7 +441,7 @@ impl Walk<'_> {
     async fn across(&mut self, to: &Encapsulation, result: &TestRunResult) -> Result<()> {
         let vteps: Vec<VtepInfo> = self.ctx.vteps().await?;
         let vtep = vteps.into_iter().find(|vtep| vtep.address == to.vtep);
-        let step = self.underlay(to, vtep.as_ref());
+        let step = underlay::cross(self.ctx, &self.here, to, vtep.as_ref()).await?;
         let good = step.good;
         self.steps.push(step);
         let Some(host) = vtep.and_then(|vtep| vtep.host).filter(|_| good) else {
@@ -471,77 +471,5 @@ impl Walk<'_> {
             }
         }
         Ok(())
-    }
-
-    fn underlay(&self, to: &Encapsulation, vtep: Option<&VtepInfo>) -> Step {
-        let Some(vtep) = vtep else {
-            return self
-                .step(
-                    "underlay",
-                    false,
-                    format!("{} is no longer a known VTEP", to.vtep),
-                )
-                .advice("'overlay-dp verify --repair'");
-        };
-        let interface = vtep
-            .interface
-            .clone()
-            .unwrap_or_else(|| format!("ifindex {}", to.ifindex));
-        let latency = vtep
-            .latency
-            .map_or("no round trip yet".to_owned(), |latency| {
-                format!("round trip {:.2} ms", latency.average_us as f64 / 1000.0)
-            });
-        let loss = vtep
-            .loss_percent
-            .map_or(String::new(), |loss| format!(", {loss:.0}% lost"));
-        let mtu = vtep
-            .path_mtu
-            .map_or(String::new(), |mtu| format!(", path MTU {mtu}"));
-        let silent = vtep.data_path == DataPath::Silent;
-        if let Some(path) = &vtep.path {
-            let works = !silent && path.kind != PathKind::None;
-            let step = self.step(
-                "path",
-                works,
-                format!("to {}: {}", vtep.host_name, path.way()),
-            );
-            let step = step.detail(format!(
-                "{}, {}: {latency}{loss}{mtu}",
-                vtep.host_name, vtep.state
-            ));
-            return match (&path.explanation, works) {
-                (Some(why), true) => step.detail(format!("not direct UDP: {why}")),
-                (Some(why), false) => step.advice(why),
-                (None, _) => step,
-            };
-        }
-        let says = match silent {
-            false if to.next_hop.0 == [0; 6] => format!("by {interface}"),
-            false => format!("by {interface}, next hop {}", to.next_hop),
-            true => format!(
-                "{} ({}) does not answer probes",
-                vtep.host_name, vtep.address
-            ),
-        };
-        let step = self.step("underlay", !silent, says);
-        let step = step.detail(format!(
-            "{}, {}: {latency}{loss}{mtu}",
-            vtep.host_name, vtep.state
-        ));
-        match silent {
-            false if vtep.host.is_none() => {
-                step.unchecked(format!("VTEP {}, which is no host of the cluster", vtep.address))
-            }
-            false if vtep.data_path == DataPath::Unknown => step.unchecked(format!(
-                "the path to {}, which has not answered a probe yet",
-                vtep.host_name
-            )),
-            false => step,
-            true => step.advice(
-                "is that host down, or does a firewall between the two drop the data port (4789/udp unless chosen \
-                 otherwise)?",
-            ),
-        }
     }
 }

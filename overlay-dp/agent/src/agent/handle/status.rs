@@ -68,14 +68,30 @@ impl AgentHandle {
     /// The faults that the agent knows of without checking anything, each with its host.
     pub async fn problems(&self) -> Result<Vec<(HostId, String)>> {
         let me = self.cluster.me().id;
-        self.call(move |Agent { parts, .. }| {
+        self.call(move |Agent { parts, cluster, .. }| {
             let firewall = parts.egress.firewall().problem().into_iter();
             let firewall = firewall.map(|it| format!("its firewall rules are incomplete: {it}"));
             let pods = parts.ports.pods().into_iter().flat_map(|it| it.problems());
             let own = firewall.chain(pods.map(|it| format!("network policies: {it}")));
+            let own = own.chain(parts.underlay.relay_problem());
             let others = parts.underlay.silent_data_paths().into_iter();
+            let others = others.chain(parts.encryption.faults(cluster, parts.datapath.tables()));
             let others = others.map(|(host, problem)| (host.id, problem));
             own.map(|problem| (me, problem)).chain(others).collect()
+        })
+        .await
+    }
+
+    /// Why frames to a live host's VTEP are lost, with the remedy, if probes show that they are.
+    /// `as_esp` says whether they go to the ESP port.
+    pub async fn path_fault(&self, vtep: IpAddr, as_esp: bool) -> Result<Option<String>> {
+        self.call(move |Agent { parts, cluster, .. }| {
+            let faults = match as_esp {
+                true => parts.encryption.faults(cluster, parts.datapath.tables()),
+                false => parts.underlay.silent_data_paths(),
+            };
+            let fault = faults.into_iter().find(|(host, _)| host.vtep == vtep);
+            fault.map(|(_, problem)| problem)
         })
         .await
     }
