@@ -70,7 +70,9 @@ pub fn check(
     members: Option<&[MdbEntry]>,
     report: &mut Report,
 ) {
-    let mut add = |vni, problem| report.add("gossip", network_name(cluster, vni), problem);
+    // Groups change with each container, and the slow path and gossip follow on their own threads.
+    let mut add =
+        |vni, problem| report.add_with(true, "gossip", network_name(cluster, vni), problem);
     let mut announced = BTreeSet::new();
     for network in cluster.networks() {
         for (host, groups) in cluster.groups(network.vni) {

@@ -10,7 +10,7 @@ use overlay_core::tables::{MapContents, MapUpdate};
 use overlay_host::LinkInfo;
 
 use super::{Datapath, LINKS};
-use crate::ifnames::name_of;
+use crate::ifnames::{PORT_PREFIX, is_gone, name_of};
 use crate::report::{Report, log_repair};
 
 /// The value of [`Hook::attached`] for a program that is no longer attached.
@@ -122,7 +122,10 @@ impl Inspector {
         for hook in &self.hooks.hooks {
             if !self.hooks.is_attached(hook, links) {
                 let problem = "its program or interface is gone";
-                report.add("kernel", &hook.interface, problem);
+                // The kernel deletes a port with its container's namespace.
+                let is_transient = hook.interface.starts_with(PORT_PREFIX)
+                    && is_gone(hook.ifindex, &hook.interface);
+                report.add_with(is_transient, "kernel", &hook.interface, problem);
                 damage.hooks.push(hook.clone());
             }
         }

@@ -321,7 +321,8 @@ impl Egress {
         }
         for (network, why) in self.routers.problems() {
             let problem = format!("no route out of this host: {why}");
-            report.add("kernel", &network.name, problem);
+            let is_transient = self.routers.state(network.vni) == RouterState::Creating;
+            report.add_with(is_transient, "kernel", &network.name, problem);
         }
     }
 

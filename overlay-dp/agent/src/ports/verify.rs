@@ -126,7 +126,11 @@ impl Inspector {
                 check_routes(host, cluster, &port).await
             };
             if let Err(problem) = checked.await {
-                report.add("kernel", &port.endpoint.name, problem);
+                // Docker sets up and dismantles the interface itself. With other runtimes, the
+                // namespace may go before the port does.
+                let is_transient =
+                    port.docker.is_some() || port.open_container(host).await.is_err();
+                report.add_with(is_transient, "kernel", &port.endpoint.name, problem);
                 broken.push(port);
             }
         }
@@ -152,10 +156,12 @@ impl Inspector {
         // During a conflict of histories nothing is returned, and that is reported instead.
         let is_blocked = cluster.conflicts().iter().any(|it| it.blocks);
         let unused = addresses.unused().into_iter().filter(|_| !is_blocked);
+        // The addresses of stopped containers are returned in the background.
+        let is_returning = cluster.control().quorum;
         for Surplus { vni, offsets, macs } in unused {
             let problem =
                 format!("leased to this host but unused: {offsets} addresses, {macs} MACs");
-            report.add("facts", network_name(cluster, vni), problem);
+            report.add_with(is_returning, "facts", network_name(cluster, vni), problem);
         }
         for (vni, offset) in addresses.lost() {
             let problem = format!("address {offset} is in use here, but leased to another host");

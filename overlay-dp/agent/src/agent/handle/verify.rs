@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use overlay_api::admin::Finding;
@@ -10,13 +11,23 @@ use overlay_api::datapath::Hook;
 use overlay_host::Netlink;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 
 use super::ports::ports_of;
 use super::{Agent, AgentHandle};
 use crate::datapath::MISSING;
 use crate::local::ContainerPort;
 use crate::ports::check_port;
+use crate::report::Confirmation;
 use crate::verify::{self, Checked, Damage, Snapshot};
+
+/// How long a runtime may take to start or stop a container, before the steps in between count as
+/// differences.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause before the second check.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+/// The pause doubles up to this.
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 impl AgentHandle {
     /// Checks this host. With `repair`, repairs what it can repair alone.
@@ -62,19 +73,24 @@ impl AgentHandle {
         Ok((ports, problems))
     }
 
-    /// Checks the host while the event loop goes on. If anything has changed meanwhile, only what a
-    /// second check finds as well counts.
+    /// Checks the host while the event loop goes on. Checks again while a difference may be a change
+    /// in progress, until [`SETTLE_TIMEOUT`].
     async fn check(&self) -> Result<Checked> {
         let revision = || self.call(|it| it.reconciler.revision(&it.parts));
-        let before = revision().await?;
-        let first = self.check_once().await?;
-        if first.report.findings.is_empty() || revision().await? == before {
-            return Ok(first);
+        let (mut confirmation, mut deadline) = (Confirmation::default(), None);
+        let mut pause = MIN_PAUSE;
+        loop {
+            let is_last = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            let before = revision().await?;
+            let mut checked = self.check_once().await?;
+            let has_changed = revision().await? != before;
+            if confirmation.confirm(&mut checked.report, has_changed) || is_last {
+                return Ok(checked);
+            }
+            deadline.get_or_insert_with(|| Instant::now() + SETTLE_TIMEOUT);
+            sleep(pause).await;
+            pause = MAX_PAUSE.min(pause * 2);
         }
-        let first: HashSet<_> = first.report.findings.iter().map(key).collect();
-        let mut second = self.check_once().await?;
-        second.report.findings.retain(|it| first.contains(&key(it)));
-        Ok(second)
     }
 
     async fn check_once(&self) -> Result<Checked> {
