@@ -167,6 +167,13 @@ impl Firewall {
             let all = async {
                 let (mut all, rules) = spawn_blocking(move || {
                     let mut snapshot = reconciler.lock().snapshot();
+                    if snapshot.differences().is_empty() {
+                        return (Vec::new(), snapshot.rules);
+                    }
+                    // The task may have changed the host since the snapshot. Only the lock tells
+                    // its changes from those of another program.
+                    let reconciler = reconciler.lock();
+                    let mut snapshot = reconciler.snapshot();
                     (snapshot.differences(), snapshot.rules)
                 })
                 .await?;
