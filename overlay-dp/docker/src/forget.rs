@@ -13,11 +13,13 @@ impl Plugin {
         let endpoint = self
             .store
             .read(|records| records.endpoints.get(id).cloned());
-        self.delete_endpoint(id).await?;
         let Some(endpoint) = endpoint else {
-            return Ok(());
+            return self.delete_endpoint(id).await;
         };
-        let network = self.network_of(&endpoint.network).await?;
+        // Docker may remove the network as soon as its last endpoint is gone.
+        let network = self.network_of(&endpoint.network).await;
+        self.delete_endpoint(id).await?;
+        let network = network?;
         for ip in &endpoint.ips {
             if let Some(offset) = network.offset_of(*ip) {
                 self.release(&network, offset, ip.is_ipv4())?;
