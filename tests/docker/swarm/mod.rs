@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Debian, Host, IMAGE};
 
 use crate::bed::pings;
-use bed::{Bed, DRIVER, SERVER, wait_slowly, with_hosts};
+use bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly, with_hosts};
 use services::{balances, ipv6, policies, rolling_update, tutorial};
 
 /// With this machine's Docker, and a cluster that was there first.
@@ -113,13 +113,20 @@ fn a_small_network(bed: &Bed) -> Result<()> {
     );
     host.overlay_fails(&add, &["Swarm", "--attachable"])?;
     host.overlay_fails("service create other --network small", &["Swarm"])?;
+    // As with `stack rm`, the network goes while its tasks are still stopping.
+    bed.lab.verify_clean(EVENTUALLY)?;
     docker.docker(&format!("service rm {name}"))?;
-    wait_slowly("Swarm removes it", || {
-        docker.docker("network rm small").map(|_| true)
+    let (mut is_removed, mut found) = (false, Vec::new());
+    wait_slowly("Swarm and the cluster remove it", || {
+        is_removed = is_removed || docker.docker("network rm small").is_ok();
+        let is_gone = networks(host)? == ["uber-net"];
+        for host in bed.lab.hosts() {
+            found.extend(host.differences()?);
+        }
+        Ok(is_gone)
     })?;
-    wait_slowly("the cluster removes it", || {
-        Ok(networks(host)? == ["uber-net"])
-    })
+    ensure!(found.is_empty(), "while the tasks stop: {found:#?}");
+    Ok(())
 }
 
 /// Swarm accepts these networks without a word.

@@ -1,5 +1,7 @@
 //! The parts of Docker's API that concern Swarm and managed plugins.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result};
 use hyper::{Method, header};
 use overlay_api::http;
@@ -7,6 +9,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Client, LIMIT, Network, filters, refusal, request};
+
+/// The grace period of a task whose service sets none.
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// This node's view of its swarm, as in `docker info`.
 #[derive(Debug, Default, Deserialize)]
@@ -75,6 +80,14 @@ impl Client {
         self.get(&format!("/networks/{id}?verbose=true")).await
     }
 
+    /// The longest time that the tasks of removed services on a network get to stop. Only managers
+    /// know it.
+    pub async fn stop_grace_period(&self, network_id: &str) -> Result<Duration> {
+        let path = format!("/tasks?{}", filters(&json!({"desired-state": ["remove"]})));
+        let tasks: Vec<Value> = self.get(&path).await?.unwrap_or_default();
+        Ok(longest_grace_period(&tasks, network_id))
+    }
+
     /// Returns `None` if there is no such plugin.
     pub async fn plugin(&self, name: &str) -> Result<Option<ManagedPlugin>> {
         self.get(&format!("/plugins/{name}/json")).await
@@ -108,9 +121,38 @@ impl Client {
     }
 }
 
+fn longest_grace_period(tasks: &[Value], network_id: &str) -> Duration {
+    let is_attached = |task: &&Value| {
+        let mut all = task["NetworksAttachments"].as_array().into_iter().flatten();
+        all.any(|it| it["Network"]["ID"] == network_id)
+    };
+    let nanos = |task: &Value| task["Spec"]["ContainerSpec"]["StopGracePeriod"].as_u64();
+    let periods = tasks.iter().filter(is_attached).filter_map(nanos);
+    let periods = periods.map(Duration::from_nanos);
+    periods.fold(DEFAULT_GRACE_PERIOD, Duration::max)
+}
+
 fn check(status: u16, body: &[u8]) -> Result<()> {
     match status {
         200..300 => Ok(()),
         _ => Err(refusal(status, body)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_tasks_on_a_network_extend_its_grace_period() {
+        let task = |network: &str, seconds: u64| {
+            json!({
+                "Spec": {"ContainerSpec": {"StopGracePeriod": seconds * 1_000_000_000}},
+                "NetworksAttachments": [{"Network": {"ID": network}}],
+            })
+        };
+        let tasks = [task("a", 90), task("a", 60), task("b", 600), json!({})];
+        assert_eq!(longest_grace_period(&tasks, "a"), Duration::from_secs(90));
+        assert_eq!(longest_grace_period(&tasks, "c"), DEFAULT_GRACE_PERIOD);
     }
 }

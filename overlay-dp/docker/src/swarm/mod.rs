@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `install` | every node | keeps the managed plugin, which is the [relay](crate::relay), installed |
 //! | `networks` | Swarm's managers | keeps a network of the cluster for each of Swarm's |
+//! | `removals` | Swarm's managers | gives the tasks of a removed network time to stop |
 //! | `endpoints` | every node | leases the addresses that Swarm has assigned |
 //! | `tasks` | every node | announces which tasks are ready, and their VIPs |
 //! | `conflicts` | every node | reports ports and subnets that both want |
@@ -13,6 +14,7 @@ mod conflicts;
 mod endpoints;
 mod install;
 mod networks;
+mod removals;
 mod tasks;
 
 use std::path::{Path, PathBuf};
@@ -31,6 +33,7 @@ use tokio::time::{sleep, timeout};
 use conflicts::Unallocated;
 pub use endpoints::fit_name;
 pub use install::uninstall;
+use removals::Removals;
 use tasks::Tasks;
 pub use tasks::{Task, run as follow_tasks};
 
@@ -137,9 +140,10 @@ impl Plugin {
     /// Returns when the event stream ends.
     async fn follow_swarm(&self, mut events: Incoming) {
         let (mut pause, mut unallocated) = (MIN_PAUSE, Unallocated::default());
+        let mut removals = Removals::default();
         loop {
-            let networks = self.agent.cluster.state(vnis);
-            match self.reconcile_swarm(&mut unallocated).await {
+            let before = self.agent.cluster.state(|it| watched(it, &removals));
+            match self.reconcile_swarm(&mut unallocated, &mut removals).await {
                 Ok(problems) => self.swarm.set_problems(problems),
                 Err(error) => tracing::debug!("Docker Swarm: {error:#}"),
             }
@@ -148,24 +152,28 @@ impl Plugin {
                     Some(Ok(_)) => MIN_PAUSE,
                     Some(Err(_)) | None => return,
                 },
-                () = self.networks_differ(&networks), if self.swarm.is_member() => MIN_PAUSE,
+                () = self.networks_differ(&before, &removals), if self.swarm.is_member() => MIN_PAUSE,
                 () = sleep(pause) => MAX_PAUSE.min(pause * 2),
             };
         }
     }
 
-    /// Completes when the cluster has other networks than these.
-    async fn networks_differ(&self, networks: &[Vni]) {
+    /// Completes when the [`watched`] networks are others than `before`.
+    async fn networks_differ(&self, before: &[Vec<Vni>; 2], removals: &Removals) {
         loop {
             let changed = self.agent.cluster.state_changed();
-            if self.agent.cluster.state(vnis) != networks {
+            if self.agent.cluster.state(|it| watched(it, removals)) != *before {
                 return;
             }
             changed.await;
         }
     }
 
-    async fn reconcile_swarm(&self, unallocated: &mut Unallocated) -> Result<Vec<SwarmProblem>> {
+    async fn reconcile_swarm(
+        &self,
+        unallocated: &mut Unallocated,
+        removals: &mut Removals,
+    ) -> Result<Vec<SwarmProblem>> {
         let info = self.client.swarm().await?;
         let is_member = info.local_node_state != NodeState::Inactive;
         self.swarm.is_member.store(is_member, Ordering::Relaxed);
@@ -189,7 +197,8 @@ impl Plugin {
                 records.only_manager_of = (info.managers == 1).then(|| swarm.id.clone());
                 Ok(())
             })?;
-            faults.extend(self.reconcile_networks(&swarm.id, &ours, &theirs).await?);
+            let failed = self.reconcile_networks(&swarm.id, &ours, &theirs, removals);
+            faults.extend(failed.await?);
             faults.extend(unallocated.report(&theirs));
         }
         let warnings = conflicts::of_subnets(&ours, &theirs).map(|text| SwarmProblem {
@@ -201,6 +210,8 @@ impl Plugin {
     }
 }
 
-fn vnis(state: &ClusterState) -> Vec<Vni> {
-    state.networks().map(|network| network.vni).collect()
+/// All networks of the cluster, and those whose removal can now succeed.
+fn watched(state: &ClusterState, removals: &Removals) -> [Vec<Vni>; 2] {
+    let all = state.networks().map(|network| network.vni);
+    [all.collect(), removals.unused(state)]
 }

@@ -1,12 +1,15 @@
 //! Keeps a network of the cluster for each of Swarm's networks with our driver. Each of Swarm's
 //! managers does this, since only they see all of them.
 
+use std::time::Instant;
+
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_cluster::Error;
 use overlay_core::cluster_state::{ClusterState, NetworkSpec, Refusal};
 use overlay_core::model::{Network, SWARM_LABEL, check_name, overlap};
 use serde_json::json;
 
+use super::removals::Removals;
 use crate::options::Wanted;
 use crate::records::Records;
 use crate::wire::GENERIC;
@@ -20,20 +23,33 @@ impl Plugin {
         swarm: &str,
         ours: &[Network],
         theirs: &[client::Network],
+        removals: &mut Removals,
     ) -> Result<Vec<String>> {
-        let mut problems = Vec::new();
+        let (mut problems, mut in_use) = (Vec::new(), Vec::new());
         for network in ours {
             if let Some((_, id)) = network.swarm_ids().filter(|(its, _)| *its == swarm)
                 && theirs.iter().all(|it| it.id != id)
                 && self.is_removed(swarm, id).await?
                 && let Err(error) = self.remove_swarm_network(network).await
             {
-                let name = &network.name;
+                let (name, vni) = (&network.name, network.vni);
+                if matches!(error, Error::Refused(Refusal::InUse { .. })) {
+                    in_use.push(vni);
+                    let is_overdue = removals.is_overdue(vni, Instant::now());
+                    if is_overdue.is_none() {
+                        let grace = self.client.stop_grace_period(id).await?;
+                        removals.insert(vni, grace, Instant::now());
+                    }
+                    if is_overdue != Some(true) {
+                        continue;
+                    }
+                }
                 problems.push(format!(
                     "network '{name}' is gone from Swarm, but stays here: {error}"
                 ));
             }
         }
+        removals.retain(&in_use);
         for network in theirs.iter().filter(|it| it.driver == SWARM_DRIVER) {
             if let Err(error) = self.create_swarm_network(swarm, network).await {
                 problems.push(format!("{:#}", error.context(unusable(network))));
