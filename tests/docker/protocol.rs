@@ -356,8 +356,10 @@ fn a_network_its_endpoints_and_their_ports_survive_the_agent() {
             let link = joined["InterfaceName"]["SrcName"]
                 .as_str()
                 .context("no interface")?;
-            let shown = host.ns.run(&format!("ip link show {link}"))?;
+            let shown = host.ns.run(&format!("ip addr show {link}"))?;
             ensure!(shown.contains("mtu 1450"), "{shown}");
+            // The host would send from a link-local address, which counts as spoofed.
+            ensure!(!shown.contains("inet6"), "{shown}");
         }
         ensure!(
             host.overlay_json("container ls --local")?

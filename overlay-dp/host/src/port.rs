@@ -29,7 +29,7 @@ pub struct PortSpec<'a> {
     /// The container's network namespace.
     pub netns: &'a Netns,
     /// Allows `netns` to be the host's own namespace: for the host's own port, or if someone else
-    /// moves the interface into a container.
+    /// moves the interface into a container. In that case it has no `addrs`, and no IPv6 until then.
     pub in_host: bool,
     /// Whether to call [`Netlink::give_headroom`] for the port.
     pub headroom: bool,
@@ -168,9 +168,15 @@ impl Netlink {
 
         sysctl::disable_ipv6(spec.host_ifname)?;
         let v6 = spec.addrs.iter().find(|(ip, _)| ip.is_ipv6());
-        let has_ipv6 = spec
-            .netns
-            .run(|| sysctl::prompt_ipv6(spec.container_ifname, v6.is_some()))??;
+        let has_ipv6 = if spec.in_host && spec.addrs.is_empty() {
+            // The host's stack would send into the network, from an address that the container
+            // doesn't have. The kernel resets this when the interface moves.
+            sysctl::disable_ipv6(spec.container_ifname)?;
+            false
+        } else {
+            let prompt = || sysctl::prompt_ipv6(spec.container_ifname, v6.is_some());
+            spec.netns.run(prompt)??
+        };
         if let Some(&(address, _)) = v6
             && !has_ipv6
         {
@@ -181,14 +187,20 @@ impl Netlink {
             });
         }
 
-        // The kernel would add the same address by itself, but only once its link-watch work runs,
-        // which can take a second.
-        let link_local = has_ipv6.then(|| spec.mac.link_local());
-        let link_local_addr = link_local.map(|ip| (IpAddr::V6(ip), 64));
-        for (ip, prefix) in spec.addrs.iter().copied().chain(link_local_addr) {
-            inside.add_address(peer.index, ip, prefix).await?;
+        for (ip, prefix) in spec.addrs {
+            inside.add_address(peer.index, *ip, *prefix).await?;
         }
         let default_route = self.start(inside, spec, peer.index).await?;
+        // The kernel adds the same address by itself, but maybe only once its link-watch work runs,
+        // which can take a second. The address causes an MLD report and a router solicitation at
+        // once, which an interface that is down would count as dropped.
+        let link_local = has_ipv6.then(|| spec.mac.link_local());
+        if let Some(ip) = link_local
+            && let Err(error) = inside.add_address(peer.index, ip.into(), 64).await
+            && error.errno() != Some(libc::EEXIST)
+        {
+            return Err(error);
+        }
         if !spec.in_host {
             // The last step that can fail, because it is not undone.
             inside.set_up("lo").await?;
