@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Background, Host, LabSpec, test};
+use overlay_lab::{Background, Host, Lab, LabSpec, test};
 use serde_json::Value;
 
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
@@ -36,6 +36,44 @@ fn follow(host: &Host, remedies: &str) -> Result<()> {
     for rest in remedies.split("nft '").skip(1) {
         let command = rest.split('\'').next().unwrap_or_default();
         host.ns.run(&format!("nft {command}"))?;
+    }
+    Ok(())
+}
+
+/// Rules that `nft` doesn't show are found too, and the remedies work as they are printed.
+fn legacy_rules(lab: &Lab, host: &Host) -> Result<()> {
+    let rules = [
+        "-A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
+        "-A INPUT -p udp -m multiport --dports 53,2377 -j ACCEPT",
+        "-P INPUT DROP",
+        "-t mangle -A FORWARD -o eth+ -j DROP",
+    ];
+    for rule in rules {
+        host.ns.run(&format!("iptables-legacy {rule}"))?;
+    }
+    let ports = findings(host, "", "firewall", "problem")?;
+    ensure!(
+        ports.contains("iptables-legacy chain 'filter INPUT'") && !ports.contains("2377"),
+        "{ports}"
+    );
+    let egress = findings(host, "", "firewall", "warning")?;
+    for finding in ports.lines().chain(egress.lines()) {
+        let (_, commands) = finding.split_once("run: ").context("no remedy")?;
+        for command in commands.split("; ") {
+            host.ns.run(command)?;
+        }
+    }
+    findings(host, "", "firewall", "ok")?;
+
+    let broken = lab.dir().join("iptables-legacy-save");
+    fs::write(&broken, "#!/bin/sh\nexit 1\n")?;
+    fs::set_permissions(&broken, fs::Permissions::from_mode(0o755))?;
+    let path = format!("PATH={}", lab.dir().display());
+    let doctor = Background::start(host.overlay_cmd_under(&path, "doctor"))?;
+    let shown = doctor.finish(Duration::from_secs(30))?.stdout;
+    ensure!(shown.contains("rules can't be read"), "{shown}");
+    for line in ["-P INPUT ACCEPT", "-F", "-t mangle -F"] {
+        host.ns.run(&format!("iptables-legacy {line}"))?;
     }
     Ok(())
 }
@@ -96,6 +134,7 @@ fn before_and_after_the_first_attach() {
         )?;
         findings(second, "--nat-traversal", "firewall", "ok")?;
         second.ns.run("nft delete table inet own")?;
+        legacy_rules(lab, second)?;
 
         let agent = lab.start_agent(1, "")?;
         let token = first.overlay_json("token create --uses 1")?;

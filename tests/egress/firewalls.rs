@@ -35,10 +35,30 @@ fn handwritten_rules_and_ufw() {
         );
         site.host.ns.run("nft flush ruleset")?;
         site.host.ns.run("iptables-legacy -F FORWARD")?;
+        a_legacy_table(&site)?;
         a_table_of_the_operator(lab, &site)?;
         ufw(lab, &site)?;
         Ok(site.agent)
     });
+}
+
+/// The agent only adds rules to iptables' filter table. `verify` and `trace` name the others.
+fn a_legacy_table(site: &Site<'_>) -> Result<()> {
+    let host = site.host;
+    site.works("before")?;
+    host.ns.run("ip6tables-legacy -t mangle -P FORWARD DROP")?;
+    is_closed(&site.container.ns, &OUTSIDE[1..])?;
+    let (found, chain) = (
+        host.differences()?,
+        "ip6tables-legacy chain 'mangle FORWARD'",
+    );
+    ensure!(found.len() == 1 && found[0].contains(chain), "{found:?}");
+    host.overlay(&format!("trace a {}", OUTSIDE[0]))?;
+    let stopped = host.overlay_any(&format!("trace a {}", OUTSIDE[1]))?;
+    ensure!(stopped.stdout.contains(chain), "{stopped:?}");
+    let (_, commands) = found[0].split_once("run: ").context("no remedy")?;
+    shell(host, commands)?;
+    site.works("after following the advice")
 }
 
 /// The table is left alone. `verify` and `trace` name its chain, and the rules that help.

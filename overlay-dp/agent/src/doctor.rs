@@ -205,11 +205,14 @@ async fn firewall(uplink: &Uplink, listeners: &[Listener]) -> Vec<Check> {
         Err(error) => return vec![Check::of("firewall", Err(error))],
     };
     let ports = ports.into_iter().map(|text| (Level::Problem, text));
-    let all = ports.chain(egress.into_iter().map(|text| (Level::Warning, text)));
+    let warnings = egress
+        .into_iter()
+        .chain(outlook::unread_rules(uplink).await);
+    let all = ports.chain(warnings.map(|text| (Level::Warning, text)));
     or_else_ok(
         "firewall",
         all,
-        "no nftables chain of this host is in the way".to_owned(),
+        "no chain of nftables or iptables on this host is in the way".to_owned(),
     )
 }
 

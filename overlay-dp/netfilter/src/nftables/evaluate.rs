@@ -11,17 +11,24 @@ use netlink_packet_netfilter::nftables::DataAttribute;
 use super::client::ListedChain;
 use super::machine::{Action, Sets, actions};
 use super::rule::NF_DROP;
-use super::{Family, Hook, Nftables, Packet, Rule};
+use super::{Family, Hook, LegacyTable, Nftables, Packet, Rule};
 
 /// A chain's full name. It displays as in `nft`'s commands: family, table and chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChainName {
-    /// `inet`, `ip` or `ip6`.
+    /// `inet`, `ip` or `ip6`; for a [legacy](ChainName::is_legacy) chain, its program.
     pub family: &'static str,
     /// The table.
     pub table: String,
     /// The chain.
     pub chain: String,
+}
+
+impl ChainName {
+    /// Whether the chain is one of iptables-legacy or ip6tables-legacy, which `nft` doesn't see.
+    pub fn is_legacy(&self) -> bool {
+        Family::ALL.map(LegacyTable::program).contains(&self.family)
+    }
 }
 
 impl fmt::Display for ChainName {
@@ -70,32 +77,20 @@ impl Nftables {
                 if !self.is_active(family, &chain.table)? {
                     continue;
                 }
-                let mut walk = Walk {
+                let name = ChainName {
+                    family: family_name,
+                    table: chain.table.clone(),
+                    chain: chain.name.clone(),
+                };
+                let mut table = KernelTable {
                     nftables: self,
                     base: &chain,
                     rules: HashMap::new(),
-                    visited: HashMap::new(),
                 };
                 for (packet, found) in packets.iter().zip(&mut all) {
-                    if only.is_some_and(|family| family != packet.family) {
-                        continue;
+                    if only.is_none_or(|family| family == packet.family) {
+                        found.extend(follow(&mut table, &name, base.policy == NF_DROP, packet)?);
                     }
-                    walk.visited.clear();
-                    let mut exits = walk.chain(&chain.name, packet)?;
-                    match (exits.returns, base.policy) {
-                        (true, NF_DROP) => exits.drops = Some(chain.name.clone()),
-                        (true, _) => exits.accepts = true,
-                        (false, _) => {}
-                    }
-                    found.extend(exits.drops.map(|dropped_in| Prediction {
-                        base: ChainName {
-                            family: family_name,
-                            table: chain.table.clone(),
-                            chain: chain.name.clone(),
-                        },
-                        dropped_in,
-                        is_certain: !exits.accepts,
-                    }));
                 }
             }
         }
@@ -103,34 +98,55 @@ impl Nftables {
     }
 }
 
-/// Follows packets from one base chain, and reads only the chains and sets that they can reach.
-struct Walk<'a> {
-    nftables: &'a mut Nftables,
-    base: &'a ListedChain,
-    rules: HashMap<String, Rc<[Rule]>>,
-    /// The results for the current packet.
+/// The chains of one table.
+pub(super) trait Chains {
+    type Rule;
+    /// The rules of a chain, in order.
+    fn rules(&mut self, chain: &str) -> io::Result<Rc<[Self::Rule]>>;
+    /// Everything that a rule may do with a packet.
+    fn actions(&mut self, rule: &Self::Rule, packet: &Packet) -> Vec<Action>;
+}
+
+/// Follows a packet from a base chain. Returns `None` if nothing can drop it.
+pub(super) fn follow(
+    table: &mut impl Chains,
+    base: &ChainName,
+    drops_by_policy: bool,
+    packet: &Packet,
+) -> io::Result<Option<Prediction>> {
+    let visited = HashMap::new();
+    let mut exits = Walk { table, visited }.chain(&base.chain, packet)?;
+    match (exits.returns, drops_by_policy) {
+        (true, true) => exits.drops = Some(base.chain.clone()),
+        (true, false) => exits.accepts = true,
+        (false, _) => {}
+    }
+    Ok(exits.drops.map(|dropped_in| Prediction {
+        base: base.clone(),
+        dropped_in,
+        is_certain: !exits.accepts,
+    }))
+}
+
+/// One packet's way through a table.
+struct Walk<'a, T> {
+    table: &'a mut T,
     visited: HashMap<String, Exits>,
 }
 
-impl Walk<'_> {
+impl<T: Chains> Walk<'_, T> {
     fn chain(&mut self, name: &str, packet: &Packet) -> io::Result<Exits> {
         if let Some(exits) = self.visited.get(name) {
             return Ok(exits.clone());
         }
         // The kernel refuses loops, but the rules may change while they are read.
         self.visited.insert(name.to_owned(), Exits::default());
-        let ListedChain { family, table, .. } = self.base;
-        let rules = match self.rules.entry(name.to_owned()) {
-            Entry::Occupied(known) => Rc::clone(known.get()),
-            Entry::Vacant(new) => {
-                Rc::clone(new.insert(self.nftables.rules(*family, table, name)?.into()))
-            }
-        };
+        let rules = self.table.rules(name)?;
         let mut exits = Exits::default();
         let mut goes_on = true;
         for rule in rules.iter() {
             goes_on = false;
-            for action in actions(rule, packet, self) {
+            for action in self.table.actions(rule, packet) {
                 match &action {
                     Action::Continue => goes_on = true,
                     Action::Accept => exits.accepts = true,
@@ -157,7 +173,32 @@ impl Walk<'_> {
     }
 }
 
-impl Sets for Walk<'_> {
+/// The nftables table of a base chain. Only the chains and sets that packets can reach are read.
+struct KernelTable<'a> {
+    nftables: &'a mut Nftables,
+    base: &'a ListedChain,
+    rules: HashMap<String, Rc<[Rule]>>,
+}
+
+impl Chains for KernelTable<'_> {
+    type Rule = Rule;
+
+    fn rules(&mut self, chain: &str) -> io::Result<Rc<[Rule]>> {
+        let ListedChain { family, table, .. } = self.base;
+        Ok(match self.rules.entry(chain.to_owned()) {
+            Entry::Occupied(known) => Rc::clone(known.get()),
+            Entry::Vacant(new) => {
+                Rc::clone(new.insert(self.nftables.rules(*family, table, chain)?.into()))
+            }
+        })
+    }
+
+    fn actions(&mut self, rule: &Rule, packet: &Packet) -> Vec<Action> {
+        actions(rule, packet, self)
+    }
+}
+
+impl Sets for KernelTable<'_> {
     fn key_len(&mut self, set: &str) -> Option<usize> {
         let ListedChain { family, table, .. } = self.base;
         self.nftables.key_len(*family, table, set).ok()

@@ -7,8 +7,9 @@
 
 use anyhow::Result;
 use overlay_api::Instance;
+use overlay_netfilter::nftables::{Family, LegacyTable};
 
-use super::command;
+use super::{command, legacy};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// The table that iptables-nft keeps the FORWARD chain in.
@@ -22,12 +23,10 @@ const MAX_DEPTH: usize = 16;
 /// The programs that may have rules. A host can have rules of both backends at once.
 pub fn programs() -> Vec<&'static str> {
     let mut all = vec!["iptables", "ip6tables"];
-    for (program, list) in [("iptables-legacy", "ip"), ("ip6tables-legacy", "ip6")] {
-        let tables = std::fs::read_to_string(format!("/proc/thread-self/net/{list}_tables_names"));
-        if tables.is_ok_and(|tables| tables.lines().any(|table| table == TABLE)) {
-            all.push(program);
-        }
-    }
+    let loaded = Family::ALL
+        .into_iter()
+        .filter(|it| legacy::is_loaded(*it, TABLE));
+    all.extend(loaded.map(LegacyTable::program));
     all
 }
 

@@ -8,6 +8,7 @@ mod conntrack;
 mod events;
 mod firewalld;
 mod iptables;
+mod legacy;
 mod marks;
 mod obstacles;
 pub mod outlook;

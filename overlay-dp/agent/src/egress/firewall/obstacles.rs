@@ -1,5 +1,5 @@
-//! Finds routes and firewall rules of other programs that stop containers' traffic. Their nftables
-//! tables are only read.
+//! Finds routes and firewall rules of other programs that stop containers' traffic. Their
+//! tables, of nftables and iptables-legacy, are only read.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,10 +8,12 @@ use ipnetwork::IpNetwork;
 use nix::net::if_::if_nametoindex;
 use overlay_common::wire::PROTO_TCP;
 use overlay_host::{Netlink, Routed};
-use overlay_netfilter::nftables::{Family, Hook, Interface, Nftables, Packet, Prediction, Status};
+use overlay_netfilter::nftables::{
+    ChainName, Family, Hook, Interface, Nftables, Packet, Prediction, Status,
+};
 
 use super::rules::Rules;
-use super::{firewalld, iptables, pods};
+use super::{firewalld, iptables, legacy, pods};
 use crate::ifnames::{ROUTER_PREFIX, name_of};
 
 /// Documentation addresses, whose route is the default route. Nothing is sent to them.
@@ -89,12 +91,20 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
 }
 
 /// The base chains of a hook that drop one of the packets or may do so, each with the packet.
+/// [Unreadable](unreadable) tables are left out.
 pub async fn predict(hook: Hook, packets: Vec<Packet>) -> Result<Vec<(Packet, Prediction)>> {
     if packets.is_empty() {
         return Ok(Vec::new());
     }
     let predicted = tokio::task::spawn_blocking(move || {
-        let all = Nftables::open()?.predict(hook, &packets)?;
+        let mut all = Nftables::open()?.predict(hook, &packets)?;
+        let is_asked = |family: &Family| packets.iter().any(|it| it.family == *family);
+        let families = Family::ALL.into_iter().filter(is_asked);
+        for mut table in families.flat_map(legacy::tables).flatten() {
+            for (packet, found) in packets.iter().zip(&mut all) {
+                found.extend(table.predict(hook, packet));
+            }
+        }
         let all = packets.iter().zip(all);
         let all = all.flat_map(|(packet, found)| found.into_iter().map(|it| (packet.clone(), it)));
         // What the egress rules of pods deny is no obstacle.
@@ -106,6 +116,30 @@ pub async fn predict(hook: Hook, packets: Vec<Packet>) -> Result<Vec<(Packet, Pr
     predicted
         .await?
         .context("can't read the host's nftables rules")
+}
+
+/// Says why the rules of iptables-legacy for a family can't be read, if so.
+pub async fn unreadable(family: Family) -> Option<String> {
+    let failed = tokio::task::spawn_blocking(move || legacy::tables(family).find_map(Result::err));
+    failed.await.ok()?.map(|error| format!("{error:#}"))
+}
+
+/// A chain's name in a message.
+pub fn describe(name: &ChainName) -> String {
+    match name.is_legacy() {
+        true => format!("{} chain '{} {}'", name.family, name.table, name.chain),
+        false => format!("nftables chain '{name}'"),
+    }
+}
+
+/// The command that makes a chain of iptables-legacy accept the packets that match `condition`.
+pub fn legacy_accept(name: &ChainName, condition: &str) -> String {
+    let ChainName {
+        family: program,
+        table,
+        chain,
+    } = name;
+    format!("{program} -t {table} -I {chain} {condition} -j ACCEPT")
 }
 
 /// Describes a chain that drops a packet.
@@ -123,24 +157,27 @@ pub fn obstacle(hook: Hook, packet: &Packet, prediction: &Prediction) -> Obstacl
         true => String::new(),
         false => format!(", in its chain '{dropped_in}'"),
     };
-    let rule = |side| format!("nft 'insert rule {base} {side} \"{ROUTER_PREFIX}*\" accept'");
+    let rule = |side| match base.is_legacy() {
+        true => legacy_accept(base, &format!("-{side} {ROUTER_PREFIX}+")),
+        false => format!("nft 'insert rule {base} {side}ifname \"{ROUTER_PREFIX}*\" accept'"),
+    };
     let remedy = match hook {
         _ if base.table == firewalld::TABLE => {
             format!("run: firewall-cmd --zone=trusted --change-interface={ROUTER_PREFIX}+")
         }
         // iptables can't handle rules that nft has added to its tables.
         _ if is_of_iptables(prediction) => {
-            format!("accept {ROUTER_PREFIX}+ in iptables' chain {dropped_in}")
+            let whose = match base.is_legacy() {
+                true => format!("{}'s", base.family),
+                false => "iptables'".to_owned(),
+            };
+            format!("accept {ROUTER_PREFIX}+ in {whose} chain {dropped_in}")
         }
-        Hook::Input => format!("to allow them, run: {}", rule("iifname")),
-        _ => format!(
-            "to allow them, run: {}; {}",
-            rule("iifname"),
-            rule("oifname")
-        ),
+        Hook::Input => format!("to allow them, run: {}", rule("i")),
+        _ => format!("to allow them, run: {}; {}", rule("i"), rule("o")),
     };
     Obstacle {
-        cause: format!("nftables chain '{base}' drops {what}{inner}"),
+        cause: format!("{} drops {what}{inner}", describe(base)),
         remedy,
     }
 }

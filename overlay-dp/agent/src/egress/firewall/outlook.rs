@@ -1,4 +1,4 @@
-//! Predicts what other programs' nftables chains will do to an agent that doesn't run yet.
+//! Predicts what other programs' firewall chains will do to an agent that doesn't run yet.
 
 use anyhow::Result;
 use overlay_common::wire::{PROTO_TCP, PROTO_UDP};
@@ -6,7 +6,9 @@ use overlay_host::Uplink;
 use overlay_netfilter::nftables::{Family, Hook, Interface, Packet, Prediction, Status};
 
 use super::firewalld;
-use super::obstacles::{Obstacle, is_of_iptables, obstacle, predict};
+use super::obstacles::{
+    Obstacle, describe, is_of_iptables, legacy_accept, obstacle, predict, unreadable,
+};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// A port on which the agent listens.
@@ -71,11 +73,19 @@ pub async fn closed_egress(uplink: &Uplink) -> Result<Vec<String>> {
     found.retain(|(_, it)| {
         it.is_certain && !is_of_iptables(it) && it.base.table != firewalld::TABLE
     });
-    let describe = |(packet, prediction): &(Packet, Prediction)| {
+    let line = |(packet, prediction): &(Packet, Prediction)| {
         let Obstacle { cause, remedy } = obstacle(Hook::Forward, packet, prediction);
         format!("{cause}: {remedy}")
     };
-    Ok(found.iter().map(describe).collect())
+    Ok(found.iter().map(line).collect())
+}
+
+/// Describes the rules that the predictions couldn't take into account, with the remedy.
+pub async fn unread_rules(uplink: &Uplink) -> Option<String> {
+    let why = unreadable(Family::of(uplink.addr)).await?;
+    Some(format!(
+        "this host uses iptables-legacy, whose rules can't be read ({why}): install the package iptables"
+    ))
 }
 
 fn closed_port(listener: Listener, prediction: &Prediction) -> String {
@@ -86,6 +96,10 @@ fn closed_port(listener: Listener, prediction: &Prediction) -> String {
                 "run: firewall-cmd --permanent --add-port={port}/{protocol} && firewall-cmd --reload"
             )
         }
+        () if base.is_legacy() => {
+            let condition = format!("-p {protocol} --dport {port}");
+            format!("run: {}", legacy_accept(base, &condition))
+        }
         () if is_of_iptables(prediction) => {
             format!(
                 "accept it in iptables' chain INPUT; with ufw, run: ufw allow {port}/{protocol}"
@@ -94,7 +108,8 @@ fn closed_port(listener: Listener, prediction: &Prediction) -> String {
         () => format!("run: nft 'insert rule {base} {protocol} dport {port} accept'"),
     };
     format!(
-        "nftables chain '{base}' drops what other hosts send to port {port}/{protocol}: {remedy}"
+        "{} drops what other hosts send to port {port}/{protocol}: {remedy}",
+        describe(base)
     )
 }
 

@@ -8,7 +8,9 @@ use overlay_common::wire::{PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
 use overlay_host::{Netlink, Routed};
 use overlay_netfilter::nftables::{Family, Hook, Packet, Status};
 
-use super::obstacles::{Obstacle, indexed, named, obstacle, predict, reversed};
+use super::obstacles::{
+    Obstacle, describe, indexed, named, obstacle, predict, reversed, unreadable,
+};
 use super::rules::{Rules, is_addressed};
 use crate::ifnames::ROUTER_PREFIX;
 
@@ -54,7 +56,7 @@ impl Departure {
     }
 }
 
-/// Follows a packet through the routes and nftables chains of this host, whose name is `here`.
+/// Follows a packet through the routes and firewall chains of this host, whose name is `here`.
 ///
 /// # Errors
 /// Returns an error if the kernel can't be queried.
@@ -114,10 +116,13 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
             let Obstacle { cause, remedy } = obstacle(hook, &packet, &prediction);
             return Ok(step(false, &cause).advice(remedy));
         }
-        let chain = format!("parts of nftables chain '{}'", prediction.base);
+        let chain = format!("parts of {}", describe(&prediction.base));
         if !passes.unchecked.contains(&chain) {
             passes.unchecked.push(chain);
         }
     }
-    Ok(passes.unchecked("the host's firewall before and after routing, and iptables-legacy"))
+    if let Some(why) = unreadable(Family::of(source)).await {
+        passes = passes.unchecked(format!("the rules of iptables-legacy ({why})"));
+    }
+    Ok(passes.unchecked("the host's firewall before and after routing"))
 }
