@@ -298,7 +298,7 @@ fn all_else_on_vni_0_is_dropped() {
         for words in [[0, 1, 0, 0], [0, 0, 0, 1]] {
             let mut frame = edit(source, &[9, 9, 9, 9]);
             frame[at..at + 4].copy_from_slice(&words);
-            drop(DropReason::UnknownVtep, &frame);
+            drop(DropReason::UnknownProbe, &frame);
         }
         let of = |at: usize| u16::from_be_bytes([good[at], good[at + 1]]);
         let cut = |by: usize| {

@@ -125,6 +125,10 @@ counters! {
         /// A frame for a crypt worker that doesn't keep up: its flow's backlog is too long, or the
         /// worker's queue is full.
         CryptOverload => "crypt-overload",
+        /// An echo message from an address that isn't a VTEP of the cluster. Hosts learn of a new
+        /// one at different times, so this is normal at a join, and `status` doesn't list it as a
+        /// drop.
+        UnknownProbe => "unknown-probe",
     }
 }
 

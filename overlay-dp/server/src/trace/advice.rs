@@ -32,6 +32,9 @@ pub fn about(reason: &str) -> &'static str {
         "unknown-vtep" => {
             "the receiving host does not know the sending one as a member: 'overlay-dp host ls' there; for a VTEP that is no host, 'overlay-dp fdb add'"
         }
+        "unknown-probe" => {
+            "this is normal while a host joins; if it goes on, the sender was removed, or its packets arrive from another address than 'overlay-dp host ls' shows"
+        }
         "unknown-vni" => {
             "the receiving host has no container on this network: 'overlay-dp container ls --local' there"
         }

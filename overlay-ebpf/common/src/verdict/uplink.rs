@@ -260,7 +260,7 @@ fn check_echo<F: Frame, T: Tables>(
     const MALFORMED: DropReason = DropReason::MalformedEcho;
     // Pass a reference, because the fields would be more arguments than a function can have.
     let outer = black_box(outer);
-    tables.vtep(&outer.src).ok_or(DropReason::UnknownVtep)?;
+    tables.vtep(&outer.src).ok_or(DropReason::UnknownProbe)?;
     let [to_group, _] = frame.load(0).ok_or(MALFORMED)?;
     if udp_len == 0 || to_group & 1 != 0 {
         return Err(MALFORMED);

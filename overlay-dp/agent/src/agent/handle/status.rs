@@ -1,5 +1,6 @@
 //! What the agent knows, as users see it, and the tools that examine the data path.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::Result;
@@ -153,6 +154,10 @@ fn status(agent: &Agent) -> Result<(Status, HookCheck)> {
     let (local, underlay, bpf) = (parts.ports.state(), &parts.underlay, parts.datapath.bpf());
     let has_containers = |vni: &_| local.find(&Lookup::Containers(*vni)).next().is_some();
     let stats = bpf.stats()?.into_iter();
+    let mut stats: BTreeMap<_, _> = stats.map(|(it, n)| (it.name().to_owned(), n)).collect();
+    let mut drops = parts.datapath.drops(|it| parts.encryption.drops(it))?;
+    // Every join causes some of these, and no container's frame is lost.
+    stats.extend(drops.remove_entry(DropReason::UnknownProbe.name()));
     let datapath = serde_json::to_value(options.datapath)?;
     let status = Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -171,8 +176,8 @@ fn status(agent: &Agent) -> Result<(Status, HookCheck)> {
         probes: underlay.probe_counters(),
         networks_attached: local.networks().filter(has_containers).count(),
         ports: local.containers().count(),
-        stats: stats.map(|(it, n)| (it.name().to_owned(), n)).collect(),
-        drops: parts.datapath.drops(|it| parts.encryption.drops(it))?,
+        stats,
+        drops,
         names: parts.dns.counters(),
         conntrack: bpf.conntrack()?,
         map_backlog: bpf.backlog(),
