@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::leases::Leases;
 use overlay_core::model::{Network, Vni};
@@ -18,9 +18,12 @@ impl Addresses {
     /// The container then has none of them.
     pub async fn take_floating(&self, network: &Network, ips: &[IpAddr]) -> Result<()> {
         let vni = network.vni;
-        if !ips.is_empty() {
-            super::refuse_swarm(network)?;
-        }
+        ensure!(
+            ips.is_empty() || !network.is_swarm(),
+            "Docker Swarm assigns all addresses of '{}', so none can float or be reserved: use a \
+             service's VIP, or a network that isn't Swarm's",
+            network.name
+        );
         self.check_unused(vni, ips).await?;
         for (count, ip) in ips.iter().enumerate() {
             // With this entry the request for the address isn't withdrawn, and other hosts return

@@ -1,7 +1,11 @@
 //! What to do about a drop.
 
-use overlay_agent::TestRunResult;
+use overlay_agent::{ContainerPort, TestRunResult};
 use overlay_common::counters::DropReason;
+use overlay_core::model::Network;
+
+/// The reasons for a frame from a MAC or an address that its sender doesn't own.
+const SPOOFED: [&str; 3] = ["spoofed-mac", "spoofed-ip", "spoofed-neighbour"];
 
 /// A step's text for a dropped frame.
 pub fn dropped(reason: &str, result: &TestRunResult) -> String {
@@ -13,11 +17,34 @@ pub fn dropped(reason: &str, result: &TestRunResult) -> String {
     }
 }
 
+/// Same as [`about`], for a frame that the container behind this port has sent.
+pub fn for_sender(reason: &str, port: &ContainerPort, network: &Network) -> String {
+    let has_runtime = port.local.attachment.is_some();
+    let other = other_addresses(network.is_swarm(), port.docker.is_some(), has_runtime);
+    match other.filter(|_| SPOOFED.contains(&reason)) {
+        Some(other) => format!("{}, or {other}", about(reason)),
+        None => about(reason).to_owned(),
+    }
+}
+
+/// How a container gets other addresses, which depends on what has attached it. CNI and netavark
+/// have no option for further ones.
+fn other_addresses(is_swarm: bool, is_docker: bool, has_runtime: bool) -> Option<&'static str> {
+    match (is_swarm, is_docker, has_runtime) {
+        (true, ..) => Some("use its service's VIP: Swarm's networks have no floating addresses"),
+        (_, true, _) => Some(
+            "connect it again with 'docker network connect', and --ip or --driver-opt overlay-dp.allow-ip=IP",
+        ),
+        (.., true) => None,
+        _ => Some("add it again with --ip, --mac-address or --allow-ip"),
+    }
+}
+
 /// One line of advice for a drop reason or punt reason, by its name.
 pub fn about(reason: &str) -> &'static str {
     match reason {
-        "spoofed-mac" | "spoofed-ip" | "spoofed-neighbour" => {
-            "a container may send only from the MAC and addresses that 'overlay-dp container inspect' shows: undo what was changed inside it, or add it again with --ip, --mac-address or --allow-ip"
+        _ if SPOOFED.contains(&reason) => {
+            "a container may send only from the MAC and addresses that 'overlay-dp container inspect' shows: undo what was changed inside it"
         }
         "inner-vlan" => {
             "VLAN tags are not carried inside the overlay: remove the VLAN interface in the container"
@@ -134,7 +161,19 @@ pub fn about(reason: &str) -> &'static str {
 mod tests {
     use overlay_common::counters::DropReason;
 
-    use super::about;
+    use super::{about, other_addresses};
+
+    #[test]
+    fn allow_ip_is_only_advised_where_it_works() {
+        let names =
+            |option: &str, advice: Option<&str>| advice.is_some_and(|it| it.contains(option));
+        assert!(names("--allow-ip", other_addresses(false, false, false)));
+        let docker = other_addresses(false, true, false);
+        assert!(names("overlay-dp.allow-ip", docker) && !names("--allow-ip", docker));
+        assert!(!names("allow-ip", other_addresses(true, true, false)));
+        assert!(!names("allow-ip", other_addresses(false, false, true)));
+        assert!(!about("spoofed-ip").contains("allow-ip"));
+    }
 
     #[test]
     fn every_reason_for_a_drop_has_advice_of_its_own() {

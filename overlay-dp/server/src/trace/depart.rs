@@ -218,7 +218,10 @@ impl Walk<'_> {
             (TableOutcome::Dropped(reason), _) => {
                 step.good = false;
                 step.says = format!("the query for {asked} is dropped: {reason}");
-                (None, step.advice(advice::about(reason)))
+                (
+                    None,
+                    step.advice(advice::for_sender(reason, self.port, self.network)),
+                )
             }
             _ => {
                 step.good = false;
@@ -253,7 +256,8 @@ impl Walk<'_> {
         if let Some(reason) = dropped {
             step.good = false;
             step.says = advice::dropped(reason, &result);
-            self.steps.push(step.advice(advice::about(reason)));
+            let advice = advice::for_sender(reason, self.port, self.network);
+            self.steps.push(step.advice(advice));
             return Ok(());
         }
         match &result.tables {
