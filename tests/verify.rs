@@ -1,10 +1,12 @@
 //! `overlay-dp verify` finds what was damaged behind the agent's back, and `--repair` mends it.
+//! Ordinary operation shows neither there nor in the drop counters.
 //!
 //! ```text
 //!   c1 ─ host1 eth0 172.31.1.5/24 ── router ── 192.168.1.5/24 eth0 host2 ─ c2
 //!        (all that is damaged)
 //! ```
 
+use std::fs::File;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -29,6 +31,67 @@ fn damage_is_found_and_mended_with_tcx() {
 #[test]
 fn damage_is_found_and_mended_with_xdp() {
     damage_is_found_and_mended("xdp");
+}
+
+#[test]
+fn new_hosts_and_containers_drop_nothing() {
+    test(BIN, LabSpec::default(), |lab| {
+        let overlay = Overlay::start(lab, "")?;
+        for container in &overlay.containers {
+            let shown = container.ns.run("ip -j -s link show eth0")?;
+            let counters = &serde_json::from_str::<Value>(&shown)?[0]["stats64"];
+            let dropped = ["rx", "tx"].map(|it| counters[it]["dropped"].as_u64());
+            ensure!(dropped == [Some(0); 2], "{}: {counters}", container.name);
+        }
+        for host in lab.hosts() {
+            let status = host.overlay_json("status")?;
+            let drops = status["drops"].as_object().context("no drops")?;
+            ensure!(drops.values().all(|count| count == 0), "{drops:?}");
+            ensure!(status["stats"]["unknown-probe"].is_u64(), "{status}");
+        }
+        Ok(overlay)
+    });
+}
+
+/// A runtime removes a container's namespace by name before the kernel deletes the port.
+#[test]
+fn a_stopping_container_is_a_difference_only_if_its_port_stays() {
+    test(BIN, LabSpec::default(), |lab| {
+        let overlay = Overlay::start(lab, "")?;
+        lab.verify_clean(3 * SOON)?;
+        let is_clean = |when: &str| {
+            for host in lab.hosts() {
+                let found = host.differences()?;
+                ensure!(found.is_empty(), "{when}: {found:#?}");
+            }
+            Ok(())
+        };
+        let (host, stuck) = (lab.host(2), overlay.c(2));
+        for (name, linger) in [("quick", Duration::ZERO), ("slow", SOON / 10)] {
+            let ns = lab.add_container(name)?;
+            Container::add(lab, 1, &ns, name)?;
+            let last_user = File::open(ns.path())?;
+            ns.delete()?;
+            std::thread::scope(|scope| {
+                scope.spawn(move || {
+                    std::thread::sleep(linger);
+                    drop(last_user);
+                });
+                is_clean(name)
+            })?;
+        }
+        let last_user = File::open(stuck.ns.path())?;
+        stuck.ns.delete()?;
+        let found = host.differences()?;
+        ensure!(
+            found.len() == 1 && found[0].contains(&stuck.name),
+            "{found:#?}"
+        );
+        drop(last_user);
+        // This is the host's last container, so its router and its addresses go too.
+        is_clean("after the last container")?;
+        Ok(overlay)
+    });
 }
 
 fn damage_is_found_and_mended(datapath: &str) {
