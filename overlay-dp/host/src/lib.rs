@@ -41,6 +41,7 @@ pub mod sched;
 pub mod sockets;
 pub mod stats;
 mod sysctl;
+pub mod tcp_diag;
 pub mod uplink;
 
 pub use container::ContainerInterface;

@@ -5,6 +5,8 @@ use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+/// `TCP_ESTABLISHED`, which is also the state of UDP sockets with a peer.
+const ESTABLISHED: u8 = 1;
 /// `TCP_SYN_SENT`
 const SYN_SENT: u8 = 2;
 /// `TCP_TIME_WAIT`
@@ -25,6 +27,18 @@ pub struct Socket {
     inode: u64,
 }
 
+impl Socket {
+    /// Whether it has a peer, and neither side is opening or closing the connection.
+    pub fn is_established(&self) -> bool {
+        self.state == ESTABLISHED
+    }
+}
+
+/// All UDP sockets that have a port.
+pub fn udp() -> impl Iterator<Item = Socket> {
+    ["udp", "udp6"].into_iter().flat_map(read)
+}
+
 /// The TCP sockets that have a connection.
 pub fn tcp_connections() -> impl Iterator<Item = Socket> {
     let all = ["tcp", "tcp6"].into_iter().flat_map(read);
@@ -41,8 +55,7 @@ pub fn tcp_listeners() -> impl Iterator<Item = SocketAddr> {
 
 /// The addresses at which UDP sockets receive from anybody, except for the sockets of this process.
 pub fn other_udp_listeners() -> impl Iterator<Item = SocketAddr> {
-    let all = ["udp", "udp6"].into_iter().flat_map(read);
-    let (all, own) = (all.filter(|it| it.state == CLOSE), own_inodes());
+    let (all, own) = (udp().filter(|it| it.state == CLOSE), own_inodes());
     all.filter(move |it| !own.contains(&it.inode))
         .map(|it| it.local)
 }

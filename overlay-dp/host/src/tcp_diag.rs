@@ -1,0 +1,172 @@
+//! Which side has opened the TCP connections of the calling thread's network namespace, by
+//! `sock_diag(7)`.
+//!
+//! The kernel has no flag for that, but its counters show it. The side that has connected counts its
+//! SYN as an acknowledged byte. An accepted socket is created after the handshake, and doesn't.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
+};
+
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+/// The attribute with a `struct tcp_info`.
+const INET_DIAG_INFO: u16 = 2;
+/// The sizes of `struct nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg`.
+const HEADER: usize = 16;
+const REQUEST: usize = 56;
+const MESSAGE: usize = 72;
+/// `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, as a set of states.
+const SENDING: u32 = 1 << 1 | 1 << 8;
+/// The states in which the socket has queued its FIN: `TCP_FIN_WAIT1`, `TCP_FIN_WAIT2`,
+/// `TCP_LAST_ACK` and `TCP_CLOSING`.
+const FINISHED: u32 = 1 << 4 | 1 << 5 | 1 << 9 | 1 << 11;
+
+/// How a socket has got its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Open {
+    /// By `connect`.
+    Active,
+    /// By `accept`.
+    Passive,
+}
+
+/// The connections by their local and remote address. One is missing if its counters don't add up,
+/// because they have changed while they were read, or a packet was dropped on its way out.
+///
+/// # Errors
+/// Fails if the kernel refuses, or lacks `CONFIG_INET_TCP_DIAG`.
+pub fn opens() -> io::Result<HashMap<(SocketAddr, SocketAddr), Open>> {
+    let (family, kind) = (AddressFamily::NETLINK, SocketType::RAW);
+    let socket = socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
+    let (mut found, mut buffer) = (HashMap::new(), vec![0; 1 << 15]);
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        send(&socket, &request(family as u8), SendFlags::empty())?;
+        'dump: loop {
+            let (len, _) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
+            let mut rest = &buffer[..len];
+            while let Some(len) = bytes(rest, 0).map(u32::from_ne_bytes) {
+                let body = rest.get(HEADER..len as usize);
+                let body = body.ok_or(io::ErrorKind::InvalidData)?;
+                if bytes(rest, 4).map(u16::from_ne_bytes) != Some(SOCK_DIAG_BY_FAMILY) {
+                    // `NLMSG_DONE` and `NLMSG_ERROR` both begin with an error number.
+                    match bytes(body, 0).map_or(0, i32::from_ne_bytes) {
+                        error @ ..0 => return Err(io::Error::from_raw_os_error(-error)),
+                        _ => break 'dump,
+                    }
+                }
+                found.extend(ends(body).zip(open(body)));
+                let next = len.next_multiple_of(4) as usize;
+                rest = rest.get(next..).unwrap_or_default();
+            }
+        }
+    }
+    Ok(found)
+}
+
+fn request(family: u8) -> Vec<u8> {
+    let flags = (libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16;
+    let mut request = ((HEADER + REQUEST) as u32).to_ne_bytes().to_vec();
+    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request.extend(flags.to_ne_bytes());
+    request.resize(HEADER, 0);
+    let extensions = 1 << (INET_DIAG_INFO - 1);
+    request.extend([family, libc::IPPROTO_TCP as u8, extensions, 0]);
+    request.extend((SENDING | FINISHED).to_ne_bytes());
+    request.resize(HEADER + REQUEST, 0);
+    request
+}
+
+/// The local and the remote address in a `struct inet_diag_msg`.
+fn ends(message: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
+    const LOCAL: (usize, usize) = (8, 4);
+    const REMOTE: (usize, usize) = (24, 6);
+    let end = |(ip_at, port_at)| {
+        let ip = match i32::from(*message.first()?) {
+            libc::AF_INET => IpAddr::from(bytes::<4>(message, ip_at)?),
+            _ => IpAddr::from(bytes::<16>(message, ip_at)?).to_canonical(),
+        };
+        let port = u16::from_be_bytes(bytes(message, port_at)?);
+        Some(SocketAddr::new(ip, port))
+    };
+    end(LOCAL).zip(end(REMOTE))
+}
+
+/// Compares the sequence numbers that a socket has used with the data that it has sent.
+fn open(message: &[u8]) -> Option<Open> {
+    const STATE: usize = 1;
+    const WQUEUE: usize = 60;
+    // These are in `struct tcp_info`.
+    const BYTES_ACKED: usize = 120;
+    const NOTSENT_BYTES: usize = 144;
+    const BYTES_SENT: usize = 200;
+    const BYTES_RETRANS: usize = 208;
+
+    let info = attribute(message.get(MESSAGE..)?, INET_DIAG_INFO)?;
+    let counter = |at| bytes(info, at).map(u64::from_ne_bytes).map(i128::from);
+    let queued = i128::from(u32::from_ne_bytes(bytes(message, WQUEUE)?));
+    let unsent = i128::from(u32::from_ne_bytes(bytes(info, NOTSENT_BYTES)?));
+    let state = 1_u32.checked_shl((*message.get(STATE)?).into())?;
+    let fin = i128::from(state & FINISHED != 0 && unsent == 0);
+    let used = counter(BYTES_ACKED)? + queued - unsent;
+    match used - fin - (counter(BYTES_SENT)? - counter(BYTES_RETRANS)?) {
+        0 => Some(Open::Passive),
+        1 => Some(Open::Active),
+        _ => None,
+    }
+}
+
+fn attribute(mut all: &[u8], wanted: u16) -> Option<&[u8]> {
+    loop {
+        let len = usize::from(u16::from_ne_bytes(bytes(all, 0)?));
+        let value = all.get(4..len)?;
+        if u16::from_ne_bytes(bytes(all, 2)?) == wanted {
+            return Some(value);
+        }
+        all = all.get(len.next_multiple_of(4)..)?;
+    }
+}
+
+fn bytes<const N: usize>(all: &[u8], at: usize) -> Option<[u8; N]> {
+    all.get(at..)?.first_chunk().copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::net::{Shutdown, TcpListener, TcpStream};
+    use std::time::Duration;
+
+    use overlay_lab::wait_until;
+
+    use super::*;
+
+    #[test]
+    fn the_side_that_has_connected_is_known_without_a_listener() {
+        let listener = TcpListener::bind("[::]:0").unwrap();
+        let server = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
+        let mut connected = TcpStream::connect(server).unwrap();
+        let client = connected.local_addr().unwrap();
+        let (mut accepted, _) = listener.accept().unwrap();
+        drop(listener);
+        let check = |what| {
+            let is_right = || {
+                let opens = opens().unwrap();
+                opens.get(&(client, server)) == Some(&Open::Active)
+                    && opens.get(&(server, client)) == Some(&Open::Passive)
+            };
+            wait_until(what, Duration::from_secs(5), is_right).unwrap();
+        };
+        check("idle");
+        connected.write_all(b"request").unwrap();
+        check("with data");
+        accepted.set_nonblocking(true).unwrap();
+        while accepted.write(&[0; 4096]).is_ok() {}
+        check("with a full window");
+        connected.shutdown(Shutdown::Write).unwrap();
+        check("half closed");
+    }
+}
