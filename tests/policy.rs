@@ -4,6 +4,9 @@
 //!   c1 (web), c4 ── host1 172.31.1.5 ─ router ─ host2 192.168.1.5 ── c2 (api), c3
 //! ```
 
+#[path = "policy/older.rs"]
+mod older;
+
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};

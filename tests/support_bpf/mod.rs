@@ -10,6 +10,7 @@ mod full_maps;
 mod ingress;
 mod model;
 pub mod object;
+mod older;
 mod over_ipv6;
 mod path;
 mod policy;

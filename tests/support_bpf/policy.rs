@@ -63,7 +63,7 @@ pub fn police(tables: &mut Memory, direction: Direction, rules: &[Rule]) {
     change(B, &|entry| entry.policed(true));
 }
 
-fn tables_with(direction: Direction, rules: &[Rule]) -> Memory {
+pub fn tables_with(direction: Direction, rules: &[Rule]) -> Memory {
     let mut tables = tables_over(Family::V4);
     police(&mut tables, direction, rules);
     tables
@@ -166,11 +166,6 @@ fn what_an_endpoint_has_begun_is_answered() {
         (
             segment(A, R, (40_000, 22), SYN),
             segment(R, A, (22, 40_000), SYN | ACK),
-        ),
-        // Connections that are older than the policy are recognized by their ports.
-        (
-            segment(A, R, (40_001, 22), ACK),
-            segment(R, A, (22, 40_001), ACK),
         ),
         (datagram(A, R, (40_000, 53)), datagram(R, A, (53, 40_000))),
         (datagram(A, R, (123, 123)), datagram(R, A, (123, 123))),

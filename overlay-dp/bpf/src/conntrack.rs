@@ -1,4 +1,4 @@
-//! Sets up the conntrack maps, which only the programs write, and reads how full they are.
+//! Sets up the conntrack maps, and reads how full they are.
 
 use std::path::Path;
 

@@ -123,6 +123,7 @@ impl Bpf {
     /// # Errors
     /// Fails if a pin can't be removed.
     pub fn swap(&mut self) -> Result<()> {
+        self.has_taken_over |= self.has_late_hooks();
         for late in std::mem::take(&mut self.late) {
             let Late {
                 site,

@@ -16,9 +16,11 @@ mod resolver;
 mod sizes;
 mod spis;
 mod test_run;
+mod tracker;
 mod underlay;
 mod updates;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{Ordering, fence};
@@ -27,22 +29,22 @@ use anyhow::{Context, Result, bail};
 use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, RingBuf, XskMap};
 use aya::{Ebpf, EbpfLoader, Pod};
 use overlay_api::instance::{LAYOUT_VERSION, maps_dir};
-use overlay_common::conntrack::{Entry, Key};
 use overlay_common::layout::{Config, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, names};
 use overlay_common::underlay::Underlay;
 
 use inspector::TableMaps;
 use layouts::Late;
+use tracker::ConntrackMaps;
 use updates::Backlog;
 
 pub use crypt_flows::CryptFlows;
 pub use features::require_features;
-pub use filters::Tracker;
 pub use hooks::{Site, detach_uplink_filters};
 pub use inspector::{HookInspector, MapInspector};
 pub use resolver::{ResolverHook, ResolverProgram};
 pub use spis::Spis;
 pub use test_run::{Action, TestRunOutput};
+pub use tracker::{Restricted, Tracker};
 
 /// The subdirectory for pinned links.
 const LINKS: &str = "links";
@@ -63,7 +65,9 @@ pub struct Bpf {
     /// How many established connections conntrack has room for.
     conntrack_capacity: u32,
     /// See [`Bpf::take_restricted`].
-    restricted: Vec<u32>,
+    restricted: BTreeSet<u32>,
+    /// Whether other programs may have tracked connections since [`Bpf::take_restricted`].
+    has_taken_over: bool,
 }
 
 struct Maps {
@@ -71,7 +75,7 @@ struct Maps {
     config: Array<MapData, Config>,
     tables: TableMaps,
     underlay: Array<MapData, Underlay>,
-    transient: HashMap<MapData, Key, Entry>,
+    conntrack: ConntrackMaps,
     monitor: Array<MapData, u64>,
     dropped: RingBuf<MapData>,
     connections: Array<MapData, i64>,
@@ -130,7 +134,8 @@ impl Bpf {
             late: Vec::new(),
             backlog: Backlog::new(),
             conntrack_capacity: conntrack.capacity,
-            restricted: Vec::new(),
+            restricted: BTreeSet::new(),
+            has_taken_over: true,
         })
     }
 
@@ -226,7 +231,15 @@ impl Maps {
                 rules: by_whole_keys(map(names::RULES)?)?,
             },
             underlay: map(names::UNDERLAY)?.try_into()?,
-            transient: map(names::CT_TRANSIENT)?.try_into()?,
+            conntrack: ConntrackMaps {
+                established: map(names::CT_TCP)?.try_into()?,
+                answered: map(names::CT_ANSWERED)?.try_into()?,
+                transient: map(names::CT_TRANSIENT)?.try_into()?,
+                sweep: match map(names::CT_SWEEP)? {
+                    Map::Queue(queue) => queue,
+                    _ => bail!("the BPF map {} is not a queue", names::CT_SWEEP),
+                },
+            },
             monitor: map(names::MONITOR)?.try_into()?,
             dropped: map(names::DROPPED)?.try_into()?,
             connections: map(names::CT_COUNT)?.try_into()?,

@@ -22,7 +22,7 @@ use crate::wire::{Mac, copy_ip, half, put_half, unmap_v4, word};
 /// The number of ports that a connection may get as its alias.
 const ALIAS_CANDIDATES: u32 = 4;
 /// The bits in which an alias may differ from the client's port. So a port stays on its side of
-/// 1024 and of 32768, which servers and policies rely on.
+/// 1024, which servers rely on.
 const ALIAS_BITS: u16 = 0x3ff;
 
 /// The router through which a flow has entered.

@@ -10,7 +10,7 @@ use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST};
 use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_map_pop_elem};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, Queue};
-use overlay_common::conntrack::{Conntrack, Entry, Key, Kind, QUOTA_DIVISOR};
+use overlay_common::conntrack::{Conntrack, Entry, Key, Kind, QUOTA_DIVISOR, Ticket};
 use overlay_common::counters::DropReason;
 use overlay_common::sizes::{self, CONNECTIONS};
 
@@ -39,14 +39,6 @@ static OVL_CT_COUNT: Array<i64> = Array::pinned(1, 0);
 /// There is room for more ports than can exist, so those that are gone make way for new ones.
 #[map]
 static OVL_CT_QUOTAS: LruHashMap<u32, [i64; Kind::QUOTAS]> = LruHashMap::pinned(1 << 14, 0);
-
-/// A connection's place in the queue.
-#[repr(C)]
-pub struct Ticket {
-    key: Key,
-    /// See [`Entry::serial`].
-    serial: u32,
-}
 
 /// The entry for a key.
 ///
@@ -86,7 +78,7 @@ pub fn store(key: &Key, entry: &mut Entry) -> bool {
         return false;
     }
     // SAFETY: the helper takes no arguments.
-    entry.serial = unsafe { bpf_get_prandom_u32() };
+    entry.serial = unsafe { bpf_get_prandom_u32() }.max(Entry::UNCOUNTED + 1);
     if OVL_CT_TCP.insert(key, &*entry, BPF_NOEXIST.into()).is_err() {
         return false;
     }
@@ -138,8 +130,9 @@ extern "C" fn ovl_ct_release() -> bool {
         return false;
     };
     with_reply(key, entry, |key, _| OVL_CT_TCP.remove(key).is_ok());
+    let is_counted = entry.serial != Entry::UNCOUNTED;
     // If several CPUs get here, only one of them succeeds.
-    if OVL_CT_TCP.remove(&*key).is_ok() {
+    if OVL_CT_TCP.remove(&*key).is_ok() && is_counted {
         count(key, -1);
     }
     true

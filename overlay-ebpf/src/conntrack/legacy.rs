@@ -6,9 +6,10 @@
 
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::LruHashMap;
-use overlay_common::conntrack::{Conntrack, FlowKey, Key, Kind, Peer, Scratch, State};
+use overlay_common::conntrack::{Certainty, Conntrack, FlowKey, Key, Kind, Peer, Scratch, State};
 use overlay_common::layout::{EntranceEntry, EntranceKey};
-use overlay_common::wire::copy_ip;
+use overlay_common::policy::EPHEMERAL;
+use overlay_common::wire::{be16, copy_ip};
 
 use super::spare;
 use crate::maps::{Maps, aligned};
@@ -56,11 +57,22 @@ pub fn read(scratch: &mut Scratch) -> bool {
         }
     };
     if found {
-        entry.state = State::ESTABLISHED;
+        entry.state = State::ESTABLISHED.with(certainty(&key.flow));
         // A time in the past, so that the entry is stored with this packet.
         entry.last_seen = Maps.now().wrapping_sub(1);
     }
     found
+}
+
+/// Those releases pick up a TCP connection halfway only if it goes from a high port to a low one.
+/// So they have seen the SYN of any other.
+#[inline(always)]
+fn certainty(flow: &FlowKey) -> Certainty {
+    let [s0, s1, d0, d1] = flow.ports;
+    match flow.is_tcp() && (be16(s0, s1) < EPHEMERAL || be16(d0, d1) >= EPHEMERAL) {
+        true => Certainty::CERTAIN,
+        false => Certainty::UNRECORDED,
+    }
 }
 
 /// Removes the old entry for a key.

@@ -18,14 +18,13 @@ mod legacy;
 use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{LruHashMap, PerCpuArray};
-use overlay_common::conntrack::{Conntrack, Entry, FragmentKey, Key, Kind, Scratch};
+use overlay_common::conntrack::{Conntrack, Entry, FragmentKey, Key, Kind, Scratch, Ticket};
 use overlay_common::counters::DropReason;
 use overlay_common::layout::EntranceKey;
 use overlay_common::sizes;
 use overlay_common::wire::{copy_mac, ip_eq};
 
 use crate::maps::{Maps, aligned, lent};
-use established::Ticket;
 
 #[map]
 static OVL_CT_ANSWERED: LruHashMap<Key, Entry> = LruHashMap::pinned(sizes::ANSWERED, 0);

@@ -291,7 +291,7 @@ impl Datapath {
     }
 
     /// See [`Bpf::take_restricted`].
-    pub fn take_restricted(&mut self) -> Vec<u32> {
+    pub fn take_restricted(&mut self) -> Vec<overlay_bpf::Restricted> {
         self.bpf.take_restricted()
     }
 

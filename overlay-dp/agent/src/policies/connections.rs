@@ -1,21 +1,28 @@
-//! Tells conntrack of the TCP connections that are older than their container's policies. Without
-//! that, an idle connection would break if its server is the next to send.
+//! Tells conntrack which side has begun the flows that are older than their container's policies, or
+//! that an earlier release has tracked. The programs haven't seen the first packets of these, and
+//! would apply the rules to both directions.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::ops::RangeInclusive;
 
 use anyhow::Result;
-use overlay_bpf::Tracker;
+use overlay_bpf::{Restricted, Tracker};
+use overlay_common::conntrack::Certainty;
 use overlay_common::policy::{Direction, EPHEMERAL};
-use overlay_host::sockets;
+use overlay_host::sockets::{self, Socket};
+use overlay_host::tcp_diag::{self, Open};
 
 use crate::datapath::Datapath;
 use crate::local::{ContainerPort, LocalState, open_netns};
 
-/// Records the connections of the containers that have just been restricted, in another thread.
+/// How often the counters of busy connections are read, to get consistent ones.
+const DIAG_ATTEMPTS: usize = 5;
+
+/// Reads the sockets of the containers that have just been restricted, in another thread.
 pub fn track_older(datapath: &mut Datapath, local: &LocalState) {
     let restricted = datapath.take_restricted().into_iter();
     let ports: Vec<_> = restricted
-        .filter_map(|it| local.port_at(it).cloned())
+        .filter_map(|it| Some((local.port_at(it.ifindex)?.clone(), it)))
         .collect();
     if ports.is_empty() {
         return;
@@ -23,38 +30,114 @@ pub fn track_older(datapath: &mut Datapath, local: &LocalState) {
     let tracker = datapath.bpf().tracker();
     tokio::task::spawn_blocking(move || match tracker {
         Ok(mut tracker) => {
-            for port in ports {
-                if let Err(error) = track(&port, &mut tracker) {
-                    tracing::debug!(container = %port.endpoint.name, "can't list its connections: {error:#}");
+            let log = |port: &ContainerPort, result: Result<()>| {
+                if let Err(error) = result {
+                    tracing::warn!(
+                        container = %port.endpoint.name,
+                        "can't read its sockets, so its policies apply to replies on older connections: {error:#}"
+                    );
                 }
+            };
+            // UDP comes first: its sockets are read quickly, and lost replies aren't sent again.
+            for (port, _) in &ports {
+                log(port, track_udp(port, &mut tracker));
+            }
+            for (port, restricted) in &ports {
+                log(port, track_tcp(port, restricted, &mut tracker));
             }
         }
         Err(error) => tracing::warn!("can't track the connections of containers: {error:#}"),
     });
 }
 
-fn track(port: &ContainerPort, tracker: &mut Tracker) -> Result<()> {
-    let (listening, connections, first_ephemeral) = open_netns(&port.netns)?.run(|| {
-        let listening: HashSet<u16> = sockets::tcp_listeners().map(|it| it.port()).collect();
-        let connections: Vec<_> = sockets::tcp_connections().collect();
-        (listening, connections, first_ephemeral_port())
-    })?;
+fn track_udp(port: &ContainerPort, tracker: &mut Tracker) -> Result<()> {
+    let mut add_sockets = || {
+        let list = || (sockets::udp().collect::<Vec<_>>(), ephemeral_ports());
+        let (sockets, ephemeral) = open_netns(&port.netns)?.run(list)?;
+        let mut all_connected = HashMap::new();
+        for socket in sockets.iter().filter(|it| !it.local.ip().is_loopback()) {
+            *all_connected.entry(socket.local.port()).or_insert(true) &= socket.is_established();
+        }
+        all_connected
+            .into_iter()
+            .try_for_each(|(local, connected)| {
+                let opened = udp_direction(connected, ephemeral.contains(&local));
+                tracker.add_socket(port.ifindex(), local, opened)
+            })
+    };
+    let added = add_sockets();
+    let listed = match added {
+        Ok(()) => port.endpoint.ips.as_slice(),
+        Err(_) => &[],
+    };
+    tracker.open_window(port.ifindex(), listed).and(added)
+}
+
+/// The direction in which a UDP socket's flows begin, if it is a plain client or a plain server.
+fn udp_direction(is_connected: bool, is_ephemeral: bool) -> Option<Direction> {
+    match (is_connected, is_ephemeral) {
+        (true, true) => Some(Direction::Egress),
+        (false, false) => Some(Direction::Ingress),
+        _ => None,
+    }
+}
+
+fn track_tcp(port: &ContainerPort, restricted: &Restricted, tracker: &mut Tracker) -> Result<()> {
     let place = (port.endpoint.vni.get(), port.ifindex());
-    for socket in connections.iter().filter(|it| !it.local.ip().is_loopback()) {
-        // A server may have closed its listener, but then its port is not that of a client.
-        let port = socket.local.port();
-        let opened = match listening.contains(&port) || port < first_ephemeral {
-            true => Direction::Ingress,
-            false => Direction::Egress,
-        };
-        tracker.add(place, (socket.local, socket.peer), opened)?;
+    for (socket, origin @ (opened, _)) in open_netns(&port.netns)?.run(tcp_origins)? {
+        if restricted.filter.sets(opened.reversed()).restrict() {
+            let ends = (socket.local, socket.peer);
+            tracker.add_connection(place, ends, origin, socket.is_established())?;
+        }
     }
     Ok(())
 }
 
-/// The lowest port that the kernel gives to clients in the thread's namespace.
-fn first_ephemeral_port() -> u16 {
+/// The TCP connections in the thread's namespace whose direction can be found out.
+fn tcp_origins() -> Vec<(Socket, (Direction, Certainty))> {
+    let listening: HashSet<u16> = sockets::tcp_listeners().map(|it| it.port()).collect();
+    let connections = sockets::tcp_connections().filter(|it| !it.local.ip().is_loopback());
+    let (connections, ephemeral) = (connections.collect::<Vec<_>>(), ephemeral_ports());
+    let mut opens = HashMap::new();
+    for _ in 0..DIAG_ATTEMPTS {
+        let is_missing = |it: &Socket| !opens.contains_key(&(it.local, it.peer));
+        if !connections.iter().any(is_missing) {
+            break;
+        }
+        match tcp_diag::opens() {
+            Ok(found) => opens.extend(found),
+            Err(error) => tracing::debug!(%error, "can't read the counters of TCP sockets"),
+        }
+    }
+    let origin = |socket: Socket| {
+        let (open, port) = (opens.get(&(socket.local, socket.peer)), socket.local.port());
+        let (listens, is_ephemeral) = (listening.contains(&port), ephemeral.contains(&port));
+        Some((socket, tcp_origin(open.copied(), listens, is_ephemeral)?))
+    };
+    connections.into_iter().filter_map(origin).collect()
+}
+
+/// The direction of a TCP connection's SYN, by its counters and by what its local port is used for.
+fn tcp_origin(
+    open: Option<Open>,
+    listens: bool,
+    is_ephemeral: bool,
+) -> Option<(Direction, Certainty)> {
+    match (open, listens) {
+        (Some(Open::Passive), _) | (None, true) => Some((Direction::Ingress, Certainty::CERTAIN)),
+        (Some(Open::Active), false) => Some((Direction::Egress, Certainty::CERTAIN)),
+        // A server with TCP Fast Open, or a client that shares a listener's port.
+        (Some(Open::Active), true) => Some((Direction::Ingress, Certainty::LIKELY)),
+        (None, false) => is_ephemeral.then_some((Direction::Egress, Certainty::LIKELY)),
+    }
+}
+
+/// The ports that the kernel gives to clients in the thread's namespace.
+fn ephemeral_ports() -> RangeInclusive<u16> {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range");
-    let first = |range: String| range.split_whitespace().next()?.parse().ok();
-    range.ok().and_then(first).unwrap_or(EPHEMERAL)
+    let parse = |range: String| {
+        let mut ends = range.split_whitespace().map(str::parse);
+        Some(ends.next()?.ok()?..=ends.next()?.ok()?)
+    };
+    range.ok().and_then(parse).unwrap_or(EPHEMERAL..=u16::MAX)
 }

@@ -227,7 +227,22 @@ pub struct Entry {
 }
 pod!(Entry, 40);
 
+/// An established connection's place in the queue of those that are checked for expiry.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct Ticket {
+    /// The connection's key.
+    pub key: Key,
+    /// See [`Entry::serial`].
+    pub serial: u32,
+}
+pod!(Ticket, 56);
+
 impl Entry {
+    /// The serial of connections that the agent has added. They count against no quota, because it
+    /// can't change the counters atomically.
+    pub const UNCOUNTED: u32 = 0;
+
     /// Whether the entry for `flow` has been idle for too long.
     #[inline(always)]
     pub const fn has_expired(&self, flow: &FlowKey, now: u32) -> bool {
@@ -252,7 +267,26 @@ pub enum Direction {
     Reply = 0b1010,
 }
 
-/// For each direction: whether it is active, and whether it has sent a FIN.
+/// How sure it is that a flow of [`Kind::OPENED`] or [`Kind::ACCEPTED`] was begun by its source. The
+/// values are bits of a [`State`].
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Certainty(u16);
+
+impl Certainty {
+    /// Releases up to 0.3.0 write this, also for flows that they have picked up halfway.
+    pub const UNRECORDED: Certainty = Certainty(0);
+    /// Its first packet was seen, or its socket proves it. Replies need no rule.
+    pub const CERTAIN: Certainty = Certainty(0b010_0000);
+    /// Its socket is that of such a flow, but proves nothing. Replies need no allow rule, but deny
+    /// rules apply to them.
+    pub const LIKELY: Certainty = Certainty(0b100_0000);
+    /// Either side may have begun it. The rules apply to both directions.
+    pub const UNKNOWN: Certainty = Certainty(0b110_0000);
+}
+
+/// For each direction: whether it is active, and whether it has sent a FIN. Also the flow's
+/// [`Certainty`].
 ///
 /// In TCP, an ACK makes a direction active. A FIN must be answered, so it makes the other direction
 /// inactive, and a RST both. Sequence numbers aren't checked. If the endpoints ignore a RST or a
@@ -271,6 +305,20 @@ impl State {
     const FIN: u16 = 0b1100;
     /// A SYN was seen, and no RST or FIN since.
     const SYN: u16 = 0b1_0000;
+    const CERTAINTY: u16 = 0b110_0000;
+
+    /// How sure the flow's direction is. Release 0.3.0 only records that it has seen the SYN.
+    #[inline(always)]
+    pub const fn certainty(self) -> Certainty {
+        const _: () = assert!(State::SYN << 1 == Certainty::CERTAIN.0);
+        Certainty(self.0 & State::CERTAINTY | (self.0 & State::SYN) << 1)
+    }
+
+    /// The same state with another certainty.
+    #[inline(always)]
+    pub const fn with(self, certainty: Certainty) -> State {
+        State(self.0 & !State::CERTAINTY | certainty.0)
+    }
 
     /// The state after a packet.
     #[inline(always)]
@@ -281,9 +329,9 @@ impl State {
             false => tcp::ACK,
         };
         State(if flags & tcp::RST != 0 {
-            self.0 & State::FIN
+            self.0 & State::FIN | self.certainty().0
         } else if flags & tcp::FIN != 0 {
-            self.0 & State::FIN | own
+            self.0 & State::FIN | self.certainty().0 | own
         } else if flags & tcp::ACK != 0 {
             self.0 | own & State::ACTIVE
         } else {

@@ -10,7 +10,7 @@
 mod entry;
 mod parser;
 
-pub use entry::{Direction, Entry, FlowKey, Key, Kind, Peer, State, timeout};
+pub use entry::{Certainty, Direction, Entry, FlowKey, Key, Kind, Peer, State, Ticket, timeout};
 pub use parser::{FragmentKey, Headers, Part, parse, tcp};
 
 use crate::counters::DropReason;
@@ -129,10 +129,19 @@ impl Scratch {
     /// Refuses a SYN if its connection would find no room once it is established.
     #[inline(always)]
     pub fn create<C: Conntrack>(&mut self, table: &C) -> Result<(), DropReason> {
+        self.create_from(table, State::NEW)
+    }
+
+    /// Like [`Scratch::create`], with the state before that packet.
+    ///
+    /// # Errors
+    /// The same.
+    #[inline(always)]
+    pub fn create_from<C: Conntrack>(&mut self, table: &C, state: State) -> Result<(), DropReason> {
         if self.packet.is_syn() {
             table.admit(self)?;
         }
-        self.entry.state = State::NEW.after(&self.packet, Direction::Original);
+        self.entry.state = state.after(&self.packet, Direction::Original);
         self.entry.last_seen = table.now();
         table.store(self);
         Ok(())

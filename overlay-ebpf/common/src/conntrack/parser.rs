@@ -4,8 +4,8 @@ use super::{Conntrack, FlowKey, Scratch};
 use crate::layout::pod;
 use crate::verdict::Frame;
 use crate::wire::{
-    ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, PROTO_ICMP, PROTO_ICMPV6, be16,
-    ip_eq, map_v4, word, zero_ip,
+    ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, PROTO_ICMP, PROTO_ICMPV6,
+    PROTO_SCTP, be16, ip_eq, map_v4, word, zero_ip,
 };
 
 /// The flags in a TCP header.
@@ -24,6 +24,8 @@ pub mod tcp {
 const FRAGMENT: u8 = 44;
 /// The length of that header, and of an ICMP error's header.
 const SHORT_HEADER: usize = 8;
+/// The type of the chunk that begins an SCTP association (RFC 9260, section 3.3.2).
+const SCTP_INIT: u8 = 1;
 
 /// What a frame contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,7 +64,8 @@ pub struct Headers {
     pub ip_at: u32,
     /// The offset of the transport header in the frame.
     pub transport_at: u32,
-    /// The start of the transport header: up to TCP's flags, the ports, or ICMP's type.
+    /// The start of the transport header: up to TCP's flags, SCTP's first chunk type, the ports, or
+    /// ICMP's type.
     pub(super) transport: [u8; 16],
     /// The identification of a fragment.
     id: u32,
@@ -163,6 +166,17 @@ impl Headers {
         self.has_header() && self.flow.is_tcp() && self.tcp_flags() & (tcp::RST | tcp::ACK) == 0
     }
 
+    /// Whether it opens an SCTP association.
+    #[inline(always)]
+    pub const fn is_sctp_init(&self) -> bool {
+        self.has_header() && self.is_sctp() && self.transport[12] == SCTP_INIT
+    }
+
+    #[inline(always)]
+    const fn is_sctp(&self) -> bool {
+        self.flow.protocol == PROTO_SCTP as u32
+    }
+
     /// Whether it is UDP, SCTP, or a TCP segment that neither opens nor closes its connection.
     #[inline(always)]
     pub const fn is_routine(&self) -> bool {
@@ -243,7 +257,7 @@ impl Headers {
             return part;
         }
         let at = self.transport_at as usize;
-        let complete = if self.flow.is_tcp() && !quoted {
+        let complete = if (self.flow.is_tcp() || self.is_sctp()) && !quoted {
             frame.read_into(at, &mut self.transport[..14])
         } else if self.has_ports() || self.is_icmp() {
             frame.read_into(at, &mut self.transport[..4])

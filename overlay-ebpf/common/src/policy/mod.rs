@@ -12,15 +12,18 @@
 //! shows after kube-proxy's DNAT. So the host's nftables table applies the pod's egress rules to
 //! that, and the program only [marks](crate::layout::MARK_UNFILTERED) it.
 
+mod connections;
 mod rules;
+pub mod template;
 
 pub use rules::{ALLOW, DENY, Direction, Filter, HIDDEN, ICMP, Query, RuleKey, Sets, Subject};
 
-use crate::conntrack::{self, Conntrack, Headers, Kind, Part, Scratch};
+use crate::conntrack::{Certainty, Headers, Part, Scratch};
 use crate::counters::DropReason;
 use crate::layout::{FdbEntry, FdbKey, NeighbourKey};
 use crate::verdict::{Frame, Tables, is_outside4, is_outside6};
 use crate::wire::{PROTO_ICMPV6, be16, copy_ip, mac_eq, unmap_v4, words};
+use connections::{find_reply, find_translated, may_be_reply, track};
 
 /// Clients' ports start here (the default of Linux's `ip_local_port_range`).
 pub const EPHEMERAL: u16 = 32768;
@@ -67,6 +70,10 @@ pub struct Evaluation {
     pub from_host: u32,
     /// Not 0 if the container sends the packet to its host.
     to_host: u32,
+    /// Not 0 if the flow has an entry of [`Certainty::UNKNOWN`] for the other direction.
+    is_disputed: u32,
+    /// Not 0 if the flow still lacks its entry, so that the decision must not be cached.
+    is_untracked: u32,
 }
 
 /// Applies the filter of `port` to a frame of its container, on the network `vni`. The frame's
@@ -93,12 +100,15 @@ pub fn filter<F: Frame, T: Tables>(
                 return Ok(passage);
             }
             let filter = tables.filter(port).ok_or(DropReason::Policy)?;
+            (scratch.policy.is_disputed, scratch.policy.is_untracked) = (0, 0);
             let passage = match needs_no_rule(frame, tables, &scratch.packet, direction) {
                 true => Passage::Direct,
                 false => evaluate(tables, scratch, filter, direction)?,
             };
             if direction == Direction::Egress || filter.rate == 0 {
-                tables.remember(scratch, direction, passage);
+                if scratch.policy.is_untracked == 0 {
+                    tables.remember(scratch, direction, passage);
+                }
             } else if passage == Passage::Direct {
                 let len = frame.total_len().wrapping_sub(at as u32);
                 if !tables.charge(port | INGRESS_BUCKET, (filter.rate, filter.burst_ns), len) {
@@ -128,8 +138,14 @@ pub fn query<F: Frame, T: Tables>(
 /// Whether a rule set admits the packet that `scratch.policy.query` describes.
 #[inline(always)]
 pub fn admits<T: Rules>(tables: &T, scratch: &mut Scratch, set: u64) -> bool {
+    matching_actions(tables, scratch, set) == ALLOW
+}
+
+/// The actions of all rules in a set that match that packet.
+#[inline(always)]
+fn matching_actions<T: Rules>(tables: &T, scratch: &mut Scratch, set: u64) -> u64 {
     if set == 0 {
-        return true;
+        return ALLOW;
     }
     let Evaluation { query, key, .. } = &mut scratch.policy;
     key.set(set, query.family, words(&query.ip));
@@ -144,7 +160,7 @@ pub fn admits<T: Rules>(tables: &T, scratch: &mut Scratch, set: u64) -> bool {
         key.set(set, query.role, [0; 4]);
         all |= tables.actions(scratch);
     }
-    u64::from(all) == ALLOW
+    all.into()
 }
 
 /// The actions for the query's protocol and port, in the port table of the peer that is the key.
@@ -210,7 +226,7 @@ fn evaluate<T: Tables>(
     filter: &Filter,
     direction: Direction,
 ) -> Result<Passage, DropReason> {
-    if !filter.ingress.restrict() && !filter.egress.restrict() {
+    if !filter.restricts() {
         let passage = find_translated(tables.conntrack(), scratch, direction);
         return Ok(passage.unwrap_or(Passage::Direct));
     }
@@ -218,12 +234,21 @@ fn evaluate<T: Tables>(
     if !identify(tables, scratch, direction) && sets.restrict() {
         return Err(DropReason::Policy);
     }
-    if let Some(passage) = find_reply(tables.conntrack(), scratch, direction) {
+    let certainty = find_reply(tables.conntrack(), scratch, direction);
+    if certainty == Certainty::CERTAIN {
+        return Ok(Passage::Direct);
+    }
+    if may_be_reply(&scratch.packet)
+        && let Some(passage) = find_translated(tables.conntrack(), scratch, direction)
+    {
         return Ok(passage);
     }
+    let actions = matching_actions(tables, scratch, sets.network);
+    if certainty == Certainty::LIKELY && actions & DENY == 0 {
+        return Ok(Passage::Direct);
+    }
     let is_deferred = scratch.policy.to_host != 0;
-    if !admits(tables, scratch, sets.network) || !(is_deferred || admits(tables, scratch, sets.pod))
-    {
+    if actions != ALLOW || !(is_deferred || admits(tables, scratch, sets.pod)) {
         return Err(DropReason::Policy);
     }
     track(tables.conntrack(), scratch, filter, direction)?;
@@ -299,91 +324,4 @@ fn identify<T: Tables>(tables: &T, scratch: &mut Scratch, direction: Direction) 
         query.role = Subject::CONTAINER;
     }
     true
-}
-
-/// Looks up the connection to which the parsed frame is a reply.
-#[inline(always)]
-fn find_reply<C: Conntrack>(
-    table: &C,
-    scratch: &mut Scratch,
-    direction: Direction,
-) -> Option<Passage> {
-    if !scratch.packet.has_flow() || scratch.packet.is_syn() || scratch.packet.is_ping() {
-        return None;
-    }
-    let kind = match direction {
-        Direction::Ingress => Kind::OPENED,
-        Direction::Egress => Kind::ACCEPTED,
-    };
-    scratch.select_reversed(scratch.policy.port, kind);
-    if table.find(scratch) {
-        scratch.update(table, conntrack::Direction::Reply);
-        return Some(Passage::Direct);
-    }
-    find_translated(table, scratch, direction)
-}
-
-/// The same for connections whose replies have another address or port than the rules have seen:
-/// those through a VIP or the host, and those from outside with an alias.
-#[inline(always)]
-fn find_translated<C: Conntrack>(
-    table: &C,
-    scratch: &mut Scratch,
-    direction: Direction,
-) -> Option<Passage> {
-    let is_ingress = direction == Direction::Ingress;
-    let kind = if is_ingress {
-        Kind::REPLY
-    } else {
-        Kind::INGRESS
-    };
-    scratch.select(scratch.policy.port, kind);
-    if !table.find(scratch) {
-        return None;
-    }
-    Some(match is_ingress && scratch.entry.peer.is_router() {
-        true => Passage::ViaHost,
-        false => Passage::Direct,
-    })
-}
-
-/// Tracks the connection of an admitted packet that is no reply.
-///
-/// TCP connections count against a quota, so they only get an entry if their replies need one. One
-/// that is older than the filter gets it if its ports show which side is the client.
-#[inline(always)]
-fn track<C: Conntrack>(
-    table: &C,
-    scratch: &mut Scratch,
-    filter: &Filter,
-    direction: Direction,
-) -> Result<(), DropReason> {
-    let packet = &scratch.packet;
-    let [s0, s1, d0, d1] = packet.flow.ports;
-    let (from_client, to_server) = (be16(s0, s1) >= EPHEMERAL, be16(d0, d1) < EPHEMERAL);
-    let (kind, replies, looks_new) = match direction {
-        // Clients of a Kubernetes service come from lower ports.
-        Direction::Ingress => (Kind::ACCEPTED, &filter.egress, to_server),
-        Direction::Egress => (Kind::OPENED, &filter.ingress, from_client && to_server),
-    };
-    let (is_tcp, is_syn) = (packet.flow.is_tcp(), packet.is_syn());
-    let has_free_replies = match is_tcp {
-        true => !replies.restrict(),
-        false => packet.is_icmp() && direction == Direction::Egress,
-    };
-    if !packet.has_header() || has_free_replies {
-        return Ok(());
-    }
-    scratch.select(scratch.policy.port, kind);
-    if table.find(scratch) {
-        if !is_syn {
-            scratch.update(table, conntrack::Direction::Original);
-            return Ok(());
-        }
-        table.remove(scratch);
-    }
-    match !is_tcp || is_syn || looks_new {
-        true => scratch.create(table),
-        false => Ok(()),
-    }
 }

@@ -4,6 +4,7 @@
 //! table, and that from a protocol and a port to actions. So a lookup costs the same for any number
 //! of rules. Each table has an entry that matches everything. If that is missing, the table denies.
 
+use crate::conntrack::Kind;
 use crate::layout::pod;
 use crate::wire::{Ip16, PROTO_ICMP, words};
 
@@ -30,6 +31,24 @@ pub enum Direction {
 impl Direction {
     /// Both directions, in the order of their indices.
     pub const ALL: [Direction; 2] = [Direction::Ingress, Direction::Egress];
+
+    /// The direction of the replies.
+    #[inline(always)]
+    pub const fn reversed(self) -> Direction {
+        match self {
+            Direction::Ingress => Direction::Egress,
+            Direction::Egress => Direction::Ingress,
+        }
+    }
+
+    /// The kind of the connections whose first packet has this direction.
+    #[inline(always)]
+    pub const fn kind(self) -> Kind {
+        match self {
+            Direction::Ingress => Kind::ACCEPTED,
+            Direction::Egress => Kind::OPENED,
+        }
+    }
 }
 
 /// The rule sets of one direction, by their ids. A packet must pass both. 0 admits everything.
@@ -73,6 +92,12 @@ impl Filter {
         rate: 0,
         burst_ns: 0,
     };
+
+    /// Whether it has a rule set. Only then are its port's connections tracked.
+    #[inline(always)]
+    pub const fn restricts(&self) -> bool {
+        self.ingress.restrict() || self.egress.restrict()
+    }
 
     /// The ids of its rule sets.
     pub fn ids(&self) -> impl Iterator<Item = u64> + use<> {
