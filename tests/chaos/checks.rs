@@ -7,7 +7,7 @@ use overlay_lab::{Container, wait_until};
 use serde_json::Value;
 
 use crate::ledger::{Exists, Use, addresses};
-use crate::{Chaos, HEALED, HOSTS};
+use crate::{Chaos, HEALED, HOSTS, sentry};
 
 /// How long two containers may need to reach each other, once their hosts know both.
 const REACH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -129,6 +129,7 @@ impl Chaos<'_> {
         let rows = self.cluster.host(host).overlay_json("network ls")?;
         let mut names: Vec<String> = rows_of(&rows)
             .filter_map(|row| row["name"].as_str().map(str::to_owned))
+            .filter(|name| self.sentry.is_none() || name != sentry::NETWORK)
             .collect();
         names.sort_unstable();
         Ok(names)
@@ -137,7 +138,7 @@ impl Chaos<'_> {
     /// Each container of the networks that the host takes part in, with its address and host.
     fn knows(&self, host: usize, attached: &[(usize, Container)]) -> Result<()> {
         let rows = self.cluster.host(host).overlay_json("container ls")?;
-        for row in rows_of(&rows) {
+        for row in rows_of(&rows).filter(|row| row["network"] != sentry::NETWORK) {
             let name = row["name"].as_str().context("no name")?;
             ensure!(!self.ledger.removed.contains(name), "{name} was removed");
             let known = attached.iter().any(|(_, c)| c.name == name);

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::{Chaos, HOSTS};
+use crate::{Chaos, HOSTS, sentry};
 
 /// So many hosts may be without an agent at the same time.
 const MOST_DOWN: usize = 2;
@@ -33,6 +33,8 @@ impl Chaos<'_> {
             return Ok(());
         };
         let may_go_down = self.damage.down.len() < MOST_DOWN;
+        // A power cut would take the sentry's containers with it.
+        let may_lose_power = self.sentry.is_none() || !sentry::HOSTS.contains(&host);
         match self.pick(&[0, 1, 2, 3, 4, 5, 6, 7]) {
             Some(0 | 1) => {
                 self.note(&format!("host{host}'s agent is killed and restarted"));
@@ -41,7 +43,7 @@ impl Chaos<'_> {
             }
             Some(2) if may_go_down => self.take_down(host, Down::Agent),
             Some(3) if may_go_down => self.take_down(host, Down::Unplugged),
-            Some(4) if may_go_down => self.take_down(host, Down::PoweredOff),
+            Some(4) if may_go_down && may_lose_power => self.take_down(host, Down::PoweredOff),
             Some(5..) if !self.damage.cut => self.cut(host),
             _ => Ok(()),
         }

@@ -10,6 +10,10 @@
 //! there: nothing that was acknowledged may be lost, nothing that was removed may be left, nobody
 //! may have another's address (which is looked at all the time), and `verify` must find nothing.
 //!
+//! Traffic that policies deny is sent all the time, and no packet of it may arrive. In the first part
+//! of the run only agents go down, and are upgraded from the last release. Then allowed traffic may
+//! lose nothing either.
+//!
 //! It runs for a minute; `OVERLAY_DP_CHAOS_SECONDS=600` for longer. The events are the same in each
 //! run, as far as the machine's timing allows; `OVERLAY_DP_CHAOS_SEED` chooses others.
 //!
@@ -19,6 +23,7 @@
 //! of any kind, with the events above in between, and with backups and snapshots that are older
 //! than other recoveries.
 
+mod agents;
 mod checks;
 mod damage;
 mod disaster;
@@ -26,6 +31,7 @@ mod guard;
 mod ledger;
 mod operator;
 mod plan;
+mod sentry;
 mod work;
 
 use std::str::FromStr;
@@ -33,7 +39,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use overlay_lab::{Cluster, Lab, LabSpec, test};
+use overlay_lab::{Cluster, Lab, LabSpec, released, test};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -41,6 +47,7 @@ use damage::Damage;
 use guard::Guard;
 use ledger::Ledger;
 use plan::Disaster;
+use sentry::Sentry;
 
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
 const HOSTS: usize = 5;
@@ -54,20 +61,25 @@ const INTERLUDE: Duration = Duration::from_secs(3);
 fn nothing_acknowledged_is_lost() {
     let seconds = setting("OVERLAY_DP_CHAOS_SECONDS").unwrap_or(60);
     println!("OVERLAY_DP_CHAOS_SECONDS={seconds}");
-    with_chaos(|chaos| chaos.run(Duration::from_secs(seconds)));
+    let length = Duration::from_secs(seconds);
+    with_chaos(&released(BIN), "--on-exit keep", |chaos| {
+        let started = Instant::now();
+        chaos.replace_agents(length / 3)?;
+        chaos.run(length.saturating_sub(started.elapsed()).max(length / 2))
+    });
 }
 
 #[test]
 fn disasters_by_snapshots() {
-    with_chaos(|chaos| chaos.disasters(&Disaster::SNAPSHOTS));
+    with_chaos(BIN, "", |chaos| chaos.disasters(&Disaster::SNAPSHOTS));
 }
 
 #[test]
 fn disasters_by_lost_managers() {
-    with_chaos(|chaos| chaos.disasters(&Disaster::LOSSES));
+    with_chaos(BIN, "", |chaos| chaos.disasters(&Disaster::LOSSES));
 }
 
-fn with_chaos(events: impl FnOnce(&mut Chaos<'_>) -> Result<()>) {
+fn with_chaos(bin: &str, args: &str, events: impl FnOnce(&mut Chaos<'_>) -> Result<()>) {
     let seed = setting("OVERLAY_DP_CHAOS_SEED").unwrap_or(1);
     println!("OVERLAY_DP_CHAOS_SEED={seed}");
     let spec = LabSpec {
@@ -75,8 +87,8 @@ fn with_chaos(events: impl FnOnce(&mut Chaos<'_>) -> Result<()>) {
         containers: 20,
         ..LabSpec::default()
     };
-    test(BIN, spec, |lab| {
-        let run = Chaos::start(lab, seed).and_then(|mut chaos| {
+    test(bin, spec, |lab| {
+        let run = Chaos::start(lab, args, seed).and_then(|mut chaos| {
             events(&mut chaos)?;
             chaos.conclude()
         });
@@ -98,6 +110,7 @@ struct Chaos<'a> {
     ledger: Ledger,
     damage: Damage,
     guards: Vec<Guard>,
+    sentry: Option<Sentry<'a>>,
     started: Instant,
     slowest: (Duration, String),
     /// Whether no agent is killed during a command, so that each answer is the last word.
@@ -105,15 +118,16 @@ struct Chaos<'a> {
 }
 
 impl<'a> Chaos<'a> {
-    fn start(lab: &'a Lab, seed: u64) -> Result<Chaos<'a>> {
+    fn start(lab: &'a Lab, args: &str, seed: u64) -> Result<Chaos<'a>> {
         let mut chaos = Chaos {
             lab,
-            cluster: Cluster::start(lab, MANAGERS, "")?,
+            cluster: Cluster::start(lab, MANAGERS, args)?,
             rng: StdRng::seed_from_u64(seed),
             plan: StdRng::seed_from_u64(!seed),
             ledger: Ledger::new(lab.containers(), MANAGERS),
             damage: Damage::default(),
             guards: Vec::new(),
+            sentry: None,
             started: Instant::now(),
             slowest: (Duration::ZERO, String::new()),
             spares_agents: false,
@@ -182,6 +196,7 @@ impl<'a> Chaos<'a> {
     fn check_invariants(&mut self) -> Result<()> {
         self.cluster.check_running()?;
         self.check_guards()?;
+        self.sentry.iter().try_for_each(Sentry::check_denied)?;
         self.ledger.no_address_twice()
     }
 
@@ -208,6 +223,7 @@ impl<'a> Chaos<'a> {
         self.spares_agents = true;
         self.lab.verify_clean(HEALED)?;
         self.note("verify is clean");
+        self.sentry.take().map_or(Ok(()), Sentry::finish)?;
         self.remove_all()?;
         self.check_guards()?;
         self.lab.verify_clean(HEALED)?;
