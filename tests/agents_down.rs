@@ -29,7 +29,7 @@ const PACE: Duration = Duration::from_millis(2);
 
 fn spec() -> LabSpec {
     LabSpec {
-        containers: 6,
+        containers: 7,
         ..LabSpec::default()
     }
 }
@@ -42,8 +42,11 @@ fn policies_services_and_names_outlive_both_agents() {
             cluster.restart_with(1, "")?;
             bed.check_all().context("with the other agent up")?;
 
+            Container::attach(lab.host(1), lab.c(7), "gone", "--network net")?;
             cluster.take(2).context("no agent")?.stop()?;
             cluster.kill(1);
+            // Nothing of this container may be left in the maps.
+            lab.c(7).run("ip link del eth0")?;
             cluster.restart(1)?;
             bed.check_all().context("with the other agent down")?;
             let differences = lab.host(1).differences()?;

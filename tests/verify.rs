@@ -104,7 +104,6 @@ fn damage_is_found_and_mended(datapath: &str) {
             c1: overlay.c(1),
             c2: overlay.c(2),
         };
-        // First, because the agent looks through its maps half a minute after the start.
         if datapath == "tcx" {
             bed.maps()?;
         }

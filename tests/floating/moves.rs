@@ -42,8 +42,6 @@ fn neighbour_entries_follow_an_address() {
         let db = add_with_mac(lab, 1, "02:00:00:00:00:04")?;
         overlay.agents.push(lab.start_agent(2, "")?);
         are_told(&everybody, &db.mac)?;
-        // The dead agent's entries for the old MAC would only be swept after half a minute.
-        lab.host(2).overlay_any("verify --repair")?;
         Ok(overlay)
     });
 }
