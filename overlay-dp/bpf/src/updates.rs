@@ -93,6 +93,11 @@ impl Bpf {
         self.backlog.values().map(BTreeMap::len).sum()
     }
 
+    /// Whether no update of the FDB map waits to be written.
+    pub fn is_fdb_complete(&self) -> bool {
+        !self.backlog.contains_key(names::FDB)
+    }
+
     /// Whether an entry of the same table with a longer prefix waits to be written.
     fn lacks_rule_before(&self, key: &RuleKey) -> bool {
         let longer = Target::Rule(RuleKey::first(key.table()))..Target::Rule(*key);

@@ -156,8 +156,9 @@ impl Datapath {
             };
             result = result.and(self.bpf.apply(update));
         }
-        // Only now do the maps lead to the new MACs.
         let mut tables = self.tables.write();
+        tables.set_fdb_complete(self.bpf.is_fdb_complete());
+        // Only now do the maps lead to the new MACs.
         while let Some(address) = tables.poll_moved() {
             self.slow.announce(address);
         }
@@ -196,6 +197,7 @@ impl Datapath {
                 tracing::error!("{error:#}");
             }
         }
+        tables.set_fdb_complete(self.bpf.is_fdb_complete());
         Ok(())
     }
 

@@ -113,6 +113,9 @@ impl<'a> FromUplink<'a> {
             return Err(DropReason::PuntTooBig);
         }
         let vni = self.outer.vni;
+        if self.reason == Reason::UnknownSource && !self.tables.can_filter_unknown_senders(vni) {
+            return Err(DropReason::Policy);
+        }
         let view = View::new(self.tables, vni, self.inner);
         match verdict::from_uplink(&Bytes::segment(self.frame), &view, self.way) {
             Verdict::Drop(reason) => Err(reason),

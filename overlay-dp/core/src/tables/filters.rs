@@ -41,6 +41,17 @@ impl Tables {
         }
     }
 
+    /// Records whether the FDB map has room for all entries.
+    pub fn set_fdb_complete(&mut self, is_complete: bool) {
+        self.is_fdb_complete = is_complete;
+    }
+
+    /// Whether the programs can filter a frame whose sender they didn't find at first. They read a
+    /// sender's service from the FDB map.
+    pub(crate) fn can_filter_unknown_senders(&self, vni: u32) -> bool {
+        self.is_fdb_complete || self.active(vni).is_none_or(|net| net.policies.is_empty())
+    }
+
     /// The map's entry for the filter of a port.
     pub fn filter_entry(&self, ifindex: u32) -> Option<&Filter> {
         self.filters.ports.get(&ifindex)

@@ -86,6 +86,8 @@ pub struct Tables {
     prefixes: Prefixes,
     filters: Filters,
     names: Names,
+    /// See [`Tables::set_fdb_complete`].
+    is_fdb_complete: bool,
     /// Sequence number of the latest claim.
     seq: u64,
     updates: Updates,
@@ -114,6 +116,7 @@ impl Tables {
             prefixes: Prefixes::default(),
             filters: Filters::default(),
             names: Names::default(),
+            is_fdb_complete: true,
             seq: 0,
             updates: Updates::default(),
         })

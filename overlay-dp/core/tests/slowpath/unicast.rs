@@ -61,6 +61,25 @@ fn a_frame_that_was_filtered_without_its_destination_is_not_sent() {
 }
 
 #[test]
+fn a_sender_that_the_full_map_lacks_is_only_delivered_without_policies() {
+    let mut rig = Rig::new();
+    let frame = udp4(2, mac(11), v4(11), 10);
+    rig.tables.set_fdb_complete(false);
+    let sent = rig.uplink(Reason::UnknownSource, A, &frame).only();
+    assert_eq!(sent.to, To::Port(11));
+    let policies = NetPolicies {
+        deny: true,
+        ..NetPolicies::default()
+    };
+    rig.tables.policies_set(endpoint(1, 11).vni, policies);
+    rig.uplink(Reason::UnknownSource, A, &frame)
+        .dropped(DropReason::Policy);
+    rig.tables.set_fdb_complete(true);
+    let sent = rig.uplink(Reason::UnknownSource, A, &frame).only();
+    assert_eq!(sent.to, To::Port(11));
+}
+
+#[test]
 fn a_destination_that_nobody_has() {
     let mut rig = Rig::new();
     let frame = udp4(11, mac(99), v4(99), 10);
