@@ -5,6 +5,7 @@
 //! that no socket accepts.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::OwnedFd;
@@ -122,11 +123,10 @@ impl Flows {
     /// Returns an error if a port is taken, or the running connection can't be opened.
     pub fn add(&self, spec: FlowSpec) -> Result<usize> {
         let name = spec.server.name().to_owned();
-        if !self.lock().taps.contains_key(&name) {
+        if let Entry::Vacant(place) = self.lock().taps.entry(name) {
             let tap = |protocol| socket(SocketType::RAW, protocol, SocketFlags::NONBLOCK);
             let open = || Ok([tap(ipproto::TCP)?, tap(ipproto::UDP)?]);
-            let taps = spec.server.within(open)?;
-            self.lock().taps.insert(name, taps);
+            place.insert(spec.server.within(open)?);
         }
         let flow = Flow::open(spec.clone()).with_context(|| spec.describe())?;
         let mut shared = self.lock();
