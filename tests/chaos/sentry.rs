@@ -13,7 +13,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Container, FlowSpec, Flows, Lab, Ns, Style};
+use overlay_lab::{Container, Counts, FlowSpec, Flows, Lab, Ns, Style};
 
 use crate::HEALED;
 use crate::checks::wait_ok;
@@ -38,8 +38,8 @@ pub struct Sentry<'a> {
     containers: Vec<(usize, Container)>,
     /// The names of the deny policies.
     policies: Vec<String>,
-    /// The denied flows, each with the packets that had arrived before.
-    denied: Vec<(usize, u64)>,
+    /// The denied flows, each with its style and its counts when it was denied.
+    denied: Vec<(usize, Style, Counts)>,
     /// The allowed flows.
     allowed: Vec<usize>,
     /// How many pairs of ports are in use.
@@ -155,16 +155,23 @@ impl<'a> Sentry<'a> {
             self.policies.push(policy);
         }
         self.flows.settle()?;
-        let arrived = |index| (index, self.flows.counts(index).arrived());
-        self.denied.extend(flows.into_iter().map(arrived));
+        let counted = |index| (index, style, self.flows.counts(index));
+        self.denied.extend(flows.into_iter().map(counted));
         Ok(())
     }
 
     /// Checks that no denied packet has ever arrived.
     pub fn check_denied(&self) -> Result<()> {
-        let leak = |&(index, before): &(usize, u64)| {
-            let passed = self.flows.counts(index).arrived() - before;
-            (passed > 0).then(|| format!("{passed} from {}", self.flows.describe(index)))
+        let leak = |&(index, style, before): &(usize, Style, Counts)| {
+            let now = self.flows.counts(index);
+            let has_leaked = match style {
+                // These are denied under release 0.3.0, which may let the RST of the last attempt
+                // pass as a reply.
+                Style::OneWay => (now.datagrams, now.syns) != (before.datagrams, before.syns),
+                _ => now.arrived() != before.arrived(),
+            };
+            let flow = || self.flows.describe(index);
+            has_leaked.then(|| format!("{}: from {before:?} to {now:?}", flow()))
         };
         let leaks: Vec<String> = self.denied.iter().filter_map(leak).collect();
         ensure!(leaks.is_empty(), "denied packets have arrived: {leaks:#?}");
