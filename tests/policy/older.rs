@@ -155,6 +155,12 @@ fn a_first_policy_stops_what_it_denies_and_nothing_else() {
                 &[PORTS[0], PORTS[3]],
             )?,
         ];
+        let outside = Container {
+            ns: lab.router().clone(),
+            ..peer.clone()
+        };
+        let routed = (&outside, lab.host(2).gateway().into());
+        let routed = bed.flows(&isolated, routed, Style::Streams, &PORTS)?;
         let kept_tcp = [
             bed.all_flows(&denied, &peer)?,
             bed.all_flows(&peer, &muted)?,
@@ -176,6 +182,7 @@ fn a_first_policy_stops_what_it_denies_and_nothing_else() {
         bed.go_on(&allowed_at_first, runs)?;
         bed.policy("quiet", "--egress --from container:revoked --proto icmp")?;
         bed.go_on(&kept.concat(), runs)?;
+        bed.go_on(&routed, runs)?;
         bed.go_on(&kept_tcp.concat(), tcp_runs)?;
         // New flows work at once, also at an older listener.
         ensure!(ask_udp(&peer.ns, (revoked.ip, 53))?.0 == "revoked");

@@ -8,7 +8,7 @@ use aya::maps::{HashMap, Map, MapData, MapError, Queue};
 use overlay_common::conntrack::{Certainty, Entry, FlowKey, Key, QUOTA_DIVISOR, State, Ticket};
 use overlay_common::layout::names;
 use overlay_common::policy::{Direction, Filter, template};
-use overlay_common::wire::{PROTO_TCP, ip16};
+use overlay_common::wire::{PROTO_TCP, PROTO_UDP, ip16};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Bpf;
@@ -119,14 +119,7 @@ impl Tracker {
             Direction::Ingress => (peer, local),
             Direction::Egress => (local, peer),
         };
-        let flow = FlowKey {
-            vni,
-            protocol: PROTO_TCP.into(),
-            src: ip16(client.ip()),
-            dst: ip16(server.ip()),
-            ports: (u32::from(client.port()) << 16 | u32::from(server.port())).to_be_bytes(),
-        };
-        let kind = opened.kind();
+        let (kind, flow) = (opened.kind(), flow(vni, PROTO_TCP, client, server));
         let (key, new) = (Key { port, kind, flow }, entry(certainty));
         let is_certain = |it: &Entry| {
             it.state.certainty() == Certainty::CERTAIN && !it.has_expired(&flow, new.last_seen)
@@ -144,6 +137,20 @@ impl Tracker {
             self.transient.insert(key, new, ANY)?;
         }
         Ok(())
+    }
+
+    /// Records a UDP flow that the container behind `port` is known to have begun.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn add_opened_udp(
+        &mut self,
+        (vni, port): (u32, u32),
+        (local, peer): (SocketAddr, SocketAddr),
+    ) -> Result<()> {
+        let (kind, flow) = (Direction::Egress.kind(), flow(vni, PROTO_UDP, local, peer));
+        let key = Key { port, kind, flow };
+        Ok(self.answered.insert(key, entry(Certainty::CERTAIN), ANY)?)
     }
 
     /// Records a UDP socket of the container behind `port`. `opened` is the direction in which its
@@ -198,6 +205,16 @@ impl Tracker {
             let _ = self.established.remove(&key);
         }
         is_queued
+    }
+}
+
+fn flow(vni: u32, protocol: u8, client: SocketAddr, server: SocketAddr) -> FlowKey {
+    FlowKey {
+        vni,
+        protocol: protocol.into(),
+        src: ip16(client.ip()),
+        dst: ip16(server.ip()),
+        ports: (u32::from(client.port()) << 16 | u32::from(server.port())).to_be_bytes(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Deletes conntrack entries.
+//! Lists and deletes conntrack entries.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -60,6 +60,33 @@ pub struct Flow {
 /// # Errors
 /// Fails if the kernel refuses. Some entries may have been deleted by then.
 pub fn delete(filter: Filter, is_stale: impl Fn(&Flow) -> bool) -> io::Result<usize> {
+    let (mut writer, mut deleted) = (Socket::open()?, 0);
+    dump(filter, |family, mut entry| {
+        if flow(&entry).is_some_and(|flow| is_stale(&flow)) {
+            entry.retain(is_key);
+            let done = writer.request(family, ConntrackMessage::Delete(entry), |_| Ok(()));
+            deleted += usize::from(if_found(done)?.is_some());
+        }
+        Ok(())
+    })?;
+    Ok(deleted)
+}
+
+/// Calls `visit` with each entry that matches `filter`.
+///
+/// # Errors
+/// Fails if the kernel refuses.
+pub fn for_each(filter: Filter, mut visit: impl FnMut(Flow)) -> io::Result<()> {
+    dump(filter, |_, entry| {
+        flow(&entry).into_iter().for_each(&mut visit);
+        Ok(())
+    })
+}
+
+fn dump(
+    filter: Filter,
+    mut visit: impl FnMut(NetfilterProtoFamily, Vec<ConntrackAttribute>) -> io::Result<()>,
+) -> io::Result<()> {
     use NetfilterProtoFamily::{IPv4, IPv6};
     let (families, attributes) = match filter {
         Filter::All => (&[IPv4, IPv6][..], Vec::new()),
@@ -77,28 +104,18 @@ pub fn delete(filter: Filter, is_stale: impl Fn(&Flow) -> bool) -> io::Result<us
             (&[IPv4, IPv6][..], comparing(port, fields))
         }
     };
-    let (mut reader, mut writer) = (Socket::open()?, Socket::open()?);
-    let mut deleted = 0;
+    let mut reader = Socket::open()?;
     for &family in families {
         let request = ConntrackMessage::Other {
             message_type: ConntrackMessageType::Get.into(),
             attributes: attributes.clone(),
         };
-        reader.dump(family, request, |message| {
-            let NetfilterMessageInner::Conntrack(ConntrackMessage::New(mut entry)) =
-                parse(message)?.inner
-            else {
-                return Ok(());
-            };
-            if flow(&entry).is_some_and(|flow| is_stale(&flow)) {
-                entry.retain(is_key);
-                let done = writer.request(family, ConntrackMessage::Delete(entry), |_| Ok(()));
-                deleted += usize::from(if_found(done)?.is_some());
-            }
-            Ok(())
+        reader.dump(family, request, |message| match parse(message)?.inner {
+            NetfilterMessageInner::Conntrack(ConntrackMessage::New(entry)) => visit(family, entry),
+            _ => Ok(()),
         })?;
     }
-    Ok(deleted)
+    Ok(())
 }
 
 /// The attributes of a filter. They are untyped, because the netlink crate has no type for

@@ -3,14 +3,17 @@
 //! would apply the rules to both directions.
 
 use std::collections::{HashMap, HashSet};
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
 use anyhow::Result;
 use overlay_bpf::{Restricted, Tracker};
 use overlay_common::conntrack::Certainty;
 use overlay_common::policy::{Direction, EPHEMERAL};
+use overlay_common::wire::PROTO_UDP;
 use overlay_host::sockets::{self, Socket};
 use overlay_host::tcp_diag::{self, Open};
+use overlay_netfilter::conntrack::{self, Filter};
 
 use crate::datapath::Datapath;
 use crate::local::{ContainerPort, LocalState, open_netns};
@@ -39,8 +42,14 @@ pub fn track_older(datapath: &mut Datapath, local: &LocalState) {
                 }
             };
             // UDP comes first: its sockets are read quickly, and lost replies aren't sent again.
+            let mut udp = HashMap::new();
             for (port, _) in &ports {
-                log(port, track_udp(port, &mut tracker));
+                log(port, track_udp(port, &mut tracker, &mut udp));
+            }
+            if let Err(error) = track_routed(&udp, &mut tracker) {
+                tracing::warn!(
+                    "can't read the host's conntrack, so policies apply to replies on older UDP flows: {error:#}"
+                );
             }
             for (port, restricted) in &ports {
                 log(port, track_tcp(port, restricted, &mut tracker));
@@ -50,7 +59,11 @@ pub fn track_older(datapath: &mut Datapath, local: &LocalState) {
     });
 }
 
-fn track_udp(port: &ContainerPort, tracker: &mut Tracker) -> Result<()> {
+/// The VNI and the port's ifindex for each address at which a container has a UDP socket.
+type UdpSockets = HashMap<SocketAddr, (u32, u32)>;
+
+fn track_udp(port: &ContainerPort, tracker: &mut Tracker, found: &mut UdpSockets) -> Result<()> {
+    let place = (port.endpoint.vni.get(), port.ifindex());
     let mut add_sockets = || {
         let list = || (sockets::udp().collect::<Vec<_>>(), ephemeral_ports());
         let (sockets, ephemeral) = open_netns(&port.netns)?.run(list)?;
@@ -61,6 +74,8 @@ fn track_udp(port: &ContainerPort, tracker: &mut Tracker) -> Result<()> {
         all_connected
             .into_iter()
             .try_for_each(|(local, connected)| {
+                let ips = port.endpoint.ips.iter();
+                found.extend(ips.map(|ip| (SocketAddr::new(*ip, local), place)));
                 let opened = udp_direction(connected, ephemeral.contains(&local));
                 tracker.add_socket(port.ifindex(), local, opened)
             })
@@ -71,6 +86,23 @@ fn track_udp(port: &ContainerPort, tracker: &mut Tracker) -> Result<()> {
         Err(_) => &[],
     };
     tracker.open_window(port.ifindex(), listed).and(added)
+}
+
+/// Records the flows that these sockets have begun through the host, to the outside or to a
+/// Kubernetes service. The kernel's conntrack has seen their first datagrams.
+fn track_routed(sockets: &UdpSockets, tracker: &mut Tracker) -> Result<()> {
+    let mut added = Ok(());
+    if !sockets.is_empty() {
+        conntrack::for_each(Filter::All, |flow| {
+            if let Some(place) = sockets.get(&flow.from)
+                && flow.protocol == PROTO_UDP
+                && added.is_ok()
+            {
+                added = tracker.add_opened_udp(*place, (flow.from, flow.to));
+            }
+        })?;
+    }
+    added
 }
 
 /// The direction in which a UDP socket's flows begin, if it is a plain client or a plain server.
