@@ -1,7 +1,7 @@
 //! Flows that are older than their container's first policy, on ports that suggest either direction.
 //!
 //! ```text
-//!   peer ── host1 ─ router ─ host2 ── denied, isolated, muted, revoked
+//!   peer ── host1 ─ router ─ host2 ── denied, isolated, muted, jailed, revoked
 //! ```
 
 use std::net::IpAddr;
@@ -133,27 +133,20 @@ fn a_first_policy_stops_what_it_denies_and_nothing_else() {
         let [denied, isolated, muted, revoked] =
             ["denied", "isolated", "muted", "revoked"].map(|name| bed.attach(name));
         let (denied, isolated, muted, revoked) = (denied?, isolated?, muted?, revoked?);
+        let jailed = bed.attach("jailed")?;
+        let either_end = [PORTS[0], PORTS[2], PORTS[3]];
         let stopped = [
             bed.all_flows(&peer, &denied)?,
             bed.all_flows(&peer, &isolated)?,
             bed.all_flows(&muted, &peer)?,
+            bed.flows(&jailed, (&peer, peer.ip), Style::Streams, &either_end)?,
+            bed.flows(&jailed, (&peer, peer.ip), Style::Connected, &PORTS)?,
             bed.flows(&muted, (&peer, VIP.into()), Style::Streams, &PORTS)?,
         ];
         let allowed_at_first = bed.all_flows(&peer, &revoked)?;
         let kept = [
-            bed.flows(
-                &isolated,
-                (&peer, peer.ip),
-                Style::Connected,
-                &[PORTS[0], PORTS[2]],
-            )?,
             bed.flows(&isolated, (&peer, VIP.into()), Style::Streams, &PORTS)?,
-            bed.flows(
-                &peer,
-                (&revoked, revoked.ip),
-                Style::Streams,
-                &[PORTS[0], PORTS[3]],
-            )?,
+            bed.flows(&peer, (&revoked, revoked.ip), Style::Streams, &PORTS[..1])?,
         ];
         let outside = Container {
             ns: lab.router().clone(),
@@ -164,6 +157,7 @@ fn a_first_policy_stops_what_it_denies_and_nothing_else() {
         let kept_tcp = [
             bed.all_flows(&denied, &peer)?,
             bed.all_flows(&peer, &muted)?,
+            bed.all_flows(&isolated, &peer)?,
         ];
         Teller::serve(&revoked.ns, 53, "revoked")?;
 
@@ -176,6 +170,7 @@ fn a_first_policy_stops_what_it_denies_and_nothing_else() {
             "out",
             "--egress --from container:muted --to service:peers --action deny",
         )?;
+        bed.policy("jail", "--egress --from container:jailed --proto icmp")?;
         bed.policy("all", "--to container:revoked")?;
         bed.policy("ping", "--to container:revoked --proto icmp")?;
         let check_stopped = bed.silence(&stopped.concat())?;
@@ -191,7 +186,7 @@ fn a_first_policy_stops_what_it_denies_and_nothing_else() {
         let check_revoked = bed.silence(&allowed_at_first)?;
 
         bed.replace_agent(BIN)?;
-        bed.go_on(&[&new[..], &kept[0], &kept[1]].concat(), runs)?;
+        bed.go_on(&[&new[..], &kept[0]].concat(), runs)?;
         bed.go_on(&kept_tcp.concat(), tcp_runs)?;
         check_stopped(&bed.flows)?;
         check_revoked(&bed.flows)?;

@@ -144,9 +144,12 @@ fn flows_that_may_be_older_than_the_filter_get_no_replies() {
         host.template(Certainty::CERTAIN, address);
         // Running flows stay as they are when the window ends.
         for _ in 0..3 {
-            for (own, answered) in [(1, true), (2, false), (3, false), (4, true)] {
+            for (own, answered) in [(1, false), (2, false), (3, false), (4, true)] {
                 assert_eq!(host.is_answered(UDP, (own, 9), 0), answered, "{own}");
             }
+            // Only a server answers, and only a client's port.
+            let is_server = host.restricted == Egress;
+            assert_eq!(host.is_answered(UDP, (1, 40_000), 0), is_server);
             assert!(!host.is_answered(GRE, (0, 0), 0));
             assert!(!host.is_answered(PROTO_SCTP, (1, 9), 0));
             assert!(host.is_answered(PROTO_SCTP, (2, 9), 1), "INIT");
@@ -154,7 +157,7 @@ fn flows_that_may_be_older_than_the_filter_get_no_replies() {
         }
         assert!(host.is_answered(UDP, (2, 10), 0), "a later flow");
         host.object.fill(&tables_with(host.restricted, &denying()));
-        assert!(!host.is_answered(UDP, (1, 9), 0), "only likely");
+        assert!(!host.is_answered(UDP, (1, 40_000), 0), "only likely");
         assert!(host.is_answered(UDP, (4, 9), 0), "certain");
     }
 }

@@ -112,7 +112,7 @@ impl Tracker {
         &mut self,
         (vni, port): (u32, u32),
         (local, peer): (SocketAddr, SocketAddr),
-        (opened, certainty): (Direction, Certainty),
+        opened: Direction,
         lasting: bool,
     ) -> Result<()> {
         let (client, server) = match opened {
@@ -120,6 +120,7 @@ impl Tracker {
             Direction::Egress => (local, peer),
         };
         let (kind, flow) = (opened.kind(), flow(vni, PROTO_TCP, client, server));
+        let certainty = Certainty::CERTAIN;
         let (key, new) = (Key { port, kind, flow }, entry(certainty));
         let is_certain = |it: &Entry| {
             it.state.certainty() == Certainty::CERTAIN && !it.has_expired(&flow, new.last_seen)

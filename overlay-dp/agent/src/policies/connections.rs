@@ -5,10 +5,11 @@
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::thread::sleep;
+use std::time::Duration;
 
 use anyhow::Result;
 use overlay_bpf::{Restricted, Tracker};
-use overlay_common::conntrack::Certainty;
 use overlay_common::policy::{Direction, EPHEMERAL};
 use overlay_common::wire::PROTO_UDP;
 use overlay_host::sockets::{self, Socket};
@@ -19,7 +20,9 @@ use crate::datapath::Datapath;
 use crate::local::{ContainerPort, LocalState, open_netns};
 
 /// How often the counters of busy connections are read, to get consistent ones.
-const DIAG_ATTEMPTS: usize = 5;
+const DIAG_ATTEMPTS: u32 = 6;
+/// Each attempt waits this much longer. A connection whose replies are dropped soon stands still.
+const DIAG_PAUSE: Duration = Duration::from_millis(5);
 
 /// Reads the sockets of the containers that have just been restricted, in another thread.
 pub fn track_older(datapath: &mut Datapath, local: &LocalState) {
@@ -116,51 +119,54 @@ fn udp_direction(is_connected: bool, is_ephemeral: bool) -> Option<Direction> {
 
 fn track_tcp(port: &ContainerPort, restricted: &Restricted, tracker: &mut Tracker) -> Result<()> {
     let place = (port.endpoint.vni.get(), port.ifindex());
-    for (socket, origin @ (opened, _)) in open_netns(&port.netns)?.run(tcp_origins)? {
+    for (socket, opened) in open_netns(&port.netns)?.run(tcp_origins)? {
         if restricted.filter.sets(opened.reversed()).restrict() {
             let ends = (socket.local, socket.peer);
-            tracker.add_connection(place, ends, origin, socket.is_established())?;
+            tracker.add_connection(place, ends, opened, socket.is_established())?;
         }
     }
     Ok(())
 }
 
 /// The TCP connections in the thread's namespace whose direction can be found out.
-fn tcp_origins() -> Vec<(Socket, (Direction, Certainty))> {
+fn tcp_origins() -> Vec<(Socket, Direction)> {
     let listening: HashSet<u16> = sockets::tcp_listeners().map(|it| it.port()).collect();
     let connections = sockets::tcp_connections().filter(|it| !it.local.ip().is_loopback());
-    let (connections, ephemeral) = (connections.collect::<Vec<_>>(), ephemeral_ports());
+    let connections: Vec<_> = connections.collect();
     let mut opens = HashMap::new();
-    for _ in 0..DIAG_ATTEMPTS {
+    for attempt in 0..DIAG_ATTEMPTS {
         let is_missing = |it: &Socket| !opens.contains_key(&(it.local, it.peer));
         if !connections.iter().any(is_missing) {
             break;
         }
+        sleep(DIAG_PAUSE * attempt);
         match tcp_diag::opens() {
             Ok(found) => opens.extend(found),
-            Err(error) => tracing::debug!(%error, "can't read the counters of TCP sockets"),
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    "can't read the counters of TCP sockets, so policies apply to replies on a container's older connections: load the module tcp_diag"
+                );
+                break;
+            }
         }
     }
     let origin = |socket: Socket| {
-        let (open, port) = (opens.get(&(socket.local, socket.peer)), socket.local.port());
-        let (listens, is_ephemeral) = (listening.contains(&port), ephemeral.contains(&port));
-        Some((socket, tcp_origin(open.copied(), listens, is_ephemeral)?))
+        let open = opens.get(&(socket.local, socket.peer)).copied();
+        let listens = listening.contains(&socket.local.port());
+        Some((socket, tcp_origin(open, listens)?))
     };
     connections.into_iter().filter_map(origin).collect()
 }
 
-/// The direction of a TCP connection's SYN, by its counters and by what its local port is used for.
-fn tcp_origin(
-    open: Option<Open>,
-    listens: bool,
-    is_ephemeral: bool,
-) -> Option<(Direction, Certainty)> {
+/// The direction of a TCP connection's SYN, by its counters and by whether its local port has a
+/// listener.
+fn tcp_origin(open: Option<Open>, listens: bool) -> Option<Direction> {
     match (open, listens) {
-        (Some(Open::Passive), _) | (None, true) => Some((Direction::Ingress, Certainty::CERTAIN)),
-        (Some(Open::Active), false) => Some((Direction::Egress, Certainty::CERTAIN)),
-        // A server with TCP Fast Open, or a client that shares a listener's port.
-        (Some(Open::Active), true) => Some((Direction::Ingress, Certainty::LIKELY)),
-        (None, false) => is_ephemeral.then_some((Direction::Egress, Certainty::LIKELY)),
+        (Some(Open::Passive), _) | (None, true) => Some(Direction::Ingress),
+        (Some(Open::Active), false) => Some(Direction::Egress),
+        // The first is a server with TCP Fast Open, or a client that shares a listener's port.
+        (Some(Open::Active), true) | (None, false) => None,
     }
 }
 

@@ -13,7 +13,7 @@
 //! A flow that none of them describes is forwarded by the container, or of another protocol.
 //! Templates expire like answered flows.
 
-use super::Direction;
+use super::{Direction, EPHEMERAL, Subject};
 use crate::conntrack::{Certainty, Conntrack, Key, Kind, Scratch};
 use crate::wire::{Ip16, PROTO_UDP, copy_ip, half, put_half, zero_ip};
 
@@ -66,7 +66,9 @@ pub(super) fn of_new_flow<C: Conntrack>(
         return Some(Certainty::CERTAIN);
     }
     match of_socket(table, scratch, direction.kind(), direction) {
-        Some(Certainty::LIKELY) => return Some(Certainty::LIKELY),
+        Some(Certainty::LIKELY) if is_from_client(scratch, direction) => {
+            return Some(Certainty::LIKELY);
+        }
         Some(_) => return Some(Certainty::UNKNOWN),
         None => {}
     }
@@ -96,6 +98,16 @@ pub(super) fn of_socket<C: Conntrack>(
     });
     socket(&mut scratch.key, scratch.policy.port, kind, local);
     (is_udp(scratch) && table.find(scratch)).then_some(scratch.entry.state.certainty())
+}
+
+/// Whether a datagram to an older server socket may begin a new flow. Without this exception, a
+/// server could answer nobody for [`WINDOW`] seconds after its first egress policy. Flows that the
+/// container has begun through a host have their entries from the agent.
+#[inline(always)]
+fn is_from_client(scratch: &Scratch, direction: Direction) -> bool {
+    let port = u16::from_be(half(&scratch.flow.ports, 0));
+    direction == Direction::Ingress
+        && (port >= EPHEMERAL || scratch.policy.query.group == Subject::OUTSIDE)
 }
 
 #[inline(always)]
