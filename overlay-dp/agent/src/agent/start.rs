@@ -114,6 +114,9 @@ pub(super) async fn start(
             first_contact(&cluster).await;
         }
         front_ends.start(agent.handle.clone(), is_member)?;
+        // No event follows for the endpoints that the start has loaded.
+        let parts = &mut agent.parts;
+        parts.ports.detach_duplicates(&mut parts.datapath).await;
         tokio::spawn(Arc::clone(&agent.handle.addresses).run());
         keep_joined(&agent);
         steps.done("contact");

@@ -46,7 +46,7 @@ impl Ports {
 
     /// Detaches the endpoints whose address is leased to another host and in use there. If it isn't
     /// in use, that host returns it, and this one gets it.
-    pub(super) async fn detach_duplicates(&mut self, datapath: &mut Datapath) {
+    pub async fn detach_duplicates(&mut self, datapath: &mut Datapath) {
         if !self.may_have_duplicates {
             return;
         }
