@@ -227,7 +227,7 @@ async fn take_over(
     parts.statics().load().await;
     for event in known {
         parts.underlay.on_cluster(&event, &mut parts.datapath).await;
-        parts.dns.on_cluster(&event);
+        parts.dns.on_restored(&event);
     }
     parts.ports.load(&parts.datapath);
     let mut reconciler = Reconciler::start(&options, cluster, &host, &mut parts).await;

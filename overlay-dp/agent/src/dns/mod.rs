@@ -7,6 +7,7 @@ mod docker;
 mod gateway;
 mod listener;
 mod resolver;
+mod restored;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -61,8 +62,14 @@ impl Dns {
         }
     }
 
+    /// Handles an event for what was known at the start.
+    pub fn on_restored(&self, event: &Event) {
+        self.resolver.restored.lock().hold(event);
+    }
+
     /// Handles an event of the cluster.
     pub fn on_cluster(&self, event: &Event) {
+        self.resolver.restored.lock().supersede(event);
         self.change(|names| match event {
             Event::MemberLeft(host) => names.host_gone(*host),
             Event::NetworkAdded(network) => names.network_set(network.clone()),

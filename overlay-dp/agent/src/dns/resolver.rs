@@ -10,7 +10,7 @@ use overlay_dns::{
     ForwardOptions, ForwardResult, Forwarder, Names, Outcome, Pool, Question, Slot, Transport,
     answer, is_empty_handed, serve_stream,
 };
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpStream;
 use tokio::time::sleep_until;
@@ -18,6 +18,7 @@ use tokio::time::sleep_until;
 use super::client::{Client, Scope};
 use super::counters::Counters;
 use super::docker::DockerResolver;
+use super::restored::Restored;
 use crate::datapath::{DnsQueue, count};
 
 /// How long after a restart other hosts may still announce their endpoints. Until then, no
@@ -38,6 +39,8 @@ const BYTES_PER_QUERY: usize = 1232;
 pub struct Resolver {
     /// The names. The next query after a change is answered with the new ones.
     pub names: RwLock<Names>,
+    /// What is added to the names after [`LEARNING`]. It is locked before them.
+    pub restored: Mutex<Restored>,
     queue: Arc<DnsQueue>,
     forwarder: Forwarder,
     pool: Arc<Pool>,
@@ -87,6 +90,7 @@ impl Resolver {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         Resolver {
             names: RwLock::new(Names::new()),
+            restored: Mutex::default(),
             queue,
             forwarder: Forwarder::new(resolv_conf, PORT),
             pool: Pool::new((files / 4).min(MAX_SLOTS) as usize),
@@ -172,6 +176,9 @@ impl Resolver {
 
     fn begin(&self, query: &Query) -> Step {
         let is_learning = self.is_learning();
+        if !is_learning {
+            self.release_restored();
+        }
         let Scope {
             networks,
             is_isolated,
@@ -214,6 +221,13 @@ impl Resolver {
                 // The client repeats the query, and by then a slot may be free.
                 (None, _) => Step::Drop,
             },
+        }
+    }
+
+    fn release_restored(&self) {
+        let mut restored = self.restored.lock();
+        if !restored.is_empty() {
+            restored.release(&mut self.names.write());
         }
     }
 
