@@ -21,6 +21,19 @@ fn host(n: usize) -> Host {
     info.host(HostId(n as u64), false)
 }
 
+/// Repeats a request whose outcome is unknown, as a joining host does. A proposal has three seconds,
+/// and competes here with this manager's calls to a thousand hosts that don't exist.
+async fn add_until_known(raft: Raft, host: Host) {
+    let replace = None;
+    let add = Command::HostAdd { host, replace };
+    loop {
+        match raft.propose(add.clone()).await {
+            Err(ProposeError::Unknown) => {}
+            outcome => return drop(outcome.unwrap()),
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_cluster_waits_until_all_hosts_have_room_for_it() {
     let dir = TempDir::new().unwrap();
@@ -31,11 +44,9 @@ async fn a_large_cluster_waits_until_all_hosts_have_room_for_it() {
     for some in (2..=MAX_FIRST_HOSTS).collect::<Vec<usize>>().chunks(25) {
         let mut joins = JoinSet::new();
         for host in some.iter().copied().map(host) {
-            let (raft, replace) = (raft.clone(), None);
-            joins.spawn(async move { raft.propose(Command::HostAdd { host, replace }).await });
+            joins.spawn(add_until_known(raft.clone(), host));
         }
-        let joined = joins.join_all().await;
-        joined.into_iter().for_each(|added| drop(added.unwrap()));
+        joins.join_all().await;
     }
     let heard = |n, format: Format| {
         let id = HostId(n as u64);
