@@ -126,7 +126,32 @@ pub fn check_may_publish(network: &Network, publish: &[Publish]) -> anyhow::Resu
         network.name
     );
     publish.iter().try_for_each(Publish::check)?;
+    check_reachable(network, publish)?;
     check_ipv6_loopback(publish)
+}
+
+/// Checks that traffic to each port's address can reach a container of the network.
+fn check_reachable(network: &Network, publish: &[Publish]) -> anyhow::Result<()> {
+    for port in publish {
+        // `check_ipv6_loopback` decides about `::1`.
+        let Some(ip) = port.host_ip.filter(|ip| *ip != Ipv6Addr::LOCALHOST) else {
+            continue;
+        };
+        let is_unicast = !ip.is_multicast() && ip != Ipv4Addr::BROADCAST;
+        anyhow::ensure!(
+            is_unicast && ip.to_canonical() == ip,
+            "{port} can't be published, because no connection arrives at {ip}: use an address of \
+             this host, or omit it"
+        );
+        let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
+        anyhow::ensure!(
+            network.gateways().any(|it| it.is_ipv4() == ip.is_ipv4()),
+            "{port} can't be published, because '{}' has no {family}: omit the address, or use a \
+             network with {family}",
+            network.name
+        );
+    }
+    Ok(())
 }
 
 /// The kernel forwards nothing to or from `::1`. A port there is only accepted next to the same one at 127.0.0.1,

@@ -320,9 +320,38 @@ fn a_port_at_the_ipv6_loopback_needs_the_same_at_the_ipv4_one() {
         let ports: Vec<_> = text.split(' ').map(|it| it.parse().unwrap()).collect();
         check_may_publish(&network, &ports).map_err(|error| error.to_string())
     };
-    assert_eq!(check("[::1]:8080:80 127.0.0.1:8080:80 [::]:53:53"), Ok(()));
+    assert_eq!(
+        check("[::1]:8080:80 127.0.0.1:8080:80 0.0.0.0:53:53"),
+        Ok(())
+    );
     for text in ["[::1]:8080:80", "[::1]:8080:80 127.0.0.1:8080:80/udp"] {
         let error = check(text).unwrap_err();
         assert!(error.ends_with("use 127.0.0.1:8080:80/tcp"), "{error}");
+    }
+}
+
+#[test]
+fn a_port_that_no_connection_can_reach_is_refused() {
+    let ipv4 = crate::desired::tests::World::new().network("net", false);
+    let ipv6 = overlay_core::model::Network {
+        subnet: "2001:db8::/64".parse().unwrap(),
+        gateway: "2001:db8::1".parse().unwrap(),
+        ..ipv4.clone()
+    };
+    let check = |network, text: &str| check_may_publish(network, &[text.parse().unwrap()]);
+    for (network, text, cause) in [
+        (&ipv4, "[::]:80:80", "has no IPv6"),
+        (&ipv4, "[2001:db8:1::5]:80:80", "has no IPv6"),
+        (&ipv6, "0.0.0.0:80:80", "has no IPv4"),
+        (&ipv6, "127.0.0.1:80:80", "has no IPv4"),
+        (&ipv4, "224.0.0.251:80:80/udp", "no connection arrives"),
+        (&ipv4, "255.255.255.255:80:80/udp", "no connection arrives"),
+        (&ipv6, "[::ffff:192.0.2.1]:80:80", "no connection arrives"),
+    ] {
+        let error = check(network, text).unwrap_err().to_string();
+        assert!(error.contains(cause), "{text}: {error}");
+    }
+    for (network, text) in [(&ipv4, "80:80"), (&ipv6, "80:80"), (&ipv6, "[::]:80:80")] {
+        check(network, text).unwrap();
     }
 }
