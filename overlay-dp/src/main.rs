@@ -18,6 +18,7 @@ use overlay_cli::{plugins, token_arg, usage};
 
 /// Errors are one line on standard error.
 fn main() -> ExitCode {
+    overlay_cli::input::clean_environment();
     if let Some(done) = overlay_docker::relay::called().or_else(plugins::called) {
         return done;
     }

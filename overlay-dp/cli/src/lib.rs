@@ -12,6 +12,7 @@ mod datapath;
 mod docker;
 mod docs;
 pub mod doctor;
+pub mod input;
 mod key;
 mod limit;
 mod listing;
@@ -58,7 +59,7 @@ use visible::{visible, visible_json};
 /// Returns an error for [`usage::say`], which may also be the help that was asked for.
 pub fn parse() -> Result<Cli, clap::Error> {
     search_path::complete();
-    Cli::try_parse()
+    Cli::try_parse_from(input::clean_arguments(std::env::args_os()))
 }
 
 /// Does what a command says.
