@@ -121,7 +121,8 @@ impl Instance {
     pub fn pin_dir(&self) -> PathBuf {
         PathBuf::from(Self::BPFFS)
             .join("overlay-dp")
-            .join(&self.name)
+            // bpffs forbids dots, and no name has a colon.
+            .join(self.name.replace('.', ":"))
     }
 }
 
