@@ -326,6 +326,14 @@ pub struct FdbRow {
     pub warning: Option<String>,
 }
 
+/// The query of a request that creates a network, service, policy, container, static entry or token.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct CreateQuery {
+    /// If an equal object exists, return it. If it differs, the error says how.
+    #[serde(default)]
+    pub if_not_exists: bool,
+}
+
 /// Asks for a static entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FdbAdd {

@@ -9,6 +9,7 @@ use overlay_core::model::{AllowedIp, MacAddr};
 
 use super::args::parse_netns;
 use super::limit::LimitArgs;
+use super::repeat::Repeat;
 
 /// `container add`
 #[derive(Debug, Args)]
@@ -67,6 +68,9 @@ pub struct AddArgs {
     /// outside the cluster's networks for which it is a router; repeatable
     #[arg(long = "allow-ip", value_name = "IP")]
     allow_ips: Vec<AllowedIp>,
+    /// Whether it may exist already
+    #[command(flatten)]
+    pub repeat: Repeat,
 }
 
 impl AddArgs {

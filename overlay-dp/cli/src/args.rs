@@ -12,6 +12,7 @@ use super::attach::{AttachArgs, DetachArgs};
 use super::key::KeyCommand;
 use super::listing::Listing;
 use super::mdb::MdbCommand;
+use super::repeat::Repeat;
 use super::service::ServiceCommand;
 use super::token::TokenCommand;
 
@@ -177,6 +178,9 @@ pub enum NetworkCommand {
         /// Label of the network, for 'network ls --label'; repeatable
         #[arg(long = "label", value_name = "NAME[=VALUE]", value_parser = parse_label)]
         labels: Vec<(String, String)>,
+        /// Whether it may exist already
+        #[command(flatten)]
+        repeat: Repeat,
     },
     /// List networks
     #[command(after_help = "Examples:
@@ -315,6 +319,9 @@ Example:
         /// IP address of that MAC, for answering ARP locally; repeatable
         #[arg(long = "ip", value_name = "IP")]
         ips: Vec<IpAddr>,
+        /// Whether it may exist already
+        #[command(flatten)]
+        repeat: Repeat,
     },
     /// Remove a MAC added with 'fdb add'
     #[command(after_help = "Example:
@@ -421,6 +428,19 @@ mod tests {
         });
         assert!(commands > 30, "{commands}");
         assert!(without.is_empty(), "{without:#?}");
+    }
+
+    #[test]
+    fn each_create_and_add_can_be_repeated() {
+        let mut found = 0;
+        leaves(&mut Cli::command(), "", &mut |name, command| {
+            if name.ends_with(" create") || name.ends_with(" add") {
+                let mut options = command.get_arguments().filter_map(|it| it.get_long());
+                assert!(options.any(|it| it == "if-not-exists"), "{name}");
+                found += 1;
+            }
+        });
+        assert!(found >= 7, "{found}");
     }
 
     /// Those that have no commands of their own, with their names.

@@ -32,11 +32,16 @@ Examples:
         /// Create them on every host, including hosts that join later
         #[arg(long)]
         everywhere: bool,
+        /// Has no effect: this command always succeeds for a network that Docker has already
+        #[arg(long)]
+        if_not_exists: bool,
     },
 }
 
 pub(super) async fn run(instance: &Instance, json: bool, command: DockerCommand) -> Result<()> {
-    let DockerCommand::Create { names, everywhere } = command;
+    let DockerCommand::Create {
+        names, everywhere, ..
+    } = command;
     let ask = async |name| {
         let body = DockerCreate { name, everywhere };
         call(instance, Method::POST, "/v1/docker/networks", Some(&body)).await

@@ -23,6 +23,7 @@ pub mod plugins;
 mod policy;
 mod prune;
 mod render;
+mod repeat;
 mod run;
 mod search_path;
 mod service;
@@ -152,6 +153,7 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
             encrypted_options,
             multicast,
             labels,
+            repeat,
         } => {
             let spec = NetworkSpec {
                 name,
@@ -165,8 +167,13 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
                 multicast,
                 labels: labels.into_iter().collect(),
             };
-            let made: NetworkInfo =
-                call(instance, Method::POST, "/v1/networks", Some(&spec)).await?;
+            let made: NetworkInfo = call(
+                instance,
+                Method::POST,
+                &repeat.uri("/v1/networks"),
+                Some(&spec),
+            )
+            .await?;
             print(json, &made, || {
                 let families = render::families(&made);
                 let families =
@@ -217,9 +224,9 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
 async fn container(instance: &Instance, json: bool, command: ContainerCommand) -> Result<()> {
     match command {
         ContainerCommand::Add(args) => {
+            let uri = args.repeat.uri("/v1/containers");
             let request = args.request()?;
-            let added: ContainerInfo =
-                call(instance, Method::POST, "/v1/containers", Some(&request)).await?;
+            let added: ContainerInfo = call(instance, Method::POST, &uri, Some(&request)).await?;
             print(json, &added, || render::container_added(&added))
         }
         ContainerCommand::Rm { names, network } => {
@@ -284,6 +291,7 @@ async fn fdb(instance: &Instance, json: bool, command: FdbCommand) -> Result<()>
             network,
             vtep,
             ips,
+            repeat,
         } => {
             let request = FdbAdd {
                 network,
@@ -291,7 +299,13 @@ async fn fdb(instance: &Instance, json: bool, command: FdbCommand) -> Result<()>
                 vtep,
                 ips,
             };
-            let row: FdbRow = call(instance, Method::POST, "/v1/fdb", Some(&request)).await?;
+            let row: FdbRow = call(
+                instance,
+                Method::POST,
+                &repeat.uri("/v1/fdb"),
+                Some(&request),
+            )
+            .await?;
             print(json, &row, || {
                 let added = format!("{} on {} behind {vtep}", row.mac, row.network);
                 render::with_warning(added, row.warning.as_deref())

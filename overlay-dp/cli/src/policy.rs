@@ -14,6 +14,7 @@ use overlay_core::policy::{
 use super::batch::Batch;
 use super::listing::Listing;
 use super::render::table;
+use super::repeat::Repeat;
 use super::{lines, path_part, print};
 
 /// The verbs.
@@ -67,6 +68,9 @@ Examples:
         /// Also if no service or container has that name yet
         #[arg(long)]
         force: bool,
+        /// Whether it may exist already
+        #[command(flatten)]
+        repeat: Repeat,
     },
     /// List policies
     #[command(after_help = "Examples:
@@ -163,6 +167,7 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
             ports,
             action,
             force,
+            repeat,
         } => {
             let ask = PolicyAdd {
                 name,
@@ -180,8 +185,13 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
                 },
                 force,
             };
-            let added: PolicyInfo =
-                call(instance, Method::POST, "/v1/policies", Some(&ask)).await?;
+            let added: PolicyInfo = call(
+                instance,
+                Method::POST,
+                &repeat.uri("/v1/policies"),
+                Some(&ask),
+            )
+            .await?;
             print(json, &added, || {
                 format!("{} on {}: {}", added.name, added.network, says(&added))
             })

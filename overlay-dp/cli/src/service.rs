@@ -20,6 +20,7 @@ use render::{one, rows, tasks};
 
 use super::batch::Batch;
 use super::listing::Listing;
+use super::repeat::Repeat;
 use super::{lines, path_part, print};
 
 /// Subcommands of `service`.
@@ -61,6 +62,9 @@ Examples:
         /// The health check
         #[command(flatten)]
         check: CheckArgs,
+        /// Whether it may exist already
+        #[command(flatten)]
+        repeat: Repeat,
     },
     /// Change the published ports or the health check of a service, and keep its VIP
     #[command(
@@ -168,6 +172,7 @@ pub(super) async fn service(
             endpoint_mode,
             ip,
             check,
+            repeat,
         } => {
             let spec = ServiceSpec {
                 name,
@@ -177,8 +182,13 @@ pub(super) async fn service(
                 ip,
                 check: CheckUpdate::from(check).apply(None),
             };
-            let made: ServiceInfo =
-                call(instance, Method::POST, "/v1/services", Some(&spec)).await?;
+            let made: ServiceInfo = call(
+                instance,
+                Method::POST,
+                &repeat.uri("/v1/services"),
+                Some(&spec),
+            )
+            .await?;
             print(json, &made, || one(&made))
         }
         ServiceCommand::Update {

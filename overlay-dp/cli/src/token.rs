@@ -15,6 +15,7 @@ use super::attach::parse_duration;
 use super::batch::Batch;
 use super::listing::Listing;
 use super::render::table;
+use super::repeat::Repeat;
 use super::{lines, path_part, print};
 
 /// The longest time that a token may be valid.
@@ -43,11 +44,14 @@ pub enum TokenCommand {
         manager: bool,
     },
     /// Make a token that expires, or admits only some hosts
-    #[command(after_help = "The token is shown only now.
+    #[command(
+        after_help = "The token is shown only now. With --if-not-exists, a valid one with the same role and \
+    uses left is shown instead, unless it expires later.
 
 Examples:
   overlay-dp token create --ttl 1h --uses 1
-  overlay-dp token create --ttl 7d --json | jq -r .join_command")]
+  overlay-dp token create --ttl 7d --json | jq -r .join_command"
+    )]
     Create {
         /// How long it is valid, as in 90s, 30m, 12h or 7d; 0 for no limit, with --uses
         #[arg(long, default_value = "24h", value_name = "TIME", value_parser = parse_ttl)]
@@ -58,6 +62,9 @@ Examples:
         /// Admit managers
         #[arg(long)]
         manager: bool,
+        /// Whether it may exist already
+        #[command(flatten)]
+        repeat: Repeat,
     },
     /// List the valid tokens of 'token create', without their secrets
     #[command(after_help = "Examples:
@@ -80,13 +87,24 @@ pub(super) async fn token(instance: &Instance, json: bool, command: TokenCommand
     match command {
         TokenCommand::Show { manager } => permanent(instance, json, manager, false).await,
         TokenCommand::Rotate { manager } => permanent(instance, json, manager, true).await,
-        TokenCommand::Create { ttl, uses, manager } => {
+        TokenCommand::Create {
+            ttl,
+            uses,
+            manager,
+            repeat,
+        } => {
             let ask = TokenCreate {
                 manager,
                 ttl_s: Some(ttl.as_secs()).filter(|seconds| *seconds != 0),
                 uses,
             };
-            let new: NewToken = call(instance, Method::POST, "/v1/tokens", Some(&ask)).await?;
+            let new: NewToken = call(
+                instance,
+                Method::POST,
+                &repeat.uri("/v1/tokens"),
+                Some(&ask),
+            )
+            .await?;
             print(json, &new, || {
                 let limits = tokens(std::slice::from_ref(&new.limits));
                 format!("{}\n\n{limits}", usage(&new.join, manager))

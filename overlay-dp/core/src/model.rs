@@ -2,6 +2,7 @@
 
 mod address;
 mod allowed_ip;
+mod differences;
 mod encryption;
 mod ids;
 mod name;
@@ -21,6 +22,7 @@ use crate::format::{self, Hint, Since};
 
 pub use address::is_public;
 pub use allowed_ip::AllowedIp;
+pub use differences::Differences;
 pub use encryption::Encryption;
 pub use ids::{HostId, MacAddr, NetworkId, Vni};
 pub use name::{Name, check_name, check_new_name, is_same_name};

@@ -8,6 +8,7 @@ use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove};
 use overlay_core::model::{Network, Vni, is_same_name};
 
 use super::ctx::{Ctx, info};
+use super::existing::{self, IfNotExists};
 use super::names;
 use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
@@ -26,9 +27,21 @@ async fn containers(State(ctx): State<Ctx>) -> Answer<Vec<ContainerInfo>> {
     Ok(Json(futures_util::future::join_all(lists).await.concat()))
 }
 
-async fn add(State(ctx): State<Ctx>, Body(ask): Body<ContainerAdd>) -> Answer<ContainerInfo> {
+async fn add(
+    State(ctx): State<Ctx>,
+    repeat: IfNotExists,
+    Body(ask): Body<ContainerAdd>,
+) -> Answer<ContainerInfo> {
     // In a task of its own, so that it is completed even if the client disconnects.
-    let added = tokio::spawn(async move { add_container(&ctx, ask).await });
+    let added = tokio::spawn(async move {
+        let find = || async {
+            let port = existing::container(&ctx, &ask).await?;
+            Ok(port.and_then(|port| ctx.infos_of(vec![port]).pop()))
+        };
+        repeat
+            .or_create(find, add_container(&ctx, ask.clone()))
+            .await
+    });
     Ok(Json(added.await??))
 }
 

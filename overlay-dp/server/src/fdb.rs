@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 use axum::extract::State;
 use axum::{Json, Router};
 use overlay_api::{FdbAdd, FdbRemove, FdbRow};
@@ -10,6 +10,7 @@ use overlay_core::model::Network;
 use overlay_core::tables::StaticEntry;
 
 use super::ctx::Ctx;
+use super::existing::{self, IfNotExists};
 use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
 
@@ -21,10 +22,21 @@ async fn fdb(State(ctx): State<Ctx>) -> Answer<Vec<FdbRow>> {
     Ok(Json(ctx.fdb().await?))
 }
 
-async fn add(State(ctx): State<Ctx>, Body(ask): Body<FdbAdd>) -> Answer<FdbRow> {
+async fn add(
+    State(ctx): State<Ctx>,
+    repeat: IfNotExists,
+    Body(ask): Body<FdbAdd>,
+) -> Answer<FdbRow> {
+    let find = || existing::static_entry(&ctx, &ask);
+    Ok(Json(
+        repeat.or_create(find, replace(&ctx, ask.clone())).await?,
+    ))
+}
+
+async fn replace(ctx: &Ctx, ask: FdbAdd) -> Result<FdbRow> {
     let network = ctx.network(&ask.network).await?;
     if !ask.mac.is_unicast() {
-        return Err(anyhow!("{} is not a unicast MAC address", ask.mac).into());
+        bail!("{} is not a unicast MAC address", ask.mac);
     }
     check_static_ips(&network, &ask)?;
     let entry = StaticEntry {
@@ -34,8 +46,8 @@ async fn add(State(ctx): State<Ctx>, Body(ask): Body<FdbAdd>) -> Answer<FdbRow> 
         ips: ask.ips,
     };
     let row = ctx.add_static(entry).await?;
-    let warning = reserve(&ctx, &network, &row.ips).await;
-    Ok(Json(FdbRow { warning, ..row }))
+    let warning = reserve(ctx, &network, &row.ips).await;
+    Ok(FdbRow { warning, ..row })
 }
 
 /// Reserves an entry's addresses, so that containers don't get them. Like floating addresses, they

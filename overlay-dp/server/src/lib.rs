@@ -8,6 +8,7 @@ mod containers;
 mod ctx;
 mod datapath;
 mod docker;
+mod existing;
 mod far_hosts;
 mod fdb;
 mod keys;

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use alphanumeric_sort::compare_str;
-use anyhow::anyhow;
+use anyhow::{Result, anyhow, bail};
 use axum::extract::{Path, State};
 use axum::{Json, Router};
 use overlay_api::{InUse, NetworkDetail, NetworkInfo, NetworkUpdate};
 use overlay_core::cluster_state::{NetworkSpec, Refusal};
-use overlay_core::model::SWARM_LABEL;
-use overlay_core::model::check_new_name;
+use overlay_core::model::{Network, SWARM_LABEL, check_new_name};
 use tokio::time::{Instant, sleep};
 
 use super::ctx::Ctx;
+use super::existing::{self, IfNotExists};
 use super::routing::{delete, get, post};
 use super::server::{ANSWER_WAIT, Answer, Body};
 use super::switch;
@@ -47,25 +47,33 @@ async fn network(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<Net
     }))
 }
 
-async fn create(State(ctx): State<Ctx>, Body(spec): Body<NetworkSpec>) -> Answer<NetworkInfo> {
+async fn create(
+    State(ctx): State<Ctx>,
+    repeat: IfNotExists,
+    Body(spec): Body<NetworkSpec>,
+) -> Answer<NetworkInfo> {
+    let find = || existing::network(&ctx, &spec);
+    let network = repeat
+        .or_create(find, create_new(&ctx, spec.clone()))
+        .await?;
+    Ok(Json(ctx.network_info(network)))
+}
+
+async fn create_new(ctx: &Ctx, spec: NetworkSpec) -> Result<Network> {
     check_new_name(&spec.name)?;
     if spec.labels.contains_key(SWARM_LABEL) {
         let remedy = "use 'docker network create -d overlay-dp:swarm'";
-        return Err(
-            anyhow!("the label {SWARM_LABEL} marks Docker Swarm's networks: {remedy}").into(),
-        );
+        bail!("the label {SWARM_LABEL} marks Docker Swarm's networks: {remedy}");
     }
     ctx.cluster.refresh().await?;
     let other = ctx.cluster.state(|it| it.find_network(&spec.name).cloned());
     if let Some(other) = other.filter(|it| it.name != spec.name) {
-        return Err(anyhow!(
+        bail!(
             "network '{}' already exists, and DNS does not tell the two apart: choose another name",
             other.name
-        )
-        .into());
+        );
     }
-    let network = ctx.create_network(spec).await?;
-    Ok(Json(ctx.network_info(network)))
+    ctx.create_network(spec).await
 }
 
 async fn update(

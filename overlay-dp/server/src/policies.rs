@@ -9,6 +9,7 @@ use overlay_core::model::{Endpoint, Network, is_same_name};
 use overlay_core::policy::{Policy, PolicyAction, PolicyRule, Selector};
 
 use super::ctx::Ctx;
+use super::existing::{self, IfNotExists};
 use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
 
@@ -79,11 +80,23 @@ async fn check_names(ctx: &Ctx, network: &Network, rule: &PolicyRule) -> Result<
     Ok(())
 }
 
-async fn add(State(ctx): State<Ctx>, Body(ask): Body<PolicyAdd>) -> Answer<PolicyInfo> {
+async fn add(
+    State(ctx): State<Ctx>,
+    repeat: IfNotExists,
+    Body(ask): Body<PolicyAdd>,
+) -> Answer<PolicyInfo> {
+    let find = || existing::policy(&ctx, &ask);
+    let policy = repeat.or_create(find, add_new(&ctx, ask.clone())).await?;
+    // It holds for this host's containers when the answer arrives.
+    ctx.sync().await?;
+    Ok(Json(info(&ctx, policy)))
+}
+
+async fn add_new(ctx: &Ctx, ask: PolicyAdd) -> Result<Policy> {
     ask.rule.check()?;
     let network = ctx.network(&ask.network).await?;
     if !ask.force {
-        check_names(&ctx, &network, &ask.rule).await?;
+        check_names(ctx, &network, &ask.rule).await?;
     }
     let new = Policy {
         name: ask.name,
@@ -96,10 +109,7 @@ async fn add(State(ctx): State<Ctx>, Body(ask): Body<PolicyAdd>) -> Answer<Polic
         network: network.name,
         rule: new.rule,
     };
-    let policy = ctx.cluster.policy_add(spec).await?;
-    // It holds for this host's containers when the answer arrives.
-    ctx.sync().await?;
-    Ok(Json(info(&ctx, policy)))
+    Ok(ctx.cluster.policy_add(spec).await?)
 }
 
 async fn policy(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<PolicyInfo> {

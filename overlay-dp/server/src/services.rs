@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use axum::extract::{Path, State};
 use axum::{Json, Router};
 use futures_util::future::join_all;
@@ -14,6 +14,7 @@ use overlay_core::cluster_state::{Refusal, ServiceSpec, ServiceUpdate};
 use overlay_core::model::{Network, Service, Vni, check_new_name, is_same_name};
 
 use super::ctx::Ctx;
+use super::existing::{self, IfNotExists};
 use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
 
@@ -87,16 +88,29 @@ async fn services(State(ctx): State<Ctx>) -> Answer<Vec<ServiceDetail>> {
     Ok(Json(details(&ctx, all).await?))
 }
 
-async fn create(State(ctx): State<Ctx>, Body(mut spec): Body<ServiceSpec>) -> Answer<ServiceInfo> {
+async fn create(
+    State(ctx): State<Ctx>,
+    repeat: IfNotExists,
+    Body(spec): Body<ServiceSpec>,
+) -> Answer<ServiceInfo> {
+    let find = || existing::service(&ctx, &spec);
+    let service = repeat
+        .or_create(find, create_new(&ctx, spec.clone()))
+        .await?;
+    // This host's containers must be able to use the VIP when the answer arrives.
+    ctx.sync().await?;
+    Ok(Json(info(&ctx, service)))
+}
+
+async fn create_new(ctx: &Ctx, mut spec: ServiceSpec) -> Result<Service> {
     check_new_name(&spec.name)?;
     ctx.cluster.refresh().await?;
     let other = ctx.cluster.state(|it| it.find_service(&spec.name).cloned());
     if let Some(other) = other.filter(|it| it.name != spec.name) {
         let name = other.name;
-        return Err(anyhow!(
+        bail!(
             "service '{name}' already exists, and DNS does not tell the two apart: choose another name"
-        )
-        .into());
+        );
     }
     let network = ctx.network(&spec.network).await?;
     overlay_agent::refuse_swarm(&network)?;
@@ -108,23 +122,19 @@ async fn create(State(ctx): State<Ctx>, Body(mut spec): Body<ServiceSpec>) -> An
     let is_other =
         |it: &&ContainerInfo| is_same_name(&it.name, &spec.name) && !is_task(it, &spec.name);
     if let Some(other) = others.iter().find(is_other) {
-        return Err(anyhow!(
+        bail!(
             "container '{}' on host '{}' has that name, which would lead to the service then: choose another one",
             other.name,
             other.host_name
-        )
-        .into());
+        );
     }
     ctx.check_service_ports(&spec.name, &spec.publish).await?;
-    let service = match ctx.cluster.service_create(spec.clone(), false).await {
+    match ctx.cluster.service_create(spec.clone(), false).await {
         Err(Error::Refused(Refusal::Exhausted { .. } | Refusal::Taken { .. })) => {
-            create_at_leased(&ctx, spec).await?
+            create_at_leased(ctx, spec).await
         }
-        done => done?,
-    };
-    // This host's containers must be able to use the VIP when the answer arrives.
-    ctx.sync().await?;
-    Ok(Json(info(&ctx, service)))
+        done => Ok(done?),
+    }
 }
 
 /// Creates a service at an address that may be leased to a host but unused. Takes the address as

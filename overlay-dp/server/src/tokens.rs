@@ -14,6 +14,7 @@ use overlay_cluster::Token;
 use overlay_core::cluster_state::LimitedToken;
 
 use super::ctx::Ctx;
+use super::existing::{self, IfNotExists};
 use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
 
@@ -32,7 +33,11 @@ async fn permanent(State(ctx): State<Ctx>, Body(ask): Body<TokenRequest>) -> Ans
     Ok(Json(join_info(&ctx, &token)))
 }
 
-async fn create(State(ctx): State<Ctx>, Body(ask): Body<TokenCreate>) -> Answer<NewToken> {
+async fn create(
+    State(ctx): State<Ctx>,
+    repeat: IfNotExists,
+    Body(ask): Body<TokenCreate>,
+) -> Answer<NewToken> {
     let limits = [ask.ttl_s, ask.uses.map(u64::from)];
     if limits == [None, None] || limits.contains(&Some(0)) {
         return Err(
@@ -40,7 +45,11 @@ async fn create(State(ctx): State<Ctx>, Body(ask): Body<TokenCreate>) -> Answer<
         );
     }
     let ttl = ask.ttl_s.map(Duration::from_secs);
-    let (token, limited) = ctx.cluster.token_create(ask.manager, ttl, ask.uses).await?;
+    let create = async { Ok(ctx.cluster.token_create(ask.manager, ttl, ask.uses).await?) };
+    let limited = repeat
+        .or_create(|| existing::token(&ctx, &ask), create)
+        .await?;
+    let token = ctx.cluster.token_of(&limited)?;
     Ok(Json(NewToken {
         limits: limits_of(&limited),
         join: join_info(&ctx, &token),

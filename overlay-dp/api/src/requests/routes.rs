@@ -16,6 +16,9 @@ const V0_2: Release = Release(0, 2, 0);
 const V0_3: Release = Release(0, 3, 0);
 const V0_4: Release = Release(0, 4, 0);
 
+/// See [`CreateQuery`](crate::CreateQuery).
+const IF_NOT_EXISTS: Addition = choice(V0_4, "?if_not_exists");
+
 pub(super) const ROUTES: &[Route] = &[
     route(V0_4, "GET /v1/version", ""),
     route(V0_1, "GET /v1/status", ""),
@@ -45,13 +48,13 @@ pub(super) const ROUTES: &[Route] = &[
         "name subnets gateways ip_range ipv6 vni internal encrypted
          multicast multicast=snoop multicast=flood multicast=off",
     )
-    .with(&[field(V0_2, "labels labels.*", "{}")]),
+    .with(&[field(V0_2, "labels labels.*", "{}"), IF_NOT_EXISTS]),
     route(V0_1, "GET /v1/networks/{name}", ""),
     route(V0_1, "DELETE /v1/networks/{name}", ""),
     route(V0_3, "POST /v1/networks/{name}/update", "encrypted"),
     route(V0_1, "POST /v1/docker/networks", "name everywhere"),
     route(V0_1, "GET /v1/fdb", ""),
-    route(V0_1, "POST /v1/fdb", "network mac vtep ips"),
+    route(V0_1, "POST /v1/fdb", "network mac vtep ips").with(&[IF_NOT_EXISTS]),
     route(V0_1, "DELETE /v1/fdb", "network mac"),
     route(V0_1, "GET /v1/keys", ""),
     route(V0_1, "POST /v1/keys/rotate", ""),
@@ -79,6 +82,7 @@ pub(super) const ROUTES: &[Route] = &[
         field(V0_3, "allow_prefixes", "[]"),
         hint(V0_3, "config_differences", "[]"),
         hint(V0_3, "runtime_binds_ports", "false"),
+        IF_NOT_EXISTS,
     ]),
     route(V0_1, "DELETE /v1/containers", "name network"),
     route(V0_1, "GET /v1/attachments", ""),
@@ -95,7 +99,7 @@ pub(super) const ROUTES: &[Route] = &[
          check check.probe check.probe=tcp check.probe=http
          check.interval_ms check.timeout_ms check.retries",
     )
-    .with(&[field(V0_3, "publish.count", "1")]),
+    .with(&[field(V0_3, "publish.count", "1"), IF_NOT_EXISTS]),
     route(V0_1, "GET /v1/services/{name}", ""),
     route(V0_1, "DELETE /v1/services/{name}", ""),
     route(
@@ -127,6 +131,7 @@ pub(super) const ROUTES: &[Route] = &[
             "direction direction=ingress direction=egress",
             "\"ingress\"",
         ),
+        IF_NOT_EXISTS,
     ]),
     route(V0_1, "GET /v1/policies/{name}", ""),
     route(V0_1, "DELETE /v1/policies/{name}", ""),
@@ -143,7 +148,7 @@ pub(super) const ROUTES: &[Route] = &[
     route(V0_1, "POST /v1/hosts/{host}/role", "manager"),
     route(V0_1, "POST /v1/token", "manager rotate"),
     route(V0_3, "GET /v1/tokens", ""),
-    route(V0_3, "POST /v1/tokens", "manager ttl_s uses"),
+    route(V0_3, "POST /v1/tokens", "manager ttl_s uses").with(&[IF_NOT_EXISTS]),
     route(V0_3, "DELETE /v1/tokens/{id}", ""),
     route(V0_1, "GET /v1/cluster", ""),
     route(V0_1, "GET /v1/cluster/backup", ""),

@@ -24,8 +24,8 @@ use crate::policies::{PolicyAdd, PolicyDefault};
 use crate::tokens::TokenCreate;
 use crate::trace::TraceRequest;
 use crate::{
-    Attachment, AttachmentRef, ContainerAdd, ContainerRemove, Detach, FdbAdd, FdbRemove, Instance,
-    NetworkUpdate, client,
+    Attachment, AttachmentRef, ContainerAdd, ContainerRemove, CreateQuery, Detach, FdbAdd,
+    FdbRemove, Instance, NetworkUpdate, client,
 };
 
 type Names = BTreeSet<String>;
@@ -119,6 +119,12 @@ fn every_field_and_value_of_a_request_is_listed() {
             names::<NatTraversalRequest>(),
         ),
     ]);
+    for kind in "networks services policies containers fdb tokens".split(' ') {
+        let query = names::<CreateQuery>().into_iter();
+        let line = format!("POST /v1/{kind}");
+        let (_, all) = types.iter_mut().find(|(it, _)| **it == line).unwrap();
+        all.extend(query.map(|it| format!("?{it}")));
+    }
     for route in ROUTES {
         let listed: Names = route.names().map(|(_, name)| name.to_owned()).collect();
         let actual = types.remove(route.line).unwrap_or_default();
@@ -158,12 +164,15 @@ fn the_listed_defaults_are_the_real_ones() {
         let least = json!({
             "name": "a", "network": "n", "netns": {"pid": 1}, "ifname": "eth0",
             "publish": [{"host_port": 1, "port": 1}],
+            "manager": false, "mac": "02:00:00:00:00:01", "vtep": "192.0.2.1", "ips": [],
         });
         let body = match route.line {
             "POST /v1/networks" => complete::<NetworkSpec>(least),
             "POST /v1/containers" => complete::<ContainerAdd>(least),
             "POST /v1/services" => complete::<ServiceSpec>(least),
             "POST /v1/policies" => complete::<PolicyAdd>(least),
+            "POST /v1/fdb" => complete::<FdbAdd>(least),
+            "POST /v1/tokens" => complete::<TokenCreate>(least),
             line => panic!("{line} is missing here"),
         };
         let request = Outgoing::to(Some(route), &Uri::default(), Some(body));

@@ -11,7 +11,7 @@ use crate::control::ask;
 use crate::error::Error;
 use crate::pki::{Identity, wall_clock};
 use crate::state;
-use crate::token::{Token, fingerprint, new_secret};
+use crate::token::{Token, new_secret};
 use crate::wire::Request;
 
 /// How long a manager waits for its copy of the cluster state to catch up. Without a quorum it
@@ -59,7 +59,7 @@ impl Cluster {
         manager: bool,
         ttl: Option<Duration>,
         uses: Option<u32>,
-    ) -> Result<(Token, LimitedToken), Error> {
+    ) -> Result<LimitedToken, Error> {
         let secret = new_secret();
         let ttl = ttl.map(|ttl| ttl.as_secs());
         let limited = LimitedToken {
@@ -71,10 +71,9 @@ impl Cluster {
         self.secret(|_| ())?;
         ask(&self.node, Request::TokenCreate(limited.clone(), ttl, Only)).await?;
         self.catch_up().await;
-        let ca = self.secret(|secrets| fingerprint(&secrets.ca_cert))?;
         // The expiry that counts is the one by the leader's clock.
         let stored = self.secret(|it| it.tokens.iter().find(|it| it.secret == secret).cloned())?;
-        Ok((Token { ca, secret }, stored.unwrap_or(limited)))
+        Ok(stored.unwrap_or(limited))
     }
 
     /// Those of these tokens that are still valid.
@@ -86,6 +85,15 @@ impl Cluster {
         let mut tokens = self.secret(|secrets| secrets.tokens.clone())?;
         tokens.retain(|token| token.is_valid(wall_clock()));
         Ok(tokens)
+    }
+
+    /// The join token of one of these.
+    ///
+    /// # Errors
+    /// Returns an error if this host isn't a manager.
+    pub fn token_of(&self, limited: &LimitedToken) -> Result<Token, Error> {
+        self.secret(|secrets| Token::of(&secrets.ca_cert, &limited.secret))?
+            .ok_or_else(|| Error::Crypto("the token is malformed".into()))
     }
 
     /// Removes one by its [id](LimitedToken::id).

@@ -5,7 +5,7 @@ use ipnetwork::IpNetwork;
 use overlay_api::FdbRow;
 use overlay_common::esp;
 use overlay_core::cluster_state::NetworkSpec;
-use overlay_core::model::{Encryption, MacAddr, Network, ServicePort, Vni};
+use overlay_core::model::{Differences, Encryption, MacAddr, Network, ServicePort, Vni};
 use overlay_core::tables::StaticEntry;
 
 use super::AgentHandle;
@@ -21,6 +21,13 @@ impl AgentHandle {
     pub async fn create_network(&self, mut spec: NetworkSpec) -> Result<Network> {
         spec.encrypted |= self.encrypt_networks;
         subnets::create(&self.cluster, spec, &self.routes().await?).await
+    }
+
+    /// How a network differs from the one that [`AgentHandle::create_network`] would create.
+    pub fn network_differences(&self, network: &Network, mut spec: NetworkSpec) -> Differences {
+        spec.encrypted |= self.encrypt_networks;
+        self.cluster
+            .state(|state| state.network_differences(network, &spec))
     }
 
     /// How the data path carries a network's frames. `None` if it doesn't know the network.

@@ -12,7 +12,7 @@ use crate::cluster_state::{
     OffsetRange, Refusal,
 };
 use crate::format::Only;
-use crate::model::{Encryption, Network, Subnet, Vni, check_name};
+use crate::model::{Differences, Encryption, Multicast, Network, Subnet, Vni, check_name};
 
 /// Returns the network for a spec, and the offsets from which its addresses are assigned
 /// automatically.
@@ -124,27 +124,45 @@ impl ClusterState {
     /// was lost, this tells whether the network may be the result.
     pub fn network_as_asked(&self, spec: &NetworkSpec) -> Option<&Network> {
         let network = self.network_named(&spec.name)?;
-        let has = |subnet: &IpNetwork| network.subnets().any(|family| family.subnet == *subnet);
-        let of_family = |v4| spec.subnets.iter().any(|subnet| subnet.is_ipv4() == v4);
-        let dual = spec.ipv6 || (of_family(true) && of_family(false));
+        let differences = self.network_differences(network, spec);
+        differences.is_empty().then_some(network)
+    }
+
+    /// How a network differs from one that `spec` could have created.
+    pub fn network_differences(&self, network: &Network, spec: &NetworkSpec) -> Differences {
+        let is_given = |v4| spec.subnets.iter().any(|subnet| subnet.is_ipv4() == v4);
+        let has = |v4| network.gateways().any(|ip| ip.is_ipv4() == v4);
+        let wants_ipv4 = spec.ipv6 || is_given(true) || !is_given(false);
         let chosen = match spec.ip_range {
             None => Some(network.usable()),
             Some(range) => chosen_from(network, range).ok(),
         };
-        let gateways: Vec<IpAddr> = network.gateways().collect();
-        let fits = spec.subnets.iter().all(has)
-            && spec
-                .gateways
-                .iter()
-                .all(|gateway| gateways.contains(gateway))
-            && spec.vni.is_none_or(|vni| network.vni == vni)
-            && network.ipv6.is_some() == dual
-            && network.internal == spec.internal
-            && network.encrypted == spec.encrypted
-            && network.multicast == spec.multicast
-            && network.labels == spec.labels
-            && self.chosen_from(network.vni) == chosen;
-        fits.then_some(network)
+        // Ranges that are written differently may select the same addresses.
+        let range = match self.chosen_from(network.vni) == chosen {
+            true => spec.ip_range,
+            false => self.ip_range(network),
+        };
+        let labels = |all: &BTreeMap<String, String>| {
+            let pairs = all.iter().map(|(name, value)| format!("{name}={value}"));
+            pairs.collect::<Vec<_>>()
+        };
+        let multicast = |mode: Option<Multicast>| mode.map_or("default", Multicast::name);
+        let subnets = network.subnets().map(|family| family.subnet);
+        Differences::default()
+            .chosen("subnet", subnets, &spec.subnets)
+            .chosen("gateway", network.gateways(), &spec.gateways)
+            .set("ip-range", range, spec.ip_range)
+            .value("ipv4", has(true), wants_ipv4)
+            .value("ipv6", has(false), spec.ipv6 || is_given(false))
+            .chosen("vni", [network.vni], spec.vni)
+            .value("internal", network.internal, spec.internal)
+            .value("encrypted", network.encrypted, spec.encrypted)
+            .value(
+                "multicast",
+                multicast(network.multicast),
+                multicast(spec.multicast),
+            )
+            .set("labels", labels(&network.labels), labels(&spec.labels))
     }
 }
 
