@@ -104,14 +104,11 @@ async fn step(node: &Arc<Node>) -> Result<bool, Error> {
             // After a recovery, an older store is obsolete for good. If this host is still a
             // manager, it starts over with an empty one.
             if own.is_some_and(|own| own < epoch) {
-                dismiss(node).await?;
+                dismiss(node, &raft).await?;
                 return Ok(false);
             }
-            if role != Some(true) {
-                if !is_out(node, &raft).await {
-                    return Ok(false);
-                }
-                dismiss(node).await?;
+            if role != Some(true) && !(is_out(node).await && step_down(node, &raft).await?) {
+                return Ok(false);
             }
         }
     }
@@ -142,16 +139,29 @@ fn trusted_cas(node: &Node) -> Vec<Vec<u8>> {
     trusted
 }
 
-/// Whether the other managers no longer count on this host's vote.
-async fn is_out(node: &Arc<Node>, raft: &Raft) -> bool {
-    let status = raft.status();
-    if !status.changing && !status.voters.contains(&node.me) {
-        return true;
-    }
+/// Whether the other managers no longer count on this host's vote. Its own store can't tell: that
+/// may not have applied the entry that has given it one.
+async fn is_out(node: &Arc<Node>) -> bool {
     match control::voters(node).await {
         Ok(voters) => !voters.contains(&node.me),
         Err(error) => matches!(error, Error::Expelled),
     }
+}
+
+/// Dismisses this host, unless it has been promoted again meanwhile: the leader may then count on
+/// the store that has answered it. So Raft stops answering first. Returns whether it is dismissed.
+async fn step_down(node: &Arc<Node>, raft: &Raft) -> Result<bool, Error> {
+    node.set_raft(None);
+    let stays_out = match control::ask(node, Request::ClusterState).await {
+        Ok(_) => !node.is_manager(node.me),
+        Err(error) => matches!(error, Error::Expelled),
+    };
+    let saved = node.keep_whole_state().await;
+    if !stays_out || saved.is_err() {
+        node.set_raft(Some(raft.clone()));
+        return saved.map(|()| false);
+    }
+    dismiss(node, raft).await.map(|()| true)
 }
 
 async fn promote(node: &Arc<Node>) -> Result<(), Error> {
@@ -193,14 +203,12 @@ pub async fn open(state_dir: &Path, me: HostId, wire: Arc<RaftTransport>) -> Res
         })
 }
 
-async fn dismiss(node: &Arc<Node>) -> Result<(), Error> {
+async fn dismiss(node: &Arc<Node>, raft: &Raft) -> Result<(), Error> {
     // Without a Raft store, the state file must not say any more that this host is a manager.
     node.keep_whole_state().await?;
-    let raft = node.set_raft(None);
+    node.set_raft(None);
     node.close_control().await;
-    if let Some(raft) = raft {
-        raft.shutdown().await;
-    }
+    raft.shutdown().await;
     state::remove_raft(&node.dir)?;
     tracing::info!("this host is no longer a manager");
     Ok(())

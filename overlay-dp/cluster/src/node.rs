@@ -384,12 +384,13 @@ impl Node {
         self.raft.lock().clone()
     }
 
-    /// Returns the previous one.
-    pub fn set_raft(self: &Arc<Self>, raft: Option<Raft>) -> Option<Raft> {
+    pub fn set_raft(self: &Arc<Self>, raft: Option<Raft>) {
         if let Some(raft) = raft.clone() {
             self.spawn(managers::follow(self.clone(), raft));
         }
-        std::mem::replace(&mut *self.raft.lock(), raft)
+        // The previous one may close its file when it is dropped, so the lock goes first.
+        let previous = std::mem::replace(&mut *self.raft.lock(), raft);
+        drop(previous);
     }
 
     pub fn leader(&self) -> Option<HostId> {

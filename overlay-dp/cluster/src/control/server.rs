@@ -379,8 +379,9 @@ async fn member(
             raft.ensure_linear().await?;
             let status = raft.status();
             // A manager that is being removed still votes, and without it the removal may never
-            // complete.
-            return Ok(match status.changing {
+            // complete. As long as it is a learner, a promotion under way may give it a vote.
+            let is_leaving = status.learners.contains(&from) && !is_manager(raft, from)?;
+            return Ok(match status.changing || is_leaving {
                 true => Response::NoQuorum,
                 false => Response::Voters(status.voters.into_iter().collect()),
             });
