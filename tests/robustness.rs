@@ -86,7 +86,7 @@ fn interfaces_of_the_user_stay() {
         undone("SIGTERM")?;
 
         attached()?.kill();
-        host.overlay("detach")?;
+        host.overlay("detach --force")?;
         undone("detach after kill -9")?;
 
         let mut last = lab.start_agent(1, "")?;

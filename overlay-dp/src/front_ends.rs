@@ -61,7 +61,8 @@ impl FrontEnds for Servers {
 
     fn start(&mut self, agent: AgentHandle, is_resumed: bool) -> Result<()> {
         let (options, dir) = (&self.docker_options, self.instance.state_dir());
-        self.docker = overlay_docker::start(options, &dir, agent.clone(), is_resumed)?;
+        let for_docker = agent.clone().on_behalf_of("docker", None);
+        self.docker = overlay_docker::start(options, &dir, for_docker, is_resumed)?;
         let plugin = self.docker.as_ref().map(|docker| docker.plugin().clone());
         let api = overlay_server::start(&self.instance, self.group, agent, plugin, self.web.take());
         self.api = Some(api?);

@@ -59,9 +59,11 @@ fn run(cli: Cli) -> Result<ExitCode> {
                 doctor::doctor(&instance, cli.json, &args).await?;
                 Ok(ExitCode::SUCCESS)
             }
-            Command::Detach(_) if !agent_runs(&instance).await => {
+            Command::Detach(args) if !agent_runs(&instance).await => {
                 let plugins = Box::pin(front_ends::uninstall(&instance));
-                let detached = overlay_agent::clean_up_after_dead_agent(&instance, plugins).await?;
+                let detached =
+                    overlay_agent::clean_up_after_dead_agent(&instance, args.force, plugins)
+                        .await?;
                 overlay_cli::print_detached(cli.json, &detached)?;
                 Ok(ExitCode::SUCCESS)
             }

@@ -125,7 +125,8 @@ fn detach_undoes_everything() {
         let mut overlay = Overlay::start(lab, "")?;
         // The manager last.
         for number in [2, 1] {
-            lab.host(number).overlay("detach")?;
+            let force = if number == 1 { " --force" } else { "" };
+            lab.host(number).overlay(&format!("detach{force}"))?;
             let status = overlay.agents[number - 1].ended()?;
             ensure!(status.success(), "{status}");
             nothing_left(lab.host(number))?;
@@ -153,7 +154,7 @@ fn detach_undoes_what_a_dead_agent_left() {
                     !lab.host(1).leftovers()?.is_empty(),
                     "the data path must run on"
                 );
-                lab.host(1).overlay("detach")?;
+                lab.host(1).overlay("detach --force")?;
                 nothing_left(lab.host(1))?;
                 ensure!(links(lab.c(1))? == ["lo"]);
                 lab.ends_without_agents();

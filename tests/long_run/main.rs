@@ -305,7 +305,8 @@ impl<'a> LongRun<'a> {
 /// The managers' last one goes last.
 fn leave(lab: &Lab, mut cluster: Cluster<'_>) -> Result<()> {
     for number in (1..=HOSTS).rev() {
-        lab.host(number).overlay("detach")?;
+        let force = if number == 1 { " --force" } else { "" };
+        lab.host(number).overlay(&format!("detach{force}"))?;
         let mut agent = cluster.take(number).context("no agent")?;
         let status = agent.ended()?;
         ensure!(status.success(), "{status}");

@@ -56,7 +56,7 @@ fn a_request_is_carried_out_in_full_or_refused() {
             host.overlay_fails(&with_netns(lab, line), &words)?;
             ensure!(objects(host)? == before, "'{line}' had an effect");
         }
-        host.overlay("detach")?;
+        host.overlay("detach --force")?;
         drop(agent);
 
         let agent = lab.start_agent(1, "")?;

@@ -313,12 +313,12 @@ impl Demo {
 
     fn detach(&mut self, lab: &Lab) -> Result<()> {
         // The manager must be the last, because other hosts need one to leave properly.
-        for number in [2, 1] {
+        for (number, line) in [(2, "detach"), (1, "detach --force")] {
             let host = lab.host(number);
-            show(host.ns.label(), "overlay-dp detach");
+            show(host.ns.label(), &format!("overlay-dp {line}"));
             let agent = self.agents.pop();
             self.check(format!("left on {} after detach", host.ns.label()), || {
-                print_indented(&host.overlay("detach")?);
+                print_indented(&host.overlay(line)?);
                 agent.context("no agent")?.ended()?;
                 let left = host.leftovers()?;
                 let value = if left.is_empty() {

@@ -91,7 +91,7 @@ pub struct HostAddresses {
 /// A request to remove a host.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HostRemove {
-    /// Remove it even if it is up.
+    /// Remove it even if it is up, or if that costs the quorum.
     pub force: bool,
 }
 
@@ -100,6 +100,9 @@ pub struct HostRemove {
 pub struct Role {
     /// True for a manager, false for a worker.
     pub manager: bool,
+    /// Change it even if that costs the quorum.
+    #[serde(default)]
+    pub force: bool,
 }
 
 /// A request for a join token.

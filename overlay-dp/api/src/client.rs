@@ -58,7 +58,10 @@ pub async fn fetch<B: Serialize>(
 }
 
 /// A connection to the agent.
-struct Connection(SendRequest<Full<Bytes>>);
+struct Connection {
+    sender: SendRequest<Full<Bytes>>,
+    front_end: &'static str,
+}
 
 impl Connection {
     async fn open(instance: &Instance) -> Result<Connection> {
@@ -89,7 +92,10 @@ impl Connection {
             )
         }
     })?;
-        Ok(Connection(http::handshake(stream).await?))
+        Ok(Connection {
+            sender: http::handshake(stream).await?,
+            front_end: instance.front_end(),
+        })
     }
 
     async fn release(&mut self) -> Result<Release> {
@@ -117,11 +123,12 @@ impl Connection {
             .method(method)
             .uri(uri)
             .header(header::HOST, "overlay-dp")
+            .header(header::USER_AGENT, self.front_end)
             .header(header::CONTENT_TYPE, "application/json")
             .body(body.map(|it| it.to_string()).unwrap_or_default().into())?;
         let response = async {
-            self.0.ready().await?;
-            self.0.send_request(request).await
+            self.sender.ready().await?;
+            self.sender.send_request(request).await
         };
         let response = response
             .await

@@ -22,6 +22,7 @@ pub fn maps_dir(pin_dir: &Path) -> PathBuf {
 pub struct Instance {
     name: String,
     socket: Option<PathBuf>,
+    front_end: &'static str,
 }
 
 impl Instance {
@@ -32,6 +33,7 @@ impl Instance {
         Ok(Instance {
             name: name.to_owned(),
             socket: None,
+            front_end: "cli",
         })
     }
 
@@ -41,6 +43,16 @@ impl Instance {
             socket: Some(socket),
             ..self
         }
+    }
+
+    /// The same instance, for a client that is not the command line.
+    pub fn used_by(self, front_end: &'static str) -> Instance {
+        Instance { front_end, ..self }
+    }
+
+    /// How this client names itself to the agent, for the audit log.
+    pub fn front_end(&self) -> &'static str {
+        self.front_end
     }
 
     /// The name.

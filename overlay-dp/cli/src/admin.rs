@@ -52,7 +52,7 @@ Examples:
         /// Names or ids
         #[arg(required = true, value_name = "HOST")]
         hosts: Vec<String>,
-        /// Remove hosts even if they are up
+        /// Remove hosts even if they are up, or if the managers that answer are then no majority
         #[arg(long)]
         force: bool,
     },
@@ -67,6 +67,9 @@ Example:
         /// Names or ids
         #[arg(required = true, value_name = "HOST")]
         hosts: Vec<String>,
+        /// Do it even if the managers that answer are then no majority
+        #[arg(long)]
+        force: bool,
     },
     /// Demote managers to workers
     #[command(
@@ -79,6 +82,9 @@ Example:
         /// Names or ids
         #[arg(required = true, value_name = "HOST")]
         hosts: Vec<String>,
+        /// Do it even if the managers that answer are then no majority
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -166,18 +172,40 @@ pub(super) async fn host(instance: &Instance, json: bool, command: HostCommand) 
             let gone: Batch<HostInfo> = Batch::of(&hosts, ask).await;
             gone.print(json, |gone| lines(gone, |host| host.name.clone()))
         }
-        HostCommand::Promote { hosts } => roles(instance, json, &hosts, true).await,
-        HostCommand::Demote { hosts } => roles(instance, json, &hosts, false).await,
+        HostCommand::Promote { hosts, force } => {
+            roles(
+                instance,
+                json,
+                &hosts,
+                Role {
+                    manager: true,
+                    force,
+                },
+            )
+            .await
+        }
+        HostCommand::Demote { hosts, force } => {
+            roles(
+                instance,
+                json,
+                &hosts,
+                Role {
+                    manager: false,
+                    force,
+                },
+            )
+            .await
+        }
     }
 }
 
-async fn roles(instance: &Instance, json: bool, hosts: &[String], manager: bool) -> Result<()> {
+async fn roles(instance: &Instance, json: bool, hosts: &[String], role: Role) -> Result<()> {
     let ask = async |host: &String| {
         let path = format!("/v1/hosts/{}/role", path_part(host));
-        call(instance, Method::POST, &path, Some(&Role { manager })).await
+        call(instance, Method::POST, &path, Some(&role)).await
     };
     let changed: Batch<HostInfo> = Batch::of(hosts, ask).await;
-    let role = if manager { "manager" } else { "worker" };
+    let role = if role.manager { "manager" } else { "worker" };
     changed.print(json, |changed| {
         lines(changed, |host| format!("{} is a {role}", host.name))
     })

@@ -145,15 +145,16 @@ pub struct AttachArgs {
 /// `detach`
 #[derive(Debug, Args)]
 #[command(
-    after_help = "This also works without a running agent, and removes what a crashed one left behind. The other \
-    hosts then notice by themselves that this host is gone.
+    after_help = "A manager first becomes a worker, which the leader refuses if the managers that answer would \
+    then be no majority. Without a running agent, this removes what that one has left, and the other hosts notice by \
+    themselves that this host is gone; a manager then needs --force.
 
 Examples:
   overlay-dp detach
-  overlay-dp detach --force      # the only manager: without it no networks can be created"
+  overlay-dp detach --force      # the only manager: this deletes the cluster"
 )]
 pub struct DetachArgs {
-    /// Detach even if this host is the only manager of a cluster with other hosts
+    /// Detach a manager even if that deletes the cluster, or may cost its quorum
     #[arg(long)]
     pub force: bool,
 }

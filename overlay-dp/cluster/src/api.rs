@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay_core::cluster_state::Version;
+use overlay_core::format::Format;
 use overlay_core::model::{Host, HostId, NatTraversal};
 pub use overlay_gossip::{Announcements, Event};
 
@@ -243,6 +244,8 @@ pub struct Member {
     /// Its version doesn't know the latest format. Features that need that format are unavailable
     /// until every host has been upgraded.
     pub outdated: bool,
+    /// The latest format that it knows, as last heard.
+    pub format: Option<Format>,
     /// Whether it is this host.
     pub me: bool,
 }

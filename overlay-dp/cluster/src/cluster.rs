@@ -13,13 +13,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_core::cluster_state::{ClusterState, StateUpdate, Version};
+use overlay_core::cluster_state::{ClusterState, Reply, StateUpdate, Version};
 use overlay_core::model::{Host, HostId};
+use overlay_raft::Caller;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::api::{ControlStatus, Counters, Member, MemberState};
-use crate::control::{self, ask};
+use crate::api::{ControlStatus, Counters, Member};
+use crate::control::{self, Origin, ask};
 use crate::error::Error;
 use crate::gossip;
 use crate::node::Node;
@@ -38,9 +39,32 @@ const CONNECTING: Duration = Duration::from_millis(10);
 #[derive(Clone)]
 pub struct Cluster {
     pub(crate) node: Arc<Node>,
+    /// Whom the audit log names for changes through this handle. `None` for the agent itself.
+    pub(crate) caller: Option<Arc<Caller>>,
 }
 
 impl Cluster {
+    /// A handle whose changes are attributed to a front end, and to its local user.
+    #[must_use]
+    pub fn on_behalf_of(&self, front_end: &str, user: Option<String>) -> Cluster {
+        let front_end = front_end.to_owned();
+        Cluster {
+            node: self.node.clone(),
+            caller: Some(Arc::new(Caller { front_end, user })),
+        }
+    }
+
+    /// Asks the managers for a change in the name of this handle's caller.
+    async fn change(&self, request: Request) -> Result<Reply, Error> {
+        self.change_managers(request, false).await
+    }
+
+    /// Same, and with `force` even if that costs the quorum.
+    async fn change_managers(&self, request: Request, force: bool) -> Result<Reply, Error> {
+        let caller = self.caller.as_deref().cloned();
+        control::ask_as(&self.node, Origin { caller, force }, request).await
+    }
+
     /// This host.
     pub fn me(&self) -> Host {
         self.node.host()
@@ -128,13 +152,24 @@ impl Cluster {
         }
     }
 
-    /// Same as [`Cluster::control`], but a worker first asks a manager who leads.
+    /// Same as [`Cluster::control`], but a worker asks a manager instead of estimating.
     pub async fn control_now(&self) -> ControlStatus {
-        if self.node.raft().is_none() {
-            let asked = timeout(LOOK, control::leader(&self.node)).await;
-            self.node.set_leader(asked.ok().and_then(Result::ok));
+        if self.node.raft().is_some() {
+            return self.control();
         }
-        self.control()
+        let managers = self.control().managers.into_iter();
+        let farthest = managers.map(|host| self.node.gossip.round_trip(host)).max();
+        // A handshake and a request, with room for lost packets.
+        let limit = LOOK + 8 * farthest.unwrap_or_default();
+        let asked = timeout(limit, control::leader(&self.node)).await;
+        let leader = asked.ok().and_then(Result::ok);
+        self.node.set_leader(leader);
+        // A manager only names a leader that has a majority.
+        ControlStatus {
+            leader,
+            quorum: leader.is_some(),
+            ..self.control()
+        }
     }
 
     /// The managers and their leader, as far as this host knows.
@@ -148,15 +183,7 @@ impl Cluster {
                 let status = raft.status();
                 (status.leader, status.quorum)
             }
-            None => {
-                let members = self.members();
-                let alive = |id: &&HostId| {
-                    let member = members.iter().find(|member| member.host.id == **id);
-                    member.is_some_and(|member| member.state != MemberState::Down)
-                };
-                let alive = managers.iter().filter(alive).count();
-                (self.node.leader(), 2 * alive > managers.len())
-            }
+            None => (self.node.leader(), self.estimated_quorum().holds()),
         };
         ControlStatus {
             leader,

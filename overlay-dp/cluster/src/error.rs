@@ -93,7 +93,7 @@ pub enum Error {
     Recovery(String),
     /// The token is of another cluster, which was not recovered from this host's.
     #[error(
-        "this host is a member of another cluster ({0}): leave it first with 'overlay-dp detach', or omit --join to resume"
+        "this host is a member of another cluster ({0}): leave it first with 'overlay-dp detach' (on a manager with --force), or omit --join to resume"
     )]
     OtherMembership(String),
     /// Some hosts run a version that doesn't support this yet.
@@ -155,7 +155,7 @@ pub enum Error {
     },
     /// This host's state directory is a copy of that of another, running host.
     #[error(
-        "{} is a copy: the host that it belongs to runs at {addr}; to make this machine a host of its own, run 'overlay-dp detach' here, which leaves the other one alone, and join with a token", dir.display()
+        "{} is a copy: the host that it belongs to runs at {addr}; to make this machine a host of its own, run 'overlay-dp detach --force' here, which leaves the other one alone, and join with a token", dir.display()
     )]
     Copy {
         /// The state directory.
@@ -171,6 +171,14 @@ pub enum Error {
         /// Its new role.
         role: &'static str,
         /// What it is waiting for, as far as known.
+        problem: String,
+    },
+    /// A manager can't find out whether the others can do without it.
+    #[error(
+        "this host is a manager, and the cluster has no quorum that could confirm its leaving ({problem}): first start the other managers, or run 'overlay-dp cluster recover' on one if they are lost (--force skips this check)"
+    )]
+    LeaveUnchecked {
+        /// The underlying problem.
         problem: String,
     },
     /// This host has left for good, but couldn't tell any manager.

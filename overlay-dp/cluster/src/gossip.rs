@@ -227,6 +227,7 @@ impl Gossip {
             };
             Member {
                 me: host.id == me,
+                format: self.releases.format_of(host.id),
                 outdated: self.releases.is_outdated(host.id),
                 state: states.get(&host.id).copied().unwrap_or(unheard),
                 neighbour,

@@ -352,7 +352,7 @@ async fn certificates_of_the_past_open_nothing() {
     .await;
     let (gossip, control) = clients(&gone.cluster.node.identity(Identity::clone));
     let began = Instant::now();
-    victim.cluster.host_remove(removed).await.unwrap();
+    victim.cluster.host_remove(removed, false).await.unwrap();
     until("the link is gone", || {
         victim.cluster.node.gossip.link(removed).is_none()
     })

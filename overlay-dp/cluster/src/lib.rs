@@ -30,6 +30,7 @@ pub mod fuzzing;
 mod gossip;
 mod hex;
 mod journal;
+mod leaving;
 mod managers;
 mod node;
 mod paths;
@@ -47,11 +48,14 @@ pub use api::{
     Start, StoredSummary, forget_if_expired, stored,
 };
 pub use cluster::Cluster;
+pub use control::guard::RoleChange;
 pub use control::{DEFAULT_PORT as CONTROL_PORT, find_manager, literal, resolve};
 pub use error::Error;
 pub use file::replace as replace_file;
 pub use gossip::NetworkSubscription;
 pub use journal::Journal;
+pub use leaving::check_may_delete;
+pub use overlay_raft::Quorum;
 pub use paths::{EspReceiver, PathCounter, PathCounters, PathEvent, PathLayer};
 pub use peers::PeerRequest;
 pub use recovery::{Conflict, RecoverOptions, RecoveryReport};

@@ -58,6 +58,8 @@ pub struct Node {
     leader: Mutex<Option<HostId>>,
     /// Held while `raft` is opened, closed or replaced.
     pub role: tokio::sync::Mutex<()>,
+    /// Held by the leader from the check of a change of membership until that is applied.
+    pub membership: tokio::sync::Mutex<()>,
     pub recovery: Recovery,
     pub gossip: Gossip,
     pub addresses: Addresses,
@@ -145,6 +147,7 @@ impl Node {
             raft: Mutex::default(),
             leader: Mutex::new(None),
             role: tokio::sync::Mutex::default(),
+            membership: tokio::sync::Mutex::default(),
             recovery: Recovery::default(),
             gossip: parts.gossip,
             addresses: parts.addresses,

@@ -349,11 +349,12 @@ async fn run(
         Origin::Managers => node.recovery.set_synced(),
         Origin::Disk => node.spawn(recovery::first_sync(node.clone())),
         Origin::Backup(outcome) => {
+            control::audit::log_takeover(&node, "cluster.restore", None);
             node.recovery.finish(outcome);
             node.recovery.set_synced();
         }
     }
-    Ok((Cluster { node }, receiver))
+    Ok((Cluster { node, caller: None }, receiver))
 }
 
 /// The current time, in microseconds since 1970.

@@ -10,7 +10,7 @@ use overlay_core::cluster_state::{
 };
 use overlay_core::format::{Hint, Only};
 use overlay_core::model::{Encryption, Host, HostId, MacAddr, NatTraversal, Vni, is_path_addr};
-use overlay_raft::RequestId;
+use overlay_raft::{Caller, RequestId};
 use serde::{Deserialize, Serialize};
 
 use crate::token::Secret;
@@ -66,6 +66,12 @@ pub struct RequestEnvelope {
     /// For requests that announce an address.
     #[serde(default, with = "Hint::<8>")]
     pub route: Option<Route>,
+    /// Who has asked the sending host, for the audit log.
+    #[serde(default, with = "Hint::<9>")]
+    pub caller: Option<Caller>,
+    /// Whether to change the managers even if that costs their quorum.
+    #[serde(default, with = "Hint::<9>")]
+    pub force: bool,
 }
 
 /// The addresses of a request as its sender sees them. The manager finds NATs by comparing.
@@ -86,6 +92,8 @@ impl RequestEnvelope {
             id: None,
             again: false,
             route: None,
+            caller: None,
+            force: false,
         }
     }
 }

@@ -138,19 +138,23 @@ async fn workers_become_managers_and_workers_again() {
     let one = first(12).await;
     let two = join(12, 2, &one).await;
     let three = join(12, 3, &one).await;
-    let refused = two.cluster.set_role(two.id(), true).await.unwrap_err();
+    let refused = two
+        .cluster
+        .set_role(two.id(), true, false)
+        .await
+        .unwrap_err();
     assert!(matches!(refused, Error::Denied(_)), "{refused}");
     let refused = two.cluster.token(false).await.unwrap_err();
     assert!(matches!(refused, Error::NotManager(_)), "{refused}");
     for host in [&two, &three] {
-        one.cluster.set_role(host.id(), true).await.unwrap();
+        one.cluster.set_role(host.id(), true, false).await.unwrap();
         assert!(stored(host.dir.path()).unwrap().unwrap().manager);
         assert!(host.cluster.me().manager);
     }
     assert_eq!(two.token().await, one.token().await);
     // New hosts can join at any of them, and any of them can go.
     let four = join(12, 4, &three).await;
-    one.cluster.set_role(one.id(), false).await.unwrap();
+    one.cluster.set_role(one.id(), false, false).await.unwrap();
     until("host1 is no manager", || {
         !stored(one.dir.path()).unwrap().unwrap().manager
     })
@@ -158,12 +162,20 @@ async fn workers_become_managers_and_workers_again() {
     assert!(one.cluster.token(false).await.is_err());
     four.network("net").await;
     one.network("net2").await;
-    three.cluster.set_role(two.id(), false).await.unwrap();
+    three
+        .cluster
+        .set_role(two.id(), false, false)
+        .await
+        .unwrap();
     four.network("net3").await;
-    let last = three.cluster.set_role(three.id(), false).await.unwrap_err();
+    let last = three
+        .cluster
+        .set_role(three.id(), false, false)
+        .await
+        .unwrap_err();
     assert!(matches!(last, Error::Refused(_)), "{last}");
     // And once more, from scratch.
-    three.cluster.set_role(one.id(), true).await.unwrap();
+    three.cluster.set_role(one.id(), true, false).await.unwrap();
     assert_eq!(one.token().await, three.token().await);
     // A manager that leaves takes nothing with it.
     three.cluster.clone().leave().await.unwrap();
@@ -241,4 +253,43 @@ async fn a_restored_cluster_is_found_by_the_other_hosts() {
     })
     .await;
     three.network("later").await;
+}
+
+/// The host may hear of its demotion before its own Raft has applied its promotion.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_demotion_right_after_the_promotion_keeps_the_quorum() {
+    log();
+    let one = first(91).await;
+    let two = join(91, 2, &one).await;
+    for pause in [0, 1, 2, 4, 8, 16, 32, 64, 128, 256] {
+        let promotion = one.cluster.set_role(two.id(), true, true);
+        // It may be anywhere between its request and its vote.
+        let _ = tokio::time::timeout(Duration::from_millis(150 + pause), promotion).await;
+        one.cluster.set_role(two.id(), false, true).await.unwrap();
+        until("host2 is no manager", || {
+            !stored(two.dir.path()).unwrap().unwrap().manager
+        })
+        .await;
+    }
+    two.network("net").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_two_demotions_that_are_only_safe_alone_one_is_refused() {
+    let [one, two, three] = three(92).await;
+    let four = join_manager(92, 4, &one).await;
+    let silent = four.id();
+    four.cluster.shutdown().await;
+    let (second, third) = tokio::join!(
+        one.cluster.set_role(two.id(), false, false),
+        one.cluster.set_role(three.id(), false, false)
+    );
+    let refusals: Vec<Error> = second.err().into_iter().chain(third.err()).collect();
+    let is_refusal = |it: &Error| it.to_string().contains("host demote host4");
+    assert!(
+        matches!(&refusals[..], [it] if is_refusal(it)),
+        "{refusals:?}"
+    );
+    one.cluster.set_role(silent, false, false).await.unwrap();
+    one.network("net").await;
 }

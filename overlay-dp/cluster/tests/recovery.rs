@@ -249,7 +249,7 @@ async fn managers_that_answer_stay_managers() {
     assert_eq!(report.managers, ["host1", "host2"]);
     assert_eq!(report.demoted, ["host3", "host4"]);
     // This returns once host2 votes again.
-    one.cluster.set_role(two.id(), true).await.unwrap();
+    one.cluster.set_role(two.id(), true, false).await.unwrap();
     two.network("after").await;
     agree(&[&one, &two], &["after"]).await;
 }

@@ -44,8 +44,10 @@ impl Format {
     pub const FIRST: Format = Format(6);
     /// The first format in which managers sign the cluster state.
     pub const SIGNED: Format = Format(8);
+    /// The first format in which the leader refuses changes that would cost the quorum.
+    pub const GUARDED: Format = Format(9);
     /// The latest format.
-    pub const LATEST: Format = Format(8);
+    pub const LATEST: Format = Format(9);
 
     /// Returns `None` if this version of the program doesn't know the format.
     pub fn known(number: u16) -> Option<Format> {
@@ -70,7 +72,8 @@ impl Format {
         match self.0 {
             ..=6 => "0.1.0",
             7 => "0.2.0",
-            _ => "0.3.0",
+            8 => "0.3.0",
+            _ => "0.4.0",
         }
     }
 }

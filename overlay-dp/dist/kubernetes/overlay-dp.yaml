@@ -315,4 +315,4 @@ spec:
         - name: config
           configMap:
             name: overlay-dp
-# Generated from ../helm by 'cargo xtask manifests': 21ef8b151a75b93d
+# Generated from ../helm by 'cargo xtask manifests': d19804a16ffadbd7

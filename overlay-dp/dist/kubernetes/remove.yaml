@@ -37,7 +37,7 @@ spec:
             # The configuration first: nobody is to begin anything here any more.
             - |
               rm -f /host/net.d/10-overlay-dp.conflist
-              overlay-dp detach
+              overlay-dp detach --force
               rm -f /host/bin/overlay-dp
               if [ -w /host/lib/cni ]; then rm -f /host/lib/cni/overlay-dp; fi
           securityContext:
@@ -84,4 +84,4 @@ spec:
         - name: bpffs
           hostPath:
             path: /sys/fs/bpf
-# Generated from ../helm by 'cargo xtask manifests': f6ed98220a477a8a
+# Generated from ../helm by 'cargo xtask manifests': 6370084f38b55a90

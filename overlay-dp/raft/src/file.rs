@@ -20,6 +20,7 @@ use parking_lot::{Mutex, RwLock};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable};
 use serde::{Deserialize, Serialize};
 
+use crate::audit::Records;
 use crate::format;
 use crate::seal::seal;
 use crate::types::{LogId, StoreId, Vote};
@@ -73,6 +74,8 @@ pub(crate) struct RaftFile {
     /// entries are purged.
     covered: Mutex<Option<LogId>>,
     lost: Option<LogId>,
+    /// Only in memory.
+    pub audit: Records,
 }
 
 impl RaftFile {

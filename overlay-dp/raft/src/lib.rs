@@ -7,6 +7,7 @@
 //! Raft's members to it.
 #![forbid(unsafe_code)]
 
+mod audit;
 mod backup;
 #[cfg(test)]
 mod crashes;
@@ -24,6 +25,7 @@ mod members;
 mod network;
 mod outcomes;
 mod propose;
+mod quorum;
 mod raft;
 mod runtime;
 mod seal;
@@ -32,10 +34,12 @@ mod timings;
 mod types;
 mod wire;
 
+pub use audit::{AuditRecord, Caller};
 pub use backup::takeover_now;
 pub use error::{BackupError, OpenError, ProposeError, Unreachable};
 pub use network::Transport;
 pub use propose::RequestId;
+pub use quorum::Quorum;
 pub use raft::{Raft, RaftStatus};
 pub use timings::Timings;
 pub use wire::{MAX_COMMAND, MAX_MESSAGE};

@@ -84,6 +84,7 @@ impl RaftLogStorage<Types> for Log {
         let mut rows = Vec::new();
         for entry in entries {
             rows.push(row(&entry).map_err(|error| StorageIOError::write_logs(&error))?);
+            self.0.audit.keep(&entry);
             if let EntryPayload::Normal(proposal) = &entry.payload {
                 // Set before the write, because a crash in between leaves the outcome open.
                 proposal.logged.set();
@@ -106,6 +107,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn purge(&mut self, last: LogId) -> Result<(), StorageError> {
+        self.0.audit.purge(last.index);
         let done = self.blocking(move |file| file.purge(&last)).await;
         Ok(done.map_err(|error| StorageIOError::write_logs(&error))?)
     }
@@ -124,7 +126,8 @@ impl Log {
             Bound::Unbounded => u64::MAX,
         };
         let bodies = self.0.entries(start..end.max(start), limit)?;
-        bodies.iter().map(|body| decode(body)).collect()
+        let entries = bodies.iter().map(|body| decode(body));
+        entries.map(|it| Ok(self.0.audit.attach(it?))).collect()
     }
 
     /// An fsync may take long, so it can't run on the runtime's threads.

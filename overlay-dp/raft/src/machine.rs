@@ -215,6 +215,9 @@ impl Applied {
                 let machine = self.machine.as_mut()?;
                 let result = machine.apply(id.index, &proposal.command);
                 let version = machine.state().version();
+                if let (Some(record), Ok(_)) = (&proposal.audit, &result) {
+                    record.log(version);
+                }
                 if let Some(request) = proposal.id {
                     self.outcomes.add(request, (version, result.clone()));
                 }

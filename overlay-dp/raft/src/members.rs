@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use openraft::ChangeMembers;
+use overlay_core::model::HostId;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::raft::Core;
@@ -129,23 +130,13 @@ impl Members {
             .and_then(|all| all.get(&id).copied().flatten());
         matched.is_some_and(|matched| {
             matched.index + CAUGHT_UP >= metrics.last_log_index.unwrap_or_default()
-        }) && self.answers(id)
+        }) && self.core.answers(HostId(id))
     }
 
     /// Whether a majority of `voters` can be reached. If not, a change to them could not be
     /// completed, and would block all others.
     fn majority_answers(&self, voters: &BTreeSet<u64>) -> bool {
-        let there = voters.iter().filter(|id| self.answers(**id)).count();
-        there > voters.len() / 2
-    }
-
-    fn answers(&self, id: u64) -> bool {
-        let window = self.core.quorum_window();
-        let answered = self.core.peers.answered.lock();
-        id == self.core.me.0
-            || answered
-                .get(&id)
-                .is_some_and(|when| when.elapsed() < window)
+        self.core.recent_quorum(voters).holds()
     }
 
     /// Removes a member that is no longer a manager, once it knows that it has lost its vote or

@@ -6,6 +6,7 @@ use overlay_core::format::{Format, encode};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::audit::AuditRecord;
 use crate::error::ProposeError;
 use crate::outcomes::Done;
 use crate::raft::{Core, Raft};
@@ -29,25 +30,27 @@ impl Raft {
     /// Returns an error after [`Timings::propose`](crate::Timings::propose) at the latest. All but
     /// [`ProposeError::Unknown`] are certain: nothing has changed, and nothing will.
     pub async fn propose(&self, command: Command) -> Result<(Version, Reply), ProposeError> {
-        let deadline = Instant::now() + self.core.timings.propose;
-        self.core.agree(None, command, deadline).await
+        self.submit(None, command, None).await
     }
 
-    /// Like [`Raft::propose`], for a request that may arrive more than once: it is carried out
-    /// once, and gets the same answer each time. `again` says that it may have arrived before, here
-    /// or at another manager.
+    /// Like [`Raft::propose`], with a record for the audit log. A command with a `request` may arrive
+    /// more than once: it is carried out once, and gets the same answer each time. The flag says
+    /// that it may have arrived before, here or at another manager.
     ///
     /// # Errors
     /// See [`Raft::propose`].
-    pub async fn request(
+    pub async fn submit(
         &self,
-        id: RequestId,
-        again: bool,
+        request: Option<(RequestId, bool)>,
         command: Command,
+        audit: Option<AuditRecord>,
     ) -> Result<(Version, Reply), ProposeError> {
         let deadline = Instant::now() + self.core.timings.propose;
-        let _turn = self.core.turn(id.number, deadline).await?;
-        self.core.agree(Some((id, again)), command, deadline).await
+        let _turn = match request {
+            Some((id, _)) => Some(self.core.turn(id.number, deadline).await?),
+            None => None,
+        };
+        self.core.agree(request, command, audit, deadline).await
     }
 }
 
@@ -78,6 +81,7 @@ impl Core {
         &self,
         request: Option<(RequestId, bool)>,
         command: Command,
+        audit: Option<AuditRecord>,
         deadline: Instant,
     ) -> Result<(Version, Reply), ProposeError> {
         let size = encode(Format::LATEST, &command).map_or(0, |bytes| bytes.len());
@@ -98,6 +102,7 @@ impl Core {
             let proposal = Proposal {
                 command: command.clone(),
                 id: request.map(|(id, _)| id.number),
+                audit: audit.clone(),
                 logged: logged.clone(),
             };
             let written = timeout_at(deadline, self.raft.client_write(proposal)).await;
@@ -155,7 +160,7 @@ impl Core {
         self.await_applied(last, deadline).await
     }
 
-    async fn await_leadership(&self, deadline: Instant) -> Result<(), ProposeError> {
+    pub async fn await_leadership(&self, deadline: Instant) -> Result<(), ProposeError> {
         loop {
             if self.leads() {
                 return Ok(());

@@ -9,6 +9,7 @@ use overlay_core::cluster_state::{Command, Refusal, Reply, Version};
 use overlay_core::format::Hint;
 use serde::{Deserialize, Serialize};
 
+use crate::audit::AuditRecord;
 use crate::runtime::Runtime;
 
 openraft::declare_raft_types!(
@@ -46,6 +47,9 @@ pub(crate) struct Proposal {
     /// The request that it belongs to, see [`RequestId`](crate::RequestId).
     #[serde(default, with = "Hint::<7>")]
     pub id: Option<u64>,
+    /// What the managers log when they apply it.
+    #[serde(default, with = "Hint::<9>")]
+    pub audit: Option<AuditRecord>,
     /// Whether it has reached this manager's log. From then on it may take effect.
     #[serde(skip)]
     pub logged: Logged,

@@ -181,7 +181,7 @@ async fn host_remove(
         .into());
     }
     let info = host_info(ctx.cluster.control().leader, &member);
-    ctx.cluster.host_remove(member.host.id).await?;
+    ctx.cluster.host_remove(member.host.id, ask.force).await?;
     Ok(Json(info))
 }
 
@@ -199,7 +199,7 @@ async fn role(
     if ask.manager && member.state != MemberState::Alive {
         return Err(anyhow!("{name} is down: it can be promoted once it is up").into());
     }
-    ctx.cluster.set_role(id, ask.manager).await?;
+    ctx.cluster.set_role(id, ask.manager, ask.force).await?;
     let leader = ctx.cluster.control().leader;
     Ok(Json(host_info(leader, &find(&ctx, &id.to_string())?)))
 }

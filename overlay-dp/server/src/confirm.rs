@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::join_all;
 use overlay_cluster::{Member, MemberState};
+use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use tokio::time::{Instant, sleep};
 
@@ -21,7 +22,7 @@ pub(super) fn check_hosts(members: &[Member]) -> Result<()> {
     for member in members {
         let host = &member.host.name;
         ensure!(
-            !member.outdated,
+            member.format.is_none_or(|known| known >= Format::SIGNED),
             "host {host} runs an older version of overlay-dp: upgrade all hosts first"
         );
         ensure!(

@@ -3,6 +3,7 @@
 
 mod admin;
 mod attachments;
+mod caller;
 mod confirm;
 mod containers;
 mod ctx;

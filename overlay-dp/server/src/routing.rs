@@ -9,13 +9,16 @@ use axum::response::Response;
 use axum::routing::{self, MethodRouter};
 use futures_util::future::BoxFuture;
 
+use super::caller::ForRequest;
+
 /// Any handler, behind a pointer.
 struct Boxed<S>(Arc<dyn Fn(Request, S) -> BoxFuture<'static, Response> + Send + Sync>);
 
-impl<S> Boxed<S> {
+impl<S: ForRequest> Boxed<S> {
     fn new<H: Handler<T, S>, T>(handler: H) -> Boxed<S> {
-        Boxed(Arc::new(move |request, state| {
-            Box::pin(handler.clone().call(request, state))
+        Boxed(Arc::new(move |request, state: S| {
+            let (handler, state) = (handler.clone(), state.for_request(&request));
+            Box::pin(async { handler.call(request, state.await).await })
         }))
     }
 }
@@ -35,25 +38,16 @@ impl<S: 'static> Handler<(), S> for Boxed<S> {
 }
 
 /// Answers GET requests with `handler`.
-pub fn get<H: Handler<T, S>, T, S>(handler: H) -> MethodRouter<S>
-where
-    S: Clone + Send + Sync + 'static,
-{
+pub(super) fn get<H: Handler<T, S>, T, S: ForRequest>(handler: H) -> MethodRouter<S> {
     routing::get(Boxed::new(handler))
 }
 
 /// Answers POST requests with `handler`.
-pub fn post<H: Handler<T, S>, T, S>(handler: H) -> MethodRouter<S>
-where
-    S: Clone + Send + Sync + 'static,
-{
+pub(super) fn post<H: Handler<T, S>, T, S: ForRequest>(handler: H) -> MethodRouter<S> {
     routing::post(Boxed::new(handler))
 }
 
 /// Answers DELETE requests with `handler`.
-pub fn delete<H: Handler<T, S>, T, S>(handler: H) -> MethodRouter<S>
-where
-    S: Clone + Send + Sync + 'static,
-{
+pub(super) fn delete<H: Handler<T, S>, T, S: ForRequest>(handler: H) -> MethodRouter<S> {
     routing::delete(Boxed::new(handler))
 }

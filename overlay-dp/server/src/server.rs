@@ -25,6 +25,7 @@ use tokio::net::UnixListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
+use super::caller::Peer;
 use super::ctx::Ctx;
 use super::routing::{get, post};
 use super::web::Web;
@@ -108,7 +109,8 @@ pub fn start(
         .with_state(ctx);
     let (stop, stopped) = oneshot::channel::<()>();
     let task = tokio::spawn(async move {
-        let served = axum::serve(listener, router).with_graceful_shutdown(async {
+        let service = router.into_make_service_with_connect_info::<Peer>();
+        let served = axum::serve(listener, service).with_graceful_shutdown(async {
             let _ = stopped.await;
         });
         if let Err(error) = served.await {

@@ -33,6 +33,7 @@ use tokio::sync::{Mutex, Semaphore};
 
 pub use visitors::Visitors;
 
+use super::caller::ForRequest;
 use super::ctx::Ctx;
 use super::routing::get;
 use super::server::ApiError;
@@ -134,6 +135,8 @@ struct Shared {
 /// The latest answer, and when it was made. Requests within [`FRESH`] get the same one, so many
 /// viewers cost as much as one.
 type Kept = Mutex<Option<(Instant, HeaderValue, Bytes)>>;
+
+impl ForRequest for Shared {}
 
 fn router(ctx: Ctx, visitors: Arc<Visitors>) -> Router {
     Router::new()

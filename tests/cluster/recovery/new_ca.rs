@@ -37,6 +37,8 @@ fn no_manager_and_no_backup_is_left() {
         ensure!(cluster.managers(2)? == [1]);
         let report = show(new, "cluster recover --force")?;
         ensure!(entries(&report, "managers") == ["host2"], "{report}");
+        let audit = r#"action="cluster.recover" object="host2" host="host2" front_end="cli""#;
+        ensure!(new.log().matches(audit).count() == 1);
         lists(&report, "taken in from other hosts", &["network last"])?;
         let gone = "host host1 doesn't answer: it can't join the new CA";
         lists(&report, "not heard", &[gone])?;

@@ -139,16 +139,19 @@ fn remove_dir(dir: &Path) -> bool {
 /// for those, before the state directory is removed.
 ///
 /// # Errors
-/// Returns an error without privileges, or if an agent is running or starting after all.
+/// Returns an error without privileges, or if an agent is running or starting after all. Without
+/// `force`, also refuses to delete a manager's state that the cluster may depend on.
 pub fn clean_up_after_dead_agent<'a>(
     instance: &'a Instance,
+    force: bool,
     front_ends: LocalBoxFuture<'a, Vec<String>>,
 ) -> LocalBoxFuture<'a, Result<Detached>> {
-    Box::pin(clean_up(instance, front_ends))
+    Box::pin(clean_up(instance, force, front_ends))
 }
 
 async fn clean_up(
     instance: &Instance,
+    force: bool,
     front_ends: LocalBoxFuture<'_, Vec<String>>,
 ) -> Result<Detached> {
     let traces = [instance.pin_dir(), instance.state_dir(), instance.run_dir()];
@@ -162,6 +165,9 @@ async fn clean_up(
          overlay-dp')"
     );
     let lock = lock_instance(instance)?;
+    if !force {
+        overlay_cluster::check_may_delete(&instance.cluster_dir())?;
+    }
     let plugins = front_ends.await;
     let host = Netlink::new()?;
     let mut undone = remove(

@@ -304,7 +304,8 @@ fn keep_joined(agent: &Agent) {
     };
     let dir = agent.options.instance.state_dir();
     let files = ["agent.journal", "cluster/state.json"].map(|file| dir.join(file));
-    let controller = Controller::new(secret, agent.cluster.clone(), files.to_vec());
+    let cluster = agent.cluster.on_behalf_of("kubernetes", None);
+    let controller = Controller::new(secret, cluster, files.to_vec());
     let handle = agent.handle.clone();
     tokio::spawn(async move { handle.end(Exit::JoinAgain(controller.run().await)).await });
 }

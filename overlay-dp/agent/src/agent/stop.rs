@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use overlay_api::Detached;
 use overlay_api::datapath::OnExit;
 use overlay_cluster::Cluster;
@@ -23,29 +23,14 @@ const RELEASE_WAIT: Duration = Duration::from_secs(2);
 pub(super) enum Exit {
     /// It was told to stop. The host stays a member.
     Signal,
-    /// `detach`: the host leaves the cluster.
-    Detach(oneshot::Sender<Detached>),
+    /// `detach`: the host leaves the cluster, through the caller's handle.
+    Detach(Cluster, oneshot::Sender<Detached>),
     /// This host was removed from the cluster.
     Expelled,
     /// Something is gone that the agent can't do without.
     Failed(String),
     /// This host has lost its membership, but can join again.
     JoinAgain(MembershipLoss),
-}
-
-/// Whether this host may leave the cluster.
-pub(super) fn may_leave(cluster: &Cluster, force: bool) -> Result<()> {
-    let me = cluster.me();
-    let members = cluster.members();
-    let managers = members.iter().filter(|m| m.host.manager).count();
-    if me.manager && managers == 1 && members.len() > 1 && !force {
-        bail!(
-            "this is the only manager of {} hosts: without it the others can't create networks or \
-                 attach containers; detach them first, or use --force",
-            members.len()
-        );
-    }
-    Ok(())
 }
 
 impl Agent {
@@ -75,9 +60,9 @@ impl Agent {
                 self.shut_down().await;
                 Ok(())
             }
-            Exit::Detach(reply) => {
+            Exit::Detach(cluster, reply) => {
                 let plugins = front_ends.uninstall_plugins().await;
-                let mut detached = self.leave().await;
+                let mut detached = self.leave(cluster).await;
                 detached.undone.extend(plugins);
                 let _ = reply.send(detached);
                 front_ends.stop_api().await;
@@ -113,12 +98,12 @@ impl Agent {
     }
 
     /// Leaves the cluster and removes everything.
-    async fn leave(mut self) -> Detached {
+    async fn leave(mut self, cluster: Cluster) -> Detached {
         let ports = self.parts.ports.remove_all(&mut self.parts.datapath).await;
         let containers = ports.iter().filter(|port| !port.endpoint.router);
         let detached = containers.map(|port| format!("detached container {}", port.endpoint.name));
         let mut undone: Vec<String> = detached.collect();
-        if let Err(error) = self.cluster.clone().leave().await {
+        if let Err(error) = cluster.leave().await {
             tracing::warn!(%error, "can't notify the other hosts: they will notice by themselves");
         }
         undone.push("left the cluster".to_owned());

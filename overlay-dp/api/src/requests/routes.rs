@@ -145,7 +145,10 @@ pub(super) const ROUTES: &[Route] = &[
     route(V0_1, "GET /v1/hosts", ""),
     route(V0_1, "GET /v1/hosts/{host}", ""),
     route(V0_1, "DELETE /v1/hosts/{host}", "force"),
-    route(V0_1, "POST /v1/hosts/{host}/role", "manager"),
+    route(V0_1, "POST /v1/hosts/{host}/role", "manager").with(&[
+        // It skips a check that earlier releases don't make.
+        hint(V0_4, "force", "false"),
+    ]),
     route(V0_1, "POST /v1/token", "manager rotate"),
     route(V0_3, "GET /v1/tokens", ""),
     route(V0_3, "POST /v1/tokens", "manager ttl_s uses").with(&[IF_NOT_EXISTS]),

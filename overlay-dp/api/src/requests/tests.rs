@@ -173,6 +173,7 @@ fn the_listed_defaults_are_the_real_ones() {
             "POST /v1/policies" => complete::<PolicyAdd>(least),
             "POST /v1/fdb" => complete::<FdbAdd>(least),
             "POST /v1/tokens" => complete::<TokenCreate>(least),
+            "POST /v1/hosts/{host}/role" => complete::<Role>(least),
             line => panic!("{line} is missing here"),
         };
         let request = Outgoing::to(Some(route), &Uri::default(), Some(body));

@@ -138,7 +138,7 @@ impl Network {
     fn instance(&self) -> Result<Instance> {
         let fallback = std::env::var("OVERLAY_DP_INSTANCE").ok();
         let name = self.option("instance").map(str::to_owned).or(fallback);
-        let instance = Instance::new(name.as_deref().unwrap_or("default"))?;
+        let instance = Instance::new(name.as_deref().unwrap_or("default"))?.used_by("netavark");
         Ok(match self.option("socket") {
             Some(socket) => instance.at(PathBuf::from(socket)),
             None => instance,

@@ -5,7 +5,6 @@ use overlay_core::format::Only;
 use tokio::sync::watch;
 
 use super::Cluster;
-use crate::control::ask;
 use crate::error::Error;
 use crate::pki::Authority;
 use crate::token::{ca_name, new_secret};
@@ -53,7 +52,7 @@ impl Cluster {
             key,
             tokens: [new_secret().to_vec(), new_secret().to_vec()],
         };
-        ask(&self.node, Request::RotateCa(rotation, Only))
+        self.change(Request::RotateCa(rotation, Only))
             .await
             .map(drop)
     }

@@ -3,14 +3,17 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use overlay_core::format::Format;
 use overlay_core::model::HostId;
+use overlay_raft::Quorum;
 use tokio::time::sleep;
 
 use super::Cluster;
+use crate::control::guard::{self, RoleChange};
 use crate::control::{self, ask};
 use crate::error::Error;
 use crate::wire::Request;
-use crate::{state, transport};
+use crate::{leaving, state, transport};
 
 /// How long a host may take to change its role.
 const ROLE_CHANGE: Duration = Duration::from_secs(20);
@@ -18,23 +21,72 @@ const ROLE_CHANGE: Duration = Duration::from_secs(20);
 const FAREWELL: Duration = Duration::from_millis(200);
 
 impl Cluster {
+    /// The voters, divided by whether they answer. `None` unless this host leads them.
+    pub fn quorum(&self) -> Option<Quorum> {
+        self.node.raft()?.quorum()
+    }
+
+    /// The managers, divided by whether gossip sees them alive. This misses a closed control port,
+    /// so it only stands in where the leader can't be asked.
+    pub fn estimated_quorum(&self) -> Quorum {
+        let (me, live) = (self.node.me, self.node.gossip.live());
+        self.state(|state| {
+            let managers = state.managers().map(|host| host.id);
+            Quorum::of(managers, |host| *host == me || live.contains(host))
+        })
+    }
+
+    /// Fails as the leader would if `change` leaves too few of the managers in `quorum`.
+    ///
+    /// # Errors
+    /// Returns the refusal, with the safe order of steps.
+    pub fn check_quorum(&self, quorum: &Quorum, change: RoleChange) -> Result<(), Error> {
+        let refusal = self.state(|state| guard::refusal(state, quorum, change));
+        refusal.map_or(Ok(()), |text| Err(Error::Denied(text)))
+    }
+
+    /// Whether the leader is known to run a release that doesn't guard the quorum.
+    pub fn has_unguarded_leader(&self) -> bool {
+        let leader = self.control().leader;
+        let format = leader.and_then(|host| self.node.gossip.releases.format_of(host));
+        format.is_some_and(|known| known < Format::GUARDED)
+    }
+
     /// Removes a host from the cluster. It is cut off at once, and its addresses become free.
     ///
     /// # Errors
     /// Returns an error if this host isn't a manager, or if the managers refuse or don't answer.
-    pub async fn host_remove(&self, id: HostId) -> Result<(), Error> {
-        ask(&self.node, Request::HostRemove { id })
-            .await
-            .map(|_| ())
+    /// Without `force`, they refuse what would cost their quorum.
+    pub async fn host_remove(&self, id: HostId, force: bool) -> Result<(), Error> {
+        self.check_for_old_leader(RoleChange::Demote(id), force)?;
+        let request = Request::HostRemove { id };
+        self.change_managers(request, force).await.map(drop)
+    }
+
+    /// Stands in for the check of a leader that makes none.
+    fn check_for_old_leader(&self, change: RoleChange, force: bool) -> Result<(), Error> {
+        match !force && self.has_unguarded_leader() {
+            true => self.check_quorum(&self.estimated_quorum(), change),
+            false => Ok(()),
+        }
     }
 
     /// Makes a host a manager, or a worker again. Returns once the change has taken effect.
     ///
     /// # Errors
-    /// Returns an error if this host isn't a manager, or if the managers refuse or don't answer,
-    /// and [`Error::RolePending`] if the host itself doesn't answer.
-    pub async fn set_role(&self, id: HostId, manager: bool) -> Result<(), Error> {
-        ask(&self.node, Request::SetRole { id, manager }).await?;
+    /// Same as [`Cluster::host_remove`], and [`Error::RolePending`] if the host itself doesn't
+    /// answer.
+    pub async fn set_role(&self, id: HostId, manager: bool, force: bool) -> Result<(), Error> {
+        if !manager {
+            self.check_for_old_leader(RoleChange::Demote(id), force)?;
+        }
+        let request = Request::SetRole { id, manager };
+        self.change_managers(request, force).await?;
+        self.wait_for_role(id, manager).await
+    }
+
+    /// Waits until a host has got its vote in Raft, or has lost it.
+    async fn wait_for_role(&self, id: HostId, manager: bool) -> Result<(), Error> {
         let deadline = Instant::now() + ROLE_CHANGE;
         loop {
             let problem = match control::voters(&self.node).await {
@@ -90,10 +142,31 @@ impl Cluster {
         Ok(())
     }
 
+    /// Makes this host safe to [leave](Cluster::leave): a manager becomes a worker, unless it is the
+    /// only one.
+    ///
+    /// # Errors
+    /// Fails if leaving would destroy the cluster or its quorum, or if the leader can't be asked.
+    pub async fn prepare_to_leave(&self) -> Result<(), Error> {
+        let me = self.node.me;
+        let others = self.state(|state| state.managers().any(|host| host.id != me));
+        let demoted = match (self.node.is_manager(me), self.node.raft()) {
+            (true, _) if !others => return self.state(|it| leaving::check_last_copy(it, me)),
+            (true, _) => self.set_role(me, false, false).await,
+            // An earlier demotion may still need this host's vote.
+            (false, Some(_)) => self.wait_for_role(me, false).await,
+            (false, None) => Ok(()),
+        };
+        match demoted {
+            Err(Error::NoManager { problem }) => Err(Error::LeaveUnchecked { problem }),
+            Err(Error::Expelled) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
     /// Leaves the cluster for good. This host's addresses become free, other hosts withdraw its
     /// endpoints at once, and its state here is deleted. A manager first becomes a worker if there
-    /// are other managers. The last manager takes the cluster's secrets with it, so the caller
-    /// should first make sure that no other hosts are left.
+    /// are other managers. Nothing is refused here: see [`Cluster::prepare_to_leave`].
     ///
     /// # Errors
     /// This host has left even if this returns an error, which says what is left behind.
@@ -121,9 +194,9 @@ impl Cluster {
     async fn say_farewell(&self) -> Result<(), Error> {
         let node = &self.node;
         if node.raft().is_some() && node.is_manager(node.me) {
-            self.set_role(node.me, false).await?;
+            self.set_role(node.me, false, true).await?;
         }
         node.leaves();
-        ask(node, Request::Leave).await.map(|_| ())
+        self.change(Request::Leave).await.map(drop)
     }
 }

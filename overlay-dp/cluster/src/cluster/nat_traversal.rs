@@ -6,7 +6,6 @@ use overlay_core::format::Only;
 use overlay_core::model::{Host, HostId, NatTraversal};
 
 use super::Cluster;
-use crate::control::ask;
 use crate::error::Error;
 use crate::paths::PathLayer;
 use crate::wire::{HostInfo, Request};
@@ -24,7 +23,7 @@ impl Cluster {
     /// managers refuse or don't answer.
     pub async fn set_nat_traversal(&self, settings: Option<NatTraversal>) -> Result<(), Error> {
         let request = Request::NatTraversal(settings, Only);
-        ask(&self.node, request).await.map(drop)
+        self.change(request).await.map(drop)
     }
 
     /// Reaches a host by its path, if there can be one, and the two use their private addresses.
@@ -49,6 +48,6 @@ impl Cluster {
             vtep: self.node.me.path_addr(),
             ..self.node.info()
         };
-        ask(&self.node, Request::Update(info)).await.map(drop)
+        self.change(Request::Update(info)).await.map(drop)
     }
 }

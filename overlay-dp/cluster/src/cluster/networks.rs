@@ -10,7 +10,7 @@ use overlay_core::model::{Encryption, MacAddr, Network, Service, Vni};
 use overlay_core::policy::Policy;
 
 use super::Cluster;
-use crate::control::{ask, nonsense};
+use crate::control::nonsense;
 use crate::error::Error;
 use crate::wire::Request;
 
@@ -45,7 +45,7 @@ impl Cluster {
     ) -> Result<Network, Error> {
         let wanted = spec.clone();
         let request = Request::NetworkCreate { spec, avoid };
-        match ask(&self.node, request).await? {
+        match self.change(request).await? {
             Reply::Network(network) => Ok(network),
             // A manager of release 0.1.0 may have done this, but its answer was lost. All that is
             // certain is that the name is taken: check whether by this request.
@@ -64,7 +64,7 @@ impl Cluster {
     /// Returns an error if the managers refuse or don't answer.
     pub async fn network_remove(&self, name: &str) -> Result<(), Error> {
         let name = name.to_owned();
-        ask(&self.node, Request::NetworkRemove { name })
+        self.change(Request::NetworkRemove { name })
             .await
             .map(|_| ())
     }
@@ -76,7 +76,7 @@ impl Cluster {
     /// Returns an error if the managers refuse or don't answer.
     pub async fn network_everywhere(&self, name: &str) -> Result<(), Error> {
         let name = name.to_owned();
-        ask(&self.node, Request::NetworkEverywhere { name })
+        self.change(Request::NetworkEverywhere { name })
             .await
             .map(|_| ())
     }
@@ -88,7 +88,7 @@ impl Cluster {
     pub async fn network_switch(&self, name: &str, to: Encryption) -> Result<(), Error> {
         let (name, since) = (name.to_owned(), Only);
         let request = Request::NetworkSwitch { name, to, since };
-        ask(&self.node, request).await.map(drop)
+        self.change(request).await.map(drop)
     }
 
     /// Creates a service. [`Cluster::state`] includes it when this returns. With `leave`, the
@@ -99,7 +99,7 @@ impl Cluster {
     /// Returns an error if the managers refuse or don't answer.
     pub async fn service_create(&self, spec: ServiceSpec, leave: bool) -> Result<Service, Error> {
         let wanted = spec.clone();
-        match ask(&self.node, Request::ServiceCreate { spec, leave }).await? {
+        match self.change(Request::ServiceCreate { spec, leave }).await? {
             Reply::Service(service) => Ok(service),
             // As in `network_create`.
             _ => {
@@ -137,7 +137,7 @@ impl Cluster {
             update,
             since: Only,
         };
-        match ask(&self.node, request).await? {
+        match self.change(request).await? {
             Reply::Service(service) => Ok(service),
             _ => Err(nonsense()),
         }
@@ -149,7 +149,7 @@ impl Cluster {
     /// Returns an error if the managers refuse or don't answer.
     pub async fn service_remove(&self, name: &str) -> Result<(), Error> {
         let name = name.to_owned();
-        ask(&self.node, Request::ServiceRemove { name })
+        self.change(Request::ServiceRemove { name })
             .await
             .map(|_| ())
     }
@@ -160,7 +160,7 @@ impl Cluster {
     /// Returns an error if the managers refuse or don't answer.
     pub async fn policy_add(&self, spec: PolicySpec) -> Result<Policy, Error> {
         let wanted = spec.clone();
-        match ask(&self.node, Request::PolicyAdd { spec }).await? {
+        match self.change(Request::PolicyAdd { spec }).await? {
             Reply::Policy(policy) => Ok(policy),
             // As in `network_create`.
             _ => {
@@ -181,7 +181,7 @@ impl Cluster {
     /// Returns an error if the managers refuse or don't answer.
     pub async fn policy_remove(&self, name: &str) -> Result<(), Error> {
         let name = name.to_owned();
-        ask(&self.node, Request::PolicyRemove { name })
+        self.change(Request::PolicyRemove { name })
             .await
             .map(|_| ())
     }
@@ -192,7 +192,7 @@ impl Cluster {
     /// Returns an error if the managers refuse or don't answer.
     pub async fn policy_default(&self, network: &str, deny: bool) -> Result<(), Error> {
         let network = network.to_owned();
-        ask(&self.node, Request::PolicyDefault { network, deny })
+        self.change(Request::PolicyDefault { network, deny })
             .await
             .map(|_| ())
     }
@@ -203,7 +203,7 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the managers refuse or don't answer.
     pub async fn grant(&self, vni: Vni, want: LeaseRequest) -> Result<Vec<OffsetRange>, Error> {
-        match ask(&self.node, Request::Grant { vni, want }).await? {
+        match self.change(Request::Grant { vni, want }).await? {
             Reply::Granted(ranges) => Ok(ranges),
             _ => Ok(Vec::new()),
         }
@@ -228,7 +228,7 @@ impl Cluster {
             macs,
             seen,
         };
-        ask(&self.node, request).await.map(|_| ())
+        self.change(request).await.map(|_| ())
     }
 
     /// Stops waiting for addresses that could not be granted.
@@ -236,6 +236,6 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the managers refuse or don't answer.
     pub async fn unwant(&self, vni: Vni) -> Result<(), Error> {
-        ask(&self.node, Request::Unwant { vni }).await.map(|_| ())
+        self.change(Request::Unwant { vni }).await.map(|_| ())
     }
 }

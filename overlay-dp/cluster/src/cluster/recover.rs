@@ -1,6 +1,7 @@
 //! Conflicts between histories of the cluster state, and the recovery from them.
 
 use super::Cluster;
+use crate::control::audit;
 use crate::error::Error;
 use crate::recovery::{self, Conflict, RecoverOptions, RecoveryReport};
 
@@ -38,10 +39,15 @@ impl Cluster {
     /// stored.
     pub async fn recover(&self, options: RecoverOptions) -> Result<RecoveryReport, Error> {
         let (done, result) = tokio::sync::oneshot::channel();
-        let node = self.node.clone();
+        let (node, caller) = (self.node.clone(), self.caller.as_deref().cloned());
         // In a task of its own, so that it is completed even if the caller goes away.
         self.node.spawn(async move {
-            let _ = done.send(recovery::recover(&node, options).await);
+            let is_forced = options.force;
+            let outcome = recovery::recover(&node, options).await;
+            if is_forced && outcome.as_ref().is_ok_and(|report| report.needed) {
+                audit::log_takeover(&node, "cluster.recover", caller);
+            }
+            let _ = done.send(outcome);
         });
         let stopped = |_| Error::Recovery("the agent is shutting down".to_owned());
         result.await.map_err(stopped)?

@@ -7,7 +7,6 @@ use overlay_core::format::Only;
 use tokio::time::timeout;
 
 use super::Cluster;
-use crate::control::ask;
 use crate::error::Error;
 use crate::pki::{Identity, wall_clock};
 use crate::state;
@@ -46,7 +45,7 @@ impl Cluster {
     /// # Errors
     /// Returns an error if this host isn't a manager, or if the managers don't answer.
     pub async fn token_rotate(&self, manager: bool) -> Result<Token, Error> {
-        ask(&self.node, Request::TokenRotate { manager }).await?;
+        self.change(Request::TokenRotate { manager }).await?;
         self.token(manager).await
     }
 
@@ -69,7 +68,8 @@ impl Cluster {
             uses,
         };
         self.secret(|_| ())?;
-        ask(&self.node, Request::TokenCreate(limited.clone(), ttl, Only)).await?;
+        self.change(Request::TokenCreate(limited.clone(), ttl, Only))
+            .await?;
         self.catch_up().await;
         // The expiry that counts is the one by the leader's clock.
         let stored = self.secret(|it| it.tokens.iter().find(|it| it.secret == secret).cloned())?;
@@ -102,7 +102,7 @@ impl Cluster {
     /// Returns an error if this host isn't a manager, or if the managers refuse or don't answer.
     pub async fn token_remove(&self, id: &str) -> Result<(), Error> {
         let request = Request::TokenRemove(id.to_owned(), Only);
-        ask(&self.node, request).await.map(drop)
+        self.change(request).await.map(drop)
     }
 
     /// A backup for [`Start::Restore`]: everything that the managers agree on, including the

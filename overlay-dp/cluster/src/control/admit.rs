@@ -9,6 +9,7 @@ use overlay_raft::ProposeError;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
+use super::audit;
 use super::server::{RequestError, denied, is_manager, read, too_old};
 use crate::managers::Raft;
 use crate::node::Node;
@@ -71,6 +72,7 @@ pub(super) async fn join(
     match token {
         None => add(node, raft, known, host, replace).await?,
         Some(token) => {
+            let record = audit::admission(&host.name, manager, Some(&token));
             let add = Command::HostAddByToken {
                 host,
                 replace,
@@ -78,7 +80,7 @@ pub(super) async fn join(
                 now: pki::wall_clock(),
                 since: Only,
             };
-            raft.propose(add).await?;
+            raft.submit(None, add, Some(record)).await?;
         }
     }
     let news = read(raft, |state| state.update_for(StateId::default(), known))?;
@@ -130,7 +132,10 @@ pub(super) async fn rejoin(
         .await?;
     }
     if manager {
-        raft.propose(Command::SetRole { id, manager }).await?;
+        let promote = Command::SetRole { id, manager };
+        let caller = Some(audit::front_end("token"));
+        let record = read(raft, |it| audit::record(it.state(), id, caller, &promote))?;
+        raft.submit(None, promote, record).await?;
     }
     Ok(Response::Renewed { cert })
 }
@@ -196,11 +201,12 @@ async fn add(
     host: Host,
     replace: Option<HostId>,
 ) -> Result<(), RequestError> {
+    let record = Some(audit::admission(&host.name, host.manager, None));
     let add = Command::HostAdd {
         host: host.clone(),
         replace,
     };
-    match raft.propose(add).await {
+    match raft.submit(None, add, record.clone()).await {
         Err(ProposeError::Refused(Refusal::TooManyHosts)) => {}
         added => return added.map(drop).map_err(RequestError::from),
     }
@@ -215,7 +221,7 @@ async fn add(
     }
     node.check_known_everywhere(&add)
         .map_err(|error| denied(error.to_string()))?;
-    raft.propose(add).await?;
+    raft.submit(None, add, record).await?;
     Ok(())
 }
 

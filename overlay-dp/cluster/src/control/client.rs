@@ -10,7 +10,7 @@ use std::time::Duration;
 use overlay_core::cluster_state::{Refusal, Reply};
 use overlay_core::format::Format;
 use overlay_core::model::{Host, HostId};
-use overlay_raft::RequestId;
+use overlay_raft::{Caller, RequestId};
 use quinn::{Connecting, Connection, Endpoint};
 use tokio::time::{Instant, sleep};
 
@@ -39,11 +39,25 @@ const ELECTING: Duration = Duration::from_secs(10);
 /// Pause before all managers are tried again.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// On whose behalf a request is sent.
+#[derive(Clone, Debug, Default)]
+pub struct Origin {
+    /// `None` for the agent itself.
+    pub caller: Option<Caller>,
+    /// See [`RequestEnvelope::force`].
+    pub force: bool,
+}
+
 /// Sends a request, and applies the update of the cluster state that comes with the answer, so the
 /// result is known here when this returns. If an answer gets lost, the request is sent again, but
 /// carried out only once.
 pub async fn ask(node: &Arc<Node>, request: Request) -> Result<Reply, Error> {
-    match exchange(node, request).await? {
+    ask_as(node, Origin::default(), request).await
+}
+
+/// Same as [`ask`], on behalf of a user or front end.
+pub async fn ask_as(node: &Arc<Node>, origin: Origin, request: Request) -> Result<Reply, Error> {
+    match exchange_as(node, origin, request).await? {
         Response::Done { reply, .. } => Ok(reply),
         _ => Err(nonsense()),
     }
@@ -73,6 +87,14 @@ pub fn nonsense() -> Error {
 /// Same as [`ask`], but returns the whole answer, for requests that have a kind of answer of their
 /// own.
 pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Error> {
+    exchange_as(node, Origin::default(), request).await
+}
+
+async fn exchange_as(
+    node: &Arc<Node>,
+    Origin { caller, force }: Origin,
+    request: Request,
+) -> Result<Response, Error> {
     node.check_known_everywhere(&request)?;
     let managers: Vec<HostId> = node.state(|state| state.managers().map(|host| host.id).collect());
     let distances = managers.iter().map(|id| node.gossip.round_trip(*id));
@@ -87,6 +109,8 @@ pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Er
             local: node.local(),
             called: None,
         }),
+        caller,
+        force,
         ..RequestEnvelope::new(have, request)
     };
     let mut hint: Option<Leader> = None;

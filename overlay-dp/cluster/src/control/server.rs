@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::admit::{check_can_manage, check_info, join, rejoin, renew};
 use super::placement::is_behind_nat;
-use super::{exchange_on, reach};
+use super::{audit, exchange_on, guard, reach};
 use crate::managers::Raft;
 use crate::node::{Node, count};
 use crate::pki;
@@ -329,6 +329,8 @@ async fn member(
         id,
         again,
         route,
+        caller,
+        force,
     } = ask;
     let from = sender.host;
     // The update includes the effect of the request.
@@ -366,6 +368,7 @@ async fn member(
     }
     node.check_known_everywhere(&request)
         .map_err(|error| denied(error.to_string()))?;
+    let _membership = guard::check(node, raft, from, &request, force).await?;
     let command = match request {
         Request::Join { .. } | Request::Rejoin { .. } => {
             return Err(denied("this host is already a member"));
@@ -489,10 +492,9 @@ async fn member(
         Request::RotateCa(rotation, since) => Command::RotateCa(rotation, since),
         Request::Leave => Command::HostRemove { id: from },
     };
-    let (_, reply) = match id {
-        Some(id) => raft.request(id, again, command).await?,
-        // Release 0.1.0 sends no request id.
-        None => raft.propose(command).await?,
-    };
+    let record = read(raft, |it| audit::record(it.state(), from, caller, &command))?;
+    // Release 0.1.0 sends no request id.
+    let id = id.map(|id| (id, again));
+    let (_, reply) = raft.submit(id, command, record).await?;
     done(reply)
 }

@@ -50,7 +50,11 @@ pub async fn join_manager(test: u8, n: u8, manager: &TestHost) -> TestHost {
     let token = manager.cluster.token(true).await.unwrap();
     let addr = manager.control_addr();
     let host = start(dir, config, Start::Join { addr, token }).await;
-    manager.cluster.set_role(host.id(), true).await.unwrap();
+    manager
+        .cluster
+        .set_role(host.id(), true, false)
+        .await
+        .unwrap();
     host
 }
 

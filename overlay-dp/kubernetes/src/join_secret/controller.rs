@@ -125,7 +125,7 @@ impl Controller {
             let silent = self.silent.get(&host.id);
             if silent.is_some_and(|since| since.elapsed() >= SILENT) {
                 tracing::info!(host = %host.name, "removing a host that is no Kubernetes node any more");
-                self.cluster.host_remove(host.id).await?;
+                self.cluster.host_remove(host.id, false).await?;
             } else {
                 nodes.insert(host.name);
             }
@@ -163,7 +163,7 @@ impl Controller {
             Some(Change::Demote(id)) => (id, false),
         };
         tracing::info!(host = %id, manager, "changing a host's role");
-        Ok(self.cluster.set_role(id, manager).await?)
+        Ok(self.cluster.set_role(id, manager, false).await?)
     }
 
     /// Makes the Secret name this cluster, all of its managers, and these nodes.

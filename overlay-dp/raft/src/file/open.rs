@@ -16,6 +16,7 @@ use super::values::{
     FileError, HEAD, META, PURGED, SNAPSHOT, VOTE, encode, entry, get, place, put,
 };
 use super::{Head, RaftFile, Seed, path};
+use crate::audit::Records;
 use crate::error::OpenError;
 use crate::format;
 use crate::machine::split;
@@ -114,6 +115,7 @@ impl RaftFile {
             head: Mutex::default(),
             covered: Mutex::default(),
             lost: None,
+            audit: Records::default(),
         }
     }
 

@@ -33,7 +33,7 @@ fn id(raft: &Raft) -> RequestId {
 }
 
 async fn first(raft: &Raft, id: RequestId, command: Command) -> (Version, Reply) {
-    raft.request(id, false, command).await.unwrap()
+    raft.submit(Some((id, false)), command, None).await.unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -53,16 +53,22 @@ async fn a_repeated_request_has_the_first_answer() {
         let leader = cluster.await_leader().await;
         let raft = cluster.get(leader);
         assert_eq!(
-            raft.request(made, true, network("a")).await.as_ref(),
+            raft.submit(Some((made, true)), network("a"), None)
+                .await
+                .as_ref(),
             Ok(&answers[0])
         );
         assert_eq!(
-            raft.request(removed, true, remove("a")).await.as_ref(),
+            raft.submit(Some((removed, true)), remove("a"), None)
+                .await
+                .as_ref(),
             Ok(&answers[1])
         );
         // A late copy, from a connection that was given up.
         assert_eq!(
-            raft.request(removed, false, remove("a")).await.as_ref(),
+            raft.submit(Some((removed, false)), remove("a"), None)
+                .await
+                .as_ref(),
             Ok(&answers[1])
         );
         let Reply::Network(other) = &other.1 else {
@@ -83,8 +89,8 @@ async fn two_of_one_request_at_a_time_are_one() {
     for n in 0..20 {
         let (name, id) = (format!("n{n}"), id(raft));
         let (one, other) = tokio::join!(
-            raft.request(id, false, network(name.as_str())),
-            raft.request(id, n % 2 == 0, network(name.as_str())),
+            raft.submit(Some((id, false)), network(name.as_str()), None),
+            raft.submit(Some((id, n % 2 == 0)), network(name.as_str()), None),
         );
         assert_eq!(one.unwrap(), other.unwrap());
     }
@@ -103,7 +109,10 @@ async fn a_restarted_manager_knows_what_it_can_know() {
     let gone = first(cluster.get(1), old, network("a")).await;
     cluster.crash(1).await;
     cluster.get(1).ensure_linear().await.unwrap();
-    let again = cluster.get(1).request(old, true, network("a")).await;
+    let again = cluster
+        .get(1)
+        .submit(Some((old, true)), network("a"), None)
+        .await;
     assert_eq!(again, Ok(gone));
 
     for n in 0..80 {
@@ -115,9 +124,15 @@ async fn a_restarted_manager_knows_what_it_can_know() {
     cluster.crash(1).await;
     cluster.get(1).ensure_linear().await.unwrap();
     // The snapshot may include it, but no longer tells its outcome.
-    let again = cluster.get(1).request(old, true, network("b")).await;
+    let again = cluster
+        .get(1)
+        .submit(Some((old, true)), network("b"), None)
+        .await;
     assert_eq!(again, Err(ProposeError::Unknown));
-    let again = cluster.get(1).request(new, true, network("b")).await;
+    let again = cluster
+        .get(1)
+        .submit(Some((new, true)), network("b"), None)
+        .await;
     again.unwrap();
 }
 

@@ -20,7 +20,6 @@ use overlay_kubernetes::ApiServer;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::stop::may_leave;
 use super::{Agent, Call, Exit};
 use crate::addresses::Addresses;
 use crate::encryption::KeyBook;
@@ -73,14 +72,23 @@ impl AgentHandle {
         }
     }
 
+    /// A handle whose changes the audit log attributes to a front end, and to its local user.
+    #[must_use]
+    pub fn on_behalf_of(self, front_end: &str, user: Option<String>) -> AgentHandle {
+        let cluster = self.cluster.on_behalf_of(front_end, user);
+        AgentHandle { cluster, ..self }
+    }
+
     /// Leaves the cluster, undoes everything, and stops the agent.
     ///
     /// # Errors
-    /// Without `force`, refuses if this is the only manager of several hosts.
+    /// Without `force`, refuses what would destroy the cluster or its quorum.
     pub async fn leave(&self, force: bool) -> Result<Detached> {
-        may_leave(&self.cluster, force)?;
+        if !force {
+            self.cluster.prepare_to_leave().await?;
+        }
         let (reply, detached) = oneshot::channel();
-        self.end(Exit::Detach(reply)).await?;
+        self.end(Exit::Detach(self.cluster.clone(), reply)).await?;
         detached.await.ok().with_context(stopping)
     }
 

@@ -247,7 +247,8 @@ impl Config {
         let fallback = variable("OVERLAY_DP_INSTANCE");
         let name = self.instance.clone().or(fallback);
         let instance = Instance::new(name.as_deref().unwrap_or("default"))
-            .map_err(|error| Error::new(CONFIG, format!("'instance': {error}")))?;
+            .map_err(|error| Error::new(CONFIG, format!("'instance': {error}")))?
+            .used_by("cni");
         Ok(match &self.socket {
             Some(socket) => instance.at(socket.clone()),
             None => instance,

@@ -31,7 +31,7 @@ spec:
             # The configuration first: nobody is to begin anything here any more.
             - |
               rm -f /host/net.d/10-overlay-dp.conflist
-              overlay-dp detach
+              overlay-dp detach --force
               rm -f /host/bin/overlay-dp
               {{- with .Values.cni.optionalBinDir }}
               if [ -w /host/lib/{{ base . }} ]; then rm -f /host/lib/{{ base . }}/overlay-dp; fi

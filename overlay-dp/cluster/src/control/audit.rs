@@ -1,0 +1,127 @@
+//! Describes commands for the audit log.
+
+use overlay_core::cluster_state::{CaStep, ClusterState, Command};
+use overlay_core::model::HostId;
+use overlay_raft::{AuditRecord, Caller};
+
+use crate::node::Node;
+use crate::token::{ca_name, redact};
+
+/// Maximum length of a text from another host, in characters.
+const MAX_TEXT: usize = 256;
+
+/// The record of a command that the member `from` has asked for.
+pub fn record(
+    state: &ClusterState,
+    from: HostId,
+    caller: Option<Caller>,
+    command: &Command,
+) -> Option<AuditRecord> {
+    let (action, object) = describe(state, command)?;
+    let caller = caller.unwrap_or_else(|| front_end("agent"));
+    Some(AuditRecord {
+        action: action.to_owned(),
+        object: bounded(&object),
+        host: host_name(state, from),
+        caller: Caller {
+            front_end: bounded(&caller.front_end),
+            user: caller.user.as_deref().map(bounded),
+        },
+    })
+}
+
+/// The record of a host that joins with a token. `token` is the id of a limited one.
+pub fn admission(name: &str, manager: bool, token: Option<&str>) -> AuditRecord {
+    let action = match manager {
+        true => "host.join-as-manager",
+        false => "host.join",
+    };
+    AuditRecord {
+        action: action.to_owned(),
+        object: name.to_owned(),
+        host: name.to_owned(),
+        caller: front_end(&token.map_or("token".to_owned(), |id| format!("token:{id}"))),
+    }
+}
+
+/// Logs that this host has recovered or restored the cluster, which no Raft entry records.
+pub fn log_takeover(node: &Node, action: &str, caller: Option<Caller>) {
+    let host = node.info().name;
+    let record = AuditRecord {
+        action: action.to_owned(),
+        object: host.clone(),
+        host,
+        caller: caller.unwrap_or_else(|| front_end("agent")),
+    };
+    record.log(node.version());
+}
+
+/// A caller without a user.
+pub fn front_end(name: &str) -> Caller {
+    Caller {
+        front_end: name.to_owned(),
+        user: None,
+    }
+}
+
+/// The action and its object. `None` for leases, which hosts change all the time, and for commands
+/// that no member can ask for.
+fn describe(state: &ClusterState, command: &Command) -> Option<(&'static str, String)> {
+    let host = |id: &HostId| host_name(state, *id);
+    let choose = |condition: &bool, yes, no| if *condition { yes } else { no };
+    Some(match command {
+        Command::Grant { .. }
+        | Command::Return { .. }
+        | Command::Unwant { .. }
+        | Command::Merge { .. }
+        | Command::HostAdd { .. }
+        | Command::HostAddLarge { .. }
+        | Command::HostAddByToken { .. } => return None,
+        Command::HostUpdate { id, .. } => ("host.update", host(id)),
+        Command::HostRemove { id } => ("host.remove", host(id)),
+        Command::SetRole { id, manager } => {
+            (choose(manager, "host.promote", "host.demote"), host(id))
+        }
+        Command::NetworkCreate { spec, .. } => ("network.create", spec.name.clone()),
+        Command::NetworkRemove { name } => ("network.remove", name.clone()),
+        Command::NetworkEverywhere { name } => ("network.everywhere", name.clone()),
+        Command::NetworkSwitch { name, .. } => ("network.encrypt", name.clone()),
+        Command::ServiceCreate { spec, .. } => ("service.create", spec.name.clone()),
+        Command::ServiceUpdate { name, .. } => ("service.update", name.clone()),
+        Command::ServiceRemove { name } => ("service.remove", name.clone()),
+        Command::PolicyAdd { spec } => ("policy.add", spec.name.clone()),
+        Command::PolicyRemove { name } => ("policy.remove", name.clone()),
+        Command::PolicyDefault { network, deny } => {
+            let action = choose(deny, "policy.default-deny", "policy.default-allow");
+            (action, network.clone())
+        }
+        Command::TokenRotate { manager, .. } => {
+            let role = choose(manager, "manager", "worker");
+            ("token.rotate", role.to_owned())
+        }
+        Command::TokenCreate { token, .. } => ("token.create", token.id()),
+        Command::TokenRemove(id, _) => ("token.remove", id.clone()),
+        Command::NatTraversal(settings, _) => {
+            let value = choose(&settings.is_some(), "on", "off");
+            ("cluster.nat-traversal", value.to_owned())
+        }
+        Command::RotateCa(rotation, _) => {
+            let action = match rotation.step {
+                CaStep::Trust => "ca.trust",
+                CaStep::Issue => "ca.issue",
+                CaStep::Retire => "ca.retire-previous",
+            };
+            (action, ca_name(&rotation.cert))
+        }
+    })
+}
+
+fn host_name(state: &ClusterState, id: HostId) -> String {
+    let name = state.host(id).map(|host| host.name.clone());
+    name.unwrap_or_else(|| id.to_string())
+}
+
+/// A token may have been pasted in the place of a name.
+fn bounded(text: &str) -> String {
+    redact(text).chars().take(MAX_TEXT).collect()
+}
