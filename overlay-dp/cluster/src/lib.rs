@@ -25,6 +25,7 @@ mod cluster;
 mod control;
 mod error;
 mod file;
+mod foreign;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gossip;
@@ -52,6 +53,7 @@ pub use control::guard::RoleChange;
 pub use control::{DEFAULT_PORT as CONTROL_PORT, find_manager, literal, resolve};
 pub use error::Error;
 pub use file::replace as replace_file;
+pub use foreign::Mismatch;
 pub use gossip::NetworkSubscription;
 pub use journal::Journal;
 pub use leaving::check_may_delete;

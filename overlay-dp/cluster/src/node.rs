@@ -18,6 +18,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use crate::addresses::Addresses;
 use crate::api::{Counters, Event};
 use crate::error::Error;
+use crate::foreign::{self, Call, Sightings};
 use crate::gossip::Gossip;
 use crate::managers::{self, Raft};
 use crate::paths::PathLayer;
@@ -61,6 +62,7 @@ pub struct Node {
     /// Held by the leader from the check of a change of membership until that is applied.
     pub membership: tokio::sync::Mutex<()>,
     pub recovery: Recovery,
+    pub foreign: Sightings,
     pub gossip: Gossip,
     pub addresses: Addresses,
     pub paths: Arc<PathLayer>,
@@ -149,6 +151,7 @@ impl Node {
             role: tokio::sync::Mutex::default(),
             membership: tokio::sync::Mutex::default(),
             recovery: Recovery::default(),
+            foreign: Sightings::default(),
             gossip: parts.gossip,
             addresses: parts.addresses,
             paths: PathLayer::new(parts.me, SocketAddr::new(parts.local, 0)),
@@ -361,7 +364,9 @@ impl Node {
         let before = self.sockets.lock().gossip.replace(socket.clone());
         let served = self.clone();
         let serve = move |connection| served.serve(connection);
-        self.spawn(transport::accept(socket, serve));
+        let called = self.clone();
+        let distrusted = move |from, host| foreign::record(&called, from, Call::Incoming(host));
+        self.spawn(transport::accept(socket, serve, distrusted));
         Ok(before)
     }
 
@@ -371,7 +376,7 @@ impl Node {
         let before = self.sockets.lock().control.replace(socket.clone());
         let served = self.clone();
         let serve = move |connection| control::accepted(&served, connection);
-        self.spawn(transport::accept(socket, serve));
+        self.spawn(transport::accept(socket, serve, |_, _| ()));
         Ok(before)
     }
 

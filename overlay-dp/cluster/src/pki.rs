@@ -37,7 +37,7 @@ mod former;
 mod joiner;
 
 pub use former::{former_host, request_for};
-pub use joiner::{Presented, joiner, tls_joiner};
+pub use joiner::{ForeignCert, Presented, joiner, tls_joiner};
 
 /// A name that only managers' certificates have. A joiner sends its secret to nobody else.
 pub const MANAGER_NAME: &str = "managers.overlay-dp";
@@ -62,6 +62,11 @@ fn crypto(error: impl std::fmt::Display) -> Error {
 /// The name in a host's certificate.
 pub fn host_name(id: HostId) -> String {
     format!("{id}{HOST_DOMAIN}")
+}
+
+/// The reverse of [`host_name`].
+pub fn host_named(name: &str) -> Option<HostId> {
+    name.strip_suffix(HOST_DOMAIN)?.parse().ok()
 }
 
 /// Creates a key, and a request to certify it. Returns both, DER-encoded. The key never leaves this

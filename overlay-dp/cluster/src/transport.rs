@@ -13,8 +13,8 @@ use overlay_core::model::HostId;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{
     ClientConfig, Connection, ConnectionError, Endpoint, EndpointConfig, IdleTimeout, Incoming,
-    ReadError, ReadExactError, RecvStream, SendStream, ServerConfig, TransportConfig, VarInt,
-    WriteError,
+    ReadError, ReadExactError, RecvStream, SendStream, ServerConfig, TransportConfig,
+    TransportErrorCode, VarInt, WriteError,
 };
 use rustls::pki_types::CertificateDer;
 use serde::Serialize;
@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::error::Error;
-use crate::pki::host_of;
+use crate::pki::{host_named, host_of};
 
 /// The protocol of a port. Its ALPN name ends with the number of the format that messages use.
 #[derive(Clone, Copy)]
@@ -277,8 +277,13 @@ pub async fn while_alive<T>(
 }
 
 /// Accepts connections until the socket is closed, and passes those whose handshake succeeds to
-/// `serve`, which must return at once.
-pub async fn accept(endpoint: Endpoint, serve: impl Fn(Connection) + Clone + Send + 'static) {
+/// `serve`. If a caller rejects this host's CA, `distrusted` gets its address and the host that it
+/// has expected. Both must return at once.
+pub async fn accept(
+    endpoint: Endpoint,
+    serve: impl Fn(Connection) + Clone + Send + 'static,
+    distrusted: impl Fn(SocketAddr, HostId) + Clone + Send + 'static,
+) {
     let slots = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     while let Some(incoming) = endpoint.accept().await {
         let Ok(slot) = slots.clone().try_acquire_owned() else {
@@ -290,25 +295,44 @@ pub async fn accept(endpoint: Endpoint, serve: impl Fn(Connection) + Clone + Sen
             let _ = incoming.retry();
             continue;
         }
-        let serve = serve.clone();
+        let (serve, distrusted) = (serve.clone(), distrusted.clone());
         tokio::spawn(async move {
-            if let Some(connection) = handshake(incoming, slot).await {
+            if let Some(connection) = handshake(incoming, slot, distrusted).await {
                 serve(connection);
             }
         });
     }
 }
 
-async fn handshake(incoming: Incoming, _slot: OwnedSemaphorePermit) -> Option<Connection> {
+async fn handshake(
+    incoming: Incoming,
+    _slot: OwnedSemaphorePermit,
+    distrusted: impl Fn(SocketAddr, HostId),
+) -> Option<Connection> {
     let from = incoming.remote_address();
-    match timeout(PATIENCE, incoming.accept().ok()?).await {
-        Ok(Ok(connection)) => Some(connection),
-        Ok(Err(error)) => {
-            tracing::debug!(%from, %error, "handshake failed");
-            None
+    let mut connecting = incoming.accept().ok()?;
+    let finished = async {
+        let hello = connecting.handshake_data().await.ok();
+        let hello = hello.and_then(|data| data.downcast::<HandshakeData>().ok());
+        let expected = hello.and_then(|hello| host_named(&hello.server_name?));
+        (expected, connecting.await)
+    };
+    let (expected, outcome) = timeout(PATIENCE, finished).await.ok()?;
+    if let Err(error) = &outcome {
+        tracing::debug!(%from, %error, "handshake failed");
+        if let (Some(host), ConnectionError::ConnectionClosed(close)) = (expected, error)
+            && is_unknown_ca(close.error_code)
+        {
+            distrusted(from, host);
         }
-        Err(_) => None,
     }
+    outcome.ok()
+}
+
+/// Whether this is the TLS alert for a certificate of another CA: `unknown_ca`, or `decrypt_error`,
+/// because the CAs of all clusters have the same name (RFC 8446, section 6.2).
+fn is_unknown_ca(code: TransportErrorCode) -> bool {
+    [48, 51].map(TransportErrorCode::crypto).contains(&code)
 }
 
 /// The authenticated host at the other end of a connection.
@@ -377,6 +401,12 @@ pub enum StreamError {
 }
 
 impl StreamError {
+    /// Whether this host has rejected the other side's certificate, because it is of another CA.
+    pub fn is_unknown_ca(&self) -> bool {
+        matches!(self, StreamError::Connection(ConnectionError::TransportError(error))
+            if is_unknown_ca(error.code))
+    }
+
     /// Whether the other side has closed the connection for this reason.
     pub fn closed(&self, reason: CloseReason) -> bool {
         let lost = match self {

@@ -3,12 +3,19 @@
 use super::Cluster;
 use crate::control::audit;
 use crate::error::Error;
+use crate::foreign::{self, Mismatch};
 use crate::recovery::{self, Conflict, RecoverOptions, RecoveryReport};
 
 impl Cluster {
     /// The hosts whose cluster state this manager's doesn't include. Empty on workers.
     pub fn conflicts(&self) -> Vec<Conflict> {
         recovery::conflicts(&self.node)
+    }
+
+    /// The members in whose place an agent with another CA answers, and this host if such agents
+    /// take it for one of theirs.
+    pub fn mismatches(&self) -> Vec<Mismatch> {
+        foreign::mismatches(&self.node)
     }
 
     /// What the last restore or recovery on this host has done, since the agent started. Includes

@@ -247,7 +247,7 @@ async fn call_stranger(
     }
     .await;
     let ca = match presented.get() {
-        Some(Presented::Other) => return Err(Error::OtherCluster(addr)),
+        Some(Presented::Other(_)) => return Err(Error::OtherCluster(addr)),
         Some(Presented::Ca(ca)) => ca.clone(),
         Some(Presented::NotToday { now, begin, end }) => {
             return Err(Error::ClocksDisagree {

@@ -13,6 +13,7 @@ use super::neighbours::{keep, unlinked, unneeded};
 use super::{datagrams, stream};
 use crate::addresses::private;
 use crate::control;
+use crate::foreign::{self, Call};
 use crate::node::{Node, count};
 use crate::transport::{self, CloseReason, PATIENCE, peer};
 use crate::wire::{Request, Response};
@@ -86,7 +87,12 @@ async fn connect(node: &Arc<Node>, host: HostId) -> Option<Connection> {
     let connection = timeout(PATIENCE, node.dial(host, addr, node.gossip_client()))
         .await
         .ok()?
-        .inspect_err(|error| tracing::debug!(%host, %error, "can't call"))
+        .inspect_err(|error| {
+            tracing::debug!(%host, %error, "can't call");
+            if error.is_unknown_ca() {
+                foreign::record(node, addr, Call::Outgoing(host));
+            }
+        })
         .ok()?;
     serve(node, connection, host);
     // That may be the other host's call instead.

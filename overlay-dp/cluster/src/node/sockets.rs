@@ -77,7 +77,7 @@ impl Node {
             for endpoint in [&members, &strangers] {
                 let served = self.clone();
                 let serve = move |connection| served.serve(connection);
-                self.spawn(transport::accept(endpoint.clone(), serve));
+                self.spawn(transport::accept(endpoint.clone(), serve, |_, _| ()));
             }
             (sockets.members, sockets.strangers) = (Some(members), Some(strangers));
         }

@@ -2,13 +2,14 @@
 
 use std::sync::{Arc, OnceLock};
 
+use overlay_core::model::HostId;
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
 
-use super::{crypto, day, provider, validity, verifier};
+use super::{crypto, day, host_of, is_manager, provider, validity, verifier};
 use crate::error::Error;
 use crate::token::{Fingerprint, fingerprint};
 use crate::transport::Protocol;
@@ -18,8 +19,8 @@ use crate::transport::Protocol;
 pub enum Presented {
     /// A manager of the token's cluster. Contains the CA's certificate.
     Ca(Vec<u8>),
-    /// A host of another cluster.
-    Other,
+    /// A host of another cluster, with what it claims if that can be read.
+    Other(Option<ForeignCert>),
     /// A worker of the token's cluster.
     Worker,
     /// A host with the right CA, but with a certificate that isn't valid today.
@@ -31,6 +32,36 @@ pub enum Presented {
         /// The last day on which it is valid.
         end: String,
     },
+}
+
+/// What the certificate of a host with another CA says. It is not verified.
+#[derive(Clone, Copy, Debug)]
+pub struct ForeignCert {
+    /// The host's id.
+    pub host: HostId,
+    /// Whether it is a manager's certificate.
+    pub is_manager: bool,
+    /// Its CA.
+    pub ca: Fingerprint,
+    /// When the CA's validity begins, in Unix seconds.
+    ca_begin: u64,
+}
+
+impl ForeignCert {
+    fn parse(cert: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> Option<ForeignCert> {
+        let ca = chain.first()?;
+        Some(ForeignCert {
+            host: host_of(cert)?,
+            is_manager: is_manager(cert),
+            ca: fingerprint(ca),
+            ca_begin: validity(ca)?.0,
+        })
+    }
+
+    /// Whether its CA was created after `ca`, or in the same second.
+    pub fn has_ca_after(&self, ca: &[u8]) -> bool {
+        validity(&ca.into()).is_some_and(|(begin, _)| self.ca_begin >= begin)
+    }
 }
 
 /// TLS settings for connecting to a manager without a certificate. The second value is set during
@@ -90,7 +121,8 @@ impl ServerCertVerifier for JoinVerifier {
             .iter()
             .find(|cert| fingerprint(cert) == self.ca)
         else {
-            let _ = self.presented.set(Presented::Other);
+            let cert = ForeignCert::parse(end_entity, intermediates);
+            let _ = self.presented.set(Presented::Other(cert));
             return Err(CertificateError::UnknownIssuer.into());
         };
         if let Some((begin, end)) = validity(end_entity)
