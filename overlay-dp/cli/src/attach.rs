@@ -36,8 +36,8 @@ pub struct AttachArgs {
     /// interface with the route to --join, or with the default route]
     #[arg(long, value_name = "NAME")]
     pub iface: Option<String>,
-    /// Manager of the cluster to join: its address or DNS name, with or without :PORT; a member needs
-    /// no token, and finds managers that have moved by this
+    /// Managers of the cluster to join, separated by commas: addresses or DNS names, with or without
+    /// :PORT; a member needs no token, and finds managers that have moved by this
     #[arg(long, value_name = "ADDRESS")]
     pub join: Option<String>,
     /// Kubernetes Secret that says where to join, in the agent's pod's namespace: while it is empty,

@@ -61,6 +61,11 @@ pub enum Error {
         "{0} is a worker: join at a manager's address, which 'overlay-dp host ls' on any host of the cluster shows"
     )]
     JoinAtWorker(SocketAddr),
+    /// The only address to join is this host's own.
+    #[error(
+        "--join names only this host, which is no member of that cluster: add another manager's address, or restore a backup, or omit --join and --token to create a new cluster"
+    )]
+    JoinAtSelf,
     /// There is no answer from that address, or not from a manager.
     #[error(
         "can't join at {addr}/udp: {problem}; check that the first host runs, that this is its --control-port (2377 by default), and that no firewall drops it; where UDP is blocked, run 'overlay-dp cluster nat-traversal on' on a manager"

@@ -11,7 +11,7 @@ use anyhow::{Result, bail};
 use overlay_cluster::StoredSummary;
 use overlay_common::wire::Family;
 use overlay_host::uplink::family_of;
-use overlay_host::{DefaultUplink, Netlink, Uplink, UplinkSpec};
+use overlay_host::{DefaultUplink, Netlink, Routed, Uplink, UplinkSpec};
 use tokio::time::{sleep, timeout};
 
 use super::uplink::PEERS;
@@ -120,9 +120,10 @@ async fn look(
     options: &Options,
     mut spec: UplinkSpec,
 ) -> overlay_host::Result<(Uplink, Option<&'static str>)> {
+    spec.peers = without_own(host, spec.peers).await;
     // A member must not wait for DNS, and knows other hosts anyway.
     if let Some(join) = options.join.as_deref().filter(|_| spec.peers.is_empty()) {
-        spec.peers = resolve(join).await;
+        spec.peers = without_own(host, resolve(join).await).await;
         if spec.peers.first().is_some_and(IpAddr::is_ipv6) {
             spec.family = spec.family.or(Some(Family::V6));
         }
@@ -149,6 +150,17 @@ async fn look(
         uplink.ok_or(overlay_host::Error::NoAddress(name))?,
         Some(why),
     ))
+}
+
+/// Drops this host's own addresses: a manager may have the same `--join` as all other hosts.
+async fn without_own(host: &Netlink, all: Vec<IpAddr>) -> Vec<IpAddr> {
+    let mut others = Vec::new();
+    for ip in all {
+        if !matches!(host.look_up_route(ip, None).await, Ok(Routed::Local)) {
+            others.push(ip);
+        }
+    }
+    others
 }
 
 /// The addresses behind `--join`, IPv4 first, if it can be resolved yet.

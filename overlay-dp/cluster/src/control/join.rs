@@ -107,6 +107,12 @@ async fn ask_admission(
 ) -> Result<(SocketAddr, Vec<u8>, Response), Error> {
     let ask = RequestEnvelope::new(Version::default(), request);
     let mut addresses = resolve_for(addr, config.vtep).await?;
+    // All hosts may have the same list, the managers too.
+    let own = [config.vtep, config.local].map(|ip| SocketAddr::new(ip, config.control_port));
+    addresses.retain(|addr| !own.contains(addr));
+    if addresses.is_empty() {
+        return Err(Error::JoinAtSelf);
+    }
     loop {
         match ask_admission_at(endpoint, addresses.remove(0), token, config, &ask).await {
             // A name may also stand for hosts that are down, or no longer managers.

@@ -19,11 +19,25 @@ pub fn literal(addr: &str) -> Option<SocketAddr> {
     alone.or_else(|_| addr.parse()).ok()
 }
 
-/// All addresses behind a manager's address or name.
+/// All addresses behind managers' addresses or names, which are separated by commas.
 ///
 /// # Errors
-/// Returns an error if the resolver doesn't know the name, or doesn't answer in ten seconds.
-pub async fn resolve(addr: &str) -> Result<Vec<SocketAddr>, Error> {
+/// Returns an error if the resolver knows none of the names, or doesn't answer in ten seconds.
+pub async fn resolve(list: &str) -> Result<Vec<SocketAddr>, Error> {
+    let (mut found, mut failure) = (Vec::new(), None);
+    for addr in list.split(',').map(str::trim).filter(|it| !it.is_empty()) {
+        match resolve_one(addr).await {
+            Ok(addresses) => found.extend(addresses),
+            Err(error) => failure = Some(error),
+        }
+    }
+    match found.is_empty() {
+        true => Err(failure.unwrap_or_else(|| failed(list, "it has no address"))),
+        false => Ok(found),
+    }
+}
+
+async fn resolve_one(addr: &str) -> Result<Vec<SocketAddr>, Error> {
     if let Some(addr) = literal(addr) {
         return Ok(vec![addr]);
     }
