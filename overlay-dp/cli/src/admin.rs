@@ -1,10 +1,8 @@
 //! `host`, `token`, `cluster` and `verify`.
 
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::Subcommand;
 use hyper::Method;
 use overlay_api::Instance;
@@ -12,14 +10,13 @@ use overlay_api::admin::{
     ClusterInfo, Finding, HostDetail, HostInfo, HostRemove, RecoverRequest, Recovery, Role,
     VerifyRequest,
 };
-use overlay_api::client::{agent_runs, call, fetch};
+use overlay_api::client::call;
 use overlay_api::tokens::RotatedCa;
-use tempfile::NamedTempFile;
 
 use super::batch::Batch;
 use super::listing::Listing;
 use super::nat_traversal::{self, NatTraversalCommand};
-use super::{lines, path_part, print, render};
+use super::{backup, lines, path_part, print, render};
 
 /// `host`
 #[derive(Debug, Subcommand)]
@@ -102,7 +99,7 @@ pub enum ClusterCommand {
     /// Replace the cluster's CA and all certificates, while traffic goes on
     #[command(
         after_help = "Run this on a manager, after removing one that is no longer trusted. All hosts must be up. It \
-    ends all join tokens, and makes earlier backups useless.
+    ends all join tokens, and makes earlier backups stale.
 
 Example:
   overlay-dp cluster rotate-ca && overlay-dp cluster backup /root/overlay-dp.backup"
@@ -110,13 +107,15 @@ Example:
     RotateCa,
     /// Back up the cluster to a file: networks, hosts, addresses, tokens, and the CA with its key
     #[command(
-        after_help = "Anyone who has this file can act as a manager: protect it like a private key.
+        after_help = "Anyone who has this file can act as a manager: protect it like a private key. Managers \
+    also keep a few backups by themselves: see 'cluster status'.
 
-Example:
-  overlay-dp cluster backup /root/overlay-dp.backup"
+Examples:
+  overlay-dp cluster backup /root/overlay-dp.backup
+  overlay-dp cluster backup - | gpg --encrypt -r ops > overlay-dp.backup.gpg"
     )]
     Backup {
-        /// File to create
+        /// A new or empty file, an earlier backup, a pipe, or - for standard output
         file: PathBuf,
     },
     /// Restore a backup: the next 'attach' on this host starts the cluster from it, as its only
@@ -130,8 +129,11 @@ Example:
   overlay-dp detach --force && overlay-dp cluster restore /root/overlay-dp.backup && overlay-dp attach"
     )]
     Restore {
-        /// Backup file
+        /// Backup file, or - for standard input
         file: PathBuf,
+        /// Restore it even if its hosts have got a new CA since, and won't accept this one
+        #[arg(long)]
+        force: bool,
     },
     /// Make the cluster whole after managers were lost or put back to a snapshot
     #[command(
@@ -222,100 +224,28 @@ pub(super) async fn cluster(
             let info: ClusterInfo = call(instance, Method::GET, "/v1/cluster", none).await?;
             print(json, &info, || render::admin::cluster(&info))
         }
-        ClusterCommand::Backup { file } => {
-            let bytes = backup(instance, &file).await?;
-            print(json, &serde_json::json!({ "bytes": bytes }), || {
-                format!("{}: {bytes} bytes", file.display())
-            })
-        }
+        ClusterCommand::Backup { file } => backup::backup(instance, json, &file).await,
         ClusterCommand::NatTraversal(command) => nat_traversal::run(instance, json, command).await,
         ClusterCommand::RotateCa => {
             let done: RotatedCa =
                 call(instance, Method::POST, "/v1/cluster/rotate-ca", none).await?;
             print(json, &done, || {
                 format!(
-                    "The new CA {} is in use on all hosts ({}).\nEarlier tokens and backups no longer work: run 'overlay-dp \
-                     cluster backup' now.",
+                    "The new CA {} is in use on all hosts ({}).\nEarlier tokens no longer work, and earlier backups are \
+                     stale: run 'overlay-dp cluster backup' now.",
                     done.fingerprint, done.hosts
                 )
             })
         }
-        ClusterCommand::Restore { file } => restore(instance, json, &file).await,
+        ClusterCommand::Restore { file, force } => {
+            backup::restore(instance, json, &file, force).await
+        }
         ClusterCommand::Recover { force, trust } => {
             let ask = Some(&RecoverRequest { force, trust });
             let done: Recovery = call(instance, Method::POST, "/v1/cluster/recover", ask).await?;
             print(json, &done, || render::recovery::result(&done))
         }
     }
-}
-
-/// Writes a backup. An earlier one is replaced only once the new one is complete.
-async fn backup(instance: &Instance, file: &Path) -> Result<usize> {
-    match std::fs::read(file) {
-        Ok(old) if overlay_cluster::describe_backup(&old).is_ok() => {}
-        Ok(_) => bail!(
-            "{} exists and is no backup: choose another name",
-            file.display()
-        ),
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => return Err(error).with_context(|| format!("can't read {}", file.display())),
-    }
-    let folder = file
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty());
-    // Create the file first: there is no point in getting a backup that can't be saved. Only its owner may read it.
-    let mut out = NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))
-        .with_context(|| format!("can't make {}", file.display()))?;
-    let none = None::<&()>;
-    let bytes = fetch(instance, Method::GET, "/v1/cluster/backup", none).await?;
-    out.write_all(&bytes)?;
-    out.as_file().sync_all()?;
-    out.persist(file)
-        .with_context(|| format!("can't make {}", file.display()))?;
-    Ok(bytes.len())
-}
-
-async fn restore(instance: &Instance, json: bool, file: &Path) -> Result<()> {
-    if agent_runs(instance).await {
-        bail!(
-            "an agent is running here: stop it first, or run 'overlay-dp detach' if this host is \
-             to leave its current cluster"
-        );
-    }
-    let bytes = std::fs::read(file).with_context(|| format!("can't read {}", file.display()))?;
-    let what = prepare_restore(instance, &bytes)?;
-    print(json, &serde_json::json!({ "backup": what }), || {
-        format!(
-            "{what}\nThe next 'overlay-dp attach' on this host starts the cluster from this \
-                 backup."
-        )
-    })
-}
-
-/// Stores a backup, from which the next start creates the cluster again. Returns a description
-/// of its contents.
-fn prepare_restore(instance: &Instance, backup: &[u8]) -> Result<String> {
-    let what = overlay_cluster::describe_backup(backup)?;
-    if overlay_cluster::stored(&instance.cluster_dir())?.is_some() {
-        bail!(
-            "this host is a member of a cluster: leave it first with 'overlay-dp detach --force'"
-        );
-    }
-    let path = instance.restore_file();
-    let dir = instance.state_dir();
-    let write = || -> Result<()> {
-        std::fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&dir)?;
-        let mut file = NamedTempFile::new_in(&dir)?;
-        file.write_all(backup)?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        Ok(())
-    };
-    write().with_context(|| format!("can't write {}", path.display()))?;
-    Ok(what)
 }
 
 /// Returns an error if there are differences that were not repaired.

@@ -5,6 +5,7 @@ mod add;
 mod admin;
 pub mod args;
 pub mod attach;
+mod backup;
 mod batch;
 pub mod capture;
 mod connect;

@@ -18,7 +18,8 @@ use crate::wire::HostInfo;
 /// This host's settings, and where it keeps its state.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Holds `state.json`, `state.journal`, `peers.json` and, on managers, the directory `raft`.
+    /// Holds `state.json`, `state.journal`, `peers.json` and, on managers, the directories `raft`
+    /// and `backups`.
     /// Created if absent.
     pub state_dir: PathBuf,
     /// The name that people see.

@@ -197,6 +197,14 @@ pub enum Error {
     /// The backup can't be restored.
     #[error("{0}")]
     Backup(String),
+    /// The cluster's CA was replaced after the backup.
+    #[error(
+        "this backup is older than the cluster's CA, so {host} and the other hosts would not accept it: restore one from after the last 'cluster rotate-ca', or without one, run 'overlay-dp cluster recover --force' on {host}, which needs no backup (--force restores it anyway, as a cluster without them)"
+    )]
+    StaleBackup {
+        /// A host that has the later CA.
+        host: String,
+    },
     /// Raft's store can't be used.
     #[error("{}: {problem}", path.display())]
     Raft {

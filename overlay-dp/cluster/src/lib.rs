@@ -21,6 +21,7 @@
 
 mod addresses;
 mod api;
+mod backups;
 mod cluster;
 mod control;
 mod error;
@@ -48,6 +49,7 @@ pub use api::{
     Announcements, Config, ControlStatus, Counters, Event, Incarnations, Member, MemberState,
     Start, StoredSummary, forget_if_expired, stored,
 };
+pub use backups::{AutomaticBackup, check_backup_is_current, describe_backup};
 pub use cluster::Cluster;
 pub use control::guard::RoleChange;
 pub use control::{DEFAULT_PORT as CONTROL_PORT, find_manager, literal, resolve};
@@ -57,11 +59,10 @@ pub use foreign::Mismatch;
 pub use gossip::NetworkSubscription;
 pub use journal::Journal;
 pub use leaving::check_may_delete;
-pub use overlay_raft::Quorum;
+pub use overlay_raft::{BACKUP_MAGIC, Quorum};
 pub use paths::{EspReceiver, PathCounter, PathCounters, PathEvent, PathLayer};
 pub use peers::PeerRequest;
 pub use recovery::{Conflict, RecoverOptions, RecoveryReport};
-pub use start::describe_backup;
 pub use token::{Token, TokenError, redact};
 
 #[cfg(test)]

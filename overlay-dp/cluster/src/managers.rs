@@ -9,6 +9,7 @@ use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use tokio::time::sleep;
 
+use crate::backups;
 use crate::control;
 use crate::error::Error;
 use crate::gossip;
@@ -209,6 +210,9 @@ async fn dismiss(node: &Arc<Node>, raft: &Raft) -> Result<(), Error> {
     node.set_raft(None);
     node.close_control().await;
     raft.shutdown().await;
+    if !node.is_manager(node.me) {
+        backups::remove_all(&node.dir)?;
+    }
     state::remove_raft(&node.dir)?;
     tracing::info!("this host is no longer a manager");
     Ok(())

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use crate::addresses::{self, Addresses, Kept};
 use crate::api::{Config, Event, Start};
+use crate::backups::{self, read_backup};
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::gossip::{self, Gossip};
@@ -153,6 +154,15 @@ async fn resume(
         true => Some(managers::open(dir, stored.id, wire.clone()).await?),
         false => None,
     };
+    match &raft {
+        Some(raft) if stored.release.as_deref() != Some(state::RELEASE) => {
+            backups::save_before_upgrade(dir, raft);
+        }
+        Some(_) => {}
+        // An earlier release, or a crash, may have ended this host's time as a manager.
+        None if !managers.contains(&stored.id) => backups::remove_all(dir)?,
+        None => {}
+    }
     // The state file may be about a second older than Raft's store.
     let newer = raft.as_ref().and_then(|raft| {
         raft.read(|machine| machine.update_for(stored.state_id(), Format::LATEST))
@@ -341,6 +351,7 @@ async fn run(
     node.spawn(managers::keep_role(node.clone()));
     node.spawn(managers::announce(node.clone()));
     node.spawn(node::keep(node.clone()));
+    node.spawn(backups::run(node.clone()));
     node.spawn(addresses::keep(node.clone()));
     node.spawn(recovery::watch(node.clone()));
     let given = manager.filter(|_| resumes);
@@ -363,23 +374,4 @@ fn wall_clock() -> u64 {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
-}
-
-/// Describes a backup's contents in one line.
-///
-/// # Errors
-/// Returns an error if the backup can't be restored.
-pub fn describe_backup(backup: &[u8]) -> Result<String, Error> {
-    let machine = read_backup(backup)?;
-    let state = machine.state();
-    let (hosts, networks) = (state.hosts().count(), state.networks().count());
-    let managers: Vec<&str> = state.managers().map(|host| host.name.as_str()).collect();
-    Ok(format!(
-        "{hosts} hosts, {networks} networks; its managers were {}",
-        managers.join(", ")
-    ))
-}
-
-fn read_backup(backup: &[u8]) -> Result<StateMachine, Error> {
-    overlay_raft::read_backup(backup).map_err(|error| Error::Backup(error.to_string()))
 }

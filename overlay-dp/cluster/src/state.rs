@@ -23,6 +23,8 @@ mod store;
 pub use changes::fuzzing;
 pub use store::{Store, Unsaved};
 
+/// The release that writes the state file.
+pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 const FILE: &str = "state.json";
 const RAFT: &str = "raft";
 /// The name of [`RAFT`] until there is a state file.
@@ -41,6 +43,8 @@ pub struct Stored {
     pub signature: Option<Signature>,
     /// The hosts that this one has seen being removed, oldest first.
     pub removed: Vec<HostId>,
+    /// The release that has written the file. `None` up to 0.3.0.
+    pub release: Option<String>,
 }
 
 /// The file's format of [`Stored`].
@@ -59,6 +63,8 @@ struct Written<'a> {
     signature: Option<Signature>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     removed: Vec<HostId>,
+    #[serde(default)]
+    release: Option<String>,
 }
 
 /// The part that says how to read the rest.
@@ -76,6 +82,7 @@ impl Stored {
             state,
             signature: None,
             removed: Vec::new(),
+            release: None,
         }
     }
 
@@ -168,7 +175,8 @@ pub fn remove_new_raft(dir: &Path) -> Result<(), Error> {
     remove_store(new_raft_dir(dir))
 }
 
-fn remove_store(path: PathBuf) -> Result<(), Error> {
+/// Removes a directory that holds the CA's key.
+pub fn remove_store(path: PathBuf) -> Result<(), Error> {
     match fs::remove_dir_all(&path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => {
             let problem = format!("can't be removed ({e}): remove it, it holds the cluster's key");
@@ -221,6 +229,7 @@ pub fn parse(path: &Path, bytes: &[u8]) -> Result<Stored, Error> {
         state: state.0,
         signature: written.signature,
         removed: written.removed,
+        release: written.release,
     };
     stored.identity.check(stored.id).map_err(|e| {
         error(format!(

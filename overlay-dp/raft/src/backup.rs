@@ -15,7 +15,8 @@ use crate::error::BackupError;
 use crate::format;
 use crate::machine::decode_machine;
 
-const MAGIC: &[u8; 8] = b"OVDPBKUP";
+/// The first bytes of every backup.
+pub const MAGIC: &[u8; 8] = b"OVDPBKUP";
 const HEAD: usize = 8 + 2 + 8;
 const SUM: usize = 32;
 

@@ -35,7 +35,7 @@ mod types;
 mod wire;
 
 pub use audit::{AuditRecord, Caller};
-pub use backup::takeover_now;
+pub use backup::{MAGIC as BACKUP_MAGIC, takeover_now};
 pub use error::{BackupError, OpenError, ProposeError, Unreachable};
 pub use network::Transport;
 pub use propose::RequestId;

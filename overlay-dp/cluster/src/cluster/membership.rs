@@ -13,7 +13,7 @@ use crate::control::guard::{self, RoleChange};
 use crate::control::{self, ask};
 use crate::error::Error;
 use crate::wire::Request;
-use crate::{leaving, state, transport};
+use crate::{backups, leaving, state, transport};
 
 /// How long a host may take to change its role.
 const ROLE_CHANGE: Duration = Duration::from_secs(20);
@@ -181,7 +181,9 @@ impl Cluster {
         sleep(FAREWELL).await;
         let node = node.clone();
         self.shutdown().await;
+        let _role = node.role.lock().await;
         // The state file goes last: a Raft store without one is taken for an incomplete copy.
+        backups::remove_all(&node.dir)?;
         state::remove_raft(&node.dir)?;
         node.forget_all().await?;
         match told {

@@ -7,6 +7,7 @@ use overlay_core::format::Only;
 use tokio::time::timeout;
 
 use super::Cluster;
+use crate::backups::{self, AutomaticBackup};
 use crate::error::Error;
 use crate::pki::{Identity, wall_clock};
 use crate::state;
@@ -119,6 +120,11 @@ impl Cluster {
             path: state::raft_dir(&self.node.dir),
             problem: error.to_string(),
         })
+    }
+
+    /// The newest backup that this host has made by itself. Only managers make any.
+    pub fn newest_backup(&self) -> Option<AutomaticBackup> {
+        backups::newest(&self.node.dir)
     }
 
     /// Waits until this manager's copy includes everything agreed on so far, or [`CATCH_UP`] is

@@ -13,7 +13,7 @@ use overlay_core::model::HostId;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 
 use super::changes::{self, SavedUpdate};
-use super::{Stored, Written, path, remove};
+use super::{RELEASE, Stored, Written, path, remove};
 use crate::error::Error;
 use crate::file;
 use crate::journal::Journal;
@@ -197,6 +197,7 @@ impl Saved {
             state: packed,
             signature,
             removed: whole.removed,
+            release: Some(RELEASE.to_owned()),
         };
         let content = serde_json::to_vec_pretty(&written)?;
         file::replace(&path(dir), &content)?;
