@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail};
+use overlay_api::Instance;
 use overlay_cluster::{Cluster, Config, Start};
 use overlay_common::esp;
 use overlay_core::cluster_state::ClusterState;
@@ -97,14 +98,11 @@ pub fn choose_start(options: &Options) -> Result<Start> {
         tracing::warn!("by this host's clock, its certificate has expired: joining again");
     }
     let stored = overlay_cluster::stored(&dir)?;
-    if let Some(backup) = read_if_there(&options.instance.restore_file())? {
-        if stored.is_some() || options.join.is_some() {
-            bail!(
-                "a backup is waiting to be restored here ({}): remove it to start without it, or \
-                 leave the current cluster with 'overlay-dp detach' and omit --join",
-                options.instance.restore_file().display()
-            );
-        }
+    // A restore takes effect when the state file appears. `cluster restore` refuses a member, so a
+    // backup beside that file has been restored already.
+    if stored.is_none()
+        && let Some(backup) = read_if_there(&options.instance.restore_file())?
+    {
         return Ok(Start::Restore(backup));
     }
     if options.join_secret.is_some() {
@@ -133,6 +131,15 @@ pub fn choose_start(options: &Options) -> Result<Start> {
         (None, Some(_), None) => {
             bail!("--join needs --token: 'overlay-dp token show' on a manager prints both")
         }
+    }
+}
+
+/// Removes the backup that this host was restored from, if there is one.
+pub fn remove_restore_file(instance: &Instance) -> Result<()> {
+    let path = instance.restore_file();
+    match std::fs::remove_file(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("can't remove {}", path.display())),
     }
 }
 

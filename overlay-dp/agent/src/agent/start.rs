@@ -22,7 +22,7 @@ use crate::datapath::{self, Datapath, Prepared};
 use crate::dns::Dns;
 use crate::egress::Egress;
 use crate::encryption::Encryption;
-use crate::join::{choose_start, cluster_config, join_command};
+use crate::join::{choose_start, cluster_config, join_command, remove_restore_file};
 use crate::local::{Change, Store, copy};
 use crate::options::Options;
 use crate::policies::{Pods, Policies, takeover};
@@ -85,6 +85,8 @@ pub(super) async fn start(
     let (monitor, host_events) = Monitor::new()?;
     tokio::spawn(monitor);
     let begins = matches!(start, Start::New);
+    // Other hosts follow a restored manager at once, so a failure later on must not undo that.
+    let stays_member = is_member || matches!(start, Start::Restore(_));
     let (cluster, cluster_events) = start_cluster(&options, &uplink, start).await?;
     let is_alone = cluster.state(|state| state.hosts().count()) == 1;
     steps.done("cluster");
@@ -101,14 +103,11 @@ pub(super) async fn start(
         prepared,
     };
     let finish = async {
+        remove_restore_file(&checked.options.instance)?;
         let remote = Remote::open(&checked.options.instance, &cluster, has_maps)?;
         let events = (cluster_events, host_events);
         let mut agent = take_over(checked, (&cluster, remote), events, &mut steps).await?;
         agent.metrics = metrics;
-        match std::fs::remove_file(agent.options.instance.restore_file()) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
-            _ => {}
-        }
         nat_traversal::apply_option(&agent.options, &cluster, is_alone).await?;
         if !is_alone && !is_member {
             first_contact(&cluster).await;
@@ -126,7 +125,7 @@ pub(super) async fn start(
     let started = finish.await;
     if started.is_err() {
         // A host that has only just joined must not remain a member.
-        if is_member {
+        if stays_member {
             cluster.shutdown().await;
         } else if let Err(error) = cluster.leave().await {
             tracing::warn!(%error, "leaving the cluster again");
