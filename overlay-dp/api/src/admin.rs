@@ -15,6 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
@@ -123,6 +124,15 @@ pub struct ClusterInfo {
     pub quorum: bool,
     /// How many more managers may fail before the quorum is lost.
     pub may_fail: usize,
+    /// The names of the managers that don't answer the leader.
+    #[serde(default)]
+    pub silent: Vec<String>,
+    /// See [`Status::cluster_problems`](crate::Status::cluster_problems).
+    #[serde(default)]
+    pub problems: Vec<String>,
+    /// The newest backup that this host has made by itself, if it is a manager.
+    #[serde(default)]
+    pub backup: Option<BackupInfo>,
     /// Managers that can't store changes, for example because of a full disk, by name, with the
     /// reason. They count as failed.
     #[serde(default)]
@@ -147,6 +157,15 @@ pub struct ClusterInfo {
     pub networks: usize,
     /// The managers.
     pub managers: Vec<HostInfo>,
+}
+
+/// A backup that a manager has made by itself.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BackupInfo {
+    /// The file on that manager.
+    pub path: PathBuf,
+    /// Its age, in seconds.
+    pub age_s: u64,
 }
 
 /// A host whose cluster state the managers' history doesn't include.

@@ -427,12 +427,19 @@ pub struct Status {
     /// How full the data path's conntrack table is.
     #[serde(default)]
     pub conntrack: ConntrackStatus,
+    /// The number of endpoints that the data path's forwarding table has room for.
+    #[serde(default)]
+    pub fdb_capacity: u32,
     /// Writes to BPF maps that have failed, and are tried again.
     #[serde(default)]
     pub map_backlog: usize,
     /// The hosts whose cluster state the managers' history doesn't include.
     #[serde(default)]
     pub conflicts: Vec<admin::Conflict>,
+    /// Hosts of the cluster in whose place an agent with another CA answers, and other clusters that
+    /// take this host for theirs, each with its remedy.
+    #[serde(default)]
+    pub cluster_problems: Vec<String>,
     /// What keeps Docker Swarm on this host from working with the cluster, each with its remedy.
     #[serde(default)]
     pub swarm_problems: Vec<String>,

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{Ordering, fence};
 
 use anyhow::{Context, Result, bail};
-use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, RingBuf, XskMap};
+use aya::maps::{Array, HashMap, Map, MapData, MapError, MapInfo, PerCpuArray, RingBuf, XskMap};
 use aya::{Ebpf, EbpfLoader, Pod};
 use overlay_api::instance::{LAYOUT_VERSION, maps_dir};
 use overlay_common::layout::{Config, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, names};
@@ -64,6 +64,7 @@ pub struct Bpf {
     backlog: Backlog,
     /// How many established connections conntrack has room for.
     conntrack_capacity: u32,
+    fdb_capacity: u32,
     /// See [`Bpf::take_restricted`].
     restricted: BTreeSet<u32>,
     /// Whether other programs may have tracked connections since [`Bpf::take_restricted`].
@@ -134,9 +135,15 @@ impl Bpf {
             late: Vec::new(),
             backlog: Backlog::new(),
             conntrack_capacity: conntrack.capacity,
+            fdb_capacity: MapInfo::from_pin(maps_dir.join(names::FDB))?.max_entries(),
             restricted: BTreeSet::new(),
             has_taken_over: true,
         })
+    }
+
+    /// The number of entries that the FDB map has room for.
+    pub fn fdb_capacity(&self) -> u32 {
+        self.fdb_capacity
     }
 
     /// The loaded object, for aya-log.

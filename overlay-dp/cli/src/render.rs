@@ -368,7 +368,8 @@ pub fn status(s: &Status) -> String {
     let page = s
         .metrics
         .map_or(String::new(), |at| format!("\nstatus page http://{at}/"));
-    let conflicts = recovery::conflicts(&s.conflicts);
+    let conflicts =
+        recovery::conflicts(&s.conflicts) + &admin::cluster_problems(&s.cluster_problems);
     let swarm = s.swarm_problems.iter();
     let swarm: String = swarm.map(|it| format!("\nDocker Swarm: {it}")).collect();
     let head = format!(

@@ -1,30 +1,23 @@
 //! Serves [`overlay_api::admin`].
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use alphanumeric_sort::compare_str;
 use anyhow::{Result, anyhow, bail};
 use axum::extract::{Path, State};
 use axum::{Json, Router};
-use futures_util::future::join_all;
-use overlay_agent::peer;
 use overlay_api::admin::{
-    ClusterInfo, Finding, HostAddresses, HostDetail, HostInfo, HostRemove, Role, VerifyRequest,
+    BackupInfo, ClusterInfo, HostAddresses, HostDetail, HostInfo, HostRemove, Role,
 };
-use overlay_cluster::{Member, MemberState};
+use overlay_cluster::{Member, MemberState, RoleChange};
 use overlay_core::cluster_state::OffsetRange;
 use overlay_core::model::{HostId, Network, is_same_name};
 
 use super::ctx::Ctx;
-use super::peers::Question;
 use super::recovery;
 use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
-use super::{far_hosts, nat_traversal, rotate_ca, tokens};
-
-/// Timeout for asking a manager whether it can store changes.
-const STORAGE_PATIENCE: Duration = Duration::from_secs(1);
+use super::{far_hosts, nat_traversal, quorum, rotate_ca, tokens};
 
 pub(super) fn router() -> Router<Ctx> {
     Router::new()
@@ -33,7 +26,6 @@ pub(super) fn router() -> Router<Ctx> {
         .route("/v1/hosts/{host}/role", post(role))
         .route("/v1/cluster", get(cluster))
         .route("/v1/cluster/backup", get(backup))
-        .route("/v1/verify", post(verify))
         .merge(nat_traversal::router())
         .merge(recovery::router())
         .merge(rotate_ca::router())
@@ -95,7 +87,9 @@ async fn hosts(State(ctx): State<Ctx>) -> Answer<Vec<HostInfo>> {
 /// Adds what this host's list of members doesn't have.
 async fn fill_in(ctx: &Ctx, hosts: &mut [HostInfo]) -> Result<()> {
     far_hosts::fill_in(ctx, hosts).await;
-    for (id, problem) in ctx.problems().await? {
+    let mismatches = ctx.cluster.mismatches().into_iter();
+    let mismatches = mismatches.map(|it| (it.host, it.problem));
+    for (id, problem) in ctx.problems().await?.into_iter().chain(mismatches) {
         if let Some(host) = hosts.iter_mut().find(|host| host.id == id) {
             host.problems.push(problem);
         }
@@ -174,6 +168,12 @@ async fn host_remove(
         );
     }
     if member.state == MemberState::Alive && !ask.force {
+        // The advice below must not lead to the loss of the quorum.
+        let leader = ctx.cluster.control().leader.filter(|_| member.host.manager);
+        if let Some(quorum) = quorum::of_leader(&ctx, leader).await {
+            let change = RoleChange::Demote(member.host.id);
+            ctx.cluster.check_quorum(&quorum, change)?;
+        }
         return Err(anyhow!(
             "{name} is up: run 'overlay-dp detach' there, or force it out with 'overlay-dp host rm \
              --force {text}'"
@@ -215,15 +215,31 @@ pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
     let managers = members.iter().filter(|m| m.host.manager);
     let mut managers: Vec<HostInfo> = managers.map(|m| host_info(control.leader, m)).collect();
     managers.sort_by(|a, b| compare_str(&a.name, &b.name).then(a.id.cmp(&b.id)));
-    let broken = broken_managers(ctx).await;
-    let conflicts = recovery::conflicts(ctx).await;
-    let down = managers.iter().filter(|m| m.state == "down").count();
-    let able = managers.len().saturating_sub(down + broken.len());
+    let (voters, broken, conflicts) = tokio::join!(
+        quorum::of_leader(ctx, control.leader),
+        quorum::broken_managers(ctx),
+        recovery::conflicts(ctx)
+    );
+    let voters = voters.unwrap_or_default();
+    let silent = managers.iter().filter(|it| voters.silent.contains(&it.id));
+    let silent = silent.map(|manager| manager.name.clone()).collect();
+    let able = broken.keys().fold(voters, |all, id| all.with(*id, false));
+    // Two hosts may have the same name.
+    let broken = managers.iter().filter_map(|HostInfo { id, name, .. }| {
+        Some((format!("{name} ({id})"), broken.get(id)?.clone()))
+    });
+    let mismatches = ctx.cluster.mismatches().into_iter();
     ClusterInfo {
         leader: control.leader,
         quorum: control.quorum,
-        may_fail: able.saturating_sub(managers.len() / 2 + 1),
-        broken,
+        may_fail: able.spare().unwrap_or(0),
+        silent,
+        problems: mismatches.map(|it| it.problem).collect(),
+        backup: ctx.cluster.newest_backup().map(|it| BackupInfo {
+            path: it.path,
+            age_s: it.age.as_secs(),
+        }),
+        broken: broken.collect(),
         conflicts,
         rotating_ca: rotate_ca::is_incomplete(ctx),
         nat_traversal: nat_traversal::info(ctx),
@@ -235,67 +251,6 @@ pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
     }
 }
 
-/// Managers that can't store changes, with the reason. One that doesn't answer in time counts as able to, and those
-/// that are down aren't asked.
-async fn broken_managers(ctx: &Ctx) -> BTreeMap<String, String> {
-    let mut managers = ctx.cluster.members();
-    managers.retain(|member| member.host.manager && member.state != MemberState::Down);
-    let all = managers.iter().map(|Member { host, me, .. }| async move {
-        let problem = match me {
-            true => ctx.cluster.storage_problem(),
-            false => {
-                let asked = peer::ask(&ctx.cluster, host.id, &Question::Storage, STORAGE_PATIENCE);
-                asked.await.unwrap_or_default()
-            }
-        };
-        // Two hosts may have the same name.
-        Some((format!("{} ({})", host.name, host.id), problem?))
-    });
-    join_all(all).await.into_iter().flatten().collect()
-}
-
 async fn backup(State(ctx): State<Ctx>) -> Result<Vec<u8>, super::server::ApiError> {
     Ok(ctx.cluster.backup().await?)
-}
-
-async fn verify(State(ctx): State<Ctx>, Body(ask): Body<VerifyRequest>) -> Answer<Vec<Finding>> {
-    // Verify against the latest cluster state. If no manager answers, this host's copy has to do.
-    let asked = ctx.cluster.refresh().await;
-    let mut found = ctx.verify(ask.repair).await?;
-    found.extend(asked.err().map(|error| Finding {
-        place: "facts".to_owned(),
-        subject: "managers".to_owned(),
-        problem: error.to_string(),
-        repaired: false,
-    }));
-    let broken = broken_managers(&ctx).await;
-    found.extend(broken.into_iter().map(|(name, problem)| Finding {
-        place: "cluster".to_owned(),
-        subject: format!("manager {name}"),
-        problem: format!("can't store changes, so it does not count: {problem}"),
-        repaired: false,
-    }));
-    let conflicts = recovery::conflicts(&ctx).await;
-    found.extend(conflicts.into_iter().map(|conflict| Finding {
-        place: "cluster".to_owned(),
-        subject: format!("host {}", conflict.host),
-        problem: conflict.problem,
-        repaired: false,
-    }));
-    found.extend(rotate_ca::is_incomplete(&ctx).then(|| Finding {
-        place: "cluster".to_owned(),
-        subject: "CA".to_owned(),
-        problem: "its rotation is not complete, so the old one is still trusted: run 'overlay-dp cluster \
-                  rotate-ca' again"
-            .to_owned(),
-        repaired: false,
-    }));
-    let swarm = ctx.docker.iter().flat_map(|it| it.swarm_problems());
-    found.extend(swarm.filter(|it| it.is_fault).map(|problem| Finding {
-        place: "docker".to_owned(),
-        subject: "Swarm".to_owned(),
-        problem: problem.text,
-        repaired: false,
-    }));
-    Ok(Json(found))
 }

@@ -11,6 +11,8 @@ use overlay_api::{ContainerInfo, LocalContainer, NetworkInfo};
 use overlay_core::model::{Endpoint, Host, HostId, Network, Vni};
 use overlay_docker::Plugin;
 
+use super::verify::LastVerify;
+
 /// Details that only this host knows about its containers, by network and name.
 pub(super) type LocalPorts = HashMap<(Vni, String), LocalContainer>;
 
@@ -20,6 +22,7 @@ pub(crate) struct Ctx {
     pub agent: AgentHandle,
     /// The plugin of this host's Docker, if it is enabled.
     pub docker: Option<Arc<Plugin>>,
+    pub last_verify: Arc<LastVerify>,
 }
 
 impl Deref for Ctx {

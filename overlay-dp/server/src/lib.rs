@@ -22,6 +22,7 @@ mod networks;
 mod overview;
 mod peers;
 mod policies;
+mod quorum;
 mod recovery;
 mod rotate_ca;
 mod routing;
@@ -32,6 +33,7 @@ mod services;
 mod switch;
 mod tokens;
 mod trace;
+mod verify;
 mod web;
 
 pub use server::{Api, start};

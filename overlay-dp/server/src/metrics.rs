@@ -39,6 +39,8 @@ pub(super) struct Sources {
     pub refused: overlay_cluster::Counters,
     /// Expiry of this host's certificate, in seconds since 1970.
     pub certificate_end: Option<u64>,
+    /// The number of differences that `verify` has last found.
+    pub differences: Option<usize>,
 }
 
 pub(super) fn router() -> Router<Ctx> {
@@ -70,6 +72,7 @@ async fn sources(ctx: &Ctx) -> Result<Sources> {
             .collect(),
         groups: ctx.mdb().await?,
         refused: ctx.cluster.counters(),
+        differences: super::verify::last_differences(ctx),
         certificate_end: ctx.cluster.certificate_end(ctx.cluster.me().id).await,
     })
 }

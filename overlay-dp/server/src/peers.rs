@@ -40,6 +40,8 @@ pub(super) enum Question {
     Switched(Vni, Encryption),
     /// Whether these are the CAs there, by their fingerprints. Answer: nothing, or an error.
     Cas(Vec<String>),
+    /// Which voters answer the leader. Answer: an [`overlay_cluster::Quorum`], or null from any other host.
+    Quorum,
 }
 
 /// Answers requests until the agent stops.
@@ -71,6 +73,7 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
         Question::Reach => response(self_test::reach(ctx, from).await),
         Question::Arrival(arrival) => response(trace::arrive(ctx, from, arrival).await),
         Question::Storage => response(Ok(ctx.cluster.storage_problem())),
+        Question::Quorum => response(Ok(ctx.cluster.quorum())),
         Question::Hosts => response(Ok(far_hosts::seen(ctx))),
         Question::Conflicts => response(Ok(recovery::own_conflicts(ctx))),
         Question::Switched(vni, step) => response(switch::has_reached(ctx, vni, step).await),

@@ -63,7 +63,11 @@ pub fn start(
     docker: Option<Arc<Plugin>>,
     web: Option<Web>,
 ) -> Result<Api> {
-    let ctx = Ctx { agent, docker };
+    let ctx = Ctx {
+        agent,
+        docker,
+        last_verify: Arc::default(),
+    };
     let path = instance.socket();
     // We hold the instance's lock, so this is a dead agent's socket.
     let _ = fs::remove_file(&path);
@@ -94,6 +98,7 @@ pub fn start(
         .merge(super::containers::router())
         .merge(super::fdb::router())
         .merge(super::admin::router())
+        .merge(super::verify::router())
         .merge(super::services::router())
         .merge(super::policies::router())
         .merge(super::keys::router())
@@ -194,6 +199,8 @@ async fn version() -> Json<AgentVersion> {
 async fn status(State(ctx): State<Ctx>) -> Answer<Status> {
     let mut status = ctx.status().await?;
     status.conflicts = super::recovery::conflicts(&ctx).await;
+    let mismatches = ctx.cluster.mismatches().into_iter();
+    status.cluster_problems = mismatches.map(|it| it.problem).collect();
     let swarm = ctx.docker.iter().flat_map(|it| it.swarm_problems());
     status.swarm_problems = swarm.map(|problem| problem.text).collect();
     Ok(Json(status))

@@ -128,6 +128,21 @@ pub fn cluster(c: &ClusterInfo) -> String {
     let broken: String = broken
         .map(|(name, why)| format!("\nBROKEN     {name} can't store changes: {why}"))
         .collect();
+    let silent = match c.silent.is_empty() {
+        true => String::new(),
+        false => format!(
+            "\nSILENT     no answer to the leader from {}",
+            c.silent.join(", ")
+        ),
+    };
+    let problems = cluster_problems(&c.problems);
+    let backup = c.backup.as_ref().map_or_else(String::new, |backup| {
+        let (hours, minutes) = (backup.age_s / 3600, backup.age_s / 60 % 60);
+        format!(
+            "\nbackup     {hours} h {minutes} min old: {}",
+            backup.path.display()
+        )
+    });
     let paths = c.nat_traversal.as_ref().map(crate::nat_traversal::render);
     let paths = paths.map_or_else(String::new, |text| format!("\n\n{text}"));
     let rotating = match c.rotating_ca {
@@ -145,13 +160,21 @@ pub fn cluster(c: &ClusterInfo) -> String {
         )
     });
     format!(
-        "hosts      {}\nnetworks   {}\nversion    {}\nleader     {}\nquorum     {agree}{broken}{conflicts}{rotating}\n\n{}{paths}{recovery}",
+        "hosts      {}\nnetworks   {}\nversion    {}\nleader     {}\nquorum     {agree}{backup}{silent}{broken}{conflicts}{problems}{rotating}\n\n{}{paths}{recovery}",
         c.hosts,
         c.networks,
         c.version,
         leader.map_or("unknown", |m| m.name.as_str()),
         hosts(&c.managers),
     )
+}
+
+/// A line for each of these problems, each after a line break.
+pub fn cluster_problems(problems: &[String]) -> String {
+    problems
+        .iter()
+        .map(|it| format!("\nPROBLEM    {it}"))
+        .collect()
 }
 
 /// `verify`

@@ -77,6 +77,12 @@ impl All {
             None,
             f64::from(u8::from(status.manager)),
         )?;
+        to.gauges(
+            "verify_differences",
+            "Differences that 'overlay-dp verify' has last found; scrapes repeat it every five minutes",
+            None,
+            self.sources.differences.map(|count| ([], count as f64)),
+        )?;
         let memory = [
             ([("kind", "resident")], process.resident as f64),
             ([("kind", "virtual")], process.virtual_memory as f64),
@@ -134,6 +140,12 @@ impl All {
             "Established TCP connections that the data path has room for",
             None,
             status.conntrack.capacity.into(),
+        )?;
+        to.gauge(
+            "endpoints_capacity",
+            "Endpoints that the data path's forwarding table has room for",
+            None,
+            status.fdb_capacity.into(),
         )?;
         to.gauge(
             "map_backlog",
@@ -364,6 +376,12 @@ impl All {
             "How many more managers may fail before nothing can be agreed on",
             None,
             cluster.may_fail as f64,
+        )?;
+        to.gauges(
+            "cluster_backup_age",
+            "Age of the newest backup that this manager has made by itself",
+            Some(Unit::Seconds),
+            cluster.backup.as_ref().map(|it| ([], it.age_s as f64)),
         )?;
         to.gauge(
             "cluster_leader_known",

@@ -180,8 +180,10 @@ fn status(agent: &Agent) -> Result<(Status, HookCheck)> {
         drops,
         names: parts.dns.counters(),
         conntrack: bpf.conntrack()?,
+        fdb_capacity: bpf.fdb_capacity(),
         map_backlog: bpf.backlog(),
         conflicts: Vec::new(),
+        cluster_problems: Vec::new(),
         swarm_problems: Vec::new(),
     };
     Ok((status, parts.datapath.hook_check(|_| true)))
