@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -70,8 +71,26 @@ fn prometheus_reads_them_and_every_query_of_the_dashboard_finds_something() {
             let found = query(&host.ns, &expression).with_context(|| expression.clone())?;
             ensure!(!found.is_empty(), "nothing is found by {expression}");
         }
+        alerts_use_exported_metrics(host, &prometheus.with_file_name("promtool"))?;
         Ok(overlay)
     });
+}
+
+/// The alert rules pass their own tests, and the agent exports every metric in them.
+fn alerts_use_exported_metrics(host: &Host, promtool: &Path) -> Result<()> {
+    const RULES: &str = include_str!("../../overlay-dp/dist/prometheus/overlay-dp.rules.yml");
+    let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/seeing/alerts.yml");
+    host.ns
+        .run(&format!("{} test rules {tests}", promtool.display()))?;
+    let words = RULES.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let names: BTreeSet<&str> = words.filter(|it| it.starts_with("overlay_dp_")).collect();
+    ensure!(names.len() > 10, "{names:?}");
+    for name in names {
+        wait_until(&format!("{name} is exported"), 30 * SECOND, || {
+            query(&host.ns, name).is_ok_and(|found| !found.is_empty())
+        })?;
+    }
+    Ok(())
 }
 
 const SECOND: Duration = Duration::from_secs(1);
