@@ -7,9 +7,12 @@
 //! ```
 
 mod addresses;
+mod backups;
 mod crashes;
 mod far;
+mod kills;
 mod large;
+mod membership;
 mod pains;
 mod quorum;
 mod recovery;

@@ -10,6 +10,7 @@ mod full_disk;
 mod input;
 mod nested;
 mod published;
+mod scripts;
 mod services;
 mod unreachable;
 

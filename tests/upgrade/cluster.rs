@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use overlay_core::format::Format;
@@ -77,6 +77,7 @@ fn hosts_of_both_versions_are_one_cluster() {
             both_are_used(lab, &spare, number, *old.first().unwrap_or(&1))?;
             lab.verify_clean(NOTICED)?;
             versions_are_shown(lab.host(number), old, version)?;
+            ensure!(backup_before_upgrade(lab.host(number)).exists() == (number <= 3));
             if let (FIRST, Some(old)) = (version, old.first()) {
                 let words = ["upgrade", &format!("host{old}")];
                 lab.host(number).overlay_fails(LABELLED, &words)?;
@@ -116,7 +117,12 @@ fn hosts_of_both_versions_are_one_cluster() {
             first.overlay(LABELLED)?;
         }
         for (number, bin) in [(2, released.as_str()), (2, BIN)] {
+            let backup = backup_before_upgrade(lab.host(number));
+            if bin == BIN {
+                fs::remove_file(&backup)?;
+            }
             replace(&mut cluster, number, Path::new(bin))?;
+            ensure!(backup.exists(), "the second upgrade has made no backup");
             both_are_used(lab, &spare, number, 1)?;
             lab.verify_clean(NOTICED)?;
             if version != FIRST {
@@ -140,6 +146,11 @@ fn hosts_of_both_versions_are_one_cluster() {
         all_reach_each_other(&sealed, NOTICED)?;
         lab.verify_clean(NOTICED)
     });
+}
+
+fn backup_before_upgrade(host: &Host) -> PathBuf {
+    let (instance, version) = (&host.instance, env!("CARGO_PKG_VERSION"));
+    format!("/var/lib/overlay-dp/{instance}/cluster/backups/before-{version}.backup").into()
 }
 
 /// An upgraded host shows that the hosts `old` run `release`, and whether that holds back features.
