@@ -168,13 +168,7 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
                 multicast,
                 labels: labels.into_iter().collect(),
             };
-            let made: NetworkInfo = call(
-                instance,
-                Method::POST,
-                &repeat.uri("/v1/networks"),
-                Some(&spec),
-            )
-            .await?;
+            let made: NetworkInfo = repeat.create(instance, "/v1/networks", &spec).await?;
             print(json, &made, || {
                 let families = render::families(&made);
                 let families =
@@ -225,9 +219,9 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
 async fn container(instance: &Instance, json: bool, command: ContainerCommand) -> Result<()> {
     match command {
         ContainerCommand::Add(args) => {
-            let uri = args.repeat.uri("/v1/containers");
+            let repeat = args.repeat;
             let request = args.request()?;
-            let added: ContainerInfo = call(instance, Method::POST, &uri, Some(&request)).await?;
+            let added: ContainerInfo = repeat.create(instance, "/v1/containers", &request).await?;
             print(json, &added, || render::container_added(&added))
         }
         ContainerCommand::Rm { names, network } => {
@@ -300,13 +294,7 @@ async fn fdb(instance: &Instance, json: bool, command: FdbCommand) -> Result<()>
                 vtep,
                 ips,
             };
-            let row: FdbRow = call(
-                instance,
-                Method::POST,
-                &repeat.uri("/v1/fdb"),
-                Some(&request),
-            )
-            .await?;
+            let row: FdbRow = repeat.create(instance, "/v1/fdb", &request).await?;
             print(json, &row, || {
                 let added = format!("{} on {} behind {vtep}", row.mac, row.network);
                 render::with_warning(added, row.warning.as_deref())

@@ -185,13 +185,7 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
                 },
                 force,
             };
-            let added: PolicyInfo = call(
-                instance,
-                Method::POST,
-                &repeat.uri("/v1/policies"),
-                Some(&ask),
-            )
-            .await?;
+            let added: PolicyInfo = repeat.create(instance, "/v1/policies", &ask).await?;
             print(json, &added, || {
                 format!("{} on {}: {}", added.name, added.network, says(&added))
             })

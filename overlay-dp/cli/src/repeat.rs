@@ -1,6 +1,12 @@
 //! `--if-not-exists`, which every `create` and `add` takes.
 
+use anyhow::Result;
 use clap::Args;
+use hyper::Method;
+use overlay_api::Instance;
+use overlay_api::client::call;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// Lets a script run again.
 #[derive(Clone, Copy, Debug, Args)]
@@ -11,11 +17,17 @@ pub struct Repeat {
 }
 
 impl Repeat {
-    /// The URI of the request that creates the object at `path`.
-    pub fn uri(self, path: &str) -> String {
-        match self.if_not_exists {
-            true => format!("{path}?if_not_exists=true"),
-            false => path.to_owned(),
-        }
+    /// Sends the request that creates an object at `path`.
+    pub async fn create<A: DeserializeOwned>(
+        self,
+        instance: &Instance,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<A> {
+        let uri = match self.if_not_exists {
+            true => &format!("{path}?if_not_exists=true"),
+            false => path,
+        };
+        call(instance, Method::POST, uri, Some(body)).await
     }
 }

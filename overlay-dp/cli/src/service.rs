@@ -182,13 +182,7 @@ pub(super) async fn service(
                 ip,
                 check: CheckUpdate::from(check).apply(None),
             };
-            let made: ServiceInfo = call(
-                instance,
-                Method::POST,
-                &repeat.uri("/v1/services"),
-                Some(&spec),
-            )
-            .await?;
+            let made: ServiceInfo = repeat.create(instance, "/v1/services", &spec).await?;
             print(json, &made, || one(&made))
         }
         ServiceCommand::Update {

@@ -98,13 +98,7 @@ pub(super) async fn token(instance: &Instance, json: bool, command: TokenCommand
                 ttl_s: Some(ttl.as_secs()).filter(|seconds| *seconds != 0),
                 uses,
             };
-            let new: NewToken = call(
-                instance,
-                Method::POST,
-                &repeat.uri("/v1/tokens"),
-                Some(&ask),
-            )
-            .await?;
+            let new: NewToken = repeat.create(instance, "/v1/tokens", &ask).await?;
             print(json, &new, || {
                 let limits = tokens(std::slice::from_ref(&new.limits));
                 format!("{}\n\n{limits}", usage(&new.join, manager))
