@@ -242,13 +242,18 @@ pub struct Member {
     /// Version of overlay-dp that runs there, as last heard. `None` if the host hasn't been heard
     /// from since this one started.
     pub version: Option<String>,
-    /// Its version doesn't know the latest format. Features that need that format are unavailable
-    /// until every host has been upgraded.
-    pub outdated: bool,
     /// The latest format that it knows, as last heard.
     pub format: Option<Format>,
     /// Whether it is this host.
     pub me: bool,
+}
+
+impl Member {
+    /// Whether its version doesn't know the latest format. Features that need that format are
+    /// unavailable until every host has been upgraded.
+    pub fn is_outdated(&self) -> bool {
+        self.format.is_some_and(|known| known < Format::LATEST)
+    }
 }
 
 /// Identifies the starts of this host. Every release gives each start a new number.

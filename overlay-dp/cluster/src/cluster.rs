@@ -154,13 +154,12 @@ impl Cluster {
 
     /// Same as [`Cluster::control`], but a worker asks a manager instead of estimating.
     pub async fn control_now(&self) -> ControlStatus {
+        let known = self.control();
         if self.node.raft().is_some() {
-            return self.control();
+            return known;
         }
-        let managers = self.control().managers.into_iter();
-        let farthest = managers.map(|host| self.node.gossip.round_trip(host)).max();
         // A handshake and a request, with room for lost packets.
-        let limit = LOOK + 8 * farthest.unwrap_or_default();
+        let limit = LOOK + 8 * self.node.gossip.farthest(&known.managers);
         let asked = timeout(limit, control::leader(&self.node)).await;
         let leader = asked.ok().and_then(Result::ok);
         self.node.set_leader(leader);

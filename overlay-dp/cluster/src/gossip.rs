@@ -148,6 +148,12 @@ impl Gossip {
         })
     }
 
+    /// The longest [round trip](Gossip::round_trip) to one of these hosts.
+    pub fn farthest(&self, hosts: &[HostId]) -> Duration {
+        let all = hosts.iter().map(|host| self.round_trip(*host));
+        all.max().unwrap_or_default()
+    }
+
     /// Two hosts may call each other at the same moment. Then the call of the one with the lower id
     /// stays: `me` gives up its own, or leaves that to the other one.
     fn add_link(&self, me: HostId, host: HostId, connection: &Connection) {
@@ -228,7 +234,6 @@ impl Gossip {
             Member {
                 me: host.id == me,
                 format: self.releases.format_of(host.id),
-                outdated: self.releases.is_outdated(host.id),
                 state: states.get(&host.id).copied().unwrap_or(unheard),
                 neighbour,
                 advertised: host.vtep,

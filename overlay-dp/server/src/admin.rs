@@ -48,7 +48,7 @@ fn host_info(leader: Option<HostId>, member: &Member) -> HostInfo {
         rtt_us: member.rtt.map(micros),
         this: member.me,
         version: member.version.clone(),
-        outdated: member.outdated,
+        outdated: member.is_outdated(),
         problems: Vec::new(),
     }
 }

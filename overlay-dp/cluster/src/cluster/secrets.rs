@@ -31,14 +31,15 @@ impl Cluster {
     /// Returns an error if this host isn't a manager.
     pub async fn token(&self, manager: bool) -> Result<Token, Error> {
         self.catch_up().await;
-        self.secret(|secrets| {
-            let secret = match manager {
-                true => &secrets.manager_token,
-                false => &secrets.worker_token,
-            };
-            Token::of(&secrets.ca_cert, secret)
-        })?
-        .ok_or_else(|| Error::Crypto("the token is malformed".into()))
+        self.token_with(|secrets| match manager {
+            true => secrets.manager_token.clone(),
+            false => secrets.worker_token.clone(),
+        })
+    }
+
+    fn token_with(&self, secret: impl FnOnce(&Secrets) -> Vec<u8>) -> Result<Token, Error> {
+        self.secret(|secrets| Token::of(&secrets.ca_cert, &secret(secrets)))?
+            .ok_or_else(|| Error::Crypto("the token is malformed".into()))
     }
 
     /// Replaces a join token and returns the new one. The old one is no longer accepted.
@@ -93,8 +94,7 @@ impl Cluster {
     /// # Errors
     /// Returns an error if this host isn't a manager.
     pub fn token_of(&self, limited: &LimitedToken) -> Result<Token, Error> {
-        self.secret(|secrets| Token::of(&secrets.ca_cert, &limited.secret))?
-            .ok_or_else(|| Error::Crypto("the token is malformed".into()))
+        self.token_with(|_| limited.secret.clone())
     }
 
     /// Removes one by its [id](LimitedToken::id).

@@ -22,7 +22,7 @@ pub fn record(
     Some(AuditRecord {
         action: action.to_owned(),
         object: bounded(&object),
-        host: host_name(state, from),
+        host: state.host_label(from),
         caller: Caller {
             front_end: bounded(&caller.front_end),
             user: caller.user.as_deref().map(bounded),
@@ -67,7 +67,7 @@ pub fn front_end(name: &str) -> Caller {
 /// The action and its object. `None` for leases, which hosts change all the time, and for commands
 /// that no member can ask for.
 fn describe(state: &ClusterState, command: &Command) -> Option<(&'static str, String)> {
-    let host = |id: &HostId| host_name(state, *id);
+    let host = |id: &HostId| state.host_label(*id);
     let choose = |condition: &bool, yes, no| if *condition { yes } else { no };
     Some(match command {
         Command::Grant { .. }
@@ -114,11 +114,6 @@ fn describe(state: &ClusterState, command: &Command) -> Option<(&'static str, St
             (action, ca_name(&rotation.cert))
         }
     })
-}
-
-fn host_name(state: &ClusterState, id: HostId) -> String {
-    let name = state.host(id).map(|host| host.name.clone());
-    name.unwrap_or_else(|| id.to_string())
 }
 
 /// A token may have been pasted in the place of a name.

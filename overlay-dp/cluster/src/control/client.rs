@@ -97,8 +97,7 @@ async fn exchange_as(
 ) -> Result<Response, Error> {
     node.check_known_everywhere(&request)?;
     let managers: Vec<HostId> = node.state(|state| state.managers().map(|host| host.id).collect());
-    let distances = managers.iter().map(|id| node.gossip.round_trip(*id));
-    let deadline = Instant::now() + IN_ALL.0 + distances.max().unwrap_or_default() * IN_ALL.1;
+    let deadline = Instant::now() + IN_ALL.0 + node.gossip.farthest(&managers) * IN_ALL.1;
     let have = node.state_id();
     let mut ask = RequestEnvelope {
         id: Some(RequestId {

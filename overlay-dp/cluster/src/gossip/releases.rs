@@ -28,12 +28,6 @@ impl Releases {
         heard.get(&host).map(|(_, release)| release.clone())
     }
 
-    /// Whether a host runs a version that doesn't know the latest format.
-    pub fn is_outdated(&self, host: HostId) -> bool {
-        self.format_of(host)
-            .is_some_and(|known| known < Format::LATEST)
-    }
-
     /// The latest format that a host knows. `None` if it hasn't been heard from.
     pub fn format_of(&self, host: HostId) -> Option<Format> {
         self.0.lock().get(&host).map(|(known, _)| *known)
