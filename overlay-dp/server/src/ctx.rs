@@ -42,6 +42,12 @@ impl Ctx {
             .collect()
     }
 
+    /// A network's name, or its VNI if it isn't known here.
+    pub fn network_name(&self, vni: Vni) -> String {
+        let name = self.cluster.state(|it| Some(it.network(vni)?.name.clone()));
+        name.unwrap_or_else(|| vni.to_string())
+    }
+
     /// All containers of a network, with more details about this host's own.
     pub async fn containers_of(&self, network: &Network) -> Result<Vec<ContainerInfo>> {
         let ports = self.local_ports().await?;

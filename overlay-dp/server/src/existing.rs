@@ -9,7 +9,7 @@ use overlay_api::tokens::TokenCreate;
 use overlay_api::{ContainerAdd, CreateQuery, FdbAdd, FdbRow, NetnsSpec};
 use overlay_core::cluster_state::{LimitedToken, NetworkSpec, ServiceSpec};
 use overlay_core::health::HealthCheck;
-use overlay_core::model::{Differences, Network, Service, Vni, is_same_name};
+use overlay_core::model::{Differences, Network, Service, is_same_name};
 use overlay_core::policy::{Policy, PolicyProtocol, RateLimit};
 
 use super::ctx::Ctx;
@@ -57,11 +57,6 @@ fn check_equal(what: &str, differences: &Differences) -> Result<()> {
     Ok(())
 }
 
-fn network_name(ctx: &Ctx, vni: Vni) -> String {
-    let name = ctx.cluster.state(|it| Some(it.network(vni)?.name.clone()));
-    name.unwrap_or_else(|| vni.to_string())
-}
-
 /// The network with this name. Like all of these functions, fails if it differs.
 pub(super) async fn network(ctx: &Ctx, spec: &NetworkSpec) -> Result<Option<Network>> {
     ctx.cluster.refresh().await?;
@@ -94,7 +89,7 @@ pub(super) async fn service(ctx: &Ctx, spec: &ServiceSpec) -> Result<Option<Serv
         ))
     };
     let differences = Differences::default()
-        .value("network", &network_name(ctx, service.vni), &network.name)
+        .value("network", &ctx.network_name(service.vni), &network.name)
         .set("publish", &service.publish, &spec.publish)
         .value("endpoint-mode", service.mode().name(), spec.mode.name())
         .chosen("ip", vips, spec.ip)
@@ -113,7 +108,7 @@ pub(super) async fn policy(ctx: &Ctx, ask: &PolicyAdd) -> Result<Option<Policy>>
     let (has, wanted) = (&policy.rule, &ask.rule);
     let protocol = |protocol: Option<PolicyProtocol>| protocol.map_or("any", PolicyProtocol::name);
     let differences = Differences::default()
-        .value("network", &network_name(ctx, policy.vni), &network.name)
+        .value("network", &ctx.network_name(policy.vni), &network.name)
         .value("direction", has.direction.name(), wanted.direction.name())
         .value("to", &has.to, &wanted.to)
         .value("from", &has.from, &wanted.from)

@@ -25,12 +25,9 @@ pub(super) fn router() -> Router<Ctx> {
 
 fn info(ctx: &Ctx, policy: Policy) -> PolicyInfo {
     let Policy { name, vni, rule } = policy;
-    let network = ctx
-        .cluster
-        .state(|state| state.network(vni).map(|network| network.name.clone()));
     PolicyInfo {
         name,
-        network: network.unwrap_or_else(|| vni.to_string()),
+        network: ctx.network_name(vni),
         vni,
         rule,
     }
