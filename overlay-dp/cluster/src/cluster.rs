@@ -6,6 +6,7 @@ mod membership;
 mod nat_traversal;
 mod networks;
 mod recover;
+mod rollout;
 mod secrets;
 
 use std::future::Future;

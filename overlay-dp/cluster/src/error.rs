@@ -96,6 +96,9 @@ pub enum Error {
     /// The cluster can't be recovered as asked. The text has the remedy.
     #[error("{0}")]
     Recovery(String),
+    /// A host holds up a change that all must follow. The text has the remedy.
+    #[error("{0}")]
+    Rollout(String),
     /// The token is of another cluster, which was not recovered from this host's.
     #[error(
         "this host is a member of another cluster ({0}): leave it first with 'overlay-dp detach' (on a manager with --force), or omit --join to resume"

@@ -241,7 +241,7 @@ pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
         }),
         broken: broken.collect(),
         conflicts,
-        rotating_ca: rotate_ca::is_incomplete(ctx),
+        rotating_ca: ctx.cluster.is_rotating_ca(),
         nat_traversal: nat_traversal::info(ctx),
         last_recovery: recovery::last(ctx),
         version: control.version.to_string(),

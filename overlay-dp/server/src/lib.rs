@@ -4,7 +4,6 @@
 mod admin;
 mod attachments;
 mod caller;
-mod confirm;
 mod containers;
 mod ctx;
 mod datapath;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::ctx::Ctx;
-use super::{docker, far_hosts, recovery, rotate_ca, seen_by_others, self_test, switch, trace};
+use super::{docker, far_hosts, recovery, seen_by_others, self_test, switch, trace};
 
 /// A request, sent as JSON. An agent that doesn't know it answers with an error: it runs another version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
         Question::Hosts => response(Ok(far_hosts::seen(ctx))),
         Question::Conflicts => response(Ok(recovery::own_conflicts(ctx))),
         Question::Switched(vni, step) => response(switch::has_reached(ctx, vni, step).await),
-        Question::Cas(cas) => response(rotate_ca::uses(ctx, &cas)),
+        Question::Cas(cas) => response(ctx.cluster.check_cas(&cas).map_err(Into::into)),
         Question::Clock => response(Ok(seen_by_others::seconds())),
         Question::Docker(network) => response(docker::follow(ctx, &network).await),
     }

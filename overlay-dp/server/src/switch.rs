@@ -7,7 +7,6 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_agent::peer;
 use overlay_core::model::{Encryption, Host, HostId, Network, Vni};
 
-use super::confirm::{check_hosts, confirm};
 use super::ctx::Ctx;
 use super::peers::Question;
 
@@ -17,7 +16,7 @@ pub(super) async fn encrypt(ctx: &Ctx, network: &Network) -> Result<()> {
     if network.encrypted && network.switched == Encryption::Off {
         return Ok(());
     }
-    check_hosts(&ctx.cluster.members())?;
+    ctx.cluster.check_hosts_ready()?;
     loop {
         let confirmed = confirm_step(ctx, network.vni, step).await;
         confirmed.with_context(|| match step {
@@ -45,12 +44,8 @@ async fn confirm_step(ctx: &Ctx, vni: Vni, step: Encryption) -> Result<()> {
             peer::ask(&ctx.cluster, host, &question, peer::TIMEOUT).await
         }
     };
-    confirm(
-        ctx,
-        || ctx.cluster.state(|state| state.participants(vni)),
-        ask,
-    )
-    .await
+    let hosts = || ctx.cluster.state(|state| state.participants(vni));
+    Ok(ctx.cluster.confirm_step(hosts, ask).await?)
 }
 
 /// Checks that this host has taken a step, and is ready for the next one.

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::ctx::Ctx;
 use super::routing::post;
 use super::server::{Answer, Body};
-use super::{quorum, recovery, rotate_ca};
+use super::{quorum, recovery};
 
 /// How often scrapes of the metrics repeat the check, which reads all tables.
 const INTERVAL: Duration = Duration::from_secs(300);
@@ -93,7 +93,7 @@ async fn check_cluster(ctx: &Ctx) -> Vec<Finding> {
     for mismatch in ctx.cluster.mismatches() {
         add(&format!("host {}", name(mismatch.host)), mismatch.problem);
     }
-    if rotate_ca::is_incomplete(ctx) {
+    if ctx.cluster.is_rotating_ca() {
         let problem = "its rotation is not complete, so the old one is still trusted: run \
                        'overlay-dp cluster rotate-ca' again";
         add("CA", problem.to_owned());
