@@ -26,8 +26,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::Error;
 use crate::gossip;
+use crate::identity::pki::host_name;
 use crate::node::Node;
-use crate::pki::host_name;
 use crate::transport::StreamError;
 use table::{InUse, Table};
 

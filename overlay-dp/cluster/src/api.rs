@@ -11,8 +11,8 @@ pub use overlay_gossip::{Announcements, Event};
 
 use crate::control;
 use crate::error::Error;
+use crate::identity::token::Token;
 use crate::state::{self, Stored};
-use crate::token::Token;
 use crate::wire::HostInfo;
 
 /// This host's settings, and where it keeps its state.

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use overlay_core::cluster_state::StateMachine;
+use overlay_raft::Raft;
 use time::OffsetDateTime;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::error::Error;
-use crate::managers::Raft;
 use crate::node::Node;
 use crate::{file, state};
 

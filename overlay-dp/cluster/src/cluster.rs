@@ -24,9 +24,9 @@ use crate::api::{ControlStatus, Counters, Member};
 use crate::control::{self, Origin, ask};
 use crate::error::Error;
 use crate::gossip;
+use crate::identity::pki::{self, Identity};
 use crate::node::Node;
 use crate::peers::{self, PeerRequest};
-use crate::pki::{self, Identity};
 use crate::transport;
 use crate::wire::Request;
 

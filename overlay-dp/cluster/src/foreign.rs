@@ -17,9 +17,10 @@ use quinn::Endpoint;
 use tokio::time::timeout;
 
 use crate::control::{self, guard};
+use crate::identity::pki::{self, ForeignCert, Identity, MANAGER_NAME, Presented};
+use crate::identity::protocol::GOSSIP;
 use crate::node::Node;
-use crate::pki::{self, ForeignCert, Identity, MANAGER_NAME, Presented};
-use crate::transport::{self, GOSSIP};
+use crate::transport;
 
 /// How long a sighting counts. Hosts call a lost neighbour about every five seconds.
 const LIFETIME: Duration = Duration::from_secs(20);

@@ -6,7 +6,7 @@ use overlay_core::cluster_state::{ClusterState, LeaseRequest, NetworkSpec, Versi
 use overlay_core::format::{Format, encode};
 use overlay_core::model::{HostId, Vni};
 
-use crate::pki::{self, Authority};
+use crate::identity::pki::{self, Authority};
 use crate::state;
 use crate::transport::decode;
 use crate::wire::{HostInfo, Request, RequestEnvelope, Response};

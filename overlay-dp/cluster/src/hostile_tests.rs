@@ -10,8 +10,9 @@ use tempfile::TempDir;
 use time::OffsetDateTime;
 use tokio::sync::mpsc;
 
-use crate::pki::{self, Authority, Identity, host_name};
-use crate::transport::{self, CONTROL, GOSSIP, MAX_FROM_MANAGER, MAX_MESSAGE, receive, send};
+use crate::identity::pki::{self, Authority, Identity, host_name};
+use crate::identity::protocol::{CONTROL, GOSSIP};
+use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE, receive, send};
 use crate::wire::{Request, RequestEnvelope, Response};
 use crate::{Cluster, Config, Event, Start};
 

@@ -31,17 +31,16 @@ mod foreign;
 pub mod fuzzing;
 mod gossip;
 mod hex;
+mod identity;
 mod journal;
 mod leaving;
 mod managers;
 mod node;
 mod paths;
 mod peers;
-mod pki;
 mod recovery;
 mod start;
 mod state;
-mod token;
 mod transport;
 mod wire;
 
@@ -53,17 +52,17 @@ pub use backups::{AutomaticBackup, check_backup_is_current, describe_backup};
 pub use cluster::Cluster;
 pub use control::guard::RoleChange;
 pub use control::{DEFAULT_PORT as CONTROL_PORT, find_manager, literal, resolve};
-pub use error::Error;
+pub use error::{Error, TokenError};
 pub use file::replace as replace_file;
 pub use foreign::Mismatch;
 pub use gossip::NetworkSubscription;
+pub use identity::token::{Token, redact};
 pub use journal::Journal;
 pub use leaving::check_may_delete;
 pub use overlay_raft::{BACKUP_MAGIC, Quorum};
 pub use paths::{EspReceiver, PathCounter, PathCounters, PathEvent, PathLayer};
 pub use peers::PeerRequest;
 pub use recovery::{Conflict, RecoverOptions, RecoveryReport};
-pub use token::{Token, TokenError, redact};
 
 #[cfg(test)]
 mod hostile_tests;

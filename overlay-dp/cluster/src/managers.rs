@@ -9,16 +9,11 @@ use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use tokio::time::sleep;
 
-use crate::backups;
-use crate::control;
 use crate::error::Error;
-use crate::gossip;
+use crate::identity::pki;
 use crate::node::Node;
-use crate::pki;
-use crate::recovery;
-use crate::state;
-use crate::transport;
 use crate::wire::{Request, Response};
+use crate::{backups, control, gossip, recovery, state, transport};
 
 mod raft_transport;
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use overlay_core::cluster_state::{ClusterState, StateId, Version};
 use overlay_core::format::Format;
 use overlay_core::model::{Host, HostId};
+use overlay_raft::Raft;
 use parking_lot::Mutex;
 use quinn::{ClientConfig, Endpoint};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -20,15 +21,15 @@ use crate::api::{Counters, Event};
 use crate::error::Error;
 use crate::foreign::{self, Call, Sightings};
 use crate::gossip::Gossip;
-use crate::managers::{self, Raft};
+use crate::identity::pki::Identity;
+use crate::identity::protocol::{CONTROL, GOSSIP, PATH, RELAY, SESSION};
+use crate::identity::token::ca_name;
 use crate::paths::PathLayer;
-use crate::pki::Identity;
 use crate::recovery::Recovery;
 use crate::state::{Store, Unsaved};
-use crate::token::ca_name;
 use crate::transport::{self, Sender};
 use crate::wire::HostInfo;
-use crate::{control, peers};
+use crate::{control, managers, peers};
 
 mod sockets;
 mod trust;
@@ -97,12 +98,12 @@ struct Tls {
 impl Tls {
     fn new(identity: Identity) -> Result<Tls, Error> {
         Ok(Tls {
-            gossip: transport::gossip_client(identity.client(transport::GOSSIP)?),
-            control: transport::control_client(identity.client(transport::CONTROL)?),
-            path: transport::gossip_client(identity.client(transport::PATH)?),
-            session: transport::control_client(identity.client(transport::SESSION)?),
-            relay_client: Arc::new(identity.tls_client(transport::RELAY)?),
-            relay_server: Arc::new(identity.tls_server(transport::RELAY, true)?),
+            gossip: transport::gossip_client(identity.client(GOSSIP)?),
+            control: transport::control_client(identity.client(CONTROL)?),
+            path: transport::gossip_client(identity.client(PATH)?),
+            session: transport::control_client(identity.client(SESSION)?),
+            relay_client: Arc::new(identity.tls_client(RELAY)?),
+            relay_server: Arc::new(identity.tls_server(RELAY, true)?),
             identity,
         })
     }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use overlay_core::cluster_state::{Secrets, SignedUpdate, StateMachine};
+use overlay_core::cluster_state::{SignedUpdate, StateMachine};
 use overlay_core::format::Format;
 use overlay_core::model::{HostId, check_name};
+use overlay_raft::Raft;
 use quinn::Endpoint;
 use rand::RngExt;
 use tokio::sync::mpsc;
@@ -19,13 +20,15 @@ use crate::backups::{self, read_backup};
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::gossip::{self, Gossip};
-use crate::managers::{self, Raft, RaftTransport};
+use crate::identity::protocol::GOSSIP;
+use crate::identity::token::Token;
+use crate::identity::{new_secrets, pki};
+use crate::managers::{self, RaftTransport};
 use crate::node::{self, Node, Parts};
 use crate::recovery::{self, Outcome};
 use crate::state::{self, Store, Stored};
-use crate::token::{Token, new_secret};
-use crate::transport::CloseReason;
-use crate::{control, paths, pki, transport};
+use crate::transport::{self, CloseReason};
+use crate::{control, paths};
 
 /// Capacity of the event channel to the agent. Further events wait in a queue of their own.
 const EVENTS: usize = 1024;
@@ -201,7 +204,7 @@ async fn check_copy(config: &Config, stored: &Stored, gossip: &Endpoint) -> Resu
     else {
         return Ok(());
     };
-    let client = transport::gossip_client(stored.identity.client(transport::GOSSIP)?);
+    let client = transport::gossip_client(stored.identity.client(GOSSIP)?);
     let addr = SocketAddr::new(before.vtep, before.gossip_port);
     let connecting = gossip.connect_with(client, addr, &pki::host_name(stored.id));
     // The old address can't be reached from here, so no other host can be found there.
@@ -269,21 +272,6 @@ async fn begin(
         raft: Some(raft.map_err(problem)?),
         origin,
     })
-}
-
-/// A new CA, new tokens and a new IPv6 prefix.
-pub fn new_secrets() -> Result<(Secrets, [u8; 6]), Error> {
-    let authority = pki::Authority::new()?;
-    let secrets = Secrets {
-        ca_cert: authority.cert,
-        ca_key: authority.key,
-        worker_token: new_secret().to_vec(),
-        manager_token: new_secret().to_vec(),
-        ..Secrets::default()
-    };
-    let mut ula: [u8; 6] = rand::rng().random();
-    ula[0] = 0xfd;
-    Ok((secrets, ula))
 }
 
 /// `manager` is the one that the user has named.

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::hex;
-use crate::pki::Identity;
+use crate::identity::pki::Identity;
 
 mod changes;
 mod signature;

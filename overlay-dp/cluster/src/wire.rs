@@ -13,7 +13,7 @@ use overlay_core::model::{Encryption, Host, HostId, MacAddr, NatTraversal, Vni, 
 use overlay_raft::{Caller, RequestId};
 use serde::{Deserialize, Serialize};
 
-use crate::token::Secret;
+use crate::identity::token::Secret;
 
 /// What a host says about itself. It can't choose its id or role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -26,8 +26,8 @@ use tokio::time::{sleep, timeout};
 use super::table::InUse;
 use crate::control;
 use crate::gossip::OFFER_ADDRESS;
+use crate::identity::pki::host_name;
 use crate::node::{Node, count};
-use crate::pki::host_name;
 use crate::transport::{self, CloseReason, PATIENCE, StreamError, receive_within, send};
 
 /// Maximum size of a message, in bytes.
@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn the_addresses_of_other_hosts_and_of_containers_are_refused() {
         let first = crate::Config::new("", "host1", [192, 168, 0, 1].into()).info();
-        let (secrets, ula) = crate::start::new_secrets().unwrap();
+        let (secrets, ula) = crate::identity::new_secrets().unwrap();
         let mut machine = StateMachine::new(first.host(HostId(1), true), secrets, ula, 1);
         let spec = NetworkSpec {
             name: "net".to_owned(),

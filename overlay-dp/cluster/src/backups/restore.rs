@@ -7,7 +7,7 @@ use overlay_core::model::Host;
 use tokio::task::JoinSet;
 
 use crate::error::Error;
-use crate::token::fingerprint;
+use crate::identity::token::fingerprint;
 use crate::{foreign, transport};
 
 /// Maximum number of a backup's hosts that are asked for their CA. All have the same one.

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use super::Cluster;
 use crate::error::Error;
-use crate::pki::Authority;
-use crate::token::{ca_name, new_secret};
+use crate::identity::pki::Authority;
+use crate::identity::token::{ca_name, new_secret};
 use crate::wire::Request;
 
 impl Cluster {

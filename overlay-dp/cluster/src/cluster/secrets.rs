@@ -9,9 +9,9 @@ use tokio::time::timeout;
 use super::Cluster;
 use crate::backups::{self, AutomaticBackup};
 use crate::error::Error;
-use crate::pki::{Identity, wall_clock};
+use crate::identity::pki::{Identity, wall_clock};
+use crate::identity::token::{Token, new_secret};
 use crate::state;
-use crate::token::{Token, new_secret};
 use crate::wire::Request;
 
 /// How long a manager waits for its copy of the cluster state to catch up. Without a quorum it

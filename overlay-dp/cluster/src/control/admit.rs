@@ -5,17 +5,16 @@ use std::sync::Arc;
 use overlay_core::cluster_state::{self, Command, LimitedToken, Refusal, Secrets, StateId};
 use overlay_core::format::{self, Format, Only};
 use overlay_core::model::{Host, HostId, check_name};
-use overlay_raft::ProposeError;
+use overlay_raft::{ProposeError, Raft};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 use super::audit;
 use super::server::{RequestError, denied, is_manager, read, too_old};
-use crate::managers::Raft;
+use crate::identity::pki::{self, Authority};
+use crate::identity::token::Secret;
 use crate::node::Node;
-use crate::pki::{self, Authority};
 use crate::recovery;
-use crate::token::Secret;
 use crate::wire::{HostInfo, Response};
 
 fn authority(raft: &Raft) -> Result<Authority, RequestError> {

@@ -4,8 +4,8 @@ use overlay_core::cluster_state::{CaStep, ClusterState, Command};
 use overlay_core::model::HostId;
 use overlay_raft::{AuditRecord, Caller};
 
+use crate::identity::token::{ca_name, redact};
 use crate::node::Node;
-use crate::token::{ca_name, redact};
 
 /// Maximum length of a text from another host, in characters.
 const MAX_TEXT: usize = 256;

@@ -2,11 +2,10 @@
 
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::HostId;
-use overlay_raft::Quorum;
+use overlay_raft::{Quorum, Raft};
 use tokio::sync::MutexGuard;
 
 use super::server::{RequestError, denied, is_manager, read};
-use crate::managers::Raft;
 use crate::node::Node;
 use crate::wire::Request;
 

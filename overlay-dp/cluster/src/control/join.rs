@@ -13,11 +13,12 @@ use super::client::{connect, exchange_on};
 use super::resolve_for;
 use crate::api::Config;
 use crate::error::Error;
+use crate::identity::pki::{self, MANAGER_NAME, Presented};
+use crate::identity::protocol::{CONTROL, GOSSIP, RELAY};
+use crate::identity::token::Token;
 use crate::paths::streams::Tunnel;
-use crate::pki::{self, MANAGER_NAME, Presented};
 use crate::state::Stored;
-use crate::token::Token;
-use crate::transport::{self, CONTROL, CloseReason, GOSSIP, PATIENCE, RELAY, StreamError};
+use crate::transport::{self, CloseReason, PATIENCE, StreamError};
 use crate::wire::{Leader, Request, RequestEnvelope, Response, Route};
 
 /// How long the managers may take to find a leader, from the first answer on.

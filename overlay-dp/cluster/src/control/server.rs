@@ -6,7 +6,7 @@ use std::sync::Arc;
 use overlay_core::cluster_state::{self, Command, LeaseRequest, Version};
 use overlay_core::format::{EncodeError, Format, Only};
 use overlay_core::model::HostId;
-use overlay_raft::ProposeError;
+use overlay_raft::{ProposeError, Raft};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -14,11 +14,10 @@ use tokio::time::timeout;
 use super::admit::{check_can_manage, check_info, join, rejoin, renew};
 use super::placement::is_behind_nat;
 use super::{audit, exchange_on, guard, reach};
-use crate::managers::Raft;
+use crate::identity::pki;
+use crate::identity::token::new_secret;
 use crate::node::{Node, count};
-use crate::pki;
 use crate::recovery::{self, Access};
-use crate::token::new_secret;
 use crate::transport::{
     self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender, StreamError,
     receive_within, send,

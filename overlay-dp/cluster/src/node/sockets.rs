@@ -9,8 +9,9 @@ use quinn::{ClientConfig, Connecting, Connection, Endpoint};
 use super::Node;
 use crate::addresses::private;
 use crate::error::Error;
-use crate::pki::Identity;
-use crate::transport::{self, AT_RELAYS, CONTROL, GOSSIP, ON_PATHS, StreamError};
+use crate::identity::pki::Identity;
+use crate::identity::protocol::{AT_RELAYS, CONTROL, GOSSIP, ON_PATHS, PATH, SESSION, SURVEY};
+use crate::transport::{self, StreamError};
 use crate::{control, gossip, paths, recovery};
 
 /// All are `None` after a shutdown. `control` is also `None` on workers.
@@ -88,9 +89,9 @@ impl Node {
     /// Serves a connection by its protocol, which its socket has accepted.
     pub(super) fn serve(self: &Arc<Self>, connection: Connection) {
         let accepted = match () {
-            () if transport::SURVEY.is_of(&connection) => recovery::accepted,
-            () if transport::PATH.is_of(&connection) => private::accepted,
-            () if transport::SESSION.is_of(&connection) => paths::accepted,
+            () if SURVEY.is_of(&connection) => recovery::accepted,
+            () if PATH.is_of(&connection) => private::accepted,
+            () if SESSION.is_of(&connection) => paths::accepted,
             () if CONTROL.is_of(&connection) => control::accepted,
             () => gossip::accepted,
         };

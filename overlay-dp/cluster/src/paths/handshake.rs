@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 use super::quic;
 use crate::control;
+use crate::identity::pki::{MANAGER_NAME, host_name};
 use crate::node::{Node, count};
-use crate::pki::{MANAGER_NAME, host_name};
 use crate::transport::{self, CloseReason, PATIENCE, StreamError, receive, send};
 use crate::wire::{Request, RequestEnvelope, Response};
 

@@ -24,8 +24,8 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client};
 
 use super::udp::bind_any;
+use crate::identity::pki::MANAGER_NAME;
 use crate::node::{Node, count};
-use crate::pki::MANAGER_NAME;
 use crate::transport::PATIENCE;
 use framing::Outbox;
 

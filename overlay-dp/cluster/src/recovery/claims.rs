@@ -9,13 +9,12 @@ use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::{MAX_HOSTS, Relation, StateId, StateMachine, Trust};
 use overlay_core::model::HostId;
-use overlay_raft::ProposeError;
+use overlay_raft::{ProposeError, Raft};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::conflicts::conflicts;
 use crate::control::RequestError;
-use crate::managers::Raft;
 use crate::node::Node;
 use crate::transport::Sender;
 

@@ -10,8 +10,8 @@ use overlay_core::model::HostId;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::identity::pki::MANAGER_NAME;
 use crate::node::Node;
-use crate::pki::MANAGER_NAME;
 use crate::transport::{self, PATIENCE, StreamError};
 use crate::wire::{Request, RequestEnvelope, Response};
 use crate::{control, gossip, managers};

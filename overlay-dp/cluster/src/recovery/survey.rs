@@ -20,10 +20,11 @@ use tokio::time::{sleep, timeout};
 use super::claims::Claim;
 use crate::control;
 use crate::error::Error;
+use crate::identity::pki::{Identity, host_name};
+use crate::identity::protocol::SURVEY;
 use crate::node::{Node, count};
-use crate::pki::{Identity, host_name};
 use crate::transport::{
-    self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, SURVEY, StreamError, receive,
+    self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, StreamError, receive,
     receive_within, send,
 };
 

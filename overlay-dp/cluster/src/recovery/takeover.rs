@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use overlay_core::cluster_state::{ClusterState, StateMachine, Takeover, Trust};
 use overlay_core::model::{Host, HostId, is_same_name};
-use overlay_raft::takeover_now;
+use overlay_raft::{Raft, takeover_now};
 use quinn::Endpoint;
 
 use super::plan::{Outcome, Plan};
 use super::report::RecoveryReport;
 use super::survey::Surveyor;
 use crate::error::Error;
-use crate::managers::{self, Raft, RaftTransport};
+use crate::identity::pki::Authority;
+use crate::managers::{self, RaftTransport};
 use crate::node::Node;
-use crate::pki::Authority;
-use crate::{start, state, transport};
+use crate::{identity, state, transport};
 
 /// What [`Cluster::recover`](crate::Cluster::recover) is to do.
 #[derive(Clone, Debug, Default)]
@@ -111,7 +111,7 @@ async fn merge_on_worker(
     node: &Arc<Node>,
     trusted: &BTreeSet<HostId>,
 ) -> Result<(StateMachine, Outcome), Error> {
-    let (mut secrets, ula) = start::new_secrets()?;
+    let (mut secrets, ula) = identity::new_secrets()?;
     secrets.former_ca = Some(node.identity(|identity| identity.ca.clone()));
     let machine = StateMachine::from_copy(node.state(Clone::clone), secrets, ula);
     // The signatures can't be verified without the lost key.

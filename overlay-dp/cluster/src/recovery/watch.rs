@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_core::cluster_state::{Refusal, Relation, StateMachine, Survey};
-use overlay_raft::ProposeError;
+use overlay_raft::{ProposeError, Raft};
 use tokio::time::sleep;
 
 use super::claims::Claim;
 use super::conflicts::conflicts;
 use super::survey::Surveyor;
-use crate::managers::{self, Raft};
+use crate::managers;
 use crate::node::Node;
 
 /// How often open claims are checked again.

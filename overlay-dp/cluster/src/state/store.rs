@@ -16,8 +16,8 @@ use super::changes::{self, SavedUpdate};
 use super::{RELEASE, Stored, Written, path, remove};
 use crate::error::Error;
 use crate::file;
+use crate::identity::pki::Identity;
 use crate::journal::Journal;
-use crate::pki::Identity;
 
 /// The journal may get as large as the state file, and at least this large, in bytes. Then it is
 /// merged into the state file. So all that is written is a small multiple of the changes.

@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use super::*;
-use crate::pki::{Authority, new_request};
+use crate::identity::pki::{Authority, new_request};
 
 const ME: HostId = HostId(7);
 

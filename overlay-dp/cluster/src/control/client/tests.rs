@@ -5,8 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use tokio::runtime::Runtime;
 
 use super::*;
-use crate::pki::{self, Authority, Identity, host_name};
-use crate::transport::{self, CONTROL, MAX_MESSAGE};
+use crate::identity::pki::{self, Authority, Identity, host_name};
+use crate::identity::protocol::CONTROL;
+use crate::transport::{self, MAX_MESSAGE};
 
 const ID: HostId = HostId(1);
 

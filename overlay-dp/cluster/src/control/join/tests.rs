@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use overlay_core::model::HostId;
 
 use super::*;
-use crate::pki::{Authority, Identity};
+use crate::identity::pki::{Authority, Identity};
 use crate::transport::{MAX_MESSAGE, receive, send};
 
 #[tokio::test]
@@ -13,7 +13,7 @@ async fn a_join_that_may_have_taken_effect_is_repeated() {
     let authority = Authority::new().unwrap();
     let (key, csr) = pki::new_request().unwrap();
     let cert = authority.certify(&csr, HostId(1), true).unwrap();
-    let token = Token::of(&authority.cert, &crate::token::new_secret()).unwrap();
+    let token = Token::of(&authority.cert, &crate::identity::token::new_secret()).unwrap();
     let manager = Identity::new(authority.cert, cert, key);
     let bind = || transport::bind((Ipv4Addr::LOCALHOST, 0).into(), "").unwrap();
     let (socket, joiner) = (bind(), bind());

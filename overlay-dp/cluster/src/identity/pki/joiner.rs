@@ -11,8 +11,8 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureSch
 
 use super::{crypto, day, host_of, is_manager, provider, validity, verifier};
 use crate::error::Error;
-use crate::token::{Fingerprint, fingerprint};
-use crate::transport::Protocol;
+use crate::identity::protocol::Protocol;
+use crate::identity::token::{Fingerprint, fingerprint};
 
 /// What the certificates of the other side told a joiner.
 #[derive(Debug)]

@@ -28,10 +28,10 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use serde::{Deserialize, Serialize};
 use time::{Duration, OffsetDateTime};
 
+use super::protocol::{CONTROL, Protocol};
+use super::token::{Fingerprint, fingerprint};
 use crate::error::Error;
 use crate::hex;
-use crate::token::{Fingerprint, fingerprint};
-use crate::transport::{CONTROL, Protocol};
 
 mod former;
 mod joiner;

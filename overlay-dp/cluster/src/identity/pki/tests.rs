@@ -2,7 +2,7 @@ use std::sync::OnceLock;
 
 use super::joiner::JoinVerifier;
 use super::*;
-use crate::token::fingerprint;
+use crate::identity::token::fingerprint;
 
 #[test]
 fn a_certificate_names_its_host_and_only_a_manager_is_one() {
