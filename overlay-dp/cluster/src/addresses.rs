@@ -12,7 +12,6 @@ mod table;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::ClusterState;
@@ -28,10 +27,12 @@ use crate::error::Error;
 use crate::gossip;
 use crate::identity::pki::host_name;
 use crate::node::Node;
+use crate::state::events::Events;
+use crate::state::own_host::OwnHost;
 use crate::transport::StreamError;
 use table::{InUse, Table};
 
-pub use file::{Kept, remove};
+pub use file::Kept;
 
 /// How long an address of a host has to answer before the next one is tried too (RFC 8305).
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -48,8 +49,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Addresses {
     me: HostId,
     table: Mutex<Table>,
-    /// Whether this host is behind NAT, as far as the agent has been told.
-    is_behind_nat: AtomicBool,
+    own: Arc<OwnHost>,
+    events: Arc<Events>,
     /// Since when calls have found that the managers don't know this host's address.
     unannounced_since: Mutex<Option<Instant>>,
     /// The hosts whose private addresses pass gossip but no tunnel packets.
@@ -62,7 +63,12 @@ pub struct Addresses {
 
 impl Addresses {
     /// Starts with the file's addresses, as far as the cluster state still allows them.
-    pub fn new(me: HostId, kept: Kept, state: &ClusterState) -> Addresses {
+    pub fn new(
+        own: &Arc<OwnHost>,
+        events: &Arc<Events>,
+        kept: Kept,
+        state: &ClusterState,
+    ) -> Addresses {
         let mut table = Table::default();
         for (host, ip) in kept
             .in_use
@@ -78,9 +84,10 @@ impl Addresses {
             table.evict(family.subnet, None);
         }
         Addresses {
-            me,
+            me: own.id,
             table: Mutex::new(table),
-            is_behind_nat: state.host(me).is_some_and(Host::is_behind_nat).into(),
+            own: own.clone(),
+            events: events.clone(),
             unannounced_since: Mutex::default(),
             unusable: Mutex::default(),
             saved: Arc::new(kept.into()),
@@ -105,17 +112,67 @@ impl Addresses {
         Host { vtep, ..host }
     }
 
-    /// The address of a host that advertises `vtep`, unless the table has one.
-    pub fn default_for(&self, host: HostId, vtep: IpAddr) -> IpAddr {
-        match self.is_behind_nat() && host != self.me {
-            true => host.path_addr(),
-            false => vtep,
+    /// Brings the table in line with an event of the view, and the event in line with the table.
+    pub fn rewrite_event(&self, view: &ClusterView, event: Event) -> Event {
+        if event == Event::StateChanged {
+            self.follow_own_record(view);
+        }
+        let mut table = self.table.lock();
+        let evicted = match &event {
+            Event::MemberUp(host) => table.evict(host.vtep.into(), Some(host.id)),
+            Event::NetworkAdded(network) => {
+                let subnets = network.subnets();
+                subnets
+                    .flat_map(|it| table.evict(it.subnet, None))
+                    .collect()
+            }
+            Event::MemberLeft(host) => {
+                table.seen.remove(host);
+                Vec::from_iter(table.remove(*host).then_some(*host))
+            }
+            _ => Vec::new(),
+        };
+        drop(table);
+        self.announce_address(view, evicted);
+        match event {
+            Event::MemberUp(host) => Event::MemberUp(self.resolve(host)),
+            event => event,
         }
     }
 
-    /// Whether this host's own VTEP is its path address.
-    pub fn is_behind_nat(&self) -> bool {
-        self.is_behind_nat.load(Ordering::Relaxed)
+    /// When this host has moved behind NAT, all others have moved for its agent.
+    fn follow_own_record(&self, view: &ClusterView) {
+        let Some(is) = view.state().host(self.me).map(Host::is_behind_nat) else {
+            return;
+        };
+        if self.own.set_behind_nat(is) {
+            let hosts = view.state().hosts().map(|host| host.id);
+            self.announce_address(view, hosts.filter(|id| *id != self.me));
+        }
+    }
+
+    /// Tells the agent that other addresses are in use for these hosts. The view's lock keeps that in
+    /// order with the other events.
+    fn announce_address(&self, view: &ClusterView, hosts: impl IntoIterator<Item = HostId>) {
+        for id in hosts {
+            self.unsaved.notify_one();
+            let Some(host) = view.state().host(id) else {
+                continue;
+            };
+            self.events
+                .send(Event::MemberUp(self.resolve(host.clone())));
+            if !view.is_up(id) {
+                self.events.send(Event::MemberDown(id));
+            }
+        }
+    }
+
+    /// The address of a host that advertises `vtep`, unless the table has one.
+    pub fn default_for(&self, host: HostId, vtep: IpAddr) -> IpAddr {
+        match self.own.is_behind_nat() && host != self.me {
+            true => host.path_addr(),
+            false => vtep,
+        }
     }
 }
 
@@ -155,9 +212,9 @@ impl Node {
 
     /// Uses an address at which a host has shown its certificate.
     fn use_private(self: &Arc<Self>, host: HostId, ip: IpAddr) -> InUse {
-        let in_use = self.view(|view| {
+        let in_use = self.replica.view(|view| {
             let (in_use, changed) = self.addresses.table.lock().insert(host, ip);
-            self.tell_moved(view, changed);
+            self.addresses.announce_address(view, changed);
             in_use
         });
         // Only over a connection do the two hosts find out that the address no longer works.
@@ -167,9 +224,10 @@ impl Node {
 
     /// Goes back to the address that a host advertises.
     fn use_advertised(&self, host: HostId) {
-        self.view(|view| {
+        self.replica.view(|view| {
             let had_other = self.addresses.table.lock().remove(host);
-            self.tell_moved(view, had_other.then_some(host));
+            self.addresses
+                .announce_address(view, had_other.then_some(host));
         });
     }
 
@@ -180,63 +238,11 @@ impl Node {
         self.use_advertised(host);
     }
 
-    /// Brings the table in line with an event of the view, and the event in line with the table.
-    pub fn with_addresses(&self, view: &ClusterView, event: Event) -> Event {
-        if event == Event::StateChanged {
-            self.follow_own_record(view);
-        }
-        let mut table = self.addresses.table.lock();
-        let evicted = match &event {
-            Event::MemberUp(host) => table.evict(host.vtep.into(), Some(host.id)),
-            Event::NetworkAdded(network) => {
-                let subnets = network.subnets();
-                subnets
-                    .flat_map(|it| table.evict(it.subnet, None))
-                    .collect()
-            }
-            Event::MemberLeft(host) => {
-                table.seen.remove(host);
-                Vec::from_iter(table.remove(*host).then_some(*host))
-            }
-            _ => Vec::new(),
-        };
-        drop(table);
-        self.tell_moved(view, evicted);
-        match event {
-            Event::MemberUp(host) => Event::MemberUp(self.addresses.resolve(host)),
-            event => event,
-        }
-    }
-
-    /// When this host has moved behind NAT, all others have moved for its agent.
-    fn follow_own_record(&self, view: &ClusterView) {
-        let Some(is) = view.state().host(self.me).map(Host::is_behind_nat) else {
-            return;
-        };
-        if self.addresses.is_behind_nat.swap(is, Ordering::Relaxed) != is {
-            let hosts = view.state().hosts().map(|host| host.id);
-            self.tell_moved(view, hosts.filter(|id| *id != self.me));
-        }
-    }
-
-    /// Tells the agent that other addresses are in use for these hosts. The view's lock keeps that in
-    /// order with the other events.
-    fn tell_moved(&self, view: &ClusterView, hosts: impl IntoIterator<Item = HostId>) {
-        for id in hosts {
-            self.addresses.unsaved.notify_one();
-            let Some(host) = view.state().host(id) else {
-                continue;
-            };
-            self.tell(Event::MemberUp(self.addresses.resolve(host.clone())));
-            if !view.is_up(id) {
-                self.tell(Event::MemberDown(id));
-            }
-        }
-    }
-
     /// Notes where a host has shown its certificate, to this host or to a manager.
     pub fn note_address(&self, host: HostId, ip: IpAddr) {
-        let manager = self.state(|state| Some(state.host(host).filter(|it| it.manager)?.vtep));
+        let manager = self
+            .replica
+            .state(|state| Some(state.host(host).filter(|it| it.manager)?.vtep));
         let mut table = self.addresses.table.lock();
         match manager {
             Some(vtep) if vtep != ip && !is_path_addr(ip) => table.seen.insert(host, ip),
@@ -292,17 +298,20 @@ impl Node {
     fn candidates(&self, host: HostId, vtep: IpAddr) -> Vec<IpAddr> {
         let default = |vtep| self.addresses.default_for(host, vtep);
         let mut all = self.addresses.table.lock().candidates(host, default(vtep));
-        all.extend(self.state(|state| state.host(host).map(|it| default(it.vtep))));
+        all.extend(
+            self.replica
+                .state(|state| state.host(host).map(|it| default(it.vtep))),
+        );
         // The managers may not hear of a new address in any other way, if UDP is blocked there.
-        let has_paths = self.state(|state| state.nat_traversal().is_some());
-        if has_paths && self.is_manager(host) && self.is_long_unannounced() {
+        let has_paths = self.replica.state(|state| state.nat_traversal().is_some());
+        if has_paths && self.replica.is_manager(host) && self.is_long_unannounced() {
             all.push(host.path_addr());
         }
         all
     }
 
     fn is_long_unannounced(&self) -> bool {
-        let is_unannounced = self.unknown_info().is_some();
+        let is_unannounced = self.replica.unannounced_info().is_some();
         let mut since = self.addresses.unannounced_since.lock();
         *since = since.or(Some(Instant::now())).filter(|_| is_unannounced);
         since.is_some_and(|since| since.elapsed() >= PATH_FALLBACK)

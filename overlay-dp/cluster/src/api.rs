@@ -1,19 +1,20 @@
 //! Types that the agent exchanges with this crate.
 
-use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use overlay_core::cluster_state::Version;
 use overlay_core::format::Format;
-use overlay_core::model::{Host, HostId, NatTraversal};
+use overlay_core::model::{Host, HostId, NatTraversal, is_path_addr};
+use serde::{Deserialize, Serialize};
+
+use crate::identity::token::Token;
+
 pub use overlay_gossip::{Announcements, Event};
 
-use crate::control;
-use crate::error::Error;
-use crate::identity::token::Token;
-use crate::state::{self, Stored};
-use crate::wire::HostInfo;
+/// The port of a manager's address that doesn't name one.
+pub const CONTROL_PORT: u16 = 2377;
 
 /// This host's settings, and where it keeps its state.
 #[derive(Clone, Debug)]
@@ -59,7 +60,7 @@ impl Config {
             local: vtep,
             data_port: 4789,
             esp_port: 4500,
-            control_port: control::DEFAULT_PORT,
+            control_port: CONTROL_PORT,
             gossip_port: 7946,
             path_port: None,
             tls_port: NatTraversal::default().tls_port,
@@ -75,6 +76,41 @@ impl Config {
             esp_port: self.esp_port,
             control_port: self.control_port,
             gossip_port: self.gossip_port,
+        }
+    }
+}
+
+/// What a host says about itself. It can't choose its id or role.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostInfo {
+    pub name: String,
+    pub vtep: IpAddr,
+    pub data_port: u16,
+    pub esp_port: u16,
+    pub control_port: u16,
+    pub gossip_port: u16,
+}
+
+impl HostInfo {
+    /// If it has any path address, it gets that of `id`. A joiner doesn't know its id.
+    #[must_use]
+    pub fn placed(mut self, id: HostId) -> HostInfo {
+        if is_path_addr(self.vtep) {
+            self.vtep = id.path_addr();
+        }
+        self
+    }
+
+    pub fn host(&self, id: HostId, manager: bool) -> Host {
+        Host {
+            id,
+            name: self.name.clone(),
+            vtep: self.vtep,
+            data_port: self.data_port,
+            esp_port: self.esp_port,
+            control_port: self.control_port,
+            gossip_port: self.gossip_port,
+            manager,
         }
     }
 }
@@ -130,73 +166,6 @@ impl Start {
             Start::New | Start::Resume | Start::Restore(_) => None,
         }
     }
-}
-
-/// The cluster that [`stored`] found.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredSummary {
-    /// This host's id.
-    pub id: HostId,
-    /// Whether it is a manager.
-    pub manager: bool,
-    /// The managers' last known control addresses.
-    pub managers: Vec<SocketAddr>,
-    /// Number of hosts in the cluster, as last known.
-    pub hosts: usize,
-    /// The addresses of the other hosts as last known, the managers' first. None is behind NAT.
-    pub peers: Vec<IpAddr>,
-    /// This host with its ports, as last known.
-    pub host: Option<Host>,
-}
-
-/// Returns the cluster that this host could resume, if there is one.
-///
-/// # Errors
-/// Returns an error if there is a state file that can't be used.
-pub fn stored(state_dir: &Path) -> Result<Option<StoredSummary>, Error> {
-    let summary = |stored: Stored| StoredSummary {
-        id: stored.id,
-        manager: state::has_raft(state_dir),
-        managers: stored
-            .state
-            .managers()
-            .filter(|host| !host.is_behind_nat())
-            .map(|host| SocketAddr::new(host.vtep, host.control_port))
-            .collect(),
-        hosts: stored.state.hosts().count(),
-        peers: peers(&stored),
-        host: stored.state.host(stored.id).cloned(),
-    };
-    Ok(state::load(state_dir)?.map(summary))
-}
-
-/// Removes a worker's membership if its certificate has expired, so that the host can join anew.
-/// Returns whether it has. A manager certifies itself again instead.
-///
-/// # Errors
-/// Returns an error if there is a state file that can't be used or removed.
-pub fn forget_if_expired(state_dir: &Path) -> Result<bool, Error> {
-    let Some(stored) = state::load(state_dir)?.filter(|_| !state::has_raft(state_dir)) else {
-        return Ok(false);
-    };
-    let checked = stored.identity.check_today(stored.id);
-    let has_expired = matches!(checked, Err(Error::Expired { .. }));
-    if has_expired {
-        state::remove(state_dir)?;
-    }
-    Ok(has_expired)
-}
-
-fn peers(stored: &Stored) -> Vec<IpAddr> {
-    let mut hosts: Vec<&Host> = stored.state.hosts().collect();
-    // The routes of a host behind NAT to the others' addresses say nothing about its uplink.
-    let is_behind_nat = stored
-        .state
-        .host(stored.id)
-        .is_some_and(Host::is_behind_nat);
-    hosts.retain(|host| host.id != stored.id && !host.is_behind_nat() && !is_behind_nat);
-    hosts.sort_by_key(|host| !host.manager);
-    hosts.iter().map(|host| host.vtep).collect()
 }
 
 /// What this host knows about the managers.

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::error::Error;
 use crate::node::Node;
-use crate::{file, state};
+use crate::state::{self, file};
 
 mod restore;
 
@@ -148,7 +148,7 @@ pub async fn run(node: Arc<Node>) {
 
 /// `None` on a worker, on a manager that is catching up, and during a rotation of the CA.
 fn settled_lineage(node: &Node) -> Option<Lineage> {
-    let (raft, known) = (node.raft()?, node.version());
+    let (raft, known) = (node.raft()?, node.replica.version());
     raft.read(|machine| {
         let state = machine.state();
         let is_manager = state.host(node.me).is_some_and(|me| me.manager);

@@ -68,12 +68,12 @@ impl Cluster {
 
     /// This host.
     pub fn me(&self) -> Host {
-        self.node.host()
+        self.node.replica.own_record()
     }
 
     /// See [`Config::local`](crate::Config::local).
     pub fn local_addr(&self) -> IpAddr {
-        self.node.local()
+        self.node.own.local()
     }
 
     /// All hosts of the cluster, including this one.
@@ -99,18 +99,26 @@ impl Cluster {
 
     /// Numbers of refused messages and connections.
     pub fn counters(&self) -> Counters {
-        self.node.counters()
+        let refusals = &self.node.refusals;
+        Counters {
+            joins_refused: refusals.joins.get(),
+            packets_refused: refusals.packets.get(),
+            messages_refused: refusals.messages.get(),
+            strangers_refused: refusals.non_members.get(),
+            records_refused: self.node.replica.read_view().refused(),
+        }
     }
 
     /// Reads this host's copy of the cluster state.
     pub fn state<R>(&self, look: impl FnOnce(&ClusterState) -> R) -> R {
-        self.node.state(look)
+        self.node.replica.state(look)
     }
 
     /// The cluster state, and how it has changed since this host had version `have`. Drop the state
     /// soon: while it is held, a change has to copy it.
     pub fn changes_since(&self, have: Version) -> (Arc<ClusterState>, StateUpdate) {
         self.node
+            .replica
             .view(|view| (Arc::clone(view.state()), view.changes_since(have)))
     }
 
@@ -120,12 +128,12 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the state file can't be written.
     pub async fn keep_state(&self) -> Result<(), Error> {
-        self.node.keep_state().await
+        self.node.saver.save_changes().await
     }
 
     /// Completes at the next change of the cluster state, or of this host's own address.
     pub fn state_changed(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut changed = self.node.changed.subscribe();
+        let mut changed = self.node.replica.changed.subscribe();
         async move {
             if changed.changed().await.is_err() {
                 std::future::pending().await

@@ -16,6 +16,3 @@ pub use client::{
 pub use join::{find_manager, join, rejoin};
 pub use resolve::{literal, resolve, resolve_for};
 pub use server::{RequestError, accepted, answer};
-
-/// The port of a manager's address that doesn't name one.
-pub const DEFAULT_PORT: u16 = 2377;

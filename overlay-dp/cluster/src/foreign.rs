@@ -80,7 +80,7 @@ pub fn record(node: &Arc<Node>, addr: SocketAddr, call: Call) {
     };
     if sighting.last_probe.is_none_or(|it| now - it >= interval) {
         sighting.last_probe = Some(now);
-        node.spawn(identify(node.clone(), key));
+        node.tasks.spawn(identify(node.clone(), key));
     }
 }
 
@@ -135,7 +135,7 @@ pub fn mismatches(node: &Node) -> Vec<Mismatch> {
     // The first sighting for a member counts, and only a manager's address is of use for joining.
     seen.sort_by_key(|(_, _, cert)| !cert.is_manager);
     let identity = node.identity(Identity::clone);
-    let mut found: Vec<Mismatch> = node.state(|state| {
+    let mut found: Vec<Mismatch> = node.replica.state(|state| {
         let here = Here {
             me: node.me,
             identity: &identity,

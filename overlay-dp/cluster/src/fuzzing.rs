@@ -6,10 +6,11 @@ use overlay_core::cluster_state::{ClusterState, LeaseRequest, NetworkSpec, Versi
 use overlay_core::format::{Format, encode};
 use overlay_core::model::{HostId, Vni};
 
+use crate::api::HostInfo;
 use crate::identity::pki::{self, Authority};
 use crate::state;
 use crate::transport::decode;
-use crate::wire::{HostInfo, Request, RequestEnvelope, Response};
+use crate::wire::{Request, RequestEnvelope, Response};
 
 /// Parses a control port message as a request, as an answer, and as the answer to a survey.
 /// Certificate requests are also

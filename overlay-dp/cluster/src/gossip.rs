@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_core::cluster_state::{ClusterState, SignedUpdate, StateId};
+use overlay_core::cluster_state::SignedUpdate;
 use overlay_core::model::{Endpoint, Host, HostId, Vni, is_path_addr};
+use overlay_gossip::Swim;
 use overlay_gossip::swim::{Id, Liveness, Output};
-use overlay_gossip::{ClusterView, Swim};
 use parking_lot::Mutex;
 use quinn::Connection;
 use rand::SeedableRng;
@@ -17,10 +17,11 @@ use rand::rngs::StdRng;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, sleep_until};
 
-use crate::api::{Event, Incarnations, Member, MemberState};
-use crate::node::{Node, count};
-use crate::state::{Stored, Unsaved};
+use crate::api::{Incarnations, Member, MemberState};
+use crate::node::Node;
+use crate::state::replica::Replica;
 use crate::transport::CloseReason;
+use releases::Releases;
 
 mod connections;
 mod neighbours;
@@ -32,8 +33,6 @@ mod tests;
 pub use connections::accepted;
 pub use neighbours::{keep, keep_all, reach};
 pub use stream::{ASK_PEER, OFFER_ADDRESS};
-
-use releases::Releases;
 
 /// Maximum number of connections to one host. Beyond that, the oldest is closed.
 const MAX_LINKS: usize = 4;
@@ -50,85 +49,37 @@ const SETTLE: Duration = Duration::from_secs(5);
 /// before the others.
 pub struct Gossip {
     swim: Mutex<Swim>,
-    view: Mutex<ClusterView>,
+    replica: Arc<Replica>,
     /// The connections to each host, newest last.
     links: Mutex<BTreeMap<HostId, Vec<Connection>>>,
     pub releases: Releases,
     pub incarnations: Incarnations,
-    /// Signals that the view has changed, so that streams may have something to send or to ask for.
-    news: watch::Sender<()>,
-    /// Signals that this manager has something to pass on about large networks.
-    reflected: watch::Sender<()>,
     /// Signals that another host has sent something.
     heard: watch::Sender<()>,
     /// The hosts with which a task keeps this one connected.
     kept: Mutex<BTreeSet<HostId>>,
-    /// Hosts that were removed from the cluster, and are to be cut off.
-    left: Mutex<Vec<HostId>>,
-    /// Signals that this host has other neighbours.
-    neighbours: Notify,
     /// Signals that SWIM's next deadline may have changed.
     timer: Notify,
 }
 
 impl Gossip {
-    /// `previous` is the incarnation of this host's last start.
-    pub fn new(stored: Stored, previous: u64, retention: Duration) -> Gossip {
-        let (me, incarnation) = (stored.id, stored.incarnation);
+    pub fn new(me: HostId, incarnations: Incarnations, replica: &Arc<Replica>) -> Gossip {
         let rng = StdRng::from_rng(&mut rand::rng());
-        let now = Instant::now();
-        let mut view = ClusterView::new(me, Arc::new(stored.state), incarnation, retention, now);
-        view.resume(stored.signature, &stored.removed);
         Gossip {
-            swim: Mutex::new(Swim::new(Id::new(me, incarnation), rng)),
-            view: Mutex::new(view),
+            swim: Mutex::new(Swim::new(Id::new(me, incarnations.current), rng)),
+            replica: replica.clone(),
             links: Mutex::default(),
             releases: Releases::default(),
-            incarnations: Incarnations {
-                previous,
-                current: incarnation,
-            },
-            news: watch::Sender::new(()),
-            reflected: watch::Sender::new(()),
+            incarnations,
             heard: watch::Sender::new(()),
             kept: Mutex::default(),
-            left: Mutex::default(),
-            neighbours: Notify::new(),
             timer: Notify::new(),
-        }
-    }
-
-    pub fn state<R>(&self, look: impl FnOnce(&ClusterState) -> R) -> R {
-        let state = self.view.lock().state().clone();
-        look(&state)
-    }
-
-    pub fn state_id(&self) -> StateId {
-        self.view.lock().state_id()
-    }
-
-    /// See [`ClusterView::state_since`].
-    pub fn state_since(&self, have: StateId) -> Unsaved {
-        let view = self.view.lock();
-        Unsaved {
-            update: view.state_since(have),
-            signature: view.state_id().signature,
-            removed: view.removed().collect(),
         }
     }
 
     /// Drops the handles of all connections.
     pub fn clear(&self) {
         self.links.lock().clear();
-    }
-
-    pub fn refused(&self) -> u64 {
-        self.view.lock().refused()
-    }
-
-    /// Whether this host needs a connection with another one.
-    pub fn is_neighbour(&self, host: HostId) -> bool {
-        self.view.lock().is_neighbour(host)
     }
 
     /// The newest live connection with a host.
@@ -188,7 +139,7 @@ impl Gossip {
             Liveness::Suspect => (host, MemberState::Suspect),
             Liveness::Down => (host, MemberState::Down),
         });
-        let view = self.view.lock();
+        let view = self.replica.read_view();
         let reported = view.reported_down().map(|host| (host, MemberState::Down));
         let mut all: BTreeMap<HostId, MemberState> = reported.collect();
         all.extend(states);
@@ -215,7 +166,7 @@ impl Gossip {
 
     pub fn members(&self, me: HostId) -> Vec<Member> {
         let (state, neighbours) = {
-            let view = self.view.lock();
+            let view = self.replica.read_view();
             (view.state().clone(), view.neighbours())
         };
         let states = self.states();
@@ -247,31 +198,6 @@ impl Gossip {
 }
 
 impl Node {
-    /// Reads or changes the view, and passes the resulting events on in order.
-    pub fn view<R>(&self, change: impl FnOnce(&mut ClusterView) -> R) -> R {
-        let mut view = self.gossip.view.lock();
-        let result = change(&mut view);
-        while let Some(event) = view.poll_event() {
-            if let Event::MemberLeft(host) = &event {
-                self.gossip.left.lock().push(*host);
-            }
-            match event {
-                Event::Expelled => self.expel(),
-                event => self.tell(self.with_addresses(&view, event)),
-            }
-        }
-        if view.has_new_neighbours() {
-            self.gossip.neighbours.notify_one();
-        }
-        if view.has_news_for_reflector() {
-            self.gossip.news.send_replace(());
-        }
-        if view.has_news_for_clients() {
-            self.gossip.reflected.send_replace(());
-        }
-        result
-    }
-
     /// Calls SWIM, and carries out what it asks for.
     fn swim<R>(&self, act: impl FnOnce(&mut Swim, Instant) -> R) -> R {
         let now = Instant::now();
@@ -285,10 +211,10 @@ impl Node {
             }
             while let Some(output) = swim.poll() {
                 match output {
-                    Output::Up(host) => self.publish_if(|view| view.up(host)),
-                    Output::Down(host) => self.view(|view| view.down(host, now)),
+                    Output::Up(host) => self.replica.publish_if(|view| view.up(host)),
+                    Output::Down(host) => self.replica.view(|view| view.down(host, now)),
                     Output::Silent { host, found } => {
-                        let concerned = self.view(|view| view.concerned(host, found));
+                        let concerned = self.replica.view(|view| view.concerned(host, found));
                         swim.warn(host, &concerned);
                     }
                     Output::Send(host, packet) => packets.push((host, packet)),
@@ -305,24 +231,9 @@ impl Node {
         result
     }
 
-    /// Changes this host's own part of the view, and wakes the streams that send it to others.
-    pub fn publish<R>(&self, change: impl FnOnce(&mut ClusterView) -> R) -> R {
-        let result = self.view(change);
-        self.gossip.news.send_replace(());
-        result
-    }
-
-    /// Same as [`Node::publish`], but `change` says whether it has changed anything. A manager has
-    /// thousands of streams, which are better left asleep.
-    pub fn publish_if(&self, change: impl FnOnce(&mut ClusterView) -> bool) {
-        if self.view(change) {
-            self.gossip.news.send_replace(());
-        }
-    }
-
     /// Follows a network until the returned [`NetworkSubscription`] is dropped.
     pub fn look(self: &Arc<Self>, vni: Vni) -> NetworkSubscription {
-        self.publish(|view| view.look(vni));
+        self.replica.publish(|view| view.look(vni));
         NetworkSubscription {
             node: self.clone(),
             vni,
@@ -341,20 +252,22 @@ impl NetworkSubscription {
     /// The network's endpoints, once all hosts that are up have sent theirs, or at `deadline`.
     pub async fn all(&self, deadline: Instant) -> Vec<(HostId, Endpoint)> {
         self.heard(deadline).await;
-        self.node.view(|view| view.endpoints(self.vni))
+        self.node.replica.view(|view| view.endpoints(self.vni))
     }
 
     /// The host that has the endpoint with this name. Waits as [`NetworkSubscription::all`] does.
     pub async fn whose_name(&self, name: &str, deadline: Instant) -> Option<HostId> {
         self.heard(deadline).await;
-        self.node.view(|view| view.whose_name(self.vni, name))
+        self.node
+            .replica
+            .view(|view| view.whose_name(self.vni, name))
     }
 
     async fn heard(&self, deadline: Instant) {
         let node = &self.node;
         // No answer will come from hosts that are down.
         let waiting = || {
-            let unheard = node.view(|view| view.unheard(self.vni));
+            let unheard = node.replica.view(|view| view.unheard(self.vni));
             let states = node.gossip.states();
             let may_speak = |host| states.get(host) != Some(&MemberState::Down);
             unheard.iter().any(may_speak)
@@ -371,14 +284,16 @@ impl NetworkSubscription {
 
 impl Drop for NetworkSubscription {
     fn drop(&mut self) {
-        self.node.publish(|view| view.look_away(self.vni));
+        self.node.replica.publish(|view| view.look_away(self.vni));
     }
 }
 
 /// Applies an update of the cluster state, from a manager or from this host's own Raft. Returns
 /// false if it was made for another state than this host has now.
 pub fn take_news(node: &Arc<Node>, news: SignedUpdate) -> bool {
-    let taken = node.view(|view| view.take_state(news, Instant::now()));
+    let taken = node
+        .replica
+        .view(|view| view.take_state(news, Instant::now()));
     match taken {
         Ok(true) => state_changed(node),
         Ok(false) => {}
@@ -390,7 +305,7 @@ pub fn take_news(node: &Arc<Node>, news: SignedUpdate) -> bool {
 
 /// Acts on a new cluster state. Hosts that are no longer members are cut off at once.
 fn state_changed(node: &Node) {
-    let left = std::mem::take(&mut *node.gossip.left.lock());
+    let left = node.replica.take_removed();
     for host in left {
         node.swim(|swim, _| swim.forget(host));
         node.paths.remove_soon(host);
@@ -399,8 +314,8 @@ fn state_changed(node: &Node) {
             CloseReason::NotAMember.say(&link);
         }
     }
-    node.gossip.news.send_replace(());
-    node.changed.send_replace(());
+    node.replica.view_changed.send_replace(());
+    node.replica.changed.send_replace(());
 }
 
 /// Drives SWIM's timers.
@@ -411,7 +326,7 @@ pub async fn run_timers(node: Arc<Node>) {
         tokio::select! {
             () = sleep_until(deadline.unwrap_or(idle).into()) => {
                 let round_trip = |host| node.gossip.round_trip(host);
-                let neighbours = |host| node.state(|state| state.neighbours(host));
+                let neighbours = |host| node.replica.state(|state| state.neighbours(host));
                 node.swim(|swim, now| swim.tick(now, round_trip, neighbours));
             }
             () = node.gossip.timer.notified() => {}
@@ -426,9 +341,9 @@ pub async fn run_clock(node: Arc<Node>) {
     loop {
         sleep(Duration::from_millis(250)).await;
         if started.elapsed() >= SETTLE {
-            node.publish_if(|view| view.own.settle());
+            node.replica.publish_if(|view| view.own.settle());
         }
-        node.view(|view| view.expire(Instant::now()));
+        node.replica.view(|view| view.expire(Instant::now()));
     }
 }
 
@@ -439,12 +354,12 @@ async fn datagrams(node: &Node, connection: &Connection, host: HostId) -> quinn:
             Err(ended) => return ended,
         };
         let taken = node.swim(|swim, now| {
-            let view = node.gossip.view.lock();
+            let view = node.replica.read_view();
             let known = |id| id == node.me || view.is_peer(id);
             swim.receive(host, &packet, known, now)
         });
         if taken.is_err() {
-            count(&node.counted.packets_refused);
+            node.refusals.packets.increment();
         }
     }
 }

@@ -164,7 +164,7 @@ async fn what_a_member_does_not_hold_is_not_believed() {
         with("bad name", &|_| {}),
     ];
     victim.cluster.set_interest([net.vni].into());
-    hostile.cluster.node.publish(|view| {
+    hostile.cluster.node.replica.publish(|view| {
         for endpoint in bad {
             view.own.publish(endpoint);
         }

@@ -25,44 +25,44 @@ mod backups;
 mod cluster;
 mod control;
 mod error;
-mod file;
 mod foreign;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gossip;
 mod hex;
 mod identity;
-mod journal;
-mod leaving;
 mod managers;
 mod node;
 mod paths;
 mod peers;
 mod recovery;
+mod refusals;
 mod start;
 mod state;
+mod tasks;
 mod transport;
 mod wire;
 
 pub use api::{
-    Announcements, Config, ControlStatus, Counters, Event, Incarnations, Member, MemberState,
-    Start, StoredSummary, forget_if_expired, stored,
+    Announcements, CONTROL_PORT, Config, ControlStatus, Counters, Event, Incarnations, Member,
+    MemberState, Start,
 };
 pub use backups::{AutomaticBackup, check_backup_is_current, describe_backup};
 pub use cluster::Cluster;
 pub use control::guard::RoleChange;
-pub use control::{DEFAULT_PORT as CONTROL_PORT, find_manager, literal, resolve};
+pub use control::{find_manager, literal, resolve};
 pub use error::{Error, TokenError};
-pub use file::replace as replace_file;
 pub use foreign::Mismatch;
 pub use gossip::NetworkSubscription;
 pub use identity::token::{Token, redact};
-pub use journal::Journal;
-pub use leaving::check_may_delete;
 pub use overlay_raft::{BACKUP_MAGIC, Quorum};
 pub use paths::{EspReceiver, PathCounter, PathCounters, PathEvent, PathLayer};
 pub use peers::PeerRequest;
 pub use recovery::{Conflict, RecoverOptions, RecoveryReport};
+pub use state::file::replace as replace_file;
+pub use state::journal::Journal;
+pub use state::leaving::check_may_delete;
+pub use state::summary::{StoredSummary, forget_if_expired, stored};
 
 #[cfg(test)]
 mod hostile_tests;

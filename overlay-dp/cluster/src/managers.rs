@@ -12,8 +12,9 @@ use tokio::time::sleep;
 use crate::error::Error;
 use crate::identity::pki;
 use crate::node::Node;
+use crate::transport::{self, Sender};
 use crate::wire::{Request, Response};
-use crate::{backups, control, gossip, recovery, state, transport};
+use crate::{backups, control, gossip, recovery, state};
 
 mod raft_transport;
 
@@ -31,7 +32,7 @@ const SELDOM: Duration = Duration::from_secs(600);
 /// Gives this host the role that the cluster state says: manager, worker, or no longer a member.
 /// Also renews its certificate, when it is due or names the other role.
 pub async fn keep_role(node: Arc<Node>) {
-    let mut changed = node.changed.subscribe();
+    let mut changed = node.replica.changed.subscribe();
     loop {
         changed.borrow_and_update();
         let pause = match step(&node).await {
@@ -81,12 +82,12 @@ async fn reopen(node: &Arc<Node>) {
 /// Returns whether the role is as the cluster state says.
 async fn step(node: &Arc<Node>) -> Result<bool, Error> {
     let _role = node.role.lock().await;
-    let (epoch, role) = node.state(|state| {
+    let (epoch, role) = node.replica.state(|state| {
         let role = state.host(node.me).map(|host| host.manager);
         (state.version().epoch, role)
     });
     if role.is_none() {
-        node.expel();
+        node.events.expel();
     }
     match node.raft() {
         None if role == Some(true) => promote(node).await?,
@@ -128,7 +129,7 @@ async fn step(node: &Arc<Node>) -> Result<bool, Error> {
 /// The CAs that the cluster state names. A state from before a recovery with a new CA names none
 /// that counts.
 fn trusted_cas(node: &Node) -> Vec<Vec<u8>> {
-    let mut trusted = node.state(|state| state.trusted_cas().to_vec());
+    let mut trusted = node.replica.state(|state| state.trusted_cas().to_vec());
     if !node.identity(|identity| trusted.contains(&identity.ca)) {
         trusted.clear();
     }
@@ -149,10 +150,10 @@ async fn is_out(node: &Arc<Node>) -> bool {
 async fn step_down(node: &Arc<Node>, raft: &Raft) -> Result<bool, Error> {
     node.set_raft(None);
     let stays_out = match control::ask(node, Request::ClusterState).await {
-        Ok(_) => !node.is_manager(node.me),
+        Ok(_) => !node.replica.is_manager(node.me),
         Err(error) => matches!(error, Error::Expelled),
     };
-    let saved = node.keep_whole_state().await;
+    let saved = node.saver.save_snapshot().await;
     if !stays_out || saved.is_err() {
         node.set_raft(Some(raft.clone()));
         return saved.map(|()| false);
@@ -166,8 +167,8 @@ async fn promote(node: &Arc<Node>) -> Result<(), Error> {
     }
     // Save the state first. After a crash, an older one that has this host as a worker would get
     // the store removed, and with it votes that others count on.
-    node.keep_whole_state().await?;
-    let control = transport::bind(node.control_addr(), "--control-port")?;
+    node.saver.save_snapshot().await?;
+    let control = transport::bind(node.own.control_addr(), "--control-port")?;
     let raft = match open_served(node).await {
         Ok(raft) => raft,
         Err(error) => {
@@ -201,11 +202,11 @@ pub async fn open(state_dir: &Path, me: HostId, wire: Arc<RaftTransport>) -> Res
 
 async fn dismiss(node: &Arc<Node>, raft: &Raft) -> Result<(), Error> {
     // Without a Raft store, the state file must not say any more that this host is a manager.
-    node.keep_whole_state().await?;
+    node.saver.save_snapshot().await?;
     node.set_raft(None);
     node.close_control().await;
     raft.shutdown().await;
-    if !node.is_manager(node.me) {
+    if !node.replica.is_manager(node.me) {
         backups::remove_all(&node.dir)?;
     }
     state::remove_raft(&node.dir)?;
@@ -263,22 +264,22 @@ pub async fn follow(node: Arc<Node>, raft: Raft) {
 /// Brings the view up to this manager's own Raft state, unless that lacks something in the view.
 /// Returns false if the view has changed in the meantime, so that this must be repeated.
 pub fn sync_view(node: &Arc<Node>, raft: &Raft) -> bool {
-    let have = node.state_id();
-    recovery::note_claim(node, node.as_sender(), have);
+    let have = node.replica.state_id();
+    recovery::note_claim(node, Sender::local(node.me, node.own.gossip_addr()), have);
     let news = raft.read(|state| state.update_for(have, Format::LATEST));
-    news.is_none_or(|news| gossip::take_news(node, news)) || node.state_id() == have
+    news.is_none_or(|news| gossip::take_news(node, news)) || node.replica.state_id() == have
 }
 
 /// Tells the managers this host's name and addresses whenever the cluster state has others.
 pub async fn announce(node: Arc<Node>) {
-    let mut changed = node.changed.subscribe();
+    let mut changed = node.replica.changed.subscribe();
     // The epoch, and this host's info as the managers last confirmed it.
     let mut known = None;
     loop {
         changed.borrow_and_update();
         let mut pause = SOON;
-        let own = Some((node.version().epoch, node.info()));
-        if node.unknown_info().is_none() {
+        let own = Some((node.replica.version().epoch, node.own.info()));
+        if node.replica.unannounced_info().is_none() {
             known = own;
         } else if known == own {
             tracing::warn!(
@@ -286,7 +287,7 @@ pub async fn announce(node: Arc<Node>) {
                  directory; run 'overlay-dp detach' on the copy, and join it with a token"
             );
         }
-        while let Some(info) = node.unknown_info() {
+        while let Some(info) = node.replica.unannounced_info() {
             if let Err(error) = control::ask(&node, Request::Update(info)).await {
                 tracing::warn!(%error, "can't announce this host's new address yet");
                 sleep(pause).await;
@@ -301,7 +302,7 @@ pub async fn announce(node: Arc<Node>) {
 
 /// The address of a host's control port.
 pub fn control_addr(node: &Node, host: HostId) -> Option<SocketAddr> {
-    node.state(|state| {
+    node.replica.state(|state| {
         let host = state.host(host)?;
         let ip = node.addresses.default_for(host.id, host.vtep);
         Some(SocketAddr::new(ip, host.control_port))

@@ -112,7 +112,7 @@ pub async fn ask(
     may_repeat: bool,
 ) -> Result<Vec<u8>, Error> {
     let silent = |problem: String| Error::HostSilent {
-        name: node.state(|state| state.host_label(host)),
+        name: node.replica.state(|state| state.host_label(host)),
         problem,
     };
     let deadline = Instant::now() + patience;

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use overlay_core::cluster_state::{SignedUpdate, StateMachine};
@@ -14,24 +13,21 @@ use rand::RngExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::addresses::{self, Addresses, Kept};
-use crate::api::{Config, Event, Start};
+use crate::addresses::{self, Kept};
+use crate::api::{Config, Event, Incarnations, Start};
 use crate::backups::{self, read_backup};
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::gossip::{self, Gossip};
 use crate::identity::protocol::GOSSIP;
 use crate::identity::token::Token;
 use crate::identity::{new_secrets, pki};
 use crate::managers::{self, RaftTransport};
-use crate::node::{self, Node, Parts};
+use crate::node::Node;
 use crate::recovery::{self, Outcome};
 use crate::state::{self, Store, Stored};
 use crate::transport::{self, CloseReason};
-use crate::{control, paths};
+use crate::{control, gossip, paths};
 
-/// Capacity of the event channel to the agent. Further events wait in a queue of their own.
-const EVENTS: usize = 1024;
 /// How long to look for another host with the same certificate after this host's address has
 /// changed. That host may just be starting too.
 const ORIGINAL: Duration = Duration::from_secs(4);
@@ -301,52 +297,34 @@ async fn run(
     state::keep_new_raft(&config.state_dir)?;
     let resumes = matches!(origin, Origin::Disk);
     let kept = Kept::open(&config.state_dir, resumes, manager.as_deref())?;
-    let (events, mut pending) = mpsc::unbounded_channel();
-    let (out, receiver) = mpsc::channel(EVENTS);
-    let backlog = Arc::new(AtomicUsize::new(0));
-    let node = Node::new(Parts {
-        me: stored.id,
-        dir: config.state_dir,
-        info,
-        local: config.local,
-        identity: stored.identity.clone(),
-        store,
-        addresses: Addresses::new(stored.id, kept.clone(), &stored.state),
-        gossip: Gossip::new(stored, previous, config.retention),
-        events,
-        backlog: backlog.clone(),
-    })?;
-    node.spawn(async move {
-        while let Some(event) = pending.recv().await {
-            if out.send(event).await.is_err() {
-                pending.close();
-            }
-            backlog.fetch_sub(1, Ordering::Relaxed);
-        }
-    });
-    // Queue the events for what is already known before any others.
-    node.view(|_| ());
+    let incarnations = Incarnations {
+        previous,
+        current: stored.incarnation,
+    };
+    let (node, receiver) = Node::new(&config, stored, store, incarnations, kept.clone())?;
     wire.serve(&node);
     node.set_raft(raft);
     node.open_gossip(gossip.clone())?;
     if let Some(control) = control {
         node.open_control(control)?;
     }
-    node.spawn(paths::run(node.clone(), config.path_port, kept.join_addr));
-    node.spawn(gossip::keep_all(node.clone()));
-    node.spawn(gossip::run_timers(node.clone()));
-    node.spawn(gossip::run_clock(node.clone()));
-    node.spawn(managers::keep_role(node.clone()));
-    node.spawn(managers::announce(node.clone()));
-    node.spawn(node::keep(node.clone()));
-    node.spawn(backups::run(node.clone()));
-    node.spawn(addresses::keep(node.clone()));
-    node.spawn(recovery::watch(node.clone()));
+    node.tasks
+        .spawn(paths::run(node.clone(), config.path_port, kept.join_addr));
+    node.tasks.spawn(gossip::keep_all(node.clone()));
+    node.tasks.spawn(gossip::run_timers(node.clone()));
+    node.tasks.spawn(gossip::run_clock(node.clone()));
+    node.tasks.spawn(managers::keep_role(node.clone()));
+    node.tasks.spawn(managers::announce(node.clone()));
+    node.tasks.spawn(node.saver.clone().run());
+    node.tasks.spawn(backups::run(node.clone()));
+    node.tasks.spawn(addresses::keep(node.clone()));
+    node.tasks.spawn(recovery::watch(node.clone()));
     let given = manager.filter(|_| resumes);
-    node.spawn(recovery::find_managers(node.clone(), given, kept.join_name));
+    node.tasks
+        .spawn(recovery::find_managers(node.clone(), given, kept.join_name));
     match origin {
         Origin::Managers => node.recovery.set_synced(),
-        Origin::Disk => node.spawn(recovery::first_sync(node.clone())),
+        Origin::Disk => node.tasks.spawn(recovery::first_sync(node.clone())),
         Origin::Backup(outcome) => {
             control::audit::log_takeover(&node, "cluster.restore", None);
             node.recovery.finish(outcome);

@@ -17,8 +17,16 @@ use crate::hex;
 use crate::identity::pki::Identity;
 
 mod changes;
+pub mod events;
+pub mod file;
+pub mod journal;
+pub mod leaving;
+pub mod own_host;
+pub mod replica;
+pub mod saver;
 mod signature;
 mod store;
+pub mod summary;
 
 pub use changes::fuzzing;
 pub use store::{Store, Unsaved};
@@ -122,6 +130,16 @@ impl Stored {
 /// The path of the state file in a state directory.
 pub fn path(dir: &Path) -> PathBuf {
     dir.join(FILE)
+}
+
+/// The path of the file with other hosts' addresses.
+pub fn peers_path(dir: &Path) -> PathBuf {
+    dir.join("peers.json")
+}
+
+/// Removes that file. If it stays, it names hosts that fail to present the right certificate.
+pub fn remove_peers(dir: &Path) {
+    let _ = fs::remove_file(peers_path(dir));
 }
 
 /// The path of Raft's store in a state directory.
@@ -243,7 +261,7 @@ pub fn parse(path: &Path, bytes: &[u8]) -> Result<Stored, Error> {
 pub fn remove(dir: &Path) -> Result<(), Error> {
     // A journal that stays behind does no harm.
     let _ = fs::remove_file(changes::path(dir));
-    crate::addresses::remove(dir);
+    remove_peers(dir);
     let path = path(dir);
     fs::remove_file(&path).map_err(|e| {
         let problem = format!("can't be removed ({e}): remove it before joining again");

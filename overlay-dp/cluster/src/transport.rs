@@ -258,6 +258,12 @@ pub struct Sender {
 }
 
 impl Sender {
+    /// This host as the sender of a request to itself.
+    pub fn local(host: HostId, addr: SocketAddr) -> Sender {
+        let format = Format::LATEST;
+        Sender { host, addr, format }
+    }
+
     /// `host` must be the one that the connection's certificate names.
     pub fn of(host: HostId, connection: &Connection) -> Sender {
         Sender {

@@ -9,46 +9,12 @@ use overlay_core::cluster_state::{
     ServiceSpec, ServiceUpdate, SignedUpdate, StateId, Version,
 };
 use overlay_core::format::{Hint, Only};
-use overlay_core::model::{Encryption, Host, HostId, MacAddr, NatTraversal, Vni, is_path_addr};
+use overlay_core::model::{Encryption, HostId, MacAddr, NatTraversal, Vni};
 use overlay_raft::{Caller, RequestId};
 use serde::{Deserialize, Serialize};
 
+use crate::api::HostInfo;
 use crate::identity::token::Secret;
-
-/// What a host says about itself. It can't choose its id or role.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostInfo {
-    pub name: String,
-    pub vtep: IpAddr,
-    pub data_port: u16,
-    pub esp_port: u16,
-    pub control_port: u16,
-    pub gossip_port: u16,
-}
-
-impl HostInfo {
-    /// If it has any path address, it gets that of `id`. A joiner doesn't know its id.
-    #[must_use]
-    pub fn placed(mut self, id: HostId) -> HostInfo {
-        if is_path_addr(self.vtep) {
-            self.vtep = id.path_addr();
-        }
-        self
-    }
-
-    pub fn host(&self, id: HostId, manager: bool) -> Host {
-        Host {
-            id,
-            name: self.name.clone(),
-            vtep: self.vtep,
-            data_port: self.data_port,
-            esp_port: self.esp_port,
-            control_port: self.control_port,
-            gossip_port: self.gossip_port,
-            manager,
-        }
-    }
-}
 
 /// A request with its metadata. Each stream carries one.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -8,10 +8,9 @@ use std::path::Path;
 use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
 
+use crate::control;
 use crate::error::Error;
-use crate::{control, file};
-
-const FILE: &str = "peers.json";
+use crate::state::{self, file};
 
 /// The file's contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +28,7 @@ impl Kept {
     /// Reads the file of a host that `resumes`, and adds the manager that the user has named.
     pub fn open(dir: &Path, resumes: bool, manager: Option<&str>) -> Result<Kept, Error> {
         if !resumes {
-            remove(dir);
+            state::remove_peers(dir);
         }
         let mut kept = Kept::load(dir)?;
         let before = kept.clone();
@@ -43,7 +42,7 @@ impl Kept {
     }
 
     fn load(dir: &Path) -> Result<Kept, Error> {
-        let path = dir.join(FILE);
+        let path = state::peers_path(dir);
         let read = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| e.to_string()),
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(Kept::default()),
@@ -57,7 +56,7 @@ impl Kept {
 
     /// Replaces the file. This blocks the thread.
     pub fn save(&self, dir: &Path) -> Result<(), Error> {
-        let path = dir.join(FILE);
+        let path = state::peers_path(dir);
         let bytes = serde_json::to_vec_pretty(self).map_err(std::io::Error::other);
         match bytes.and_then(|bytes| file::replace(&path, &bytes)) {
             Ok(_) => Ok(()),
@@ -67,11 +66,6 @@ impl Kept {
             }),
         }
     }
-}
-
-/// Removes the file. If it stays, it names hosts that fail to show the right certificate.
-pub fn remove(dir: &Path) {
-    let _ = fs::remove_file(dir.join(FILE));
 }
 
 #[cfg(test)]

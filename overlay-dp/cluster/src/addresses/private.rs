@@ -27,7 +27,7 @@ use super::table::InUse;
 use crate::control;
 use crate::gossip::OFFER_ADDRESS;
 use crate::identity::pki::host_name;
-use crate::node::{Node, count};
+use crate::node::Node;
 use crate::transport::{self, CloseReason, PATIENCE, StreamError, receive_within, send};
 
 /// Maximum size of a message, in bytes.
@@ -60,11 +60,11 @@ impl Offer {
         // Nobody pairs with a path address.
         let local = match node.addresses.unusable.lock().contains(&to) {
             true => node.me.path_addr(),
-            false => node.local(),
+            false => node.own.local(),
         };
         Offer {
             local,
-            is_translated: local != node.info().vtep,
+            is_translated: local != node.own.info().vtep,
         }
     }
 
@@ -137,7 +137,11 @@ async fn decide(
     let (own, format) = (Offer::of(node, host), transport::format(gossip));
     let theirs: Offer = receive_within(&mut inward, format, MAX_SIZE, PATIENCE).await?;
     let may_pair = own.may_pair_with(theirs);
-    if may_pair && node.state(|state| is_free_for(state, host, theirs.local)) {
+    if may_pair
+        && node
+            .replica
+            .state(|state| is_free_for(state, host, theirs.local))
+    {
         match timeout(PROOF_TIMEOUT, prove(node, host, own, theirs.local)).await {
             Ok(Ok(proof)) => {
                 let in_use = node.use_private(host, theirs.local);
@@ -182,7 +186,9 @@ async fn prove(
     ip: IpAddr,
 ) -> Result<Connection, StreamError> {
     const GONE: StreamError = StreamError::Protocol("one of the hosts has left");
-    let port = node.state(|state| Some(state.host(host)?.gossip_port));
+    let port = node
+        .replica
+        .state(|state| Some(state.host(host)?.gossip_port));
     let (socket, port) = node.gossip_socket().zip(port).ok_or(GONE)?;
     let addr = SocketAddr::new(ip, port);
     let proof = control::connect(&socket, node.path_client(), addr, &host_name(host))?.await?;
@@ -195,13 +201,13 @@ async fn prove(
 
 /// The other side of [`prove`].
 pub fn accepted(node: &Arc<Node>, proof: Connection) {
-    let host = transport::peer(&proof).filter(|host| node.view(|view| view.is_peer(*host)));
+    let host = transport::peer(&proof).filter(|host| node.replica.is_peer(*host));
     let Some(host) = host else {
-        count(&node.counted.strangers_refused);
+        node.refusals.non_members.increment();
         return CloseReason::NotAMember.say(&proof);
     };
     let served = node.clone();
-    node.spawn(async move {
+    node.tasks.spawn(async move {
         match timeout(PROOF_TIMEOUT, check(&served, host, &proof)).await {
             Ok(Ok(in_use)) => hold(&proof, in_use).await,
             Ok(Err(error)) => tracing::debug!(%host, %error, "its private address is refused"),
@@ -220,7 +226,10 @@ async fn check(node: &Arc<Node>, host: HostId, proof: &Connection) -> Result<InU
     if !is_untranslated || !own.may_pair_with(theirs) || host > node.me {
         return Err(StreamError::Protocol("it has not come from that address"));
     }
-    if !node.state(|state| is_free_for(state, host, theirs.local)) {
+    if !node
+        .replica
+        .state(|state| is_free_for(state, host, theirs.local))
+    {
         return Err(StreamError::Protocol(
             "another host or a network has that address",
         ));

@@ -12,8 +12,9 @@ use super::Cluster;
 use crate::control::guard::{self, RoleChange};
 use crate::control::{self, ask};
 use crate::error::Error;
+use crate::state::{self, leaving};
 use crate::wire::Request;
-use crate::{backups, leaving, state, transport};
+use crate::{backups, transport};
 
 /// How long a host may take to change its role.
 const ROLE_CHANGE: Duration = Duration::from_secs(20);
@@ -111,18 +112,18 @@ impl Cluster {
     /// are told as soon as they answer.
     pub async fn set_vtep(&self, vtep: IpAddr, local: IpAddr) -> Result<(), Error> {
         let node = &self.node;
-        match node.local() == local {
-            true => node.set_addresses(vtep, local),
+        match node.own.local() == local {
+            true => node.replica.set_own_addresses(vtep, local),
             false => self.move_sockets(vtep, local).await?,
         }
-        match node.unknown_info() {
+        match node.replica.unannounced_info() {
             Some(info) => ask(node, Request::Update(info)).await.map(|_| ()),
             None => Ok(()),
         }
     }
 
     async fn move_sockets(&self, vtep: IpAddr, local: IpAddr) -> Result<(), Error> {
-        let (node, info) = (&self.node, self.node.info());
+        let (node, info) = (&self.node, self.node.own.info());
         let gossip = transport::bind(SocketAddr::new(local, info.gossip_port), "--gossip-port")?;
         let control = match node.raft() {
             Some(_) => {
@@ -131,7 +132,7 @@ impl Cluster {
             }
             None => None,
         };
-        node.set_addresses(vtep, local);
+        node.replica.set_own_addresses(vtep, local);
         let mut old = vec![node.open_gossip(gossip)?];
         if let Some(control) = control {
             old.push(node.open_control(control)?);
@@ -150,7 +151,7 @@ impl Cluster {
     pub async fn prepare_to_leave(&self) -> Result<(), Error> {
         let me = self.node.me;
         let others = self.state(|state| state.managers().any(|host| host.id != me));
-        let demoted = match (self.node.is_manager(me), self.node.raft()) {
+        let demoted = match (self.node.replica.is_manager(me), self.node.raft()) {
             (true, _) if !others => return self.state(|it| leaving::check_last_copy(it, me)),
             (true, _) => self.set_role(me, false, false).await,
             // An earlier demotion may still need this host's vote.
@@ -177,7 +178,7 @@ impl Cluster {
             true => self.say_farewell().await,
             false => Ok(()),
         };
-        node.leaves();
+        node.events.set_leaving();
         sleep(FAREWELL).await;
         let node = node.clone();
         self.shutdown().await;
@@ -185,7 +186,7 @@ impl Cluster {
         // The state file goes last: a Raft store without one is taken for an incomplete copy.
         backups::remove_all(&node.dir)?;
         state::remove_raft(&node.dir)?;
-        node.forget_all().await?;
+        node.saver.delete().await?;
         match told {
             Err(Error::NoManager { problem }) => Err(Error::LeftUntold { problem }),
             Err(Error::Expelled) | Ok(()) => Ok(()),
@@ -195,10 +196,10 @@ impl Cluster {
 
     async fn say_farewell(&self) -> Result<(), Error> {
         let node = &self.node;
-        if node.raft().is_some() && node.is_manager(node.me) {
+        if node.raft().is_some() && node.replica.is_manager(node.me) {
             self.set_role(node.me, false, true).await?;
         }
-        node.leaves();
+        node.events.set_leaving();
         self.change(Request::Leave).await.map(drop)
     }
 }

@@ -6,9 +6,10 @@ use overlay_core::format::Only;
 use overlay_core::model::{Host, HostId, NatTraversal};
 
 use super::Cluster;
+use crate::api::HostInfo;
 use crate::error::Error;
 use crate::paths::PathLayer;
-use crate::wire::{HostInfo, Request};
+use crate::wire::Request;
 
 impl Cluster {
     /// The paths to hosts whose VTEP is their path address.
@@ -46,7 +47,7 @@ impl Cluster {
     pub async fn move_behind_nat(&self) -> Result<(), Error> {
         let info = HostInfo {
             vtep: self.node.me.path_addr(),
-            ..self.node.info()
+            ..self.node.own.info()
         };
         self.change(Request::Update(info)).await.map(drop)
     }

@@ -48,7 +48,7 @@ impl Cluster {
         let (done, result) = tokio::sync::oneshot::channel();
         let (node, caller) = (self.node.clone(), self.caller.as_deref().cloned());
         // In a task of its own, so that it is completed even if the caller goes away.
-        self.node.spawn(async move {
+        self.node.tasks.spawn(async move {
             let is_forced = options.force;
             let outcome = recovery::recover(&node, options).await;
             if is_forced && outcome.as_ref().is_ok_and(|report| report.needed) {

@@ -11,11 +11,12 @@ use subtle::ConstantTimeEq;
 
 use super::audit;
 use super::server::{RequestError, denied, is_manager, read, too_old};
+use crate::api::HostInfo;
 use crate::identity::pki::{self, Authority};
 use crate::identity::token::Secret;
 use crate::node::Node;
 use crate::recovery;
-use crate::wire::{HostInfo, Response};
+use crate::wire::Response;
 
 fn authority(raft: &Raft) -> Result<Authority, RequestError> {
     read(raft, |state| Authority::of(state.secrets()))

@@ -46,14 +46,14 @@ pub fn admission(name: &str, manager: bool, token: Option<&str>) -> AuditRecord 
 
 /// Logs that this host has recovered or restored the cluster, which no Raft entry records.
 pub fn log_takeover(node: &Node, action: &str, caller: Option<Caller>) {
-    let host = node.info().name;
+    let host = node.own.info().name;
     let record = AuditRecord {
         action: action.to_owned(),
         object: host.clone(),
         host,
         caller: caller.unwrap_or_else(|| front_end("agent")),
     };
-    record.log(node.version());
+    record.log(node.replica.version());
 }
 
 /// A caller without a user.

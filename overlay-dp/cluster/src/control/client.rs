@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::gossip;
 use crate::node::Node;
 use crate::transport::{
-    self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, Pulse, StreamError, receive, send,
+    self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, Pulse, Sender, StreamError, receive, send,
     while_alive,
 };
 use crate::wire::{Leader, Request, RequestEnvelope, Response, Route};
@@ -96,16 +96,18 @@ async fn exchange_as(
     request: Request,
 ) -> Result<Response, Error> {
     node.check_known_everywhere(&request)?;
-    let managers: Vec<HostId> = node.state(|state| state.managers().map(|host| host.id).collect());
+    let managers: Vec<HostId> = node
+        .replica
+        .state(|state| state.managers().map(|host| host.id).collect());
     let deadline = Instant::now() + IN_ALL.0 + node.gossip.farthest(&managers) * IN_ALL.1;
-    let have = node.state_id();
+    let have = node.replica.state_id();
     let mut ask = RequestEnvelope {
         id: Some(RequestId {
             number: rand::random(),
             since: have.version,
         }),
         route: matches!(request, Request::Update(_)).then(|| Route {
-            local: node.local(),
+            local: node.own.local(),
             called: None,
         }),
         caller,
@@ -125,7 +127,7 @@ async fn exchange_as(
         // tried more than once.
         let mut hints = 0;
         while let Some((id, addr)) = next(&mut hint, &mut hints, &mut others) {
-            if node.is_expelled() {
+            if node.events.is_expelled() {
                 return Err(Error::Expelled);
             }
             let answer = attempt(node, id, addr, &ask).await;
@@ -146,7 +148,7 @@ async fn exchange_as(
                 }
                 Ok((_, Response::Broken(problem))) => problems.add(node, id, addr, &problem),
                 Ok((_, Response::NotAMember(_))) => {
-                    node.expel();
+                    node.events.expel();
                     return Err(Error::Expelled);
                 }
                 Ok((_, Response::Refused(refusal))) => {
@@ -172,7 +174,7 @@ async fn exchange_as(
                     problems.add(node, id, addr, &error.to_string());
                 }
             }
-            ask.have = node.state_id();
+            ask.have = node.replica.state_id();
         }
         let more = match 2 * electing.len() > managers.len() {
             true => ELECTING,
@@ -190,7 +192,7 @@ async fn exchange_as(
 /// Asks a manager for another update, because this host's state has changed while the last one was
 /// on its way.
 async fn catch_up(node: &Arc<Node>, id: HostId, addr: SocketAddr) {
-    let ask = RequestEnvelope::new(node.state_id(), Request::ClusterState);
+    let ask = RequestEnvelope::new(node.replica.state_id(), Request::ClusterState);
     if let Ok((_, Response::Done { news, .. })) = attempt(node, id, addr, &ask).await {
         gossip::take_news(node, news);
     }
@@ -246,7 +248,9 @@ fn next(
 /// The managers in the order to try them: this host if it is one, the last known leader if it is
 /// alive, others that are alive, the rest.
 fn order(node: &Node) -> Vec<Host> {
-    let mut managers: Vec<Host> = node.state(|state| state.managers().cloned().collect());
+    let mut managers: Vec<Host> = node
+        .replica
+        .state(|state| state.managers().cloned().collect());
     let (good, live, own) = (node.leader(), node.gossip.live(), node.raft().is_some());
     managers.retain(|host| own || host.id != node.me);
     managers.sort_by_key(|host| {
@@ -264,7 +268,7 @@ struct Problems {
 
 impl Problems {
     fn add(&mut self, node: &Node, id: HostId, addr: SocketAddr, problem: &str) {
-        let name = node.state(|state| state.host_label(id));
+        let name = node.replica.state(|state| state.host_label(id));
         let comma = if self.text.is_empty() { "" } else { ", " };
         let _ = write!(self.text, "{comma}manager {name} at {addr}/udp: {problem}");
     }
@@ -297,7 +301,12 @@ async fn attempt(
             sent = Some(format);
             return Ok((
                 format,
-                server::answer(node, node.as_sender(), ask.clone()).await,
+                server::answer(
+                    node,
+                    Sender::local(node.me, node.own.gossip_addr()),
+                    ask.clone(),
+                )
+                .await,
             ));
         }
         let connection = reach(node, id, addr).await?;

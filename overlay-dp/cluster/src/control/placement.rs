@@ -17,16 +17,15 @@ pub(super) fn is_behind_nat(
     (vtep, seen): (IpAddr, IpAddr),
     route: Option<Route>,
 ) -> bool {
-    let own = [node.info().vtep, node.local()];
-    node.state(|state| {
+    let own = [node.own.info().vtep, node.own.local()];
+    node.replica.state(|state| {
         // A leader behind NAT hears all members by paths, which show no address.
-        let is_unseen = host.is_some() && node.addresses.is_behind_nat();
+        let is_unseen = host.is_some() && node.own.is_behind_nat();
         let is_translated =
             !is_unseen && seen != vtep && route.is_none_or(|route| seen != route.local);
         // It has come in through a port forwarding, or an address that others may not reach it from.
         let called = route.and_then(|route| route.called);
-        let is_outside =
-            called.is_some_and(|it| node.addresses.is_behind_nat() || !own.contains(&it));
+        let is_outside = called.is_some_and(|it| node.own.is_behind_nat() || !own.contains(&it));
         state.nat_traversal().is_some()
             && (is_translated || is_outside || is_taken(state, host, vtep))
     })

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::DEFAULT_PORT;
+use crate::api::CONTROL_PORT;
 use crate::error::Error;
 use crate::transport::PATIENCE;
 
@@ -15,7 +15,7 @@ const MAX_ADDRESSES: usize = 8;
 /// Parses `ADDRESS`, `ADDRESS:PORT` or `[ADDRESS]:PORT`. Returns `None` if it is a name.
 pub fn literal(addr: &str) -> Option<SocketAddr> {
     let alone = addr.trim_matches(['[', ']']).parse();
-    let alone = alone.map(|ip| SocketAddr::new(ip, DEFAULT_PORT));
+    let alone = alone.map(|ip| SocketAddr::new(ip, CONTROL_PORT));
     alone.or_else(|_| addr.parse()).ok()
 }
 
@@ -43,7 +43,7 @@ async fn resolve_one(addr: &str) -> Result<Vec<SocketAddr>, Error> {
     }
     let with_port = match addr.contains(':') {
         true => addr.to_owned(),
-        false => format!("{addr}:{DEFAULT_PORT}"),
+        false => format!("{addr}:{CONTROL_PORT}"),
     };
     // The runtime would wait for a blocking task of its own at exit, however slow the resolver is.
     let (sender, found) = oneshot::channel();

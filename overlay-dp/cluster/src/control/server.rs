@@ -16,7 +16,7 @@ use super::placement::is_behind_nat;
 use super::{audit, exchange_on, guard, reach};
 use crate::identity::pki;
 use crate::identity::token::new_secret;
-use crate::node::{Node, count};
+use crate::node::Node;
 use crate::recovery::{self, Access};
 use crate::transport::{
     self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender, StreamError,
@@ -32,14 +32,14 @@ const MANAGER_STREAMS: u32 = 64;
 /// Serves a connection to this manager.
 pub fn accepted(node: &Arc<Node>, connection: Connection) {
     let served = node.clone();
-    node.spawn(async move {
+    node.tasks.spawn(async move {
         let from = transport::peer(&connection).map(|host| Sender::of(host, &connection));
         if let Some(from) = from {
             served.note_address(from.host, from.addr.ip());
         }
         let serve = async {
             let ended = match from {
-                Some(from) if served.is_manager(from.host) => {
+                Some(from) if served.replica.is_manager(from.host) => {
                     many(&served, from, &connection).await
                 }
                 _ => one(&served, from, &connection).await,
@@ -91,7 +91,7 @@ async fn one(
         None => match node.joins.try_acquire() {
             Ok(slot) => (MAX_JOIN, Some(slot)),
             Err(_) => {
-                count(&node.counted.strangers_refused);
+                node.refusals.non_members.increment();
                 return Err(StreamError::Protocol("too many joins at once"));
             }
         },
@@ -125,7 +125,7 @@ async fn serve(
     let (Client::Member(Sender { format, .. }) | Client::Joiner(_, format)) = from;
     let ask: RequestEnvelope = receive_within(&mut inward, format, limit, PATIENCE)
         .await
-        .inspect_err(|_| count(&node.counted.messages_refused))?;
+        .inspect_err(|_| node.refusals.messages.increment())?;
     let answer = match from {
         Client::Member(from) => answer(node, from, ask).await,
         Client::Joiner(addr, _) => answer_joiner(node, addr, format, ask).await,
@@ -180,7 +180,7 @@ pub async fn answer(node: &Arc<Node>, from: Sender, ask: RequestEnvelope) -> Res
     let Some(raft) = node.raft().filter(ready) else {
         return Response::NotLeader(None);
     };
-    let is_manager = node.is_manager(from.host);
+    let is_manager = node.replica.is_manager(from.host);
     let result = match ask.request {
         Request::Raft(message) => voter(node, &raft, from.host, message).await,
         // This needs no quorum, which may depend on it.
@@ -215,11 +215,11 @@ async fn answer_joiner(
         Err(error) => error,
     };
     let RequestError::Raft(ProposeError::NotLeader(leader)) = error else {
-        count(&node.counted.joins_refused);
+        node.refusals.joins.increment();
         tracing::warn!("a join was refused");
         return refusal(&raft, format, error);
     };
-    let has_paths = node.state(|state| state.nat_traversal().is_some());
+    let has_paths = node.replica.state(|state| state.nat_traversal().is_some());
     match leader.and_then(|id| locate(&raft, id)) {
         // The joiner may reach no other manager than this one.
         Some(Leader { id, addr }) if has_paths && format >= Format::SIGNED => {
@@ -308,8 +308,8 @@ async fn voter(
     // vote.
     let status = raft.status();
     let is_member = status.voters.contains(&from) || status.learners.contains(&from);
-    if !node.is_manager(from) && !is_member {
-        count(&node.counted.messages_refused);
+    if !node.replica.is_manager(from) && !is_member {
+        node.refusals.messages.increment();
         return Err(denied("only managers may send consensus messages"));
     }
     Ok(Response::Raft(raft.handle(from, &message).await))
@@ -354,7 +354,7 @@ async fn member(
         // It may just have joined at another manager.
         raft.ensure_linear().await?;
         if !is_member()? {
-            count(&node.counted.strangers_refused);
+            node.refusals.non_members.increment();
             return Err(RequestError::NotAMember(read(raft, |state| {
                 state.state().version()
             })?));
@@ -398,7 +398,9 @@ async fn member(
         }
         Request::Update(mut info) => {
             check_info(&info)?;
-            let has_moved = node.state(|it| it.host(from).is_some_and(|it| it.vtep != info.vtep));
+            let has_moved = node
+                .replica
+                .state(|it| it.host(from).is_some_and(|it| it.vtep != info.vtep));
             if has_moved && is_behind_nat(node, Some(from), (info.vtep, sender.addr.ip()), route) {
                 info.vtep = from.path_addr();
             }

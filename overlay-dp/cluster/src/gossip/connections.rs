@@ -14,7 +14,7 @@ use super::{datagrams, stream};
 use crate::addresses::private;
 use crate::control;
 use crate::foreign::{self, Call};
-use crate::node::{Node, count};
+use crate::node::Node;
 use crate::transport::{self, CloseReason, PATIENCE, peer};
 use crate::wire::{Request, Response};
 
@@ -27,19 +27,19 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
             tracing::warn!("{addr} has a copy of this host's state directory, and was refused");
             CloseReason::NotAMember.say(&connection);
         }
-        Some(host) if node.view(|view| view.is_peer(host)) => {
+        Some(host) if node.replica.is_peer(host) => {
             node.note_address(host, connection.remote_address().ip());
             serve(node, connection, host);
         }
         Some(host) if transport::is_manager(&connection) => {
             let served = node.clone();
-            node.spawn(async move {
+            node.tasks.spawn(async move {
                 let handled = unknown_manager(served.clone(), connection.clone(), host);
                 served.while_trusted(&connection, handled).await;
             });
         }
         _ => {
-            count(&node.counted.strangers_refused);
+            node.refusals.non_members.increment();
             CloseReason::NotAMember.say(&connection);
         }
     }
@@ -48,7 +48,7 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
 /// Handles a manager that has a certificate from this cluster's CA but isn't in this host's cluster
 /// state. The cluster may have been restored from a backup, which starts a new epoch.
 async fn unknown_manager(node: Arc<Node>, connection: Connection, host: HostId) {
-    let have = node.state_id();
+    let have = node.replica.state_id();
     let epoch = have.version.epoch;
     // An unsigned update doesn't say that it was made for this host's state.
     let is_restore = |update: &StateUpdate| {
@@ -59,13 +59,13 @@ async fn unknown_manager(node: Arc<Node>, connection: Connection, host: HostId) 
         Ok(Ok(Response::Done { news, .. })) if news.proof.is_some() || is_restore(&news.update) => {
             super::take_news(&node, news);
         }
-        Ok(Ok(Response::NotAMember(version))) if version.epoch > epoch => node.expel(),
+        Ok(Ok(Response::NotAMember(version))) if version.epoch > epoch => node.events.expel(),
         _ => {}
     }
-    if node.view(|view| view.is_peer(host)) {
+    if node.replica.is_peer(host) {
         serve(&node, connection, host);
     } else {
-        count(&node.counted.strangers_refused);
+        node.refusals.non_members.increment();
         CloseReason::NotAMember.say(&connection);
     }
 }
@@ -80,7 +80,7 @@ pub async fn call(node: &Arc<Node>, host: HostId) -> Option<Connection> {
 }
 
 async fn connect(node: &Arc<Node>, host: HostId) -> Option<Connection> {
-    let addr = node.state(|state| {
+    let addr = node.replica.state(|state| {
         let host = state.host(host)?;
         Some(SocketAddr::new(host.vtep, host.gossip_port))
     })?;
@@ -102,18 +102,18 @@ async fn connect(node: &Arc<Node>, host: HostId) -> Option<Connection> {
 /// Serves a connection with a member.
 fn serve(node: &Arc<Node>, connection: Connection, host: HostId) {
     node.gossip.add_link(node.me, host, &connection);
-    if node.is_shut_down() {
+    if node.tasks.is_stopped() {
         // No task would remove the link, and it would keep the socket bound.
         return node.gossip.remove_link(host, &connection);
     }
-    if !node.view(|view| view.is_peer(host)) {
+    if !node.replica.is_peer(host) {
         // It was removed just now.
         CloseReason::NotAMember.say(&connection);
     }
     if transport::format(&connection) == Format::FIRST {
         keep(node, host);
     }
-    node.spawn(run(node.clone(), connection, host));
+    node.tasks.spawn(run(node.clone(), connection, host));
 }
 
 /// Runs all tasks of a connection, until it ends.
@@ -142,7 +142,7 @@ async fn run(node: Arc<Node>, connection: Connection, host: HostId) {
     unlinked(&node, host);
     if let ConnectionError::ApplicationClosed(close) = &ended
         && close.error_code == CloseReason::NotAMember.code()
-        && node.view(|view| view.is_peer(host))
+        && node.replica.is_peer(host)
     {
         // That host may be wrong, or may not know this one yet. Ask the managers: if it is right,
         // their answer expels this host.

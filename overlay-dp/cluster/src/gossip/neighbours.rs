@@ -23,9 +23,9 @@ const LINGER: Duration = Duration::from_secs(60);
 /// Starts to keep a connection with each new neighbour.
 pub async fn keep_all(node: Arc<Node>) {
     loop {
-        let neighbours = node.gossip.view.lock().neighbours();
+        let neighbours = node.replica.read_view().neighbours();
         let met: BTreeSet<HostId> = node.swim(|swim, _| {
-            node.state(|state| swim.watch(state));
+            node.replica.state(|state| swim.watch(state));
             swim.states().map(|(host, _)| host).collect()
         });
         for host in met.difference(&neighbours) {
@@ -34,14 +34,14 @@ pub async fn keep_all(node: Arc<Node>) {
         for host in neighbours {
             keep(&node, host);
         }
-        node.gossip.neighbours.notified().await;
+        node.replica.neighbours_changed.notified().await;
     }
 }
 
 /// Keeps this host connected with another one for as long as it needs that.
 pub fn keep(node: &Arc<Node>, host: HostId) {
     if node.gossip.kept.lock().insert(host) {
-        node.spawn(stay_connected(node.clone(), host));
+        node.tasks.spawn(stay_connected(node.clone(), host));
     }
 }
 
@@ -50,14 +50,14 @@ async fn stay_connected(node: Arc<Node>, host: HostId) {
     loop {
         {
             let mut kept = node.gossip.kept.lock();
-            if node.is_expelled() || !needs(&node, host) {
+            if node.events.is_expelled() || !needs(&node, host) {
                 kept.remove(&host);
                 return;
             }
         }
         // Two hosts often learn of each other at the same moment, so the one with the higher id
         // waits for the other to connect.
-        let waits = node.me > host && node.gossip.view.lock().is_mutual(host);
+        let waits = node.me > host && node.replica.read_view().is_mutual(host);
         if waits && node.gossip.link(host).is_none() {
             sleep(MIN_BACKOFF).await;
         }
@@ -83,7 +83,7 @@ async fn stay_connected(node: Arc<Node>, host: HostId) {
 /// everybody, and a private address is only checked over one.
 fn needs(node: &Node, host: HostId) -> bool {
     let (neighbour, member) = {
-        let view = node.gossip.view.lock();
+        let view = node.replica.read_view();
         (view.is_neighbour(host), view.is_peer(host))
     };
     let is_old = || node.gossip.releases.format_of(host) == Some(Format::FIRST);
@@ -104,7 +104,7 @@ pub async fn unneeded(node: &Node, connection: &Connection, host: HostId) {
 /// A connection with a host. If it isn't a neighbour, it is called now.
 pub async fn reach(node: &Arc<Node>, host: HostId) -> Option<Connection> {
     match node.gossip.link(host) {
-        None if host != node.me && !node.gossip.is_neighbour(host) => call(node, host).await,
+        None if host != node.me && !node.replica.is_neighbour(host) => call(node, host).await,
         link => link,
     }
 }
@@ -112,6 +112,6 @@ pub async fn reach(node: &Arc<Node>, host: HostId) -> Option<Connection> {
 /// Call this when a connection with a host has ended, or none could be made.
 pub fn unlinked(node: &Node, host: HostId) {
     if node.gossip.link(host).is_none() {
-        node.swim(|swim, now| node.view(|view| view.unlinked(swim, host, now)));
+        node.swim(|swim, now| node.replica.view(|view| view.unlinked(swim, host, now)));
     }
 }

@@ -60,12 +60,12 @@ impl Node {
     /// A worker only knows that of its neighbours, a manager of all hosts. Returns none once the
     /// cluster state uses such features: it is too late then to wait for these hosts.
     fn held_back_by(&self, format: Format) -> Vec<String> {
-        if format == Format::FIRST || self.state(format::needed) >= format {
+        if format == Format::FIRST || self.replica.state(format::needed) >= format {
             return Vec::new();
         }
-        let neighbours = self.gossip.view.lock().neighbours();
+        let neighbours = self.replica.read_view().neighbours();
         let heard = self.gossip.releases.0.lock();
-        self.state(|state| {
+        self.replica.state(|state| {
             let others = state.hosts().filter(|host| host.id != self.me);
             let others = others.filter_map(|host| match heard.get(&host.id) {
                 Some((known, _)) if *known >= format => None,

@@ -15,15 +15,13 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::state_changed;
 use crate::addresses::private;
-use crate::control;
-use crate::node::{Node, count};
-use crate::peers;
-use crate::recovery;
+use crate::node::Node;
 use crate::transport::{
     self, Frames, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender, StreamError, receive,
     receive_within, send, send_frame,
 };
 use crate::wire::{Request, RequestEnvelope, Response};
+use crate::{control, peers, recovery};
 
 /// The host that opens the stream follows the other.
 const FOLLOW: u8 = 0;
@@ -74,7 +72,7 @@ fn note(node: &Node, host: HostId, error: &StreamError) {
     | StreamError::Gossip(_)
     | StreamError::Size(_) = error
     {
-        count(&node.counted.messages_refused);
+        node.refusals.messages.increment();
     }
     tracing::debug!(%host, %error, "gossip");
 }
@@ -134,8 +132,8 @@ async fn lead(
     let Sender { host, format, .. } = from;
     let mut frames = Frames::new(inward, MAX_FRAME);
     let mut leader = Leader::new(host, format);
-    let mut news = node.gossip.news.subscribe();
-    let mut reflected = node.gossip.reflected.subscribe();
+    let mut news = node.replica.view_changed.subscribe();
+    let mut reflected = node.replica.reflected.subscribe();
     let first = timeout(PATIENCE, frames.next()).await;
     let mut frame = Some(first.map_err(|_| StreamError::Timeout(PATIENCE))??);
     loop {
@@ -173,7 +171,7 @@ fn next_of(node: &Node, to: Sender, leader: &mut Leader) -> Option<Vec<u8>> {
         let news = raft.and_then(|raft| raft.read(|state| state.update_for(have, to.format)));
         news.unwrap_or(StateUpdate::Nothing.into())
     };
-    let view = node.gossip.view.lock();
+    let view = node.replica.read_view();
     leader.poll(me, &view, leads, since, Instant::now())
 }
 
@@ -188,13 +186,13 @@ async fn follow_once(
     out.write_all(&[FOLLOW]).await?;
     let mut frames = Frames::new(inward, MAX_FRAME);
     let mut follower = Follower::new(host, transport::format(connection));
-    let mut news = node.gossip.news.subscribe();
+    let mut news = node.replica.view_changed.subscribe();
     // At most one task, which ends with this stream.
     let mut asking = JoinSet::new();
     loop {
         news.borrow_and_update();
         let me = node.gossip.swim.lock().me();
-        while let Some(frame) = node.view(|view| follower.poll(me, view)) {
+        while let Some(frame) = node.replica.view(|view| follower.poll(me, view)) {
             send_frame(&mut out, &frame).await?;
         }
         // No timeout here: the connection itself notices when the other side is gone.
@@ -202,13 +200,15 @@ async fn follow_once(
             next = frames.next() => next?,
             _ = news.changed() => continue,
         };
-        node.room().await;
-        let before = node.state_id();
-        let greeted = node.view(|view| follower.receive(&frame, view, Instant::now()))?;
+        node.events.wait_for_capacity().await;
+        let before = node.replica.state_id();
+        let greeted = node
+            .replica
+            .view(|view| follower.receive(&frame, view, Instant::now()))?;
         if let Some(id) = greeted {
             node.swim(|swim, now| swim.connected(id, now));
         }
-        if node.state_id() != before {
+        if node.replica.state_id() != before {
             state_changed(node);
         }
         if follower.take_ignored_state() && (asking.is_empty() || asking.try_join_next().is_some())

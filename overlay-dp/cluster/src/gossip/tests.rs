@@ -78,9 +78,9 @@ async fn a_dead_host_that_is_back_is_asked_for_its_endpoints_at_once() {
     hosts[0].set_interest([network.vni].into());
 
     let (node, peer) = (&hosts[0].node, hosts[1].node.gossip.swim.lock().me());
-    let streams = node.gossip.news.subscribe();
+    let streams = node.replica.view_changed.subscribe();
     node.swim(|swim, now| {
-        node.view(|view| {
+        node.replica.view(|view| {
             view.down(peer.host(), now);
             view.forget(peer.host());
         });

@@ -126,10 +126,10 @@ async fn lost_answers_are_harmless() {
     // A join whose answer was lost is repeated. The first attempt leaves no host behind.
     let from = socket(&one);
     let token = one.cluster.token(false).await.unwrap();
-    let info = crate::wire::HostInfo {
+    let info = crate::api::HostInfo {
         vtep: "127.66.0.3".parse().unwrap(),
         name: "host3".into(),
-        ..node.info()
+        ..node.own.info()
     };
     for _ in 0..2 {
         let (crypto, _) = pki::joiner(token.ca, CONTROL).unwrap();

@@ -68,7 +68,7 @@ impl Node {
     pub fn open_paths(self: &Arc<Self>, is_relay: bool) -> Result<(), Error> {
         let identity = self.identity(Identity::clone);
         let mut sockets = self.sockets.lock();
-        if sockets.members.is_some() && sockets.is_relay == is_relay || self.is_shut_down() {
+        if sockets.members.is_some() && sockets.is_relay == is_relay || self.tasks.is_stopped() {
             return Ok(());
         }
         if sockets.members.is_none() {
@@ -78,7 +78,8 @@ impl Node {
             for endpoint in [&members, &strangers] {
                 let served = self.clone();
                 let serve = move |connection| served.serve(connection);
-                self.spawn(transport::accept(endpoint.clone(), serve, |_, _| ()));
+                self.tasks
+                    .spawn(transport::accept(endpoint.clone(), serve, |_, _| ()));
             }
             (sockets.members, sockets.strangers) = (Some(members), Some(strangers));
         }

@@ -37,8 +37,8 @@ struct Driver {
 
 /// Runs for as long as the host does. `joined` is the address or name at which it has joined.
 pub async fn run(node: Arc<Node>, own_port: Option<u16>, joined: Option<String>) {
-    node.spawn(relays::follow(node.clone(), joined));
-    let (layer, mut changed) = (node.paths.clone(), node.changed.subscribe());
+    node.tasks.spawn(relays::follow(node.clone(), joined));
+    let (layer, mut changed) = (node.paths.clone(), node.replica.changed.subscribe());
     let mut driver = Driver {
         node,
         own_port,
@@ -76,13 +76,13 @@ impl Driver {
     /// problem.
     fn reconcile(&mut self) -> Option<Instant> {
         let node = self.node.clone();
-        let settings = node.state(|state| state.nat_traversal().cloned());
-        let is_relay = settings.is_some() && node.is_manager(node.me);
+        let settings = node.replica.state(|state| state.nat_traversal().cloned());
+        let is_relay = settings.is_some() && node.replica.is_manager(node.me);
         let udp_port = settings.as_ref().map(|settings| match self.own_port {
             _ if is_relay => settings.port,
             Some(port) => port,
             // Hosts that share a NAT must not compete for one public port.
-            None if node.addresses.is_behind_nat() => 0,
+            None if node.own.is_behind_nat() => 0,
             None => settings.port,
         });
         let tls_port = settings.and_then(|it| it.tls_port).filter(|_| is_relay);
@@ -107,8 +107,8 @@ impl Driver {
 
     fn configure(&self, is_relay: bool) {
         let node = &self.node;
-        let local = SocketAddr::new(node.local(), node.paths.port().unwrap_or(0));
-        let subnets = node.state(|state| {
+        let local = SocketAddr::new(node.own.local(), node.paths.port().unwrap_or(0));
+        let subnets = node.replica.state(|state| {
             let subnets = state.networks().flat_map(|network| network.subnets());
             subnets.map(|family| family.subnet).collect()
         });
@@ -175,7 +175,7 @@ impl Driver {
             Command::Connect(id, addr) => streams::connect(node, id, addr),
             Command::Close(id) => node.paths.streams.close(id),
             Command::Changed(host, way) => {
-                let name_of = |id: HostId| node.state(|state| state.host_label(id));
+                let name_of = |id: HostId| node.replica.state(|state| state.host_label(id));
                 tracing::info!(host = %name_of(host), path = %describe(way, name_of), "path changed");
                 node.paths.tell(PathEvent::Changed(host));
             }

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::quic;
 use crate::control;
 use crate::identity::pki::{MANAGER_NAME, host_name};
-use crate::node::{Node, count};
+use crate::node::Node;
 use crate::transport::{self, CloseReason, PATIENCE, StreamError, receive, send};
 use crate::wire::{Request, RequestEnvelope, Response};
 
@@ -75,11 +75,11 @@ async fn call_relay(
 /// has been removed, or the relay was restored and learns from the request that it lacks something.
 async fn ask_membership(node: &Node, remote: Remote) -> Result<(), StreamError> {
     let connection = call_relay(node, node.control_client(), remote).await?;
-    let request = RequestEnvelope::new(node.state_id(), Request::ClusterState);
+    let request = RequestEnvelope::new(node.replica.state_id(), Request::ClusterState);
     if member(node, &connection).is_some()
         && let Response::NotAMember(_) = control::exchange_on(&connection, &request).await?
     {
-        node.expel();
+        node.events.expel();
     }
     Ok(())
 }
@@ -108,11 +108,11 @@ async fn get_session(
 /// Does the server's side.
 pub fn accepted(node: &Arc<Node>, connection: Connection) {
     let Some(host) = member(node, &connection) else {
-        count(&node.counted.strangers_refused);
+        node.refusals.non_members.increment();
         return CloseReason::NotAMember.say(&connection);
     };
     let served = node.clone();
-    node.spawn(async move {
+    node.tasks.spawn(async move {
         if let Ok(Err(error)) = timeout(PATIENCE, serve(&served, host, &connection)).await {
             tracing::debug!(%host, %error, "no session");
         }
@@ -141,13 +141,15 @@ fn member(node: &Node, connection: &Connection) -> Option<HostId> {
     let is_new_relay = || {
         connection.side().is_client()
             && transport::is_manager(connection)
-            && !node.view(|view| view.removed().any(|removed| removed == host))
+            && !node
+                .replica
+                .view(|view| view.removed().any(|removed| removed == host))
     };
     let is_returning = || {
         node.raft()
             .is_some_and(|raft| node.recovery.claims.has_mergeable(host, &raft))
     };
-    (node.state(|state| state.host(host).is_some()) || is_new_relay() || is_returning())
+    (node.replica.state(|state| state.host(host).is_some()) || is_new_relay() || is_returning())
         .then_some(host)
 }
 

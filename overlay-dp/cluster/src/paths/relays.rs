@@ -23,14 +23,14 @@ const MAX_ADDRESSES: usize = 8;
 
 /// Keeps the addresses up to date, for as long as the host runs. `joined` is that of `--join`.
 pub async fn follow(node: Arc<Node>, joined: Option<String>) {
-    let mut changed = node.changed.subscribe();
+    let mut changed = node.replica.changed.subscribe();
     let mut resolved: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     let (mut lookups, mut last_lookup) = (JoinSet::new(), Instant::now());
     let mut before = BTreeSet::new();
     loop {
         changed.borrow_and_update();
-        let joined = joined.as_ref().filter(|_| node.addresses.is_behind_nat());
-        let settings = node.state(|state| state.nat_traversal().cloned());
+        let joined = joined.as_ref().filter(|_| node.own.is_behind_nat());
+        let settings = node.replica.state(|state| state.nat_traversal().cloned());
         let named = settings
             .iter()
             .flat_map(|it| it.relays.iter().chain(joined));
@@ -51,7 +51,9 @@ pub async fn follow(node: Arc<Node>, joined: Option<String>) {
                 last_lookup = Instant::now();
             }
         }
-        let addrs = node.state(|state| addresses(&node, state, &resolved));
+        let addrs = node
+            .replica
+            .state(|state| addresses(&node, state, &resolved));
         if addrs != before {
             node.paths
                 .change(|paths, now| paths.set_relay_addrs(&addrs, now));
@@ -82,7 +84,7 @@ fn addresses(
         return BTreeSet::new();
     };
     let managers = state.managers().filter(|host| !host.is_behind_nat());
-    let own = [node.local(), node.info().vtep];
+    let own = [node.own.local(), node.own.info().vtep];
     let ips = managers.map(|host| host.vtep);
     let ips = ips.chain(resolved.values().flatten().copied());
     let addr = |ip| RelayAddr {

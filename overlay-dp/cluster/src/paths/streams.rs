@@ -25,7 +25,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client};
 
 use super::udp::bind_any;
 use crate::identity::pki::MANAGER_NAME;
-use crate::node::{Node, count};
+use crate::node::Node;
 use crate::transport::PATIENCE;
 use framing::Outbox;
 
@@ -149,11 +149,11 @@ pub(super) async fn accept(node: Arc<Node>, listener: TcpListener) {
         let id = node.paths.change(|paths, _| paths.accept_stream());
         let (handle, has_displaced) = node.paths.streams.add(id, Some(from.ip()));
         if has_displaced {
-            count(&node.counted.strangers_refused);
+            node.refusals.non_members.increment();
         }
         let acceptor = TlsAcceptor::from(node.relay_server());
         let opened = async move { acceptor.accept(tuned(stream)?).await };
-        node.spawn(run(node.clone(), id, handle, opened));
+        node.tasks.spawn(run(node.clone(), id, handle, opened));
         // The displaced connection must end before the next one begins.
         tokio::task::yield_now().await;
     }
@@ -163,7 +163,7 @@ pub(super) async fn accept(node: Arc<Node>, listener: TcpListener) {
 pub(super) fn connect(node: &Arc<Node>, id: StreamId, addr: SocketAddr) {
     let (handle, _) = node.paths.streams.add(id, None);
     let opened = open(addr, node.relay_client());
-    node.spawn(run(node.clone(), id, handle, opened));
+    node.tasks.spawn(run(node.clone(), id, handle, opened));
 }
 
 async fn open(

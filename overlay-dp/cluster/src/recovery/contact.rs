@@ -43,7 +43,7 @@ pub async fn find_managers(node: Arc<Node>, given: Option<String>, name: Option<
     let mut sources: Vec<String> = given.into_iter().chain(name).collect();
     sources.dedup();
     let (mut pause, mut is_logged) = (BACKOFF.0, false);
-    while !sources.is_empty() && !node.is_expelled() {
+    while !sources.is_empty() && !node.events.is_expelled() {
         if attempts == 0 && reaches_managers(&node) {
             (pause, is_logged) = (BACKOFF.0, false);
             sleep(CONTACT_INTERVAL).await;
@@ -70,7 +70,7 @@ pub async fn find_managers(node: Arc<Node>, given: Option<String>, name: Option<
 /// taking the lead from each other.
 fn reaches_managers(node: &Node) -> bool {
     let is_reached = |id| id == node.me || node.gossip.link(id).is_some();
-    node.state(|state| {
+    node.replica.state(|state| {
         let reached = state.managers().filter(|host| is_reached(host.id)).count();
         match node.raft() {
             Some(_) => reached == state.managers().count(),
@@ -81,11 +81,11 @@ fn reaches_managers(node: &Node) -> bool {
 
 /// Asks at all addresses behind these names. Returns whether the cluster state has come.
 async fn ask_all(node: &Arc<Node>, sources: &[String]) -> bool {
-    let own = node.info();
-    let own = [own.vtep, node.local()].map(|ip| SocketAddr::new(ip, own.control_port));
+    let own = node.own.info();
+    let own = [own.vtep, node.own.local()].map(|ip| SocketAddr::new(ip, own.control_port));
     let mut asking = JoinSet::new();
     for source in sources {
-        let found = control::resolve_for(source, node.local()).await;
+        let found = control::resolve_for(source, node.own.local()).await;
         let found = found.inspect_err(|error| tracing::debug!(%error, "can't look for managers"));
         for addr in found
             .into_iter()
@@ -118,7 +118,10 @@ async fn ask_for_moved(node: &Node, addr: SocketAddr) {
 async fn all_heard(node: &Node) {
     let Some(raft) = node.raft() else { return };
     let is_heard = |id| id == node.me || node.gossip.releases.format_of(id).is_some();
-    while !node.state(|state| state.hosts().all(|host| is_heard(host.id))) {
+    while !node
+        .replica
+        .state(|state| state.hosts().all(|host| is_heard(host.id)))
+    {
         sleep(POLL_INTERVAL).await;
     }
     // Without a quorum nothing is granted anyway.
@@ -128,7 +131,8 @@ async fn all_heard(node: &Node) {
 /// Asks a host that acts as a manager, although it is a worker in this host's state.
 pub async fn ask_new_manager(node: Arc<Node>, host: HostId) {
     let mut pause = BACKOFF.0;
-    while let Some(addr) = managers::control_addr(&node, host).filter(|_| !node.is_manager(host))
+    while let Some(addr) =
+        managers::control_addr(&node, host).filter(|_| !node.replica.is_manager(host))
         && !catch_up(&node, addr).await
     {
         sleep(pause).await;
@@ -157,6 +161,6 @@ async fn ask(node: &Node, addr: SocketAddr, request: Request) -> Result<Response
     if let Some(host) = transport::peer(&connection) {
         node.note_address(host, addr.ip());
     }
-    let request = RequestEnvelope::new(node.state_id(), request);
+    let request = RequestEnvelope::new(node.replica.state_id(), request);
     control::exchange_on(&connection, &request).await
 }

@@ -22,7 +22,7 @@ use crate::control;
 use crate::error::Error;
 use crate::identity::pki::{Identity, host_name};
 use crate::identity::protocol::SURVEY;
-use crate::node::{Node, count};
+use crate::node::Node;
 use crate::transport::{
     self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, StreamError, receive,
     receive_within, send,
@@ -52,13 +52,13 @@ struct Answer {
 
 /// Serves a query from a member, or from a manager that this host may not know yet.
 pub fn accepted(node: &Arc<Node>, connection: Connection) {
-    let is_member = |host| node.view(|view| view.is_peer(host));
+    let is_member = |host| node.replica.is_peer(host);
     if !transport::peer(&connection).is_some_and(is_member) && !transport::is_manager(&connection) {
-        count(&node.counted.strangers_refused);
+        node.refusals.non_members.increment();
         return CloseReason::NotAMember.say(&connection);
     }
     let served = node.clone();
-    node.spawn(async move {
+    node.tasks.spawn(async move {
         let answer = async {
             if let Ok(Err(error)) = timeout(ANSWER_TIMEOUT, serve(&served, &connection)).await {
                 tracing::debug!(from = %connection.remote_address(), %error, "survey");
@@ -87,10 +87,12 @@ async fn serve(node: &Node, connection: &Connection) -> Result<(), StreamError> 
 }
 
 async fn own_answer(node: &Node, query: Query) -> Answer {
-    while !node.view(|view| view.own.is_settled()) {
+    while !node.replica.view(|view| view.own.is_settled()) {
         sleep(POLL_INTERVAL).await;
     }
-    let (witness, state) = node.view(|view| (view.witness(), view.state().clone()));
+    let (witness, state) = node
+        .replica
+        .view(|view| (view.witness(), view.state().clone()));
     let state = query.with_state.then(|| Arc::unwrap_or_clone(state));
     Answer { witness, state }
 }

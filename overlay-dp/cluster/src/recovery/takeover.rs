@@ -53,7 +53,9 @@ pub async fn restore(
 /// See [`Cluster::recover`](crate::Cluster::recover).
 pub async fn recover(node: &Arc<Node>, options: RecoverOptions) -> Result<RecoveryReport, Error> {
     let _role = node.role.lock().await;
-    let trusted = node.state(|state| find_hosts(state, &options.trust))?;
+    let trusted = node
+        .replica
+        .state(|state| find_hosts(state, &options.trust))?;
     let raft = node.raft();
     let stored = raft.as_ref().and_then(|raft| raft.read(Clone::clone));
     let (machine, outcome) = match (raft, stored) {
@@ -95,7 +97,7 @@ async fn plan_on_manager(
     let plan = Plan {
         takeover: Takeover {
             keep_managers: true,
-            ..takeover_now(node.host())
+            ..takeover_now(node.replica.own_record())
         },
         findings,
         claims: claims.map(|claim| (claim.from.host, claim.state)).collect(),
@@ -113,7 +115,7 @@ async fn merge_on_worker(
 ) -> Result<(StateMachine, Outcome), Error> {
     let (mut secrets, ula) = identity::new_secrets()?;
     secrets.former_ca = Some(node.identity(|identity| identity.ca.clone()));
-    let machine = StateMachine::from_copy(node.state(Clone::clone), secrets, ula);
+    let machine = StateMachine::from_copy(node.replica.state(Clone::clone), secrets, ula);
     // The signatures can't be verified without the lost key.
     let trust = |host| match trusted.contains(&host) {
         true => Trust::Operator,
@@ -128,7 +130,7 @@ async fn merge_on_worker(
         )));
     }
     let plan = Plan {
-        takeover: takeover_now(node.host()),
+        takeover: takeover_now(node.replica.own_record()),
         findings,
         claims: BTreeMap::new(),
         discards: false,
@@ -145,7 +147,7 @@ async fn install(node: &Arc<Node>, machine: &StateMachine) -> Result<(), Error> 
             previous.shutdown().await;
             None
         }
-        None => Some(transport::bind(node.control_addr(), "--control-port")?),
+        None => Some(transport::bind(node.own.control_addr(), "--control-port")?),
     };
     let (path, wire) = (state::raft_dir(&node.dir), RaftTransport::new());
     wire.serve(node);

@@ -24,7 +24,7 @@ const ATTEMPTS: usize = 20;
 /// Runs for as long as the host does.
 pub async fn watch(node: Arc<Node>) {
     let table = &node.recovery.claims;
-    let (mut changed, mut logged) = (node.changed.subscribe(), Vec::new());
+    let (mut changed, mut logged) = (node.replica.changed.subscribe(), Vec::new());
     let mut pause = POLL_INTERVAL;
     loop {
         changed.borrow_and_update();

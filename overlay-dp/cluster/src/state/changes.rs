@@ -11,9 +11,9 @@ use overlay_core::format::{EncodeError, pack, unpack};
 use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
 
+use super::journal::Journal;
 use super::{Stored, signature};
 use crate::hex;
-use crate::journal::Journal;
 
 /// The journal's path in a state directory.
 pub fn path(dir: &Path) -> PathBuf {

@@ -13,11 +13,10 @@ use overlay_core::model::HostId;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 
 use super::changes::{self, SavedUpdate};
-use super::{RELEASE, Stored, Written, path, remove};
+use super::journal::Journal;
+use super::{RELEASE, Stored, Written, file, path, remove};
 use crate::error::Error;
-use crate::file;
 use crate::identity::pki::Identity;
-use crate::journal::Journal;
 
 /// The journal may get as large as the state file, and at least this large, in bytes. Then it is
 /// merged into the state file. So all that is written is a small multiple of the changes.
