@@ -29,7 +29,7 @@ use crate::identity::pki::host_name;
 use crate::node::Node;
 use crate::state::events::Events;
 use crate::state::own_host::OwnHost;
-use crate::transport::StreamError;
+use crate::transport::framing::StreamError;
 use table::{InUse, Table};
 
 pub use file::Kept;
@@ -270,7 +270,7 @@ impl Node {
             if let Some(&ip) = untried.first() {
                 tried.push(ip);
                 let to = SocketAddr::new(ip, addr.port());
-                let connecting = self.connect(config.clone(), to, &host_name(host));
+                let connecting = self.sockets.connect(config.clone(), to, &host_name(host));
                 attempts.spawn(async move { Ok(connecting?.await?) });
             }
             let pause = match untried.is_empty() {

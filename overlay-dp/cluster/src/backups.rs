@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::node::Node;
 use crate::state::{self, file};
 
-mod restore;
+pub mod restore;
 
 pub use restore::{check_backup_is_current, describe_backup, read_backup};
 

@@ -23,12 +23,11 @@ use tokio::time::{sleep, timeout};
 use crate::api::{ControlStatus, Counters, Member};
 use crate::control::{self, Origin, ask};
 use crate::error::Error;
-use crate::gossip;
 use crate::identity::pki::{self, Identity};
 use crate::node::Node;
 use crate::peers::{self, PeerRequest};
-use crate::transport;
-use crate::wire::Request;
+use crate::transport::wire::Request;
+use crate::{gossip, transport};
 
 /// How long to wait for answers when looking up what other hosts know.
 const LOOK: Duration = Duration::from_secs(1);
@@ -146,7 +145,7 @@ impl Cluster {
     /// up to a second for a connection.
     pub async fn certificate_end(&self, host: HostId) -> Option<u64> {
         if host == self.node.me {
-            return self.node.identity(Identity::end);
+            return self.node.tls.identity(Identity::end);
         }
         let link = timeout(LOOK, gossip::reach(&self.node, host))
             .await

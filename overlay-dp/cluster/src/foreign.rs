@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use quinn::Endpoint;
 use tokio::time::timeout;
 
-use crate::control::{self, guard};
+use crate::control::guard;
 use crate::identity::pki::{self, ForeignCert, Identity, MANAGER_NAME, Presented};
 use crate::identity::protocol::GOSSIP;
 use crate::node::Node;
@@ -85,7 +85,7 @@ pub fn record(node: &Arc<Node>, addr: SocketAddr, call: Call) {
 }
 
 async fn identify(node: Arc<Node>, key: (SocketAddr, Call)) {
-    let Some(socket) = node.gossip_socket() else {
+    let Some(socket) = node.sockets.gossip() else {
         return;
     };
     let Some(cert) = probe(&socket, key.0).await else {
@@ -107,7 +107,7 @@ pub async fn probe(socket: &Endpoint, addr: SocketAddr) -> Option<ForeignCert> {
     // No CA has this fingerprint, so the handshake always ends at the certificate.
     let (crypto, presented) = pki::joiner([0; _], GOSSIP).ok()?;
     let config = transport::control_client(crypto);
-    let connecting = control::connect(socket, config, addr, MANAGER_NAME).ok()?;
+    let connecting = transport::connect(socket, config, addr, MANAGER_NAME).ok()?;
     let _ = timeout(PROBE_TIMEOUT, connecting).await;
     match presented.get()? {
         Presented::Other(cert) => *cert,
@@ -134,7 +134,7 @@ pub fn mismatches(node: &Node) -> Vec<Mismatch> {
     });
     // The first sighting for a member counts, and only a manager's address is of use for joining.
     seen.sort_by_key(|(_, _, cert)| !cert.is_manager);
-    let identity = node.identity(Identity::clone);
+    let identity = node.tls.identity(Identity::clone);
     let mut found: Vec<Mismatch> = node.replica.state(|state| {
         let here = Here {
             me: node.me,

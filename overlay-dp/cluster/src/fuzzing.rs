@@ -9,8 +9,8 @@ use overlay_core::model::{HostId, Vni};
 use crate::api::HostInfo;
 use crate::identity::pki::{self, Authority};
 use crate::state;
-use crate::transport::decode;
-use crate::wire::{Request, RequestEnvelope, Response};
+use crate::transport::framing::decode;
+use crate::transport::wire::{Request, RequestEnvelope, Response};
 
 /// Parses a control port message as a request, as an answer, and as the answer to a survey.
 /// Certificate requests are also
@@ -107,5 +107,5 @@ pub fn state_file_seed() -> Vec<u8> {
 
 /// Parses the answer to a path's handshake, and a relay's TCP stream.
 pub fn relay(bytes: &[u8]) {
-    crate::paths::parse_for_fuzzer(bytes);
+    crate::nat_paths::handshake::parse_for_fuzzer(bytes);
 }

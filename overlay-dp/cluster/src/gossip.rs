@@ -23,10 +23,10 @@ use crate::state::replica::Replica;
 use crate::transport::CloseReason;
 use releases::Releases;
 
-mod connections;
-mod neighbours;
-mod releases;
-mod stream;
+pub mod connections;
+pub mod neighbours;
+pub mod releases;
+pub mod stream;
 #[cfg(test)]
 mod tests;
 

@@ -12,8 +12,9 @@ use tokio::sync::mpsc;
 
 use crate::identity::pki::{self, Authority, Identity, host_name};
 use crate::identity::protocol::{CONTROL, GOSSIP};
-use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE, receive, send};
-use crate::wire::{Request, RequestEnvelope, Response};
+use crate::transport::framing::{receive, send};
+use crate::transport::wire::{Request, RequestEnvelope, Response};
+use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE};
 use crate::{Cluster, Config, Event, Start};
 
 mod harmless;
@@ -196,7 +197,7 @@ async fn a_worker_can_not_do_what_managers_may() {
     let evil = hostile.cluster.me().id;
     let socket = socket(&hostile);
     let call = || async {
-        let client = hostile.cluster.node.control_client();
+        let client = hostile.cluster.node.tls.control_client();
         let made = dial(&socket, client, control_addr(&victim), me.id).await;
         made.unwrap()
     };
@@ -239,7 +240,7 @@ async fn a_worker_can_not_do_what_managers_may() {
         })
         .await;
     }
-    let client = hostile.cluster.node.gossip_client();
+    let client = hostile.cluster.node.tls.gossip_client();
     let gossip = dial(&socket, client, gossip_addr(&victim), me.id).await;
     let gossip = gossip.unwrap();
     for kind in [0, 1, 2] {
@@ -279,8 +280,8 @@ async fn strangers_get_nothing() {
     let stranger = host(62, 9, Start::New).await;
     let node = &stranger.cluster.node;
     let foreign = [
-        (node.gossip_client(), gossip_addr(&victim)),
-        (node.control_client(), control_addr(&victim)),
+        (node.tls.gossip_client(), gossip_addr(&victim)),
+        (node.tls.control_client(), control_addr(&victim)),
     ];
     for (client, addr) in foreign {
         assert!(dial(&from, client, addr, me.id).await.is_err());
@@ -351,7 +352,7 @@ async fn certificates_of_the_past_open_nothing() {
         victim.cluster.members()[0].rtt != victim.cluster.members()[1].rtt
     })
     .await;
-    let (gossip, control) = clients(&gone.cluster.node.identity(Identity::clone));
+    let (gossip, control) = clients(&gone.cluster.node.tls.identity(Identity::clone));
     let began = Instant::now();
     victim.cluster.host_remove(removed, false).await.unwrap();
     until("the link is gone", || {

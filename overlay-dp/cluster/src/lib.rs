@@ -32,8 +32,8 @@ mod gossip;
 mod hex;
 mod identity;
 mod managers;
+mod nat_paths;
 mod node;
-mod paths;
 mod peers;
 mod recovery;
 mod refusals;
@@ -41,7 +41,6 @@ mod start;
 mod state;
 mod tasks;
 mod transport;
-mod wire;
 
 pub use api::{
     Announcements, CONTROL_PORT, Config, ControlStatus, Counters, Event, Incarnations, Member,
@@ -49,20 +48,21 @@ pub use api::{
 };
 pub use backups::{AutomaticBackup, check_backup_is_current, describe_backup};
 pub use cluster::Cluster;
+pub use control::find_manager;
 pub use control::guard::RoleChange;
-pub use control::{find_manager, literal, resolve};
 pub use error::{Error, TokenError};
 pub use foreign::Mismatch;
 pub use gossip::NetworkSubscription;
 pub use identity::token::{Token, redact};
 pub use overlay_raft::{BACKUP_MAGIC, Quorum};
-pub use paths::{EspReceiver, PathCounter, PathCounters, PathEvent, PathLayer};
 pub use peers::PeerRequest;
 pub use recovery::{Conflict, RecoverOptions, RecoveryReport};
 pub use state::file::replace as replace_file;
 pub use state::journal::Journal;
 pub use state::leaving::check_may_delete;
 pub use state::summary::{StoredSummary, forget_if_expired, stored};
+pub use transport::paths::{EspReceiver, PathCounter, PathCounters, PathEvent, PathLayer};
+pub use transport::resolve::{literal, resolve};
 
 #[cfg(test)]
 mod hostile_tests;

@@ -12,11 +12,11 @@ use tokio::time::sleep;
 use crate::error::Error;
 use crate::identity::pki;
 use crate::node::Node;
+use crate::transport::wire::{Request, Response};
 use crate::transport::{self, Sender};
-use crate::wire::{Request, Response};
 use crate::{backups, control, gossip, recovery, state};
 
-mod raft_transport;
+pub mod raft_transport;
 
 pub use raft_transport::RaftTransport;
 
@@ -112,13 +112,15 @@ async fn step(node: &Arc<Node>) -> Result<bool, Error> {
     let Some(manager) = role else {
         return Ok(true);
     };
-    let (identity, trusted) = (node.identity(pki::Identity::clone), trusted_cas(node));
+    let (identity, trusted) = (node.tls.identity(pki::Identity::clone), trusted_cas(node));
     let wanted = identity.clone().trusting(&trusted);
     if wanted.other_ca != identity.other_ca {
         node.set_identity(wanted).await?;
     }
-    let has_old_ca =
-        || node.identity(|own| trusted.first().is_some_and(|issuer| *issuer != own.ca));
+    let has_old_ca = || {
+        node.tls
+            .identity(|own| trusted.first().is_some_and(|issuer| *issuer != own.ca))
+    };
     if identity.is_manager() != manager || identity.is_due() || has_old_ca() {
         renew(node).await?;
     }
@@ -130,7 +132,7 @@ async fn step(node: &Arc<Node>) -> Result<bool, Error> {
 /// that counts.
 fn trusted_cas(node: &Node) -> Vec<Vec<u8>> {
     let mut trusted = node.replica.state(|state| state.trusted_cas().to_vec());
-    if !node.identity(|identity| trusted.contains(&identity.ca)) {
+    if !node.tls.identity(|identity| trusted.contains(&identity.ca)) {
         trusted.clear();
     }
     trusted
@@ -162,7 +164,7 @@ async fn step_down(node: &Arc<Node>, raft: &Raft) -> Result<bool, Error> {
 }
 
 async fn promote(node: &Arc<Node>) -> Result<(), Error> {
-    if !node.identity(pki::Identity::is_manager) {
+    if !node.tls.identity(pki::Identity::is_manager) {
         renew(node).await?;
     }
     // Save the state first. After a crash, an older one that has this host as a worker would get
@@ -177,7 +179,7 @@ async fn promote(node: &Arc<Node>) -> Result<(), Error> {
         }
     };
     node.set_raft(Some(raft));
-    node.open_control(control)?;
+    node.sockets.open_control(control)?;
     tracing::info!("this host is now a manager");
     Ok(())
 }
@@ -204,7 +206,7 @@ async fn dismiss(node: &Arc<Node>, raft: &Raft) -> Result<(), Error> {
     // Without a Raft store, the state file must not say any more that this host is a manager.
     node.saver.save_snapshot().await?;
     node.set_raft(None);
-    node.close_control().await;
+    node.sockets.close_control().await;
     raft.shutdown().await;
     if !node.replica.is_manager(node.me) {
         backups::remove_all(&node.dir)?;
@@ -235,7 +237,9 @@ pub async fn renew(node: &Arc<Node>) -> Result<(), Error> {
                 return Err(Error::Crypto("can't renew a certificate".into()));
             };
             // During a rotation, either CA may have issued it.
-            let cas: Vec<Vec<u8>> = node.identity(|it| it.cas().map(<[u8]>::to_vec).collect());
+            let cas: Vec<Vec<u8>> = node
+                .tls
+                .identity(|it| it.cas().map(<[u8]>::to_vec).collect());
             let mut all = cas
                 .into_iter()
                 .map(|ca| pki::Identity::new(ca, cert.clone(), key.clone()));

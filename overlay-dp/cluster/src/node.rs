@@ -8,19 +8,17 @@ use std::sync::Arc;
 use overlay_core::model::HostId;
 use overlay_raft::Raft;
 use parking_lot::Mutex;
-use quinn::{ClientConfig, Endpoint};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc};
 
-use crate::addresses::{Addresses, Kept};
+use crate::addresses::{Addresses, Kept, private};
 use crate::api::{Config, Event, Incarnations};
 use crate::error::Error;
 use crate::foreign::{self, Call, Sightings};
-use crate::gossip::Gossip;
+use crate::gossip::{self, Gossip};
 use crate::identity::pki::Identity;
-use crate::identity::protocol::{CONTROL, GOSSIP, PATH, RELAY, SESSION};
-use crate::identity::token::ca_name;
-use crate::paths::PathLayer;
-use crate::recovery::Recovery;
+use crate::identity::protocol::{CONTROL, PATH, SESSION, SURVEY};
+use crate::nat_paths::handshake;
+use crate::recovery::{self, Recovery};
 use crate::refusals::Refusals;
 use crate::state::events::Events;
 use crate::state::own_host::OwnHost;
@@ -28,12 +26,11 @@ use crate::state::replica::{EventRewriter, Replica};
 use crate::state::saver::Saver;
 use crate::state::{Store, Stored};
 use crate::tasks::Tasks;
-use crate::{control, managers, peers, transport};
-
-mod sockets;
-mod trust;
-
-pub use sockets::Sockets;
+use crate::transport::paths::PathLayer;
+use crate::transport::paths::streams::RelayStreams;
+use crate::transport::sockets::{Arrival, Sockets};
+use crate::transport::tls::{Tls, TlsConfigs};
+use crate::{control, managers, peers};
 
 /// Maximum number of concurrent requests without a certificate.
 const JOINS: usize = 16;
@@ -42,9 +39,6 @@ pub struct Node {
     pub me: HostId,
     /// The state directory.
     pub dir: PathBuf,
-    tls: Mutex<Tls>,
-    retired_cas: watch::Sender<u64>,
-    pub sockets: Mutex<Sockets>,
     /// Only set on managers.
     raft: Mutex<Option<Raft>>,
     /// The manager that last carried out what only the leader can.
@@ -56,7 +50,6 @@ pub struct Node {
     pub recovery: Recovery,
     pub foreign: Sightings,
     pub gossip: Gossip,
-    pub paths: Arc<PathLayer>,
     /// Questions from other hosts' agents to this one's.
     pub peers: peers::PeerRequests,
     /// Slots for requests without a certificate.
@@ -71,31 +64,10 @@ pub struct Node {
     pub addresses: Arc<Addresses>,
     pub replica: Arc<Replica>,
     pub saver: Arc<Saver>,
-}
-
-/// This host's certificate, and the client settings made from it.
-struct Tls {
-    identity: Identity,
-    gossip: ClientConfig,
-    control: ClientConfig,
-    path: ClientConfig,
-    session: ClientConfig,
-    relay_client: Arc<rustls::ClientConfig>,
-    relay_server: Arc<rustls::ServerConfig>,
-}
-
-impl Tls {
-    fn new(identity: Identity) -> Result<Tls, Error> {
-        Ok(Tls {
-            gossip: transport::gossip_client(identity.client(GOSSIP)?),
-            control: transport::control_client(identity.client(CONTROL)?),
-            path: transport::gossip_client(identity.client(PATH)?),
-            session: transport::control_client(identity.client(SESSION)?),
-            relay_client: Arc::new(identity.tls_client(RELAY)?),
-            relay_server: Arc::new(identity.tls_server(RELAY, true)?),
-            identity,
-        })
-    }
+    pub tls: Arc<Tls>,
+    pub paths: Arc<PathLayer>,
+    pub sockets: Arc<Sockets>,
+    pub relay_streams: Arc<RelayStreams>,
 }
 
 impl Node {
@@ -108,7 +80,7 @@ impl Node {
         saved: Kept,
     ) -> Result<(Arc<Node>, mpsc::Receiver<Event>), Error> {
         let (me, dir) = (stored.id, config.state_dir.clone());
-        let tls = Mutex::new(Tls::new(stored.identity.clone())?);
+        let tls = Arc::new(Tls::new(stored.identity.clone())?);
         let (tasks, refusals) = (Arc::<Tasks>::default(), Arc::<Refusals>::default());
         let own = Arc::new(OwnHost::new(config, &stored));
         let (events, receiver) = Events::start(&tasks);
@@ -117,12 +89,17 @@ impl Node {
         let rewrite: EventRewriter = Box::new(move |view, event| book.rewrite_event(view, event));
         let replica = Replica::new(stored, config.retention, &own, &events, rewrite);
         let saver = Saver::new(store, &replica);
+        let paths = PathLayer::new(me, SocketAddr::new(config.local, 0));
+        let (sockets, arrivals) = Sockets::new(&tls, &paths, &tasks);
+        let relay_streams = Arc::new(RelayStreams {
+            tasks: tasks.clone(),
+            refusals: refusals.clone(),
+            tls: tls.clone(),
+            paths: paths.clone(),
+        });
         let node = Arc::new(Node {
             me,
             dir,
-            tls,
-            retired_cas: watch::Sender::new(0),
-            sockets: Mutex::default(),
             raft: Mutex::default(),
             leader: Mutex::new(None),
             role: tokio::sync::Mutex::default(),
@@ -130,7 +107,6 @@ impl Node {
             recovery: Recovery::default(),
             foreign: Sightings::default(),
             gossip: Gossip::new(me, incarnations, &replica),
-            paths: PathLayer::new(me, SocketAddr::new(config.local, 0)),
             peers: peers::PeerRequests::default(),
             joins: Semaphore::new(JOINS),
             #[cfg(test)]
@@ -142,8 +118,30 @@ impl Node {
             addresses,
             replica,
             saver,
+            tls,
+            paths,
+            sockets,
+            relay_streams,
         });
+        node.tasks.spawn(node.clone().dispatch(arrivals));
         Ok((node, receiver))
+    }
+
+    /// Passes each incoming connection to the part that serves its protocol.
+    async fn dispatch(self: Arc<Self>, mut arrivals: mpsc::UnboundedReceiver<Arrival>) {
+        let node = self;
+        while let Some(arrival) = arrivals.recv().await {
+            match arrival {
+                Arrival::Connection(it) if SURVEY.is_of(&it) => recovery::accepted(&node, it),
+                Arrival::Connection(it) if PATH.is_of(&it) => private::accepted(&node, it),
+                Arrival::Connection(it) if SESSION.is_of(&it) => handshake::accepted(&node, it),
+                Arrival::Connection(it) if CONTROL.is_of(&it) => control::accepted(&node, it),
+                Arrival::Connection(it) => gossip::accepted(&node, it),
+                Arrival::RejectedCa { from, expected } => {
+                    foreign::record(&node, from, Call::Incoming(expected));
+                }
+            }
+        }
     }
 
     /// Ends all tasks, closes the sockets and saves the cluster state.
@@ -154,9 +152,7 @@ impl Node {
             raft.shutdown().await;
         }
         self.gossip.clear();
-        let sockets = std::mem::take(&mut *self.sockets.lock());
-        sockets.close().await;
-        self.paths.close();
+        self.sockets.close().await;
         if let Err(error) = self.save_addresses().await {
             tracing::debug!(%error, "can't save the addresses of other hosts");
         }
@@ -166,91 +162,14 @@ impl Node {
         }
     }
 
-    pub fn identity<R>(&self, look: impl FnOnce(&Identity) -> R) -> R {
-        look(&self.tls.lock().identity)
-    }
-
     /// Saves another certificate, then uses it for new connections. Existing ones stay open, unless
     /// their CA is no longer trusted.
     pub async fn set_identity(&self, identity: Identity) -> Result<(), Error> {
-        let identity = self.identity(|previous| identity.after(previous));
-        let tls = Tls::new(identity.clone())?;
+        let identity = self.tls.identity(|previous| identity.after(previous));
+        let tls = TlsConfigs::new(identity.clone())?;
         self.saver.save_identity(identity.clone()).await?;
-        self.sockets.lock().certify(&identity)?;
-        let before = std::mem::replace(&mut *self.tls.lock(), tls).identity;
-        if !before.cas().eq(identity.cas()) {
-            let cas: Vec<String> = identity.cas().map(ca_name).collect();
-            tracing::info!(
-                trusted = cas.join(","),
-                "changed the CAs; the first has certified this host"
-            );
-        }
-        if before.cas().any(|ca| identity.cas().all(|own| own != ca)) {
-            self.retired_cas.send_modify(|count| *count += 1);
-            self.paths.rekey();
-        }
+        self.sockets.set_identity(tls)?;
         Ok(())
-    }
-
-    pub fn gossip_client(&self) -> ClientConfig {
-        self.tls.lock().gossip.clone()
-    }
-
-    pub fn control_client(&self) -> ClientConfig {
-        self.tls.lock().control.clone()
-    }
-
-    pub fn path_client(&self) -> ClientConfig {
-        self.tls.lock().path.clone()
-    }
-
-    pub fn session_client(&self) -> ClientConfig {
-        self.tls.lock().session.clone()
-    }
-
-    pub fn relay_client(&self) -> Arc<rustls::ClientConfig> {
-        self.tls.lock().relay_client.clone()
-    }
-
-    pub fn relay_server(&self) -> Arc<rustls::ServerConfig> {
-        self.tls.lock().relay_server.clone()
-    }
-
-    /// The gossip socket, from which all outgoing connections are made, except for those on paths.
-    pub fn gossip_socket(&self) -> Option<Endpoint> {
-        self.sockets.lock().gossip.clone()
-    }
-
-    /// Serves a gossip socket in place of the previous one, which is returned.
-    pub fn open_gossip(self: &Arc<Self>, socket: Endpoint) -> Result<Option<Endpoint>, Error> {
-        self.identity(|identity| sockets::certify_gossip(&socket, identity))?;
-        let before = self.sockets.lock().gossip.replace(socket.clone());
-        let served = self.clone();
-        let serve = move |connection| served.serve(connection);
-        let called = self.clone();
-        let distrusted = move |from, host| foreign::record(&called, from, Call::Incoming(host));
-        self.tasks
-            .spawn(transport::accept(socket, serve, distrusted));
-        Ok(before)
-    }
-
-    /// Serves a control socket in place of the previous one, which is returned.
-    pub fn open_control(self: &Arc<Self>, socket: Endpoint) -> Result<Option<Endpoint>, Error> {
-        self.identity(|identity| sockets::certify_control(&socket, identity))?;
-        let before = self.sockets.lock().control.replace(socket.clone());
-        let served = self.clone();
-        let serve = move |connection| control::accepted(&served, connection);
-        self.tasks
-            .spawn(transport::accept(socket, serve, |_, _| ()));
-        Ok(before)
-    }
-
-    /// Closes the control socket.
-    pub async fn close_control(&self) {
-        let socket = self.sockets.lock().control.take();
-        if let Some(socket) = socket {
-            transport::close(socket).await;
-        }
     }
 
     pub fn raft(&self) -> Option<Raft> {

@@ -14,7 +14,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::error::Error;
 use crate::gossip::{self, ASK_PEER};
 use crate::node::Node;
-use crate::transport::{self, PATIENCE, StreamError, receive, receive_within, send};
+use crate::transport::framing::{StreamError, receive, receive_within, send};
+use crate::transport::{self, PATIENCE};
 
 /// Maximum size of a question, in bytes.
 const MAX_QUESTION: usize = 64 << 10;

@@ -7,14 +7,14 @@
 //! starts a new epoch (`takeover.rs`). Hosts that were missed are merged when they return
 //! (`watch.rs`). All decisions are overlay-core's.
 
-mod claims;
-mod conflicts;
-mod contact;
-mod plan;
-mod report;
-mod survey;
-mod takeover;
-mod watch;
+pub mod claims;
+pub mod conflicts;
+pub mod contact;
+pub mod plan;
+pub mod report;
+pub mod survey;
+pub mod takeover;
+pub mod watch;
 
 use std::time::{Duration, Instant};
 

@@ -26,7 +26,7 @@ use crate::node::Node;
 use crate::recovery::{self, Outcome};
 use crate::state::{self, Store, Stored};
 use crate::transport::{self, CloseReason};
-use crate::{control, gossip, paths};
+use crate::{control, gossip, nat_paths};
 
 /// How long to look for another host with the same certificate after this host's address has
 /// changed. That host may just be starting too.
@@ -304,12 +304,15 @@ async fn run(
     let (node, receiver) = Node::new(&config, stored, store, incarnations, kept.clone())?;
     wire.serve(&node);
     node.set_raft(raft);
-    node.open_gossip(gossip.clone())?;
+    node.sockets.open_gossip(gossip.clone())?;
     if let Some(control) = control {
-        node.open_control(control)?;
+        node.sockets.open_control(control)?;
     }
-    node.tasks
-        .spawn(paths::run(node.clone(), config.path_port, kept.join_addr));
+    node.tasks.spawn(nat_paths::driver::run(
+        node.clone(),
+        config.path_port,
+        kept.join_addr,
+    ));
     node.tasks.spawn(gossip::keep_all(node.clone()));
     node.tasks.spawn(gossip::run_timers(node.clone()));
     node.tasks.spawn(gossip::run_clock(node.clone()));

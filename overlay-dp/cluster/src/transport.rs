@@ -1,29 +1,31 @@
-//! QUIC sockets, and the framing of messages on their streams: a 32-bit big-endian length, followed
-//! by the message.
+//! QUIC endpoints and connections, and the sockets of paths. Nothing here knows the cluster state.
 
-use std::future::Future;
+pub mod framing;
+pub mod paths;
+pub mod request;
+pub mod resolve;
+pub mod sockets;
+pub mod tls;
+pub mod wire;
+
 use std::net::{SocketAddr, UdpSocket};
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
-use overlay_core::format::{self, EncodeError, Format};
+use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{
-    ClientConfig, Connection, ConnectionError, Endpoint, EndpointConfig, IdleTimeout, Incoming,
-    ReadError, ReadExactError, RecvStream, SendStream, ServerConfig, TransportConfig,
-    TransportErrorCode, VarInt, WriteError,
+    ClientConfig, Connecting, Connection, ConnectionError, Endpoint, EndpointConfig, IdleTimeout,
+    Incoming, ServerConfig, TransportConfig, TransportErrorCode, VarInt,
 };
 use rustls::pki_types::CertificateDer;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::error::Error;
 use crate::identity::pki::{self, host_named, host_of};
+use framing::StreamError;
 
 pub use crate::identity::protocol::format;
 
@@ -33,12 +35,10 @@ pub const MAX_MESSAGE: usize = 1 << 20;
 pub const MAX_FROM_MANAGER: usize = 64 << 20;
 /// Time limit for a handshake or a request. It is enough even on an emulated CPU.
 pub const PATIENCE: Duration = Duration::from_secs(10);
-/// Time limit for an answer. A dead host is noticed earlier, see [`while_alive`].
-const SLOWEST: Duration = Duration::from_secs(20);
 /// A connection is closed if nothing arrives on it for this long.
 const SILENCE: Duration = Duration::from_secs(8);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// Keep-alive interval of control connections. [`Pulse`] counts the acknowledgements.
+/// Keep-alive interval of control connections. [`request::Pulse`] counts the acknowledgements.
 const PULSE: Duration = Duration::from_millis(300);
 
 /// Maximum number of concurrent handshakes. From half of that on, clients must prove their address
@@ -82,6 +82,17 @@ pub fn bind(addr: SocketAddr, flag: &'static str) -> Result<Endpoint, Error> {
         Endpoint::new(EndpointConfig::default(), None, socket, runtime)
     });
     bound.map_err(|source| Error::Bind { addr, flag, source })
+}
+
+/// Starts a handshake with the host that has `name` in its certificate.
+pub fn connect(
+    endpoint: &Endpoint,
+    config: ClientConfig,
+    addr: SocketAddr,
+    name: &str,
+) -> Result<Connecting, StreamError> {
+    let connecting = endpoint.connect_with(config, addr, name);
+    connecting.map_err(|_| StreamError::Protocol("its address can't be reached from here"))
 }
 
 /// Closes a socket and all its connections.
@@ -148,46 +159,6 @@ fn transport(streams: u32) -> TransportConfig {
     transport
 }
 
-/// Tells a slow host from a dead one: QUIC still acknowledges packets while an answer takes long.
-pub struct Pulse {
-    connection: Connection,
-    heard: u64,
-}
-
-impl Pulse {
-    pub fn of(connection: &Connection) -> Pulse {
-        Pulse {
-            connection: connection.clone(),
-            heard: connection.stats().udp_rx.datagrams,
-        }
-    }
-
-    /// Whether any packet has arrived since the last call.
-    pub fn beats(&mut self) -> bool {
-        let heard = self.connection.stats().udp_rx.datagrams;
-        std::mem::replace(&mut self.heard, heard) != heard
-    }
-}
-
-/// Waits for `job`. Each time `turn` has passed, it gives up unless `lives` returns true. Never
-/// waits longer than [`SLOWEST`].
-pub async fn while_alive<T>(
-    turn: Duration,
-    mut lives: impl FnMut() -> bool,
-    job: impl Future<Output = T>,
-) -> Result<T, StreamError> {
-    let begun = Instant::now();
-    let mut job = pin!(job);
-    loop {
-        if let Ok(done) = timeout(turn, &mut job).await {
-            return Ok(done);
-        }
-        if begun.elapsed() + turn > SLOWEST || !lives() {
-            return Err(StreamError::Timeout(begun.elapsed()));
-        }
-    }
-}
-
 /// Accepts connections until the socket is closed, and passes those whose handshake succeeds to
 /// `serve`. If a caller rejects this host's CA, `distrusted` gets its address and the host that it
 /// has expected. Both must return at once.
@@ -243,7 +214,7 @@ async fn handshake(
 
 /// Whether this is the TLS alert for a certificate of another CA: `unknown_ca`, or `decrypt_error`,
 /// because the CAs of all clusters have the same name (RFC 8446, section 6.2).
-fn is_unknown_ca(code: TransportErrorCode) -> bool {
+pub fn is_unknown_ca(code: TransportErrorCode) -> bool {
     [48, 51].map(TransportErrorCode::crypto).contains(&code)
 }
 
@@ -289,147 +260,4 @@ pub fn certificate(connection: &Connection) -> Option<CertificateDer<'static>> {
     let identity = connection.peer_identity()?;
     let chain = identity.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     chain.into_iter().next()
-}
-
-/// Why a message could not be sent or received.
-#[derive(Debug, thiserror::Error)]
-pub enum StreamError {
-    #[error(transparent)]
-    Connection(#[from] quinn::ConnectionError),
-    #[error(transparent)]
-    Write(#[from] quinn::WriteError),
-    #[error(transparent)]
-    Read(#[from] quinn::ReadExactError),
-    #[error("a message of {0} bytes is too large")]
-    Size(usize),
-    #[error("a malformed message: {0}")]
-    Malformed(#[from] postcard::Error),
-    #[error("can't send to the other host: {0}")]
-    Encode(#[from] EncodeError),
-    #[error("protocol violation: {0}")]
-    Protocol(&'static str),
-    #[error(transparent)]
-    Gossip(#[from] overlay_gossip::Fault),
-    #[error(transparent)]
-    Stream(#[from] quinn::ReadError),
-    #[error("the stream has ended")]
-    Ended,
-    #[error("no answer within {} s", .0.as_secs())]
-    Timeout(Duration),
-}
-
-impl StreamError {
-    /// Whether this host has rejected the other side's certificate, because it is of another CA.
-    pub fn is_unknown_ca(&self) -> bool {
-        matches!(self, StreamError::Connection(ConnectionError::TransportError(error))
-            if is_unknown_ca(error.code))
-    }
-
-    /// Whether the other side has closed the connection for this reason.
-    pub fn closed(&self, reason: CloseReason) -> bool {
-        let lost = match self {
-            StreamError::Connection(lost)
-            | StreamError::Write(WriteError::ConnectionLost(lost))
-            | StreamError::Read(ReadExactError::ReadError(ReadError::ConnectionLost(lost))) => lost,
-            _ => return false,
-        };
-        matches!(lost, ConnectionError::ApplicationClosed(close) if close.error_code == reason.code())
-    }
-}
-
-pub async fn send<T: Serialize>(
-    stream: &mut SendStream,
-    format: Format,
-    message: &T,
-    limit: usize,
-) -> Result<(), StreamError> {
-    let mut bytes = format::encode_behind(vec![0; 4], format, message)?;
-    let length = bytes.len() - 4;
-    let header = u32::try_from(length).ok().filter(|_| length <= limit);
-    let header = header.ok_or(StreamError::Size(length))?;
-    bytes[..4].copy_from_slice(&header.to_be_bytes());
-    stream.write_all(&bytes).await?;
-    Ok(())
-}
-
-pub async fn receive<T: DeserializeOwned>(
-    stream: &mut RecvStream,
-    format: Format,
-    limit: usize,
-) -> Result<T, StreamError> {
-    let mut header = [0; 4];
-    stream.read_exact(&mut header).await?;
-    let length = u32::from_be_bytes(header) as usize;
-    if length > limit {
-        return Err(StreamError::Size(length));
-    }
-    let mut bytes = vec![0; length];
-    stream.read_exact(&mut bytes).await?;
-    decode(format, &bytes)
-}
-
-/// Decodes a message that must take up all of `bytes`.
-pub fn decode<T: DeserializeOwned>(format: Format, bytes: &[u8]) -> Result<T, StreamError> {
-    let (message, rest) = format::decode(format, bytes)?;
-    if !rest.is_empty() {
-        return Err(StreamError::Protocol("trailing bytes"));
-    }
-    Ok(message)
-}
-
-/// Same as [`receive`], with a time limit.
-pub async fn receive_within<T: DeserializeOwned>(
-    stream: &mut RecvStream,
-    format: Format,
-    limit: usize,
-    patience: Duration,
-) -> Result<T, StreamError> {
-    let received = timeout(patience, receive(stream, format, limit)).await;
-    received.map_err(|_| StreamError::Timeout(patience))?
-}
-
-/// Sends a frame from overlay-gossip, preceded by its 32-bit length.
-pub async fn send_frame(stream: &mut SendStream, frame: &[u8]) -> Result<(), StreamError> {
-    let length = u32::try_from(frame.len()).map_err(|_| StreamError::Size(frame.len()))?;
-    let length = Bytes::copy_from_slice(&length.to_be_bytes());
-    let mut chunks = [length, Bytes::copy_from_slice(frame)];
-    stream.write_all_chunks(&mut chunks).await?;
-    Ok(())
-}
-
-/// Splits a stream into frames.
-pub struct Frames {
-    stream: RecvStream,
-    limit: usize,
-    received: BytesMut,
-}
-
-impl Frames {
-    /// Frames larger than `limit` are refused before they are received.
-    pub fn new(stream: RecvStream, limit: usize) -> Frames {
-        Frames {
-            stream,
-            limit,
-            received: BytesMut::new(),
-        }
-    }
-
-    /// Receives the next frame. Cancel-safe: no data is lost if the future is dropped.
-    pub async fn next(&mut self) -> Result<BytesMut, StreamError> {
-        loop {
-            if let Some(header) = self.received.first_chunk::<4>() {
-                let length = u32::from_be_bytes(*header) as usize;
-                if length > self.limit {
-                    return Err(StreamError::Size(length));
-                }
-                if self.received.len() >= 4 + length {
-                    self.received.advance(4);
-                    return Ok(self.received.split_to(length));
-                }
-            }
-            let chunk = self.stream.read_chunk(self.limit, true).await?;
-            let chunk = chunk.ok_or(StreamError::Ended)?;
-            self.received.extend_from_slice(&chunk.bytes);
-        }
-    }
 }

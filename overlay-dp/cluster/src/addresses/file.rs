@@ -8,9 +8,9 @@ use std::path::Path;
 use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
 
-use crate::control;
 use crate::error::Error;
 use crate::state::{self, file};
+use crate::transport::resolve::literal;
 
 /// The file's contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ impl Kept {
         }
         let mut kept = Kept::load(dir)?;
         let before = kept.clone();
-        let name = manager.filter(|manager| control::literal(manager).is_none());
+        let name = manager.filter(|manager| literal(manager).is_none());
         kept.join_name = name.map(str::to_owned).or(kept.join_name);
         kept.join_addr = manager.map(str::to_owned).or(kept.join_addr);
         if kept != before {

@@ -24,11 +24,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::table::InUse;
-use crate::control;
 use crate::gossip::OFFER_ADDRESS;
 use crate::identity::pki::host_name;
 use crate::node::Node;
-use crate::transport::{self, CloseReason, PATIENCE, StreamError, receive_within, send};
+use crate::transport::framing::{StreamError, receive_within, send};
+use crate::transport::{self, CloseReason, PATIENCE};
 
 /// Maximum size of a message, in bytes.
 const MAX_SIZE: usize = 64;
@@ -189,9 +189,10 @@ async fn prove(
     let port = node
         .replica
         .state(|state| Some(state.host(host)?.gossip_port));
-    let (socket, port) = node.gossip_socket().zip(port).ok_or(GONE)?;
+    let (socket, port) = node.sockets.gossip().zip(port).ok_or(GONE)?;
     let addr = SocketAddr::new(ip, port);
-    let proof = control::connect(&socket, node.path_client(), addr, &host_name(host))?.await?;
+    let proof =
+        transport::connect(&socket, node.tls.path_client(), addr, &host_name(host))?.await?;
     let (mut out, mut inward) = proof.open_bi().await?;
     let format = transport::format(&proof);
     send(&mut out, format, &(own, ip), MAX_SIZE).await?;

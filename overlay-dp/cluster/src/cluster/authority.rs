@@ -12,7 +12,7 @@ use super::Cluster;
 use crate::error::Error;
 use crate::identity::pki::Authority;
 use crate::identity::token::{ca_name, new_secret};
-use crate::wire::Request;
+use crate::transport::wire::Request;
 
 impl Cluster {
     /// Replaces the CA, and returns the new one's fingerprint. `check_peer` must run
@@ -61,7 +61,7 @@ impl Cluster {
 
     /// Changes whenever this host has stopped trusting a CA.
     pub fn retirements(&self) -> watch::Receiver<u64> {
-        self.node.retirements()
+        self.node.tls.retirements()
     }
 
     /// Waits until all hosts use the CAs that the cluster state names, and returns those.
@@ -134,6 +134,7 @@ impl Cluster {
     /// The fingerprints of the CAs that this host trusts, the issuer of its certificate first.
     fn own_cas(&self) -> Vec<String> {
         self.node
+            .tls
             .identity(|identity| identity.cas().map(ca_name).collect())
     }
 }

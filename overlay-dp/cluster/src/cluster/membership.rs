@@ -13,7 +13,7 @@ use crate::control::guard::{self, RoleChange};
 use crate::control::{self, ask};
 use crate::error::Error;
 use crate::state::{self, leaving};
-use crate::wire::Request;
+use crate::transport::wire::Request;
 use crate::{backups, transport};
 
 /// How long a host may take to change its role.
@@ -133,9 +133,9 @@ impl Cluster {
             None => None,
         };
         node.replica.set_own_addresses(vtep, local);
-        let mut old = vec![node.open_gossip(gossip)?];
+        let mut old = vec![node.sockets.open_gossip(gossip)?];
         if let Some(control) = control {
-            old.push(node.open_control(control)?);
+            old.push(node.sockets.open_control(control)?);
         }
         for socket in old.into_iter().flatten() {
             transport::close(socket).await;

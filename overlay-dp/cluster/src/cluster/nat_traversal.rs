@@ -8,8 +8,8 @@ use overlay_core::model::{Host, HostId, NatTraversal};
 use super::Cluster;
 use crate::api::HostInfo;
 use crate::error::Error;
-use crate::paths::PathLayer;
-use crate::wire::Request;
+use crate::transport::paths::PathLayer;
+use crate::transport::wire::Request;
 
 impl Cluster {
     /// The paths to hosts whose VTEP is their path address.

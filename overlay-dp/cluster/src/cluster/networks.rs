@@ -12,7 +12,7 @@ use overlay_core::policy::Policy;
 use super::Cluster;
 use crate::control::nonsense;
 use crate::error::Error;
-use crate::wire::Request;
+use crate::transport::wire::Request;
 
 impl Cluster {
     /// All networks.

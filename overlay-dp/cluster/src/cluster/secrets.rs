@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::identity::pki::{Identity, wall_clock};
 use crate::identity::token::{Token, new_secret};
 use crate::state;
-use crate::wire::Request;
+use crate::transport::wire::Request;
 
 /// How long a manager waits for its copy of the cluster state to catch up. Without a quorum it
 /// never does.
@@ -22,7 +22,7 @@ impl Cluster {
     /// Whether a token belongs to this host's cluster, even if its CA has been replaced since.
     pub fn is_of(&self, token: &Token) -> bool {
         let is_of = |it: &Identity| it.has_ca(&token.ca) || it.had_ca(&token.ca);
-        self.node.identity(is_of)
+        self.node.tls.identity(is_of)
     }
 
     /// The token with which other hosts join, as managers or as workers.

@@ -16,7 +16,7 @@ use crate::identity::pki::{self, Authority};
 use crate::identity::token::Secret;
 use crate::node::Node;
 use crate::recovery;
-use crate::wire::Response;
+use crate::transport::wire::Response;
 
 fn authority(raft: &Raft) -> Result<Authority, RequestError> {
     read(raft, |state| Authority::of(state.secrets()))

@@ -11,25 +11,21 @@ use overlay_core::cluster_state::{Refusal, Reply};
 use overlay_core::format::Format;
 use overlay_core::model::{Host, HostId};
 use overlay_raft::{Caller, RequestId};
-use quinn::{Connecting, Connection, Endpoint};
+use quinn::Connection;
 use tokio::time::{Instant, sleep};
 
 use super::server;
 use crate::error::Error;
 use crate::gossip;
 use crate::node::Node;
-use crate::transport::{
-    self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, Pulse, Sender, StreamError, receive, send,
-    while_alive,
-};
-use crate::wire::{Leader, Request, RequestEnvelope, Response, Route};
+use crate::transport::framing::StreamError;
+use crate::transport::request::{exchange_on, while_alive};
+use crate::transport::wire::{Leader, Request, RequestEnvelope, Response, Route};
+use crate::transport::{self, Sender};
 
 /// How long to wait for a connection before trying the next manager, unless gossip says that this
 /// one is alive.
 const CONNECT: Duration = Duration::from_secs(1);
-/// How long to wait for an answer before trying the next manager, unless this one still sends QUIC
-/// packets.
-const ANSWER: Duration = Duration::from_secs(2);
 /// How long to keep trying: a base, plus a number of round trips to the farthest manager. Together
 /// they are longer than an election takes.
 const IN_ALL: (Duration, u32) = (Duration::from_secs(5), 12);
@@ -182,7 +178,8 @@ async fn exchange_as(
         };
         if Instant::now() + PAUSE >= deadline + more {
             // If this host's clock is wrong, it takes all others' certificates for invalid.
-            node.identity(|identity| identity.check_today(node.me))?;
+            node.tls
+                .identity(|identity| identity.check_today(node.me))?;
             return Err(problems.error());
         }
         sleep(PAUSE).await;
@@ -317,7 +314,7 @@ async fn attempt(
     .await;
     #[cfg(test)]
     if node.loses_an_answer() {
-        let error = StreamError::Timeout(ANSWER);
+        let error = StreamError::Timeout(Duration::ZERO);
         return Err(Failed { error, sent });
     }
     called.map_err(|error| Failed { error, sent })
@@ -326,38 +323,7 @@ async fn attempt(
 /// Connects to a manager, and keeps trying while gossip says that it is alive. Each request gets a
 /// new connection, because an old one may lead to a process that has since restarted.
 pub async fn reach(node: &Node, id: HostId, addr: SocketAddr) -> Result<Connection, StreamError> {
-    let connecting = node.dial(id, addr, node.control_client());
+    let connecting = node.dial(id, addr, node.tls.control_client());
     let lives = || node.gossip.live().contains(&id);
     while_alive(CONNECT, lives, connecting).await?
 }
-
-pub fn connect(
-    endpoint: &Endpoint,
-    config: quinn::ClientConfig,
-    addr: SocketAddr,
-    name: &str,
-) -> Result<Connecting, StreamError> {
-    let connecting = endpoint.connect_with(config, addr, name);
-    connecting.map_err(|_| StreamError::Protocol("its address can't be reached from here"))
-}
-
-/// Sends the only request of a connection, and closes it after the answer.
-pub async fn exchange_on(
-    connection: &Connection,
-    ask: &RequestEnvelope,
-) -> Result<Response, StreamError> {
-    let exchange = async {
-        let format = transport::format(connection);
-        let (mut out, mut inward) = connection.open_bi().await?;
-        send(&mut out, format, ask, MAX_MESSAGE).await?;
-        let _ = out.finish();
-        receive(&mut inward, format, MAX_FROM_MANAGER).await
-    };
-    let mut pulse = Pulse::of(connection);
-    let answer = while_alive(ANSWER, || pulse.beats(), exchange).await;
-    CloseReason::Done.say(connection);
-    answer?
-}
-
-#[cfg(test)]
-mod tests;

@@ -7,7 +7,7 @@ use tokio::sync::MutexGuard;
 
 use super::server::{RequestError, denied, is_manager, read};
 use crate::node::Node;
-use crate::wire::Request;
+use crate::transport::wire::Request;
 
 /// A change to the set of managers.
 #[derive(Clone, Copy, Debug)]

@@ -9,17 +9,18 @@ use quinn::{ClientConfig, Connection, Endpoint};
 use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::client::{connect, exchange_on};
-use super::resolve_for;
 use crate::api::Config;
 use crate::error::Error;
 use crate::identity::pki::{self, MANAGER_NAME, Presented};
 use crate::identity::protocol::{CONTROL, GOSSIP, RELAY};
 use crate::identity::token::Token;
-use crate::paths::streams::Tunnel;
 use crate::state::Stored;
-use crate::transport::{self, CloseReason, PATIENCE, StreamError};
-use crate::wire::{Leader, Request, RequestEnvelope, Response, Route};
+use crate::transport::framing::StreamError;
+use crate::transport::paths::streams::Tunnel;
+use crate::transport::request::exchange_on;
+use crate::transport::resolve::resolve_for;
+use crate::transport::wire::{Leader, Request, RequestEnvelope, Response, Route};
+use crate::transport::{self, CloseReason, PATIENCE, connect};
 
 /// How long the managers may take to find a leader, from the first answer on.
 const SEARCH: Duration = Duration::from_secs(15);

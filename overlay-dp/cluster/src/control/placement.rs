@@ -7,7 +7,7 @@ use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::HostId;
 
 use crate::node::Node;
-use crate::wire::Route;
+use crate::transport::wire::Route;
 
 /// Whether the host that advertises `vtep` gets its path address as its VTEP. Its request has come
 /// from `seen`. `host` is its id, if it has one.

@@ -13,16 +13,15 @@ use tokio::time::timeout;
 
 use super::admit::{check_can_manage, check_info, join, rejoin, renew};
 use super::placement::is_behind_nat;
-use super::{audit, exchange_on, guard, reach};
+use super::{audit, guard, reach};
 use crate::identity::pki;
 use crate::identity::token::new_secret;
 use crate::node::Node;
 use crate::recovery::{self, Access};
-use crate::transport::{
-    self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender, StreamError,
-    receive_within, send,
-};
-use crate::wire::{Leader, Request, RequestEnvelope, Response};
+use crate::transport::framing::{StreamError, receive_within, send};
+use crate::transport::request::exchange_on;
+use crate::transport::wire::{Leader, Request, RequestEnvelope, Response};
+use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender};
 
 /// Maximum size of a request without a certificate, in bytes.
 const MAX_JOIN: usize = 16 << 10;
@@ -48,7 +47,7 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
                 tracing::debug!(from = %connection.remote_address(), %error, "control");
             }
         };
-        served.while_trusted(&connection, serve).await;
+        served.tls.while_trusted(&connection, serve).await;
         CloseReason::Done.say(&connection);
     });
 }

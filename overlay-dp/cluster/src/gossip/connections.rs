@@ -15,8 +15,8 @@ use crate::addresses::private;
 use crate::control;
 use crate::foreign::{self, Call};
 use crate::node::Node;
+use crate::transport::wire::{Request, Response};
 use crate::transport::{self, CloseReason, PATIENCE, peer};
-use crate::wire::{Request, Response};
 
 /// Serves a connection that another host opened.
 pub fn accepted(node: &Arc<Node>, connection: Connection) {
@@ -35,7 +35,7 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
             let served = node.clone();
             node.tasks.spawn(async move {
                 let handled = unknown_manager(served.clone(), connection.clone(), host);
-                served.while_trusted(&connection, handled).await;
+                served.tls.while_trusted(&connection, handled).await;
             });
         }
         _ => {
@@ -84,7 +84,7 @@ async fn connect(node: &Arc<Node>, host: HostId) -> Option<Connection> {
         let host = state.host(host)?;
         Some(SocketAddr::new(host.vtep, host.gossip_port))
     })?;
-    let connection = timeout(PATIENCE, node.dial(host, addr, node.gossip_client()))
+    let connection = timeout(PATIENCE, node.dial(host, addr, node.tls.gossip_client()))
         .await
         .ok()?
         .inspect_err(|error| {
@@ -123,7 +123,7 @@ async fn run(node: Arc<Node>, connection: Connection, host: HostId) {
         connection.closed().await
     };
     let ended = tokio::select! {
-        () = node.distrusted(&connection) => {
+        () = node.tls.distrusted(&connection) => {
             CloseReason::Done.say(&connection);
             ConnectionError::LocallyClosed
         }

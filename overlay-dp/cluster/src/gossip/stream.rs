@@ -16,11 +16,9 @@ use tokio::time::{sleep, sleep_until, timeout};
 use super::state_changed;
 use crate::addresses::private;
 use crate::node::Node;
-use crate::transport::{
-    self, Frames, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender, StreamError, receive,
-    receive_within, send, send_frame,
-};
-use crate::wire::{Request, RequestEnvelope, Response};
+use crate::transport::framing::{Frames, StreamError, receive, receive_within, send, send_frame};
+use crate::transport::wire::{Request, RequestEnvelope, Response};
+use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender};
 use crate::{control, peers, recovery};
 
 /// The host that opens the stream follows the other.

@@ -19,7 +19,7 @@ async fn a_certificate_is_renewed_under_traffic() {
     })
     .await;
     let link = one.cluster.node.gossip.link(two.cluster.me().id).unwrap();
-    let before = [&one, &two].map(|host| host.cluster.node.identity(|own| own.cert.clone()));
+    let before = [&one, &two].map(|host| host.cluster.node.tls.identity(|own| own.cert.clone()));
     for n in 0..20 {
         let endpoint = endpoint(&net, &format!("e{n}"), offsets.first + n);
         one.cluster.publish(endpoint).unwrap();
@@ -39,7 +39,7 @@ async fn a_certificate_is_renewed_under_traffic() {
     let yields = link.side().is_client() == (one.cluster.me().id > two.cluster.me().id);
     let closed = link.close_reason();
     assert!(closed.is_none() || yields, "dropped: {closed:?}");
-    let after = [&one, &two].map(|host| host.cluster.node.identity(|own| own.cert.clone()));
+    let after = [&one, &two].map(|host| host.cluster.node.tls.identity(|own| own.cert.clone()));
     assert!(before[0] != after[0] && before[1] != after[1]);
     while let Ok(event) = two.events.try_recv() {
         let down = matches!(event, Event::MemberDown(_) | Event::EndpointDown { .. });

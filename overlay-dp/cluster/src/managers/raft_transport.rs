@@ -16,8 +16,10 @@ use tokio::sync::Notify;
 use super::control_addr;
 use crate::control;
 use crate::node::Node;
-use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, Pulse, StreamError, receive, send};
-use crate::wire::{Request, RequestEnvelope, Response};
+use crate::transport::framing::{StreamError, receive, send};
+use crate::transport::request::Pulse;
+use crate::transport::wire::{Request, RequestEnvelope, Response};
+use crate::transport::{self, CloseReason, MAX_FROM_MANAGER};
 
 /// A connection without an answer for this long is replaced, unless packets still arrive on it. The
 /// manager may have restarted and no longer know it.
@@ -40,7 +42,7 @@ struct Peer {
 struct State {
     connection: Option<Connection>,
     dialing: bool,
-    /// See [`Node::retired_cas`], as of the last check of the connection.
+    /// See [`Tls::retired_cas`], as of the last check of the connection.
     retired_cas: u64,
     /// Since when requests have gone unanswered, or when the connection was last found alive.
     waiting: Option<(Instant, Pulse)>,
@@ -140,11 +142,11 @@ impl Peer {
         let dialed = {
             let mut state = self.state.lock();
             let stale = state.is_stale();
-            let retired = node.retired_cas();
+            let retired = node.tls.retired_cas();
             let may_be_distrusted = std::mem::replace(&mut state.retired_cas, retired) != retired;
             let live = |connection: &Connection| {
                 connection.close_reason().is_none()
-                    && (!may_be_distrusted || node.trusts(connection))
+                    && (!may_be_distrusted || node.tls.trusts(connection))
             };
             match state.connection.take() {
                 Some(connection) if live(&connection) && !stale => {
@@ -185,5 +187,5 @@ impl Peer {
 async fn dial(node: &Node, to: HostId) -> Option<Connection> {
     let addr = control_addr(node, to)?;
     let connection = control::reach(node, to, addr).await.ok()?;
-    node.trusts(&connection).then_some(connection)
+    node.tls.trusts(&connection).then_some(connection)
 }

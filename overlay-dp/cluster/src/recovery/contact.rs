@@ -12,8 +12,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::identity::pki::MANAGER_NAME;
 use crate::node::Node;
-use crate::transport::{self, PATIENCE, StreamError};
-use crate::wire::{Request, RequestEnvelope, Response};
+use crate::transport::framing::StreamError;
+use crate::transport::request::exchange_on;
+use crate::transport::resolve::resolve_for;
+use crate::transport::wire::{Request, RequestEnvelope, Response};
+use crate::transport::{self, PATIENCE};
 use crate::{control, gossip, managers};
 
 /// How long a host that has started waits for the others before it trusts its stored state.
@@ -85,7 +88,7 @@ async fn ask_all(node: &Arc<Node>, sources: &[String]) -> bool {
     let own = [own.vtep, node.own.local()].map(|ip| SocketAddr::new(ip, own.control_port));
     let mut asking = JoinSet::new();
     for source in sources {
-        let found = control::resolve_for(source, node.own.local()).await;
+        let found = resolve_for(source, node.own.local()).await;
         let found = found.inspect_err(|error| tracing::debug!(%error, "can't look for managers"));
         for addr in found
             .into_iter()
@@ -155,12 +158,14 @@ async fn catch_up(node: &Arc<Node>, addr: SocketAddr) -> bool {
 
 /// Asks whoever has a manager's certificate at this address.
 async fn ask(node: &Node, addr: SocketAddr, request: Request) -> Result<Response, StreamError> {
-    let connecting = node.connect(node.control_client(), addr, MANAGER_NAME)?;
+    let connecting = node
+        .sockets
+        .connect(node.tls.control_client(), addr, MANAGER_NAME)?;
     let connected = timeout(PATIENCE, connecting).await;
     let connection = connected.map_err(|_| StreamError::Timeout(PATIENCE))??;
     if let Some(host) = transport::peer(&connection) {
         node.note_address(host, addr.ip());
     }
     let request = RequestEnvelope::new(node.replica.state_id(), request);
-    control::exchange_on(&connection, &request).await
+    exchange_on(&connection, &request).await
 }

@@ -18,15 +18,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::claims::Claim;
-use crate::control;
 use crate::error::Error;
 use crate::identity::pki::{Identity, host_name};
 use crate::identity::protocol::SURVEY;
 use crate::node::Node;
-use crate::transport::{
-    self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, StreamError, receive,
-    receive_within, send,
-};
+use crate::transport::framing::{StreamError, receive, receive_within, send};
+use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE};
 
 /// How long a host has to accept a connection, unless gossip says that it is alive.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -64,7 +61,7 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
                 tracing::debug!(from = %connection.remote_address(), %error, "survey");
             }
         };
-        served.while_trusted(&connection, answer).await;
+        served.tls.while_trusted(&connection, answer).await;
         CloseReason::Done.say(&connection);
     });
 }
@@ -143,12 +140,14 @@ impl Surveyor {
 
     /// For a running host.
     pub fn of(node: &Arc<Node>) -> Result<Surveyor, Error> {
-        let socket = node.gossip_socket();
+        let socket = node.sockets.gossip();
         let socket = socket.ok_or_else(|| Error::NoCluster(node.dir.clone()))?;
         Ok(Surveyor {
             node: Some(node.clone()),
             alive: Arc::new(node.gossip.live()),
-            ..node.identity(|identity| Surveyor::new(socket, identity))?
+            ..node
+                .tls
+                .identity(|identity| Surveyor::new(socket, identity))?
         })
     }
 
@@ -258,9 +257,10 @@ impl Surveyor {
         let connecting = match &self.node {
             Some(node) => {
                 let ip = node.addresses.default_for(host, addr.ip());
-                node.connect(client, SocketAddr::new(ip, addr.port()), &name)?
+                node.sockets
+                    .connect(client, SocketAddr::new(ip, addr.port()), &name)?
             }
-            None => control::connect(&self.socket, client, addr, &name)?,
+            None => transport::connect(&self.socket, client, addr, &name)?,
         };
         let limit = match query.with_state || self.alive.contains(&host) {
             true => PATIENCE,

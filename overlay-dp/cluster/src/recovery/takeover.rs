@@ -114,7 +114,7 @@ async fn merge_on_worker(
     trusted: &BTreeSet<HostId>,
 ) -> Result<(StateMachine, Outcome), Error> {
     let (mut secrets, ula) = identity::new_secrets()?;
-    secrets.former_ca = Some(node.identity(|identity| identity.ca.clone()));
+    secrets.former_ca = Some(node.tls.identity(|identity| identity.ca.clone()));
     let machine = StateMachine::from_copy(node.replica.state(Clone::clone), secrets, ula);
     // The signatures can't be verified without the lost key.
     let trust = |host| match trusted.contains(&host) {
@@ -165,7 +165,7 @@ async fn install(node: &Arc<Node>, machine: &StateMachine) -> Result<(), Error> 
     })?;
     node.set_raft(Some(raft.clone()));
     if let Some(control) = control {
-        node.open_control(control)?;
+        node.sockets.open_control(control)?;
     }
     node.recovery.claims.prune(&raft);
     while !managers::sync_view(node, &raft) {}

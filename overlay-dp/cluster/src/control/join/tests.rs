@@ -6,7 +6,8 @@ use overlay_core::model::HostId;
 
 use super::*;
 use crate::identity::pki::{Authority, Identity};
-use crate::transport::{MAX_MESSAGE, receive, send};
+use crate::transport::MAX_MESSAGE;
+use crate::transport::framing::{receive, send};
 
 #[tokio::test]
 async fn a_join_that_may_have_taken_effect_is_repeated() {

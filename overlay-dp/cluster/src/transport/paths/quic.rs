@@ -93,7 +93,7 @@ impl PathLayer {
     /// An endpoint for other hosts, at their [`member_addr`].
     pub(crate) fn member_endpoint(self: &Arc<Self>) -> io::Result<Endpoint> {
         let layer = Arc::downgrade(self);
-        endpoint(self.members.clone(), move |transmit| {
+        endpoint(self.receivers.members.clone(), move |transmit| {
             let host = HostId::of_path_addr(transmit.destination.ip());
             let Some((layer, host)) = Weak::upgrade(&layer).zip(host) else {
                 return;
@@ -111,7 +111,7 @@ impl PathLayer {
     /// An endpoint for those without a session, at [`addr_of`].
     pub(crate) fn stranger_endpoint(self: &Arc<Self>) -> io::Result<Endpoint> {
         let layer = Arc::downgrade(self);
-        endpoint(self.strangers.clone(), move |transmit| {
+        endpoint(self.receivers.strangers.clone(), move |transmit| {
             let link = Link {
                 remote: remote_at(transmit.destination),
                 local: transmit.src_ip,

@@ -2,12 +2,16 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+use overlay_core::format::Format;
+use overlay_core::model::HostId;
 use tokio::runtime::Runtime;
+use tokio::time::sleep;
 
 use super::*;
 use crate::identity::pki::{self, Authority, Identity, host_name};
 use crate::identity::protocol::CONTROL;
-use crate::transport::{self, MAX_MESSAGE};
+use crate::transport::wire::Request;
+use crate::transport::{self, MAX_MESSAGE, connect};
 
 const ID: HostId = HostId(1);
 

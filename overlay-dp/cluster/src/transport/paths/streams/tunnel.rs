@@ -11,7 +11,7 @@ use rustls::ClientConfig;
 use tokio::task::JoinSet;
 
 use super::framing::{self, Outbox};
-use crate::paths::quic::{self, Inbox};
+use crate::transport::paths::quic::{self, Inbox};
 
 /// A connection to a relay. Dropping it closes it.
 pub struct Tunnel {

@@ -28,7 +28,7 @@ impl PathLayer {
 
     /// Lets the ESP packets so far go on.
     pub(super) fn flush(&self) {
-        if let Some(receiver) = &mut *self.esp.lock() {
+        if let Some(receiver) = &mut *self.receivers.esp.lock() {
             receiver.flush();
         }
     }
@@ -47,13 +47,14 @@ impl PathLayer {
             }
             Ok(Received::Handshake) => {
                 let from = quic::addr_of(link.remote);
-                let refused = payloads.filter(|it| !self.strangers.push(from, link.local, it));
+                let refused =
+                    payloads.filter(|it| !self.receivers.strangers.push(from, link.local, it));
                 self.counters.add(PathCounter::NotTaken, refused.count());
             }
             Ok(Received::Local { from, channel, way }) if channel != Channel::Esp => {
                 payloads.for_each(|payload| self.take((from, way), link, channel, payload));
             }
-            Ok(Received::Local { from, .. }) => match &mut *self.esp.lock() {
+            Ok(Received::Local { from, .. }) => match &mut *self.receivers.esp.lock() {
                 Some(receiver) => payloads.for_each(|packet| receiver.receive(from, packet)),
                 None => self.count_datagrams(PathCounter::NotTaken, run, stride),
             },
@@ -67,7 +68,7 @@ impl PathLayer {
                     Err(refusal) => self.counters.add(refusal.into(), 1),
                     Ok(()) => {
                         if let Way::Direct(Remote::Stream(id)) = way {
-                            self.streams.used_by(id, from);
+                            self.links.streams.used_by(id, from);
                         }
                     }
                 }
@@ -77,12 +78,16 @@ impl PathLayer {
                 if is_handshake && matches!(way, Way::Relay(_)) {
                     self.change(|paths, now| paths.note_relayed(from, now));
                 }
-                if !self.members.push(quic::member_addr(from), None, payload) {
+                if !self
+                    .receivers
+                    .members
+                    .push(quic::member_addr(from), None, payload)
+                {
                     self.counters.add(PathCounter::NotTaken, 1);
                 }
             }
             Channel::Probe => self.send_one(from, Channel::ProbeReply, payload),
-            Channel::ProbeReply => self.tell(PathEvent::ProbeReply(from, payload.to_vec())),
+            Channel::ProbeReply => self.report(PathEvent::ProbeReply(from, payload.to_vec())),
             Channel::Esp => {}
         }
     }

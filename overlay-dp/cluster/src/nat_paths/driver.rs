@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::model::HostId;
-use overlay_path::{Command, DuplicateHost, Paths};
+use overlay_path::{Command, DuplicateHost, Paths, Remote, Way};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
-use super::{PathEvent, describe, handshake, relays, streams, udp};
+use super::{handshake, relays};
 use crate::node::Node;
+use crate::transport::paths::{PathEvent, streams};
 
 /// How soon a port that is in use is tried again.
 const BIND_RETRY: Duration = Duration::from_secs(2);
@@ -49,15 +50,15 @@ pub async fn run(node: Arc<Node>, own_port: Option<u16>, joined: Option<String>)
     };
     let mut retry = driver.reconcile();
     loop {
-        let commands = std::mem::take(&mut *layer.commands.lock());
+        let commands = std::mem::take(&mut *layer.driver.commands.lock());
         commands.into_iter().for_each(|it| driver.carry_out(it));
-        let deadline = layer.paths.read().deadline();
+        let deadline = layer.deadline();
         tokio::select! {
             _ = changed.changed() => retry = driver.reconcile(),
             () = sleep_until(retry.unwrap_or(deadline).into()), if retry.is_some() => {
                 retry = driver.reconcile();
             }
-            () = layer.wake.notified() => {}
+            () = layer.driver.wake.notified() => {}
             () = sleep_until(deadline.into()), if driver.udp_port.is_some() => {
                 layer.change(Paths::tick);
             }
@@ -90,14 +91,19 @@ impl Driver {
         problems.extend(self.open_udp(udp_port).err());
         problems.extend(self.listen(tls_port).err());
         if udp_port.is_some() {
-            problems.extend(node.open_paths(is_relay).err().map(|it| it.to_string()));
+            problems.extend(
+                node.sockets
+                    .open_paths(is_relay)
+                    .err()
+                    .map(|it| it.to_string()),
+            );
             self.configure(is_relay);
         }
         let duplicate = self
             .last_duplicate
             .filter(|at| at.elapsed() < DUPLICATE_HOLD);
         problems.extend(duplicate.map(|_| DUPLICATE.to_owned()));
-        let mut known = node.paths.problems.lock();
+        let mut known = node.paths.driver.problems.lock();
         for problem in problems.iter().filter(|it| !known.contains(it)) {
             tracing::error!("{problem}");
         }
@@ -143,10 +149,7 @@ impl Driver {
     }
 
     fn replace_socket(&mut self, port: u16) -> io::Result<()> {
-        let socket = udp::Socket::open(port, &self.node.paths)?;
-        if let Some(before) = self.node.paths.socket.write().replace(socket) {
-            before.stop();
-        }
+        self.node.paths.open_udp(port)?;
         self.udp_port = Some(port);
         Ok(())
     }
@@ -160,7 +163,7 @@ impl Driver {
         let listener = streams::listen(port);
         let listener = listener.map_err(|it| port_problem(&format!("{port}/tcp"), &it, remedy))?;
         let mut task = JoinSet::new();
-        task.spawn(streams::accept(self.node.clone(), listener));
+        task.spawn(self.node.relay_streams.clone().accept(listener));
         self.listener = Some((port, task));
         Ok(())
     }
@@ -172,12 +175,12 @@ impl Driver {
                 self.handshakes.spawn(handshake::call(node.clone(), target));
             }
             Command::Handshake(_) | Command::Send(..) => {}
-            Command::Connect(id, addr) => streams::connect(node, id, addr),
-            Command::Close(id) => node.paths.streams.close(id),
+            Command::Connect(id, addr) => node.relay_streams.connect(id, addr),
+            Command::Close(id) => node.paths.close_stream(id),
             Command::Changed(host, way) => {
                 let name_of = |id: HostId| node.replica.state(|state| state.host_label(id));
                 tracing::info!(host = %name_of(host), path = %describe(way, name_of), "path changed");
-                node.paths.tell(PathEvent::Changed(host));
+                node.paths.report(PathEvent::Changed(host));
             }
         }
     }
@@ -191,4 +194,14 @@ fn port_problem(port: &str, error: &io::Error, remedy: &str) -> String {
     format!(
         "can't open port {port} for hosts behind NAT ({cause}): free it, or choose another with 'overlay-dp {remedy}'"
     )
+}
+
+/// Describes a way for the log.
+fn describe(way: Option<Way>, name_of: impl Fn(HostId) -> String) -> String {
+    match way {
+        None => "none".to_owned(),
+        Some(Way::Direct(Remote::Udp(addr))) => format!("direct to {addr}"),
+        Some(Way::Direct(Remote::Stream(_))) => "TCP".to_owned(),
+        Some(Way::Relay(relay)) => format!("relayed by {}", name_of(relay)),
+    }
 }

@@ -11,8 +11,8 @@ use overlay_path::RelayAddr;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::control;
 use crate::node::Node;
+use crate::transport::resolve::resolve;
 
 /// How often names are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -47,7 +47,7 @@ pub async fn follow(node: Arc<Node>, joined: Option<String>) {
         for name in names {
             if is_due || !resolved.contains_key(name) {
                 resolved.entry(name.clone()).or_default();
-                lookups.spawn(resolve(name.clone()));
+                lookups.spawn(resolve_name(name.clone()));
                 last_lookup = Instant::now();
             }
         }
@@ -68,8 +68,8 @@ pub async fn follow(node: Arc<Node>, joined: Option<String>) {
     }
 }
 
-async fn resolve(name: String) -> Option<(String, Vec<IpAddr>)> {
-    let found = control::resolve(&name).await;
+async fn resolve_name(name: String) -> Option<(String, Vec<IpAddr>)> {
+    let found = resolve(&name).await;
     let found = found.inspect_err(|error| tracing::debug!(%error, "can't find a relay"));
     let ips: BTreeSet<IpAddr> = found.ok()?.iter().map(SocketAddr::ip).collect();
     Some((name, ips.into_iter().take(MAX_ADDRESSES).collect()))

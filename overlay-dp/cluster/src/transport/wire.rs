@@ -1,4 +1,4 @@
-//! Requests to managers over the control port, and their answers. See [`crate::transport`] for the
+//! Requests to managers over the control port, and their answers. See [`super::framing`] for the
 //! framing and its limits.
 
 use std::net::{IpAddr, SocketAddr};

@@ -23,10 +23,13 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client};
 
+use super::PathLayer;
 use super::udp::bind_any;
 use crate::identity::pki::MANAGER_NAME;
-use crate::node::Node;
+use crate::refusals::Refusals;
+use crate::tasks::Tasks;
 use crate::transport::PATIENCE;
+use crate::transport::tls::Tls;
 use framing::Outbox;
 
 pub use tunnel::Tunnel;
@@ -133,37 +136,80 @@ impl Entry {
 }
 
 /// Opens a relay's TCP port.
-pub(super) fn listen(port: u16) -> io::Result<TcpListener> {
+pub fn listen(port: u16) -> io::Result<TcpListener> {
     let socket = bind_any(Type::STREAM, port)?;
     socket.listen(1024)?;
     TcpListener::from_std(socket.into())
 }
 
-/// Serves that port.
-pub(super) async fn accept(node: Arc<Node>, listener: TcpListener) {
-    loop {
-        let Ok((stream, from)) = listener.accept().await else {
-            sleep(ACCEPT_PAUSE).await;
-            continue;
-        };
-        let id = node.paths.change(|paths, _| paths.accept_stream());
-        let (handle, has_displaced) = node.paths.streams.add(id, Some(from.ip()));
-        if has_displaced {
-            node.refusals.non_members.increment();
-        }
-        let acceptor = TlsAcceptor::from(node.relay_server());
-        let opened = async move { acceptor.accept(tuned(stream)?).await };
-        node.tasks.spawn(run(node.clone(), id, handle, opened));
-        // The displaced connection must end before the next one begins.
-        tokio::task::yield_now().await;
-    }
+/// Opens and serves the TCP connections of paths.
+pub struct RelayStreams {
+    pub tasks: Arc<Tasks>,
+    pub refusals: Arc<Refusals>,
+    pub tls: Arc<Tls>,
+    pub paths: Arc<PathLayer>,
 }
 
-/// Connects to a relay.
-pub(super) fn connect(node: &Arc<Node>, id: StreamId, addr: SocketAddr) {
-    let (handle, _) = node.paths.streams.add(id, None);
-    let opened = open(addr, node.relay_client());
-    node.tasks.spawn(run(node.clone(), id, handle, opened));
+impl RelayStreams {
+    /// Serves a relay's TCP port.
+    pub async fn accept(self: Arc<Self>, listener: TcpListener) {
+        loop {
+            let Ok((stream, from)) = listener.accept().await else {
+                sleep(ACCEPT_PAUSE).await;
+                continue;
+            };
+            let id = self.paths.change(|paths, _| paths.accept_stream());
+            let (handle, has_displaced) = self.paths.links.streams.add(id, Some(from.ip()));
+            if has_displaced {
+                self.refusals.non_members.increment();
+            }
+            let acceptor = TlsAcceptor::from(self.tls.relay_server());
+            let opened = async move { acceptor.accept(tuned(stream)?).await };
+            self.tasks.spawn(self.clone().run(id, handle, opened));
+            // The displaced connection must end before the next one begins.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Connects to a relay.
+    pub fn connect(self: &Arc<Self>, id: StreamId, addr: SocketAddr) {
+        let (handle, _) = self.paths.links.streams.add(id, None);
+        let opened = open(addr, self.tls.relay_client());
+        self.tasks.spawn(self.clone().run(id, handle, opened));
+    }
+
+    async fn run<S: AsyncRead + AsyncWrite>(
+        self: Arc<Self>,
+        id: StreamId,
+        handle: Arc<Handle>,
+        opened: impl Future<Output = io::Result<S>>,
+    ) {
+        let layer = &self.paths;
+        let serve = async {
+            let stream = timeout(PATIENCE, opened).await??;
+            layer.change(|paths, now| paths.stream_opened(id, now));
+            framing::exchange(stream, &handle.outbox, |frames| {
+                for datagram in frames {
+                    layer.dispatch(Remote::Stream(id).into(), datagram, datagram.len());
+                }
+                layer.flush();
+            })
+            .await
+        };
+        tokio::select! {
+            Err(error) = serve => tracing::debug!(stream = id.0, %error, "a relay connection has ended"),
+            () = handle.closed.notified() => {}
+            () = layer.links.streams.idle(id) => {}
+        }
+        let host = layer
+            .links
+            .streams
+            .0
+            .lock()
+            .remove(&id)
+            .and_then(|it| it.host);
+        layer.change(|paths, now| paths.stream_closed(id, host, now));
+    }
 }
 
 async fn open(
@@ -179,31 +225,4 @@ fn tuned(stream: TcpStream) -> io::Result<TcpStream> {
     stream.set_nodelay(true)?;
     SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT)?;
     Ok(stream)
-}
-
-async fn run<S: AsyncRead + AsyncWrite>(
-    node: Arc<Node>,
-    id: StreamId,
-    handle: Arc<Handle>,
-    opened: impl Future<Output = io::Result<S>>,
-) {
-    let layer = &node.paths;
-    let serve = async {
-        let stream = timeout(PATIENCE, opened).await??;
-        layer.change(|paths, now| paths.stream_opened(id, now));
-        framing::exchange(stream, &handle.outbox, |frames| {
-            for datagram in frames {
-                layer.dispatch(Remote::Stream(id).into(), datagram, datagram.len());
-            }
-            layer.flush();
-        })
-        .await
-    };
-    tokio::select! {
-        Err(error) = serve => tracing::debug!(stream = id.0, %error, "a relay connection has ended"),
-        () = handle.closed.notified() => {}
-        () = layer.streams.idle(id) => {}
-    }
-    let host = layer.streams.0.lock().remove(&id).and_then(|it| it.host);
-    layer.change(|paths, now| paths.stream_closed(id, host, now));
 }

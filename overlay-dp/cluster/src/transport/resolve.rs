@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::PATIENCE;
 use crate::api::CONTROL_PORT;
 use crate::error::Error;
-use crate::transport::PATIENCE;
 
 /// Maximum number of a name's addresses that are tried.
 const MAX_ADDRESSES: usize = 8;

@@ -7,32 +7,28 @@
 //!   prober ─────── probes ─┘   (dispatch.rs)    └── streams.rs: TLS on TCP
 //! ```
 //!
-//! Nothing is opened before the cluster state says so: see `driver.rs`.
+//! Nothing is opened before the cluster state says so: see `nat_paths`.
 
 mod counters;
 mod dispatch;
-mod driver;
-mod handshake;
 pub(crate) mod quic;
-mod relays;
 pub(crate) mod streams;
 mod udp;
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::model::HostId;
 use overlay_path::wire::{Channel, HEADER_LEN};
-use overlay_path::{Command, Hop, Link, PathStatus, Paths, RelayStatus, Remote, Way};
+use overlay_path::{Command, Hop, Link, PathStatus, Paths, RelayStatus, Remote, StreamId};
 use parking_lot::{Mutex, RwLock};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::{Notify, mpsc};
 
 pub use counters::{PathCounter, PathCounters};
-pub(crate) use driver::run;
-pub(crate) use handshake::{accepted, parse_for_fuzzer};
 
 /// How many events may wait for the prober. Further ones are dropped.
 const EVENTS: usize = 1024;
@@ -58,24 +54,42 @@ pub enum PathEvent {
 
 /// The paths to other hosts, with their sockets.
 pub struct PathLayer {
-    /// Tells this run of the agent from others with the same certificate.
-    instance: u64,
+    /// Distinguishes this run of the agent from others with the same certificate.
+    pub(crate) instance: u64,
     paths: RwLock<Paths>,
+    links: Links,
+    receivers: Receivers,
+    pub(crate) driver: DriverState,
+    counters: PathCounters,
+}
+
+/// Where datagrams are sent.
+#[derive(Default)]
+struct Links {
     socket: RwLock<Option<Arc<udp::Socket>>>,
     streams: streams::Streams,
+}
+
+/// Where received payloads go.
+#[derive(Default)]
+struct Receivers {
     /// QUIC from hosts with a session, or from relays.
     members: Arc<quic::Inbox>,
     /// Any other QUIC. It has its own queue, so that junk can't displace that of members.
     strangers: Arc<quic::Inbox>,
     esp: Mutex<Option<Box<dyn EspReceiver>>>,
     events: Mutex<Option<mpsc::Sender<PathEvent>>>,
-    /// The commands that need the driver. Only timers and members cause any.
-    commands: Mutex<Vec<Command>>,
+}
+
+/// What is shared with the task that opens the sockets and runs the timers.
+#[derive(Default)]
+pub(crate) struct DriverState {
+    /// The commands that need a task. Only timers and members cause any.
+    pub commands: Mutex<Vec<Command>>,
     /// Signals a command, or an earlier deadline.
-    wake: Notify,
-    counters: PathCounters,
+    pub wake: Notify,
     /// Why this host can't do its part, with the remedy.
-    problems: Mutex<Vec<String>>,
+    pub problems: Mutex<Vec<String>>,
 }
 
 impl PathLayer {
@@ -84,28 +98,22 @@ impl PathLayer {
         Arc::new(PathLayer {
             instance: rand::random(),
             paths: RwLock::new(Paths::new(me, local, rng, Instant::now())),
-            socket: RwLock::default(),
-            streams: streams::Streams::default(),
-            members: Arc::default(),
-            strangers: Arc::default(),
-            esp: Mutex::default(),
-            events: Mutex::default(),
-            commands: Mutex::default(),
-            wake: Notify::new(),
+            links: Links::default(),
+            receivers: Receivers::default(),
+            driver: DriverState::default(),
             counters: PathCounters::default(),
-            problems: Mutex::default(),
         })
     }
 
     /// Sets who gets ESP packets.
     pub fn set_esp_receiver(&self, receiver: Option<Box<dyn EspReceiver>>) {
-        *self.esp.lock() = receiver;
+        *self.receivers.esp.lock() = receiver;
     }
 
     /// Receives the events from now on.
     pub fn events(&self) -> mpsc::Receiver<PathEvent> {
         let (sender, receiver) = mpsc::channel(EVENTS);
-        *self.events.lock() = Some(sender);
+        *self.receivers.events.lock() = Some(sender);
         receiver
     }
 
@@ -137,12 +145,12 @@ impl PathLayer {
 
     /// The port of this host's UDP socket, if it has one.
     pub fn port(&self) -> Option<u16> {
-        Some(self.socket.read().as_ref()?.port())
+        Some(self.links.socket.read().as_ref()?.port())
     }
 
     /// Why this host can't do its part, each with the remedy.
     pub fn problems(&self) -> Vec<String> {
-        self.problems.lock().clone()
+        self.driver.problems.lock().clone()
     }
 
     /// What was relayed and dropped since the start.
@@ -172,16 +180,35 @@ impl PathLayer {
         self.change(Paths::rekey);
     }
 
+    /// When the timers are due next.
+    pub(crate) fn deadline(&self) -> Instant {
+        self.paths.read().deadline()
+    }
+
+    /// Opens the UDP socket, in place of any previous one. Port 0 stands for any.
+    pub(crate) fn open_udp(self: &Arc<Self>, port: u16) -> io::Result<()> {
+        let socket = udp::Socket::open(port, self)?;
+        if let Some(previous) = self.links.socket.write().replace(socket) {
+            previous.stop();
+        }
+        Ok(())
+    }
+
+    /// Closes a TCP connection.
+    pub(crate) fn close_stream(&self, id: StreamId) {
+        self.links.streams.close(id);
+    }
+
     /// Closes the sockets.
     pub(crate) fn close(&self) {
-        if let Some(socket) = self.socket.write().take() {
+        if let Some(socket) = self.links.socket.write().take() {
             socket.stop();
         }
-        self.streams.close_all();
+        self.links.streams.close_all();
     }
 
     /// Calls overlay-path, and sends what it asks for.
-    fn change<R>(&self, change: impl FnOnce(&mut Paths, Instant) -> R) -> R {
+    pub(crate) fn change<R>(&self, change: impl FnOnce(&mut Paths, Instant) -> R) -> R {
         let mut paths = self.paths.write();
         let deadline = paths.deadline();
         let result = change(&mut paths, Instant::now());
@@ -194,13 +221,13 @@ impl PathLayer {
                     self.transmit(link, Channel::Control, &datagram, datagram.len());
                 }
                 command => {
-                    self.commands.lock().push(command);
+                    self.driver.commands.lock().push(command);
                     wakes = true;
                 }
             }
         }
         if wakes {
-            self.wake.notify_one();
+            self.driver.wake.notify_one();
         }
         result
     }
@@ -219,10 +246,10 @@ impl PathLayer {
         let stride = stride.max(1);
         let is_sent = match link.remote {
             Remote::Udp(to) => {
-                let socket = self.socket.read().clone();
+                let socket = self.links.socket.read().clone();
                 socket.is_some_and(|socket| socket.send((link.local, to), datagrams, stride))
             }
-            Remote::Stream(id) => self.streams.send(id, channel, datagrams, stride),
+            Remote::Stream(id) => self.links.streams.send(id, channel, datagrams, stride),
         };
         if !is_sent {
             self.count_datagrams(PathCounter::NotSent, datagrams, stride);
@@ -234,19 +261,10 @@ impl PathLayer {
         self.counters.add(counter, count);
     }
 
-    fn tell(&self, event: PathEvent) {
-        if let Some(events) = &*self.events.lock() {
+    /// Passes an event to the agent, unless its queue is full.
+    pub(crate) fn report(&self, event: PathEvent) {
+        if let Some(events) = &*self.receivers.events.lock() {
             let _ = events.try_send(event);
         }
-    }
-}
-
-/// Describes a way for the log.
-fn describe(way: Option<Way>, name_of: impl Fn(HostId) -> String) -> String {
-    match way {
-        None => "none".to_owned(),
-        Some(Way::Direct(Remote::Udp(addr))) => format!("direct to {addr}"),
-        Some(Way::Direct(Remote::Stream(_))) => "TCP".to_owned(),
-        Some(Way::Relay(relay)) => format!("relayed by {}", name_of(relay)),
     }
 }

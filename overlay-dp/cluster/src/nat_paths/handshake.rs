@@ -10,12 +10,13 @@ use quinn::{ClientConfig, Connection, ConnectionError};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::quic;
-use crate::control;
 use crate::identity::pki::{MANAGER_NAME, host_name};
 use crate::node::Node;
-use crate::transport::{self, CloseReason, PATIENCE, StreamError, receive, send};
-use crate::wire::{Request, RequestEnvelope, Response};
+use crate::transport::framing::{StreamError, decode, receive, send};
+use crate::transport::paths::{quic, streams};
+use crate::transport::request::exchange_on;
+use crate::transport::wire::{Request, RequestEnvelope, Response};
+use crate::transport::{self, CloseReason, PATIENCE};
 
 /// The maximum size of a message, in bytes.
 const MAX_SIZE: usize = 64;
@@ -43,11 +44,16 @@ pub(super) async fn call(node: Arc<Node>, target: Target) -> Result<(), Duplicat
 async fn exchange(node: &Node, target: Target) -> Result<Answer, StreamError> {
     let (connection, called) = match target {
         Target::Host(host) => {
-            let (config, addr) = (node.session_client(), quic::member_addr(host));
-            (node.connect(config, addr, &host_name(host))?.await?, None)
+            let (config, addr) = (node.tls.session_client(), quic::member_addr(host));
+            (
+                node.sockets
+                    .connect(config, addr, &host_name(host))?
+                    .await?,
+                None,
+            )
         }
         Target::Relay(remote) => (
-            call_relay(node, node.session_client(), remote).await?,
+            call_relay(node, node.tls.session_client(), remote).await?,
             Some(remote),
         ),
     };
@@ -66,18 +72,18 @@ async fn call_relay(
     config: ClientConfig,
     remote: Remote,
 ) -> Result<Connection, StreamError> {
-    let endpoint = node.sockets.lock().strangers.clone();
+    let endpoint = node.sockets.strangers();
     let endpoint = endpoint.ok_or(StreamError::Protocol("this host has shut down"))?;
-    Ok(control::connect(&endpoint, config, quic::addr_of(remote), MANAGER_NAME)?.await?)
+    Ok(transport::connect(&endpoint, config, quic::addr_of(remote), MANAGER_NAME)?.await?)
 }
 
 /// Asks a relay that has refused a session for the cluster state, which takes no path. This host
 /// has been removed, or the relay was restored and learns from the request that it lacks something.
 async fn ask_membership(node: &Node, remote: Remote) -> Result<(), StreamError> {
-    let connection = call_relay(node, node.control_client(), remote).await?;
+    let connection = call_relay(node, node.tls.control_client(), remote).await?;
     let request = RequestEnvelope::new(node.replica.state_id(), Request::ClusterState);
     if member(node, &connection).is_some()
-        && let Response::NotAMember(_) = control::exchange_on(&connection, &request).await?
+        && let Response::NotAMember(_) = exchange_on(&connection, &request).await?
     {
         node.events.expel();
     }
@@ -137,7 +143,7 @@ async fn serve(node: &Node, host: HostId, connection: &Connection) -> Result<(),
 /// The host at the other end, if it is a member. A client also takes a manager that it doesn't know
 /// yet, because it has no other way to hear of it. A restored manager takes a host whose state it needs.
 fn member(node: &Node, connection: &Connection) -> Option<HostId> {
-    let host = transport::peer(connection).filter(|_| node.trusts(connection))?;
+    let host = transport::peer(connection).filter(|_| node.tls.trusts(connection))?;
     let is_new_relay = || {
         connection.side().is_client()
             && transport::is_manager(connection)
@@ -166,9 +172,9 @@ fn keying(connection: &Connection, instance: u64) -> Result<Keying, StreamError>
 
 /// Parses the bytes as a server's answer, and as a TCP stream.
 pub fn parse_for_fuzzer(bytes: &[u8]) {
-    let _ = transport::decode::<Answer>(Format::LATEST, bytes);
+    let _ = decode::<Answer>(Format::LATEST, bytes);
     let mut bytes = bytes.to_vec();
-    let mut frames = super::streams::framing::Frames::new(&mut bytes);
+    let mut frames = streams::framing::Frames::new(&mut bytes);
     frames.by_ref().for_each(drop);
     let _ = frames.left();
 }

@@ -1,0 +1,224 @@
+//! A host's QUIC sockets.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use overlay_core::model::HostId;
+use parking_lot::Mutex;
+use quinn::{ClientConfig, Connecting, Connection, Endpoint};
+use tokio::sync::mpsc;
+
+use super::framing::StreamError;
+use super::paths::{self, PathLayer};
+use super::tls::{Tls, TlsConfigs};
+use crate::error::Error;
+use crate::identity::pki::Identity;
+use crate::identity::protocol::{AT_RELAYS, CONTROL, GOSSIP, ON_PATHS};
+use crate::tasks::Tasks;
+use crate::transport;
+
+/// The outcome of a handshake that another host has started.
+pub enum Arrival {
+    /// It has succeeded, with a protocol that the socket serves.
+    Connection(Connection),
+    /// A client of the gossip socket has rejected this host's CA.
+    RejectedCa {
+        /// The client's address.
+        from: SocketAddr,
+        /// The host that it has expected here.
+        expected: HostId,
+    },
+}
+
+/// Owns the QUIC endpoints, and accepts their connections.
+pub struct Sockets {
+    tls: Arc<Tls>,
+    paths: Arc<PathLayer>,
+    tasks: Arc<Tasks>,
+    endpoints: Mutex<Endpoints>,
+    arrivals: mpsc::UnboundedSender<Arrival>,
+}
+
+impl Sockets {
+    /// Starts without endpoints. The receiver must handle each arrival without waiting.
+    pub fn new(
+        tls: &Arc<Tls>,
+        paths: &Arc<PathLayer>,
+        tasks: &Arc<Tasks>,
+    ) -> (Arc<Sockets>, mpsc::UnboundedReceiver<Arrival>) {
+        let (arrivals, receiver) = mpsc::unbounded_channel();
+        let sockets = Sockets {
+            tls: tls.clone(),
+            paths: paths.clone(),
+            tasks: tasks.clone(),
+            endpoints: Mutex::default(),
+            arrivals,
+        };
+        (Arc::new(sockets), receiver)
+    }
+
+    /// Uses another certificate for new connections. Existing ones stay open, unless their CA is no
+    /// longer trusted.
+    pub fn set_identity(&self, configs: TlsConfigs) -> Result<(), Error> {
+        self.endpoints.lock().certify(&configs.identity)?;
+        if self.tls.replace(configs) {
+            self.paths.rekey();
+        }
+        Ok(())
+    }
+
+    /// The gossip socket, from which all outgoing connections are made, except for those on paths.
+    pub fn gossip(&self) -> Option<Endpoint> {
+        self.endpoints.lock().gossip.clone()
+    }
+
+    /// The endpoint from which relays are reached without a session.
+    pub fn strangers(&self) -> Option<Endpoint> {
+        self.endpoints.lock().strangers.clone()
+    }
+
+    /// Serves a gossip socket in place of the previous one, which is returned.
+    pub fn open_gossip(&self, socket: Endpoint) -> Result<Option<Endpoint>, Error> {
+        self.tls
+            .identity(|identity| certify_gossip(&socket, identity))?;
+        let previous = self.endpoints.lock().gossip.replace(socket.clone());
+        self.accept(socket, true);
+        Ok(previous)
+    }
+
+    /// Serves a control socket in place of the previous one, which is returned.
+    pub fn open_control(&self, socket: Endpoint) -> Result<Option<Endpoint>, Error> {
+        self.tls
+            .identity(|identity| certify_control(&socket, identity))?;
+        let previous = self.endpoints.lock().control.replace(socket.clone());
+        self.accept(socket, false);
+        Ok(previous)
+    }
+
+    /// Closes the control socket.
+    pub async fn close_control(&self) {
+        let socket = self.endpoints.lock().control.take();
+        if let Some(socket) = socket {
+            transport::close(socket).await;
+        }
+    }
+
+    /// Closes all sockets and their connections, including those of paths.
+    pub async fn close(&self) {
+        let endpoints = std::mem::take(&mut *self.endpoints.lock());
+        endpoints.close().await;
+        self.paths.close();
+    }
+
+    /// Starts the QUIC listeners for NAT paths. Idempotent.
+    pub fn open_paths(&self, is_relay: bool) -> Result<(), Error> {
+        let identity = self.tls.identity(Identity::clone);
+        let mut sockets = self.endpoints.lock();
+        if sockets.members.is_some() && sockets.is_relay == is_relay || self.tasks.is_stopped() {
+            return Ok(());
+        }
+        if sockets.members.is_none() {
+            let failed = |error: std::io::Error| Error::Crypto(error.to_string());
+            let members = self.paths.member_endpoint().map_err(failed)?;
+            let strangers = self.paths.stranger_endpoint().map_err(failed)?;
+            for endpoint in [&members, &strangers] {
+                self.accept(endpoint.clone(), false);
+            }
+            (sockets.members, sockets.strangers) = (Some(members), Some(strangers));
+        }
+        sockets.is_relay = is_relay;
+        sockets.certify(&identity)
+    }
+
+    /// Connects to an address, which may be a path address.
+    pub fn connect(
+        &self,
+        config: ClientConfig,
+        addr: SocketAddr,
+        name: &str,
+    ) -> Result<Connecting, StreamError> {
+        let sockets = self.endpoints.lock();
+        let (socket, addr) = match HostId::of_path_addr(addr.ip()) {
+            Some(host) => (sockets.members.clone(), paths::quic::member_addr(host)),
+            None => (sockets.gossip.clone(), addr),
+        };
+        drop(sockets);
+        let socket = socket.ok_or(StreamError::Protocol("this host has no socket for it"))?;
+        transport::connect(&socket, config, addr, name)
+    }
+
+    fn accept(&self, endpoint: Endpoint, reports_rejections: bool) {
+        // Sending only fails after the shutdown.
+        let arrivals = self.arrivals.clone();
+        let serve = move |connection| drop(arrivals.send(Arrival::Connection(connection)));
+        let arrivals = self.arrivals.clone();
+        let rejected = move |from, expected| {
+            if reports_rejections {
+                let _ = arrivals.send(Arrival::RejectedCa { from, expected });
+            }
+        };
+        self.tasks
+            .spawn(transport::accept(endpoint, serve, rejected));
+    }
+}
+
+/// All are `None` after a shutdown. `control` is also `None` on workers.
+#[derive(Default)]
+struct Endpoints {
+    gossip: Option<Endpoint>,
+    control: Option<Endpoint>,
+    /// For other hosts at their path addresses. This and `strangers` come with NAT traversal.
+    members: Option<Endpoint>,
+    /// For relays, and for those who call this one.
+    strangers: Option<Endpoint>,
+    /// Whether `strangers` accepts connections.
+    is_relay: bool,
+}
+
+impl Endpoints {
+    /// Uses this certificate for new connections.
+    fn certify(&self, identity: &Identity) -> Result<(), Error> {
+        if let Some(gossip) = &self.gossip {
+            certify_gossip(gossip, identity)?;
+        }
+        if let Some(control) = &self.control {
+            certify_control(control, identity)?;
+        }
+        if let Some(members) = &self.members {
+            let crypto = identity.server(ON_PATHS, false)?;
+            members.set_server_config(Some(transport::gossip_server(crypto)));
+        }
+        if let Some(strangers) = &self.strangers {
+            let config = transport::control_server(identity.server(AT_RELAYS, true)?);
+            strangers.set_server_config(self.is_relay.then_some(config));
+        }
+        Ok(())
+    }
+
+    /// Closes all sockets and their connections.
+    async fn close(self) {
+        let close = |socket: Option<Endpoint>| async {
+            if let Some(socket) = socket {
+                transport::close(socket).await;
+            }
+        };
+        tokio::join!(
+            close(self.gossip),
+            close(self.control),
+            close(self.members),
+            close(self.strangers)
+        );
+    }
+}
+
+fn certify_gossip(socket: &Endpoint, identity: &Identity) -> Result<(), Error> {
+    let crypto = identity.server(GOSSIP, false)?;
+    socket.set_server_config(Some(transport::gossip_server(crypto)));
+    Ok(())
+}
+
+fn certify_control(socket: &Endpoint, identity: &Identity) -> Result<(), Error> {
+    let crypto = identity.server(CONTROL, true)?;
+    socket.set_server_config(Some(transport::control_server(crypto)));
+    Ok(())
+}
