@@ -31,8 +31,7 @@ pub mod stream;
 mod tests;
 
 pub use connections::accepted;
-pub use neighbours::{keep, keep_all, reach};
-pub use stream::{ASK_PEER, OFFER_ADDRESS};
+pub use neighbours::{keep_all, keep_private, reach};
 
 /// Maximum number of connections to one host. Beyond that, the oldest is closed.
 const MAX_LINKS: usize = 4;

@@ -19,7 +19,6 @@
 //! the cluster state have to wait.
 #![forbid(unsafe_code)]
 
-mod addresses;
 mod api;
 mod backups;
 mod cluster;
@@ -34,6 +33,7 @@ mod identity;
 mod managers;
 mod nat_paths;
 mod node;
+mod peer_addresses;
 mod peers;
 mod recovery;
 mod refusals;

@@ -1,6 +1,5 @@
 //! Runs Raft on managers, and carries out changes of this host's role as the cluster state says.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -302,13 +301,4 @@ pub async fn announce(node: Arc<Node>) {
             return;
         }
     }
-}
-
-/// The address of a host's control port.
-pub fn control_addr(node: &Node, host: HostId) -> Option<SocketAddr> {
-    node.replica.state(|state| {
-        let host = state.host(host)?;
-        let ip = node.addresses.default_for(host.id, host.vtep);
-        Some(SocketAddr::new(ip, host.control_port))
-    })
 }

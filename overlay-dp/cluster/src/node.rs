@@ -10,7 +10,6 @@ use overlay_raft::Raft;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::addresses::{Addresses, Kept, private};
 use crate::api::{Config, Event, Incarnations};
 use crate::error::Error;
 use crate::foreign::{self, Call, Sightings};
@@ -18,6 +17,9 @@ use crate::gossip::{self, Gossip};
 use crate::identity::pki::Identity;
 use crate::identity::protocol::{CONTROL, PATH, SESSION, SURVEY};
 use crate::nat_paths::handshake;
+use crate::peer_addresses::dial::Dialer;
+use crate::peer_addresses::private::PrivateAddresses;
+use crate::peer_addresses::{AddressBook, SavedPeers};
 use crate::recovery::{self, Recovery};
 use crate::refusals::Refusals;
 use crate::state::events::Events;
@@ -61,13 +63,15 @@ pub struct Node {
     pub refusals: Arc<Refusals>,
     pub own: Arc<OwnHost>,
     pub events: Arc<Events>,
-    pub addresses: Arc<Addresses>,
+    pub addresses: Arc<AddressBook>,
     pub replica: Arc<Replica>,
     pub saver: Arc<Saver>,
     pub tls: Arc<Tls>,
     pub paths: Arc<PathLayer>,
     pub sockets: Arc<Sockets>,
     pub relay_streams: Arc<RelayStreams>,
+    pub dialer: Arc<Dialer>,
+    pub private: Arc<PrivateAddresses>,
 }
 
 impl Node {
@@ -77,14 +81,14 @@ impl Node {
         stored: Stored,
         store: Store,
         incarnations: Incarnations,
-        saved: Kept,
+        saved: SavedPeers,
     ) -> Result<(Arc<Node>, mpsc::Receiver<Event>), Error> {
         let (me, dir) = (stored.id, config.state_dir.clone());
         let tls = Arc::new(Tls::new(stored.identity.clone())?);
         let (tasks, refusals) = (Arc::<Tasks>::default(), Arc::<Refusals>::default());
         let own = Arc::new(OwnHost::new(config, &stored));
         let (events, receiver) = Events::start(&tasks);
-        let addresses = Arc::new(Addresses::new(&own, &events, saved, &stored.state));
+        let addresses = Arc::new(AddressBook::new(&dir, &own, &events, saved, &stored.state));
         let book = addresses.clone();
         let rewrite: EventRewriter = Box::new(move |view, event| book.rewrite_event(view, event));
         let replica = Replica::new(stored, config.retention, &own, &events, rewrite);
@@ -96,6 +100,17 @@ impl Node {
             refusals: refusals.clone(),
             tls: tls.clone(),
             paths: paths.clone(),
+        });
+        let dialer = Dialer::new(&addresses, &replica, &paths, &sockets);
+        let private = Arc::new(PrivateAddresses {
+            me,
+            tasks: tasks.clone(),
+            refusals: refusals.clone(),
+            own: own.clone(),
+            addresses: addresses.clone(),
+            replica: replica.clone(),
+            tls: tls.clone(),
+            sockets: sockets.clone(),
         });
         let node = Arc::new(Node {
             me,
@@ -122,6 +137,8 @@ impl Node {
             paths,
             sockets,
             relay_streams,
+            dialer,
+            private,
         });
         node.tasks.spawn(node.clone().dispatch(arrivals));
         Ok((node, receiver))
@@ -133,7 +150,7 @@ impl Node {
         while let Some(arrival) = arrivals.recv().await {
             match arrival {
                 Arrival::Connection(it) if SURVEY.is_of(&it) => recovery::accepted(&node, it),
-                Arrival::Connection(it) if PATH.is_of(&it) => private::accepted(&node, it),
+                Arrival::Connection(it) if PATH.is_of(&it) => node.private.accepted(it),
                 Arrival::Connection(it) if SESSION.is_of(&it) => handshake::accepted(&node, it),
                 Arrival::Connection(it) if CONTROL.is_of(&it) => control::accepted(&node, it),
                 Arrival::Connection(it) => gossip::accepted(&node, it),
@@ -153,7 +170,7 @@ impl Node {
         }
         self.gossip.clear();
         self.sockets.close().await;
-        if let Err(error) = self.save_addresses().await {
+        if let Err(error) = self.addresses.save().await {
             tracing::debug!(%error, "can't save the addresses of other hosts");
         }
         // This fails after leaving, when the state file is gone.

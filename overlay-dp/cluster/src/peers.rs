@@ -12,9 +12,10 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::error::Error;
-use crate::gossip::{self, ASK_PEER};
+use crate::gossip;
 use crate::node::Node;
 use crate::transport::framing::{StreamError, receive, receive_within, send};
+use crate::transport::stream_kind::ASK_PEER;
 use crate::transport::{self, PATIENCE};
 
 /// Maximum size of a question, in bytes.

@@ -13,7 +13,6 @@ use rand::RngExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::addresses::{self, Kept};
 use crate::api::{Config, Event, Incarnations, Start};
 use crate::backups::{self, read_backup};
 use crate::cluster::Cluster;
@@ -23,6 +22,7 @@ use crate::identity::token::Token;
 use crate::identity::{new_secrets, pki};
 use crate::managers::{self, RaftTransport};
 use crate::node::Node;
+use crate::peer_addresses::SavedPeers;
 use crate::recovery::{self, Outcome};
 use crate::state::{self, Store, Stored};
 use crate::transport::{self, CloseReason};
@@ -296,7 +296,7 @@ async fn run(
     let store = Store::create(&config.state_dir, &stored)?;
     state::keep_new_raft(&config.state_dir)?;
     let resumes = matches!(origin, Origin::Disk);
-    let kept = Kept::open(&config.state_dir, resumes, manager.as_deref())?;
+    let kept = SavedPeers::open(&config.state_dir, resumes, manager.as_deref())?;
     let incarnations = Incarnations {
         previous,
         current: stored.incarnation,
@@ -320,7 +320,8 @@ async fn run(
     node.tasks.spawn(managers::announce(node.clone()));
     node.tasks.spawn(node.saver.clone().run());
     node.tasks.spawn(backups::run(node.clone()));
-    node.tasks.spawn(addresses::keep(node.clone()));
+    node.tasks.spawn(node.addresses.clone().run());
+    node.tasks.spawn(gossip::keep_private(node.clone()));
     node.tasks.spawn(recovery::watch(node.clone()));
     let given = manager.filter(|_| resumes);
     node.tasks

@@ -5,6 +5,7 @@ pub mod paths;
 pub mod request;
 pub mod resolve;
 pub mod sockets;
+pub mod stream_kind;
 pub mod tls;
 pub mod wire;
 

@@ -35,7 +35,7 @@ impl Cluster {
         let has_choice = self.node.addresses.get(host).is_some()
             && (is_behind_nat(host) || is_behind_nat(self.node.me));
         if has_choice {
-            self.node.prefer_path(host);
+            self.node.private.prefer_path(host);
         }
         has_choice
     }

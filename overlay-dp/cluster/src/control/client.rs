@@ -323,7 +323,7 @@ async fn attempt(
 /// Connects to a manager, and keeps trying while gossip says that it is alive. Each request gets a
 /// new connection, because an old one may lead to a process that has since restarted.
 pub async fn reach(node: &Node, id: HostId, addr: SocketAddr) -> Result<Connection, StreamError> {
-    let connecting = node.dial(id, addr, node.tls.control_client());
+    let connecting = node.dialer.dial(id, addr, node.tls.control_client());
     let lives = || node.gossip.live().contains(&id);
     while_alive(CONNECT, lives, connecting).await?
 }

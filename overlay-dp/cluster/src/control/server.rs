@@ -34,7 +34,7 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
     node.tasks.spawn(async move {
         let from = transport::peer(&connection).map(|host| Sender::of(host, &connection));
         if let Some(from) = from {
-            served.note_address(from.host, from.addr.ip());
+            served.dialer.note_address(from.host, from.addr.ip());
         }
         let serve = async {
             let ended = match from {

@@ -11,7 +11,6 @@ use tokio::time::timeout;
 
 use super::neighbours::{keep, unlinked, unneeded};
 use super::{datagrams, stream};
-use crate::addresses::private;
 use crate::control;
 use crate::foreign::{self, Call};
 use crate::node::Node;
@@ -28,7 +27,8 @@ pub fn accepted(node: &Arc<Node>, connection: Connection) {
             CloseReason::NotAMember.say(&connection);
         }
         Some(host) if node.replica.is_peer(host) => {
-            node.note_address(host, connection.remote_address().ip());
+            node.dialer
+                .note_address(host, connection.remote_address().ip());
             serve(node, connection, host);
         }
         Some(host) if transport::is_manager(&connection) => {
@@ -84,16 +84,19 @@ async fn connect(node: &Arc<Node>, host: HostId) -> Option<Connection> {
         let host = state.host(host)?;
         Some(SocketAddr::new(host.vtep, host.gossip_port))
     })?;
-    let connection = timeout(PATIENCE, node.dial(host, addr, node.tls.gossip_client()))
-        .await
-        .ok()?
-        .inspect_err(|error| {
-            tracing::debug!(%host, %error, "can't call");
-            if error.is_unknown_ca() {
-                foreign::record(node, addr, Call::Outgoing(host));
-            }
-        })
-        .ok()?;
+    let connection = timeout(
+        PATIENCE,
+        node.dialer.dial(host, addr, node.tls.gossip_client()),
+    )
+    .await
+    .ok()?
+    .inspect_err(|error| {
+        tracing::debug!(%host, %error, "can't call");
+        if error.is_unknown_ca() {
+            foreign::record(node, addr, Call::Outgoing(host));
+        }
+    })
+    .ok()?;
     serve(node, connection, host);
     // That may be the other host's call instead.
     node.gossip.link(host)
@@ -119,7 +122,7 @@ fn serve(node: &Arc<Node>, connection: Connection, host: HostId) {
 /// Runs all tasks of a connection, until it ends.
 async fn run(node: Arc<Node>, connection: Connection, host: HostId) {
     let negotiate = async {
-        private::negotiate(&node, &connection, host).await;
+        node.private.negotiate(&connection, host).await;
         connection.closed().await
     };
     let ended = tokio::select! {

@@ -38,6 +38,15 @@ pub async fn keep_all(node: Arc<Node>) {
     }
 }
 
+/// Keeps a connection with each host that is reached at its private address.
+pub async fn keep_private(node: Arc<Node>) {
+    loop {
+        for host in node.addresses.next_unconnected().await {
+            keep(&node, host);
+        }
+    }
+}
+
 /// Keeps this host connected with another one for as long as it needs that.
 pub fn keep(node: &Arc<Node>, host: HostId) {
     if node.gossip.kept.lock().insert(host) {

@@ -14,21 +14,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::state_changed;
-use crate::addresses::private;
 use crate::node::Node;
 use crate::transport::framing::{Frames, StreamError, receive, receive_within, send, send_frame};
+use crate::transport::stream_kind::{ASK, ASK_PEER, FOLLOW, OFFER_ADDRESS};
 use crate::transport::wire::{Request, RequestEnvelope, Response};
 use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender};
 use crate::{control, peers, recovery};
-
-/// The host that opens the stream follows the other.
-const FOLLOW: u8 = 0;
-/// The host that opens the stream asks a manager that it doesn't know for the cluster state.
-const ASK: u8 = 1;
-/// The opener's agent has a question for the other host's.
-pub const ASK_PEER: u8 = 2;
-/// The host that opens the stream decides which addresses the two use with each other.
-pub const OFFER_ADDRESS: u8 = 3;
 
 /// Serves the streams that the other host opens.
 pub async fn serve(node: &Arc<Node>, connection: &Connection, host: HostId) -> ConnectionError {
@@ -102,7 +93,7 @@ async fn opened(
             Ok(())
         }
         [ASK_PEER] => peers::serve(&node, host, format, out, inward).await,
-        [OFFER_ADDRESS] => private::follow(&node, host, format, (out, inward)).await,
+        [OFFER_ADDRESS] => node.private.follow(host, format, (out, inward)).await,
         _ => Err(StreamError::Protocol("a stream of no known kind")),
     }
 }

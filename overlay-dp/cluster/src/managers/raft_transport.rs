@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use quinn::Connection;
 use tokio::sync::Notify;
 
-use super::control_addr;
 use crate::control;
 use crate::node::Node;
 use crate::transport::framing::{StreamError, receive, send};
@@ -185,7 +184,7 @@ impl Peer {
 }
 
 async fn dial(node: &Node, to: HostId) -> Option<Connection> {
-    let addr = control_addr(node, to)?;
+    let addr = node.dialer.control_addr(to)?;
     let connection = control::reach(node, to, addr).await.ok()?;
     node.tls.trusts(&connection).then_some(connection)
 }

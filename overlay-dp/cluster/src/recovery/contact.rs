@@ -17,7 +17,7 @@ use crate::transport::request::exchange_on;
 use crate::transport::resolve::resolve_for;
 use crate::transport::wire::{Request, RequestEnvelope, Response};
 use crate::transport::{self, PATIENCE};
-use crate::{control, gossip, managers};
+use crate::{control, gossip};
 
 /// How long a host that has started waits for the others before it trusts its stored state.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -112,7 +112,7 @@ async fn ask_for_moved(node: &Node, addr: SocketAddr) {
     let answer = ask(node, addr, Request::MovedManagers(Only)).await;
     if let Ok(Response::MovedManagers(moved, _)) = answer {
         for (host, ip) in moved {
-            node.note_address(host, ip);
+            node.dialer.note_address(host, ip);
         }
     }
 }
@@ -134,8 +134,10 @@ async fn all_heard(node: &Node) {
 /// Asks a host that acts as a manager, although it is a worker in this host's state.
 pub async fn ask_new_manager(node: Arc<Node>, host: HostId) {
     let mut pause = BACKOFF.0;
-    while let Some(addr) =
-        managers::control_addr(&node, host).filter(|_| !node.replica.is_manager(host))
+    while let Some(addr) = node
+        .dialer
+        .control_addr(host)
+        .filter(|_| !node.replica.is_manager(host))
         && !catch_up(&node, addr).await
     {
         sleep(pause).await;
@@ -164,7 +166,7 @@ async fn ask(node: &Node, addr: SocketAddr, request: Request) -> Result<Response
     let connected = timeout(PATIENCE, connecting).await;
     let connection = connected.map_err(|_| StreamError::Timeout(PATIENCE))??;
     if let Some(host) = transport::peer(&connection) {
-        node.note_address(host, addr.ip());
+        node.dialer.note_address(host, addr.ip());
     }
     let request = RequestEnvelope::new(node.replica.state_id(), request);
     exchange_on(&connection, &request).await

@@ -15,7 +15,7 @@ use crate::transport::resolve::literal;
 /// The file's contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Kept {
+pub struct SavedPeers {
     /// The managers' DNS name, as it was last given for joining.
     pub join_name: Option<String>,
     /// The same, or the address that was given. A host behind NAT looks for a relay there.
@@ -24,13 +24,13 @@ pub struct Kept {
     pub in_use: Vec<(HostId, IpAddr)>,
 }
 
-impl Kept {
+impl SavedPeers {
     /// Reads the file of a host that `resumes`, and adds the manager that the user has named.
-    pub fn open(dir: &Path, resumes: bool, manager: Option<&str>) -> Result<Kept, Error> {
+    pub fn open(dir: &Path, resumes: bool, manager: Option<&str>) -> Result<SavedPeers, Error> {
         if !resumes {
             state::remove_peers(dir);
         }
-        let mut kept = Kept::load(dir)?;
+        let mut kept = SavedPeers::load(dir)?;
         let before = kept.clone();
         let name = manager.filter(|manager| literal(manager).is_none());
         kept.join_name = name.map(str::to_owned).or(kept.join_name);
@@ -41,11 +41,11 @@ impl Kept {
         Ok(kept)
     }
 
-    fn load(dir: &Path) -> Result<Kept, Error> {
+    fn load(dir: &Path) -> Result<SavedPeers, Error> {
         let path = state::peers_path(dir);
         let read = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| e.to_string()),
-            Err(e) if e.kind() == ErrorKind::NotFound => Ok(Kept::default()),
+            Err(e) if e.kind() == ErrorKind::NotFound => Ok(SavedPeers::default()),
             Err(e) => Err(e.to_string()),
         };
         read.map_err(|e| Error::State {
@@ -75,13 +75,13 @@ mod tests {
     #[test]
     fn what_release_0_3_0_wrote_is_read() {
         let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released");
-        let expected = Kept {
+        let expected = SavedPeers {
             join_name: Some("manager.example".to_owned()),
             join_addr: Some("manager.example".to_owned()),
             in_use: vec![(HostId(0x5664_5895_d106_8d21), [172, 31, 1, 5].into())],
         };
         assert_eq!(
-            Kept::load(&released.join("0fd87a7e/h2/cluster")).unwrap(),
+            SavedPeers::load(&released.join("0fd87a7e/h2/cluster")).unwrap(),
             expected
         );
     }

@@ -1,6 +1,6 @@
 //! The table from hosts to their addresses, without I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
@@ -21,6 +21,10 @@ pub struct Table {
     /// Managers that have all moved need these to agree on a state with their new addresses. Only
     /// connections use them.
     pub seen: BTreeMap<HostId, IpAddr>,
+    /// The hosts whose private addresses pass gossip but no tunnel packets.
+    pub unusable: BTreeSet<HostId>,
+    /// The hosts with an address in use to which gossip has yet to keep a connection.
+    pub unconnected: BTreeSet<HostId>,
 }
 
 impl Table {

@@ -1,0 +1,341 @@
+//! Lets two hosts of one VPC use their private addresses with each other, in place of the public ones
+//! of their 1:1 NATs. Other VPCs have the same ranges, so an address counts only once its host has
+//! shown its certificate there.
+//!
+//! Each host drops tunnel packets from an address that it doesn't send to, so both must agree. The
+//! one with the lower id decides, anew on each gossip connection:
+//!
+//! 1. On a stream of that connection, the other host says what its local address is.
+//! 2. It connects from its own to the other's. The handshake proves both addresses to both hosts.
+//!    This connection stays open, and if it ends, the hosts begin again.
+//! 3. If that has failed, it says so on the stream, and both use the advertised addresses.
+//!
+//! Without a gossip connection nothing changes, so traffic continues while an agent is down.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_core::cluster_state::ClusterState;
+use overlay_core::format::Format;
+use overlay_core::model::{HostId, is_public};
+use quinn::{Connection, RecvStream, SendStream};
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use super::AddressBook;
+use super::table::InUse;
+use crate::identity::pki::host_name;
+use crate::refusals::Refusals;
+use crate::state::own_host::OwnHost;
+use crate::state::replica::Replica;
+use crate::tasks::Tasks;
+use crate::transport::framing::{StreamError, receive_within, send};
+use crate::transport::sockets::Sockets;
+use crate::transport::stream_kind::OFFER_ADDRESS;
+use crate::transport::tls::Tls;
+use crate::transport::{self, CloseReason, PATIENCE};
+
+/// Maximum size of a message, in bytes.
+const MAX_SIZE: usize = 64;
+/// How long a private address has to answer.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(4);
+/// The first and the longest pause before a private address is tried again.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(1800));
+
+/// What a host says about its own address.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Offer {
+    local: IpAddr,
+    /// Whether it advertises another one.
+    is_translated: bool,
+}
+
+/// How one round has ended.
+enum Outcome {
+    /// The private addresses are in use, for as long as this connection is open.
+    Proven(Connection, InUse),
+    /// The advertised ones are, as the private ones don't work now.
+    Failed,
+    /// The advertised ones are, and there are no others.
+    Settled,
+}
+
+impl Offer {
+    /// Whether these hosts may be in one VPC. A host with a public interface calls no private address:
+    /// its provider would take that for a scan.
+    fn may_pair_with(self, other: Offer) -> bool {
+        (self.is_translated || other.is_translated)
+            && self.local != other.local
+            && self.local.is_ipv4() == other.local.is_ipv4()
+            && is_private(self.local)
+            && is_private(other.local)
+    }
+}
+
+fn is_private(ip: IpAddr) -> bool {
+    let is_special = match ip {
+        IpAddr::V4(ip) => ip.is_link_local() || ip.octets()[0] == 0 || ip.octets()[0] >= 224,
+        IpAddr::V6(ip) => !ip.is_unique_local(),
+    };
+    !is_public(ip) && !ip.is_loopback() && !is_special
+}
+
+/// Whether `ip` may stand for `host`: it is neither another host's, nor one that containers may have.
+fn is_free_for(state: &ClusterState, host: HostId, ip: IpAddr) -> bool {
+    let mut subnets = state.networks().flat_map(|network| network.subnets());
+    state.hosts().all(|it| it.id == host || it.vtep != ip)
+        && !subnets.any(|family| family.subnet.contains(ip))
+}
+
+/// Proves private addresses, and enters them in the address book.
+pub struct PrivateAddresses {
+    pub me: HostId,
+    pub tasks: Arc<Tasks>,
+    pub refusals: Arc<Refusals>,
+    pub own: Arc<OwnHost>,
+    pub addresses: Arc<AddressBook>,
+    pub replica: Arc<Replica>,
+    pub tls: Arc<Tls>,
+    pub sockets: Arc<Sockets>,
+}
+
+impl PrivateAddresses {
+    /// Keeps the addresses that this host and another use with each other agreed, for as long as their
+    /// gossip connection lasts.
+    pub async fn negotiate(&self, gossip: &Connection, host: HostId) {
+        if transport::format(gossip) < Format::SIGNED {
+            // It may have gone back to a release that knows only advertised addresses.
+            return self.use_advertised(host);
+        }
+        if self.me > host {
+            return;
+        }
+        let mut pause = BACKOFF.0;
+        loop {
+            match self.decide(gossip, host).await {
+                Ok(Outcome::Proven(proof, in_use)) => {
+                    let begun = Instant::now();
+                    hold(&proof, in_use).await;
+                    if begun.elapsed() > PROOF_TIMEOUT {
+                        pause = BACKOFF.0;
+                    }
+                }
+                Ok(Outcome::Failed) => {}
+                Ok(Outcome::Settled) => return,
+                Err(error) => {
+                    tracing::debug!(%host, %error, "can't agree on addresses");
+                    // The two hosts may disagree now.
+                    pause = pause.min(PATIENCE);
+                }
+            }
+            sleep(pause).await;
+            pause = (pause * 4).min(BACKOFF.1);
+        }
+    }
+
+    async fn decide(&self, gossip: &Connection, host: HostId) -> Result<Outcome, StreamError> {
+        let (mut out, mut inward) = gossip.open_bi().await?;
+        out.write_all(&[OFFER_ADDRESS]).await?;
+        let (own, format) = (self.offer_for(host), transport::format(gossip));
+        let theirs: Offer = receive_within(&mut inward, format, MAX_SIZE, PATIENCE).await?;
+        let may_pair = own.may_pair_with(theirs);
+        if may_pair
+            && self
+                .replica
+                .state(|state| is_free_for(state, host, theirs.local))
+        {
+            match timeout(PROOF_TIMEOUT, self.prove(host, own, theirs.local)).await {
+                Ok(Ok(proof)) => {
+                    let in_use = self.use_private(host, theirs.local);
+                    send(&mut out, format, &true, MAX_SIZE).await?;
+                    return Ok(Outcome::Proven(proof, in_use));
+                }
+                Ok(Err(error)) => tracing::debug!(%host, %error, "not at its private address"),
+                Err(_) => tracing::debug!(%host, "no answer at its private address"),
+            }
+        }
+        send(&mut out, format, &false, MAX_SIZE).await?;
+        // If its agent has just died, its data path still uses what it has.
+        receive_within::<()>(&mut inward, format, MAX_SIZE, PATIENCE).await?;
+        self.use_advertised(host);
+        Ok(if may_pair {
+            Outcome::Failed
+        } else {
+            Outcome::Settled
+        })
+    }
+
+    /// The other side of [`PrivateAddresses::decide`]'s stream.
+    pub async fn follow(
+        &self,
+        host: HostId,
+        format: Format,
+        (mut out, mut inward): (SendStream, RecvStream),
+    ) -> Result<(), StreamError> {
+        send(&mut out, format, &self.offer_for(host), MAX_SIZE).await?;
+        if !receive_within::<bool>(&mut inward, format, MAX_SIZE, PATIENCE).await? {
+            self.use_advertised(host);
+            send(&mut out, format, &(), MAX_SIZE).await?;
+        }
+        Ok(())
+    }
+
+    /// Connects to a host's private address. Returns once that host has switched to this one's.
+    async fn prove(&self, host: HostId, own: Offer, ip: IpAddr) -> Result<Connection, StreamError> {
+        const GONE: StreamError = StreamError::Protocol("one of the hosts has left");
+        let port = self
+            .replica
+            .state(|state| Some(state.host(host)?.gossip_port));
+        let (socket, port) = self.sockets.gossip().zip(port).ok_or(GONE)?;
+        let addr = SocketAddr::new(ip, port);
+        let proof =
+            transport::connect(&socket, self.tls.path_client(), addr, &host_name(host))?.await?;
+        let (mut out, mut inward) = proof.open_bi().await?;
+        let format = transport::format(&proof);
+        send(&mut out, format, &(own, ip), MAX_SIZE).await?;
+        receive_within::<()>(&mut inward, format, MAX_SIZE, PATIENCE).await?;
+        Ok(proof)
+    }
+
+    /// The other side of [`PrivateAddresses::prove`].
+    pub fn accepted(self: &Arc<Self>, proof: Connection) {
+        let host = transport::peer(&proof).filter(|host| self.replica.is_peer(*host));
+        let Some(host) = host else {
+            self.refusals.non_members.increment();
+            return CloseReason::NotAMember.say(&proof);
+        };
+        let served = self.clone();
+        self.tasks.spawn(async move {
+            match timeout(PROOF_TIMEOUT, served.check(host, &proof)).await {
+                Ok(Ok(in_use)) => hold(&proof, in_use).await,
+                Ok(Err(error)) => tracing::debug!(%host, %error, "its private address is refused"),
+                Err(_) => {}
+            }
+        });
+    }
+
+    async fn check(&self, host: HostId, proof: &Connection) -> Result<InUse, StreamError> {
+        let (mut out, mut inward) = proof.accept_bi().await?;
+        let format = transport::format(proof);
+        let (theirs, called): (Offer, IpAddr) =
+            receive_within(&mut inward, format, MAX_SIZE, PATIENCE).await?;
+        let own = self.offer_for(host);
+        let is_untranslated = proof.remote_address().ip() == theirs.local && called == own.local;
+        if !is_untranslated || !own.may_pair_with(theirs) || host > self.me {
+            return Err(StreamError::Protocol("it has not come from that address"));
+        }
+        if !self
+            .replica
+            .state(|state| is_free_for(state, host, theirs.local))
+        {
+            return Err(StreamError::Protocol(
+                "another host or a network has that address",
+            ));
+        }
+        send(&mut out, format, &(), MAX_SIZE).await?;
+        Ok(self.use_private(host, theirs.local))
+    }
+
+    /// Uses an address at which a host has shown its certificate.
+    fn use_private(&self, host: HostId, ip: IpAddr) -> InUse {
+        let in_use = self.replica.view(|view| {
+            let (in_use, changed) = self.addresses.table.lock().insert(host, ip);
+            self.addresses.announce_address(view, changed);
+            in_use
+        });
+        // Only over a connection do the two hosts find out that the address no longer works.
+        self.addresses.table.lock().unconnected.insert(host);
+        self.addresses.unconnected.notify_one();
+        in_use
+    }
+
+    /// Goes back to the address that a host advertises.
+    fn use_advertised(&self, host: HostId) {
+        self.replica.view(|view| {
+            let had_other = self.addresses.table.lock().remove(host);
+            self.addresses
+                .announce_address(view, had_other.then_some(host));
+        });
+    }
+
+    /// Goes back to the path to a host, until the agent restarts. That ends the proof, so the other
+    /// host follows.
+    pub fn prefer_path(&self, host: HostId) {
+        self.addresses.table.lock().unusable.insert(host);
+        self.use_advertised(host);
+    }
+
+    /// What this host tells another about its own address.
+    fn offer_for(&self, host: HostId) -> Offer {
+        // Nobody pairs with a path address.
+        let local = match self.addresses.table.lock().unusable.contains(&host) {
+            true => self.me.path_addr(),
+            false => self.own.local(),
+        };
+        Offer {
+            local,
+            is_translated: local != self.own.info().vtep,
+        }
+    }
+}
+
+/// Keeps a proof open until it ends, or the table no longer has its address.
+async fn hold(proof: &Connection, mut in_use: InUse) {
+    tokio::select! {
+        _ = proof.closed() => {}
+        _ = in_use.changed() => CloseReason::Done.say(proof),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_core::cluster_state::{Command, NetworkSpec, StateMachine};
+
+    use super::*;
+
+    #[test]
+    fn the_addresses_of_other_hosts_and_of_containers_are_refused() {
+        let first = crate::Config::new("", "host1", [192, 168, 0, 1].into()).info();
+        let (secrets, ula) = crate::identity::new_secrets().unwrap();
+        let mut machine = StateMachine::new(first.host(HostId(1), true), secrets, ula, 1);
+        let spec = NetworkSpec {
+            name: "net".to_owned(),
+            subnets: vec!["10.0.0.0/24".parse().unwrap()],
+            ..NetworkSpec::default()
+        };
+        let avoid = Vec::new();
+        machine
+            .apply(9, &Command::NetworkCreate { spec, avoid })
+            .unwrap();
+        let is_free = |host, ip: [u8; 4]| is_free_for(machine.state(), HostId(host), ip.into());
+        assert!(is_free(1, [192, 168, 0, 1]) && is_free(2, [10, 0, 1, 2]));
+        assert!(!is_free(2, [192, 168, 0, 1]) && !is_free(2, [10, 0, 0, 2]));
+    }
+
+    #[test]
+    fn only_two_private_addresses_are_tried_and_only_behind_nat() {
+        let offer = |text: &str| Offer {
+            local: text.trim_end_matches('*').parse().unwrap(),
+            is_translated: text.ends_with('*'),
+        };
+        for (own, other, expected) in [
+            ("10.0.0.1*", "10.0.1.1*", true),
+            ("10.0.0.1", "10.0.1.1*", true),
+            ("fd00::1*", "fd00::2*", true),
+            ("10.0.0.1", "10.0.1.1", false),
+            ("10.0.0.1*", "10.0.0.1*", false),
+            ("10.0.0.1*", "fd00::2*", false),
+            ("10.0.0.1*", "198.51.100.1*", false),
+            ("fd00::1*", "100::2*", false),
+            ("10.0.0.1*", "127.0.0.1*", false),
+            ("10.0.0.1*", "169.254.0.1*", false),
+            ("10.0.0.1*", "224.0.0.1*", false),
+            ("fd00::1*", "::ffff:10.0.0.1*", false),
+        ] {
+            let (a, b) = (offer(own), offer(other));
+            let found = [a.may_pair_with(b), b.may_pair_with(a)];
+            assert_eq!(found, [expected; 2], "{own} {other}");
+        }
+    }
+}
