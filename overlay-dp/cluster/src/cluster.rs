@@ -77,7 +77,7 @@ impl Cluster {
 
     /// All hosts of the cluster, including this one.
     pub fn members(&self) -> Vec<Member> {
-        let members = self.node.gossip.members(self.node.me).into_iter();
+        let members = self.node.members.list().into_iter();
         let resolved = members.map(|member| Member {
             host: self.node.addresses.resolve(member.host),
             ..member
@@ -167,7 +167,7 @@ impl Cluster {
             return known;
         }
         // A handshake and a request, with room for lost packets.
-        let limit = LOOK + 8 * self.node.gossip.farthest(&known.managers);
+        let limit = LOOK + 8 * self.node.links.farthest(&known.managers);
         let asked = timeout(limit, control::leader(&self.node)).await;
         let leader = asked.ok().and_then(Result::ok);
         self.node.set_leader(leader);

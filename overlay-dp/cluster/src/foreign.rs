@@ -129,7 +129,7 @@ pub fn mismatches(node: &Node) -> Vec<Mismatch> {
         return Vec::new();
     }
     seen.retain(|(_, call, _)| match call {
-        Call::Outgoing(host) => node.gossip.link(*host).is_none(),
+        Call::Outgoing(host) => node.links.get(*host).is_none(),
         Call::Incoming(_) => true,
     });
     // The first sighting for a member counts, and only a manager's address is of use for joining.

@@ -356,7 +356,7 @@ async fn certificates_of_the_past_open_nothing() {
     let began = Instant::now();
     victim.cluster.host_remove(removed, false).await.unwrap();
     until("the link is gone", || {
-        victim.cluster.node.gossip.link(removed).is_none()
+        victim.cluster.node.links.get(removed).is_none()
     })
     .await;
     assert!(began.elapsed() < BEFORE_IDLE_TIMEOUT);
@@ -399,7 +399,11 @@ async fn a_manager_of_before_can_not_bring_the_past_back() {
     let version = victim.cluster.control().version;
     // An older state of the same epoch changes nothing, and neither do changes with a gap before
     // them.
-    crate::gossip::take_news(&worker.cluster.node, StateUpdate::Snapshot(state).into());
+    worker
+        .cluster
+        .node
+        .members
+        .apply_update(StateUpdate::Snapshot(state).into());
     let news = StateUpdate::Changes {
         after: Version {
             epoch: version.epoch + 1,
@@ -411,7 +415,7 @@ async fn a_manager_of_before_can_not_bring_the_past_back() {
         },
         changes: Vec::new(),
     };
-    crate::gossip::take_news(&worker.cluster.node, news.into());
+    worker.cluster.node.members.apply_update(news.into());
     until("the network is known", || {
         worker.cluster.control().version == version
     })

@@ -13,7 +13,7 @@ use crate::identity::pki;
 use crate::node::Node;
 use crate::transport::wire::{Request, Response};
 use crate::transport::{self, Sender};
-use crate::{backups, control, gossip, recovery, state};
+use crate::{backups, control, recovery, state};
 
 pub mod raft_transport;
 
@@ -270,7 +270,7 @@ pub fn sync_view(node: &Arc<Node>, raft: &Raft) -> bool {
     let have = node.replica.state_id();
     recovery::note_claim(node, Sender::local(node.me, node.own.gossip_addr()), have);
     let news = raft.read(|state| state.update_for(have, Format::LATEST));
-    news.is_none_or(|news| gossip::take_news(node, news)) || node.replica.state_id() == have
+    news.is_none_or(|news| node.members.apply_update(news)) || node.replica.state_id() == have
 }
 
 /// Tells the managers this host's name and addresses whenever the cluster state has others.

@@ -1,6 +1,7 @@
 //! The state that all tasks of a running host share. Locks are only held for computations, never
 //! across an await.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,9 +14,10 @@ use tokio::sync::{Semaphore, mpsc};
 use crate::api::{Config, Event, Incarnations};
 use crate::error::Error;
 use crate::foreign::{self, Call, Sightings};
-use crate::gossip::{self, Gossip};
 use crate::identity::pki::Identity;
 use crate::identity::protocol::{CONTROL, PATH, SESSION, SURVEY};
+use crate::members::Members;
+use crate::members::links::Links;
 use crate::nat_paths::handshake;
 use crate::peer_addresses::dial::Dialer;
 use crate::peer_addresses::private::PrivateAddresses;
@@ -32,7 +34,7 @@ use crate::transport::paths::PathLayer;
 use crate::transport::paths::streams::RelayStreams;
 use crate::transport::sockets::{Arrival, Sockets};
 use crate::transport::tls::{Tls, TlsConfigs};
-use crate::{control, managers, peers};
+use crate::{control, gossip, managers, peers};
 
 /// Maximum number of concurrent requests without a certificate.
 const JOINS: usize = 16;
@@ -50,8 +52,9 @@ pub struct Node {
     /// Held by the leader from the check of a change of membership until that is applied.
     pub membership: tokio::sync::Mutex<()>,
     pub recovery: Recovery,
+    /// The hosts with which a task keeps this one connected.
+    pub kept: Mutex<BTreeSet<HostId>>,
     pub foreign: Sightings,
-    pub gossip: Gossip,
     /// Questions from other hosts' agents to this one's.
     pub peers: peers::PeerRequests,
     /// Slots for requests without a certificate.
@@ -72,6 +75,8 @@ pub struct Node {
     pub relay_streams: Arc<RelayStreams>,
     pub dialer: Arc<Dialer>,
     pub private: Arc<PrivateAddresses>,
+    pub links: Arc<Links>,
+    pub members: Arc<Members>,
 }
 
 impl Node {
@@ -112,6 +117,8 @@ impl Node {
             tls: tls.clone(),
             sockets: sockets.clone(),
         });
+        let links = Arc::<Links>::default();
+        let members = Members::new(me, incarnations, &refusals, &replica, &paths, &links);
         let node = Arc::new(Node {
             me,
             dir,
@@ -120,8 +127,8 @@ impl Node {
             role: tokio::sync::Mutex::default(),
             membership: tokio::sync::Mutex::default(),
             recovery: Recovery::default(),
+            kept: Mutex::default(),
             foreign: Sightings::default(),
-            gossip: Gossip::new(me, incarnations, &replica),
             peers: peers::PeerRequests::default(),
             joins: Semaphore::new(JOINS),
             #[cfg(test)]
@@ -139,6 +146,8 @@ impl Node {
             relay_streams,
             dialer,
             private,
+            links,
+            members,
         });
         node.tasks.spawn(node.clone().dispatch(arrivals));
         Ok((node, receiver))
@@ -168,7 +177,7 @@ impl Node {
         if let Some(raft) = raft {
             raft.shutdown().await;
         }
-        self.gossip.clear();
+        self.links.clear();
         self.sockets.close().await;
         if let Err(error) = self.addresses.save().await {
             tracing::debug!(%error, "can't save the addresses of other hosts");

@@ -126,7 +126,7 @@ pub async fn ask(
     let asked = async {
         let answer = exchange(&connection, question).await;
         let is_lost = answer.is_err() && connection.close_reason().is_some();
-        match node.gossip.link(host) {
+        match node.links.get(host) {
             Some(other) if may_repeat && is_lost => exchange(&other, question).await,
             _ => answer,
         }

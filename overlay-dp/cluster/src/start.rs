@@ -314,8 +314,8 @@ async fn run(
         kept.join_addr,
     ));
     node.tasks.spawn(gossip::keep_all(node.clone()));
-    node.tasks.spawn(gossip::run_timers(node.clone()));
-    node.tasks.spawn(gossip::run_clock(node.clone()));
+    node.tasks.spawn(node.members.clone().run_timers());
+    node.tasks.spawn(node.members.clone().run_clock());
     node.tasks.spawn(managers::keep_role(node.clone()));
     node.tasks.spawn(managers::announce(node.clone()));
     node.tasks.spawn(node.saver.clone().run());

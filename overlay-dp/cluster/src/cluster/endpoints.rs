@@ -9,7 +9,7 @@ use overlay_core::multicast::Group;
 use super::{Cluster, LOOK};
 use crate::api::{Announcements, Event, Incarnations};
 use crate::error::Error;
-use crate::gossip::NetworkSubscription;
+use crate::members::subscription::NetworkSubscription;
 
 impl Cluster {
     /// Announces an endpoint of this host, or a change to it, to all hosts.
@@ -107,15 +107,15 @@ impl Cluster {
     /// The endpoints in a network on all hosts, including this one, whether or not the network is
     /// attached here. Waits up to a second for hosts to answer, and leaves out those that don't.
     pub async fn look_up(&self, vni: Vni) -> Vec<(HostId, Endpoint)> {
-        let look = self.node.look(vni);
-        look.all(Instant::now() + LOOK).await
+        let subscription = self.subscribe(vni);
+        subscription.all(Instant::now() + LOOK).await
     }
 
     /// The host that has the endpoint with this name in a network. Waits as [`Cluster::look_up`]
     /// does, but only searches all endpoints if no name matches exactly.
     pub async fn whose_name(&self, vni: Vni, name: &str) -> Option<HostId> {
-        let look = self.node.look(vni);
-        look.whose_name(name, Instant::now() + LOOK).await
+        let subscription = self.subscribe(vni);
+        subscription.whose_name(name, Instant::now() + LOOK).await
     }
 
     /// Withdraws the endpoints of a host that is down, because its data path is dead too. They come
@@ -138,12 +138,12 @@ impl Cluster {
 
     /// Identifies this start of the host, and the one before.
     pub fn incarnations(&self) -> Incarnations {
-        self.node.gossip.incarnations
+        self.node.members.incarnations
     }
 
     /// Follows a network without reporting its endpoints as events.
     pub fn subscribe(&self, vni: Vni) -> NetworkSubscription {
-        self.node.look(vni)
+        NetworkSubscription::new(self.node.members.clone(), vni)
     }
 
     /// What another host has in the networks of [`Cluster::set_interest`].

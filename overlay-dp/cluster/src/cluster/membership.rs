@@ -30,7 +30,7 @@ impl Cluster {
     /// The managers, divided by whether gossip sees them alive. This misses a closed control port,
     /// so it only stands in where the leader can't be asked.
     pub fn estimated_quorum(&self) -> Quorum {
-        let (me, live) = (self.node.me, self.node.gossip.live());
+        let (me, live) = (self.node.me, self.node.members.live());
         self.state(|state| {
             let managers = state.managers().map(|host| host.id);
             Quorum::of(managers, |host| *host == me || live.contains(host))
@@ -49,7 +49,7 @@ impl Cluster {
     /// Whether the leader is known to run a release that doesn't guard the quorum.
     pub fn has_unguarded_leader(&self) -> bool {
         let leader = self.control().leader;
-        let format = leader.and_then(|host| self.node.gossip.releases.format_of(host));
+        let format = leader.and_then(|host| self.node.members.releases.format_of(host));
         format.is_some_and(|known| known < Format::GUARDED)
     }
 

@@ -67,7 +67,7 @@ pub(super) async fn join(
     // Replaces the record of a machine that was reinstalled without leaving first. The VTEP address
     // alone doesn't identify it: behind NAT, another machine can have the same one.
     let replace = read(raft, same_vtep)?
-        .filter(|other| *other != node.me && !node.gossip.live().contains(other));
+        .filter(|other| *other != node.me && !node.members.live().contains(other));
     let host = info.host(id, manager);
     match token {
         None => add(node, raft, known, host, replace).await?,
@@ -219,7 +219,8 @@ async fn add(
     if needed > known {
         return Err(denied(too_old(needed)));
     }
-    node.check_known_everywhere(&add)
+    node.members
+        .check_known_everywhere(&add)
         .map_err(|error| denied(error.to_string()))?;
     raft.submit(None, add, record).await?;
     Ok(())

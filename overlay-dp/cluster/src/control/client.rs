@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep};
 
 use super::server;
 use crate::error::Error;
-use crate::gossip;
 use crate::node::Node;
 use crate::transport::framing::StreamError;
 use crate::transport::request::{exchange_on, while_alive};
@@ -91,11 +90,11 @@ async fn exchange_as(
     Origin { caller, force }: Origin,
     request: Request,
 ) -> Result<Response, Error> {
-    node.check_known_everywhere(&request)?;
+    node.members.check_known_everywhere(&request)?;
     let managers: Vec<HostId> = node
         .replica
         .state(|state| state.managers().map(|host| host.id).collect());
-    let deadline = Instant::now() + IN_ALL.0 + node.gossip.farthest(&managers) * IN_ALL.1;
+    let deadline = Instant::now() + IN_ALL.0 + node.links.farthest(&managers) * IN_ALL.1;
     let have = node.replica.state_id();
     let mut ask = RequestEnvelope {
         id: Some(RequestId {
@@ -158,7 +157,7 @@ async fn exchange_as(
                         node.set_leader(Some(id));
                     }
                     if let Response::Done { news, .. } = &answer
-                        && !gossip::take_news(node, news.clone())
+                        && !node.members.apply_update(news.clone())
                     {
                         catch_up(node, id, addr).await;
                     }
@@ -191,7 +190,7 @@ async fn exchange_as(
 async fn catch_up(node: &Arc<Node>, id: HostId, addr: SocketAddr) {
     let ask = RequestEnvelope::new(node.replica.state_id(), Request::ClusterState);
     if let Ok((_, Response::Done { news, .. })) = attempt(node, id, addr, &ask).await {
-        gossip::take_news(node, news);
+        node.members.apply_update(news);
     }
 }
 
@@ -248,7 +247,7 @@ fn order(node: &Node) -> Vec<Host> {
     let mut managers: Vec<Host> = node
         .replica
         .state(|state| state.managers().cloned().collect());
-    let (good, live, own) = (node.leader(), node.gossip.live(), node.raft().is_some());
+    let (good, live, own) = (node.leader(), node.members.live(), node.raft().is_some());
     managers.retain(|host| own || host.id != node.me);
     managers.sort_by_key(|host| {
         let (mine, alive) = (host.id == node.me, live.contains(&host.id));
@@ -324,6 +323,6 @@ async fn attempt(
 /// new connection, because an old one may lead to a process that has since restarted.
 pub async fn reach(node: &Node, id: HostId, addr: SocketAddr) -> Result<Connection, StreamError> {
     let connecting = node.dialer.dial(id, addr, node.tls.control_client());
-    let lives = || node.gossip.live().contains(&id);
+    let lives = || node.members.live().contains(&id);
     while_alive(CONNECT, lives, connecting).await?
 }

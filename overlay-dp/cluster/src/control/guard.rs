@@ -47,7 +47,7 @@ pub(super) async fn check<'a>(
         let change = match manager {
             true => RoleChange::Promote {
                 host,
-                is_alive: node.gossip.live().contains(&host),
+                is_alive: node.members.live().contains(&host),
             },
             false => RoleChange::Demote(host),
         };

@@ -364,7 +364,8 @@ async fn member(
             "only managers may do this: run it on one, `overlay-dp host ls` lists them",
         ));
     }
-    node.check_known_everywhere(&request)
+    node.members
+        .check_known_everywhere(&request)
         .map_err(|error| denied(error.to_string()))?;
     let _membership = guard::check(node, raft, from, &request, force).await?;
     let command = match request {
@@ -464,7 +465,7 @@ async fn member(
         },
         Request::Unwant { vni } => Command::Unwant { host: from, vni },
         Request::SetRole { id, manager } => {
-            if let (true, Some(known)) = (manager, node.gossip.releases.format_of(id)) {
+            if let (true, Some(known)) = (manager, node.members.releases.format_of(id)) {
                 check_can_manage(raft, known)?;
             }
             Command::SetRole { id, manager }

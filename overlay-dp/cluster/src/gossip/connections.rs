@@ -9,8 +9,8 @@ use overlay_core::model::HostId;
 use quinn::{Connection, ConnectionError};
 use tokio::time::timeout;
 
-use super::neighbours::{keep, unlinked, unneeded};
-use super::{datagrams, stream};
+use super::neighbours::{keep, unneeded};
+use super::stream;
 use crate::control;
 use crate::foreign::{self, Call};
 use crate::node::Node;
@@ -57,7 +57,7 @@ async fn unknown_manager(node: Arc<Node>, connection: Connection, host: HostId) 
     };
     match timeout(PATIENCE, stream::ask(&connection, have)).await {
         Ok(Ok(Response::Done { news, .. })) if news.proof.is_some() || is_restore(&news.update) => {
-            super::take_news(&node, news);
+            node.members.apply_update(news);
         }
         Ok(Ok(Response::NotAMember(version))) if version.epoch > epoch => node.events.expel(),
         _ => {}
@@ -74,7 +74,7 @@ async fn unknown_manager(node: Arc<Node>, connection: Connection, host: HostId) 
 pub async fn call(node: &Arc<Node>, host: HostId) -> Option<Connection> {
     let connection = connect(node, host).await;
     if connection.is_none() {
-        unlinked(node, host);
+        node.members.on_disconnected(host);
     }
     connection
 }
@@ -99,15 +99,15 @@ async fn connect(node: &Arc<Node>, host: HostId) -> Option<Connection> {
     .ok()?;
     serve(node, connection, host);
     // That may be the other host's call instead.
-    node.gossip.link(host)
+    node.links.get(host)
 }
 
 /// Serves a connection with a member.
 fn serve(node: &Arc<Node>, connection: Connection, host: HostId) {
-    node.gossip.add_link(node.me, host, &connection);
+    node.links.add(node.me, host, &connection);
     if node.tasks.is_stopped() {
         // No task would remove the link, and it would keep the socket bound.
-        return node.gossip.remove_link(host, &connection);
+        return node.links.remove(host, &connection);
     }
     if !node.replica.is_peer(host) {
         // It was removed just now.
@@ -132,7 +132,7 @@ async fn run(node: Arc<Node>, connection: Connection, host: HostId) {
         }
         ended = negotiate => ended,
         ended = connection.closed() => ended,
-        ended = datagrams(&node, &connection, host) => ended,
+        ended = node.members.receive_datagrams(&connection, host) => ended,
         ended = stream::serve(&node, &connection, host) => ended,
         ended = stream::follow(&node, &connection, host) => ended,
         () = unneeded(&node, &connection, host) => {
@@ -141,8 +141,8 @@ async fn run(node: Arc<Node>, connection: Connection, host: HostId) {
         }
     };
     tracing::debug!(%host, reason = %ended, "connection ended");
-    node.gossip.remove_link(host, &connection);
-    unlinked(&node, host);
+    node.links.remove(host, &connection);
+    node.members.on_disconnected(host);
     if let ConnectionError::ApplicationClosed(close) = &ended
         && close.error_code == CloseReason::NotAMember.code()
         && node.replica.is_peer(host)

@@ -24,12 +24,12 @@ const LINGER: Duration = Duration::from_secs(60);
 pub async fn keep_all(node: Arc<Node>) {
     loop {
         let neighbours = node.replica.read_view().neighbours();
-        let met: BTreeSet<HostId> = node.swim(|swim, _| {
+        let met: BTreeSet<HostId> = node.members.swim(|swim, _| {
             node.replica.state(|state| swim.watch(state));
             swim.states().map(|(host, _)| host).collect()
         });
         for host in met.difference(&neighbours) {
-            unlinked(&node, *host);
+            node.members.on_disconnected(*host);
         }
         for host in neighbours {
             keep(&node, host);
@@ -49,7 +49,7 @@ pub async fn keep_private(node: Arc<Node>) {
 
 /// Keeps this host connected with another one for as long as it needs that.
 pub fn keep(node: &Arc<Node>, host: HostId) {
-    if node.gossip.kept.lock().insert(host) {
+    if node.kept.lock().insert(host) {
         node.tasks.spawn(stay_connected(node.clone(), host));
     }
 }
@@ -58,7 +58,7 @@ async fn stay_connected(node: Arc<Node>, host: HostId) {
     let mut pause = MIN_BACKOFF;
     loop {
         {
-            let mut kept = node.gossip.kept.lock();
+            let mut kept = node.kept.lock();
             if node.events.is_expelled() || !needs(&node, host) {
                 kept.remove(&host);
                 return;
@@ -67,10 +67,10 @@ async fn stay_connected(node: Arc<Node>, host: HostId) {
         // Two hosts often learn of each other at the same moment, so the one with the higher id
         // waits for the other to connect.
         let waits = node.me > host && node.replica.read_view().is_mutual(host);
-        if waits && node.gossip.link(host).is_none() {
+        if waits && node.links.get(host).is_none() {
             sleep(MIN_BACKOFF).await;
         }
-        let link = match node.gossip.link(host) {
+        let link = match node.links.get(host) {
             None => call(&node, host).await,
             link => link,
         };
@@ -95,7 +95,7 @@ fn needs(node: &Node, host: HostId) -> bool {
         let view = node.replica.read_view();
         (view.is_neighbour(host), view.is_peer(host))
     };
-    let is_old = || node.gossip.releases.format_of(host) == Some(Format::FIRST);
+    let is_old = || node.members.releases.format_of(host) == Some(Format::FIRST);
     neighbour || member && (is_old() || node.addresses.get(host).is_some())
 }
 
@@ -112,15 +112,8 @@ pub async fn unneeded(node: &Node, connection: &Connection, host: HostId) {
 
 /// A connection with a host. If it isn't a neighbour, it is called now.
 pub async fn reach(node: &Arc<Node>, host: HostId) -> Option<Connection> {
-    match node.gossip.link(host) {
+    match node.links.get(host) {
         None if host != node.me && !node.replica.is_neighbour(host) => call(node, host).await,
         link => link,
-    }
-}
-
-/// Call this when a connection with a host has ended, or none could be made.
-pub fn unlinked(node: &Node, host: HostId) {
-    if node.gossip.link(host).is_none() {
-        node.swim(|swim, now| node.replica.view(|view| view.unlinked(swim, host, now)));
     }
 }

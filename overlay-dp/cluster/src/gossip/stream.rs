@@ -13,7 +13,6 @@ use rand::RngExt;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::state_changed;
 use crate::node::Node;
 use crate::transport::framing::{Frames, StreamError, receive, receive_within, send, send_frame};
 use crate::transport::stream_kind::{ASK, ASK_PEER, FOLLOW, OFFER_ADDRESS};
@@ -131,8 +130,8 @@ async fn lead(
             recovery::note_claim(node, from, state);
         }
         if let Some(id) = greeted.transpose()?.flatten() {
-            node.gossip.releases.heard(host, format, leader.release());
-            node.swim(|swim, now| swim.connected(id, now));
+            node.members.releases.heard(host, format, leader.release());
+            node.members.swim(|swim, now| swim.connected(id, now));
         }
         news.borrow_and_update();
         reflected.borrow_and_update();
@@ -150,7 +149,7 @@ async fn lead(
 }
 
 fn next_of(node: &Node, to: Sender, leader: &mut Leader) -> Option<Vec<u8>> {
-    let me = node.gossip.swim.lock().me();
+    let me = node.members.swim_id();
     let raft = node.raft();
     let leads = raft.as_ref().and_then(|raft| raft.leader()) == Some(node.me);
     let since = |have| {
@@ -180,7 +179,7 @@ async fn follow_once(
     let mut asking = JoinSet::new();
     loop {
         news.borrow_and_update();
-        let me = node.gossip.swim.lock().me();
+        let me = node.members.swim_id();
         while let Some(frame) = node.replica.view(|view| follower.poll(me, view)) {
             send_frame(&mut out, &frame).await?;
         }
@@ -195,15 +194,15 @@ async fn follow_once(
             .replica
             .view(|view| follower.receive(&frame, view, Instant::now()))?;
         if let Some(id) = greeted {
-            node.swim(|swim, now| swim.connected(id, now));
+            node.members.swim(|swim, now| swim.connected(id, now));
         }
         if node.replica.state_id() != before {
-            state_changed(node);
+            node.members.on_state_changed();
         }
         if follower.take_ignored_state() && (asking.is_empty() || asking.try_join_next().is_some())
         {
             asking.spawn(recovery::ask_new_manager(node.clone(), host));
         }
-        node.gossip.heard.send_replace(());
+        node.members.received.send_replace(());
     }
 }

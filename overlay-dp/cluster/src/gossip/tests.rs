@@ -32,9 +32,8 @@ async fn start(config: &Config, start: Start) -> Cluster {
 /// How many live connections each host has with each other one.
 fn links(hosts: &[Cluster]) -> Vec<usize> {
     let with = |from: &Cluster, to: &Cluster| {
-        let links = from.node.gossip.links.lock();
-        let links = links.get(&to.node.me).into_iter().flatten();
-        links.filter(|link| link.close_reason().is_none()).count()
+        let hosts = from.node.links.connected_hosts();
+        hosts.iter().filter(|host| **host == to.node.me).count()
     };
     let pairs = hosts
         .iter()
@@ -77,9 +76,9 @@ async fn a_dead_host_that_is_back_is_asked_for_its_endpoints_at_once() {
     hosts[0].refresh().await.unwrap();
     hosts[0].set_interest([network.vni].into());
 
-    let (node, peer) = (&hosts[0].node, hosts[1].node.gossip.swim.lock().me());
+    let (node, peer) = (&hosts[0].node, hosts[1].node.members.swim_id());
     let streams = node.replica.view_changed.subscribe();
-    node.swim(|swim, now| {
+    node.members.swim(|swim, now| {
         node.replica.view(|view| {
             view.down(peer.host(), now);
             view.forget(peer.host());

@@ -15,10 +15,10 @@ async fn a_certificate_is_renewed_under_traffic() {
         .await;
     let offsets = offsets.unwrap()[0];
     until("they talk", || {
-        one.cluster.node.gossip.link(two.cluster.me().id).is_some()
+        one.cluster.node.links.get(two.cluster.me().id).is_some()
     })
     .await;
-    let link = one.cluster.node.gossip.link(two.cluster.me().id).unwrap();
+    let link = one.cluster.node.links.get(two.cluster.me().id).unwrap();
     let before = [&one, &two].map(|host| host.cluster.node.tls.identity(|own| own.cert.clone()));
     for n in 0..20 {
         let endpoint = endpoint(&net, &format!("e{n}"), offsets.first + n);
@@ -49,7 +49,7 @@ async fn a_certificate_is_renewed_under_traffic() {
     let kept = crate::state::load(two._dir.path()).unwrap().unwrap();
     assert_eq!(kept.identity.cert, after[1]);
     until("they talk again", || {
-        let link = one.cluster.node.gossip.link(two.cluster.me().id);
+        let link = one.cluster.node.links.get(two.cluster.me().id);
         link.is_some_and(|link| {
             let chain = link.peer_identity().unwrap();
             let chain = chain.downcast::<Vec<rustls::pki_types::CertificateDer<'static>>>();

@@ -80,7 +80,7 @@ impl RaftTransport {
 impl Transport for RaftTransport {
     fn round_trip(&self, to: HostId) -> Duration {
         let node = self.node.get().and_then(Weak::upgrade);
-        node.map_or(Duration::ZERO, |node| node.gossip.round_trip(to))
+        node.map_or(Duration::ZERO, |node| node.links.round_trip(to))
     }
 
     async fn call(

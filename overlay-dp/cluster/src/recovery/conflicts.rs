@@ -34,7 +34,7 @@ pub fn conflicts(node: &Node) -> Vec<Conflict> {
     if claims.is_empty() {
         return Vec::new();
     }
-    let (live, me) = (node.gossip.live(), node.replica.own_record().name);
+    let (live, me) = (node.members.live(), node.replica.own_record().name);
     let described = raft.read(|machine| {
         let epoch = machine.state().version().epoch;
         claims.retain(|claim| {

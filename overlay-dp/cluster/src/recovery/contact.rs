@@ -10,6 +10,7 @@ use overlay_core::model::HostId;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::control;
 use crate::identity::pki::MANAGER_NAME;
 use crate::node::Node;
 use crate::transport::framing::StreamError;
@@ -17,7 +18,6 @@ use crate::transport::request::exchange_on;
 use crate::transport::resolve::resolve_for;
 use crate::transport::wire::{Request, RequestEnvelope, Response};
 use crate::transport::{self, PATIENCE};
-use crate::{control, gossip};
 
 /// How long a host that has started waits for the others before it trusts its stored state.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,7 +72,7 @@ pub async fn find_managers(node: Arc<Node>, given: Option<String>, name: Option<
 /// A worker needs most managers. A manager looks for all: two that reach only a third one keep
 /// taking the lead from each other.
 fn reaches_managers(node: &Node) -> bool {
-    let is_reached = |id| id == node.me || node.gossip.link(id).is_some();
+    let is_reached = |id| id == node.me || node.links.get(id).is_some();
     node.replica.state(|state| {
         let reached = state.managers().filter(|host| is_reached(host.id)).count();
         match node.raft() {
@@ -120,7 +120,7 @@ async fn ask_for_moved(node: &Node, addr: SocketAddr) {
 /// On a manager, waits until all hosts have named their state, and compares these.
 async fn all_heard(node: &Node) {
     let Some(raft) = node.raft() else { return };
-    let is_heard = |id| id == node.me || node.gossip.releases.format_of(id).is_some();
+    let is_heard = |id| id == node.me || node.members.releases.format_of(id).is_some();
     while !node
         .replica
         .state(|state| state.hosts().all(|host| is_heard(host.id)))
@@ -149,7 +149,7 @@ pub async fn ask_new_manager(node: Arc<Node>, host: HostId) {
 async fn catch_up(node: &Arc<Node>, addr: SocketAddr) -> bool {
     match ask(node, addr, Request::ClusterState).await {
         // Only a signed update says that it was made for this host's state.
-        Ok(Response::Done { news, .. }) => news.proof.is_none() || gossip::take_news(node, news),
+        Ok(Response::Done { news, .. }) => news.proof.is_none() || node.members.apply_update(news),
         Ok(_) => false,
         Err(error) => {
             tracing::debug!(%addr, %error, "can't ask for the cluster state");

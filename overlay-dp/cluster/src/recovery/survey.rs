@@ -144,7 +144,7 @@ impl Surveyor {
         let socket = socket.ok_or_else(|| Error::NoCluster(node.dir.clone()))?;
         Ok(Surveyor {
             node: Some(node.clone()),
-            alive: Arc::new(node.gossip.live()),
+            alive: Arc::new(node.members.live()),
             ..node
                 .tls
                 .identity(|identity| Surveyor::new(socket, identity))?

@@ -109,7 +109,7 @@ async fn merge_missed(node: &Arc<Node>, raft: &Raft) -> bool {
 fn check_delivery(node: &Node, survey: &Survey, machine: &StateMachine, claim: &Claim) {
     let (table, host) = (&node.recovery.claims, claim.from.host);
     let Some(witness) = survey.witnesses.get(&host) else {
-        if !node.gossip.live().contains(&host) {
+        if !node.members.live().contains(&host) {
             table.update(claim, None);
         }
         return;

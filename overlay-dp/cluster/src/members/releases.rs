@@ -7,8 +7,8 @@ use overlay_core::model::HostId;
 use parking_lot::Mutex;
 use serde::Serialize;
 
+use super::Members;
 use crate::error::Error;
-use crate::node::Node;
 
 /// How many hosts an error message names at most.
 const NAMED: usize = 8;
@@ -18,6 +18,7 @@ const NAMED: usize = 8;
 pub struct Releases(Mutex<BTreeMap<HostId, (Format, String)>>);
 
 impl Releases {
+    /// Records what a host has said in its greeting.
     pub fn heard(&self, host: HostId, format: Format, release: &str) {
         self.0.lock().insert(host, (format, release.to_owned()));
     }
@@ -34,7 +35,7 @@ impl Releases {
     }
 }
 
-impl Node {
+impl Members {
     /// Refuses a request or command that needs a format which other hosts don't know yet.
     ///
     /// # Errors
@@ -64,7 +65,7 @@ impl Node {
             return Vec::new();
         }
         let neighbours = self.replica.read_view().neighbours();
-        let heard = self.gossip.releases.0.lock();
+        let heard = self.releases.0.lock();
         self.replica.state(|state| {
             let others = state.hosts().filter(|host| host.id != self.me);
             let others = others.filter_map(|host| match heard.get(&host.id) {

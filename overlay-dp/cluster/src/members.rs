@@ -1,0 +1,262 @@
+//! Which members are alive, by SWIM, and what follows from updates of the cluster state. The
+//! connections that this relies on are served by `gossip`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_core::cluster_state::SignedUpdate;
+use overlay_core::model::{Host, HostId};
+use overlay_gossip::Swim;
+use overlay_gossip::swim::{Id, Liveness, Output};
+use parking_lot::Mutex;
+use quinn::Connection;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, sleep_until};
+
+use crate::api::{Incarnations, Member, MemberState};
+use crate::refusals::Refusals;
+use crate::state::replica::Replica;
+use crate::transport::paths::PathLayer;
+use links::Links;
+use releases::Releases;
+
+pub mod links;
+pub mod releases;
+pub mod subscription;
+
+/// How long a restarted host has to publish its endpoints again.
+const SETTLE: Duration = Duration::from_secs(5);
+
+/// The failure detector, and the members' releases. `swim` is locked before any other lock.
+pub struct Members {
+    me: HostId,
+    refusals: Arc<Refusals>,
+    replica: Arc<Replica>,
+    paths: Arc<PathLayer>,
+    links: Arc<Links>,
+    swim: Mutex<Swim>,
+    /// Signals that SWIM's next deadline may have changed.
+    timer: Notify,
+    /// The release that each host runs.
+    pub releases: Releases,
+    /// Identifies this start of the host, and the previous one.
+    pub incarnations: Incarnations,
+    /// Signals that another host has sent something.
+    pub received: watch::Sender<()>,
+}
+
+impl Members {
+    /// Creates the part from those that it uses.
+    pub fn new(
+        me: HostId,
+        incarnations: Incarnations,
+        refusals: &Arc<Refusals>,
+        replica: &Arc<Replica>,
+        paths: &Arc<PathLayer>,
+        links: &Arc<Links>,
+    ) -> Arc<Members> {
+        Arc::new(Members {
+            me,
+            refusals: refusals.clone(),
+            replica: replica.clone(),
+            paths: paths.clone(),
+            links: links.clone(),
+            swim: Mutex::new(Swim::new(
+                Id::new(me, incarnations.current),
+                StdRng::from_rng(&mut rand::rng()),
+            )),
+            timer: Notify::new(),
+            releases: Releases::default(),
+            incarnations,
+            received: watch::Sender::new(()),
+        })
+    }
+
+    /// SWIM's view of the other hosts, as far as it has met them, and the reflector's of the rest.
+    fn states(&self) -> BTreeMap<HostId, MemberState> {
+        let swim = self.swim.lock();
+        let states = swim.states().map(|(host, state)| match state {
+            Liveness::Alive => (host, MemberState::Alive),
+            Liveness::Suspect => (host, MemberState::Suspect),
+            Liveness::Down => (host, MemberState::Down),
+        });
+        let view = self.replica.read_view();
+        let reported = view.reported_down().map(|host| (host, MemberState::Down));
+        let mut all: BTreeMap<HostId, MemberState> = reported.collect();
+        all.extend(states);
+        all
+    }
+
+    /// The other hosts that are considered alive.
+    pub fn live(&self) -> BTreeSet<HostId> {
+        let states = self.states();
+        let alive = states
+            .iter()
+            .filter(|(_, state)| **state != MemberState::Down);
+        let mut live: BTreeSet<HostId> = alive.map(|(host, _)| *host).collect();
+        // A host that SWIM hasn't met yet may already be connected.
+        let connected = self.links.connected_hosts().into_iter();
+        live.extend(connected.filter(|host| !states.contains_key(host)));
+        live
+    }
+
+    /// All hosts, with the addresses that they advertise.
+    pub fn list(&self) -> Vec<Member> {
+        let me = self.me;
+        let (state, neighbours) = {
+            let view = self.replica.read_view();
+            (view.state().clone(), view.neighbours())
+        };
+        let states = self.states();
+        let member = |host: Host| {
+            let neighbour = neighbours.contains(&host.id);
+            // This host doesn't ask hosts that it doesn't depend on whether they are alive.
+            let unheard = match neighbour {
+                true => MemberState::Down,
+                false => MemberState::Alive,
+            };
+            let rtt = self.links.get(host.id).map(|link| link.rtt());
+            let version = match host.id == me {
+                true => Some(env!("CARGO_PKG_VERSION").to_owned()),
+                false => self.releases.of(host.id),
+            };
+            Member {
+                me: host.id == me,
+                format: self.releases.format_of(host.id),
+                state: states.get(&host.id).copied().unwrap_or(unheard),
+                neighbour,
+                advertised: host.vtep,
+                host,
+                rtt,
+                version,
+            }
+        };
+        state.hosts().cloned().map(member).collect()
+    }
+
+    /// This host's identity in SWIM.
+    pub fn swim_id(&self) -> Id {
+        self.swim.lock().me()
+    }
+
+    /// Calls SWIM, and carries out what it asks for.
+    pub fn swim<R>(&self, act: impl FnOnce(&mut Swim, Instant) -> R) -> R {
+        let now = Instant::now();
+        let mut packets = Vec::new();
+        let result = {
+            let mut swim = self.swim.lock();
+            let deadline = swim.deadline();
+            let result = act(&mut swim, now);
+            if swim.deadline() != deadline {
+                self.timer.notify_one();
+            }
+            while let Some(output) = swim.poll() {
+                match output {
+                    Output::Up(host) => self.replica.publish_if(|view| view.up(host)),
+                    Output::Down(host) => self.replica.view(|view| view.down(host, now)),
+                    Output::Silent { host, found } => {
+                        let concerned = self.replica.view(|view| view.concerned(host, found));
+                        swim.warn(host, &concerned);
+                    }
+                    Output::Send(host, packet) => packets.push((host, packet)),
+                }
+            }
+            result
+        };
+        for (host, packet) in packets {
+            if let Some(connection) = self.links.get(host) {
+                // SWIM copes with lost packets.
+                let _ = connection.send_datagram(packet);
+            }
+        }
+        result
+    }
+
+    /// Applies an update of the cluster state, from a manager or from this host's own Raft. Returns
+    /// false if it was made for another state than this host has now.
+    pub fn apply_update(&self, news: SignedUpdate) -> bool {
+        let taken = self
+            .replica
+            .view(|view| view.take_state(news, Instant::now()));
+        match taken {
+            Ok(true) => self.on_state_changed(),
+            Ok(false) => {}
+            // A manager's gossip stream will bring what is missing.
+            Err(gap) => tracing::debug!(%gap, "cluster state"),
+        }
+        taken.is_ok()
+    }
+
+    /// Acts on a new cluster state. Hosts that are no longer members are cut off at once.
+    pub fn on_state_changed(&self) {
+        let left = self.replica.take_removed();
+        for host in left {
+            self.swim(|swim, _| swim.forget(host));
+            self.paths.remove_soon(host);
+            self.links.disconnect(host);
+        }
+        self.replica.view_changed.send_replace(());
+        self.replica.changed.send_replace(());
+    }
+
+    /// Drives SWIM's timers.
+    pub async fn run_timers(self: Arc<Self>) {
+        loop {
+            let deadline = self.swim.lock().deadline();
+            let idle = Instant::now() + Duration::from_secs(60);
+            tokio::select! {
+                () = sleep_until(deadline.unwrap_or(idle).into()) => {
+                    let round_trip = |host| self.links.round_trip(host);
+                    let neighbours = |host| self.replica.state(|state| state.neighbours(host));
+                    self.swim(|swim, now| swim.tick(now, round_trip, neighbours));
+                }
+                () = self.timer.notified() => {}
+            }
+        }
+    }
+
+    /// Does what is due at certain times: settles this host's endpoints, and expires those of hosts
+    /// that are down.
+    pub async fn run_clock(self: Arc<Self>) {
+        let started = Instant::now();
+        loop {
+            sleep(Duration::from_millis(250)).await;
+            if started.elapsed() >= SETTLE {
+                self.replica.publish_if(|view| view.own.settle());
+            }
+            self.replica.view(|view| view.expire(Instant::now()));
+        }
+    }
+
+    /// Passes a connection's datagrams to SWIM, until it ends.
+    pub async fn receive_datagrams(
+        &self,
+        connection: &Connection,
+        host: HostId,
+    ) -> quinn::ConnectionError {
+        loop {
+            let packet = match connection.read_datagram().await {
+                Ok(packet) => packet,
+                Err(ended) => return ended,
+            };
+            let taken = self.swim(|swim, now| {
+                let view = self.replica.read_view();
+                let known = |id| id == self.me || view.is_peer(id);
+                swim.receive(host, &packet, known, now)
+            });
+            if taken.is_err() {
+                self.refusals.packets.increment();
+            }
+        }
+    }
+
+    /// Call this when a connection with a host has ended, or none could be made.
+    pub fn on_disconnected(&self, host: HostId) {
+        if self.links.get(host).is_none() {
+            self.swim(|swim, now| self.replica.view(|view| view.unlinked(swim, host, now)));
+        }
+    }
+}
