@@ -93,7 +93,7 @@ impl Cluster {
 
     /// Why this manager can't store changes, if it is one and can't.
     pub fn storage_problem(&self) -> Option<String> {
-        self.node.raft()?.status().stopped
+        self.node.raft.get()?.status().stopped
     }
 
     /// Numbers of refused messages and connections.
@@ -163,7 +163,7 @@ impl Cluster {
     /// Same as [`Cluster::control`], but a worker asks a manager instead of estimating.
     pub async fn control_now(&self) -> ControlStatus {
         let known = self.control();
-        if self.node.raft().is_some() {
+        if self.node.raft.get().is_some() {
             return known;
         }
         // A handshake and a request, with room for lost packets.
@@ -185,7 +185,7 @@ impl Cluster {
             let managers: Vec<HostId> = state.managers().map(|host| host.id).collect();
             (state.version(), managers)
         });
-        let (leader, quorum) = match self.node.raft() {
+        let (leader, quorum) = match self.node.raft.get() {
             Some(raft) => {
                 let status = raft.status();
                 (status.leader, status.quorum)

@@ -2,13 +2,11 @@
 //! manager; if only the leader can handle it, the others answer with the leader's address.
 
 pub mod admit;
-pub mod audit;
 pub mod client;
-pub mod guard;
 pub mod join;
 pub mod placement;
 pub mod server;
 
-pub use client::{Origin, ask, ask_as, exchange, leader, nonsense, reach, voters};
+pub use client::{Origin, ask, ask_as, exchange, leader, nonsense, voters};
 pub use join::{find_manager, join, rejoin};
-pub use server::{RequestError, accepted, answer};
+pub use server::{accepted, answer};

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use quinn::Endpoint;
 use tokio::time::timeout;
 
-use crate::control::guard;
 use crate::identity::pki::{self, ForeignCert, Identity, MANAGER_NAME, Presented};
 use crate::identity::protocol::GOSSIP;
+use crate::managers::guard;
 use crate::node::Node;
 use crate::transport;
 

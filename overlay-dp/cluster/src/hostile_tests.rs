@@ -117,7 +117,7 @@ fn endpoint(network: &Network, name: &str, offset: u32) -> Endpoint {
 }
 
 fn authority(manager: &Host) -> Authority {
-    let raft = manager.cluster.node.raft().unwrap();
+    let raft = manager.cluster.node.raft.get().unwrap();
     raft.read(|state| Authority {
         cert: state.secrets().ca_cert.clone(),
         key: state.secrets().ca_key.clone(),

@@ -20,7 +20,6 @@
 #![forbid(unsafe_code)]
 
 mod api;
-mod backups;
 mod cluster;
 mod control;
 mod error;
@@ -38,6 +37,7 @@ mod peer_addresses;
 mod peers;
 mod recovery;
 mod refusals;
+mod roles;
 mod start;
 mod state;
 mod tasks;
@@ -47,16 +47,17 @@ pub use api::{
     Announcements, CONTROL_PORT, Config, ControlStatus, Counters, Event, Incarnations, Member,
     MemberState, Start,
 };
-pub use backups::{AutomaticBackup, check_backup_is_current, describe_backup};
 pub use cluster::Cluster;
 pub use control::find_manager;
-pub use control::guard::RoleChange;
 pub use error::{Error, TokenError};
 pub use foreign::Mismatch;
 pub use identity::token::{Token, redact};
+pub use managers::backups::AutomaticBackup;
+pub use managers::guard::RoleChange;
 pub use members::subscription::NetworkSubscription;
 pub use overlay_raft::{BACKUP_MAGIC, Quorum};
 pub use peers::PeerRequest;
+pub use recovery::backup_check::{check_backup_is_current, describe_backup};
 pub use recovery::{Conflict, RecoverOptions, RecoveryReport};
 pub use state::file::replace as replace_file;
 pub use state::journal::Journal;

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use overlay_core::model::HostId;
-use overlay_raft::Raft;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -16,6 +15,10 @@ use crate::error::Error;
 use crate::foreign::{self, Call, Sightings};
 use crate::identity::pki::Identity;
 use crate::identity::protocol::{CONTROL, PATH, SESSION, SURVEY};
+use crate::managers::RaftSlot;
+use crate::managers::backups::Backups;
+use crate::managers::connector::Connector;
+use crate::managers::guard::QuorumGuard;
 use crate::members::Members;
 use crate::members::links::Links;
 use crate::nat_paths::handshake;
@@ -34,7 +37,7 @@ use crate::transport::paths::PathLayer;
 use crate::transport::paths::streams::RelayStreams;
 use crate::transport::sockets::{Arrival, Sockets};
 use crate::transport::tls::{Tls, TlsConfigs};
-use crate::{control, gossip, managers, peers};
+use crate::{control, gossip, peers};
 
 /// Maximum number of concurrent requests without a certificate.
 const JOINS: usize = 16;
@@ -43,14 +46,8 @@ pub struct Node {
     pub me: HostId,
     /// The state directory.
     pub dir: PathBuf,
-    /// Only set on managers.
-    raft: Mutex<Option<Raft>>,
     /// The manager that last carried out what only the leader can.
     leader: Mutex<Option<HostId>>,
-    /// Held while `raft` is opened, closed or replaced.
-    pub role: tokio::sync::Mutex<()>,
-    /// Held by the leader from the check of a change of membership until that is applied.
-    pub membership: tokio::sync::Mutex<()>,
     pub recovery: Recovery,
     /// The hosts with which a task keeps this one connected.
     pub kept: Mutex<BTreeSet<HostId>>,
@@ -77,6 +74,10 @@ pub struct Node {
     pub private: Arc<PrivateAddresses>,
     pub links: Arc<Links>,
     pub members: Arc<Members>,
+    pub raft: Arc<RaftSlot>,
+    pub connector: Arc<Connector>,
+    pub guard: Arc<QuorumGuard>,
+    pub backups: Arc<Backups>,
 }
 
 impl Node {
@@ -119,13 +120,24 @@ impl Node {
         });
         let links = Arc::<Links>::default();
         let members = Members::new(me, incarnations, &refusals, &replica, &paths, &links);
+        let raft = Arc::<RaftSlot>::default();
+        let connector = Arc::new(Connector {
+            tls: tls.clone(),
+            dialer: dialer.clone(),
+            links: links.clone(),
+            members: members.clone(),
+        });
+        let guard = QuorumGuard::new(&members);
+        let backups = Arc::new(Backups {
+            me,
+            dir: dir.clone(),
+            replica: replica.clone(),
+            raft: raft.clone(),
+        });
         let node = Arc::new(Node {
             me,
             dir,
-            raft: Mutex::default(),
             leader: Mutex::new(None),
-            role: tokio::sync::Mutex::default(),
-            membership: tokio::sync::Mutex::default(),
             recovery: Recovery::default(),
             kept: Mutex::default(),
             foreign: Sightings::default(),
@@ -148,6 +160,10 @@ impl Node {
             private,
             links,
             members,
+            raft,
+            connector,
+            guard,
+            backups,
         });
         node.tasks.spawn(node.clone().dispatch(arrivals));
         Ok((node, receiver))
@@ -173,8 +189,7 @@ impl Node {
     /// Ends all tasks, closes the sockets and saves the cluster state.
     pub async fn shut_down(&self) {
         self.tasks.stop();
-        let raft = self.raft.lock().take();
-        if let Some(raft) = raft {
+        if let Some(raft) = self.raft.replace(None) {
             raft.shutdown().await;
         }
         self.links.clear();
@@ -196,19 +211,6 @@ impl Node {
         self.saver.save_identity(identity.clone()).await?;
         self.sockets.set_identity(tls)?;
         Ok(())
-    }
-
-    pub fn raft(&self) -> Option<Raft> {
-        self.raft.lock().clone()
-    }
-
-    pub fn set_raft(self: &Arc<Self>, raft: Option<Raft>) {
-        if let Some(raft) = raft.clone() {
-            self.tasks.spawn(managers::follow(self.clone(), raft));
-        }
-        // The previous one may close its file when it is dropped, so the lock goes first.
-        let previous = std::mem::replace(&mut *self.raft.lock(), raft);
-        drop(previous);
     }
 
     pub fn leader(&self) -> Option<HostId> {

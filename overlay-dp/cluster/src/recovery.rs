@@ -7,6 +7,7 @@
 //! starts a new epoch (`takeover.rs`). Hosts that were missed are merged when they return
 //! (`watch.rs`). All decisions are overlay-core's.
 
+pub mod backup_check;
 pub mod claims;
 pub mod conflicts;
 pub mod contact;

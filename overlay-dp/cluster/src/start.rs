@@ -14,19 +14,20 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::api::{Config, Event, Incarnations, Start};
-use crate::backups::{self, read_backup};
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::identity::protocol::GOSSIP;
 use crate::identity::token::Token;
 use crate::identity::{new_secrets, pki};
-use crate::managers::{self, RaftTransport};
+use crate::managers::backups::{self, read_backup};
+use crate::managers::raft_transport::RaftTransport;
+use crate::managers::{self, audit};
 use crate::node::Node;
 use crate::peer_addresses::SavedPeers;
 use crate::recovery::{self, Outcome};
 use crate::state::{self, Store, Stored};
 use crate::transport::{self, CloseReason};
-use crate::{control, gossip, nat_paths};
+use crate::{control, gossip, nat_paths, roles};
 
 /// How long to look for another host with the same certificate after this host's address has
 /// changed. That host may just be starting too.
@@ -302,8 +303,8 @@ async fn run(
         current: stored.incarnation,
     };
     let (node, receiver) = Node::new(&config, stored, store, incarnations, kept.clone())?;
-    wire.serve(&node);
-    node.set_raft(raft);
+    wire.serve(&node.connector);
+    roles::set_raft(&node, raft);
     node.sockets.open_gossip(gossip.clone())?;
     if let Some(control) = control {
         node.sockets.open_control(control)?;
@@ -316,10 +317,10 @@ async fn run(
     node.tasks.spawn(gossip::keep_all(node.clone()));
     node.tasks.spawn(node.members.clone().run_timers());
     node.tasks.spawn(node.members.clone().run_clock());
-    node.tasks.spawn(managers::keep_role(node.clone()));
-    node.tasks.spawn(managers::announce(node.clone()));
+    node.tasks.spawn(roles::keep_role(node.clone()));
+    node.tasks.spawn(roles::announce(node.clone()));
     node.tasks.spawn(node.saver.clone().run());
-    node.tasks.spawn(backups::run(node.clone()));
+    node.tasks.spawn(node.backups.clone().run());
     node.tasks.spawn(node.addresses.clone().run());
     node.tasks.spawn(gossip::keep_private(node.clone()));
     node.tasks.spawn(recovery::watch(node.clone()));
@@ -330,7 +331,7 @@ async fn run(
         Origin::Managers => node.recovery.set_synced(),
         Origin::Disk => node.tasks.spawn(recovery::first_sync(node.clone())),
         Origin::Backup(outcome) => {
-            control::audit::log_takeover(&node, "cluster.restore", None);
+            audit::log_takeover(&node.replica, "cluster.restore", None);
             node.recovery.finish(outcome);
             node.recovery.set_synced();
         }

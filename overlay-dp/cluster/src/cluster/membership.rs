@@ -9,12 +9,13 @@ use overlay_raft::Quorum;
 use tokio::time::sleep;
 
 use super::Cluster;
-use crate::control::guard::{self, RoleChange};
 use crate::control::{self, ask};
 use crate::error::Error;
+use crate::managers::backups;
+use crate::managers::guard::{self, RoleChange};
 use crate::state::{self, leaving};
+use crate::transport;
 use crate::transport::wire::Request;
-use crate::{backups, transport};
 
 /// How long a host may take to change its role.
 const ROLE_CHANGE: Duration = Duration::from_secs(20);
@@ -24,7 +25,7 @@ const FAREWELL: Duration = Duration::from_millis(200);
 impl Cluster {
     /// The voters, divided by whether they answer. `None` unless this host leads them.
     pub fn quorum(&self) -> Option<Quorum> {
-        self.node.raft()?.quorum()
+        self.node.raft.get()?.quorum()
     }
 
     /// The managers, divided by whether gossip sees them alive. This misses a closed control port,
@@ -125,7 +126,7 @@ impl Cluster {
     async fn move_sockets(&self, vtep: IpAddr, local: IpAddr) -> Result<(), Error> {
         let (node, info) = (&self.node, self.node.own.info());
         let gossip = transport::bind(SocketAddr::new(local, info.gossip_port), "--gossip-port")?;
-        let control = match node.raft() {
+        let control = match node.raft.get() {
             Some(_) => {
                 let addr = SocketAddr::new(local, info.control_port);
                 Some(transport::bind(addr, "--control-port")?)
@@ -151,7 +152,7 @@ impl Cluster {
     pub async fn prepare_to_leave(&self) -> Result<(), Error> {
         let me = self.node.me;
         let others = self.state(|state| state.managers().any(|host| host.id != me));
-        let demoted = match (self.node.replica.is_manager(me), self.node.raft()) {
+        let demoted = match (self.node.replica.is_manager(me), self.node.raft.get()) {
             (true, _) if !others => return self.state(|it| leaving::check_last_copy(it, me)),
             (true, _) => self.set_role(me, false, false).await,
             // An earlier demotion may still need this host's vote.
@@ -182,7 +183,7 @@ impl Cluster {
         sleep(FAREWELL).await;
         let node = node.clone();
         self.shutdown().await;
-        let _role = node.role.lock().await;
+        let _role = node.raft.lifecycle.lock().await;
         // The state file goes last: a Raft store without one is taken for an incomplete copy.
         backups::remove_all(&node.dir)?;
         state::remove_raft(&node.dir)?;
@@ -196,7 +197,7 @@ impl Cluster {
 
     async fn say_farewell(&self) -> Result<(), Error> {
         let node = &self.node;
-        if node.raft().is_some() && node.replica.is_manager(node.me) {
+        if node.raft.get().is_some() && node.replica.is_manager(node.me) {
             self.set_role(node.me, false, true).await?;
         }
         node.events.set_leaving();

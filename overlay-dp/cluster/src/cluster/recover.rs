@@ -1,9 +1,9 @@
 //! Conflicts between histories of the cluster state, and the recovery from them.
 
 use super::Cluster;
-use crate::control::audit;
 use crate::error::Error;
 use crate::foreign::{self, Mismatch};
+use crate::managers::audit;
 use crate::recovery::{self, Conflict, RecoverOptions, RecoveryReport};
 
 impl Cluster {
@@ -52,7 +52,7 @@ impl Cluster {
             let is_forced = options.force;
             let outcome = recovery::recover(&node, options).await;
             if is_forced && outcome.as_ref().is_ok_and(|report| report.needed) {
-                audit::log_takeover(&node, "cluster.recover", caller);
+                audit::log_takeover(&node.replica, "cluster.recover", caller);
             }
             let _ = done.send(outcome);
         });

@@ -7,10 +7,10 @@ use overlay_core::format::Only;
 use tokio::time::timeout;
 
 use super::Cluster;
-use crate::backups::{self, AutomaticBackup};
 use crate::error::Error;
 use crate::identity::pki::{Identity, wall_clock};
 use crate::identity::token::{Token, new_secret};
+use crate::managers::backups::{self, AutomaticBackup};
 use crate::state;
 use crate::transport::wire::Request;
 
@@ -115,7 +115,7 @@ impl Cluster {
     /// Returns an error if this host isn't a manager.
     pub async fn backup(&self) -> Result<Vec<u8>, Error> {
         self.catch_up().await;
-        let raft = self.node.raft().ok_or_else(|| self.not_manager())?;
+        let raft = self.node.raft.get().ok_or_else(|| self.not_manager())?;
         raft.backup().map_err(|error| Error::Raft {
             path: state::raft_dir(&self.node.dir),
             problem: error.to_string(),
@@ -130,7 +130,7 @@ impl Cluster {
     /// Waits until this manager's copy includes everything agreed on so far, or [`CATCH_UP`] is
     /// over.
     pub(super) async fn catch_up(&self) {
-        if let Some(raft) = self.node.raft()
+        if let Some(raft) = self.node.raft.get()
             && let Ok(Err(error)) = timeout(CATCH_UP, raft.ensure_linear()).await
         {
             tracing::debug!(%error, "this host's cluster state may be out of date");
@@ -138,7 +138,7 @@ impl Cluster {
     }
 
     pub(super) fn secret<R>(&self, look: impl FnOnce(&Secrets) -> R) -> Result<R, Error> {
-        let raft = self.node.raft();
+        let raft = self.node.raft.get();
         let read = raft.and_then(|raft| raft.read(|state| look(state.secrets())));
         read.ok_or_else(|| self.not_manager())
     }

@@ -9,11 +9,11 @@ use overlay_raft::{ProposeError, Raft};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-use super::audit;
-use super::server::{RequestError, denied, is_manager, read, too_old};
 use crate::api::HostInfo;
 use crate::identity::pki::{self, Authority};
 use crate::identity::token::Secret;
+use crate::managers::audit;
+use crate::managers::request_error::{RequestError, denied, is_manager, read, too_old};
 use crate::node::Node;
 use crate::recovery;
 use crate::transport::wire::Response;

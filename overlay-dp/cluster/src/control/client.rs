@@ -11,20 +11,16 @@ use overlay_core::cluster_state::{Refusal, Reply};
 use overlay_core::format::Format;
 use overlay_core::model::{Host, HostId};
 use overlay_raft::{Caller, RequestId};
-use quinn::Connection;
 use tokio::time::{Instant, sleep};
 
 use super::server;
 use crate::error::Error;
 use crate::node::Node;
 use crate::transport::framing::StreamError;
-use crate::transport::request::{exchange_on, while_alive};
+use crate::transport::request::exchange_on;
 use crate::transport::wire::{Leader, Request, RequestEnvelope, Response, Route};
 use crate::transport::{self, Sender};
 
-/// How long to wait for a connection before trying the next manager, unless gossip says that this
-/// one is alive.
-const CONNECT: Duration = Duration::from_secs(1);
 /// How long to keep trying: a base, plus a number of round trips to the farthest manager. Together
 /// they are longer than an election takes.
 const IN_ALL: (Duration, u32) = (Duration::from_secs(5), 12);
@@ -247,7 +243,11 @@ fn order(node: &Node) -> Vec<Host> {
     let mut managers: Vec<Host> = node
         .replica
         .state(|state| state.managers().cloned().collect());
-    let (good, live, own) = (node.leader(), node.members.live(), node.raft().is_some());
+    let (good, live, own) = (
+        node.leader(),
+        node.members.live(),
+        node.raft.get().is_some(),
+    );
     managers.retain(|host| own || host.id != node.me);
     managers.sort_by_key(|host| {
         let (mine, alive) = (host.id == node.me, live.contains(&host.id));
@@ -305,7 +305,7 @@ async fn attempt(
                 .await,
             ));
         }
-        let connection = reach(node, id, addr).await?;
+        let connection = node.connector.connect(id, addr).await?;
         format = transport::format(&connection);
         sent = Some(format);
         Ok((format, exchange_on(&connection, ask).await?))
@@ -317,12 +317,4 @@ async fn attempt(
         return Err(Failed { error, sent });
     }
     called.map_err(|error| Failed { error, sent })
-}
-
-/// Connects to a manager, and keeps trying while gossip says that it is alive. Each request gets a
-/// new connection, because an old one may lead to a process that has since restarted.
-pub async fn reach(node: &Node, id: HostId, addr: SocketAddr) -> Result<Connection, StreamError> {
-    let connecting = node.dialer.dial(id, addr, node.tls.control_client());
-    let lives = || node.members.live().contains(&id);
-    while_alive(CONNECT, lives, connecting).await?
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use overlay_core::cluster_state::{self, Command, LeaseRequest, Version};
+use overlay_core::cluster_state::{self, Command, LeaseRequest};
 use overlay_core::format::{EncodeError, Format, Only};
 use overlay_core::model::HostId;
 use overlay_raft::{ProposeError, Raft};
@@ -13,9 +13,10 @@ use tokio::time::timeout;
 
 use super::admit::{check_can_manage, check_info, join, rejoin, renew};
 use super::placement::is_behind_nat;
-use super::{audit, guard, reach};
 use crate::identity::pki;
 use crate::identity::token::new_secret;
+use crate::managers::audit;
+use crate::managers::request_error::{RequestError, denied, is_manager, read, too_old};
 use crate::node::Node;
 use crate::recovery::{self, Access};
 use crate::transport::framing::{StreamError, receive_within, send};
@@ -142,41 +143,12 @@ async fn serve(
     Ok(())
 }
 
-/// The refusal for a host that is too old for the cluster state.
-pub(super) fn too_old(needed: Format) -> String {
-    format!(
-        "this cluster uses features of overlay-dp {}: upgrade this host first",
-        needed.release()
-    )
-}
-
-/// Why a request isn't carried out.
-pub enum RequestError {
-    Raft(ProposeError),
-    Denied(String),
-    NotAMember(Version),
-    /// The managers' state conflicts with that of a host.
-    Conflict(String),
-    /// The request may succeed in a moment.
-    NotYet(&'static str),
-}
-
-impl From<ProposeError> for RequestError {
-    fn from(error: ProposeError) -> RequestError {
-        RequestError::Raft(error)
-    }
-}
-
-pub(super) fn denied(text: impl Into<String>) -> RequestError {
-    RequestError::Denied(text.into())
-}
-
 /// Answers a request of the host that the client's certificate names.
 pub async fn answer(node: &Arc<Node>, from: Sender, ask: RequestEnvelope) -> Response {
     // A new manager has no cluster state until the others have sent it.
     let is_raft = matches!(ask.request, Request::Raft(_));
     let ready = |raft: &Raft| is_raft || raft.read(|_| ()).is_some();
-    let Some(raft) = node.raft().filter(ready) else {
+    let Some(raft) = node.raft.get().filter(ready) else {
         return Response::NotLeader(None);
     };
     let is_manager = node.replica.is_manager(from.host);
@@ -201,7 +173,7 @@ async fn answer_joiner(
     format: Format,
     mut ask: RequestEnvelope,
 ) -> Response {
-    let Some(raft) = node.raft().filter(|raft| raft.read(|_| ()).is_some()) else {
+    let Some(raft) = node.raft.get().filter(|raft| raft.read(|_| ()).is_some()) else {
         return Response::NotLeader(None);
     };
     if let Request::Join { info, .. } | Request::Rejoin { info, .. } = &mut ask.request
@@ -222,7 +194,8 @@ async fn answer_joiner(
     match leader.and_then(|id| locate(&raft, id)) {
         // The joiner may reach no other manager than this one.
         Some(Leader { id, addr }) if has_paths && format >= Format::SIGNED => {
-            let passed = async { exchange_on(&reach(node, id, addr).await?, &ask).await };
+            let passed =
+                async { exchange_on(&node.connector.connect(id, addr).await?, &ask).await };
             match passed.await {
                 Ok(Response::NotLeader(_)) | Err(_) => Response::NoQuorum,
                 Ok(response) => response,
@@ -279,21 +252,6 @@ fn locate(raft: &Raft, id: HostId) -> Option<Leader> {
         Some(Leader { id, addr })
     })
     .flatten()
-}
-
-/// Reads this manager's copy of the cluster state, which must not be empty.
-pub(super) fn read<R>(
-    raft: &Raft,
-    look: impl FnOnce(&cluster_state::StateMachine) -> R,
-) -> Result<R, RequestError> {
-    let nothing = RequestError::Raft(ProposeError::NotLeader(None));
-    raft.read(look).ok_or(nothing)
-}
-
-pub(super) fn is_manager(raft: &Raft, host: HostId) -> Result<bool, RequestError> {
-    read(raft, |state| {
-        state.state().host(host).is_some_and(|host| host.manager)
-    })
 }
 
 /// Handles a Raft message. Besides managers, it may come from a host that is just being demoted.
@@ -367,7 +325,7 @@ async fn member(
     node.members
         .check_known_everywhere(&request)
         .map_err(|error| denied(error.to_string()))?;
-    let _membership = guard::check(node, raft, from, &request, force).await?;
+    let _membership = node.guard.check(raft, from, &request, force).await?;
     let command = match request {
         Request::Join { .. } | Request::Rejoin { .. } => {
             return Err(denied("this host is already a member"));

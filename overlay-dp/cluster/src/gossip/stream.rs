@@ -150,7 +150,7 @@ async fn lead(
 
 fn next_of(node: &Node, to: Sender, leader: &mut Leader) -> Option<Vec<u8>> {
     let me = node.members.swim_id();
-    let raft = node.raft();
+    let raft = node.raft.get();
     let leads = raft.as_ref().and_then(|raft| raft.leader()) == Some(node.me);
     let since = |have| {
         let raft = raft

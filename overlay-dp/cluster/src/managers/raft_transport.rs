@@ -13,8 +13,7 @@ use parking_lot::Mutex;
 use quinn::Connection;
 use tokio::sync::Notify;
 
-use crate::control;
-use crate::node::Node;
+use super::connector::Connector;
 use crate::transport::framing::{StreamError, receive, send};
 use crate::transport::request::Pulse;
 use crate::transport::wire::{Request, RequestEnvelope, Response};
@@ -27,7 +26,7 @@ const STALE: Duration = Duration::from_secs(1);
 /// Connections to the other managers.
 #[derive(Default)]
 pub struct RaftTransport {
-    node: OnceLock<Weak<Node>>,
+    connector: OnceLock<Weak<Connector>>,
     peers: Mutex<BTreeMap<HostId, Arc<Peer>>>,
 }
 
@@ -67,9 +66,9 @@ impl RaftTransport {
         Arc::default()
     }
 
-    /// Sets the host from which connections are made.
-    pub fn serve(&self, node: &Arc<Node>) {
-        let _ = self.node.set(Arc::downgrade(node));
+    /// Sets how connections are made.
+    pub fn serve(&self, connector: &Arc<Connector>) {
+        let _ = self.connector.set(Arc::downgrade(connector));
     }
 
     fn peer(&self, to: HostId) -> Arc<Peer> {
@@ -79,8 +78,8 @@ impl RaftTransport {
 
 impl Transport for RaftTransport {
     fn round_trip(&self, to: HostId) -> Duration {
-        let node = self.node.get().and_then(Weak::upgrade);
-        node.map_or(Duration::ZERO, |node| node.links.round_trip(to))
+        let connector = self.connector.get().and_then(Weak::upgrade);
+        connector.map_or(Duration::ZERO, |connector| connector.round_trip(to))
     }
 
     async fn call(
@@ -88,11 +87,11 @@ impl Transport for RaftTransport {
         to: HostId,
         request: impl Fn(Format) -> Result<Vec<u8>, EncodeError> + Send + Sync,
     ) -> Result<Vec<u8>, Unreachable> {
-        let node = self.node.get().and_then(Weak::upgrade);
-        let node = node.ok_or_else(|| away("this host stops"))?;
+        let connector = self.connector.get().and_then(Weak::upgrade);
+        let connector = connector.ok_or_else(|| away("this host stops"))?;
         let peer = self.peer(to);
         let connection = peer
-            .connection(&node, to)
+            .connection(&connector, to)
             .await
             .ok_or_else(|| away("it can't be reached"))?;
         let format = transport::format(&connection);
@@ -137,15 +136,19 @@ async fn exchange(
 impl Peer {
     /// Returns the existing connection, or a new one. Connecting continues in the background even
     /// if the caller gives up.
-    async fn connection(self: &Arc<Self>, node: &Arc<Node>, to: HostId) -> Option<Connection> {
+    async fn connection(
+        self: &Arc<Self>,
+        connector: &Arc<Connector>,
+        to: HostId,
+    ) -> Option<Connection> {
         let dialed = {
             let mut state = self.state.lock();
             let stale = state.is_stale();
-            let retired = node.tls.retired_cas();
+            let retired = connector.tls.retired_cas();
             let may_be_distrusted = std::mem::replace(&mut state.retired_cas, retired) != retired;
             let live = |connection: &Connection| {
                 connection.close_reason().is_none()
-                    && (!may_be_distrusted || node.tls.trusts(connection))
+                    && (!may_be_distrusted || connector.tls.trusts(connection))
             };
             match state.connection.take() {
                 Some(connection) if live(&connection) && !stale => {
@@ -158,9 +161,9 @@ impl Peer {
             state.waiting = None;
             let dialed = self.dialed.notified();
             if !std::mem::replace(&mut state.dialing, true) {
-                let (peer, node) = (self.clone(), node.clone());
+                let (peer, connector) = (self.clone(), connector.clone());
                 tokio::spawn(async move {
-                    let connection = dial(&node, to).await;
+                    let connection = connector.connect_for_raft(to).await;
                     let mut state = peer.state.lock();
                     (state.connection, state.dialing) = (connection, false);
                     drop(state);
@@ -181,10 +184,4 @@ impl Peer {
             state.waiting = None;
         }
     }
-}
-
-async fn dial(node: &Node, to: HostId) -> Option<Connection> {
-    let addr = node.dialer.control_addr(to)?;
-    let connection = control::reach(node, to, addr).await.ok()?;
-    node.tls.trusts(&connection).then_some(connection)
 }

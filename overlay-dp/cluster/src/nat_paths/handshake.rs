@@ -152,7 +152,8 @@ fn member(node: &Node, connection: &Connection) -> Option<HostId> {
                 .view(|view| view.removed().any(|removed| removed == host))
     };
     let is_returning = || {
-        node.raft()
+        node.raft
+            .get()
             .is_some_and(|raft| node.recovery.claims.has_mergeable(host, &raft))
     };
     (node.replica.state(|state| state.host(host).is_some()) || is_new_relay() || is_returning())

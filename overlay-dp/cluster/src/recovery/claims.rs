@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::conflicts::conflicts;
-use crate::control::RequestError;
+use crate::managers::request_error::RequestError;
 use crate::node::Node;
 use crate::transport::Sender;
 
@@ -198,7 +198,8 @@ pub fn note_claim(node: &Node, from: Sender, state: StateId) {
         unmergeable: false,
     };
     let is_open = node
-        .raft()
+        .raft
+        .get()
         .and_then(|raft| raft.read(|it| claim.is_open(it)));
     let table = &node.recovery.claims;
     let mut claims = table.claims.lock();

@@ -28,7 +28,7 @@ impl fmt::Display for Conflict {
 /// The claims that need the operator.
 pub fn conflicts(node: &Node) -> Vec<Conflict> {
     let table = &node.recovery.claims;
-    let (Some(raft), mut claims) = (node.raft(), table.all()) else {
+    let (Some(raft), mut claims) = (node.raft.get(), table.all()) else {
         return Vec::new();
     };
     if claims.is_empty() {

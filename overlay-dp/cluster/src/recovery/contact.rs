@@ -75,7 +75,7 @@ fn reaches_managers(node: &Node) -> bool {
     let is_reached = |id| id == node.me || node.links.get(id).is_some();
     node.replica.state(|state| {
         let reached = state.managers().filter(|host| is_reached(host.id)).count();
-        match node.raft() {
+        match node.raft.get() {
             Some(_) => reached == state.managers().count(),
             None => 2 * reached > state.managers().count(),
         }
@@ -97,7 +97,7 @@ async fn ask_all(node: &Arc<Node>, sources: &[String]) -> bool {
         {
             let node = node.clone();
             asking.spawn(async move {
-                if node.raft().is_some() {
+                if node.raft.get().is_some() {
                     ask_for_moved(&node, addr).await;
                 }
                 catch_up(&node, addr).await
@@ -119,7 +119,7 @@ async fn ask_for_moved(node: &Node, addr: SocketAddr) {
 
 /// On a manager, waits until all hosts have named their state, and compares these.
 async fn all_heard(node: &Node) {
-    let Some(raft) = node.raft() else { return };
+    let Some(raft) = node.raft.get() else { return };
     let is_heard = |id| id == node.me || node.members.releases.format_of(id).is_some();
     while !node
         .replica

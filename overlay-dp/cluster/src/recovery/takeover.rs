@@ -14,9 +14,9 @@ use super::report::RecoveryReport;
 use super::survey::Surveyor;
 use crate::error::Error;
 use crate::identity::pki::Authority;
-use crate::managers::{self, RaftTransport};
+use crate::managers::raft_transport::RaftTransport;
 use crate::node::Node;
-use crate::{identity, state, transport};
+use crate::{identity, roles, state, transport};
 
 /// What [`Cluster::recover`](crate::Cluster::recover) is to do.
 #[derive(Clone, Debug, Default)]
@@ -52,11 +52,11 @@ pub async fn restore(
 
 /// See [`Cluster::recover`](crate::Cluster::recover).
 pub async fn recover(node: &Arc<Node>, options: RecoverOptions) -> Result<RecoveryReport, Error> {
-    let _role = node.role.lock().await;
+    let _role = node.raft.lifecycle.lock().await;
     let trusted = node
         .replica
         .state(|state| find_hosts(state, &options.trust))?;
-    let raft = node.raft();
+    let raft = node.raft.get();
     let stored = raft.as_ref().and_then(|raft| raft.read(Clone::clone));
     let (machine, outcome) = match (raft, stored) {
         (Some(raft), Some(machine)) => {
@@ -142,7 +142,7 @@ async fn merge_on_worker(
 /// Replaces this host's Raft store. After a crash at any point, the next start finds the old store
 /// or the new one, and continues from there.
 async fn install(node: &Arc<Node>, machine: &StateMachine) -> Result<(), Error> {
-    let control = match node.raft() {
+    let control = match node.raft.get() {
         Some(previous) => {
             previous.shutdown().await;
             None
@@ -150,7 +150,7 @@ async fn install(node: &Arc<Node>, machine: &StateMachine) -> Result<(), Error> 
         None => Some(transport::bind(node.own.control_addr(), "--control-port")?),
     };
     let (path, wire) = (state::raft_dir(&node.dir), RaftTransport::new());
-    wire.serve(node);
+    wire.serve(&node.connector);
     let raft = Raft::reseed(
         &path,
         node.me,
@@ -163,13 +163,13 @@ async fn install(node: &Arc<Node>, machine: &StateMachine) -> Result<(), Error> 
         path,
         problem: error.to_string(),
     })?;
-    node.set_raft(Some(raft.clone()));
+    roles::set_raft(node, Some(raft.clone()));
     if let Some(control) = control {
         node.sockets.open_control(control)?;
     }
     node.recovery.claims.prune(&raft);
-    while !managers::sync_view(node, &raft) {}
-    managers::renew(node).await
+    while !roles::sync_view(node, &raft) {}
+    roles::renew(node).await
 }
 
 fn find_hosts(state: &ClusterState, names: &[String]) -> Result<BTreeSet<HostId>, Error> {

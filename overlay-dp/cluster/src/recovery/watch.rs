@@ -11,8 +11,8 @@ use tokio::time::sleep;
 use super::claims::Claim;
 use super::conflicts::conflicts;
 use super::survey::Surveyor;
-use crate::managers;
 use crate::node::Node;
+use crate::roles;
 
 /// How often open claims are checked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,7 +29,7 @@ pub async fn watch(node: Arc<Node>) {
     loop {
         changed.borrow_and_update();
         let mut is_open = false;
-        if let Some(raft) = node.raft() {
+        if let Some(raft) = node.raft.get() {
             let is_confirmed = table.confirm(&raft).await.is_ok();
             log_changes(&node, &mut logged);
             let failed = is_confirmed && !merge_missed(&node, &raft).await;
@@ -88,7 +88,7 @@ async fn merge_missed(node: &Arc<Node>, raft: &Raft) -> bool {
             Ok(_) => {
                 node.recovery.add_merge(report);
                 table.prune(raft);
-                while !managers::sync_view(node, raft) {}
+                while !roles::sync_view(node, raft) {}
                 return true;
             }
             Err(ProposeError::Refused(Refusal::StateChanged(_))) => {}

@@ -39,7 +39,7 @@ async fn a_large_cluster_waits_until_all_hosts_have_room_for_it() {
     let dir = TempDir::new().unwrap();
     let config = Config::new(dir.path(), "host1", host(1).vtep);
     let (cluster, _events) = Cluster::start(config, Start::New).await.unwrap();
-    let (node, raft) = (&cluster.node, cluster.node.raft().unwrap());
+    let (node, raft) = (&cluster.node, cluster.node.raft.get().unwrap());
     // The managers' log takes many at once.
     for some in (2..=MAX_FIRST_HOSTS).collect::<Vec<usize>>().chunks(25) {
         let mut joins = JoinSet::new();

@@ -5,7 +5,7 @@ use overlay_core::model::HostId;
 use overlay_raft::{AuditRecord, Caller};
 
 use crate::identity::token::{ca_name, redact};
-use crate::node::Node;
+use crate::state::replica::Replica;
 
 /// Maximum length of a text from another host, in characters.
 const MAX_TEXT: usize = 256;
@@ -45,15 +45,15 @@ pub fn admission(name: &str, manager: bool, token: Option<&str>) -> AuditRecord 
 }
 
 /// Logs that this host has recovered or restored the cluster, which no Raft entry records.
-pub fn log_takeover(node: &Node, action: &str, caller: Option<Caller>) {
-    let host = node.own.info().name;
+pub fn log_takeover(replica: &Replica, action: &str, caller: Option<Caller>) {
+    let host = replica.own_record().name;
     let record = AuditRecord {
         action: action.to_owned(),
         object: host.clone(),
         host,
         caller: caller.unwrap_or_else(|| front_end("agent")),
     };
-    record.log(node.replica.version());
+    record.log(replica.version());
 }
 
 /// A caller without a user.

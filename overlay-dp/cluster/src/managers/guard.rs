@@ -1,12 +1,14 @@
 //! Refuses changes of membership after which the managers that answer would be no majority.
 
+use std::sync::Arc;
+
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::HostId;
 use overlay_raft::{Quorum, Raft};
 use tokio::sync::MutexGuard;
 
-use super::server::{RequestError, denied, is_manager, read};
-use crate::node::Node;
+use super::request_error::{RequestError, denied, is_manager, read};
+use crate::members::Members;
 use crate::transport::wire::Request;
 
 /// A change to the set of managers.
@@ -23,39 +25,56 @@ pub enum RoleChange {
     Demote(HostId),
 }
 
-/// Checks a request of the host `from` on the leader. If it changes the managers, returns a lock to
-/// hold until it is applied: two changes that are each safe may not be so together.
-pub(super) async fn check<'a>(
-    node: &'a Node,
-    raft: &Raft,
-    from: HostId,
-    request: &Request,
-    force: bool,
-) -> Result<Option<MutexGuard<'a, ()>>, RequestError> {
-    let (host, manager) = match *request {
-        Request::SetRole { id, manager } => (id, manager),
-        Request::HostRemove { id } => (id, false),
-        Request::Leave => (from, false),
-        _ => return Ok(None),
-    };
-    if is_manager(raft, host)? == manager {
-        return Ok(None);
+/// Checks changes of the managers, one at a time.
+pub struct QuorumGuard {
+    members: Arc<Members>,
+    /// Held by the leader from the check of a change until that is applied.
+    membership: tokio::sync::Mutex<()>,
+}
+
+impl QuorumGuard {
+    /// Creates the part from those that it uses.
+    pub fn new(members: &Arc<Members>) -> Arc<QuorumGuard> {
+        Arc::new(QuorumGuard {
+            members: members.clone(),
+            membership: tokio::sync::Mutex::default(),
+        })
     }
-    let turn = node.membership.lock().await;
-    if !force {
-        let quorum = raft.poll_managers().await?;
-        let change = match manager {
-            true => RoleChange::Promote {
-                host,
-                is_alive: node.members.live().contains(&host),
-            },
-            false => RoleChange::Demote(host),
+
+    /// Checks a request of the host `from` on the leader. If it changes the managers, returns a lock to
+    /// hold until it is applied: two changes that are each safe may not be so together.
+    pub async fn check<'a>(
+        &'a self,
+        raft: &Raft,
+        from: HostId,
+        request: &Request,
+        force: bool,
+    ) -> Result<Option<MutexGuard<'a, ()>>, RequestError> {
+        let (host, manager) = match *request {
+            Request::SetRole { id, manager } => (id, manager),
+            Request::HostRemove { id } => (id, false),
+            Request::Leave => (from, false),
+            _ => return Ok(None),
         };
-        if let Some(text) = read(raft, |it| refusal(it.state(), &quorum, change))? {
-            return Err(denied(text));
+        if is_manager(raft, host)? == manager {
+            return Ok(None);
         }
+        let turn = self.membership.lock().await;
+        if !force {
+            let quorum = raft.poll_managers().await?;
+            let change = match manager {
+                true => RoleChange::Promote {
+                    host,
+                    is_alive: self.members.live().contains(&host),
+                },
+                false => RoleChange::Demote(host),
+            };
+            if let Some(text) = read(raft, |it| refusal(it.state(), &quorum, change))? {
+                return Err(denied(text));
+            }
+        }
+        Ok(Some(turn))
     }
-    Ok(Some(turn))
 }
 
 /// Returns the refusal, with the safe order of steps, if `change` would cost the quorum.

@@ -2,21 +2,16 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use overlay_core::cluster_state::StateMachine;
 use overlay_core::model::Host;
 use tokio::task::JoinSet;
 
 use crate::error::Error;
 use crate::identity::token::fingerprint;
+use crate::managers::backups::read_backup;
 use crate::{foreign, transport};
 
 /// Maximum number of a backup's hosts that are asked for their CA. All have the same one.
 const MAX_PROBES: usize = 64;
-
-/// Decodes a backup.
-pub fn read_backup(backup: &[u8]) -> Result<StateMachine, Error> {
-    overlay_raft::read_backup(backup).map_err(|error| Error::Backup(error.to_string()))
-}
 
 /// Describes a backup's contents in one line.
 ///

@@ -8,18 +8,16 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use overlay_core::cluster_state::StateMachine;
+use overlay_core::model::HostId;
 use overlay_raft::Raft;
 use time::OffsetDateTime;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use super::RaftSlot;
 use crate::error::Error;
-use crate::node::Node;
+use crate::state::replica::Replica;
 use crate::state::{self, file};
-
-pub mod restore;
-
-pub use restore::{check_backup_is_current, describe_backup, read_backup};
 
 /// The time between two regular backups.
 const INTERVAL: Duration = Duration::from_secs(12 * 3600);
@@ -74,6 +72,11 @@ pub fn newest(state_dir: &Path) -> Option<AutomaticBackup> {
     })
 }
 
+/// Decodes a backup.
+pub fn read_backup(backup: &[u8]) -> Result<StateMachine, Error> {
+    overlay_raft::read_backup(backup).map_err(|error| Error::Backup(error.to_string()))
+}
+
 /// Removes all backups, which contain the CA's key.
 pub fn remove_all(state_dir: &Path) -> Result<(), Error> {
     state::remove_store(dir(state_dir))
@@ -116,59 +119,70 @@ impl Last {
     }
 }
 
-/// Makes the regular backups, for as long as the host runs.
-pub async fn run(node: Arc<Node>) {
-    let state_dir = node.dir.clone();
-    let last = spawn_blocking(move || Last::read(&state_dir)).await;
-    let mut last = last.ok().flatten();
-    loop {
-        if let Some(lineage) = settled_lineage(&node)
-            && !last.as_ref().is_some_and(|it| it.is_current(&lineage))
-        {
-            let node = node.clone();
-            let saved = spawn_blocking(move || save_regular(&node)).await;
-            match saved.map_err(io::Error::other).flatten() {
-                Ok(path) => {
-                    let written = SystemTime::now();
-                    last = path.map(|path| Last {
-                        path,
-                        written,
-                        lineage,
-                    });
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "can't back up the cluster: check this host's disk");
-                    sleep(RETRY_INTERVAL).await;
+/// Makes the regular backups.
+pub struct Backups {
+    pub me: HostId,
+    pub dir: PathBuf,
+    pub replica: Arc<Replica>,
+    pub raft: Arc<RaftSlot>,
+}
+
+impl Backups {
+    /// Makes the regular backups, for as long as the host runs.
+    pub async fn run(self: Arc<Self>) {
+        let state_dir = self.dir.clone();
+        let last = spawn_blocking(move || Last::read(&state_dir)).await;
+        let mut last = last.ok().flatten();
+        loop {
+            if let Some(lineage) = self.settled_lineage()
+                && !last.as_ref().is_some_and(|it| it.is_current(&lineage))
+            {
+                let this = self.clone();
+                let saved = spawn_blocking(move || this.save_regular()).await;
+                match saved.map_err(io::Error::other).flatten() {
+                    Ok(path) => {
+                        let written = SystemTime::now();
+                        last = path.map(|path| Last {
+                            path,
+                            written,
+                            lineage,
+                        });
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "can't back up the cluster: check this host's disk");
+                        sleep(RETRY_INTERVAL).await;
+                    }
                 }
             }
+            sleep(POLL_INTERVAL).await;
         }
-        sleep(POLL_INTERVAL).await;
     }
-}
 
-/// `None` on a worker, on a manager that is catching up, and during a rotation of the CA.
-fn settled_lineage(node: &Node) -> Option<Lineage> {
-    let (raft, known) = (node.raft()?, node.replica.version());
-    raft.read(|machine| {
-        let state = machine.state();
-        let is_manager = state.host(node.me).is_some_and(|me| me.manager);
-        let is_settled = is_manager && state.version() >= known && state.trusted_cas().len() < 2;
-        is_settled.then(|| lineage(machine))
-    })?
-}
+    /// `None` on a worker, on a manager that is catching up, and during a rotation of the CA.
+    fn settled_lineage(&self) -> Option<Lineage> {
+        let (raft, known) = (self.raft.get()?, self.replica.version());
+        raft.read(|machine| {
+            let state = machine.state();
+            let is_manager = state.host(self.me).is_some_and(|me| me.manager);
+            let is_settled =
+                is_manager && state.version() >= known && state.trusted_cas().len() < 2;
+            is_settled.then(|| lineage(machine))
+        })?
+    }
 
-/// Returns `None` if this host is no longer a manager.
-fn save_regular(node: &Node) -> io::Result<Option<PathBuf>> {
-    // A host that stops being a manager removes its backups under this lock.
-    let _role = node.role.blocking_lock();
-    let Some(raft) = node.raft() else {
-        return Ok(None);
-    };
-    let backup = raft.backup().map_err(io::Error::other)?;
-    let now = OffsetDateTime::now_utc();
-    let (hour, minute, second) = now.to_hms();
-    let name = format!("{}T{hour:02}{minute:02}{second:02}Z", now.date());
-    REGULAR.save(&dir(&node.dir), &name, &backup).map(Some)
+    /// Returns `None` if this host is no longer a manager.
+    fn save_regular(&self) -> io::Result<Option<PathBuf>> {
+        // A host that stops being a manager removes its backups under this lock.
+        let _role = self.raft.lifecycle.blocking_lock();
+        let Some(raft) = self.raft.get() else {
+            return Ok(None);
+        };
+        let backup = raft.backup().map_err(io::Error::other)?;
+        let now = OffsetDateTime::now_utc();
+        let (hour, minute, second) = now.to_hms();
+        let name = format!("{}T{hour:02}{minute:02}{second:02}Z", now.date());
+        REGULAR.save(&dir(&self.dir), &name, &backup).map(Some)
+    }
 }
 
 impl Series {
