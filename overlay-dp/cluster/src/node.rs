@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, mpsc};
 use crate::api::{Config, Event, Incarnations};
 use crate::error::Error;
 use crate::foreign::{self, Call, Sightings};
+use crate::history::History;
 use crate::identity::pki::Identity;
 use crate::identity::protocol::{CONTROL, PATH, SESSION, SURVEY};
 use crate::managers::RaftSlot;
@@ -25,7 +26,7 @@ use crate::nat_paths::handshake;
 use crate::peer_addresses::dial::Dialer;
 use crate::peer_addresses::private::PrivateAddresses;
 use crate::peer_addresses::{AddressBook, SavedPeers};
-use crate::recovery::{self, Recovery};
+use crate::recovery::survey::SURVEYS;
 use crate::refusals::Refusals;
 use crate::state::events::Events;
 use crate::state::own_host::OwnHost;
@@ -37,7 +38,7 @@ use crate::transport::paths::PathLayer;
 use crate::transport::paths::streams::RelayStreams;
 use crate::transport::sockets::{Arrival, Sockets};
 use crate::transport::tls::{Tls, TlsConfigs};
-use crate::{control, gossip, peers};
+use crate::{control, gossip, peers, recovery};
 
 /// Maximum number of concurrent requests without a certificate.
 const JOINS: usize = 16;
@@ -48,9 +49,9 @@ pub struct Node {
     pub dir: PathBuf,
     /// The manager that last carried out what only the leader can.
     leader: Mutex<Option<HostId>>,
-    pub recovery: Recovery,
     /// The hosts with which a task keeps this one connected.
     pub kept: Mutex<BTreeSet<HostId>>,
+    pub surveys: Semaphore,
     pub foreign: Sightings,
     /// Questions from other hosts' agents to this one's.
     pub peers: peers::PeerRequests,
@@ -78,6 +79,7 @@ pub struct Node {
     pub connector: Arc<Connector>,
     pub guard: Arc<QuorumGuard>,
     pub backups: Arc<Backups>,
+    pub history: Arc<History>,
 }
 
 impl Node {
@@ -134,12 +136,13 @@ impl Node {
             replica: replica.clone(),
             raft: raft.clone(),
         });
+        let history = History::new(me, &replica, &members, &raft);
         let node = Arc::new(Node {
             me,
             dir,
             leader: Mutex::new(None),
-            recovery: Recovery::default(),
             kept: Mutex::default(),
+            surveys: Semaphore::new(SURVEYS),
             foreign: Sightings::default(),
             peers: peers::PeerRequests::default(),
             joins: Semaphore::new(JOINS),
@@ -164,6 +167,7 @@ impl Node {
             connector,
             guard,
             backups,
+            history,
         });
         node.tasks.spawn(node.clone().dispatch(arrivals));
         Ok((node, receiver))

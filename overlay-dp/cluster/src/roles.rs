@@ -14,7 +14,7 @@ use crate::managers::{self, backups};
 use crate::node::Node;
 use crate::transport::wire::{Request, Response};
 use crate::transport::{self, Sender};
-use crate::{control, recovery, state};
+use crate::{control, state};
 
 /// How soon to check again while the role isn't yet what the cluster state says.
 const SOON: Duration = Duration::from_millis(200);
@@ -263,7 +263,8 @@ async fn follow(node: Arc<Node>, raft: Raft) {
 /// Returns false if the view has changed in the meantime, so that this must be repeated.
 pub fn sync_view(node: &Arc<Node>, raft: &Raft) -> bool {
     let have = node.replica.state_id();
-    recovery::note_claim(node, Sender::local(node.me, node.own.gossip_addr()), have);
+    node.history
+        .record_claim(Sender::local(node.me, node.own.gossip_addr()), have);
     let news = raft.read(|state| state.update_for(have, Format::LATEST));
     news.is_none_or(|news| node.members.apply_update(news)) || node.replica.state_id() == have
 }

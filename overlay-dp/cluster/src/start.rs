@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use crate::api::{Config, Event, Incarnations, Start};
 use crate::cluster::Cluster;
 use crate::error::Error;
+use crate::history::report::Outcome;
 use crate::identity::protocol::GOSSIP;
 use crate::identity::token::Token;
 use crate::identity::{new_secrets, pki};
@@ -24,10 +25,9 @@ use crate::managers::raft_transport::RaftTransport;
 use crate::managers::{self, audit};
 use crate::node::Node;
 use crate::peer_addresses::SavedPeers;
-use crate::recovery::{self, Outcome};
 use crate::state::{self, Store, Stored};
 use crate::transport::{self, CloseReason};
-use crate::{control, gossip, nat_paths, roles};
+use crate::{control, gossip, nat_paths, recovery, roles};
 
 /// How long to look for another host with the same certificate after this host's address has
 /// changed. That host may just be starting too.
@@ -328,12 +328,12 @@ async fn run(
     node.tasks
         .spawn(recovery::find_managers(node.clone(), given, kept.join_name));
     match origin {
-        Origin::Managers => node.recovery.set_synced(),
+        Origin::Managers => node.history.set_synced(),
         Origin::Disk => node.tasks.spawn(recovery::first_sync(node.clone())),
         Origin::Backup(outcome) => {
             audit::log_takeover(&node.replica, "cluster.restore", None);
-            node.recovery.finish(outcome);
-            node.recovery.set_synced();
+            node.history.finish(outcome);
+            node.history.set_synced();
         }
     }
     Ok((Cluster { node, caller: None }, receiver))

@@ -3,13 +3,15 @@
 use super::Cluster;
 use crate::error::Error;
 use crate::foreign::{self, Mismatch};
+use crate::history::conflicts::Conflict;
+use crate::history::report::RecoveryReport;
 use crate::managers::audit;
-use crate::recovery::{self, Conflict, RecoverOptions, RecoveryReport};
+use crate::recovery::{self, RecoverOptions};
 
 impl Cluster {
     /// The hosts whose cluster state this manager's doesn't include. Empty on workers.
     pub fn conflicts(&self) -> Vec<Conflict> {
-        recovery::conflicts(&self.node)
+        self.node.history.conflicts()
     }
 
     /// The members in whose place an agent with another CA answers, and this host if such agents
@@ -21,7 +23,7 @@ impl Cluster {
     /// What the last restore or recovery on this host has done, since the agent started. Includes
     /// what was taken in from hosts that returned later.
     pub fn last_recovery(&self) -> Option<RecoveryReport> {
-        self.node.recovery.last_report()
+        self.node.history.last_report()
     }
 
     /// Checks that this host may assign the addresses that its copy of the cluster state leases to
@@ -31,7 +33,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`Error::Conflict`] on a manager whose state lacks what other hosts know.
     pub async fn check_leases(&self) -> Result<(), Error> {
-        self.node.recovery.synced().await;
+        self.node.history.synced().await;
         match self.conflicts().into_iter().find(|it| it.blocks) {
             Some(conflict) => Err(Error::Conflict(conflict.to_string())),
             None => Ok(()),

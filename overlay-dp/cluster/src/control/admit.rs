@@ -15,7 +15,6 @@ use crate::identity::token::Secret;
 use crate::managers::audit;
 use crate::managers::request_error::{RequestError, denied, is_manager, read, too_old};
 use crate::node::Node;
-use crate::recovery;
 use crate::transport::wire::Response;
 
 fn authority(raft: &Raft) -> Result<Authority, RequestError> {
@@ -44,7 +43,7 @@ pub(super) async fn join(
     info: HostInfo,
 ) -> Result<Response, RequestError> {
     let Admission { manager, token } = check_token(raft, secret).await?;
-    recovery::check_change(node, raft).await?;
+    node.history.check_change(raft).await?;
     if manager {
         check_can_manage(raft, known)?;
     }
@@ -113,14 +112,14 @@ pub(super) async fn rejoin(
         return Err(denied("the token's cluster has removed this host"));
     }
     // A host repeats its request if the answer is lost.
-    if is_manager(raft, id)? && !node.recovery.claims.is_vouched_for(id) {
+    if is_manager(raft, id)? && !node.history.claims.is_vouched_for(id) {
         return Err(denied(
             "a manager of the token's cluster has this host's id",
         ));
     }
     check_info(&info)?;
     let cert = certify(raft, csr, id, manager)?;
-    node.recovery.claims.vouch_for(id);
+    node.history.claims.vouch_for(id);
     if read(raft, |state| state.state().host(id).is_none())? {
         add(
             node,

@@ -13,12 +13,12 @@ use tokio::time::timeout;
 
 use super::admit::{check_can_manage, check_info, join, rejoin, renew};
 use super::placement::is_behind_nat;
+use crate::history::Access;
 use crate::identity::pki;
 use crate::identity::token::new_secret;
 use crate::managers::audit;
 use crate::managers::request_error::{RequestError, denied, is_manager, read, too_old};
 use crate::node::Node;
-use crate::recovery::{self, Access};
 use crate::transport::framing::{StreamError, receive_within, send};
 use crate::transport::request::exchange_on;
 use crate::transport::wire::{Leader, Request, RequestEnvelope, Response};
@@ -302,7 +302,9 @@ async fn member(
         _ => Some(Access::Write),
     };
     if let Some(access) = access {
-        recovery::check_request(node, raft, sender, have, access).await?;
+        node.history
+            .check_request(raft, sender, have, access)
+            .await?;
     }
     if !is_member()? {
         if let Request::Leave = request {
@@ -395,7 +397,7 @@ async fn member(
         Request::PolicyDefault { network, deny } => Command::PolicyDefault { network, deny },
         Request::Grant { vni, want } => {
             if let (LeaseRequest::Addresses(_) | LeaseRequest::Spare(_), Some(wait)) =
-                (want, node.recovery.reclaim_time())
+                (want, node.history.reclaim_time())
             {
                 return Err(denied(format!(
                     "the cluster was just restored from a backup, and hosts are reclaiming the \

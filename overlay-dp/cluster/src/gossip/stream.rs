@@ -127,7 +127,7 @@ async fn lead(
     loop {
         let greeted = frame.take().map(|frame| leader.receive(&frame));
         if let Some(state) = leader.take_claim() {
-            recovery::note_claim(node, from, state);
+            node.history.record_claim(from, state);
         }
         if let Some(id) = greeted.transpose()?.flatten() {
             node.members.releases.heard(host, format, leader.release());
@@ -155,7 +155,7 @@ fn next_of(node: &Node, to: Sender, leader: &mut Leader) -> Option<Vec<u8>> {
     let since = |have| {
         let raft = raft
             .as_ref()
-            .filter(|_| !node.recovery.claims.has_diverged(to.host));
+            .filter(|_| !node.history.claims.has_diverged(to.host));
         let news = raft.and_then(|raft| raft.read(|state| state.update_for(have, to.format)));
         news.unwrap_or(StateUpdate::Nothing.into())
     };

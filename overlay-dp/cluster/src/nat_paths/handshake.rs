@@ -154,7 +154,7 @@ fn member(node: &Node, connection: &Connection) -> Option<HostId> {
     let is_returning = || {
         node.raft
             .get()
-            .is_some_and(|raft| node.recovery.claims.has_mergeable(host, &raft))
+            .is_some_and(|raft| node.history.claims.has_mergeable(host, &raft))
     };
     (node.replica.state(|state| state.host(host).is_some()) || is_new_relay() || is_returning())
         .then_some(host)

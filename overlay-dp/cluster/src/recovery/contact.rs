@@ -36,7 +36,7 @@ pub async fn first_sync(node: Arc<Node>) {
     let refresh = control::exchange(&node, Request::ClusterState);
     let compared = async { tokio::join!(refresh, all_heard(&node)) };
     let _ = timeout(SYNC_TIMEOUT, compared).await;
-    node.recovery.set_synced();
+    node.history.set_synced();
 }
 
 /// Asks the manager that the user has `given` for this start. Later asks it again, and those behind
@@ -128,7 +128,7 @@ async fn all_heard(node: &Node) {
         sleep(POLL_INTERVAL).await;
     }
     // Without a quorum nothing is granted anyway.
-    let _ = node.recovery.claims.confirm(&raft).await;
+    let _ = node.history.claims.confirm(&raft).await;
 }
 
 /// Asks a host that acts as a manager, although it is a worker in this host's state.

@@ -5,16 +5,9 @@ use std::collections::BTreeMap;
 use overlay_core::cluster_state::{Relation, StateId, StateMachine, Takeover};
 use overlay_core::model::HostId;
 
-use super::report::RecoveryReport;
 use super::survey::Findings;
 use crate::error::Error;
-
-/// The result of a takeover.
-pub struct Outcome {
-    pub report: RecoveryReport,
-    /// Whether hosts may use addresses that the new state doesn't lease to them.
-    pub leases_unknown: bool,
-}
+use crate::history::report::{Outcome, RecoveryReport};
 
 /// Everything that a takeover is computed from, except for the manager's state.
 pub struct Plan {

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::claims::Claim;
 use crate::error::Error;
+use crate::history::claims::Claim;
 use crate::identity::pki::{Identity, host_name};
 use crate::identity::protocol::SURVEY;
 use crate::node::Node;
@@ -33,6 +33,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of hosts that are asked at a time.
 const CONCURRENCY: usize = 256;
+/// Maximum number of surveys that are answered at a time.
+pub const SURVEYS: usize = 4;
 /// The TLS alert of a host that doesn't know the protocol (RFC 7301, section 3.2).
 const NO_APPLICATION_PROTOCOL: u8 = 120;
 
@@ -73,7 +75,7 @@ async fn serve(node: &Node, connection: &Connection) -> Result<(), StreamError> 
     // Workers wait for a slot, so that they can neither exhaust the memory nor delay a manager.
     let _slot = match transport::is_manager(connection) {
         true => None,
-        false => node.recovery.surveys.acquire().await.ok(),
+        false => node.surveys.acquire().await.ok(),
     };
     let answer = own_answer(node, query).await;
     send(&mut out, format, &answer, MAX_FROM_MANAGER).await?;
@@ -153,7 +155,7 @@ impl Surveyor {
 
     /// Asks the hosts of `machine`, those that have made a claim, and those that their copies name.
     pub async fn run(&self, machine: &StateMachine, trust: impl Fn(HostId) -> Trust) -> Findings {
-        let claims = self.node.iter().flat_map(|it| it.recovery.claims.all());
+        let claims = self.node.iter().flat_map(|it| it.history.claims.all());
         let claims: Vec<Claim> = claims.collect();
         let epoch = Some(machine.state().version().epoch);
         let diverged = claims.iter().filter(|claim| claim.diverged_in == epoch);

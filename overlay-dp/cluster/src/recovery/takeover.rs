@@ -9,10 +9,10 @@ use overlay_core::model::{Host, HostId, is_same_name};
 use overlay_raft::{Raft, takeover_now};
 use quinn::Endpoint;
 
-use super::plan::{Outcome, Plan};
-use super::report::RecoveryReport;
+use super::plan::Plan;
 use super::survey::Surveyor;
 use crate::error::Error;
+use crate::history::report::{Outcome, RecoveryReport};
 use crate::identity::pki::Authority;
 use crate::managers::raft_transport::RaftTransport;
 use crate::node::Node;
@@ -74,7 +74,7 @@ pub async fn recover(node: &Arc<Node>, options: RecoverOptions) -> Result<Recove
     let report = outcome.report.clone();
     if options.force {
         install(node, &machine).await?;
-        node.recovery.finish(outcome);
+        node.history.finish(outcome);
     }
     Ok(report)
 }
@@ -86,7 +86,7 @@ async fn plan_on_manager(
     machine: &StateMachine,
     trusted: &BTreeSet<HostId>,
 ) -> Result<Option<Plan>, Error> {
-    let table = &node.recovery.claims;
+    let table = &node.history.claims;
     let trust = |host| match trusted.contains(&host) {
         true => Trust::Operator,
         false => table.trust_in(host),
@@ -105,7 +105,7 @@ async fn plan_on_manager(
         new_ca: false,
     };
     let is_whole = has_quorum && raft.read(|machine| plan.is_included_in(machine)) == Some(true);
-    Ok((!is_whole || !super::conflicts(node).is_empty()).then_some(plan))
+    Ok((!is_whole || !node.history.conflicts().is_empty()).then_some(plan))
 }
 
 /// Makes the managers' state from this host's copy, with a new CA.
@@ -167,7 +167,7 @@ async fn install(node: &Arc<Node>, machine: &StateMachine) -> Result<(), Error> 
     if let Some(control) = control {
         node.sockets.open_control(control)?;
     }
-    node.recovery.claims.prune(&raft);
+    node.history.claims.prune(&raft);
     while !roles::sync_view(node, &raft) {}
     roles::renew(node).await
 }

@@ -8,9 +8,9 @@ use overlay_core::cluster_state::{Refusal, Relation, StateMachine, Survey};
 use overlay_raft::{ProposeError, Raft};
 use tokio::time::sleep;
 
-use super::claims::Claim;
-use super::conflicts::conflicts;
 use super::survey::Surveyor;
+use crate::history::claims::Claim;
+use crate::history::conflicts::Conflict;
 use crate::node::Node;
 use crate::roles;
 
@@ -23,7 +23,7 @@ const ATTEMPTS: usize = 20;
 
 /// Runs for as long as the host does.
 pub async fn watch(node: Arc<Node>) {
-    let table = &node.recovery.claims;
+    let table = &node.history.claims;
     let (mut changed, mut logged) = (node.replica.changed.subscribe(), Vec::new());
     let mut pause = POLL_INTERVAL;
     loop {
@@ -50,8 +50,8 @@ pub async fn watch(node: Arc<Node>) {
 
 /// Logs each conflict once, and that the last one has ended.
 fn log_changes(node: &Node, logged: &mut Vec<(String, bool)>) {
-    let conflicts = conflicts(node);
-    let key = |it: &super::Conflict| (it.host.clone(), it.blocks);
+    let conflicts = node.history.conflicts();
+    let key = |it: &Conflict| (it.host.clone(), it.blocks);
     for conflict in conflicts.iter().filter(|it| !logged.contains(&key(it))) {
         tracing::error!("{conflict}");
     }
@@ -63,7 +63,7 @@ fn log_changes(node: &Node, logged: &mut Vec<(String, bool)>) {
 
 /// On the leader, takes in the copies that a recovery has missed. Returns false if that has failed.
 async fn merge_missed(node: &Arc<Node>, raft: &Raft) -> bool {
-    let table = &node.recovery.claims;
+    let table = &node.history.claims;
     let mut missed = table.all();
     missed.retain(|claim| raft.read(|machine| table.is_mergeable(claim, machine)) == Some(true));
     if missed.is_empty() || raft.leader() != Some(node.me) {
@@ -86,7 +86,7 @@ async fn merge_missed(node: &Arc<Node>, raft: &Raft) -> bool {
         };
         match raft.propose(command).await {
             Ok(_) => {
-                node.recovery.add_merge(report);
+                node.history.add_merge(report);
                 table.prune(raft);
                 while !roles::sync_view(node, raft) {}
                 return true;
@@ -107,7 +107,7 @@ async fn merge_missed(node: &Arc<Node>, raft: &Raft) -> bool {
 
 /// Gives up on a claim whose copy hasn't come. A host that is gone claims it again when it returns.
 fn check_delivery(node: &Node, survey: &Survey, machine: &StateMachine, claim: &Claim) {
-    let (table, host) = (&node.recovery.claims, claim.from.host);
+    let (table, host) = (&node.history.claims, claim.from.host);
     let Some(witness) = survey.witnesses.get(&host) else {
         if !node.members.live().contains(&host) {
             table.update(claim, None);

@@ -25,7 +25,7 @@ pub struct RecoveryReport {
     /// The hosts whose state could not be taken in, and why.
     pub unheard: Vec<String>,
     /// The entries of `unheard` that only hold until their host returns.
-    pub(super) absent: BTreeMap<HostId, String>,
+    pub(crate) absent: BTreeMap<HostId, String>,
 }
 
 impl From<MergeReport> for RecoveryReport {
@@ -41,20 +41,20 @@ impl From<MergeReport> for RecoveryReport {
 }
 
 impl RecoveryReport {
-    pub(super) fn extend(&mut self, later: RecoveryReport) {
+    pub(crate) fn extend(&mut self, later: RecoveryReport) {
         self.needed = true;
         self.taken_in.extend(later.taken_in);
         self.brought_back.extend(later.brought_back);
         self.dropped.extend(later.dropped);
     }
 
-    pub(super) fn note_return(&mut self, host: HostId) {
+    pub(crate) fn note_return(&mut self, host: HostId) {
         if let Some(entry) = self.absent.remove(&host) {
             self.unheard.retain(|line| *line != entry);
         }
     }
 
-    pub(super) fn log(&self) {
+    pub(crate) fn log(&self) {
         for name in &self.demoted {
             tracing::info!("recovery: {name} is no longer a manager");
         }
@@ -71,4 +71,11 @@ impl RecoveryReport {
             tracing::warn!("recovery: not heard: {line}");
         }
     }
+}
+
+/// The result of a takeover.
+pub struct Outcome {
+    pub report: RecoveryReport,
+    /// Whether hosts may use addresses that the new state doesn't lease to them.
+    pub leases_unknown: bool,
 }

@@ -5,8 +5,8 @@ use std::fmt;
 use overlay_core::cluster_state::{Relation, StateMachine};
 use overlay_core::format::Format;
 
+use super::History;
 use super::claims::Claim;
-use crate::node::Node;
 
 /// A host whose cluster state the managers' state doesn't include.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,32 +25,34 @@ impl fmt::Display for Conflict {
     }
 }
 
-/// The claims that need the operator.
-pub fn conflicts(node: &Node) -> Vec<Conflict> {
-    let table = &node.recovery.claims;
-    let (Some(raft), mut claims) = (node.raft.get(), table.all()) else {
-        return Vec::new();
-    };
-    if claims.is_empty() {
-        return Vec::new();
-    }
-    let (live, me) = (node.members.live(), node.replica.own_record().name);
-    let described = raft.read(|machine| {
-        let epoch = machine.state().version().epoch;
-        claims.retain(|claim| {
-            let is_missed = machine.relation(claim.state) == Relation::Missed;
-            let is_stuck = is_missed && !table.is_mergeable(claim, machine);
-            claim.is_open(machine) && (claim.diverged_in == Some(epoch) || is_stuck)
+impl History {
+    /// The claims that need the operator.
+    pub fn conflicts(&self) -> Vec<Conflict> {
+        let table = &self.claims;
+        let (Some(raft), mut claims) = (self.raft.get(), table.all()) else {
+            return Vec::new();
+        };
+        if claims.is_empty() {
+            return Vec::new();
+        }
+        let (live, me) = (self.members.live(), self.replica.own_record().name);
+        let described = raft.read(|machine| {
+            let epoch = machine.state().version().epoch;
+            claims.retain(|claim| {
+                let is_missed = machine.relation(claim.state) == Relation::Missed;
+                let is_stuck = is_missed && !table.is_mergeable(claim, machine);
+                claim.is_open(machine) && (claim.diverged_in == Some(epoch) || is_stuck)
+            });
+            let count = claims.iter().filter(|it| live.contains(&it.from.host));
+            let count = count.count();
+            let are_most = count >= 2 && 2 * count > live.len();
+            claims
+                .iter()
+                .map(|it| describe(it, machine, are_most, &me))
+                .collect()
         });
-        let count = claims.iter().filter(|it| live.contains(&it.from.host));
-        let count = count.count();
-        let are_most = count >= 2 && 2 * count > live.len();
-        claims
-            .iter()
-            .map(|it| describe(it, machine, are_most, &me))
-            .collect()
-    });
-    described.unwrap_or_default()
+        described.unwrap_or_default()
+    }
 }
 
 fn describe(claim: &Claim, machine: &StateMachine, are_most: bool, me: &str) -> Conflict {

@@ -13,37 +13,31 @@ use overlay_raft::{ProposeError, Raft};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::conflicts::conflicts;
-use crate::managers::request_error::RequestError;
-use crate::node::Node;
 use crate::transport::Sender;
 
 /// How long changes wait for a returning host's state to be merged. It may never deliver it.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often they check whether it has been.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// What a request does with the cluster state.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Access {
-    Read,
-    Write,
-}
 
 /// The latest claim of each host. The lock is never held while another one is taken.
 #[derive(Default)]
 pub struct Claims {
-    claims: Mutex<BTreeMap<HostId, Claim>>,
-    /// The hosts that have joined with a certificate of the former CA.
-    vouched: Mutex<BTreeSet<HostId>>,
-    /// The epoch in which changes have waited for a host's state to be merged, and until when.
-    awaited: Mutex<BTreeMap<HostId, (u64, Instant)>>,
+    tables: Mutex<Tables>,
     /// Signals a new claim.
-    pub(super) noted: Notify,
+    pub noted: Notify,
 }
 
+#[derive(Default)]
+struct Tables {
+    claims: BTreeMap<HostId, Claim>,
+    /// The hosts that have joined with a certificate of the former CA.
+    vouched: BTreeSet<HostId>,
+    /// The epoch in which changes have waited for a host's state to be merged, and until when.
+    awaited: BTreeMap<HostId, (u64, Instant)>,
+}
+
+/// The state that a host says it has.
 #[derive(Clone, Copy)]
-pub(super) struct Claim {
+pub struct Claim {
     pub from: Sender,
     pub state: StateId,
     /// The epoch in which this manager has found the claim to be diverged while its own state was
@@ -54,13 +48,40 @@ pub(super) struct Claim {
 }
 
 impl Claims {
-    pub(super) fn all(&self) -> Vec<Claim> {
-        self.claims.lock().values().copied().collect()
+    /// Records a claim, unless `raft` includes the state.
+    pub(super) fn record(&self, from: Sender, state: StateId, raft: Option<&Raft>) {
+        let claim = Claim {
+            from,
+            state,
+            diverged_in: None,
+            unmergeable: false,
+        };
+        let is_open = raft.and_then(|raft| raft.read(|it| claim.is_open(it)));
+        let claims = &mut self.tables.lock().claims;
+        if let Some(known) = claims.get_mut(&from.host).filter(|it| it.state == state) {
+            // The host may have been upgraded, or have moved.
+            known.from = from;
+            return;
+        }
+        claims.remove(&from.host);
+        if is_open != Some(false) && claims.len() < 2 * MAX_HOSTS {
+            claims.insert(from.host, claim);
+            self.noted.notify_one();
+        }
+    }
+
+    pub(super) fn get(&self, host: HostId) -> Option<Claim> {
+        self.tables.lock().claims.get(&host).copied()
+    }
+
+    /// The claims of all hosts.
+    pub fn all(&self) -> Vec<Claim> {
+        self.tables.lock().claims.values().copied().collect()
     }
 
     /// Whether a host has a state that is about to be merged.
     pub fn has_mergeable(&self, host: HostId, raft: &Raft) -> bool {
-        let claim = self.claims.lock().get(&host).copied();
+        let claim = self.get(host);
         let is_mergeable = |machine: &StateMachine| {
             claim.is_some_and(|it| it.is_open(machine) && self.is_mergeable(&it, machine))
         };
@@ -69,22 +90,21 @@ impl Claims {
 
     /// Whether a host must get no updates, whatever its version suggests.
     pub fn has_diverged(&self, host: HostId) -> bool {
-        let claims = self.claims.lock();
-        claims.get(&host).is_some_and(|it| it.diverged_in.is_some())
+        self.get(host).is_some_and(|it| it.diverged_in.is_some())
     }
 
     /// Lets a host's unsigned state be merged, as far as [`Trust::Member`] allows.
     pub fn vouch_for(&self, host: HostId) {
-        self.vouched.lock().insert(host);
+        self.tables.lock().vouched.insert(host);
     }
 
     /// Whether [`Claims::vouch_for`] was called for a host whose state hasn't been merged yet.
     pub fn is_vouched_for(&self, host: HostId) -> bool {
-        self.vouched.lock().contains(&host)
+        self.tables.lock().vouched.contains(&host)
     }
 
     /// Why a host's copy may be believed.
-    pub(super) fn trust_in(&self, host: HostId) -> Trust {
+    pub fn trust_in(&self, host: HostId) -> Trust {
         match self.is_vouched_for(host) {
             true => Trust::Member(host),
             false => Trust::Signature,
@@ -92,7 +112,7 @@ impl Claims {
     }
 
     /// Whether a claim is taken in without the operator.
-    pub(super) fn is_mergeable(&self, claim: &Claim, machine: &StateMachine) -> bool {
+    pub fn is_mergeable(&self, claim: &Claim, machine: &StateMachine) -> bool {
         let is_vouched = self.is_vouched_for(claim.from.host);
         machine.relation(claim.state) == Relation::Missed
             && (is_vouched || machine.has_signed(claim.state))
@@ -101,7 +121,7 @@ impl Claims {
 
     /// Whether changes must wait, because they might take what a returning host has. Each host can
     /// make them wait only once in an epoch.
-    fn awaits_merge(&self, raft: &Raft) -> bool {
+    pub(super) fn awaits_merge(&self, raft: &Raft) -> bool {
         let now = Instant::now();
         self.prune(raft).iter().any(|claim| {
             let Some((true, epoch)) = raft.read(|machine| {
@@ -110,7 +130,7 @@ impl Claims {
             }) else {
                 return false;
             };
-            let mut awaited = self.awaited.lock();
+            let awaited = &mut self.tables.lock().awaited;
             awaited.retain(|_, (of, _)| *of == epoch);
             let entry = awaited.entry(claim.from.host);
             entry.or_insert((epoch, now + MERGE_TIMEOUT)).1 > now
@@ -118,8 +138,8 @@ impl Claims {
     }
 
     /// Changes or removes a claim, unless its host has made another one since.
-    pub(super) fn update(&self, claim: &Claim, new: Option<Claim>) {
-        let (mut claims, host) = (self.claims.lock(), claim.from.host);
+    pub fn update(&self, claim: &Claim, new: Option<Claim>) {
+        let (claims, host) = (&mut self.tables.lock().claims, claim.from.host);
         if claims.get(&host).is_some_and(|it| it.state == claim.state) {
             match new {
                 Some(new) => claims.insert(host, new),
@@ -129,20 +149,20 @@ impl Claims {
     }
 
     /// Leaves a claim to the operator.
-    pub(super) fn give_up(&self, claim: &Claim) {
+    pub fn give_up(&self, claim: &Claim) {
         let mut claim = *claim;
         claim.unmergeable = true;
         self.update(&claim, Some(claim));
     }
 
     /// Removes the claims that `raft` has come to include. Returns the others.
-    pub(super) fn prune(&self, raft: &Raft) -> Vec<Claim> {
+    pub fn prune(&self, raft: &Raft) -> Vec<Claim> {
         let mut open = self.all();
         open.retain(|claim| {
             let is_open = raft.read(|machine| claim.is_open(machine)) != Some(false);
             if !is_open {
                 self.update(claim, None);
-                self.vouched.lock().remove(&claim.from.host);
+                self.tables.lock().vouched.remove(&claim.from.host);
             }
             is_open
         });
@@ -150,7 +170,7 @@ impl Claims {
     }
 
     /// Finds out which claims have diverged, as opposed to being ahead of a manager that lags.
-    pub(super) async fn confirm(&self, raft: &Raft) -> Result<(), ProposeError> {
+    pub async fn confirm(&self, raft: &Raft) -> Result<(), ProposeError> {
         let epoch = raft.read(|machine| machine.state().version().epoch);
         let mut doubtful = self.prune(raft);
         doubtful.retain(|claim| claim.diverged_in != epoch);
@@ -175,6 +195,7 @@ impl Claims {
 }
 
 impl Claim {
+    /// Whether `machine` lacks this state, and the host may be a member.
     pub fn is_open(&self, machine: &StateMachine) -> bool {
         let state = machine.state();
         let is_unknown = self.diverged_in == Some(state.version().epoch)
@@ -183,92 +204,5 @@ impl Claim {
         let host = self.from.host;
         let may_be_member = machine.has_signed(self.state) && !machine.has_removed(host);
         is_unknown && (state.host(host).is_some() || may_be_member)
-    }
-}
-
-/// Records the state that a host says it has. A worker does too, because it may be promoted.
-pub fn note_claim(node: &Node, from: Sender, state: StateId) {
-    if let Some(report) = node.recovery.last_report.lock().as_mut() {
-        report.note_return(from.host);
-    }
-    let claim = Claim {
-        from,
-        state,
-        diverged_in: None,
-        unmergeable: false,
-    };
-    let is_open = node
-        .raft
-        .get()
-        .and_then(|raft| raft.read(|it| claim.is_open(it)));
-    let table = &node.recovery.claims;
-    let mut claims = table.claims.lock();
-    if let Some(known) = claims.get_mut(&from.host).filter(|it| it.state == state) {
-        // The host may have been upgraded, or have moved.
-        known.from = from;
-        return;
-    }
-    claims.remove(&from.host);
-    if is_open != Some(false) && claims.len() < 2 * MAX_HOSTS {
-        claims.insert(from.host, claim);
-        table.noted.notify_one();
-    }
-}
-
-/// Refuses a request if the sender knows more than this manager, and a change if anybody does.
-pub async fn check_request(
-    node: &Node,
-    raft: &Raft,
-    from: Sender,
-    state: StateId,
-    access: Access,
-) -> Result<(), RequestError> {
-    // It is told so, whatever it knows.
-    if raft.read(|machine| machine.has_removed(from.host)) == Some(true) {
-        return Ok(());
-    }
-    note_claim(node, from, state);
-    if access == Access::Write {
-        check_change(node, raft).await?;
-    }
-    let claims = &node.recovery.claims;
-    let is_included = || {
-        let relation = raft.read(|machine| machine.relation(state));
-        relation == Some(Relation::Ancestor) && !claims.has_diverged(from.host)
-    };
-    if is_included() {
-        return Ok(());
-    }
-    raft.ensure_linear().await?;
-    claims.confirm(raft).await?;
-    if is_included() {
-        return Ok(());
-    }
-    let claim = claims.claims.lock().get(&from.host).copied();
-    let is_mergeable = |it: &StateMachine| claim.is_some_and(|own| claims.is_mergeable(&own, it));
-    if raft.read(is_mergeable) == Some(true) {
-        return Err(RequestError::NotYet("it is taking in this host's state"));
-    }
-    Err(RequestError::Conflict(format!(
-        "this host has a cluster state ({}) that the managers don't have: see 'overlay-dp cluster \
-         recover' on a manager",
-        state.version
-    )))
-}
-
-/// Refuses to change the cluster state if this manager is known to lack part of its history.
-pub async fn check_change(node: &Node, raft: &Raft) -> Result<(), RequestError> {
-    if raft.leader().is_some_and(|leader| leader != node.me) {
-        return Ok(());
-    }
-    node.recovery.synced().await;
-    let claims = &node.recovery.claims;
-    claims.confirm(raft).await?;
-    while claims.awaits_merge(raft) {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    match conflicts(node).into_iter().find(|it| it.blocks) {
-        Some(conflict) => Err(RequestError::Conflict(conflict.to_string())),
-        None => Ok(()),
     }
 }
