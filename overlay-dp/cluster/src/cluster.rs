@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::api::{ControlStatus, Counters, Member};
-use crate::control::{self, Origin, ask};
+use crate::control::Origin;
 use crate::error::Error;
 use crate::identity::pki::{self, Identity};
 use crate::node::Node;
@@ -62,7 +62,10 @@ impl Cluster {
     /// Same, and with `force` even if that costs the quorum.
     async fn change_managers(&self, request: Request, force: bool) -> Result<Reply, Error> {
         let caller = self.caller.as_deref().cloned();
-        control::ask_as(&self.node, Origin { caller, force }, request).await
+        self.node
+            .client
+            .request_as(Origin { caller, force }, request)
+            .await
     }
 
     /// This host.
@@ -168,9 +171,9 @@ impl Cluster {
         }
         // A handshake and a request, with room for lost packets.
         let limit = LOOK + 8 * self.node.links.farthest(&known.managers);
-        let asked = timeout(limit, control::leader(&self.node)).await;
+        let asked = timeout(limit, self.node.client.leader()).await;
         let leader = asked.ok().and_then(Result::ok);
-        self.node.set_leader(leader);
+        self.node.client.last_leader.set(leader);
         // A manager only names a leader that has a majority.
         ControlStatus {
             leader,
@@ -190,7 +193,10 @@ impl Cluster {
                 let status = raft.status();
                 (status.leader, status.quorum)
             }
-            None => (self.node.leader(), self.estimated_quorum().holds()),
+            None => (
+                self.node.client.last_leader.get(),
+                self.estimated_quorum().holds(),
+            ),
         };
         ControlStatus {
             leader,
@@ -206,7 +212,11 @@ impl Cluster {
     /// # Errors
     /// Returns an error if no manager answers, or the managers have no quorum.
     pub async fn refresh(&self) -> Result<(), Error> {
-        ask(&self.node, Request::ClusterState).await.map(|_| ())
+        self.node
+            .client
+            .request(Request::ClusterState)
+            .await
+            .map(|_| ())
     }
 
     /// Asks another host's agent, which gets the question from [`Cluster::peer_asks`]. It may get it

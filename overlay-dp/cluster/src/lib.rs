@@ -19,6 +19,7 @@
 //! the cluster state have to wait.
 #![forbid(unsafe_code)]
 
+mod admission;
 mod api;
 mod cluster;
 mod control;
@@ -44,12 +45,12 @@ mod state;
 mod tasks;
 mod transport;
 
+pub use admission::join::find_manager;
 pub use api::{
     Announcements, CONTROL_PORT, Config, ControlStatus, Counters, Event, Incarnations, Member,
     MemberState, Start,
 };
 pub use cluster::Cluster;
-pub use control::find_manager;
 pub use error::{Error, TokenError};
 pub use foreign::Mismatch;
 pub use history::conflicts::Conflict;

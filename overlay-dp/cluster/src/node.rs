@@ -10,7 +10,11 @@ use overlay_core::model::HostId;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 
+use crate::admission::admit::Admission;
 use crate::api::{Config, Event, Incarnations};
+use crate::control::client::{ControlClient, LastLeader};
+use crate::control::member_requests::MemberRequests;
+use crate::control::server::{ControlServer, JoinSlots};
 use crate::error::Error;
 use crate::foreign::{self, Call, Sightings};
 use crate::history::History;
@@ -38,28 +42,18 @@ use crate::transport::paths::PathLayer;
 use crate::transport::paths::streams::RelayStreams;
 use crate::transport::sockets::{Arrival, Sockets};
 use crate::transport::tls::{Tls, TlsConfigs};
-use crate::{control, gossip, peers, recovery};
-
-/// Maximum number of concurrent requests without a certificate.
-const JOINS: usize = 16;
+use crate::{gossip, peers, recovery};
 
 pub struct Node {
     pub me: HostId,
     /// The state directory.
     pub dir: PathBuf,
-    /// The manager that last carried out what only the leader can.
-    leader: Mutex<Option<HostId>>,
     /// The hosts with which a task keeps this one connected.
     pub kept: Mutex<BTreeSet<HostId>>,
     pub surveys: Semaphore,
     pub foreign: Sightings,
     /// Questions from other hosts' agents to this one's.
     pub peers: peers::PeerRequests,
-    /// Slots for requests without a certificate.
-    pub joins: Semaphore,
-    /// How many more answers from managers to drop, for tests.
-    #[cfg(test)]
-    pub lost: std::sync::atomic::AtomicUsize,
     pub tasks: Arc<Tasks>,
     pub refusals: Arc<Refusals>,
     pub own: Arc<OwnHost>,
@@ -77,9 +71,10 @@ pub struct Node {
     pub members: Arc<Members>,
     pub raft: Arc<RaftSlot>,
     pub connector: Arc<Connector>,
-    pub guard: Arc<QuorumGuard>,
     pub backups: Arc<Backups>,
     pub history: Arc<History>,
+    pub server: Arc<ControlServer>,
+    pub client: Arc<ControlClient>,
 }
 
 impl Node {
@@ -137,17 +132,56 @@ impl Node {
             raft: raft.clone(),
         });
         let history = History::new(me, &replica, &members, &raft);
+        let admission = Arc::new(Admission {
+            me,
+            own: own.clone(),
+            replica: replica.clone(),
+            members: members.clone(),
+            history: history.clone(),
+        });
+        let member_requests = Arc::new(MemberRequests {
+            refusals: refusals.clone(),
+            replica: replica.clone(),
+            members: members.clone(),
+            guard: guard.clone(),
+            history: history.clone(),
+            admission: admission.clone(),
+        });
+        let server = Arc::new(ControlServer {
+            tasks: tasks.clone(),
+            refusals: refusals.clone(),
+            addresses: addresses.clone(),
+            replica: replica.clone(),
+            tls: tls.clone(),
+            dialer: dialer.clone(),
+            raft: raft.clone(),
+            connector: connector.clone(),
+            admission: admission.clone(),
+            member_requests: member_requests.clone(),
+            joins: JoinSlots::default(),
+        });
+        let client = Arc::new(ControlClient {
+            me,
+            own: own.clone(),
+            events: events.clone(),
+            replica: replica.clone(),
+            tls: tls.clone(),
+            links: links.clone(),
+            members: members.clone(),
+            raft: raft.clone(),
+            connector: connector.clone(),
+            server: server.clone(),
+            last_leader: LastLeader::default(),
+            #[cfg(test)]
+            lost: 0.into(),
+        });
         let node = Arc::new(Node {
             me,
             dir,
-            leader: Mutex::new(None),
             kept: Mutex::default(),
             surveys: Semaphore::new(SURVEYS),
             foreign: Sightings::default(),
             peers: peers::PeerRequests::default(),
-            joins: Semaphore::new(JOINS),
-            #[cfg(test)]
-            lost: std::sync::atomic::AtomicUsize::new(0),
             tasks,
             refusals,
             own,
@@ -165,9 +199,10 @@ impl Node {
             members,
             raft,
             connector,
-            guard,
             backups,
             history,
+            server,
+            client,
         });
         node.tasks.spawn(node.clone().dispatch(arrivals));
         Ok((node, receiver))
@@ -181,7 +216,7 @@ impl Node {
                 Arrival::Connection(it) if SURVEY.is_of(&it) => recovery::accepted(&node, it),
                 Arrival::Connection(it) if PATH.is_of(&it) => node.private.accepted(it),
                 Arrival::Connection(it) if SESSION.is_of(&it) => handshake::accepted(&node, it),
-                Arrival::Connection(it) if CONTROL.is_of(&it) => control::accepted(&node, it),
+                Arrival::Connection(it) if CONTROL.is_of(&it) => node.server.accepted(it),
                 Arrival::Connection(it) => gossip::accepted(&node, it),
                 Arrival::RejectedCa { from, expected } => {
                     foreign::record(&node, from, Call::Incoming(expected));
@@ -215,20 +250,5 @@ impl Node {
         self.saver.save_identity(identity.clone()).await?;
         self.sockets.set_identity(tls)?;
         Ok(())
-    }
-
-    pub fn leader(&self) -> Option<HostId> {
-        *self.leader.lock()
-    }
-
-    pub fn set_leader(&self, host: Option<HostId>) {
-        *self.leader.lock() = host;
-    }
-
-    #[cfg(test)]
-    pub fn loses_an_answer(&self) -> bool {
-        use std::sync::atomic::Ordering::Relaxed;
-        let less = |lost: usize| lost.checked_sub(1);
-        self.lost.fetch_update(Relaxed, Relaxed, less).is_ok()
     }
 }

@@ -12,9 +12,9 @@ use crate::identity::pki;
 use crate::managers::raft_transport::RaftTransport;
 use crate::managers::{self, backups};
 use crate::node::Node;
+use crate::state;
 use crate::transport::wire::{Request, Response};
 use crate::transport::{self, Sender};
-use crate::{control, state};
 
 /// How soon to check again while the role isn't yet what the cluster state says.
 const SOON: Duration = Duration::from_millis(200);
@@ -138,7 +138,7 @@ fn trusted_cas(node: &Node) -> Vec<Vec<u8>> {
 /// Whether the other managers no longer count on this host's vote. Its own store can't tell: that
 /// may not have applied the entry that has given it one.
 async fn is_out(node: &Arc<Node>) -> bool {
-    match control::voters(node).await {
+    match node.client.voters().await {
         Ok(voters) => !voters.contains(&node.me),
         Err(error) => matches!(error, Error::Expelled),
     }
@@ -148,7 +148,7 @@ async fn is_out(node: &Arc<Node>) -> bool {
 /// the store that has answered it. So Raft stops answering first. Returns whether it is dismissed.
 async fn step_down(node: &Arc<Node>, raft: &Raft) -> Result<bool, Error> {
     set_raft(node, None);
-    let stays_out = match control::ask(node, Request::ClusterState).await {
+    let stays_out = match node.client.request(Request::ClusterState).await {
         Ok(_) => !node.replica.is_manager(node.me),
         Err(error) => matches!(error, Error::Expelled),
     };
@@ -217,8 +217,7 @@ pub async fn renew(node: &Arc<Node>) -> Result<(), Error> {
         Some(authority) => authority.manager_identity(node.me)?,
         None => {
             let (key, csr) = pki::new_request()?;
-            let Response::Renewed { cert } =
-                control::exchange(node, Request::Renew { csr }).await?
+            let Response::Renewed { cert } = node.client.exchange(Request::Renew { csr }).await?
             else {
                 return Err(Error::Crypto("can't renew a certificate".into()));
             };
@@ -287,7 +286,7 @@ pub async fn announce(node: Arc<Node>) {
             );
         }
         while let Some(info) = node.replica.unannounced_info() {
-            if let Err(error) = control::ask(&node, Request::Update(info)).await {
+            if let Err(error) = node.client.request(Request::Update(info)).await {
                 tracing::warn!(%error, "can't announce this host's new address yet");
                 sleep(pause).await;
                 pause = (pause * 2).min(Duration::from_secs(30));

@@ -13,6 +13,7 @@ use rand::RngExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::admission::join;
 use crate::api::{Config, Event, Incarnations, Start};
 use crate::cluster::Cluster;
 use crate::error::Error;
@@ -27,7 +28,7 @@ use crate::node::Node;
 use crate::peer_addresses::SavedPeers;
 use crate::state::{self, Store, Stored};
 use crate::transport::{self, CloseReason};
-use crate::{control, gossip, nat_paths, recovery, roles};
+use crate::{gossip, nat_paths, recovery, roles};
 
 /// How long to look for another host with the same certificate after this host's address has
 /// changed. That host may just be starting too.
@@ -122,7 +123,7 @@ async fn rejoin(
             return Err(Error::OtherMembership("it is a manager there".to_owned()));
         }
         check_copy(config, &stored, gossip).await?;
-        let identity = control::rejoin(gossip, &addr, token, config, &stored).await;
+        let identity = join::rejoin(gossip, &addr, token, config, &stored).await;
         stored.identity = identity.map_err(|error| Error::OtherMembership(error.to_string()))?;
         tracing::info!("this host has joined the cluster that was recovered from its own");
     }
@@ -240,7 +241,7 @@ async fn begin(
         Start::Join { addr, token } | Start::Rejoin { addr, token } => {
             // If the token makes it a manager, it becomes one once it runs.
             return Ok(Beginning {
-                stored: control::join(gossip, &addr, &token, config).await?,
+                stored: join::join(gossip, &addr, &token, config).await?,
                 raft: None,
                 origin: Origin::Managers,
             });

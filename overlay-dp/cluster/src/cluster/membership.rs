@@ -9,7 +9,6 @@ use overlay_raft::Quorum;
 use tokio::time::sleep;
 
 use super::Cluster;
-use crate::control::{self, ask};
 use crate::error::Error;
 use crate::managers::backups;
 use crate::managers::guard::{self, RoleChange};
@@ -91,7 +90,7 @@ impl Cluster {
     async fn wait_for_role(&self, id: HostId, manager: bool) -> Result<(), Error> {
         let deadline = Instant::now() + ROLE_CHANGE;
         loop {
-            let problem = match control::voters(&self.node).await {
+            let problem = match self.node.client.voters().await {
                 Ok(voters) if voters.contains(&id) == manager => return Ok(()),
                 Ok(_) => "it does not answer yet".to_owned(),
                 Err(error) => error.to_string(),
@@ -118,7 +117,7 @@ impl Cluster {
             false => self.move_sockets(vtep, local).await?,
         }
         match node.replica.unannounced_info() {
-            Some(info) => ask(node, Request::Update(info)).await.map(|_| ()),
+            Some(info) => node.client.request(Request::Update(info)).await.map(|_| ()),
             None => Ok(()),
         }
     }

@@ -11,13 +11,21 @@ use overlay_core::cluster_state::{Refusal, Reply};
 use overlay_core::format::Format;
 use overlay_core::model::{Host, HostId};
 use overlay_raft::{Caller, RequestId};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::server;
+use super::server::ControlServer;
 use crate::error::Error;
-use crate::node::Node;
+use crate::managers::RaftSlot;
+use crate::managers::connector::Connector;
+use crate::members::Members;
+use crate::members::links::Links;
+use crate::state::events::Events;
+use crate::state::own_host::OwnHost;
+use crate::state::replica::Replica;
 use crate::transport::framing::StreamError;
 use crate::transport::request::exchange_on;
+use crate::transport::tls::Tls;
 use crate::transport::wire::{Leader, Request, RequestEnvelope, Response, Route};
 use crate::transport::{self, Sender};
 
@@ -39,155 +47,248 @@ pub struct Origin {
     pub force: bool,
 }
 
-/// Sends a request, and applies the update of the cluster state that comes with the answer, so the
-/// result is known here when this returns. If an answer gets lost, the request is sent again, but
-/// carried out only once.
-pub async fn ask(node: &Arc<Node>, request: Request) -> Result<Reply, Error> {
-    ask_as(node, Origin::default(), request).await
-}
+/// The manager that last carried out what only the leader can.
+#[derive(Default)]
+pub struct LastLeader(Mutex<Option<HostId>>);
 
-/// Same as [`ask`], on behalf of a user or front end.
-pub async fn ask_as(node: &Arc<Node>, origin: Origin, request: Request) -> Result<Reply, Error> {
-    match exchange_as(node, origin, request).await? {
-        Response::Done { reply, .. } => Ok(reply),
-        _ => Err(nonsense()),
+impl LastLeader {
+    /// `None` if no leader is known.
+    pub fn get(&self) -> Option<HostId> {
+        *self.0.lock()
+    }
+
+    /// Records the leader, or that there is none.
+    pub fn set(&self, leader: Option<HostId>) {
+        *self.0.lock() = leader;
     }
 }
 
-/// The managers that currently vote in Raft.
-pub async fn voters(node: &Arc<Node>) -> Result<Vec<HostId>, Error> {
-    match exchange(node, Request::Voters).await? {
-        Response::Voters(voters) => Ok(voters),
-        _ => Err(nonsense()),
-    }
+/// Sends this host's requests to the managers.
+pub struct ControlClient {
+    pub me: HostId,
+    pub own: Arc<OwnHost>,
+    pub events: Arc<Events>,
+    pub replica: Arc<Replica>,
+    pub tls: Arc<Tls>,
+    pub links: Arc<Links>,
+    pub members: Arc<Members>,
+    pub raft: Arc<RaftSlot>,
+    pub connector: Arc<Connector>,
+    pub server: Arc<ControlServer>,
+    pub last_leader: LastLeader,
+    /// How many more responses to drop.
+    #[cfg(test)]
+    pub lost: Mutex<usize>,
 }
 
-/// The current leader.
-pub async fn leader(node: &Arc<Node>) -> Result<HostId, Error> {
-    match exchange(node, Request::Leader).await? {
-        Response::Leader(leader) => Ok(leader),
-        _ => Err(nonsense()),
+impl ControlClient {
+    /// Sends a request, and applies the update of the cluster state that comes with the answer, so the
+    /// result is known here when this returns. If an answer gets lost, the request is sent again, but
+    /// carried out only once.
+    pub async fn request(&self, request: Request) -> Result<Reply, Error> {
+        self.request_as(Origin::default(), request).await
+    }
+
+    /// Same as [`ControlClient::request`], on behalf of a user or front end.
+    pub async fn request_as(&self, origin: Origin, request: Request) -> Result<Reply, Error> {
+        match self.exchange_as(origin, request).await? {
+            Response::Done { reply, .. } => Ok(reply),
+            _ => Err(nonsense()),
+        }
+    }
+
+    /// The managers that currently vote in Raft.
+    pub async fn voters(&self) -> Result<Vec<HostId>, Error> {
+        match self.exchange(Request::Voters).await? {
+            Response::Voters(voters) => Ok(voters),
+            _ => Err(nonsense()),
+        }
+    }
+
+    /// The current leader.
+    pub async fn leader(&self) -> Result<HostId, Error> {
+        match self.exchange(Request::Leader).await? {
+            Response::Leader(leader) => Ok(leader),
+            _ => Err(nonsense()),
+        }
+    }
+
+    /// Same as [`ControlClient::request`], but returns the whole answer, for requests that have a kind of answer of their
+    /// own.
+    pub async fn exchange(&self, request: Request) -> Result<Response, Error> {
+        self.exchange_as(Origin::default(), request).await
+    }
+
+    async fn exchange_as(
+        &self,
+        Origin { caller, force }: Origin,
+        request: Request,
+    ) -> Result<Response, Error> {
+        self.members.check_known_everywhere(&request)?;
+        let managers: Vec<HostId> = self
+            .replica
+            .state(|state| state.managers().map(|host| host.id).collect());
+        let deadline = Instant::now() + IN_ALL.0 + self.links.farthest(&managers) * IN_ALL.1;
+        let have = self.replica.state_id();
+        let mut ask = RequestEnvelope {
+            id: Some(RequestId {
+                number: rand::random(),
+                since: have.version,
+            }),
+            route: matches!(request, Request::Update(_)).then(|| Route {
+                local: self.own.local(),
+                called: None,
+            }),
+            caller,
+            force,
+            ..RequestEnvelope::new(have, request)
+        };
+        let mut hint: Option<Leader> = None;
+        // Whether a manager of release 0.1.0, which doesn't remember requests, may have carried out
+        // this one without its answer getting here.
+        let mut forgotten = false;
+        let mut electing = BTreeSet::new();
+        let mut problems;
+        loop {
+            problems = Problems::default();
+            let mut others = self.managers_in_order().into_iter();
+            // A manager can be named as the leader before it is ready to lead, so the same one may be
+            // tried more than once.
+            let mut hints = 0;
+            while let Some((id, addr)) = next(&mut hint, &mut hints, &mut others) {
+                if self.events.is_expelled() {
+                    return Err(Error::Expelled);
+                }
+                let answer = self.attempt(id, addr, &ask).await;
+                if let Ok((_, Response::NotLeader(_) | Response::NoQuorum | Response::Unknown)) =
+                    answer
+                {
+                    electing.insert(id);
+                }
+                match answer {
+                    Ok((_, Response::NotLeader(leader))) => {
+                        hint = leader.filter(|leader| leader.id != id);
+                        problems.add(&self.replica, id, addr, "has no leader");
+                    }
+                    Ok((_, Response::NoQuorum)) => {
+                        problems.add(&self.replica, id, addr, "has no majority")
+                    }
+                    Ok((format, Response::Unknown)) => {
+                        ask.again = true;
+                        forgotten |= format == Format::FIRST;
+                        problems.add(&self.replica, id, addr, "has no majority");
+                    }
+                    Ok((_, Response::Broken(problem))) => {
+                        problems.add(&self.replica, id, addr, &problem)
+                    }
+                    Ok((_, Response::NotAMember(_))) => {
+                        self.events.expel();
+                        return Err(Error::Expelled);
+                    }
+                    Ok((_, Response::Refused(refusal))) => {
+                        let done = forgotten.then(|| met(&ask.request, &refusal)).flatten();
+                        return done.ok_or(Error::Refused(refusal));
+                    }
+                    Ok((_, Response::Denied(text))) => return Err(Error::Denied(text)),
+                    Ok((_, Response::Conflict(text, _))) => return Err(Error::Conflict(text)),
+                    Ok((_, answer)) => {
+                        if needs_leader(&ask.request) {
+                            self.last_leader.set(Some(id));
+                        }
+                        if let Response::Done { news, .. } = &answer
+                            && !self.members.apply_update(news.clone())
+                        {
+                            self.catch_up(id, addr).await;
+                        }
+                        return Ok(answer);
+                    }
+                    Err(Failed { error, sent }) => {
+                        ask.again |= sent.is_some();
+                        forgotten |= sent == Some(Format::FIRST);
+                        problems.add(&self.replica, id, addr, &error.to_string());
+                    }
+                }
+                ask.have = self.replica.state_id();
+            }
+            let more = match 2 * electing.len() > managers.len() {
+                true => ELECTING,
+                false => Duration::ZERO,
+            };
+            if Instant::now() + PAUSE >= deadline + more {
+                // If this host's clock is wrong, it takes all others' certificates for invalid.
+                self.tls
+                    .identity(|identity| identity.check_today(self.me))?;
+                return Err(problems.error());
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Asks a manager for another update, because this host's state has changed while the last one was
+    /// on its way.
+    async fn catch_up(&self, id: HostId, addr: SocketAddr) {
+        let ask = RequestEnvelope::new(self.replica.state_id(), Request::ClusterState);
+        if let Ok((_, Response::Done { news, .. })) = self.attempt(id, addr, &ask).await {
+            self.members.apply_update(news);
+        }
+    }
+
+    /// The managers in the order to try them: this host if it is one, the last known leader if it is
+    /// alive, others that are alive, the rest.
+    fn managers_in_order(&self) -> Vec<Host> {
+        let mut managers: Vec<Host> = self
+            .replica
+            .state(|state| state.managers().cloned().collect());
+        let (good, live, own) = (
+            self.last_leader.get(),
+            self.members.live(),
+            self.raft.get().is_some(),
+        );
+        managers.retain(|host| own || host.id != self.me);
+        managers.sort_by_key(|host| {
+            let (mine, alive) = (host.id == self.me, live.contains(&host.id));
+            (!mine, !(alive && Some(host.id) == good), !alive)
+        });
+        managers
+    }
+
+    async fn attempt(
+        &self,
+        id: HostId,
+        addr: SocketAddr,
+        ask: &RequestEnvelope,
+    ) -> Result<(Format, Response), Failed> {
+        let mut sent = None;
+        let called = async {
+            let mut format = Format::LATEST;
+            if id == self.me {
+                sent = Some(format);
+                return Ok((
+                    format,
+                    self.server
+                        .respond(Sender::local(self.me, self.own.gossip_addr()), ask.clone())
+                        .await,
+                ));
+            }
+            let connection = self.connector.connect(id, addr).await?;
+            format = transport::format(&connection);
+            sent = Some(format);
+            Ok((format, exchange_on(&connection, ask).await?))
+        }
+        .await;
+        #[cfg(test)]
+        if let lost @ 1.. = &mut *self.lost.lock() {
+            *lost -= 1;
+            let error = StreamError::Timeout(Duration::ZERO);
+            return Err(Failed { error, sent });
+        }
+        called.map_err(|error| Failed { error, sent })
     }
 }
 
 /// The error for an answer that doesn't fit its request.
 pub fn nonsense() -> Error {
     Error::Denied("unexpected answer from the manager: it runs another version".into())
-}
-
-/// Same as [`ask`], but returns the whole answer, for requests that have a kind of answer of their
-/// own.
-pub async fn exchange(node: &Arc<Node>, request: Request) -> Result<Response, Error> {
-    exchange_as(node, Origin::default(), request).await
-}
-
-async fn exchange_as(
-    node: &Arc<Node>,
-    Origin { caller, force }: Origin,
-    request: Request,
-) -> Result<Response, Error> {
-    node.members.check_known_everywhere(&request)?;
-    let managers: Vec<HostId> = node
-        .replica
-        .state(|state| state.managers().map(|host| host.id).collect());
-    let deadline = Instant::now() + IN_ALL.0 + node.links.farthest(&managers) * IN_ALL.1;
-    let have = node.replica.state_id();
-    let mut ask = RequestEnvelope {
-        id: Some(RequestId {
-            number: rand::random(),
-            since: have.version,
-        }),
-        route: matches!(request, Request::Update(_)).then(|| Route {
-            local: node.own.local(),
-            called: None,
-        }),
-        caller,
-        force,
-        ..RequestEnvelope::new(have, request)
-    };
-    let mut hint: Option<Leader> = None;
-    // Whether a manager of release 0.1.0, which doesn't remember requests, may have carried out
-    // this one without its answer getting here.
-    let mut forgotten = false;
-    let mut electing = BTreeSet::new();
-    let mut problems;
-    loop {
-        problems = Problems::default();
-        let mut others = order(node).into_iter();
-        // A manager can be named as the leader before it is ready to lead, so the same one may be
-        // tried more than once.
-        let mut hints = 0;
-        while let Some((id, addr)) = next(&mut hint, &mut hints, &mut others) {
-            if node.events.is_expelled() {
-                return Err(Error::Expelled);
-            }
-            let answer = attempt(node, id, addr, &ask).await;
-            if let Ok((_, Response::NotLeader(_) | Response::NoQuorum | Response::Unknown)) = answer
-            {
-                electing.insert(id);
-            }
-            match answer {
-                Ok((_, Response::NotLeader(leader))) => {
-                    hint = leader.filter(|leader| leader.id != id);
-                    problems.add(node, id, addr, "has no leader");
-                }
-                Ok((_, Response::NoQuorum)) => problems.add(node, id, addr, "has no majority"),
-                Ok((format, Response::Unknown)) => {
-                    ask.again = true;
-                    forgotten |= format == Format::FIRST;
-                    problems.add(node, id, addr, "has no majority");
-                }
-                Ok((_, Response::Broken(problem))) => problems.add(node, id, addr, &problem),
-                Ok((_, Response::NotAMember(_))) => {
-                    node.events.expel();
-                    return Err(Error::Expelled);
-                }
-                Ok((_, Response::Refused(refusal))) => {
-                    let done = forgotten.then(|| met(&ask.request, &refusal)).flatten();
-                    return done.ok_or(Error::Refused(refusal));
-                }
-                Ok((_, Response::Denied(text))) => return Err(Error::Denied(text)),
-                Ok((_, Response::Conflict(text, _))) => return Err(Error::Conflict(text)),
-                Ok((_, answer)) => {
-                    if needs_leader(&ask.request) {
-                        node.set_leader(Some(id));
-                    }
-                    if let Response::Done { news, .. } = &answer
-                        && !node.members.apply_update(news.clone())
-                    {
-                        catch_up(node, id, addr).await;
-                    }
-                    return Ok(answer);
-                }
-                Err(Failed { error, sent }) => {
-                    ask.again |= sent.is_some();
-                    forgotten |= sent == Some(Format::FIRST);
-                    problems.add(node, id, addr, &error.to_string());
-                }
-            }
-            ask.have = node.replica.state_id();
-        }
-        let more = match 2 * electing.len() > managers.len() {
-            true => ELECTING,
-            false => Duration::ZERO,
-        };
-        if Instant::now() + PAUSE >= deadline + more {
-            // If this host's clock is wrong, it takes all others' certificates for invalid.
-            node.tls
-                .identity(|identity| identity.check_today(node.me))?;
-            return Err(problems.error());
-        }
-        sleep(PAUSE).await;
-    }
-}
-
-/// Asks a manager for another update, because this host's state has changed while the last one was
-/// on its way.
-async fn catch_up(node: &Arc<Node>, id: HostId, addr: SocketAddr) {
-    let ask = RequestEnvelope::new(node.replica.state_id(), Request::ClusterState);
-    if let Ok((_, Response::Done { news, .. })) = attempt(node, id, addr, &ask).await {
-        node.members.apply_update(news);
-    }
 }
 
 /// The answer to a request that a manager of release 0.1.0 may have carried out earlier, if
@@ -237,25 +338,6 @@ fn next(
     Some((host.id, SocketAddr::new(host.vtep, host.control_port)))
 }
 
-/// The managers in the order to try them: this host if it is one, the last known leader if it is
-/// alive, others that are alive, the rest.
-fn order(node: &Node) -> Vec<Host> {
-    let mut managers: Vec<Host> = node
-        .replica
-        .state(|state| state.managers().cloned().collect());
-    let (good, live, own) = (
-        node.leader(),
-        node.members.live(),
-        node.raft.get().is_some(),
-    );
-    managers.retain(|host| own || host.id != node.me);
-    managers.sort_by_key(|host| {
-        let (mine, alive) = (host.id == node.me, live.contains(&host.id));
-        (!mine, !(alive && Some(host.id) == good), !alive)
-    });
-    managers
-}
-
 /// The managers' problems, for the error message.
 #[derive(Default)]
 struct Problems {
@@ -263,8 +345,8 @@ struct Problems {
 }
 
 impl Problems {
-    fn add(&mut self, node: &Node, id: HostId, addr: SocketAddr, problem: &str) {
-        let name = node.replica.state(|state| state.host_label(id));
+    fn add(&mut self, replica: &Replica, id: HostId, addr: SocketAddr, problem: &str) {
+        let name = replica.state(|state| state.host_label(id));
         let comma = if self.text.is_empty() { "" } else { ", " };
         let _ = write!(self.text, "{comma}manager {name} at {addr}/udp: {problem}");
     }
@@ -282,39 +364,4 @@ struct Failed {
     error: StreamError,
     /// The format in which the request was sent, if it may have arrived.
     sent: Option<Format>,
-}
-
-async fn attempt(
-    node: &Arc<Node>,
-    id: HostId,
-    addr: SocketAddr,
-    ask: &RequestEnvelope,
-) -> Result<(Format, Response), Failed> {
-    let mut sent = None;
-    let called = async {
-        let mut format = Format::LATEST;
-        if id == node.me {
-            sent = Some(format);
-            return Ok((
-                format,
-                server::answer(
-                    node,
-                    Sender::local(node.me, node.own.gossip_addr()),
-                    ask.clone(),
-                )
-                .await,
-            ));
-        }
-        let connection = node.connector.connect(id, addr).await?;
-        format = transport::format(&connection);
-        sent = Some(format);
-        Ok((format, exchange_on(&connection, ask).await?))
-    }
-    .await;
-    #[cfg(test)]
-    if node.loses_an_answer() {
-        let error = StreamError::Timeout(Duration::ZERO);
-        return Err(Failed { error, sent });
-    }
-    called.map_err(|error| Failed { error, sent })
 }

@@ -11,7 +11,6 @@ use tokio::time::timeout;
 
 use super::neighbours::{keep, unneeded};
 use super::stream;
-use crate::control;
 use crate::foreign::{self, Call};
 use crate::node::Node;
 use crate::transport::wire::{Request, Response};
@@ -149,7 +148,7 @@ async fn run(node: Arc<Node>, connection: Connection, host: HostId) {
     {
         // That host may be wrong, or may not know this one yet. Ask the managers: if it is right,
         // their answer expels this host.
-        let asked = control::exchange(&node, Request::ClusterState).await;
+        let asked = node.client.exchange(Request::ClusterState).await;
         if let Err(error) = asked {
             tracing::debug!(%error, "can't find out whether this host is still a member");
         }

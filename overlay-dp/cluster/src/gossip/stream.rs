@@ -18,7 +18,7 @@ use crate::transport::framing::{Frames, StreamError, receive, receive_within, se
 use crate::transport::stream_kind::{ASK, ASK_PEER, FOLLOW, OFFER_ADDRESS};
 use crate::transport::wire::{Request, RequestEnvelope, Response};
 use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender};
-use crate::{control, peers, recovery};
+use crate::{peers, recovery};
 
 /// Serves the streams that the other host opens.
 pub async fn serve(node: &Arc<Node>, connection: &Connection, host: HostId) -> ConnectionError {
@@ -86,7 +86,7 @@ async fn opened(
             let Request::ClusterState = ask.request else {
                 return Err(StreamError::Protocol("a request on the wrong port"));
             };
-            let answer = control::answer(&node, from, ask).await;
+            let answer = node.server.respond(from, ask).await;
             send(&mut out, format, &answer, MAX_FROM_MANAGER).await?;
             let _ = out.finish();
             Ok(())

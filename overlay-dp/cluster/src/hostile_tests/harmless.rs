@@ -69,7 +69,7 @@ async fn lost_answers_are_harmless() {
     let one = host(66, 1, Start::New).await;
     let two = join(66, 2, &one).await;
     let (node, me) = (&two.cluster.node, two.cluster.me());
-    let lose = |count| node.lost.store(count, std::sync::atomic::Ordering::Relaxed);
+    let lose = |count| *node.client.lost.lock() = count;
     lose(1);
     let net = network(&two, "net").await;
     assert_eq!(two.cluster.networks(), vec![net.clone()]);
@@ -156,7 +156,7 @@ async fn lost_answers_are_harmless() {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_joins_while_many_others_do_is_admitted_after_them() {
     let one = host(67, 1, Start::New).await;
-    let joins = &one.cluster.node.joins;
+    let joins = &one.cluster.node.server.joins.0;
     let others = u32::try_from(joins.available_permits()).unwrap();
     let slots = joins.acquire_many(others).await.unwrap();
     let refused = || one.cluster.counters().strangers_refused;

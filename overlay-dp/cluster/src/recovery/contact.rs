@@ -10,7 +10,6 @@ use overlay_core::model::HostId;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::control;
 use crate::identity::pki::MANAGER_NAME;
 use crate::node::Node;
 use crate::transport::framing::StreamError;
@@ -33,7 +32,7 @@ const CONTACT_INTERVAL: Duration = Duration::from_secs(1);
 /// Compares the stored state with that of the other hosts, because the machine may have been put
 /// back to a snapshot.
 pub async fn first_sync(node: Arc<Node>) {
-    let refresh = control::exchange(&node, Request::ClusterState);
+    let refresh = node.client.exchange(Request::ClusterState);
     let compared = async { tokio::join!(refresh, all_heard(&node)) };
     let _ = timeout(SYNC_TIMEOUT, compared).await;
     node.history.set_synced();

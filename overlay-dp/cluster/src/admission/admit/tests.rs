@@ -55,7 +55,12 @@ async fn a_large_cluster_waits_until_all_hosts_have_room_for_it() {
     (2..=MAX_FIRST_HOSTS).for_each(|n| heard(n, Format::LATEST));
     heard(7, Format::FIRST);
     let join = async |known| loop {
-        match add(node, &raft, known, host(MAX_FIRST_HOSTS + 1), None).await {
+        match node
+            .server
+            .admission
+            .add(&raft, known, host(MAX_FIRST_HOSTS + 1), None)
+            .await
+        {
             Err(RequestError::Denied(text)) => return text,
             Err(_) => {}
             Ok(()) => return "joined".to_owned(),

@@ -1,0 +1,227 @@
+//! Checks a member's request, and turns it into a command for Raft.
+
+use std::sync::Arc;
+
+use overlay_core::cluster_state::{self, Command, LeaseRequest};
+use overlay_raft::{ProposeError, Raft};
+
+use crate::admission::admit::{Admission, check_can_manage, check_info, renew};
+use crate::history::{Access, History};
+use crate::identity::pki;
+use crate::identity::token::new_secret;
+use crate::managers::audit;
+use crate::managers::guard::QuorumGuard;
+use crate::managers::request_error::{RequestError, denied, is_manager, read};
+use crate::members::Members;
+use crate::refusals::Refusals;
+use crate::state::replica::Replica;
+use crate::transport::wire::{Request, RequestEnvelope, Response};
+use crate::transport::{PATIENCE, Sender};
+
+/// Handles members' requests on a manager.
+pub struct MemberRequests {
+    pub refusals: Arc<Refusals>,
+    pub replica: Arc<Replica>,
+    pub members: Arc<Members>,
+    pub guard: Arc<QuorumGuard>,
+    pub history: Arc<History>,
+    pub admission: Arc<Admission>,
+}
+
+impl MemberRequests {
+    /// Handles a request from a host with a certificate, other than Raft's messages.
+    pub(super) async fn handle(
+        &self,
+        raft: &Raft,
+        sender: Sender,
+        ask: RequestEnvelope,
+    ) -> Result<Response, RequestError> {
+        let RequestEnvelope {
+            have,
+            request,
+            id,
+            again,
+            route,
+            caller,
+            force,
+        } = ask;
+        let from = sender.host;
+        // The update includes the effect of the request.
+        let done = |reply| {
+            let news = read(raft, |state| state.update_for(have, sender.format))?;
+            Ok(Response::Done { reply, news })
+        };
+        let is_member = || read(raft, |state| state.state().host(from).is_some());
+        // This comes first: a manager that lacks part of the history must not expel a host.
+        let access = match request {
+            Request::Voters | Request::Leader | Request::Renew { .. } if is_member()? => None,
+            Request::ClusterState => Some(Access::Read),
+            _ => Some(Access::Write),
+        };
+        if let Some(access) = access {
+            self.history
+                .check_request(raft, sender, have, access)
+                .await?;
+        }
+        if !is_member()? {
+            if let Request::Leave = request {
+                return done(cluster_state::Reply::Done);
+            }
+            // It may just have joined at another manager.
+            raft.ensure_linear().await?;
+            if !is_member()? {
+                self.refusals.non_members.increment();
+                return Err(RequestError::NotAMember(read(raft, |state| {
+                    state.state().version()
+                })?));
+            }
+        }
+        if request.needs_manager() && !is_manager(raft, from)? {
+            return Err(denied(
+                "only managers may do this: run it on one, `overlay-dp host ls` lists them",
+            ));
+        }
+        self.members
+            .check_known_everywhere(&request)
+            .map_err(|error| denied(error.to_string()))?;
+        let _membership = self.guard.check(raft, from, &request, force).await?;
+        let command = match request {
+            Request::Join { .. } | Request::Rejoin { .. } => {
+                return Err(denied("this host is already a member"));
+            }
+            Request::Raft(_) | Request::MovedManagers(_) => return Err(denied("not here")),
+            Request::ClusterState => {
+                raft.ensure_linear().await?;
+                return done(cluster_state::Reply::Done);
+            }
+            Request::Voters => {
+                raft.ensure_linear().await?;
+                let status = raft.status();
+                // A manager that is being removed still votes, and without it the removal may never
+                // complete. As long as it is a learner, a promotion under way may give it a vote.
+                let is_leaving = status.learners.contains(&from) && !is_manager(raft, from)?;
+                return Ok(match status.changing || is_leaving {
+                    true => Response::NoQuorum,
+                    false => Response::Voters(status.voters.into_iter().collect()),
+                });
+            }
+            Request::Leader => {
+                let leader = raft.leader().ok_or(ProposeError::NotLeader(None))?;
+                return Ok(Response::Leader(leader));
+            }
+            Request::Renew { csr } => {
+                raft.ensure_linear().await?;
+                return renew(raft, from, &csr);
+            }
+            Request::Update(mut info) => {
+                check_info(&info)?;
+                let has_moved = self
+                    .replica
+                    .state(|it| it.host(from).is_some_and(|it| it.vtep != info.vtep));
+                if has_moved
+                    && self.admission.is_behind_nat(
+                        Some(from),
+                        (info.vtep, sender.addr.ip()),
+                        route,
+                    )
+                {
+                    info.vtep = from.path_addr();
+                }
+                Command::HostUpdate {
+                    id: from,
+                    name: info.name,
+                    vtep: info.vtep,
+                    data_port: info.data_port,
+                    esp_port: info.esp_port,
+                    control_port: info.control_port,
+                    gossip_port: info.gossip_port,
+                }
+            }
+            Request::NetworkCreate { spec, avoid } => Command::NetworkCreate { spec, avoid },
+            Request::NetworkRemove { name } => Command::NetworkRemove { name },
+            Request::NetworkEverywhere { name } => Command::NetworkEverywhere { name },
+            Request::NetworkSwitch { name, to, since } => {
+                Command::NetworkSwitch { name, to, since }
+            }
+            Request::ServiceCreate { spec, leave } => Command::ServiceCreate {
+                spec,
+                from: leave.then_some(from),
+            },
+            Request::ServiceUpdate {
+                name,
+                update,
+                since,
+            } => Command::ServiceUpdate {
+                name,
+                update,
+                since,
+            },
+            Request::ServiceRemove { name } => Command::ServiceRemove { name },
+            Request::PolicyAdd { spec } => Command::PolicyAdd { spec },
+            Request::PolicyRemove { name } => Command::PolicyRemove { name },
+            Request::PolicyDefault { network, deny } => Command::PolicyDefault { network, deny },
+            Request::Grant { vni, want } => {
+                if let (LeaseRequest::Addresses(_) | LeaseRequest::Spare(_), Some(wait)) =
+                    (want, self.history.reclaim_time())
+                {
+                    return Err(denied(format!(
+                        "the cluster was just restored from a backup, and hosts are reclaiming the \
+                     addresses that they use: new ones are available in {} s",
+                        wait.as_secs() + 1
+                    )));
+                }
+                Command::Grant {
+                    host: from,
+                    vni,
+                    want,
+                }
+            }
+            Request::Return {
+                vni,
+                ranges,
+                macs,
+                seen,
+            } => Command::Return {
+                host: from,
+                vni,
+                ranges,
+                macs,
+                seen,
+            },
+            Request::Unwant { vni } => Command::Unwant { host: from, vni },
+            Request::SetRole { id, manager } => {
+                if let (true, Some(known)) = (manager, self.members.releases.format_of(id)) {
+                    check_can_manage(raft, known)?;
+                }
+                Command::SetRole { id, manager }
+            }
+            Request::HostRemove { id } => {
+                if is_manager(raft, id)? {
+                    // A host that is removed is cut off at once, but its removal may need its vote.
+                    let manager = false;
+                    raft.propose(Command::SetRole { id, manager }).await?;
+                    raft.reconcile(PATIENCE).await;
+                }
+                Command::HostRemove { id }
+            }
+            Request::TokenRotate { manager } => Command::TokenRotate {
+                manager,
+                secret: new_secret().to_vec(),
+            },
+            Request::NatTraversal(settings, since) => Command::NatTraversal(settings, since),
+            Request::TokenCreate(mut token, ttl, since) => {
+                let now = pki::wall_clock();
+                token.expiry = ttl.map(|ttl| now.saturating_add(ttl));
+                Command::TokenCreate { token, now, since }
+            }
+            Request::TokenRemove(id, since) => Command::TokenRemove(id, since),
+            Request::RotateCa(rotation, since) => Command::RotateCa(rotation, since),
+            Request::Leave => Command::HostRemove { id: from },
+        };
+        let record = read(raft, |it| audit::record(it.state(), from, caller, &command))?;
+        // Release 0.1.0 sends no request id.
+        let id = id.map(|id| (id, again));
+        let (_, reply) = raft.submit(id, command, record).await?;
+        done(reply)
+    }
+}
