@@ -18,7 +18,6 @@ use crate::control::server::{ControlServer, JoinSlots};
 use crate::error::Error;
 use crate::foreign::{self, Call, Sightings};
 use crate::history::History;
-use crate::identity::pki::Identity;
 use crate::identity::protocol::{CONTROL, PATH, SESSION, SURVEY};
 use crate::managers::RaftSlot;
 use crate::managers::backups::Backups;
@@ -32,6 +31,9 @@ use crate::peer_addresses::private::PrivateAddresses;
 use crate::peer_addresses::{AddressBook, SavedPeers};
 use crate::recovery::survey::SURVEYS;
 use crate::refusals::Refusals;
+use crate::roles::Roles;
+use crate::roles::announce::Announcer;
+use crate::roles::certificate::Certificate;
 use crate::state::events::Events;
 use crate::state::own_host::OwnHost;
 use crate::state::replica::{EventRewriter, Replica};
@@ -41,7 +43,7 @@ use crate::tasks::Tasks;
 use crate::transport::paths::PathLayer;
 use crate::transport::paths::streams::RelayStreams;
 use crate::transport::sockets::{Arrival, Sockets};
-use crate::transport::tls::{Tls, TlsConfigs};
+use crate::transport::tls::Tls;
 use crate::{gossip, peers, recovery};
 
 pub struct Node {
@@ -75,6 +77,8 @@ pub struct Node {
     pub history: Arc<History>,
     pub server: Arc<ControlServer>,
     pub client: Arc<ControlClient>,
+    pub announcer: Arc<Announcer>,
+    pub roles: Arc<Roles>,
 }
 
 impl Node {
@@ -175,6 +179,37 @@ impl Node {
             #[cfg(test)]
             lost: 0.into(),
         });
+        let certificate = Arc::new(Certificate {
+            me,
+            replica: replica.clone(),
+            saver: saver.clone(),
+            tls: tls.clone(),
+            sockets: sockets.clone(),
+            raft: raft.clone(),
+            client: client.clone(),
+        });
+        let announcer = Arc::new(Announcer {
+            own: own.clone(),
+            replica: replica.clone(),
+            client: client.clone(),
+        });
+        let roles = Arc::new(Roles {
+            me,
+            dir: dir.clone(),
+            tasks: tasks.clone(),
+            own: own.clone(),
+            events: events.clone(),
+            replica: replica.clone(),
+            saver: saver.clone(),
+            tls: tls.clone(),
+            sockets: sockets.clone(),
+            members: members.clone(),
+            raft: raft.clone(),
+            connector: connector.clone(),
+            history: history.clone(),
+            client: client.clone(),
+            certificate: certificate.clone(),
+        });
         let node = Arc::new(Node {
             me,
             dir,
@@ -203,6 +238,8 @@ impl Node {
             history,
             server,
             client,
+            announcer,
+            roles,
         });
         node.tasks.spawn(node.clone().dispatch(arrivals));
         Ok((node, receiver))
@@ -240,15 +277,5 @@ impl Node {
         if let Err(error) = self.saver.save_snapshot().await {
             tracing::debug!(%error, "can't save the cluster state");
         }
-    }
-
-    /// Saves another certificate, then uses it for new connections. Existing ones stay open, unless
-    /// their CA is no longer trusted.
-    pub async fn set_identity(&self, identity: Identity) -> Result<(), Error> {
-        let identity = self.tls.identity(|previous| identity.after(previous));
-        let tls = TlsConfigs::new(identity.clone())?;
-        self.saver.save_identity(identity.clone()).await?;
-        self.sockets.set_identity(tls)?;
-        Ok(())
     }
 }

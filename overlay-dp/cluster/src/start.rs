@@ -28,7 +28,7 @@ use crate::node::Node;
 use crate::peer_addresses::SavedPeers;
 use crate::state::{self, Store, Stored};
 use crate::transport::{self, CloseReason};
-use crate::{gossip, nat_paths, recovery, roles};
+use crate::{gossip, nat_paths, recovery};
 
 /// How long to look for another host with the same certificate after this host's address has
 /// changed. That host may just be starting too.
@@ -305,7 +305,7 @@ async fn run(
     };
     let (node, receiver) = Node::new(&config, stored, store, incarnations, kept.clone())?;
     wire.serve(&node.connector);
-    roles::set_raft(&node, raft);
+    node.roles.set_raft(raft);
     node.sockets.open_gossip(gossip.clone())?;
     if let Some(control) = control {
         node.sockets.open_control(control)?;
@@ -318,8 +318,8 @@ async fn run(
     node.tasks.spawn(gossip::keep_all(node.clone()));
     node.tasks.spawn(node.members.clone().run_timers());
     node.tasks.spawn(node.members.clone().run_clock());
-    node.tasks.spawn(roles::keep_role(node.clone()));
-    node.tasks.spawn(roles::announce(node.clone()));
+    node.tasks.spawn(node.roles.clone().run());
+    node.tasks.spawn(node.announcer.clone().run());
     node.tasks.spawn(node.saver.clone().run());
     node.tasks.spawn(node.backups.clone().run());
     node.tasks.spawn(node.addresses.clone().run());

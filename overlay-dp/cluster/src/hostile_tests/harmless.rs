@@ -25,7 +25,7 @@ async fn a_certificate_is_renewed_under_traffic() {
         one.cluster.publish(endpoint).unwrap();
         if n % 5 == 0 {
             for host in [&one, &two] {
-                crate::roles::renew(&host.cluster.node).await.unwrap();
+                host.cluster.node.roles.certificate.renew().await.unwrap();
             }
         }
         network(&two, &format!("n{n}")).await;

@@ -13,10 +13,9 @@ use super::plan::Plan;
 use super::survey::Surveyor;
 use crate::error::Error;
 use crate::history::report::{Outcome, RecoveryReport};
+use crate::identity;
 use crate::identity::pki::Authority;
-use crate::managers::raft_transport::RaftTransport;
 use crate::node::Node;
-use crate::{identity, roles, state, transport};
 
 /// What [`Cluster::recover`](crate::Cluster::recover) is to do.
 #[derive(Clone, Debug, Default)]
@@ -73,7 +72,7 @@ pub async fn recover(node: &Arc<Node>, options: RecoverOptions) -> Result<Recove
     };
     let report = outcome.report.clone();
     if options.force {
-        install(node, &machine).await?;
+        node.roles.replace_store(&machine).await?;
         node.history.finish(outcome);
     }
     Ok(report)
@@ -137,39 +136,6 @@ async fn merge_on_worker(
         new_ca: true,
     };
     plan.merge(machine).await
-}
-
-/// Replaces this host's Raft store. After a crash at any point, the next start finds the old store
-/// or the new one, and continues from there.
-async fn install(node: &Arc<Node>, machine: &StateMachine) -> Result<(), Error> {
-    let control = match node.raft.get() {
-        Some(previous) => {
-            previous.shutdown().await;
-            None
-        }
-        None => Some(transport::bind(node.own.control_addr(), "--control-port")?),
-    };
-    let (path, wire) = (state::raft_dir(&node.dir), RaftTransport::new());
-    wire.serve(&node.connector);
-    let raft = Raft::reseed(
-        &path,
-        node.me,
-        machine,
-        wire,
-        overlay_raft::Timings::default(),
-    )
-    .await;
-    let raft = raft.map_err(|error| Error::Raft {
-        path,
-        problem: error.to_string(),
-    })?;
-    roles::set_raft(node, Some(raft.clone()));
-    if let Some(control) = control {
-        node.sockets.open_control(control)?;
-    }
-    node.history.claims.prune(&raft);
-    while !roles::sync_view(node, &raft) {}
-    roles::renew(node).await
 }
 
 fn find_hosts(state: &ClusterState, names: &[String]) -> Result<BTreeSet<HostId>, Error> {

@@ -12,7 +12,6 @@ use super::survey::Surveyor;
 use crate::history::claims::Claim;
 use crate::history::conflicts::Conflict;
 use crate::node::Node;
-use crate::roles;
 
 /// How often open claims are checked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -88,7 +87,7 @@ async fn merge_missed(node: &Arc<Node>, raft: &Raft) -> bool {
             Ok(_) => {
                 node.history.add_merge(report);
                 table.prune(raft);
-                while !roles::sync_view(node, raft) {}
+                while !node.roles.sync_view(raft) {}
                 return true;
             }
             Err(ProposeError::Refused(Refusal::StateChanged(_))) => {}

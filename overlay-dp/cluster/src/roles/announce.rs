@@ -1,0 +1,50 @@
+//! Keeps this host's record in the cluster state current.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::control::client::ControlClient;
+use crate::state::own_host::OwnHost;
+use crate::state::replica::Replica;
+use crate::transport::wire::Request;
+
+/// Announces this host's name and addresses to the managers.
+pub struct Announcer {
+    pub own: Arc<OwnHost>,
+    pub replica: Arc<Replica>,
+    pub client: Arc<ControlClient>,
+}
+
+impl Announcer {
+    /// Tells the managers this host's name and addresses whenever the cluster state has others.
+    pub async fn run(self: Arc<Self>) {
+        let mut changed = self.replica.changed.subscribe();
+        // The epoch, and this host's info as the managers last confirmed it.
+        let mut known = None;
+        loop {
+            changed.borrow_and_update();
+            let mut pause = Duration::from_millis(200);
+            let own = Some((self.replica.version().epoch, self.own.info()));
+            if self.replica.unannounced_info().is_none() {
+                known = own;
+            } else if known == own {
+                tracing::warn!(
+                    "another machine announces itself as this host: one of them has a copy of the other's state \
+                 directory; run 'overlay-dp detach' on the copy, and join it with a token"
+                );
+            }
+            while let Some(info) = self.replica.unannounced_info() {
+                if let Err(error) = self.client.request(Request::Update(info)).await {
+                    tracing::warn!(%error, "can't announce this host's new address yet");
+                    sleep(pause).await;
+                    pause = (pause * 2).min(Duration::from_secs(30));
+                }
+            }
+            if changed.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
