@@ -24,7 +24,6 @@ mod api;
 mod cluster;
 mod control;
 mod error;
-mod foreign;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gossip;
@@ -52,7 +51,6 @@ pub use api::{
 };
 pub use cluster::Cluster;
 pub use error::{Error, TokenError};
-pub use foreign::Mismatch;
 pub use history::conflicts::Conflict;
 pub use history::report::RecoveryReport;
 pub use identity::token::{Token, redact};
@@ -63,6 +61,7 @@ pub use overlay_raft::{BACKUP_MAGIC, Quorum};
 pub use peers::PeerRequest;
 pub use recovery::RecoverOptions;
 pub use recovery::backup_check::{check_backup_is_current, describe_backup};
+pub use recovery::foreign::Mismatch;
 pub use state::file::replace as replace_file;
 pub use state::journal::Journal;
 pub use state::leaving::check_may_delete;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use overlay_core::model::HostId;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 
 use crate::admission::admit::Admission;
 use crate::api::{Config, Event, Incarnations};
@@ -16,7 +16,6 @@ use crate::control::client::{ControlClient, LastLeader};
 use crate::control::member_requests::MemberRequests;
 use crate::control::server::{ControlServer, JoinSlots};
 use crate::error::Error;
-use crate::foreign::{self, Call, Sightings};
 use crate::history::History;
 use crate::identity::protocol::{CONTROL, PATH, SESSION, SURVEY};
 use crate::managers::RaftSlot;
@@ -29,7 +28,11 @@ use crate::nat_paths::handshake;
 use crate::peer_addresses::dial::Dialer;
 use crate::peer_addresses::private::PrivateAddresses;
 use crate::peer_addresses::{AddressBook, SavedPeers};
-use crate::recovery::survey::SURVEYS;
+use crate::recovery::contact::ManagerSearch;
+use crate::recovery::foreign::{Call, ForeignAgents};
+use crate::recovery::survey::Surveys;
+use crate::recovery::takeover::Recovery;
+use crate::recovery::witness::SurveyResponder;
 use crate::refusals::Refusals;
 use crate::roles::Roles;
 use crate::roles::announce::Announcer;
@@ -44,7 +47,7 @@ use crate::transport::paths::PathLayer;
 use crate::transport::paths::streams::RelayStreams;
 use crate::transport::sockets::{Arrival, Sockets};
 use crate::transport::tls::Tls;
-use crate::{gossip, peers, recovery};
+use crate::{gossip, peers};
 
 pub struct Node {
     pub me: HostId,
@@ -52,8 +55,6 @@ pub struct Node {
     pub dir: PathBuf,
     /// The hosts with which a task keeps this one connected.
     pub kept: Mutex<BTreeSet<HostId>>,
-    pub surveys: Semaphore,
-    pub foreign: Sightings,
     /// Questions from other hosts' agents to this one's.
     pub peers: peers::PeerRequests,
     pub tasks: Arc<Tasks>,
@@ -79,6 +80,10 @@ pub struct Node {
     pub client: Arc<ControlClient>,
     pub announcer: Arc<Announcer>,
     pub roles: Arc<Roles>,
+    pub foreign: Arc<ForeignAgents>,
+    pub responder: Arc<SurveyResponder>,
+    pub search: Arc<ManagerSearch>,
+    pub recovery: Arc<Recovery>,
 }
 
 impl Node {
@@ -210,12 +215,46 @@ impl Node {
             client: client.clone(),
             certificate: certificate.clone(),
         });
+        let foreign = ForeignAgents::new(me, &tasks, &replica, &tls, &sockets, &links);
+        let responder = SurveyResponder::new(&tasks, &refusals, &replica, &tls);
+        let surveys = Arc::new(Surveys {
+            me,
+            dir: dir.clone(),
+            tls: tls.clone(),
+            sockets: sockets.clone(),
+            addresses: addresses.clone(),
+            members: members.clone(),
+            history: history.clone(),
+            responder: responder.clone(),
+        });
+        let search = Arc::new(ManagerSearch {
+            me,
+            own: own.clone(),
+            events: events.clone(),
+            replica: replica.clone(),
+            tls: tls.clone(),
+            sockets: sockets.clone(),
+            dialer: dialer.clone(),
+            links: links.clone(),
+            members: members.clone(),
+            raft: raft.clone(),
+            history: history.clone(),
+            client: client.clone(),
+        });
+        let recovery = Arc::new(Recovery {
+            me,
+            replica: replica.clone(),
+            tls: tls.clone(),
+            members: members.clone(),
+            raft: raft.clone(),
+            history: history.clone(),
+            roles: roles.clone(),
+            surveys: surveys.clone(),
+        });
         let node = Arc::new(Node {
             me,
             dir,
             kept: Mutex::default(),
-            surveys: Semaphore::new(SURVEYS),
-            foreign: Sightings::default(),
             peers: peers::PeerRequests::default(),
             tasks,
             refusals,
@@ -240,6 +279,10 @@ impl Node {
             client,
             announcer,
             roles,
+            foreign,
+            responder,
+            search,
+            recovery,
         });
         node.tasks.spawn(node.clone().dispatch(arrivals));
         Ok((node, receiver))
@@ -250,13 +293,13 @@ impl Node {
         let node = self;
         while let Some(arrival) = arrivals.recv().await {
             match arrival {
-                Arrival::Connection(it) if SURVEY.is_of(&it) => recovery::accepted(&node, it),
+                Arrival::Connection(it) if SURVEY.is_of(&it) => node.responder.accepted(it),
                 Arrival::Connection(it) if PATH.is_of(&it) => node.private.accepted(it),
                 Arrival::Connection(it) if SESSION.is_of(&it) => handshake::accepted(&node, it),
                 Arrival::Connection(it) if CONTROL.is_of(&it) => node.server.accepted(it),
                 Arrival::Connection(it) => gossip::accepted(&node, it),
                 Arrival::RejectedCa { from, expected } => {
-                    foreign::record(&node, from, Call::Incoming(expected));
+                    node.foreign.record(from, Call::Incoming(expected));
                 }
             }
         }

@@ -7,12 +7,11 @@
 
 pub mod backup_check;
 pub mod contact;
+pub mod foreign;
 pub mod plan;
 pub mod survey;
 pub mod takeover;
 pub mod watch;
+pub mod witness;
 
-pub use contact::{ask_new_manager, find_managers, first_sync};
-pub use survey::accepted;
-pub use takeover::{RecoverOptions, recover, restore};
-pub use watch::watch;
+pub use takeover::{RecoverOptions, restore};

@@ -324,13 +324,13 @@ async fn run(
     node.tasks.spawn(node.backups.clone().run());
     node.tasks.spawn(node.addresses.clone().run());
     node.tasks.spawn(gossip::keep_private(node.clone()));
-    node.tasks.spawn(recovery::watch(node.clone()));
+    node.tasks.spawn(node.recovery.clone().run());
     let given = manager.filter(|_| resumes);
     node.tasks
-        .spawn(recovery::find_managers(node.clone(), given, kept.join_name));
+        .spawn(node.search.clone().find_managers(given, kept.join_name));
     match origin {
         Origin::Managers => node.history.set_synced(),
-        Origin::Disk => node.tasks.spawn(recovery::first_sync(node.clone())),
+        Origin::Disk => node.tasks.spawn(node.search.clone().first_sync()),
         Origin::Backup(outcome) => {
             audit::log_takeover(&node.replica, "cluster.restore", None);
             node.history.finish(outcome);

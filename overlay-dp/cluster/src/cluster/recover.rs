@@ -2,11 +2,11 @@
 
 use super::Cluster;
 use crate::error::Error;
-use crate::foreign::{self, Mismatch};
 use crate::history::conflicts::Conflict;
 use crate::history::report::RecoveryReport;
 use crate::managers::audit;
-use crate::recovery::{self, RecoverOptions};
+use crate::recovery::RecoverOptions;
+use crate::recovery::foreign::Mismatch;
 
 impl Cluster {
     /// The hosts whose cluster state this manager's doesn't include. Empty on workers.
@@ -17,7 +17,7 @@ impl Cluster {
     /// The members in whose place an agent with another CA answers, and this host if such agents
     /// take it for one of theirs.
     pub fn mismatches(&self) -> Vec<Mismatch> {
-        foreign::mismatches(&self.node)
+        self.node.foreign.mismatches()
     }
 
     /// What the last restore or recovery on this host has done, since the agent started. Includes
@@ -52,7 +52,7 @@ impl Cluster {
         // In a task of its own, so that it is completed even if the caller goes away.
         self.node.tasks.spawn(async move {
             let is_forced = options.force;
-            let outcome = recovery::recover(&node, options).await;
+            let outcome = node.recovery.recover(options).await;
             if is_forced && outcome.as_ref().is_ok_and(|report| report.needed) {
                 audit::log_takeover(&node.replica, "cluster.recover", caller);
             }

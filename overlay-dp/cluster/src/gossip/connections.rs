@@ -11,8 +11,8 @@ use tokio::time::timeout;
 
 use super::neighbours::{keep, unneeded};
 use super::stream;
-use crate::foreign::{self, Call};
 use crate::node::Node;
+use crate::recovery::foreign::Call;
 use crate::transport::wire::{Request, Response};
 use crate::transport::{self, CloseReason, PATIENCE, peer};
 
@@ -92,7 +92,7 @@ async fn connect(node: &Arc<Node>, host: HostId) -> Option<Connection> {
     .inspect_err(|error| {
         tracing::debug!(%host, %error, "can't call");
         if error.is_unknown_ca() {
-            foreign::record(node, addr, Call::Outgoing(host));
+            node.foreign.record(addr, Call::Outgoing(host));
         }
     })
     .ok()?;

@@ -14,11 +14,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::node::Node;
+use crate::peers;
 use crate::transport::framing::{Frames, StreamError, receive, receive_within, send, send_frame};
 use crate::transport::stream_kind::{ASK, ASK_PEER, FOLLOW, OFFER_ADDRESS};
 use crate::transport::wire::{Request, RequestEnvelope, Response};
 use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender};
-use crate::{peers, recovery};
 
 /// Serves the streams that the other host opens.
 pub async fn serve(node: &Arc<Node>, connection: &Connection, host: HostId) -> ConnectionError {
@@ -201,7 +201,7 @@ async fn follow_once(
         }
         if follower.take_ignored_state() && (asking.is_empty() || asking.try_join_next().is_some())
         {
-            asking.spawn(recovery::ask_new_manager(node.clone(), host));
+            asking.spawn(node.search.clone().sync_with_new_manager(host));
         }
         node.members.received.send_replace(());
     }

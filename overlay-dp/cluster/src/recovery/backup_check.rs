@@ -5,10 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use overlay_core::model::Host;
 use tokio::task::JoinSet;
 
+use super::foreign;
 use crate::error::Error;
 use crate::identity::token::fingerprint;
 use crate::managers::backups::read_backup;
-use crate::{foreign, transport};
+use crate::transport;
 
 /// Maximum number of a backup's hosts that are asked for their CA. All have the same one.
 const MAX_PROBES: usize = 64;

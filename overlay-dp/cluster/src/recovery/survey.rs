@@ -1,100 +1,41 @@
-//! Asks all hosts what they know and use, and answers such queries.
+//! Asks all hosts what they know and use.
 //!
 //! Each query has a connection of its own to the gossip port. First all hosts are asked for a
-//! [`Witness`], which is small. Then each state that the asking host lacks is fetched once.
+//! [`Witness`](overlay_core::cluster_state::Witness), which is small. Then each state that the asking host lacks is fetched once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_core::cluster_state::{
-    ClusterState, Relation, StateCopy, StateId, StateMachine, Survey, Trust, Witness,
+    ClusterState, Relation, StateCopy, StateId, StateMachine, Survey, Trust,
 };
 use overlay_core::model::HostId;
-use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, TransportErrorCode};
-use serde::{Deserialize, Serialize};
+use quinn::{ClientConfig, ConnectionError, Endpoint, TransportErrorCode};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
+use super::witness::{QUERY_TIMEOUT, Query, QueryResponse, SurveyResponder};
 use crate::error::Error;
+use crate::history::History;
 use crate::history::claims::Claim;
 use crate::identity::pki::{Identity, host_name};
 use crate::identity::protocol::SURVEY;
-use crate::node::Node;
-use crate::transport::framing::{StreamError, receive, receive_within, send};
+use crate::members::Members;
+use crate::peer_addresses::AddressBook;
+use crate::transport::framing::{StreamError, receive, send};
+use crate::transport::sockets::Sockets;
+use crate::transport::tls::Tls;
 use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE};
 
 /// How long a host has to accept a connection, unless gossip says that it is alive.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time limit for a query and its answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a host that has just started checks whether it knows all its endpoints.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of hosts that are asked at a time.
 const CONCURRENCY: usize = 256;
-/// Maximum number of surveys that are answered at a time.
-pub const SURVEYS: usize = 4;
 /// The TLS alert of a host that doesn't know the protocol (RFC 7301, section 3.2).
 const NO_APPLICATION_PROTOCOL: u8 = 120;
-
-#[derive(Clone, Copy, Serialize, Deserialize)]
-struct Query {
-    with_state: bool,
-}
-
-#[derive(Serialize, Deserialize)]
-struct Answer {
-    witness: Witness,
-    state: Option<ClusterState>,
-}
-
-/// Serves a query from a member, or from a manager that this host may not know yet.
-pub fn accepted(node: &Arc<Node>, connection: Connection) {
-    let is_member = |host| node.replica.is_peer(host);
-    if !transport::peer(&connection).is_some_and(is_member) && !transport::is_manager(&connection) {
-        node.refusals.non_members.increment();
-        return CloseReason::NotAMember.say(&connection);
-    }
-    let served = node.clone();
-    node.tasks.spawn(async move {
-        let answer = async {
-            if let Ok(Err(error)) = timeout(ANSWER_TIMEOUT, serve(&served, &connection)).await {
-                tracing::debug!(from = %connection.remote_address(), %error, "survey");
-            }
-        };
-        served.tls.while_trusted(&connection, answer).await;
-        CloseReason::Done.say(&connection);
-    });
-}
-
-async fn serve(node: &Node, connection: &Connection) -> Result<(), StreamError> {
-    let format = transport::format(connection);
-    let (mut out, mut inward) = connection.accept_bi().await?;
-    let query: Query = receive_within(&mut inward, format, MAX_MESSAGE, PATIENCE).await?;
-    // Workers wait for a slot, so that they can neither exhaust the memory nor delay a manager.
-    let _slot = match transport::is_manager(connection) {
-        true => None,
-        false => node.surveys.acquire().await.ok(),
-    };
-    let answer = own_answer(node, query).await;
-    send(&mut out, format, &answer, MAX_FROM_MANAGER).await?;
-    let _ = out.finish();
-    // Closing the connection discards what the other side hasn't read yet.
-    let _ = out.stopped().await;
-    Ok(())
-}
-
-async fn own_answer(node: &Node, query: Query) -> Answer {
-    while !node.replica.view(|view| view.own.is_settled()) {
-        sleep(POLL_INTERVAL).await;
-    }
-    let (witness, state) = node
-        .replica
-        .view(|view| (view.witness(), view.state().clone()));
-    let state = query.with_state.then(|| Arc::unwrap_or_clone(state));
-    Answer { witness, state }
-}
 
 /// The result of a survey.
 #[derive(Default)]
@@ -118,13 +59,40 @@ impl Findings {
     }
 }
 
-/// The asking side.
+/// What a running host contributes to its own surveys.
+pub struct Surveys {
+    pub me: HostId,
+    pub dir: PathBuf,
+    pub tls: Arc<Tls>,
+    pub sockets: Arc<Sockets>,
+    pub addresses: Arc<AddressBook>,
+    pub members: Arc<Members>,
+    pub history: Arc<History>,
+    pub responder: Arc<SurveyResponder>,
+}
+
+impl Surveys {
+    /// Prepares a survey. Fails after the shutdown.
+    pub fn surveyor(self: &Arc<Self>) -> Result<Surveyor, Error> {
+        let socket = self.sockets.gossip();
+        let socket = socket.ok_or_else(|| Error::NoCluster(self.dir.clone()))?;
+        Ok(Surveyor {
+            running: Some(self.clone()),
+            alive: Arc::new(self.members.live()),
+            ..self
+                .tls
+                .identity(|identity| Surveyor::new(socket, identity))?
+        })
+    }
+}
+
+/// The requesting side.
 #[derive(Clone)]
 pub struct Surveyor {
     socket: Endpoint,
     client: ClientConfig,
     /// This host, if it runs already.
-    node: Option<Arc<Node>>,
+    running: Option<Arc<Surveys>>,
     /// The hosts that gossip says are alive.
     alive: Arc<BTreeSet<HostId>>,
 }
@@ -135,27 +103,14 @@ impl Surveyor {
         Ok(Surveyor {
             socket,
             client: transport::control_client(identity.client(SURVEY)?),
-            node: None,
+            running: None,
             alive: Arc::default(),
-        })
-    }
-
-    /// For a running host.
-    pub fn of(node: &Arc<Node>) -> Result<Surveyor, Error> {
-        let socket = node.sockets.gossip();
-        let socket = socket.ok_or_else(|| Error::NoCluster(node.dir.clone()))?;
-        Ok(Surveyor {
-            node: Some(node.clone()),
-            alive: Arc::new(node.members.live()),
-            ..node
-                .tls
-                .identity(|identity| Surveyor::new(socket, identity))?
         })
     }
 
     /// Asks the hosts of `machine`, those that have made a claim, and those that their copies name.
     pub async fn run(&self, machine: &StateMachine, trust: impl Fn(HostId) -> Trust) -> Findings {
-        let claims = self.node.iter().flat_map(|it| it.history.claims.all());
+        let claims = self.running.iter().flat_map(|it| it.history.claims.all());
         let claims: Vec<Claim> = claims.collect();
         let epoch = Some(machine.state().version().epoch);
         let diverged = claims.iter().filter(|claim| claim.diverged_in == epoch);
@@ -247,19 +202,20 @@ impl Surveyor {
         host: HostId,
         addr: SocketAddr,
         query: Query,
-    ) -> Result<Answer, StreamError> {
-        if let Some(node) = self.node.as_ref().filter(|node| node.me == host) {
-            return Ok(own_answer(node, query).await);
+    ) -> Result<QueryResponse, StreamError> {
+        if let Some(running) = self.running.as_ref().filter(|running| running.me == host) {
+            return Ok(running.responder.respond(query).await);
         }
         // Any other host at this address is gone.
         if self.socket.local_addr().is_ok_and(|own| own == addr) {
             return Err(StreamError::Protocol("this host has its address"));
         }
         let (client, name) = (self.client.clone(), host_name(host));
-        let connecting = match &self.node {
-            Some(node) => {
-                let ip = node.addresses.default_for(host, addr.ip());
-                node.sockets
+        let connecting = match &self.running {
+            Some(running) => {
+                let ip = running.addresses.default_for(host, addr.ip());
+                running
+                    .sockets
                     .connect(client, SocketAddr::new(ip, addr.port()), &name)?
             }
             None => transport::connect(&self.socket, client, addr, &name)?,
@@ -277,9 +233,9 @@ impl Surveyor {
             let _ = out.finish();
             receive(&mut inward, format, MAX_FROM_MANAGER).await
         };
-        let answer = timeout(ANSWER_TIMEOUT, exchange).await;
+        let answer = timeout(QUERY_TIMEOUT, exchange).await;
         CloseReason::Done.say(&connection);
-        answer.map_err(|_| StreamError::Timeout(ANSWER_TIMEOUT))?
+        answer.map_err(|_| StreamError::Timeout(QUERY_TIMEOUT))?
     }
 }
 

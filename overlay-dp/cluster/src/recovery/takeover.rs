@@ -10,12 +10,17 @@ use overlay_raft::{Raft, takeover_now};
 use quinn::Endpoint;
 
 use super::plan::Plan;
-use super::survey::Surveyor;
+use super::survey::{Surveyor, Surveys};
 use crate::error::Error;
+use crate::history::History;
 use crate::history::report::{Outcome, RecoveryReport};
 use crate::identity;
 use crate::identity::pki::Authority;
-use crate::node::Node;
+use crate::managers::RaftSlot;
+use crate::members::Members;
+use crate::roles::Roles;
+use crate::state::replica::Replica;
+use crate::transport::tls::Tls;
 
 /// What [`Cluster::recover`](crate::Cluster::recover) is to do.
 #[derive(Clone, Debug, Default)]
@@ -49,93 +54,108 @@ pub async fn restore(
     Ok((id, machine, outcome))
 }
 
-/// See [`Cluster::recover`](crate::Cluster::recover).
-pub async fn recover(node: &Arc<Node>, options: RecoverOptions) -> Result<RecoveryReport, Error> {
-    let _role = node.raft.lifecycle.lock().await;
-    let trusted = node
-        .replica
-        .state(|state| find_hosts(state, &options.trust))?;
-    let raft = node.raft.get();
-    let stored = raft.as_ref().and_then(|raft| raft.read(Clone::clone));
-    let (machine, outcome) = match (raft, stored) {
-        (Some(raft), Some(machine)) => {
-            let Some(plan) = plan_on_manager(node, &raft, &machine, &trusted).await? else {
-                return Ok(RecoveryReport::default());
-            };
-            if options.force {
-                raft.shutdown().await;
+/// Merges other hosts' states into the managers' state.
+pub struct Recovery {
+    pub me: HostId,
+    pub replica: Arc<Replica>,
+    pub tls: Arc<Tls>,
+    pub members: Arc<Members>,
+    pub raft: Arc<RaftSlot>,
+    pub history: Arc<History>,
+    pub roles: Arc<Roles>,
+    pub surveys: Arc<Surveys>,
+}
+
+impl Recovery {
+    /// See [`Cluster::recover`](crate::Cluster::recover).
+    pub async fn recover(&self, options: RecoverOptions) -> Result<RecoveryReport, Error> {
+        let _role = self.raft.lifecycle.lock().await;
+        let trusted = self
+            .replica
+            .state(|state| find_hosts(state, &options.trust))?;
+        let raft = self.raft.get();
+        let stored = raft.as_ref().and_then(|raft| raft.read(Clone::clone));
+        let (machine, outcome) = match (raft, stored) {
+            (Some(raft), Some(machine)) => {
+                let Some(plan) = self.plan_on_manager(&raft, &machine, &trusted).await? else {
+                    return Ok(RecoveryReport::default());
+                };
+                if options.force {
+                    raft.shutdown().await;
+                }
+                plan.merge(raft.read(Clone::clone).unwrap_or(machine))
+                    .await?
             }
-            plan.merge(raft.read(Clone::clone).unwrap_or(machine))
-                .await?
+            _ => self.merge_on_worker(&trusted).await?,
+        };
+        let report = outcome.report.clone();
+        if options.force {
+            self.roles.replace_store(&machine).await?;
+            self.history.finish(outcome);
         }
-        _ => merge_on_worker(node, &trusted).await?,
-    };
-    let report = outcome.report.clone();
-    if options.force {
-        node.roles.replace_store(&machine).await?;
-        node.history.finish(outcome);
+        Ok(report)
     }
-    Ok(report)
-}
 
-/// Surveys the hosts. Returns `None` if the cluster is whole.
-async fn plan_on_manager(
-    node: &Arc<Node>,
-    raft: &Raft,
-    machine: &StateMachine,
-    trusted: &BTreeSet<HostId>,
-) -> Result<Option<Plan>, Error> {
-    let table = &node.history.claims;
-    let trust = |host| match trusted.contains(&host) {
-        true => Trust::Operator,
-        false => table.trust_in(host),
-    };
-    let findings = Surveyor::of(node)?.run(machine, trust).await;
-    let has_quorum = raft.status().quorum && raft.ensure_linear().await.is_ok();
-    let claims = table.prune(raft).into_iter();
-    let plan = Plan {
-        takeover: Takeover {
-            keep_managers: true,
-            ..takeover_now(node.replica.own_record())
-        },
-        findings,
-        claims: claims.map(|claim| (claim.from.host, claim.state)).collect(),
-        discards: true,
-        new_ca: false,
-    };
-    let is_whole = has_quorum && raft.read(|machine| plan.is_included_in(machine)) == Some(true);
-    Ok((!is_whole || !node.history.conflicts().is_empty()).then_some(plan))
-}
-
-/// Makes the managers' state from this host's copy, with a new CA.
-async fn merge_on_worker(
-    node: &Arc<Node>,
-    trusted: &BTreeSet<HostId>,
-) -> Result<(StateMachine, Outcome), Error> {
-    let (mut secrets, ula) = identity::new_secrets()?;
-    secrets.former_ca = Some(node.tls.identity(|identity| identity.ca.clone()));
-    let machine = StateMachine::from_copy(node.replica.state(Clone::clone), secrets, ula);
-    // The signatures can't be verified without the lost key.
-    let trust = |host| match trusted.contains(&host) {
-        true => Trust::Operator,
-        false => Trust::Member(host),
-    };
-    let findings = Surveyor::of(node)?.run(&machine, trust).await;
-    let is_running = |host: &&Host| host.id != node.me && findings.is_running(host.id);
-    if let Some(manager) = machine.state().managers().find(is_running) {
-        return Err(Error::Recovery(format!(
-            "manager {} is running, so the cluster needs no new CA: run this there",
-            manager.name
-        )));
+    /// Surveys the hosts. Returns `None` if the cluster is whole.
+    async fn plan_on_manager(
+        &self,
+        raft: &Raft,
+        machine: &StateMachine,
+        trusted: &BTreeSet<HostId>,
+    ) -> Result<Option<Plan>, Error> {
+        let table = &self.history.claims;
+        let trust = |host| match trusted.contains(&host) {
+            true => Trust::Operator,
+            false => table.trust_in(host),
+        };
+        let findings = self.surveys.surveyor()?.run(machine, trust).await;
+        let has_quorum = raft.status().quorum && raft.ensure_linear().await.is_ok();
+        let claims = table.prune(raft).into_iter();
+        let plan = Plan {
+            takeover: Takeover {
+                keep_managers: true,
+                ..takeover_now(self.replica.own_record())
+            },
+            findings,
+            claims: claims.map(|claim| (claim.from.host, claim.state)).collect(),
+            discards: true,
+            new_ca: false,
+        };
+        let is_whole =
+            has_quorum && raft.read(|machine| plan.is_included_in(machine)) == Some(true);
+        Ok((!is_whole || !self.history.conflicts().is_empty()).then_some(plan))
     }
-    let plan = Plan {
-        takeover: takeover_now(node.replica.own_record()),
-        findings,
-        claims: BTreeMap::new(),
-        discards: false,
-        new_ca: true,
-    };
-    plan.merge(machine).await
+
+    /// Makes the managers' state from this host's copy, with a new CA.
+    async fn merge_on_worker(
+        &self,
+        trusted: &BTreeSet<HostId>,
+    ) -> Result<(StateMachine, Outcome), Error> {
+        let (mut secrets, ula) = identity::new_secrets()?;
+        secrets.former_ca = Some(self.tls.identity(|identity| identity.ca.clone()));
+        let machine = StateMachine::from_copy(self.replica.state(Clone::clone), secrets, ula);
+        // The signatures can't be verified without the lost key.
+        let trust = |host| match trusted.contains(&host) {
+            true => Trust::Operator,
+            false => Trust::Member(host),
+        };
+        let findings = self.surveys.surveyor()?.run(&machine, trust).await;
+        let is_running = |host: &&Host| host.id != self.me && findings.is_running(host.id);
+        if let Some(manager) = machine.state().managers().find(is_running) {
+            return Err(Error::Recovery(format!(
+                "manager {} is running, so the cluster needs no new CA: run this there",
+                manager.name
+            )));
+        }
+        let plan = Plan {
+            takeover: takeover_now(self.replica.own_record()),
+            findings,
+            claims: BTreeMap::new(),
+            discards: false,
+            new_ca: true,
+        };
+        plan.merge(machine).await
+    }
 }
 
 fn find_hosts(state: &ClusterState, names: &[String]) -> Result<BTreeSet<HostId>, Error> {

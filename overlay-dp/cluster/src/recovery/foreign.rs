@@ -19,8 +19,12 @@ use tokio::time::timeout;
 use crate::identity::pki::{self, ForeignCert, Identity, MANAGER_NAME, Presented};
 use crate::identity::protocol::GOSSIP;
 use crate::managers::guard;
-use crate::node::Node;
+use crate::members::links::Links;
+use crate::state::replica::Replica;
+use crate::tasks::Tasks;
 use crate::transport;
+use crate::transport::sockets::Sockets;
+use crate::transport::tls::Tls;
 
 /// How long a sighting counts. Hosts call a lost neighbour about every five seconds.
 const LIFETIME: Duration = Duration::from_secs(20);
@@ -28,10 +32,6 @@ const LIFETIME: Duration = Duration::from_secs(20);
 const MAX_SIGHTINGS: usize = 64;
 /// Time limit for fetching a certificate.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Recent handshakes that have failed for lack of a common CA, by the other side's address.
-#[derive(Default)]
-pub struct Sightings(Mutex<BTreeMap<(SocketAddr, Call), Sighting>>);
 
 /// Which side has called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,48 +57,118 @@ pub struct Mismatch {
     pub problem: String,
 }
 
-/// Records a failed handshake, and fetches the other side's certificate unless that is recent.
-pub fn record(node: &Arc<Node>, addr: SocketAddr, call: Call) {
-    if is_path_addr(addr.ip()) {
-        return;
-    }
-    let (now, key) = (Instant::now(), (addr, call));
-    let mut all = node.foreign.0.lock();
-    all.retain(|_, it| now - it.last_call < LIFETIME);
-    if all.len() >= MAX_SIGHTINGS && !all.contains_key(&key) {
-        return;
-    }
-    let sighting = all.entry(key).or_insert(Sighting {
-        last_call: now,
-        last_probe: None,
-        cert: None,
-    });
-    sighting.last_call = now;
-    let interval = match sighting.cert {
-        Some(_) => LIFETIME,
-        None => PROBE_TIMEOUT,
-    };
-    if sighting.last_probe.is_none_or(|it| now - it >= interval) {
-        sighting.last_probe = Some(now);
-        node.tasks.spawn(identify(node.clone(), key));
-    }
+/// Tracks the agents with another CA.
+pub struct ForeignAgents {
+    me: HostId,
+    tasks: Arc<Tasks>,
+    replica: Arc<Replica>,
+    tls: Arc<Tls>,
+    sockets: Arc<Sockets>,
+    links: Arc<Links>,
+    /// Recent handshakes that have failed for lack of a common CA, by the other side's address.
+    sightings: Mutex<BTreeMap<(SocketAddr, Call), Sighting>>,
 }
 
-async fn identify(node: Arc<Node>, key: (SocketAddr, Call)) {
-    let Some(socket) = node.sockets.gossip() else {
-        return;
-    };
-    let Some(cert) = probe(&socket, key.0).await else {
-        return;
-    };
-    let before = mismatches(&node);
-    if let Some(sighting) = node.foreign.0.lock().get_mut(&key) {
-        sighting.cert = Some(cert);
+impl ForeignAgents {
+    /// Creates the part from those that it uses.
+    pub fn new(
+        me: HostId,
+        tasks: &Arc<Tasks>,
+        replica: &Arc<Replica>,
+        tls: &Arc<Tls>,
+        sockets: &Arc<Sockets>,
+        links: &Arc<Links>,
+    ) -> Arc<ForeignAgents> {
+        Arc::new(ForeignAgents {
+            me,
+            tasks: tasks.clone(),
+            replica: replica.clone(),
+            tls: tls.clone(),
+            sockets: sockets.clone(),
+            links: links.clone(),
+            sightings: Mutex::default(),
+        })
     }
-    for new in mismatches(&node) {
-        if before.iter().all(|it| it.host != new.host) {
-            tracing::error!("{}", new.problem);
+
+    /// Records a failed handshake, and fetches the other side's certificate unless that is recent.
+    pub fn record(self: &Arc<Self>, addr: SocketAddr, call: Call) {
+        if is_path_addr(addr.ip()) {
+            return;
         }
+        let (now, key) = (Instant::now(), (addr, call));
+        let mut all = self.sightings.lock();
+        all.retain(|_, it| now - it.last_call < LIFETIME);
+        if all.len() >= MAX_SIGHTINGS && !all.contains_key(&key) {
+            return;
+        }
+        let sighting = all.entry(key).or_insert(Sighting {
+            last_call: now,
+            last_probe: None,
+            cert: None,
+        });
+        sighting.last_call = now;
+        let interval = match sighting.cert {
+            Some(_) => LIFETIME,
+            None => PROBE_TIMEOUT,
+        };
+        if sighting.last_probe.is_none_or(|it| now - it >= interval) {
+            sighting.last_probe = Some(now);
+            self.tasks.spawn(self.clone().identify(key));
+        }
+    }
+
+    async fn identify(self: Arc<Self>, key: (SocketAddr, Call)) {
+        let Some(socket) = self.sockets.gossip() else {
+            return;
+        };
+        let Some(cert) = probe(&socket, key.0).await else {
+            return;
+        };
+        let before = self.mismatches();
+        if let Some(sighting) = self.sightings.lock().get_mut(&key) {
+            sighting.cert = Some(cert);
+        }
+        for new in self.mismatches() {
+            if before.iter().all(|it| it.host != new.host) {
+                tracing::error!("{}", new.problem);
+            }
+        }
+    }
+
+    /// The current faults, at most one for each member.
+    pub fn mismatches(&self) -> Vec<Mismatch> {
+        let mut seen: Vec<(SocketAddr, Call, ForeignCert)> = {
+            let all = self.sightings.lock();
+            let recent = all
+                .iter()
+                .filter(|(_, it)| it.last_call.elapsed() < LIFETIME);
+            let known = recent.filter_map(|((addr, call), it)| Some((*addr, *call, it.cert?)));
+            known.collect()
+        };
+        if seen.is_empty() {
+            return Vec::new();
+        }
+        seen.retain(|(_, call, _)| match call {
+            Call::Outgoing(host) => self.links.get(*host).is_none(),
+            Call::Incoming(_) => true,
+        });
+        // The first sighting for a member counts, and only a manager's address is of use for joining.
+        seen.sort_by_key(|(_, _, cert)| !cert.is_manager);
+        let identity = self.tls.identity(Identity::clone);
+        let mut found: Vec<Mismatch> = self.replica.state(|state| {
+            let here = Here {
+                me: self.me,
+                identity: &identity,
+                state,
+            };
+            let described = seen
+                .iter()
+                .filter_map(|(addr, call, cert)| here.describe(*addr, *call, cert));
+            described.collect()
+        });
+        found.sort_by_key(|it| it.host);
+        found.dedup_by_key(|it| it.host);
+        found
     }
 }
 
@@ -113,42 +183,6 @@ pub async fn probe(socket: &Endpoint, addr: SocketAddr) -> Option<ForeignCert> {
         Presented::Other(cert) => *cert,
         _ => None,
     }
-}
-
-/// The current faults, at most one for each member.
-pub fn mismatches(node: &Node) -> Vec<Mismatch> {
-    let mut seen: Vec<(SocketAddr, Call, ForeignCert)> = {
-        let all = node.foreign.0.lock();
-        let recent = all
-            .iter()
-            .filter(|(_, it)| it.last_call.elapsed() < LIFETIME);
-        let known = recent.filter_map(|((addr, call), it)| Some((*addr, *call, it.cert?)));
-        known.collect()
-    };
-    if seen.is_empty() {
-        return Vec::new();
-    }
-    seen.retain(|(_, call, _)| match call {
-        Call::Outgoing(host) => node.links.get(*host).is_none(),
-        Call::Incoming(_) => true,
-    });
-    // The first sighting for a member counts, and only a manager's address is of use for joining.
-    seen.sort_by_key(|(_, _, cert)| !cert.is_manager);
-    let identity = node.tls.identity(Identity::clone);
-    let mut found: Vec<Mismatch> = node.replica.state(|state| {
-        let here = Here {
-            me: node.me,
-            identity: &identity,
-            state,
-        };
-        let described = seen
-            .iter()
-            .filter_map(|(addr, call, cert)| here.describe(*addr, *call, cert));
-        described.collect()
-    });
-    found.sort_by_key(|it| it.host);
-    found.dedup_by_key(|it| it.host);
-    found
 }
 
 /// What a sighting is compared with.
