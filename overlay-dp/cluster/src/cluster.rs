@@ -23,11 +23,11 @@ use tokio::time::{sleep, timeout};
 use crate::api::{ControlStatus, Counters, Member};
 use crate::control::Origin;
 use crate::error::Error;
+use crate::gossip::agent_requests::PeerRequest;
 use crate::identity::pki::{self, Identity};
 use crate::node::Node;
-use crate::peers::{self, PeerRequest};
+use crate::transport;
 use crate::transport::wire::Request;
-use crate::{gossip, transport};
 
 /// How long to wait for answers when looking up what other hosts know.
 const LOOK: Duration = Duration::from_secs(1);
@@ -150,7 +150,7 @@ impl Cluster {
         if host == self.node.me {
             return self.node.tls.identity(Identity::end);
         }
-        let link = timeout(LOOK, gossip::reach(&self.node, host))
+        let link = timeout(LOOK, self.node.connections.get_or_connect(host))
             .await
             .ok()??;
         pki::end_of(&transport::certificate(&link)?)
@@ -158,7 +158,7 @@ impl Cluster {
 
     /// Completes once this host is connected with another one.
     pub async fn connected(&self, host: HostId) {
-        while gossip::reach(&self.node, host).await.is_none() {
+        while self.node.connections.get_or_connect(host).await.is_none() {
             sleep(CONNECTING).await;
         }
     }
@@ -231,7 +231,10 @@ impl Cluster {
         question: &[u8],
         patience: Duration,
     ) -> Result<Vec<u8>, Error> {
-        peers::ask(&self.node, host, question, patience, true).await
+        self.node
+            .connections
+            .request(host, question, patience, true)
+            .await
     }
 
     /// Same as [`Cluster::ask_host`], but never sends the question again.
@@ -244,13 +247,16 @@ impl Cluster {
         question: &[u8],
         patience: Duration,
     ) -> Result<Vec<u8>, Error> {
-        peers::ask(&self.node, host, question, patience, false).await
+        self.node
+            .connections
+            .request(host, question, patience, false)
+            .await
     }
 
     /// Receives the questions of other hosts' agents from now on. Any earlier receiver gets no
     /// more.
     pub fn peer_asks(&self) -> mpsc::Receiver<PeerRequest> {
-        self.node.peers.open()
+        self.node.agent_requests.open()
     }
 
     /// Stops all tasks and closes the sockets. The state stays on disk for [`Start::Resume`]. Other

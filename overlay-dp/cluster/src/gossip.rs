@@ -2,12 +2,10 @@
 //! they follow each other's endpoints and the cluster state, and its datagrams carry SWIM's packets.
 //! This module only does the transport; overlay-gossip decides what is said.
 
+pub mod agent_requests;
 pub mod connections;
 pub mod neighbours;
 pub mod stream;
-
-pub use connections::accepted;
-pub use neighbours::{keep_all, keep_private, reach};
 
 #[cfg(test)]
 mod tests;

@@ -1,13 +1,11 @@
 //! The state that all tasks of a running host share. Locks are only held for computations, never
 //! across an await.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use overlay_core::model::HostId;
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::admission::admit::Admission;
@@ -16,6 +14,10 @@ use crate::control::client::{ControlClient, LastLeader};
 use crate::control::member_requests::MemberRequests;
 use crate::control::server::{ControlServer, JoinSlots};
 use crate::error::Error;
+use crate::gossip::agent_requests::AgentRequests;
+use crate::gossip::connections::Connections;
+use crate::gossip::neighbours::MaintainedHosts;
+use crate::gossip::stream::GossipStreams;
 use crate::history::History;
 use crate::identity::protocol::{CONTROL, PATH, SESSION, SURVEY};
 use crate::managers::RaftSlot;
@@ -24,7 +26,9 @@ use crate::managers::connector::Connector;
 use crate::managers::guard::QuorumGuard;
 use crate::members::Members;
 use crate::members::links::Links;
-use crate::nat_paths::handshake;
+use crate::nat_paths::driver::NatPaths;
+use crate::nat_paths::handshake::Handshakes;
+use crate::nat_paths::relays::Relays;
 use crate::peer_addresses::dial::Dialer;
 use crate::peer_addresses::private::PrivateAddresses;
 use crate::peer_addresses::{AddressBook, SavedPeers};
@@ -47,16 +51,11 @@ use crate::transport::paths::PathLayer;
 use crate::transport::paths::streams::RelayStreams;
 use crate::transport::sockets::{Arrival, Sockets};
 use crate::transport::tls::Tls;
-use crate::{gossip, peers};
 
 pub struct Node {
     pub me: HostId,
     /// The state directory.
     pub dir: PathBuf,
-    /// The hosts with which a task keeps this one connected.
-    pub kept: Mutex<BTreeSet<HostId>>,
-    /// Questions from other hosts' agents to this one's.
-    pub peers: peers::PeerRequests,
     pub tasks: Arc<Tasks>,
     pub refusals: Arc<Refusals>,
     pub own: Arc<OwnHost>,
@@ -67,8 +66,6 @@ pub struct Node {
     pub tls: Arc<Tls>,
     pub paths: Arc<PathLayer>,
     pub sockets: Arc<Sockets>,
-    pub relay_streams: Arc<RelayStreams>,
-    pub dialer: Arc<Dialer>,
     pub private: Arc<PrivateAddresses>,
     pub links: Arc<Links>,
     pub members: Arc<Members>,
@@ -84,6 +81,11 @@ pub struct Node {
     pub responder: Arc<SurveyResponder>,
     pub search: Arc<ManagerSearch>,
     pub recovery: Arc<Recovery>,
+    pub agent_requests: Arc<AgentRequests>,
+    pub connections: Arc<Connections>,
+    pub handshakes: Arc<Handshakes>,
+    pub relays: Arc<Relays>,
+    pub nat_paths: Arc<NatPaths>,
 }
 
 impl Node {
@@ -251,11 +253,64 @@ impl Node {
             roles: roles.clone(),
             surveys: surveys.clone(),
         });
+        let agent_requests = Arc::<AgentRequests>::default();
+        let streams = Arc::new(GossipStreams {
+            me,
+            refusals: refusals.clone(),
+            events: events.clone(),
+            replica: replica.clone(),
+            private: private.clone(),
+            members: members.clone(),
+            raft: raft.clone(),
+            history: history.clone(),
+            server: server.clone(),
+            search: search.clone(),
+            agent_requests: agent_requests.clone(),
+        });
+        let connections = Arc::new(Connections {
+            me,
+            tasks: tasks.clone(),
+            refusals: refusals.clone(),
+            events: events.clone(),
+            addresses: addresses.clone(),
+            replica: replica.clone(),
+            tls: tls.clone(),
+            dialer: dialer.clone(),
+            private: private.clone(),
+            links: links.clone(),
+            members: members.clone(),
+            client: client.clone(),
+            foreign: foreign.clone(),
+            streams: streams.clone(),
+            maintained: MaintainedHosts::default(),
+        });
+        let handshakes = Arc::new(Handshakes {
+            tasks: tasks.clone(),
+            refusals: refusals.clone(),
+            events: events.clone(),
+            replica: replica.clone(),
+            tls: tls.clone(),
+            paths: paths.clone(),
+            sockets: sockets.clone(),
+            raft: raft.clone(),
+            history: history.clone(),
+        });
+        let relays = Arc::new(Relays {
+            own: own.clone(),
+            replica: replica.clone(),
+            paths: paths.clone(),
+        });
+        let nat_paths = Arc::new(NatPaths {
+            own: own.clone(),
+            replica: replica.clone(),
+            paths: paths.clone(),
+            sockets: sockets.clone(),
+            relay_streams: relay_streams.clone(),
+            handshakes: handshakes.clone(),
+        });
         let node = Arc::new(Node {
             me,
             dir,
-            kept: Mutex::default(),
-            peers: peers::PeerRequests::default(),
             tasks,
             refusals,
             own,
@@ -266,8 +321,6 @@ impl Node {
             tls,
             paths,
             sockets,
-            relay_streams,
-            dialer,
             private,
             links,
             members,
@@ -283,6 +336,11 @@ impl Node {
             responder,
             search,
             recovery,
+            agent_requests,
+            connections,
+            handshakes,
+            relays,
+            nat_paths,
         });
         node.tasks.spawn(node.clone().dispatch(arrivals));
         Ok((node, receiver))
@@ -295,9 +353,9 @@ impl Node {
             match arrival {
                 Arrival::Connection(it) if SURVEY.is_of(&it) => node.responder.accepted(it),
                 Arrival::Connection(it) if PATH.is_of(&it) => node.private.accepted(it),
-                Arrival::Connection(it) if SESSION.is_of(&it) => handshake::accepted(&node, it),
+                Arrival::Connection(it) if SESSION.is_of(&it) => node.handshakes.accepted(it),
                 Arrival::Connection(it) if CONTROL.is_of(&it) => node.server.accepted(it),
-                Arrival::Connection(it) => gossip::accepted(&node, it),
+                Arrival::Connection(it) => node.connections.accepted(it),
                 Arrival::RejectedCa { from, expected } => {
                     node.foreign.record(from, Call::Incoming(expected));
                 }

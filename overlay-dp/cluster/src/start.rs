@@ -26,9 +26,9 @@ use crate::managers::raft_transport::RaftTransport;
 use crate::managers::{self, audit};
 use crate::node::Node;
 use crate::peer_addresses::SavedPeers;
+use crate::recovery;
 use crate::state::{self, Store, Stored};
 use crate::transport::{self, CloseReason};
-use crate::{gossip, nat_paths, recovery};
 
 /// How long to look for another host with the same certificate after this host's address has
 /// changed. That host may just be starting too.
@@ -310,12 +310,11 @@ async fn run(
     if let Some(control) = control {
         node.sockets.open_control(control)?;
     }
-    node.tasks.spawn(nat_paths::driver::run(
-        node.clone(),
-        config.path_port,
-        kept.join_addr,
-    ));
-    node.tasks.spawn(gossip::keep_all(node.clone()));
+    node.tasks.spawn(node.relays.clone().run(kept.join_addr));
+    node.tasks
+        .spawn(node.nat_paths.clone().run(config.path_port));
+    node.tasks
+        .spawn(node.connections.clone().maintain_neighbours());
     node.tasks.spawn(node.members.clone().run_timers());
     node.tasks.spawn(node.members.clone().run_clock());
     node.tasks.spawn(node.roles.clone().run());
@@ -323,7 +322,8 @@ async fn run(
     node.tasks.spawn(node.saver.clone().run());
     node.tasks.spawn(node.backups.clone().run());
     node.tasks.spawn(node.addresses.clone().run());
-    node.tasks.spawn(gossip::keep_private(node.clone()));
+    node.tasks
+        .spawn(node.connections.clone().maintain_private());
     node.tasks.spawn(node.recovery.clone().run());
     let given = manager.filter(|_| resumes);
     node.tasks

@@ -7,12 +7,15 @@ use std::time::{Duration, Instant};
 
 use overlay_core::format::Format;
 use overlay_core::model::HostId;
+use parking_lot::Mutex;
 use quinn::Connection;
 use rand::RngExt;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout_at};
 
-use super::connections::call;
-use crate::node::Node;
+use super::agent_requests;
+use super::connections::Connections;
+use crate::error::Error;
+use crate::transport::framing::StreamError;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
@@ -20,100 +23,142 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// containers come back, and who has asked something asks again.
 const LINGER: Duration = Duration::from_secs(60);
 
-/// Starts to keep a connection with each new neighbour.
-pub async fn keep_all(node: Arc<Node>) {
-    loop {
-        let neighbours = node.replica.read_view().neighbours();
-        let met: BTreeSet<HostId> = node.members.swim(|swim, _| {
-            node.replica.state(|state| swim.watch(state));
-            swim.states().map(|(host, _)| host).collect()
-        });
-        for host in met.difference(&neighbours) {
-            node.members.on_disconnected(*host);
-        }
-        for host in neighbours {
-            keep(&node, host);
-        }
-        node.replica.neighbours_changed.notified().await;
-    }
-}
+/// The hosts with which a task keeps this one connected.
+#[derive(Default)]
+pub struct MaintainedHosts(Mutex<BTreeSet<HostId>>);
 
-/// Keeps a connection with each host that is reached at its private address.
-pub async fn keep_private(node: Arc<Node>) {
-    loop {
-        for host in node.addresses.next_unconnected().await {
-            keep(&node, host);
+impl Connections {
+    /// Starts to keep a connection with each new neighbour.
+    pub async fn maintain_neighbours(self: Arc<Self>) {
+        loop {
+            let neighbours = self.replica.read_view().neighbours();
+            let met: BTreeSet<HostId> = self.members.swim(|swim, _| {
+                self.replica.state(|state| swim.watch(state));
+                swim.states().map(|(host, _)| host).collect()
+            });
+            for host in met.difference(&neighbours) {
+                self.members.on_disconnected(*host);
+            }
+            for host in neighbours {
+                self.maintain(host);
+            }
+            self.replica.neighbours_changed.notified().await;
         }
     }
-}
 
-/// Keeps this host connected with another one for as long as it needs that.
-pub fn keep(node: &Arc<Node>, host: HostId) {
-    if node.kept.lock().insert(host) {
-        node.tasks.spawn(stay_connected(node.clone(), host));
+    /// Keeps a connection with each host that is reached at its private address.
+    pub async fn maintain_private(self: Arc<Self>) {
+        loop {
+            for host in self.addresses.next_unconnected().await {
+                self.maintain(host);
+            }
+        }
     }
-}
 
-async fn stay_connected(node: Arc<Node>, host: HostId) {
-    let mut pause = MIN_BACKOFF;
-    loop {
-        {
-            let mut kept = node.kept.lock();
-            if node.events.is_expelled() || !needs(&node, host) {
-                kept.remove(&host);
+    /// Keeps this host connected with another one for as long as it needs that.
+    pub fn maintain(self: &Arc<Self>, host: HostId) {
+        if self.maintained.0.lock().insert(host) {
+            self.tasks.spawn(self.clone().stay_connected(host));
+        }
+    }
+
+    async fn stay_connected(self: Arc<Self>, host: HostId) {
+        let mut pause = MIN_BACKOFF;
+        loop {
+            {
+                let mut kept = self.maintained.0.lock();
+                if self.events.is_expelled() || !self.needs_connection(host) {
+                    kept.remove(&host);
+                    return;
+                }
+            }
+            // Two hosts often learn of each other at the same moment, so the one with the higher id
+            // waits for the other to connect.
+            let waits = self.me > host && self.replica.read_view().is_mutual(host);
+            if waits && self.links.get(host).is_none() {
+                sleep(MIN_BACKOFF).await;
+            }
+            let link = match self.links.get(host) {
+                None => self.connect(host).await,
+                link => link,
+            };
+            let begun = Instant::now();
+            if let Some(link) = link {
+                link.closed().await;
+            }
+            if begun.elapsed() > MAX_BACKOFF {
+                pause = MIN_BACKOFF;
+            } else {
+                let spread = rand::rng().random_range(0.75..1.25);
+                sleep(pause.mul_f64(spread)).await;
+                pause = (pause * 2).min(MAX_BACKOFF);
+            }
+        }
+    }
+
+    /// Whether this host needs a connection with another one. Hosts of release 0.1.0 expect one with
+    /// everybody, and a private address is only checked over one.
+    fn needs_connection(&self, host: HostId) -> bool {
+        let (neighbour, member) = {
+            let view = self.replica.read_view();
+            (view.is_neighbour(host), view.is_peer(host))
+        };
+        let is_old = || self.members.releases.format_of(host) == Some(Format::FIRST);
+        neighbour || member && (is_old() || self.addresses.get(host).is_some())
+    }
+
+    /// Returns once a connection that this host opened is of no use to it any more. If the other host
+    /// needs one, it opens another.
+    pub async fn wait_until_unneeded(&self, connection: &Connection, host: HostId) {
+        loop {
+            sleep(LINGER).await;
+            if connection.side().is_client() && !self.needs_connection(host) {
                 return;
             }
         }
-        // Two hosts often learn of each other at the same moment, so the one with the higher id
-        // waits for the other to connect.
-        let waits = node.me > host && node.replica.read_view().is_mutual(host);
-        if waits && node.links.get(host).is_none() {
-            sleep(MIN_BACKOFF).await;
-        }
-        let link = match node.links.get(host) {
-            None => call(&node, host).await,
+    }
+
+    /// A connection with a host. If it isn't a neighbour, it is called now.
+    pub async fn get_or_connect(self: &Arc<Self>, host: HostId) -> Option<Connection> {
+        match self.links.get(host) {
+            None if host != self.me && !self.replica.is_neighbour(host) => self.connect(host).await,
             link => link,
+        }
+    }
+
+    /// Asks another host's agent. If two hosts call each other at once, one of the two connections is
+    /// closed. With `may_repeat`, a question that was under way there is sent again on the other.
+    pub async fn request(
+        self: &Arc<Self>,
+        host: HostId,
+        question: &[u8],
+        patience: Duration,
+        may_repeat: bool,
+    ) -> Result<Vec<u8>, Error> {
+        let silent = |problem: String| Error::HostSilent {
+            name: self.replica.state(|state| state.host_label(host)),
+            problem,
         };
-        let begun = Instant::now();
-        if let Some(link) = link {
-            link.closed().await;
+        let deadline = tokio::time::Instant::now() + patience;
+        let reached = timeout_at(deadline, self.get_or_connect(host)).await;
+        let connection = reached
+            .ok()
+            .flatten()
+            .ok_or_else(|| silent("not connected to it".into()))?;
+        let asked = async {
+            let answer = agent_requests::exchange(&connection, question).await;
+            let is_lost = answer.is_err() && connection.close_reason().is_some();
+            match self.links.get(host) {
+                Some(other) if may_repeat && is_lost => {
+                    agent_requests::exchange(&other, question).await
+                }
+                _ => answer,
+            }
+        };
+        match timeout_at(deadline, asked).await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(error)) => Err(silent(error.to_string())),
+            Err(_) => Err(silent(StreamError::Timeout(patience).to_string())),
         }
-        if begun.elapsed() > MAX_BACKOFF {
-            pause = MIN_BACKOFF;
-        } else {
-            let spread = rand::rng().random_range(0.75..1.25);
-            sleep(pause.mul_f64(spread)).await;
-            pause = (pause * 2).min(MAX_BACKOFF);
-        }
-    }
-}
-
-/// Whether this host needs a connection with another one. Hosts of release 0.1.0 expect one with
-/// everybody, and a private address is only checked over one.
-fn needs(node: &Node, host: HostId) -> bool {
-    let (neighbour, member) = {
-        let view = node.replica.read_view();
-        (view.is_neighbour(host), view.is_peer(host))
-    };
-    let is_old = || node.members.releases.format_of(host) == Some(Format::FIRST);
-    neighbour || member && (is_old() || node.addresses.get(host).is_some())
-}
-
-/// Returns once a connection that this host opened is of no use to it any more. If the other host
-/// needs one, it opens another.
-pub async fn unneeded(node: &Node, connection: &Connection, host: HostId) {
-    loop {
-        sleep(LINGER).await;
-        if connection.side().is_client() && !needs(node, host) {
-            return;
-        }
-    }
-}
-
-/// A connection with a host. If it isn't a neighbour, it is called now.
-pub async fn reach(node: &Arc<Node>, host: HostId) -> Option<Connection> {
-    match node.links.get(host) {
-        None if host != node.me && !node.replica.is_neighbour(host) => call(node, host).await,
-        link => link,
     }
 }

@@ -13,87 +13,210 @@ use rand::RngExt;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::node::Node;
-use crate::peers;
+use super::agent_requests::AgentRequests;
+use crate::control::server::ControlServer;
+use crate::history::History;
+use crate::managers::RaftSlot;
+use crate::members::Members;
+use crate::peer_addresses::private::PrivateAddresses;
+use crate::recovery::contact::ManagerSearch;
+use crate::refusals::Refusals;
+use crate::state::events::Events;
+use crate::state::replica::Replica;
 use crate::transport::framing::{Frames, StreamError, receive, receive_within, send, send_frame};
 use crate::transport::stream_kind::{ASK, ASK_PEER, FOLLOW, OFFER_ADDRESS};
 use crate::transport::wire::{Request, RequestEnvelope, Response};
 use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender};
 
-/// Serves the streams that the other host opens.
-pub async fn serve(node: &Arc<Node>, connection: &Connection, host: HostId) -> ConnectionError {
-    let from = Sender::of(host, connection);
-    let mut streams = JoinSet::new();
-    loop {
-        tokio::select! {
-            stream = connection.accept_bi() => match stream {
-                Ok((out, inward)) => {
-                    streams.spawn(opened(node.clone(), from, out, inward));
-                }
-                Err(ended) => return ended,
-            },
-            Some(ended) = streams.join_next() => {
-                if let Ok(Err(error)) = ended {
-                    note(node, host, &error);
+/// Serves the streams of gossip connections.
+pub struct GossipStreams {
+    pub me: HostId,
+    pub refusals: Arc<Refusals>,
+    pub events: Arc<Events>,
+    pub replica: Arc<Replica>,
+    pub private: Arc<PrivateAddresses>,
+    pub members: Arc<Members>,
+    pub raft: Arc<RaftSlot>,
+    pub history: Arc<History>,
+    pub server: Arc<ControlServer>,
+    pub search: Arc<ManagerSearch>,
+    pub agent_requests: Arc<AgentRequests>,
+}
+
+impl GossipStreams {
+    /// Serves the streams that the other host opens.
+    pub async fn serve(self: &Arc<Self>, connection: &Connection, host: HostId) -> ConnectionError {
+        let from = Sender::of(host, connection);
+        let mut streams = JoinSet::new();
+        loop {
+            tokio::select! {
+                stream = connection.accept_bi() => match stream {
+                    Ok((out, inward)) => {
+                        streams.spawn(self.clone().serve_stream(from, out, inward));
+                    }
+                    Err(ended) => return ended,
+                },
+                Some(ended) = streams.join_next() => {
+                    if let Ok(Err(error)) = ended {
+                        self.report_error(host, &error);
+                    }
                 }
             }
         }
     }
-}
 
-/// Follows the other host, and starts over after an error.
-pub async fn follow(node: &Arc<Node>, connection: &Connection, host: HostId) -> ConnectionError {
-    loop {
-        match follow_once(node, connection, host).await {
-            Ok(never) => match never {},
-            Err(StreamError::Connection(ended)) => return ended,
-            Err(error) => note(node, host, &error),
+    /// Follows the other host, and starts over after an error.
+    pub async fn follow(&self, connection: &Connection, host: HostId) -> ConnectionError {
+        loop {
+            match self.follow_once(connection, host).await {
+                Ok(never) => match never {},
+                Err(StreamError::Connection(ended)) => return ended,
+                Err(error) => self.report_error(host, &error),
+            }
+            let pause = rand::rng().random_range(0.4..0.6);
+            sleep(Duration::from_secs_f64(pause)).await;
         }
-        let pause = rand::rng().random_range(0.4..0.6);
-        sleep(Duration::from_secs_f64(pause)).await;
     }
-}
 
-fn note(node: &Node, host: HostId, error: &StreamError) {
-    if let StreamError::Malformed(_)
-    | StreamError::Protocol(_)
-    | StreamError::Gossip(_)
-    | StreamError::Size(_) = error
-    {
-        node.refusals.messages.increment();
+    fn report_error(&self, host: HostId, error: &StreamError) {
+        if let StreamError::Malformed(_)
+        | StreamError::Protocol(_)
+        | StreamError::Gossip(_)
+        | StreamError::Size(_) = error
+        {
+            self.refusals.messages.increment();
+        }
+        tracing::debug!(%host, %error, "gossip");
     }
-    tracing::debug!(%host, %error, "gossip");
-}
 
-async fn opened(
-    node: Arc<Node>,
-    from: Sender,
-    mut out: SendStream,
-    mut inward: RecvStream,
-) -> Result<(), StreamError> {
-    let Sender { host, format, .. } = from;
-    let mut kind = [0];
-    let read = timeout(PATIENCE, inward.read_exact(&mut kind)).await;
-    read.map_err(|_| StreamError::Timeout(PATIENCE))??;
-    match kind {
-        [FOLLOW] => match lead(&node, from, out, inward).await {
-            Ok(never) => match never {},
-            Err(error) => Err(error),
-        },
-        [ASK] => {
-            let ask: RequestEnvelope =
-                receive_within(&mut inward, format, MAX_MESSAGE, PATIENCE).await?;
-            let Request::ClusterState = ask.request else {
-                return Err(StreamError::Protocol("a request on the wrong port"));
+    async fn serve_stream(
+        self: Arc<Self>,
+        from: Sender,
+        mut out: SendStream,
+        mut inward: RecvStream,
+    ) -> Result<(), StreamError> {
+        let Sender { host, format, .. } = from;
+        let mut kind = [0];
+        let read = timeout(PATIENCE, inward.read_exact(&mut kind)).await;
+        read.map_err(|_| StreamError::Timeout(PATIENCE))??;
+        match kind {
+            [FOLLOW] => match self.lead(from, out, inward).await {
+                Ok(never) => match never {},
+                Err(error) => Err(error),
+            },
+            [ASK] => {
+                let ask: RequestEnvelope =
+                    receive_within(&mut inward, format, MAX_MESSAGE, PATIENCE).await?;
+                let Request::ClusterState = ask.request else {
+                    return Err(StreamError::Protocol("a request on the wrong port"));
+                };
+                let answer = self.server.respond(from, ask).await;
+                send(&mut out, format, &answer, MAX_FROM_MANAGER).await?;
+                let _ = out.finish();
+                Ok(())
+            }
+            [ASK_PEER] => self.agent_requests.serve(host, format, out, inward).await,
+            [OFFER_ADDRESS] => self.private.follow(host, format, (out, inward)).await,
+            _ => Err(StreamError::Protocol("a stream of no known kind")),
+        }
+    }
+
+    /// Sends a follower the logs that it wants to follow. Managers also send the cluster state.
+    async fn lead(
+        &self,
+        from: Sender,
+        mut out: SendStream,
+        inward: RecvStream,
+    ) -> Result<Infallible, StreamError> {
+        let Sender { host, format, .. } = from;
+        let mut frames = Frames::new(inward, MAX_FRAME);
+        let mut leader = Leader::new(host, format);
+        let mut news = self.replica.view_changed.subscribe();
+        let mut reflected = self.replica.reflected.subscribe();
+        let first = timeout(PATIENCE, frames.next()).await;
+        let mut frame = Some(first.map_err(|_| StreamError::Timeout(PATIENCE))??);
+        loop {
+            let greeted = frame.take().map(|frame| leader.receive(&frame));
+            if let Some(state) = leader.take_claim() {
+                self.history.record_claim(from, state);
+            }
+            if let Some(id) = greeted.transpose()?.flatten() {
+                self.members.releases.heard(host, format, leader.release());
+                self.members.swim(|swim, now| swim.connected(id, now));
+            }
+            news.borrow_and_update();
+            reflected.borrow_and_update();
+            while let Some(frame) = self.next_frame(from, &mut leader) {
+                send_frame(&mut out, &frame).await?;
+            }
+            let idle = Instant::now() + Duration::from_secs(3600);
+            tokio::select! {
+                next = frames.next() => frame = Some(next?),
+                _ = news.changed() => {}
+                _ = reflected.changed(), if leader.waits_to_reflect() => {}
+                () = sleep_until(leader.deadline().unwrap_or(idle).into()) => {}
+            }
+        }
+    }
+
+    fn next_frame(&self, to: Sender, leader: &mut Leader) -> Option<Vec<u8>> {
+        let me = self.members.swim_id();
+        let raft = self.raft.get();
+        let leads = raft.as_ref().and_then(|raft| raft.leader()) == Some(self.me);
+        let since = |have| {
+            let raft = raft
+                .as_ref()
+                .filter(|_| !self.history.claims.has_diverged(to.host));
+            let news = raft.and_then(|raft| raft.read(|state| state.update_for(have, to.format)));
+            news.unwrap_or(StateUpdate::Nothing.into())
+        };
+        let view = self.replica.read_view();
+        leader.poll(me, &view, leads, since, Instant::now())
+    }
+
+    /// Receives another host's logs and, from a manager, the cluster state. Returns on an error, and
+    /// can then be called again.
+    async fn follow_once(
+        &self,
+        connection: &Connection,
+        host: HostId,
+    ) -> Result<Infallible, StreamError> {
+        let (mut out, inward) = connection.open_bi().await?;
+        out.write_all(&[FOLLOW]).await?;
+        let mut frames = Frames::new(inward, MAX_FRAME);
+        let mut follower = Follower::new(host, transport::format(connection));
+        let mut news = self.replica.view_changed.subscribe();
+        // At most one task, which ends with this stream.
+        let mut asking = JoinSet::new();
+        loop {
+            news.borrow_and_update();
+            let me = self.members.swim_id();
+            while let Some(frame) = self.replica.view(|view| follower.poll(me, view)) {
+                send_frame(&mut out, &frame).await?;
+            }
+            // No timeout here: the connection itself notices when the other side is gone.
+            let frame = tokio::select! {
+                next = frames.next() => next?,
+                _ = news.changed() => continue,
             };
-            let answer = node.server.respond(from, ask).await;
-            send(&mut out, format, &answer, MAX_FROM_MANAGER).await?;
-            let _ = out.finish();
-            Ok(())
+            self.events.wait_for_capacity().await;
+            let before = self.replica.state_id();
+            let greeted = self
+                .replica
+                .view(|view| follower.receive(&frame, view, Instant::now()))?;
+            if let Some(id) = greeted {
+                self.members.swim(|swim, now| swim.connected(id, now));
+            }
+            if self.replica.state_id() != before {
+                self.members.on_state_changed();
+            }
+            if follower.take_ignored_state()
+                && (asking.is_empty() || asking.try_join_next().is_some())
+            {
+                asking.spawn(self.search.clone().sync_with_new_manager(host));
+            }
+            self.members.received.send_replace(());
         }
-        [ASK_PEER] => peers::serve(&node, host, format, out, inward).await,
-        [OFFER_ADDRESS] => node.private.follow(host, format, (out, inward)).await,
-        _ => Err(StreamError::Protocol("a stream of no known kind")),
     }
 }
 
@@ -108,101 +231,4 @@ pub async fn ask(connection: &Connection, have: StateId) -> Result<Response, Str
     send(&mut out, format, &ask, MAX_MESSAGE).await?;
     let _ = out.finish();
     receive(&mut inward, format, MAX_FROM_MANAGER).await
-}
-
-/// Sends a follower the logs that it wants to follow. Managers also send the cluster state.
-async fn lead(
-    node: &Arc<Node>,
-    from: Sender,
-    mut out: SendStream,
-    inward: RecvStream,
-) -> Result<Infallible, StreamError> {
-    let Sender { host, format, .. } = from;
-    let mut frames = Frames::new(inward, MAX_FRAME);
-    let mut leader = Leader::new(host, format);
-    let mut news = node.replica.view_changed.subscribe();
-    let mut reflected = node.replica.reflected.subscribe();
-    let first = timeout(PATIENCE, frames.next()).await;
-    let mut frame = Some(first.map_err(|_| StreamError::Timeout(PATIENCE))??);
-    loop {
-        let greeted = frame.take().map(|frame| leader.receive(&frame));
-        if let Some(state) = leader.take_claim() {
-            node.history.record_claim(from, state);
-        }
-        if let Some(id) = greeted.transpose()?.flatten() {
-            node.members.releases.heard(host, format, leader.release());
-            node.members.swim(|swim, now| swim.connected(id, now));
-        }
-        news.borrow_and_update();
-        reflected.borrow_and_update();
-        while let Some(frame) = next_of(node, from, &mut leader) {
-            send_frame(&mut out, &frame).await?;
-        }
-        let idle = Instant::now() + Duration::from_secs(3600);
-        tokio::select! {
-            next = frames.next() => frame = Some(next?),
-            _ = news.changed() => {}
-            _ = reflected.changed(), if leader.waits_to_reflect() => {}
-            () = sleep_until(leader.deadline().unwrap_or(idle).into()) => {}
-        }
-    }
-}
-
-fn next_of(node: &Node, to: Sender, leader: &mut Leader) -> Option<Vec<u8>> {
-    let me = node.members.swim_id();
-    let raft = node.raft.get();
-    let leads = raft.as_ref().and_then(|raft| raft.leader()) == Some(node.me);
-    let since = |have| {
-        let raft = raft
-            .as_ref()
-            .filter(|_| !node.history.claims.has_diverged(to.host));
-        let news = raft.and_then(|raft| raft.read(|state| state.update_for(have, to.format)));
-        news.unwrap_or(StateUpdate::Nothing.into())
-    };
-    let view = node.replica.read_view();
-    leader.poll(me, &view, leads, since, Instant::now())
-}
-
-/// Receives another host's logs and, from a manager, the cluster state. Returns on an error, and
-/// can then be called again.
-async fn follow_once(
-    node: &Arc<Node>,
-    connection: &Connection,
-    host: HostId,
-) -> Result<Infallible, StreamError> {
-    let (mut out, inward) = connection.open_bi().await?;
-    out.write_all(&[FOLLOW]).await?;
-    let mut frames = Frames::new(inward, MAX_FRAME);
-    let mut follower = Follower::new(host, transport::format(connection));
-    let mut news = node.replica.view_changed.subscribe();
-    // At most one task, which ends with this stream.
-    let mut asking = JoinSet::new();
-    loop {
-        news.borrow_and_update();
-        let me = node.members.swim_id();
-        while let Some(frame) = node.replica.view(|view| follower.poll(me, view)) {
-            send_frame(&mut out, &frame).await?;
-        }
-        // No timeout here: the connection itself notices when the other side is gone.
-        let frame = tokio::select! {
-            next = frames.next() => next?,
-            _ = news.changed() => continue,
-        };
-        node.events.wait_for_capacity().await;
-        let before = node.replica.state_id();
-        let greeted = node
-            .replica
-            .view(|view| follower.receive(&frame, view, Instant::now()))?;
-        if let Some(id) = greeted {
-            node.members.swim(|swim, now| swim.connected(id, now));
-        }
-        if node.replica.state_id() != before {
-            node.members.on_state_changed();
-        }
-        if follower.take_ignored_state() && (asking.is_empty() || asking.try_join_next().is_some())
-        {
-            asking.spawn(node.search.clone().sync_with_new_manager(host));
-        }
-        node.members.received.send_replace(());
-    }
 }

@@ -11,9 +11,12 @@ use overlay_path::{Command, DuplicateHost, Paths, Remote, Way};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
-use super::{handshake, relays};
-use crate::node::Node;
-use crate::transport::paths::{PathEvent, streams};
+use super::handshake::Handshakes;
+use crate::state::own_host::OwnHost;
+use crate::state::replica::Replica;
+use crate::transport::paths::streams::{self, RelayStreams};
+use crate::transport::paths::{PathEvent, PathLayer};
+use crate::transport::sockets::Sockets;
 
 /// How soon a port that is in use is tried again.
 const BIND_RETRY: Duration = Duration::from_secs(2);
@@ -24,8 +27,18 @@ const DUPLICATE_HOLD: Duration = Duration::from_secs(15);
 const DUPLICATE: &str = "another machine runs with a copy of this host's state directory, and was there first: run \
                          'overlay-dp detach' here, and join with a token";
 
+/// The parts that the driver uses.
+pub struct NatPaths {
+    pub own: Arc<OwnHost>,
+    pub replica: Arc<Replica>,
+    pub paths: Arc<PathLayer>,
+    pub sockets: Arc<Sockets>,
+    pub relay_streams: Arc<RelayStreams>,
+    pub handshakes: Arc<Handshakes>,
+}
+
 struct Driver {
-    node: Arc<Node>,
+    parts: Arc<NatPaths>,
     /// The port of `attach --path-port`.
     own_port: Option<u16>,
     /// The port that the UDP socket was opened for. 0 stands for any.
@@ -36,36 +49,37 @@ struct Driver {
     last_duplicate: Option<Instant>,
 }
 
-/// Runs for as long as the host does. `joined` is the address or name at which it has joined.
-pub async fn run(node: Arc<Node>, own_port: Option<u16>, joined: Option<String>) {
-    node.tasks.spawn(relays::follow(node.clone(), joined));
-    let (layer, mut changed) = (node.paths.clone(), node.replica.changed.subscribe());
-    let mut driver = Driver {
-        node,
-        own_port,
-        udp_port: None,
-        listener: None,
-        handshakes: JoinSet::new(),
-        last_duplicate: None,
-    };
-    let mut retry = driver.reconcile();
-    loop {
-        let commands = std::mem::take(&mut *layer.driver.commands.lock());
-        commands.into_iter().for_each(|it| driver.carry_out(it));
-        let deadline = layer.deadline();
-        tokio::select! {
-            _ = changed.changed() => retry = driver.reconcile(),
-            () = sleep_until(retry.unwrap_or(deadline).into()), if retry.is_some() => {
-                retry = driver.reconcile();
-            }
-            () = layer.driver.wake.notified() => {}
-            () = sleep_until(deadline.into()), if driver.udp_port.is_some() => {
-                layer.change(Paths::tick);
-            }
-            Some(done) = driver.handshakes.join_next() => {
-                if let Ok(Err(DuplicateHost)) = done {
-                    driver.last_duplicate = Some(Instant::now());
+impl NatPaths {
+    /// Runs for as long as the host does. `own_port` is that of `attach --path-port`.
+    pub async fn run(self: Arc<Self>, own_port: Option<u16>) {
+        let (layer, mut changed) = (self.paths.clone(), self.replica.changed.subscribe());
+        let mut driver = Driver {
+            parts: self,
+            own_port,
+            udp_port: None,
+            listener: None,
+            handshakes: JoinSet::new(),
+            last_duplicate: None,
+        };
+        let mut retry = driver.reconcile();
+        loop {
+            let commands = std::mem::take(&mut *layer.driver.commands.lock());
+            commands.into_iter().for_each(|it| driver.carry_out(it));
+            let deadline = layer.deadline();
+            tokio::select! {
+                _ = changed.changed() => retry = driver.reconcile(),
+                () = sleep_until(retry.unwrap_or(deadline).into()), if retry.is_some() => {
                     retry = driver.reconcile();
+                }
+                () = layer.driver.wake.notified() => {}
+                () = sleep_until(deadline.into()), if driver.udp_port.is_some() => {
+                    layer.change(Paths::tick);
+                }
+                Some(done) = driver.handshakes.join_next() => {
+                    if let Ok(Err(DuplicateHost)) = done {
+                        driver.last_duplicate = Some(Instant::now());
+                        retry = driver.reconcile();
+                    }
                 }
             }
         }
@@ -76,14 +90,14 @@ impl Driver {
     /// Brings the sockets in line with the cluster state. Returns when to try again, if there is a
     /// problem.
     fn reconcile(&mut self) -> Option<Instant> {
-        let node = self.node.clone();
-        let settings = node.replica.state(|state| state.nat_traversal().cloned());
-        let is_relay = settings.is_some() && node.replica.is_manager(node.me);
+        let parts = self.parts.clone();
+        let settings = parts.replica.state(|state| state.nat_traversal().cloned());
+        let is_relay = settings.is_some() && parts.replica.is_manager(parts.own.id);
         let udp_port = settings.as_ref().map(|settings| match self.own_port {
             _ if is_relay => settings.port,
             Some(port) => port,
             // Hosts that share a NAT must not compete for one public port.
-            None if node.own.is_behind_nat() => 0,
+            None if parts.own.is_behind_nat() => 0,
             None => settings.port,
         });
         let tls_port = settings.and_then(|it| it.tls_port).filter(|_| is_relay);
@@ -92,7 +106,8 @@ impl Driver {
         problems.extend(self.listen(tls_port).err());
         if udp_port.is_some() {
             problems.extend(
-                node.sockets
+                parts
+                    .sockets
                     .open_paths(is_relay)
                     .err()
                     .map(|it| it.to_string()),
@@ -103,7 +118,7 @@ impl Driver {
             .last_duplicate
             .filter(|at| at.elapsed() < DUPLICATE_HOLD);
         problems.extend(duplicate.map(|_| DUPLICATE.to_owned()));
-        let mut known = node.paths.driver.problems.lock();
+        let mut known = parts.paths.driver.problems.lock();
         for problem in problems.iter().filter(|it| !known.contains(it)) {
             tracing::error!("{problem}");
         }
@@ -112,13 +127,13 @@ impl Driver {
     }
 
     fn configure(&self, is_relay: bool) {
-        let node = &self.node;
-        let local = SocketAddr::new(node.own.local(), node.paths.port().unwrap_or(0));
-        let subnets = node.replica.state(|state| {
+        let parts = &self.parts;
+        let local = SocketAddr::new(parts.own.local(), parts.paths.port().unwrap_or(0));
+        let subnets = parts.replica.state(|state| {
             let subnets = state.networks().flat_map(|network| network.subnets());
             subnets.map(|family| family.subnet).collect()
         });
-        node.paths.change(|paths, _| {
+        parts.paths.change(|paths, _| {
             paths.set_relay(is_relay);
             paths.set_local(local);
             paths.set_forbidden(subnets);
@@ -131,7 +146,7 @@ impl Driver {
         }
         let Some(port) = port else {
             self.udp_port = None;
-            self.node.paths.close();
+            self.parts.paths.close();
             return Ok(());
         };
         let Err(error) = self.replace_socket(port) else {
@@ -149,7 +164,7 @@ impl Driver {
     }
 
     fn replace_socket(&mut self, port: u16) -> io::Result<()> {
-        self.node.paths.open_udp(port)?;
+        self.parts.paths.open_udp(port)?;
         self.udp_port = Some(port);
         Ok(())
     }
@@ -163,24 +178,25 @@ impl Driver {
         let listener = streams::listen(port);
         let listener = listener.map_err(|it| port_problem(&format!("{port}/tcp"), &it, remedy))?;
         let mut task = JoinSet::new();
-        task.spawn(self.node.relay_streams.clone().accept(listener));
+        task.spawn(self.parts.relay_streams.clone().accept(listener));
         self.listener = Some((port, task));
         Ok(())
     }
 
     fn carry_out(&mut self, command: Command) {
-        let node = &self.node;
+        let parts = &self.parts;
         match command {
             Command::Handshake(target) if self.handshakes.len() < MAX_HANDSHAKES => {
-                self.handshakes.spawn(handshake::call(node.clone(), target));
+                self.handshakes
+                    .spawn(parts.handshakes.clone().initiate(target));
             }
             Command::Handshake(_) | Command::Send(..) => {}
-            Command::Connect(id, addr) => node.relay_streams.connect(id, addr),
-            Command::Close(id) => node.paths.close_stream(id),
+            Command::Connect(id, addr) => parts.relay_streams.connect(id, addr),
+            Command::Close(id) => parts.paths.close_stream(id),
             Command::Changed(host, way) => {
-                let name_of = |id: HostId| node.replica.state(|state| state.host_label(id));
+                let name_of = |id: HostId| parts.replica.state(|state| state.host_label(id));
                 tracing::info!(host = %name_of(host), path = %describe(way, name_of), "path changed");
-                node.paths.report(PathEvent::Changed(host));
+                parts.paths.report(PathEvent::Changed(host));
             }
         }
     }

@@ -11,7 +11,9 @@ use overlay_path::RelayAddr;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::node::Node;
+use crate::state::own_host::OwnHost;
+use crate::state::replica::Replica;
+use crate::transport::paths::PathLayer;
 use crate::transport::resolve::resolve;
 
 /// How often names are resolved again.
@@ -21,50 +23,76 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// The maximum number of addresses of one name.
 const MAX_ADDRESSES: usize = 8;
 
-/// Keeps the addresses up to date, for as long as the host runs. `joined` is that of `--join`.
-pub async fn follow(node: Arc<Node>, joined: Option<String>) {
-    let mut changed = node.replica.changed.subscribe();
-    let mut resolved: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
-    let (mut lookups, mut last_lookup) = (JoinSet::new(), Instant::now());
-    let mut before = BTreeSet::new();
-    loop {
-        changed.borrow_and_update();
-        let joined = joined.as_ref().filter(|_| node.own.is_behind_nat());
-        let settings = node.replica.state(|state| state.nat_traversal().cloned());
-        let named = settings
-            .iter()
-            .flat_map(|it| it.relays.iter().chain(joined));
-        let names: BTreeSet<&String> = named.collect();
-        resolved.retain(|name, _| names.contains(name));
-        let has_gap = resolved.values().any(Vec::is_empty)
-            || node.paths.relays().iter().any(|it| it.remote.is_none());
-        let interval = if has_gap {
-            RETRY_INTERVAL
-        } else {
-            RESOLVE_INTERVAL
-        };
-        let is_due = lookups.is_empty() && last_lookup.elapsed() >= interval;
-        for name in names {
-            if is_due || !resolved.contains_key(name) {
-                resolved.entry(name.clone()).or_default();
-                lookups.spawn(resolve_name(name.clone()));
-                last_lookup = Instant::now();
+/// Finds the addresses of relays.
+pub struct Relays {
+    pub own: Arc<OwnHost>,
+    pub replica: Arc<Replica>,
+    pub paths: Arc<PathLayer>,
+}
+
+impl Relays {
+    /// Keeps the addresses up to date, for as long as the host runs. `joined` is that of `--join`.
+    pub async fn run(self: Arc<Self>, joined: Option<String>) {
+        let mut changed = self.replica.changed.subscribe();
+        let mut resolved: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
+        let (mut lookups, mut last_lookup) = (JoinSet::new(), Instant::now());
+        let mut before = BTreeSet::new();
+        loop {
+            changed.borrow_and_update();
+            let joined = joined.as_ref().filter(|_| self.own.is_behind_nat());
+            let settings = self.replica.state(|state| state.nat_traversal().cloned());
+            let named = settings
+                .iter()
+                .flat_map(|it| it.relays.iter().chain(joined));
+            let names: BTreeSet<&String> = named.collect();
+            resolved.retain(|name, _| names.contains(name));
+            let has_gap = resolved.values().any(Vec::is_empty)
+                || self.paths.relays().iter().any(|it| it.remote.is_none());
+            let interval = if has_gap {
+                RETRY_INTERVAL
+            } else {
+                RESOLVE_INTERVAL
+            };
+            let is_due = lookups.is_empty() && last_lookup.elapsed() >= interval;
+            for name in names {
+                if is_due || !resolved.contains_key(name) {
+                    resolved.entry(name.clone()).or_default();
+                    lookups.spawn(resolve_name(name.clone()));
+                    last_lookup = Instant::now();
+                }
+            }
+            let addrs = self.replica.state(|state| self.addresses(state, &resolved));
+            if addrs != before {
+                self.paths
+                    .change(|paths, now| paths.set_relay_addrs(&addrs, now));
+                before = addrs;
+            }
+            tokio::select! {
+                _ = changed.changed() => {}
+                // The last addresses stay while the resolver fails.
+                Some(done) = lookups.join_next() => resolved.extend(done.ok().flatten()),
+                () = sleep(RETRY_INTERVAL), if settings.is_some() => {}
             }
         }
-        let addrs = node
-            .replica
-            .state(|state| addresses(&node, state, &resolved));
-        if addrs != before {
-            node.paths
-                .change(|paths, now| paths.set_relay_addrs(&addrs, now));
-            before = addrs;
-        }
-        tokio::select! {
-            _ = changed.changed() => {}
-            // The last addresses stay while the resolver fails.
-            Some(done) = lookups.join_next() => resolved.extend(done.ok().flatten()),
-            () = sleep(RETRY_INTERVAL), if settings.is_some() => {}
-        }
+    }
+
+    fn addresses(
+        &self,
+        state: &ClusterState,
+        resolved: &BTreeMap<String, Vec<IpAddr>>,
+    ) -> BTreeSet<RelayAddr> {
+        let Some(settings) = state.nat_traversal() else {
+            return BTreeSet::new();
+        };
+        let managers = state.managers().filter(|host| !host.is_behind_nat());
+        let own = [self.own.local(), self.own.info().vtep];
+        let ips = managers.map(|host| host.vtep);
+        let ips = ips.chain(resolved.values().flatten().copied());
+        let addr = |ip| RelayAddr {
+            udp: SocketAddr::new(ip, settings.port),
+            tcp_port: settings.tls_port,
+        };
+        ips.filter(|ip| !own.contains(ip)).map(addr).collect()
     }
 }
 
@@ -73,23 +101,4 @@ async fn resolve_name(name: String) -> Option<(String, Vec<IpAddr>)> {
     let found = found.inspect_err(|error| tracing::debug!(%error, "can't find a relay"));
     let ips: BTreeSet<IpAddr> = found.ok()?.iter().map(SocketAddr::ip).collect();
     Some((name, ips.into_iter().take(MAX_ADDRESSES).collect()))
-}
-
-fn addresses(
-    node: &Node,
-    state: &ClusterState,
-    resolved: &BTreeMap<String, Vec<IpAddr>>,
-) -> BTreeSet<RelayAddr> {
-    let Some(settings) = state.nat_traversal() else {
-        return BTreeSet::new();
-    };
-    let managers = state.managers().filter(|host| !host.is_behind_nat());
-    let own = [node.own.local(), node.own.info().vtep];
-    let ips = managers.map(|host| host.vtep);
-    let ips = ips.chain(resolved.values().flatten().copied());
-    let addr = |ip| RelayAddr {
-        udp: SocketAddr::new(ip, settings.port),
-        tcp_port: settings.tls_port,
-    };
-    ips.filter(|ip| !own.contains(ip)).map(addr).collect()
 }

@@ -1,19 +1,13 @@
 //! Questions between the hosts' agents. Each question and its answer use one stream of the gossip
 //! connection between the two hosts. Only the agents know what is in them.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
-use crate::error::Error;
-use crate::gossip;
-use crate::node::Node;
 use crate::transport::framing::{StreamError, receive, receive_within, send};
 use crate::transport::stream_kind::ASK_PEER;
 use crate::transport::{self, PATIENCE};
@@ -46,21 +40,21 @@ impl PeerRequest {
 }
 
 /// Passes questions on to this host's agent.
-pub struct PeerRequests {
+pub struct AgentRequests {
     agent: Mutex<Option<mpsc::Sender<PeerRequest>>>,
     slots: Semaphore,
 }
 
-impl Default for PeerRequests {
-    fn default() -> PeerRequests {
-        PeerRequests {
+impl Default for AgentRequests {
+    fn default() -> AgentRequests {
+        AgentRequests {
             agent: Mutex::default(),
             slots: Semaphore::new(AT_ONCE),
         }
     }
 }
 
-impl PeerRequests {
+impl AgentRequests {
     /// Returns a receiver for all questions from now on.
     pub fn open(&self) -> mpsc::Receiver<PeerRequest> {
         let (sender, receiver) = mpsc::channel(AT_ONCE);
@@ -80,65 +74,35 @@ impl PeerRequests {
         agent.send(ask).await.map_err(|_| NOBODY)?;
         answered.await.map_err(|_| NOBODY)
     }
-}
 
-/// Answers a question on a stream that another host has opened.
-pub async fn serve(
-    node: &Arc<Node>,
-    from: HostId,
-    format: Format,
-    mut out: SendStream,
-    mut inward: RecvStream,
-) -> Result<(), StreamError> {
-    let question: Vec<u8> = receive_within(&mut inward, format, MAX_QUESTION, PATIENCE).await?;
-    let answered = async {
-        // The semaphore is never closed, so this can't fail.
-        let _slot = node.peers.slots.acquire().await;
-        node.peers.answer(from, question).await
-    };
-    let answer = timeout(PATIENCE, answered)
-        .await
-        .map_err(|_| StreamError::Timeout(PATIENCE))??;
-    send(&mut out, format, &answer, MAX_ANSWER).await?;
-    let _ = out.finish();
-    Ok(())
-}
-
-/// Asks another host's agent. If two hosts call each other at once, one of the two connections is
-/// closed. With `may_repeat`, a question that was under way there is sent again on the other.
-pub async fn ask(
-    node: &Arc<Node>,
-    host: HostId,
-    question: &[u8],
-    patience: Duration,
-    may_repeat: bool,
-) -> Result<Vec<u8>, Error> {
-    let silent = |problem: String| Error::HostSilent {
-        name: node.replica.state(|state| state.host_label(host)),
-        problem,
-    };
-    let deadline = Instant::now() + patience;
-    let reached = timeout_at(deadline, gossip::reach(node, host)).await;
-    let connection = reached
-        .ok()
-        .flatten()
-        .ok_or_else(|| silent("not connected to it".into()))?;
-    let asked = async {
-        let answer = exchange(&connection, question).await;
-        let is_lost = answer.is_err() && connection.close_reason().is_some();
-        match node.links.get(host) {
-            Some(other) if may_repeat && is_lost => exchange(&other, question).await,
-            _ => answer,
-        }
-    };
-    match timeout_at(deadline, asked).await {
-        Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(error)) => Err(silent(error.to_string())),
-        Err(_) => Err(silent(StreamError::Timeout(patience).to_string())),
+    /// Answers a question on a stream that another host has opened.
+    pub async fn serve(
+        &self,
+        from: HostId,
+        format: Format,
+        mut out: SendStream,
+        mut inward: RecvStream,
+    ) -> Result<(), StreamError> {
+        let question: Vec<u8> = receive_within(&mut inward, format, MAX_QUESTION, PATIENCE).await?;
+        let answered = async {
+            // The semaphore is never closed, so this can't fail.
+            let _slot = self.slots.acquire().await;
+            self.answer(from, question).await
+        };
+        let answer = timeout(PATIENCE, answered)
+            .await
+            .map_err(|_| StreamError::Timeout(PATIENCE))??;
+        send(&mut out, format, &answer, MAX_ANSWER).await?;
+        let _ = out.finish();
+        Ok(())
     }
 }
 
-async fn exchange(connection: &Connection, question: &[u8]) -> Result<Vec<u8>, StreamError> {
+/// Sends a request on a new stream, and returns the response.
+pub(super) async fn exchange(
+    connection: &Connection,
+    question: &[u8],
+) -> Result<Vec<u8>, StreamError> {
     let (mut out, mut inward) = connection.open_bi().await?;
     let format = transport::format(connection);
     out.write_all(&[ASK_PEER]).await?;
