@@ -117,7 +117,7 @@ fn endpoint(network: &Network, name: &str, offset: u32) -> Endpoint {
 }
 
 fn authority(manager: &Host) -> Authority {
-    let raft = manager.cluster.node.raft.get().unwrap();
+    let raft = manager.cluster.parts.raft.get().unwrap();
     raft.read(|state| Authority {
         cert: state.secrets().ca_cert.clone(),
         key: state.secrets().ca_key.clone(),
@@ -165,7 +165,7 @@ async fn what_a_member_does_not_hold_is_not_believed() {
         with("bad name", &|_| {}),
     ];
     victim.cluster.set_interest([net.vni].into());
-    hostile.cluster.node.replica.publish(|view| {
+    hostile.cluster.parts.replica.publish(|view| {
         for endpoint in bad {
             view.own.publish(endpoint);
         }
@@ -197,7 +197,7 @@ async fn a_worker_can_not_do_what_managers_may() {
     let evil = hostile.cluster.me().id;
     let socket = socket(&hostile);
     let call = || async {
-        let client = hostile.cluster.node.tls.control_client();
+        let client = hostile.cluster.parts.tls.control_client();
         let made = dial(&socket, client, control_addr(&victim), me.id).await;
         made.unwrap()
     };
@@ -240,7 +240,7 @@ async fn a_worker_can_not_do_what_managers_may() {
         })
         .await;
     }
-    let client = hostile.cluster.node.tls.gossip_client();
+    let client = hostile.cluster.parts.tls.gossip_client();
     let gossip = dial(&socket, client, gossip_addr(&victim), me.id).await;
     let gossip = gossip.unwrap();
     for kind in [0, 1, 2] {
@@ -278,10 +278,10 @@ async fn strangers_get_nothing() {
 
     // With a certificate from another cluster's CA, neither side trusts the other.
     let stranger = host(62, 9, Start::New).await;
-    let node = &stranger.cluster.node;
+    let parts = &stranger.cluster.parts;
     let foreign = [
-        (node.tls.gossip_client(), gossip_addr(&victim)),
-        (node.tls.control_client(), control_addr(&victim)),
+        (parts.tls.gossip_client(), gossip_addr(&victim)),
+        (parts.tls.control_client(), control_addr(&victim)),
     ];
     for (client, addr) in foreign {
         assert!(dial(&from, client, addr, me.id).await.is_err());
@@ -352,11 +352,11 @@ async fn certificates_of_the_past_open_nothing() {
         victim.cluster.members()[0].rtt != victim.cluster.members()[1].rtt
     })
     .await;
-    let (gossip, control) = clients(&gone.cluster.node.tls.identity(Identity::clone));
+    let (gossip, control) = clients(&gone.cluster.parts.tls.identity(Identity::clone));
     let began = Instant::now();
     victim.cluster.host_remove(removed, false).await.unwrap();
     until("the link is gone", || {
-        victim.cluster.node.links.get(removed).is_none()
+        victim.cluster.parts.links.get(removed).is_none()
     })
     .await;
     assert!(began.elapsed() < BEFORE_IDLE_TIMEOUT);
@@ -401,7 +401,7 @@ async fn a_manager_of_before_can_not_bring_the_past_back() {
     // them.
     worker
         .cluster
-        .node
+        .parts
         .members
         .apply_update(StateUpdate::Snapshot(state).into());
     let news = StateUpdate::Changes {
@@ -415,7 +415,7 @@ async fn a_manager_of_before_can_not_bring_the_past_back() {
         },
         changes: Vec::new(),
     };
-    worker.cluster.node.members.apply_update(news.into());
+    worker.cluster.parts.members.apply_update(news.into());
     until("the network is known", || {
         worker.cluster.control().version == version
     })

@@ -21,24 +21,22 @@
 
 mod admission;
 mod api;
-mod cluster;
 mod control;
 mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gossip;
+mod handle;
 mod hex;
 mod history;
 mod identity;
 mod managers;
 mod members;
 mod nat_paths;
-mod node;
 mod peer_addresses;
 mod recovery;
 mod refusals;
 mod roles;
-mod start;
 mod state;
 mod tasks;
 mod transport;
@@ -48,9 +46,9 @@ pub use api::{
     Announcements, CONTROL_PORT, Config, ControlStatus, Counters, Event, Incarnations, Member,
     MemberState, Start,
 };
-pub use cluster::Cluster;
 pub use error::{Error, TokenError};
 pub use gossip::agent_requests::PeerRequest;
+pub use handle::Cluster;
 pub use history::conflicts::Conflict;
 pub use history::report::RecoveryReport;
 pub use identity::token::{Token, redact};

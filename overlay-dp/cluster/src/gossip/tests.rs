@@ -32,13 +32,13 @@ async fn start(config: &Config, start: Start) -> Cluster {
 /// How many live connections each host has with each other one.
 fn links(hosts: &[Cluster]) -> Vec<usize> {
     let with = |from: &Cluster, to: &Cluster| {
-        let hosts = from.node.links.connected_hosts();
-        hosts.iter().filter(|host| **host == to.node.me).count()
+        let hosts = from.parts.links.connected_hosts();
+        hosts.iter().filter(|host| **host == to.parts.me).count()
     };
     let pairs = hosts
         .iter()
         .flat_map(|from| hosts.iter().map(move |to| (from, to)));
-    let pairs = pairs.filter(|(from, to)| from.node.me != to.node.me);
+    let pairs = pairs.filter(|(from, to)| from.parts.me != to.parts.me);
     pairs.map(|(from, to)| with(from, to)).collect()
 }
 
@@ -76,10 +76,10 @@ async fn a_dead_host_that_is_back_is_asked_for_its_endpoints_at_once() {
     hosts[0].refresh().await.unwrap();
     hosts[0].set_interest([network.vni].into());
 
-    let (node, peer) = (&hosts[0].node, hosts[1].node.members.swim_id());
-    let streams = node.replica.view_changed.subscribe();
-    node.members.swim(|swim, now| {
-        node.replica.view(|view| {
+    let (parts, peer) = (&hosts[0].parts, hosts[1].parts.members.swim_id());
+    let streams = parts.replica.view_changed.subscribe();
+    parts.members.swim(|swim, now| {
+        parts.replica.view(|view| {
             view.down(peer.host(), now);
             view.forget(peer.host());
         });

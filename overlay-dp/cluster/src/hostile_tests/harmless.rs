@@ -15,17 +15,23 @@ async fn a_certificate_is_renewed_under_traffic() {
         .await;
     let offsets = offsets.unwrap()[0];
     until("they talk", || {
-        one.cluster.node.links.get(two.cluster.me().id).is_some()
+        one.cluster.parts.links.get(two.cluster.me().id).is_some()
     })
     .await;
-    let link = one.cluster.node.links.get(two.cluster.me().id).unwrap();
-    let before = [&one, &two].map(|host| host.cluster.node.tls.identity(|own| own.cert.clone()));
+    let link = one.cluster.parts.links.get(two.cluster.me().id).unwrap();
+    let before = [&one, &two].map(|host| host.cluster.parts.tls.identity(|own| own.cert.clone()));
     for n in 0..20 {
         let endpoint = endpoint(&net, &format!("e{n}"), offsets.first + n);
         one.cluster.publish(endpoint).unwrap();
         if n % 5 == 0 {
             for host in [&one, &two] {
-                host.cluster.node.roles.certificate.renew().await.unwrap();
+                host.cluster
+                    .recovery
+                    .roles
+                    .certificate
+                    .renew()
+                    .await
+                    .unwrap();
             }
         }
         network(&two, &format!("n{n}")).await;
@@ -39,7 +45,7 @@ async fn a_certificate_is_renewed_under_traffic() {
     let yields = link.side().is_client() == (one.cluster.me().id > two.cluster.me().id);
     let closed = link.close_reason();
     assert!(closed.is_none() || yields, "dropped: {closed:?}");
-    let after = [&one, &two].map(|host| host.cluster.node.tls.identity(|own| own.cert.clone()));
+    let after = [&one, &two].map(|host| host.cluster.parts.tls.identity(|own| own.cert.clone()));
     assert!(before[0] != after[0] && before[1] != after[1]);
     while let Ok(event) = two.events.try_recv() {
         let down = matches!(event, Event::MemberDown(_) | Event::EndpointDown { .. });
@@ -49,7 +55,7 @@ async fn a_certificate_is_renewed_under_traffic() {
     let kept = crate::state::load(two._dir.path()).unwrap().unwrap();
     assert_eq!(kept.identity.cert, after[1]);
     until("they talk again", || {
-        let link = one.cluster.node.links.get(two.cluster.me().id);
+        let link = one.cluster.parts.links.get(two.cluster.me().id);
         link.is_some_and(|link| {
             let chain = link.peer_identity().unwrap();
             let chain = chain.downcast::<Vec<rustls::pki_types::CertificateDer<'static>>>();
@@ -68,8 +74,8 @@ async fn a_certificate_is_renewed_under_traffic() {
 async fn lost_answers_are_harmless() {
     let one = host(66, 1, Start::New).await;
     let two = join(66, 2, &one).await;
-    let (node, me) = (&two.cluster.node, two.cluster.me());
-    let lose = |count| *node.client.lost.lock() = count;
+    let (parts, me) = (&two.cluster.parts, two.cluster.me());
+    let lose = |count| *two.cluster.client.lost.lock() = count;
     lose(1);
     let net = network(&two, "net").await;
     assert_eq!(two.cluster.networks(), vec![net.clone()]);
@@ -129,7 +135,7 @@ async fn lost_answers_are_harmless() {
     let info = crate::api::HostInfo {
         vtep: "127.66.0.3".parse().unwrap(),
         name: "host3".into(),
-        ..node.own.info()
+        ..parts.own.info()
     };
     for _ in 0..2 {
         let (crypto, _) = pki::joiner(token.ca, CONTROL).unwrap();
@@ -156,7 +162,7 @@ async fn lost_answers_are_harmless() {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_joins_while_many_others_do_is_admitted_after_them() {
     let one = host(67, 1, Start::New).await;
-    let joins = &one.cluster.node.server.joins.0;
+    let joins = &one.cluster.client.server.joins.0;
     let others = u32::try_from(joins.available_permits()).unwrap();
     let slots = joins.acquire_many(others).await.unwrap();
     let refused = || one.cluster.counters().strangers_refused;

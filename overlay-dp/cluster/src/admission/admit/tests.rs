@@ -39,7 +39,7 @@ async fn a_large_cluster_waits_until_all_hosts_have_room_for_it() {
     let dir = TempDir::new().unwrap();
     let config = Config::new(dir.path(), "host1", host(1).vtep);
     let (cluster, _events) = Cluster::start(config, Start::New).await.unwrap();
-    let (node, raft) = (&cluster.node, cluster.node.raft.get().unwrap());
+    let (parts, raft) = (&cluster.parts, cluster.parts.raft.get().unwrap());
     // The managers' log takes many at once.
     for some in (2..=MAX_FIRST_HOSTS).collect::<Vec<usize>>().chunks(25) {
         let mut joins = JoinSet::new();
@@ -50,12 +50,13 @@ async fn a_large_cluster_waits_until_all_hosts_have_room_for_it() {
     }
     let heard = |n, format: Format| {
         let id = HostId(n as u64);
-        node.members.releases.heard(id, format, format.release());
+        parts.members.releases.heard(id, format, format.release());
     };
     (2..=MAX_FIRST_HOSTS).for_each(|n| heard(n, Format::LATEST));
     heard(7, Format::FIRST);
     let join = async |known| loop {
-        match node
+        match cluster
+            .client
             .server
             .admission
             .add(&raft, known, host(MAX_FIRST_HOSTS + 1), None)

@@ -18,7 +18,7 @@ impl Cluster {
     /// Returns an error if this host has too many endpoints, or if other hosts would reject this
     /// one according to the cluster state as known here.
     pub fn publish(&self, endpoint: Endpoint) -> Result<(), Error> {
-        self.node.replica.publish(|view| {
+        self.parts.replica.publish(|view| {
             let fault = |problem: String| Error::Endpoint {
                 name: endpoint.name.clone(),
                 problem,
@@ -26,7 +26,7 @@ impl Cluster {
             if view.state().network(endpoint.vni).is_none() {
                 return Err(Error::NoNetwork(endpoint.vni));
             }
-            let checked = view.state().check(self.node.me, &endpoint);
+            let checked = view.state().check(self.parts.me, &endpoint);
             checked.map_err(|error| fault(error.to_string()))?;
             if view.own.is_full() {
                 return Err(fault("this host has too many endpoints".into()));
@@ -38,7 +38,7 @@ impl Cluster {
 
     /// Announces that an endpoint of this host is gone.
     pub fn withdraw(&self, vni: Vni, name: &str) {
-        self.node
+        self.parts
             .replica
             .publish(|view| view.own.withdraw(vni, name));
     }
@@ -46,21 +46,21 @@ impl Cluster {
     /// Announces which multicast groups have members among this host's endpoints in a network.
     /// After a restart, other hosts keep the previous groups until the first call.
     pub fn set_groups(&self, vni: Vni, groups: &BTreeSet<Group>) {
-        self.node
+        self.parts
             .replica
             .publish_if(|view| view.own.set_groups(vni, groups));
     }
 
     /// The groups that [`Cluster::set_groups`] last announced.
     pub fn own_groups(&self, vni: Vni) -> BTreeSet<Group> {
-        self.node
+        self.parts
             .replica
             .view(|view| view.own.groups(vni).collect())
     }
 
     /// The networks in which this host has announced groups with members.
     pub fn networks_with_groups(&self) -> Vec<Vni> {
-        self.node
+        self.parts
             .replica
             .view(|view| view.own.networks_with_groups().collect())
     }
@@ -68,20 +68,20 @@ impl Cluster {
     /// The groups that other hosts have announced in a network. It must be in
     /// [`Cluster::set_interest`].
     pub fn groups(&self, vni: Vni) -> Vec<(HostId, BTreeSet<Group>)> {
-        self.node.replica.view(|view| view.groups(vni))
+        self.parts.replica.view(|view| view.groups(vni))
     }
 
     /// Declares that all endpoints have been published again after a restart. Other hosts then
     /// remove those that this host had before and no longer has. This happens by itself five
     /// seconds after the start.
     pub fn settled(&self) {
-        self.node.replica.publish_if(|view| view.own.settle());
+        self.parts.replica.publish_if(|view| view.own.settle());
     }
 
     /// Sets the networks whose endpoints are reported as events, which are those attached here.
     /// Endpoints in networks that are no longer among them go down.
     pub fn set_interest(&self, networks: BTreeSet<Vni>) {
-        self.node
+        self.parts
             .replica
             .publish_if(|view| view.set_interest(networks));
     }
@@ -89,19 +89,19 @@ impl Cluster {
     /// The endpoints in a network on all hosts, including this one. The network must be in
     /// [`Cluster::set_interest`].
     pub fn endpoints(&self, vni: Vni) -> Vec<(HostId, Endpoint)> {
-        self.node.replica.view(|view| view.endpoints(vni))
+        self.parts.replica.view(|view| view.endpoints(vni))
     }
 
     /// The hosts that may have endpoints in a network but haven't announced any state there yet.
     /// The network must be in [`Cluster::set_interest`].
     pub fn unheard(&self, vni: Vni) -> Vec<HostId> {
-        self.node.replica.view(|view| view.unheard(vni))
+        self.parts.replica.view(|view| view.unheard(vni))
     }
 
     /// The [unheard](Cluster::unheard) hosts, and those that are still announcing their endpoints
     /// after a restart. Until there are none, a missing endpoint need not be gone.
     pub fn incomplete(&self, vni: Vni) -> Vec<HostId> {
-        self.node.replica.view(|view| view.incomplete(vni))
+        self.parts.replica.view(|view| view.incomplete(vni))
     }
 
     /// The endpoints in a network on all hosts, including this one, whether or not the network is
@@ -121,7 +121,7 @@ impl Cluster {
     /// Withdraws the endpoints of a host that is down, because its data path is dead too. They come
     /// back when the host does. Does nothing if it is already back.
     pub fn forget_host(&self, host: HostId) {
-        self.node.replica.publish(|view| {
+        self.parts.replica.publish(|view| {
             if !view.is_up(host) {
                 view.forget(host);
             }
@@ -131,37 +131,37 @@ impl Cluster {
     /// Keeps the endpoints of a host that is down for another retention time, because its data
     /// path answers.
     pub fn retain_host(&self, host: HostId) {
-        self.node
+        self.parts
             .replica
             .view(|view| view.retain(host, Instant::now()));
     }
 
     /// Identifies this start of the host, and the one before.
     pub fn incarnations(&self) -> Incarnations {
-        self.node.members.incarnations
+        self.parts.members.incarnations
     }
 
     /// Follows a network without reporting its endpoints as events.
     pub fn subscribe(&self, vni: Vni) -> NetworkSubscription {
-        NetworkSubscription::new(self.node.members.clone(), vni)
+        NetworkSubscription::new(self.parts.members.clone(), vni)
     }
 
     /// What another host has in the networks of [`Cluster::set_interest`].
     pub fn announcements(&self, host: HostId) -> Announcements {
-        self.node.replica.view(|view| view.announcements(host))
+        self.parts.replica.view(|view| view.announcements(host))
     }
 
     /// Restores what a host had before this one's restart, in the networks that are followed. It
     /// counts until that host has announced what it has now, or is dead.
     pub fn restore(&self, host: HostId, known: &Announcements) {
-        self.node.replica.view(|view| view.restore(host, known));
+        self.parts.replica.view(|view| view.restore(host, known));
     }
 
     /// The first [`Cluster::set_interest`] after a start. Returns the events for what is known by
     /// now instead of queueing them, so that the caller can apply all of them before it goes on.
     /// The `dead` hosts are [forgotten](Cluster::forget_host) by these events.
     pub fn start_interest(&self, networks: BTreeSet<Vni>, dead: &BTreeSet<HostId>) -> Vec<Event> {
-        self.node.replica.publish(|view| {
+        self.parts.replica.publish(|view| {
             view.set_interest(networks);
             for host in dead {
                 if !view.is_up(*host) {

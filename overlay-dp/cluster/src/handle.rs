@@ -1,13 +1,18 @@
 //! The agent's handle to the cluster.
 
 mod authority;
+mod dispatch;
 mod endpoints;
+mod launch;
 mod membership;
 mod nat_traversal;
 mod networks;
+mod parts;
 mod recover;
 mod rollout;
 mod secrets;
+mod start;
+mod wiring;
 
 use std::future::Future;
 use std::net::IpAddr;
@@ -22,12 +27,17 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::{ControlStatus, Counters, Member};
 use crate::control::Origin;
+use crate::control::client::ControlClient;
 use crate::error::Error;
 use crate::gossip::agent_requests::PeerRequest;
+use crate::gossip::connections::Connections;
 use crate::identity::pki::{self, Identity};
-use crate::node::Node;
+use crate::peer_addresses::private::PrivateAddresses;
+use crate::recovery::foreign::ForeignAgents;
+use crate::recovery::takeover::Recovery;
 use crate::transport;
 use crate::transport::wire::Request;
+use parts::Parts;
 
 /// How long to wait for answers when looking up what other hosts know.
 const LOOK: Duration = Duration::from_secs(1);
@@ -38,9 +48,14 @@ const CONNECTING: Duration = Duration::from_millis(10);
 /// [`Cluster::shutdown`].
 #[derive(Clone)]
 pub struct Cluster {
-    pub(crate) node: Arc<Node>,
+    pub(crate) parts: Arc<Parts>,
+    pub(crate) client: Arc<ControlClient>,
+    connections: Arc<Connections>,
+    pub(crate) recovery: Arc<Recovery>,
+    foreign: Arc<ForeignAgents>,
+    private: Arc<PrivateAddresses>,
     /// Whom the audit log names for changes through this handle. `None` for the agent itself.
-    pub(crate) caller: Option<Arc<Caller>>,
+    caller: Option<Arc<Caller>>,
 }
 
 impl Cluster {
@@ -49,8 +64,8 @@ impl Cluster {
     pub fn on_behalf_of(&self, front_end: &str, user: Option<String>) -> Cluster {
         let front_end = front_end.to_owned();
         Cluster {
-            node: self.node.clone(),
             caller: Some(Arc::new(Caller { front_end, user })),
+            ..self.clone()
         }
     }
 
@@ -62,27 +77,26 @@ impl Cluster {
     /// Same, and with `force` even if that costs the quorum.
     async fn change_managers(&self, request: Request, force: bool) -> Result<Reply, Error> {
         let caller = self.caller.as_deref().cloned();
-        self.node
-            .client
+        self.client
             .request_as(Origin { caller, force }, request)
             .await
     }
 
     /// This host.
     pub fn me(&self) -> Host {
-        self.node.replica.own_record()
+        self.parts.replica.own_record()
     }
 
     /// See [`Config::local`](crate::Config::local).
     pub fn local_addr(&self) -> IpAddr {
-        self.node.own.local()
+        self.parts.own.local()
     }
 
     /// All hosts of the cluster, including this one.
     pub fn members(&self) -> Vec<Member> {
-        let members = self.node.members.list().into_iter();
+        let members = self.parts.members.list().into_iter();
         let resolved = members.map(|member| Member {
-            host: self.node.addresses.resolve(member.host),
+            host: self.parts.addresses.resolve(member.host),
             ..member
         });
         resolved.collect()
@@ -91,35 +105,35 @@ impl Cluster {
     /// The VTEP of a host, as in [`Member::host`].
     pub fn vtep_of(&self, host: HostId) -> Option<IpAddr> {
         let host = self.state(|state| state.host(host).cloned())?;
-        Some(self.node.addresses.resolve(host).vtep)
+        Some(self.parts.addresses.resolve(host).vtep)
     }
 
     /// Why this manager can't store changes, if it is one and can't.
     pub fn storage_problem(&self) -> Option<String> {
-        self.node.raft.get()?.status().stopped
+        self.parts.raft.get()?.status().stopped
     }
 
     /// Numbers of refused messages and connections.
     pub fn counters(&self) -> Counters {
-        let refusals = &self.node.refusals;
+        let refusals = &self.parts.refusals;
         Counters {
             joins_refused: refusals.joins.get(),
             packets_refused: refusals.packets.get(),
             messages_refused: refusals.messages.get(),
             strangers_refused: refusals.non_members.get(),
-            records_refused: self.node.replica.read_view().refused(),
+            records_refused: self.parts.replica.read_view().refused(),
         }
     }
 
     /// Reads this host's copy of the cluster state.
     pub fn state<R>(&self, look: impl FnOnce(&ClusterState) -> R) -> R {
-        self.node.replica.state(look)
+        self.parts.replica.state(look)
     }
 
     /// The cluster state, and how it has changed since this host had version `have`. Drop the state
     /// soon: while it is held, a change has to copy it.
     pub fn changes_since(&self, have: Version) -> (Arc<ClusterState>, StateUpdate) {
-        self.node
+        self.parts
             .replica
             .view(|view| (Arc::clone(view.state()), view.changes_since(have)))
     }
@@ -130,12 +144,12 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the state file can't be written.
     pub async fn keep_state(&self) -> Result<(), Error> {
-        self.node.saver.save_changes().await
+        self.parts.saver.save_changes().await
     }
 
     /// Completes at the next change of the cluster state, or of this host's own address.
     pub fn state_changed(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut changed = self.node.replica.changed.subscribe();
+        let mut changed = self.parts.replica.changed.subscribe();
         async move {
             if changed.changed().await.is_err() {
                 std::future::pending().await
@@ -147,10 +161,10 @@ impl Cluster {
     /// certificate that it presented on the newest connection. It may have renewed it since. Waits
     /// up to a second for a connection.
     pub async fn certificate_end(&self, host: HostId) -> Option<u64> {
-        if host == self.node.me {
-            return self.node.tls.identity(Identity::end);
+        if host == self.parts.me {
+            return self.parts.tls.identity(Identity::end);
         }
-        let link = timeout(LOOK, self.node.connections.get_or_connect(host))
+        let link = timeout(LOOK, self.connections.get_or_connect(host))
             .await
             .ok()??;
         pki::end_of(&transport::certificate(&link)?)
@@ -158,7 +172,7 @@ impl Cluster {
 
     /// Completes once this host is connected with another one.
     pub async fn connected(&self, host: HostId) {
-        while self.node.connections.get_or_connect(host).await.is_none() {
+        while self.connections.get_or_connect(host).await.is_none() {
             sleep(CONNECTING).await;
         }
     }
@@ -166,14 +180,14 @@ impl Cluster {
     /// Same as [`Cluster::control`], but a worker asks a manager instead of estimating.
     pub async fn control_now(&self) -> ControlStatus {
         let known = self.control();
-        if self.node.raft.get().is_some() {
+        if self.parts.raft.get().is_some() {
             return known;
         }
         // A handshake and a request, with room for lost packets.
-        let limit = LOOK + 8 * self.node.links.farthest(&known.managers);
-        let asked = timeout(limit, self.node.client.leader()).await;
+        let limit = LOOK + 8 * self.parts.links.farthest(&known.managers);
+        let asked = timeout(limit, self.client.leader()).await;
         let leader = asked.ok().and_then(Result::ok);
-        self.node.client.last_leader.set(leader);
+        self.client.last_leader.set(leader);
         // A manager only names a leader that has a majority.
         ControlStatus {
             leader,
@@ -188,13 +202,13 @@ impl Cluster {
             let managers: Vec<HostId> = state.managers().map(|host| host.id).collect();
             (state.version(), managers)
         });
-        let (leader, quorum) = match self.node.raft.get() {
+        let (leader, quorum) = match self.parts.raft.get() {
             Some(raft) => {
                 let status = raft.status();
                 (status.leader, status.quorum)
             }
             None => (
-                self.node.client.last_leader.get(),
+                self.client.last_leader.get(),
                 self.estimated_quorum().holds(),
             ),
         };
@@ -212,11 +226,7 @@ impl Cluster {
     /// # Errors
     /// Returns an error if no manager answers, or the managers have no quorum.
     pub async fn refresh(&self) -> Result<(), Error> {
-        self.node
-            .client
-            .request(Request::ClusterState)
-            .await
-            .map(|_| ())
+        self.client.request(Request::ClusterState).await.map(|_| ())
     }
 
     /// Asks another host's agent, which gets the question from [`Cluster::peer_asks`]. It may get it
@@ -231,8 +241,7 @@ impl Cluster {
         question: &[u8],
         patience: Duration,
     ) -> Result<Vec<u8>, Error> {
-        self.node
-            .connections
+        self.connections
             .request(host, question, patience, true)
             .await
     }
@@ -247,8 +256,7 @@ impl Cluster {
         question: &[u8],
         patience: Duration,
     ) -> Result<Vec<u8>, Error> {
-        self.node
-            .connections
+        self.connections
             .request(host, question, patience, false)
             .await
     }
@@ -256,7 +264,7 @@ impl Cluster {
     /// Receives the questions of other hosts' agents from now on. Any earlier receiver gets no
     /// more.
     pub fn peer_asks(&self) -> mpsc::Receiver<PeerRequest> {
-        self.node.agent_requests.open()
+        self.parts.agent_requests.open()
     }
 
     /// Stops all tasks and closes the sockets. The state stays on disk for [`Start::Resume`]. Other
@@ -265,6 +273,6 @@ impl Cluster {
     ///
     /// [`Start::Resume`]: crate::Start::Resume
     pub async fn shutdown(self) {
-        self.node.shut_down().await;
+        self.parts.shut_down().await;
     }
 }

@@ -24,13 +24,13 @@ const FAREWELL: Duration = Duration::from_millis(200);
 impl Cluster {
     /// The voters, divided by whether they answer. `None` unless this host leads them.
     pub fn quorum(&self) -> Option<Quorum> {
-        self.node.raft.get()?.quorum()
+        self.parts.raft.get()?.quorum()
     }
 
     /// The managers, divided by whether gossip sees them alive. This misses a closed control port,
     /// so it only stands in where the leader can't be asked.
     pub fn estimated_quorum(&self) -> Quorum {
-        let (me, live) = (self.node.me, self.node.members.live());
+        let (me, live) = (self.parts.me, self.parts.members.live());
         self.state(|state| {
             let managers = state.managers().map(|host| host.id);
             Quorum::of(managers, |host| *host == me || live.contains(host))
@@ -49,7 +49,7 @@ impl Cluster {
     /// Whether the leader is known to run a release that doesn't guard the quorum.
     pub fn has_unguarded_leader(&self) -> bool {
         let leader = self.control().leader;
-        let format = leader.and_then(|host| self.node.members.releases.format_of(host));
+        let format = leader.and_then(|host| self.parts.members.releases.format_of(host));
         format.is_some_and(|known| known < Format::GUARDED)
     }
 
@@ -90,7 +90,7 @@ impl Cluster {
     async fn wait_for_role(&self, id: HostId, manager: bool) -> Result<(), Error> {
         let deadline = Instant::now() + ROLE_CHANGE;
         loop {
-            let problem = match self.node.client.voters().await {
+            let problem = match self.client.voters().await {
                 Ok(voters) if voters.contains(&id) == manager => return Ok(()),
                 Ok(_) => "it does not answer yet".to_owned(),
                 Err(error) => error.to_string(),
@@ -111,31 +111,31 @@ impl Cluster {
     /// no manager answers, this also returns an error, but the sockets have moved, and the managers
     /// are told as soon as they answer.
     pub async fn set_vtep(&self, vtep: IpAddr, local: IpAddr) -> Result<(), Error> {
-        let node = &self.node;
-        match node.own.local() == local {
-            true => node.replica.set_own_addresses(vtep, local),
+        let parts = &self.parts;
+        match parts.own.local() == local {
+            true => parts.replica.set_own_addresses(vtep, local),
             false => self.move_sockets(vtep, local).await?,
         }
-        match node.replica.unannounced_info() {
-            Some(info) => node.client.request(Request::Update(info)).await.map(|_| ()),
+        match parts.replica.unannounced_info() {
+            Some(info) => self.client.request(Request::Update(info)).await.map(|_| ()),
             None => Ok(()),
         }
     }
 
     async fn move_sockets(&self, vtep: IpAddr, local: IpAddr) -> Result<(), Error> {
-        let (node, info) = (&self.node, self.node.own.info());
+        let (parts, info) = (&self.parts, self.parts.own.info());
         let gossip = transport::bind(SocketAddr::new(local, info.gossip_port), "--gossip-port")?;
-        let control = match node.raft.get() {
+        let control = match parts.raft.get() {
             Some(_) => {
                 let addr = SocketAddr::new(local, info.control_port);
                 Some(transport::bind(addr, "--control-port")?)
             }
             None => None,
         };
-        node.replica.set_own_addresses(vtep, local);
-        let mut old = vec![node.sockets.open_gossip(gossip)?];
+        parts.replica.set_own_addresses(vtep, local);
+        let mut old = vec![parts.sockets.open_gossip(gossip)?];
         if let Some(control) = control {
-            old.push(node.sockets.open_control(control)?);
+            old.push(parts.sockets.open_control(control)?);
         }
         for socket in old.into_iter().flatten() {
             transport::close(socket).await;
@@ -149,9 +149,9 @@ impl Cluster {
     /// # Errors
     /// Fails if leaving would destroy the cluster or its quorum, or if the leader can't be asked.
     pub async fn prepare_to_leave(&self) -> Result<(), Error> {
-        let me = self.node.me;
+        let me = self.parts.me;
         let others = self.state(|state| state.managers().any(|host| host.id != me));
-        let demoted = match (self.node.replica.is_manager(me), self.node.raft.get()) {
+        let demoted = match (self.parts.replica.is_manager(me), self.parts.raft.get()) {
             (true, _) if !others => return self.state(|it| leaving::check_last_copy(it, me)),
             (true, _) => self.set_role(me, false, false).await,
             // An earlier demotion may still need this host's vote.
@@ -172,21 +172,21 @@ impl Cluster {
     /// # Errors
     /// This host has left even if this returns an error, which says what is left behind.
     pub async fn leave(self) -> Result<(), Error> {
-        let node = &self.node;
-        let others = self.state(|state| state.managers().any(|host| host.id != node.me));
+        let parts = &self.parts;
+        let others = self.state(|state| state.managers().any(|host| host.id != parts.me));
         let told = match others {
             true => self.say_farewell().await,
             false => Ok(()),
         };
-        node.events.set_leaving();
+        parts.events.set_leaving();
         sleep(FAREWELL).await;
-        let node = node.clone();
+        let parts = parts.clone();
         self.shutdown().await;
-        let _role = node.raft.lifecycle.lock().await;
+        let _role = parts.raft.lifecycle.lock().await;
         // The state file goes last: a Raft store without one is taken for an incomplete copy.
-        backups::remove_all(&node.dir)?;
-        state::remove_raft(&node.dir)?;
-        node.saver.delete().await?;
+        backups::remove_all(&parts.dir)?;
+        state::remove_raft(&parts.dir)?;
+        parts.saver.delete().await?;
         match told {
             Err(Error::NoManager { problem }) => Err(Error::LeftUntold { problem }),
             Err(Error::Expelled) | Ok(()) => Ok(()),
@@ -195,11 +195,11 @@ impl Cluster {
     }
 
     async fn say_farewell(&self) -> Result<(), Error> {
-        let node = &self.node;
-        if node.raft.get().is_some() && node.replica.is_manager(node.me) {
-            self.set_role(node.me, false, true).await?;
+        let parts = &self.parts;
+        if parts.raft.get().is_some() && parts.replica.is_manager(parts.me) {
+            self.set_role(parts.me, false, true).await?;
         }
-        node.events.set_leaving();
+        parts.events.set_leaving();
         self.change(Request::Leave).await.map(drop)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use overlay_core::cluster_state::{SignedUpdate, StateMachine};
 use overlay_core::format::Format;
@@ -13,21 +13,19 @@ use rand::RngExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::Cluster;
+use super::launch::{Beginning, Origin, launch};
 use crate::admission::join;
-use crate::api::{Config, Event, Incarnations, Start};
-use crate::cluster::Cluster;
+use crate::api::{Config, Event, Start};
 use crate::error::Error;
-use crate::history::report::Outcome;
 use crate::identity::protocol::GOSSIP;
 use crate::identity::token::Token;
 use crate::identity::{new_secrets, pki};
 use crate::managers::backups::{self, read_backup};
 use crate::managers::raft_transport::RaftTransport;
-use crate::managers::{self, audit};
-use crate::node::Node;
-use crate::peer_addresses::SavedPeers;
+use crate::managers::{self};
 use crate::recovery;
-use crate::state::{self, Store, Stored};
+use crate::state::{self, Stored};
 use crate::transport::{self, CloseReason};
 
 /// How long to look for another host with the same certificate after this host's address has
@@ -71,7 +69,7 @@ impl Cluster {
             (None, start) => begin(&config, start, &gossip, &wire).await,
         };
         let started = match beginning {
-            Ok(beginning) => run(config, beginning, manager, &gossip, &wire).await,
+            Ok(beginning) => launch(config, beginning, manager, &gossip, &wire).await,
             Err(error) => Err(error),
         };
         if started.is_err() {
@@ -85,23 +83,6 @@ impl Cluster {
         }
         started
     }
-}
-
-/// A host's state at the start. `raft` is only set on managers.
-struct Beginning {
-    stored: Stored,
-    raft: Option<Raft>,
-    origin: Origin,
-}
-
-/// Where the cluster state of a [`Beginning`] has come from.
-enum Origin {
-    /// From the managers, just now.
-    Managers,
-    /// From the state directory, so it may be outdated.
-    Disk,
-    /// From a backup.
-    Backup(Outcome),
 }
 
 /// Resumes, with a certificate of the token's cluster if that has replaced this host's.
@@ -270,80 +251,4 @@ async fn begin(
         raft: Some(raft.map_err(problem)?),
         origin,
     })
-}
-
-/// `manager` is the one that the user has named.
-async fn run(
-    config: Config,
-    beginning: Beginning,
-    manager: Option<String>,
-    gossip: &Endpoint,
-    wire: &Arc<RaftTransport>,
-) -> Result<(Cluster, mpsc::Receiver<Event>), Error> {
-    let Beginning {
-        mut stored,
-        raft,
-        origin,
-    } = beginning;
-    let info = config.info();
-    let control = match &raft {
-        Some(_) => {
-            let addr = SocketAddr::new(config.local, info.control_port);
-            Some(transport::bind(addr, "--control-port")?)
-        }
-        None => None,
-    };
-    let previous = stored.incarnation;
-    stored.incarnation = wall_clock().max(previous + 1);
-    let store = Store::create(&config.state_dir, &stored)?;
-    state::keep_new_raft(&config.state_dir)?;
-    let resumes = matches!(origin, Origin::Disk);
-    let kept = SavedPeers::open(&config.state_dir, resumes, manager.as_deref())?;
-    let incarnations = Incarnations {
-        previous,
-        current: stored.incarnation,
-    };
-    let (node, receiver) = Node::new(&config, stored, store, incarnations, kept.clone())?;
-    wire.serve(&node.connector);
-    node.roles.set_raft(raft);
-    node.sockets.open_gossip(gossip.clone())?;
-    if let Some(control) = control {
-        node.sockets.open_control(control)?;
-    }
-    node.tasks.spawn(node.relays.clone().run(kept.join_addr));
-    node.tasks
-        .spawn(node.nat_paths.clone().run(config.path_port));
-    node.tasks
-        .spawn(node.connections.clone().maintain_neighbours());
-    node.tasks.spawn(node.members.clone().run_timers());
-    node.tasks.spawn(node.members.clone().run_clock());
-    node.tasks.spawn(node.roles.clone().run());
-    node.tasks.spawn(node.announcer.clone().run());
-    node.tasks.spawn(node.saver.clone().run());
-    node.tasks.spawn(node.backups.clone().run());
-    node.tasks.spawn(node.addresses.clone().run());
-    node.tasks
-        .spawn(node.connections.clone().maintain_private());
-    node.tasks.spawn(node.recovery.clone().run());
-    let given = manager.filter(|_| resumes);
-    node.tasks
-        .spawn(node.search.clone().find_managers(given, kept.join_name));
-    match origin {
-        Origin::Managers => node.history.set_synced(),
-        Origin::Disk => node.tasks.spawn(node.search.clone().first_sync()),
-        Origin::Backup(outcome) => {
-            audit::log_takeover(&node.replica, "cluster.restore", None);
-            node.history.finish(outcome);
-            node.history.set_synced();
-        }
-    }
-    Ok((Cluster { node, caller: None }, receiver))
-}
-
-/// The current time, in microseconds since 1970.
-fn wall_clock() -> u64 {
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
 }

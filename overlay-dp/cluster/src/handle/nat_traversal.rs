@@ -14,7 +14,7 @@ use crate::transport::wire::Request;
 impl Cluster {
     /// The paths to hosts whose VTEP is their path address.
     pub fn paths(&self) -> &Arc<PathLayer> {
-        &self.node.paths
+        &self.parts.paths
     }
 
     /// Turns NAT traversal on, changes it, or turns it off.
@@ -32,10 +32,10 @@ impl Cluster {
     pub fn prefer_path(&self, host: HostId) -> bool {
         let is_behind_nat =
             |id| self.state(|state| state.host(id).is_some_and(Host::is_behind_nat));
-        let has_choice = self.node.addresses.get(host).is_some()
-            && (is_behind_nat(host) || is_behind_nat(self.node.me));
+        let has_choice = self.parts.addresses.get(host).is_some()
+            && (is_behind_nat(host) || is_behind_nat(self.parts.me));
         if has_choice {
-            self.node.private.prefer_path(host);
+            self.private.prefer_path(host);
         }
         has_choice
     }
@@ -46,8 +46,8 @@ impl Cluster {
     /// Returns an error if NAT traversal is off, or if the managers don't answer.
     pub async fn move_behind_nat(&self) -> Result<(), Error> {
         let info = HostInfo {
-            vtep: self.node.me.path_addr(),
-            ..self.node.own.info()
+            vtep: self.parts.me.path_addr(),
+            ..self.parts.own.info()
         };
         self.change(Request::Update(info)).await.map(drop)
     }

@@ -22,7 +22,7 @@ impl Cluster {
     /// Whether a token belongs to this host's cluster, even if its CA has been replaced since.
     pub fn is_of(&self, token: &Token) -> bool {
         let is_of = |it: &Identity| it.has_ca(&token.ca) || it.had_ca(&token.ca);
-        self.node.tls.identity(is_of)
+        self.parts.tls.identity(is_of)
     }
 
     /// The token with which other hosts join, as managers or as workers.
@@ -115,22 +115,22 @@ impl Cluster {
     /// Returns an error if this host isn't a manager.
     pub async fn backup(&self) -> Result<Vec<u8>, Error> {
         self.catch_up().await;
-        let raft = self.node.raft.get().ok_or_else(|| self.not_manager())?;
+        let raft = self.parts.raft.get().ok_or_else(|| self.not_manager())?;
         raft.backup().map_err(|error| Error::Raft {
-            path: state::raft_dir(&self.node.dir),
+            path: state::raft_dir(&self.parts.dir),
             problem: error.to_string(),
         })
     }
 
     /// The newest backup that this host has made by itself. Only managers make any.
     pub fn newest_backup(&self) -> Option<AutomaticBackup> {
-        backups::newest(&self.node.dir)
+        backups::newest(&self.parts.dir)
     }
 
     /// Waits until this manager's copy includes everything agreed on so far, or [`CATCH_UP`] is
     /// over.
     pub(super) async fn catch_up(&self) {
-        if let Some(raft) = self.node.raft.get()
+        if let Some(raft) = self.parts.raft.get()
             && let Ok(Err(error)) = timeout(CATCH_UP, raft.ensure_linear()).await
         {
             tracing::debug!(%error, "this host's cluster state may be out of date");
@@ -138,7 +138,7 @@ impl Cluster {
     }
 
     pub(super) fn secret<R>(&self, look: impl FnOnce(&Secrets) -> R) -> Result<R, Error> {
-        let raft = self.node.raft.get();
+        let raft = self.parts.raft.get();
         let read = raft.and_then(|raft| raft.read(|state| look(state.secrets())));
         read.ok_or_else(|| self.not_manager())
     }

@@ -61,7 +61,7 @@ impl Cluster {
 
     /// Changes whenever this host has stopped trusting a CA.
     pub fn retirements(&self) -> watch::Receiver<u64> {
-        self.node.tls.retirements()
+        self.parts.tls.retirements()
     }
 
     /// Waits until all hosts use the CAs that the cluster state names, and returns those.
@@ -133,7 +133,7 @@ impl Cluster {
 
     /// The fingerprints of the CAs that this host trusts, the issuer of its certificate first.
     fn own_cas(&self) -> Vec<String> {
-        self.node
+        self.parts
             .tls
             .identity(|identity| identity.cas().map(ca_name).collect())
     }

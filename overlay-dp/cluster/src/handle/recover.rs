@@ -11,19 +11,19 @@ use crate::recovery::foreign::Mismatch;
 impl Cluster {
     /// The hosts whose cluster state this manager's doesn't include. Empty on workers.
     pub fn conflicts(&self) -> Vec<Conflict> {
-        self.node.history.conflicts()
+        self.parts.history.conflicts()
     }
 
     /// The members in whose place an agent with another CA answers, and this host if such agents
     /// take it for one of theirs.
     pub fn mismatches(&self) -> Vec<Mismatch> {
-        self.node.foreign.mismatches()
+        self.foreign.mismatches()
     }
 
     /// What the last restore or recovery on this host has done, since the agent started. Includes
     /// what was taken in from hosts that returned later.
     pub fn last_recovery(&self) -> Option<RecoveryReport> {
-        self.node.history.last_report()
+        self.parts.history.last_report()
     }
 
     /// Checks that this host may assign the addresses that its copy of the cluster state leases to
@@ -33,7 +33,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`Error::Conflict`] on a manager whose state lacks what other hosts know.
     pub async fn check_leases(&self) -> Result<(), Error> {
-        self.node.history.synced().await;
+        self.parts.history.synced().await;
         match self.conflicts().into_iter().find(|it| it.blocks) {
             Some(conflict) => Err(Error::Conflict(conflict.to_string())),
             None => Ok(()),
@@ -48,13 +48,13 @@ impl Cluster {
     /// stored.
     pub async fn recover(&self, options: RecoverOptions) -> Result<RecoveryReport, Error> {
         let (done, result) = tokio::sync::oneshot::channel();
-        let (node, caller) = (self.node.clone(), self.caller.as_deref().cloned());
+        let (cluster, caller) = (self.clone(), self.caller.as_deref().cloned());
         // In a task of its own, so that it is completed even if the caller goes away.
-        self.node.tasks.spawn(async move {
+        self.parts.tasks.spawn(async move {
             let is_forced = options.force;
-            let outcome = node.recovery.recover(options).await;
+            let outcome = cluster.recovery.recover(options).await;
             if is_forced && outcome.as_ref().is_ok_and(|report| report.needed) {
-                audit::log_takeover(&node.replica, "cluster.recover", caller);
+                audit::log_takeover(&cluster.parts.replica, "cluster.recover", caller);
             }
             let _ = done.send(outcome);
         });
