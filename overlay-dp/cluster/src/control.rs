@@ -5,4 +5,4 @@ pub mod client;
 pub mod member_requests;
 pub mod server;
 
-pub use client::{Origin, nonsense};
+pub use client::{Origin, unexpected_response};

@@ -39,10 +39,10 @@ use crate::transport;
 use crate::transport::wire::Request;
 use parts::Parts;
 
-/// How long to wait for answers when looking up what other hosts know.
-const LOOK: Duration = Duration::from_secs(1);
-/// How often [`Cluster::connected`] looks.
-const CONNECTING: Duration = Duration::from_millis(10);
+/// How long to wait for responses when looking up what other hosts know.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often [`Cluster::connected`] checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A running member of a cluster. The handle is cheap to clone, and dropping it stops nothing: see
 /// [`Cluster::shutdown`].
@@ -74,7 +74,7 @@ impl Cluster {
         self.change_managers(request, false).await
     }
 
-    /// Same, and with `force` even if that costs the quorum.
+    /// Requests a change. With `force`, the managers accept it even if it costs their quorum.
     async fn change_managers(&self, request: Request, force: bool) -> Result<Reply, Error> {
         let caller = self.caller.as_deref().cloned();
         self.client
@@ -126,8 +126,8 @@ impl Cluster {
     }
 
     /// Reads this host's copy of the cluster state.
-    pub fn state<R>(&self, look: impl FnOnce(&ClusterState) -> R) -> R {
-        self.parts.replica.state(look)
+    pub fn state<R>(&self, read: impl FnOnce(&ClusterState) -> R) -> R {
+        self.parts.replica.state(read)
     }
 
     /// The cluster state, and how it has changed since this host had version `have`. Drop the state
@@ -164,7 +164,7 @@ impl Cluster {
         if host == self.parts.me {
             return self.parts.tls.identity(Identity::end);
         }
-        let link = timeout(LOOK, self.connections.get_or_connect(host))
+        let link = timeout(LOOKUP_TIMEOUT, self.connections.get_or_connect(host))
             .await
             .ok()??;
         pki::end_of(&transport::certificate(&link)?)
@@ -173,7 +173,7 @@ impl Cluster {
     /// Completes once this host is connected with another one.
     pub async fn connected(&self, host: HostId) {
         while self.connections.get_or_connect(host).await.is_none() {
-            sleep(CONNECTING).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -184,9 +184,9 @@ impl Cluster {
             return known;
         }
         // A handshake and a request, with room for lost packets.
-        let limit = LOOK + 8 * self.parts.links.farthest(&known.managers);
-        let asked = timeout(limit, self.client.leader()).await;
-        let leader = asked.ok().and_then(Result::ok);
+        let limit = LOOKUP_TIMEOUT + 8 * self.parts.links.max_round_trip(&known.managers);
+        let response = timeout(limit, self.client.leader()).await;
+        let leader = response.ok().and_then(Result::ok);
         self.client.last_leader.set(leader);
         // A manager only names a leader that has a majority.
         ControlStatus {
@@ -229,39 +229,39 @@ impl Cluster {
         self.client.request(Request::ClusterState).await.map(|_| ())
     }
 
-    /// Asks another host's agent, which gets the question from [`Cluster::peer_asks`]. It may get it
+    /// Asks another host's agent, which gets the request from [`Cluster::peer_asks`]. It may get it
     /// twice if the connection is replaced meanwhile.
     ///
     /// # Errors
     /// Returns an error if there is no connection to that host, or if its agent doesn't answer
-    /// within `patience`. Agents of other versions may not support such questions.
+    /// within `time_limit`. Agents of other versions may not support such requests.
     pub async fn ask_host(
         &self,
         host: HostId,
-        question: &[u8],
-        patience: Duration,
+        request: &[u8],
+        time_limit: Duration,
     ) -> Result<Vec<u8>, Error> {
         self.connections
-            .request(host, question, patience, true)
+            .request(host, request, time_limit, true)
             .await
     }
 
-    /// Same as [`Cluster::ask_host`], but never sends the question again.
+    /// Same as [`Cluster::ask_host`], but never sends the request again.
     ///
     /// # Errors
     /// Also fails if the connection is replaced meanwhile.
     pub async fn ask_host_once(
         &self,
         host: HostId,
-        question: &[u8],
-        patience: Duration,
+        request: &[u8],
+        time_limit: Duration,
     ) -> Result<Vec<u8>, Error> {
         self.connections
-            .request(host, question, patience, false)
+            .request(host, request, time_limit, false)
             .await
     }
 
-    /// Receives the questions of other hosts' agents from now on. Any earlier receiver gets no
+    /// Receives the requests of other hosts' agents from now on. Any earlier receiver gets no
     /// more.
     pub fn peer_asks(&self) -> mpsc::Receiver<PeerRequest> {
         self.parts.agent_requests.open()

@@ -58,7 +58,7 @@ pub struct History {
 }
 
 impl History {
-    /// Creates the part from those that it uses.
+    /// Starts without claims, and not yet [synced](History::synced).
     pub fn new(
         me: HostId,
         replica: &Arc<Replica>,
@@ -123,7 +123,7 @@ impl History {
     /// Records the state that a host says it has. A worker does too, because it may be promoted.
     pub fn record_claim(&self, from: Sender, state: StateId) {
         if let Some(report) = self.last.lock().report.as_mut() {
-            report.note_return(from.host);
+            report.record_return(from.host);
         }
         self.claims.record(from, state, self.raft.get().as_ref());
     }
@@ -165,7 +165,7 @@ impl History {
         }
         Err(RequestError::Conflict(format!(
             "this host has a cluster state ({}) that the managers don't have: see 'overlay-dp cluster \
-         recover' on a manager",
+             recover' on a manager",
             state.version
         )))
     }

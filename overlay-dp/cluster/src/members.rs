@@ -28,7 +28,7 @@ pub mod releases;
 pub mod subscription;
 
 /// How long a restarted host has to publish its endpoints again.
-const SETTLE: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// The failure detector, and the members' releases. `swim` is locked before any other lock.
 pub struct Members {
@@ -49,7 +49,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// Creates the part from those that it uses.
+    /// Starts SWIM in the current incarnation, with no host known to be alive.
     pub fn new(
         me: HostId,
         incarnations: Incarnations,
@@ -114,7 +114,7 @@ impl Members {
         let member = |host: Host| {
             let neighbour = neighbours.contains(&host.id);
             // This host doesn't ask hosts that it doesn't depend on whether they are alive.
-            let unheard = match neighbour {
+            let default_state = match neighbour {
                 true => MemberState::Down,
                 false => MemberState::Alive,
             };
@@ -126,7 +126,7 @@ impl Members {
             Member {
                 me: host.id == me,
                 format: self.releases.format_of(host.id),
-                state: states.get(&host.id).copied().unwrap_or(unheard),
+                state: states.get(&host.id).copied().unwrap_or(default_state),
                 neighbour,
                 advertised: host.vtep,
                 host,
@@ -177,10 +177,10 @@ impl Members {
 
     /// Applies an update of the cluster state, from a manager or from this host's own Raft. Returns
     /// false if it was made for another state than this host has now.
-    pub fn apply_update(&self, news: SignedUpdate) -> bool {
+    pub fn apply_update(&self, update: SignedUpdate) -> bool {
         let taken = self
             .replica
-            .view(|view| view.take_state(news, Instant::now()));
+            .view(|view| view.take_state(update, Instant::now()));
         match taken {
             Ok(true) => self.on_state_changed(),
             Ok(false) => {}
@@ -218,13 +218,12 @@ impl Members {
         }
     }
 
-    /// Does what is due at certain times: settles this host's endpoints, and expires those of hosts
-    /// that are down.
+    /// Settles this host's endpoints when that is due, and expires those of hosts that are down.
     pub async fn run_clock(self: Arc<Self>) {
         let started = Instant::now();
         loop {
             sleep(Duration::from_millis(250)).await;
-            if started.elapsed() >= SETTLE {
+            if started.elapsed() >= SETTLE_TIME {
                 self.replica.publish_if(|view| view.own.settle());
             }
             self.replica.view(|view| view.expire(Instant::now()));
@@ -253,7 +252,7 @@ impl Members {
         }
     }
 
-    /// Call this when a connection with a host has ended, or none could be made.
+    /// Handles the end of a connection with a host, or a failure to open one.
     pub fn on_disconnected(&self, host: HostId) {
         if self.links.get(host).is_none() {
             self.swim(|swim, now| self.replica.view(|view| view.unlinked(swim, host, now)));

@@ -55,11 +55,11 @@ impl AddressBook {
         dir: &Path,
         own: &Arc<OwnHost>,
         events: &Arc<Events>,
-        kept: SavedPeers,
+        saved: SavedPeers,
         state: &ClusterState,
     ) -> AddressBook {
         let mut table = Table::default();
-        for (host, ip) in kept
+        for (host, ip) in saved
             .in_use
             .iter()
             .filter(|(host, _)| state.host(*host).is_some())
@@ -79,7 +79,7 @@ impl AddressBook {
             table: Mutex::new(table),
             own: own.clone(),
             events: events.clone(),
-            saved: Arc::new(kept.into()),
+            saved: Arc::new(saved.into()),
             unsaved: Notify::new(),
             unconnected: Notify::new(),
         }

@@ -34,11 +34,11 @@ use crate::transport::{self, Sender};
 use certificate::Certificate;
 
 /// How soon to check again while the role isn't yet what the cluster state says.
-const SOON: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How often to check whether Raft has stopped, and so how soon it is started again.
-const REOPEN: Duration = Duration::from_secs(3);
+const REOPEN_INTERVAL: Duration = Duration::from_secs(3);
 /// How often to check whether the certificate is due for renewal.
-const SELDOM: Duration = Duration::from_secs(600);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Starts and stops Raft and the control port on this host.
 pub struct Roles {
@@ -67,11 +67,11 @@ impl Roles {
         loop {
             changed.borrow_and_update();
             let pause = match self.reconcile().await {
-                Ok(true) => SELDOM,
-                Ok(false) => SOON,
+                Ok(true) => RENEWAL_CHECK_INTERVAL,
+                Ok(false) => RETRY_INTERVAL,
                 Err(error) => {
                     tracing::warn!(%error, "can't update this host's role or certificate yet");
-                    5 * SOON
+                    5 * RETRY_INTERVAL
                 }
             };
             tokio::select! {
@@ -85,7 +85,7 @@ impl Roles {
     /// Returns once Raft has stopped by itself.
     async fn raft_stops(&self) {
         loop {
-            sleep(REOPEN).await;
+            sleep(REOPEN_INTERVAL).await;
             let raft = self.raft.get();
             if raft.is_some_and(|raft| raft.status().stopped.is_some()) {
                 return;
@@ -244,8 +244,9 @@ impl Roles {
         let have = self.replica.state_id();
         self.history
             .record_claim(Sender::local(self.me, self.own.gossip_addr()), have);
-        let news = raft.read(|state| state.update_for(have, Format::LATEST));
-        news.is_none_or(|news| self.members.apply_update(news)) || self.replica.state_id() == have
+        let update = raft.read(|state| state.update_for(have, Format::LATEST));
+        update.is_none_or(|update| self.members.apply_update(update))
+            || self.replica.state_id() == have
     }
 
     /// Replaces this host's Raft store. After a crash at any point, the next start finds the old store

@@ -35,12 +35,12 @@ pub const MAX_MESSAGE: usize = 1 << 20;
 /// Maximum size of a message from a manager, in bytes. The state of the largest cluster fits.
 pub const MAX_FROM_MANAGER: usize = 64 << 20;
 /// Time limit for a handshake or a request. It is enough even on an emulated CPU.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed if nothing arrives on it for this long.
-const SILENCE: Duration = Duration::from_secs(8);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Keep-alive interval of control connections. [`request::Pulse`] counts the acknowledgements.
-const PULSE: Duration = Duration::from_millis(300);
+const CONTROL_KEEP_ALIVE: Duration = Duration::from_millis(300);
 
 /// Maximum number of concurrent handshakes. From half of that on, clients must prove their address
 /// first, with a QUIC Retry (RFC 9000, section 8.1.2).
@@ -58,7 +58,7 @@ pub enum CloseReason {
 }
 
 impl CloseReason {
-    pub fn say(self, connection: &Connection) {
+    pub fn close(self, connection: &Connection) {
         connection.close(self.code(), self.reason());
     }
 
@@ -136,7 +136,7 @@ fn client(crypto: QuicClientConfig, transport: TransportConfig) -> ClientConfig 
 
 fn control_transport() -> TransportConfig {
     let mut transport = transport(4);
-    transport.keep_alive_interval(Some(PULSE));
+    transport.keep_alive_interval(Some(CONTROL_KEEP_ALIVE));
     transport.datagram_receive_buffer_size(None);
     transport
 }
@@ -156,7 +156,7 @@ fn transport(streams: u32) -> TransportConfig {
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(MAX_MESSAGE as u32))
         .receive_window(VarInt::from_u32(2 * MAX_MESSAGE as u32))
-        .max_idle_timeout(IdleTimeout::try_from(SILENCE).ok());
+        .max_idle_timeout(IdleTimeout::try_from(IDLE_TIMEOUT).ok());
     transport
 }
 
@@ -201,7 +201,7 @@ async fn handshake(
         let expected = hello.and_then(|hello| host_named(&hello.server_name?));
         (expected, connecting.await)
     };
-    let (expected, outcome) = timeout(PATIENCE, finished).await.ok()?;
+    let (expected, outcome) = timeout(REQUEST_TIMEOUT, finished).await.ok()?;
     if let Err(error) = &outcome {
         tracing::debug!(%from, %error, "handshake failed");
         if let (Some(host), ConnectionError::ConnectionClosed(close)) = (expected, error)

@@ -146,7 +146,7 @@ impl Admission {
         if read(raft, |state| state.has_removed(id))? {
             return Err(denied("the token's cluster has removed this host"));
         }
-        // A host repeats its request if the answer is lost.
+        // A host repeats its request if the response is lost.
         if is_manager(raft, id)? && !self.history.claims.is_vouched_for(id) {
             return Err(denied(
                 "a manager of the token's cluster has this host's id",
@@ -205,7 +205,7 @@ impl Admission {
     }
 }
 
-/// A joiner's id. A request that is repeated because its answer was lost adds no second host, and
+/// A joiner's id. A request that is repeated because its response was lost adds no second host, and
 /// uses no token twice. The CA's key keeps the joiner from choosing its id.
 fn id_of(secrets: &Secrets, secret: &Secret, csr: &[u8]) -> HostId {
     let hash = Sha256::new()

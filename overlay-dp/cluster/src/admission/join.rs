@@ -20,17 +20,17 @@ use crate::transport::paths::streams::Tunnel;
 use crate::transport::request::exchange_on;
 use crate::transport::resolve::resolve_for;
 use crate::transport::wire::{Leader, Request, RequestEnvelope, Response, Route};
-use crate::transport::{self, CloseReason, PATIENCE, connect};
+use crate::transport::{self, CloseReason, REQUEST_TIMEOUT, connect};
 
-/// How long the managers may take to find a leader, from the first answer on.
-const SEARCH: Duration = Duration::from_secs(15);
+/// How long the managers may take to find a leader, from the first response on.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long to try again while a manager has too many others to admit, as when all hosts of a cluster
 /// start at once.
-const CROWDED: Duration = Duration::from_secs(30);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a host that doesn't answer as a manager has to prove that it is a worker.
-const WORKER_PATIENCE: Duration = Duration::from_secs(2);
+const WORKER_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long UDP has to answer before TCP is tried too. QUIC sends three times by then. A host that
 /// joins by TCP counts as behind NAT.
@@ -38,8 +38,8 @@ const UDP_HEAD_START: Duration = Duration::from_millis(3500);
 /// How long UDP has to answer once TCP has.
 const LAST_UDP_TRY: Duration = Duration::from_secs(1);
 
-/// What is said of an answer that no manager should give.
-const SENSELESS: &str =
+/// What is said of a response that no manager should give.
+const UNEXPECTED_RESPONSE: &str =
     "the manager's answer makes no sense; see its log, or join at another manager";
 
 /// Makes this host a member of the token's cluster. The secret is only sent to managers of that
@@ -56,9 +56,9 @@ pub async fn join(
         csr,
         info: config.info(),
     };
-    let (addr, ca, answer) = ask_admission(endpoint, addr, token, config, request).await?;
-    let problem = SENSELESS;
-    let Response::Joined { id, cert, news } = answer else {
+    let (addr, ca, response) = request_admission(endpoint, addr, token, config, request).await?;
+    let problem = UNEXPECTED_RESPONSE;
+    let Response::Joined { id, cert, news } = response else {
         return Err(Error::NotAdmitted { addr, problem });
     };
     let identity = pki::Identity::new(ca, cert, key);
@@ -88,9 +88,9 @@ pub async fn rejoin(
         info: config.info(),
         since: Only,
     };
-    let (addr, ca, answer) = ask_admission(endpoint, addr, token, config, request).await?;
-    let Response::Renewed { cert } = answer else {
-        let problem = SENSELESS;
+    let (addr, ca, response) = request_admission(endpoint, addr, token, config, request).await?;
+    let Response::Renewed { cert } = response else {
+        let problem = UNEXPECTED_RESPONSE;
         return Err(Error::NotAdmitted { addr, problem });
     };
     let identity = pki::Identity::new(ca, cert, former.key.clone()).after(former);
@@ -99,15 +99,15 @@ pub async fn rejoin(
 }
 
 /// Sends a request without a certificate until a manager has carried it out. Returns that manager's
-/// address, the cluster's CA certificate and the answer.
-async fn ask_admission(
+/// address, the cluster's CA certificate and the response.
+async fn request_admission(
     endpoint: &Endpoint,
     addr: &str,
     token: &Token,
     config: &Config,
     request: Request,
 ) -> Result<(SocketAddr, Vec<u8>, Response), Error> {
-    let ask = RequestEnvelope::new(Version::default(), request);
+    let envelope = RequestEnvelope::new(Version::default(), request);
     let mut addresses = resolve_for(addr, config.vtep).await?;
     // All hosts may have the same list, the managers too.
     let own = [config.vtep, config.local].map(|ip| SocketAddr::new(ip, config.control_port));
@@ -116,7 +116,7 @@ async fn ask_admission(
         return Err(Error::JoinAtSelf);
     }
     loop {
-        match ask_admission_at(endpoint, addresses.remove(0), token, config, &ask).await {
+        match request_admission_at(endpoint, addresses.remove(0), token, config, &envelope).await {
             // A name may also stand for hosts that are down, or no longer managers.
             Err(error @ (Error::Join { .. } | Error::JoinAtWorker(_) | Error::OtherCluster(_)))
                 if !addresses.is_empty() =>
@@ -128,22 +128,23 @@ async fn ask_admission(
     }
 }
 
-/// Does that at one address, and at the leader that is named there.
-async fn ask_admission_at(
+/// Requests admission at one address, and at the leader that is named there.
+async fn request_admission_at(
     endpoint: &Endpoint,
     given: SocketAddr,
     token: &Token,
     config: &Config,
-    ask: &RequestEnvelope,
+    envelope: &RequestEnvelope,
 ) -> Result<(SocketAddr, Vec<u8>, Response), Error> {
     let begun = Instant::now();
     let mut searching = None;
     let mut addr = given;
     loop {
-        let (ca, answer) = call_stranger(endpoint, addr, token, Some(ask), config).await?;
+        let (ca, response) =
+            request_unauthenticated(endpoint, addr, token, Some(envelope), config).await?;
         let problem = |problem| Error::NotAdmitted { addr, problem };
-        let Some(answer) = answer else {
-            if begun.elapsed() > CROWDED {
+        let Some(response) = response else {
+            if begun.elapsed() > BUSY_TIMEOUT {
                 return Err(problem(
                     "too many other hosts are joining; try again in a minute",
                 ));
@@ -152,16 +153,16 @@ async fn ask_admission_at(
             sleep(Duration::from_secs_f64(pause)).await;
             continue;
         };
-        let leader = match answer {
+        let leader = match response {
             Response::NotLeader(leader) => leader,
             // It may still take effect. Then the next attempt finds the host that it has added.
             Response::NoQuorum | Response::Unknown | Response::Broken(_) => None,
             Response::Refused(refusal) => return Err(Error::Refused(refusal)),
             Response::Denied(text) => return Err(Error::Denied(text)),
             Response::Conflict(text, _) => return Err(Error::Conflict(text)),
-            answer => return Ok((addr, ca, answer)),
+            response => return Ok((addr, ca, response)),
         };
-        if searching.get_or_insert_with(Instant::now).elapsed() > SEARCH {
+        if searching.get_or_insert_with(Instant::now).elapsed() > ELECTION_TIMEOUT {
             return Err(problem(
                 "the cluster's managers have no quorum; start those that 'overlay-dp host ls' \
                  shows as down there, and try again",
@@ -195,7 +196,7 @@ pub async fn find_manager(
     let mut addresses = resolve_for(addr, config.vtep).await?;
     let found = loop {
         let addr = addresses.remove(0);
-        match call_stranger(
+        match request_unauthenticated(
             &endpoint,
             addr,
             token.unwrap_or(&of_no_cluster),
@@ -214,12 +215,12 @@ pub async fn find_manager(
 }
 
 /// Sends a request to a manager without having a certificate. Returns the cluster's CA certificate and
-/// the answer, which is `None` if the manager has no time for it, or there is no request.
-async fn call_stranger(
+/// the response, which is `None` if the manager has no time for it, or there is no request.
+async fn request_unauthenticated(
     endpoint: &Endpoint,
     addr: SocketAddr,
     token: &Token,
-    ask: Option<&RequestEnvelope>,
+    envelope: Option<&RequestEnvelope>,
     config: &Config,
 ) -> Result<(Vec<u8>, Option<Response>), Error> {
     let (crypto, presented) = pki::joiner(token.ca, CONTROL)?;
@@ -228,7 +229,7 @@ async fn call_stranger(
         local: config.local,
         called: Some(addr.ip()),
     });
-    let answer = async {
+    let response = async {
         let by_udp = connect(endpoint, client.clone(), addr, MANAGER_NAME)?;
         let connecting = async {
             tokio::select! {
@@ -242,15 +243,15 @@ async fn call_stranger(
             }
         };
         // A slow manager can't be told from a missing one before its first packet.
-        let connected = timeout(PATIENCE, connecting).await;
-        let (connection, _tunnel) = connected.map_err(|_| StreamError::Timeout(PATIENCE))??;
-        let Some(ask) = ask.cloned() else {
-            CloseReason::Done.say(&connection);
+        let connected = timeout(REQUEST_TIMEOUT, connecting).await;
+        let (connection, _tunnel) = connected.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
+        let Some(envelope) = envelope.cloned() else {
+            CloseReason::Done.close(&connection);
             return Ok(None);
         };
-        match exchange_on(&connection, &RequestEnvelope { route, ..ask }).await {
+        match exchange_on(&connection, &RequestEnvelope { route, ..envelope }).await {
             Err(error) if error.closed(CloseReason::Done) => Ok(None),
-            answer => answer.map(Some),
+            response => response.map(Some),
         }
     }
     .await;
@@ -267,8 +268,8 @@ async fn call_stranger(
         }
         Some(Presented::Worker) | None => Vec::new(),
     };
-    match answer {
-        Ok(answer) => Ok((ca, answer)),
+    match response {
+        Ok(response) => Ok((ca, response)),
         Err(_) if ca.is_empty() && is_worker(endpoint, addr, token, config.gossip_port).await => {
             Err(Error::JoinAtWorker(addr))
         }
@@ -307,7 +308,7 @@ async fn is_worker(endpoint: &Endpoint, addr: SocketAddr, token: &Token, port: u
     if let Ok(connecting) = connect(endpoint, config, gossip, MANAGER_NAME) {
         // Without a certificate this connection is useless. What matters is the certificate that
         // the other side presents.
-        let _ = timeout(WORKER_PATIENCE, connecting).await;
+        let _ = timeout(WORKER_PROBE_TIMEOUT, connecting).await;
     }
     matches!(presented.get(), Some(Presented::Worker))
 }

@@ -31,12 +31,12 @@ use crate::transport::{self, Sender};
 
 /// How long to keep trying: a base, plus a number of round trips to the farthest manager. Together
 /// they are longer than an election takes.
-const IN_ALL: (Duration, u32) = (Duration::from_secs(5), 12);
+const TOTAL_TIMEOUT: (Duration, u32) = (Duration::from_secs(5), 12);
 /// How much longer to keep trying if a majority of the managers answers, but has no leader yet. Busy
 /// managers take that long to elect one.
-const ELECTING: Duration = Duration::from_secs(10);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before all managers are tried again.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// On whose behalf a request is sent.
 #[derive(Clone, Debug, Default)]
@@ -82,8 +82,8 @@ pub struct ControlClient {
 }
 
 impl ControlClient {
-    /// Sends a request, and applies the update of the cluster state that comes with the answer, so the
-    /// result is known here when this returns. If an answer gets lost, the request is sent again, but
+    /// Sends a request, and applies the update of the cluster state that comes with the response, so the
+    /// result is known here when this returns. If a response gets lost, the request is sent again, but
     /// carried out only once.
     pub async fn request(&self, request: Request) -> Result<Reply, Error> {
         self.request_as(Origin::default(), request).await
@@ -93,7 +93,7 @@ impl ControlClient {
     pub async fn request_as(&self, origin: Origin, request: Request) -> Result<Reply, Error> {
         match self.exchange_as(origin, request).await? {
             Response::Done { reply, .. } => Ok(reply),
-            _ => Err(nonsense()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -101,7 +101,7 @@ impl ControlClient {
     pub async fn voters(&self) -> Result<Vec<HostId>, Error> {
         match self.exchange(Request::Voters).await? {
             Response::Voters(voters) => Ok(voters),
-            _ => Err(nonsense()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -109,12 +109,11 @@ impl ControlClient {
     pub async fn leader(&self) -> Result<HostId, Error> {
         match self.exchange(Request::Leader).await? {
             Response::Leader(leader) => Ok(leader),
-            _ => Err(nonsense()),
+            _ => Err(unexpected_response()),
         }
     }
 
-    /// Same as [`ControlClient::request`], but returns the whole answer, for requests that have a kind of answer of their
-    /// own.
+    /// Same as [`ControlClient::request`], but returns the whole response.
     pub async fn exchange(&self, request: Request) -> Result<Response, Error> {
         self.exchange_as(Origin::default(), request).await
     }
@@ -128,9 +127,11 @@ impl ControlClient {
         let managers: Vec<HostId> = self
             .replica
             .state(|state| state.managers().map(|host| host.id).collect());
-        let deadline = Instant::now() + IN_ALL.0 + self.links.farthest(&managers) * IN_ALL.1;
+        let deadline = Instant::now()
+            + TOTAL_TIMEOUT.0
+            + self.links.max_round_trip(&managers) * TOTAL_TIMEOUT.1;
         let have = self.replica.state_id();
-        let mut ask = RequestEnvelope {
+        let mut envelope = RequestEnvelope {
             id: Some(RequestId {
                 number: rand::random(),
                 since: have.version,
@@ -145,7 +146,7 @@ impl ControlClient {
         };
         let mut hint: Option<Leader> = None;
         // Whether a manager of release 0.1.0, which doesn't remember requests, may have carried out
-        // this one without its answer getting here.
+        // this one without its response getting here.
         let mut forgotten = false;
         let mut electing = BTreeSet::new();
         let mut problems;
@@ -159,13 +160,13 @@ impl ControlClient {
                 if self.events.is_expelled() {
                     return Err(Error::Expelled);
                 }
-                let answer = self.attempt(id, addr, &ask).await;
+                let response = self.attempt(id, addr, &envelope).await;
                 if let Ok((_, Response::NotLeader(_) | Response::NoQuorum | Response::Unknown)) =
-                    answer
+                    response
                 {
                     electing.insert(id);
                 }
-                match answer {
+                match response {
                     Ok((_, Response::NotLeader(leader))) => {
                         hint = leader.filter(|leader| leader.id != id);
                         problems.add(&self.replica, id, addr, "has no leader");
@@ -174,7 +175,7 @@ impl ControlClient {
                         problems.add(&self.replica, id, addr, "has no majority")
                     }
                     Ok((format, Response::Unknown)) => {
-                        ask.again = true;
+                        envelope.again = true;
                         forgotten |= format == Format::FIRST;
                         problems.add(&self.replica, id, addr, "has no majority");
                     }
@@ -186,49 +187,51 @@ impl ControlClient {
                         return Err(Error::Expelled);
                     }
                     Ok((_, Response::Refused(refusal))) => {
-                        let done = forgotten.then(|| met(&ask.request, &refusal)).flatten();
+                        let done = forgotten
+                            .then(|| already_done(&envelope.request, &refusal))
+                            .flatten();
                         return done.ok_or(Error::Refused(refusal));
                     }
                     Ok((_, Response::Denied(text))) => return Err(Error::Denied(text)),
                     Ok((_, Response::Conflict(text, _))) => return Err(Error::Conflict(text)),
-                    Ok((_, answer)) => {
-                        if needs_leader(&ask.request) {
+                    Ok((_, response)) => {
+                        if needs_leader(&envelope.request) {
                             self.last_leader.set(Some(id));
                         }
-                        if let Response::Done { news, .. } = &answer
+                        if let Response::Done { news, .. } = &response
                             && !self.members.apply_update(news.clone())
                         {
                             self.catch_up(id, addr).await;
                         }
-                        return Ok(answer);
+                        return Ok(response);
                     }
                     Err(Failed { error, sent }) => {
-                        ask.again |= sent.is_some();
+                        envelope.again |= sent.is_some();
                         forgotten |= sent == Some(Format::FIRST);
                         problems.add(&self.replica, id, addr, &error.to_string());
                     }
                 }
-                ask.have = self.replica.state_id();
+                envelope.have = self.replica.state_id();
             }
             let more = match 2 * electing.len() > managers.len() {
-                true => ELECTING,
+                true => ELECTION_TIMEOUT,
                 false => Duration::ZERO,
             };
-            if Instant::now() + PAUSE >= deadline + more {
+            if Instant::now() + RETRY_INTERVAL >= deadline + more {
                 // If this host's clock is wrong, it takes all others' certificates for invalid.
                 self.tls
                     .identity(|identity| identity.check_today(self.me))?;
                 return Err(problems.error());
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Asks a manager for another update, because this host's state has changed while the last one was
     /// on its way.
     async fn catch_up(&self, id: HostId, addr: SocketAddr) {
-        let ask = RequestEnvelope::new(self.replica.state_id(), Request::ClusterState);
-        if let Ok((_, Response::Done { news, .. })) = self.attempt(id, addr, &ask).await {
+        let envelope = RequestEnvelope::new(self.replica.state_id(), Request::ClusterState);
+        if let Ok((_, Response::Done { news, .. })) = self.attempt(id, addr, &envelope).await {
             self.members.apply_update(news);
         }
     }
@@ -256,7 +259,7 @@ impl ControlClient {
         &self,
         id: HostId,
         addr: SocketAddr,
-        ask: &RequestEnvelope,
+        envelope: &RequestEnvelope,
     ) -> Result<(Format, Response), Failed> {
         let mut sent = None;
         let called = async {
@@ -266,14 +269,17 @@ impl ControlClient {
                 return Ok((
                     format,
                     self.server
-                        .respond(Sender::local(self.me, self.own.gossip_addr()), ask.clone())
+                        .respond(
+                            Sender::local(self.me, self.own.gossip_addr()),
+                            envelope.clone(),
+                        )
                         .await,
                 ));
             }
             let connection = self.connector.connect(id, addr).await?;
             format = transport::format(&connection);
             sent = Some(format);
-            Ok((format, exchange_on(&connection, ask).await?))
+            Ok((format, exchange_on(&connection, envelope).await?))
         }
         .await;
         #[cfg(test)]
@@ -286,14 +292,14 @@ impl ControlClient {
     }
 }
 
-/// The error for an answer that doesn't fit its request.
-pub fn nonsense() -> Error {
+/// The error for a response that doesn't fit its request.
+pub fn unexpected_response() -> Error {
     Error::Denied("unexpected answer from the manager: it runs another version".into())
 }
 
-/// The answer to a request that a manager of release 0.1.0 may have carried out earlier, if
+/// The response to a request that a manager of release 0.1.0 may have carried out earlier, if
 /// `refusal` says that the wanted state exists already.
-fn met(request: &Request, refusal: &Refusal) -> Option<Response> {
+fn already_done(request: &Request, refusal: &Refusal) -> Option<Response> {
     let done = Response::Done {
         reply: Reply::Done,
         news: overlay_core::cluster_state::StateUpdate::Nothing.into(),

@@ -16,7 +16,7 @@ use crate::members::Members;
 use crate::refusals::Refusals;
 use crate::state::replica::Replica;
 use crate::transport::wire::{Request, RequestEnvelope, Response};
-use crate::transport::{PATIENCE, Sender};
+use crate::transport::{REQUEST_TIMEOUT, Sender};
 
 /// Handles members' requests on a manager.
 pub struct MemberRequests {
@@ -34,7 +34,7 @@ impl MemberRequests {
         &self,
         raft: &Raft,
         sender: Sender,
-        ask: RequestEnvelope,
+        envelope: RequestEnvelope,
     ) -> Result<Response, RequestError> {
         let RequestEnvelope {
             have,
@@ -44,7 +44,7 @@ impl MemberRequests {
             route,
             caller,
             force,
-        } = ask;
+        } = envelope;
         let from = sender.host;
         // The update includes the effect of the request.
         let done = |reply| {
@@ -166,7 +166,7 @@ impl MemberRequests {
                 {
                     return Err(denied(format!(
                         "the cluster was just restored from a backup, and hosts are reclaiming the \
-                     addresses that they use: new ones are available in {} s",
+                         addresses that they use: new ones are available in {} s",
                         wait.as_secs() + 1
                     )));
                 }
@@ -200,7 +200,7 @@ impl MemberRequests {
                     // A host that is removed is cut off at once, but its removal may need its vote.
                     let manager = false;
                     raft.propose(Command::SetRole { id, manager }).await?;
-                    raft.reconcile(PATIENCE).await;
+                    raft.reconcile(REQUEST_TIMEOUT).await;
                 }
                 Command::HostRemove { id }
             }

@@ -25,10 +25,10 @@ use crate::transport::framing::{StreamError, receive_within, send};
 use crate::transport::request::exchange_on;
 use crate::transport::tls::Tls;
 use crate::transport::wire::{Leader, Request, RequestEnvelope, Response};
-use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender};
+use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, REQUEST_TIMEOUT, Sender};
 
 /// Maximum size of a request without a certificate, in bytes.
-const MAX_JOIN: usize = 16 << 10;
+const MAX_JOIN_SIZE: usize = 16 << 10;
 /// Maximum number of concurrent requests without a certificate.
 const MAX_JOINS: usize = 16;
 /// Maximum number of another manager's concurrent requests on one connection.
@@ -61,25 +61,25 @@ pub struct ControlServer {
 impl ControlServer {
     /// Serves a connection to this manager.
     pub fn accepted(self: &Arc<Self>, connection: Connection) {
-        let served = self.clone();
+        let this = self.clone();
         self.tasks.spawn(async move {
             let from = transport::peer(&connection).map(|host| Sender::of(host, &connection));
             if let Some(from) = from {
-                served.dialer.note_address(from.host, from.addr.ip());
+                this.dialer.record_address(from.host, from.addr.ip());
             }
             let serve = async {
                 let ended = match from {
-                    Some(from) if served.replica.is_manager(from.host) => {
-                        served.serve_manager(from, &connection).await
+                    Some(from) if this.replica.is_manager(from.host) => {
+                        this.serve_manager(from, &connection).await
                     }
-                    _ => served.serve_once(from, &connection).await,
+                    _ => this.serve_once(from, &connection).await,
                 };
                 if let Err(error) = ended {
                     tracing::debug!(from = %connection.remote_address(), %error, "control");
                 }
             };
-            served.tls.while_trusted(&connection, serve).await;
-            CloseReason::Done.say(&connection);
+            this.tls.while_trusted(&connection, serve).await;
+            CloseReason::Done.close(&connection);
         });
     }
 
@@ -95,14 +95,14 @@ impl ControlServer {
         loop {
             tokio::select! {
                 stream = connection.accept_bi() => {
-                    let (out, inward) = match stream {
+                    let (out, recv) = match stream {
                         Ok(stream) => stream,
                         Err(quinn::ConnectionError::ApplicationClosed(_)) => return Ok(()),
                         Err(error) => return Err(error.into()),
                     };
                     let this = self.clone();
                     requests.spawn(async move {
-                        this.serve_stream(Requester::Member(from), (out, inward), MAX_FROM_MANAGER).await
+                        this.serve_stream(Requester::Member(from), (out, recv), MAX_FROM_MANAGER).await
                     });
                 }
                 Some(ended) = requests.join_next() => {
@@ -123,20 +123,20 @@ impl ControlServer {
         let (limit, _slot) = match from {
             Some(_) => (MAX_MESSAGE, None),
             None => match self.joins.0.try_acquire() {
-                Ok(slot) => (MAX_JOIN, Some(slot)),
+                Ok(slot) => (MAX_JOIN_SIZE, Some(slot)),
                 Err(_) => {
                     self.refusals.non_members.increment();
                     return Err(StreamError::Protocol("too many joins at once"));
                 }
             },
         };
-        let opened = timeout(PATIENCE, connection.accept_bi()).await;
-        let (out, inward) = opened.map_err(|_| StreamError::Timeout(PATIENCE))??;
+        let opened = timeout(REQUEST_TIMEOUT, connection.accept_bi()).await;
+        let (out, recv) = opened.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
         let joiner =
             || Requester::Joiner(connection.remote_address(), transport::format(connection));
         self.serve_stream(
             from.map_or_else(joiner, Requester::Member),
-            (out, inward),
+            (out, recv),
             limit,
         )
         .await
@@ -145,18 +145,18 @@ impl ControlServer {
     async fn serve_stream(
         &self,
         from: Requester,
-        (mut out, mut inward): (SendStream, RecvStream),
+        (mut out, mut recv): (SendStream, RecvStream),
         limit: usize,
     ) -> Result<(), StreamError> {
         let (Requester::Member(Sender { format, .. }) | Requester::Joiner(_, format)) = from;
-        let ask: RequestEnvelope = receive_within(&mut inward, format, limit, PATIENCE)
+        let envelope: RequestEnvelope = receive_within(&mut recv, format, limit, REQUEST_TIMEOUT)
             .await
             .inspect_err(|_| self.refusals.messages.increment())?;
-        let answer = match from {
-            Requester::Member(from) => self.respond(from, ask).await,
-            Requester::Joiner(addr, _) => self.respond_to_joiner(addr, format, ask).await,
+        let response = match from {
+            Requester::Member(from) => self.respond(from, envelope).await,
+            Requester::Joiner(addr, _) => self.respond_to_joiner(addr, format, envelope).await,
         };
-        let sent = send(&mut out, format, &answer, MAX_FROM_MANAGER).await;
+        let sent = send(&mut out, format, &response, MAX_FROM_MANAGER).await;
         if let Err(StreamError::Encode(EncodeError::Newer(needed))) = sent {
             let no = Response::Denied(too_old(needed));
             send(&mut out, format, &no, MAX_FROM_MANAGER).await?;
@@ -165,20 +165,20 @@ impl ControlServer {
         }
         let _ = out.finish();
         // Closing the connection discards what the other side hasn't read yet, so wait until it has.
-        let _ = timeout(PATIENCE, out.stopped()).await;
+        let _ = timeout(REQUEST_TIMEOUT, out.stopped()).await;
         Ok(())
     }
 
-    /// Answers a request of the host that the client's certificate names.
-    pub async fn respond(&self, from: Sender, ask: RequestEnvelope) -> Response {
+    /// Responds to a request of the host that the client's certificate names.
+    pub async fn respond(&self, from: Sender, envelope: RequestEnvelope) -> Response {
         // A new manager has no cluster state until the others have sent it.
-        let is_raft = matches!(ask.request, Request::Raft(_));
+        let is_raft = matches!(envelope.request, Request::Raft(_));
         let ready = |raft: &Raft| is_raft || raft.read(|_| ()).is_some();
         let Some(raft) = self.raft.get().filter(ready) else {
             return Response::NotLeader(None);
         };
         let is_manager = self.replica.is_manager(from.host);
-        let result = match ask.request {
+        let result = match envelope.request {
             Request::Raft(message) => self.handle_raft(&raft, from.host, message).await,
             // This needs no quorum, which may depend on it.
             Request::MovedManagers(_) if is_manager => {
@@ -187,31 +187,31 @@ impl ControlServer {
             request @ (Request::Join { .. } | Request::Rejoin { .. }) if is_manager => {
                 self.admission.admit(&raft, from.format, request).await
             }
-            _ => self.member_requests.handle(&raft, from, ask).await,
+            _ => self.member_requests.handle(&raft, from, envelope).await,
         };
         result.unwrap_or_else(|error| refusal(&raft, from.format, error))
     }
 
-    /// Answers someone without a certificate. `format` is the latest that both sides know.
+    /// Responds to someone without a certificate. `format` is the latest that both sides know.
     async fn respond_to_joiner(
         &self,
         from: SocketAddr,
         format: Format,
-        mut ask: RequestEnvelope,
+        mut envelope: RequestEnvelope,
     ) -> Response {
         let Some(raft) = self.raft.get().filter(|raft| raft.read(|_| ()).is_some()) else {
             return Response::NotLeader(None);
         };
-        if let Request::Join { info, .. } | Request::Rejoin { info, .. } = &mut ask.request
+        if let Request::Join { info, .. } | Request::Rejoin { info, .. } = &mut envelope.request
             && self
                 .admission
-                .is_behind_nat(None, (info.vtep, from.ip()), ask.route)
+                .is_behind_nat(None, (info.vtep, from.ip()), envelope.route)
         {
             info.vtep = HostId(0).path_addr();
         }
         let error = match self
             .admission
-            .admit(&raft, format, ask.request.clone())
+            .admit(&raft, format, envelope.request.clone())
             .await
         {
             Ok(response) => return response,
@@ -226,8 +226,9 @@ impl ControlServer {
         match leader.and_then(|id| locate(&raft, id)) {
             // The joiner may reach no other manager than this one.
             Some(Leader { id, addr }) if has_paths && format >= Format::SIGNED => {
-                let passed =
-                    async { exchange_on(&self.connector.connect(id, addr).await?, &ask).await };
+                let passed = async {
+                    exchange_on(&self.connector.connect(id, addr).await?, &envelope).await
+                };
                 match passed.await {
                     Ok(Response::NotLeader(_)) | Err(_) => Response::NoQuorum,
                     Ok(response) => response,

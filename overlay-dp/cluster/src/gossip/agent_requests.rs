@@ -1,4 +1,4 @@
-//! Questions between the hosts' agents. Each question and its answer use one stream of the gossip
+//! Requests between the hosts' agents. Each request and its response use one stream of the gossip
 //! connection between the two hosts. Only the agents know what is in them.
 
 use overlay_core::format::Format;
@@ -9,37 +9,37 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::transport::framing::{StreamError, receive, receive_within, send};
-use crate::transport::stream_kind::ASK_PEER;
-use crate::transport::{self, PATIENCE};
+use crate::transport::stream_kind::AGENT_REQUEST;
+use crate::transport::{self, REQUEST_TIMEOUT};
 
-/// Maximum size of a question, in bytes.
-const MAX_QUESTION: usize = 64 << 10;
-/// Maximum size of an answer, in bytes. What an agent says of the VTEPs of [`MAX_HOSTS`] fits.
+/// Maximum size of a request, in bytes.
+const MAX_REQUEST: usize = 64 << 10;
+/// Maximum size of a response, in bytes. What an agent says of the VTEPs of [`MAX_HOSTS`] fits.
 ///
 /// [`MAX_HOSTS`]: overlay_core::cluster_state::MAX_HOSTS
-const MAX_ANSWER: usize = 4 << 20;
-/// Maximum number of questions being answered at a time, for all hosts together. Others wait.
-const AT_ONCE: usize = 8;
+const MAX_RESPONSE: usize = 4 << 20;
+/// Maximum number of requests being answered at a time, for all hosts together. Others wait.
+const MAX_CONCURRENT: usize = 8;
 
-/// A question from another host's agent.
+/// A request from another host's agent.
 #[derive(Debug)]
 pub struct PeerRequest {
     /// The host that asks, by the connection's certificate.
     pub from: HostId,
-    /// The question's bytes, which only agents interpret.
+    /// The request's bytes, which only agents interpret.
     pub question: Vec<u8>,
     answer: oneshot::Sender<Vec<u8>>,
 }
 
 impl PeerRequest {
-    /// Sends the answer. If a question is dropped instead, the other host gets an error.
+    /// Sends the response. If a request is dropped instead, the other host gets an error.
     pub fn answer(self, bytes: Vec<u8>) {
         // The other host may have given up.
         let _ = self.answer.send(bytes);
     }
 }
 
-/// Passes questions on to this host's agent.
+/// Passes requests on to this host's agent.
 pub struct AgentRequests {
     agent: Mutex<Option<mpsc::Sender<PeerRequest>>>,
     slots: Semaphore,
@@ -49,15 +49,15 @@ impl Default for AgentRequests {
     fn default() -> AgentRequests {
         AgentRequests {
             agent: Mutex::default(),
-            slots: Semaphore::new(AT_ONCE),
+            slots: Semaphore::new(MAX_CONCURRENT),
         }
     }
 }
 
 impl AgentRequests {
-    /// Returns a receiver for all questions from now on.
+    /// Returns a receiver for all requests from now on.
     pub fn open(&self) -> mpsc::Receiver<PeerRequest> {
-        let (sender, receiver) = mpsc::channel(AT_ONCE);
+        let (sender, receiver) = mpsc::channel(MAX_CONCURRENT);
         *self.agent.lock() = Some(sender);
         receiver
     }
@@ -75,24 +75,25 @@ impl AgentRequests {
         answered.await.map_err(|_| NOBODY)
     }
 
-    /// Answers a question on a stream that another host has opened.
+    /// Responds to a request on a stream that another host has opened.
     pub async fn serve(
         &self,
         from: HostId,
         format: Format,
         mut out: SendStream,
-        mut inward: RecvStream,
+        mut recv: RecvStream,
     ) -> Result<(), StreamError> {
-        let question: Vec<u8> = receive_within(&mut inward, format, MAX_QUESTION, PATIENCE).await?;
+        let question: Vec<u8> =
+            receive_within(&mut recv, format, MAX_REQUEST, REQUEST_TIMEOUT).await?;
         let answered = async {
             // The semaphore is never closed, so this can't fail.
             let _slot = self.slots.acquire().await;
             self.answer(from, question).await
         };
-        let answer = timeout(PATIENCE, answered)
+        let answer = timeout(REQUEST_TIMEOUT, answered)
             .await
-            .map_err(|_| StreamError::Timeout(PATIENCE))??;
-        send(&mut out, format, &answer, MAX_ANSWER).await?;
+            .map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
+        send(&mut out, format, &answer, MAX_RESPONSE).await?;
         let _ = out.finish();
         Ok(())
     }
@@ -103,10 +104,10 @@ pub(super) async fn exchange(
     connection: &Connection,
     question: &[u8],
 ) -> Result<Vec<u8>, StreamError> {
-    let (mut out, mut inward) = connection.open_bi().await?;
+    let (mut out, mut recv) = connection.open_bi().await?;
     let format = transport::format(connection);
-    out.write_all(&[ASK_PEER]).await?;
-    send(&mut out, format, &question, MAX_QUESTION).await?;
+    out.write_all(&[AGENT_REQUEST]).await?;
+    send(&mut out, format, &question, MAX_REQUEST).await?;
     let _ = out.finish();
-    receive(&mut inward, format, MAX_ANSWER).await
+    receive(&mut recv, format, MAX_RESPONSE).await
 }

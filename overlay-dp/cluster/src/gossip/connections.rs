@@ -24,7 +24,7 @@ use crate::state::replica::Replica;
 use crate::tasks::Tasks;
 use crate::transport::tls::Tls;
 use crate::transport::wire::{Request, Response};
-use crate::transport::{self, CloseReason, PATIENCE, peer};
+use crate::transport::{self, CloseReason, REQUEST_TIMEOUT, peer};
 
 /// Opens, serves and closes gossip connections.
 pub struct Connections {
@@ -53,25 +53,23 @@ impl Connections {
             Some(host) if host == self.me => {
                 let addr = connection.remote_address().ip();
                 tracing::warn!("{addr} has a copy of this host's state directory, and was refused");
-                CloseReason::NotAMember.say(&connection);
+                CloseReason::NotAMember.close(&connection);
             }
             Some(host) if self.replica.is_peer(host) => {
                 self.dialer
-                    .note_address(host, connection.remote_address().ip());
+                    .record_address(host, connection.remote_address().ip());
                 self.serve(connection, host);
             }
             Some(host) if transport::is_manager(&connection) => {
-                let served = self.clone();
+                let this = self.clone();
                 self.tasks.spawn(async move {
-                    let handled = served
-                        .clone()
-                        .serve_unknown_manager(connection.clone(), host);
-                    served.tls.while_trusted(&connection, handled).await;
+                    let handled = this.clone().serve_unknown_manager(connection.clone(), host);
+                    this.tls.while_trusted(&connection, handled).await;
                 });
             }
             _ => {
                 self.refusals.non_members.increment();
-                CloseReason::NotAMember.say(&connection);
+                CloseReason::NotAMember.close(&connection);
             }
         }
     }
@@ -86,7 +84,7 @@ impl Connections {
             matches!(update, StateUpdate::Snapshot(state) if state.version().epoch > epoch
             && state.host(host).is_some_and(|host| host.manager))
         };
-        match timeout(PATIENCE, stream::ask(&connection, have)).await {
+        match timeout(REQUEST_TIMEOUT, stream::request_state(&connection, have)).await {
             Ok(Ok(Response::Done { news, .. }))
                 if news.proof.is_some() || is_restore(&news.update) =>
             {
@@ -99,7 +97,7 @@ impl Connections {
             self.serve(connection, host);
         } else {
             self.refusals.non_members.increment();
-            CloseReason::NotAMember.say(&connection);
+            CloseReason::NotAMember.close(&connection);
         }
     }
 
@@ -118,7 +116,7 @@ impl Connections {
             Some(SocketAddr::new(host.vtep, host.gossip_port))
         })?;
         let connection = timeout(
-            PATIENCE,
+            REQUEST_TIMEOUT,
             self.dialer.dial(host, addr, self.tls.gossip_client()),
         )
         .await
@@ -144,7 +142,7 @@ impl Connections {
         }
         if !self.replica.is_peer(host) {
             // It was removed just now.
-            CloseReason::NotAMember.say(&connection);
+            CloseReason::NotAMember.close(&connection);
         }
         if transport::format(&connection) == Format::FIRST {
             self.maintain(host);
@@ -160,7 +158,7 @@ impl Connections {
         };
         let ended = tokio::select! {
             () = self.tls.distrusted(&connection) => {
-                CloseReason::Done.say(&connection);
+                CloseReason::Done.close(&connection);
                 ConnectionError::LocallyClosed
             }
             ended = negotiate => ended,
@@ -169,7 +167,7 @@ impl Connections {
             ended = self.streams.serve(&connection, host) => ended,
             ended = self.streams.follow(&connection, host) => ended,
             () = self.wait_until_unneeded(&connection, host) => {
-                CloseReason::Done.say(&connection);
+                CloseReason::Done.close(&connection);
                 ConnectionError::LocallyClosed
             }
         };
@@ -181,7 +179,7 @@ impl Connections {
             && self.replica.is_peer(host)
         {
             // That host may be wrong, or may not know this one yet. Ask the managers: if it is right,
-            // their answer expels this host.
+            // their response expels this host.
             let asked = self.client.exchange(Request::ClusterState).await;
             if let Err(error) = asked {
                 tracing::debug!(%error, "can't find out whether this host is still a member");

@@ -1,5 +1,5 @@
 //! Keeps this host connected with its neighbours, which in a large cluster are few of all hosts, and
-//! connects it with others when it has a question for them.
+//! connects it with others when it has a request for them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::transport::framing::StreamError;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// How often to look whether a connection is still needed, and so how long it stays at least:
-/// containers come back, and who has asked something asks again.
+/// How often to check whether a connection is still needed, and so how long it stays at least:
+/// containers come back, and one request is often followed by another.
 const LINGER: Duration = Duration::from_secs(60);
 
 /// The hosts with which a task keeps this one connected.
@@ -66,9 +66,9 @@ impl Connections {
         let mut pause = MIN_BACKOFF;
         loop {
             {
-                let mut kept = self.maintained.0.lock();
+                let mut maintained = self.maintained.0.lock();
                 if self.events.is_expelled() || !self.needs_connection(host) {
-                    kept.remove(&host);
+                    maintained.remove(&host);
                     return;
                 }
             }
@@ -126,39 +126,39 @@ impl Connections {
         }
     }
 
-    /// Asks another host's agent. If two hosts call each other at once, one of the two connections is
-    /// closed. With `may_repeat`, a question that was under way there is sent again on the other.
+    /// Sends a request to another host's agent. If both hosts connect at once, one connection is
+    /// closed. With `may_repeat`, a request that was under way there is sent again on the other.
     pub async fn request(
         self: &Arc<Self>,
         host: HostId,
-        question: &[u8],
-        patience: Duration,
+        request: &[u8],
+        time_limit: Duration,
         may_repeat: bool,
     ) -> Result<Vec<u8>, Error> {
         let silent = |problem: String| Error::HostSilent {
             name: self.replica.state(|state| state.host_label(host)),
             problem,
         };
-        let deadline = tokio::time::Instant::now() + patience;
+        let deadline = tokio::time::Instant::now() + time_limit;
         let reached = timeout_at(deadline, self.get_or_connect(host)).await;
         let connection = reached
             .ok()
             .flatten()
             .ok_or_else(|| silent("not connected to it".into()))?;
-        let asked = async {
-            let answer = agent_requests::exchange(&connection, question).await;
-            let is_lost = answer.is_err() && connection.close_reason().is_some();
+        let exchange = async {
+            let response = agent_requests::exchange(&connection, request).await;
+            let is_lost = response.is_err() && connection.close_reason().is_some();
             match self.links.get(host) {
                 Some(other) if may_repeat && is_lost => {
-                    agent_requests::exchange(&other, question).await
+                    agent_requests::exchange(&other, request).await
                 }
-                _ => answer,
+                _ => response,
             }
         };
-        match timeout_at(deadline, asked).await {
-            Ok(Ok(answer)) => Ok(answer),
+        match timeout_at(deadline, exchange).await {
+            Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(silent(error.to_string())),
-            Err(_) => Err(silent(StreamError::Timeout(patience).to_string())),
+            Err(_) => Err(silent(StreamError::Timeout(time_limit).to_string())),
         }
     }
 }

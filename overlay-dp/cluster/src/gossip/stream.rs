@@ -24,9 +24,9 @@ use crate::refusals::Refusals;
 use crate::state::events::Events;
 use crate::state::replica::Replica;
 use crate::transport::framing::{Frames, StreamError, receive, receive_within, send, send_frame};
-use crate::transport::stream_kind::{ASK, ASK_PEER, FOLLOW, OFFER_ADDRESS};
+use crate::transport::stream_kind::{AGENT_REQUEST, FOLLOW, OFFER_ADDRESS, STATE_REQUEST};
 use crate::transport::wire::{Request, RequestEnvelope, Response};
-use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE, Sender};
+use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE, REQUEST_TIMEOUT, Sender};
 
 /// Serves the streams of gossip connections.
 pub struct GossipStreams {
@@ -51,8 +51,8 @@ impl GossipStreams {
         loop {
             tokio::select! {
                 stream = connection.accept_bi() => match stream {
-                    Ok((out, inward)) => {
-                        streams.spawn(self.clone().serve_stream(from, out, inward));
+                    Ok((out, recv)) => {
+                        streams.spawn(self.clone().serve_stream(from, out, recv));
                     }
                     Err(ended) => return ended,
                 },
@@ -93,30 +93,30 @@ impl GossipStreams {
         self: Arc<Self>,
         from: Sender,
         mut out: SendStream,
-        mut inward: RecvStream,
+        mut recv: RecvStream,
     ) -> Result<(), StreamError> {
         let Sender { host, format, .. } = from;
         let mut kind = [0];
-        let read = timeout(PATIENCE, inward.read_exact(&mut kind)).await;
-        read.map_err(|_| StreamError::Timeout(PATIENCE))??;
+        let read = timeout(REQUEST_TIMEOUT, recv.read_exact(&mut kind)).await;
+        read.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
         match kind {
-            [FOLLOW] => match self.lead(from, out, inward).await {
+            [FOLLOW] => match self.lead(from, out, recv).await {
                 Ok(never) => match never {},
                 Err(error) => Err(error),
             },
-            [ASK] => {
-                let ask: RequestEnvelope =
-                    receive_within(&mut inward, format, MAX_MESSAGE, PATIENCE).await?;
-                let Request::ClusterState = ask.request else {
+            [STATE_REQUEST] => {
+                let envelope: RequestEnvelope =
+                    receive_within(&mut recv, format, MAX_MESSAGE, REQUEST_TIMEOUT).await?;
+                let Request::ClusterState = envelope.request else {
                     return Err(StreamError::Protocol("a request on the wrong port"));
                 };
-                let answer = self.server.respond(from, ask).await;
-                send(&mut out, format, &answer, MAX_FROM_MANAGER).await?;
+                let response = self.server.respond(from, envelope).await;
+                send(&mut out, format, &response, MAX_FROM_MANAGER).await?;
                 let _ = out.finish();
                 Ok(())
             }
-            [ASK_PEER] => self.agent_requests.serve(host, format, out, inward).await,
-            [OFFER_ADDRESS] => self.private.follow(host, format, (out, inward)).await,
+            [AGENT_REQUEST] => self.agent_requests.serve(host, format, out, recv).await,
+            [OFFER_ADDRESS] => self.private.follow(host, format, (out, recv)).await,
             _ => Err(StreamError::Protocol("a stream of no known kind")),
         }
     }
@@ -126,25 +126,25 @@ impl GossipStreams {
         &self,
         from: Sender,
         mut out: SendStream,
-        inward: RecvStream,
+        recv: RecvStream,
     ) -> Result<Infallible, StreamError> {
         let Sender { host, format, .. } = from;
-        let mut frames = Frames::new(inward, MAX_FRAME);
+        let mut frames = Frames::new(recv, MAX_FRAME);
         let mut leader = Leader::new(host, format);
-        let mut news = self.replica.view_changed.subscribe();
+        let mut changed = self.replica.view_changed.subscribe();
         let mut reflected = self.replica.reflected.subscribe();
-        let first = timeout(PATIENCE, frames.next()).await;
-        let mut frame = Some(first.map_err(|_| StreamError::Timeout(PATIENCE))??);
+        let first = timeout(REQUEST_TIMEOUT, frames.next()).await;
+        let mut frame = Some(first.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??);
         loop {
             let greeted = frame.take().map(|frame| leader.receive(&frame));
             if let Some(state) = leader.take_claim() {
                 self.history.record_claim(from, state);
             }
             if let Some(id) = greeted.transpose()?.flatten() {
-                self.members.releases.heard(host, format, leader.release());
+                self.members.releases.record(host, format, leader.release());
                 self.members.swim(|swim, now| swim.connected(id, now));
             }
-            news.borrow_and_update();
+            changed.borrow_and_update();
             reflected.borrow_and_update();
             while let Some(frame) = self.next_frame(from, &mut leader) {
                 send_frame(&mut out, &frame).await?;
@@ -152,7 +152,7 @@ impl GossipStreams {
             let idle = Instant::now() + Duration::from_secs(3600);
             tokio::select! {
                 next = frames.next() => frame = Some(next?),
-                _ = news.changed() => {}
+                _ = changed.changed() => {}
                 _ = reflected.changed(), if leader.waits_to_reflect() => {}
                 () = sleep_until(leader.deadline().unwrap_or(idle).into()) => {}
             }
@@ -167,8 +167,8 @@ impl GossipStreams {
             let raft = raft
                 .as_ref()
                 .filter(|_| !self.history.claims.has_diverged(to.host));
-            let news = raft.and_then(|raft| raft.read(|state| state.update_for(have, to.format)));
-            news.unwrap_or(StateUpdate::Nothing.into())
+            let update = raft.and_then(|raft| raft.read(|state| state.update_for(have, to.format)));
+            update.unwrap_or(StateUpdate::Nothing.into())
         };
         let view = self.replica.read_view();
         leader.poll(me, &view, leads, since, Instant::now())
@@ -181,15 +181,15 @@ impl GossipStreams {
         connection: &Connection,
         host: HostId,
     ) -> Result<Infallible, StreamError> {
-        let (mut out, inward) = connection.open_bi().await?;
+        let (mut out, recv) = connection.open_bi().await?;
         out.write_all(&[FOLLOW]).await?;
-        let mut frames = Frames::new(inward, MAX_FRAME);
+        let mut frames = Frames::new(recv, MAX_FRAME);
         let mut follower = Follower::new(host, transport::format(connection));
-        let mut news = self.replica.view_changed.subscribe();
+        let mut changed = self.replica.view_changed.subscribe();
         // At most one task, which ends with this stream.
-        let mut asking = JoinSet::new();
+        let mut syncing = JoinSet::new();
         loop {
-            news.borrow_and_update();
+            changed.borrow_and_update();
             let me = self.members.swim_id();
             while let Some(frame) = self.replica.view(|view| follower.poll(me, view)) {
                 send_frame(&mut out, &frame).await?;
@@ -197,7 +197,7 @@ impl GossipStreams {
             // No timeout here: the connection itself notices when the other side is gone.
             let frame = tokio::select! {
                 next = frames.next() => next?,
-                _ = news.changed() => continue,
+                _ = changed.changed() => continue,
             };
             self.events.wait_for_capacity().await;
             let before = self.replica.state_id();
@@ -211,9 +211,9 @@ impl GossipStreams {
                 self.members.on_state_changed();
             }
             if follower.take_ignored_state()
-                && (asking.is_empty() || asking.try_join_next().is_some())
+                && (syncing.is_empty() || syncing.try_join_next().is_some())
             {
-                asking.spawn(self.search.clone().sync_with_new_manager(host));
+                syncing.spawn(self.search.clone().sync_with_new_manager(host));
             }
             self.members.received.send_replace(());
         }
@@ -221,14 +221,17 @@ impl GossipStreams {
 }
 
 /// Asks for the cluster state on a gossip connection, because the host's control port isn't known.
-pub async fn ask(connection: &Connection, have: StateId) -> Result<Response, StreamError> {
-    let (mut out, mut inward) = connection.open_bi().await?;
-    out.write_all(&[ASK]).await?;
-    let (format, ask) = (
+pub async fn request_state(
+    connection: &Connection,
+    have: StateId,
+) -> Result<Response, StreamError> {
+    let (mut out, mut recv) = connection.open_bi().await?;
+    out.write_all(&[STATE_REQUEST]).await?;
+    let (format, envelope) = (
         transport::format(connection),
         RequestEnvelope::new(have, Request::ClusterState),
     );
-    send(&mut out, format, &ask, MAX_MESSAGE).await?;
+    send(&mut out, format, &envelope, MAX_MESSAGE).await?;
     let _ = out.finish();
-    receive(&mut inward, format, MAX_FROM_MANAGER).await
+    receive(&mut recv, format, MAX_FROM_MANAGER).await
 }

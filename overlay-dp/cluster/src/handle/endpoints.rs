@@ -6,7 +6,7 @@ use std::time::Instant;
 use overlay_core::model::{Endpoint, HostId, Vni};
 use overlay_core::multicast::Group;
 
-use super::{Cluster, LOOK};
+use super::{Cluster, LOOKUP_TIMEOUT};
 use crate::api::{Announcements, Event, Incarnations};
 use crate::error::Error;
 use crate::members::subscription::NetworkSubscription;
@@ -108,14 +108,16 @@ impl Cluster {
     /// attached here. Waits up to a second for hosts to answer, and leaves out those that don't.
     pub async fn look_up(&self, vni: Vni) -> Vec<(HostId, Endpoint)> {
         let subscription = self.subscribe(vni);
-        subscription.all(Instant::now() + LOOK).await
+        subscription.all(Instant::now() + LOOKUP_TIMEOUT).await
     }
 
     /// The host that has the endpoint with this name in a network. Waits as [`Cluster::look_up`]
     /// does, but only searches all endpoints if no name matches exactly.
     pub async fn whose_name(&self, vni: Vni, name: &str) -> Option<HostId> {
         let subscription = self.subscribe(vni);
-        subscription.whose_name(name, Instant::now() + LOOK).await
+        subscription
+            .whose_name(name, Instant::now() + LOOKUP_TIMEOUT)
+            .await
     }
 
     /// Withdraws the endpoints of a host that is down, because its data path is dead too. They come

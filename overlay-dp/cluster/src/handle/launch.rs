@@ -21,13 +21,13 @@ use crate::state::{self, Store, Stored};
 use crate::transport;
 
 /// A host's state at the start. `raft` is only set on managers.
-pub(super) struct Beginning {
+pub(super) struct InitialState {
     pub stored: Stored,
     pub raft: Option<Raft>,
     pub origin: Origin,
 }
 
-/// Where the cluster state of a [`Beginning`] has come from.
+/// Where the cluster state of a [`InitialState`] has come from.
 pub(super) enum Origin {
     /// From the managers, just now.
     Managers,
@@ -40,16 +40,16 @@ pub(super) enum Origin {
 /// Starts all tasks. `manager` is the one that the user has named.
 pub(super) async fn launch(
     config: Config,
-    beginning: Beginning,
+    initial: InitialState,
     manager: Option<String>,
     gossip: &Endpoint,
     wire: &Arc<RaftTransport>,
 ) -> Result<(Cluster, mpsc::Receiver<Event>), Error> {
-    let Beginning {
+    let InitialState {
         mut stored,
         raft,
         origin,
-    } = beginning;
+    } = initial;
     let info = config.info();
     let control = match &raft {
         Some(_) => {

@@ -17,9 +17,9 @@ use crate::transport;
 use crate::transport::wire::Request;
 
 /// How long a host may take to change its role.
-const ROLE_CHANGE: Duration = Duration::from_secs(20);
+const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a host that leaves stays connected, so that its last messages get through.
-const FAREWELL: Duration = Duration::from_millis(200);
+const LINGER: Duration = Duration::from_millis(200);
 
 impl Cluster {
     /// The voters, divided by whether they answer. `None` unless this host leads them.
@@ -88,7 +88,7 @@ impl Cluster {
 
     /// Waits until a host has got its vote in Raft, or has lost it.
     async fn wait_for_role(&self, id: HostId, manager: bool) -> Result<(), Error> {
-        let deadline = Instant::now() + ROLE_CHANGE;
+        let deadline = Instant::now() + ROLE_CHANGE_TIMEOUT;
         loop {
             let problem = match self.client.voters().await {
                 Ok(voters) if voters.contains(&id) == manager => return Ok(()),
@@ -174,12 +174,12 @@ impl Cluster {
     pub async fn leave(self) -> Result<(), Error> {
         let parts = &self.parts;
         let others = self.state(|state| state.managers().any(|host| host.id != parts.me));
-        let told = match others {
-            true => self.say_farewell().await,
+        let announced = match others {
+            true => self.announce_leave().await,
             false => Ok(()),
         };
         parts.events.set_leaving();
-        sleep(FAREWELL).await;
+        sleep(LINGER).await;
         let parts = parts.clone();
         self.shutdown().await;
         let _role = parts.raft.lifecycle.lock().await;
@@ -187,14 +187,14 @@ impl Cluster {
         backups::remove_all(&parts.dir)?;
         state::remove_raft(&parts.dir)?;
         parts.saver.delete().await?;
-        match told {
+        match announced {
             Err(Error::NoManager { problem }) => Err(Error::LeftUntold { problem }),
             Err(Error::Expelled) | Ok(()) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    async fn say_farewell(&self) -> Result<(), Error> {
+    async fn announce_leave(&self) -> Result<(), Error> {
         let parts = &self.parts;
         if parts.raft.get().is_some() && parts.replica.is_manager(parts.me) {
             self.set_role(parts.me, false, true).await?;

@@ -10,7 +10,7 @@ use overlay_core::model::{Encryption, MacAddr, Network, Service, Vni};
 use overlay_core::policy::Policy;
 
 use super::Cluster;
-use crate::control::nonsense;
+use crate::control::unexpected_response;
 use crate::error::Error;
 use crate::transport::wire::Request;
 
@@ -47,7 +47,7 @@ impl Cluster {
         let request = Request::NetworkCreate { spec, avoid };
         match self.change(request).await? {
             Reply::Network(network) => Ok(network),
-            // A manager of release 0.1.0 may have done this, but its answer was lost. All that is
+            // A manager of release 0.1.0 may have done this, but its response was lost. All that is
             // certain is that the name is taken: check whether by this request.
             _ => {
                 // Gets the current cluster state if the network isn't known here yet.
@@ -139,7 +139,7 @@ impl Cluster {
         };
         match self.change(request).await? {
             Reply::Service(service) => Ok(service),
-            _ => Err(nonsense()),
+            _ => Err(unexpected_response()),
         }
     }
 

@@ -16,7 +16,7 @@ use crate::transport::wire::Request;
 
 /// How long a manager waits for its copy of the cluster state to catch up. Without a quorum it
 /// never does.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Cluster {
     /// Whether a token belongs to this host's cluster, even if its CA has been replaced since.
@@ -78,7 +78,7 @@ impl Cluster {
         Ok(stored.unwrap_or(limited))
     }
 
-    /// Those of these tokens that are still valid.
+    /// The limited tokens that are still valid.
     ///
     /// # Errors
     /// Returns an error if this host isn't a manager.
@@ -89,7 +89,7 @@ impl Cluster {
         Ok(tokens)
     }
 
-    /// The join token of one of these.
+    /// The join token of a limited token.
     ///
     /// # Errors
     /// Returns an error if this host isn't a manager.
@@ -97,7 +97,7 @@ impl Cluster {
         self.token_with(|_| limited.secret.clone())
     }
 
-    /// Removes one by its [id](LimitedToken::id).
+    /// Removes a limited token by its [id](LimitedToken::id).
     ///
     /// # Errors
     /// Returns an error if this host isn't a manager, or if the managers refuse or don't answer.
@@ -127,19 +127,19 @@ impl Cluster {
         backups::newest(&self.parts.dir)
     }
 
-    /// Waits until this manager's copy includes everything agreed on so far, or [`CATCH_UP`] is
+    /// Waits until this manager's copy includes everything agreed on so far, or [`CATCH_UP_TIMEOUT`] is
     /// over.
     pub(super) async fn catch_up(&self) {
         if let Some(raft) = self.parts.raft.get()
-            && let Ok(Err(error)) = timeout(CATCH_UP, raft.ensure_linear()).await
+            && let Ok(Err(error)) = timeout(CATCH_UP_TIMEOUT, raft.ensure_linear()).await
         {
             tracing::debug!(%error, "this host's cluster state may be out of date");
         }
     }
 
-    pub(super) fn secret<R>(&self, look: impl FnOnce(&Secrets) -> R) -> Result<R, Error> {
+    pub(super) fn secret<R>(&self, read: impl FnOnce(&Secrets) -> R) -> Result<R, Error> {
         let raft = self.parts.raft.get();
-        let read = raft.and_then(|raft| raft.read(|state| look(state.secrets())));
+        let read = raft.and_then(|raft| raft.read(|state| read(state.secrets())));
         read.ok_or_else(|| self.not_manager())
     }
 

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::Cluster;
-use super::launch::{Beginning, Origin, launch};
+use super::launch::{InitialState, Origin, launch};
 use crate::admission::join;
 use crate::api::{Config, Event, Start};
 use crate::error::Error;
@@ -30,7 +30,7 @@ use crate::transport::{self, CloseReason};
 
 /// How long to look for another host with the same certificate after this host's address has
 /// changed. That host may just be starting too.
-const ORIGINAL: Duration = Duration::from_secs(4);
+const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Cluster {
     /// Starts this host's part of the cluster. If this fails for a host that was no member,
@@ -45,13 +45,13 @@ impl Cluster {
     ) -> Result<(Cluster, mpsc::Receiver<Event>), Error> {
         check_name(&config.host_name)?;
         let dir = config.state_dir.clone();
-        let kept = state::load(&dir)?;
-        match kept {
+        let stored = state::load(&dir)?;
+        match stored {
             // An earlier start may have been interrupted before it did this.
             Some(_) => state::keep_new_raft(&dir)?,
             None => state::check_no_raft(&dir)?,
         }
-        if kept.is_some() && !start.resumes() {
+        if stored.is_some() && !start.resumes() {
             return Err(Error::AlreadyMember(state::path(&dir)));
         }
         let manager = start.manager().map(str::to_owned);
@@ -59,8 +59,8 @@ impl Cluster {
         let gossip_addr = SocketAddr::new(config.local, config.gossip_port);
         let gossip = transport::bind(gossip_addr, "--gossip-port")?;
         let wire = RaftTransport::new();
-        let resumes = kept.is_some();
-        let beginning = match (kept, start) {
+        let resumes = stored.is_some();
+        let initial = match (stored, start) {
             (Some(stored), Start::Rejoin { addr, token }) => {
                 rejoin(&config, stored, addr, &token, &gossip, &wire).await
             }
@@ -68,8 +68,8 @@ impl Cluster {
             (None, Start::Resume | Start::ResumeAt(_)) => Err(Error::NoCluster(state::path(&dir))),
             (None, start) => begin(&config, start, &gossip, &wire).await,
         };
-        let started = match beginning {
-            Ok(beginning) => launch(config, beginning, manager, &gossip, &wire).await,
+        let started = match initial {
+            Ok(initial) => launch(config, initial, manager, &gossip, &wire).await,
             Err(error) => Err(error),
         };
         if started.is_err() {
@@ -93,7 +93,7 @@ async fn rejoin(
     token: &Token,
     gossip: &Endpoint,
     wire: &Arc<RaftTransport>,
-) -> Result<Beginning, Error> {
+) -> Result<InitialState, Error> {
     if stored.identity.had_ca(&token.ca) {
         return resume(config, stored, gossip, wire).await;
     }
@@ -116,7 +116,7 @@ async fn resume(
     mut stored: Stored,
     gossip: &Endpoint,
     wire: &Arc<RaftTransport>,
-) -> Result<Beginning, Error> {
+) -> Result<InitialState, Error> {
     let dir = &config.state_dir;
     check_copy(config, &stored, gossip).await?;
     let raft_dir = state::raft_dir(dir);
@@ -164,7 +164,7 @@ async fn resume(
         (Err(error), Some(_)) => tracing::warn!("{error}"),
         (Ok(()), _) => {}
     }
-    Ok(Beginning {
+    Ok(InitialState {
         stored,
         raft,
         origin: Origin::Disk,
@@ -190,9 +190,9 @@ async fn check_copy(config: &Config, stored: &Stored, gossip: &Endpoint) -> Resu
     let Ok(connecting) = connecting else {
         return Ok(());
     };
-    match timeout(ORIGINAL, connecting).await {
+    match timeout(COPY_CHECK_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => {
-            CloseReason::Done.say(&connection);
+            CloseReason::Done.close(&connection);
             Err(Error::Copy {
                 dir: config.state_dir.clone(),
                 addr: before.vtep,
@@ -208,7 +208,7 @@ async fn begin(
     start: Start,
     gossip: &Endpoint,
     wire: &Arc<RaftTransport>,
-) -> Result<Beginning, Error> {
+) -> Result<InitialState, Error> {
     let dir = &config.state_dir;
     state::remove_new_raft(dir)?;
     let raft_dir = state::new_raft_dir(dir);
@@ -221,7 +221,7 @@ async fn begin(
     let (me, machine, origin) = match start {
         Start::Join { addr, token } | Start::Rejoin { addr, token } => {
             // If the token makes it a manager, it becomes one once it runs.
-            return Ok(Beginning {
+            return Ok(InitialState {
                 stored: join::join(gossip, &addr, &token, config).await?,
                 raft: None,
                 origin: Origin::Managers,
@@ -246,7 +246,7 @@ async fn begin(
     };
     let timings = overlay_raft::Timings::default();
     let raft = Raft::bootstrap(&raft_dir, me, machine, wire.clone(), timings).await;
-    Ok(Beginning {
+    Ok(InitialState {
         stored,
         raft: Some(raft.map_err(problem)?),
         origin,

@@ -23,7 +23,7 @@ const MERGE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Claims {
     tables: Mutex<Tables>,
     /// Signals a new claim.
-    pub noted: Notify,
+    pub recorded: Notify,
 }
 
 #[derive(Default)]
@@ -66,7 +66,7 @@ impl Claims {
         claims.remove(&from.host);
         if is_open != Some(false) && claims.len() < 2 * MAX_HOSTS {
             claims.insert(from.host, claim);
-            self.noted.notify_one();
+            self.recorded.notify_one();
         }
     }
 

@@ -48,7 +48,7 @@ impl RecoveryReport {
         self.dropped.extend(later.dropped);
     }
 
-    pub(crate) fn note_return(&mut self, host: HostId) {
+    pub(crate) fn record_return(&mut self, host: HostId) {
         if let Some(entry) = self.absent.remove(&host) {
             self.unheard.retain(|line| *line != entry);
         }

@@ -62,7 +62,7 @@ async fn a_certificate_is_renewed_under_traffic() {
             let renewed = chain.unwrap()[0].as_ref() == after[1];
             if !renewed {
                 // There are two connections if both hosts connected at the same time.
-                transport::CloseReason::Done.say(&link);
+                transport::CloseReason::Done.close(&link);
             }
             renewed
         })

@@ -16,7 +16,7 @@ use crate::transport::tls::Tls;
 
 /// How long to wait for a connection before trying the next manager, unless gossip says that this
 /// one is alive.
-const CONNECT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Connects to managers, for requests and for Raft.
 pub struct Connector {
@@ -31,8 +31,8 @@ impl Connector {
     /// new connection, because an old one may lead to a process that has since restarted.
     pub async fn connect(&self, id: HostId, addr: SocketAddr) -> Result<Connection, StreamError> {
         let connecting = self.dialer.dial(id, addr, self.tls.control_client());
-        let lives = || self.members.live().contains(&id);
-        while_alive(CONNECT, lives, connecting).await?
+        let is_alive = || self.members.live().contains(&id);
+        while_alive(CONNECT_TIMEOUT, is_alive, connecting).await?
     }
 
     /// Connects to another manager at the address in the cluster state.

@@ -33,7 +33,7 @@ pub struct QuorumGuard {
 }
 
 impl QuorumGuard {
-    /// Creates the part from those that it uses.
+    /// `members` says whether a host that is promoted is alive.
     pub fn new(members: &Arc<Members>) -> Arc<QuorumGuard> {
         Arc::new(QuorumGuard {
             members: members.clone(),

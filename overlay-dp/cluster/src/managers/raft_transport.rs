@@ -19,9 +19,9 @@ use crate::transport::request::Pulse;
 use crate::transport::wire::{Request, RequestEnvelope, Response};
 use crate::transport::{self, CloseReason, MAX_FROM_MANAGER};
 
-/// A connection without an answer for this long is replaced, unless packets still arrive on it. The
+/// A connection without a response for this long is replaced, unless packets still arrive on it. The
 /// manager may have restarted and no longer know it.
-const STALE: Duration = Duration::from_secs(1);
+const STALE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Connections to the other managers.
 #[derive(Default)]
@@ -52,7 +52,7 @@ impl State {
         let Some((since, pulse)) = &mut self.waiting else {
             return false;
         };
-        if since.elapsed() <= STALE {
+        if since.elapsed() <= STALE_TIMEOUT {
             return false;
         }
         *since = Instant::now();
@@ -88,14 +88,14 @@ impl Transport for RaftTransport {
         request: impl Fn(Format) -> Result<Vec<u8>, EncodeError> + Send + Sync,
     ) -> Result<Vec<u8>, Unreachable> {
         let connector = self.connector.get().and_then(Weak::upgrade);
-        let connector = connector.ok_or_else(|| away("this host stops"))?;
+        let connector = connector.ok_or_else(|| unreachable("this host stops"))?;
         let peer = self.peer(to);
         let connection = peer
             .connection(&connector, to)
             .await
-            .ok_or_else(|| away("it can't be reached"))?;
+            .ok_or_else(|| unreachable("it can't be reached"))?;
         let format = transport::format(&connection);
-        let request = request(format).map_err(|error| away(&error.to_string()))?;
+        let request = request(format).map_err(|error| unreachable(&error.to_string()))?;
         let begin = || (Instant::now(), Pulse::of(&connection));
         peer.state.lock().waiting.get_or_insert_with(begin);
         match exchange(&connection, format, request).await {
@@ -106,18 +106,18 @@ impl Transport for RaftTransport {
             Ok(_) => {
                 // It currently doesn't run Raft.
                 peer.state.lock().waiting = None;
-                Err(away("it is not a manager"))
+                Err(unreachable("it is not a manager"))
             }
             Err(error) => {
                 tracing::debug!(%to, %error, "raft");
                 peer.give_up(&connection);
-                Err(away(&error.to_string()))
+                Err(unreachable(&error.to_string()))
             }
         }
     }
 }
 
-fn away(problem: &str) -> Unreachable {
+fn unreachable(problem: &str) -> Unreachable {
     Unreachable(problem.to_owned())
 }
 
@@ -126,11 +126,11 @@ async fn exchange(
     format: Format,
     request: Vec<u8>,
 ) -> Result<Response, StreamError> {
-    let (mut out, mut inward) = connection.open_bi().await?;
-    let ask = RequestEnvelope::new(Version::default(), Request::Raft(request));
-    send(&mut out, format, &ask, MAX_FROM_MANAGER).await?;
+    let (mut out, mut recv) = connection.open_bi().await?;
+    let envelope = RequestEnvelope::new(Version::default(), Request::Raft(request));
+    send(&mut out, format, &envelope, MAX_FROM_MANAGER).await?;
     let _ = out.finish();
-    receive(&mut inward, format, MAX_FROM_MANAGER).await
+    receive(&mut recv, format, MAX_FROM_MANAGER).await
 }
 
 impl Peer {
@@ -155,7 +155,7 @@ impl Peer {
                     state.connection = Some(connection.clone());
                     return Some(connection);
                 }
-                Some(connection) => CloseReason::Done.say(&connection),
+                Some(connection) => CloseReason::Done.close(&connection),
                 None => {}
             }
             state.waiting = None;

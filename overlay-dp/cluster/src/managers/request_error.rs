@@ -38,10 +38,10 @@ pub fn too_old(needed: Format) -> String {
 /// Reads this manager's copy of the cluster state, which must not be empty.
 pub fn read<R>(
     raft: &Raft,
-    look: impl FnOnce(&cluster_state::StateMachine) -> R,
+    read: impl FnOnce(&cluster_state::StateMachine) -> R,
 ) -> Result<R, RequestError> {
     let nothing = RequestError::Raft(ProposeError::NotLeader(None));
-    raft.read(look).ok_or(nothing)
+    raft.read(read).ok_or(nothing)
 }
 
 /// Whether a host is a manager in this manager's Raft state.

@@ -13,7 +13,7 @@ use crate::transport::CloseReason;
 const MAX_LINKS: usize = 4;
 /// Upper limit for the round trips that timers are based on, so that a host that answers late can't
 /// make others wait forever.
-const FARTHEST: Duration = Duration::from_secs(1);
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(1);
 /// What is added to the round trip on a path. SWIM then waits about four seconds, which is longer
 /// than a change of path takes.
 const PATH_ALLOWANCE: Duration = Duration::from_millis(700);
@@ -31,17 +31,17 @@ impl Links {
     }
 
     /// The round-trip time to a host as measured by the newest connection, or zero if there is
-    /// none. At most [`FARTHEST`].
+    /// none. At most [`MAX_ROUND_TRIP`].
     pub fn round_trip(&self, host: HostId) -> Duration {
         let link = self.get(host);
         link.map_or(Duration::ZERO, |link| {
             let is_on_path = is_path_addr(link.remote_address().ip());
-            (link.rtt() + PATH_ALLOWANCE * u32::from(is_on_path)).min(FARTHEST)
+            (link.rtt() + PATH_ALLOWANCE * u32::from(is_on_path)).min(MAX_ROUND_TRIP)
         })
     }
 
     /// The longest [round trip](Links::round_trip) to one of these hosts.
-    pub fn farthest(&self, hosts: &[HostId]) -> Duration {
+    pub fn max_round_trip(&self, hosts: &[HostId]) -> Duration {
         let all = hosts.iter().map(|host| self.round_trip(*host));
         all.max().unwrap_or_default()
     }
@@ -55,10 +55,10 @@ impl Links {
         let theirs = |link: &Connection| link.side().is_server() && link.close_reason().is_none();
         if me > host && links.iter().any(theirs) {
             let mine = links.iter().filter(|link| link.side().is_client());
-            mine.for_each(|link| CloseReason::Done.say(link));
+            mine.for_each(|link| CloseReason::Done.close(link));
         }
         if links.len() > MAX_LINKS {
-            CloseReason::Done.say(&links.remove(0));
+            CloseReason::Done.close(&links.remove(0));
         }
     }
 
@@ -92,7 +92,7 @@ impl Links {
     pub(super) fn disconnect(&self, host: HostId) {
         let links = self.0.lock().remove(&host);
         for link in links.unwrap_or_default() {
-            CloseReason::NotAMember.say(&link);
+            CloseReason::NotAMember.close(&link);
         }
     }
 }

@@ -11,7 +11,7 @@ use super::Members;
 use crate::error::Error;
 
 /// How many hosts an error message names at most.
-const NAMED: usize = 8;
+const MAX_NAMED: usize = 8;
 
 /// The latest format and release of each host, as last heard. Includes hosts that are down now.
 #[derive(Default)]
@@ -19,7 +19,7 @@ pub struct Releases(Mutex<BTreeMap<HostId, (Format, String)>>);
 
 impl Releases {
     /// Records what a host has said in its greeting.
-    pub fn heard(&self, host: HostId, format: Format, release: &str) {
+    pub fn record(&self, host: HostId, format: Format, release: &str) {
         self.0.lock().insert(host, (format, release.to_owned()));
     }
 
@@ -42,13 +42,13 @@ impl Members {
     /// Returns an error that names some of these hosts.
     pub fn check_known_everywhere(&self, wanted: &impl Serialize) -> Result<(), Error> {
         let needed = format::needed(wanted);
-        let mut older = self.held_back_by(needed);
+        let mut older = self.hosts_without(needed);
         if older.is_empty() {
             return Ok(());
         }
-        let more = older.len().saturating_sub(NAMED);
+        let more = older.len().saturating_sub(MAX_NAMED);
         if more > 0 {
-            older.truncate(NAMED);
+            older.truncate(MAX_NAMED);
             older.push(format!("{more} more"));
         }
         Err(Error::Older {
@@ -60,7 +60,7 @@ impl Members {
     /// Names the hosts that don't know `format`, and so keep features that need it from being used.
     /// A worker only knows that of its neighbours, a manager of all hosts. Returns none once the
     /// cluster state uses such features: it is too late then to wait for these hosts.
-    fn held_back_by(&self, format: Format) -> Vec<String> {
+    fn hosts_without(&self, format: Format) -> Vec<String> {
         if format == Format::FIRST || self.replica.state(format::needed) >= format {
             return Vec::new();
         }

@@ -38,7 +38,7 @@ impl NetworkSubscription {
 
     async fn wait_for_hosts(&self, deadline: Instant) {
         let members = &self.members;
-        // No answer will come from hosts that are down.
+        // No response will come from hosts that are down.
         let waiting = || {
             let unheard = members.replica.view(|view| view.unheard(self.vni));
             let states = members.states();

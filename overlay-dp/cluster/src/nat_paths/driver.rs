@@ -64,7 +64,7 @@ impl NatPaths {
         let mut retry = driver.reconcile();
         loop {
             let commands = std::mem::take(&mut *layer.driver.commands.lock());
-            commands.into_iter().for_each(|it| driver.carry_out(it));
+            commands.into_iter().for_each(|it| driver.execute(it));
             let deadline = layer.deadline();
             tokio::select! {
                 _ = changed.changed() => retry = driver.reconcile(),
@@ -183,7 +183,7 @@ impl Driver {
         Ok(())
     }
 
-    fn carry_out(&mut self, command: Command) {
+    fn execute(&mut self, command: Command) {
         let parts = &self.parts;
         match command {
             Command::Handshake(target) if self.handshakes.len() < MAX_HANDSHAKES => {
@@ -212,7 +212,7 @@ fn port_problem(port: &str, error: &io::Error, remedy: &str) -> String {
     )
 }
 
-/// Describes a way for the log.
+/// Describes a path for the log.
 fn describe(way: Option<Way>, name_of: impl Fn(HostId) -> String) -> String {
     match way {
         None => "none".to_owned(),

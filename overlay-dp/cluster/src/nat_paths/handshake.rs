@@ -23,15 +23,15 @@ use crate::transport::request::exchange_on;
 use crate::transport::sockets::Sockets;
 use crate::transport::tls::Tls;
 use crate::transport::wire::{Request, RequestEnvelope, Response};
-use crate::transport::{self, CloseReason, PATIENCE};
+use crate::transport::{self, CloseReason, REQUEST_TIMEOUT};
 
 /// The maximum size of a message, in bytes.
 const MAX_SIZE: usize = 64;
 const LABEL: &[u8] = b"EXPORTER-overlay-dp-session";
 
-/// The server's answer to the client's instance.
+/// The server's response to the client's instance.
 #[derive(Debug, Serialize, Deserialize)]
-enum Answer {
+enum SessionResponse {
     /// The server's own instance.
     Keyed(u64),
     /// Another machine with the client's certificate was there first.
@@ -52,17 +52,17 @@ pub struct Handshakes {
 }
 
 impl Handshakes {
-    /// Does the client's side. Returns an error if this host is a clone.
+    /// Runs a handshake as the client. Returns an error if this host is a clone.
     pub(super) async fn initiate(self: Arc<Self>, target: Target) -> Result<(), DuplicateHost> {
-        match timeout(PATIENCE, self.exchange(target)).await {
-            Ok(Ok(Answer::Duplicate)) => return Err(DuplicateHost),
+        match timeout(REQUEST_TIMEOUT, self.exchange(target)).await {
+            Ok(Ok(SessionResponse::Duplicate)) => return Err(DuplicateHost),
             Ok(Err(error)) => tracing::debug!(?target, %error, "no session"),
-            Ok(Ok(Answer::Keyed(_))) | Err(_) => {}
+            Ok(Ok(SessionResponse::Keyed(_))) | Err(_) => {}
         }
         Ok(())
     }
 
-    async fn exchange(&self, target: Target) -> Result<Answer, StreamError> {
+    async fn exchange(&self, target: Target) -> Result<SessionResponse, StreamError> {
         let (connection, called) = match target {
             Target::Host(host) => {
                 let (config, addr) = (self.tls.session_client(), quic::member_addr(host));
@@ -79,14 +79,14 @@ impl Handshakes {
                 Some(remote),
             ),
         };
-        let answer = self.get_session(&connection, called).await;
+        let response = self.get_session(&connection, called).await;
         if let (Some(remote), Some(ConnectionError::ApplicationClosed(close))) =
             (called, connection.close_reason())
             && close.error_code == CloseReason::NotAMember.code()
         {
             self.check_membership(remote).await?;
         }
-        answer
+        response
     }
 
     async fn connect_to_relay(
@@ -94,7 +94,7 @@ impl Handshakes {
         config: ClientConfig,
         remote: Remote,
     ) -> Result<Connection, StreamError> {
-        let endpoint = self.sockets.strangers();
+        let endpoint = self.sockets.unauthenticated();
         let endpoint = endpoint.ok_or(StreamError::Protocol("this host has shut down"))?;
         Ok(transport::connect(&endpoint, config, quic::addr_of(remote), MANAGER_NAME)?.await?)
     }
@@ -118,15 +118,15 @@ impl Handshakes {
         &self,
         connection: &Connection,
         called: Option<Remote>,
-    ) -> Result<Answer, StreamError> {
+    ) -> Result<SessionResponse, StreamError> {
         let host = self
             .authorized_peer(connection)
             .ok_or(StreamError::Protocol("it is no member"))?;
         let format = transport::format(connection);
-        let (mut out, mut inward) = connection.open_bi().await?;
+        let (mut out, mut recv) = connection.open_bi().await?;
         send(&mut out, format, &self.paths.instance, MAX_SIZE).await?;
-        let answer = receive(&mut inward, format, MAX_SIZE).await?;
-        if let Answer::Keyed(instance) = answer {
+        let response = receive(&mut recv, format, MAX_SIZE).await?;
+        if let SessionResponse::Keyed(instance) = response {
             let keying = keying(connection, instance)?;
             let keyed =
                 |paths: &mut overlay_path::Paths, now| paths.keyed(host, &keying, called, now);
@@ -134,35 +134,35 @@ impl Handshakes {
                 tracing::debug!(%host, "its clone has answered");
             }
         }
-        CloseReason::Done.say(connection);
-        Ok(answer)
+        CloseReason::Done.close(connection);
+        Ok(response)
     }
 
-    /// Does the server's side.
+    /// Serves a handshake that another host has started.
     pub fn accepted(self: &Arc<Self>, connection: Connection) {
         let Some(host) = self.authorized_peer(&connection) else {
             self.refusals.non_members.increment();
-            return CloseReason::NotAMember.say(&connection);
+            return CloseReason::NotAMember.close(&connection);
         };
-        let served = self.clone();
+        let this = self.clone();
         self.tasks.spawn(async move {
-            if let Ok(Err(error)) = timeout(PATIENCE, served.serve(host, &connection)).await {
+            if let Ok(Err(error)) = timeout(REQUEST_TIMEOUT, this.serve(host, &connection)).await {
                 tracing::debug!(%host, %error, "no session");
             }
-            CloseReason::Done.say(&connection);
+            CloseReason::Done.close(&connection);
         });
     }
 
     async fn serve(&self, host: HostId, connection: &Connection) -> Result<(), StreamError> {
         let format = transport::format(connection);
-        let (mut out, mut inward) = connection.accept_bi().await?;
-        let keying = keying(connection, receive(&mut inward, format, MAX_SIZE).await?)?;
+        let (mut out, mut recv) = connection.accept_bi().await?;
+        let keying = keying(connection, receive(&mut recv, format, MAX_SIZE).await?)?;
         let keyed = |paths: &mut overlay_path::Paths, now| paths.keyed(host, &keying, None, now);
-        let answer = match self.paths.change(keyed) {
-            Ok(()) => Answer::Keyed(self.paths.instance),
-            Err(DuplicateHost) => Answer::Duplicate,
+        let response = match self.paths.change(keyed) {
+            Ok(()) => SessionResponse::Keyed(self.paths.instance),
+            Err(DuplicateHost) => SessionResponse::Duplicate,
         };
-        send(&mut out, format, &answer, MAX_SIZE).await?;
+        send(&mut out, format, &response, MAX_SIZE).await?;
         connection.closed().await;
         Ok(())
     }
@@ -199,9 +199,9 @@ fn keying(connection: &Connection, instance: u64) -> Result<Keying, StreamError>
     })
 }
 
-/// Parses the bytes as a server's answer, and as a TCP stream.
+/// Parses the bytes as a server's response, and as a TCP stream.
 pub fn parse_for_fuzzer(bytes: &[u8]) {
-    let _ = decode::<Answer>(Format::LATEST, bytes);
+    let _ = decode::<SessionResponse>(Format::LATEST, bytes);
     let mut bytes = bytes.to_vec();
     let mut frames = streams::framing::Frames::new(&mut bytes);
     frames.by_ref().for_each(drop);

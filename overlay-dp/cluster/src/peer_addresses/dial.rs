@@ -37,7 +37,7 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Creates the part from those that it uses.
+    /// Creates a dialer that connects from `sockets`.
     pub fn new(
         addresses: &Arc<AddressBook>,
         replica: &Arc<Replica>,
@@ -87,7 +87,7 @@ impl Dialer {
             }
             match timeout(pause, attempts.join_next()).await {
                 Ok(Some(Ok(Ok(connection)))) => {
-                    self.note_address(host, connection.remote_address().ip());
+                    self.record_address(host, connection.remote_address().ip());
                     return Ok(connection);
                 }
                 Ok(Some(Ok(Err(error)))) => failure = Some(error),
@@ -97,8 +97,8 @@ impl Dialer {
         }
     }
 
-    /// Notes where a host has shown its certificate, to this host or to a manager.
-    pub fn note_address(&self, host: HostId, ip: IpAddr) {
+    /// Records where a host has shown its certificate, to this host or to a manager.
+    pub fn record_address(&self, host: HostId, ip: IpAddr) {
         let manager = self
             .replica
             .state(|state| Some(state.host(host).filter(|it| it.manager)?.vtep));

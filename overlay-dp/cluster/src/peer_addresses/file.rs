@@ -30,15 +30,15 @@ impl SavedPeers {
         if !resumes {
             state::remove_peers(dir);
         }
-        let mut kept = SavedPeers::load(dir)?;
-        let before = kept.clone();
+        let mut saved = SavedPeers::load(dir)?;
+        let before = saved.clone();
         let name = manager.filter(|manager| literal(manager).is_none());
-        kept.join_name = name.map(str::to_owned).or(kept.join_name);
-        kept.join_addr = manager.map(str::to_owned).or(kept.join_addr);
-        if kept != before {
-            kept.save(dir)?;
+        saved.join_name = name.map(str::to_owned).or(saved.join_name);
+        saved.join_addr = manager.map(str::to_owned).or(saved.join_addr);
+        if saved != before {
+            saved.save(dir)?;
         }
-        Ok(kept)
+        Ok(saved)
     }
 
     fn load(dir: &Path) -> Result<SavedPeers, Error> {

@@ -34,7 +34,7 @@ use crate::transport::framing::{StreamError, receive_within, send};
 use crate::transport::sockets::Sockets;
 use crate::transport::stream_kind::OFFER_ADDRESS;
 use crate::transport::tls::Tls;
-use crate::transport::{self, CloseReason, PATIENCE};
+use crate::transport::{self, CloseReason, REQUEST_TIMEOUT};
 
 /// Maximum size of a message, in bytes.
 const MAX_SIZE: usize = 64;
@@ -126,7 +126,7 @@ impl PrivateAddresses {
                 Err(error) => {
                     tracing::debug!(%host, %error, "can't agree on addresses");
                     // The two hosts may disagree now.
-                    pause = pause.min(PATIENCE);
+                    pause = pause.min(REQUEST_TIMEOUT);
                 }
             }
             sleep(pause).await;
@@ -135,10 +135,10 @@ impl PrivateAddresses {
     }
 
     async fn decide(&self, gossip: &Connection, host: HostId) -> Result<Outcome, StreamError> {
-        let (mut out, mut inward) = gossip.open_bi().await?;
+        let (mut out, mut recv) = gossip.open_bi().await?;
         out.write_all(&[OFFER_ADDRESS]).await?;
         let (own, format) = (self.offer_for(host), transport::format(gossip));
-        let theirs: Offer = receive_within(&mut inward, format, MAX_SIZE, PATIENCE).await?;
+        let theirs: Offer = receive_within(&mut recv, format, MAX_SIZE, REQUEST_TIMEOUT).await?;
         let may_pair = own.may_pair_with(theirs);
         if may_pair
             && self
@@ -157,7 +157,7 @@ impl PrivateAddresses {
         }
         send(&mut out, format, &false, MAX_SIZE).await?;
         // If its agent has just died, its data path still uses what it has.
-        receive_within::<()>(&mut inward, format, MAX_SIZE, PATIENCE).await?;
+        receive_within::<()>(&mut recv, format, MAX_SIZE, REQUEST_TIMEOUT).await?;
         self.use_advertised(host);
         Ok(if may_pair {
             Outcome::Failed
@@ -171,10 +171,10 @@ impl PrivateAddresses {
         &self,
         host: HostId,
         format: Format,
-        (mut out, mut inward): (SendStream, RecvStream),
+        (mut out, mut recv): (SendStream, RecvStream),
     ) -> Result<(), StreamError> {
         send(&mut out, format, &self.offer_for(host), MAX_SIZE).await?;
-        if !receive_within::<bool>(&mut inward, format, MAX_SIZE, PATIENCE).await? {
+        if !receive_within::<bool>(&mut recv, format, MAX_SIZE, REQUEST_TIMEOUT).await? {
             self.use_advertised(host);
             send(&mut out, format, &(), MAX_SIZE).await?;
         }
@@ -191,10 +191,10 @@ impl PrivateAddresses {
         let addr = SocketAddr::new(ip, port);
         let proof =
             transport::connect(&socket, self.tls.path_client(), addr, &host_name(host))?.await?;
-        let (mut out, mut inward) = proof.open_bi().await?;
+        let (mut out, mut recv) = proof.open_bi().await?;
         let format = transport::format(&proof);
         send(&mut out, format, &(own, ip), MAX_SIZE).await?;
-        receive_within::<()>(&mut inward, format, MAX_SIZE, PATIENCE).await?;
+        receive_within::<()>(&mut recv, format, MAX_SIZE, REQUEST_TIMEOUT).await?;
         Ok(proof)
     }
 
@@ -203,11 +203,11 @@ impl PrivateAddresses {
         let host = transport::peer(&proof).filter(|host| self.replica.is_peer(*host));
         let Some(host) = host else {
             self.refusals.non_members.increment();
-            return CloseReason::NotAMember.say(&proof);
+            return CloseReason::NotAMember.close(&proof);
         };
-        let served = self.clone();
+        let this = self.clone();
         self.tasks.spawn(async move {
-            match timeout(PROOF_TIMEOUT, served.check(host, &proof)).await {
+            match timeout(PROOF_TIMEOUT, this.check(host, &proof)).await {
                 Ok(Ok(in_use)) => hold(&proof, in_use).await,
                 Ok(Err(error)) => tracing::debug!(%host, %error, "its private address is refused"),
                 Err(_) => {}
@@ -216,10 +216,10 @@ impl PrivateAddresses {
     }
 
     async fn check(&self, host: HostId, proof: &Connection) -> Result<InUse, StreamError> {
-        let (mut out, mut inward) = proof.accept_bi().await?;
+        let (mut out, mut recv) = proof.accept_bi().await?;
         let format = transport::format(proof);
         let (theirs, called): (Offer, IpAddr) =
-            receive_within(&mut inward, format, MAX_SIZE, PATIENCE).await?;
+            receive_within(&mut recv, format, MAX_SIZE, REQUEST_TIMEOUT).await?;
         let own = self.offer_for(host);
         let is_untranslated = proof.remote_address().ip() == theirs.local && called == own.local;
         if !is_untranslated || !own.may_pair_with(theirs) || host > self.me {
@@ -284,7 +284,7 @@ impl PrivateAddresses {
 async fn hold(proof: &Connection, mut in_use: InUse) {
     tokio::select! {
         _ = proof.closed() => {}
-        _ = in_use.changed() => CloseReason::Done.say(proof),
+        _ = in_use.changed() => CloseReason::Done.close(proof),
     }
 }
 

@@ -26,7 +26,7 @@ use crate::transport::resolve::resolve_for;
 use crate::transport::sockets::Sockets;
 use crate::transport::tls::Tls;
 use crate::transport::wire::{Request, RequestEnvelope, Response};
-use crate::transport::{self, PATIENCE};
+use crate::transport::{self, REQUEST_TIMEOUT};
 
 /// How long a host that has started waits for the others before it trusts its stored state.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,7 +85,7 @@ impl ManagerSearch {
             if pause == BACKOFF.1 && !is_logged && !self.reaches_managers() {
                 tracing::warn!(
                     "managers are out of reach, and not found at {}: if they have moved, start with --join \
-                 and a manager's new address",
+                     and a manager's new address",
                     sources.join(" and ")
                 );
                 is_logged = true;
@@ -112,7 +112,7 @@ impl ManagerSearch {
     async fn request_state_at(self: &Arc<Self>, sources: &[String]) -> bool {
         let own = self.own.info();
         let own = [own.vtep, self.own.local()].map(|ip| SocketAddr::new(ip, own.control_port));
-        let mut asking = JoinSet::new();
+        let mut requests = JoinSet::new();
         for source in sources {
             let found = resolve_for(source, self.own.local()).await;
             let found =
@@ -123,7 +123,7 @@ impl ManagerSearch {
                 .filter(|addr| !own.contains(addr))
             {
                 let this = self.clone();
-                asking.spawn(async move {
+                requests.spawn(async move {
                     if this.raft.get().is_some() {
                         this.request_moved_managers(addr).await;
                     }
@@ -131,15 +131,15 @@ impl ManagerSearch {
                 });
             }
         }
-        asking.join_all().await.contains(&true)
+        requests.join_all().await.contains(&true)
     }
 
     /// Asks another manager where it has seen the rest.
     async fn request_moved_managers(&self, addr: SocketAddr) {
-        let answer = self.request(addr, Request::MovedManagers(Only)).await;
-        if let Ok(Response::MovedManagers(moved, _)) = answer {
+        let response = self.request(addr, Request::MovedManagers(Only)).await;
+        if let Ok(Response::MovedManagers(moved, _)) = response {
             for (host, ip) in moved {
-                self.dialer.note_address(host, ip);
+                self.dialer.record_address(host, ip);
             }
         }
     }
@@ -192,10 +192,10 @@ impl ManagerSearch {
         let connecting = self
             .sockets
             .connect(self.tls.control_client(), addr, MANAGER_NAME)?;
-        let connected = timeout(PATIENCE, connecting).await;
-        let connection = connected.map_err(|_| StreamError::Timeout(PATIENCE))??;
+        let connected = timeout(REQUEST_TIMEOUT, connecting).await;
+        let connection = connected.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
         if let Some(host) = transport::peer(&connection) {
-            self.dialer.note_address(host, addr.ip());
+            self.dialer.record_address(host, addr.ip());
         }
         let request = RequestEnvelope::new(self.replica.state_id(), request);
         exchange_on(&connection, &request).await

@@ -70,7 +70,7 @@ pub struct ForeignAgents {
 }
 
 impl ForeignAgents {
-    /// Creates the part from those that it uses.
+    /// Starts without sightings.
     pub fn new(
         me: HostId,
         tasks: &Arc<Tasks>,

@@ -1,7 +1,7 @@
 //! Asks all hosts what they know and use.
 //!
 //! Each query has a connection of its own to the gossip port. First all hosts are asked for a
-//! [`Witness`](overlay_core::cluster_state::Witness), which is small. Then each state that the asking host lacks is fetched once.
+//! witness, which is small. Then each state that the asking host lacks is fetched once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ use crate::peer_addresses::AddressBook;
 use crate::transport::framing::{StreamError, receive, send};
 use crate::transport::sockets::Sockets;
 use crate::transport::tls::Tls;
-use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE};
+use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, REQUEST_TIMEOUT};
 
 /// How long a host has to accept a connection, unless gossip says that it is alive.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -120,12 +120,12 @@ impl Surveyor {
         };
         let claims = claims.iter().map(|it| (it.from.host, it.from.addr));
         let mut targets: BTreeSet<_> = addresses(machine.state()).chain(claims).collect();
-        let mut asked = BTreeSet::new();
+        let mut queried = BTreeSet::new();
         while !targets.is_empty() {
-            asked.extend(targets.iter().copied());
-            let answered = self.ask_all(targets, &mut findings).await;
+            queried.extend(targets.iter().copied());
+            let responders = self.query_all(targets, &mut findings).await;
             targets = BTreeSet::new();
-            for (host, addr) in answered {
+            for (host, addr) in responders {
                 let fetched = self.fetch(machine, &mut findings, host, addr, trust(host));
                 if let Some(copy) = fetched.await {
                     targets.extend(addresses(&copy.state));
@@ -133,29 +133,29 @@ impl Surveyor {
                 }
             }
             let witnesses = &findings.survey.witnesses;
-            targets.retain(|it| !asked.contains(it) && !witnesses.contains_key(&it.0));
+            targets.retain(|it| !queried.contains(it) && !witnesses.contains_key(&it.0));
         }
         findings
     }
 
     /// Collects the hosts' witnesses. Returns the hosts that have answered.
-    async fn ask_all(
+    async fn query_all(
         &self,
         targets: BTreeSet<(HostId, SocketAddr)>,
         findings: &mut Findings,
     ) -> BTreeMap<HostId, SocketAddr> {
         let (mut targets, mut queries) = (targets.into_iter(), JoinSet::new());
-        let mut answered = BTreeMap::new();
+        let mut responders = BTreeMap::new();
         loop {
             for (host, addr) in targets.by_ref().take(CONCURRENCY - queries.len()) {
                 let (this, query) = (self.clone(), Query { with_state: false });
-                queries.spawn(async move { (host, addr, this.ask(host, addr, query).await) });
+                queries.spawn(async move { (host, addr, this.query(host, addr, query).await) });
             }
             match queries.join_next().await {
-                None => return answered,
-                Some(Ok((host, addr, Ok(answer)))) => {
-                    findings.survey.witnesses.insert(host, answer.witness);
-                    answered.insert(host, addr);
+                None => return responders,
+                Some(Ok((host, addr, Ok(response)))) => {
+                    findings.survey.witnesses.insert(host, response.witness);
+                    responders.insert(host, addr);
                 }
                 Some(Ok((host, _, Err(error)))) if is_too_old(&error) => {
                     findings.too_old.insert(host);
@@ -182,13 +182,13 @@ impl Surveyor {
         if is_known || !is_signed && trust == Trust::Signature {
             return None;
         }
-        let answer = self
-            .ask(host, addr, Query { with_state: true })
+        let response = self
+            .query(host, addr, Query { with_state: true })
             .await
             .ok()?;
-        // The host's state may have changed since its first answer.
-        let (id, state) = (answer.witness.state, answer.state?);
-        findings.survey.witnesses.insert(host, answer.witness);
+        // The host's state may have changed since its first response.
+        let (id, state) = (response.witness.state, response.state?);
+        findings.survey.witnesses.insert(host, response.witness);
         let trust = if machine.has_signed(id) && trust != Trust::Operator {
             Trust::Signature
         } else {
@@ -197,7 +197,7 @@ impl Surveyor {
         Some(StateCopy { state, id, trust }).filter(|copy| machine.believes(copy))
     }
 
-    async fn ask(
+    async fn query(
         &self,
         host: HostId,
         addr: SocketAddr,
@@ -221,21 +221,21 @@ impl Surveyor {
             None => transport::connect(&self.socket, client, addr, &name)?,
         };
         let limit = match query.with_state || self.alive.contains(&host) {
-            true => PATIENCE,
+            true => REQUEST_TIMEOUT,
             false => CONNECT_TIMEOUT,
         };
         let connected = timeout(limit, connecting).await;
         let connection = connected.map_err(|_| StreamError::Timeout(limit))??;
         let exchange = async {
             let format = transport::format(&connection);
-            let (mut out, mut inward) = connection.open_bi().await?;
+            let (mut out, mut recv) = connection.open_bi().await?;
             send(&mut out, format, &query, MAX_MESSAGE).await?;
             let _ = out.finish();
-            receive(&mut inward, format, MAX_FROM_MANAGER).await
+            receive(&mut recv, format, MAX_FROM_MANAGER).await
         };
-        let answer = timeout(QUERY_TIMEOUT, exchange).await;
-        CloseReason::Done.say(&connection);
-        answer.map_err(|_| StreamError::Timeout(QUERY_TIMEOUT))?
+        let response = timeout(QUERY_TIMEOUT, exchange).await;
+        CloseReason::Done.close(&connection);
+        response.map_err(|_| StreamError::Timeout(QUERY_TIMEOUT))?
     }
 }
 

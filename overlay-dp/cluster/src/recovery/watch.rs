@@ -39,7 +39,7 @@ impl Recovery {
                 is_open = !table.prune(&raft).is_empty() || !logged.is_empty();
             }
             tokio::select! {
-                () = table.noted.notified() => {}
+                () = table.recorded.notified() => {}
                 () = sleep(pause), if is_open => {}
                 // This host may have been promoted.
                 _ = changed.changed(), if !is_open => {}

@@ -14,9 +14,9 @@ use crate::state::replica::Replica;
 use crate::tasks::Tasks;
 use crate::transport::framing::{StreamError, receive_within, send};
 use crate::transport::tls::Tls;
-use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, PATIENCE};
+use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, REQUEST_TIMEOUT};
 
-/// Time limit for a query and its answer.
+/// Time limit for a query and its response.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a host that has just started checks whether it knows all its endpoints.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -44,7 +44,7 @@ pub struct SurveyResponder {
 }
 
 impl SurveyResponder {
-    /// Creates the part from those that it uses.
+    /// Creates a responder with all slots free.
     pub fn new(
         tasks: &Arc<Tasks>,
         refusals: &Arc<Refusals>,
@@ -67,31 +67,31 @@ impl SurveyResponder {
             && !transport::is_manager(&connection)
         {
             self.refusals.non_members.increment();
-            return CloseReason::NotAMember.say(&connection);
+            return CloseReason::NotAMember.close(&connection);
         }
-        let served = self.clone();
+        let this = self.clone();
         self.tasks.spawn(async move {
-            let answer = async {
-                if let Ok(Err(error)) = timeout(QUERY_TIMEOUT, served.serve(&connection)).await {
+            let response = async {
+                if let Ok(Err(error)) = timeout(QUERY_TIMEOUT, this.serve(&connection)).await {
                     tracing::debug!(from = %connection.remote_address(), %error, "survey");
                 }
             };
-            served.tls.while_trusted(&connection, answer).await;
-            CloseReason::Done.say(&connection);
+            this.tls.while_trusted(&connection, response).await;
+            CloseReason::Done.close(&connection);
         });
     }
 
     async fn serve(&self, connection: &Connection) -> Result<(), StreamError> {
         let format = transport::format(connection);
-        let (mut out, mut inward) = connection.accept_bi().await?;
-        let query: Query = receive_within(&mut inward, format, MAX_MESSAGE, PATIENCE).await?;
+        let (mut out, mut recv) = connection.accept_bi().await?;
+        let query: Query = receive_within(&mut recv, format, MAX_MESSAGE, REQUEST_TIMEOUT).await?;
         // Workers wait for a slot, so that they can neither exhaust the memory nor delay a manager.
         let _slot = match transport::is_manager(connection) {
             true => None,
             false => self.surveys.acquire().await.ok(),
         };
-        let answer = self.respond(query).await;
-        send(&mut out, format, &answer, MAX_FROM_MANAGER).await?;
+        let response = self.respond(query).await;
+        send(&mut out, format, &response, MAX_FROM_MANAGER).await?;
         let _ = out.finish();
         // Closing the connection discards what the other side hasn't read yet.
         let _ = out.stopped().await;

@@ -32,7 +32,7 @@ impl Announcer {
             } else if known == own {
                 tracing::warn!(
                     "another machine announces itself as this host: one of them has a copy of the other's state \
-                 directory; run 'overlay-dp detach' on the copy, and join it with a token"
+                     directory; run 'overlay-dp detach' on the copy, and join it with a token"
                 );
             }
             while let Some(info) = self.replica.unannounced_info() {

@@ -48,7 +48,7 @@ impl Certificate {
     /// Gets a new key and certificate, and saves them before they are used. Existing connections stay
     /// open.
     pub async fn renew(&self) -> Result<(), Error> {
-        // A manager has the CA's key, so it needs no answer from any other.
+        // A manager has the CA's key, so it needs no response from any other.
         let authority = self.raft.get().and_then(|raft| {
             raft.read(|state| {
                 let me = state.state().host(self.me);

@@ -102,10 +102,10 @@ pub async fn receive_within<T: DeserializeOwned>(
     stream: &mut RecvStream,
     format: Format,
     limit: usize,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<T, StreamError> {
-    let received = timeout(patience, receive(stream, format, limit)).await;
-    received.map_err(|_| StreamError::Timeout(patience))?
+    let received = timeout(time_limit, receive(stream, format, limit)).await;
+    received.map_err(|_| StreamError::Timeout(time_limit))?
 }
 
 /// Sends a frame from overlay-gossip, preceded by its 32-bit length.

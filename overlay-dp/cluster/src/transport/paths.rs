@@ -1,4 +1,4 @@
-//! Carries traffic to hosts that are known by their path addresses. overlay-path chooses the ways,
+//! Carries traffic to hosts that are known by their path addresses. overlay-path chooses the paths,
 //! and this module does the I/O.
 //!
 //! ```text
@@ -31,9 +31,9 @@ use tokio::sync::{Notify, mpsc};
 pub use counters::{PathCounter, PathCounters};
 
 /// How many events may wait for the prober. Further ones are dropped.
-const EVENTS: usize = 1024;
+const MAX_EVENTS: usize = 1024;
 /// How long the path to a removed host is kept.
-const FAREWELL: Duration = Duration::from_secs(1);
+const LINGER: Duration = Duration::from_secs(1);
 
 /// Takes the ESP packets that arrive.
 pub trait EspReceiver: Send {
@@ -48,7 +48,7 @@ pub trait EspReceiver: Send {
 pub enum PathEvent {
     /// A host has returned a probe.
     ProbeReply(HostId, Vec<u8>),
-    /// A host is reached in another way.
+    /// The path to a host has changed.
     Changed(HostId),
 }
 
@@ -76,7 +76,7 @@ struct Receivers {
     /// QUIC from hosts with a session, or from relays.
     members: Arc<quic::Inbox>,
     /// Any other QUIC. It has its own queue, so that junk can't displace that of members.
-    strangers: Arc<quic::Inbox>,
+    unauthenticated: Arc<quic::Inbox>,
     esp: Mutex<Option<Box<dyn EspReceiver>>>,
     events: Mutex<Option<mpsc::Sender<PathEvent>>>,
 }
@@ -112,7 +112,7 @@ impl PathLayer {
 
     /// Receives the events from now on.
     pub fn events(&self) -> mpsc::Receiver<PathEvent> {
-        let (sender, receiver) = mpsc::channel(EVENTS);
+        let (sender, receiver) = mpsc::channel(MAX_EVENTS);
         *self.receivers.events.lock() = Some(sender);
         receiver
     }
@@ -158,7 +158,7 @@ impl PathLayer {
         &self.counters
     }
 
-    /// Asks for a path. Returns whether QUIC to that host has a way to go yet.
+    /// Requests a path. Returns true if QUIC packets can be sent to that host already.
     pub(crate) fn want(&self, host: HostId) -> bool {
         self.change(|paths, now| {
             paths.want(host, now);
@@ -170,7 +170,7 @@ impl PathLayer {
     pub(crate) fn remove_soon(self: &Arc<Self>, host: HostId) {
         let layer = self.clone();
         tokio::spawn(async move {
-            tokio::time::sleep(FAREWELL).await;
+            tokio::time::sleep(LINGER).await;
             layer.change(|paths, _| paths.remove(host));
         });
     }

@@ -11,31 +11,31 @@ use super::wire::{RequestEnvelope, Response};
 use super::{CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE};
 use crate::transport;
 
-/// How long to wait for an answer before trying the next manager, unless this one still sends QUIC
+/// How long to wait for a response before trying the next manager, unless this one still sends QUIC
 /// packets.
-const ANSWER: Duration = Duration::from_secs(2);
-/// Time limit for an answer. A dead host is noticed earlier, see [`while_alive`].
-const SLOWEST: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for a response. A dead host is noticed earlier, see [`while_alive`].
+const MAX_WAIT: Duration = Duration::from_secs(20);
 
-/// Sends the only request of a connection, and closes it after the answer.
+/// Sends the only request of a connection, and closes it after the response.
 pub async fn exchange_on(
     connection: &Connection,
-    ask: &RequestEnvelope,
+    envelope: &RequestEnvelope,
 ) -> Result<Response, StreamError> {
     let exchange = async {
         let format = transport::format(connection);
-        let (mut out, mut inward) = connection.open_bi().await?;
-        send(&mut out, format, ask, MAX_MESSAGE).await?;
+        let (mut out, mut recv) = connection.open_bi().await?;
+        send(&mut out, format, envelope, MAX_MESSAGE).await?;
         let _ = out.finish();
-        receive(&mut inward, format, MAX_FROM_MANAGER).await
+        receive(&mut recv, format, MAX_FROM_MANAGER).await
     };
     let mut pulse = Pulse::of(connection);
-    let answer = while_alive(ANSWER, || pulse.beats(), exchange).await;
-    CloseReason::Done.say(connection);
-    answer?
+    let response = while_alive(RESPONSE_TIMEOUT, || pulse.beats(), exchange).await;
+    CloseReason::Done.close(connection);
+    response?
 }
 
-/// Tells a slow host from a dead one: QUIC still acknowledges packets while an answer takes long.
+/// Tells a slow host from a dead one: QUIC still acknowledges packets while a response takes long.
 pub struct Pulse {
     connection: Connection,
     heard: u64,
@@ -56,20 +56,20 @@ impl Pulse {
     }
 }
 
-/// Waits for `job`. Each time `turn` has passed, it gives up unless `lives` returns true. Never
-/// waits longer than [`SLOWEST`].
+/// Waits for `job`. Each time `interval` has passed, it gives up unless `is_alive` returns true. Never
+/// waits longer than [`MAX_WAIT`].
 pub async fn while_alive<T>(
-    turn: Duration,
-    mut lives: impl FnMut() -> bool,
+    interval: Duration,
+    mut is_alive: impl FnMut() -> bool,
     job: impl Future<Output = T>,
 ) -> Result<T, StreamError> {
     let begun = Instant::now();
     let mut job = pin!(job);
     loop {
-        if let Ok(done) = timeout(turn, &mut job).await {
+        if let Ok(done) = timeout(interval, &mut job).await {
             return Ok(done);
         }
-        if begun.elapsed() + turn > SLOWEST || !lives() {
+        if begun.elapsed() + interval > MAX_WAIT || !is_alive() {
             return Err(StreamError::Timeout(begun.elapsed()));
         }
     }

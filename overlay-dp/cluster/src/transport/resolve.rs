@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::PATIENCE;
+use super::REQUEST_TIMEOUT;
 use crate::api::CONTROL_PORT;
 use crate::error::Error;
 
@@ -50,13 +50,13 @@ async fn resolve_one(addr: &str) -> Result<Vec<SocketAddr>, Error> {
     let thread = std::thread::Builder::new().name("resolve".to_owned());
     let spawned = thread.spawn(move || drop(sender.send(with_port.to_socket_addrs())));
     spawned.map_err(|e| failed(addr, e))?;
-    match timeout(PATIENCE, found).await {
+    match timeout(REQUEST_TIMEOUT, found).await {
         Ok(Ok(found)) => Ok(found.map_err(|e| failed(addr, e))?.collect()),
         _ => Err(failed(addr, "no answer from the resolver")),
     }
 }
 
-/// Those of them that a socket on `own` can reach. There is at least one.
+/// Same as [`resolve`], for the addresses that a socket on `own` can reach. There is at least one.
 pub async fn resolve_for(addr: &str, own: IpAddr) -> Result<Vec<SocketAddr>, Error> {
     let mut found = resolve(addr).await?;
     found.retain(|addr| addr.is_ipv4() == own.is_ipv4());

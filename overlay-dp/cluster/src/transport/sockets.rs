@@ -73,8 +73,8 @@ impl Sockets {
     }
 
     /// The endpoint from which relays are reached without a session.
-    pub fn strangers(&self) -> Option<Endpoint> {
-        self.endpoints.lock().strangers.clone()
+    pub fn unauthenticated(&self) -> Option<Endpoint> {
+        self.endpoints.lock().unauthenticated.clone()
     }
 
     /// Serves a gossip socket in place of the previous one, which is returned.
@@ -120,11 +120,11 @@ impl Sockets {
         if sockets.members.is_none() {
             let failed = |error: std::io::Error| Error::Crypto(error.to_string());
             let members = self.paths.member_endpoint().map_err(failed)?;
-            let strangers = self.paths.stranger_endpoint().map_err(failed)?;
-            for endpoint in [&members, &strangers] {
+            let unauthenticated = self.paths.unauthenticated_endpoint().map_err(failed)?;
+            for endpoint in [&members, &unauthenticated] {
                 self.accept(endpoint.clone(), false);
             }
-            (sockets.members, sockets.strangers) = (Some(members), Some(strangers));
+            (sockets.members, sockets.unauthenticated) = (Some(members), Some(unauthenticated));
         }
         sockets.is_relay = is_relay;
         sockets.certify(&identity)
@@ -167,11 +167,11 @@ impl Sockets {
 struct Endpoints {
     gossip: Option<Endpoint>,
     control: Option<Endpoint>,
-    /// For other hosts at their path addresses. This and `strangers` come with NAT traversal.
+    /// For other hosts at their path addresses. This and `unauthenticated` come with NAT traversal.
     members: Option<Endpoint>,
     /// For relays, and for those who call this one.
-    strangers: Option<Endpoint>,
-    /// Whether `strangers` accepts connections.
+    unauthenticated: Option<Endpoint>,
+    /// Whether `unauthenticated` accepts connections.
     is_relay: bool,
 }
 
@@ -188,9 +188,9 @@ impl Endpoints {
             let crypto = identity.server(ON_PATHS, false)?;
             members.set_server_config(Some(transport::gossip_server(crypto)));
         }
-        if let Some(strangers) = &self.strangers {
+        if let Some(unauthenticated) = &self.unauthenticated {
             let config = transport::control_server(identity.server(AT_RELAYS, true)?);
-            strangers.set_server_config(self.is_relay.then_some(config));
+            unauthenticated.set_server_config(self.is_relay.then_some(config));
         }
         Ok(())
     }
@@ -206,7 +206,7 @@ impl Endpoints {
             close(self.gossip),
             close(self.control),
             close(self.members),
-            close(self.strangers)
+            close(self.unauthenticated)
         );
     }
 }

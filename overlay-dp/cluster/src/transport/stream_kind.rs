@@ -3,8 +3,8 @@
 /// The host that opens the stream follows the other.
 pub const FOLLOW: u8 = 0;
 /// The host that opens the stream asks a manager that it doesn't know for the cluster state.
-pub const ASK: u8 = 1;
-/// The opener's agent has a question for the other host's.
-pub const ASK_PEER: u8 = 2;
+pub const STATE_REQUEST: u8 = 1;
+/// The opener's agent has a request for the other host's.
+pub const AGENT_REQUEST: u8 = 2;
 /// The host that opens the stream decides which addresses the two use with each other.
 pub const OFFER_ADDRESS: u8 = 3;

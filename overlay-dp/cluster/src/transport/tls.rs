@@ -56,8 +56,8 @@ impl Tls {
     }
 
     /// Reads this host's certificate, key and CAs.
-    pub fn identity<R>(&self, look: impl FnOnce(&Identity) -> R) -> R {
-        look(&self.configs.lock().identity)
+    pub fn identity<R>(&self, read: impl FnOnce(&Identity) -> R) -> R {
+        read(&self.configs.lock().identity)
     }
 
     /// The settings for gossip connections.
@@ -122,7 +122,7 @@ impl Tls {
     pub async fn while_trusted(&self, connection: &Connection, job: impl Future<Output = ()>) {
         tokio::select! {
             biased;
-            () = self.distrusted(connection) => CloseReason::Done.say(connection),
+            () = self.distrusted(connection) => CloseReason::Done.close(connection),
             () = job => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Requests to managers over the control port, and their answers. See [`super::framing`] for the
+//! Requests to managers over the control port, and their responses. See [`super::framing`] for the
 //! framing and its limits.
 
 use std::net::{IpAddr, SocketAddr};
@@ -19,13 +19,13 @@ use crate::identity::token::Secret;
 /// A request with its metadata. Each stream carries one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RequestEnvelope {
-    /// The cluster state that the sender has. The answer brings it up to date.
+    /// The cluster state that the sender has. The response brings it up to date.
     pub have: StateId,
     pub request: Request,
     /// Identifies a request that changes something, so that it isn't carried out twice.
     #[serde(default, with = "Hint::<7>")]
     pub id: Option<RequestId>,
-    /// The request may have been sent before, to this manager or to another one, and the answer was
+    /// The request may have been sent before, to this manager or to another one, and the response was
     /// lost.
     #[serde(default, with = "Hint::<7>")]
     pub again: bool,
@@ -143,7 +143,7 @@ pub enum Request {
         network: String,
         deny: bool,
     },
-    /// Same as [`Request::Join`], from a host of the former CA, which keeps its identity. The answer
+    /// Same as [`Request::Join`], from a host of the former CA, which keeps its identity. The response
     /// is [`Response::Renewed`].
     Rejoin {
         secret: Secret,
@@ -192,7 +192,7 @@ impl Request {
     }
 }
 
-/// A manager's answer to a [`Request`].
+/// A manager's response to a [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Response {
     Joined {

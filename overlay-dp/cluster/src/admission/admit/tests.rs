@@ -50,7 +50,7 @@ async fn a_large_cluster_waits_until_all_hosts_have_room_for_it() {
     }
     let heard = |n, format: Format| {
         let id = HostId(n as u64);
-        parts.members.releases.heard(id, format, format.release());
+        parts.members.releases.record(id, format, format.release());
     };
     (2..=MAX_FIRST_HOSTS).for_each(|n| heard(n, Format::LATEST));
     heard(7, Format::FIRST);

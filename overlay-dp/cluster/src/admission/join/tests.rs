@@ -24,8 +24,8 @@ async fn a_join_that_may_have_taken_effect_is_repeated() {
         for _ in 0..2 {
             let connection = socket.accept().await.unwrap().await.unwrap();
             let format = transport::format(&connection);
-            let (mut out, mut inward) = connection.accept_bi().await.unwrap();
-            let ask: RequestEnvelope = receive(&mut inward, format, MAX_MESSAGE).await.unwrap();
+            let (mut out, mut recv) = connection.accept_bi().await.unwrap();
+            let ask: RequestEnvelope = receive(&mut recv, format, MAX_MESSAGE).await.unwrap();
             assert!(matches!(ask.request, Request::Join { .. }));
             send(&mut out, format, &Response::Unknown, MAX_MESSAGE)
                 .await

@@ -47,8 +47,8 @@ impl PathLayer {
             }
             Ok(Received::Handshake) => {
                 let from = quic::addr_of(link.remote);
-                let refused =
-                    payloads.filter(|it| !self.receivers.strangers.push(from, link.local, it));
+                let refused = payloads
+                    .filter(|it| !self.receivers.unauthenticated.push(from, link.local, it));
                 self.counters.add(PathCounter::NotTaken, refused.count());
             }
             Ok(Received::Local { from, channel, way }) if channel != Channel::Esp => {

@@ -47,13 +47,13 @@ pub fn addr_of(remote: Remote) -> SocketAddr {
 /// The inverse of [`addr_of`].
 fn remote_at(addr: SocketAddr) -> Remote {
     match addr.ip().to_canonical() {
-        IpAddr::V6(ip) if !is_real(addr) => Remote::Stream(StreamId(ip.to_bits() as u64)),
+        IpAddr::V6(ip) if !is_socket_address(addr) => Remote::Stream(StreamId(ip.to_bits() as u64)),
         ip => Remote::Udp(SocketAddr::new(ip, addr.port())),
     }
 }
 
 /// Whether an address is none of those that only stand for a host or a connection.
-pub fn is_real(addr: SocketAddr) -> bool {
+pub fn is_socket_address(addr: SocketAddr) -> bool {
     !is_path_addr(addr.ip())
 }
 
@@ -109,9 +109,9 @@ impl PathLayer {
     }
 
     /// An endpoint for those without a session, at [`addr_of`].
-    pub(crate) fn stranger_endpoint(self: &Arc<Self>) -> io::Result<Endpoint> {
+    pub(crate) fn unauthenticated_endpoint(self: &Arc<Self>) -> io::Result<Endpoint> {
         let layer = Arc::downgrade(self);
-        endpoint(self.receivers.strangers.clone(), move |transmit| {
+        endpoint(self.receivers.unauthenticated.clone(), move |transmit| {
             let link = Link {
                 remote: remote_at(transmit.destination),
                 local: transmit.src_ip,

@@ -28,14 +28,14 @@ use super::udp::bind_any;
 use crate::identity::pki::MANAGER_NAME;
 use crate::refusals::Refusals;
 use crate::tasks::Tasks;
-use crate::transport::PATIENCE;
+use crate::transport::REQUEST_TIMEOUT;
 use crate::transport::tls::Tls;
 use framing::Outbox;
 
 pub use tunnel::Tunnel;
 
 /// The number of connections that no member has used yet. Beyond that, one of them is closed.
-const MAX_STRANGERS: usize = 128;
+const MAX_UNAUTHENTICATED: usize = 128;
 /// The number of connections of one member. Beyond that, its oldest is closed.
 const MAX_PER_HOST: usize = 8;
 /// A connection is closed if no member has used it for this long. A join takes less.
@@ -70,7 +70,7 @@ impl Streams {
         handle.is_some_and(|handle| handle.outbox.push(channel, all, stride))
     }
 
-    /// Notes that a member has sent an authentic message on a connection.
+    /// Records that a member has sent an authentic message on a connection.
     pub(super) fn used_by(&self, id: StreamId, host: HostId) {
         let mut all = self.0.lock();
         let Some(entry) = all.get_mut(&id) else {
@@ -93,18 +93,18 @@ impl Streams {
         self.0.lock().values().for_each(Entry::close);
     }
 
-    /// Adds a connection. Returns whether it has displaced a stranger's: the oldest of the address
-    /// that has the most, so that one address can't keep others out.
+    /// Adds a connection. Returns true if it has displaced an unauthenticated one: the oldest of the
+    /// address that has the most, so that one address can't keep others out.
     fn add(&self, id: StreamId, client: Option<IpAddr>) -> (Arc<Handle>, bool) {
         let mut all = self.0.lock();
-        let mut strangers: BTreeMap<IpAddr, Vec<StreamId>> = BTreeMap::new();
+        let mut unauthenticated: BTreeMap<IpAddr, Vec<StreamId>> = BTreeMap::new();
         for (id, entry) in all.iter().filter(|(_, entry)| entry.host.is_none()) {
             if let Some(ip) = entry.client {
-                strangers.entry(ip).or_default().push(*id);
+                unauthenticated.entry(ip).or_default().push(*id);
             }
         }
-        let is_full = strangers.values().map(Vec::len).sum::<usize>() >= MAX_STRANGERS;
-        let most = strangers
+        let is_full = unauthenticated.values().map(Vec::len).sum::<usize>() >= MAX_UNAUTHENTICATED;
+        let most = unauthenticated
             .values()
             .max_by_key(|ids| (ids.len(), std::cmp::Reverse(ids[0])));
         let displaced = most.filter(|_| is_full).and_then(|ids| all.remove(&ids[0]));
@@ -186,7 +186,7 @@ impl RelayStreams {
     ) {
         let layer = &self.paths;
         let serve = async {
-            let stream = timeout(PATIENCE, opened).await??;
+            let stream = timeout(REQUEST_TIMEOUT, opened).await??;
             layer.change(|paths, now| paths.stream_opened(id, now));
             framing::exchange(stream, &handle.outbox, |frames| {
                 for datagram in frames {

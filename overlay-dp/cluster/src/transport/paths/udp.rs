@@ -127,7 +127,9 @@ impl Socket {
                     remote: Remote::Udp(from),
                     local: meta.dst_ip.map(|ip| ip.to_canonical()),
                 };
-                if let Some(datagrams) = buffer.get_mut(..meta.len).filter(|_| quic::is_real(from))
+                if let Some(datagrams) = buffer
+                    .get_mut(..meta.len)
+                    .filter(|_| quic::is_socket_address(from))
                 {
                     layer.dispatch(link, datagrams, meta.stride);
                 }

@@ -31,10 +31,10 @@ fn serve(runtime: &Runtime, identity: &Identity, after: Duration) -> SocketAddr 
     let addr = socket.local_addr().unwrap();
     runtime.spawn(async move {
         let connection = socket.accept().await.unwrap().await.unwrap();
-        let (mut out, mut inward) = connection.accept_bi().await.unwrap();
+        let (mut out, mut recv) = connection.accept_bi().await.unwrap();
         let format = transport::format(&connection);
         assert_eq!(format, Format::LATEST);
-        let _ask: RequestEnvelope = receive(&mut inward, format, MAX_MESSAGE).await.unwrap();
+        let _ask: RequestEnvelope = receive(&mut recv, format, MAX_MESSAGE).await.unwrap();
         sleep(after).await;
         send(&mut out, format, &Response::NoQuorum, MAX_MESSAGE)
             .await
@@ -59,18 +59,22 @@ async fn a_slow_manager_is_waited_for_and_a_dead_one_is_not() {
         overlay_core::cluster_state::Version::default(),
         Request::ClusterState,
     );
-    let addr = serve(&runtime, &identity, 2 * ANSWER);
+    let addr = serve(&runtime, &identity, 2 * RESPONSE_TIMEOUT);
     let answer = exchange_on(&call(&identity, addr).await, &ask).await;
     assert!(matches!(answer, Ok(Response::NoQuorum)), "{answer:?}");
 
-    let addr = serve(&runtime, &identity, 10 * ANSWER);
+    let addr = serve(&runtime, &identity, 10 * RESPONSE_TIMEOUT);
     let connection = call(&identity, addr).await;
     let (answer, began) = tokio::join!(exchange_on(&connection, &ask), async {
-        sleep(ANSWER / 2).await;
+        sleep(RESPONSE_TIMEOUT / 2).await;
         // Its sockets disappear without closing the connection.
         runtime.shutdown_background();
         Instant::now()
     });
     assert!(matches!(answer, Err(StreamError::Timeout(_))), "{answer:?}");
-    assert!(began.elapsed() < 2 * ANSWER, "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() < 2 * RESPONSE_TIMEOUT,
+        "{:?}",
+        began.elapsed()
+    );
 }
