@@ -6,7 +6,7 @@ use overlay_common::layout::FdbKey;
 use overlay_core::model::{MacAddr, Vni};
 use overlay_core::tables::{Origin, StaticEntry, Tables};
 
-use crate::datapath::SharedTables;
+use crate::datapath::Datapath;
 use crate::local::{Change, LocalState, Saved};
 use crate::ports::Ports;
 use crate::underlay::Underlay;
@@ -18,7 +18,7 @@ pub struct Statics<'a> {
     /// Finds the entry's VTEP.
     pub underlay: &'a mut Underlay,
     /// Has the entry.
-    pub tables: &'a SharedTables,
+    pub datapath: &'a Datapath,
 }
 
 impl Statics<'_> {
@@ -48,12 +48,12 @@ impl Statics<'_> {
         }
         drop(endpoints);
         let before = local.static_entry(vni, mac).cloned();
-        self.tables.write().static_add(entry.clone())?;
-        self.underlay.find_next_hop(vtep).await;
+        self.datapath.add_static(entry.clone())?;
+        self.underlay.find_next_hop(vtep, self.datapath).await;
         if let Some(before) = &before {
             self.underlay.forget_if_unknown(before.vtep);
         }
-        let row = static_row(&self.tables.read(), &entry);
+        let row = static_row(&self.datapath.tables().read(), &entry);
         Ok((row, before, self.ports.save(vec![Change::Static(entry)])))
     }
 
@@ -65,8 +65,8 @@ impl Statics<'_> {
         let Some(entry) = self.ports.state().static_entry(vni, mac) else {
             bail!("no static entry for {mac} on that network: see 'overlay-dp fdb show'");
         };
-        let row = static_row(&self.tables.read(), entry);
-        self.tables.write().static_remove(vni, mac);
+        let row = static_row(&self.datapath.tables().read(), entry);
+        self.datapath.remove_static(vni, mac);
         self.underlay.forget_if_unknown(entry.vtep);
         Ok((row, self.ports.save(vec![Change::StaticGone(vni, mac)])))
     }
@@ -83,14 +83,14 @@ impl Statics<'_> {
     pub async fn load(self) {
         let mut vteps = Vec::new();
         for entry in self.ports.state().statics() {
-            match self.tables.write().static_add(entry.clone()) {
+            match self.datapath.add_static(entry.clone()) {
                 Ok(()) => vteps.push(entry.vtep),
                 Err(error) => {
                     tracing::warn!(mac = %entry.mac, %error, "can't restore a static entry");
                 }
             }
         }
-        self.underlay.load_hosts(vteps).await;
+        self.underlay.load_hosts(vteps, self.datapath).await;
     }
 }
 

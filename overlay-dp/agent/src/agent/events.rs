@@ -61,7 +61,10 @@ impl Agent {
     pub(super) async fn on_tick(&mut self) {
         let sends_in_clear = self.parts.sends_in_clear();
         let parts = &mut self.parts;
-        parts.underlay.on_tick(sends_in_clear).await;
+        parts
+            .underlay
+            .on_tick(sends_in_clear, &parts.datapath)
+            .await;
         parts.egress.retry().await;
         parts.remote.retry();
         let running = parts.datapath.on_tick(parts.underlay.uplink());

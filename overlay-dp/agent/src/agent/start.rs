@@ -196,7 +196,7 @@ async fn take_over(
     steps.done("hooks");
 
     for network in cluster.networks() {
-        datapath.tables().write().network_add(network);
+        datapath.add_network(network);
     }
     let addresses = Addresses::load(cluster.clone(), &instance.state_dir(), is_member)?;
     let ports = Ports::new(store, &options, (cluster, &addresses), &host, &datapath);

@@ -5,6 +5,7 @@ mod dns_queue;
 mod proof;
 mod setup;
 mod slow;
+mod tables;
 mod takeover;
 mod test_run;
 mod underlay;
@@ -16,7 +17,6 @@ mod xsk_thread;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -27,9 +27,7 @@ use overlay_common::counters::DropReason;
 use overlay_common::layout::Config;
 use overlay_common::monitor::Report;
 use overlay_core::model::Endpoint;
-use overlay_core::tables::Tables;
 use overlay_host::{HostEvent, PuntPair, Uplink};
-use parking_lot::RwLock;
 
 pub use dns_queue::{DnsQueue, DnsReply, DnsRequest, count};
 use proof::Proof;
@@ -39,6 +37,7 @@ pub use proof::{Evidence, XdpLoss};
 use setup::Plan;
 pub use setup::{Prepared, crypt_link, crypt_queues, prepare};
 pub use slow::SlowThread;
+pub use tables::SharedTables;
 pub use takeover::POLL_INTERVAL as TAKEOVER_POLL_INTERVAL;
 use takeover::Takeover;
 pub use test_run::{Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult};
@@ -49,10 +48,6 @@ pub use view::View;
 
 use crate::local::ContainerPort;
 use crate::options::Options;
-
-/// The forwarding tables. Only the event loop writes them, and [`Datapath::flush`] copies the
-/// changes to the BPF maps.
-pub type SharedTables = Arc<RwLock<Tables>>;
 
 /// The ends of the punt link and of the crypt link.
 pub const LINKS: [&str; 4] = [
@@ -302,11 +297,11 @@ impl Datapath {
         match event {
             Event::NetworkAdded(network) => {
                 tracing::info!(network = %network.name, vni = %network.vni, subnet = %network.subnet, "network added");
-                self.tables.write().network_add(network.clone());
+                self.add_network(network.clone());
             }
             Event::NetworkRemoved(network) => {
                 tracing::info!(network = %network.name, "network removed");
-                self.tables.write().network_remove(network.vni);
+                self.remove_network(network.vni);
             }
             _ => {}
         }

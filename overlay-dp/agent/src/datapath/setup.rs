@@ -13,11 +13,11 @@ use overlay_core::tables::{LocalVtep, Tables};
 use overlay_host::offload::{self, Offload};
 use overlay_host::{Netlink, PuntPair, Uplink};
 use overlay_xsk::{Xsk, XskConfig};
-use parking_lot::RwLock;
 
 use super::dns_queue::DnsQueue;
 use super::proof::{self, Card, Proof};
 use super::slow::SlowThread;
+use super::tables::{SharedTables, TablesLock};
 use crate::options::Options;
 
 /// The ends of the punt link. The agent's socket is on the far one.
@@ -87,7 +87,7 @@ pub struct Prepared {
     /// The BPF programs and maps.
     pub bpf: Bpf,
     /// The forwarding tables.
-    pub tables: Arc<RwLock<Tables>>,
+    pub tables: SharedTables,
     /// The slow path, which has yet to begin.
     pub slow: SlowThread,
     /// Containers' DNS queries, which the slow path queues here.
@@ -153,7 +153,7 @@ pub async fn prepare(
         mtu: inner_mtu,
         redirects: options.is_in_kubernetes(),
     };
-    let tables = Arc::new(RwLock::new(Tables::new(local)?));
+    let tables = Arc::new(TablesLock::new(Tables::new(local)?));
     let dns = Arc::new(DnsQueue::new()?);
     let slow = SlowThread::start(xsk, Arc::clone(&tables), Arc::clone(&dns), options.flood)?;
     let config = Config {

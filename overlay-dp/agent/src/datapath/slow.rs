@@ -18,12 +18,13 @@ use overlay_common::layout::NeighbourKey;
 use overlay_common::monitor::Report;
 use overlay_common::wire::Mac;
 use overlay_core::slowpath::{DnsClient, FloodLimit, LEARNING, MdbEntry, Output, SlowPath};
-use overlay_core::tables::{MapUpdate, Tables};
+use overlay_core::tables::MapUpdate;
 use overlay_xsk::{Tx, Xsk};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::dns_queue::{DnsQueue, DnsReply, count};
+use super::tables::SharedTables;
 use super::xsk_thread::{Worker, XskThread};
 
 /// Number of frames that are handled while the tables stay locked.
@@ -85,7 +86,7 @@ impl SlowThread {
     /// Returns an error if the kernel provides no thread or file descriptor.
     pub fn start(
         xsk: Xsk,
-        tables: Arc<RwLock<Tables>>,
+        tables: SharedTables,
         dns: Arc<DnsQueue>,
         flood: FloodLimit,
     ) -> Result<SlowThread> {
@@ -206,7 +207,7 @@ impl SlowThread {
 struct SlowWorker {
     /// Is closed by [`SlowThread::begin`].
     held: Option<mpsc::Receiver<()>>,
-    tables: Arc<RwLock<Tables>>,
+    tables: SharedTables,
     shared: Arc<Shared>,
     slow: SlowPath,
     begin: Instant,

@@ -87,7 +87,7 @@ impl Policies {
     pub fn enforce_saved(&mut self, datapath: &mut Datapath) {
         if let Some((Batch { networks, waiters }, _)) = self.saving.take() {
             for (vni, policies) in networks {
-                self.install(vni, policies);
+                self.install(vni, policies, datapath);
             }
             datapath.flush();
             drop(waiters);
@@ -106,9 +106,9 @@ impl Policies {
     }
 
     /// Enforces all desired policies at once. At the start, they come from the saved state.
-    pub fn load(&self, desired: &Desired) {
+    pub fn load(&self, desired: &Desired, datapath: &Datapath) {
         for (vni, policies) in &desired.policies {
-            self.install(*vni, policies.clone());
+            self.install(*vni, policies.clone(), datapath);
         }
     }
 
@@ -171,9 +171,9 @@ impl Policies {
         batches.any(|batch| batch.networks.contains_key(&vni))
     }
 
-    fn install(&self, vni: Vni, policies: NetPolicies) {
+    fn install(&self, vni: Vni, policies: NetPolicies, datapath: &Datapath) {
         let current = self.cluster.state(|state| state.network(vni).cloned());
-        let mut tables = self.tables.write();
+        let tables = self.tables.read();
         // The state is ahead of the events. A network that is about to be removed keeps its policies
         // until its containers are detached, and that event queues them again.
         let is_outdated = tables
@@ -183,7 +183,8 @@ impl Policies {
         if !is_outdated && tables.policies_of(vni) != wanted {
             let (count, deny) = (policies.policies.len(), policies.deny);
             tracing::info!(%vni, count, deny, "policies of a network");
-            tables.policies_set(vni, policies);
+            drop(tables);
+            datapath.set_policies(vni, policies);
         }
     }
 }

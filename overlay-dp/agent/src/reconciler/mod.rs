@@ -71,7 +71,7 @@ impl Components {
         Statics {
             ports: &mut self.ports,
             underlay: &mut self.underlay,
-            tables: self.datapath.tables(),
+            datapath: &self.datapath,
         }
     }
 
@@ -107,7 +107,7 @@ impl Reconciler {
             this.version = state.version();
             this.update(&mut desired, state, parts, &this.triggers)
         });
-        parts.policies.load(&desired);
+        parts.policies.load(&desired, &parts.datapath);
         this.apply_pod_rules(parts);
         deltas.policies.clear();
         deltas.routers.clear();
@@ -162,7 +162,7 @@ impl Reconciler {
             self.revision += 1;
             parts.egress.on_pods(&pods);
             let rules = pods.into_iter().map(|(ifindex, pod)| (ifindex, pod.rules));
-            parts.datapath.tables().write().pods_set(rules.collect());
+            parts.datapath.set_pod_rules(rules.collect());
         }
     }
 
@@ -215,7 +215,7 @@ impl Reconciler {
     pub async fn repair(&mut self, restored: &[ContainerPort], parts: &mut Components) {
         self.triggers.insert(Trigger::All);
         self.run(parts).await;
-        parts.services.repair(&self.desired);
+        parts.services.repair(&self.desired, &parts.datapath);
         parts.policies.repair(&self.desired);
         self.restore_all(parts).await;
         for port in restored {
@@ -234,7 +234,7 @@ impl Reconciler {
         let mut triggers = std::mem::take(&mut self.triggers);
         triggers.extend(Trigger::of_update(&update));
         triggers.append(&mut parts.ports.take_triggers());
-        while let Some((vni, name)) = parts.datapath.tables().write().poll_service() {
+        while let Some((vni, name)) = parts.datapath.next_changed_service() {
             triggers.insert(Trigger::Backends(vni, name));
         }
         if triggers.is_empty() && !is_new {
@@ -285,12 +285,12 @@ async fn apply(deltas: &Deltas, parts: &mut Components) {
         }
     }
     for delta in &deltas.services {
-        parts.services.on_service(delta);
+        parts.services.on_service(delta, &parts.datapath);
         parts.dns.on_service(delta);
         parts.egress.on_service(delta, parts.ports.state());
     }
     for delta in &deltas.swarm_vips {
-        parts.services.on_swarm_vips(delta);
+        parts.services.on_swarm_vips(delta, &parts.datapath);
     }
     for delta in &deltas.routers {
         parts.dns.on_router(delta);

@@ -11,7 +11,7 @@ use overlay_core::tables::VipRow;
 
 use health::Checks;
 
-use crate::datapath::SharedTables;
+use crate::datapath::{Datapath, SharedTables};
 use crate::desired::{Delta, Desired, Port, Service, SwarmVips, Vip};
 use crate::report::Report;
 
@@ -39,7 +39,11 @@ impl Services {
     }
 
     /// Applies the change of a service.
-    pub fn on_service(&self, Delta { key, before, after }: &Delta<String, Service>) {
+    pub fn on_service(
+        &self,
+        Delta { key, before, after }: &Delta<String, Service>,
+        datapath: &Datapath,
+    ) {
         let [before, after] = [before, after].map(|service| {
             let service = service.as_ref()?;
             Some((service.vni, service.vip.as_ref()?))
@@ -48,26 +52,30 @@ impl Services {
             return;
         }
         if let Some((vni, vip)) = before {
-            self.remove_vip(vni, key, vip);
+            remove_vip(vni, key, vip, datapath);
         }
         if let Some((vni, vip)) = after {
-            self.add_vip(vni, key, vip);
+            add_vip(vni, key, vip, datapath);
         }
     }
 
     /// Applies the change of the VIPs that Swarm's tasks announce in a network.
-    pub fn on_swarm_vips(&self, Delta { key, before, after }: &Delta<Vni, SwarmVips>) {
+    pub fn on_swarm_vips(
+        &self,
+        Delta { key, before, after }: &Delta<Vni, SwarmVips>,
+        datapath: &Datapath,
+    ) {
         let lacks = |vips: &Option<SwarmVips>, name: &str, vip: &Vip| {
             vips.as_ref().and_then(|vips| vips.get(name)) != Some(vip)
         };
         for (name, vip) in before.iter().flatten() {
             if lacks(after, name, vip) {
-                self.remove_vip(*key, name, vip);
+                remove_vip(*key, name, vip, datapath);
             }
         }
         for (name, vip) in after.iter().flatten() {
             if lacks(before, name, vip) {
-                self.add_vip(*key, name, vip);
+                add_vip(*key, name, vip, datapath);
             }
         }
     }
@@ -88,13 +96,13 @@ impl Services {
     }
 
     /// Corrects what [`Services::check`] finds.
-    pub fn repair(&self, desired: &Desired) {
+    pub fn repair(&self, desired: &Desired, datapath: &Datapath) {
         let (surplus, missing) = self.differences(desired);
         for ((vni, name), vip) in &surplus {
-            self.remove_vip(*vni, name, vip);
+            remove_vip(*vni, name, vip, datapath);
         }
         for ((vni, name), vip) in &missing {
-            self.add_vip(*vni, name, vip);
+            add_vip(*vni, name, vip, datapath);
         }
     }
 
@@ -119,21 +127,16 @@ impl Services {
         }
         (surplus, missing)
     }
+}
 
-    fn add_vip(&self, vni: Vni, name: &str, vip: &Vip) {
-        tracing::info!(service = %name, %vni, vip = ?vip.ips, "service has a VIP");
-        let added = self
-            .tables
-            .write()
-            .service_set(vni, name, vip.mac, &vip.ips);
-        if let Err(error) = added {
-            tracing::error!(service = %name, %error, "service VIP rejected");
-        }
+fn add_vip(vni: Vni, name: &str, vip: &Vip, datapath: &Datapath) {
+    tracing::info!(service = %name, %vni, vip = ?vip.ips, "service has a VIP");
+    if let Err(error) = datapath.set_vip(vni, name, vip.mac, &vip.ips) {
+        tracing::error!(service = %name, %error, "service VIP rejected");
     }
+}
 
-    fn remove_vip(&self, vni: Vni, name: &str, vip: &Vip) {
-        tracing::info!(service = %name, "service no longer has a VIP");
-        // Only addresses can be rejected.
-        let _ = self.tables.write().service_set(vni, name, vip.mac, &[]);
-    }
+fn remove_vip(vni: Vni, name: &str, vip: &Vip, datapath: &Datapath) {
+    tracing::info!(service = %name, "service no longer has a VIP");
+    datapath.remove_vip(vni, name, vip.mac);
 }

@@ -19,9 +19,9 @@ const DETECTION_TIME: Duration = Duration::from_secs(3);
 impl Underlay {
     /// Fills the tables with the hosts that are known at the start. `others` are further VTEPs that
     /// the tables have.
-    pub async fn load_hosts(&mut self, mut others: Vec<IpAddr>) {
+    pub async fn load_hosts(&mut self, mut others: Vec<IpAddr>, datapath: &Datapath) {
         for member in self.cluster.members().into_iter().filter(|it| !it.me) {
-            if self.insert_vtep(member.host.vtep) {
+            if self.insert_vtep(member.host.vtep, datapath) {
                 others.push(member.host.vtep);
             }
             self.members.insert(member.host.id, member.host);
@@ -29,7 +29,7 @@ impl Underlay {
         others.sort_unstable();
         others.dedup();
         // All at once, so that the kernel is asked only once about a route that many VTEPs share.
-        self.resolve(others).await;
+        self.resolve(others, datapath).await;
     }
 
     /// Handles an event of the cluster.
@@ -52,12 +52,12 @@ impl Underlay {
             Event::MemberUnreachable(id) => {
                 if let Some(vtep) = self.vtep_of(*id) {
                     let now = self.started.elapsed();
-                    self.tables.write().host_unreachable(vtep, now);
+                    datapath.mark_unreachable(vtep, now);
                 }
             }
             Event::MemberResynced { host, vni } => {
                 if let Some(vtep) = self.vtep_of(*host) {
-                    self.tables.write().host_resynced(vtep, *vni);
+                    datapath.finish_resync(vtep, *vni);
                     // On a flapping link, its endpoints may be back while it still counts as dead.
                     // Without a new verdict, nothing would withdraw them again.
                     if self.down_since.contains_key(host) {
@@ -70,7 +70,7 @@ impl Underlay {
                 tracing::info!(host = %self.name_of(*id), "host left");
                 self.down_since.remove(id);
                 if let Some(host) = self.members.remove(id) {
-                    self.remove_vtep(host.vtep);
+                    self.remove_vtep(host.vtep, datapath);
                 }
             }
             Event::HostsChanged => {
@@ -86,12 +86,12 @@ impl Underlay {
             }
             Event::EndpointDown { host, endpoint } => {
                 if let Some(vtep) = self.vtep_of(*host) {
-                    self.tables.write().endpoint_down(vtep, endpoint);
+                    datapath.remove_endpoint(vtep, endpoint);
                 }
             }
             Event::Groups { host, vni, groups } => {
                 if let Some(vtep) = self.vtep_of(*host) {
-                    self.tables.write().groups_set(vtep, *vni, groups);
+                    datapath.set_groups(vtep, *vni, groups);
                 }
             }
             Event::NetworkAdded(_)
@@ -123,13 +123,13 @@ impl Underlay {
         };
         let gone = gone(&self.tables.read());
         for vni in gone {
-            self.tables.write().network_remove(vni);
+            datapath.remove_network(vni);
         }
         let mut announced = HashSet::new();
         for network in networks {
             let endpoints = self.cluster.endpoints(network.vni).into_iter();
             announced.extend(endpoints.map(|(host, endpoint)| (host, network.vni, endpoint.mac)));
-            self.tables.write().network_add(network);
+            datapath.add_network(network);
         }
         let members = self.cluster.members().into_iter();
         let hosts: HashMap<IpAddr, Host> = members
@@ -152,11 +152,11 @@ impl Underlay {
         };
         let surplus = surplus(&self.tables.read());
         for vtep in surplus {
-            self.remove_vtep(vtep);
+            self.remove_vtep(vtep, datapath);
         }
         self.next_hops.mark_all();
         for (vtep, host) in hosts {
-            self.add_vtep(vtep).await;
+            self.add_vtep(vtep, datapath).await;
             self.members.insert(host.id, host.clone());
             self.reload_endpoints(&host, datapath);
         }
@@ -199,15 +199,15 @@ impl Underlay {
 
     async fn on_host_up(&mut self, host: &Host, datapath: &mut Datapath) {
         tracing::info!(host = %host.name, vtep = %host.vtep, "host up");
-        self.add_vtep(host.vtep).await;
+        self.add_vtep(host.vtep, datapath).await;
         self.prober.trust(host.vtep);
         let old = self.members.insert(host.id, host.clone());
         if let Some(old) = old.filter(|old| old.vtep != host.vtep) {
-            self.remove_vtep(old.vtep);
+            self.remove_vtep(old.vtep, datapath);
             self.reload_endpoints(host, datapath);
             // Another host may have taken over the old address while this one was down.
             if let Some(heir) = self.host_at(old.vtep).cloned() {
-                self.add_vtep(heir.vtep).await;
+                self.add_vtep(heir.vtep, datapath).await;
                 self.reload_endpoints(&heir, datapath);
             }
         }
@@ -217,23 +217,23 @@ impl Underlay {
         }
     }
 
-    async fn add_vtep(&mut self, vtep: IpAddr) {
-        if self.insert_vtep(vtep) {
-            self.find_next_hop(vtep).await;
+    async fn add_vtep(&mut self, vtep: IpAddr, datapath: &Datapath) {
+        if self.insert_vtep(vtep, datapath) {
+            self.find_next_hop(vtep, datapath).await;
         }
     }
 
     /// Adds a host's VTEP to the tables. Returns false if they reject it.
-    fn insert_vtep(&mut self, vtep: IpAddr) -> bool {
-        let taken = self.tables.write().vtep_add(vtep);
+    fn insert_vtep(&mut self, vtep: IpAddr, datapath: &Datapath) -> bool {
+        let taken = datapath.add_vtep(vtep);
         if let Err(error) = &taken {
             tracing::warn!(%vtep, %error, "VTEP rejected");
         }
         taken.is_ok()
     }
 
-    fn remove_vtep(&mut self, vtep: IpAddr) {
-        self.tables.write().vtep_remove(vtep);
+    fn remove_vtep(&mut self, vtep: IpAddr, datapath: &Datapath) {
+        datapath.remove_vtep(vtep);
         self.forget_if_unknown(vtep);
     }
 
@@ -248,8 +248,7 @@ impl Underlay {
             }
             for (owner, groups) in self.cluster.groups(network.vni) {
                 if owner == host.id {
-                    let mut tables = self.tables.write();
-                    tables.groups_set(host.vtep, network.vni, &groups);
+                    datapath.set_groups(host.vtep, network.vni, &groups);
                 }
             }
         }

@@ -149,7 +149,7 @@ impl Underlay {
             Due::Lookup => {
                 let marked = self.next_hops.take_marked();
                 self.check_uplink(datapath).await;
-                self.resolve(marked).await;
+                self.resolve(marked, datapath).await;
                 self.hook_interfaces(datapath);
             }
             Due::Renewal => {
@@ -158,7 +158,7 @@ impl Underlay {
             }
             Due::Probes => {
                 for (vtep, report) in self.prober.news() {
-                    self.on_probe(vtep, &report).await;
+                    self.on_probe(vtep, &report, datapath).await;
                 }
             }
         }
@@ -178,13 +178,11 @@ impl Underlay {
 
     /// Does the periodic work. `sends_in_clear` says whether this host has a port or a static entry
     /// in a network that isn't encrypted.
-    pub async fn on_tick(&mut self, sends_in_clear: bool) {
+    pub async fn on_tick(&mut self, sends_in_clear: bool, datapath: &Datapath) {
         self.warn_of_ipsec(sends_in_clear);
         self.warn_of_cleartext();
         self.retain_answering_hosts();
-        self.tables
-            .write()
-            .expire_unreachable(self.started.elapsed());
+        datapath.expire_unreachable(self.started.elapsed());
         self.lans.invalidate();
         let filters = self.host.has_ingress_filters(self.uplink.ifindex).await;
         self.has_ingress_filters = filters.unwrap_or(false);
@@ -194,11 +192,11 @@ impl Underlay {
     }
 
     /// Sets a VTEP's next hop in the tables. Looks it up now if the VTEP is new.
-    pub async fn find_next_hop(&mut self, vtep: IpAddr) {
+    pub async fn find_next_hop(&mut self, vtep: IpAddr, datapath: &Datapath) {
         match self.next_hops.next_hop(vtep) {
             // The tables may have lost it in the meantime.
-            Some(next_hop) => self.set_next_hop(vtep, Some(next_hop)),
-            None => self.resolve(vec![vtep]).await,
+            Some(next_hop) => self.set_next_hop(vtep, Some(next_hop), datapath),
+            None => self.resolve(vec![vtep], datapath).await,
         }
     }
 
@@ -211,7 +209,7 @@ impl Underlay {
     }
 
     /// Looks up the next hops of VTEPs now, and starts to probe VTEPs that are new.
-    async fn resolve(&mut self, vteps: Vec<IpAddr>) {
+    async fn resolve(&mut self, vteps: Vec<IpAddr>, datapath: &Datapath) {
         let outcomes = self
             .next_hops
             .resolve(&self.host, vteps, &self.uplink)
@@ -223,7 +221,7 @@ impl Underlay {
                 moved,
                 cleared,
             } = outcome;
-            self.set_next_hop(vtep, next_hop);
+            self.set_next_hop(vtep, next_hop, datapath);
             if let Some(mtu) = moved {
                 self.prober.watch(vtep, mtu);
             }
@@ -233,10 +231,8 @@ impl Underlay {
         }
     }
 
-    fn set_next_hop(&self, vtep: IpAddr, next_hop: Option<NextHop>) {
-        let mut tables = self.tables.write();
-        tables.paths_set(vtep, self.next_hops.interfaces_of(vtep));
-        tables.next_hop(vtep, next_hop);
+    fn set_next_hop(&self, vtep: IpAddr, next_hop: Option<NextHop>, datapath: &Datapath) {
+        datapath.set_route(vtep, next_hop, self.next_hops.interfaces_of(vtep));
     }
 
     /// Lets tunnels arrive on the interfaces that lead to VTEPs.
@@ -250,9 +246,9 @@ impl Underlay {
     }
 
     /// Handles a report of the prober: the path MTU, and whether the host is dead.
-    async fn on_probe(&mut self, vtep: IpAddr, report: &Report) {
+    async fn on_probe(&mut self, vtep: IpAddr, report: &Report, datapath: &Datapath) {
         let next_hop = self.next_hops.path_mtu(vtep, report.mtu);
-        self.tables.write().next_hop(vtep, next_hop);
+        datapath.set_next_hop(vtep, next_hop);
         if report.dead
             && let Some(host) = self.host_at(vtep)
         {

@@ -146,7 +146,7 @@ impl Underlay {
             mtu: self.uplink.mtu,
             ..found
         };
-        self.uplink_mtu(mtu);
+        self.uplink_mtu(mtu, datapath);
         anyhow::ensure!(
             up,
             "interface {name} has no carrier: check its cable or its other end"
@@ -185,7 +185,7 @@ impl Underlay {
 
     /// Takes over a new MTU. Containers keep theirs, and get an ICMP error for packets that are now
     /// too big.
-    fn uplink_mtu(&mut self, mtu: u32) {
+    fn uplink_mtu(&mut self, mtu: u32, datapath: &Datapath) {
         if mtu == self.uplink.mtu {
             return;
         }
@@ -193,7 +193,7 @@ impl Underlay {
         let most = self.uplink.container_mtu();
         let inner_mtu = self.options.mtu.map_or(most, |wanted| wanted.min(most));
         tracing::warn!(mtu, containers = inner_mtu, "the uplink's MTU has changed");
-        self.tables.write().set_mtu(inner_mtu);
+        datapath.set_inner_mtu(inner_mtu);
     }
 
     /// Changes this host's VTEP address.
