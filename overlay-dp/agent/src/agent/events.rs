@@ -24,7 +24,7 @@ impl Agent {
         parts.underlay.on_cluster(&event, &mut parts.datapath).await;
         parts.dns.on_cluster(&event);
         parts.encryption.on_cluster(&event, &self.cluster);
-        self.reconciler.on_cluster(&event, parts);
+        self.reconciler.on_cluster(&event);
         if event == Event::Expelled {
             self.exit = Some(Exit::Expelled);
         }

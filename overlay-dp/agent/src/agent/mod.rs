@@ -33,6 +33,8 @@ const TICK: Duration = Duration::from_secs(15);
 /// The most events of the cluster that are handled before the reconciler runs. A burst often changes
 /// the same objects many times.
 const BURST: usize = 1000;
+/// Why the agent ends when the stream of cluster events does.
+const CLUSTER_STOPPED: &str = "the control plane stopped unexpectedly";
 
 /// The servers that take requests for the agent.
 pub trait FrontEnds {
@@ -132,11 +134,8 @@ impl Agent {
                     self.on_port_request(request).await;
                 }
                 event = self.cluster_events.recv() => match event {
-                    Some(event) => {
-                        self.on_cluster(event).await;
-                        self.drain_cluster_events().await;
-                    }
-                    None => self.fail("the control plane stopped unexpectedly"),
+                    Some(event) => self.on_cluster_burst(event).await,
+                    None => self.fail(CLUSTER_STOPPED),
                 },
                 event = self.host_events.recv() => match event {
                     Some(event) => self.on_host(&event).await,
@@ -164,9 +163,20 @@ impl Agent {
         }
     }
 
-    /// Applies all changes so far.
+    /// Applies all changes so far, each after the cluster's events that belong to it.
     async fn reconcile(&mut self) {
-        self.reconciler.run(&mut self.parts).await;
+        while self.reconciler.run(&mut self.parts).await.is_err() {
+            match self.cluster_events.recv().await {
+                Some(event) => self.on_cluster_burst(event).await,
+                None => return self.fail(CLUSTER_STOPPED),
+            }
+        }
+    }
+
+    /// Handles an event of the cluster, and those queued behind it.
+    async fn on_cluster_burst(&mut self, first: Event) {
+        self.on_cluster(first).await;
+        self.drain_cluster_events().await;
     }
 
     /// Lets a request see what has happened before it was made.

@@ -6,9 +6,9 @@ use ipnetwork::IpNetwork;
 use overlay_core::backends::Health;
 use overlay_core::cluster_state::{
     ClusterState, Command, LeaseRequest, NetworkSpec, PolicySpec, Reply, Secrets, ServiceSpec,
-    StateId, StateMachine,
+    StateId, StateMachine, Version,
 };
-use overlay_core::format::Format;
+use overlay_core::format::{Format, Only};
 use overlay_core::model::{
     Endpoint, Host, HostId, Network, PortCount, Protocol, SWARM_LABEL, ServicePort,
 };
@@ -67,6 +67,20 @@ impl World {
         self.managers.state()
     }
 
+    pub fn changes_since(&self, have: Version) -> StateUpdate {
+        self.managers.since(have)
+    }
+
+    /// Takes the next step towards encryption, if the network exists and has one left.
+    pub fn advance_encryption(&mut self, name: &str) {
+        let network = self.state().network_named(name);
+        if let Some(to) = network.and_then(|it| it.encryption().next()) {
+            let (name, since) = (name.to_owned(), Only);
+            self.agree(Command::NetworkSwitch { name, to, since })
+                .unwrap();
+        }
+    }
+
     pub fn swarm_network(&mut self, name: &str) -> Network {
         let spec = NetworkSpec {
             name: name.to_owned(),
@@ -96,7 +110,7 @@ impl World {
     }
 
     /// Returns `None` if the managers refuse.
-    fn agree(&mut self, command: Command) -> Option<Reply> {
+    pub fn agree(&mut self, command: Command) -> Option<Reply> {
         self.index += 1;
         self.managers.apply(self.index, &command).ok()
     }
@@ -117,7 +131,7 @@ impl World {
         self.agree(Command::ServiceCreate { spec, from: None });
     }
 
-    fn allow_from(&mut self, name: &str, network: &str, container: &str) {
+    pub fn allow_from(&mut self, name: &str, network: &str, container: &str) {
         let spec = PolicySpec {
             unlimited: false,
             name: name.to_owned(),

@@ -136,24 +136,9 @@ impl Policies {
     /// Corrects what [`Policies::check`] finds.
     pub fn repair(&mut self, desired: &Desired) {
         for vni in self.differences(desired) {
-            self.set(vni, desired);
+            let policies = desired.policies.get(&vni).cloned().unwrap_or_default();
+            self.queued.networks.insert(vni, policies);
         }
-    }
-
-    /// Queues a network's policies again, if the tables have others.
-    pub fn repair_network(&mut self, vni: Vni, desired: &Desired) {
-        let wanted = desired.policies.get(&vni);
-        if wanted != self.tables.read().policies_of(vni) {
-            self.set(vni, desired);
-        }
-    }
-
-    /// Queues the policies that `desired` has for a network.
-    fn set(&mut self, vni: Vni, desired: &Desired) {
-        let policies = desired.policies.get(&vni).cloned();
-        self.queued
-            .networks
-            .insert(vni, policies.unwrap_or_default());
     }
 
     /// The networks whose policies differ, without a change being under way.
@@ -172,18 +157,10 @@ impl Policies {
     }
 
     fn install(&self, vni: Vni, policies: NetPolicies, datapath: &Datapath) {
-        let current = self.cluster.state(|state| state.network(vni).cloned());
-        let tables = self.tables.read();
-        // The state is ahead of the events. A network that is about to be removed keeps its policies
-        // until its containers are detached, and that event queues them again.
-        let is_outdated = tables
-            .network(vni)
-            .is_some_and(|it| Some(it) != current.as_ref());
         let wanted = Some(&policies).filter(|policies| !policies.is_empty());
-        if !is_outdated && tables.policies_of(vni) != wanted {
+        if self.tables.read().policies_of(vni) != wanted {
             let (count, deny) = (policies.policies.len(), policies.deny);
             tracing::info!(%vni, count, deny, "policies of a network");
-            drop(tables);
             datapath.set_policies(vni, policies);
         }
     }

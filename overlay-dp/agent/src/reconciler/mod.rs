@@ -2,9 +2,10 @@
 //!
 //! The reconciler fetches what has changed from the inputs' owners: the cluster state's history, the
 //! ports, and the tables. It recomputes the objects that depend on that, and hands each difference
-//! to the components that it concerns.
+//! to the components that it concerns, after the cluster's events for the same change: see [`order`].
 
 mod drift;
+mod order;
 mod restore;
 
 use std::collections::BTreeSet;
@@ -16,6 +17,7 @@ use overlay_core::model::Network;
 use overlay_host::Netlink;
 
 use drift::Drift;
+use order::EventBarrier;
 
 use crate::datapath::Datapath;
 use crate::desired::{Deltas, Desired, Inputs, Trigger};
@@ -62,8 +64,12 @@ pub struct Reconciler {
     triggers: BTreeSet<Trigger>,
     /// How often an input has changed.
     revision: u64,
+    barrier: EventBarrier,
     drift: Drift,
 }
+
+/// The cluster state is ahead of the events that the components have had. More are on their way.
+pub struct EventsPending;
 
 impl Components {
     /// The components that static entries concern.
@@ -100,6 +106,7 @@ impl Reconciler {
             version: Version::default(),
             triggers: BTreeSet::from([Trigger::All]),
             revision: 0,
+            barrier: EventBarrier::default(),
             drift: Drift::default(),
         };
         let mut desired = Desired::default();
@@ -119,18 +126,18 @@ impl Reconciler {
         this
     }
 
-    /// Handles an event of the cluster.
-    pub fn on_cluster(&self, event: &Event, parts: &mut Components) {
-        // The policies have waited for the tables to have the network.
-        if let Event::NetworkAdded(network) | Event::NetworkRemoved(network) = event {
-            parts.policies.repair_network(network.vni, &self.desired);
-        }
+    /// Records an event of the cluster that the components have handled.
+    pub fn on_cluster(&mut self, event: &Event) {
+        self.barrier.on_event(event);
     }
 
     /// Applies all changes since the last call.
-    pub async fn run(&mut self, parts: &mut Components) {
+    ///
+    /// # Errors
+    /// Stops early if events have to be handled first. No change is lost.
+    pub async fn run(&mut self, parts: &mut Components) -> Result<(), EventsPending> {
         // Applying a change may cause further ones, such as the removal of a router's port.
-        while let Some(deltas) = self.next_deltas(parts).await {
+        while let Some(deltas) = self.next_deltas(parts).await? {
             apply(&deltas, parts).await;
         }
         self.apply_pod_rules(parts);
@@ -155,6 +162,7 @@ impl Reconciler {
             let ports = (parts.ports.state(), subnets.collect());
             pods.replace_old_tables(&self.instance, ports, in_force);
         }
+        Ok(())
     }
 
     fn apply_pod_rules(&mut self, parts: &mut Components) {
@@ -214,7 +222,8 @@ impl Reconciler {
     /// are ports whose container's end has been restored.
     pub async fn repair(&mut self, restored: &[ContainerPort], parts: &mut Components) {
         self.triggers.insert(Trigger::All);
-        self.run(parts).await;
+        // If events are pending, the trigger stays for the run that follows them.
+        let _ = self.run(parts).await;
         parts.services.repair(&self.desired, &parts.datapath);
         parts.policies.repair(&self.desired);
         self.restore_all(parts).await;
@@ -228,17 +237,23 @@ impl Reconciler {
     }
 
     /// Fetches the changes of the inputs. Returns `None` if there are none.
-    async fn next_deltas(&mut self, parts: &mut Components) -> Option<Deltas> {
+    async fn next_deltas(
+        &mut self,
+        parts: &mut Components,
+    ) -> Result<Option<Deltas>, EventsPending> {
         let (state, update) = self.cluster.changes_since(self.version);
+        self.triggers.extend(Trigger::of_update(&update));
+        if !self.barrier.admits_state(&state, &self.triggers) {
+            return Err(EventsPending);
+        }
         let is_new = std::mem::replace(&mut self.version, state.version()) != state.version();
         let mut triggers = std::mem::take(&mut self.triggers);
-        triggers.extend(Trigger::of_update(&update));
         triggers.append(&mut parts.ports.take_triggers());
         while let Some((vni, name)) = parts.datapath.next_changed_service() {
             triggers.insert(Trigger::Backends(vni, name));
         }
         if triggers.is_empty() && !is_new {
-            return None;
+            return Ok(None);
         }
         self.revision += 1;
         let mut desired = std::mem::take(&mut self.desired);
@@ -246,7 +261,7 @@ impl Reconciler {
         self.desired = desired;
         drop(state);
         parts.ports.on_state(&update, &mut parts.datapath).await;
-        Some(deltas)
+        Ok(Some(deltas))
     }
 
     fn update(
