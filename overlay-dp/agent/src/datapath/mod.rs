@@ -27,6 +27,7 @@ use overlay_common::counters::DropReason;
 use overlay_common::layout::Config;
 use overlay_common::monitor::Report;
 use overlay_core::model::Endpoint;
+use overlay_core::tables::MapUpdate;
 use overlay_host::{HostEvent, PuntPair, Uplink};
 
 pub use dns_queue::{DnsQueue, DnsReply, DnsRequest, count};
@@ -141,16 +142,11 @@ impl Datapath {
 
     /// Like [`Datapath::flush`], but returns the first error. Later updates are still written.
     fn try_flush(&mut self) -> Result<()> {
-        let mut result = Ok(());
         if !self.takeover.has_maps {
-            return result;
+            return Ok(());
         }
-        loop {
-            let Some(update) = self.tables.write().poll_update() else {
-                break;
-            };
-            result = result.and(self.bpf.apply(update));
-        }
+        // The lock is released between updates, so that the slow path keeps running.
+        let result = write_maps(&mut self.bpf, || self.tables.write().poll_update());
         let mut tables = self.tables.write();
         tables.set_fdb_complete(self.bpf.is_fdb_complete());
         // Only now do the maps lead to the new MACs.
@@ -185,12 +181,10 @@ impl Datapath {
         self.flush();
         let mut tables = self.tables.write();
         tables.endpoint_up(vtep, endpoint)?;
-        while self.takeover.has_maps
-            && let Some(update) = tables.poll_update()
+        if self.takeover.has_maps
+            && let Err(error) = write_maps(&mut self.bpf, || tables.poll_update())
         {
-            if let Err(error) = self.bpf.apply(update) {
-                tracing::error!("{error:#}");
-            }
+            tracing::error!("{error:#}");
         }
         tables.set_fdb_complete(self.bpf.is_fdb_complete());
         Ok(())
@@ -336,4 +330,13 @@ impl Datapath {
         self.end_abandoned_trial(uplink);
         Ok(())
     }
+}
+
+/// Writes all updates that `next` yields, even after one has failed. Returns the first error.
+fn write_maps(bpf: &mut Bpf, mut next: impl FnMut() -> Option<MapUpdate>) -> Result<()> {
+    let mut result = Ok(());
+    while let Some(update) = next() {
+        result = result.and(bpf.apply(update));
+    }
+    result
 }
