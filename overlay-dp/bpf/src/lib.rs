@@ -29,7 +29,7 @@ use anyhow::{Context, Result, bail};
 use aya::maps::{Array, HashMap, Map, MapData, MapError, MapInfo, PerCpuArray, RingBuf, XskMap};
 use aya::{Ebpf, EbpfLoader, Pod};
 use overlay_api::instance::{LAYOUT_VERSION, maps_dir};
-use overlay_common::layout::{Config, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, names};
+use overlay_common::layout::{Config, names};
 use overlay_common::underlay::Underlay;
 
 use inspector::TableMaps;
@@ -167,27 +167,6 @@ impl Bpf {
     /// Sets the agent's AF_XDP socket, which receives punted frames.
     pub fn set_socket(&mut self, socket: &impl std::os::fd::AsRawFd) -> Result<()> {
         Ok(self.maps.xsks.set(0, socket.as_raw_fd(), 0)?)
-    }
-
-    /// The entries of the neighbour map.
-    ///
-    /// # Errors
-    /// Fails if the kernel refuses.
-    pub fn neighbours(&self) -> Result<Vec<(NeighbourKey, NeighbourEntry)>> {
-        Ok(self
-            .maps
-            .tables
-            .neighbours
-            .iter()
-            .collect::<Result<_, _>>()?)
-    }
-
-    /// The entries of the FDB map.
-    ///
-    /// # Errors
-    /// Fails if the kernel refuses.
-    pub fn fdb(&self) -> Result<Vec<(FdbKey, FdbEntry)>> {
-        Ok(self.maps.tables.fdb.iter().collect::<Result<_, _>>()?)
     }
 
     /// Whether an earlier agent has left pinned links below `pin_dir`.

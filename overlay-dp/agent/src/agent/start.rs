@@ -184,15 +184,20 @@ async fn take_over(
     if options.is_in_kubernetes() {
         copy::attach(&mut store, instance, cluster, is_member).await?;
     }
-    let known = remote.restore(&prepared.bpf, &store).await?;
+    let bpf = &mut prepared.bpf;
+    let found = bpf.take_over_filters(|ifindex| store.port_at(ifindex).is_some())?;
+    let mut maps = bpf.map_inspector()?.contents()?;
+    let known = remote.restore(&maps, &store).await;
     steps.done("endpoints");
-    let local = prepared.tables.read().local();
-    let found = takeover::filters(&mut prepared.bpf, local, &store, (cluster, &known))?;
+    if found.is_empty() {
+        let local = prepared.tables.read().local();
+        takeover::write_filters(bpf, &mut maps, local, &store, (cluster, &known))?;
+    }
     let (pods, pod_rules) = options
         .is_in_kubernetes()
         .then(|| Pods::new(&store, found))
         .unzip();
-    let datapath = Datapath::engage(prepared, &options, &uplink)?;
+    let datapath = Datapath::engage(prepared, maps, &options, &uplink)?;
     steps.done("hooks");
 
     for network in cluster.networks() {

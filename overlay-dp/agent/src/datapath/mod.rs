@@ -27,7 +27,7 @@ use overlay_common::counters::DropReason;
 use overlay_common::layout::Config;
 use overlay_common::monitor::Report;
 use overlay_core::model::Endpoint;
-use overlay_core::tables::MapUpdate;
+use overlay_core::tables::{MapContents, MapUpdate};
 use overlay_host::{HostEvent, PuntPair, Uplink};
 
 pub use dns_queue::{DnsQueue, DnsReply, DnsRequest, count};
@@ -80,16 +80,22 @@ pub struct Datapath {
 }
 
 impl Datapath {
-    /// Attaches the programs to the agent's own links and to the uplink.
+    /// Attaches the programs to the agent's own links and to the uplink. `inherited` is what the
+    /// maps contain.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses.
-    pub fn engage(mut prepared: Prepared, options: &Options, uplink: &Uplink) -> Result<Datapath> {
+    pub fn engage(
+        mut prepared: Prepared,
+        inherited: MapContents,
+        options: &Options,
+        uplink: &Uplink,
+    ) -> Result<Datapath> {
         let (hooks, plan) = setup::engage(&mut prepared, uplink)?;
         underlay::allow_route_lookups();
         // Addresses may have got other MACs while no agent was running.
-        for (address, entry) in prepared.bpf.neighbours()? {
-            prepared.tables.write().neighbour_seen(address, entry.mac);
+        for (address, entry) in &inherited.neighbours {
+            prepared.tables.write().neighbour_seen(*address, entry.mac);
         }
         Ok(Datapath {
             slow: prepared.slow,
@@ -104,7 +110,7 @@ impl Datapath {
             uplink: uplink.ifindex,
             hooked: None,
             proof: (prepared.proof, options.instance.state_dir()),
-            takeover: Takeover::new(),
+            takeover: Takeover::new(inherited),
         })
     }
 
@@ -142,7 +148,7 @@ impl Datapath {
 
     /// Like [`Datapath::flush`], but returns the first error. Later updates are still written.
     fn try_flush(&mut self) -> Result<()> {
-        if !self.takeover.has_maps {
+        if !self.takeover.has_maps() {
             return Ok(());
         }
         // The lock is released between updates, so that the slow path keeps running.
@@ -181,7 +187,7 @@ impl Datapath {
         self.flush();
         let mut tables = self.tables.write();
         tables.endpoint_up(vtep, endpoint)?;
-        if self.takeover.has_maps
+        if self.takeover.has_maps()
             && let Err(error) = write_maps(&mut self.bpf, || tables.poll_update())
         {
             tracing::error!("{error:#}");

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use overlay_core::tables::MapContents;
 
 use super::Datapath;
 
@@ -18,33 +18,34 @@ pub struct Takeover {
     started: Instant,
     /// Whether all endpoints were known at the last check.
     was_known: bool,
-    /// Whether the maps follow the tables. Until then they stay as the last agent has left them.
-    pub has_maps: bool,
+    /// What the last agent has left in the maps. Nothing writes them until they are taken over.
+    inherited: Option<MapContents>,
 }
 
 impl Takeover {
-    pub fn new() -> Takeover {
+    pub fn new(inherited: MapContents) -> Takeover {
         Takeover {
             started: Instant::now(),
             was_known: false,
-            has_maps: false,
+            inherited: Some(inherited),
         }
+    }
+
+    /// Whether the maps follow the tables.
+    pub fn has_maps(&self) -> bool {
+        self.inherited.is_none()
     }
 }
 
 impl Datapath {
     /// Makes the maps equal to the tables, follows the tables from now on, and lets the slow path
     /// begin. The tables must have all that is known: whatever else is in the maps is removed.
-    ///
-    /// # Errors
-    /// Returns an error if the maps can't be read.
-    pub fn take_over_maps(&mut self) -> Result<()> {
-        let have = self.bpf.map_inspector()?.contents()?;
-        self.tables.write().rebase_updates(&have);
-        self.takeover.has_maps = true;
+    pub fn take_over_maps(&mut self) {
+        if let Some(inherited) = self.takeover.inherited.take() {
+            self.tables.write().rebase_updates(&inherited);
+        }
         self.flush();
         self.slow.begin();
-        Ok(())
     }
 
     /// Replaces the programs of another layout once our maps have everything that the old ones

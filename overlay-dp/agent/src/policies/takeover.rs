@@ -1,21 +1,18 @@
 //! Keeps policies in force while an agent takes over from an earlier one.
 
-use std::collections::BTreeMap;
-
 use anyhow::Result;
 use overlay_api::Instance;
 use overlay_bpf::Bpf;
 use overlay_cluster::{Cluster, Event};
 use overlay_common::wire::PROTO_TCP;
-use overlay_core::rules::RuleSets;
-use overlay_core::tables::{LocalVtep, MapUpdate, Tables};
+use overlay_core::tables::{LocalVtep, MapContents, MapUpdate, Tables};
 use overlay_netfilter::conntrack::{self, Filter, Flow};
 use overlay_netfilter::nftables::Nftables;
 
 use crate::desired;
 use crate::local::{ContainerPort, LocalState, open_netns};
 
-/// Returns the rules that the last agent has given to pods, by ifindex.
+/// Writes filters to maps that have none, and records them in `maps`.
 ///
 /// Releases up to 0.2.0 leave no filters, and without one our programs drop a policed port's frames.
 /// So those of the networks' policies are written here, before the programs are attached. `remote`
@@ -23,16 +20,13 @@ use crate::local::{ContainerPort, LocalState, open_netns};
 ///
 /// # Errors
 /// Returns an error if the kernel refuses.
-pub fn filters(
+pub fn write_filters(
     bpf: &mut Bpf,
+    maps: &mut MapContents,
     host: LocalVtep,
     local: &LocalState,
     (cluster, remote): (&Cluster, &[Event]),
-) -> Result<BTreeMap<u32, RuleSets>> {
-    let found = bpf.take_over_filters(|ifindex| local.port_at(ifindex).is_some())?;
-    if !found.is_empty() {
-        return Ok(found);
-    }
+) -> Result<()> {
     let mut tables = Tables::new(host)?;
     for vni in local.networks() {
         let policies = cluster.state(|state| desired::policies(state, vni));
@@ -51,11 +45,14 @@ pub fn filters(
         let _ = tables.port_up_with(port.ifindex(), &port.endpoint, port.options());
     }
     while let Some(update) = tables.poll_update() {
-        if matches!(update, MapUpdate::SetRule(..) | MapUpdate::SetFilter(..)) {
-            bpf.apply(update)?;
+        match update {
+            MapUpdate::SetRule(key, value) => maps.rules.extend([(key, value)]),
+            MapUpdate::SetFilter(ifindex, filter) => maps.filters.extend([(ifindex, filter)]),
+            _ => continue,
         }
+        bpf.apply(update)?;
     }
-    Ok(found)
+    Ok(())
 }
 
 /// Removes the nftables tables in which releases up to 0.2.0 have the rules of pods, from these

@@ -39,7 +39,7 @@ impl Ports {
         if !gone.is_empty() {
             tracing::info!(containers = %gone.join(", "), "earlier containers are gone, as after a reboot");
         }
-        datapath.take_over_maps()?;
+        datapath.take_over_maps();
         for port in alive {
             self.take_over_port(port, datapath).await;
         }

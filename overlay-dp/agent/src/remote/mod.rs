@@ -14,11 +14,11 @@ use std::time::Duration;
 use anyhow::Result;
 use futures_util::FutureExt as _;
 use overlay_api::Instance;
-use overlay_bpf::Bpf;
 use overlay_cluster::{Announcements, Cluster, Event};
 use overlay_common::layout::{FdbEntry, FdbKey};
 use overlay_common::wire::{Ip16, ip16};
 use overlay_core::model::{Endpoint, HostId, MacAddr, Vni};
+use overlay_core::tables::MapContents;
 use tokio::time::{Instant, sleep};
 
 use journal::Journal;
@@ -57,16 +57,13 @@ impl Remote {
 
     /// Puts what the last agent knew into the view, and starts to follow the networks of `local`.
     /// Returns the events for all that is in the view.
-    ///
-    /// # Errors
-    /// Returns an error if the maps can't be read.
-    pub async fn restore(&mut self, bpf: &Bpf, local: &LocalState) -> Result<Vec<Event>> {
+    pub async fn restore(&mut self, maps: &MapContents, local: &LocalState) -> Vec<Event> {
         let cluster = self.cluster.clone();
         let subscribe = |vni| cluster.subscribe(vni);
         let _subscriptions: Vec<_> = local.networks().map(subscribe).collect();
         let saved = self.journal.read();
         self.restore_all(&saved);
-        let mut leftovers = bpf.fdb()?;
+        let mut leftovers = maps.fdb.iter().map(|(key, it)| (*key, *it)).collect();
         self.remove_explained(&mut leftovers, local);
         if leftovers.iter().any(|(_, entry)| !entry.is_unreachable()) {
             self.wait_for_hosts(&mut leftovers, local).await;
@@ -74,7 +71,7 @@ impl Remote {
             self.restore_all(&saved);
             self.remove_explained(&mut leftovers, local);
         }
-        let dead = self.inherit(&leftovers, bpf, local)?;
+        let dead = self.inherit(&leftovers, maps, local);
         let events = cluster.start_interest(local.networks().collect(), &dead);
         let hosts: BTreeSet<HostId> = events.iter().filter_map(journal::host_of).collect();
         for host in saved.keys().filter(|host| !hosts.contains(host)) {
@@ -83,7 +80,7 @@ impl Remote {
         for host in hosts {
             self.journal.rewrite(host, cluster.announcements(host));
         }
-        Ok(events)
+        events
     }
 
     /// Records an event. Call this before it changes the tables.
@@ -171,12 +168,12 @@ impl Remote {
     fn inherit(
         &self,
         leftovers: &[(FdbKey, FdbEntry)],
-        bpf: &Bpf,
+        maps: &MapContents,
         local: &LocalState,
-    ) -> Result<BTreeSet<HostId>> {
+    ) -> BTreeSet<HostId> {
         let mut dead = BTreeSet::new();
         if leftovers.is_empty() {
-            return Ok(dead);
+            return dead;
         }
         let members = self.cluster.members().into_iter();
         let hosts: HashMap<Ip16, HostId> = members
@@ -184,10 +181,9 @@ impl Remote {
             .collect();
         let own = local.ports().map(|port| port.endpoint.clone());
         let known: Vec<Endpoint> = self.endpoints(local).chain(own).collect();
-        let maps = bpf.map_inspector()?.contents()?;
         let mut found: BTreeMap<HostId, Announcements> = BTreeMap::new();
         self.cluster.state(|state| {
-            let reader = inherited::Reader::new(&maps, state, &known);
+            let reader = inherited::Reader::new(maps, state, &known);
             for (key, entry) in leftovers {
                 if let Some(host) = hosts.get(entry.vtep()) {
                     let endpoints = &mut found.entry(*host).or_default().endpoints;
@@ -197,7 +193,7 @@ impl Remote {
             }
         });
         self.restore_all(&found);
-        Ok(dead)
+        dead
     }
 
     /// The endpoints in this host's networks, on all hosts.
