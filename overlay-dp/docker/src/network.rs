@@ -211,17 +211,10 @@ impl Plugin {
     /// it.
     async fn remove_from_cluster(&self, name: &str) {
         self.agent.addresses.settle(GIVE_BACK).await;
-        let deadline = Instant::now() + GIVE_BACK;
-        loop {
-            match self.agent.cluster.network_remove(name).await {
-                Ok(()) | Err(Error::Refused(Refusal::NoNetwork(_))) => return,
-                Err(Error::Refused(Refusal::InUse { .. })) if Instant::now() < deadline => {
-                    tokio::time::sleep(GIVE_BACK / 30).await;
-                }
-                Err(error) => {
-                    tracing::warn!(network = name, %error, "the cluster keeps the network: see 'overlay-dp network rm'");
-                    return;
-                }
+        match self.agent.remove_network(name, GIVE_BACK).await {
+            Ok(()) | Err(Error::Refused(Refusal::NoNetwork(_))) => {}
+            Err(error) => {
+                tracing::warn!(network = name, %error, "the cluster keeps the network: see 'overlay-dp network rm'");
             }
         }
     }

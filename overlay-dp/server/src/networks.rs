@@ -9,7 +9,6 @@ use axum::{Json, Router};
 use overlay_api::{InUse, NetworkDetail, NetworkInfo, NetworkUpdate};
 use overlay_core::cluster_state::{NetworkSpec, Refusal};
 use overlay_core::model::{Network, SWARM_LABEL, check_new_name};
-use tokio::time::{Instant, sleep};
 
 use super::ctx::Ctx;
 use super::existing::{self, IfNotExists};
@@ -18,7 +17,7 @@ use super::server::{ANSWER_WAIT, Answer, Body};
 use super::switch;
 
 /// How long the removal of a network waits for other hosts to return their addresses.
-const GIVE_BACK_WAIT: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn router() -> Router<Ctx> {
     Router::new()
@@ -98,19 +97,12 @@ async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<Netw
     let network = ctx.network(&name).await?;
     let name = network.name.clone();
     let info = ctx.network_info(network);
-    // Hosts whose last container has just gone are about to return their addresses.
     ctx.addresses.settle(ANSWER_WAIT).await;
-    let deadline = Instant::now() + GIVE_BACK_WAIT;
-    loop {
-        match ctx.cluster.network_remove(&name).await {
-            Err(error @ overlay_cluster::Error::Refused(Refusal::InUse { .. })) => {
-                if Instant::now() >= deadline {
-                    return Err(InUse(error.to_string()).into());
-                }
-                sleep(GIVE_BACK_WAIT / 20).await;
-            }
-            done => break done?,
-        };
+    match ctx.remove_network(&name, RELEASE_TIMEOUT).await {
+        Ok(()) => Ok(Json(info)),
+        Err(error @ overlay_cluster::Error::Refused(Refusal::InUse { .. })) => {
+            Err(InUse(error.to_string()).into())
+        }
+        Err(error) => Err(error.into()),
     }
-    Ok(Json(info))
 }

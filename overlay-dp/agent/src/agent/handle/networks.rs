@@ -1,12 +1,16 @@
 //! Networks, services, policies and static entries.
 
+use std::time::Duration;
+
 use anyhow::{Result, anyhow, ensure};
 use ipnetwork::IpNetwork;
 use overlay_api::FdbRow;
+use overlay_cluster::Error;
 use overlay_common::esp;
-use overlay_core::cluster_state::NetworkSpec;
+use overlay_core::cluster_state::{NetworkSpec, Refusal};
 use overlay_core::model::{Differences, Encryption, MacAddr, Network, ServicePort, Vni};
 use overlay_core::tables::StaticEntry;
+use tokio::time::{Instant, sleep};
 
 use super::AgentHandle;
 use crate::egress::check_new_ports;
@@ -15,12 +19,28 @@ use crate::subnets::{self, Routes};
 
 /// Below this, the kernel removes IPv6 from an interface.
 const IPV6_MIN_MTU: u32 = 1280;
+/// The pause between attempts to remove a network that is in use.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl AgentHandle {
     /// Creates a network with this host's default for encryption, and subnets that fit its routes.
     pub async fn create_network(&self, mut spec: NetworkSpec) -> Result<Network> {
         spec.encrypted |= self.encrypt_networks;
         subnets::create(&self.cluster, spec, &self.routes().await?).await
+    }
+
+    /// Removes a network. Retries for up to `timeout` while it is in use, because hosts whose last
+    /// container has just gone are about to release their addresses.
+    pub async fn remove_network(&self, name: &str, timeout: Duration) -> Result<(), Error> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            match self.cluster.network_remove(name).await {
+                Err(Error::Refused(Refusal::InUse { .. })) if Instant::now() < deadline => {
+                    sleep(RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     /// How a network differs from the one that [`AgentHandle::create_network`] would create.
