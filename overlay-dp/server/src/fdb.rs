@@ -45,28 +45,7 @@ async fn replace(ctx: &Ctx, ask: FdbAdd) -> Result<FdbRow> {
         vtep: ask.vtep,
         ips: ask.ips,
     };
-    let row = ctx.add_static(entry).await?;
-    let warning = reserve(ctx, &network, &row.ips).await;
-    Ok(FdbRow { warning, ..row })
-}
-
-/// Reserves an entry's addresses, so that containers don't get them. Like floating addresses, they
-/// may be reserved on several hosts, because each has its own entry. Returns what went wrong, if
-/// anything.
-async fn reserve(ctx: &Ctx, network: &Network, ips: &[IpAddr]) -> Option<String> {
-    let is_given = |ip: &IpAddr| {
-        let offset = network.offset_of(*ip);
-        let is_usable = |offset| ctx.cluster.state(|it| it.is_usable(network.vni, offset));
-        offset.is_some_and(is_usable)
-    };
-    let ips: Vec<IpAddr> = ips.iter().copied().filter(is_given).collect();
-    let reserved = async {
-        ctx.addresses.take_floating(network, &ips).await?;
-        // After a restart, the agent keeps what the state on disk shows.
-        anyhow::Ok(ctx.cluster.keep_state().await?)
-    };
-    let error = reserved.await.err()?;
-    Some(format!("a container may get the same address: {error:#}"))
+    ctx.add_static(&network, entry).await
 }
 
 fn check_static_ips(network: &Network, ask: &FdbAdd) -> Result<()> {

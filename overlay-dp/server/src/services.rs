@@ -6,11 +6,9 @@ use anyhow::{Result, anyhow, bail};
 use axum::extract::{Path, State};
 use axum::{Json, Router};
 use futures_util::future::join_all;
-use overlay_agent::AddressRequest;
 use overlay_api::ContainerInfo;
 use overlay_api::services::{ServiceDetail, ServiceInfo};
-use overlay_cluster::Error;
-use overlay_core::cluster_state::{Refusal, ServiceSpec, ServiceUpdate};
+use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
 use overlay_core::model::{Network, Service, Vni, check_new_name, is_same_name};
 
 use super::ctx::Ctx;
@@ -128,38 +126,7 @@ async fn create_new(ctx: &Ctx, mut spec: ServiceSpec) -> Result<Service> {
             other.host_name
         );
     }
-    ctx.check_service_ports(&spec.name, &spec.publish).await?;
-    match ctx.cluster.service_create(spec.clone(), false).await {
-        Err(Error::Refused(Refusal::Exhausted { .. } | Refusal::Taken { .. })) => {
-            create_at_leased(ctx, spec).await
-        }
-        done => Ok(done?),
-    }
-}
-
-/// Creates a service at an address that may be leased to a host but unused. Takes the address as
-/// for a container, which makes hosts return unused leases, and then gives it to the service.
-async fn create_at_leased(ctx: &Ctx, mut spec: ServiceSpec) -> Result<Service> {
-    let network = ctx.network(&spec.network).await?;
-    let vni = network.vni;
-    // The blanks rule out a container's name, and the random number that of an earlier attempt.
-    let name = format!("service {} {:x}", spec.name, rand::random::<u64>());
-    let request = AddressRequest {
-        network,
-        name: name.clone(),
-        ip: spec.ip,
-        mac: None,
-        last: false,
-    };
-    let given = ctx.addresses.take(request).await?;
-    spec.ip = given.ips.first().copied();
-    let made = ctx.cluster.service_create(spec, true).await;
-    // Without an answer, the managers may still give the address to the service later. So it stays
-    // taken until this agent stops, and no container gets it.
-    if matches!(made, Ok(_) | Err(Error::Refused(_))) {
-        ctx.addresses.give_back(vni, &name);
-    }
-    Ok(made?)
+    ctx.create_service(spec).await
 }
 
 async fn service(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<ServiceDetail> {

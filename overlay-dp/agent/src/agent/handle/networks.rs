@@ -1,5 +1,6 @@
 //! Networks, services, policies and static entries.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
@@ -7,12 +8,13 @@ use ipnetwork::IpNetwork;
 use overlay_api::FdbRow;
 use overlay_cluster::Error;
 use overlay_common::esp;
-use overlay_core::cluster_state::{NetworkSpec, Refusal};
-use overlay_core::model::{Differences, Encryption, MacAddr, Network, ServicePort, Vni};
+use overlay_core::cluster_state::{NetworkSpec, Refusal, ServiceSpec};
+use overlay_core::model::{Differences, Encryption, MacAddr, Network, Service, ServicePort, Vni};
 use overlay_core::tables::StaticEntry;
 use tokio::time::{Instant, sleep};
 
 use super::AgentHandle;
+use crate::addresses::AddressRequest;
 use crate::egress::check_new_ports;
 use crate::ports;
 use crate::subnets::{self, Routes};
@@ -114,6 +116,42 @@ impl AgentHandle {
         Ok(())
     }
 
+    /// Creates a service, if this host can publish its ports.
+    pub async fn create_service(&self, spec: ServiceSpec) -> Result<Service> {
+        self.check_service_ports(&spec.name, &spec.publish).await?;
+        match self.cluster.service_create(spec.clone(), false).await {
+            Err(Error::Refused(Refusal::Exhausted { .. } | Refusal::Taken { .. })) => {
+                self.create_service_from_lease(spec).await
+            }
+            done => Ok(done?),
+        }
+    }
+
+    /// Creates a service at an address that may be leased to a host but unused. Takes the address as
+    /// for a container, which makes hosts return unused leases, and then gives it to the service.
+    async fn create_service_from_lease(&self, mut spec: ServiceSpec) -> Result<Service> {
+        let network = self.network(&spec.network).await?;
+        let vni = network.vni;
+        // The blanks rule out a container's name, and the random number that of an earlier attempt.
+        let name = format!("service {} {:x}", spec.name, rand::random::<u64>());
+        let request = AddressRequest {
+            network,
+            name: name.clone(),
+            ip: spec.ip,
+            mac: None,
+            last: false,
+        };
+        let assigned = self.addresses.take(request).await?;
+        spec.ip = assigned.ips.first().copied();
+        let created = self.cluster.service_create(spec, true).await;
+        // Without a response, the managers may still give the address to the service later. So it stays
+        // taken until this agent stops, and no container gets it.
+        if matches!(created, Ok(_) | Err(Error::Refused(_))) {
+            self.addresses.give_back(vni, &name);
+        }
+        Ok(created?)
+    }
+
     /// Checks whether this host can publish these ports for a service, which need not exist yet.
     pub async fn check_service_ports(&self, service: &str, ports: &[ServicePort]) -> Result<()> {
         let (service, ports) = (service.to_owned(), ports.to_vec());
@@ -131,12 +169,33 @@ impl AgentHandle {
         self.call(|it| it.parts.egress.firewall().check_now()).await
     }
 
-    /// Adds a static entry, or replaces the one for its MAC. Leasing its addresses is left to the
-    /// caller.
-    pub async fn add_static(&self, entry: StaticEntry) -> Result<FdbRow> {
+    /// Adds a static entry, or replaces the one for its MAC. The row has a warning if its
+    /// addresses could not be reserved.
+    pub async fn add_static(&self, network: &Network, entry: StaticEntry) -> Result<FdbRow> {
         let this = self.clone();
         // In a task of its own, so that it completes even if the client disconnects.
-        tokio::spawn(async move { this.replace_static(entry).await }).await?
+        let row = tokio::spawn(async move { this.replace_static(entry).await }).await??;
+        let warning = self.reserve_static_ips(network, &row.ips).await;
+        Ok(FdbRow { warning, ..row })
+    }
+
+    /// Reserves an entry's addresses, so that containers don't get them. Like floating addresses, they
+    /// may be reserved on several hosts, because each has its own entry. Returns what went wrong, if
+    /// anything.
+    async fn reserve_static_ips(&self, network: &Network, ips: &[IpAddr]) -> Option<String> {
+        let is_assignable = |ip: &IpAddr| {
+            let offset = network.offset_of(*ip);
+            let is_usable = |offset| self.cluster.state(|it| it.is_usable(network.vni, offset));
+            offset.is_some_and(is_usable)
+        };
+        let ips: Vec<IpAddr> = ips.iter().copied().filter(is_assignable).collect();
+        let reserved = async {
+            self.addresses.take_floating(network, &ips).await?;
+            // After a restart, the agent keeps what the state on disk shows.
+            anyhow::Ok(self.cluster.keep_state().await?)
+        };
+        let error = reserved.await.err()?;
+        Some(format!("a container may get the same address: {error:#}"))
     }
 
     async fn replace_static(&self, entry: StaticEntry) -> Result<FdbRow> {
