@@ -7,6 +7,7 @@
 
 pub mod backends;
 pub mod cluster_state;
+pub mod fnv;
 pub mod format;
 pub mod health;
 pub mod leases;

@@ -6,7 +6,7 @@
 //! when a backend comes or goes, few slots move between the others. The result depends only on the
 //! set of names, so all hosts compute the same table.
 
-use std::hash::Hasher;
+use crate::fnv::fnv1a_64;
 
 /// Returns the backend of each slot, as an index into `names`. The names must be unique, and
 /// `slots` must be a prime number. Empty if there are no backends.
@@ -67,23 +67,9 @@ impl Preferences {
 
 /// FNV-1a, with a final mix because names often differ only in their last character.
 fn hash(name: &str, seed: u8) -> u64 {
-    struct Fnv(u64);
-    impl Hasher for Fnv {
-        fn finish(&self) -> u64 {
-            let mixed = (self.0 ^ (self.0 >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
-            mixed ^ (mixed >> 33)
-        }
-
-        fn write(&mut self, bytes: &[u8]) {
-            for byte in bytes {
-                self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
-            }
-        }
-    }
-    let mut hasher = Fnv(0xcbf2_9ce4_8422_2325);
-    hasher.write(&[seed]);
-    hasher.write(name.as_bytes());
-    hasher.finish()
+    let hash = fnv1a_64(std::iter::once(seed).chain(name.bytes()));
+    let mixed = (hash ^ (hash >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
+    mixed ^ (mixed >> 33)
 }
 
 #[cfg(test)]
@@ -141,5 +127,11 @@ mod tests {
         assert!(table::<&str>(&[], SLOTS).is_empty());
         // With more backends than slots, some backends get none.
         assert_eq!(table(&names(30), 7).len(), 7);
+    }
+
+    #[test]
+    fn the_hash_is_the_same_in_all_releases() {
+        assert_eq!(hash("web.1", 0), 0x6941_4f44_ce27_416c);
+        assert_eq!(hash("web.1", 1), 0x8fa5_6eb0_9a5f_8c27);
     }
 }

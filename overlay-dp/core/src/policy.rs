@@ -10,6 +10,7 @@ use overlay_common::policy::{Direction, ICMP};
 use overlay_common::wire::{PROTO_TCP, PROTO_UDP};
 use serde::{Deserialize, Serialize, Serializer};
 
+use crate::fnv::fnv1a_32;
 use crate::format::{self, Since};
 use crate::model::{Vni, check_name, is_same_name, placeholder};
 use crate::rules::{Peer, Ports, Rule};
@@ -291,10 +292,7 @@ pub fn identity(service: &str) -> u32 {
     if let Some(identity) = placeholder::service_identity(service) {
         return identity;
     }
-    // FNV-1a.
-    let step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    let folded = service.bytes().map(|byte| byte.to_ascii_lowercase());
-    folded.fold(0x811c_9dc5, step).max(1)
+    fnv1a_32(service.bytes().map(|byte| byte.to_ascii_lowercase())).max(1)
 }
 
 /// A range of IPv4-mapped addresses as the IPv4 range that it stands for. Other ranges stay as they
@@ -556,5 +554,10 @@ mod tests {
         assert!(rule.is_about("task", Some("Web"), std::iter::empty()));
         assert_eq!(peers(rule), [Peer::Service(identity("api"))]);
         assert_ne!(identity("web"), identity("api"));
+    }
+
+    #[test]
+    fn identities_are_the_same_in_all_releases() {
+        assert_eq!(identity("Web"), 0x0fd9_bc91);
     }
 }

@@ -1,6 +1,7 @@
 //! Interfaces: lookup, deletion and simple changes.
 
 use futures_util::TryStreamExt;
+use overlay_core::fnv::fnv1a_32;
 use overlay_core::model::MacAddr;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{
@@ -162,9 +163,7 @@ impl LinkInfo {
 /// creates an interface, so if the agent is killed before [`Netlink::mark`], only the group shows
 /// that the interface is ours. Nobody picks a group number this large by hand.
 pub(crate) fn birth_mark(owner: &str) -> u32 {
-    // FNV-1a.
-    let fold = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    owner.bytes().fold(0x811c_9dc5, fold) >> 1 | 0x4000_0000
+    fnv1a_32(owner.bytes()) >> 1 | 0x4000_0000
 }
 
 pub(crate) fn mac(bytes: &[u8]) -> Option<MacAddr> {
@@ -440,5 +439,10 @@ mod tests {
         ] {
             assert!(check_ifname(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn the_initial_group_is_the_same_in_all_releases() {
+        assert_eq!(birth_mark("overlay-dp"), 0x522a_a887);
     }
 }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 use anyhow::{Result, bail};
+use overlay_core::fnv::fnv1a_32;
 use overlay_core::model::{MacAddr, Vni};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -39,10 +40,8 @@ impl PortNames {
     /// # Errors
     /// Returns an error if too many ports have the same hash.
     pub fn reserve(&self, vni: Vni, mac: MacAddr) -> Result<Reservation<'_>> {
-        // FNV-1a, which has the 8 digits that fit an interface's name.
-        let fold = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-        let seed = vni.get().to_be_bytes().into_iter().chain(mac.0);
-        let hash = seed.fold(0x811c_9dc5, fold);
+        // The 8 digits of a 32-bit hash fit an interface's name.
+        let hash = fnv1a_32(vni.get().to_be_bytes().into_iter().chain(mac.0));
         let mut names = self.0.lock();
         for attempt in 0..ATTEMPTS {
             let name = format!("{PORT_PREFIX}{:08x}", hash.wrapping_add(attempt));

@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::str::FromStr;
 
 use super::ModelError;
+use crate::fnv::fnv1a_32;
 
 /// The maximum length of a name, which is that of a DNS label.
 const MAX_LEN: usize = 63;
@@ -26,9 +27,7 @@ impl Name {
     /// Derives a name from any text: its words, and a hash that tells similar texts apart. Hosts
     /// keep such names, so the result must not change between releases.
     pub fn derived_from(text: &[u8]) -> Name {
-        // FNV-1a.
-        let step = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
-        let hash = format!("{:08x}", text.iter().fold(0x811c_9dc5, step));
+        let hash = format!("{:08x}", fnv1a_32(text.iter().copied()));
         let text = String::from_utf8_lossy(text);
         let words = text.split(|c: char| !c.is_ascii_alphanumeric());
         let words = words.filter(|word| !word.is_empty());
