@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backends;
+pub mod backoff;
 pub mod cluster_state;
 pub mod fnv;
 pub mod format;

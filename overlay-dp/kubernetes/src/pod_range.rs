@@ -10,13 +10,14 @@ use anyhow::Result;
 use hyper::Method;
 use ipnetwork::IpNetwork;
 use overlay_cluster::Cluster;
+use overlay_core::backoff::Backoff;
 use overlay_core::model::{Network, is_same_name, overlap};
 use tokio::time::sleep;
 
 use crate::{ApiServer, OBJECT};
 
-/// The first and the longest pause between requests for the node. Some clusters never assign ranges.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
+/// The delays between requests for the node. Some clusters never assign ranges.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(600));
 /// How often the networks are compared for the log.
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 /// The prefix lengths that a cluster's range is taken to have at most, for IPv4 and IPv6. A subnet
@@ -72,15 +73,14 @@ impl PodRange {
     }
 
     async fn run(self, server: ApiServer, node: String) {
-        let mut pause = PAUSES.0;
+        let mut backoff = BACKOFF;
         let ranges = loop {
             match fetch(&server, &node).await {
                 Ok(ranges) if !ranges.is_empty() => break ranges,
                 Ok(_) => {}
                 Err(error) => tracing::debug!("can't get this node's podCIDRs: {error:#}"),
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(PAUSES.1);
+            sleep(backoff.next_delay()).await;
         };
         self.ranges.get_or_init(|| ranges);
         let mut logged = Vec::new();

@@ -8,6 +8,7 @@ use hyper::body::{Body, Bytes, Incoming};
 use hyper::header::RETRY_AFTER;
 use hyper::{HeaderMap, Method, Response, StatusCode};
 use overlay_api::http;
+use overlay_core::backoff::Backoff;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
@@ -29,10 +30,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const WATCH: u64 = 30;
 /// A watch that is silent for this long has missed its end, so its server hangs.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH + 5);
-/// A request that lasted longer than this resets the pause to its minimum.
+/// A request that lasted longer than this resets the backoff.
 const STEADY: Duration = Duration::from_secs(5);
-/// The first and the longest pause between requests. Each pause is twice as long as the last.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// The delays between requests.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// The longest `Retry-After` that is honoured.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 
@@ -183,7 +184,7 @@ pub async fn follow<S, U>(
     Object<S, U>: DeserializeOwned,
 {
     let mut version: Option<String> = None;
-    let mut pause = PAUSES.0;
+    let mut backoff = BACKOFF;
     loop {
         let begin = Instant::now();
         let end = match &mut version {
@@ -219,11 +220,11 @@ pub async fn follow<S, U>(
             }
         }
         if begin.elapsed() > STEADY {
-            pause = PAUSES.0;
+            backoff.reset();
         }
         // Spread the requests, so that not all hosts ask at once.
-        sleep(demanded + pause.mul_f64(0.5 + rand::random::<f64>() / 2.0)).await;
-        pause = (pause * 2).min(PAUSES.1);
+        let jitter = 0.5 + rand::random::<f64>() / 2.0;
+        sleep(demanded + backoff.next_delay().mul_f64(jitter)).await;
     }
 }
 
@@ -258,7 +259,9 @@ async fn check(response: Response<Incoming>) -> Result<Response<Incoming>, End> 
         (status, _) if status.is_success() => Ok(response),
         (StatusCode::GONE, _) => Err(End::Expired),
         (StatusCode::FORBIDDEN, _) => Err(End::Refused),
-        (StatusCode::TOO_MANY_REQUESTS, time) => Err(End::Busy(time.unwrap_or(PAUSES.1))),
+        (StatusCode::TOO_MANY_REQUESTS, time) => {
+            Err(End::Busy(time.unwrap_or(BACKOFF.max_delay())))
+        }
         (_, Some(time)) => Err(End::Busy(time)),
         (status, None) => {
             let answer = http::read(response, LIMIT, "its").await?;

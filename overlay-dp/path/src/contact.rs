@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use overlay_core::backoff::Backoff;
 use overlay_core::model::HostId;
 
-use crate::backoff::Backoff;
+use crate::attempts::Attempts;
 use crate::peer::Peer;
 use crate::route::Route;
 use crate::types::{Command, RelayAddr, Remote, StreamId, Target, Way};
@@ -33,15 +34,15 @@ pub struct Contact {
     pub streams: Vec<Stream>,
     /// When that host last answered by UDP, at any address. At first, when this one was added.
     last_udp: Instant,
-    udp: Backoff,
-    tcp: Backoff,
+    udp: Attempts,
+    tcp: Attempts,
 }
 
 pub struct Stream {
     pub id: StreamId,
     pub is_open: bool,
     since: Instant,
-    handshakes: Backoff,
+    handshakes: Attempts,
 }
 
 /// What a contact needs to know about this host, and where its commands go.
@@ -60,8 +61,8 @@ impl Contact {
             host: None,
             streams: Vec::new(),
             last_udp: now,
-            udp: Backoff::default(),
-            tcp: Backoff::default(),
+            udp: Attempts::default(),
+            tcp: Attempts::default(),
         }
     }
 
@@ -79,19 +80,19 @@ impl Contact {
             (false, Some(_)) => MAX_PAUSE_KNOWN,
             (false, None) => MAX_PAUSE,
         };
-        let pauses = (MIN_PAUSE, max_pause);
+        let backoff = Backoff::new(MIN_PAUSE, max_pause);
         let direct = peer.as_ref().and_then(|peer| Some(peer.direct()?.remote));
         let active = peer.as_ref().and_then(|peer| Some(peer.active()?.way));
         // Pings are enough while the host answers in some way, because it has the key then.
         let has_key = peer.as_ref().is_some_and(|peer| peer.working().is_some());
-        let mut keep_trying = |remote: Remote, backoff: &mut Backoff| {
+        let mut keep_trying = |remote: Remote, attempts: &mut Attempts| {
             let way = Way::Direct(remote);
             let route = peer.as_ref().and_then(|peer| peer.route(way));
             if route.is_some_and(Route::works) {
-                *backoff = Backoff::default();
-            } else if !backoff.attempt(now, pauses) {
+                *attempts = Attempts::default();
+            } else if !attempts.start_if_due(now, backoff) {
                 return;
-            } else if !has_key || direct.is_none() && backoff.is_repeated() {
+            } else if !has_key || direct.is_none() && attempts.is_repeated() {
                 // Another manager may have the address by now.
                 let handshake = Command::Handshake(Target::Relay(remote));
                 context.commands.push_back(handshake);
@@ -114,23 +115,18 @@ impl Contact {
             .commands
             .extend(unused.map(|stream| Command::Close(stream.id)));
         match direct {
-            Some(_) => self.tcp = Backoff::default(),
-            None => self.connect(pauses, active, context),
+            Some(_) => self.tcp = Attempts::default(),
+            None => self.connect(max_pause, active, context),
         }
     }
 
-    fn connect(
-        &mut self,
-        pauses: (Duration, Duration),
-        active: Option<Way>,
-        context: &mut Context<'_>,
-    ) {
+    fn connect(&mut self, max_pause: Duration, active: Option<Way>, context: &mut Context<'_>) {
         let now = context.now;
         let Some(port) = self.addr.tcp_port else {
             return;
         };
-        let pauses = (2 * pauses.0, pauses.1);
-        if now < self.last_udp + UDP_HEAD_START || !self.tcp.attempt(now, pauses) {
+        let backoff = Backoff::new(2 * MIN_PAUSE, max_pause);
+        if now < self.last_udp + UDP_HEAD_START || !self.tcp.start_if_due(now, backoff) {
             return;
         }
         let is_spare = |it: &Stream| active != Some(Way::Direct(Remote::Stream(it.id)));
@@ -146,7 +142,7 @@ impl Contact {
             id,
             is_open: false,
             since: now,
-            handshakes: Backoff::default(),
+            handshakes: Attempts::default(),
         });
         let addr = SocketAddr::new(self.addr.udp.ip(), port);
         context.commands.push_back(Command::Connect(id, addr));

@@ -16,7 +16,7 @@
 //! Payloads are neither encrypted nor authenticated here. They are QUIC and ESP.
 #![forbid(unsafe_code)]
 
-mod backoff;
+mod attempts;
 mod contact;
 mod message;
 mod paths;

@@ -4,11 +4,12 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
+use overlay_core::backoff::Backoff;
 use overlay_core::model::HostId;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::backoff::Backoff;
+use crate::attempts::Attempts;
 use crate::message::{Candidates, Message, Ping};
 use crate::punch::{Output, Punch};
 use crate::route::Route;
@@ -25,8 +26,8 @@ const SECOND_CHANCE: Duration = Duration::from_secs(10);
 const KEY_TRIAL: Duration = Duration::from_secs(1);
 /// How long sessions last that are to be replaced.
 const REKEY_TIME: Duration = Duration::from_secs(10);
-/// The shortest and the longest pause between two handshakes.
-const HANDSHAKE_PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+/// The delays between two handshakes.
+const HANDSHAKE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
 /// The longest time between two ticks.
 const IDLE_TICK: Duration = Duration::from_secs(1);
 /// Both hosts may begin handshakes at the same time.
@@ -61,7 +62,7 @@ pub struct Peer {
     active: Option<Way>,
     wanted_until: Option<Instant>,
     expiry: Instant,
-    handshakes: Backoff,
+    handshakes: Attempts,
     keyed_at: Option<Instant>,
     /// See [`Keying::instance`].
     instance: Option<u64>,
@@ -83,7 +84,7 @@ impl Peer {
             active: None,
             wanted_until: None,
             expiry: now + LINGER,
-            handshakes: Backoff::default(),
+            handshakes: Attempts::default(),
             keyed_at: None,
             instance: None,
             replaced: None,
@@ -320,7 +321,7 @@ impl Peer {
     fn handshake(&mut self, context: &mut Context<'_>) -> Option<Instant> {
         let works = self.working().is_some();
         if works && self.sessions.iter().any(|it| it.expiry.is_none()) {
-            self.handshakes = Backoff::default();
+            self.handshakes = Attempts::default();
             return None;
         }
         let has_relay = context.relays.iter().any(|relay| *relay != self.id);
@@ -328,7 +329,7 @@ impl Peer {
         if !works && (!has_relay || !self.is_wanted(context.now) || is_new) {
             return None;
         }
-        context.needs_handshake = self.handshakes.attempt(context.now, HANDSHAKE_PAUSES);
-        self.handshakes.due(HANDSHAKE_PAUSES)
+        context.needs_handshake = self.handshakes.start_if_due(context.now, HANDSHAKE_BACKOFF);
+        self.handshakes.due(HANDSHAKE_BACKOFF)
     }
 }

@@ -8,15 +8,16 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use is::stun::{StunMessage, StunPacket};
 use is::{Candidate, IceAgent, IceAgentEvent, IceCreds, Protocol};
+use overlay_core::backoff::Backoff;
 use overlay_core::model::is_public;
 
-use crate::backoff::Backoff;
+use crate::attempts::Attempts;
 use crate::message::{Candidates, MAX_PUBLIC, Offer};
 
 /// How long a round lasts.
 const ROUND: Duration = Duration::from_secs(3);
-/// The shortest and the longest time from one round to the next.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(60));
+/// The delays from one round to the next.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(4), Duration::from_secs(60));
 /// The shortest time between two checks (Ta).
 const PACE: Duration = Duration::from_millis(20);
 /// A round ends if the other host has sent this many checks. Each may add a candidate.
@@ -35,7 +36,7 @@ pub struct Punch {
     round: Option<Box<Round>>,
     /// The number of rounds that were begun.
     rounds: u32,
-    backoff: Backoff,
+    attempts: Attempts,
     /// The other host's last offer.
     pub theirs: Option<Offer>,
     /// Whether a round has ended since the last [`Punch::reset`].
@@ -54,12 +55,12 @@ struct Round {
 impl Punch {
     /// Makes the next round due, because the last one says nothing any more.
     pub fn reset(&mut self) {
-        (self.backoff, self.has_tried) = (Backoff::default(), false);
+        (self.attempts, self.has_tried) = (Attempts::default(), false);
     }
 
     /// Begins a round if one is due. Returns whether it has.
     pub fn begin_if_due(&mut self, own: &Candidates, is_controlling: bool, now: Instant) -> bool {
-        let is_due = self.round.is_none() && self.backoff.attempt(now, PAUSES);
+        let is_due = self.round.is_none() && self.attempts.start_if_due(now, BACKOFF);
         if is_due {
             self.begin(own, is_controlling, now);
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
+use overlay_core::backoff::Backoff;
 
 use crate::error::OpenError;
 use crate::wire::Request;
@@ -73,8 +74,8 @@ impl Timings {
         timeouts: u32,
     ) -> Duration {
         let backoff = |first: Duration| {
-            let doubled = first.saturating_mul(2_u32.saturating_pow(timeouts));
-            doubled.min(self.election.1 * MAX_BACKOFF) + round_trip * PATIENCE
+            Backoff::new(first, self.election.1 * MAX_BACKOFF).nth_delay(timeouts)
+                + round_trip * PATIENCE
         };
         match request {
             Request::Append(_) => backoff(self.heartbeat),

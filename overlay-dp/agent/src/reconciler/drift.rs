@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use overlay_core::backoff::Backoff;
 use tokio::time::Instant;
 
 /// The pause before the first repair, in which the other program finishes its changes.
 const FIRST_DELAY: Duration = Duration::from_millis(500);
-/// The pause doubles with each repair, up to this, so that the two programs don't fight.
-const MAX_DELAY: Duration = Duration::from_secs(16);
+/// The delay grows with each repair, so that the two programs don't fight.
+const BACKOFF: Backoff = Backoff::new(FIRST_DELAY, Duration::from_secs(16));
 /// After this long without a repair, the pause starts over.
 const QUIET_TIME: Duration = Duration::from_secs(60);
 
@@ -21,8 +22,8 @@ pub struct Drift {
     /// Those that may have lost an address or a route, or be gone.
     changed: BTreeSet<String>,
     due: Option<Instant>,
-    /// The time of the last repair, and the pause before the next one.
-    backoff: Option<(Instant, Duration)>,
+    /// The time of the last repair, and the number of repairs since the last quiet time.
+    repairs: Option<(Instant, u32)>,
 }
 
 impl Drift {
@@ -57,16 +58,17 @@ impl Drift {
 
     /// Records that something had to be repaired.
     pub fn repaired(&mut self, now: Instant) {
-        self.backoff = Some((now, MAX_DELAY.min(self.delay(now) * 2)));
+        self.repairs = Some((now, self.recent_repairs(now).saturating_add(1)));
     }
 
     fn schedule(&mut self, now: Instant) {
-        self.due = self.due.or(Some(now + self.delay(now)));
+        let delay = BACKOFF.nth_delay(self.recent_repairs(now));
+        self.due = self.due.or(Some(now + delay));
     }
 
-    fn delay(&self, now: Instant) -> Duration {
-        let recent = self.backoff.filter(|(at, _)| now < *at + QUIET_TIME);
-        recent.map_or(FIRST_DELAY, |(_, delay)| delay)
+    fn recent_repairs(&self, now: Instant) -> u32 {
+        let recent = self.repairs.filter(|(at, _)| now < *at + QUIET_TIME);
+        recent.map_or(0, |(_, count)| count)
     }
 }
 

@@ -25,6 +25,7 @@ use std::time::Duration;
 use anyhow::Result;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use overlay_core::backoff::Backoff;
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::Vni;
 use parking_lot::Mutex;
@@ -47,10 +48,11 @@ pub const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 const TYPES: [&str; 3] = ["network", "node", "plugin"];
 /// Those events.
 const EVENTS: [&str; 5] = ["create", "update", "destroy", "remove", "disable"];
-/// The pause after an event. Docker reports some changes before they are complete.
-const MIN_PAUSE: Duration = Duration::from_millis(500);
-/// The pause doubles up to this while nothing happens.
-const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// The delays between reconciliations, starting over with each event. Docker reports some changes
+/// before they are complete.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
+/// How long Docker may take to start the event stream.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause before connecting to Docker again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -121,7 +123,8 @@ impl SwarmProblem {
 /// Runs as long as the agent, and connects to Docker again whenever it restarts.
 pub async fn run(plugin: Arc<Plugin>) {
     loop {
-        if let Ok(Ok(events)) = timeout(MAX_PAUSE, plugin.client.events(&TYPES, &EVENTS)).await {
+        let subscribe = plugin.client.events(&TYPES, &EVENTS);
+        if let Ok(Ok(events)) = timeout(SUBSCRIBE_TIMEOUT, subscribe).await {
             plugin.follow_swarm(events).await;
         }
         plugin.swarm.set_problems(Vec::new());
@@ -139,7 +142,7 @@ impl Plugin {
 
     /// Returns when the event stream ends.
     async fn follow_swarm(&self, mut events: Incoming) {
-        let (mut pause, mut unallocated) = (MIN_PAUSE, Unallocated::default());
+        let (mut backoff, mut unallocated) = (BACKOFF, Unallocated::default());
         let mut removals = Removals::default();
         loop {
             let before = self.agent.cluster.state(|it| watched(it, &removals));
@@ -147,14 +150,14 @@ impl Plugin {
                 Ok(problems) => self.swarm.set_problems(problems),
                 Err(error) => tracing::debug!("Docker Swarm: {error:#}"),
             }
-            pause = tokio::select! {
+            tokio::select! {
                 frame = events.frame() => match frame {
-                    Some(Ok(_)) => MIN_PAUSE,
+                    Some(Ok(_)) => backoff.reset(),
                     Some(Err(_)) | None => return,
                 },
-                () = self.networks_differ(&before, &removals), if self.swarm.is_member() => MIN_PAUSE,
-                () = sleep(pause) => MAX_PAUSE.min(pause * 2),
-            };
+                () = self.networks_differ(&before, &removals), if self.swarm.is_member() => backoff.reset(),
+                () = sleep(backoff.next_delay()) => {}
+            }
         }
     }
 

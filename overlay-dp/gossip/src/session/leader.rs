@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_core::backoff::Backoff;
 use overlay_core::cluster_state::{MAX_NETWORKS, SignedUpdate, StateId, StateUpdate};
 use overlay_core::format::{Format, Only};
 use overlay_core::model::{Endpoint, HostId, Vni};
@@ -18,10 +19,9 @@ use crate::wire::{
     FULL, FollowerMessage, LeaderMessage, LogEntry, Position, decode, digest, encode,
 };
 
-/// Time from the last news to a follower's next digest. It doubles with each further digest, up to
-/// [`MAX_DOUBLINGS`] times: in a large cluster, digests are most of the traffic.
-const DIGEST_AFTER: Duration = Duration::from_secs(5);
-const MAX_DOUBLINGS: u32 = 3;
+/// The delays between a follower's digests, starting over with each update. They grow because
+/// digests are most of the traffic in a large cluster.
+const DIGEST_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(40));
 /// How long a manager that doesn't lead the others leaves it to the leader to tell a follower of a
 /// new cluster state.
 const CHECK_AFTER: Duration = Duration::from_secs(2);
@@ -252,7 +252,7 @@ impl Leader {
 
     /// Time to the next digest.
     fn pause(&self) -> Duration {
-        self.spread(DIGEST_AFTER * (1 << self.digests.min(MAX_DOUBLINGS)))
+        self.spread(DIGEST_BACKOFF.nth_delay(self.digests))
     }
 
     /// Differs between followers, so that they don't all hear something at once.

@@ -8,6 +8,7 @@ use anyhow::Result;
 use overlay_api::admin::Finding;
 use overlay_api::attachments::AttachmentRef;
 use overlay_api::datapath::Hook;
+use overlay_core::backoff::Backoff;
 use overlay_host::Netlink;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
@@ -24,10 +25,8 @@ use crate::verify::{self, Checked, Damage, Snapshot};
 /// How long a runtime may take to start or stop a container, before the steps in between count as
 /// differences.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause before the second check.
-const MIN_PAUSE: Duration = Duration::from_millis(20);
-/// The pause doubles up to this.
-const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// The delays between checks.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 impl AgentHandle {
     /// Checks this host. With `repair`, repairs what it can repair alone.
@@ -78,7 +77,7 @@ impl AgentHandle {
     async fn check(&self) -> Result<Checked> {
         let revision = || self.call(|it| it.reconciler.revision(&it.parts));
         let (mut confirmation, mut deadline) = (Confirmation::default(), None);
-        let mut pause = MIN_PAUSE;
+        let mut backoff = BACKOFF;
         loop {
             let is_last = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             let before = revision().await?;
@@ -88,8 +87,7 @@ impl AgentHandle {
                 return Ok(checked);
             }
             deadline.get_or_insert_with(|| Instant::now() + SETTLE_TIMEOUT);
-            sleep(pause).await;
-            pause = MAX_PAUSE.min(pause * 2);
+            sleep(backoff.next_delay()).await;
         }
     }
 
