@@ -53,26 +53,6 @@ pub enum RecordFault {
 /// The maximum number of an endpoint's aliases. Every host on the network stores them.
 pub const MAX_ALIASES: usize = 64;
 
-impl RecordFault {
-    /// Whether the endpoint is invalid regardless of the cluster state. Then there is no point in
-    /// keeping it until the state changes.
-    pub fn is_lasting(&self) -> bool {
-        match self {
-            RecordFault::Name(_)
-            | RecordFault::Addresses
-            | RecordFault::LinkLocal(_)
-            | RecordFault::Aliases => true,
-            RecordFault::NoHost(_)
-            | RecordFault::NoVni(_)
-            | RecordFault::OtherNetwork(_)
-            | RecordFault::Address(_)
-            | RecordFault::Offsets
-            | RecordFault::NotGranted { .. }
-            | RecordFault::Mac(_) => false,
-        }
-    }
-}
-
 impl ClusterState {
     /// The network that an endpoint was attached to.
     ///

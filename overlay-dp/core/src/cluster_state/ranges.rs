@@ -120,11 +120,6 @@ impl OffsetSet {
         self.set.is_empty()
     }
 
-    /// The number of ranges, which determines the memory that the set takes.
-    pub fn pieces(&self) -> usize {
-        self.set.len()
-    }
-
     /// Whether the set includes `offset`.
     pub fn contains(&self, offset: u32) -> bool {
         self.set.contains(&offset)

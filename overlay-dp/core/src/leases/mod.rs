@@ -325,12 +325,6 @@ impl Leases {
         }
     }
 
-    /// The offsets in use in a network.
-    pub fn used(&self, vni: Vni) -> impl Iterator<Item = OffsetRange> {
-        let held = self.networks.get(&vni).into_iter();
-        held.flat_map(|held| held.used.iter())
-    }
-
     /// Whether this state is so old that it may show leases which are known to be gone.
     fn outdated(&self, state: &ClusterState) -> bool {
         state.version() < self.looked

@@ -33,11 +33,6 @@ impl Tables {
         prefix::admits(self.prefixes.keys.iter(), ifindex, ip)
     }
 
-    /// Whether a key belongs in the map of prefixes.
-    pub fn has_prefix(&self, key: &PrefixKey) -> bool {
-        self.prefixes.keys.contains(key)
-    }
-
     pub(super) fn set_prefixes(&mut self, ifindex: u32, prefixes: Vec<IpNetwork>) {
         let changed = match prefixes.is_empty() {
             true => self.prefixes.ports.remove(&ifindex).is_some(),

@@ -81,7 +81,7 @@ fn an_endpoint_has_what_is_granted_to_its_host() {
         assert_eq!(check(1, &endpoint(vni, own, &[foreign])), Err(fault));
     }
     let foreign = check(2, &endpoint(vni, own, &all)).unwrap_err();
-    assert!(matches!(&foreign, F::NotGranted { .. }) && !foreign.is_lasting());
+    assert!(matches!(&foreign, F::NotGranted { .. }));
     assert_eq!(check(7, &endpoint(vni, own, &all)), Err(F::NoHost(id(7))));
     let nowhere = endpoint(crate::vni(9), own, &all);
     assert_eq!(check(1, &nowhere), Err(F::NoVni(crate::vni(9))));
@@ -112,7 +112,7 @@ fn names_are_names() {
     ];
     for endpoint in all {
         let fault = check(&endpoint).unwrap_err();
-        assert!(matches!(&fault, RecordFault::Name(_)) && fault.is_lasting());
+        assert!(matches!(&fault, RecordFault::Name(_)));
     }
     let many = Endpoint {
         aliases: vec!["a".into(); MAX_ALIASES + 1],
