@@ -12,6 +12,8 @@ use overlay_core::model::HostId;
 
 /// The length of a [`Header`], in bytes.
 pub const HEADER_LEN: usize = 16;
+/// The maximum total length of the datagrams that are sent as one GSO packet, in bytes.
+pub const MAX_GSO_LEN: usize = 65_000;
 
 // The first bytes of STUN, DTLS, RTP and QUIC are different (RFC 9443 section 3).
 const HANDSHAKE: u8 = 4;

@@ -7,12 +7,10 @@ use overlay_cluster::{EspReceiver, PathLayer};
 use overlay_common::counters::DropReason;
 use overlay_common::punt;
 use overlay_core::model::HostId;
-use overlay_path::wire::{Channel, HEADER_LEN};
+use overlay_path::wire::{Channel, HEADER_LEN, MAX_GSO_LEN};
 
 use super::queue::Queue;
 
-/// The size of a GSO packet, in bytes.
-const BATCH: usize = 65_000;
 /// More than any datagram.
 const MAX_DATAGRAM: usize = 2 * punt::MTU as usize;
 
@@ -50,10 +48,10 @@ impl PathBatch {
         host: HostId,
         seal: impl FnOnce(&mut [u8]) -> Result<usize, DropReason>,
     ) -> Result<(), DropReason> {
-        self.bytes.resize(BATCH + MAX_DATAGRAM, 0);
+        self.bytes.resize(MAX_GSO_LEN + MAX_DATAGRAM, 0);
         let at = self.len;
         let len = HEADER_LEN + seal(&mut self.bytes[at + HEADER_LEN..at + MAX_DATAGRAM])?;
-        if at > 0 && (host != self.host || len > self.stride || at + len > BATCH) {
+        if at > 0 && (host != self.host || len > self.stride || at + len > MAX_GSO_LEN) {
             self.send();
             self.bytes.copy_within(at..at + len, 0);
         }
