@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::{ClusterState, History, Signature};
-use overlay_core::model::{Endpoint, Host, HostId, Vni};
+use overlay_core::model::{Endpoint, HostId, Vni};
 use overlay_core::multicast::Group;
 
 use crate::Event;
@@ -152,11 +152,6 @@ impl ClusterView {
 
     pub(crate) fn is_manager(&self, host: HostId) -> bool {
         self.state.host(host).is_some_and(|host| host.manager)
-    }
-
-    /// The other members.
-    pub fn peers(&self) -> impl Iterator<Item = &Host> {
-        self.state.hosts().filter(|host| host.id != self.me)
     }
 
     /// Whether a member is up, as last reported to the agent. One that has never been a neighbour

@@ -125,11 +125,6 @@ impl OffsetSet {
         self.set.contains(&offset)
     }
 
-    /// The range that includes `offset`.
-    pub fn at(&self, offset: u32) -> Option<OffsetRange> {
-        self.set.get(&offset).map(OffsetRange::from)
-    }
-
     /// The ranges, in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = OffsetRange> {
         self.set.iter().map(OffsetRange::from)
