@@ -33,6 +33,7 @@ pub mod peer;
 mod policies;
 mod ports;
 mod process;
+mod reachability;
 mod reconciler;
 mod remote;
 mod report;

@@ -10,7 +10,7 @@ use overlay_path::wire::{Channel, HEADER_LEN};
 use tokio::sync::mpsc;
 
 use super::Shared;
-use super::schedule::{Probe, headers};
+use crate::reachability::probes::{Probe, headers};
 
 /// The prober's side of the paths.
 pub struct PathProbes {
@@ -60,7 +60,7 @@ impl PathProbes {
             PathEvent::Changed(host) => core.path_changed(host.path_addr(), now),
             PathEvent::ProbeReply(host, payload) => {
                 let Some(nonce) = payload.first_chunk().copied().map(u64::from_be_bytes) else {
-                    return core.nonsense();
+                    return core.count_invalid();
                 };
                 let (says, size) = (Says::Here, payload.len() as u32 + self.headers);
                 core.answer(host.path_addr(), Answer { nonce, says }, size, now);

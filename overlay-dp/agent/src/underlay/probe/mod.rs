@@ -9,16 +9,8 @@
 //!
 //! An answer is as long as its request, so a path's MTU is that of its narrower direction.
 
-mod agenda;
 mod by_path;
-mod checksums;
 pub mod once;
-mod pmtu;
-mod schedule;
-mod target;
-#[cfg(test)]
-mod tests;
-mod window;
 
 use std::collections::HashSet;
 use std::future;
@@ -35,10 +27,10 @@ use tokio::net::UdpSocket;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
+pub use crate::reachability::probes::{Counters, Report};
 pub use by_path::PathProbes;
-pub use schedule::{Counters, Report};
 
-use schedule::{Probe, ProbeSchedule, headers};
+use crate::reachability::probes::{Probe, ProbeSchedule, headers};
 
 /// No UDP payload is larger.
 const LARGEST: usize = 65536;
@@ -143,7 +135,7 @@ impl Prober {
 
     /// The VTEPs that answer, but where offloaded checksums arrive without having been computed.
     pub fn broken(&self) -> Vec<IpAddr> {
-        self.shared.core.lock().broken()
+        self.shared.core.lock().with_broken_checksums()
     }
 
     /// Numbers of answers received.
@@ -159,7 +151,7 @@ impl Prober {
     /// The VTEPs whose state, MTU or checksums have changed since the last call.
     pub fn news(&self) -> Vec<(IpAddr, Report)> {
         let mut core = self.shared.core.lock();
-        let vteps = core.news();
+        let vteps = core.take_changed();
         let reports = vteps.into_iter();
         reports
             .filter_map(|vtep| Some((vtep, core.report(vtep)?)))
@@ -185,7 +177,7 @@ impl Shared {
         while let Some(probe) = core.poll(now, &mut rand::random::<u64>) {
             probes.push(probe);
         }
-        if core.has_news() {
+        if core.has_changed() {
             self.news.notify_one();
         }
         core.deadline()
@@ -199,7 +191,7 @@ impl Shared {
             (Some(answer), Ok(len)) if from.port() == self.port => {
                 core.answer(ip, answer, len + headers(ip), now);
             }
-            _ => core.nonsense(),
+            _ => core.count_invalid(),
         }
     }
 }

@@ -14,8 +14,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::pmtu::FLOOR;
-use super::schedule::headers;
+use crate::reachability::probes::{FLOOR, headers};
 
 /// How often a request is sent.
 const TRIES: u32 = 4;

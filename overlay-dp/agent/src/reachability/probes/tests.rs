@@ -1,6 +1,6 @@
 //! The prober over simulated paths, in virtual time.
 
-mod sums;
+mod checksums;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -38,7 +38,7 @@ struct Path {
     up: bool,
     /// The answer to checksum probes. `None` for a host with an older version, which doesn't answer
     /// them.
-    sums: Option<Says>,
+    checksums: Option<Says>,
 }
 
 const GOOD: Path = Path {
@@ -46,7 +46,7 @@ const GOOD: Path = Path {
     mtu: 1500,
     loss_percent: 0,
     up: true,
-    sums: Some(Says::Sound),
+    checksums: Some(Says::Sound),
 };
 
 struct World {
@@ -85,7 +85,7 @@ impl World {
             while let Some(probe) = self.core.poll(self.now, &mut || rng.next()) {
                 self.sent.push((self.now, probe));
                 let lost = rng.next() % 100 < self.path.loss_percent;
-                let known = !probe.checksum || self.path.sums.is_some();
+                let known = !probe.checksum || self.path.checksums.is_some();
                 if self.path.up && !lost && known && probe.size <= self.path.mtu {
                     let at = self.now + self.path.rtt;
                     self.answers.insert((at, probe.nonce), probe);
@@ -111,7 +111,7 @@ impl World {
     }
 
     fn answer_to(&self, probe: &Probe) -> Answer {
-        let says = match self.path.sums {
+        let says = match self.path.checksums {
             Some(says) if probe.checksum => says,
             _ => Says::Here,
         };
@@ -231,7 +231,7 @@ fn a_dead_path_says_nothing_about_its_mtu() {
     assert!(time < ms(4_500), "{time:?}");
     world.run(ms(300_000));
     assert_eq!(world.report().mtu, Some(1500));
-    assert!(!world.report().dead, "its host is not said to be down");
+    assert!(!world.report().dead, "its host is not reported down");
     // The VTEP is back, over another path.
     world.path = Path { mtu: 1400, ..GOOD };
     world.until(ms(2_000), |report| report.path == DataPath::Answers);
@@ -243,12 +243,12 @@ fn a_suspect_is_dead_after_four_hundred_milliseconds() {
     let mut world = World::with(GOOD, 1500);
     world.run(ms(30_300));
     world.path.up = false;
-    world.core.news();
+    world.core.take_changed();
     world.core.suspect(A, world.now);
     let sent = world.sent.len();
     assert_eq!(world.until(ms(1_000), |report| report.dead), ms(410));
     assert!((5..=7).contains(&(world.sent.len() - sent)));
-    assert_eq!(world.core.news(), [A]);
+    assert_eq!(world.core.take_changed(), [A]);
     // Saying it again changes nothing.
     world.core.suspect(A, world.now);
     // First only the data path comes back, then the host as well.
@@ -376,7 +376,7 @@ fn hostile_answers_are_counted_and_change_nothing() {
 }
 
 #[test]
-fn who_exchanges_no_frames_is_probed_seldom() {
+fn an_idle_vtep_is_probed_seldom() {
     let mut world = World::with(GOOD, 1500);
     let sent = |world: &mut World, seconds: u64| {
         world.sent.clear();

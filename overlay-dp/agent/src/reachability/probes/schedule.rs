@@ -17,9 +17,9 @@ use super::target::{ProbeKind, ProbeTarget, ReplyStatus};
 use super::window::Latency;
 
 /// Time between two regular probes to the same VTEP.
-const PACE: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(1);
 /// The same for an idle VTEP that answers.
-const IDLE_PACE: Duration = Duration::from_secs(30);
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// With many idle VTEPs, the time between two regular probes to any of them.
 const IDLE_COST: Duration = Duration::from_millis(200);
 /// With more than [`MAX_MESH`] VTEPs, the time between two large regular probes to any of the idle
@@ -28,7 +28,7 @@ const LARGE_COST: Duration = Duration::from_secs(3);
 /// When one path has become narrower, all are checked, but not more often than this.
 const RECHECK: Duration = Duration::from_secs(600);
 /// Time that each probe uses up, so that all of them together are at most 100 per second. Quick
-/// checks of hosts that are said to be down don't wait for this.
+/// checks of hosts that are reported down don't wait for this.
 const COST: Duration = Duration::from_millis(10);
 /// Number of probes that may be sent at once after a pause.
 const BURST: u32 = 10;
@@ -51,7 +51,7 @@ pub struct Probe {
 pub struct Report {
     /// Whether frames arrive there.
     pub path: DataPath,
-    /// Whether its host is said to be down, and it doesn't answer either.
+    /// Whether its host is reported down, and it doesn't answer either.
     pub dead: bool,
     /// Round-trip times.
     pub latency: Option<Latency>,
@@ -80,30 +80,30 @@ pub struct Counters {
 #[derive(Debug)]
 pub struct ProbeSchedule {
     /// Whether checksum probes are sent.
-    sums: bool,
+    checksums: bool,
     targets: HashMap<IpAddr, ProbeTarget>,
     /// VTEPs of hosts with which this one needs no connection: most in a large cluster.
     idle: HashSet<IpAddr>,
     /// From when on all paths may be checked again.
     recheck_at: Duration,
     agenda: Agenda,
-    /// VTEPs with changes that the agent hasn't been told about.
-    news: BTreeSet<IpAddr>,
+    /// VTEPs with changes that have not been taken yet.
+    changed: BTreeSet<IpAddr>,
     /// Until when the probes sent so far have used up the rate.
     spent: Duration,
     counters: Counters,
 }
 
 impl ProbeSchedule {
-    /// `sums` says whether to send checksum probes.
-    pub fn new(sums: bool) -> ProbeSchedule {
+    /// `checksums` says whether to send checksum probes.
+    pub fn new(checksums: bool) -> ProbeSchedule {
         ProbeSchedule {
-            sums,
+            checksums,
             targets: HashMap::new(),
             idle: HashSet::new(),
             recheck_at: Duration::ZERO,
             agenda: Agenda::default(),
-            news: BTreeSet::new(),
+            changed: BTreeSet::new(),
             spent: Duration::ZERO,
             counters: Counters::default(),
         }
@@ -115,15 +115,15 @@ impl ProbeSchedule {
         match self.targets.get_mut(&vtep) {
             Some(target) => {
                 target.mtu.path_changed(limit);
-                target.sums.path_changed(now);
+                target.checksums.path_changed(now);
             }
             None => drop(self.targets.insert(
                 vtep,
-                ProbeTarget::new(limit, now, self.sums && !is_path_addr(vtep)),
+                ProbeTarget::new(limit, now, self.checksums && !is_path_addr(vtep)),
             )),
         }
         self.agenda.changed(vtep);
-        self.news.insert(vtep);
+        self.changed.insert(vtep);
     }
 
     /// Probes a VTEP now, and searches for its MTU again, because the path behind its address is
@@ -140,7 +140,7 @@ impl ProbeSchedule {
     pub fn forget(&mut self, vtep: IpAddr) {
         self.targets.remove(&vtep);
         self.agenda.forget(vtep);
-        self.news.remove(&vtep);
+        self.changed.remove(&vtep);
     }
 
     /// Sets which VTEPs are probed seldom. Others may be among them.
@@ -149,13 +149,13 @@ impl ProbeSchedule {
         for vtep in before.difference(&self.idle) {
             if let Some(target) = self.targets.get_mut(vtep) {
                 target.due = target.due.min(now);
-                target.sums.path_changed(now);
+                target.checksums.path_changed(now);
                 self.agenda.changed(*vtep);
             }
         }
     }
 
-    /// Starts a quick check of a VTEP, because its host is said to be down.
+    /// Starts a quick check of a VTEP, because its host is reported down.
     pub fn suspect(&mut self, vtep: IpAddr, now: Duration) {
         if let Some(target) = self.targets.get_mut(&vtep) {
             target.suspect(now);
@@ -182,14 +182,14 @@ impl ProbeSchedule {
             lost,
             probes,
             mtu: target.mtu.mtu(),
-            checksums: target.sums.state(),
+            checksums: target.checksums.state(),
         })
     }
 
     /// The VTEPs that answer, but where offloaded checksums arrive without having been computed.
-    pub fn broken(&self) -> Vec<IpAddr> {
+    pub fn with_broken_checksums(&self) -> Vec<IpAddr> {
         let broken = |target: &ProbeTarget| {
-            target.path == DataPath::Answers && target.sums.state() == ChecksumState::Broken
+            target.path == DataPath::Answers && target.checksums.state() == ChecksumState::Broken
         };
         let targets = self.targets.iter();
         targets
@@ -202,15 +202,15 @@ impl ProbeSchedule {
         self.counters
     }
 
-    /// Whether there are [`ProbeSchedule::news`].
-    pub fn has_news(&self) -> bool {
-        !self.news.is_empty()
+    /// Whether [`ProbeSchedule::take_changed`] would return any VTEP.
+    pub fn has_changed(&self) -> bool {
+        !self.changed.is_empty()
     }
 
     /// The VTEPs whose [`Report::path`], `dead`, `mtu` or `checksums` have changed since the last
     /// call.
-    pub fn news(&mut self) -> Vec<IpAddr> {
-        std::mem::take(&mut self.news).into_iter().collect()
+    pub fn take_changed(&mut self) -> Vec<IpAddr> {
+        std::mem::take(&mut self.changed).into_iter().collect()
     }
 
     /// Handles an IP packet of `size` bytes that looks like an answer.
@@ -220,7 +220,7 @@ impl ProbeSchedule {
             self.counters.unknown += 1;
             return;
         };
-        let before = told(target);
+        let before = summarize(target);
         match target.answered(nonce, size, says, now) {
             ReplyStatus::Good => self.counters.answers += 1,
             ReplyStatus::Late => self.counters.late += 1,
@@ -230,15 +230,15 @@ impl ProbeSchedule {
             }
         }
         self.agenda.changed(from);
-        let after = told(target);
+        let after = summarize(target);
         self.compare(from, before, after, now);
     }
 
     /// Notes what has changed about a VTEP. What makes one path narrower seldom concerns that one
     /// alone, so the others don't wait for their turn.
-    fn compare(&mut self, vtep: IpAddr, before: Told, after: Told, now: Duration) {
+    fn compare(&mut self, vtep: IpAddr, before: Summary, after: Summary, now: Duration) {
         if before != after {
-            self.news.insert(vtep);
+            self.changed.insert(vtep);
         }
         let ((_, _, was, _), (_, _, mtu, _)) = (before, after);
         if mtu < was && self.targets.len() > MAX_MESH && now >= self.recheck_at {
@@ -251,7 +251,7 @@ impl ProbeSchedule {
     }
 
     /// Counts a packet that can't be an answer.
-    pub fn nonsense(&mut self) {
+    pub fn count_invalid(&mut self) {
         self.counters.unknown += 1;
     }
 
@@ -262,10 +262,10 @@ impl ProbeSchedule {
                 self.agenda.forget(vtep);
                 continue;
             };
-            let before = told(target);
+            let before = summarize(target);
             target.tick(now);
-            let (after, (look, ready)) = (told(target), target.plan(now));
-            self.agenda.set(vtep, look, ready);
+            let (after, (timeout, ready)) = (summarize(target), target.plan(now));
+            self.agenda.set(vtep, timeout, ready);
             self.compare(vtep, before, after, now);
         }
         let (rank, to, kind) = self.agenda.first()?;
@@ -273,16 +273,16 @@ impl ProbeSchedule {
             return None;
         }
         self.agenda.changed(to);
-        let (pace, idle) = (self.pace(), self.idle.contains(&to));
+        let (interval, idle) = (self.interval(), self.idle.contains(&to));
         let alike = self.count(idle);
-        let large_pace = match self.targets.len() > MAX_MESH {
+        let large_interval = match self.targets.len() > MAX_MESH {
             true => LARGE_COST * alike,
             false => Duration::ZERO,
         };
         let target = self.targets.get_mut(&to)?;
-        let pace = match idle && target.path == DataPath::Answers {
-            true => pace.max(IDLE_PACE).max(IDLE_COST * alike),
-            false => pace,
+        let interval = match idle && target.path == DataPath::Answers {
+            true => interval.max(IDLE_INTERVAL).max(IDLE_COST * alike),
+            false => interval,
         };
         let smallest = headers(to) + echo::PAYLOAD_LEN as u32;
         let (size, kind) = match kind {
@@ -291,12 +291,14 @@ impl ProbeSchedule {
                 (smallest, kind)
             }
             ProbeKind::Regular => {
-                // A suspect is probed at full pace, however many other VTEPs there are.
-                let pace = if target.suspect { PACE } else { pace };
+                // A suspect is probed at the full rate, however many other VTEPs there are.
+                let interval = if target.suspect { INTERVAL } else { interval };
                 let random = random();
-                target.due = now + jitter(pace, random);
+                target.due = now + jitter(interval, random);
                 (
-                    target.regular(now, large_pace, random).unwrap_or(smallest),
+                    target
+                        .regular(now, large_interval, random)
+                        .unwrap_or(smallest),
                     kind,
                 )
             }
@@ -307,11 +309,11 @@ impl ProbeSchedule {
             ProbeKind::Checksum => {
                 let spread = random();
                 // With many VTEPs, these must not crowd out the probes that show which ones answer.
-                let slower = pace.as_millis() / PACE.as_millis();
+                let slower = interval.as_millis() / INTERVAL.as_millis();
                 let slower = u32::try_from(slower).unwrap_or(u32::MAX).max(1);
-                target
-                    .sums
-                    .sent(now, |pace| jitter(pace.saturating_mul(slower), spread));
+                target.checksums.sent(now, |interval| {
+                    jitter(interval.saturating_mul(slower), spread)
+                });
                 (smallest, kind)
             }
         };
@@ -331,8 +333,8 @@ impl ProbeSchedule {
         self.spent.saturating_sub(COST * BURST)
     }
 
-    fn pace(&self) -> Duration {
-        PACE.max(COST * self.count(false))
+    fn interval(&self) -> Duration {
+        INTERVAL.max(COST * self.count(false))
     }
 
     /// How many VTEPs are idle, or how many aren't.
@@ -350,7 +352,7 @@ impl ProbeSchedule {
             0 => Duration::ZERO,
             _ => self.free_at(),
         });
-        self.agenda.next_look().into_iter().chain(send).min()
+        self.agenda.next_timeout().into_iter().chain(send).min()
     }
 }
 
@@ -369,15 +371,15 @@ pub fn headers(to: IpAddr) -> u32 {
 }
 
 /// The path's state, whether the host is dead, the MTU, and the checksums' state.
-type Told = (DataPath, bool, Option<u32>, ChecksumState);
+type Summary = (DataPath, bool, Option<u32>, ChecksumState);
 
-fn told(target: &ProbeTarget) -> Told {
-    let checksums = target.sums.state();
+fn summarize(target: &ProbeTarget) -> Summary {
+    let checksums = target.checksums.state();
     (target.path, target.dead, target.mtu.mtu(), checksums)
 }
 
-/// 90 to 110 per cent of `pace`, so that hosts that start together don't probe together.
-fn jitter(pace: Duration, random: u64) -> Duration {
+/// 90 to 110 per cent of `interval`, so that hosts that start together don't probe together.
+fn jitter(interval: Duration, random: u64) -> Duration {
     let percent = 90 + u32::try_from(random % 21).unwrap_or_default();
-    pace * percent / 100
+    interval * percent / 100
 }

@@ -5,16 +5,19 @@ use overlay_api::ChecksumState;
 use super::*;
 
 const UNSOUND: Path = Path {
-    sums: Some(Says::Unsound),
+    checksums: Some(Says::Unsound),
     ..GOOD
 };
-const OLDER: Path = Path { sums: None, ..GOOD };
+const OLDER: Path = Path {
+    checksums: None,
+    ..GOOD
+};
 
 impl World {
     /// When checksum probes were sent.
-    fn sums_sent(&self) -> Vec<Duration> {
-        let sums = self.sent.iter().filter(|(_, probe)| probe.checksum);
-        sums.map(|(at, _)| *at).collect()
+    fn checksums_sent(&self) -> Vec<Duration> {
+        let checksums = self.sent.iter().filter(|(_, probe)| probe.checksum);
+        checksums.map(|(at, _)| *at).collect()
     }
 }
 
@@ -25,39 +28,43 @@ fn they_go_at_first_contact_and_then_every_half_minute() {
     let time = world.until(ms(1_000), |report| report.checksums == ChecksumState::Ok);
     assert!(time <= ms(20), "{time:?}");
     world.run(ms(300_000));
-    let sent = world.sums_sent();
+    let sent = world.checksums_sent();
     assert!((10..=12).contains(&sent.len()), "{sent:?}");
     let gaps = sent.windows(2).map(|pair| pair[1] - pair[0]);
     for gap in gaps {
         assert!((ms(27_000)..=ms(33_100)).contains(&gap), "{gap:?}");
     }
     assert_eq!(world.report().lost, 0);
-    assert!(world.core.broken().is_empty());
+    assert!(world.core.with_broken_checksums().is_empty());
     // They have no padding: headers and message are all there is.
-    let sums = world.sent.iter().filter(|(_, probe)| probe.checksum);
-    assert!(sums.clone().all(|(_, probe)| probe.size == 20 + 8 + 24));
+    let checksums = world.sent.iter().filter(|(_, probe)| probe.checksum);
+    assert!(
+        checksums
+            .clone()
+            .all(|(_, probe)| probe.size == 20 + 8 + 24)
+    );
 }
 
 #[test]
 fn three_unsound_ones_in_a_row_are_a_broken_path() {
     let mut world = World::with(UNSOUND, 1500);
-    world.core.news();
+    world.core.take_changed();
     let time = world.until(ms(2_000), |report| {
         report.checksums == ChecksumState::Broken
     });
     assert!((ms(400)..=ms(430)).contains(&time), "{time:?}");
-    assert_eq!(world.sums_sent().len(), 3);
-    assert_eq!(world.core.broken(), [A]);
-    assert!(world.core.news().contains(&A));
+    assert_eq!(world.checksums_sent().len(), 3);
+    assert_eq!(world.core.with_broken_checksums(), [A]);
+    assert!(world.core.take_changed().contains(&A));
     // The first sound answer shows that the path works again.
     world.run(ms(60_000));
     assert_eq!(world.report().checksums, ChecksumState::Broken);
     world.path = GOOD;
-    world.core.news();
+    world.core.take_changed();
     let time = world.until(ms(10_000), |report| report.checksums == ChecksumState::Ok);
     assert!(time < ms(6_000), "{time:?}");
-    assert_eq!(world.core.news(), [A]);
-    assert!(world.core.broken().is_empty());
+    assert_eq!(world.core.take_changed(), [A]);
+    assert!(world.core.with_broken_checksums().is_empty());
 }
 
 #[test]
@@ -65,34 +72,34 @@ fn one_or_two_unsound_ones_are_an_accident() {
     let mut world = World::with(GOOD, 1500);
     world.run(ms(10_000));
     for bad in [1, 2] {
-        let before = world.sums_sent().len();
+        let before = world.checksums_sent().len();
         world.path = UNSOUND;
-        while world.sums_sent().len() < before + bad {
+        while world.checksums_sent().len() < before + bad {
             world.run(ms(10));
         }
         // Wait for the answer to the last one.
         world.run(ms(2));
         world.path = GOOD;
         world.run(ms(5_000));
-        assert_eq!(world.sums_sent().len(), before + bad + 1, "{bad}");
+        assert_eq!(world.checksums_sent().len(), before + bad + 1, "{bad}");
         assert_eq!(world.report().checksums, ChecksumState::Ok, "{bad}");
     }
 }
 
 #[test]
-fn another_way_is_asked_at_once() {
+fn a_new_route_is_probed_at_once() {
     let mut world = World::with(GOOD, 1500);
     world.run(ms(5_000));
-    let before = world.sums_sent().len();
+    let before = world.checksums_sent().len();
     world.core.watch(A, 1500, world.now);
     world.run(ms(10));
-    assert_eq!(world.sums_sent().len(), before + 1);
+    assert_eq!(world.checksums_sent().len(), before + 1);
     // A VTEP that was silent is also asked at once.
     world.path.up = false;
     world.until(ms(10_000), |report| report.path == DataPath::Silent);
-    let before = world.sums_sent().len();
+    let before = world.checksums_sent().len();
     world.run(ms(100_000));
-    assert_eq!(world.sums_sent().len(), before);
+    assert_eq!(world.checksums_sent().len(), before);
     assert_eq!(world.report().checksums, ChecksumState::Ok, "as it was");
     world.path = UNSOUND;
     world.until(ms(3_000), |report| {
@@ -108,12 +115,12 @@ fn a_silent_vtep_is_not_broken() {
     });
     world.path.up = false;
     world.until(ms(10_000), |report| report.path == DataPath::Silent);
-    assert!(world.core.broken().is_empty());
+    assert!(world.core.with_broken_checksums().is_empty());
     world.path.up = true;
     world.until(ms(3_000), |report| report.path == DataPath::Answers);
-    assert_eq!(world.core.broken(), [A]);
+    assert_eq!(world.core.with_broken_checksums(), [A]);
     world.core.forget(A);
-    assert!(world.core.broken().is_empty());
+    assert!(world.core.with_broken_checksums().is_empty());
 }
 
 #[test]
@@ -124,7 +131,7 @@ fn an_older_host_is_asked_a_few_times_and_taken_for_fine() {
     assert_eq!(report.checksums, ChecksumState::Unknown);
     // Unanswered checksum probes don't count as loss.
     assert_eq!((report.path, report.lost), (DataPath::Answers, 0));
-    let sent = world.sums_sent().len();
+    let sent = world.checksums_sent().len();
     assert!((9..=12).contains(&sent), "{sent}");
     // The host gets a newer version.
     world.path = GOOD;
@@ -138,7 +145,7 @@ fn loss_changes_nothing() {
     world.until(ms(20_000), |report| {
         report.checksums == ChecksumState::Broken
     });
-    world.path.sums = Some(Says::Sound);
+    world.path.checksums = Some(Says::Sound);
     world.until(ms(40_000), |report| report.checksums == ChecksumState::Ok);
     for _ in 0..600 {
         world.run(ms(1_000));
@@ -154,8 +161,8 @@ fn an_answer_of_the_other_kind_is_none() {
     world.run(ms(100));
     world.core.watch(A, 1500, world.now);
     world.run(ms(10));
-    let sums = world.sent.iter().rev().find(|(_, probe)| probe.checksum);
-    let (_, probe) = *sums.unwrap();
+    let checksums = world.sent.iter().rev().find(|(_, probe)| probe.checksum);
+    let (_, probe) = *checksums.unwrap();
     let before = world.core.counters();
     let nonce = probe.nonce;
     let says = Says::Here;
@@ -185,12 +192,12 @@ fn hundreds_of_vteps_are_all_asked_beside_the_regular_probes() {
         world.core.watch(*vtep, 1500, world.now);
     }
     world.run(ms(60_000));
-    assert_eq!(world.core.broken().len(), 200);
+    assert_eq!(world.core.with_broken_checksums().len(), 200);
     world.sent.clear();
     world.run(ms(60_000));
     // The probes that show which VTEPs answer keep the larger share.
-    let (sums, all) = (world.sums_sent().len(), world.sent.len());
-    assert!(sums * 3 < all, "{sums} of {all}");
+    let (checksums, all) = (world.checksums_sent().len(), world.sent.len());
+    assert!(checksums * 3 < all, "{checksums} of {all}");
 }
 
 #[test]
@@ -201,6 +208,6 @@ fn nobody_asks_where_nobody_leaves_checksums() {
     };
     world.core.watch(A, 1500, world.now);
     world.run(ms(60_000));
-    assert!(world.sums_sent().is_empty());
+    assert!(world.checksums_sent().is_empty());
     assert_eq!(world.report().checksums, ChecksumState::Unknown);
 }

@@ -11,21 +11,21 @@ use super::pmtu::{Pmtu, PmtuProbe};
 use super::window::Window;
 
 /// Time after which a probe counts as lost.
-const LOST: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum and maximum of that time for an MTU search. In between, it is four round trips.
-const SEARCH_LOST: [Duration; 2] = [Duration::from_millis(100), LOST];
+const SIZE_TIMEOUT: [Duration; 2] = [Duration::from_millis(100), PROBE_TIMEOUT];
 /// The same while no round-trip time is known.
-const SEARCH_LOST_AT_FIRST: Duration = Duration::from_millis(300);
+const INITIAL_SIZE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Number of lost probes in a row that make a data path silent.
 const MISSES: u8 = 3;
-/// Number of probes in a quick check of a VTEP whose host is said to be down.
+/// Number of probes in a quick check of a VTEP whose host is reported down.
 const QUICK: u8 = 5;
 /// Time between two of these.
 const QUICK_PAUSE: Duration = Duration::from_millis(60);
 /// How long after the last of these an answer to any of them counts. This isn't measured from the
 /// first one: an agent that gets no CPU time sends them late, and must not mistake that for
 /// silence.
-const QUICK_LOST: Duration = Duration::from_millis(160);
+const QUICK_TIMEOUT: Duration = Duration::from_millis(160);
 /// Number of probes that are remembered. An answer to an older one counts as unknown.
 const REMEMBERED: usize = 16;
 
@@ -39,7 +39,7 @@ pub enum ProbeKind {
     Size,
     /// A small one that is sent with it.
     Control,
-    /// Part of a quick check of a VTEP whose host is said to be down.
+    /// Part of a quick check of a VTEP whose host is reported down.
     Quick,
     /// Has an offloaded checksum.
     Checksum,
@@ -76,9 +76,9 @@ pub struct ProbeTarget {
     large_due: Option<Duration>,
     misses: u8,
     quick: Option<Quick>,
-    /// Whether its host is said to be down.
+    /// Whether its host is reported down.
     pub suspect: bool,
-    /// Whether its host is said to be down, and it doesn't answer either.
+    /// Whether its host is reported down, and it doesn't answer either.
     pub dead: bool,
     /// Whether it answers.
     pub path: DataPath,
@@ -87,7 +87,7 @@ pub struct ProbeTarget {
     /// The search for the path's MTU.
     pub mtu: Pmtu,
     /// Whether offloaded checksums have been computed on arrival.
-    pub sums: ChecksumProbes,
+    pub checksums: ChecksumProbes,
 }
 
 #[derive(Debug)]
@@ -99,9 +99,9 @@ struct Quick {
 }
 
 impl ProbeTarget {
-    /// Starts to probe a VTEP at the time `due`, over a link with an MTU of `limit` bytes. `sums`
+    /// Starts to probe a VTEP at the time `due`, over a link with an MTU of `limit` bytes. `checksums`
     /// says whether to send checksum probes.
-    pub fn new(limit: u32, due: Duration, sums: bool) -> ProbeTarget {
+    pub fn new(limit: u32, due: Duration, checksums: bool) -> ProbeTarget {
         ProbeTarget {
             sent: Vec::with_capacity(REMEMBERED),
             due,
@@ -114,18 +114,18 @@ impl ProbeTarget {
             path: DataPath::Unknown,
             window: Window::default(),
             mtu: Pmtu::new(limit),
-            sums: ChecksumProbes::new(sums),
+            checksums: ChecksumProbes::new(checksums),
         }
     }
 
-    /// Starts a quick check, because the VTEP's host is said to be down.
+    /// Starts a quick check, because the VTEP's host is reported down.
     pub fn suspect(&mut self, now: Duration) {
         if self.suspect {
             return;
         }
         self.suspect = true;
         self.misses = 0;
-        self.due = now + LOST;
+        self.due = now + PROBE_TIMEOUT;
         self.quick = Some(Quick {
             left: QUICK,
             next: now,
@@ -153,22 +153,22 @@ impl ProbeTarget {
                 + if quick.left > 0 {
                     QUICK_PAUSE
                 } else {
-                    QUICK_LOST
+                    QUICK_TIMEOUT
                 };
         }
     }
 
     /// The size of the next regular probe; `None` stands for a small one. Every second one is large,
-    /// but only one in `large_pace`. `random` spreads those to different VTEPs over that time.
-    pub fn regular(&mut self, now: Duration, large_pace: Duration, random: u64) -> Option<u32> {
-        let first = || now + large_pace * (random % 1000) as u32 / 1000;
+    /// but only one in `large_interval`. `random` spreads those to different VTEPs over that time.
+    pub fn regular(&mut self, now: Duration, large_interval: Duration, random: u64) -> Option<u32> {
+        let first = || now + large_interval * (random % 1000) as u32 / 1000;
         let due = self.large_due.get_or_insert_with(first);
-        // The pace may have been slower before.
-        *due = (*due).min(now + large_pace);
+        // The interval may have been longer before.
+        *due = (*due).min(now + large_interval);
         let is_large = self.large_next && now >= *due;
         self.large_next = !is_large;
         if is_large {
-            *due = now + large_pace;
+            *due = now + large_interval;
         }
         is_large.then(|| self.mtu.size())
     }
@@ -186,11 +186,11 @@ impl ProbeTarget {
 
     /// Remembers a probe that was sent.
     pub fn sent(&mut self, nonce: u64, size: u32, kind: ProbeKind, now: Duration) {
-        let patience = match (kind, self.window.average()) {
-            (ProbeKind::Regular | ProbeKind::Quick | ProbeKind::Checksum, _) => LOST,
-            (ProbeKind::Size | ProbeKind::Control, None) => SEARCH_LOST_AT_FIRST,
+        let timeout = match (kind, self.window.average()) {
+            (ProbeKind::Regular | ProbeKind::Quick | ProbeKind::Checksum, _) => PROBE_TIMEOUT,
+            (ProbeKind::Size | ProbeKind::Control, None) => INITIAL_SIZE_TIMEOUT,
             (ProbeKind::Size | ProbeKind::Control, Some(rtt)) => {
-                (rtt * 4).clamp(SEARCH_LOST[0], SEARCH_LOST[1])
+                (rtt * 4).clamp(SIZE_TIMEOUT[0], SIZE_TIMEOUT[1])
             }
         };
         if self.sent.len() == REMEMBERED {
@@ -201,14 +201,14 @@ impl ProbeTarget {
             size,
             kind,
             at: now,
-            lost_at: now + patience,
+            lost_at: now + timeout,
             lost: false,
         });
     }
 
     /// Whether a checksum probe is due, and has been for longer than the next regular one.
-    fn sums_due(&self, now: Duration) -> bool {
-        let due = self.sums.due();
+    fn checksums_due(&self, now: Duration) -> bool {
+        let due = self.checksums.due();
         due.is_some_and(|due| now >= due && due <= self.due)
     }
 
@@ -226,7 +226,7 @@ impl ProbeTarget {
         self.misses = 0;
         self.dead = false;
         if self.path != DataPath::Answers {
-            self.sums.contact(now);
+            self.checksums.contact(now);
         }
         if self.path == DataPath::Unknown {
             // Nobody was there to answer the earlier probes, so their loss doesn't count.
@@ -240,7 +240,7 @@ impl ProbeTarget {
             // Small probes say nothing about the MTU.
             ProbeKind::Regular if size >= super::pmtu::FLOOR => self.mtu.passed(size, now),
             ProbeKind::Regular | ProbeKind::Quick => {}
-            ProbeKind::Checksum => self.sums.answered(says == Says::Sound, now),
+            ProbeKind::Checksum => self.checksums.answered(says == Says::Sound, now),
         }
         if sent.lost {
             return ReplyStatus::Late;
@@ -274,7 +274,7 @@ impl ProbeTarget {
             ProbeKind::Size => self.mtu.lost(sent.size, now),
             ProbeKind::Control | ProbeKind::Quick => {}
             // This doesn't count as loss: hosts with an older version don't answer such probes.
-            ProbeKind::Checksum => self.sums.lost(now),
+            ProbeKind::Checksum => self.checksums.lost(now),
             ProbeKind::Regular => {
                 self.window.lost();
                 self.mtu.large_lost(sent.size);
@@ -290,7 +290,7 @@ impl ProbeTarget {
         if self.path == DataPath::Answers {
             self.path = DataPath::Silent;
             self.mtu.path_silent();
-            self.sums.silent();
+            self.checksums.silent();
         }
         self.dead |= self.suspect;
     }
@@ -300,23 +300,28 @@ impl ProbeTarget {
     pub fn plan(&self, now: Duration) -> (Option<Duration>, Option<(Rank, ProbeKind)>) {
         let quick = self.quick.as_ref().map(|quick| quick.next);
         let lost = self.sent.iter().filter(|sent| !sent.lost);
-        let times = [Some(self.due), self.sums.due(), quick, self.mtu.deadline()];
+        let times = [
+            Some(self.due),
+            self.checksums.due(),
+            quick,
+            self.mtu.deadline(),
+        ];
         let times = times
             .into_iter()
             .flatten()
             .chain(lost.map(|sent| sent.lost_at));
-        let look = times.filter(|at| *at > now).min();
+        let timeout = times.filter(|at| *at > now).min();
         let (class, since, kind) = match () {
             () if self.quick_due(now) => (0, Duration::ZERO, ProbeKind::Quick),
             () if self.suspect && now >= self.due => (1, self.due, ProbeKind::Regular),
             () if self.mtu.is_due() => (2, Duration::ZERO, ProbeKind::Size),
-            () if self.sums_due(now) => {
-                let since = self.sums.due().unwrap_or(now);
+            () if self.checksums_due(now) => {
+                let since = self.checksums.due().unwrap_or(now);
                 (3, since, ProbeKind::Checksum)
             }
             () if now >= self.due => (3, self.due, ProbeKind::Regular),
-            () => return (look, None),
+            () => return (timeout, None),
         };
-        (look, Some((Rank { class, since }, kind)))
+        (timeout, Some((Rank { class, since }, kind)))
     }
 }

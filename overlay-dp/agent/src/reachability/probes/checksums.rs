@@ -6,20 +6,20 @@ use std::time::Duration;
 use overlay_api::ChecksumState;
 
 /// Usual time between two probes.
-const PACE: Duration = Duration::from_secs(30);
+const INTERVAL: Duration = Duration::from_secs(30);
 /// The same while checksums are broken. It is shorter because containers do without the offload
 /// until they work again.
-const BROKEN_PACE: Duration = Duration::from_secs(5);
+const BROKEN_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of unsound answers in a row that make a path broken. A single probe may have been damaged
 /// on the way.
 const UNSOUND: u8 = 3;
 /// Time from an unsound answer to the next probe.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// After this many lost probes in a row, the next one is sent at its usual time. Hosts with an
 /// older version don't answer any.
 const TRIES: u8 = 3;
 /// Until then, the time from a lost probe to the next.
-const LOST_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_AFTER_LOSS: Duration = Duration::from_secs(1);
 
 /// What is known about one VTEP's checksums.
 #[derive(Debug)]
@@ -78,11 +78,11 @@ impl ChecksumProbes {
 
     /// A probe was sent. `spread` adds jitter to the time until the next one.
     pub fn sent(&mut self, now: Duration, spread: impl Fn(Duration) -> Duration) {
-        let pace = match self.state {
-            ChecksumState::Broken => BROKEN_PACE,
-            ChecksumState::Ok | ChecksumState::Unknown => PACE,
+        let interval = match self.state {
+            ChecksumState::Broken => BROKEN_INTERVAL,
+            ChecksumState::Ok | ChecksumState::Unknown => INTERVAL,
         };
-        self.due = Some(now + spread(pace));
+        self.due = Some(now + spread(interval));
     }
 
     /// A probe was answered.
@@ -95,10 +95,10 @@ impl ChecksumProbes {
         }
         self.unsound = self.unsound.saturating_add(1);
         if self.unsound < UNSOUND {
-            self.sooner(now + AGAIN);
+            self.sooner(now + RETRY_INTERVAL);
         } else if self.state != ChecksumState::Broken {
             self.state = ChecksumState::Broken;
-            self.sooner(now + BROKEN_PACE);
+            self.sooner(now + BROKEN_INTERVAL);
         }
     }
 
@@ -106,7 +106,7 @@ impl ChecksumProbes {
     pub fn lost(&mut self, now: Duration) {
         self.lost = self.lost.saturating_add(1);
         if self.lost < TRIES {
-            self.sooner(now + LOST_AGAIN);
+            self.sooner(now + RETRY_AFTER_LOSS);
         } else {
             self.lost = 0;
         }

@@ -1,4 +1,4 @@
-//! Which VTEP to look at next. It is sorted, so that a probe costs about the same with thousands of
+//! Which VTEP to poll next. It is sorted, so that a probe costs about the same with thousands of
 //! VTEPs as with a few.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -19,7 +19,7 @@ pub struct Rank {
 /// What one VTEP waits for.
 #[derive(Clone, Copy, Debug)]
 struct Plan {
-    look: Option<Duration>,
+    timeout: Option<Duration>,
     ready: Option<Rank>,
 }
 
@@ -27,24 +27,29 @@ struct Plan {
 #[derive(Debug, Default)]
 pub struct Agenda {
     plans: HashMap<IpAddr, Plan>,
-    looks: BTreeSet<(Duration, IpAddr)>,
+    timeouts: BTreeSet<(Duration, IpAddr)>,
     ready: BTreeMap<(Rank, IpAddr), ProbeKind>,
 }
 
 impl Agenda {
-    /// Something about the VTEP has changed, so it must be looked at.
+    /// Something about the VTEP has changed, so it must be polled.
     pub fn changed(&mut self, vtep: IpAddr) {
         self.set(vtep, Some(Duration::ZERO), None);
     }
 
-    /// Sets when to look at a VTEP again, and what can be sent to it until then.
-    pub fn set(&mut self, vtep: IpAddr, look: Option<Duration>, ready: Option<(Rank, ProbeKind)>) {
+    /// Sets when to poll a VTEP again, and what can be sent to it until then.
+    pub fn set(
+        &mut self,
+        vtep: IpAddr,
+        timeout: Option<Duration>,
+        ready: Option<(Rank, ProbeKind)>,
+    ) {
         self.forget(vtep);
-        self.looks.extend(look.map(|at| (at, vtep)));
+        self.timeouts.extend(timeout.map(|at| (at, vtep)));
         self.ready
             .extend(ready.map(|(rank, kind)| ((rank, vtep), kind)));
         let ready = ready.map(|(rank, _)| rank);
-        self.plans.insert(vtep, Plan { look, ready });
+        self.plans.insert(vtep, Plan { timeout, ready });
     }
 
     /// Removes a VTEP.
@@ -52,23 +57,23 @@ impl Agenda {
         let Some(plan) = self.plans.remove(&vtep) else {
             return;
         };
-        if let Some(at) = plan.look {
-            self.looks.remove(&(at, vtep));
+        if let Some(at) = plan.timeout {
+            self.timeouts.remove(&(at, vtep));
         }
         if let Some(rank) = plan.ready {
             self.ready.remove(&(rank, vtep));
         }
     }
 
-    /// A VTEP that must be looked at by now.
+    /// A VTEP that must be polled by now.
     pub fn due(&self, now: Duration) -> Option<IpAddr> {
-        let (at, vtep) = self.looks.first()?;
+        let (at, vtep) = self.timeouts.first()?;
         (*at <= now).then_some(*vtep)
     }
 
-    /// When the next VTEP must be looked at.
-    pub fn next_look(&self) -> Option<Duration> {
-        self.looks.first().map(|(at, _)| *at)
+    /// When the next VTEP must be polled.
+    pub fn next_timeout(&self) -> Option<Duration> {
+        self.timeouts.first().map(|(at, _)| *at)
     }
 
     /// The most urgent probe.

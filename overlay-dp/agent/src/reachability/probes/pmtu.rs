@@ -15,7 +15,7 @@ const TRIES: u8 = 3;
 const RAISE: Duration = Duration::from_secs(60);
 /// How long packets may get lost while the exact MTU is searched for. After that, the largest size
 /// that has passed is used for the time being.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub struct Pmtu {
@@ -157,7 +157,7 @@ impl Pmtu {
     pub fn deadline(&self) -> Option<Duration> {
         let search = self.search.as_ref()?;
         let since = search.lowering.filter(|_| self.current > search.low)?;
-        Some(since + PATIENCE)
+        Some(since + SEARCH_TIMEOUT)
     }
 
     /// Handles the passing of time.
@@ -189,7 +189,7 @@ impl Pmtu {
             self.current = size;
             self.confirmed = true;
         }
-        self.go_on(now);
+        self.advance(now);
     }
 
     /// A small packet that was sent with a large one was answered.
@@ -220,11 +220,11 @@ impl Pmtu {
         if size <= self.current {
             search.lowering.get_or_insert(now);
         }
-        self.go_on(now);
+        self.advance(now);
     }
 
     /// Chooses the next size to try, unless the current one is still undecided.
-    fn go_on(&mut self, now: Duration) {
+    fn advance(&mut self, now: Duration) {
         let Some(search) = &mut self.search else {
             return;
         };

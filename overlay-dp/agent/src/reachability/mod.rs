@@ -1,0 +1,3 @@
+//! Whether and how each peer is reachable.
+
+pub mod probes;
