@@ -5,7 +5,7 @@
 //!   agent                                        the event loop, which routes events
 //!   reconciler, verify                           apply and check the desired state
 //!   ports | underlay | egress | services | policies | dns | encryption
-//!   desired | datapath | addresses | remote
+//!   desired | datapath | addresses | remote | reachability
 //!   local                                        the ports and static entries, and their journal
 //! ```
 //!
@@ -61,6 +61,7 @@ pub use overlay_cluster::Token;
 pub use ports::{Attach, DockerName, Placement, SwarmTask};
 pub use process::service_manager::{failed as rest_after_failure, status as tell_service_manager};
 pub use process::{Expelled, privileges};
+pub use reachability::Reachability;
 pub use steps::Steps;
 pub use subnets::Routes;
 pub use udp_ports::UdpPorts;

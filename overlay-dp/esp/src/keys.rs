@@ -205,6 +205,16 @@ impl Keys {
         self.peers.get_mut(&host)?.start_probe(now)
     }
 
+    /// Whether this host has a container in an encrypted network.
+    pub fn is_active(&self) -> bool {
+        self.active
+    }
+
+    /// The other hosts.
+    pub fn hosts(&self) -> impl Iterator<Item = HostId> {
+        self.peers.keys().copied()
+    }
+
     /// What the probes have shown about a host.
     pub fn reachability(&self, host: HostId) -> Reachability {
         let peer = self.peers.get(&host);

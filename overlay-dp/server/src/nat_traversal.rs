@@ -1,11 +1,9 @@
-//! Serves [`overlay_api::nat_traversal`], and falls back to paths where private addresses fail.
+//! Serves [`overlay_api::nat_traversal`].
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::State;
 use axum::{Json, Router};
-use overlay_api::DataPath;
 use overlay_api::nat_traversal::{NatTraversalInfo, NatTraversalRequest, RelayContact};
 use overlay_cluster::PathCounter;
 use overlay_core::model::NatTraversal;
@@ -17,8 +15,6 @@ use super::server::{Answer, Body};
 
 /// How long this host has to open its ports, so that the answer has their problems.
 const SETTLE: Duration = Duration::from_millis(200);
-/// How often the hosts at private addresses are checked.
-const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 pub(super) fn router() -> Router<Ctx> {
     Router::new().route("/v1/cluster/nat-traversal", post(set))
@@ -40,26 +36,6 @@ async fn set(
         .await?;
     tokio::time::sleep(SETTLE).await;
     Ok(Json(info(&ctx)))
-}
-
-/// Hosts behind NAT prove their private addresses on the gossip port, and a firewall between them
-/// may drop tunnel packets all the same. Then they go back to their path.
-pub(super) async fn watch_private_addresses(ctx: Ctx) {
-    let mut before = BTreeSet::new();
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        if ctx.cluster.state(|state| state.nat_traversal().is_none()) {
-            continue;
-        }
-        let mut silent = ctx.vteps().await.unwrap_or_default();
-        silent.retain(|it| it.state == "alive" && it.data_path == DataPath::Silent);
-        for vtep in silent.iter().filter(|it| before.contains(&it.address)) {
-            if vtep.host.is_some_and(|host| ctx.cluster.prefer_path(host)) {
-                tracing::warn!(host = %vtep.host_name, address = %vtep.address, "tunnel packets don't reach its private address: using NAT traversal");
-            }
-        }
-        before = silent.iter().map(|it| it.address).collect();
-    }
 }
 
 /// `None` if NAT traversal is off.

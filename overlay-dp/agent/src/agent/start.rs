@@ -28,6 +28,7 @@ use crate::options::Options;
 use crate::policies::{Pods, Policies, takeover};
 use crate::ports::Ports;
 use crate::process::{Lock, service_manager};
+use crate::reachability::Reachability;
 use crate::reconciler::{Components, Reconciler};
 use crate::remote::Remote;
 use crate::services::Services;
@@ -162,13 +163,14 @@ async fn take_over(
         ..
     } = checked;
     let instance = &options.instance;
+    let peers = Reachability::new(cluster);
     let (mut prepared, encryption) = match checked.prepared {
         Some(prepared) => {
-            let encryption = Encryption::new(prepared.crypt, &options, cluster)?;
+            let encryption = Encryption::new(prepared.crypt, &options, cluster, &peers)?;
             (prepared, encryption)
         }
         None => {
-            let encryption = Encryption::resume(&host, &options, cluster).await?;
+            let encryption = Encryption::resume(&host, &options, cluster, &peers).await?;
             // If the programs take long, other hosts must not take the containers for gone.
             for port in store.ports() {
                 let _ = cluster.publish(port.endpoint.clone());
@@ -211,6 +213,7 @@ async fn take_over(
         underlay: Underlay::new(
             &options,
             cluster,
+            peers,
             &host,
             (uplink, checked.data_port),
             &datapath,

@@ -13,13 +13,14 @@ use anyhow::{Result, anyhow};
 use overlay_cluster::Member;
 use overlay_common::wire::ip16;
 use overlay_core::model::HostId;
-use overlay_esp::keys::{KeyRequest, KeyResponse, Keys, PeerKeys, Reachability, Timing};
+use overlay_esp::keys::{KeyRequest, KeyResponse, Keys, PeerKeys, Timing};
 use overlay_esp::secret::Secret;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::crypt::CryptState;
+use crate::reachability::Reachability;
 
 /// Maximum number of hosts that are asked at the same time.
 const AT_ONCE: usize = 16;
@@ -30,35 +31,53 @@ pub struct KeyBook {
     /// Wakes the task that negotiates keys.
     notify: Notify,
     crypt: Arc<CryptState>,
+    /// Gets the verdicts of the ESP probes.
+    pub(super) peers: Arc<Reachability>,
     begin: Instant,
 }
 
 impl KeyBook {
     /// Starts without any keys. They are replaced at the age of `lifetime`.
-    pub fn new(crypt: Arc<CryptState>, lifetime: Duration) -> Arc<KeyBook> {
+    pub fn new(
+        crypt: Arc<CryptState>,
+        peers: Arc<Reachability>,
+        lifetime: Duration,
+    ) -> Arc<KeyBook> {
         Arc::new(KeyBook {
             keys: Mutex::new(Keys::new(Timing::new(lifetime))),
             notify: Notify::new(),
             crypt,
+            peers,
             begin: Instant::now(),
         })
     }
 
     /// Sets whether this host has a container in an encrypted network.
     pub fn set_active(&self, active: bool) {
-        self.change(|keys| keys.set_active(active));
+        self.change(|keys| {
+            if keys.is_active() != active {
+                keys.set_active(active);
+                self.report_verdicts(keys, keys.hosts());
+            }
+        });
     }
 
     /// Adds a host, or notes that it is back. `vtep` is its address.
     pub fn set_peer(&self, host: HostId, vtep: IpAddr) {
-        self.change(|keys| keys.set_peer(host, ip16(vtep)));
+        self.change(|keys| {
+            keys.set_peer(host, ip16(vtep));
+            self.report_verdicts(keys, [host]);
+        });
     }
 
     /// Stops asking the members that aren't neighbours: they share no encrypted network with this
     /// host, and each question would need a connection.
     pub fn set_idle(&self, members: &[Member]) {
         let idle = members.iter().filter(|member| !member.neighbour);
-        self.change(|keys| keys.set_idle(idle.map(|member| member.host.id).collect()));
+        self.change(|keys| {
+            keys.set_idle(idle.map(|member| member.host.id).collect());
+            self.report_verdicts(keys, keys.hosts());
+        });
     }
 
     /// Forgets a host that is no longer in the cluster.
@@ -76,11 +95,6 @@ impl KeyBook {
         self.keys.lock().rows(self.begin.elapsed()).collect()
     }
 
-    /// Whether ESP packets pass between this host and another one.
-    pub fn reachability(&self, host: HostId) -> Reachability {
-        self.keys.lock().reachability(host)
-    }
-
     /// Sends an encrypted dummy packet from the address `own` to a VTEP, whose key counts it.
     ///
     /// # Errors
@@ -95,7 +109,11 @@ impl KeyBook {
     /// Returns an error if that host isn't known here yet.
     pub fn asked(&self, from: HostId, talk: &KeyRequest) -> Result<KeyResponse> {
         let now = self.begin.elapsed();
-        let answer = self.change(|keys| keys.asked(from, talk, now, &mut draw));
+        let answer = self.change(|keys| {
+            let answer = keys.asked(from, talk, now, &mut draw);
+            self.report_verdicts(keys, [from]);
+            answer
+        });
         answer.ok_or_else(|| anyhow!("the requesting host is not known here yet"))
     }
 
@@ -106,6 +124,13 @@ impl KeyBook {
         drop(keys);
         self.notify.notify_one();
         result
+    }
+
+    /// Passes on what the ESP probes have shown about these hosts. The keys' lock orders the reports.
+    fn report_verdicts(&self, keys: &Keys, hosts: impl IntoIterator<Item = HostId>) {
+        for host in hosts {
+            self.peers.set_esp(host, keys.reachability(host));
+        }
     }
 
     /// Gives changed keys to the workers before any other host may use them. If that fails, the
@@ -186,6 +211,7 @@ impl KeyBook {
                 keys.failed(host, now);
             }
         }
+        self.report_verdicts(&keys, [host]);
         self.publish(&mut keys);
     }
 }

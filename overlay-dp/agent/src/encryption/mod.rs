@@ -25,6 +25,7 @@ pub use keys::KeyBook;
 use crate::datapath::{self, SharedTables};
 use crate::options::Options;
 use crate::peer;
+use crate::reachability::Reachability;
 
 /// How long a host may take to be connected before a request to it fails.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,14 +56,19 @@ impl Encryption {
     ///
     /// # Errors
     /// Returns an error if the BPF map of SPIs can't be used.
-    pub fn new(link: PuntPair, options: &Options, cluster: &Cluster) -> Result<Encryption> {
+    pub fn new(
+        link: PuntPair,
+        options: &Options,
+        cluster: &Cluster,
+        peers: &Arc<Reachability>,
+    ) -> Result<Encryption> {
         let ports = Ports {
             data: options.data_port,
             esp: options.esp_port,
         };
         let spis = Spis::open(&options.instance.pin_dir())?;
         let shared = CryptState::new(ports, spis, Arc::clone(cluster.paths()));
-        let keys = KeyBook::new(Arc::clone(&shared), options.key_lifetime);
+        let keys = KeyBook::new(Arc::clone(&shared), Arc::clone(peers), options.key_lifetime);
         let members = cluster.members();
         keys.set_idle(&members);
         for member in members.iter().filter(|member| !member.me) {
@@ -95,9 +101,10 @@ impl Encryption {
         host: &Netlink,
         options: &Options,
         cluster: &Cluster,
+        peers: &Arc<Reachability>,
     ) -> Result<Encryption> {
         let link = datapath::crypt_link(host, &options.instance.owner()).await?;
-        let mut encryption = Encryption::new(link, options, cluster)?;
+        let mut encryption = Encryption::new(link, options, cluster, peers)?;
         // The programs of older releases have no such map.
         let _ = encryption.open_flows(options);
         encryption.set_needed(true);

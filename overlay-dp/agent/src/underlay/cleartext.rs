@@ -1,18 +1,32 @@
 //! Warns if a network that isn't encrypted spans hosts that reach each other at public addresses.
 
-use overlay_core::model::{Host, is_public};
+use std::collections::HashMap;
+
+use overlay_core::model::{Host, HostId};
 
 use super::Underlay;
+use crate::reachability::{Cleartext, Peer, Site};
 
 impl Underlay {
     /// Says so in the log, once for each network.
     pub(super) fn warn_of_cleartext(&mut self) {
-        let is_on_link = |host: &Host| self.lans().iter().any(|(lan, _)| lan.contains(host.vtep));
-        let is_remote = |host: &&Host| is_public(host.vtep) && !is_on_link(host);
-        if self.uplink.is_vpn || !self.members.values().any(|host| is_remote(&host)) {
+        let site = Site {
+            lans: self.lans(),
+            is_vpn: self.uplink.is_vpn,
+        };
+        let exposed: HashMap<HostId, Host> = self.peers.read(|table| {
+            let exposed = table
+                .peers()
+                .filter(|it| it.cleartext(site) == Cleartext::Exposed);
+            exposed
+                .map(Peer::host)
+                .map(|it| (it.id, it.clone()))
+                .collect()
+        });
+        if exposed.is_empty() {
             return;
         }
-        let (me, mut warned) = (self.cluster.me().id, self.watch.cleartext.clone());
+        let (me, warned) = (self.cluster.me().id, &mut self.watch.cleartext);
         self.cluster.state(|state| {
             warned.retain(|vni| state.network(*vni).is_some());
             let own = state.networks_of(me).into_iter();
@@ -21,8 +35,7 @@ impl Underlay {
                     continue;
                 }
                 let participants = state.participants(network.vni);
-                let mut hosts = participants.iter().filter_map(|id| self.members.get(id));
-                if let Some(host) = hosts.find(is_remote) {
+if let Some(host) = participants.iter().find_map(|id| exposed.get(id)) {
                     tracing::warn!(
                         "network '{}' is not encrypted, and reaches host {} at the public address {}: \
                          anyone on the way can read and forge its traffic; run \
@@ -35,6 +48,5 @@ impl Underlay {
                 }
             }
         });
-        self.watch.cleartext = warned;
     }
 }

@@ -1,12 +1,10 @@
-//! The other hosts: copies their VTEPs, endpoints and groups to the tables, and decides which of
-//! them are dead.
+//! The other hosts: copies their VTEPs, endpoints and groups to the tables.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use overlay_api::DataPath;
-use overlay_cluster::{Event, MemberState};
+use overlay_cluster::Event;
 use overlay_core::model::{Endpoint, Host, HostId, Vni};
 use overlay_core::tables::{Origin, Tables};
 
@@ -24,7 +22,7 @@ impl Underlay {
             if self.insert_vtep(member.host.vtep, datapath) {
                 others.push(member.host.vtep);
             }
-            self.members.insert(member.host.id, member.host);
+            self.peers.set_host(member.host);
         }
         others.sort_unstable();
         others.dedup();
@@ -35,19 +33,11 @@ impl Underlay {
     /// Handles an event of the cluster.
     pub async fn on_cluster(&mut self, event: &Event, datapath: &mut Datapath) {
         match event {
-            Event::MemberUp(host) => {
-                if let Some(since) = self.down_since.remove(&host.id) {
-                    let away = since.elapsed() + DETECTION_TIME;
-                    datapath.slow().host_returned(away);
-                }
-                self.on_host_up(host, datapath).await;
-            }
+            Event::MemberUp(host) => self.on_host_up(host, datapath).await,
             Event::MemberDown(id) => {
                 tracing::warn!(host = %self.name_of(*id), "host down: its endpoints stay while its data path answers");
-                self.down_since.entry(*id).or_insert_with(Instant::now);
-                if let Some(vtep) = self.vtep_of(*id) {
-                    self.prober.suspect(vtep);
-                }
+                self.peers
+                    .update(|table, now| table.on_agent_down(*id, now));
             }
             Event::MemberUnreachable(id) => {
                 if let Some(vtep) = self.vtep_of(*id) {
@@ -58,18 +48,15 @@ impl Underlay {
             Event::MemberResynced { host, vni } => {
                 if let Some(vtep) = self.vtep_of(*host) {
                     datapath.finish_resync(vtep, *vni);
-                    // On a flapping link, its endpoints may be back while it still counts as dead.
-                    // Without a new verdict, nothing would withdraw them again.
-                    if self.down_since.contains_key(host) {
-                        self.prober.trust(vtep);
-                        self.prober.suspect(vtep);
-                    }
+                    self.peers.update(|table, now| table.on_resync(*host, now));
                 }
             }
             Event::MemberLeft(id) => {
-                tracing::info!(host = %self.name_of(*id), "host left");
-                self.down_since.remove(id);
-                if let Some(host) = self.members.remove(id) {
+                let host = self.peers.update(|table, _| table.remove_host(*id));
+                // The cluster state no longer has its name.
+                let name = host.as_ref().map_or(id.to_string(), |it| it.name.clone());
+                tracing::info!(host = %name, "host left");
+                if let Some(host) = host {
                     self.remove_vtep(host.vtep, datapath);
                 }
             }
@@ -77,7 +64,8 @@ impl Underlay {
                 // Hosts with which this one needs no connection are probed less often.
                 let members = self.cluster.members().into_iter();
                 let idle = members.filter(|member| !member.me && !member.neighbour);
-                self.prober.set_idle(idle.map(|it| it.host.vtep).collect());
+                let idle = idle.map(|it| it.host.vtep).collect();
+                self.peers.update(|table, now| table.set_idle(idle, now));
             }
             Event::EndpointUp { host, endpoint } | Event::EndpointChanged { host, endpoint } => {
                 if let Some(vtep) = self.vtep_of(*host) {
@@ -102,14 +90,15 @@ impl Underlay {
     }
 
     /// The host that has a VTEP.
-    pub fn host_at(&self, vtep: IpAddr) -> Option<&Host> {
-        self.members.values().find(|host| host.vtep == vtep)
+    pub fn host_at(&self, vtep: IpAddr) -> Option<Host> {
+        self.peers
+            .read(|table| Some(table.peers_at(vtep).next()?.host().clone()))
     }
 
     /// The name of the host that has a VTEP, as it is shown to users.
     pub fn host_name_at(&self, vtep: IpAddr) -> String {
         let host = self.host_at(vtep);
-        host.map_or("-".to_owned(), |host| host.name.clone())
+        host.map_or("-".to_owned(), |host| host.name)
     }
 
     /// Brings the tables in line with the cluster state and gossip: adds everything again, and
@@ -156,57 +145,47 @@ impl Underlay {
         }
         self.next_hops.mark_all();
         for (vtep, host) in hosts {
+            self.peers.set_host(host.clone());
             self.add_vtep(vtep, datapath).await;
-            self.members.insert(host.id, host.clone());
             self.reload_endpoints(&host, datapath);
         }
     }
 
     /// Withdraws the endpoints of a host when neither its agent nor its data path answers. They
     /// come back when the host does. Its tasks drain meanwhile: see `Tables::host_unreachable`.
-    pub(super) fn on_dead_host(&self, id: HostId) {
-        let Some(vtep) = self.vtep_of(id) else {
-            return;
-        };
-        // If the problem is on this side, no host answers, which says nothing about them.
-        if self.watch.problem.is_some() || self.next_hops.is_blocked(vtep) {
-            return;
-        }
-        tracing::warn!(host = %self.name_of(id), "host dead: its data path does not answer, its endpoints are withdrawn");
-        self.cluster.forget_host(id);
-    }
-
-    /// Keeps the endpoints of the hosts whose agents are down, for as long as their data paths answer.
-    pub(super) fn retain_answering_hosts(&self) {
-        for id in self.down_since.keys() {
-            let report = self.vtep_of(*id).and_then(|vtep| self.prober.report(vtep));
-            if report.is_some_and(|report| report.path == DataPath::Answers) {
-                self.cluster.retain_host(*id);
-            }
+    pub(super) fn withdraw_host(&self, id: HostId) {
+        if self.vtep_of(id).is_some() {
+            tracing::warn!(host = %self.name_of(id), "host dead: its data path does not answer, its endpoints are withdrawn");
+            self.cluster.forget_host(id);
         }
     }
 
-    /// Probes the hosts again whose agents don't answer, because a problem on this side is over.
-    pub(super) fn probe_again(&self, which: &dyn Fn(IpAddr) -> bool) {
-        for member in self.cluster.members() {
-            let vtep = member.host.vtep;
-            if !member.me && member.state == MemberState::Down && which(vtep) {
-                self.prober.trust(vtep);
-                self.prober.suspect(vtep);
-            }
+    /// Gives up a host's private address. An [`Event::MemberUp`] with its path address follows.
+    pub(super) fn fall_back_to_nat_path(&self, id: HostId) {
+        if let Some(address) = self.vtep_of(id)
+            && self.cluster.state(|state| state.nat_traversal().is_some())
+            && self.cluster.prefer_path(id)
+        {
+            let silent_s = self.peers.silent_for(id).map(|time| time.as_secs());
+            tracing::warn!(host = %self.name_of(id), %address, silent_s, "tunnel packets don't reach its private address: using NAT traversal");
         }
     }
 
     async fn on_host_up(&mut self, host: &Host, datapath: &mut Datapath) {
         tracing::info!(host = %host.name, vtep = %host.vtep, "host up");
         self.add_vtep(host.vtep, datapath).await;
-        self.prober.trust(host.vtep);
-        let old = self.members.insert(host.id, host.clone());
-        if let Some(old) = old.filter(|old| old.vtep != host.vtep) {
-            self.remove_vtep(old.vtep, datapath);
+        let moved_from = self.peers.set_host(host.clone());
+        if let Some(downtime) = self
+            .peers
+            .update(|table, now| table.on_agent_up(host.id, now))
+        {
+            datapath.slow().host_returned(downtime + DETECTION_TIME);
+        }
+        if let Some(old) = moved_from {
+            self.remove_vtep(old, datapath);
             self.reload_endpoints(host, datapath);
             // Another host may have taken over the old address while this one was down.
-            if let Some(heir) = self.host_at(old.vtep).cloned() {
+            if let Some(heir) = self.host_at(old) {
                 self.add_vtep(heir.vtep, datapath).await;
                 self.reload_endpoints(&heir, datapath);
             }
@@ -255,17 +234,13 @@ impl Underlay {
     }
 
     fn name_of(&self, id: HostId) -> String {
-        self.members
-            .get(&id)
-            .map_or_else(|| id.to_string(), |h| h.name.clone())
+        self.cluster.state(|state| state.host_label(id))
     }
 
     /// The VTEP of another host. `None` for this one.
     fn vtep_of(&self, id: HostId) -> Option<IpAddr> {
-        self.members
-            .get(&id)
-            .map(|h| h.vtep)
-            .filter(|v| *v != self.uplink.addr)
+        let vtep = self.peers.read(|table| table.vtep_of(id));
+        vtep.filter(|vtep| *vtep != self.uplink.addr)
     }
 }
 

@@ -1,4 +1,5 @@
-//! The underlay: the uplink, the other hosts, how their VTEPs are reached, and what is behind them.
+//! The underlay: the uplink, the routes to other VTEPs, and what is behind them. It feeds
+//! [`Reachability`] with events of the cluster and the kernel, and carries out its actions.
 
 mod cleartext;
 mod data_port;
@@ -7,39 +8,36 @@ mod hosts;
 mod ipsec;
 mod lans;
 mod next_hops;
-mod path_status;
 mod probe;
 mod status;
 mod uplink;
 mod uplink_record;
 mod verify;
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Result;
 use ipnetwork::IpNetwork;
-use overlay_api::DataPath;
 use overlay_cluster::Cluster;
 use overlay_common::wire::ip16;
-use overlay_core::model::{Host, HostId};
 use overlay_core::tables::NextHop;
 use overlay_host::{HostEvent, Netlink, Uplink};
 
 use data_port::echo_socket;
 pub use data_port::{DataPort, DataPortTaken, taken as data_port_error};
 use lans::Lans;
-use next_hops::{NO_MAC, NextHops, Outcome};
+use next_hops::NextHops;
 pub use probe::once as echo;
-use probe::{PathProbes, Prober, Report};
+use probe::{PathProbes, Prober};
 use uplink::UplinkWatch;
 pub use verify::check_cluster;
 
 use crate::datapath::{Datapath, RENEW_INTERVAL, SharedTables};
 use crate::ifnames::ROUTER_PREFIX;
 use crate::options::Options;
+use crate::reachability::{Action, Reachability};
 
 /// What is known about the underlay.
 pub struct Underlay {
@@ -59,9 +57,7 @@ pub struct Underlay {
     /// Whether the uplink had tc ingress filters at the last tick.
     has_ingress_filters: bool,
     prober: Prober,
-    members: HashMap<HostId, Host>,
-    /// Since when hosts' agents haven't answered.
-    down_since: HashMap<HostId, Instant>,
+    peers: Arc<Reachability>,
     started: Instant,
 }
 
@@ -70,25 +66,27 @@ pub struct Underlay {
 pub enum Due {
     /// Changes on the host have been collected.
     Lookup,
-    /// The prober has reports.
+    /// Probes have new results, or a peer's deadline has passed.
     Probes,
     /// The programs must be told that the next hops are still followed.
     Renewal,
 }
 
 impl Underlay {
-    /// Starts the prober. No host is known before [`Underlay::load_hosts`].
+    /// Starts the prober. No host is probed before [`Underlay::load_hosts`].
     ///
     /// # Errors
     /// Returns an error if the prober's socket can't be opened, or the uplink can't be recorded.
     pub fn new(
         options: &Options,
         cluster: &Cluster,
+        peers: Arc<Reachability>,
         host: &Netlink,
         (uplink, data_port): (Uplink, DataPort),
         datapath: &Datapath,
     ) -> Result<Underlay> {
-        let (socket, sums) = (echo_socket(uplink.addr)?, !datapath.ports_use_xdp());
+        let socket = echo_socket(uplink.addr)?;
+        peers.update(|table, _| table.probes.set_checksums(!datapath.ports_use_xdp()));
         let paths = PathProbes::new(cluster.paths(), uplink.addr);
         let mut next_hops = NextHops::default();
         // An earlier agent may have left hooks on other interfaces.
@@ -107,11 +105,15 @@ impl Underlay {
             renewal: Instant::now(),
             hook_problem: None,
             has_ingress_filters: false,
-            prober: Prober::start(socket, paths, options.data_port, sums)?,
-            members: HashMap::new(),
-            down_since: HashMap::new(),
+            prober: Prober::start(Arc::clone(&peers), socket, paths, options.data_port)?,
+            peers,
             started: Instant::now(),
         })
+    }
+
+    /// Whether and how each peer is reachable.
+    pub fn reachability(&self) -> &Arc<Reachability> {
+        &self.peers
     }
 
     /// The uplink.
@@ -131,14 +133,15 @@ impl Underlay {
 
     /// The VTEPs where offloaded checksums arrive wrong.
     pub fn vteps_with_wrong_checksums(&self) -> Vec<IpAddr> {
-        self.prober.broken()
+        self.peers
+            .read(|table| table.probes.with_broken_checksums())
     }
 
     /// Waits until there is work. Cancel safe.
     pub async fn wait(&self) -> Due {
         tokio::select! {
             () = self.next_hops.wait() => Due::Lookup,
-            () = self.prober.wait_for_news() => Due::Probes,
+            () = self.peers.wait_for_actions() => Due::Probes,
             () = tokio::time::sleep_until(self.renewal.into()) => Due::Renewal,
         }
     }
@@ -157,8 +160,8 @@ impl Underlay {
                 datapath.renew_next_hops();
             }
             Due::Probes => {
-                for (vtep, report) in self.prober.news() {
-                    self.on_probe(vtep, &report, datapath).await;
+                for action in self.peers.take_actions() {
+                    self.apply(action, datapath).await;
                 }
             }
         }
@@ -170,7 +173,9 @@ impl Underlay {
         self.next_hops.on_host(event);
         self.watch_uplink(event);
         if let HostEvent::Route(to) = event
-            && self.members.values().any(|host| to.contains(host.vtep))
+            && self
+                .peers
+                .read(|table| table.host_vteps().any(|vtep| to.contains(vtep)))
         {
             self.guard_tunnels().await;
         }
@@ -181,7 +186,9 @@ impl Underlay {
     pub async fn on_tick(&mut self, sends_in_clear: bool, datapath: &Datapath) {
         self.warn_of_ipsec(sends_in_clear);
         self.warn_of_cleartext();
-        self.retain_answering_hosts();
+        for host in self.peers.read(|table| table.forwarding_without_agent()) {
+            self.cluster.retain_host(host);
+        }
         datapath.expire_unreachable(self.started.elapsed());
         self.lans.invalidate();
         let filters = self.host.has_ingress_filters(self.uplink.ifindex).await;
@@ -193,7 +200,7 @@ impl Underlay {
 
     /// Sets a VTEP's next hop in the tables. Looks it up now if the VTEP is new.
     pub async fn find_next_hop(&mut self, vtep: IpAddr, datapath: &Datapath) {
-        match self.next_hops.next_hop(vtep) {
+        match self.peers.read(|table| table.next_hop(vtep)) {
             // The tables may have lost it in the meantime.
             Some(next_hop) => self.set_next_hop(vtep, Some(next_hop), datapath),
             None => self.resolve(vec![vtep], datapath).await,
@@ -204,30 +211,24 @@ impl Underlay {
     pub fn forget_if_unknown(&mut self, vtep: IpAddr) {
         if self.tables.read().vtep_entry(&ip16(vtep)).is_none() {
             self.next_hops.forget(vtep);
-            self.prober.forget(vtep);
+            self.peers.update(|table, now| table.remove_vtep(vtep, now));
         }
     }
 
     /// Looks up the next hops of VTEPs now, and starts to probe VTEPs that are new.
     async fn resolve(&mut self, vteps: Vec<IpAddr>, datapath: &Datapath) {
-        let outcomes = self
+        let routes = self
             .next_hops
             .resolve(&self.host, vteps, &self.uplink)
             .await;
-        for outcome in outcomes {
-            let Outcome {
-                vtep,
-                next_hop,
-                moved,
-                cleared,
-            } = outcome;
+        self.peers.update_with_swim(|table, swim, now| {
+            for (vtep, route) in &routes {
+                table.set_route(*vtep, *route, swim, now);
+            }
+        });
+        for (vtep, _) in routes {
+            let next_hop = self.peers.read(|table| table.next_hop(vtep));
             self.set_next_hop(vtep, next_hop, datapath);
-            if let Some(mtu) = moved {
-                self.prober.watch(vtep, mtu);
-            }
-            if cleared {
-                self.probe_again(&|other| other == vtep);
-            }
         }
     }
 
@@ -245,25 +246,16 @@ impl Underlay {
         self.hook_problem = problem;
     }
 
-    /// Handles a report of the prober: the path MTU, and whether the host is dead.
-    async fn on_probe(&mut self, vtep: IpAddr, report: &Report, datapath: &Datapath) {
-        let next_hop = self.next_hops.path_mtu(vtep, report.mtu);
-        datapath.set_next_hop(vtep, next_hop);
-        if report.dead
-            && let Some(host) = self.host_at(vtep)
-        {
-            self.on_dead_host(host.id);
-        }
-        // A VTEP on our own link that no longer answers may have moved to another machine, with
-        // another MAC address. The kernel would find that out by itself, but not soon.
-        if (report.path == DataPath::Silent || report.dead)
-            && let Some(hop) = self
-                .next_hops
-                .hop(vtep)
-                .filter(|hop| hop.gateway == vtep && hop.src_mac != NO_MAC)
-            && let Err(error) = self.host.look_again(hop.gateway, hop.ifindex).await
-        {
-            tracing::debug!(%vtep, %error, "can't look up the VTEP again");
+    async fn apply(&self, action: Action, datapath: &Datapath) {
+        match action {
+            Action::SetNextHop(vtep, next_hop) => datapath.set_next_hop(vtep, next_hop),
+            Action::Withdraw(host) => self.withdraw_host(host),
+            Action::FallBack(host) => self.fall_back_to_nat_path(host),
+            Action::ResolveNeighbour(vtep, ifindex) => {
+                if let Err(error) = self.host.look_again(vtep, ifindex).await {
+                    tracing::debug!(%vtep, %error, "can't look up the VTEP again");
+                }
+            }
         }
     }
 
@@ -271,7 +263,7 @@ impl Underlay {
     /// an interface may have added them, and they would send tunnels into a network that depends on
     /// them.
     async fn guard_tunnels(&self) {
-        let vteps: Vec<IpAddr> = self.members.values().map(|host| host.vtep).collect();
+        let vteps: Vec<IpAddr> = self.peers.read(|table| table.host_vteps().collect());
         match self.host.remove_routes(ROUTER_PREFIX, &vteps).await {
             Ok(removed) => {
                 for (route, interface) in removed {

@@ -1,5 +1,4 @@
-//! How each VTEP is reached: combines the kernel's routes and neighbours with the path MTU found by
-//! probes, for the tables.
+//! Follows the kernel's routes and neighbours for each VTEP.
 //!
 //! A change on the host doesn't cause a lookup at once. It marks the VTEPs that it may affect.
 //! These are looked up together a little later, once each, however many changes there were, and in
@@ -14,13 +13,12 @@ use std::ops::RangeBounds;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
-use overlay_core::tables::NextHop;
 use overlay_host::{HostEvent, Netlink, Uplink};
 
 use lookup::RouteLookup;
 
-/// The MACs of a next hop on a layer-3 interface.
-pub const NO_MAC: [u8; 6] = [0; 6];
+use crate::reachability::{Hop, NO_MAC, Route};
+
 /// How long to collect changes before a lookup.
 const GATHER: Duration = Duration::from_millis(50);
 /// After a lookup, the pause before the next one is this many times as long as it took.
@@ -59,41 +57,10 @@ struct VtepRoute {
     interfaces: Vec<u32>,
     /// The next hop in use.
     chosen: Option<Hop>,
-    /// The path MTU found by probes: the size of an IP packet, in bytes.
-    path_mtu: Option<u32>,
     /// Why there is no route, if so.
     problem: Option<String>,
     /// The pause before the next lookup, while there is no usable neighbour.
     retry: Option<Duration>,
-}
-
-/// A neighbour that frames are sent to, and the link to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hop {
-    /// The gateway, or the VTEP itself.
-    pub gateway: IpAddr,
-    /// The interface to it.
-    pub ifindex: u32,
-    /// That interface's MAC.
-    pub src_mac: [u8; 6],
-    /// The gateway's MAC.
-    pub dst_mac: Option<[u8; 6]>,
-    /// MTU of interface and route, in bytes.
-    pub mtu: u32,
-    /// How much of it the outer headers take, without those of ESP.
-    pub overhead: u32,
-}
-
-/// The result of looking up a VTEP.
-pub struct Outcome {
-    /// The VTEP.
-    pub vtep: IpAddr,
-    /// The next hop for the tables.
-    pub next_hop: Option<NextHop>,
-    /// Set if the next hop has changed. The MTU of interface and route, in bytes.
-    pub moved: Option<u32>,
-    /// Whether [`NextHops::is_blocked`] was true before, and no longer is.
-    pub cleared: bool,
 }
 
 impl NextHops {
@@ -104,17 +71,15 @@ impl NextHops {
         host: &Netlink,
         vteps: Vec<IpAddr>,
         uplink: &Uplink,
-    ) -> Vec<Outcome> {
+    ) -> Vec<(IpAddr, Route)> {
         let begin = Instant::now();
         let mut look = RouteLookup::new(host);
-        let mut outcomes = Vec::with_capacity(vteps.len());
+        let mut routes = Vec::with_capacity(vteps.len());
         let mut again: Option<Duration> = None;
         for vtep in vteps {
             let way = self.ways.entry(vtep).or_default();
             self.marked.remove(&vtep);
-            let before = way.chosen;
-            let was_blocked = way.is_blocked(vtep);
-            match look.way(vtep, uplink, before).await {
+            match look.way(vtep, uplink, way.chosen).await {
                 Ok(found) => {
                     if way.interfaces != found.interfaces {
                         count_users(&mut self.users, &way.interfaces, &found.interfaces);
@@ -146,14 +111,8 @@ impl NextHops {
                 self.marked.insert(vtep);
                 again = Some(again.map_or(pause, |other| other.min(pause)));
             }
-            let key = |hop: Hop| (hop.gateway, hop.ifindex, hop.mtu);
-            let moved = way.chosen.filter(|hop| before.map(key) != Some(key(*hop)));
-            outcomes.push(Outcome {
-                vtep,
-                next_hop: way.next_hop(),
-                moved: moved.map(|hop| hop.mtu),
-                cleared: was_blocked && !way.is_blocked(vtep),
-            });
+            let (hop, is_resolved) = (way.chosen, way.retry.is_none());
+            routes.push((vtep, Route { hop, is_resolved }));
         }
         let now = Instant::now();
         self.spent += now - begin;
@@ -163,19 +122,7 @@ impl NextHops {
         if let Some(pause) = again {
             self.due_in(pause);
         }
-        outcomes
-    }
-
-    /// Sets the path MTU found by probes. Returns the next hop for the tables.
-    pub fn path_mtu(&mut self, vtep: IpAddr, mtu: Option<u32>) -> Option<NextHop> {
-        let way = self.ways.get_mut(&vtep)?;
-        way.path_mtu = mtu;
-        way.next_hop()
-    }
-
-    /// The next hop of a VTEP for the tables, if it is known.
-    pub fn next_hop(&self, vtep: IpAddr) -> Option<NextHop> {
-        self.ways.get(&vtep)?.next_hop()
+        routes
     }
 
     /// The interfaces over which a VTEP's tunnels may run.
@@ -186,17 +133,6 @@ impl NextHops {
     /// The same for all VTEPs. [`NextHops::wait`] returns soon after this has changed.
     pub fn interfaces(&self) -> BTreeSet<u32> {
         self.users.keys().copied().collect()
-    }
-
-    /// The neighbour through which a VTEP is reached.
-    pub fn hop(&self, vtep: IpAddr) -> Option<Hop> {
-        self.ways.get(&vtep)?.chosen
-    }
-
-    /// Whether a VTEP can't be reached because of a problem on this side: there is no route, or the
-    /// gateway doesn't answer.
-    pub fn is_blocked(&self, vtep: IpAddr) -> bool {
-        self.ways.get(&vtep).is_none_or(|way| way.is_blocked(vtep))
     }
 
     /// The VTEPs without a route, with the reasons.
@@ -331,26 +267,6 @@ fn last(network: IpNetwork) -> IpAddr {
     match network {
         IpNetwork::V4(network) => network.broadcast().into(),
         IpNetwork::V6(network) => network.broadcast().into(),
-    }
-}
-
-impl VtepRoute {
-    fn is_blocked(&self, vtep: IpAddr) -> bool {
-        match self.chosen {
-            Some(hop) => self.retry.is_some() && hop.gateway != vtep,
-            None => true,
-        }
-    }
-
-    fn next_hop(&self) -> Option<NextHop> {
-        let hop = self.chosen?;
-        let mtu = self.path_mtu.map_or(hop.mtu, |mtu| mtu.min(hop.mtu));
-        Some(NextHop {
-            ifindex: hop.ifindex,
-            src_mac: hop.src_mac,
-            dst_mac: hop.dst_mac?,
-            mtu: mtu.saturating_sub(hop.overhead),
-        })
     }
 }
 

@@ -113,8 +113,9 @@ impl Underlay {
         self.watch.problem = problem;
         if works_again {
             self.next_hops.mark_all();
-            self.probe_again(&|_| true);
         }
+        self.peers
+            .update_with_swim(|table, swim, now| table.set_uplink_usable(works_again, swim, now));
     }
 
     async fn find_uplink(&mut self, datapath: &mut Datapath) -> Result<()> {
@@ -157,15 +158,17 @@ impl Underlay {
     /// Asks for the present address, wherever it is now, or else another one of its interface.
     fn uplink_spec(&self) -> UplinkSpec {
         let uplink = &self.uplink;
-        let peers = self.members.values().map(|host| host.vtep);
-        let peers = peers.filter(|vtep| !is_path_addr(*vtep));
+        let peers = self.peers.read(|table| {
+            let routed = table.host_vteps().filter(|vtep| !is_path_addr(*vtep));
+            routed.take(PEERS).collect()
+        });
         UplinkSpec {
             iface: self.options.iface.clone().or(Some(uplink.holder.clone())),
             advertise: self.options.advertise,
             family: Some(family_of(uplink.addr)),
             previous: Some(uplink.as_previous()),
             previous_name: Some(uplink.name.clone()),
-            peers: peers.take(PEERS).collect(),
+            peers,
         }
     }
 
@@ -202,7 +205,7 @@ impl Underlay {
         let socket = echo_socket(addr)?;
         self.data_port = DataPort::hold(&self.host, &self.options, addr).await?;
         datapath.set_vtep(addr)?;
-        self.prober.set_socket(Some(socket))?;
+        self.prober.set_socket(socket)?;
         tracing::warn!(old = %self.uplink.addr, new = %addr, "the uplink's address has changed, and the VTEP with it");
         (self.uplink.addr, self.uplink.public) = (addr, found.public);
         self.next_hops.mark_all();

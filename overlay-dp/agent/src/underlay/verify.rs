@@ -18,13 +18,9 @@ impl Underlay {
     /// Checks whether the VTEPs of all live hosts can be reached, and whether IPsec would encrypt
     /// what goes there. See [`Underlay::on_tick`] for `sends_in_clear`.
     pub fn check(&self, sends_in_clear: bool, report: &mut Report) {
-        let alive: HashSet<IpAddr> = self
-            .cluster
-            .members()
-            .into_iter()
-            .filter(|m| !m.me && m.state == MemberState::Alive)
-            .map(|m| m.host.vtep)
-            .collect();
+        let peers = self.peers.statuses();
+        let alive = peers.iter().filter(|peer| peer.is_alive());
+        let alive: HashSet<IpAddr> = alive.map(|peer| peer.host.vtep).collect();
         if let Some(problem) = &self.hook_problem {
             report.add("underlay", "hooks", problem);
         }
@@ -38,9 +34,9 @@ impl Underlay {
             report.add("underlay", "NAT traversal", problem);
         }
         let problems: HashMap<IpAddr, &str> = self.next_hops.problems().collect();
-        for member in self.members.values() {
-            if let Some(problem) = problems.get(&member.vtep) {
-                report.add("underlay", &member.name, *problem);
+        for peer in &peers {
+            if let Some(problem) = problems.get(&peer.host.vtep) {
+                report.add("underlay", &peer.host.name, *problem);
             }
         }
         for (host, problem) in self.silent_data_paths() {

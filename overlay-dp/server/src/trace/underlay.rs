@@ -57,7 +57,7 @@ pub async fn cross(
             "VTEP {}, which is no host of the cluster",
             vtep.address
         )),
-        Some(host) if as_esp && ctx.keys.reachability(host).outbound.is_none() => {
+        Some(host) if as_esp && ctx.reachability.esp(host).outbound.is_none() => {
             step.unchecked(format!(
                 "port {}/udp of {name}, which has not confirmed a probe yet (releases up to 0.3.0 \
                  never do)",

@@ -25,6 +25,7 @@ use crate::addresses::Addresses;
 use crate::encryption::KeyBook;
 use crate::options::Options;
 use crate::ports::{Attacher, stopping};
+use crate::reachability::Reachability;
 use crate::reconciler::Components;
 
 /// A handle to the running agent. It is cheap to clone. All methods fail once the agent is stopping.
@@ -36,6 +37,8 @@ pub struct AgentHandle {
     pub addresses: Arc<Addresses>,
     /// The keys of encrypted networks, agreed with each host.
     pub keys: Arc<KeyBook>,
+    /// Whether and how each peer is reachable.
+    pub reachability: Arc<Reachability>,
     /// The nonce of the last echo that came back through the data path.
     pub echoes: watch::Receiver<u64>,
     /// Kubernetes' API server, if this host is a node.
@@ -64,6 +67,7 @@ impl AgentHandle {
             keys: Arc::clone(parts.encryption.keys()),
             echoes: parts.datapath.slow().echoes(),
             kubernetes: options.join_secret.as_ref().map(|it| it.server().clone()),
+            reachability: Arc::clone(parts.underlay.reachability()),
             attacher: Arc::clone(parts.ports.attacher()),
             resolv_conf: options.resolv_conf.as_path().into(),
             encrypt_networks: options.encrypt_networks,

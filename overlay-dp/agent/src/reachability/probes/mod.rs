@@ -13,4 +13,4 @@ mod tests;
 mod window;
 
 pub use pmtu::FLOOR;
-pub use schedule::{Counters, Probe, ProbeSchedule, Report, headers};
+pub use schedule::{Probe, ProbeSchedule, Report, headers};

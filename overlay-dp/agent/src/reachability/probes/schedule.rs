@@ -53,6 +53,8 @@ pub struct Report {
     pub path: DataPath,
     /// Whether its host is reported down, and it doesn't answer either.
     pub dead: bool,
+    /// When it last answered.
+    pub last_reply: Option<Duration>,
     /// Round-trip times.
     pub latency: Option<Latency>,
     /// How many of the last probes were lost.
@@ -109,9 +111,14 @@ impl ProbeSchedule {
         }
     }
 
+    /// Sets whether the VTEPs that are added from now on get checksum probes.
+    pub fn set_checksums(&mut self, checksums: bool) {
+        self.checksums = checksums;
+    }
+
     /// Starts to probe a VTEP over a link with an MTU of `limit` bytes. If it is probed already,
     /// its path has changed.
-    pub fn watch(&mut self, vtep: IpAddr, limit: u32, now: Duration) {
+    pub(in crate::reachability) fn watch(&mut self, vtep: IpAddr, limit: u32, now: Duration) {
         match self.targets.get_mut(&vtep) {
             Some(target) => {
                 target.mtu.path_changed(limit);
@@ -137,14 +144,14 @@ impl ProbeSchedule {
     }
 
     /// Stops probing a VTEP.
-    pub fn forget(&mut self, vtep: IpAddr) {
+    pub(in crate::reachability) fn forget(&mut self, vtep: IpAddr) {
         self.targets.remove(&vtep);
         self.agenda.forget(vtep);
         self.changed.remove(&vtep);
     }
 
     /// Sets which VTEPs are probed seldom. Others may be among them.
-    pub fn set_idle(&mut self, idle: HashSet<IpAddr>, now: Duration) {
+    pub(in crate::reachability) fn set_idle(&mut self, idle: HashSet<IpAddr>, now: Duration) {
         let before = std::mem::replace(&mut self.idle, idle);
         for vtep in before.difference(&self.idle) {
             if let Some(target) = self.targets.get_mut(vtep) {
@@ -156,7 +163,7 @@ impl ProbeSchedule {
     }
 
     /// Starts a quick check of a VTEP, because its host is reported down.
-    pub fn suspect(&mut self, vtep: IpAddr, now: Duration) {
+    pub(in crate::reachability) fn suspect(&mut self, vtep: IpAddr, now: Duration) {
         if let Some(target) = self.targets.get_mut(&vtep) {
             target.suspect(now);
             self.agenda.changed(vtep);
@@ -164,11 +171,29 @@ impl ProbeSchedule {
     }
 
     /// Notes that a VTEP's host is up.
-    pub fn trust(&mut self, vtep: IpAddr) {
+    pub(in crate::reachability) fn trust(&mut self, vtep: IpAddr) {
         if let Some(target) = self.targets.get_mut(&vtep) {
             target.trust();
             self.agenda.changed(vtep);
         }
+    }
+
+    /// Discards the result of a quick check, and starts another.
+    pub(in crate::reachability) fn recheck(&mut self, vtep: IpAddr, now: Duration) {
+        self.trust(vtep);
+        self.suspect(vtep, now);
+    }
+
+    /// Whether a VTEP answers.
+    pub fn data_path(&self, vtep: IpAddr) -> DataPath {
+        self.targets
+            .get(&vtep)
+            .map_or(DataPath::Unknown, ProbeTarget::path)
+    }
+
+    /// See [`Report::mtu`].
+    pub fn mtu(&self, vtep: IpAddr) -> Option<u32> {
+        self.targets.get(&vtep)?.mtu.mtu()
     }
 
     /// What is known about a VTEP. Returns `None` if it isn't probed.
@@ -176,8 +201,9 @@ impl ProbeSchedule {
         let target = self.targets.get(&vtep)?;
         let (lost, probes) = target.window.loss();
         Some(Report {
-            path: target.path,
+            path: target.path(),
             dead: target.dead,
+            last_reply: target.last_reply,
             latency: target.window.latency(),
             lost,
             probes,
@@ -189,7 +215,7 @@ impl ProbeSchedule {
     /// The VTEPs that answer, but where offloaded checksums arrive without having been computed.
     pub fn with_broken_checksums(&self) -> Vec<IpAddr> {
         let broken = |target: &ProbeTarget| {
-            target.path == DataPath::Answers && target.checksums.state() == ChecksumState::Broken
+            target.path() == DataPath::Answers && target.checksums.state() == ChecksumState::Broken
         };
         let targets = self.targets.iter();
         targets
@@ -209,7 +235,7 @@ impl ProbeSchedule {
 
     /// The VTEPs whose [`Report::path`], `dead`, `mtu` or `checksums` have changed since the last
     /// call.
-    pub fn take_changed(&mut self) -> Vec<IpAddr> {
+    pub(in crate::reachability) fn take_changed(&mut self) -> Vec<IpAddr> {
         std::mem::take(&mut self.changed).into_iter().collect()
     }
 
@@ -280,7 +306,7 @@ impl ProbeSchedule {
             false => Duration::ZERO,
         };
         let target = self.targets.get_mut(&to)?;
-        let interval = match idle && target.path == DataPath::Answers {
+        let interval = match idle && target.path() == DataPath::Answers {
             true => interval.max(IDLE_INTERVAL).max(IDLE_COST * alike),
             false => interval,
         };
@@ -375,7 +401,7 @@ type Summary = (DataPath, bool, Option<u32>, ChecksumState);
 
 fn summarize(target: &ProbeTarget) -> Summary {
     let checksums = target.checksums.state();
-    (target.path, target.dead, target.mtu.mtu(), checksums)
+    (target.path(), target.dead, target.mtu.mtu(), checksums)
 }
 
 /// 90 to 110 per cent of `interval`, so that hosts that start together don't probe together.

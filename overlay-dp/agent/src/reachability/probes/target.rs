@@ -80,8 +80,10 @@ pub struct ProbeTarget {
     pub suspect: bool,
     /// Whether its host is reported down, and it doesn't answer either.
     pub dead: bool,
-    /// Whether it answers.
-    pub path: DataPath,
+    /// When it last answered a probe.
+    pub last_reply: Option<Duration>,
+    /// Whether too many probes have been lost since then.
+    is_silent: bool,
     /// What the last probes have shown.
     pub window: Window,
     /// The search for the path's MTU.
@@ -111,10 +113,20 @@ impl ProbeTarget {
             quick: None,
             suspect: false,
             dead: false,
-            path: DataPath::Unknown,
+            last_reply: None,
+            is_silent: false,
             window: Window::default(),
             mtu: Pmtu::new(limit),
             checksums: ChecksumProbes::new(checksums),
+        }
+    }
+
+    /// Whether it answers.
+    pub fn path(&self) -> DataPath {
+        match self.last_reply {
+            None => DataPath::Unknown,
+            Some(_) if self.is_silent => DataPath::Silent,
+            Some(_) => DataPath::Answers,
         }
     }
 
@@ -225,14 +237,14 @@ impl ProbeTarget {
         self.quick = None;
         self.misses = 0;
         self.dead = false;
-        if self.path != DataPath::Answers {
+        if self.path() != DataPath::Answers {
             self.checksums.contact(now);
         }
-        if self.path == DataPath::Unknown {
+        if self.path() == DataPath::Unknown {
             // Nobody was there to answer the earlier probes, so their loss doesn't count.
             self.window = Window::default();
         }
-        self.path = DataPath::Answers;
+        (self.last_reply, self.is_silent) = (Some(now), false);
         self.mtu.path_answers(now);
         match sent.kind {
             ProbeKind::Size => self.mtu.passed(size, now),
@@ -287,8 +299,8 @@ impl ProbeTarget {
     }
 
     fn silent(&mut self) {
-        if self.path == DataPath::Answers {
-            self.path = DataPath::Silent;
+        if self.path() == DataPath::Answers {
+            self.is_silent = true;
             self.mtu.path_silent();
             self.checksums.silent();
         }

@@ -8,8 +8,8 @@ use overlay_common::wire::Family;
 use overlay_core::model::is_path_addr;
 use overlay_host::{Error, Framing, LinkInfo, Neighbour, Netlink, Result, UnderlayPath, Uplink};
 
-use super::{Hop, NO_MAC};
 use crate::ifnames::ROUTER_PREFIX;
+use crate::reachability::{Hop, NO_MAC};
 
 /// Paths cross the internet, which has no jumbo frames.
 const MAX_PATH_MTU: u32 = 1500;

@@ -9,7 +9,7 @@ use overlay_core::model::HostId;
 use overlay_path::wire::{Channel, HEADER_LEN};
 use tokio::sync::mpsc;
 
-use super::Shared;
+use crate::reachability::Reachability;
 use crate::reachability::probes::{Probe, headers};
 
 /// The prober's side of the paths.
@@ -38,33 +38,32 @@ impl PathProbes {
     }
 
     /// Waits for an event, and handles it. Cancel safe.
-    pub(super) async fn receive(&mut self, shared: &Shared) {
+    pub(super) async fn receive(&mut self, peers: &Reachability) {
         match self.events.recv().await {
-            Some(event) => self.handle(shared, event),
+            Some(event) => self.handle(peers, event),
             None => std::future::pending().await,
         }
     }
 
     /// Handles the events that are waiting.
-    pub(super) fn take_all(&mut self, shared: &Shared) {
+    pub(super) fn take_all(&mut self, peers: &Reachability) {
         for _ in 0..self.events.len() {
             if let Ok(event) = self.events.try_recv() {
-                self.handle(shared, event);
+                self.handle(peers, event);
             }
         }
     }
 
-    fn handle(&self, shared: &Shared, event: PathEvent) {
-        let (mut core, now) = (shared.core.lock(), shared.now());
-        match event {
-            PathEvent::Changed(host) => core.path_changed(host.path_addr(), now),
+    fn handle(&self, peers: &Reachability, event: PathEvent) {
+        peers.drive_probes(|schedule, now| match event {
+            PathEvent::Changed(host) => schedule.path_changed(host.path_addr(), now),
             PathEvent::ProbeReply(host, payload) => {
                 let Some(nonce) = payload.first_chunk().copied().map(u64::from_be_bytes) else {
-                    return core.count_invalid();
+                    return schedule.count_invalid();
                 };
                 let (says, size) = (Says::Here, payload.len() as u32 + self.headers);
-                core.answer(host.path_addr(), Answer { nonce, says }, size, now);
+                schedule.answer(host.path_addr(), Answer { nonce, says }, size, now);
             }
-        }
+        });
     }
 }

@@ -1,0 +1,102 @@
+//! All that is known about a peer at one moment, and the faults that follow from it.
+
+use overlay_api::{DataPath, PathInfo};
+use overlay_cluster::{Member, MemberState};
+use overlay_core::model::Host;
+use overlay_esp::keys::Reachability as EspVerdict;
+
+use super::probes::Report;
+use super::table::PeerTable;
+
+/// A data path that has never answered counts as silent after this many lost probes.
+const LOST_PROBES: usize = 3;
+
+/// A snapshot of one peer.
+#[derive(Clone, Debug)]
+pub struct PeerStatus {
+    /// Its record, with the chosen address as its VTEP.
+    pub host: Host,
+    /// SWIM's verdict on its agent.
+    pub agent: MemberState,
+    /// The measurements of its path. `None` if it has never had a route.
+    pub probes: Option<Report>,
+    /// The NAT path, if that is the chosen one.
+    pub nat_path: Option<PathInfo>,
+    /// Without a connection, an agent is only assumed to be alive, as most in a large network are.
+    is_connected: bool,
+    esp: EspVerdict,
+}
+
+/// Whether a peer's data port is needed.
+#[derive(Clone, Copy, Debug)]
+pub struct Usage {
+    /// Whether this host shares an unencrypted network with the peer.
+    pub shares_cleartext: bool,
+    /// Whether the cluster has encrypted networks. It may then keep the port closed on purpose.
+    pub has_encrypted: bool,
+}
+
+impl PeerStatus {
+    /// `member` and `nat_path` are the current readings of SWIM and of the NAT path's engine.
+    pub(super) fn new(table: &PeerTable, member: Member, nat_path: Option<PathInfo>) -> PeerStatus {
+        PeerStatus {
+            agent: member.state,
+            probes: table.probes.report(member.host.vtep),
+            nat_path,
+            is_connected: member.rtt.is_some(),
+            esp: table
+                .peer(member.host.id)
+                .map(|it| it.esp)
+                .unwrap_or_default(),
+            host: member.host,
+        }
+    }
+
+    /// Whether SWIM has its agent alive.
+    pub fn is_alive(&self) -> bool {
+        self.agent == MemberState::Alive
+    }
+
+    /// Describes the fault and its remedy if a live peer's data path is needed, and doesn't answer.
+    pub fn data_path_fault(&self, usage: impl FnOnce() -> Usage) -> Option<String> {
+        if !self.is_alive() || !self.is_silent() {
+            return None;
+        }
+        let (usage, port, vtep) = (usage(), self.host.data_port, self.host.vtep);
+        let allow = format!("allow {port}/udp between {vtep} and this host");
+        Some(match (&self.nat_path, self.is_connected) {
+            (Some(path), true) => format!("probes on its path get no answer: {path}"),
+            (None, true) if usage.shares_cleartext || !usage.has_encrypted => {
+                format!("its agent answers, but its data path does not: {allow}")
+            }
+            (None, false) if usage.shares_cleartext => {
+                format!("its data path does not answer: unless it is down, {allow}")
+            }
+            _ => return None,
+        })
+    }
+
+    /// Names the direction and the remedy if ESP packets between `me` and a live peer are lost.
+    pub fn esp_fault(&self, me: &Host) -> Option<String> {
+        let peer = self.is_alive().then_some(&self.host)?;
+        let ((first, from), (second, to)) = match (self.esp.outbound_lost(), self.esp.inbound_lost)
+        {
+            (false, false) => return None,
+            (true, true) => (("between", me), ("and", peer)),
+            (true, false) => (("from", me), ("to", peer)),
+            (false, true) => (("from", peer), ("to", me)),
+        };
+        Some(format!(
+            "encrypted packets {first} {} {second} {} are lost: allow {}/udp {first} {} {second} {}",
+            from.name, to.name, to.esp_port, from.vtep, to.vtep
+        ))
+    }
+
+    fn is_silent(&self) -> bool {
+        self.probes.is_some_and(|report| match report.path {
+            DataPath::Answers => false,
+            DataPath::Silent => true,
+            DataPath::Unknown => report.lost >= LOST_PROBES,
+        })
+    }
+}
