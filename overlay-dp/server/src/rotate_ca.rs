@@ -22,12 +22,3 @@ async fn rotate(State(ctx): State<Ctx>) -> Answer<RotatedCa> {
         hosts: ctx.cluster.members().len(),
     }))
 }
-
-/// Replaces the keys of encrypted traffic whenever a CA is retired. Someone with its key may have
-/// posed as a host to get them.
-pub(super) async fn replace_keys(ctx: Ctx) {
-    let mut retirements = ctx.cluster.retirements();
-    while retirements.changed().await.is_ok() {
-        ctx.keys.rotate();
-    }
-}

@@ -85,7 +85,6 @@ pub fn start(
         tokio::spawn(super::peers::serve(ctx.clone(), asks)),
         tokio::spawn(super::self_test::watch(ctx.clone())),
         tokio::spawn(super::seen_by_others::watch(ctx.clone())),
-        tokio::spawn(super::rotate_ca::replace_keys(ctx.clone())),
     ];
     beside.extend(web.map(|web| tokio::spawn(web.serve(ctx.clone()))));
     let router = Router::new()

@@ -17,6 +17,7 @@ use overlay_esp::frame::Ports;
 use overlay_esp::keys::{KeyRequest, KeyResponse};
 use overlay_host::{Netlink, PuntPair};
 use serde::Serialize;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crypt::{CryptState, CryptThreads};
@@ -74,6 +75,8 @@ impl Encryption {
         for member in members.iter().filter(|member| !member.me) {
             keys.set_peer(member.host.id, member.host.vtep);
         }
+        let (retirements, book) = (cluster.retirements(), Arc::clone(&keys));
+        tokio::spawn(rekey_on_ca_retirement(retirements, book));
         let (local, cluster) = (cluster.clone(), cluster.clone());
         tokio::spawn(Arc::clone(&keys).run(
             move || local.local_addr(),
@@ -182,6 +185,14 @@ impl Encryption {
             tracing::error!("encrypted networks don't work: {problem}");
         }
         self.problem = problem;
+    }
+}
+
+/// Replaces all keys whenever a CA is retired. Anyone holding its private key may have posed as a
+/// host to get them.
+async fn rekey_on_ca_retirement(mut retirements: watch::Receiver<u64>, keys: Arc<KeyBook>) {
+    while retirements.changed().await.is_ok() {
+        keys.rotate();
     }
 }
 
