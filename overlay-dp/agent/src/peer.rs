@@ -4,12 +4,27 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use overlay_cluster::Cluster;
-use overlay_core::model::HostId;
+use overlay_core::model::{Encryption, HostId, Vni};
+use overlay_esp::keys::KeyRequest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub use self::request as ask;
+
 /// The default timeout for a response.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The requests that the agent's components exchange. The API server has further ones.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AgentRequest {
+    /// Negotiates keys between the two hosts. Returns an [`overlay_esp::keys::KeyResponse`].
+    Keys(KeyRequest),
+    /// Returns true if the sender's data path responds to the peer's probes.
+    Reach,
+    /// Fails with the reason unless a network has reached this step on the peer.
+    Switched(Vni, Encryption),
+}
 
 /// A result, or an error message.
 #[derive(Serialize, Deserialize)]
@@ -23,7 +38,7 @@ enum Response<T> {
 ///
 /// # Errors
 /// Returns that agent's error, or fails if there is no valid response within `timeout`.
-pub async fn ask<T: DeserializeOwned>(
+pub async fn request<T: DeserializeOwned>(
     cluster: &Cluster,
     host: HostId,
     request: &impl Serialize,
@@ -52,4 +67,20 @@ pub fn response<T: Serialize>(result: Result<T>) -> Result<Vec<u8>> {
         Ok(answer) => Response::Answer(answer),
         Err(error) => Response::Error(format!("{error:#}")),
     })?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_and_responses_keep_their_wire_format() {
+        let json = |request| serde_json::to_string(&request).unwrap();
+        assert_eq!(json(AgentRequest::Reach), r#""reach""#);
+        let switched = json(AgentRequest::Switched(Vni::new(7).unwrap(), Encryption::On));
+        assert!(switched.starts_with(r#"{"switched":[7,"#), "{switched}");
+        assert_eq!(response(Ok(true)).unwrap(), br#"{"answer":true}"#);
+        let error = decode::<bool>(br#"{"error":"no"}"#).unwrap_err();
+        assert_eq!(error.to_string(), "no");
+    }
 }

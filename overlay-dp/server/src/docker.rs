@@ -40,7 +40,8 @@ async fn missing(ctx: &Ctx, network: &str) -> Option<String> {
     let question = Question::Docker(network.to_owned());
     let others = ctx.cluster.members().into_iter().filter(|m| m.neighbour);
     let asked = others.map(async |member| {
-        let asked = peer::ask::<()>(&ctx.cluster, member.host.id, &question, peer::TIMEOUT).await;
+        let asked =
+            peer::request::<()>(&ctx.cluster, member.host.id, &question, peer::TIMEOUT).await;
         let error = asked.err()?;
         Some(format!("host '{}': {error:#}", member.host.name))
     });

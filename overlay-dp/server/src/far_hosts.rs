@@ -54,7 +54,7 @@ pub(super) async fn fill_in(ctx: &Ctx, hosts: &mut [HostInfo]) {
     for manager in managers.filter(|member| member.state == MemberState::Alive) {
         let question = Question::Hosts;
         let asked =
-            peer::ask::<Vec<Seen>>(&ctx.cluster, manager.host.id, &question, PATIENCE).await;
+            peer::request::<Vec<Seen>>(&ctx.cluster, manager.host.id, &question, PATIENCE).await;
         let Ok(seen) = asked else { continue };
         let seen = seen.into_iter().map(|seen| (seen.id, seen));
         let mut seen: HashMap<HostId, Seen> = seen.collect();

@@ -2,10 +2,10 @@
 //! cluster, which may read state, negotiate keys, and have Docker follow the cluster's networks.
 
 use anyhow::{Result, anyhow};
-use overlay_agent::peer::response;
+use overlay_agent::peer::{AgentRequest, response};
 use overlay_api::trace::TraceRequest;
 use overlay_cluster::PeerRequest;
-use overlay_core::model::{Encryption, HostId, Vni};
+use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -22,10 +22,6 @@ pub(super) enum Question {
     Trace(TraceRequest),
     /// Traces a frame that the requesting host would send there. Answer: a list of [`overlay_api::trace::Step`].
     Arrival(trace::Arrival),
-    /// Negotiates keys between the two hosts. Answer: an [`overlay_esp::keys::KeyResponse`].
-    Keys(overlay_esp::keys::KeyRequest),
-    /// Whether the requesting host's data path answers that host. Answer: a bool.
-    Reach,
     /// Creates a network in Docker there, by its name, if it was created for all hosts. Answer: nothing.
     Docker(String),
     /// Why the manager there can't store changes. Answer: a string, or null if it can.
@@ -36,8 +32,6 @@ pub(super) enum Question {
     Hosts,
     /// The conflicts that the manager there has found. Answer: a list of [`overlay_api::admin::Conflict`].
     Conflicts,
-    /// Whether a network has reached this step there. Answer: nothing, or an error that says why not.
-    Switched(Vni, Encryption),
     /// Whether these are the CAs there, by their fingerprints. Answer: nothing, or an error.
     Cas(Vec<String>),
     /// Which voters answer the leader. Answer: an [`overlay_cluster::Quorum`], or null from any other host.
@@ -61,6 +55,15 @@ pub(super) async fn serve(ctx: Ctx, mut asks: mpsc::Receiver<PeerRequest>) {
 }
 
 async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
+    if let Ok(request) = serde_json::from_slice(question) {
+        return match request {
+            AgentRequest::Keys(request) => response(ctx.keys.asked(from, &request)),
+            AgentRequest::Reach => response(self_test::reach(ctx, from).await),
+            AgentRequest::Switched(vni, step) => {
+                response(switch::has_reached(ctx, vni, step).await)
+            }
+        };
+    }
     let Ok(question) = serde_json::from_slice(question) else {
         return response::<()>(Err(anyhow!(
             "the agent there does not support this request: it runs another version"
@@ -69,14 +72,11 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
     match question {
         Question::Vteps => response(ctx.vteps().await),
         Question::Trace(ask) => response(trace::trace_here(ctx, &ask).await),
-        Question::Keys(talk) => response(ctx.keys.asked(from, &talk)),
-        Question::Reach => response(self_test::reach(ctx, from).await),
         Question::Arrival(arrival) => response(trace::arrive(ctx, from, arrival).await),
         Question::Storage => response(Ok(ctx.cluster.storage_problem())),
         Question::Quorum => response(Ok(ctx.cluster.quorum())),
         Question::Hosts => response(Ok(far_hosts::seen(ctx))),
         Question::Conflicts => response(Ok(recovery::own_conflicts(ctx))),
-        Question::Switched(vni, step) => response(switch::has_reached(ctx, vni, step).await),
         Question::Cas(cas) => response(ctx.cluster.check_cas(&cas).map_err(Into::into)),
         Question::Clock => response(Ok(seen_by_others::seconds())),
         Question::Docker(network) => response(docker::follow(ctx, &network).await),

@@ -23,7 +23,7 @@ pub(super) async fn of_leader(ctx: &Ctx, leader: Option<HostId>) -> Option<Quoru
     if cluster.has_unguarded_leader() {
         return Some(cluster.estimated_quorum());
     }
-    let asked = peer::ask(cluster, leader, &Question::Quorum, QUERY_TIMEOUT).await;
+    let asked = peer::request(cluster, leader, &Question::Quorum, QUERY_TIMEOUT).await;
     asked.ok().flatten()
 }
 
@@ -36,7 +36,7 @@ pub(super) async fn broken_managers(ctx: &Ctx) -> BTreeMap<HostId, String> {
         let problem = match me {
             true => ctx.cluster.storage_problem(),
             false => {
-                let asked = peer::ask(&ctx.cluster, host.id, &Question::Storage, QUERY_TIMEOUT);
+                let asked = peer::request(&ctx.cluster, host.id, &Question::Storage, QUERY_TIMEOUT);
                 asked.await.unwrap_or_default()
             }
         };

@@ -70,7 +70,7 @@ pub(super) async fn conflicts(ctx: &Ctx) -> Vec<Conflict> {
     let mut managers = ctx.cluster.members();
     managers.retain(|it| it.host.manager && !it.me && it.state != MemberState::Down);
     let asked = managers.iter().map(|Member { host, .. }| async move {
-        let asked = peer::ask(&ctx.cluster, host.id, &Question::Conflicts, QUERY_TIMEOUT);
+        let asked = peer::request(&ctx.cluster, host.id, &Question::Conflicts, QUERY_TIMEOUT);
         asked.await.unwrap_or_default()
     });
     let others: Vec<Vec<Conflict>> = join_all(asked).await;

@@ -15,8 +15,9 @@ pub(super) fn router() -> Router<Ctx> {
 }
 
 async fn rotate(State(ctx): State<Ctx>) -> Answer<RotatedCa> {
-    let check_peer =
-        async |host, cas| peer::ask(&ctx.cluster, host, &Question::Cas(cas), peer::TIMEOUT).await;
+    let check_peer = async |host, cas| {
+        peer::request(&ctx.cluster, host, &Question::Cas(cas), peer::TIMEOUT).await
+    };
     Ok(Json(RotatedCa {
         fingerprint: ctx.cluster.rotate_ca(check_peer).await?,
         hosts: ctx.cluster.members().len(),

@@ -18,7 +18,6 @@ use overlay_cluster::{Member, MemberState};
 use overlay_core::model::{Host, HostId};
 
 use super::ctx::Ctx;
-use super::peers::Question;
 
 /// Interval between tests.
 const PACE: Duration = Duration::from_secs(10);
@@ -125,7 +124,13 @@ pub(super) async fn test(ctx: &Ctx) -> Seen {
 
 /// Whether this host's data path answers another host; `None` if that host can't tell.
 pub(super) async fn reaches_me(ctx: &Ctx, host: HostId) -> Option<bool> {
-    let asked = peer::ask(&ctx.cluster, host, &Question::Reach, peer::TIMEOUT).await;
+    let asked = peer::request(
+        &ctx.cluster,
+        host,
+        &peer::AgentRequest::Reach,
+        peer::TIMEOUT,
+    )
+    .await;
     asked.ok()
 }
 

@@ -8,7 +8,6 @@ use overlay_agent::peer;
 use overlay_core::model::{Encryption, Host, HostId, Network, Vni};
 
 use super::ctx::Ctx;
-use super::peers::Question;
 
 /// Runs the remaining steps. If one fails, the network keeps working at that step.
 pub(super) async fn encrypt(ctx: &Ctx, network: &Network) -> Result<()> {
@@ -40,8 +39,8 @@ async fn confirm_step(ctx: &Ctx, vni: Vni, step: Encryption) -> Result<()> {
     let ask = async |host: HostId| match host == ctx.cluster.me().id {
         true => has_reached(ctx, vni, step).await,
         false => {
-            let question = Question::Switched(vni, step);
-            peer::ask(&ctx.cluster, host, &question, peer::TIMEOUT).await
+            let question = peer::AgentRequest::Switched(vni, step);
+            peer::request(&ctx.cluster, host, &question, peer::TIMEOUT).await
         }
     };
     let hosts = || ctx.cluster.state(|state| state.participants(vni));

@@ -16,7 +16,6 @@ use overlay_core::model::HostId;
 use overlay_esp::frame::Ports;
 use overlay_esp::keys::{KeyRequest, KeyResponse};
 use overlay_host::{Netlink, PuntPair};
-use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -25,17 +24,11 @@ pub use keys::KeyBook;
 
 use crate::datapath::{self, SharedTables};
 use crate::options::Options;
-use crate::peer;
+use crate::peer::{self, AgentRequest};
 use crate::reachability::Reachability;
 
 /// How long a host may take to be connected before a request to it fails.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The request that negotiates keys, as the other host's API server reads it.
-#[derive(Serialize)]
-struct Negotiation {
-    keys: KeyRequest,
-}
 
 /// Everything that encrypted networks need on this host.
 pub struct Encryption {
@@ -200,7 +193,7 @@ async fn negotiate(cluster: Cluster, host: HostId, keys: KeyRequest) -> Result<K
     // An agent that has just started is about to be connected. To fail now would cost a longer
     // pause.
     let _ = timeout(CONNECT_TIMEOUT, cluster.connected(host)).await;
-    let request = serde_json::to_vec(&Negotiation { keys })?;
+    let request = serde_json::to_vec(&AgentRequest::Keys(keys))?;
     // A secret that is given twice could make the other host repeat an IV.
     peer::decode(&cluster.ask_host_once(host, &request, peer::TIMEOUT).await?)
 }
