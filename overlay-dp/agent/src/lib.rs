@@ -37,6 +37,7 @@ mod reachability;
 mod reconciler;
 mod remote;
 mod report;
+pub mod self_test;
 mod services;
 mod steps;
 mod subnets;
@@ -46,10 +47,7 @@ mod verify;
 
 pub use addresses::{AddressRequest, Addresses, AssignedAddresses, refuse_swarm};
 pub use agent::{AgentHandle, FrontEnds, clean_up_after_dead_agent, run};
-pub use datapath::{
-    Encapsulation, Evidence, ProgramOutcome, TableOutcome, TestRun, TestRunResult,
-    UplinkHookRequest, XdpLoss,
-};
+pub use datapath::{Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult};
 pub use encryption::KeyBook;
 pub use join::{join_address, join_command};
 pub use json_file::JsonFile;
@@ -65,4 +63,4 @@ pub use reachability::Reachability;
 pub use steps::Steps;
 pub use subnets::Routes;
 pub use udp_ports::UdpPorts;
-pub use underlay::{DataPortTaken, echo};
+pub use underlay::DataPortTaken;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::ctx::Ctx;
-use super::{docker, far_hosts, recovery, seen_by_others, self_test, switch, trace};
+use super::{docker, far_hosts, recovery, seen_by_others, switch, trace};
 
 /// A request, sent as JSON. An agent that doesn't know it answers with an error: it runs another version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -58,7 +58,9 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
     if let Ok(request) = serde_json::from_slice(question) {
         return match request {
             AgentRequest::Keys(request) => response(ctx.keys.asked(from, &request)),
-            AgentRequest::Reach => response(self_test::reach(ctx, from).await),
+            AgentRequest::Reach => {
+                response(overlay_agent::self_test::probe_requester(&ctx.cluster, from).await)
+            }
             AgentRequest::Switched(vni, step) => {
                 response(switch::has_reached(ctx, vni, step).await)
             }

@@ -83,7 +83,6 @@ pub fn start(
     let asks = ctx.cluster.peer_asks();
     let mut beside = vec![
         tokio::spawn(super::peers::serve(ctx.clone(), asks)),
-        tokio::spawn(super::self_test::watch(ctx.clone())),
         tokio::spawn(super::seen_by_others::watch(ctx.clone())),
     ];
     beside.extend(web.map(|web| tokio::spawn(web.serve(ctx.clone()))));

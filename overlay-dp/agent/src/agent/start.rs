@@ -118,6 +118,7 @@ pub(super) async fn start(
         let parts = &mut agent.parts;
         parts.ports.detach_duplicates(&mut parts.datapath).await;
         tokio::spawn(Arc::clone(&agent.handle.addresses).run());
+        tokio::spawn(agent.handle.clone().watch_xdp());
         keep_joined(&agent);
         steps.done("contact");
         announce(&agent, begins && is_alone, &steps).await;

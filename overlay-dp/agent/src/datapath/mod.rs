@@ -12,6 +12,7 @@ mod underlay;
 mod uplink_hook;
 mod verify;
 mod view;
+mod watchdog;
 mod xsk_thread;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +47,7 @@ pub use underlay::RENEW_INTERVAL;
 pub use uplink_hook::UplinkHookRequest;
 pub use verify::{Damage, HookCheck, Inspector, MISSING};
 pub use view::View;
+pub use watchdog::{TestResult, UplinkControl, start_trial, watch_xdp};
 
 use crate::local::ContainerPort;
 use crate::options::Options;

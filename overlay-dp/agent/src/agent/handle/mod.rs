@@ -6,6 +6,7 @@
 mod networks;
 mod ports;
 mod status;
+mod uplink;
 mod verify;
 
 use std::path::Path;
@@ -40,7 +41,7 @@ pub struct AgentHandle {
     /// Whether and how each peer is reachable.
     pub reachability: Arc<Reachability>,
     /// The nonce of the last echo that came back through the data path.
-    pub echoes: watch::Receiver<u64>,
+    echoes: watch::Receiver<u64>,
     /// Kubernetes' API server, if this host is a node.
     pub kubernetes: Option<ApiServer>,
     attacher: Arc<Attacher>,

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::Result;
-use overlay_api::datapath::UplinkHook;
 use overlay_api::mdb::MdbRow;
 use overlay_api::monitor::DroppedFlows;
 use overlay_api::trace::{Step, TraceRequest};
@@ -15,7 +14,7 @@ use overlay_host::Netlink;
 use tokio::task::spawn_blocking;
 
 use super::{Agent, AgentHandle};
-use crate::datapath::{HookCheck, TestRun, TestRunResult, UplinkHookRequest};
+use crate::datapath::{HookCheck, TestRun, TestRunResult};
 use crate::egress::Departure;
 use crate::local::Lookup;
 use crate::{fdb, multicast, verify};
@@ -126,25 +125,6 @@ impl AgentHandle {
         let here = self.cluster.me().name;
         let step = self.call(|it| it.parts.egress.firewall().trace(here, departure));
         step.await?.await.map(Some)
-    }
-
-    /// Shows the uplink's hook, or changes it.
-    pub async fn uplink_hook(&self, request: UplinkHookRequest) -> Result<UplinkHook> {
-        let is_fall_back = matches!(request, UplinkHookRequest::FallBack(_));
-        let changed = self.call(|Agent { parts, .. }| {
-            parts.datapath.uplink_hook(request, parts.underlay.uplink())
-        });
-        let (hook, saving) = changed.await?;
-        match saving {
-            Some(saving) => match saving.await? {
-                Err(error) if is_fall_back => {
-                    tracing::warn!("the next start will try XDP again: {error:#}");
-                    hook
-                }
-                saved => saved.and(hook),
-            },
-            None => hook,
-        }
     }
 }
 

@@ -1,0 +1,60 @@
+//! The uplink's hook: trials of XDP, and the I/O of its watchdog.
+
+use anyhow::Result;
+use overlay_api::datapath::{HookKind, Speed, UplinkHook};
+
+use super::{Agent, AgentHandle};
+use crate::datapath::{self, Evidence, TestResult, UplinkControl, UplinkHookRequest};
+use crate::self_test;
+
+impl AgentHandle {
+    /// Attaches a hook to the uplink on trial. Returns once it forwards frames.
+    pub async fn start_hook_trial(&self, kind: HookKind) -> Result<UplinkHook> {
+        datapath::start_trial(self, kind).await
+    }
+
+    /// Ends the trial. XDP stays if its measured `speed` is high enough.
+    pub async fn end_hook_trial(&self, speed: Option<Speed>) -> Result<UplinkHook> {
+        let evidence = Evidence {
+            speed,
+            ..Evidence::default()
+        };
+        self.uplink_hook(UplinkHookRequest::End(evidence)).await
+    }
+
+    /// Runs the XDP watchdog until the agent stops.
+    pub(in crate::agent) async fn watch_xdp(self) {
+        tokio::select! {
+            () = datapath::watch_xdp(&self) => {}
+            () = self.calls.closed() => {}
+        }
+    }
+}
+
+impl UplinkControl for AgentHandle {
+    async fn uplink_hook(&self, request: UplinkHookRequest) -> Result<UplinkHook> {
+        let is_fall_back = matches!(request, UplinkHookRequest::FallBack(_));
+        let changed = self.call(|Agent { parts, .. }| {
+            parts.datapath.uplink_hook(request, parts.underlay.uplink())
+        });
+        let (hook, saving) = changed.await?;
+        match saving {
+            Some(saving) => match saving.await? {
+                Err(error) if is_fall_back => {
+                    tracing::warn!("the next start will try XDP again: {error:#}");
+                    hook
+                }
+                saved => saved.and(hook),
+            },
+            None => hook,
+        }
+    }
+
+    async fn self_test(&self) -> TestResult {
+        self_test::test_uplink(&self.cluster, self.echoes.clone()).await
+    }
+
+    fn has_peers(&self) -> bool {
+        self.cluster.members().len() > 1
+    }
+}
