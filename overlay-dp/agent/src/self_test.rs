@@ -58,7 +58,7 @@ pub async fn request_probe(cluster: &Cluster, host: HostId) -> Option<bool> {
 }
 
 /// Serves [`request_probe`]: returns true if the requesting host's data path responds.
-pub async fn probe_requester(cluster: &Cluster, host: HostId) -> Result<bool> {
+pub(crate) async fn probe_requester(cluster: &Cluster, host: HostId) -> Result<bool> {
     let mut members = cluster.members().into_iter();
     let requester = members.find(|member| member.host.id == host);
     let requester = requester.context("the requesting host is not known here yet")?;

@@ -29,7 +29,6 @@ mod seen_by_others;
 mod self_test;
 mod server;
 mod services;
-mod switch;
 mod tokens;
 mod trace;
 mod verify;

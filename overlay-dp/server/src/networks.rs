@@ -14,7 +14,6 @@ use super::ctx::Ctx;
 use super::existing::{self, IfNotExists};
 use super::routing::{delete, get, post};
 use super::server::{ANSWER_WAIT, Answer, Body};
-use super::switch;
 
 /// How long the removal of a network waits for other hosts to return their addresses.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -83,10 +82,7 @@ async fn update(
     ctx.cluster.refresh().await?;
     let network = ctx.network(&name).await?;
     if update.encrypted {
-        let ctx = ctx.clone();
-        // In a task of its own, so that it completes even if the client disconnects.
-        let switched = tokio::spawn(async move { switch::encrypt(&ctx, &network).await });
-        switched.await.map_err(anyhow::Error::from)??;
+        ctx.encrypt_network(network).await?;
     } else if network.encryption().is_prepared() {
         return Err(anyhow!("encryption can't be turned off: create another network").into());
     }

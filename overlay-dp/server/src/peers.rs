@@ -2,7 +2,7 @@
 //! cluster, which may read state, negotiate keys, and have Docker follow the cluster's networks.
 
 use anyhow::{Result, anyhow};
-use overlay_agent::peer::{AgentRequest, response};
+use overlay_agent::peer::response;
 use overlay_api::trace::TraceRequest;
 use overlay_cluster::PeerRequest;
 use overlay_core::model::HostId;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::ctx::Ctx;
-use super::{docker, far_hosts, recovery, seen_by_others, switch, trace};
+use super::{docker, far_hosts, recovery, seen_by_others, trace};
 
 /// A request, sent as JSON. An agent that doesn't know it answers with an error: it runs another version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -56,15 +56,7 @@ pub(super) async fn serve(ctx: Ctx, mut asks: mpsc::Receiver<PeerRequest>) {
 
 async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
     if let Ok(request) = serde_json::from_slice(question) {
-        return match request {
-            AgentRequest::Keys(request) => response(ctx.keys.asked(from, &request)),
-            AgentRequest::Reach => {
-                response(overlay_agent::self_test::probe_requester(&ctx.cluster, from).await)
-            }
-            AgentRequest::Switched(vni, step) => {
-                response(switch::has_reached(ctx, vni, step).await)
-            }
-        };
+        return ctx.serve_peer(from, request).await;
     }
     let Ok(question) = serde_json::from_slice(question) else {
         return response::<()>(Err(anyhow!(

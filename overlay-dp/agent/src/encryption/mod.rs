@@ -4,6 +4,7 @@
 mod crypt;
 mod faults;
 mod keys;
+pub mod switch;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,6 +3,7 @@
 //! A method does in the event loop only what needs the components. It waits for the disk, for other
 //! hosts and for long queries of the kernel in the caller's task.
 
+mod encryption;
 mod networks;
 mod ports;
 mod status;
@@ -17,6 +18,7 @@ use futures_util::future::LocalBoxFuture;
 use ipnetwork::IpNetwork;
 use overlay_api::Detached;
 use overlay_cluster::Cluster;
+use overlay_core::model::HostId;
 use overlay_kubernetes::ApiServer;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -25,9 +27,11 @@ use super::{Agent, Call, Exit};
 use crate::addresses::Addresses;
 use crate::encryption::KeyBook;
 use crate::options::Options;
+use crate::peer::{AgentRequest, response};
 use crate::ports::{Attacher, stopping};
 use crate::reachability::Reachability;
 use crate::reconciler::Components;
+use crate::self_test::probe_requester;
 
 /// A handle to the running agent. It is cheap to clone. All methods fail once the agent is stopping.
 #[derive(Clone)]
@@ -82,6 +86,15 @@ impl AgentHandle {
     pub fn on_behalf_of(self, front_end: &str, user: Option<String>) -> AgentHandle {
         let cluster = self.cluster.on_behalf_of(front_end, user);
         AgentHandle { cluster, ..self }
+    }
+
+    /// Handles a request from another host's agent, and returns the encoded response.
+    pub async fn serve_peer(&self, from: HostId, request: AgentRequest) -> Result<Vec<u8>> {
+        match request {
+            AgentRequest::Keys(request) => response(self.keys.asked(from, &request)),
+            AgentRequest::Reach => response(probe_requester(&self.cluster, from).await),
+            AgentRequest::Switched(vni, step) => response(self.check_switch(vni, step).await),
+        }
     }
 
     /// Leaves the cluster, undoes everything, and stops the agent.

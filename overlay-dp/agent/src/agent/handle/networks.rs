@@ -3,13 +3,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 use ipnetwork::IpNetwork;
 use overlay_api::FdbRow;
 use overlay_cluster::Error;
-use overlay_common::esp;
 use overlay_core::cluster_state::{NetworkSpec, Refusal, ServiceSpec};
-use overlay_core::model::{Differences, Encryption, MacAddr, Network, Service, ServicePort, Vni};
+use overlay_core::model::{Differences, MacAddr, Network, Service, ServicePort, Vni};
 use overlay_core::tables::StaticEntry;
 use tokio::time::{Instant, sleep};
 
@@ -19,8 +18,6 @@ use crate::egress::check_new_ports;
 use crate::ports;
 use crate::subnets::{self, Routes};
 
-/// Below this, the kernel removes IPv6 from an interface.
-const IPV6_MIN_MTU: u32 = 1280;
 /// The pause between attempts to remove a network that is in use.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -50,24 +47,6 @@ impl AgentHandle {
         spec.encrypted |= self.encrypt_networks;
         self.cluster
             .state(|state| state.network_differences(network, &spec))
-    }
-
-    /// How the data path carries a network's frames. `None` if it doesn't know the network.
-    ///
-    /// # Errors
-    /// Fails if this host's containers couldn't use the network with encryption.
-    pub async fn encryption_of(&self, vni: Vni) -> Result<Option<Encryption>> {
-        let asked = self.call(move |agent| {
-            let tables = agent.parts.datapath.tables().read();
-            let (network, mtu) = (tables.network(vni), esp::inner_mtu(tables.local().mtu));
-            let has_ipv6 = |it: &Network| it.gateways().any(|ip| ip.is_ipv6());
-            ensure!(
-                mtu >= IPV6_MIN_MTU || !network.is_some_and(has_ipv6),
-                "encryption leaves an MTU of {mtu} there, and IPv6 needs {IPV6_MIN_MTU}: raise the uplink's"
-            );
-            Ok(network.map(Network::encryption))
-        });
-        asked.await?
     }
 
     /// What new networks should keep clear of.
