@@ -20,9 +20,6 @@ pub enum Error {
     /// A namespace name without a file in `/run/netns`.
     #[error("no network namespace '{0}': make it with 'ip netns add {0}', or give --pid or a path")]
     NoNamespace(String),
-    /// Not a name that `ip netns` accepts.
-    #[error("'{0}' can't name a network namespace: give a name without '/', a path, or --pid")]
-    NamespaceName(String),
     /// A process that does not exist, or has ended.
     #[error("no process {0}: give the PID of a process that runs in the container")]
     NoProcess(u32),

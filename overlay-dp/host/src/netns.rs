@@ -6,7 +6,6 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
@@ -25,21 +24,6 @@ pub enum NetnsRef {
     Pid(u32),
     /// A file: `/run/netns/NAME`, `/proc/PID/ns/net`, or a bind mount of one.
     Path(PathBuf),
-}
-
-/// Anything with a `/` is a path, anything else a name.
-impl FromStr for NetnsRef {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        if text.contains('/') {
-            return Ok(NetnsRef::Path(PathBuf::from(text)));
-        }
-        if matches!(text, "" | "." | "..") {
-            return Err(Error::NamespaceName(text.to_owned()));
-        }
-        Ok(NetnsRef::Name(text.to_owned()))
-    }
 }
 
 impl fmt::Display for NetnsRef {
@@ -106,19 +90,9 @@ impl Netns {
         &self.reference
     }
 
-    /// The file to open to enter the namespace.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Whether both are the same namespace, even if their references differ.
     pub fn is_same(&self, other: &Netns) -> bool {
         (self.dev, self.ino) == (other.dev, other.ino)
-    }
-
-    /// Whether the namespace still exists at its path.
-    pub fn exists(&self) -> bool {
-        self.reopen().is_ok()
     }
 
     /// Runs `work` on a new thread in the namespace, and waits for it. Sockets opened there keep
@@ -232,40 +206,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_are_told_apart() {
-        assert_eq!(
-            "c1".parse::<NetnsRef>().unwrap(),
-            NetnsRef::Name("c1".into())
-        );
-        assert_eq!(
-            "42".parse::<NetnsRef>().unwrap(),
-            NetnsRef::Name("42".into())
-        );
-        assert_eq!(
-            "/proc/1/ns/net".parse::<NetnsRef>().unwrap(),
-            NetnsRef::Path("/proc/1/ns/net".into())
-        );
-        assert_eq!(
-            "./x".parse::<NetnsRef>().unwrap(),
-            NetnsRef::Path("./x".into())
-        );
-        for bad in ["", ".", ".."] {
-            assert!(bad.parse::<NetnsRef>().is_err(), "{bad:?}");
-        }
-    }
-
-    #[test]
     fn missing_ones_are_named() {
-        let error = |text: &str| match Netns::open(&text.parse().unwrap()) {
-            Err(e) => e.to_string(),
-            Ok(_) => panic!("{text} opened"),
-        };
+        let error = |reference| Netns::open(&reference).unwrap_err().to_string();
         assert_eq!(
-            error("ohp-nowhere"),
+            error(NetnsRef::Name("ohp-nowhere".into())),
             "no network namespace 'ohp-nowhere': make it with 'ip netns add ohp-nowhere', \
              or give --pid or a path"
         );
-        assert!(error("/ohp-nowhere/x").starts_with("no network namespace at /ohp-nowhere/x"));
+        let by_path = error(NetnsRef::Path("/ohp-nowhere/x".into()));
+        assert!(by_path.starts_with("no network namespace at /ohp-nowhere/x"));
         let dead = Netns::open(&NetnsRef::Pid(u32::MAX)).unwrap_err();
         assert!(matches!(dead, Error::NoProcess(u32::MAX)), "{dead}");
     }

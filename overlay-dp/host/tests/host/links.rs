@@ -271,7 +271,7 @@ fn namespaces_are_found_and_told_apart() {
         return;
     }
     let (a, b) = (namespace("a"), namespace("b"));
-    let by_path: NetnsRef = a.path().to_str().unwrap().parse().unwrap();
+    let by_path = NetnsRef::Path(a.path());
     assert!(a.netns().is_same(&Netns::open(&by_path).unwrap()));
     assert!(!a.netns().is_same(&b.netns()));
     assert!(!a.netns().is_same(&Netns::current().unwrap()));
@@ -281,7 +281,7 @@ fn namespaces_are_found_and_told_apart() {
     assert!(a.netns().is_same(&inside));
 
     for other in ["/proc/self/ns/mnt", "/etc/passwd", "/dev/null"] {
-        let error = Netns::open(&other.parse().unwrap()).unwrap_err();
+        let error = Netns::open(&NetnsRef::Path(other.into())).unwrap_err();
         assert!(matches!(error, Error::NotANamespace(_)), "{other}: {error}");
     }
 

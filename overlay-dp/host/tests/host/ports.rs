@@ -432,7 +432,7 @@ fn a_dead_container_takes_its_port_along() {
             .create_port(&spec(&netns, "ovp-1", &addrs))
             .await
             .unwrap();
-        assert!(netns.exists());
+        assert!(netns.run(|| ()).is_ok());
         drop(c);
         let gone = HostEvent::LinkGone {
             ifindex: port.host_ifindex,
@@ -440,7 +440,7 @@ fn a_dead_container_takes_its_port_along() {
         };
         await_event(&mut events, |event| *event == gone).await;
 
-        assert!(!netns.exists());
+        assert!(matches!(netns.run(|| ()), Err(Error::NamespaceGone(_))));
         let error = host
             .create_port(&spec(&netns, "ovp-2", &addrs))
             .await
