@@ -138,14 +138,9 @@ impl Names {
         };
     }
 
-    /// The number of endpoints with names here.
-    pub fn len(&self) -> usize {
-        self.zones.values().map(|zone| zone.endpoints.len()).sum()
-    }
-
     /// Whether there are no endpoints.
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.zones.values().all(|zone| zone.endpoints.is_empty())
     }
 
     /// Whether an address is a gateway's, where we answer ourselves.
