@@ -116,6 +116,12 @@ impl Queue {
         self.output.send_outbox();
     }
 
+    /// Handles the frames that were read, and sends all results.
+    pub fn pass_and_flush(&mut self, batch: &mut Batch) {
+        self.pass_all(batch);
+        self.flush();
+    }
+
     /// Decrypts an ESP packet that has come by a path. [`Queue::flush`] sends the rest.
     pub fn open_from_path(&mut self, from: HostId, packet: &[u8]) {
         let open = |sas: &Sas, ports, out: &mut [u8]| {

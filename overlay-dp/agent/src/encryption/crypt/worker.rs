@@ -106,8 +106,7 @@ impl CryptWorker {
             let (queue, batch) = &mut *sparse;
             queue.receive(batch);
             let (lone, is_empty, is_full) = (lone_packet(batch), batch.is_empty(), batch.is_full());
-            queue.pass_all(batch);
-            queue.flush();
+            queue.pass_and_flush(batch);
             MutexGuard::unlock_fair(sparse);
             if !is_empty {
                 placement.follow(lone);
@@ -184,8 +183,7 @@ impl CryptWorker {
             }
             let (queue, batch) = &mut *self.sparse.lock();
             queue.receive(batch);
-            queue.pass_all(batch);
-            queue.flush();
+            queue.pass_and_flush(batch);
             if !batch.is_full() {
                 return;
             }
