@@ -14,7 +14,7 @@ use crate::bed::Bed;
 use crate::cpu::{on_any_cpu, preferred};
 use crate::round_trip::{Protocol, RoundTrips};
 use crate::run::{Carried, Probe};
-use crate::stream::{CHUNK, STUCK, connect};
+use crate::stream::{CHUNK, connect_pair};
 
 const STREAMS: usize = 4;
 /// The time in which the streams fill the queues on their way.
@@ -33,13 +33,7 @@ impl Loaded {
     /// Connects `c1` with `c2`. Round trips are answered on `cpu`.
     pub fn open(bed: &Bed, cpu: usize) -> Result<Loaded> {
         let listener = bed.c2().within(|| Ok(TcpListener::bind((bed.to, 0))?))?;
-        let address = listener.local_addr()?;
-        let stream = |_| {
-            let from = bed.c1().within(|| connect(address))?;
-            let (to, _) = listener.accept()?;
-            to.set_read_timeout(Some(STUCK))?;
-            Ok((from, to))
-        };
+        let stream = |_| connect_pair(bed, &listener);
         Ok(Loaded {
             trips: preferred(|| RoundTrips::open(Protocol::Udp, bed, cpu))?,
             streams: (0..STREAMS).map(stream).collect::<Result<_>>()?,

@@ -17,7 +17,7 @@ use crate::run::{Carried, Probe};
 /// The size of a write, in bytes.
 pub const CHUNK: usize = 128 << 10;
 /// After this time without progress, a stream has failed.
-pub const STUCK: Duration = Duration::from_secs(5);
+const STUCK: Duration = Duration::from_secs(5);
 /// The default on most hosts, which sends as fast as it may. Others, such as BBR, pace packets at
 /// an estimated rate, and leave the CPU idle in between.
 const CONGESTION_CONTROL: &str = "cubic";
@@ -41,10 +41,7 @@ impl Stream {
     pub fn open(bed: &Bed, cpus: &[usize]) -> Result<Stream> {
         let listener = bed.c2().within(|| Ok(TcpListener::bind((bed.to, 0))?))?;
         sockopt::set_socket_recv_buffer_size_force(&listener, WINDOW)?;
-        let address = listener.local_addr()?;
-        let from = bed.c1().within(|| connect(address))?;
-        let (to, _) = listener.accept()?;
-        to.set_read_timeout(Some(STUCK))?;
+        let (from, to) = connect_pair(bed, &listener)?;
         let (first, last) = cpus
             .first()
             .zip(cpus.last())
@@ -98,8 +95,17 @@ impl Stream {
     }
 }
 
+/// Connects `c1` to `listener`. Returns the sending and the receiving end.
+pub fn connect_pair(bed: &Bed, listener: &TcpListener) -> Result<(TcpStream, TcpStream)> {
+    let address = listener.local_addr()?;
+    let from = bed.c1().within(|| connect(address))?;
+    let (to, _) = listener.accept()?;
+    to.set_read_timeout(Some(STUCK))?;
+    Ok((from, to))
+}
+
 /// Connects with [`CONGESTION_CONTROL`]. That is set before, as a socket that ever used BBR keeps its pacing.
-pub fn connect(to: SocketAddr) -> Result<TcpStream> {
+fn connect(to: SocketAddr) -> Result<TcpStream> {
     let family = match to {
         SocketAddr::V4(_) => AddressFamily::INET,
         SocketAddr::V6(_) => AddressFamily::INET6,
