@@ -77,6 +77,7 @@ struct Maps {
     tables: TableMaps,
     underlay: Array<MapData, Underlay>,
     conntrack: ConntrackMaps,
+    conntrack_sweep: MapData,
     monitor: Array<MapData, u64>,
     dropped: RingBuf<MapData>,
     connections: Array<MapData, i64>,
@@ -221,10 +222,10 @@ impl Maps {
                 established: map(names::CT_TCP)?.try_into()?,
                 answered: map(names::CT_ANSWERED)?.try_into()?,
                 transient: map(names::CT_TRANSIENT)?.try_into()?,
-                sweep: match map(names::CT_SWEEP)? {
-                    Map::Queue(queue) => queue,
-                    _ => bail!("the BPF map {} is not a queue", names::CT_SWEEP),
-                },
+            },
+            conntrack_sweep: match map(names::CT_SWEEP)? {
+                Map::Queue(queue) => queue,
+                _ => bail!("the BPF map {} is not a queue", names::CT_SWEEP),
             },
             monitor: map(names::MONITOR)?.try_into()?,
             dropped: map(names::DROPPED)?.try_into()?,

@@ -25,7 +25,16 @@ pub(super) struct ConntrackMaps {
     pub established: HashMap<MapData, Key, Entry>,
     pub answered: HashMap<MapData, Key, Entry>,
     pub transient: HashMap<MapData, Key, Entry>,
-    pub sweep: MapData,
+}
+
+impl ConntrackMaps {
+    fn try_clone(&self) -> Result<ConntrackMaps> {
+        Ok(ConntrackMaps {
+            established: reopen(&self.established)?,
+            answered: reopen(&self.answered)?,
+            transient: reopen(&self.transient)?,
+        })
+    }
 }
 
 /// A port whose container may have connections that conntrack doesn't know.
@@ -39,9 +48,7 @@ pub struct Restricted {
 
 /// Adds entries to conntrack, from any thread.
 pub struct Tracker {
-    established: HashMap<MapData, Key, Entry>,
-    answered: HashMap<MapData, Key, Entry>,
-    transient: HashMap<MapData, Key, Entry>,
+    maps: ConntrackMaps,
     sweep: Queue<MapData, Ticket>,
     /// How many more connections it may add to the table of established ones.
     room: u32,
@@ -72,13 +79,15 @@ impl Bpf {
     /// # Errors
     /// Fails if the process has too many open files.
     pub fn tracker(&self) -> Result<Tracker> {
-        let maps = &self.maps.conntrack;
-        let sweep = MapData::from_fd(maps.sweep.fd().as_fd().try_clone_to_owned()?)?;
+        let sweep = self
+            .maps
+            .conntrack_sweep
+            .fd()
+            .as_fd()
+            .try_clone_to_owned()?;
         Ok(Tracker {
-            established: reopen(&maps.established)?,
-            answered: reopen(&maps.answered)?,
-            transient: reopen(&maps.transient)?,
-            sweep: Map::Queue(sweep).try_into()?,
+            maps: self.maps.conntrack.try_clone()?,
+            sweep: Map::Queue(MapData::from_fd(sweep)?).try_into()?,
             room: self.conntrack_capacity / QUOTA_DIVISOR,
         })
     }
@@ -125,17 +134,21 @@ impl Tracker {
         let is_certain = |it: &Entry| {
             it.state.certainty() == Certainty::CERTAIN && !it.has_expired(&flow, new.last_seen)
         };
-        if let Ok(mut known) = self.established.get(&key, 0) {
+        if let Ok(mut known) = self.maps.established.get(&key, 0) {
             if !is_certain(&known) {
                 (known.state, known.last_seen) = (known.state.with(certainty), new.last_seen);
                 // This fails if the connection has been closed meanwhile.
-                let _ = self.established.insert(key, known, EXIST);
+                let _ = self.maps.established.insert(key, known, EXIST);
             }
             return Ok(());
         }
-        let is_known = self.transient.get(&key, 0).is_ok_and(|it| is_certain(&it));
+        let is_known = self
+            .maps
+            .transient
+            .get(&key, 0)
+            .is_ok_and(|it| is_certain(&it));
         if !(is_known || (lasting && self.establish(key, new))) {
-            self.transient.insert(key, new, ANY)?;
+            self.maps.transient.insert(key, new, ANY)?;
         }
         Ok(())
     }
@@ -151,7 +164,10 @@ impl Tracker {
     ) -> Result<()> {
         let (kind, flow) = (Direction::Egress.kind(), flow(vni, PROTO_UDP, local, peer));
         let key = Key { port, kind, flow };
-        Ok(self.answered.insert(key, entry(Certainty::CERTAIN), ANY)?)
+        Ok(self
+            .maps
+            .answered
+            .insert(key, entry(Certainty::CERTAIN), ANY)?)
     }
 
     /// Records a UDP socket of the container behind `port`. `opened` is the direction in which its
@@ -168,7 +184,7 @@ impl Tracker {
             };
             let mut key = Key::default();
             template::socket(&mut key, port, direction.kind(), local);
-            self.answered.insert(key, entry(certainty), ANY)?;
+            self.maps.answered.insert(key, entry(certainty), ANY)?;
         }
         Ok(())
     }
@@ -179,7 +195,7 @@ impl Tracker {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn open_window(&mut self, port: u32, listed: &[IpAddr]) -> Result<()> {
-        match self.answered.get(&port_key(port), 0) {
+        match self.maps.answered.get(&port_key(port), 0) {
             Ok(it) if it.state.certainty() == Certainty::UNRECORDED => {}
             Ok(_) | Err(MapError::KeyNotFound) => return Ok(()),
             Err(error) => return Err(error.into()),
@@ -187,23 +203,25 @@ impl Tracker {
         for ip in listed {
             let mut key = Key::default();
             template::address(&mut key, port, &ip16(*ip));
-            self.answered.insert(key, entry(Certainty::CERTAIN), ANY)?;
+            self.maps
+                .answered
+                .insert(key, entry(Certainty::CERTAIN), ANY)?;
         }
         let begun = entry(Certainty::UNKNOWN);
-        Ok(self.answered.insert(port_key(port), begun, ANY)?)
+        Ok(self.maps.answered.insert(port_key(port), begun, ANY)?)
     }
 
     /// Adds a connection to the table from which no other displaces it. Returns false if there is no
     /// room.
     fn establish(&mut self, key: Key, entry: Entry) -> bool {
-        if self.room == 0 || self.established.insert(key, entry, NO_EXIST).is_err() {
+        if self.room == 0 || self.maps.established.insert(key, entry, NO_EXIST).is_err() {
             return false;
         }
         self.room -= 1;
         let serial = entry.serial;
         let is_queued = self.sweep.push(Ticket { key, serial }, ANY).is_ok();
         if !is_queued {
-            let _ = self.established.remove(&key);
+            let _ = self.maps.established.remove(&key);
         }
         is_queued
     }
