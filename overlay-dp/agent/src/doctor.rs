@@ -205,10 +205,7 @@ async fn firewall(uplink: &Uplink, listeners: &[Listener]) -> Vec<Check> {
         Err(error) => return vec![Check::of("firewall", Err(error))],
     };
     let ports = ports.into_iter().map(|text| (Level::Problem, text));
-    let warnings = egress
-        .into_iter()
-        .chain(outlook::unread_rules(uplink).await);
-    let all = ports.chain(warnings.map(|text| (Level::Warning, text)));
+    let all = ports.chain(egress.into_iter().map(|text| (Level::Warning, text)));
     or_else_ok(
         "firewall",
         all,

@@ -78,7 +78,8 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
         }
     }
     let mut reported = Vec::new();
-    for (packet, prediction) in predict(Hook::Forward, packets).await?.iter().rev() {
+    let drops = predict(Hook::Forward, packets).await?.drops;
+    for (packet, prediction) in drops.iter().rev() {
         // What users drop in Docker's chain for that purpose is no fault.
         let is_fault = prediction.is_certain && prediction.dropped_in != iptables::USERS;
         if is_fault && !reported.contains(&prediction.base) {
@@ -90,38 +91,47 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
     Ok(problems)
 }
 
-/// The base chains of a hook that drop one of the packets or may do so, each with the packet.
-/// [Unreadable](unreadable) tables are left out.
-pub async fn predict(hook: Hook, packets: Vec<Packet>) -> Result<Vec<(Packet, Prediction)>> {
+/// What the host's firewall would do with some packets.
+#[derive(Default)]
+pub struct Predictions {
+    /// The base chains that drop one of the packets or may do so, each with the packet.
+    pub drops: Vec<(Packet, Prediction)>,
+    /// The first error from reading a table of iptables-legacy. Such tables are left out.
+    pub legacy_error: Option<anyhow::Error>,
+}
+
+/// Evaluates the base chains of a hook for each packet.
+pub async fn predict(hook: Hook, packets: Vec<Packet>) -> Result<Predictions> {
     if packets.is_empty() {
-        return Ok(Vec::new());
+        return Ok(Predictions::default());
     }
     let predicted = tokio::task::spawn_blocking(move || {
         let mut all = Nftables::open()?.predict(hook, &packets)?;
         let is_asked = |family: &Family| packets.iter().any(|it| it.family == *family);
         let families = Family::ALL.into_iter().filter(is_asked);
-        for mut table in families.flat_map(legacy::tables).flatten() {
-            for (packet, found) in packets.iter().zip(&mut all) {
-                found.extend(table.predict(hook, packet));
+        let mut legacy_error = None;
+        for table in families.flat_map(legacy::tables) {
+            match table {
+                Ok(mut table) => {
+                    for (packet, found) in packets.iter().zip(&mut all) {
+                        found.extend(table.predict(hook, packet));
+                    }
+                }
+                Err(error) => legacy_error = legacy_error.or(Some(error)),
             }
         }
         let all = packets.iter().zip(all);
         let all = all.flat_map(|(packet, found)| found.into_iter().map(|it| (packet.clone(), it)));
         // What the egress rules of pods deny is no obstacle.
-        std::io::Result::Ok(
-            all.filter(|(_, it)| it.dropped_in != pods::DENIED)
-                .collect(),
-        )
+        let drops = all.filter(|(_, it)| it.dropped_in != pods::DENIED);
+        std::io::Result::Ok(Predictions {
+            drops: drops.collect(),
+            legacy_error,
+        })
     });
     predicted
         .await?
         .context("can't read the host's nftables rules")
-}
-
-/// Says why the rules of iptables-legacy for a family can't be read, if so.
-pub async fn unreadable(family: Family) -> Option<String> {
-    let failed = tokio::task::spawn_blocking(move || legacy::tables(family).find_map(Result::err));
-    failed.await.ok()?.map(|error| format!("{error:#}"))
 }
 
 /// A chain's name in a message.

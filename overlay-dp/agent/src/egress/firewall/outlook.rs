@@ -6,9 +6,7 @@ use overlay_host::Uplink;
 use overlay_netfilter::nftables::{Family, Hook, Interface, Packet, Prediction, Status};
 
 use super::firewalld;
-use super::obstacles::{
-    Obstacle, describe, is_of_iptables, legacy_accept, obstacle, predict, unreadable,
-};
+use super::obstacles::{Obstacle, describe, is_of_iptables, legacy_accept, obstacle, predict};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// A port on which the agent listens.
@@ -48,14 +46,14 @@ pub async fn closed_ports(uplink: &Uplink, listeners: &[Listener]) -> Result<Vec
             ..new_connection(uplink)
         };
         let predictions = predict(Hook::Input, vec![packet]).await?;
-        let certain = predictions.iter().filter(|(_, it)| it.is_certain);
+        let certain = predictions.drops.iter().filter(|(_, it)| it.is_certain);
         found.extend(certain.map(|(_, prediction)| closed_port(*listener, prediction)));
     }
     Ok(found)
 }
 
 /// Describes the chains that will drop containers' connections to the outside. The agent itself
-/// deals with those of iptables and firewalld.
+/// deals with those of iptables and firewalld. A last line reports rules that can't be read.
 ///
 /// # Errors
 /// Returns an error if the kernel can't be queried.
@@ -70,22 +68,19 @@ pub async fn closed_egress(uplink: &Uplink) -> Result<Vec<String>> {
         ..new_connection(uplink)
     };
     let mut found = predict(Hook::Forward, vec![packet]).await?;
-    found.retain(|(_, it)| {
+    found.drops.retain(|(_, it)| {
         it.is_certain && !is_of_iptables(it) && it.base.table != firewalld::TABLE
     });
     let line = |(packet, prediction): &(Packet, Prediction)| {
         let Obstacle { cause, remedy } = obstacle(Hook::Forward, packet, prediction);
         format!("{cause}: {remedy}")
     };
-    Ok(found.iter().map(line).collect())
-}
-
-/// Describes the rules that the predictions couldn't take into account, with the remedy.
-pub async fn unread_rules(uplink: &Uplink) -> Option<String> {
-    let why = unreadable(Family::of(uplink.addr)).await?;
-    Some(format!(
-        "this host uses iptables-legacy, whose rules can't be read ({why}): install the package iptables"
-    ))
+    let unreadable = found.legacy_error.map(|error| {
+        format!(
+            "this host uses iptables-legacy, whose rules can't be read ({error:#}): install the package iptables"
+        )
+    });
+    Ok(found.drops.iter().map(line).chain(unreadable).collect())
 }
 
 fn closed_port(listener: Listener, prediction: &Prediction) -> String {

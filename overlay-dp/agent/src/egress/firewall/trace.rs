@@ -8,9 +8,7 @@ use overlay_common::wire::{PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
 use overlay_host::{Netlink, Routed};
 use overlay_netfilter::nftables::{Family, Hook, Packet, Status};
 
-use super::obstacles::{
-    Obstacle, describe, indexed, named, obstacle, predict, reversed, unreadable,
-};
+use super::obstacles::{Obstacle, describe, indexed, named, obstacle, predict, reversed};
 use super::rules::{Rules, is_addressed};
 use crate::ifnames::ROUTER_PREFIX;
 
@@ -111,7 +109,8 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
         status: Status::New,
     };
     let reply = (hook == Hook::Forward).then(|| reversed(&packet, Status::Established));
-    for (packet, prediction) in predict(hook, [packet].into_iter().chain(reply).collect()).await? {
+    let predictions = predict(hook, [packet].into_iter().chain(reply).collect()).await?;
+    for (packet, prediction) in predictions.drops {
         if prediction.is_certain {
             let Obstacle { cause, remedy } = obstacle(hook, &packet, &prediction);
             return Ok(step(false, &cause).advice(remedy));
@@ -121,8 +120,8 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
             passes.unchecked.push(chain);
         }
     }
-    if let Some(why) = unreadable(Family::of(source)).await {
-        passes = passes.unchecked(format!("the rules of iptables-legacy ({why})"));
+    if let Some(error) = predictions.legacy_error {
+        passes = passes.unchecked(format!("the rules of iptables-legacy ({error:#})"));
     }
     Ok(passes.unchecked("the host's firewall before and after routing"))
 }
