@@ -6,9 +6,11 @@ use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
 
+use ipnetwork::IpNetwork;
+
 use super::evaluate::{Chains, follow};
 use super::machine::Action;
-use super::{ChainName, Family, Hook, Interface, Packet, Prediction, Status, Value};
+use super::{ChainName, Family, Hook, Interface, Packet, Prediction, Status};
 
 /// The match extensions that do nothing beyond their options.
 const PLAIN_MATCHES: [&str; 7] = [
@@ -190,14 +192,7 @@ fn is_in_range<T: std::str::FromStr + Ord>(value: T, range: &str, separator: cha
 }
 
 fn is_in_subnet(ip: IpAddr, subnet: &str) -> Option<bool> {
-    let (network, len) = subnet.split_once('/')?;
-    let (network, len): (IpAddr, usize) = (network.parse().ok()?, len.parse().ok()?);
-    let bits = |ip: IpAddr| {
-        let bytes = Value::from(ip).0.into_iter();
-        let bits = bytes.flat_map(|byte| (0..8).map(move |at| (byte << at) & 0x80));
-        bits.take(len)
-    };
-    Some(bits(ip).eq(bits(network)))
+    Some(subnet.parse::<IpNetwork>().ok()?.contains(ip))
 }
 
 fn protocol(name: &str) -> Option<u8> {
