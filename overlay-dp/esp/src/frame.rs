@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use etherparse::{IpNumber, Ipv4Header, Ipv6Header};
 use overlay_common::checksum;
 use overlay_common::counters::DropReason;
 use overlay_common::esp::{self, ALIGN, HEADER_LEN, ICV_LEN, IV_LEN, TRAILER_LEN};
@@ -188,49 +189,30 @@ pub fn dummy(sa: &Outbound) -> Result<Vec<u8>, DropReason> {
 /// Puts the outer headers in front of a [`dummy`], and marks it like the output of [`seal`]. `None`
 /// if the addresses are of different families.
 pub fn dummy_frame(dummy: &[u8], ports: Ports, (src, dst): (IpAddr, IpAddr)) -> Option<Vec<u8>> {
-    const DONT_FRAGMENT: u8 = 0x40;
+    let udp_len = u16::try_from(UDP_LEN + dummy.len()).ok()?;
     let (ethertype, ip) = match (src, dst) {
         (IpAddr::V4(src), IpAddr::V4(dst)) => {
-            let fixed = [
-                0x45,
-                0,
-                0,
-                0,
-                0,
-                0,
-                DONT_FRAGMENT,
-                0,
-                HOP_LIMIT,
-                PROTO_UDP,
-                0,
-                0,
-            ];
-            (
-                ETH_P_IP,
-                [&fixed[..], &src.octets(), &dst.octets()].concat(),
-            )
+            let (src, dst) = (src.octets(), dst.octets());
+            let mut ip = Ipv4Header::new(udp_len, HOP_LIMIT, IpNumber::UDP, src, dst).ok()?;
+            ip.header_checksum = ip.calc_header_checksum();
+            (ETH_P_IP, ip.to_bytes().to_vec())
         }
         (IpAddr::V6(src), IpAddr::V6(dst)) => {
-            let fixed = [6 << 4, 0, 0, 0, 0, 0, PROTO_UDP, HOP_LIMIT];
-            (
-                ETH_P_IPV6,
-                [&fixed[..], &src.octets(), &dst.octets()].concat(),
-            )
+            let ip = Ipv6Header {
+                payload_length: udp_len,
+                next_header: IpNumber::UDP,
+                hop_limit: HOP_LIMIT,
+                source: src.octets(),
+                destination: dst.octets(),
+                ..Ipv6Header::default()
+            };
+            (ETH_P_IPV6, ip.to_bytes().to_vec())
         }
         _ => return None,
     };
-    let outer = Outer {
-        udp_at: ETH_LEN + ip.len(),
-        ethertype,
-        src: ip16(src),
-        dst: ip16(dst),
-    };
-    let udp_len = u16::try_from(UDP_LEN + dummy.len()).ok()?;
+    let marker = punt::encode(Kind::ToVtep, None, 0, ethertype);
     let udp = [DUMMY_PORT, ports.esp, udp_len, 0].map(u16::to_be_bytes);
-    let frame = [&[0; ETH_LEN][..], &ip, udp.as_flattened(), dummy].concat();
-    let mut out = frame.clone();
-    outer.write(Kind::ToVtep, &frame, &mut out)?;
-    Some(out)
+    Some([&marker[..], &ip, udp.as_flattened(), dummy].concat())
 }
 
 /// Writes the padding 1, 2, 3 …, its length, and the next header, which is UDP (RFC 4303 section

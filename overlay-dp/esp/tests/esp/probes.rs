@@ -253,3 +253,21 @@ fn lost_probes_are_no_alarm_while_other_packets_arrive() {
         pair.assert_no_alarm();
     });
 }
+
+#[test]
+fn a_dummy_frame_has_complete_outer_headers() {
+    let hex = |src: &str, dst: &str| {
+        let ends = (src.parse().unwrap(), dst.parse().unwrap());
+        let ports = frame::Ports { data: 1, esp: 2 };
+        let frame = frame::dummy_frame(&[0xab, 0xcd], ports, ends)?;
+        Some(String::from_iter(
+            frame.iter().map(|it| format!("{it:02x}")),
+        ))
+    };
+    let (marker, udp) = ("064f56500400060000000000", "c0000002000a0000abcd");
+    let v4 = format!("{marker}08004500001e00004000401126cd0a0000010a000002{udp}");
+    assert_eq!(hex("10.0.0.1", "10.0.0.2"), Some(v4));
+    let v6 = format!("{marker}86dd60000000000a1140{:032x}{:032x}{udp}", 1, 2);
+    assert_eq!(hex("::1", "::2"), Some(v6));
+    assert_eq!(hex("::1", "10.0.0.2"), None);
+}
