@@ -9,16 +9,6 @@ const MAX_RING: u32 = 1 << 16;
 /// Smallest UMEM chunk of the kernel (`XDP_UMEM_MIN_CHUNK_SIZE`).
 const MIN_FRAME_SIZE: u32 = 2048;
 
-/// How the kernel moves frames between the UMEM and the interface.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum BindMode {
-    /// Copy mode: works on every interface, and is the only one that a veth has.
-    #[default]
-    Copy,
-    /// Zero-copy if the driver supports it, else copy mode.
-    Auto,
-}
-
 /// Configuration of one socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct XskConfig {
@@ -35,12 +25,10 @@ pub struct XskConfig {
     pub rx_ring: u32,
     /// Descriptors in the TX ring, a power of two.
     pub tx_ring: u32,
-    /// Copy or zero-copy.
-    pub bind: BindMode,
 }
 
 impl XskConfig {
-    /// 4096 frames of 4096 bytes (16 MiB), rings of 2048, copy mode.
+    /// 4096 frames of 4096 bytes (16 MiB), rings of 2048.
     #[must_use]
     pub fn new(ifindex: u32, queue: u32) -> Self {
         Self {
@@ -50,7 +38,6 @@ impl XskConfig {
             frame_size: 4096,
             rx_ring: 2048,
             tx_ring: 2048,
-            bind: BindMode::default(),
         }
     }
 

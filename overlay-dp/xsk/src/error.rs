@@ -61,14 +61,6 @@ pub enum XskError {
         /// The queue.
         queue: u32,
     },
-    /// The driver cannot do what the bind mode asks for (EOPNOTSUPP).
-    #[error("interface {ifindex} cannot do AF_XDP in {mode:?} mode: use Copy")]
-    NotSupported {
-        /// The interface.
-        ifindex: u32,
-        /// The mode asked for.
-        mode: crate::BindMode,
-    },
     /// The interface is down (ENETDOWN).
     #[error("interface {ifindex} is down: set it up, then flush again")]
     LinkDown {
@@ -108,18 +100,12 @@ impl XskError {
     }
 
     pub(crate) fn from_bind(err: io::Error, config: &XskConfig) -> Self {
-        let &XskConfig {
-            ifindex,
-            queue,
-            bind: mode,
-            ..
-        } = config;
+        let &XskConfig { ifindex, queue, .. } = config;
         match err.raw_os_error() {
             Some(libc::EPERM | libc::EACCES) => Self::NotPermitted,
             Some(libc::ENODEV | libc::ENXIO) => Self::NoDevice { ifindex },
             Some(libc::EINVAL) => Self::NoQueue { ifindex, queue },
             Some(libc::EBUSY) => Self::Busy { ifindex, queue },
-            Some(libc::EOPNOTSUPP) => Self::NotSupported { ifindex, mode },
             Some(libc::ENETDOWN) => Self::LinkDown { ifindex },
             _ => Self::os("bind")(err),
         }

@@ -52,7 +52,7 @@ use ring::{Consumer, Producer};
 use sys::Mapping;
 use umem::Frames;
 
-pub use config::{BindMode, XskConfig};
+pub use config::XskConfig;
 pub use error::XskError;
 pub use rx::Rx;
 pub use sys::raise_memlock;
@@ -221,18 +221,9 @@ fn register_umem(fd: BorrowedFd<'_>, umem: &Mapping, frame_size: u32) -> Result<
 }
 
 fn bind_when_free(fd: BorrowedFd<'_>, config: &XskConfig) -> io::Result<()> {
-    let mode = match config.bind {
-        BindMode::Copy => libc::XDP_COPY,
-        BindMode::Auto => 0,
-    };
-    let bind = || {
-        sys::bind(
-            fd,
-            config.ifindex,
-            config.queue,
-            mode | libc::XDP_USE_NEED_WAKEUP,
-        )
-    };
+    // Copy mode is the only one that a veth supports.
+    let flags = libc::XDP_COPY | libc::XDP_USE_NEED_WAKEUP;
+    let bind = || sys::bind(fd, config.ifindex, config.queue, flags);
     for _ in 0..BUSY_RETRIES {
         match bind() {
             Err(err) if err.raw_os_error() == Some(libc::EBUSY) => thread::sleep(BUSY_RETRY),

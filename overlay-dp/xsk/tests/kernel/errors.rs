@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use overlay_xsk::{BindMode, Xsk, XskConfig, XskError};
+use overlay_xsk::{Xsk, XskConfig, XskError};
 
 use crate::lab::{Bound, Peer, TIMEOUT, XSK, frame, in_lab, ip, small};
 use crate::sys::XdpMode;
@@ -64,25 +64,6 @@ fn a_missing_interface_or_queue_is_named() {
         })
         .unwrap_err();
         assert!(matches!(error, XskError::Config(_)), "{error}");
-    });
-}
-
-#[test]
-fn auto_mode_falls_back_to_copying() {
-    in_lab(|| {
-        let mut bound = Bound::new(
-            &XskConfig {
-                bind: BindMode::Auto,
-                ..small()
-            },
-            XdpMode::Native,
-        );
-        let peer = Peer::open();
-        peer.send(&frame(1));
-        assert!(bound.receive(1) == [frame(1)]);
-        assert!(bound.queue(&frame(2)));
-        bound.flush();
-        assert!(peer.receive() == Some(frame(2)));
     });
 }
 
