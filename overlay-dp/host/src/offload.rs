@@ -20,14 +20,10 @@ pub enum Offload {
     Gro,
     /// VLAN tags of sent frames are kept beside the packet, not in it.
     TxVlan,
-    /// VLAN tags of received frames are kept beside the packet, not in it.
-    RxVlan,
 }
 
 /// `ETH_FLAG_TXVLAN` of linux/ethtool.h.
 const FLAG_TX_VLAN: u32 = 1 << 7;
-/// `ETH_FLAG_RXVLAN` of linux/ethtool.h.
-const FLAG_RX_VLAN: u32 = 1 << 8;
 
 impl Offload {
     /// What `ethtool -k` calls it.
@@ -37,7 +33,6 @@ impl Offload {
             Offload::TcpSegmentation => "tcp-segmentation-offload",
             Offload::Gro => "generic-receive-offload",
             Offload::TxVlan => "tx-vlan-offload",
-            Offload::RxVlan => "rx-vlan-offload",
         }
     }
 
@@ -47,7 +42,6 @@ impl Offload {
             Offload::TcpSegmentation => (ValueCommand::GetTso, u32::MAX),
             Offload::Gro => (ValueCommand::GetGro, u32::MAX),
             Offload::TxVlan => (ValueCommand::GetFlags, FLAG_TX_VLAN),
-            Offload::RxVlan => (ValueCommand::GetFlags, FLAG_RX_VLAN),
         };
         Ok(ethtool::value(ifname, command, 0)? & mask != 0)
     }
@@ -58,7 +52,6 @@ impl Offload {
             Offload::TcpSegmentation => (ValueCommand::SetTso, on.into()),
             Offload::Gro => (ValueCommand::SetGro, on.into()),
             Offload::TxVlan => (ValueCommand::SetFlags, flags(ifname, FLAG_TX_VLAN, on)?),
-            Offload::RxVlan => (ValueCommand::SetFlags, flags(ifname, FLAG_RX_VLAN, on)?),
         };
         ethtool::value(ifname, command, data)?;
         Ok(())

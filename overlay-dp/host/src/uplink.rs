@@ -126,24 +126,6 @@ impl Uplink {
         }))
     }
 
-    /// Same as [`Uplink::find`], given only an interface and maybe an address.
-    ///
-    /// # Errors
-    /// Same as [`Uplink::find`].
-    pub async fn discover(
-        host: &Netlink,
-        ifname: &str,
-        advertise: Option<IpAddr>,
-    ) -> Result<Uplink> {
-        let spec = UplinkSpec {
-            iface: Some(ifname.to_owned()),
-            advertise,
-            ..UplinkSpec::default()
-        };
-        let found = Uplink::find(host, &spec).await?;
-        found.ok_or_else(|| Error::NoAddress(ifname.to_owned()))
-    }
-
     /// The address that the cluster knows this host by.
     pub fn advertised(&self) -> IpAddr {
         self.public.unwrap_or(self.addr)

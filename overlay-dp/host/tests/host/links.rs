@@ -138,12 +138,7 @@ fn offloads_are_set_and_read_back() {
             .trim()
             .to_owned()
     };
-    for offload in [
-        Offload::TxChecksum,
-        Offload::Gro,
-        Offload::TxVlan,
-        Offload::RxVlan,
-    ] {
+    for offload in [Offload::TxChecksum, Offload::Gro, Offload::TxVlan] {
         for on in [false, true, true, false] {
             h.netns()
                 .run(|| offload::set("v0", offload, on))

@@ -463,7 +463,10 @@ fn futures_can_be_spawned() {
         send(&host.set_container_mtu(spec.netns, "", 0));
         send(&host.resolve(ip(""), ip("")));
         send(&host.host_routes(""));
-        send(&overlay_host::Uplink::discover(host, "", None));
+        send(&overlay_host::Uplink::find(
+            host,
+            &overlay_host::UplinkSpec::default(),
+        ));
     }
 }
 

@@ -5,6 +5,7 @@
 //!       up0 172.31.1.5/24 ── veth ── r0 172.31.1.1/24 ── (198.51.100.0/24)
 //! ```
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::support::{NsExt, await_event, ip, namespace};
@@ -16,6 +17,16 @@ use overlay_lab::{TempNs, require_root, wait_until};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 const ROUTER_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0xfe]);
+
+/// Finds the uplink on a given interface.
+async fn find_on(host: &Netlink, ifname: &str, advertise: Option<IpAddr>) -> Result<Uplink, Error> {
+    let spec = UplinkSpec {
+        iface: Some(ifname.to_owned()),
+        advertise,
+        ..UplinkSpec::default()
+    };
+    Uplink::find(host, &spec).await.map(Option::unwrap)
+}
 
 fn lab() -> (TempNs, TempNs) {
     let (h, r) = (namespace("h"), namespace("r"));
@@ -148,7 +159,7 @@ fn an_uplink_is_checked() {
     h.ip("link set bare0 up addrgenmode none");
     h.block_on(async || {
         let host = Netlink::new().unwrap();
-        let uplink = Uplink::discover(&host, "up0", None).await.unwrap();
+        let uplink = find_on(&host, "up0", None).await.unwrap();
         assert_eq!((uplink.addr, uplink.mtu), (ip("172.31.1.5"), 1500));
         assert_eq!((uplink.driver.name.as_str(), uplink.up), ("veth", true));
         assert_eq!(
@@ -156,11 +167,11 @@ fn an_uplink_is_checked() {
             ("up0", 1450)
         );
         let other = Some(ip("172.31.1.6"));
-        let uplink = Uplink::discover(&host, "up0", other).await.unwrap();
+        let uplink = find_on(&host, "up0", other).await.unwrap();
         assert_eq!(Some(uplink.addr), other);
 
         let error = async |name: &str, advertise: Option<&str>| {
-            let found = Uplink::discover(&host, name, advertise.map(ip)).await;
+            let found = find_on(&host, name, advertise.map(ip)).await;
             found.unwrap_err().to_string()
         };
         assert_eq!(
@@ -187,7 +198,7 @@ fn an_uplink_is_checked() {
             "fe80::1 is valid on its own link only: advertise a global or unique local address"
         );
         h.ip("address add fd00::1/64 dev up0 nodad");
-        let sixth = Uplink::discover(&host, "up0", Some(ip("fd00::1"))).await;
+        let sixth = find_on(&host, "up0", Some(ip("fd00::1"))).await;
         assert_eq!(sixth.unwrap().container_mtu(), 1430);
         h.ip("address add fd00::2/64 dev bare0 preferred_lft 0 nodad");
         assert!(
@@ -196,7 +207,7 @@ fn an_uplink_is_checked() {
                 .starts_with("fd00::2 on interface bare0 can't be used")
         );
         h.ip("address add fd00::3/64 dev bare0 nodad");
-        let only = Uplink::discover(&host, "bare0", None).await.unwrap();
+        let only = find_on(&host, "bare0", None).await.unwrap();
         assert_eq!(only.addr, ip("fd00::3"));
         h.ip("link set up0 mtu 1279");
         assert_eq!(
@@ -205,11 +216,11 @@ fn an_uplink_is_checked() {
              raise it with 'ip link set up0 mtu 1500'"
         );
         h.ip("link set up0 mtu 1280");
-        let least = Uplink::discover(&host, "up0", None).await.unwrap();
+        let least = find_on(&host, "up0", None).await.unwrap();
         assert_eq!(least.container_mtu(), 1230);
         assert!(error("lo", None).await.contains("lo has no address"));
         h.ip("address add 10.0.2.1/32 dev lo");
-        let routed = Uplink::discover(&host, "lo", None).await.unwrap();
+        let routed = find_on(&host, "lo", None).await.unwrap();
         assert_eq!((routed.name.as_str(), routed.addr), ("up0", ip("10.0.2.1")));
     });
 }
