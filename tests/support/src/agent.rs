@@ -123,11 +123,6 @@ impl AgentProc {
         self.child.id()
     }
 
-    /// Its log file, shared with earlier agents on this host.
-    pub fn log_path(&self) -> &Path {
-        &self.host.log
-    }
-
     /// The contents of its log file.
     pub fn log(&self) -> String {
         self.host.log()
