@@ -13,6 +13,7 @@ use std::ops::RangeBounds;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
+use overlay_core::backoff::Backoff;
 use overlay_host::{HostEvent, Netlink, Uplink};
 
 use lookup::RouteLookup;
@@ -25,11 +26,8 @@ const GATHER: Duration = Duration::from_millis(50);
 const REST: u32 = 3;
 /// Maximum number of VTEPs to look up without a break.
 const PART: usize = 64;
-/// The first pause before a VTEP without a usable neighbour is looked up again. It doubles each
-/// time, up to [`RETRY_MOST`].
-const RETRY: Duration = Duration::from_millis(200);
-/// The longest such pause.
-const RETRY_MOST: Duration = Duration::from_secs(1);
+/// The delays before a VTEP without a usable neighbour is looked up again.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(1));
 
 /// How all VTEPs are reached.
 #[derive(Default)]
@@ -59,8 +57,8 @@ struct VtepRoute {
     chosen: Option<Hop>,
     /// Why there is no route, if so.
     problem: Option<String>,
-    /// The pause before the next lookup, while there is no usable neighbour.
-    retry: Option<Duration>,
+    /// The delays between lookups, while there is no usable neighbour.
+    retry: Option<Backoff>,
 }
 
 impl NextHops {
@@ -102,12 +100,10 @@ impl NextHops {
             }
             // Without a route there is nothing to retry. Wait for the next change instead.
             way.retry = match way.chosen {
-                Some(hop) if !look.is_settled(hop) => {
-                    Some(way.retry.map_or(RETRY, |pause| (pause * 2).min(RETRY_MOST)))
-                }
+                Some(hop) if !look.is_settled(hop) => Some(way.retry.unwrap_or(RETRY)),
                 _ => None,
             };
-            if let Some(pause) = way.retry {
+            if let Some(pause) = way.retry.as_mut().map(Backoff::next_delay) {
                 self.marked.insert(vtep);
                 again = Some(again.map_or(pause, |other| other.min(pause)));
             }

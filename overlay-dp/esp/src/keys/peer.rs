@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_common::wire::{Ip16, is_path_addr};
+use overlay_core::backoff::Backoff;
 use overlay_core::model::HostId;
 
 use super::probe::{Probe, Reachability, Receipt};
@@ -16,10 +17,8 @@ use crate::secret::Secret;
 const ENOUGH_PACKETS: u64 = 1 << 30;
 /// Maximum number of secrets given to a host that may or may not have arrived.
 const UNHEARD: usize = 3;
-/// Wait after a failure. It doubles with each further one.
-const RETRY: Duration = Duration::from_millis(100);
-/// Maximum wait after a failure.
-const RETRY_MOST: Duration = Duration::from_secs(5);
+/// The delays after failed requests.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// Answers arrive within this time, if at all.
 const SOON: Duration = Duration::from_millis(500);
 
@@ -42,7 +41,7 @@ pub(super) struct Peer {
     /// Set while the host is being asked: whether that includes a request to renew.
     asked: Option<bool>,
     due: Duration,
-    failures: u32,
+    backoff: Backoff,
     /// The next talk gives no secret, because one is already on its way.
     look_first: bool,
     renew: bool,
@@ -62,7 +61,7 @@ impl Peer {
             outbound: None,
             asked: None,
             due: Duration::ZERO,
-            failures: 0,
+            backoff: RETRY,
             look_first: false,
             renew: false,
             probe: Probe::default(),
@@ -73,7 +72,7 @@ impl Peer {
     /// use.
     pub fn is_at(&mut self, vtep: Ip16) -> bool {
         self.due = Duration::ZERO;
-        self.failures = 0;
+        self.backoff.reset();
         // It may be back with another release.
         self.probe = Probe::default();
         if self.vtep == vtep {
@@ -88,7 +87,7 @@ impl Peer {
     pub fn forget_inbound(&mut self) {
         self.inbound.clear();
         self.due = Duration::ZERO;
-        self.failures = 0;
+        self.backoff.reset();
         self.look_first = false;
         self.probe = Probe::default();
     }
@@ -154,7 +153,7 @@ impl Peer {
             given.until.get_or_insert(now + timing.grace);
         }
         if newest {
-            self.failures = 0;
+            self.backoff.reset();
             // A rotation may have been ordered while the request was under way.
             self.due = if self.renew { now } else { now + timing.check };
         } else {
@@ -202,9 +201,7 @@ impl Peer {
     }
 
     fn retry(&mut self, now: Duration) {
-        let wait = RETRY.saturating_mul(1 << self.failures.min(6));
-        self.failures += 1;
-        self.due = now + wait.min(RETRY_MOST);
+        self.due = now + self.backoff.next_delay();
     }
 
     /// The host has said which SPI it sends with. Returns true if that is the newest one.

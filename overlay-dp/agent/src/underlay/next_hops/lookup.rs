@@ -4,7 +4,8 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use overlay_common::wire::Family;
+use overlay_common::wire::{Family, ip16};
+use overlay_core::fnv::fnv1a_64;
 use overlay_core::model::is_path_addr;
 use overlay_host::{Error, Framing, LinkInfo, Neighbour, Netlink, Result, UnderlayPath, Uplink};
 
@@ -208,22 +209,9 @@ fn score(vtep: IpAddr, path: &UnderlayPath) -> u64 {
     let tickets = 0..path.weight.max(1);
     let hash = |ticket: u16| {
         let [a, b] = ticket.to_be_bytes();
-        finish(bytes.into_iter().chain([a, b]).fold(FNV_BASIS, fnv1a))
+        finish(fnv1a_64(bytes.into_iter().chain([a, b])))
     };
     tickets.map(hash).max().unwrap_or_default()
-}
-
-fn ip16(ip: IpAddr) -> [u8; 16] {
-    match ip {
-        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
-        IpAddr::V6(ip) => ip.octets(),
-    }
-}
-
-const FNV_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
-
-fn fnv1a(hash: u64, byte: u8) -> u64 {
-    (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
 }
 
 /// The last bytes hardly affect FNV's upper bits. This mixes them, like the end of MurmurHash3.
