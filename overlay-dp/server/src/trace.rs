@@ -23,7 +23,6 @@ use overlay_agent::peer;
 use overlay_agent::{ProgramOutcome, TableOutcome, TestRunResult};
 use overlay_api::trace::{Trace, TraceRequest};
 use overlay_common::counters::DropReason;
-use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
 
 use super::ctx::Ctx;
@@ -168,11 +167,4 @@ fn what(tried: &ProgramOutcome) -> String {
         }
         ProgramOutcome::ToOpen => "to a crypt worker to open".to_owned(),
     }
-}
-
-/// A host's name, or its ID if it is no longer a member.
-fn host_name(ctx: &Ctx, id: HostId) -> String {
-    let members = ctx.cluster.members();
-    let member = members.into_iter().find(|member| member.host.id == id);
-    member.map_or_else(|| id.to_string(), |member| member.host.name)
 }

@@ -70,8 +70,7 @@ async fn verify(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
 async fn check_cluster(ctx: &Ctx) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut add = |subject: &str, problem| found.push(finding("cluster", subject, problem));
-    let names = ctx.host_names();
-    let name = |id| names.get(&id).map_or("?", |host| &host.name);
+    let name = |id| ctx.cluster.state(|state| state.host_label(id));
     let broken = quorum::broken_managers(ctx).await;
     for (id, problem) in &broken {
         let problem = format!("can't store changes, so it does not count: {problem}");

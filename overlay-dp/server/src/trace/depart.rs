@@ -14,7 +14,7 @@ use overlay_core::model::{MacAddr, Network};
 use super::arrive::delivered;
 use super::packet::{self, Ends};
 use super::resolve::{self, LocatedEndpoint};
-use super::{Arrival, PATIENCE, advice, both, cluster_ip, host_name, underlay, untried};
+use super::{Arrival, PATIENCE, advice, both, cluster_ip, underlay, untried};
 use crate::ctx::Ctx;
 use crate::peers;
 
@@ -466,7 +466,7 @@ impl Walk<'_> {
         match peer::ask::<Vec<Step>>(&self.ctx.cluster, host, &question, PATIENCE).await {
             Ok(steps) => self.steps.extend(steps),
             Err(error) => {
-                let name = host_name(self.ctx, host);
+                let name = self.ctx.cluster.state(|state| state.host_label(host));
                 let step = Step::new(&name, "agent", false, format!("{error:#}"));
                 self.steps.push(step.advice(
                     "its data path may still deliver the packet, but without its agent that can't \
