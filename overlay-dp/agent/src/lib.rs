@@ -54,6 +54,7 @@ pub use json_file::JsonFile;
 #[doc(hidden)]
 pub use local::fuzzing;
 pub use local::{Bridge, BridgeIps, ContainerPort};
+pub use nat_traversal::configure_nat_traversal;
 pub use options::Options;
 pub use overlay_cluster::Token;
 pub use ports::{Attach, DockerName, Placement, SwarmTask};

@@ -1,20 +1,14 @@
 //! Serves [`overlay_api::nat_traversal`].
 
-use std::time::Duration;
-
 use axum::extract::State;
 use axum::{Json, Router};
 use overlay_api::nat_traversal::{NatTraversalInfo, NatTraversalRequest, RelayContact};
 use overlay_cluster::PathCounter;
-use overlay_core::model::NatTraversal;
 use overlay_path::{RelayStatus, Remote};
 
 use super::ctx::Ctx;
 use super::routing::post;
 use super::server::{Answer, Body};
-
-/// How long this host has to open its ports, so that the answer has their problems.
-const SETTLE: Duration = Duration::from_millis(200);
 
 pub(super) fn router() -> Router<Ctx> {
     Router::new().route("/v1/cluster/nat-traversal", post(set))
@@ -24,17 +18,7 @@ async fn set(
     State(ctx): State<Ctx>,
     Body(ask): Body<NatTraversalRequest>,
 ) -> Answer<Option<NatTraversalInfo>> {
-    let before = ctx.cluster.state(|state| state.nat_traversal().cloned());
-    let before = before.unwrap_or_default();
-    let settings = NatTraversal {
-        port: ask.port.unwrap_or(before.port),
-        tls_port: ask.tls_port.or(before.tls_port).filter(|port| *port != 0),
-        relays: ask.relays.unwrap_or(before.relays),
-    };
-    ctx.cluster
-        .set_nat_traversal(ask.on.then_some(settings))
-        .await?;
-    tokio::time::sleep(SETTLE).await;
+    overlay_agent::configure_nat_traversal(&ctx.cluster, ask).await?;
     Ok(Json(info(&ctx)))
 }
 
