@@ -1,11 +1,15 @@
 //! Changes the cluster's NAT traversal settings, by request or by `attach --nat-traversal`.
 
+mod detection;
+
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use overlay_api::nat_traversal::NatTraversalRequest;
 use overlay_cluster::Cluster;
 use overlay_core::model::NatTraversal;
+
+pub use detection::detect_nat;
 
 use crate::options::Options;
 

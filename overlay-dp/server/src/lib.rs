@@ -26,7 +26,6 @@ mod recovery;
 mod rotate_ca;
 mod routing;
 mod seen_by_others;
-mod self_test;
 mod server;
 mod services;
 mod tokens;

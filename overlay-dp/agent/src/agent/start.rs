@@ -119,6 +119,7 @@ pub(super) async fn start(
         parts.ports.detach_duplicates(&mut parts.datapath).await;
         tokio::spawn(Arc::clone(&agent.handle.addresses).run());
         tokio::spawn(agent.handle.clone().watch_xdp());
+        tokio::spawn(nat_traversal::detect_nat(cluster.clone()));
         keep_joined(&agent);
         steps.done("contact");
         announce(&agent, begins && is_alone, &steps).await;

@@ -9,6 +9,7 @@
 //!   the ESP probes' verdict ─────────┘                └─► PeerStatus: status, verify, trace, metrics
 //! ```
 
+mod inbound;
 mod nat_path;
 mod peer;
 pub mod probes;
@@ -31,6 +32,7 @@ use overlay_esp::keys::Reachability as EspVerdict;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+pub use inbound::Inbound;
 pub use peer::{Cleartext, Peer, Site};
 use probes::ProbeSchedule;
 pub use route::{Hop, NO_MAC, Route};
