@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::datapath::{TestResult, XdpLoss};
 use crate::peer::{self, AgentRequest};
+use crate::reachability::Reachability;
 use crate::underlay::echo;
 
 /// The number of hosts that take part in a test. One response is enough.
@@ -52,19 +53,21 @@ pub(crate) async fn test_uplink(cluster: &Cluster, echoes: watch::Receiver<u64>)
 
 /// Has another host probe this one's data path. Returns true if that responds, and `None` if the
 /// request fails.
-pub async fn request_probe(cluster: &Cluster, host: HostId) -> Option<bool> {
+pub(crate) async fn request_probe(cluster: &Cluster, host: HostId) -> Option<bool> {
     let response = peer::request(cluster, host, &AgentRequest::Reach, peer::TIMEOUT);
     response.await.ok()
 }
 
 /// Serves [`request_probe`]: returns true if the requesting host's data path responds.
-pub(crate) async fn probe_requester(cluster: &Cluster, host: HostId) -> Result<bool> {
-    let mut members = cluster.members().into_iter();
-    let requester = members.find(|member| member.host.id == host);
+pub(crate) async fn probe_requester(
+    cluster: &Cluster,
+    peers: &Reachability,
+    host: HostId,
+) -> Result<bool> {
+    let requester = peers.status(host);
     let requester = requester.context("the requesting host is not known here yet")?;
-    if requester.host.is_behind_nat() {
-        let status = cluster.paths().status(host);
-        return Ok(status.is_some_and(|status| status.way.is_some()));
+    if let Some(works) = requester.nat_path_works() {
+        return Ok(works);
     }
     Ok(echo::answers(cluster.local_addr(), &[data_addr(&requester.host)]).await?)
 }

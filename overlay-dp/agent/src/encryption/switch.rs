@@ -71,7 +71,7 @@ pub fn check_esp_paths(cluster: &Cluster, keys: &KeyBook, vni: Vni) -> Result<()
     if !hosts.remove(&cluster.me().id) {
         return Ok(());
     }
-    let members = cluster.members().into_iter().map(|member| member.host);
+    let members = keys.peers.statuses().into_iter().map(|peer| peer.host);
     let peers: Vec<Host> = members.filter(|host| hosts.contains(&host.id)).collect();
     let probe = |peer: &Host| {
         let sent = keys.probe(cluster.local_addr(), peer.vtep);

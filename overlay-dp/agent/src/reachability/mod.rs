@@ -80,6 +80,12 @@ impl Reachability {
         others.map(|member| self.status_of(member)).collect()
     }
 
+    /// The status of one other host.
+    pub(crate) fn status(&self, host: HostId) -> Option<PeerStatus> {
+        let mut members = self.cluster.members().into_iter();
+        Some(self.status_of(members.find(|it| it.host.id == host)?))
+    }
+
     /// Why this host is cut off behind its NAT, if it is.
     pub(crate) fn relay_problem(&self) -> Option<String> {
         nat_path::relay_problem(&self.cluster)

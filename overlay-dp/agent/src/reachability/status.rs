@@ -1,6 +1,6 @@
 //! All that is known about a peer at one moment, and the faults that follow from it.
 
-use overlay_api::{DataPath, PathInfo};
+use overlay_api::{DataPath, PathInfo, PathKind};
 use overlay_cluster::{Member, MemberState};
 use overlay_core::model::Host;
 use overlay_esp::keys::Reachability as EspVerdict;
@@ -55,6 +55,12 @@ impl PeerStatus {
     /// Whether SWIM has its agent alive.
     pub fn is_alive(&self) -> bool {
         self.agent == MemberState::Alive
+    }
+
+    /// Whether its NAT path works. `None` if that is not the chosen path.
+    pub fn nat_path_works(&self) -> Option<bool> {
+        let path = self.nat_path.as_ref()?;
+        Some(!matches!(path.kind, PathKind::Idle | PathKind::None))
     }
 
     /// Describes the fault and its remedy if a live peer's data path is needed, and doesn't answer.

@@ -92,7 +92,9 @@ impl AgentHandle {
     pub async fn serve_peer(&self, from: HostId, request: AgentRequest) -> Result<Vec<u8>> {
         match request {
             AgentRequest::Keys(request) => response(self.keys.asked(from, &request)),
-            AgentRequest::Reach => response(probe_requester(&self.cluster, from).await),
+            AgentRequest::Reach => {
+                response(probe_requester(&self.cluster, &self.reachability, from).await)
+            }
             AgentRequest::Switched(vni, step) => response(self.check_switch(vni, step).await),
         }
     }
