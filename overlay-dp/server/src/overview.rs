@@ -139,7 +139,7 @@ async fn rows_of_others(ctx: &Ctx) -> Vec<LatencyRow> {
     let members = ctx.cluster.members().into_iter();
     let others = members.filter(|member| !member.me).take(MAX_ROWS);
     let rows = others.map(|member| async move {
-        let asked = peer::ask(
+        let asked = peer::request(
             &ctx.cluster,
             member.host.id,
             &peers::Question::Vteps,

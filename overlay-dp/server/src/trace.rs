@@ -52,7 +52,7 @@ async fn trace(State(ctx): State<Ctx>, Body(ask): Body<TraceRequest>) -> Answer<
         ..ask
     };
     Ok(Json(
-        peer::ask(&ctx.cluster, from.host, &Question::Trace(ask), 3 * PATIENCE).await?,
+        peer::request(&ctx.cluster, from.host, &Question::Trace(ask), 3 * PATIENCE).await?,
     ))
 }
 

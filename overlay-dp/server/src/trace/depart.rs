@@ -463,7 +463,7 @@ impl Walk<'_> {
             frame: frame.clone(),
             to: Some(self.dst),
         });
-        match peer::ask::<Vec<Step>>(&self.ctx.cluster, host, &question, PATIENCE).await {
+        match peer::request::<Vec<Step>>(&self.ctx.cluster, host, &question, PATIENCE).await {
             Ok(steps) => self.steps.extend(steps),
             Err(error) => {
                 let name = self.ctx.cluster.state(|state| state.host_label(host));
