@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_core::backoff::Backoff;
 use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use parking_lot::Mutex;
@@ -63,7 +64,7 @@ impl Connections {
     }
 
     async fn stay_connected(self: Arc<Self>, host: HostId) {
-        let mut pause = MIN_BACKOFF;
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
             {
                 let mut maintained = self.maintained.0.lock();
@@ -87,11 +88,10 @@ impl Connections {
                 link.closed().await;
             }
             if begun.elapsed() > MAX_BACKOFF {
-                pause = MIN_BACKOFF;
+                backoff.reset();
             } else {
                 let spread = rand::rng().random_range(0.75..1.25);
-                sleep(pause.mul_f64(spread)).await;
-                pause = (pause * 2).min(MAX_BACKOFF);
+                sleep(backoff.next_delay().mul_f64(spread)).await;
             }
         }
     }

@@ -16,6 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_core::backoff::Backoff;
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::format::Format;
 use overlay_core::model::{HostId, is_public};
@@ -40,8 +41,9 @@ use crate::transport::{self, CloseReason, REQUEST_TIMEOUT};
 const MAX_SIZE: usize = 64;
 /// How long a private address has to answer.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(4);
-/// The first and the longest pause before a private address is tried again.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(1800));
+/// The delay before a private address is tried again.
+const BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(1), Duration::from_secs(1800)).with_factor(4);
 
 /// What a host says about its own address.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -111,14 +113,14 @@ impl PrivateAddresses {
         if self.me > host {
             return;
         }
-        let mut pause = BACKOFF.0;
+        let mut backoff = BACKOFF;
         loop {
             match self.decide(gossip, host).await {
                 Ok(Outcome::Proven(proof, in_use)) => {
                     let begun = Instant::now();
                     hold(&proof, in_use).await;
                     if begun.elapsed() > PROOF_TIMEOUT {
-                        pause = BACKOFF.0;
+                        backoff.reset();
                     }
                 }
                 Ok(Outcome::Failed) => {}
@@ -126,11 +128,10 @@ impl PrivateAddresses {
                 Err(error) => {
                     tracing::debug!(%host, %error, "can't agree on addresses");
                     // The two hosts may disagree now.
-                    pause = pause.min(REQUEST_TIMEOUT);
+                    backoff.limit_next(REQUEST_TIMEOUT);
                 }
             }
-            sleep(pause).await;
-            pause = (pause * 4).min(BACKOFF.1);
+            sleep(backoff.next_delay()).await;
         }
     }
 

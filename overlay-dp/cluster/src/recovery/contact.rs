@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_core::backoff::Backoff;
 use overlay_core::format::Only;
 use overlay_core::model::HostId;
 use tokio::task::JoinSet;
@@ -32,8 +33,8 @@ use crate::transport::{self, REQUEST_TIMEOUT};
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often it checks whether all have been heard.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The first and the longest pause between two attempts to reach a manager.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
+/// The delay between two attempts to reach a manager.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 /// How often a manager that the user has named is tried. Its address may be obsolete.
 const ATTEMPTS: usize = 8;
 /// How often a host that may have to look for the managers checks whether it reaches them.
@@ -71,10 +72,10 @@ impl ManagerSearch {
         let mut attempts = if given.is_some() { ATTEMPTS } else { 0 };
         let mut sources: Vec<String> = given.into_iter().chain(name).collect();
         sources.dedup();
-        let (mut pause, mut is_logged) = (BACKOFF.0, false);
+        let (mut backoff, mut is_logged) = (BACKOFF, false);
         while !sources.is_empty() && !self.events.is_expelled() {
             if attempts == 0 && self.reaches_managers() {
-                (pause, is_logged) = (BACKOFF.0, false);
+                (backoff, is_logged) = (BACKOFF, false);
                 sleep(CONTACT_INTERVAL).await;
                 continue;
             }
@@ -82,7 +83,7 @@ impl ManagerSearch {
                 true => 0,
                 false => attempts.saturating_sub(1),
             };
-            if pause == BACKOFF.1 && !is_logged && !self.reaches_managers() {
+            if backoff.is_at_max() && !is_logged && !self.reaches_managers() {
                 tracing::warn!(
                     "managers are out of reach, and not found at {}: if they have moved, start with --join \
                      and a manager's new address",
@@ -90,8 +91,7 @@ impl ManagerSearch {
                 );
                 is_logged = true;
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF.1);
+            sleep(backoff.next_delay()).await;
         }
     }
 
@@ -160,15 +160,14 @@ impl ManagerSearch {
 
     /// Asks a host that acts as a manager, although it is a worker in this host's state.
     pub async fn sync_with_new_manager(self: Arc<Self>, host: HostId) {
-        let mut pause = BACKOFF.0;
+        let mut backoff = BACKOFF;
         while let Some(addr) = self
             .dialer
             .control_addr(host)
             .filter(|_| !self.replica.is_manager(host))
             && !self.catch_up(addr).await
         {
-            sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF.1);
+            sleep(backoff.next_delay()).await;
         }
     }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_core::backoff::Backoff;
 use overlay_core::cluster_state::{Refusal, Relation, StateMachine, Survey};
 use overlay_raft::{ProposeError, Raft};
 use tokio::time::sleep;
@@ -12,10 +13,9 @@ use super::takeover::Recovery;
 use crate::history::claims::Claim;
 use crate::history::conflicts::Conflict;
 
-/// How often open claims are checked again.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest pause after a merge that has failed. A host may claim a state and never deliver it.
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The interval at which open claims are checked. It grows while merges fail, because a host may
+/// claim a state and never deliver it.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 /// How often a merge is computed again because the state has changed in the meantime.
 const ATTEMPTS: usize = 20;
 
@@ -24,7 +24,7 @@ impl Recovery {
     pub async fn run(self: Arc<Self>) {
         let table = &self.history.claims;
         let (mut changed, mut logged) = (self.replica.changed.subscribe(), Vec::new());
-        let mut pause = POLL_INTERVAL;
+        let mut failures: u32 = 0;
         loop {
             changed.borrow_and_update();
             let mut is_open = false;
@@ -32,15 +32,16 @@ impl Recovery {
                 let is_confirmed = table.confirm(&raft).await.is_ok();
                 self.log_changes(&mut logged);
                 let failed = is_confirmed && !self.merge_missed(&raft).await;
-                pause = match failed {
-                    true => (pause * 2).min(MAX_BACKOFF),
-                    false => POLL_INTERVAL,
+                failures = if failed {
+                    failures.saturating_add(1)
+                } else {
+                    0
                 };
                 is_open = !table.prune(&raft).is_empty() || !logged.is_empty();
             }
             tokio::select! {
                 () = table.recorded.notified() => {}
-                () = sleep(pause), if is_open => {}
+                () = sleep(BACKOFF.nth_delay(failures)), if is_open => {}
                 // This host may have been promoted.
                 _ = changed.changed(), if !is_open => {}
             }

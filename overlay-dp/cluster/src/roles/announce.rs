@@ -3,12 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_core::backoff::Backoff;
 use tokio::time::sleep;
 
 use crate::control::client::ControlClient;
 use crate::state::own_host::OwnHost;
 use crate::state::replica::Replica;
 use crate::transport::wire::Request;
+
+/// The delay after a failed announcement.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
 
 /// Announces this host's name and addresses to the managers.
 pub struct Announcer {
@@ -25,7 +29,7 @@ impl Announcer {
         let mut known = None;
         loop {
             changed.borrow_and_update();
-            let mut pause = Duration::from_millis(200);
+            let mut backoff = BACKOFF;
             let own = Some((self.replica.version().epoch, self.own.info()));
             if self.replica.unannounced_info().is_none() {
                 known = own;
@@ -38,8 +42,7 @@ impl Announcer {
             while let Some(info) = self.replica.unannounced_info() {
                 if let Err(error) = self.client.request(Request::Update(info)).await {
                     tracing::warn!(%error, "can't announce this host's new address yet");
-                    sleep(pause).await;
-                    pause = (pause * 2).min(Duration::from_secs(30));
+                    sleep(backoff.next_delay()).await;
                 }
             }
             if changed.changed().await.is_err() {

@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use overlay_path::wire::MAX_GSO_LEN;
 use overlay_path::{Link, Remote};
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
@@ -20,8 +21,6 @@ const BUFFER: usize = 2 << 20;
 const BATCH: usize = 32;
 /// The largest GRO packet, in bytes.
 const MAX_RECEIVED: usize = 1 << 16;
-/// The largest GSO packet, in bytes.
-const MAX_SENT: usize = 65_000;
 
 pub struct Socket {
     socket: UdpSocket,
@@ -94,7 +93,7 @@ impl Socket {
             }
             to => to,
         };
-        let segments = (MAX_SENT / stride).clamp(1, self.state.max_gso_segments());
+        let segments = (MAX_GSO_LEN / stride).clamp(1, self.state.max_gso_segments());
         all.chunks(segments * stride).all(|contents| {
             let transmit = Transmit {
                 destination,
@@ -153,7 +152,7 @@ fn coalesce(buffers: &mut [IoSliceMut<'_>], metas: &mut [RecvMeta]) {
             && run.len > 0
             && run.len.is_multiple_of(run.stride)
             && (more.stride == run.stride || more.len <= more.stride.min(run.stride))
-            && run.len + more.len <= MAX_SENT;
+            && run.len + more.len <= MAX_GSO_LEN;
         if !fits {
             first = next;
             continue;
