@@ -34,9 +34,6 @@ pub enum Error {
     /// This host is already in a cluster.
     #[error("according to {}, this host is already in a cluster: leave it first", .0.display())]
     AlreadyMember(PathBuf),
-    /// The token is malformed.
-    #[error(transparent)]
-    Token(#[from] TokenError),
     /// A name or number is invalid.
     #[error(transparent)]
     Model(#[from] ModelError),
@@ -236,28 +233,6 @@ pub enum Error {
     /// A key or certificate is unusable.
     #[error("{0}; this is a bug or a damaged state file")]
     Crypto(String),
-}
-
-/// What every join token begins with.
-pub const TOKEN_PREFIX: &str = "OVTKN-1-";
-
-/// Why a text isn't a token. The text itself isn't repeated, because it may contain most of a
-/// secret.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TokenError {
-    /// It doesn't contain a token's prefix.
-    #[error(
-        "this is not a join token, which begins with {TOKEN_PREFIX}: copy the whole --token that the first host printed"
-    )]
-    Prefix,
-    /// It has the wrong length, given in characters.
-    #[error("the join token has {0} characters instead of 105: copy it from the first host again")]
-    Length(usize),
-    /// It has a character that isn't a hex digit.
-    #[error(
-        "the join token has a character other than 0-9 and a-f: copy it from the first host again"
-    )]
-    Digits,
 }
 
 fn bind_text(addr: SocketAddr, flag: &str, source: &io::Error) -> String {

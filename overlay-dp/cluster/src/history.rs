@@ -11,7 +11,7 @@ pub mod report;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_core::cluster_state::{MergeReport, Relation, StateId, StateMachine};
+use overlay_core::cluster_state::{MergeReport, Relation, StateId};
 use overlay_core::model::HostId;
 use overlay_raft::Raft;
 use parking_lot::Mutex;
@@ -157,10 +157,7 @@ impl History {
         if is_included() {
             return Ok(());
         }
-        let claim = claims.get(from.host);
-        let is_mergeable =
-            |it: &StateMachine| claim.is_some_and(|own| claims.is_mergeable(&own, it));
-        if raft.read(is_mergeable) == Some(true) {
+        if claims.has_mergeable(from.host, raft) {
             return Err(RequestError::NotYet("it is taking in this host's state"));
         }
         Err(RequestError::Conflict(format!(

@@ -46,12 +46,12 @@ pub use api::{
     Announcements, CONTROL_PORT, Config, ControlStatus, Counters, Event, Incarnations, Member,
     MemberState, Start,
 };
-pub use error::{Error, TokenError};
+pub use error::Error;
 pub use gossip::agent_requests::PeerRequest;
 pub use handle::Cluster;
 pub use history::conflicts::Conflict;
 pub use history::report::RecoveryReport;
-pub use identity::token::{Token, redact};
+pub use identity::token::{Token, TokenError, redact};
 pub use managers::backups::AutomaticBackup;
 pub use managers::guard::RoleChange;
 pub use members::subscription::NetworkSubscription;

@@ -70,7 +70,7 @@ impl Claims {
         }
     }
 
-    pub(super) fn get(&self, host: HostId) -> Option<Claim> {
+    fn get(&self, host: HostId) -> Option<Claim> {
         self.tables.lock().claims.get(&host).copied()
     }
 

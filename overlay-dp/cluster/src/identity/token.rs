@@ -7,8 +7,7 @@ use data_encoding::HEXLOWER;
 use rand::RngExt;
 use sha2::{Digest, Sha256};
 
-use crate::error::{TOKEN_PREFIX, TokenError};
-
+const PREFIX: &str = "OVTKN-1-";
 /// Length of a complete token, in characters.
 const LENGTH: usize = 105;
 
@@ -50,7 +49,7 @@ impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{TOKEN_PREFIX}{}-{}",
+            "{PREFIX}{}-{}",
             HEXLOWER.encode(&self.ca),
             HEXLOWER.encode(&self.secret)
         )
@@ -59,7 +58,7 @@ impl fmt::Display for Token {
 
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{TOKEN_PREFIX}{}-…", HEXLOWER.encode(&self.ca))
+        write!(f, "{PREFIX}{}-…", HEXLOWER.encode(&self.ca))
     }
 }
 
@@ -77,16 +76,16 @@ impl FromStr for Token {
                 false => joined.push(c.to_ascii_lowercase()),
             }
         }
-        let begin = joined.find(&TOKEN_PREFIX.to_ascii_lowercase());
+        let begin = joined.find(&PREFIX.to_ascii_lowercase());
         let begin = begin.ok_or(TokenError::Prefix)?;
         let is_ours = |c: char| c.is_ascii_alphanumeric() || c == '-';
-        let rest = joined.get(begin + TOKEN_PREFIX.len()..).unwrap_or_default();
+        let rest = joined.get(begin + PREFIX.len()..).unwrap_or_default();
         let mut end = rest.find(|c| !is_ours(c)).unwrap_or(rest.len());
         // What follows a complete token and a blank are options of the command.
         if ends.contains(&(begin + LENGTH)) {
-            end = end.min(LENGTH - TOKEN_PREFIX.len());
+            end = end.min(LENGTH - PREFIX.len());
         }
-        let wrong = TokenError::Length(TOKEN_PREFIX.len() + end);
+        let wrong = TokenError::Length(PREFIX.len() + end);
         let (ca, secret) = rest[..end].split_once('-').ok_or(wrong)?;
         if ca.len() != 64 || secret.len() != 32 {
             return Err(wrong);
@@ -117,7 +116,7 @@ pub fn redact(text: &str) -> String {
         let is_hex = |part: &str| part.bytes().all(|byte| byte.is_ascii_hexdigit());
         let last = plain.rsplit('-').next().unwrap_or_default();
         let is_token = plain
-            .split_once(TOKEN_PREFIX)
+            .split_once(PREFIX)
             .is_some_and(|(_, rest)| !rest.is_empty());
         is_token || last.len() == 2 * size_of::<Secret>() && is_hex(last)
     };
@@ -144,6 +143,25 @@ fn is_blank(c: char) -> bool {
 /// The dashes that word processors put in the place of a hyphen.
 fn is_dash(c: char) -> bool {
     matches!(c, '\u{2010}'..='\u{2015}' | '\u{2212}')
+}
+
+/// Why a text isn't a token. The text itself isn't repeated, because it may contain most of a
+/// secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    /// It doesn't contain a token's prefix.
+    #[error(
+        "this is not a join token, which begins with {PREFIX}: copy the whole --token that the first host printed"
+    )]
+    Prefix,
+    /// It has the wrong length, given in characters.
+    #[error("the join token has {0} characters instead of 105: copy it from the first host again")]
+    Length(usize),
+    /// It has a character that isn't a hex digit.
+    #[error(
+        "the join token has a character other than 0-9 and a-f: copy it from the first host again"
+    )]
+    Digits,
 }
 
 #[cfg(test)]
