@@ -68,3 +68,5 @@ pub use transport::resolve::{literal, resolve};
 
 #[cfg(test)]
 mod hostile_tests;
+#[cfg(test)]
+mod layer_tests;
