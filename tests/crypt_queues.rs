@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 use std::fs;
 use std::net::{SocketAddr, UdpSocket};
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -39,6 +40,7 @@ fn flows_are_spread_kept_in_order_and_counted() {
             .context("order")?;
         bed.a_backlog_delays_nobody_else().context("overload")?;
         bed.a_delayed_worker_sees_no_replays().context("replay")?;
+        bed.monitor_shows_the_inner_flow().context("monitor")?;
         Ok(overlay.agents)
     });
 }
@@ -128,6 +130,26 @@ impl<'a> Bed<'a> {
         let replayed = self.lab.host(2).drops("replay")?;
         ensure!(replayed == 0, "{replayed} dropped as replays");
         self.wait_accounted()
+    }
+
+    /// A frame from a port already has outer headers when its queue refuses it.
+    fn monitor_shows_the_inner_flow(&mut self) -> Result<()> {
+        let (flow, _stopped) = (self.flows(1)?, self.stop(1, BULK)?);
+        let line = "--json monitor --reason crypt-overload --count 1";
+        let mut command = self.lab.host(1).overlay_cmd(line);
+        let mut monitor = command.stdout(Stdio::piped()).spawn()?;
+        let ended = wait_until("monitor shows a drop", TIMEOUT, || {
+            self.send(&flow, 1000, 1200).is_ok() && matches!(monitor.try_wait(), Ok(Some(_)))
+        });
+        monitor.kill()?;
+        let output = monitor.wait_with_output()?;
+        ended?;
+        let shown: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+        ensure!(
+            shown["to"]["port"] == self.inbox.local_addr()?.port(),
+            "{shown:#}"
+        );
+        Ok(())
     }
 
     fn flows(&self, count: usize) -> Result<Vec<UdpSocket>> {

@@ -24,7 +24,7 @@ use crate::maps::{Maps, lent};
 use crate::nat::{self, End, Rewrite};
 use crate::packet::{Buffer, Packet, global_functions};
 use crate::underlay::{self, Underlaid};
-use crate::{done, ended, ingress, log, monitor, service};
+use crate::{done, drop_frame, ended, ingress, log, monitor, service};
 
 /// See [`names::SINGLE_UDP`](overlay_common::layout::names::SINGLE_UDP).
 // SAFETY: nothing else has this name.
@@ -75,15 +75,16 @@ global_functions! {
     /// Gives a frame with outer headers to a crypt worker. If no worker runs, the frame is lost,
     /// because it must not be sent in any other way.
     fn to_crypt(packet: &mut P, kind: Kind) -> i32 {
-        let given = mark(packet, kind, None).and_then(|config| {
+        let given = Maps.config().ok_or(DropReason::NoAgent).and_then(|config| {
             if is_to_be_cut(packet, kind) {
+                mark(packet, kind, None)?;
                 return packet.redirect(config.punt_ifindex);
             }
             crypt::enqueue(packet, kind)?;
             let stat = if matches!(kind, Kind::ToSeal) { Stat::ToSeal } else { Stat::ToOpen };
             done(packet.to_workers(config), stat)
         });
-        ended(packet, given)
+        given.unwrap_or_else(|reason| drop_frame(packet, reason, true))
     }
 
     /// See [`Underlaid::route`]. Returns [`Packet::DROP`] if that fails.
@@ -159,8 +160,8 @@ global_functions! {
     }
 
     /// See [`monitor::report`].
-    fn report_drop(packet: &mut P, reason: u32) -> u32 {
-        monitor::report(packet, reason);
+    fn report_drop(packet: &mut P, reason: u32, is_encapsulated: bool) -> u32 {
+        monitor::report(packet, reason, is_encapsulated);
         0
     }
 

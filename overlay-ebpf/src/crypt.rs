@@ -4,11 +4,12 @@ use aya_ebpf::bindings::BPF_F_MMAPABLE;
 use aya_ebpf::helpers::{bpf_get_smp_processor_id, bpf_ktime_get_coarse_ns};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::Array;
+use overlay_common::TICK_SHIFT;
 use overlay_common::counters::DropReason;
 use overlay_common::esp;
 use overlay_common::fair_queue::{self, Entry, Ticket};
 use overlay_common::layout::Config;
-use overlay_common::punt::{ETH_P_TO_CRYPT, Kind};
+use overlay_common::punt::{self, ETH_P_TO_CRYPT, Kind};
 use overlay_common::verdict::Frame as _;
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, IPV4_LEN, IPV6_LEN};
 
@@ -27,7 +28,7 @@ static OVL_CRYPT_FAR: u32 = 0;
 #[map]
 static OVL_CRYPT_FLOWS: Array<Entry> = Array::pinned(fair_queue::FLOWS, BPF_F_MMAPABLE);
 
-/// Admits a marked frame to a worker's queue, and writes its [`Ticket`].
+/// Admits a frame to a worker's queue, and writes its marker, which ends with a [`Ticket`].
 ///
 /// # Errors
 /// Returns [`DropReason::CryptOverload`] if its flow's backlog is too long.
@@ -44,7 +45,7 @@ pub fn enqueue<P: Packet>(packet: &mut P, kind: Kind) -> Result<(), DropReason> 
     let (served, state, now, cpu) = unsafe {
         aligned(&*entry);
         let served = (&raw const (*entry).served).read_volatile();
-        let now = bpf_ktime_get_coarse_ns() >> fair_queue::TICK_SHIFT;
+        let now = bpf_ktime_get_coarse_ns() >> TICK_SHIFT;
         (served, &mut (*entry).flow, now, bpf_get_smp_processor_id())
     };
     let len = fair_queue::segmented_len(packet.total_len(), packet.gso_size());
@@ -55,7 +56,9 @@ pub fn enqueue<P: Packet>(packet: &mut P, kind: Kind) -> Result<(), DropReason> 
         position: state.position,
         cpu: cpu as u16,
     };
-    packet.store(Ticket::AT, &ticket.to_bytes())
+    let [m0, m1, m2, m3, m4, m5, ..] = punt::encode(kind, None, 0, 0);
+    let [t0, t1, t2, t3, t4, t5] = ticket.to_bytes();
+    packet.store(0, &[m0, m1, m2, m3, m4, m5, t0, t1, t2, t3, t4, t5])
 }
 
 /// All frames of a [subspace](esp::SUBSPACES) get the same worker. The outer IP header ends at

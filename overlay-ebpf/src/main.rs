@@ -315,13 +315,17 @@ fn finish<P: Aside, const PORT: bool>(
 fn ended<P: Aside>(packet: &P, done: Result<i32, DropReason>) -> i32 {
     match done {
         Ok(action) => action,
-        Err(reason) => {
-            count_drop(reason);
-            log::dropped(reason, packet.ifindex());
-            packet.report_drop(reason as u32);
-            P::DROP
-        }
+        Err(reason) => drop_frame(packet, reason, false),
     }
+}
+
+/// Counts, logs and [reports](monitor::report) a drop. Returns the hook's return value.
+#[inline(always)]
+fn drop_frame<P: Aside>(packet: &P, reason: DropReason, is_encapsulated: bool) -> i32 {
+    count_drop(reason);
+    log::dropped(reason, packet.ifindex());
+    packet.report_drop(reason as u32, is_encapsulated);
+    P::DROP
 }
 
 #[inline(never)]

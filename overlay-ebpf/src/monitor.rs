@@ -16,9 +16,9 @@ static OVL_DROPPED: RingBuf = RingBuf::with_byte_size(RING_SIZE, 0);
 const BPF_RB_NO_WAKEUP: u64 = 1;
 
 /// Reports a frame that is dropped for the reason with this index, unless nobody watches or the
-/// ring buffer is full.
+/// ring buffer is full. `is_encapsulated` says that it has outer headers even if it came from a port.
 #[inline(always)]
-pub fn report<P: Mirror>(packet: &P, reason: u32) {
+pub fn report<P: Mirror>(packet: &P, reason: u32, is_encapsulated: bool) {
     let until = OVL_MONITOR.get(0).copied().unwrap_or(0);
     // SAFETY: the helper takes no arguments.
     if until == 0 || unsafe { bpf_ktime_get_coarse_ns() } > until {
@@ -39,7 +39,7 @@ pub fn report<P: Mirror>(packet: &P, reason: u32) {
     // SAFETY: the entry has room for a report, and `len` is at most the length of its head.
     unsafe {
         (*report).reason = reason;
-        (*report).ifindex = packet.ifindex();
+        (*report).ifindex = if is_encapsulated { 0 } else { packet.ifindex() };
         (*report).len = len as u32;
         packet.copy_head((&raw mut (*report).head).cast(), len as u32);
     }

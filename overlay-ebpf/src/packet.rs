@@ -14,6 +14,7 @@ use aya_ebpf::helpers::{
     bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes, bpf_xdp_adjust_tail,
     bpf_xdp_get_buff_len, bpf_xdp_store_bytes,
 };
+use overlay_common::TICK_SHIFT;
 use overlay_common::bulk::{self, Segment};
 use overlay_common::conntrack::Scratch;
 use overlay_common::counters::DropReason;
@@ -496,7 +497,7 @@ impl Skb {
         };
         // SAFETY: the helper takes nothing. The slot is aligned, lives as long as the map, and is
         // this CPU's: softirqs, in which this runs, do not interrupt one another.
-        unsafe { (*bulk).takes_long_way(bpf_ktime_get_coarse_ns() >> bulk::WINDOW_SHIFT, segment) }
+        unsafe { (*bulk).takes_long_way(bpf_ktime_get_coarse_ns() >> TICK_SHIFT, segment) }
     }
 
     /// Makes the frame arrive on an interface, as if it had been received there.

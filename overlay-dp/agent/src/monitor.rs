@@ -12,8 +12,9 @@ use overlay_api::monitor::{DroppedFlow, DroppedFlows, FlowEnd};
 use overlay_common::conntrack::{self, FlowKey, Scratch, Untracked};
 use overlay_common::counters::DropReason;
 use overlay_common::monitor::Report;
+use overlay_common::punt;
 use overlay_common::verdict::Frame as _;
-use overlay_common::wire::{ETH_P_IP, ETH_P_IPV6, Ip16, be16};
+use overlay_common::wire::{Ip16, be16};
 use overlay_core::model::{MacAddr, Vni};
 use overlay_core::slowpath::Bytes;
 use overlay_core::tables::Tables;
@@ -111,11 +112,7 @@ impl Monitor {
 
 /// Makes a frame of the headers of a pod's packet that the nftables table has dropped.
 fn report_of(packet: &[u8], tables: &Tables, local: &LocalState) -> Option<Report> {
-    let ethertype = if packet.first()? >> 4 == 4 {
-        ETH_P_IP
-    } else {
-        ETH_P_IPV6
-    };
+    let ethertype = punt::ip_ethertype(*packet.first()?);
     let mut frame = [&[0; 12][..], &ethertype.to_be_bytes(), packet].concat();
     let source = Ipv6Addr::from_octets(parse(&frame, 0).flow.src).to_canonical();
     let port = local
@@ -132,9 +129,7 @@ fn summarize(reports: &[Report], tables: &Tables) -> Vec<DroppedFlow> {
     let mut known: HashMap<(u32, u32, FlowKey), usize> = HashMap::new();
     for report in reports {
         let frame = Bytes::whole(report.frame());
-        // Such a frame has outer headers, even if it comes from a port.
-        let is_encapsulated = report.reason == DropReason::CryptOverload as u32;
-        let inner = view.inner(&frame, if is_encapsulated { 0 } else { report.ifindex });
+        let inner = view.inner(&frame, report.ifindex);
         let at = inner.map_or(0, |inner| inner.at);
         let Scratch { packet, .. } = parse(report.frame(), at);
         let (flow, vni) = (packet.flow, inner.map_or(0, |inner| inner.vni));

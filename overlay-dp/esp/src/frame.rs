@@ -46,10 +46,9 @@ impl Outer {
     /// Reads the IP header of a UDP datagram. Refuses options, extension headers and fragments.
     fn read(frame: &[u8]) -> Option<Outer> {
         let eth: &[u8; ETH_LEN] = frame.first_chunk()?;
-        let ethertype = match (punt::ethertype(eth), frame.get(ETH_LEN)? >> 4) {
-            (punt::ETH_P_TO_CRYPT, 4) => ETH_P_IP,
-            (punt::ETH_P_TO_CRYPT, _) => ETH_P_IPV6,
-            (ethertype, _) => ethertype,
+        let ethertype = match punt::ethertype(eth) {
+            punt::ETH_P_TO_CRYPT => punt::ip_ethertype(*frame.get(ETH_LEN)?),
+            ethertype => ethertype,
         };
         match ethertype {
             ETH_P_IP => {

@@ -9,15 +9,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use overlay_common::counters::DropReason;
-use overlay_common::esp::{HEADER_LEN, ICV_LEN, IV_LEN, SUBSPACES};
+use overlay_common::esp::{HEADER_LEN, ICV_LEN, IV_LEN, SUBSPACE_IN_IV, SUBSPACES};
 use overlay_common::wire::Ip16;
 use parking_lot::Mutex;
 
 use crate::secret::{SALT_LEN, Secret};
 use crate::window::Window;
 
-/// The offset of the subspace in an IV.
-const SUBSPACE: usize = 3;
 /// The subspace of [dummy packets](crate::frame::dummy). Every release has it.
 pub(crate) const DUMMY_SUBSPACE: u8 = 0;
 
@@ -190,7 +188,7 @@ impl Inbound {
         let number = u32::from_be_bytes(number);
         // Other implementations may have any IV, but only one sequence of numbers. A packet's
         // subspace then is still always the same, so none is accepted twice.
-        let Apart(received) = &self.subspaces[usize::from(iv[SUBSPACE] % SUBSPACES)];
+        let Apart(received) = &self.subspaces[usize::from(iv[SUBSPACE_IN_IV] % SUBSPACES)];
         if !received.lock().window.may_take(number) {
             return Err(DropReason::Replay);
         }

@@ -3,10 +3,9 @@
 //! interface, where GRO merges the segments of a bulk transfer. It takes the least time for many
 //! packets.
 
-/// The length of a time window, in nanoseconds as a power of two: 4 ms.
-pub const WINDOW_SHIFT: u32 = 22;
-/// With this many full segments in a window, about 400 Mbit/s, they take the long way. Requests and
-/// responses, which wait for each other, are fewer, however large they are.
+/// With this many full segments in a window of one [tick](crate::TICK_SHIFT), about 400 Mbit/s, they
+/// take the long way. Requests and responses, which wait for each other, are fewer, however large
+/// they are.
 const BULK: u32 = 128;
 /// Frames of at least this many bytes count as full segments, whatever the MTU. There is little
 /// gain in merging smaller ones.

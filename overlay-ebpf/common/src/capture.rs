@@ -19,11 +19,6 @@ pub enum Place {
     Left = 8,
 }
 
-impl Place {
-    /// All places.
-    pub const ALL: [Place; 4] = [Place::Sent, Place::Delivered, Place::Arrived, Place::Left];
-}
-
 /// The places inside the tunnel, where frames have no outer headers.
 pub const INNER: u32 = Place::Sent as u32 | Place::Delivered as u32;
 /// The places outside the tunnel, where frames have outer headers.

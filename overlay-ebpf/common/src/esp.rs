@@ -33,8 +33,10 @@ pub const FRONT_LEN: usize = UDP_LEN + HEADER_LEN + IV_LEN;
 /// The number of sequence number subspaces of a security association. Each has its own counter and
 /// replay window, so that workers which wait for their CPU don't fall out of each other's window.
 pub const SUBSPACES: u8 = 8;
-/// The offset from the UDP header of the IV's byte that names the subspace.
-pub const SUBSPACE_AT: usize = UDP_LEN + HEADER_LEN + 3;
+/// The offset of the subspace in an IV.
+pub const SUBSPACE_IN_IV: usize = 3;
+/// The offset of the subspace from the UDP header.
+pub const SUBSPACE_AT: usize = UDP_LEN + HEADER_LEN + SUBSPACE_IN_IV;
 
 /// The subspace in which a frame with this outer source port is sealed.
 #[inline(always)]

@@ -17,8 +17,6 @@ use crate::wire::ETH_LEN;
 
 /// The number of [`Flow`] entries, half for each direction. Flows that share one count as one flow.
 pub const FLOWS: u32 = 1 << 13;
-/// The length of a tick, in nanoseconds as a power of two: 4 ms.
-pub const TICK_SHIFT: u32 = 22;
 
 /// Backlogs are counted in units of this many bytes.
 const UNIT: u32 = 128;

@@ -31,3 +31,6 @@ pub mod sizes;
 pub mod underlay;
 pub mod verdict;
 pub mod wire;
+
+/// Converts nanoseconds to the ticks of about 4 ms in which [`bulk`] and [`fair_queue`] count time.
+pub const TICK_SHIFT: u32 = 22;

@@ -13,7 +13,7 @@ pub const RING_SIZE: u32 = 256 << 10;
 pub struct Report {
     /// An index of [`DropReason`].
     pub reason: u32,
-    /// The interface that the frame came in on.
+    /// The interface that the frame came in on, or 0 if it has outer headers wherever it came from.
     pub ifindex: u32,
     /// How many bytes of `head` are the frame's.
     pub len: u32,

@@ -15,7 +15,7 @@
 //! The lengths in a punted frame's outer headers have no meaning, because the frame may have been
 //! segmented since. Only the frame's real length counts.
 
-use crate::wire::{ETH_LEN, be16};
+use crate::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, be16};
 
 /// The first four bytes of a marker: a locally administered unicast address.
 const MAGIC: [u8; 4] = [0x06, b'O', b'V', b'P'];
@@ -149,6 +149,16 @@ pub const CRYPT_QUEUES: u32 = 8;
 /// The EtherType that tcx programs give to frames for the crypt workers: IEEE 802's for local use. With
 /// that of IP, the kernel would clone each frame for its own stack, only to drop it there.
 pub const ETH_P_TO_CRYPT: u16 = 0x88b5;
+
+/// Returns the EtherType of the IP packet that starts with `first_byte`. It recovers the one that
+/// [`ETH_P_TO_CRYPT`] has replaced.
+#[inline(always)]
+pub const fn ip_ethertype(first_byte: u8) -> u16 {
+    match first_byte >> 4 {
+        4 => ETH_P_IP,
+        _ => ETH_P_IPV6,
+    }
+}
 
 /// Writes a marker, as an Ethernet header with `ethertype`.
 #[inline(always)]

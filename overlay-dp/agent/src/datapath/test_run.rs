@@ -6,7 +6,7 @@ use overlay_bpf::{Action, Site};
 use overlay_common::esp;
 use overlay_common::punt::{self, Kind};
 use overlay_common::verdict::{self, Verdict, Way, from_port, from_uplink};
-use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, map_v4};
+use overlay_common::wire::{ETH_LEN, map_v4};
 use overlay_core::model::MacAddr;
 use overlay_core::slowpath::Bytes;
 use std::net::{IpAddr, Ipv6Addr};
@@ -184,12 +184,7 @@ impl Datapath {
 /// Replaces [`punt::ETH_P_TO_CRYPT`] with the EtherType of the frame's IP version.
 fn with_ip_ethertype(mut frame: Vec<u8>) -> Vec<u8> {
     if let Some([.., high, low, version]) = frame.first_chunk_mut::<{ ETH_LEN + 1 }>() {
-        let ethertype = if *version >> 4 == 4 {
-            ETH_P_IP
-        } else {
-            ETH_P_IPV6
-        };
-        [*high, *low] = ethertype.to_be_bytes();
+        [*high, *low] = punt::ip_ethertype(*version).to_be_bytes();
     }
     frame
 }

@@ -89,9 +89,6 @@ pub struct Nd {
     pub icmp_type: u8,
     /// The requested or announced address.
     pub target: Ip16,
-    /// Whether this is a solicitation that [`nd_reply`] can answer in place: it is valid (hop
-    /// limit 255, code 0), and its only option is the source link-layer address.
-    pub answerable: bool,
 }
 
 /// Reads the neighbour discovery message after the Ethernet and IPv6 headers at 0. Returns
@@ -100,7 +97,6 @@ pub fn parse_nd<F: Frame>(frame: &F) -> Option<Nd> {
     Some(Nd {
         icmp_type: nd_type(frame)?,
         target: nd_target(frame)?,
-        answerable: nd_answerable(frame),
     })
 }
 
@@ -117,7 +113,8 @@ pub(super) fn nd_target<F: Frame>(frame: &F) -> Option<Ip16> {
     frame.load(ETH_LEN + IPV6_LEN + 8)
 }
 
-/// [`Nd::answerable`].
+/// Returns true for a solicitation that [`nd_reply`] can answer in place: it is valid (hop limit
+/// 255, code 0), and its only option is the source link-layer address.
 #[inline(always)]
 pub(super) fn nd_answerable<F: Frame>(frame: &F) -> bool {
     let Some([len0, len1, _, hops]) = frame.load(ETH_LEN + 4) else {
@@ -138,7 +135,7 @@ pub(super) fn nd_answerable<F: Frame>(frame: &F) -> bool {
         && len == 1
 }
 
-/// Turns an `answerable` solicitation into the advertisement that answers it: its target is at
+/// Turns an answerable solicitation into the advertisement that answers it: its target is at
 /// `mac`. The solicited and override flags are set, and the option becomes the target link-layer
 /// address.
 #[inline(always)]
