@@ -9,8 +9,6 @@ use overlay_esp::keys::KeyRequest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use self::request as ask;
-
 /// The default timeout for a response.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -45,7 +43,7 @@ pub async fn request<T: DeserializeOwned>(
     timeout: Duration,
 ) -> Result<T> {
     let request = serde_json::to_vec(request)?;
-    decode(&cluster.ask_host(host, &request, timeout).await?)
+    decode(&cluster.request(host, &request, timeout).await?)
 }
 
 /// The reverse of [`response`].

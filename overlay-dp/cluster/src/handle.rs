@@ -229,13 +229,13 @@ impl Cluster {
         self.client.request(Request::ClusterState).await.map(|_| ())
     }
 
-    /// Asks another host's agent, which gets the request from [`Cluster::peer_asks`]. It may get it
-    /// twice if the connection is replaced meanwhile.
+    /// Sends a request to another host's agent, which gets it from [`Cluster::peer_requests`]. It may
+    /// get it twice if the connection is replaced meanwhile.
     ///
     /// # Errors
     /// Returns an error if there is no connection to that host, or if its agent doesn't answer
     /// within `time_limit`. Agents of other versions may not support such requests.
-    pub async fn ask_host(
+    pub async fn request(
         &self,
         host: HostId,
         request: &[u8],
@@ -246,11 +246,11 @@ impl Cluster {
             .await
     }
 
-    /// Same as [`Cluster::ask_host`], but never sends the request again.
+    /// Same as [`Cluster::request`], but never sends the request again.
     ///
     /// # Errors
     /// Also fails if the connection is replaced meanwhile.
-    pub async fn ask_host_once(
+    pub async fn request_once(
         &self,
         host: HostId,
         request: &[u8],
@@ -263,7 +263,7 @@ impl Cluster {
 
     /// Receives the requests of other hosts' agents from now on. Any earlier receiver gets no
     /// more.
-    pub fn peer_asks(&self) -> mpsc::Receiver<PeerRequest> {
+    pub fn peer_requests(&self) -> mpsc::Receiver<PeerRequest> {
         self.parts.agent_requests.open()
     }
 

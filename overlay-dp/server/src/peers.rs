@@ -39,13 +39,13 @@ pub(super) enum Question {
 }
 
 /// Answers requests until the agent stops.
-pub(super) async fn serve(ctx: Ctx, mut asks: mpsc::Receiver<PeerRequest>) {
-    while let Some(ask) = asks.recv().await {
+pub(super) async fn serve(ctx: Ctx, mut requests: mpsc::Receiver<PeerRequest>) {
+    while let Some(ask) = requests.recv().await {
         let ctx = ctx.clone();
         // The cluster passes on only a few requests at a time.
         tokio::spawn(async move {
-            match answer(&ctx, ask.from, &ask.question).await {
-                Ok(bytes) => ask.answer(bytes),
+            match answer(&ctx, ask.from, &ask.body).await {
+                Ok(bytes) => ask.respond(bytes),
                 Err(error) => {
                     tracing::debug!(from = %ask.from, "can't answer another agent: {error:#}")
                 }

@@ -80,9 +80,9 @@ pub fn start(
             .with_context(|| format!("can't change the group of {} to {group}", path.display()))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o660))?;
     }
-    let asks = ctx.cluster.peer_asks();
+    let requests = ctx.cluster.peer_requests();
     let mut beside = vec![
-        tokio::spawn(super::peers::serve(ctx.clone(), asks)),
+        tokio::spawn(super::peers::serve(ctx.clone(), requests)),
         tokio::spawn(super::seen_by_others::watch(ctx.clone())),
     ];
     beside.extend(web.map(|web| tokio::spawn(web.serve(ctx.clone()))));

@@ -196,5 +196,5 @@ async fn negotiate(cluster: Cluster, host: HostId, keys: KeyRequest) -> Result<K
     let _ = timeout(CONNECT_TIMEOUT, cluster.connected(host)).await;
     let request = serde_json::to_vec(&AgentRequest::Keys(keys))?;
     // A secret that is given twice could make the other host repeat an IV.
-    peer::decode(&cluster.ask_host_once(host, &request, peer::TIMEOUT).await?)
+    peer::decode(&cluster.request_once(host, &request, peer::TIMEOUT).await?)
 }

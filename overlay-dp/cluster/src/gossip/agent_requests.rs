@@ -24,18 +24,18 @@ const MAX_CONCURRENT: usize = 8;
 /// A request from another host's agent.
 #[derive(Debug)]
 pub struct PeerRequest {
-    /// The host that asks, by the connection's certificate.
+    /// The sender, by the connection's certificate.
     pub from: HostId,
     /// The request's bytes, which only agents interpret.
-    pub question: Vec<u8>,
-    answer: oneshot::Sender<Vec<u8>>,
+    pub body: Vec<u8>,
+    response: oneshot::Sender<Vec<u8>>,
 }
 
 impl PeerRequest {
     /// Sends the response. If a request is dropped instead, the other host gets an error.
-    pub fn answer(self, bytes: Vec<u8>) {
+    pub fn respond(self, bytes: Vec<u8>) {
         // The other host may have given up.
-        let _ = self.answer.send(bytes);
+        let _ = self.response.send(bytes);
     }
 }
 
@@ -62,17 +62,17 @@ impl AgentRequests {
         receiver
     }
 
-    async fn answer(&self, from: HostId, question: Vec<u8>) -> Result<Vec<u8>, StreamError> {
+    async fn forward(&self, from: HostId, body: Vec<u8>) -> Result<Vec<u8>, StreamError> {
         const NOBODY: StreamError = StreamError::Protocol("this host does not answer requests");
         let agent = self.agent.lock().clone().ok_or(NOBODY)?;
-        let (answer, answered) = oneshot::channel();
-        let ask = PeerRequest {
+        let (response, responded) = oneshot::channel();
+        let request = PeerRequest {
             from,
-            question,
-            answer,
+            body,
+            response,
         };
-        agent.send(ask).await.map_err(|_| NOBODY)?;
-        answered.await.map_err(|_| NOBODY)
+        agent.send(request).await.map_err(|_| NOBODY)?;
+        responded.await.map_err(|_| NOBODY)
     }
 
     /// Responds to a request on a stream that another host has opened.
@@ -83,31 +83,27 @@ impl AgentRequests {
         mut out: SendStream,
         mut recv: RecvStream,
     ) -> Result<(), StreamError> {
-        let question: Vec<u8> =
-            receive_within(&mut recv, format, MAX_REQUEST, REQUEST_TIMEOUT).await?;
-        let answered = async {
+        let body: Vec<u8> = receive_within(&mut recv, format, MAX_REQUEST, REQUEST_TIMEOUT).await?;
+        let responded = async {
             // The semaphore is never closed, so this can't fail.
             let _slot = self.slots.acquire().await;
-            self.answer(from, question).await
+            self.forward(from, body).await
         };
-        let answer = timeout(REQUEST_TIMEOUT, answered)
+        let response = timeout(REQUEST_TIMEOUT, responded)
             .await
             .map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
-        send(&mut out, format, &answer, MAX_RESPONSE).await?;
+        send(&mut out, format, &response, MAX_RESPONSE).await?;
         let _ = out.finish();
         Ok(())
     }
 }
 
 /// Sends a request on a new stream, and returns the response.
-pub(super) async fn exchange(
-    connection: &Connection,
-    question: &[u8],
-) -> Result<Vec<u8>, StreamError> {
+pub(super) async fn exchange(connection: &Connection, body: &[u8]) -> Result<Vec<u8>, StreamError> {
     let (mut out, mut recv) = connection.open_bi().await?;
     let format = transport::format(connection);
     out.write_all(&[AGENT_REQUEST]).await?;
-    send(&mut out, format, &question, MAX_REQUEST).await?;
+    send(&mut out, format, &body, MAX_REQUEST).await?;
     let _ = out.finish();
     receive(&mut recv, format, MAX_RESPONSE).await
 }
