@@ -70,8 +70,7 @@ impl ClusterState {
     /// Checks whether `host` may have this endpoint.
     ///
     /// # Errors
-    /// Returns what is wrong with the endpoint. [`RecordFault::is_lasting`] tells whether another
-    /// version of the cluster state could allow it.
+    /// Returns what is wrong with the endpoint.
     pub fn check(&self, host: HostId, endpoint: &Endpoint) -> Result<(), RecordFault> {
         if endpoint.aliases.len() > MAX_ALIASES {
             return Err(RecordFault::Aliases);
