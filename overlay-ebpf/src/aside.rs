@@ -9,6 +9,7 @@ use overlay_common::layout::Config;
 use overlay_common::outer::OuterV4;
 use overlay_common::policy::{self, Direction, Passage};
 use overlay_common::punt::{self, Kind, Reason};
+use overlay_common::source_port::Socket;
 use overlay_common::verdict::neighbour::{arp_reply, nd_reply};
 use overlay_common::verdict::{self, Tables};
 use overlay_common::wire::{
@@ -24,7 +25,7 @@ use crate::maps::{Maps, lent};
 use crate::nat::{self, End, Rewrite};
 use crate::packet::{Buffer, Packet, global_functions};
 use crate::underlay::{self, Underlaid};
-use crate::{done, drop_frame, ended, ingress, log, monitor, service};
+use crate::{done, drop_frame, ended, ingress, log, monitor, service, sockets};
 
 /// See [`names::SINGLE_UDP`](overlay_common::layout::names::SINGLE_UDP).
 // SAFETY: nothing else has this name.
@@ -215,10 +216,14 @@ global_functions! {
         Admission::of(service::note_redirected(packet, vni))
     }
 
-    /// See [`service::keep_apart`].
-    fn keep_apart(packet: &mut P, vni: u32) -> u32 {
-        service::keep_apart(packet, vni);
-        0
+    /// See [`service::translate_direct`].
+    fn translate_direct(packet: &mut P, vni: u32) -> Admission {
+        Admission::of(service::translate_direct(packet, vni))
+    }
+
+    /// See [`sockets::find`].
+    fn find_socket(packet: &mut P, scratch: *mut Scratch) -> Socket {
+        lent(scratch).map_or(Socket::None, |scratch| sockets::find(packet.context(), scratch))
     }
 
     /// Copies the frame for `overlay-dp capture`, if somebody still captures.

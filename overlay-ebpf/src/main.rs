@@ -21,6 +21,7 @@ mod nat;
 mod packet;
 mod policy;
 mod service;
+mod sockets;
 mod underlay;
 
 use core::hint::black_box;
@@ -294,6 +295,10 @@ fn finish<P: Aside, const PORT: bool>(
     origin: Origin,
 ) -> i32 {
     let done = verdict.and_then(|verdict| {
+        // This comes first, so that the destination's policies see the port that it replies to.
+        if PORT && matches!(origin, Origin::Port) && verdict.task_network() != 0 {
+            packet.translate_direct(verdict.task_network()).result()?;
+        }
         let (at, vni, port) = verdict.policed();
         if vni != 0 {
             packet.filter_to(at as u32, vni, port).result()?;
@@ -301,7 +306,7 @@ fn finish<P: Aside, const PORT: bool>(
         let call = Call::new();
         let done = match *verdict {
             // Most frames take this path, so there is no further call in between.
-            Verdict::Encap { .. } if PORT => send(packet, verdict, origin, call),
+            Verdict::Encap { .. } if PORT => send(packet, verdict, call),
             _ => carry_out::<P, PORT>(packet, verdict, origin, call),
         };
         call.tell_apart();
@@ -362,15 +367,11 @@ fn carry_out<P: Aside, const PORT: bool>(
         } => {
             restore_port(packet, aliased)?;
             packet.store(0, mac)?;
-            send(packet, verdict, origin, call)
+            send(packet, verdict, call)
         }
         Verdict::Switch {
-            ifindex,
-            answer,
-            task,
-            ..
+            ifindex, answer, ..
         } => {
-            keep_apart(packet, task, origin);
             let port = answer_from(packet, answer, ifindex)?;
             capture::goes(packet, Place::Delivered, port);
             if port != ifindex {
@@ -378,10 +379,7 @@ fn carry_out<P: Aside, const PORT: bool>(
             }
             done(packet.deliver(ifindex), Stat::Switched)
         }
-        Verdict::Enter {
-            ifindex, vni, task, ..
-        } => {
-            keep_apart(packet, task, origin);
+        Verdict::Enter { ifindex, vni, .. } => {
             packet.track_ingress(vni, ifindex, true).result()?;
             capture::goes(packet, Place::Delivered, ifindex);
             done(packet.deliver(ifindex), Stat::Switched)
@@ -499,7 +497,6 @@ fn restore_port<P: Aside>(packet: &P, aliased: bool) -> Result<(), DropReason> {
 fn send<P: Aside>(
     packet: &mut P,
     verdict: &Verdict<'static>,
-    origin: Origin,
     call: Call,
 ) -> Result<i32, DropReason> {
     call.tell_apart();
@@ -520,9 +517,7 @@ fn send<P: Aside>(
         } => (vtep, dst, meta, vni),
         _ => return Err(DropReason::Helper),
     };
-    if let Verdict::Encap { task, .. } = *verdict {
-        keep_apart(packet, task, origin);
-    }
+
     let config = Maps.config().ok_or(DropReason::UnknownPort)?;
     let encapsulated = match Family::of(&vtep.src_ip) {
         Family::V4 => encap(packet, &OuterV4::to_vtep(config, vtep, dst, meta, vni)),
@@ -542,15 +537,6 @@ fn send<P: Aside>(
         }
         Err(EncapError::Unable) => Ok(packet.have_cut()),
         Err(EncapError::Failed(reason)) => Err(reason),
-    }
-}
-
-/// Keeps a port's direct connection apart from those through a VIP, or that the host has redirected.
-/// `task` is the network, or 0 if there can be no such connections to the destination.
-#[inline(always)]
-fn keep_apart<P: Aside>(packet: &P, task: u32, origin: Origin) {
-    if task != 0 && matches!(origin, Origin::Port) {
-        packet.keep_apart(task);
     }
 }
 

@@ -33,6 +33,9 @@ pub trait Packet: Frame {
     /// What the hook returns to drop the frame.
     const DROP: i32;
 
+    /// The program's context, for helpers that take that of either hook.
+    fn context(&self) -> *mut core::ffi::c_void;
+
     /// The interface that the frame came in on.
     fn ifindex(&self) -> u32;
 
@@ -392,6 +395,11 @@ impl Packet for Xdp {
     const DROP: i32 = xdp_action::XDP_DROP as i32;
 
     #[inline(always)]
+    fn context(&self) -> *mut core::ffi::c_void {
+        self.ctx.cast()
+    }
+
+    #[inline(always)]
     fn ifindex(&self) -> u32 {
         context_word!(self.ctx, xdp_md, ingress_ifindex)
     }
@@ -607,6 +615,11 @@ impl Frame for Skb {
 impl Packet for Skb {
     const PASS: i32 = TC_ACT_UNSPEC;
     const DROP: i32 = TC_ACT_SHOT;
+
+    #[inline(always)]
+    fn context(&self) -> *mut core::ffi::c_void {
+        self.ctx.cast()
+    }
 
     #[inline(always)]
     fn ifindex(&self) -> u32 {

@@ -3,16 +3,17 @@
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::HashMap;
-use overlay_common::conntrack::{Kind, Peer, Scratch};
+use overlay_common::conntrack::{Conntrack, Kind, Peer, Scratch};
 use overlay_common::counters::DropReason;
 use overlay_common::layout::{FdbEntry, FdbKey};
 use overlay_common::service::{self, SlotKey, Slots};
-use overlay_common::sizes;
 use overlay_common::verdict::Tables;
+use overlay_common::{sizes, source_port};
 
 use crate::aside::{Aside, Balanced};
 use crate::maps::{Maps, aligned};
 use crate::nat::{End, swap_addresses};
+use crate::sockets::Kernel;
 
 #[map]
 static OVL_SLOTS: HashMap<SlotKey, Peer> = HashMap::pinned(sizes::SLOTS, BPF_F_NO_PREALLOC);
@@ -30,7 +31,7 @@ impl Slots for Maps {
 #[inline(always)]
 pub fn balance<P: Aside>(packet: &mut P, vni: u32) -> Result<Balanced, DropReason> {
     let balanced = with_parsed(packet, vni, |packet, scratch| {
-        if !service::choose(&Maps, scratch, packet.ifindex())? {
+        if !service::choose(&Maps, &Kernel(packet), scratch, packet.ifindex())? {
             return Ok(Balanced::No);
         }
         packet.store_at(0, &scratch.entry.peer.mac)?;
@@ -57,15 +58,23 @@ pub fn answer<P: Aside>(packet: &mut P, vni: u32, port: u32) -> Result<u32, Drop
         if !service::find_reply(&Maps, scratch, port) {
             return Ok(port);
         }
-        let Scratch { key, entry, .. } = scratch;
-        if key.kind == Kind::REPLY {
-            let router = Maps.fdb(&FdbKey::new(vni, entry.peer.mac));
+        let mut port = port;
+        if scratch.key.kind == Kind::REPLY {
+            let router = Maps.fdb(&FdbKey::new(vni, scratch.entry.peer.mac));
             let Some(router) = router.and_then(FdbEntry::port) else {
                 return Ok(port);
             };
-            packet.store_at(0, &entry.peer.mac)?;
-            return Ok(router);
+            packet.store_at(0, &scratch.entry.peer.mac)?;
+            port = router;
+            // The connection may have got another source port there.
+            if !Maps.tracks_direct(port)
+                || !service::find_reply(&Maps, scratch, port)
+                || scratch.key.kind == Kind::REPLY
+            {
+                return Ok(port);
+            }
         }
+        let Scratch { key, entry, .. } = scratch;
         packet.store_at(6, &entry.vip_mac)?;
         entry.peer.set_vip(&key.flow, &entry.vip_mac);
         translate(packet, scratch, End::Source)?;
@@ -78,19 +87,30 @@ pub fn answer<P: Aside>(packet: &mut P, vni: u32, port: u32) -> Result<u32, Drop
 /// `vni`.
 #[inline(always)]
 pub fn note_redirected<P: Aside>(packet: &mut P, vni: u32) -> Result<(), DropReason> {
-    let tracked = with_parsed(packet, vni, |_, scratch| {
-        service::note_redirected(&Maps, scratch)
+    let tracked = with_parsed(packet, vni, |packet, scratch| {
+        service::note_redirected(&Maps, &Kernel(packet), scratch, packet.ifindex())
     });
     tracked.unwrap_or(Ok(()))
 }
 
-/// Keeps connections apart when a container or this host sends something to a backend directly, on
-/// the network `vni`.
+/// Replaces the source port of a frame that goes straight to a backend on the network `vni`, if a
+/// translated connection has that port.
 #[inline(always)]
-pub fn keep_apart<P: Aside>(packet: &mut P, vni: u32) {
-    with_parsed(packet, vni, |packet, scratch| {
-        service::keep_apart(&Maps, scratch, packet.ifindex());
-    });
+pub fn translate_direct<P: Aside>(packet: &mut P, vni: u32) -> Result<(), DropReason> {
+    let translated = with_parsed(
+        packet,
+        vni,
+        |packet, scratch| match source_port::translate_direct(
+            &Maps,
+            &Kernel(packet),
+            scratch,
+            packet.ifindex(),
+        )? {
+            true => translate(packet, scratch, End::Destination),
+            false => Ok(()),
+        },
+    );
+    translated.ok_or(DropReason::Helper)?
 }
 
 /// Calls `then` with the frame parsed as one of the network `vni`.

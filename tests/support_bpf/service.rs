@@ -253,15 +253,27 @@ fn a_far_backend_gets_it_and_its_answer_comes_from_the_service() {
             // Packets that the backend sends on its own account keep its address.
             let other = later(packet.frame(end(R), end(A), (81, 40_001)));
             assert_eq!(object.run(uplink, &from_r(&other)).bytes, other, "{what}");
-            // So do its replies to a direct connection from the client's port. A direct
-            // connection from the port next to it looks the same to the backend as the one
-            // through the VIP, which therefore ends.
-            for (from, ends) in [(40_000, false), (40_001, true)] {
-                object.run(port, &packet.frame(end(A), end(R), (from, 80)));
-                let direct = later(packet.frame(end(R), end(A), (80, from)));
-                assert_eq!(object.run(uplink, &from_r(&direct)).bytes, direct, "{what}");
-                let through = object.run(uplink, &from_r(&answer)).bytes;
-                assert_eq!(through == translated, !ends, "{what}");
+            // So do its replies to direct connections. The one from the port next to the client's
+            // would look like the one through the VIP, and so gets another port.
+            for (from, moves) in [(40_000, false), (40_001, true)] {
+                let first = packet.frame(end(A), end(R), (from, 80));
+                let sent = object.run(port, &first).bytes.split_off(50);
+                let seen = source_port(&sent);
+                assert_eq!(seen != from, moves, "{what}");
+                assert_eq!(sent, packet.frame(end(A), end(R), (seen, 80)), "{what}");
+                assert_eq!(
+                    object.run(port, &acknowledgement(first)).bytes[50..],
+                    acknowledgement(sent),
+                    "{what}"
+                );
+                let [reply, direct] =
+                    [seen, from].map(|to| later(packet.frame(end(R), end(A), (80, to))));
+                assert_eq!(object.run(uplink, &from_r(&reply)).bytes, direct, "{what}");
+                assert_eq!(
+                    object.run(uplink, &from_r(&answer)).bytes,
+                    translated,
+                    "{what}"
+                );
             }
         }
     }
@@ -299,12 +311,31 @@ fn a_backend_on_the_same_host_and_one_that_asks_itself() {
     }
 }
 
+fn source_port(frame: &[u8]) -> u16 {
+    let at = if frame[12] == 8 { 34 } else { 54 };
+    be16(frame[at], frame[at + 1])
+}
+
 /// Makes a segment that opens a connection one of an open connection. UDP stays as it is.
-pub fn later(mut frame: Vec<u8>) -> Vec<u8> {
+pub fn later(frame: Vec<u8>) -> Vec<u8> {
+    with_flags(frame, |flags| flags | 0x10)
+}
+
+/// Same as [`later`], without the SYN that only a server's first segment has.
+fn acknowledgement(frame: Vec<u8>) -> Vec<u8> {
+    with_flags(frame, |_| 0x10)
+}
+
+fn with_flags(mut frame: Vec<u8>, change: impl Fn(u8) -> u8) -> Vec<u8> {
     let (protocol, tcp) = if frame[12] == 8 { (23, 34) } else { (20, 54) };
     if frame[protocol] == TCP {
-        frame[tcp + 13] |= 0x10;
-        let sum = checksum::update(be16(frame[tcp + 16], frame[tcp + 17]), 0, 0x10);
+        let (old, new) = (frame[tcp + 13], change(frame[tcp + 13]));
+        frame[tcp + 13] = new;
+        let sum = checksum::update(
+            be16(frame[tcp + 16], frame[tcp + 17]),
+            old.into(),
+            new.into(),
+        );
         frame[tcp + 16..tcp + 18].copy_from_slice(&sum.to_be_bytes());
     }
     frame

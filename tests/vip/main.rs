@@ -9,6 +9,7 @@
 //! c1 and c2 are tasks of the service, c3 and c4 only its clients.
 
 mod datagrams;
+mod source_ports;
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read as _, Write as _};

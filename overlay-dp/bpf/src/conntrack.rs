@@ -10,10 +10,12 @@ use overlay_common::conntrack::QUOTA_DIVISOR;
 use overlay_common::layout::names;
 use overlay_common::sizes;
 
-use super::Bpf;
+use super::{Bpf, absent_is_fine};
 
 /// The maps in which releases up to 0.2.0 have recorded connections.
 const LEGACY: [&str; 3] = [names::FLOWS, names::ENTRANCES, names::BEGUN];
+/// `BPF_F_CURRENT_NETNS`
+const CURRENT_NETNS: i32 = -1;
 
 /// What the programs must know about conntrack when they are loaded.
 pub(super) struct Setup {
@@ -53,6 +55,26 @@ impl Setup {
 }
 
 impl Bpf {
+    /// Sets the id of the network namespace in which the programs look for a port's sockets. `None`
+    /// stands for the host's.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn set_namespace(&mut self, port: u32, id: Option<i32>) -> Result<()> {
+        Ok(self
+            .maps
+            .namespaces
+            .insert(port, id.unwrap_or(CURRENT_NETNS), 0)?)
+    }
+
+    /// Forgets the namespace of a port that is gone.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn remove_namespace(&mut self, port: u32) -> Result<()> {
+        Ok(absent_is_fine(self.maps.namespaces.remove(&port))?)
+    }
+
     /// How many established connections are tracked, and how many may be.
     ///
     /// # Errors

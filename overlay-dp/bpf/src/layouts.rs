@@ -21,10 +21,11 @@ use super::{Bpf, LINKS};
 
 /// Maps that the programs write, with the sizes of their keys and values. Versions share them by
 /// name, so a map whose layout changes needs a new name.
-const NOTES: [(&str, usize, usize); 10] = [
+const NOTES: [(&str, usize, usize); 11] = [
     (names::CT_TCP, size_of::<Key>(), size_of::<Entry>()),
     (names::CT_ANSWERED, size_of::<Key>(), size_of::<Entry>()),
     (names::CT_TRANSIENT, size_of::<Key>(), size_of::<Entry>()),
+    (names::CT_DIRECT, size_of::<u32>(), size_of::<u32>()),
     (names::CT_SWEEP, 0, size_of::<(Key, u32)>()),
     (names::CT_COUNT, size_of::<u32>(), size_of::<i64>()),
     (

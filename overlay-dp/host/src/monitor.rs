@@ -59,6 +59,8 @@ pub enum HostEvent {
         mtu: u32,
         /// MAC address; `None` if the interface is not Ethernet.
         mac: Option<MacAddr>,
+        /// See [`LinkInfo::link_netnsid`].
+        link_netnsid: Option<i32>,
     },
     /// A neighbour was resolved, has changed its MAC address, or was lost.
     Neighbour {
@@ -194,6 +196,7 @@ fn changed(link: LinkInfo) -> HostEvent {
         carrier: link.carrier,
         mtu: link.mtu,
         mac: link.mac,
+        link_netnsid: link.link_netnsid,
     }
 }
 

@@ -89,6 +89,11 @@ pub mod names {
     pub const CT_COUNT: &str = "OVL_CT_COUNT";
     /// `LruHashMap<u32 ifindex, [i64; 3]>`: the same number for each quota of a port.
     pub const CT_QUOTAS: &str = "OVL_CT_QUOTAS";
+    /// `Array<u32>`, by ifindex modulo its size: the highest ifindex of a port whose direct
+    /// connections may have entries.
+    pub const CT_DIRECT: &str = "OVL_CT_DIRECT";
+    /// `HashMap<u32 ifindex, i32>`: the id of the network namespace behind a port, -1 for the host's.
+    pub const NAMESPACES: &str = "OVL_NAMESPACES";
     /// `LruHashMap<FragmentKey, [u8; 4]>`: the ports of fragmented datagrams.
     pub const CT_FRAGMENTS: &str = "OVL_CT_FRAGMENTS";
 

@@ -28,6 +28,7 @@ pub mod rate;
 pub mod resolver;
 pub mod service;
 pub mod sizes;
+pub mod source_port;
 pub mod underlay;
 pub mod verdict;
 pub mod wire;

@@ -11,8 +11,7 @@
 //! directly.
 //!
 //! The client may also have a direct connection from the same port to the same backend. The backend
-//! must see two different connections. So the one through the VIP comes from the port next to the
-//! client's.
+//! must see two different connections: see [`source_port`].
 //!
 //! The host may do the same with its containers' connections, as Kubernetes' kube-proxy does. It
 //! gets them at its router port, and sends them back into the network. The answers must pass the
@@ -23,8 +22,9 @@ pub use crate::conntrack::{FlowKey, Peer};
 use crate::counters::DropReason;
 use crate::layout::{FdbKey, NeighbourKey, pod};
 use crate::outer::mix;
+use crate::source_port::{self, Sockets};
 use crate::verdict::Tables;
-use crate::wire::{Ip16, PROTO_TCP, PROTO_UDP, copy_mac, mac_eq, words};
+use crate::wire::{Ip16, PROTO_TCP, PROTO_UDP, copy_mac, ip_eq, mac_eq, words};
 
 /// Number of slots in a VIP's table. It is prime, so that every order in which backends claim slots
 /// covers all of them.
@@ -80,10 +80,11 @@ pub trait Slots {
 /// which sends the reply back in the same way.
 ///
 /// # Errors
-/// Refuses a new connection for which conntrack has no room.
+/// Refuses a new connection for which there is no source port, or no room in conntrack.
 #[inline(always)]
-pub fn choose<T: Tables + Slots>(
+pub fn choose<T: Tables + Slots, S: Sockets>(
     tables: &T,
+    sockets: &S,
     scratch: &mut Scratch,
     port: u32,
 ) -> Result<bool, DropReason> {
@@ -119,18 +120,25 @@ pub fn choose<T: Tables + Slots>(
         return Ok(false);
     };
     let [p0, p1, ..] = flow.ports;
-    let is_sender = mac_eq(&backend.mac, scratch.src_mac());
-    let mut peer = Peer::default();
-    peer.set(backend);
-    peer.port = if is_sender { [0; 2] } else { next_to([p0, p1]) };
-    forget(table, scratch);
-    // The backend can't tell this connection from another one whose replies look the same.
-    scratch.key.set_reply(port, &scratch.packet.flow, &peer);
-    forget(table, scratch);
-    scratch.select(port, Kind::SERVICE);
-    scratch.entry.peer.set(&peer);
-    copy_mac(&mut scratch.entry.vip_mac, &scratch.macs[0]);
-    scratch.create(table).map(|()| true)
+    scratch.target.set(backend);
+    scratch.target.port = source_port::adjacent([p0, p1]);
+    let mut has_port = false;
+    if table.find(scratch) {
+        // A SYN may be a retransmission, so it keeps the port.
+        has_port =
+            scratch.entry.state.is_open() && ip_eq(&scratch.entry.peer.ip, &scratch.target.ip);
+        if has_port {
+            scratch.target.port = scratch.entry.peer.port;
+        }
+        table.remove(scratch);
+    }
+    if mac_eq(&scratch.target.mac, scratch.src_mac()) {
+        scratch.target.port = [0; 2];
+    } else if !has_port {
+        source_port::detect_hidden_sockets(table, sockets, scratch, port);
+        source_port::allocate(table, sockets, scratch, port)?;
+    }
+    source_port::create(table, scratch, port).map(|()| true)
 }
 
 /// Looks up the connection to which the parsed frame for `port` is a reply. If there is one, it
@@ -151,16 +159,24 @@ pub fn find_reply<C: Conntrack>(table: &C, scratch: &mut Scratch, port: u32) -> 
 }
 
 /// Tracks that the replies to the parsed frame belong to the host, if the host has redirected it.
-/// The frame comes from the host's router port.
+/// The frame comes from the host's port `router`.
 ///
 /// Such a frame still has the address of the container that has sent it. The reply is addressed to
 /// that container, which doesn't know its sender. Only the host can translate it. The host
 /// masquerades protocols without ports.
 ///
+/// The host doesn't know the container's direct connections. If one has the same ports, the router
+/// gets an entry by which [`source_port::translate_direct`] moves the redirected one.
+///
 /// # Errors
-/// Refuses a new connection for which conntrack has no room.
+/// Refuses a new connection for which there is no source port, or no room in conntrack.
 #[inline(always)]
-pub fn note_redirected<T: Tables>(tables: &T, scratch: &mut Scratch) -> Result<(), DropReason> {
+pub fn note_redirected<T: Tables, S: Sockets>(
+    tables: &T,
+    sockets: &S,
+    scratch: &mut Scratch,
+    router: u32,
+) -> Result<(), DropReason> {
     let (table, flow) = (tables.conntrack(), &scratch.packet.flow);
     if !scratch.packet.has_header() || !flow.has_ports() {
         return Ok(());
@@ -179,64 +195,46 @@ pub fn note_redirected<T: Tables>(tables: &T, scratch: &mut Scratch) -> Result<(
     let Some(port) = client.port() else {
         return Ok(());
     };
-    scratch.select_reversed(port, Kind::REPLY);
-    if table.find(scratch) {
-        if !scratch.packet.is_syn() {
-            // The connection that was opened last gets the replies.
-            if !scratch.entry.peer.is_router() {
-                return Ok(());
-            }
-            // The router port may have another MAC now.
-            if scratch.is_from_peer() {
-                scratch.update(table, Direction::Original);
-                return Ok(());
-            }
-        }
-        table.remove(scratch);
+    scratch.target_destination();
+    if source_port::find_direct(table, scratch, router) {
+        scratch.target.port = scratch.entry.peer.port;
     }
-    scratch.select_reversed(port, Kind::REPLY);
-    scratch.entry.peer.set_router(&scratch.macs[1]);
-    scratch.create(table)
-}
-
-/// Forgets a connection through a VIP, or one that the host has redirected, if the backend couldn't
-/// distinguish it from the direct connection to which the parsed frame from `port` belongs.
-#[inline(always)]
-pub fn keep_apart<C: Conntrack>(table: &C, scratch: &mut Scratch, port: u32) {
-    let packet = &scratch.packet;
-    // For TCP, the first segment is enough.
-    if packet.is_syn() || (packet.has_header() && packet.flow.protocol == PROTO_UDP as u32) {
-        scratch.select_reversed(port, Kind::REPLY);
-        // If the MAC is the peer's, the host has redirected this very frame.
-        if table.find(scratch) && !scratch.is_from_peer() {
+    scratch.select_replies(port);
+    let found = table.find(scratch);
+    let mut has_port = false;
+    if found && scratch.entry.peer.is_router() {
+        // The router port may have another MAC now.
+        if !scratch.packet.is_syn() && scratch.is_from_peer() {
+            scratch.update(table, Direction::Original);
+            return Ok(());
+        }
+        // A SYN may be a retransmission, so it keeps the port.
+        has_port = !scratch.packet.is_syn() || scratch.entry.state.is_open();
+        table.remove(scratch);
+    } else if found && !scratch.packet.may_begin_flow() {
+        return Ok(());
+    }
+    if scratch.packet.may_begin_flow() {
+        if source_port::find_direct(table, scratch, router) {
             table.remove(scratch);
         }
+        if !has_port {
+            source_port::allocate(table, sockets, scratch, port)?;
+        }
+        if source_port::is_moved(scratch) {
+            table.set_tracks_direct(router);
+            source_port::create(table, scratch, router)?;
+        }
     }
-}
-
-#[inline(always)]
-fn forget<C: Conntrack>(table: &C, scratch: &mut Scratch) {
-    if table.find(scratch) {
-        table.remove(scratch);
-    }
+    scratch.select_replies(port);
+    scratch.entry.peer.set_router(&scratch.macs[1]);
+    scratch.create(table)
 }
 
 /// Whether the selected flow can go through a VIP.
 #[inline(always)]
 fn is_balanced(scratch: &Scratch) -> bool {
     scratch.packet.has_flow() && matches!(scratch.key.flow.protocol as u8, PROTO_TCP | PROTO_UDP)
-}
-
-/// The source port for a client's connection through a VIP, as the backend sees it. The kernel
-/// prefers every second port for clients, so the port next to it is usually free. Below 1024 the
-/// port stays the same, because servers may trust clients with such ports.
-#[inline(always)]
-const fn next_to([high, low]: [u8; 2]) -> [u8; 2] {
-    if high < 4 {
-        [high, low]
-    } else {
-        [high, low ^ 1]
-    }
 }
 
 /// Whether the entry's peer is still a task of the VIP's service. Its MAC and its address may have

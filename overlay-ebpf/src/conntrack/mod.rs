@@ -17,12 +17,12 @@ mod legacy;
 
 use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::map;
-use aya_ebpf::maps::{LruHashMap, PerCpuArray};
+use aya_ebpf::maps::{Array, LruHashMap, PerCpuArray};
 use overlay_common::conntrack::{Conntrack, Entry, FragmentKey, Key, Kind, Scratch, Ticket};
 use overlay_common::counters::DropReason;
 use overlay_common::layout::EntranceKey;
 use overlay_common::sizes;
-use overlay_common::wire::{copy_mac, ip_eq};
+use overlay_common::wire::copy_mac;
 
 use crate::maps::{Maps, aligned, lent};
 
@@ -34,6 +34,11 @@ static OVL_CT_TRANSIENT: LruHashMap<Key, Entry> = LruHashMap::pinned(sizes::TRAN
 /// earlier datagram with the same identification. So this map is small, and has no timeouts.
 #[map]
 static OVL_CT_FRAGMENTS: LruHashMap<FragmentKey, [u8; 4]> = LruHashMap::pinned(1 << 13, 0);
+/// See [`names::CT_DIRECT`](overlay_common::layout::names::CT_DIRECT). Ports that share an element
+/// only cost each other lookups, and a later port has a higher ifindex.
+#[map]
+static OVL_CT_DIRECT: Array<u32> = Array::pinned(DIRECT_SLOTS, 0);
+const DIRECT_SLOTS: u32 = 4096;
 #[map]
 static OVL_CT_SPARE: PerCpuArray<Spare> = PerCpuArray::with_max_entries(1, 0);
 
@@ -126,6 +131,21 @@ impl Conntrack for Maps {
     }
 
     #[inline(always)]
+    fn tracks_direct(&self, port: u32) -> bool {
+        OVL_CT_DIRECT
+            .get(port % DIRECT_SLOTS)
+            .is_some_and(|highest| *highest >= port)
+    }
+
+    #[inline(always)]
+    fn set_tracks_direct(&self, port: u32) {
+        if let Some(highest) = OVL_CT_DIRECT.get_ptr_mut(port % DIRECT_SLOTS) {
+            // SAFETY: an aligned number in an array, which outlives the program's run.
+            unsafe { highest.write_volatile(highest.read_volatile().max(port)) };
+        }
+    }
+
+    #[inline(always)]
     fn fragment_ports(&self, key: &FragmentKey) -> Option<[u8; 4]> {
         // SAFETY: as in `read`.
         unsafe { OVL_CT_FRAGMENTS.get(key) }.copied()
@@ -156,7 +176,7 @@ extern "C" fn ovl_ct_find(scratch: *mut Scratch) -> bool {
         replies.set(&scratch.key);
         vip.set(&scratch.entry.peer);
         scratch.key.set_service(replies.port, &replies.flow, vip);
-        if !ovl_ct_read(scratch) || !ip_eq(&scratch.entry.peer.ip, &replies.flow.src) {
+        if !ovl_ct_read(scratch) || !scratch.entry.peer.is_source_of(&replies.flow) {
             return false;
         }
         // Entries that are taken over lack it.

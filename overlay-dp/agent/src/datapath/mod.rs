@@ -233,6 +233,16 @@ impl Datapath {
     /// Removes a port's program. Delete its interface first, or the host would get its frames.
     pub fn detach_port(&mut self, port: &ContainerPort) {
         self.detach(Site::Port, &port.local.port, port.ifindex());
+        if let Err(error) = self.bpf.remove_namespace(port.ifindex()) {
+            tracing::error!("{error:#}");
+        }
+    }
+
+    /// Tells the programs which namespace has a port's sockets: see [`Bpf::set_namespace`].
+    pub fn set_namespace(&mut self, ifindex: u32, id: Option<i32>) {
+        if let Err(error) = self.bpf.set_namespace(ifindex, id) {
+            tracing::warn!(ifindex, "can't record a port's namespace: {error:#}");
+        }
     }
 
     /// Removes the uplink's program.

@@ -184,6 +184,7 @@ impl Ports {
     /// Returns an error if that fails. The port's interface is gone then.
     pub async fn plug(&mut self, new: &NewPort, datapath: &mut Datapath) -> Result<Saved> {
         let port = &new.port;
+        self.record_namespace(port, datapath).await;
         let mut plug = || {
             // The event about an interface that went before its port was known has been ignored.
             if !is_alive(port) {
@@ -302,7 +303,18 @@ impl Ports {
             HostEvent::LinkGone { ifindex, .. } => {
                 self.store.port_at(*ifindex).into_iter().cloned().collect()
             }
+            // Docker moves the other end into its container later. The port then gets its carrier.
+            HostEvent::LinkChanged {
+                ifindex,
+                link_netnsid,
+                ..
+            } if self.store.port_at(*ifindex).is_some() => {
+                return datapath.set_namespace(*ifindex, *link_netnsid);
+            }
             HostEvent::Overrun => {
+                for port in self.store.ports().filter(|port| port.docker.is_some()) {
+                    self.record_namespace(port, datapath).await;
+                }
                 let ports = self.store.ports();
                 ports.filter(|port| !is_alive(port)).cloned().collect()
             }
@@ -311,6 +323,17 @@ impl Ports {
         for port in gone {
             tracing::info!(container = %port.endpoint.name, netns = %port.local.netns, "the container is gone");
             self.remove(&[port], datapath).await;
+        }
+    }
+
+    /// Lets the programs find the sockets behind a port.
+    async fn record_namespace(&self, port: &ContainerPort, datapath: &mut Datapath) {
+        match self.attacher.host.link_by_index(port.ifindex()).await {
+            Ok(Some(link)) => datapath.set_namespace(link.index, link.link_netnsid),
+            Ok(None) => {}
+            Err(error) => {
+                tracing::warn!(port = %port.local.port, %error, "can't find its namespace")
+            }
         }
     }
 

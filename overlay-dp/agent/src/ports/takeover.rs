@@ -79,6 +79,7 @@ impl Ports {
         if let Err(error) = self.take_over_offloads(&port, datapath).await {
             tracing::warn!(container = %name, "can't set its offloads: {error:#}");
         }
+        self.record_namespace(&port, datapath).await;
         if let Err(error) = datapath.attach_port(&port) {
             tracing::error!(container = %name, "can't restore a container: {error:#}");
         }

@@ -83,7 +83,8 @@ impl FlowKey {
 pub struct Kind(u32);
 
 impl Kind {
-    /// It goes to a VIP. The flow is the client's, and the peer is the backend.
+    /// It goes to a VIP, or has a [source port](crate::source_port) reserved. The flow is the
+    /// client's, and the peer is the backend.
     pub const SERVICE: Kind = Kind(0);
     /// Its replies don't go to the client as they are. The flow is that of the replies. The peer is
     /// the [router](Peer::set_router) if the host has redirected the connection. Otherwise, it is the
@@ -199,6 +200,19 @@ impl Peer {
         copy_ip(&mut self.ip, &flow.dst);
         copy_mac(&mut self.mac, mac);
         put_half(&mut self.port, 0, half(&flow.ports, 0));
+    }
+
+    /// Whether a translation of `flow` to this peer changes nothing.
+    #[inline(always)]
+    pub const fn is_destination_of(&self, flow: &FlowKey) -> bool {
+        half(&self.port, 0) == half(&flow.ports, 0) && ip_eq(&self.ip, &flow.dst)
+    }
+
+    /// Whether a connection that is translated to this backend has these `replies`.
+    #[inline(always)]
+    pub const fn is_source_of(&self, replies: &FlowKey) -> bool {
+        let port = half(&self.port, 0);
+        (port == 0 || port == half(&replies.ports, 2)) && ip_eq(&self.ip, &replies.src)
     }
 
     /// Replaces the client's port, which is at `at` in `ports`.

@@ -3,7 +3,7 @@
 //! Three things need it: [VIPs](crate::service), [policies](crate::policy), and
 //! [flows from outside](crate::ingress). They share one [parser](parse), one [`Entry`] with its
 //! [`State`] and timeouts, and one [`Conntrack`] table. Direct connections between containers
-//! without policies aren't tracked.
+//! without policies are only tracked to keep them [apart](crate::source_port) from translated ones.
 //!
 //! The BPF stack has no room for keys and entries, so all functions work on a [`Scratch`].
 
@@ -38,6 +38,8 @@ pub struct Scratch {
     pub key: Key,
     /// The entry that they read or write.
     pub entry: Entry,
+    /// The server of a new connection, and the source port that it is to see.
+    pub target: Peer,
     /// The key of a fragment's datagram.
     pub fragment: FragmentKey,
     /// What policies work on.
@@ -72,6 +74,14 @@ pub trait Conntrack {
     fn admit(&self, _: &mut Scratch) -> Result<(), DropReason> {
         Ok(())
     }
+
+    /// Whether a port's direct connections may have entries of [`Kind::SERVICE`].
+    fn tracks_direct(&self, _port: u32) -> bool {
+        false
+    }
+
+    /// Makes [`Conntrack::tracks_direct`] true for as long as the port exists.
+    fn set_tracks_direct(&self, _port: u32) {}
 
     /// The ports of a fragmented datagram, if its first fragment has passed.
     fn fragment_ports(&self, _: &FragmentKey) -> Option<[u8; 4]> {
@@ -120,6 +130,18 @@ impl Scratch {
         self.key.port = port;
         self.key.kind = kind;
         self.key.flow.set_reversed(&self.flow);
+    }
+
+    /// Sets the key to the replies that the parsed frame would get from the target.
+    #[inline(always)]
+    pub fn select_replies(&mut self, port: u32) {
+        self.key.set_reply(port, &self.flow, &self.target);
+    }
+
+    /// Makes the parsed frame's own destination and source port the target.
+    #[inline(always)]
+    pub fn target_destination(&mut self) {
+        self.target.set_vip(&self.flow, &self.macs[0]);
     }
 
     /// Creates the entry for the key, with the parsed frame as its first packet. The caller has set

@@ -5,7 +5,7 @@ use crate::layout::pod;
 use crate::verdict::Frame;
 use crate::wire::{
     ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, PROTO_ICMP, PROTO_ICMPV6,
-    PROTO_SCTP, be16, ip_eq, map_v4, word, zero_ip,
+    PROTO_SCTP, PROTO_UDP, be16, ip_eq, map_v4, word, zero_ip,
 };
 
 /// The flags in a TCP header.
@@ -164,6 +164,18 @@ impl Headers {
     #[inline(always)]
     pub const fn is_syn(&self) -> bool {
         self.has_header() && self.flow.is_tcp() && self.tcp_flags() & (tcp::RST | tcp::ACK) == 0
+    }
+
+    /// Whether it is a SYN or a SYN-ACK.
+    #[inline(always)]
+    pub const fn is_handshake(&self) -> bool {
+        self.has_header() && self.flow.is_tcp() && self.tcp_flags() & tcp::SYN != 0
+    }
+
+    /// Whether it may be the first packet of a TCP or UDP flow.
+    #[inline(always)]
+    pub const fn may_begin_flow(&self) -> bool {
+        self.is_syn() || (self.has_header() && self.flow.protocol == PROTO_UDP as u32)
     }
 
     /// Whether it opens an SCTP association.

@@ -80,7 +80,8 @@ pub fn find_translated<C: Conntrack>(
         Kind::INGRESS
     };
     scratch.select(scratch.policy.port, kind);
-    if !table.find(scratch) {
+    // An entry that only reserves a source port doesn't prove who has begun the flow.
+    if !table.find(scratch) || scratch.entry.peer.is_destination_of(&scratch.key.flow) {
         return None;
     }
     Some(match is_ingress && scratch.entry.peer.is_router() {

@@ -361,6 +361,21 @@ impl Verdict<'_> {
             _ => (0, 0, 0),
         }
     }
+
+    /// The network if this verdict is for a port's frame that may go to a task, else 0.
+    #[inline(always)]
+    pub const fn task_network(&self) -> u32 {
+        match *self {
+            Verdict::Encap { task, .. }
+            | Verdict::Switch { task, .. }
+            | Verdict::Enter { task, .. } => task,
+            Verdict::Punt {
+                reason: Reason::Unresolved | Reason::TooBig,
+                vni,
+            } => vni,
+            _ => 0,
+        }
+    }
 }
 
 /// Applies policies to a decision.
