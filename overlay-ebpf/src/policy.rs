@@ -1,6 +1,6 @@
 //! The maps of policies, and a cache of their decisions for each CPU.
 //!
-//! A cached flow skips the rules and conntrack. Its slot lasts for a second or so, so that its
+//! A cached flow skips the rules and conntrack. Its slot lasts for less than a second, so that its
 //! conntrack entry stays fresh, and until the agent changes a map: see [`crate::cache`].
 
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
@@ -28,8 +28,9 @@ static OVL_CPU_FLOWS: PerCpuArray<[Slot; 2]> = PerCpuArray::with_max_entries(SLO
 
 /// The number of connections in the cache: a power of two.
 const SLOTS: u32 = 512;
-/// Jiffies shifted by this count periods of 0.13 to 1.3 s. Reading them takes no call.
-const PERIOD_SHIFT: u32 = 7;
+/// Jiffies shifted by this count periods of 0.06 to 0.64 s. Reading them takes no call. A period
+/// above a second could hide all acknowledgements between two segments that conntrack counts.
+const PERIOD_SHIFT: u32 = 6;
 
 /// The decision about one direction of a connection.
 #[repr(C)]

@@ -38,6 +38,8 @@ struct Host {
     object: Object,
     why: Why,
     protocol: u8,
+    /// What TCP segments carry.
+    data: &'static [u8],
 }
 
 impl Host {
@@ -65,12 +67,13 @@ impl Host {
             object,
             why,
             protocol: TCP,
+            data: b"",
         })
     }
 
     fn packet(&self, src: Ip4, dst: Ip4, (from, to): (u16, u16), flags: u8) -> Vec<u8> {
         let mut payload = match self.protocol {
-            TCP => tcp(from, to, b""),
+            TCP => tcp(from, to, self.data),
             _ => udp(from, to, &[0; 12]),
         };
         payload[13] = flags;
@@ -186,6 +189,28 @@ fn entries_expire_by_their_state_and_are_reclaimed() {
         host.open(2008);
         assert!(host.server(2000, ACK), "{why:?}: idle for a day");
         assert_eq!(host.object.connections(), 2, "{why:?}");
+    }
+}
+
+#[test]
+fn repeated_data_without_a_response_expires_after_five_minutes() {
+    for mut host in hosts() {
+        let why = host.why;
+        let [vanished, acknowledged, window_updates] = [2000, 2002, 2004];
+        for port in [vanished, acknowledged, window_updates] {
+            host.open(port);
+        }
+        for _ in 0..2 {
+            host.object.age_connections(1);
+            host.data = b"news";
+            assert!(host.server(vanished, ACK) && host.server(acknowledged, ACK));
+            host.data = b"";
+            assert!(host.server(window_updates, ACK));
+        }
+        host.client(acknowledged, ACK);
+        host.object.age_connections(301);
+        let alive = [vanished, acknowledged, window_updates].map(|it| host.server(it, ACK));
+        assert_eq!(alive, [false, true, true], "{why:?}");
     }
 }
 

@@ -41,6 +41,7 @@ impl Setup {
         loader
             .map_max_entries(names::CT_TCP, sizes::established(self.capacity))
             .map_max_entries(names::CT_SWEEP, sizes::sweep_queue(self.capacity))
+            .map_max_entries(names::CT_ORPHANS, self.capacity / QUOTA_DIVISOR)
             .override_global(names::CT_CAPACITY, &self.capacity, true)
             .override_global(names::CT_LEGACY, &self.has_legacy, true);
         // The missing ones stay unpinned. After a rollback, the old agent would take over these

@@ -11,6 +11,7 @@ mod hooks;
 mod inspector;
 mod layouts;
 mod monitor;
+mod orphans;
 mod programs;
 mod resolver;
 mod sizes;
@@ -29,6 +30,7 @@ use anyhow::{Context, Result, bail};
 use aya::maps::{Array, HashMap, Map, MapData, MapError, MapInfo, PerCpuArray, RingBuf, XskMap};
 use aya::{Ebpf, EbpfLoader, Pod};
 use overlay_api::instance::{LAYOUT_VERSION, maps_dir};
+use overlay_common::conntrack::Kind;
 use overlay_common::layout::{Config, names};
 use overlay_common::underlay::Underlay;
 
@@ -41,6 +43,7 @@ pub use crypt_flows::CryptFlows;
 pub use features::require_features;
 pub use hooks::{Site, detach_uplink_filters};
 pub use inspector::{HookInspector, MapInspector};
+pub use orphans::Orphans;
 pub use resolver::{ResolverHook, ResolverProgram};
 pub use spis::Spis;
 pub use test_run::{Action, TestRunOutput};
@@ -78,6 +81,8 @@ struct Maps {
     underlay: Array<MapData, Underlay>,
     conntrack: ConntrackMaps,
     conntrack_sweep: MapData,
+    orphans: MapData,
+    quotas: HashMap<MapData, u32, [i64; Kind::QUOTAS]>,
     namespaces: HashMap<MapData, u32, i32>,
     monitor: Array<MapData, u64>,
     dropped: RingBuf<MapData>,
@@ -224,10 +229,9 @@ impl Maps {
                 answered: map(names::CT_ANSWERED)?.try_into()?,
                 transient: map(names::CT_TRANSIENT)?.try_into()?,
             },
-            conntrack_sweep: match map(names::CT_SWEEP)? {
-                Map::Queue(queue) => queue,
-                _ => bail!("the BPF map {} is not a queue", names::CT_SWEEP),
-            },
+            conntrack_sweep: queue(map(names::CT_SWEEP)?)?,
+            orphans: queue(map(names::CT_ORPHANS)?)?,
+            quotas: map(names::CT_QUOTAS)?.try_into()?,
             namespaces: map(names::NAMESPACES)?.try_into()?,
             monitor: map(names::MONITOR)?.try_into()?,
             dropped: map(names::DROPPED)?.try_into()?,
@@ -253,6 +257,14 @@ fn by_whole_keys<K: Pod, V: Pod>(map: Map) -> Result<HashMap<MapData, K, V>> {
     match map {
         Map::LpmTrie(trie) => Ok(Map::HashMap(trie).try_into()?),
         _ => bail!("a map of the BPF object is not a trie"),
+    }
+}
+
+/// A queue stays untyped, because only then can it be opened again for another thread.
+fn queue(map: Map) -> Result<MapData> {
+    match map {
+        Map::Queue(queue) => Ok(queue),
+        _ => bail!("a map of the BPF object is not a queue"),
     }
 }
 

@@ -5,10 +5,12 @@ use std::os::fd::AsFd as _;
 
 use anyhow::Result;
 use aya::maps::{HashMap, Map, MapData, MapError, Queue};
+use overlay_common::conntrack::Direction::{Original, Reply};
 use overlay_common::conntrack::{Certainty, Entry, FlowKey, Key, QUOTA_DIVISOR, State, Ticket};
 use overlay_common::layout::names;
 use overlay_common::policy::{Direction, Filter, template};
 use overlay_common::wire::{PROTO_TCP, PROTO_UDP, ip16};
+use overlay_host::sockets::Socket;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Bpf;
@@ -79,15 +81,9 @@ impl Bpf {
     /// # Errors
     /// Fails if the process has too many open files.
     pub fn tracker(&self) -> Result<Tracker> {
-        let sweep = self
-            .maps
-            .conntrack_sweep
-            .fd()
-            .as_fd()
-            .try_clone_to_owned()?;
         Ok(Tracker {
             maps: self.maps.conntrack.try_clone()?,
-            sweep: Map::Queue(MapData::from_fd(sweep)?).try_into()?,
+            sweep: reopen_queue(&self.maps.conntrack_sweep)?,
             room: self.conntrack_capacity / QUOTA_DIVISOR,
         })
     }
@@ -113,30 +109,37 @@ impl Bpf {
 
 impl Tracker {
     /// Records a TCP connection of the container behind `port`, on the network `vni`. `opened` is the
-    /// direction of its first packet. One that isn't `lasting` is soon forgotten if it is idle.
+    /// direction of its first packet. One that is opening, or closed by both sides, soon expires.
     ///
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn add_connection(
         &mut self,
         (vni, port): (u32, u32),
-        (local, peer): (SocketAddr, SocketAddr),
+        socket: &Socket,
         opened: Direction,
-        lasting: bool,
     ) -> Result<()> {
-        let (client, server) = match opened {
-            Direction::Ingress => (peer, local),
-            Direction::Egress => (local, peer),
+        let (client, server, sent, received) = match opened {
+            Direction::Ingress => (socket.peer, socket.local, Reply, Original),
+            Direction::Egress => (socket.local, socket.peer, Original, Reply),
         };
+        let finished = socket.has_only_sent_fin().then_some(sent);
+        let finished = finished.or(socket.has_only_received_fin().then_some(received));
+        let lasting = socket.is_established() || finished.is_some();
         let (kind, flow) = (opened.kind(), flow(vni, PROTO_TCP, client, server));
         let certainty = Certainty::CERTAIN;
-        let (key, new) = (Key { port, kind, flow }, entry(certainty));
+        let (key, mut new) = (Key { port, kind, flow }, entry(certainty));
+        if let Some(direction) = finished {
+            new.state = new.state.half_closed(direction);
+        }
         let is_certain = |it: &Entry| {
             it.state.certainty() == Certainty::CERTAIN && !it.has_expired(&flow, new.last_seen)
         };
         if let Ok(mut known) = self.maps.established.get(&key, 0) {
-            if !is_certain(&known) {
-                (known.state, known.last_seen) = (known.state.with(certainty), new.last_seen);
+            // An earlier filter may have tracked only one direction, and so no acknowledgements.
+            if !is_certain(&known) || known.state.is_unacknowledged() {
+                known.state = known.state.acknowledged().with(certainty);
+                known.last_seen = new.last_seen;
                 // This fails if the connection has been closed meanwhile.
                 let _ = self.maps.established.insert(key, known, EXIST);
             }
@@ -227,6 +230,17 @@ impl Tracker {
     }
 }
 
+/// Opens a queue of tickets for another thread.
+pub(super) fn reopen_queue(queue: &MapData) -> Result<Queue<MapData, Ticket>> {
+    let queue = MapData::from_fd(queue.fd().as_fd().try_clone_to_owned()?)?;
+    Ok(Map::Queue(queue).try_into()?)
+}
+
+/// The clock of conntrack entries, in seconds.
+pub(super) fn now() -> u32 {
+    clock_gettime(ClockId::Monotonic).tv_sec as u32
+}
+
 fn flow(vni: u32, protocol: u8, client: SocketAddr, server: SocketAddr) -> FlowKey {
     FlowKey {
         vni,
@@ -247,7 +261,7 @@ fn port_key(ifindex: u32) -> Key {
 fn entry(certainty: Certainty) -> Entry {
     Entry {
         state: State::ESTABLISHED.with(certainty),
-        last_seen: (clock_gettime(ClockId::Monotonic).tv_sec as u32).wrapping_sub(2),
+        last_seen: now().wrapping_sub(2),
         serial: Entry::UNCOUNTED,
         ..Entry::default()
     }

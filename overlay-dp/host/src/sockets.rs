@@ -9,10 +9,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 const ESTABLISHED: u8 = 1;
 /// `TCP_SYN_SENT`
 const SYN_SENT: u8 = 2;
+/// `TCP_FIN_WAIT1` and `TCP_FIN_WAIT2`
+const FIN_WAIT: [u8; 2] = [4, 5];
 /// `TCP_TIME_WAIT`
 const TIME_WAIT: u8 = 6;
 /// `TCP_CLOSE`, which is also the state of UDP sockets without a peer.
 const CLOSE: u8 = 7;
+/// `TCP_CLOSE_WAIT`
+const CLOSE_WAIT: u8 = 8;
 /// `TCP_LISTEN`
 const LISTEN: u8 = 10;
 
@@ -32,6 +36,16 @@ impl Socket {
     pub fn is_established(&self) -> bool {
         self.state == ESTABLISHED
     }
+
+    /// Whether it has stopped sending, and may still receive.
+    pub fn has_only_sent_fin(&self) -> bool {
+        FIN_WAIT.contains(&self.state)
+    }
+
+    /// Whether its peer has stopped sending, and it may still send.
+    pub fn has_only_received_fin(&self) -> bool {
+        self.state == CLOSE_WAIT
+    }
 }
 
 /// All UDP sockets that have a port.
@@ -43,6 +57,15 @@ pub fn udp() -> impl Iterator<Item = Socket> {
 pub fn tcp_connections() -> impl Iterator<Item = Socket> {
     let all = ["tcp", "tcp6"].into_iter().flat_map(read);
     all.filter(|it| ![SYN_SENT, TIME_WAIT, CLOSE, LISTEN].contains(&it.state))
+}
+
+/// How many TCP connections the namespace has opened and accepted since it was created.
+pub fn tcp_opens() -> Option<u64> {
+    let snmp = fs::read_to_string("/proc/thread-self/net/snmp").ok()?;
+    let mut lines = snmp.lines().filter(|line| line.starts_with("Tcp:"));
+    let counters = lines.next()?.split(' ').zip(lines.next()?.split(' '));
+    let opens = counters.filter(|(name, _)| ["ActiveOpens", "PassiveOpens"].contains(name));
+    opens.map(|(_, value)| value.parse::<u64>().ok()).sum()
 }
 
 /// The addresses at which TCP sockets listen.

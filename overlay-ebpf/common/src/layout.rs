@@ -85,6 +85,8 @@ pub mod names {
     pub const CT_TRANSIENT: &str = "OVL_CT_TRANSIENT";
     /// `Queue`: the keys of [`CT_TCP`], in the order in which they are checked for expiry.
     pub const CT_SWEEP: &str = "OVL_CT_SWEEP";
+    /// `Queue<Ticket>`, written by the agent and not pinned: connections whose sockets are gone.
+    pub const CT_ORPHANS: &str = "OVL_CT_ORPHANS";
     /// `Array<u64>` with one entry: the number of connections in [`CT_TCP`].
     pub const CT_COUNT: &str = "OVL_CT_COUNT";
     /// `LruHashMap<u32 ifindex, [i64; 3]>`: the same number for each quota of a port.

@@ -5,6 +5,9 @@
 //! program and its maps alive for days. So each connection has a ticket in a queue. Tracked traffic
 //! takes tickets from the front, removes connections that have expired or lost their port, and puts
 //! the tickets of the others back.
+//!
+//! When room runs out, the agent lists the connections that have lost their sockets in a second
+//! queue. It can't remove them itself, because it can't change the counters atomically.
 
 use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST};
 use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_map_pop_elem};
@@ -35,6 +38,8 @@ static OVL_CT_TCP: HashMap<Key, Entry> =
 #[map]
 static OVL_CT_SWEEP: Queue<Ticket> = Queue::pinned(sizes::sweep_queue(CONNECTIONS), 0);
 #[map]
+static OVL_CT_ORPHANS: Queue<Ticket> = Queue::with_max_entries(CONNECTIONS / QUOTA_DIVISOR, 0);
+#[map]
 static OVL_CT_COUNT: Array<i64> = Array::pinned(1, 0);
 /// There is room for more ports than can exist, so those that are gone make way for new ones.
 #[map]
@@ -56,7 +61,11 @@ pub fn admit(key: &Key) -> Result<(), DropReason> {
     if room(key).is_ok() {
         return Ok(());
     }
-    sweep(SWEEP_WHEN_FULL);
+    for _ in 0..SWEEP_WHEN_FULL {
+        if !ovl_ct_reclaim_one() {
+            break;
+        }
+    }
     room(key)
 }
 
@@ -153,27 +162,54 @@ fn sweep(tickets: u32) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn ovl_ct_sweep_one() -> bool {
-    let Some(ticket) = ticket() else {
+    sweep_one()
+}
+
+#[inline(always)]
+fn sweep_one() -> bool {
+    let Some(ticket) = pop(&OVL_CT_SWEEP) else {
         return false;
     };
-    // `Queue::pop` would put the ticket on the stack.
-    let queue = (&raw const OVL_CT_SWEEP).cast_mut().cast();
-    // SAFETY: a `Queue` is its map's definition, and the destination is one of its values.
-    if unsafe { bpf_map_pop_elem(queue, (&raw mut *ticket).cast()) } as i32 != 0 {
-        return false;
-    }
-    let key = &ticket.key;
-    // SAFETY: if the element is reused meanwhile, this key's connection is gone already.
-    if let Some(entry) = (unsafe { get(key) }).map(aligned)
-        && entry.serial == ticket.serial
-    {
-        if entry.has_expired(&key.flow, Maps.now()) || !has_port(key.port) {
+    if let Some(entry) = entry_of(ticket) {
+        if entry.has_expired(&ticket.key.flow, Maps.now()) || !has_port(ticket.key.port) {
             ovl_ct_release();
         } else {
-            let _ = OVL_CT_SWEEP.push(&*ticket, 0);
+            let _ = OVL_CT_SWEEP.push(ticket, 0);
         }
     }
     true
+}
+
+/// Removes one connection that the agent has listed, or else checks one ticket. Returns false if there
+/// is neither. With two calls in the caller's loop, Linux 6.1's verifier rejects that loop's layout.
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_ct_reclaim_one() -> bool {
+    let Some(ticket) = pop(&OVL_CT_ORPHANS) else {
+        return sweep_one();
+    };
+    if entry_of(ticket).is_some() {
+        ovl_ct_release();
+    }
+    true
+}
+
+/// Makes the front of a queue this CPU's [`ticket`]. `Queue::pop` would put it on the stack.
+#[inline(always)]
+fn pop(queue: &Queue<Ticket>) -> Option<&'static Ticket> {
+    let (queue, ticket) = ((&raw const *queue).cast_mut().cast(), ticket()?);
+    // SAFETY: a `Queue` is its map's definition, and the destination is one of its values.
+    let status = unsafe { bpf_map_pop_elem(queue, (&raw mut *ticket).cast()) } as i32;
+    (status == 0).then_some(ticket)
+}
+
+/// The entry of a ticket's connection, unless that has ended.
+#[inline(always)]
+fn entry_of(ticket: &Ticket) -> Option<&'static Entry> {
+    // SAFETY: if the element is reused meanwhile, this key's connection is gone already.
+    let entry = unsafe { get(&ticket.key) }.map(aligned);
+    entry.filter(|entry| entry.serial == ticket.serial)
 }
 
 #[inline(always)]

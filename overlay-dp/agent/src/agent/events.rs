@@ -67,7 +67,9 @@ impl Agent {
             .await;
         parts.egress.retry().await;
         parts.remote.retry();
-        let running = parts.datapath.on_tick(parts.underlay.uplink());
+        let running = parts
+            .datapath
+            .on_tick(parts.underlay.uplink(), parts.ports.state());
         let running = running.and(parts.encryption.on_tick());
         if let Err(error) = running.and(parts.dns.check_running()) {
             self.fail(error);

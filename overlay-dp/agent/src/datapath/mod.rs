@@ -3,6 +3,7 @@
 
 mod dns_queue;
 mod proof;
+mod reclaim;
 mod setup;
 mod slow;
 mod tables;
@@ -49,7 +50,7 @@ pub use verify::{Damage, HookCheck, Inspector, MISSING};
 pub use view::View;
 pub use watchdog::{TestResult, UplinkControl, start_trial, watch_xdp};
 
-use crate::local::ContainerPort;
+use crate::local::{ContainerPort, LocalState};
 use crate::options::Options;
 
 /// The ends of the punt link and of the crypt link.
@@ -79,6 +80,7 @@ pub struct Datapath {
     /// The result of the last successful trial of XDP, and the directory where it is saved.
     proof: (Option<Proof>, PathBuf),
     takeover: Takeover,
+    reclaimer: reclaim::Reclaimer,
 }
 
 impl Datapath {
@@ -113,6 +115,7 @@ impl Datapath {
             hooked: None,
             proof: (prepared.proof, options.instance.state_dir()),
             takeover: Takeover::new(inherited),
+            reclaimer: reclaim::Reclaimer::default(),
         })
     }
 
@@ -340,9 +343,12 @@ impl Datapath {
     ///
     /// # Errors
     /// Returns an error if the slow path has stopped.
-    pub fn on_tick(&mut self, uplink: &Uplink) -> Result<()> {
+    pub fn on_tick(&mut self, uplink: &Uplink, local: &LocalState) -> Result<()> {
         ensure!(self.slow.is_running(), "the slow path stopped unexpectedly");
         self.bpf.retry();
+        if let Err(error) = self.reclaimer.poll(&self.bpf, local) {
+            tracing::warn!("can't look for dead connections: {error:#}");
+        }
         // Turning off forwarding for the whole host resets this.
         underlay::allow_route_lookups();
         self.end_abandoned_trial(uplink);

@@ -121,8 +121,7 @@ fn track_tcp(port: &ContainerPort, restricted: &Restricted, tracker: &mut Tracke
     let place = (port.endpoint.vni.get(), port.ifindex());
     for (socket, opened) in open_netns(&port.netns)?.run(tcp_origins)? {
         if restricted.filter.sets(opened.reversed()).restrict() {
-            let ends = (socket.local, socket.peer);
-            tracker.add_connection(place, ends, opened, socket.is_established())?;
+            tracker.add_connection(place, &socket, opened)?;
         }
     }
     Ok(())

@@ -13,6 +13,8 @@ pub mod timeout {
     pub const ESTABLISHED: u32 = 121 * 3600;
     /// A TCP connection that one side has closed. The other side may never send its FIN.
     pub const HALF_CLOSED: u32 = 3600;
+    /// A TCP connection on which data is repeated without a response, as in Linux.
+    pub const UNACKNOWLEDGED: u32 = 300;
     /// An answered flow of another protocol.
     pub const ANSWERED: u32 = 600;
     /// An unanswered flow, or a closed connection.
@@ -263,6 +265,7 @@ impl Entry {
         let limit = match (self.state.is_established(), flow.is_tcp()) {
             (false, _) => timeout::TRANSIENT,
             (true, false) => timeout::ANSWERED,
+            (true, true) if self.state.is_unacknowledged() => timeout::UNACKNOWLEDGED,
             (true, true) if self.state.0 & State::FIN != 0 => timeout::HALF_CLOSED,
             (true, true) => timeout::ESTABLISHED,
         };
@@ -320,6 +323,10 @@ impl State {
     /// A SYN was seen, and no RST or FIN since.
     const SYN: u16 = 0b1_0000;
     const CERTAINTY: u16 = 0b110_0000;
+    /// For each direction: it has sent data, and the other one nothing since.
+    const WAITING: u16 = State::ACTIVE << 7;
+    /// The waiting direction has sent data again, in a later second.
+    const REPEATED: u16 = 1 << 9;
 
     /// How sure the flow's direction is. Release 0.3.0 only records that it has seen the SYN.
     #[inline(always)]
@@ -351,6 +358,35 @@ impl State {
         } else {
             self.0 | State::SYN
         })
+    }
+
+    /// Records a packet for [`State::is_unacknowledged`]. `counts` says that it has TCP data, and is
+    /// the first one in its second, which keeps busy connections from writing their entries all the time.
+    #[inline(always)]
+    pub const fn after_data(self, direction: Direction, counts: bool) -> State {
+        let own = (direction as u16) << State::WAITING.trailing_zeros() & State::WAITING;
+        // One of the shifts moves either direction's bit to `REPEATED`, and spares the verifier a branch.
+        let waited = self.0 & own;
+        let bits = own | (waited << 1 | waited << 2) & State::REPEATED;
+        State(self.acknowledged().0 | self.0 & bits | if counts { bits } else { 0 })
+    }
+
+    /// Whether one side has sent data in two different seconds, and the other nothing since the
+    /// first. A single segment proves nothing, because it may have crossed its acknowledgement.
+    #[inline(always)]
+    pub const fn is_unacknowledged(self) -> bool {
+        self.0 & State::REPEATED != 0
+    }
+
+    /// The same state without unacknowledged data.
+    #[inline(always)]
+    pub const fn acknowledged(self) -> State {
+        State(self.0 & !(State::WAITING | State::REPEATED))
+    }
+
+    /// The same state after a FIN in this direction has been acknowledged.
+    pub const fn half_closed(self, direction: Direction) -> State {
+        State(self.0 | direction as u16 & State::FIN)
     }
 
     /// Whether a TCP connection is being opened or in use: it is neither reset, nor closed by both

@@ -177,7 +177,9 @@ impl Scratch {
             return;
         }
         let (state, now) = (self.entry.state.after(&self.packet, direction), table.now());
-        if state != self.entry.state || now != self.entry.last_seen {
+        let is_later = now != self.entry.last_seen;
+        let state = state.after_data(direction, is_later && self.packet.has_tcp_data());
+        if state != self.entry.state || is_later {
             self.entry.state = state;
             self.entry.last_seen = now;
             table.store(self);

@@ -67,6 +67,8 @@ pub struct Headers {
     /// The start of the transport header: up to TCP's flags, SCTP's first chunk type, the ports, or
     /// ICMP's type.
     pub(super) transport: [u8; 16],
+    /// The offset of the packet's end in the frame, according to its IP header.
+    end: u32,
     /// The identification of a fragment.
     id: u32,
     /// Not 0 if more fragments follow.
@@ -176,6 +178,13 @@ impl Headers {
     #[inline(always)]
     pub const fn may_begin_flow(&self) -> bool {
         self.is_syn() || (self.has_header() && self.flow.protocol == PROTO_UDP as u32)
+    }
+
+    /// Whether it is a TCP segment with data. A GSO packet above 64 KiB has the length 0.
+    #[inline(always)]
+    pub const fn has_tcp_data(&self) -> bool {
+        let header_len = (self.transport[12] >> 4) as u32 * 4;
+        self.flow.is_tcp() && self.end != self.transport_at + header_len
     }
 
     /// Whether it opens an SCTP association.
@@ -295,6 +304,7 @@ impl Headers {
         self.version = 4;
         self.flow.src = map_v4(word(h, 12).to_ne_bytes());
         self.flow.dst = map_v4(word(h, 16).to_ne_bytes());
+        self.end = at as u32 + u32::from(be16(h[2], h[3]));
         self.id = be16(h[4], h[5]).into();
         self.more = (fragment & 0x2000).into();
         self.transport_at = (at + IPV4_LEN) as u32;
@@ -314,6 +324,7 @@ impl Headers {
         }
         self.version = 6;
         self.transport_at = (at + IPV6_LEN) as u32;
+        self.end = self.transport_at + u32::from(be16(self.buffer[4], self.buffer[5]));
         let (mut next, mut offset) = (self.buffer[6], 0);
         if next == FRAGMENT {
             if !frame.read_into(at + IPV6_LEN, &mut self.buffer[..SHORT_HEADER]) {
