@@ -395,6 +395,10 @@ fn carry_out<P: Aside, const PORT: bool>(
             answer_from(packet, answer, ifindex)?;
             packet.store(0, mac)?;
             capture::goes(packet, Place::Delivered, ifindex);
+            if packet.is_unfiltered() {
+                // See `MARK_UNFILTERED`.
+                packet.store(0, &[0xff; 6])?;
+            }
             done(packet.redirect(ifindex), Stat::Routed)
         }
         // `port` has already replaced this verdict with another one.

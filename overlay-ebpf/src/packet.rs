@@ -67,6 +67,12 @@ pub trait Packet: Frame {
     #[inline(always)]
     fn mark_unfiltered(&mut self) {}
 
+    /// Whether the frame has that mark.
+    #[inline(always)]
+    fn is_unfiltered(&self) -> bool {
+        false
+    }
+
     /// Sends the frame out of an interface.
     fn redirect(&self, ifindex: u32) -> Result<i32, DropReason>;
 
@@ -587,14 +593,15 @@ impl Frame for Skb {
 
     #[inline(always)]
     fn is_admitted(&self) -> bool {
-        // IPVS forwards without the routing rule that drops unfiltered packets.
-        context_word!(self.ctx, __sk_buff, mark) & (MARK_ADMITTED | MARK_UNFILTERED)
-            == MARK_ADMITTED
+        matches!(
+            context_word!(self.ctx, __sk_buff, mark),
+            MARK_ADMITTED | MARK_FROM_HOST
+        )
     }
 
     #[inline(always)]
     fn is_from_host(&self) -> bool {
-        context_word!(self.ctx, __sk_buff, mark) & MARK_FROM_HOST != 0
+        context_word!(self.ctx, __sk_buff, mark) == MARK_FROM_HOST
     }
 
     #[inline(always)]
@@ -675,7 +682,12 @@ impl Packet for Skb {
     #[inline(always)]
     fn mark_unfiltered(&mut self) {
         // SAFETY: the context is valid while the program runs, and tcx programs may write this field.
-        unsafe { (*self.ctx).mark |= MARK_UNFILTERED };
+        unsafe { (*self.ctx).mark = MARK_UNFILTERED };
+    }
+
+    #[inline(always)]
+    fn is_unfiltered(&self) -> bool {
+        context_word!(self.ctx, __sk_buff, mark) == MARK_UNFILTERED
     }
 
     #[inline(always)]

@@ -31,6 +31,7 @@ fn the_host_does_not_become_a_router() {
         is_closed(outside, &DB)?;
 
         new_interfaces_accept_advertisements(host)?;
+        foreign_marks(lab, &site)?;
         policy_routing(lab, &site)?;
 
         let both = |value| {
@@ -76,6 +77,22 @@ fn new_interfaces_accept_advertisements(host: &Ns) -> Result<()> {
     Ok(())
 }
 
+/// NetBird and Mullvad set the whole mark, and expect it unchanged later.
+fn foreign_marks(lab: &Lab, site: &Site<'_>) -> Result<()> {
+    for mark in ["0x1bd20", "0x6d6f6c65"] {
+        let table = format!(
+            "table inet vpn {{
+                chain early {{ type filter hook prerouting priority mangle; meta mark set {mark}; }}
+                chain late {{ type filter hook postrouting priority 200; iif != 0 meta mark != {mark} drop; }}
+            }}"
+        );
+        site.nft(lab, &table)?;
+        site.works(&format!("with the mark {mark}"))?;
+        site.nft(lab, "delete table inet vpn")?;
+    }
+    Ok(())
+}
+
 /// Rules as VPNs make them, which send everything elsewhere before the main table is asked.
 fn policy_routing(lab: &Lab, site: &Site<'_>) -> Result<()> {
     let host = &site.host.ns;
@@ -95,6 +112,31 @@ fn policy_routing(lab: &Lab, site: &Site<'_>) -> Result<()> {
             }
         }
     }
+    wait_until("our rules are gone with the VPN's", SOON, || {
+        host.run("ip rule").is_ok_and(|it| it.lines().count() == 3)
+    })?;
+    // wg-quick's rule goes where it would without us, and so behind Tailscale's.
+    host.run("ip rule add not fwmark 51820 lookup 51820")?;
+    let rules = host.run("ip rule")?;
+    ensure!(rules.contains("32765:\tnot"), "{rules}");
+    // With VRFs, the rule for the local table comes late.
+    let both = |command: &str| {
+        ["-4", "-6"]
+            .iter()
+            .try_for_each(|it| host.run(&format!("ip {it} rule {command}")).map(drop))
+    };
+    both("add priority 32000 lookup local")?;
+    both("del priority 0")?;
+    site.works("with a late rule for the local table")?;
+    both("add priority 100 lookup 53")?;
+    wait_until("our rules have moved", SOON, || {
+        host.run("ip rule").is_ok_and(|it| it.contains("\n99:"))
+    })?;
+    site.works("with a VPN's rule before that one")?;
+    both("add priority 0 lookup local")?;
+    both("del priority 100")?;
+    both("del priority 32000")?;
+    host.run("ip rule del lookup 51820")?;
     // A rule for the network itself is the operator's decision.
     host.run("ip rule add priority 1 to 10.0.0.0/24 lookup 52")?;
     lab.host(1).overlay_any("verify").and_then(|found| {

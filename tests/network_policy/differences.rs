@@ -56,9 +56,18 @@ pub fn a_flushed_firewall_lets_nothing_out(
     ensure!(arrives(&allowed) && !arrives(&denied), "without an agent");
     host.ns.run("nft flush ruleset")?;
     ensure!(!arrives(&denied), "without the table");
+    // As a VPN does, for all packets. Those of the pod must neither escape nor get lost.
+    let foreign = "add table inet vpn; \
+                   add chain inet vpn c { type filter hook prerouting priority mangle; }; \
+                   add rule inet vpn c meta mark set 0x1bd20";
+    ensure!(host.ns.cmd("nft", [foreign]).status()?.success());
+    host.ns
+        .run("nft add rule inet vpn c udp dport != 4242 meta mark set 1")?;
+    ensure!(!arrives(&denied), "with another program's mark");
     agents.insert(0, lab.start_agent(1, ATTACH)?);
     wait_until("the table is back", SOON, || arrives(&allowed))?;
     ensure!(!arrives(&denied));
+    host.ns.run("nft delete table inet vpn")?;
     policies.delete("spy")?;
     wait_until("all ports are open", SOON, || arrives(&denied))
 }

@@ -31,6 +31,10 @@ fn the_host_only_forwards_marked_packets_into_a_network() {
         (A, Some(0)),
         (NOBODY, Some(0)),
         (NOBODY, unfiltered),
+        // The marks of NetBird and Mullvad.
+        (NOBODY, Some(0x1_bd20)),
+        (NOBODY, Some(0x6d6f_6c65)),
+        (NOBODY, Some(0x1000)),
         (NOBODY, None),
     ] {
         let v6 = ipv6(ip6(src), ip6(R), 0, UDP, 64, &datagram);

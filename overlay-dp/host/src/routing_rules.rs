@@ -1,4 +1,9 @@
-//! Our routing rules.
+//! Keeps other programs' routing rules, such as a VPN's `lookup 52`, from capturing packets for
+//! containers.
+//!
+//! A rule that is added without a priority goes in front of all existing ones. So a rule of ours at a
+//! fixed priority would reorder those of others. It only exists right before one that makes it
+//! necessary.
 
 use std::collections::BTreeSet;
 
@@ -14,67 +19,39 @@ use crate::{Error, Netlink, Result};
 
 /// Identifies our rules. The number is not assigned in iproute2's `rt_protos`.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(179);
-/// Our rules' priority, unless another rule that may capture their packets comes earlier.
-const PRIORITY: u32 = 4789;
+/// The priority of the kernel's rule for the main table.
+const MAIN_PRIORITY: u32 = 32766;
 const RT_TABLE_LOCAL: u8 = 255;
 
-/// One of our routing rules.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RoutingRule {
-    /// Sends packets for an overlay subnet to the main table, which has the route to it. Without
-    /// this, a rule such as a VPN's `lookup 52` would capture replies to containers.
-    Subnet(IpNetwork),
-    /// Drops packets that come in on an interface with a bit of their mark set.
-    Marked {
-        /// The interface.
-        ifname: String,
-        /// The bit.
-        mark: u32,
-        /// The address family.
-        ipv6: bool,
-    },
-}
-
-impl RoutingRule {
-    fn is_ipv6(&self) -> bool {
-        match self {
-            RoutingRule::Subnet(subnet) => subnet.is_ipv6(),
-            RoutingRule::Marked { ipv6, .. } => *ipv6,
-        }
-    }
-
-    /// Its priority, if that of the rules for subnets is `of_subnets`.
-    fn priority(&self, of_subnets: u32) -> u32 {
-        match self {
-            RoutingRule::Subnet(_) => of_subnets,
-            RoutingRule::Marked { .. } => of_subnets.saturating_sub(1),
-        }
-    }
+/// One of our routing rules: `to SUBNET lookup TABLE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RoutingRule {
+    priority: u32,
+    subnet: IpNetwork,
+    table: u8,
 }
 
 impl Netlink {
-    /// Makes the host have exactly these rules of ours. Returns those that were added.
+    /// Makes the host have exactly the rules of ours that these subnets need. Returns those that were
+    /// added.
     ///
     /// # Errors
     /// Fails if the kernel refuses.
-    pub async fn set_routing_rules(&self, all: &BTreeSet<RoutingRule>) -> Result<Vec<RoutingRule>> {
+    pub async fn set_routing_rules(
+        &self,
+        subnets: &BTreeSet<IpNetwork>,
+    ) -> Result<Vec<RoutingRule>> {
         let mut added = Vec::new();
         for ipv6 in [false, true] {
-            let rules = self.rules(ipv6).await?;
-            let priority = priority_among(&rules);
-            let mut missing = all.clone();
-            missing.retain(|rule| rule.is_ipv6() == ipv6);
-            let mut surplus = rules;
-            surplus.retain(|rule| {
-                let mut keeps = |it: RoutingRule| {
-                    priority_of(rule) <= it.priority(priority) && missing.remove(&it)
-                };
-                is_ours(rule) && !decode(rule).is_some_and(&mut keeps)
-            });
+            let rules = self.rules(ipv6).await?.into_iter();
+            let (mut surplus, others): (Vec<_>, Vec<_>) = rules.partition(is_ours);
+            let subnets = subnets.iter().filter(|it| it.is_ipv6() == ipv6);
+            let mut missing: BTreeSet<_> = subnets.flat_map(|it| rules_for(*it, &others)).collect();
+            surplus.retain(|rule| !decode(rule).is_some_and(|it| missing.remove(&it)));
             // A rule that moves is added before it is deleted.
             for rule in missing {
                 let mut request = self.handle.rule().add();
-                *request.message_mut() = encode(&rule, rule.priority(priority));
+                *request.message_mut() = encode(rule);
                 let done = request.execute().await;
                 done.map_err(|e| Error::netlink("add a routing rule", e))?;
                 added.push(rule);
@@ -106,19 +83,43 @@ impl Netlink {
     }
 }
 
-/// The priority that puts our rules before all that may capture their packets. Rules for certain
-/// destinations are deliberate, and a VRF's rule does not concern our interfaces.
-fn priority_among(rules: &[RuleMessage]) -> u32 {
+/// The rules that a subnet needs in front of the first of the `others` that may capture its packets.
+/// Rules for the subnet itself are deliberate, and a VRF's rule does not concern our interfaces.
+fn rules_for(subnet: IpNetwork, others: &[RuleMessage]) -> Vec<RoutingRule> {
     let captures = |rule: &&RuleMessage| {
-        let is_vrf = |attribute: &RuleAttribute| matches!(attribute, RuleAttribute::L3MDev(true));
-        rule.header.dst_len == 0
+        let is_wider = |to: IpNetwork| to.prefix() < subnet.prefix() && to.contains(subnet.ip());
+        destination(rule).is_none_or(is_wider)
             && rule.header.action == RuleAction::ToTable
             && ![RouteHeader::RT_TABLE_MAIN, RT_TABLE_LOCAL].contains(&rule.header.table)
-            && !rule.attributes.iter().any(is_vrf)
+            && !rule.attributes.contains(&RuleAttribute::L3MDev(true))
     };
-    let before = rules.iter().filter(captures);
-    let before = before.map(|rule| priority_of(rule).saturating_sub(1));
-    before.fold(PRIORITY, u32::min)
+    let first = others.iter().filter(captures).map(priority_of).min();
+    let Some(first) = first.filter(|it| *it <= MAIN_PRIORITY) else {
+        return Vec::new();
+    };
+    let rule = |ahead, table| RoutingRule {
+        priority: first.saturating_sub(ahead),
+        subnet,
+        table,
+    };
+    let mut rules = vec![rule(1, RouteHeader::RT_TABLE_MAIN)];
+    // Hosts with VRFs move the rule for the local table back. The host's own address in the subnet
+    // is only there.
+    let is_late_local =
+        |it: &RuleMessage| it.header.table == RT_TABLE_LOCAL && priority_of(it) >= first.max(1);
+    if others.iter().any(is_late_local) {
+        rules.push(rule(2, RT_TABLE_LOCAL));
+    }
+    rules
+}
+
+fn destination(rule: &RuleMessage) -> Option<IpNetwork> {
+    rule.attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RuleAttribute::Destination(ip) => IpNetwork::new(*ip, rule.header.dst_len).ok(),
+            _ => None,
+        })
 }
 
 fn priority_of(rule: &RuleMessage) -> u32 {
@@ -137,51 +138,26 @@ fn is_ours(rule: &RuleMessage) -> bool {
 }
 
 fn decode(rule: &RuleMessage) -> Option<RoutingRule> {
-    let (mut ifname, mut mark) = (None, None);
-    for attribute in &rule.attributes {
-        match attribute {
-            RuleAttribute::Destination(ip) => {
-                let subnet = IpNetwork::new(*ip, rule.header.dst_len);
-                return subnet.ok().map(RoutingRule::Subnet);
-            }
-            RuleAttribute::Iifname(name) => ifname = Some(name.clone()),
-            RuleAttribute::FwMark(bits) => mark = Some(*bits),
-            _ => {}
-        }
-    }
-    Some(RoutingRule::Marked {
-        ifname: ifname?,
-        mark: mark?,
-        ipv6: rule.header.family == AddressFamily::Inet6,
+    Some(RoutingRule {
+        priority: priority_of(rule),
+        subnet: destination(rule)?,
+        table: rule.header.table,
     })
 }
 
-fn encode(wanted: &RoutingRule, priority: u32) -> RuleMessage {
+fn encode(wanted: RoutingRule) -> RuleMessage {
     let mut rule = RuleMessage::default();
-    rule.header.family = match wanted.is_ipv6() {
+    rule.header.family = match wanted.subnet.is_ipv6() {
         false => AddressFamily::Inet,
         true => AddressFamily::Inet6,
     };
+    rule.header.dst_len = wanted.subnet.prefix();
+    rule.header.table = wanted.table;
+    rule.header.action = RuleAction::ToTable;
     rule.attributes = vec![
-        RuleAttribute::Priority(priority),
+        RuleAttribute::Priority(wanted.priority),
         RuleAttribute::Protocol(PROTOCOL),
+        RuleAttribute::Destination(wanted.subnet.ip()),
     ];
-    match wanted {
-        RoutingRule::Subnet(subnet) => {
-            rule.header.dst_len = subnet.prefix();
-            rule.header.table = RouteHeader::RT_TABLE_MAIN;
-            rule.header.action = RuleAction::ToTable;
-            rule.attributes
-                .push(RuleAttribute::Destination(subnet.ip()));
-        }
-        RoutingRule::Marked { ifname, mark, .. } => {
-            rule.header.action = RuleAction::Blackhole;
-            rule.attributes.extend([
-                RuleAttribute::Iifname(ifname.clone()),
-                RuleAttribute::FwMark(*mark),
-                RuleAttribute::FwMask(*mark),
-            ]);
-        }
-    }
     rule
 }

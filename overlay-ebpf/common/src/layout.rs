@@ -151,15 +151,18 @@ pub struct Config {
 }
 pod!(Config, 28);
 
-/// The bit of the packet mark with which our nftables table admits a packet into a network. So
-/// networks stay closed while that table is gone.
-pub const MARK_ADMITTED: u32 = 0x1000;
-/// The bit on packets that leave a network before their pod's egress rules have been applied. Until
-/// that table, which applies these, has cleared it, the host doesn't route them, and no network
-/// admits them.
-pub const MARK_UNFILTERED: u32 = 0x400;
-/// The bit with which that table marks what the host itself sends into a network.
-pub const MARK_FROM_HOST: u32 = 0x800;
+// Other programs set and compare the whole packet mark. So ours are whole values too, and only exist
+// between a router's program and the nearest chain of our nftables table. Their lower halves are the
+// bits of release 0.3.0, whose programs and table meet ours during an upgrade.
+
+/// The mark with which the table admits a packet into a network. So networks stay closed while the
+/// table is gone.
+pub const MARK_ADMITTED: u32 = 0x4f56_1000;
+/// The mark of packets that leave a network before their pod's egress rules have been applied. They
+/// also get the broadcast MAC, so that the host forwards none of them unless the table undoes that.
+pub const MARK_UNFILTERED: u32 = 0x4f56_0400;
+/// Replaces [`MARK_ADMITTED`] on what the host itself sends into a network.
+pub const MARK_FROM_HOST: u32 = 0x4f56_1800;
 
 /// A port's flag: the host itself is behind it, so frames from it may have any source IP, if they
 /// have [`MARK_ADMITTED`].

@@ -43,6 +43,8 @@ pub enum Field {
     ReversePathName,
     /// `ip saddr` or `ip6 saddr`
     Source(Family),
+    /// `ct original ip saddr`: the client's address before any NAT.
+    OriginalSource(Family),
     /// `ip daddr` or `ip6 daddr`
     Destination(Family),
     /// `th sport`
@@ -62,6 +64,7 @@ impl Field {
             }
             Field::Source(Family::Ipv4) | Field::Destination(Family::Ipv4) => (4, 7),
             Field::Source(Family::Ipv6) | Field::Destination(Family::Ipv6) => (16, 8),
+            Field::OriginalSource(family) => Field::Source(family).layout(),
             Field::SourcePort | Field::DestinationPort => (2, 13),
         }
     }

@@ -19,6 +19,8 @@ pub(super) const NF_ACCEPT: u32 = 1;
 pub(super) const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
 pub(super) const CT_STATUS: u32 = 2;
+const CT_SRC_IP: u32 = 19;
+const CT_SRC_IP6: u32 = 21;
 const NFTA_FIB_F_SADDR: u32 = 1;
 const NFTA_FIB_F_DADDR: u32 = 2;
 const NFTA_COUNTER_PACKETS: u16 = 2;
@@ -138,17 +140,29 @@ impl Rule {
 
     /// `meta nftrace set 1`. While such a rule exists, all chains of the host are slower.
     pub fn trace(self) -> Rule {
-        let store = vec![
-            Meta::Key(MetaKey::NftraceBit),
-            Meta::SourceRegister(Register::Reg1),
-        ];
-        self.constant(Register::Reg1, Value(vec![1]))
-            .push(Expressions::Meta(store))
+        self.set_meta(MetaKey::NftraceBit, &[1])
     }
 
-    /// `meta mark & BITS != 0`
-    pub fn is_marked(self, bits: u32) -> Rule {
-        self.meta(MetaKey::Mark, Register::Reg1).has_any(bits)
+    /// `meta mark MARK`
+    pub fn has_mark(self, mark: u32) -> Rule {
+        self.meta(MetaKey::Mark, Register::Reg1)
+            .compare(Operator::Equal, mark.to_ne_bytes().to_vec())
+    }
+
+    /// `meta mark set MARK`
+    pub fn set_mark(self, mark: u32) -> Rule {
+        self.set_meta(MetaKey::Mark, &mark.to_ne_bytes())
+    }
+
+    /// `meta pkttype set host`
+    pub fn set_unicast(self) -> Rule {
+        self.set_meta(MetaKey::PacketType, &[libc::PACKET_HOST])
+    }
+
+    /// `iif 0`: the packet has not come in on any interface.
+    pub fn has_no_input(self) -> Rule {
+        self.meta(MetaKey::Iif, Register::Reg1)
+            .compare(Operator::Equal, vec![0; 4])
     }
 
     /// `jhash saddr . sport mod COUNT seed 0 == INDEX`
@@ -158,17 +172,6 @@ impl Rule {
             // NFTA_HASH_SREG, _DREG, _LEN, _MODULUS, _SEED
             .other("hash", &[(1, 2), (2, 1), (3, len), (4, count), (5, 0)])
             .compare(Operator::Equal, index.to_ne_bytes().to_vec())
-    }
-
-    /// Clears the bits `clear` of the packet's mark, and sets the bits `set`.
-    pub fn mark(self, clear: u32, set: u32) -> Rule {
-        let store = vec![
-            Meta::Key(MetaKey::Mark),
-            Meta::SourceRegister(Register::Reg1),
-        ];
-        self.meta(MetaKey::Mark, Register::Reg1)
-            .bitwise(&(!(clear | set)).to_ne_bytes(), &set.to_ne_bytes())
-            .push(Expressions::Meta(store))
     }
 
     /// `tcp flags syn / syn,rst tcp option maxseg size set rt mtu`
@@ -333,6 +336,20 @@ impl Rule {
             Field::Source(_) | Field::Destination(_) => {
                 self.payload(NETWORK_HEADER, field.offset(), len, to)
             }
+            Field::OriginalSource(family) => {
+                let key = match family {
+                    Family::Ipv4 => CT_SRC_IP,
+                    Family::Ipv6 => CT_SRC_IP6,
+                };
+                // NFTA_CT_DREG, _KEY, and _DIRECTION, which is a single byte
+                let mut attributes: Vec<_> = numbers(&[(1, number), (2, key)]).collect();
+                attributes.push(DefaultNla::new(3, vec![0]));
+                let expression_type = "ct".to_owned();
+                self.push(Expressions::Other {
+                    expression_type,
+                    attributes,
+                })
+            }
             Field::SourcePort | Field::DestinationPort => {
                 self.payload(TRANSPORT_HEADER, field.offset(), len, to)
             }
@@ -360,6 +377,12 @@ impl Rule {
     fn meta(self, key: MetaKey, to: Register) -> Rule {
         let load = vec![Meta::Key(key), Meta::DestinationRegister(to)];
         self.push(Expressions::Meta(load))
+    }
+
+    fn set_meta(self, key: MetaKey, value: &[u8]) -> Rule {
+        let store = vec![Meta::Key(key), Meta::SourceRegister(Register::Reg1)];
+        self.constant(Register::Reg1, Value(value.to_vec()))
+            .push(Expressions::Meta(store))
     }
 
     fn payload(self, base: u32, offset: u32, len: u32, to: Register) -> Rule {

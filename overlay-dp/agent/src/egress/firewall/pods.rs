@@ -2,8 +2,8 @@
 //!
 //! The programs can't tell where kube-proxy will send a pod's packet. So the pod's egress rules apply
 //! here to what the host forwards, after DNAT. A rule set is one chain, which leads to a chain for
-//! each of its port tables. The programs [mark](MARK_UNFILTERED) these packets, and a routing rule
-//! drops them unless this table has cleared the mark.
+//! each of its port tables. The programs [mark](MARK_UNFILTERED) these packets, and the host doesn't
+//! forward them unless this table has released them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,11 +12,13 @@ use ipnetwork::IpNetwork;
 use overlay_common::layout::{MARK_FROM_HOST, MARK_UNFILTERED};
 use overlay_core::policy::PortRange;
 use overlay_core::rules::{Ports, RuleSet};
-use overlay_netfilter::nftables::Field::{Destination, DestinationPort, Protocol, Source};
+use overlay_netfilter::nftables::Field::{
+    Destination, DestinationPort, OriginalSource, Protocol, Source,
+};
 use overlay_netfilter::nftables::{BaseChain, Family, Hook, Rule, Set, Table, Value};
 
 use super::rules::Rules;
-use super::table::{add, from_router, label, of, to_router};
+use super::table::{ADMIT, add, from_router, label, of, to_router};
 
 /// The chain that counts and drops what egress rules deny.
 pub const DENIED: &str = "pods-denied";
@@ -26,10 +28,7 @@ pub const WATCHED: &str = "pods-watched";
 /// Adds the chains and sets.
 pub fn add_to(table: &mut Table, rules: &Rules) {
     let (mut unmark, mut filter) = (Vec::new(), vec![Rule::new().is_reply().accept()]);
-    let mut origin = vec![
-        to_router().mark(MARK_FROM_HOST, 0),
-        to_router().is_from_local().mark(0, MARK_FROM_HOST),
-    ];
+    let mut origin = Vec::new();
     for family in Family::ALL {
         let name = |what: &str| format!("pods-{what}-{}", label(family));
         let (source, ends) = ([Source(family)], [Source(family), Destination(family)]);
@@ -51,10 +50,16 @@ pub fn add_to(table: &mut Table, rules: &Rules) {
             (name("egress"), Set::jumps(&source, jumps)),
         ]);
         let known = of(family, from_router()).in_set(&source, &name("filtered"));
-        unmark.push(known.mark(MARK_UNFILTERED, 0));
+        unmark.push(release(known, MARK_UNFILTERED));
         // A pod may always reach itself through a service, which makes it come from the host.
         let to_itself = of(family, Rule::new()).in_set(&ends, &name("itself"));
-        origin.push(to_itself.clone().mark(0, MARK_FROM_HOST));
+        let before_snat = [OriginalSource(family), Destination(family)];
+        let request = of(family, to_router()).is_from_client();
+        origin.push(
+            request
+                .in_set(&before_snat, &name("itself"))
+                .set_mark(MARK_FROM_HOST),
+        );
         let by_source = of(family, Rule::new()).dispatch(&source, &name("egress"));
         filter.extend([to_itself.accept(), by_source]);
     }
@@ -63,10 +68,11 @@ pub fn add_to(table: &mut Table, rules: &Rules) {
         ("pods-forwarded", Hook::Forward, 0, filter.clone()),
         // IPVS sends packets to a service's pods through this hook.
         ("pods-balanced", Hook::Output, 0, filter),
-        // Before SNAT, which gives forwarded packets an address of the host.
-        ("pods-origin", Hook::Postrouting, 0, origin),
     ] {
         add(table, name, BaseChain::filter(hook, priority), rules);
+    }
+    if let Some(admit) = table.chains.get_mut(ADMIT) {
+        admit.rules.extend(origin);
     }
     let denied = [Rule::new().count().jump(WATCHED), Rule::new().discard()];
     add(table, DENIED, None, denied);
@@ -75,6 +81,23 @@ pub fn add_to(table: &mut Table, rules: &Rules) {
     for set in rules.rule_sets.values() {
         add_rule_set(table, set);
     }
+}
+
+/// Adds a chain that releases the packets which the table of release 0.3.0 will filter. That table
+/// only clears one bit of their mark.
+pub fn add_upgrade_to(table: &mut Table) {
+    let rule = release(from_router(), MARK_UNFILTERED & !0x400);
+    add(
+        table,
+        "pods-released",
+        BaseChain::filter(Hook::Prerouting, -299),
+        [rule],
+    );
+}
+
+/// Lets the host forward the packets with this mark.
+fn release(rule: Rule, mark: u32) -> Rule {
+    rule.has_mark(mark).set_unicast().set_mark(0)
 }
 
 fn chain_of(set: u64) -> String {

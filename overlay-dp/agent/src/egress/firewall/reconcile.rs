@@ -1,11 +1,8 @@
 //! Makes the host match the rules, and compares it with them. Everything here blocks the thread.
 
-use std::collections::BTreeSet;
-
 use anyhow::{Context as _, Result, anyhow};
 use overlay_api::Instance;
-use overlay_common::layout::MARK_UNFILTERED;
-use overlay_host::{Netlink, RoutingRule};
+use overlay_host::Netlink;
 use overlay_netfilter::nftables::{Nftables, Table};
 use tokio::runtime::Handle;
 
@@ -47,19 +44,13 @@ impl Reconciler {
         let mut nftables = Nftables::open();
         let marks = Marks::load(instance)?;
         if let (Ok(nftables), true) = (&mut nftables, marks.made.table) {
-            // The table of release 0.2.0 marks nothing, and stays until the tasks of services are
-            // known. Until then, this version's programs would drop what it forwards.
+            // The table of an earlier release stays until the tasks of services are known.
             let name = table::name(instance);
-            if let Ok(Some(found)) = nftables.read(&name) {
-                let admission = table::admission();
-                if !admission
-                    .chains
-                    .keys()
-                    .all(|it| found.chains.contains_key(it))
-                {
-                    let added = nftables.update(&name, &Table::default(), &admission);
-                    added.with_context(|| format!("can't extend nftables table {name}"))?;
-                }
+            if let Ok(Some(found)) = nftables.read(&name)
+                && let Some(missing) = table::upgrade(&found)
+            {
+                let added = nftables.update(&name, &Table::default(), &missing);
+                added.with_context(|| format!("can't extend nftables table {name}"))?;
             }
         }
         Ok(Reconciler {
@@ -102,7 +93,7 @@ impl Reconciler {
         }
         due.forwarding |= (has_routers, has_ipv6) != (had_routers, had_ipv6);
         due.firewalls |= has_routers && !had_routers;
-        due.routing |= before.routers != after.routers || before.redirects != after.redirects;
+        due.routing |= before.routers != after.routers;
         let root = sysctl::ROOT.as_ref();
         let sysctls = &mut self.marks.made.sysctls;
         let routers = self.parts.routers();
@@ -118,11 +109,7 @@ impl Reconciler {
         let transit = sysctls.transit(root);
         self.marks.made.table = true;
         self.marks.save()?;
-        let routed = if due.routing {
-            self.route(after.redirects)
-        } else {
-            Ok(())
-        };
+        let routed = if due.routing { self.route() } else { Ok(()) };
         // The table filters what the other steps let in, so they must not happen without it.
         let was_replaced = self.load((&before, &after), transit, due.table)?;
         let steps = [
@@ -198,19 +185,14 @@ impl Reconciler {
         Ok(())
     }
 
-    fn route(&self, has_pods: bool) -> Result<()> {
-        let mut rules = BTreeSet::new();
-        for EgressInterface { ifname, subnets } in self.parts.routers() {
-            for subnet in subnets {
-                rules.insert(RoutingRule::Subnet(*subnet));
-                rules.extend(has_pods.then(|| RoutingRule::Marked {
-                    ifname: ifname.clone(),
-                    mark: MARK_UNFILTERED,
-                    ipv6: subnet.is_ipv6(),
-                }));
-            }
-        }
-        for rule in Handle::current().block_on(self.host.set_routing_rules(&rules))? {
+    fn route(&self) -> Result<()> {
+        let subnets = self
+            .parts
+            .routers()
+            .flat_map(|it| &it.subnets)
+            .copied()
+            .collect();
+        for rule in Handle::current().block_on(self.host.set_routing_rules(&subnets))? {
             tracing::info!(?rule, "added a routing rule");
         }
         Ok(())

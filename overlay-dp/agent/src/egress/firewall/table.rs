@@ -5,7 +5,7 @@
 //! keeps track of those.
 
 use overlay_api::Instance;
-use overlay_common::layout::MARK_ADMITTED;
+use overlay_common::layout::{MARK_ADMITTED, MARK_FROM_HOST};
 use overlay_common::policy::EPHEMERAL;
 use overlay_common::wire::{PROTO_SCTP, PROTO_TCP, PROTO_UDP};
 use overlay_netfilter::nftables::Field::{
@@ -21,9 +21,11 @@ use super::sysctl::Transit;
 use super::{bridge, pods, published};
 use crate::ifnames::ROUTER_PREFIX;
 
-/// Marks the first packet of a connection that must be masqueraded. This is the bit that CNI's
-/// `portmap` and Podman use for the same purpose. So it does no harm if they see it.
+/// Marks the first packet of a connection that must be masqueraded, unless it has another program's
+/// mark. CNI's `portmap` and Podman use this value for the same purpose.
 const MASQUERADE: u32 = 0x2000;
+/// The chain that marks packets for routers.
+pub(super) const ADMIT: &str = "admit";
 /// The first byte of IPv4's loopback addresses.
 const LOOPBACK: [u8; 1] = [127];
 
@@ -52,17 +54,30 @@ pub fn build(rules: &Rules, transit: &Transit) -> Table {
     table
 }
 
+/// The chains that the table of an earlier release lacks for this version's programs, if it is one.
+pub fn upgrade(found: &Table) -> Option<Table> {
+    (!found.chains.contains_key(ADMIT)).then(|| {
+        let mut table = admission();
+        pods::add_upgrade_to(&mut table);
+        table
+    })
+}
+
 /// The chain that marks packets for routers' ports, which drop forwarded packets without the mark.
 /// So networks stay closed when the table is gone. The chain comes last, where no other program can
 /// overwrite the mark or route by it.
-pub fn admission() -> Table {
+fn admission() -> Table {
     let mut table = Table::default();
     let last = BaseChain::filter(Hook::Postrouting, i32::MAX - 1);
+    let from_host = to_router().has_no_input().is_from_local();
     add(
         &mut table,
-        "admitted",
+        ADMIT,
         last,
-        [to_router().mark(0, MARK_ADMITTED)],
+        [
+            to_router().set_mark(MARK_ADMITTED),
+            from_host.set_mark(MARK_FROM_HOST),
+        ],
     );
     table
 }
@@ -162,8 +177,14 @@ fn masquerade(table: &mut Table, rules: &Rules) {
 /// which the programs translate once more.
 fn keep_clients(table: &mut Table, rules: &Rules) -> Vec<Rule> {
     let to_host = from_router().conntrack(Status::New).to_local();
-    let before_dnat = BaseChain::filter(Hook::Prerouting, -150);
-    add(table, "asked", before_dnat, [to_host.mark(0, MASQUERADE)]);
+    // After the chains in which others set marks.
+    let before_dnat = BaseChain::filter(Hook::Prerouting, -140);
+    add(
+        table,
+        "asked",
+        before_dnat,
+        [to_host.has_mark(0).set_mark(MASQUERADE)],
+    );
     // The client may use the same port for a direct connection to the same container. Conntrack
     // doesn't see those, so it can't tell the two apart by itself.
     let other_ports = |family| {
@@ -183,7 +204,7 @@ fn keep_clients(table: &mut Table, rules: &Rules) -> Vec<Rule> {
         Family::ALL.into_iter().flat_map(other_ports),
     );
     // With IPVS, the addresses of services are the host's, too. But it doesn't use conntrack's DNAT.
-    let published = hairpin().is_marked(MASQUERADE).mark(MASQUERADE, 0);
+    let published = hairpin().has_mark(MASQUERADE).set_mark(0);
     let without = |rule: Rule, protocol| rule.is_not(Protocol, Value::protocol(protocol));
     let mut masqueraded = vec![
         published.conntrack(Status::Dnat),
