@@ -51,8 +51,9 @@ fn policies_services_and_names_outlive_both_agents() {
             bed.check_all().context("with the other agent down")?;
             let differences = lab.host(1).differences()?;
             ensure!(differences.is_empty(), "{differences:?}");
-            // This agent has heard nothing itself.
-            cluster.restart_with(1, "")?;
+            // This agent has heard nothing itself. It will forward a query for a name that is gone,
+            // which only a resolver on its own host refuses without delay.
+            cluster.restart_with(1, "--resolv-conf /dev/null")?;
             bed.check_all().context("after a second restart")?;
 
             // The tasks of a dead host stay in the maps, and so must the rules that name them.

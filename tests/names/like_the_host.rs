@@ -20,6 +20,7 @@ fn containers_resolve_what_the_host_resolves() {
         let answer = dig(&c1.ns, &format!("+tcp +short {}", c2.name))?;
         ensure!(answer.trim() == c2.ip.to_string(), "{answer}");
         a_second_network_adds_its_names(lab, names, &c1)?;
+        a_network_may_be_called_like_a_domain(lab, names)?;
         short_names_are_searched_for(names, &c1)?;
 
         names.resolvers[0].leave_unanswered(&c1.ns, GATEWAY, 1024)?;
@@ -72,6 +73,21 @@ fn a_second_network_adds_its_names(lab: &Lab, names: &Names, app: &Container) ->
 
     let neighbour = attach(host, &lab.add_container("c4")?, "neighbour", "")?;
     ensure!(!is_found(&neighbour.ns, "@10.0.0.1 +tcp")?);
+    Ok(())
+}
+
+/// The lab's resolver knows `example.test`, and never responds for `silent.test`.
+fn a_network_may_be_called_like_a_domain(lab: &Lab, names: &Names) -> Result<()> {
+    let (host, ns) = (lab.host(1), lab.add_container("c5")?);
+    host.overlay("network create test --subnet 10.8.0.0/24")?;
+    Container::attach(host, &ns, "client", "--network test --resolv-conf")?;
+    inside(&ns, "getent ahostsv4 client")?;
+    inside(&ns, "getent ahostsv4 example.test")?;
+    ensure!(inside(&ns, "getent ahostsv4 example").is_err());
+    ensure!(inside(&ns, "getent ahostsv4 gone").is_err());
+    ensure!(!names.asked().contains("gone.test"));
+    let failed = ns.run("dig @10.8.0.1 +tries=1 +time=30 wiki.silent.test")?;
+    ensure!(failed.contains("status: SERVFAIL"), "{failed}");
     Ok(())
 }
 

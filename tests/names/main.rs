@@ -148,12 +148,8 @@ fn answers_are_those_of_a_name_server() {
         let asked = names.asked();
         ensure!(asked.contains("nobody.test"), "{asked:?}");
         ensure!(!asked.contains("stolen.test"), "{asked:?}");
-        // A name that no container has might be of a real domain.
-        ensure!(asked.contains("nobody.uber-net"), "{asked:?}");
         let leaked = asked.iter().find(|name| {
-            (name.contains("uber-net") && *name != "nobody.uber-net")
-                || name.contains("in-addr.arpa")
-                || name.starts_with("test")
+            name.contains("uber-net") || name.contains("in-addr.arpa") || name.starts_with("test")
         });
         ensure!(leaked.is_none(), "the resolver was asked for {leaked:?}");
         let status = lab.host(1).overlay_json("status")?;

@@ -127,8 +127,11 @@ pub struct NetworkUpdate {
 
 /// What a network's containers have as resolv.conf.
 pub fn resolv_conf(gateway: IpAddr, search: &[String]) -> String {
-    let search = search.join(" ");
-    format!("nameserver {gateway}\nsearch {search}\noptions ndots:0\n")
+    let search = match search {
+        [] => String::new(),
+        all => format!("search {}\n", all.join(" ")),
+    };
+    format!("nameserver {gateway}\n{search}options ndots:0\n")
 }
 
 /// A network with its endpoints.

@@ -30,6 +30,8 @@ pub enum Outcome {
         bytes: Vec<u8>,
         /// The question to forward.
         question: Box<Question>,
+        /// Whether the name is below a [private](is_private_domain) one, and must not leave the host.
+        is_private: bool,
     },
     /// Send this error: something is wrong with the message.
     Unfit(Vec<u8>),
@@ -71,6 +73,7 @@ pub fn answer(
         true => Outcome::Unknown {
             bytes,
             question: Box::new(question),
+            is_private: found == Found::Elsewhere && is_private_domain(&zone.apex),
         },
         false => Outcome::Answer {
             bytes,
@@ -79,18 +82,28 @@ pub fn answer(
     }
 }
 
-/// Whether an answer from elsewhere is useless: the name doesn't exist there, or the resolver
-/// couldn't tell.
-pub fn is_empty_handed(answer: &[u8]) -> bool {
-    const CODES: [ResponseCode; 3] = [
-        ResponseCode::ServFail,
-        ResponseCode::NXDomain,
-        ResponseCode::Refused,
-    ];
-    let code = answer
-        .get(3)
-        .map(|flags| ResponseCode::from(0, flags & 0xf));
-    code.is_none_or(|code| CODES.contains(&code))
+/// Whether no real domain can be called like this network. Top-level domains consist of letters, or
+/// begin with `xn--` (RFC 1123 section 2.1, RFC 5890).
+///
+/// Only such a name is safe as a search domain. With any other, the short name of a container that
+/// is gone can't be told from a query for that domain.
+pub fn is_private_domain(network: &str) -> bool {
+    !network.contains('.')
+        && !network.bytes().all(|byte| byte.is_ascii_alphabetic())
+        && !network.to_ascii_lowercase().starts_with("xn--")
+}
+
+/// Whether another resolver's response to an [`Outcome::Unknown`] gives way to ours. A resolver that
+/// fails doesn't prove that a name doesn't exist, unless the name `is_private`.
+pub fn confirms_absence(response: Option<&[u8]>, is_private: bool) -> bool {
+    match response
+        .and_then(|it| it.get(3))
+        .map(|it| ResponseCode::from_low(it & 0xf))
+    {
+        Some(ResponseCode::NXDomain) => true,
+        Some(ResponseCode::ServFail | ResponseCode::Refused) | None => is_private,
+        Some(_) => false,
+    }
 }
 
 /// One answer in the making.

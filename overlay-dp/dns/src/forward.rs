@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::{timeout, timeout_at};
 
 use crate::question::Question;
-use crate::resolv::{ResolvConf, Settings};
+use crate::resolv::ResolvConf;
 use crate::silence::{Plan, Silence};
 use crate::upstream::{self, Reply};
 
@@ -77,34 +77,51 @@ impl Forwarder {
             tcp_only: settings.tcp_only,
             deadline: Instant::now() + options.timeout,
         };
-        if options.search
-            && let Some(result) = lookup.search(question, &settings).await
-        {
-            return result;
-        }
-        match lookup.ask(question).await {
-            Some(reply) if reply.is_answer() => ForwardResult::Answer(reply.deliver(question)),
-            Some(refusal) => ForwardResult::Failure(refusal.deliver(question)),
-            None => ForwardResult::Failure(question.failure()),
-        }
+        let domains = if options.search {
+            settings.search.as_slice()
+        } else {
+            &[]
+        };
+        lookup.search(question, domains).await
     }
 }
 
 impl Lookup<'_> {
-    /// Does what the host's C library does with a short name. Containers have `ndots:0`, so that
-    /// their own names never wait for a resolver, and with that musl uses no search domains.
-    async fn search(&self, question: &Question, settings: &Settings) -> Option<ForwardResult> {
-        let domains = settings.search.iter();
-        for expanded in domains.filter_map(|domain| question.in_domain(domain)) {
+    /// Does what glibc does with a short name: tries each domain until one has addresses, and then the
+    /// name as it is. Containers have `ndots:0`, so that their own names never wait for a resolver, and
+    /// with that musl uses no search domains.
+    async fn search(&self, question: &Question, domains: &[String]) -> ForwardResult {
+        let failure = || ForwardResult::Failure(question.failure());
+        let (mut exists, mut has_failed) = (false, false);
+        for expanded in domains.iter().filter_map(|it| question.in_domain(it)) {
             let Some(reply) = self.ask(&expanded).await else {
-                return Some(ForwardResult::Failure(question.failure()));
+                return failure();
             };
+            if reply.has_addresses() {
+                return ForwardResult::Answer(reply.deliver_as_alias(question, &expanded));
+            }
+            has_failed |= !reply.is_answer();
             if reply.has_name() {
-                let alias = reply.deliver_as_alias(question, &expanded);
-                return Some(ForwardResult::Answer(alias));
+                exists = true;
+                // A client's A and AAAA queries must not lead to hosts in different domains.
+                match self.ask(&expanded.for_other_family()).await {
+                    Some(other) if other.has_addresses() => {
+                        return ForwardResult::Answer(question.no_data());
+                    }
+                    Some(_) => {}
+                    None => return failure(),
+                }
             }
         }
-        None
+        match self.ask(question).await {
+            Some(reply) if reply.has_name() => ForwardResult::Answer(reply.deliver(question)),
+            _ if exists => ForwardResult::Answer(question.no_data()),
+            // The name may be in the domain that has failed.
+            _ if has_failed => failure(),
+            Some(reply) if reply.is_answer() => ForwardResult::Answer(reply.deliver(question)),
+            Some(refusal) => ForwardResult::Failure(refusal.deliver(question)),
+            None => failure(),
+        }
     }
 
     /// The first answer, or else the last refusal. The next resolver is asked when one fails or has

@@ -40,7 +40,7 @@ mod stream;
 mod upstream;
 mod wire;
 
-pub use answer::{Outcome, answer, is_empty_handed};
+pub use answer::{Outcome, answer, confirms_absence, is_private_domain};
 pub use forward::{ForwardOptions, ForwardResult, Forwarder};
 pub use names::Names;
 pub use question::{Question, Transport};

@@ -125,6 +125,21 @@ impl Question {
         Some(expanded)
     }
 
+    /// The same query for AAAA instead of A records, or the reverse.
+    pub(crate) fn for_other_family(&self) -> Question {
+        let mut other = self.clone();
+        other.query.set_query_type(match self.query.query_type() {
+            RecordType::A => RecordType::AAAA,
+            _ => RecordType::A,
+        });
+        other
+    }
+
+    /// The response for a name that exists, but has no records of this type.
+    pub(crate) fn no_data(&self) -> Vec<u8> {
+        self.error(ResponseCode::NoError)
+    }
+
     /// An answer without records.
     pub(crate) fn response(&self, code: ResponseCode) -> Message {
         let mut message = Message::response(self.id, OpCode::Query);

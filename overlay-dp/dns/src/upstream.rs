@@ -132,6 +132,14 @@ impl Reply {
         self.is_answer() && ResponseCode::from_low(self.message[3] & 0xf) == ResponseCode::NoError
     }
 
+    /// Whether it has an address record, or may have had one before it was truncated.
+    pub fn has_addresses(&self) -> bool {
+        let has_any = |reply: Message| reply.answers.iter().any(|it| it.record_type().is_ip_addr());
+        self.has_name()
+            && (self.message[2] & TRUNCATED != 0
+                || Message::from_vec(&self.message).is_ok_and(has_any))
+    }
+
     /// The reply to `expanded` for a client that has asked `question`: its name is an alias.
     pub fn deliver_as_alias(mut self, question: &Question, expanded: &Question) -> Vec<u8> {
         forget_soon(&mut self.message);

@@ -265,6 +265,48 @@ async fn only_the_addresses_of_a_short_name_are_searched_for() {
 }
 
 #[tokio::test]
+async fn the_search_ends_as_that_of_glibc_does() {
+    let port = resolver("127.0.0.1", 0, |query| {
+        let wants_ipv4 = query.queries[0].query_type() == RecordType::A;
+        let code = match query.queries[0].name().to_string().as_str() {
+            "v6.a.test." if !wants_ipv4 => return vec![bytes(&address(query, 1))],
+            "files.b.test." | "v6.b.test." | "late.b.test." => {
+                return vec![bytes(&address(query, 2))];
+            }
+            "files.a.test." | "v6.a.test." | "empty.a.test." => ResponseCode::NoError,
+            "late.a.test." | "broken.a.test." => ResponseCode::ServFail,
+            _ => ResponseCode::NXDomain,
+        };
+        let mut reply = query.into_response();
+        reply.metadata.response_code = code;
+        vec![bytes(&reply)]
+    })
+    .await;
+    let mut conf = Conf::new(&["127.0.0.1"]);
+    writeln!(conf.0, "search a.test b.test").unwrap();
+    let forwarder = conf.forwarder(port);
+    // An address comes with its alias.
+    for (name, code, records) in [
+        ("files.", ResponseCode::NoError, 2),
+        ("late.", ResponseCode::NoError, 2),
+        ("v6.", ResponseCode::NoError, 0),
+        ("empty.", ResponseCode::NoError, 0),
+        ("broken.", ResponseCode::ServFail, 0),
+        ("nobody.", ResponseCode::NXDomain, 0),
+    ] {
+        let query = question_about(name, RecordType::A, Transport::UDP);
+        let (ForwardResult::Answer(bytes) | ForwardResult::Failure(bytes)) =
+            ask(&forwarder, &query).await;
+        let response = Message::from_vec(&bytes).unwrap();
+        assert_eq!(
+            (response.response_code, response.answers.len()),
+            (code, records),
+            "{name}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn gateways_are_never_asked() {
     let port = resolver("127.0.0.1", 0, |query| vec![bytes(&address(query, 1))]).await;
     let conf = Conf::new(&["127.0.0.1"]);

@@ -63,7 +63,9 @@ pub fn run(input: &[u8]) {
 fn check(outcome: Outcome, reply: &[u8]) {
     match outcome {
         Outcome::Answer { bytes, .. } | Outcome::Unfit(bytes) => well_formed(&bytes),
-        Outcome::Unknown { bytes, question } => {
+        Outcome::Unknown {
+            bytes, question, ..
+        } => {
             well_formed(&bytes);
             fuzzing::reply(&question, reply);
         }

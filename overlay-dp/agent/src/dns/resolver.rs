@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use overlay_dns::{
     ForwardOptions, ForwardResult, Forwarder, Names, Outcome, Pool, Question, Slot, Transport,
-    answer, is_empty_handed, serve_stream,
+    answer, confirms_absence, serve_stream,
 };
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
@@ -28,8 +28,6 @@ const LEARNING: Duration = Duration::from_secs(1);
 pub const PORT: u16 = 53;
 /// How long the host's resolvers may take: as long as glibc waits, in two attempts.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a name that we can deny ourselves. Clients give up an attempt after 5 s.
-const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of slots. Each query has a source port of its own, and the host needs some too.
 const MAX_SLOTS: u64 = 16_384;
 /// A response over TCP counts against the rate limit as one query for each so many bytes.
@@ -207,7 +205,10 @@ impl Resolver {
             Outcome::Unfit(bytes) if !is_docker => respond(unfit, bytes),
             Outcome::Answer { bytes, found } if found || !is_learning => respond(answered, bytes),
             _ if is_learning => self.slot(&query.client).map_or(Step::Drop, Step::Learn),
-            Outcome::Unknown { bytes, .. } if *is_isolated => respond(answered, bytes),
+            // Docker's resolver has names of its own in the network.
+            Outcome::Unknown {
+                bytes, is_private, ..
+            } if *is_isolated || (is_private && !is_docker) => respond(answered, bytes),
             Outcome::Forward(question) if *is_isolated => {
                 respond(answered, question.no_such_name())
             }
@@ -251,27 +252,28 @@ impl Resolver {
         // `own` is the response if nobody else knows the name either.
         let (question, own) = match outcome {
             Outcome::Forward(question) => (Some(question), None),
-            Outcome::Unknown { question, bytes } => (Some(question), Some(bytes)),
+            Outcome::Unknown {
+                question,
+                bytes,
+                is_private,
+            } => (Some(question), Some((bytes, is_private))),
             _ => (None, None),
         };
         let response = match &query.upstream {
             Upstream::Docker(docker) => docker.ask(&query.message, query.transport).await.ok(),
             Upstream::Host { search } => {
-                let timeout = if own.is_some() {
-                    SHORT_TIMEOUT
-                } else {
-                    TIMEOUT
-                };
                 let options = ForwardOptions {
                     search: *search,
-                    timeout,
+                    timeout: TIMEOUT,
                 };
                 Some(self.ask_host(question.as_ref()?, options).await)
             }
         };
-        match response {
-            Some(response) if !is_empty_handed(&response) => Some(response),
-            response => own.or(response).or_else(|| Some(question?.failure())),
+        match own {
+            Some((own, is_private)) if confirms_absence(response.as_deref(), is_private) => {
+                Some(own)
+            }
+            _ => response.or_else(|| Some(question?.failure())),
         }
     }
 

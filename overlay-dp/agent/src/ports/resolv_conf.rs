@@ -17,12 +17,14 @@ use crate::local::ContainerPort;
 /// The beginning of every file that we write.
 const OURS: &str = "# Written by overlay-dp for container ";
 
-/// The search domains of a network's containers: the network's name, and then those in the host's
-/// `resolv_conf`.
+/// The search domains of a network's containers: the network's name, unless a real domain may have
+/// it too, and then those in the host's `resolv_conf`.
 pub fn search_domains(network: &str, resolv_conf: &Path) -> Vec<String> {
     let mut domains = overlay_dns::search_domains(resolv_conf);
-    domains.retain(|domain| !is_same_name(domain, network));
-    domains.insert(0, network.to_owned());
+    if overlay_dns::is_private_domain(network) {
+        domains.retain(|domain| !is_same_name(domain, network));
+        domains.insert(0, network.to_owned());
+    }
     domains
 }
 
@@ -51,6 +53,20 @@ pub(super) fn write_for(port: &ContainerPort, network: &Network, of_host: &Path)
         overlay_api::resolv_conf(network.gateway, &search_domains(&network.name, of_host))
     );
     write(path, &text).with_context(|| format!("can't write {}", path.display()))
+}
+
+/// Writes a port's file again if it has the network's name as a search domain and must not. Releases
+/// up to 0.3.0 always write that.
+pub(super) fn upgrade(port: &ContainerPort, network: &Network, of_host: &Path) -> Result<()> {
+    let text = port
+        .resolv_conf
+        .as_ref()
+        .and_then(|it| fs::read_to_string(it).ok());
+    let is_searched = text.is_some_and(|it| it.contains(&format!("\nsearch {}", network.name)));
+    match is_searched && !overlay_dns::is_private_domain(&network.name) {
+        true => write_for(port, network, of_host),
+        false => Ok(()),
+    }
 }
 
 /// Fails if somebody else's file is there.
