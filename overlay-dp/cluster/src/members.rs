@@ -103,6 +103,18 @@ impl Members {
         live
     }
 
+    /// Whether a host is alive, or turns out to be before `deadline`. One that has just joined or started
+    /// is not connected yet.
+    pub async fn is_live_by(&self, host: HostId, deadline: tokio::time::Instant) -> bool {
+        const POLL_INTERVAL: Duration = Duration::from_millis(50);
+        let wait = async {
+            while !self.live().contains(&host) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout_at(deadline, wait).await.is_ok()
+    }
+
     /// All hosts, with the addresses that they advertise.
     pub fn list(&self) -> Vec<Member> {
         let me = self.me;

@@ -1,15 +1,20 @@
 //! Refuses changes of membership after which the managers that answer would be no majority.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::HostId;
 use overlay_raft::{Quorum, Raft};
 use tokio::sync::MutexGuard;
+use tokio::time::Instant;
 
 use super::request_error::{RequestError, denied, is_manager, read};
 use crate::members::Members;
 use crate::transport::wire::Request;
+
+/// How long a host that is promoted right after its join may take to connect.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A change to the set of managers.
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +70,10 @@ impl QuorumGuard {
             let change = match manager {
                 true => RoleChange::Promote {
                     host,
-                    is_alive: self.members.live().contains(&host),
+                    is_alive: self
+                        .members
+                        .is_live_by(host, Instant::now() + CONNECT_TIMEOUT)
+                        .await,
                 },
                 false => RoleChange::Demote(host),
             };
