@@ -146,6 +146,9 @@ pub struct ClusterInfo {
     /// Whether `cluster rotate-ca` has begun and not ended, so that two CAs are trusted.
     #[serde(default)]
     pub rotating_ca: bool,
+    /// Whether `cluster encryption` is on.
+    #[serde(default)]
+    pub encryption: bool,
     /// NAT traversal, if it is on.
     #[serde(default)]
     pub nat_traversal: Option<crate::nat_traversal::NatTraversalInfo>,
@@ -157,6 +160,22 @@ pub struct ClusterInfo {
     pub networks: usize,
     /// The managers.
     pub managers: Vec<HostInfo>,
+}
+
+/// The body of `POST /v1/cluster/encryption`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct EncryptionRequest {
+    /// Whether all networks are to be encrypted.
+    pub on: bool,
+}
+
+/// The response to an [`EncryptionRequest`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct EncryptionInfo {
+    /// Whether all networks are encrypted.
+    pub on: bool,
+    /// The networks that this request has switched.
+    pub switched: Vec<String>,
 }
 
 /// A backup that a manager has made by itself.

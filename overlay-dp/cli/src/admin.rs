@@ -14,6 +14,7 @@ use overlay_api::client::call;
 use overlay_api::tokens::RotatedCa;
 
 use super::batch::Batch;
+use super::encryption::{self, EncryptionCommand};
 use super::listing::Listing;
 use super::nat_traversal::{self, NatTraversalCommand};
 use super::{backup, lines, path_part, print, render};
@@ -93,6 +94,9 @@ pub enum ClusterCommand {
   overlay-dp cluster status
   overlay-dp cluster status --json | jq .quorum")]
     Status,
+    /// Encrypt all traffic between hosts
+    #[command(subcommand)]
+    Encryption(EncryptionCommand),
     /// Let hosts behind NAT be members
     #[command(subcommand)]
     NatTraversal(NatTraversalCommand),
@@ -226,6 +230,7 @@ pub(super) async fn cluster(
         }
         ClusterCommand::Backup { file } => backup::backup(instance, json, &file).await,
         ClusterCommand::NatTraversal(command) => nat_traversal::run(instance, json, command).await,
+        ClusterCommand::Encryption(command) => encryption::run(instance, json, command).await,
         ClusterCommand::RotateCa => {
             let done: RotatedCa =
                 call(instance, Method::POST, "/v1/cluster/rotate-ca", none).await?;

@@ -13,6 +13,7 @@ mod datapath;
 mod docker;
 mod docs;
 pub mod doctor;
+mod encryption;
 pub mod input;
 mod key;
 mod limit;

@@ -7,7 +7,8 @@ use anyhow::{Result, anyhow, bail};
 use axum::extract::{Path, State};
 use axum::{Json, Router};
 use overlay_api::admin::{
-    BackupInfo, ClusterInfo, HostAddresses, HostDetail, HostInfo, HostRemove, Role,
+    BackupInfo, ClusterInfo, EncryptionInfo, EncryptionRequest, HostAddresses, HostDetail,
+    HostInfo, HostRemove, Role,
 };
 use overlay_cluster::{Member, MemberState, RoleChange};
 use overlay_core::cluster_state::OffsetRange;
@@ -26,6 +27,7 @@ pub(super) fn router() -> Router<Ctx> {
         .route("/v1/hosts/{host}/role", post(role))
         .route("/v1/cluster", get(cluster))
         .route("/v1/cluster/backup", get(backup))
+        .route("/v1/cluster/encryption", post(encryption))
         .merge(nat_traversal::router())
         .merge(recovery::router())
         .merge(rotate_ca::router())
@@ -208,6 +210,14 @@ async fn cluster(State(ctx): State<Ctx>) -> Answer<ClusterInfo> {
     Ok(Json(cluster_info(&ctx).await))
 }
 
+async fn encryption(
+    State(ctx): State<Ctx>,
+    Body(EncryptionRequest { on }): Body<EncryptionRequest>,
+) -> Answer<EncryptionInfo> {
+    let switched = ctx.set_encrypt_all(on).await?;
+    Ok(Json(EncryptionInfo { on, switched }))
+}
+
 /// Collects the managers' state.
 pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
     let control = ctx.cluster.control_now().await;
@@ -241,6 +251,7 @@ pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
         }),
         broken: broken.collect(),
         conflicts,
+        encryption: ctx.cluster.state(|state| state.encrypts_all()),
         rotating_ca: ctx.cluster.is_rotating_ca(),
         nat_traversal: nat_traversal::info(ctx),
         last_recovery: recovery::last(ctx),

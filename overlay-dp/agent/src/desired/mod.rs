@@ -117,6 +117,7 @@ impl Trigger {
             | Change::HostGone(_)
             | Change::NatTraversal(..)
             | Change::TrustedCas(..)
+            | Change::EncryptAll(..)
             | Change::NetworkEverywhere(_)
             | Change::MacClaimed { .. }
             | Change::MacReleased { .. }

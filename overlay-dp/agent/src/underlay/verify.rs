@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use overlay_cluster::{Cluster, MemberState};
 use overlay_common::wire::{Ip16, ip16};
-use overlay_core::model::{HostId, MacAddr, Vni};
+use overlay_core::model::{Encryption, HostId, MacAddr, Vni};
 use overlay_core::tables::Origin;
 
 use super::Underlay;
@@ -47,10 +47,15 @@ impl Underlay {
         for vtep in self.past_ipsec(sends_in_clear) {
             report.add("underlay", vtep, PAST_IPSEC);
         }
+        let encrypts_all = self.cluster.state(|state| state.encrypts_all());
         for network in self.cluster.networks() {
             if network.encryption().is_mixed() {
                 let problem = "its switch to encryption is not complete, so it accepts frames in \
                                the clear: run 'overlay-dp network update --encrypted' again";
+                report.add("underlay", &network.name, problem);
+            } else if encrypts_all && network.encryption() != Encryption::On {
+                let problem =
+                    "it is not encrypted yet: run 'overlay-dp cluster encryption on' again";
                 report.add("underlay", &network.name, problem);
             }
         }

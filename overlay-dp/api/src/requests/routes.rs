@@ -162,6 +162,8 @@ pub(super) const ROUTES: &[Route] = &[
         "POST /v1/cluster/nat-traversal",
         "on port tls_port relays",
     ),
+    route(V0_4, "POST /v1/cluster/nat-traversal/listen", "port"),
+    route(V0_4, "POST /v1/cluster/encryption", "on"),
 ];
 
 pub(super) const fn route(since: Release, line: &'static str, names: &'static str) -> Route {

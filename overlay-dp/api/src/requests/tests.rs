@@ -14,7 +14,9 @@ use serde_json::json;
 
 use super::routes::{choice, field, hint, route};
 use super::*;
-use crate::admin::{HostRemove, RecoverRequest, Role, TokenRequest, VerifyRequest};
+use crate::admin::{
+    EncryptionRequest, HostRemove, RecoverRequest, Role, TokenRequest, VerifyRequest,
+};
 use crate::datapath::{TrialEnd, TrialStart};
 use crate::docker::DockerCreate;
 use crate::monitor::MonitorRequest;
@@ -111,6 +113,11 @@ fn every_field_and_value_of_a_request_is_listed() {
         ("POST /v1/policy-defaults", names::<PolicyDefault>()),
         ("DELETE /v1/hosts/{host}", names::<HostRemove>()),
         ("POST /v1/hosts/{host}/role", names::<Role>()),
+        ("POST /v1/cluster/encryption", names::<EncryptionRequest>()),
+        (
+            "POST /v1/cluster/nat-traversal/listen",
+            names::<ListenRequest>(),
+        ),
         ("POST /v1/token", names::<TokenRequest>()),
         ("POST /v1/tokens", names::<TokenCreate>()),
         ("POST /v1/cluster/recover", names::<RecoverRequest>()),

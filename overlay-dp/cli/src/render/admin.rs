@@ -145,6 +145,10 @@ pub fn cluster(c: &ClusterInfo) -> String {
     });
     let paths = c.nat_traversal.as_ref().map(crate::nat_traversal::render);
     let paths = paths.map_or_else(String::new, |text| format!("\n\n{text}"));
+    let encryption = match c.encryption {
+        true => "\nencryption on for all networks",
+        false => "",
+    };
     let rotating = match c.rotating_ca {
         true => {
             "\nCA         being replaced; if no 'overlay-dp cluster rotate-ca' runs, run it again"
@@ -160,7 +164,7 @@ pub fn cluster(c: &ClusterInfo) -> String {
         )
     });
     format!(
-        "hosts      {}\nnetworks   {}\nversion    {}\nleader     {}\nquorum     {agree}{backup}{silent}{broken}{conflicts}{problems}{rotating}\n\n{}{paths}{recovery}",
+        "hosts      {}\nnetworks   {}\nversion    {}\nleader     {}\nquorum     {agree}{encryption}{backup}{silent}{broken}{conflicts}{problems}{rotating}\n\n{}{paths}{recovery}",
         c.hosts,
         c.networks,
         c.version,

@@ -216,6 +216,7 @@ impl MemberRequests {
             }
             Request::TokenRemove(id, since) => Command::TokenRemove(id, since),
             Request::RotateCa(rotation, since) => Command::RotateCa(rotation, since),
+            Request::EncryptAll(on, since) => Command::EncryptAll(on, since),
             Request::Leave => Command::HostRemove { id: from },
         };
         let record = read(raft, |it| audit::record(it.state(), from, caller, &command))?;

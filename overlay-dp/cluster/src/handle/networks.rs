@@ -15,6 +15,15 @@ use crate::error::Error;
 use crate::transport::wire::Request;
 
 impl Cluster {
+    /// Sets whether all new networks are encrypted.
+    ///
+    /// # Errors
+    /// Returns an error if this host isn't a manager, if a host runs an older version, or if the
+    /// managers don't answer.
+    pub async fn set_encrypt_all(&self, on: bool) -> Result<(), Error> {
+        self.change(Request::EncryptAll(on, Only)).await.map(drop)
+    }
+
     /// All networks.
     pub fn networks(&self) -> Vec<Network> {
         self.state(|state| state.networks().cloned().collect())

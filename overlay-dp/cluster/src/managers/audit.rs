@@ -105,6 +105,7 @@ fn describe(state: &ClusterState, command: &Command) -> Option<(&'static str, St
             let value = choose(&settings.is_some(), "on", "off");
             ("cluster.nat-traversal", value.to_owned())
         }
+        Command::EncryptAll(on, _) => ("cluster.encryption", choose(on, "on", "off").to_owned()),
         Command::RotateCa(rotation, _) => {
             let action = match rotation.step {
                 CaStep::Trust => "ca.trust",

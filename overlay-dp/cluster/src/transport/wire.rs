@@ -174,6 +174,8 @@ pub enum Request {
     TokenRemove(String, Only<8>),
     /// Only managers may send this.
     RotateCa(CaRotation, Only<8>),
+    /// Only managers may send this.
+    EncryptAll(bool, Only<9>),
 }
 
 impl Request {
@@ -188,6 +190,7 @@ impl Request {
                 | Request::TokenCreate(..)
                 | Request::TokenRemove(..)
                 | Request::RotateCa(..)
+                | Request::EncryptAll(..)
         )
     }
 }

@@ -121,6 +121,8 @@ pub enum Change {
     NatTraversal(Option<NatTraversal>, Only<8>),
     /// See [`ClusterState::trusted_cas`].
     TrustedCas(Vec<Vec<u8>>, Only<8>),
+    /// See [`ClusterState::encrypts_all`].
+    EncryptAll(bool, Only<9>),
 }
 
 /// What a copy of the cluster state needs to become current.
@@ -220,6 +222,7 @@ impl ClusterState {
                 self.in_pool(*vni, |pool| pool.network.switch(*to));
             }
             Change::NatTraversal(settings, _) => self.nat_traversal.clone_from(settings),
+            Change::EncryptAll(on, _) => self.encrypts_all = *on,
             Change::TrustedCas(certs, _) => self.trusted_cas.clone_from(certs),
             Change::NetworkEverywhere(vni) => {
                 self.everywhere.insert(*vni);

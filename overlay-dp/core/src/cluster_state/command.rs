@@ -293,6 +293,8 @@ pub enum Command {
     },
     /// Takes one step towards a new CA.
     RotateCa(CaRotation, Only<8>),
+    /// Sets whether all new networks are encrypted.
+    EncryptAll(bool, Only<9>),
 }
 
 /// What a host asks for in a network.

@@ -118,6 +118,8 @@ pub struct ClusterState {
     nat_traversal: Option<NatTraversal>,
     #[serde(default, with = "Since::<8>")]
     trusted_cas: Vec<Vec<u8>>,
+    #[serde(default, with = "Since::<9>")]
+    encrypts_all: bool,
 }
 
 impl ClusterState {
@@ -145,6 +147,11 @@ impl ClusterState {
     /// The managers, which agree on the cluster state.
     pub fn managers(&self) -> impl Iterator<Item = &Host> {
         self.hosts().filter(|host| host.manager)
+    }
+
+    /// Whether all new networks are encrypted, whatever their creators ask for.
+    pub fn encrypts_all(&self) -> bool {
+        self.encrypts_all
     }
 
     /// The settings for hosts behind NAT, if there may be any.

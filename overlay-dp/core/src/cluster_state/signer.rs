@@ -37,6 +37,7 @@ enum Record<'a> {
     Policy(&'a Policy),
     NatTraversal(&'a NatTraversal),
     TrustedCa(usize, &'a [u8]),
+    EncryptAll,
 }
 
 /// The signing key, and the hash of the current state's contents.
@@ -133,6 +134,7 @@ fn all_records(state: &ClusterState) -> Vec<Record<'_>> {
     all.extend(state.policies().map(Record::Policy));
     all.extend(state.nat_traversal().map(Record::NatTraversal));
     all.extend(trusted_cas(state));
+    all.extend(state.encrypts_all.then_some(Record::EncryptAll));
     all
 }
 
@@ -189,6 +191,7 @@ fn touched_records<'a>(state: &'a ClusterState, change: &Change) -> Vec<Record<'
             all.extend(state.policy(name).map(Record::Policy));
         }
         Change::PolicyDefault { vni, .. } => all.extend(denying(vni)),
+        Change::EncryptAll(..) => all.extend(state.encrypts_all.then_some(Record::EncryptAll)),
         Change::TrustedCas(..) => all.extend(trusted_cas(state)),
         Change::NatTraversal(..) => all.extend(state.nat_traversal().map(Record::NatTraversal)),
     }

@@ -197,6 +197,7 @@ impl ClusterView {
                 | Change::PolicyGone(_)
                 | Change::NatTraversal(..)
                 | Change::TrustedCas(..)
+                | Change::EncryptAll(..)
                 | Change::PolicyDefault { .. } => {}
             }
         }

@@ -1,6 +1,6 @@
 //! Connects the [switch to encryption](switch) with the event loop and the other hosts.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use overlay_core::model::{Encryption, HostId, Network, Vni};
 
 use super::AgentHandle;
@@ -16,6 +16,25 @@ impl AgentHandle {
         let this = self.clone();
         // In a task of its own, so that it completes even if the client disconnects.
         tokio::spawn(async move { switch::encrypt_network(&this, &network).await }).await?
+    }
+
+    /// Sets whether all networks are encrypted. Turning that on switches those that exist, and
+    /// returns their names. Turning it off only concerns new ones.
+    ///
+    /// # Errors
+    /// If a switch fails, the setting stays on, and another call resumes.
+    pub async fn set_encrypt_all(&self, on: bool) -> Result<Vec<String>> {
+        self.cluster.set_encrypt_all(on).await?;
+        let mut networks = self.cluster.networks();
+        networks.retain(|it| on && it.encryption() != Encryption::On);
+        let names = networks.iter().map(|it| it.name.clone()).collect();
+        let mut result = Ok(());
+        for network in networks {
+            // One that can't be switched must not keep the others in the clear.
+            result = result.and(self.encrypt_network(network).await);
+        }
+        result.context("new networks are encrypted, but not yet all that exist")?;
+        Ok(names)
     }
 
     /// Checks that this host has taken a step, and is ready for the next one.

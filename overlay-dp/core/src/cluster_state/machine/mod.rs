@@ -284,6 +284,10 @@ impl StateMachine {
             Command::HostAddLarge { host, replace, .. } => {
                 hosts::add(state, host, *replace, MAX_HOSTS, changes)?;
             }
+            Command::EncryptAll(on, since) => {
+                changes
+                    .extend((state.encrypts_all != *on).then_some(Change::EncryptAll(*on, *since)));
+            }
             Command::NatTraversal(settings, _) => {
                 nat_traversal::set(state, settings.as_ref(), changes)?;
             }

@@ -64,7 +64,7 @@ pub(super) fn plan(
         gateway: first.gateway,
         ipv6: second,
         internal: spec.internal,
-        encrypted: spec.encrypted,
+        encrypted: spec.encrypted || state.encrypts_all,
         multicast: spec.multicast,
         labels: spec.labels.clone(),
         switched: Encryption::Off,
@@ -156,7 +156,11 @@ impl ClusterState {
             .value("ipv6", has(false), spec.ipv6 || is_given(false))
             .chosen("vni", [network.vni], spec.vni)
             .value("internal", network.internal, spec.internal)
-            .value("encrypted", network.encrypted, spec.encrypted)
+            .value(
+                "encrypted",
+                network.encrypted,
+                spec.encrypted || self.encrypts_all,
+            )
             .value(
                 "multicast",
                 multicast(network.multicast),

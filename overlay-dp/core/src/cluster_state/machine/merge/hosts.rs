@@ -36,6 +36,17 @@ impl<'a> Merger<'a> {
         }
     }
 
+    /// If trusted states disagree on whether everything is encrypted, the safer one counts.
+    pub(super) fn merge_encryption(&mut self) {
+        let mut trusted = self.sources.iter().filter(|source| source.is_trusted());
+        if !self.state.encrypts_all() && trusted.any(|source| source.state.encrypts_all()) {
+            self.report
+                .taken_in
+                .push("encryption of all networks".to_owned());
+            self.apply(Change::EncryptAll(true, Only));
+        }
+    }
+
     pub(super) fn merge_hosts(&mut self) {
         let removed = self.state.hosts().filter(|host| self.was_removed(host.id));
         // Without a takeover, the current managers carry out this merge.

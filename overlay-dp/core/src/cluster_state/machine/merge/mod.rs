@@ -136,6 +136,7 @@ impl<'a> Merger<'a> {
         self.merge_nat_traversal();
         self.merge_hosts();
         self.merge_networks();
+        self.merge_encryption();
         let services = self.choose_services();
         let services = self.merge_leases(services);
         self.add_services(services);
