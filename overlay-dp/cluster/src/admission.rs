@@ -3,3 +3,4 @@
 pub mod admit;
 pub mod join;
 pub mod placement;
+mod reinstall;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_core::cluster_state::{self, Command, LimitedToken, Refusal, Secrets, StateId};
+use overlay_core::cluster_state::{Command, LimitedToken, Refusal, Secrets, StateId};
 use overlay_core::format::{self, Format, Only};
 use overlay_core::model::{Host, HostId, check_name};
 use overlay_raft::{ProposeError, Raft};
@@ -92,17 +92,8 @@ impl Admission {
         // Certify first, so that a bad request doesn't leave a host without a certificate in the
         // cluster state.
         let cert = certify(raft, csr, id, manager)?;
-        let same_vtep = |state: &cluster_state::StateMachine| {
-            let mut hosts = state.state().hosts();
-            hosts
-                .find(|host| host.vtep == info.vtep && host.name == info.name)
-                .map(|host| host.id)
-        };
-        // Replaces the record of a machine that was reinstalled without leaving first. The VTEP address
-        // alone doesn't identify it: behind NAT, another machine can have the same one.
-        let replace = read(raft, same_vtep)?
-            .filter(|other| *other != self.me && !self.members.live().contains(other));
         let host = info.host(id, manager);
+        let replace = self.find_predecessor(raft, &host).await?;
         match token {
             None => self.add(raft, known, host, replace).await?,
             Some(token) => {
