@@ -66,7 +66,10 @@ impl Plugin {
         if !has_policies {
             return Ok(GatewayBridge::default().with(BridgeIps::Known(Vec::new())));
         }
-        let bridge = self.gateway_bridge().await?;
+        let bridge = match self.is_api_served().await {
+            true => self.gateway_bridge().await?,
+            false => GatewayBridge::default(),
+        };
         Ok(bridge.with(BridgeIps::NoneOf(bridge.addresses(|_| true))))
     }
 

@@ -90,6 +90,7 @@ impl Plugin {
             internal: wanted.internal,
             encrypted: wanted.encrypted,
             multicast: wanted.multicast,
+            labels: wanted.labels.clone(),
             ..NetworkSpec::default()
         };
         let made = network.is_none();
@@ -119,6 +120,9 @@ impl Plugin {
                     tracing::info!(network = %network.name, "not reserved here: {error:#}");
                 }
             }
+        }
+        for warning in wanted.warnings(&network) {
+            tracing::warn!("{warning}");
         }
         let spec = self.spec_of(&network, wanted.vni)?;
         self.store.change(|records| {

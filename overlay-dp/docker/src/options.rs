@@ -3,13 +3,24 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail};
-use overlay_core::model::{Multicast, Vni};
+use overlay_core::model::{MTU_LABEL, Multicast, Network, Vni};
 use serde_json::Value;
 
 use super::wire::{GENERIC, INTERNAL, NetworkRequest};
 use super::{
     ENCRYPTED_OPTION, EVERYWHERE_OPTION, FOLLOWS, MULTICAST_OPTION, NETWORK_OPTION, VNI_OPTION,
 };
+
+/// The prefix of Docker's own options.
+const DOCKER_PREFIX: &str = "com.docker.network.";
+/// As for Docker's overlay driver, this is the MTU of the underlay.
+const MTU_OPTION: &str = "com.docker.network.driver.mtu";
+const VXLAN_OVERHEAD: u32 = 50;
+/// Options that Swarm adds by itself.
+const AUTOMATIC: [&str; 2] = [
+    "com.docker.network.enable_ipv4",
+    "com.docker.network.enable_ipv6",
+];
 
 /// The options of a new network.
 pub(super) struct Wanted {
@@ -21,6 +32,10 @@ pub(super) struct Wanted {
     pub internal: bool,
     pub encrypted: bool,
     pub multicast: Option<Multicast>,
+    /// The labels that carry options to all hosts.
+    pub labels: BTreeMap<String, String>,
+    /// Those of Docker's own options that this driver doesn't have.
+    unsupported: Vec<String>,
 }
 
 /// Parses a request as far as possible without the agent.
@@ -41,6 +56,8 @@ impl Wanted {
             internal: internal.transpose()?.unwrap_or(false),
             encrypted: false,
             multicast: None,
+            labels: BTreeMap::new(),
+            unsupported: Vec::new(),
         };
         let generic = options.get(GENERIC).and_then(Value::as_object);
         for (key, value) in generic.into_iter().flatten() {
@@ -66,10 +83,43 @@ impl Wanted {
                     "unknown option -o {key}: use {NETWORK_OPTION}, {EVERYWHERE_OPTION}, {VNI_OPTION}, \
                      {MULTICAST_OPTION} or {ENCRYPTED_OPTION}"
                 ),
+                MTU_OPTION => match text.parse::<u32>() {
+                    Ok(0) => {}
+                    Ok(mtu @ 576..) => {
+                        wanted
+                            .labels
+                            .insert(MTU_LABEL.to_owned(), (mtu - VXLAN_OVERHEAD).to_string());
+                    }
+                    _ => wanted.unsupported.push(format!("{key}={text}")),
+                },
+                key if key.starts_with(DOCKER_PREFIX) && !AUTOMATIC.contains(&key) => {
+                    wanted.unsupported.push(key.to_owned())
+                }
                 _ => {}
             }
         }
         Ok(wanted)
+    }
+
+    /// Describes the options that have no effect on the cluster's network.
+    pub fn warnings(&self, network: &Network) -> Vec<String> {
+        let unsupported = self.unsupported.iter().map(|it| (it.as_str(), "omit it"));
+        let lacks_mtu = self
+            .labels
+            .get(MTU_LABEL)
+            .is_some_and(|it| network.labels.get(MTU_LABEL) != Some(it));
+        let mtu = lacks_mtu.then_some((
+            MTU_OPTION,
+            "the cluster has created the network without it, so create it again",
+        ));
+        let describe = |(option, remedy): (&str, _)| {
+            format!(
+                "-o {} has no effect on network '{}': {remedy}",
+                option.escape_debug(),
+                network.name
+            )
+        };
+        unsupported.chain(mtu).map(describe).collect()
     }
 }
 

@@ -1,6 +1,7 @@
 //! Swarm's services on networks of the cluster, with `-d overlay-dp:swarm`.
 
 mod bed;
+mod parity;
 mod services;
 
 use anyhow::{Context as _, Result, ensure};
@@ -20,6 +21,8 @@ fn the_swarm_tutorial() {
         rolling_update(bed)?;
         policies(bed)?;
         a_small_network(bed)?;
+        parity::a_hung_daemon(bed)?;
+        parity::a_network_with_options_is_replaced(bed)?;
         conflicts_are_reported(bed)?;
         detach_removes_the_plugin(bed)
     });
@@ -44,6 +47,7 @@ fn the_swarm_tutorial_with_todays_docker() {
         rolling_update(bed)?;
         ipv6(bed)?;
         a_new_leader(bed)?;
+        parity::a_plain_container_restarts(bed)?;
         nodes_leave(bed)
     });
 }

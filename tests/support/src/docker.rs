@@ -293,6 +293,17 @@ impl Dockerd {
         }
         self.running = None;
     }
+
+    /// Makes the daemon hang, or lets it go on. Its containers are not affected.
+    pub fn set_frozen(&mut self, is_frozen: bool) {
+        if let Some(daemon) = &mut self.running {
+            daemon.signal(if is_frozen {
+                Signal::STOP
+            } else {
+                Signal::CONT
+            });
+        }
+    }
 }
 
 impl Drop for Dockerd {

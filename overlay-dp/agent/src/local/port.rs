@@ -35,6 +35,9 @@ pub struct ContainerPort {
     /// Whether its runtime binds the published ports on the host, so that the agent must not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runtime_binds_ports: bool,
+    /// See [`PortOptions::is_unidentified`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unidentified: bool,
     /// Set if Docker provides the container's egress and published ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge: Option<Bridge>,
@@ -67,6 +70,7 @@ impl ContainerPort {
                 true => PORT_INTERCEPT_DNS,
                 false => 0,
             },
+            is_unidentified: self.is_unidentified,
             limit: self.local.limit,
             ingress_limit: self.local.ingress_limit,
             floating: self.local.allow_ips.clone(),

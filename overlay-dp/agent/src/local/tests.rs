@@ -43,6 +43,7 @@ pub fn port(number: u8, ifindex: u32) -> ContainerPort {
         resolv_conf: None,
         intercept_dns: false,
         runtime_binds_ports: false,
+        is_unidentified: false,
         bridge: None,
         docker: None,
         publish: Vec::new(),

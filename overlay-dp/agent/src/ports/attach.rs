@@ -288,6 +288,7 @@ impl Attacher {
             docker: spec.docker.as_ref().map(|(id, _)| id.clone()),
             publish: spec.publish.clone(),
             runtime_binds_ports: spec.runtime_binds_ports,
+            is_unidentified: spec.is_unidentified,
         };
         if let Some(pod) = &spec.pod {
             self.protect_pod(&port, pod).await?;

@@ -66,6 +66,7 @@ impl Ports {
         if !named.is_first {
             port.endpoint.aliases = named.aliases;
             port.endpoint.service = named.service;
+            port.is_unidentified = false;
             port.bridge = named.bridge.or(port.bridge);
             if port.endpoint.service != before.endpoint.service {
                 port.endpoint.unready = self.is_checked(&port.endpoint);
@@ -101,6 +102,8 @@ impl Ports {
         if port.endpoint != before.endpoint {
             let Endpoint { name, aliases, .. } = &port.endpoint;
             tracing::info!(container = %name, ?aliases, port = %port.local.port, "Docker container named");
+        } else if port.options() != before.options() {
+            datapath.set_port(&port)?;
         }
         Ok(Some(saved))
     }

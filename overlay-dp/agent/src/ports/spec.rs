@@ -24,6 +24,8 @@ pub struct Attach {
     pub aliases: Vec<String>,
     /// The service that it is a task of.
     pub service: Option<String>,
+    /// Whether its name and service are yet to be learned, so that any policy may be about it.
+    pub is_unidentified: bool,
     /// The address that it asks for. It gets the next free one if this is absent.
     pub ip: Option<IpAddr>,
     /// The MAC address that it asks for.
@@ -96,6 +98,7 @@ impl Attach {
             pod: None,
             config_differences: Vec::new(),
             runtime_binds_ports: false,
+            is_unidentified: false,
             resolv_conf: false,
             publish: Vec::new(),
             limit: None,

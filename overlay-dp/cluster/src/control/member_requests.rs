@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use overlay_core::cluster_state::{self, Command, LeaseRequest};
+use overlay_core::model::{NetworkId, Vni};
 use overlay_raft::{ProposeError, Raft};
 
 use crate::admission::admit::{Admission, check_can_manage, check_info, renew};
@@ -81,9 +82,12 @@ impl MemberRequests {
                 "only managers may do this: run it on one, `overlay-dp host ls` lists them",
             ));
         }
-        self.members
-            .check_known_everywhere(&request)
-            .map_err(|error| denied(error.to_string()))?;
+        // All releases know the commands of an eviction, and it must not wait for a host that is down.
+        if !matches!(request, Request::NetworkEvict(..)) {
+            self.members
+                .check_known_everywhere(&request)
+                .map_err(|error| denied(error.to_string()))?;
+        }
         let _membership = self.guard.check(raft, from, &request, force).await?;
         let command = match request {
             Request::Join { .. } | Request::Rejoin { .. } => {
@@ -139,6 +143,10 @@ impl MemberRequests {
             }
             Request::NetworkCreate { spec, avoid } => Command::NetworkCreate { spec, avoid },
             Request::NetworkRemove { name } => Command::NetworkRemove { name },
+            Request::NetworkEvict(vni, id, _) => match return_all(raft, vni, id).await? {
+                Some(name) => Command::NetworkRemove { name },
+                None => return done(cluster_state::Reply::Done),
+            },
             Request::NetworkEverywhere { name } => Command::NetworkEverywhere { name },
             Request::NetworkSwitch { name, to, since } => {
                 Command::NetworkSwitch { name, to, since }
@@ -225,4 +233,30 @@ impl MemberRequests {
         let (_, reply) = raft.submit(id, command, record).await?;
         done(reply)
     }
+}
+
+/// Returns all hosts' addresses in a network of Swarm. The result is its name, unless it is gone.
+async fn return_all(raft: &Raft, vni: Vni, id: NetworkId) -> Result<Option<String>, RequestError> {
+    raft.ensure_linear().await?;
+    let name_in = |state: &cluster_state::ClusterState| {
+        let network = state
+            .network(vni)
+            .filter(|it| it.id() == id && it.is_swarm());
+        network.map(|it| it.name.clone())
+    };
+    let returns = read(raft, |machine| {
+        let state = machine.state();
+        let hosts = name_in(state).map(|_| state.participants(vni));
+        Vec::from_iter(hosts.into_iter().flatten().map(|host| Command::Return {
+            host,
+            vni,
+            ranges: state.granted(host, vni),
+            macs: state.claimed_macs(host, vni),
+            seen: state.version(),
+        }))
+    })?;
+    for command in returns {
+        raft.propose(command).await?;
+    }
+    read(raft, |machine| name_in(machine.state()))
 }

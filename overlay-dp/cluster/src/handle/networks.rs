@@ -78,6 +78,16 @@ impl Cluster {
             .map(|_| ())
     }
 
+    /// Removes a network of Swarm, and thereby detaches the containers that are still on it.
+    ///
+    /// # Errors
+    /// Returns an error if this host isn't a manager, or if the managers refuse or don't answer.
+    pub async fn network_evict(&self, network: &Network) -> Result<(), Error> {
+        self.change(Request::NetworkEvict(network.vni, network.id(), Only))
+            .await
+            .map(drop)
+    }
+
     /// Makes a network available in every host's container engine, including those of hosts that
     /// join later.
     ///

@@ -9,7 +9,7 @@ use overlay_core::cluster_state::{
     ServiceSpec, ServiceUpdate, SignedUpdate, StateId, Version,
 };
 use overlay_core::format::{Hint, Only};
-use overlay_core::model::{Encryption, HostId, MacAddr, NatTraversal, Vni};
+use overlay_core::model::{Encryption, HostId, MacAddr, NatTraversal, NetworkId, Vni};
 use overlay_raft::{Caller, RequestId};
 use serde::{Deserialize, Serialize};
 
@@ -176,6 +176,8 @@ pub enum Request {
     RotateCa(CaRotation, Only<8>),
     /// Only managers may send this.
     EncryptAll(bool, Only<9>),
+    /// Removes this network of Swarm although hosts have addresses in it. Only managers may send this.
+    NetworkEvict(Vni, NetworkId, Only<9>),
 }
 
 impl Request {
@@ -191,6 +193,7 @@ impl Request {
                 | Request::TokenRemove(..)
                 | Request::RotateCa(..)
                 | Request::EncryptAll(..)
+                | Request::NetworkEvict(..)
         )
     }
 }

@@ -52,6 +52,9 @@ impl NetPolicies {
         if record.router {
             return None;
         }
+        if port.is_unidentified && !self.policies.is_empty() {
+            return Some(Vec::new());
+        }
         let ips = || record.ips.iter().map(|(ip, _)| address(ip));
         let applies = |Policy { rule, .. }: &&Policy| {
             Direction::from(rule.direction) == direction

@@ -22,6 +22,8 @@ pub(super) struct Port {
     pub ingress_limit: Option<RateLimit>,
     /// The floating addresses that its endpoint may use.
     pub floating: Box<[Ip16]>,
+    /// See [`PortOptions::is_unidentified`].
+    pub is_unidentified: bool,
 }
 
 /// What is set for a port itself, not for its endpoint.
@@ -37,6 +39,9 @@ pub struct PortOptions {
     pub floating: Vec<IpAddr>,
     /// Prefixes that its container may send from as a router.
     pub prefixes: Vec<IpNetwork>,
+    /// Whether its container's name and service are yet to be learned. Any policy may be about it, so it
+    /// is isolated if its network has one.
+    pub is_unidentified: bool,
 }
 
 impl Port {
@@ -47,6 +52,7 @@ impl Port {
             limit,
             ingress_limit,
             floating,
+            is_unidentified,
             ..
         } = options;
         let is_v4 = |ip: &[u8; 16]| *ip == map_v4(unmap_v4(ip));
@@ -69,6 +75,7 @@ impl Port {
             record,
             entry,
             ingress_limit,
+            is_unidentified,
             floating: floating.into_iter().map(ip16).collect(),
         }
     }

@@ -181,9 +181,10 @@ impl Tables {
 
     /// The largest packet that a container on `network` may send, in bytes.
     pub fn mtu_of(&self, network: &Network) -> u32 {
+        let mtu = self.local.mtu.min(network.mtu_limit().unwrap_or(u32::MAX));
         match network.encryption().is_prepared() {
-            true => esp::inner_mtu(self.local.mtu),
-            false => self.local.mtu,
+            true => esp::inner_mtu(mtu),
+            false => mtu,
         }
     }
 

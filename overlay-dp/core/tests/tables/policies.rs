@@ -144,6 +144,32 @@ fn a_new_peer_of_many_pods_is_one_update() {
 }
 
 #[test]
+fn any_policy_isolates_an_unidentified_port() {
+    let (mut tables, mut maps) = (tables(), MapContents::default());
+    tables.network_add(network(1));
+    let options = PortOptions {
+        is_unidentified: true,
+        ..PortOptions::default()
+    };
+    tables.port_up_with(7, &task(2, None), options).unwrap();
+    assert!(tables.filter_entry(7).is_none());
+    set(
+        &mut tables,
+        &[policy("web", "service:web", "any", PolicyAction::Allow)],
+        false,
+    );
+    drain(&mut tables, &mut maps);
+    assert!(
+        Direction::ALL
+            .iter()
+            .all(|it| maps.filters[&7].sets(*it).restrict())
+    );
+    assert!(maps.rules.is_empty());
+    tables.port_up(7, &task(2, None)).unwrap();
+    assert!(tables.filter_entry(7).is_none());
+}
+
+#[test]
 fn a_port_has_its_rate() {
     let (mut tables, mut maps) = (tables(), MapContents::default());
     tables.network_add(network(1));

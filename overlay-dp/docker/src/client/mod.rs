@@ -57,6 +57,14 @@ impl Client {
         }
     }
 
+    /// Whether the API responds within `limit`.
+    pub async fn responds(&self, limit: Duration) -> bool {
+        matches!(
+            timeout(limit, self.call(Method::GET, "/_ping", None)).await,
+            Ok(Ok(_))
+        )
+    }
+
     /// Returns `None` if there is no such network.
     pub async fn network(&self, id: &str) -> Result<Option<Network>> {
         self.get(&format!("/networks/{id}")).await

@@ -55,6 +55,10 @@ impl Plugin {
         endpoint: &DockerEndpoint,
         spec: &mut Attach,
     ) -> Result<()> {
+        spec.is_unidentified = !self.is_api_served().await;
+        if spec.is_unidentified {
+            return Ok(());
+        }
         let is_its = |container: &&Listed| {
             let networks = container.network_settings.networks.values();
             let here = networks.filter(|it| it.network_id == endpoint.network);

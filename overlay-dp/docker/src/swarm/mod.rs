@@ -53,6 +53,8 @@ const EVENTS: [&str; 5] = ["create", "update", "destroy", "remove", "disable"];
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 /// How long Docker may take to start the event stream.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a Docker that may be starting has to respond.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before connecting to Docker again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -63,6 +65,8 @@ pub struct Swarm {
     /// The socket of Docker's API.
     daemon: PathBuf,
     is_member: AtomicBool,
+    /// Whether the stream of Docker's events is open.
+    is_connected: AtomicBool,
     problems: Mutex<Vec<SwarmProblem>>,
     /// The tasks on this node.
     pub tasks: Tasks,
@@ -84,6 +88,7 @@ impl Swarm {
             socket: socket.to_owned(),
             daemon: daemon.to_owned(),
             is_member: AtomicBool::new(false),
+            is_connected: AtomicBool::new(false),
             problems: Mutex::default(),
             tasks: Tasks::default(),
         }
@@ -125,7 +130,9 @@ pub async fn run(plugin: Arc<Plugin>) {
     loop {
         let subscribe = plugin.client.events(&TYPES, &EVENTS);
         if let Ok(Ok(events)) = timeout(SUBSCRIBE_TIMEOUT, subscribe).await {
+            plugin.swarm.is_connected.store(true, Ordering::Relaxed);
             plugin.follow_swarm(events).await;
+            plugin.swarm.is_connected.store(false, Ordering::Relaxed);
         }
         plugin.swarm.set_problems(Vec::new());
         sleep(RETRY_INTERVAL).await;
@@ -138,6 +145,12 @@ impl Plugin {
         let mut all = self.swarm.problems.lock().clone();
         all.extend(self.task_problems().into_iter().map(SwarmProblem::fault));
         all
+    }
+
+    /// Whether Docker can be asked while it waits for this plugin. At its start, it only serves its API
+    /// once it has restarted its containers.
+    pub(crate) async fn is_api_served(&self) -> bool {
+        self.swarm.is_connected.load(Ordering::Relaxed) || self.client.responds(PING_TIMEOUT).await
     }
 
     /// Returns when the event stream ends.
@@ -204,10 +217,16 @@ impl Plugin {
             faults.extend(failed.await?);
             faults.extend(unallocated.report(&theirs));
         }
-        let warnings = conflicts::of_subnets(&ours, &theirs).map(|text| SwarmProblem {
-            text,
-            is_fault: false,
-        });
+        let options = self
+            .agent
+            .cluster
+            .state(|it| networks::option_warnings(it, &theirs));
+        let warnings = conflicts::of_subnets(&ours, &theirs)
+            .chain(options)
+            .map(|text| SwarmProblem {
+                text,
+                is_fault: false,
+            });
         let faults = faults.into_iter().map(SwarmProblem::fault);
         Ok(faults.chain(warnings).collect())
     }

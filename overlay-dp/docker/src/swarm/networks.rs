@@ -1,19 +1,23 @@
 //! Keeps a network of the cluster for each of Swarm's networks with our driver. Each of Swarm's
 //! managers does this, since only they see all of them.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_cluster::Error;
 use overlay_core::cluster_state::{ClusterState, NetworkSpec, Refusal};
-use overlay_core::model::{Network, SWARM_LABEL, check_name, overlap};
+use overlay_core::model::{Network, SWARM_LABEL, check_name, is_same_name, overlap};
 use serde_json::json;
+use tokio::time::timeout_at;
 
 use super::removals::Removals;
 use crate::options::Wanted;
 use crate::records::Records;
 use crate::wire::GENERIC;
 use crate::{NETWORK_OPTION, Plugin, SWARM_DRIVER, client};
+
+/// How long the tasks of a removed network may keep its successor waiting. New tasks wait longer.
+const EVICTION_DELAY: Duration = Duration::from_secs(4);
 
 impl Plugin {
     /// Removes those of `ours` that this swarm no longer has, and creates what is missing of
@@ -26,6 +30,7 @@ impl Plugin {
         removals: &mut Removals,
     ) -> Result<Vec<String>> {
         let (mut problems, mut in_use) = (Vec::new(), Vec::new());
+        let deadline = Instant::now() + EVICTION_DELAY;
         for network in ours {
             if let Some((_, id)) = network.swarm_ids().filter(|(its, _)| *its == swarm)
                 && theirs.iter().all(|it| it.id != id)
@@ -34,6 +39,12 @@ impl Plugin {
             {
                 let (name, vni) = (&network.name, network.vni);
                 if matches!(error, Error::Refused(Refusal::InUse { .. })) {
+                    if theirs.iter().any(|it| blocks(network, it)) {
+                        let evicted = self.evict(network, deadline).await;
+                        problems.extend(evicted.err().map(|error| {
+                            format!("network '{name}' can't make way for its successor: {error}")
+                        }));
+                    }
                     in_use.push(vni);
                     let is_overdue = removals.is_overdue(vni, Instant::now());
                     if is_overdue.is_none() {
@@ -98,6 +109,21 @@ impl Plugin {
         Ok(())
     }
 
+    /// Removes a network as soon as its tasks are gone, or at the deadline in spite of them.
+    async fn evict(&self, network: &Network, deadline: Instant) -> Result<(), Error> {
+        let cluster = &self.agent.cluster;
+        loop {
+            let changed = cluster.state_changed();
+            if cluster.state(|state| state.participants(network.vni).is_empty()) {
+                return self.remove_swarm_network(network).await;
+            }
+            if timeout_at(deadline.into(), changed).await.is_err() {
+                tracing::warn!(network = %network.name, "detaching the last tasks of a removed network, to make way for its successor");
+                return cluster.network_evict(network).await;
+            }
+        }
+    }
+
     async fn create_swarm_network(&self, swarm: &str, theirs: &client::Network) -> Result<()> {
         let cluster = &self.agent.cluster;
         let exists = || cluster.state(|state| find(state, &theirs.id).is_some());
@@ -133,6 +159,27 @@ pub(super) fn find<'a>(state: &'a ClusterState, id: &str) -> Option<&'a Network>
     state.networks().find(is_its)
 }
 
+/// Describes the options of Swarm's networks that have no effect.
+pub(super) fn option_warnings(state: &ClusterState, theirs: &[client::Network]) -> Vec<String> {
+    let of = |it: &client::Network| Some(options_of(it).ok()?.warnings(find(state, &it.id)?));
+    theirs.iter().filter_map(of).flatten().collect()
+}
+
+/// Whether a network of the cluster has the name, subnet or VNI that one of Swarm's needs.
+fn blocks(ours: &Network, theirs: &client::Network) -> bool {
+    let overlaps = theirs.subnets().any(|subnet| overlap(subnet, ours.subnet));
+    theirs.driver == SWARM_DRIVER
+        && options_of(theirs).is_ok_and(|wanted| {
+            overlaps
+                || wanted.vni == Some(ours.vni)
+                || is_same_name(wanted.name.as_ref().unwrap_or(&theirs.name), &ours.name)
+        })
+}
+
+fn options_of(theirs: &client::Network) -> Result<Wanted> {
+    Wanted::parse(&[(GENERIC.to_owned(), json!(theirs.options))].into())
+}
+
 /// The beginning of the error for a network that the cluster can't have.
 pub(super) fn unusable(theirs: &client::Network) -> String {
     format!("network '{}' can't carry tasks", theirs.name)
@@ -148,8 +195,7 @@ pub(super) fn spec_for(state: &ClusterState, theirs: &client::Network) -> Result
         !theirs.ingress,
         "--ingress needs Docker's own driver: {again} with -d overlay"
     );
-    let options = [(GENERIC.to_owned(), json!(theirs.options))].into();
-    let wanted = Wanted::parse(&options)?;
+    let wanted = options_of(theirs)?;
     let name = wanted.name.unwrap_or_else(|| theirs.name.clone());
     check_name(&name)?;
     if state.find_network(&name).is_some() {
@@ -181,6 +227,7 @@ pub(super) fn spec_for(state: &ClusterState, theirs: &client::Network) -> Result
         internal: theirs.internal,
         encrypted: wanted.encrypted,
         multicast: wanted.multicast,
+        labels: wanted.labels,
         ..NetworkSpec::default()
     })
 }

@@ -37,6 +37,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a task may go without a response before that is reported.
 const REPORT_AFTER: Duration = Duration::from_secs(20);
 
+/// How long a task stays ready without a response. Swarm takes longer to replace it.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A running task on one network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Task {
@@ -65,6 +68,7 @@ pub struct Tasks {
 struct Watched {
     task: Task,
     since: Instant,
+    last_response: Instant,
     /// What the agent has been told.
     state: Option<SwarmTask>,
 }
@@ -92,6 +96,7 @@ impl Tasks {
         let watched = Watched {
             task,
             since: Instant::now(),
+            last_response: Instant::now(),
             state: None,
         };
         self.all
@@ -99,6 +104,25 @@ impl Tasks {
             .entry(endpoint.to_owned())
             .or_insert(watched);
         self.added.notify_one();
+    }
+
+    /// Records whether Docker has responded. Returns the tasks that must drain because it doesn't:
+    /// they outlive a daemon that crashes or hangs. They are polled on, as it may only be slow.
+    fn record_poll<'a>(&self, tasks: &'a [(String, Watched)], has_responded: bool) -> Vec<&'a str> {
+        let (mut all, mut silent) = (self.all.lock(), Vec::new());
+        for (id, _) in tasks {
+            match all.get_mut(id) {
+                Some(task) if has_responded => task.last_response = Instant::now(),
+                Some(task)
+                    if task.is_ready() && task.last_response.elapsed() >= SILENCE_TIMEOUT =>
+                {
+                    task.state = None;
+                    silent.push(id.as_str());
+                }
+                _ => {}
+            }
+        }
+        silent
     }
 }
 
@@ -114,6 +138,10 @@ impl Watched {
 
 /// Runs as long as the agent.
 pub async fn run(plugin: Arc<Plugin>) {
+    let _ = tokio::join!(plugin.drain_unconfirmed_tasks(), poll(&plugin));
+}
+
+async fn poll(plugin: &Plugin) {
     let tasks = &plugin.swarm.tasks;
     let mut last_round = Instant::now();
     loop {
@@ -178,13 +206,37 @@ impl Plugin {
         }
     }
 
+    /// Drains the tasks that an earlier agent has announced, if Docker isn't there to confirm them.
+    async fn drain_unconfirmed_tasks(&self) -> Result<()> {
+        sleep(SILENCE_TIMEOUT).await;
+        if self.is_api_served().await {
+            return Ok(());
+        }
+        for id in self
+            .store
+            .read(|records| Vec::from_iter(records.endpoints.keys().cloned()))
+        {
+            let port = self.agent.docker_port(&id).await?;
+            if port.is_some_and(|it| it.endpoint.swarm_vip.is_some())
+                && !self.swarm.tasks.all.lock().contains_key(&id)
+            {
+                self.agent.set_swarm_task(&id, SwarmTask::Draining).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Updates the state of a service's tasks.
     async fn poll_service(&self, service: &Service, tasks: &[(String, Watched)]) -> Result<()> {
         // The newest task is the least likely to have just exited.
         let newest = tasks.iter().map(|(_, it)| it).max_by_key(|it| it.since);
         let pid = newest.context("no task")?.task.pid;
         let name = format!("tasks.{}.{}.", service.name, service.network);
-        let ready = spawn_blocking(move || look_up(pid, &name)).await??;
+        let ready = spawn_blocking(move || look_up(pid, &name)).await?;
+        for id in self.swarm.tasks.record_poll(tasks, ready.is_ok()) {
+            self.agent.set_swarm_task(id, SwarmTask::Draining).await?;
+        }
+        let ready = ready?;
         let mut vip = None;
         for (id, watched) in tasks {
             let state = match (ready.contains(&watched.task.ip), watched.is_ready(), vip) {
