@@ -93,6 +93,11 @@ global_functions! {
         packet.route(ifindex).unwrap_or(P::DROP)
     }
 
+    /// See [`underlay::needs_lease`].
+    fn needs_lease(packet: &mut P) -> bool {
+        underlay::needs_lease(packet)
+    }
+
     /// See [`underlay::is_on_path`].
     fn is_on_path(packet: &mut P) -> bool {
         underlay::is_on_path(packet)

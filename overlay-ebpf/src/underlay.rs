@@ -91,6 +91,9 @@ pub fn send<P: Aside>(packet: &P, ifindex: u32) -> Result<i32, DropReason> {
     if OVL_UNDERLAY.get(0).is_some_and(|it| now < it.lease_ns) && packet.can_leave() {
         return packet.redirect(ifindex);
     }
+    if packet.needs_lease() {
+        return Err(DropReason::NoAgent);
+    }
     match packet.route_by_kernel(ifindex) {
         action if action == P::DROP => Err(DropReason::Helper),
         action => Ok(action),
@@ -109,11 +112,22 @@ pub fn accept<P: Aside>(packet: &mut P) -> Result<(), DropReason> {
 /// Whether a tunnel packet has come in on a path to its sender.
 #[inline(always)]
 pub fn is_on_path<P: Packet>(packet: &P) -> bool {
+    has_path(packet, packet.ifindex(), SOURCE)
+}
+
+/// Whether a frame with outer headers is for a VTEP with [`PathKey::NEEDS_LEASE`].
+#[inline(always)]
+pub fn needs_lease<P: Packet>(packet: &P) -> bool {
+    has_path(packet, PathKey::NEEDS_LEASE, DESTINATION)
+}
+
+#[inline(always)]
+fn has_path<P: Packet>(packet: &P, ifindex: u32, at: At) -> bool {
     let mut key = PathKey {
-        ifindex: packet.ifindex(),
+        ifindex,
         vtep: [0; 4],
     };
-    read_address(packet, SOURCE, &mut key.vtep) != 0 && OVL_PATHS.get_ptr(key).is_some()
+    read_address(packet, at, &mut key.vtep) != 0 && OVL_PATHS.get_ptr(key).is_some()
 }
 
 /// Reads an outer address, IPv4-mapped if it is IPv4. Returns its family, or 0.

@@ -10,7 +10,10 @@
 //! Hosts 3 to 6 have the same private address.
 
 mod junk;
+mod lan;
+mod lines;
 mod membership;
+mod relays;
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
@@ -27,12 +30,7 @@ const SOON: Duration = Duration::from_secs(40);
 
 #[test]
 fn hosts_anywhere() {
-    let spec = LabSpec {
-        hosts: 6,
-        containers: 6,
-        ..LabSpec::default()
-    };
-    test(BIN, spec, |lab| {
+    test(BIN, spec(6), |lab| {
         let mut home = lab.put_behind_nat(3, Nat::KeepsPorts)?;
         lab.put_behind_nat(4, Nat::KeepsPorts)?;
         lab.put_behind_nat(5, Nat::ChangesPorts)?;
@@ -100,6 +98,15 @@ fn hosts_anywhere() {
     });
 }
 
+/// A lab with one container for each host.
+fn spec(hosts: usize) -> LabSpec {
+    LabSpec {
+        hosts,
+        containers: hosts,
+        ..LabSpec::default()
+    }
+}
+
 fn ports_follow_the_switch(lab: &Lab) -> Result<()> {
     let manager = lab.host(1);
     let open_ports = || -> Result<usize> {
@@ -143,7 +150,9 @@ fn paths_are_shown(lab: &Lab) -> Result<()> {
     for line in ["status", "vtep ls", "host ls", "fdb show"] {
         let shown = host.overlay(line)?;
         ensure!(
-            shown.contains("(NAT)") && !shown.contains("100::"),
+            shown.contains("(NAT)")
+                && shown.contains(&lab.host(1).ip.to_string())
+                && !shown.contains("100::"),
             "{line}: {shown}"
         );
     }

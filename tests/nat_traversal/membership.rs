@@ -7,21 +7,17 @@
 
 use anyhow::{Context, ensure};
 use overlay_lab::{
-    Cluster, Container, LabSpec, Nat, all_reach_each_other, join_args, test, wait_until,
+    Cluster, Container, Host, Nat, all_reach_each_other, join_args, test, wait_until,
 };
 
-use super::{BIN, SOON, path, wait_path};
+use super::{BIN, SOON, path, spec, wait_path};
 
 #[test]
 fn hosts_behind_nat_are_full_members() {
-    let spec = LabSpec {
-        hosts: 3,
-        containers: 3,
-        ..LabSpec::default()
-    };
-    test(BIN, spec, |lab| {
+    test(BIN, spec(3), |lab| {
         let site = lab.put_behind_nat(2, Nat::KeepsPorts)?;
-        site.add_neighbour(lab.host(3))?;
+        lab.host(3).ns.run("ip link del eth0")?;
+        site.plug(&lab.host(3).ns, "eth0", 6)?;
         let mut cluster = Cluster::start_on(lab, 1, 1, "--on-exit keep")?;
         let manager = lab.host(1);
         manager.overlay("cluster nat-traversal on")?;
@@ -37,9 +33,10 @@ fn hosts_behind_nat_are_full_members() {
             path(lab.host(2), 3).is_ok_and(|path| path.is_null())
         })?;
         all_reach_each_other(&containers, SOON)?;
+        let closed = "chain drops { type filter hook forward priority 0; udp dport 4789 drop; };";
         site.ns
-            .run("nft insert rule ip site through udp dport 4789 drop")?;
-        wait_path(lab, (2, 3), "address", "192.168.78.5")?;
+            .run(&format!("nft add table bridge closed {{ {closed} }}"))?;
+        wait_path(lab, (2, 3), "address", "192.168.77.6")?;
         all_reach_each_other(&containers, SOON)?;
 
         // A host that is cut off names the ports that its paths take.
@@ -63,6 +60,21 @@ fn hosts_behind_nat_are_full_members() {
         cluster.restart(1)?;
         cluster.wait_settled(SOON)?;
         containers.push(add(1)?);
+        all_reach_each_other(&containers, SOON)?;
+
+        // A reinstalled host takes its old place.
+        let id =
+            |host: &Host| anyhow::Ok(host.overlay_json("host inspect host3")?[0]["id"].clone());
+        let old = id(manager)?;
+        cluster.kill(3);
+        lab.host(3).overlay("detach --force")?;
+        wait_until("host3 is down", SOON, || {
+            cluster.states(1).is_ok_and(|it| it[&3] == "down")
+        })?;
+        cluster.join(3, &join_args(manager, false)?)?;
+        ensure!(id(manager)? != old);
+        let fixed = format!("--network uber-net --ip {}", containers[1].ip);
+        containers[1] = Container::attach(lab.host(3), lab.c(3), "c3", &fixed)?;
         all_reach_each_other(&containers, SOON)?;
 
         // A host leaves, and another learns that it was removed while it was off.

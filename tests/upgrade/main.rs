@@ -11,6 +11,7 @@
 
 mod cluster;
 mod idle;
+mod nat;
 mod offered;
 mod recovery;
 mod requests;

@@ -13,8 +13,7 @@ use crate::process::{output, root, run, step};
 /// The environment variable that tells tests where the tree is.
 pub const VARIABLE: &str = "OVERLAY_DP_ENGINES";
 const RELEASE: &str = "forky";
-const PACKAGES: &str =
-    "docker.io,docker-cli,podman,netavark,catatonit,runc,iptables,nftables,iproute2,iputils-ping";
+const PACKAGES: &str = "docker.io,docker-cli,podman,netavark,catatonit,runc,iptables,nftables,iproute2,iputils-ping,nginx,libnginx-mod-stream";
 const KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// Files that aren't needed there.
 const LEFT_OUT: [&str; 3] = [
@@ -29,7 +28,10 @@ const LEFT_OUT: [&str; 3] = [
 /// Returns an error if Debian's packages can't be downloaded.
 pub fn build() -> Result<PathBuf> {
     let tree = root().join("target/engines");
-    if tree.join("usr/sbin/dockerd").exists() {
+    if ["dockerd", "nginx"]
+        .iter()
+        .all(|it| tree.join("usr/sbin").join(it).exists())
+    {
         return Ok(tree);
     }
     packages::ensure(&[&packages::ENGINES])?;
@@ -39,6 +41,7 @@ pub fn build() -> Result<PathBuf> {
     let partial = tree.with_extension("partial");
     let _ = fs::remove_dir_all(&partial);
     run(&mut mmdebstrap(RELEASE, PACKAGES, &partial)?)?;
+    let _ = fs::remove_dir_all(&tree);
     fs::rename(&partial, &tree)?;
     Ok(tree)
 }

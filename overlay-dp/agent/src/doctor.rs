@@ -179,18 +179,23 @@ async fn ports(host: &Netlink, options: &Options, listeners: &[Listener]) -> Vec
             .is_err_and(|it| it.kind() == ErrorKind::AddrInUse),
         false => is_taken(it.port),
     };
-    problems.extend(listeners.iter().filter(is_in_use).map(|it| {
-        format!(
+    let in_use = listeners.iter().filter(is_in_use).map(|it| {
+        let text = format!(
             "port {} is in use: stop the program that uses it (see 'ss -lntup'), or choose another with {}",
             name(it),
             it.option
-        )
-    }));
+        );
+        // A relay does without its TCP port.
+        (if it.is_tcp { Level::Warning } else { Level::Problem }, text)
+    });
     let names: Vec<String> = listeners.iter().map(name).collect();
     let free = format!("{}/udp, {} are free", options.data_port, names.join(", "));
     or_else_ok(
         "ports",
-        problems.into_iter().map(|it| (Level::Problem, it)),
+        problems
+            .into_iter()
+            .map(|it| (Level::Problem, it))
+            .chain(in_use),
         free,
     )
 }

@@ -62,6 +62,6 @@ pub use process::service_manager::{failed as rest_after_failure, status as tell_
 pub use process::{Expelled, privileges};
 pub use reachability::Reachability;
 pub use steps::Steps;
-pub use subnets::Routes;
+pub use subnets::{ClusterLans, Routes};
 pub use udp_ports::UdpPorts;
 pub use underlay::DataPortTaken;

@@ -1,6 +1,7 @@
 //! Changes the cluster's NAT traversal settings, by request or by `attach --nat-traversal`.
 
 mod detection;
+mod relay_port;
 
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use overlay_cluster::Cluster;
 use overlay_core::model::NatTraversal;
 
 pub use detection::detect_nat;
+pub use relay_port::RelayPort;
 
 use crate::options::Options;
 

@@ -65,6 +65,11 @@ pub struct Options {
 }
 
 impl Options {
+    /// Whether the user has left the choice of the uplink to the agent.
+    pub(crate) fn chooses_uplink(&self) -> bool {
+        self.iface.is_none() && self.advertise.is_none()
+    }
+
     /// Whether this host is a node of a Kubernetes cluster.
     pub fn is_in_kubernetes(&self) -> bool {
         self.join_secret.is_some()

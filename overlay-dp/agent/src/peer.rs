@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+use ipnetwork::IpNetwork;
 use overlay_cluster::Cluster;
 use overlay_core::model::{Encryption, HostId, Vni};
 use overlay_esp::keys::KeyRequest;
@@ -22,6 +23,10 @@ pub enum AgentRequest {
     Reach,
     /// Fails with the reason unless a network has reached this step on the peer.
     Switched(Vni, Encryption),
+    /// Tells a manager the subnets that the sender is in.
+    ReportLans(Vec<IpNetwork>),
+    /// Returns the subnets that hosts have reported to a manager.
+    Lans,
 }
 
 /// A result, or an error message.

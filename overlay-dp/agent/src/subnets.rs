@@ -1,7 +1,9 @@
-//! Keeps the subnets of new networks clear of this host's routes.
+//! Keeps the subnets of new networks clear of this host's routes and of other hosts' LANs.
 //!
 //! The managers choose IPv4 subnets from 10.0.0.0/8 only, and managers of all releases must decide
 //! alike. So a subnet of another private range is chosen here, and requested as if it were given.
+
+mod lans;
 
 use anyhow::{Result, bail};
 use ipnetwork::IpNetwork;
@@ -9,6 +11,8 @@ use overlay_cluster::{Cluster, Error};
 use overlay_core::cluster_state::{MAX_PIECES, NetworkSpec, Refusal};
 use overlay_core::model::{Network, overlap};
 use overlay_host::{HostRoutes, Netlink};
+
+pub use lans::ClusterLans;
 
 use crate::ifnames::ROUTER_PREFIX;
 

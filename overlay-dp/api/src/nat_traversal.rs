@@ -3,6 +3,7 @@
 //! | request | body | answer |
 //! |---|---|---|
 //! | `POST /v1/cluster/nat-traversal` | [`NatTraversalRequest`] | [`NatTraversalInfo`], or null if it is off |
+//! | `POST /v1/cluster/nat-traversal/listen` | [`ListenRequest`] | the same |
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,6 +24,22 @@ pub struct NatTraversalRequest {
     pub relays: Option<Vec<String>>,
 }
 
+/// A request to change this host's TCP port as a relay.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ListenRequest {
+    /// The port, or 0 for none.
+    pub port: u16,
+}
+
+/// A relay's own TCP port.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct RelayListener {
+    /// The port on which it listens, if any.
+    pub port: Option<u16>,
+    /// The cluster's port, if this host leaves it to another program.
+    pub left_port: Option<u16>,
+}
+
 /// NAT traversal, as seen from one host.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NatTraversalInfo {
@@ -33,6 +50,9 @@ pub struct NatTraversalInfo {
     pub behind_nat: bool,
     /// This host's own UDP port.
     pub local_port: Option<u16>,
+    /// This host's TCP port, if it is a relay.
+    #[serde(default)]
+    pub listener: Option<RelayListener>,
     /// This host's contact with the relays, other than itself.
     pub contacts: Vec<RelayContact>,
     /// Why this host can't do its part.

@@ -32,7 +32,7 @@ pub struct VtepInfo {
     pub next_hop: Option<MacAddr>,
     /// The interface it is reached through.
     pub interface: Option<String>,
-    /// The path through NATs, if its address only stands for its host.
+    /// The path through NATs, if that host or this one is behind NAT.
     #[serde(default)]
     pub path: Option<PathInfo>,
 }

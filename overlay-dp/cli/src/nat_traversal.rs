@@ -5,7 +5,9 @@ use clap::Subcommand;
 use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::client::call;
-use overlay_api::nat_traversal::{NatTraversalInfo, NatTraversalRequest, RelayContact};
+use overlay_api::nat_traversal::{
+    ListenRequest, NatTraversalInfo, NatTraversalRequest, RelayContact, RelayListener,
+};
 
 use super::print;
 
@@ -37,6 +39,20 @@ Examples:
         #[arg(long, value_name = "PORT")]
         tls_port: Option<u16>,
     },
+    /// Change the TCP port on which this host relays, or give it up
+    #[command(
+        after_help = "Only hosts whose UDP is blocked need this port. They still call the cluster's --tls-port, so another \
+    one needs a proxy there that passes on TLS for the server name managers.overlay-dp. The choice is stored, also \
+    before this host is a relay.
+
+Examples:
+  overlay-dp cluster nat-traversal listen 0        # leave 443 to a web server
+  overlay-dp cluster nat-traversal listen 4443     # behind nginx or Traefik on 443"
+    )]
+    Listen {
+        /// The port, or 0 for none
+        port: u16,
+    },
     /// Close the ports for hosts behind NAT, once there are none
     #[command(after_help = "Example:
   overlay-dp cluster nat-traversal off")]
@@ -49,6 +65,13 @@ pub(super) async fn run(
     command: NatTraversalCommand,
 ) -> Result<()> {
     let ask = match command {
+        NatTraversalCommand::Listen { port } => {
+            let (path, request) = ("/v1/cluster/nat-traversal/listen", ListenRequest { port });
+            return show(
+                json,
+                call(instance, Method::POST, path, Some(&request)).await?,
+            );
+        }
         NatTraversalCommand::Off => NatTraversalRequest::default(),
         NatTraversalCommand::On {
             relays,
@@ -63,7 +86,10 @@ pub(super) async fn run(
         },
     };
     let path = "/v1/cluster/nat-traversal";
-    let info: Option<NatTraversalInfo> = call(instance, Method::POST, path, Some(&ask)).await?;
+    show(json, call(instance, Method::POST, path, Some(&ask)).await?)
+}
+
+fn show(json: bool, info: Option<NatTraversalInfo>) -> Result<()> {
     print(json, &info, || {
         info.as_ref()
             .map_or("NAT traversal is off.".to_owned(), render)
@@ -85,9 +111,23 @@ pub(super) fn render(info: &NatTraversalInfo) -> String {
     if info.behind_nat {
         text += " This host is behind NAT.";
     }
+    text.extend(info.listener.map(listener));
     text.extend(info.contacts.iter().map(contact));
     text.extend(info.problems.iter().map(|it| format!("\nPROBLEM    {it}")));
     text
+}
+
+fn listener(RelayListener { port, left_port }: RelayListener) -> String {
+    let state = match (port, left_port) {
+        (Some(port), _) => format!("has taken {port}/tcp"),
+        (None, Some(port)) => {
+            format!("leaves {port}/tcp to another program, and relays only by UDP")
+        }
+        (None, None) => "relays only by UDP".to_owned(),
+    };
+    format!(
+        "\nThis host {state}. To change that: overlay-dp cluster nat-traversal listen PORT (0 for none)"
+    )
 }
 
 fn contact(contact: &RelayContact) -> String {

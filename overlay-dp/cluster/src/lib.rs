@@ -56,6 +56,7 @@ pub use managers::backups::AutomaticBackup;
 pub use managers::guard::RoleChange;
 pub use members::subscription::NetworkSubscription;
 pub use overlay_raft::{BACKUP_MAGIC, Quorum};
+pub use peer_addresses::offer::Lan;
 pub use recovery::RecoverOptions;
 pub use recovery::backup_check::{check_backup_is_current, describe_backup};
 pub use recovery::foreign::Mismatch;

@@ -7,17 +7,18 @@
 
 pub mod dial;
 mod file;
+pub mod offer;
 pub mod private;
 mod table;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{Host, HostId};
+use overlay_core::model::{Host, HostId, MacAddr};
 use overlay_gossip::{ClusterView, Event};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -62,9 +63,9 @@ impl AddressBook {
         for (host, ip) in saved
             .in_use
             .iter()
-            .filter(|(host, _)| state.host(*host).is_some())
+            .filter(|(host, _)| state.host(*host).is_some() && !has_path(state, [own.id, *host]))
         {
-            table.insert(*host, *ip);
+            table.insert(*host, *ip, None);
         }
         for host in state.hosts() {
             table.evict(host.vtep.into(), Some(host.id));
@@ -72,7 +73,8 @@ impl AddressBook {
         for family in state.networks().flat_map(|network| network.subnets()) {
             table.evict(family.subnet, None);
         }
-        table.unconnected = table.all().into_keys().collect();
+        table.relays.extend(saved.relays.iter().copied());
+        table.unconnected = table.lasting().into_keys().collect();
         AddressBook {
             me: own.id,
             dir: dir.to_owned(),
@@ -101,8 +103,10 @@ impl AddressBook {
     /// Writes the table to its file, if it has changed.
     pub async fn save(&self) -> Result<(), Error> {
         let mut saved = self.saved.clone().lock_owned().await;
+        let relays = self.relays().into_iter().collect();
         let new = SavedPeers {
-            in_use: self.table.lock().all().into_iter().collect(),
+            relays,
+            in_use: self.table.lock().lasting().into_iter().collect(),
             ..saved.clone()
         };
         if new == *saved {
@@ -130,9 +134,25 @@ impl AddressBook {
         self.table.lock().seen.clone().into_iter().collect()
     }
 
+    /// See [`Table::relays`].
+    pub fn relays(&self) -> BTreeMap<HostId, IpAddr> {
+        self.table.lock().relays.clone()
+    }
+
+    /// Replaces [`AddressBook::relays`].
+    pub fn set_relays(&self, relays: BTreeMap<HostId, IpAddr>) {
+        self.table.lock().relays = relays;
+        self.unsaved.notify_one();
+    }
+
     /// See [`Table::get`].
     pub fn get(&self, host: HostId) -> Option<IpAddr> {
         self.table.lock().get(host)
+    }
+
+    /// See [`Table::mac`].
+    pub fn mac(&self, host: HostId) -> Option<MacAddr> {
+        self.table.lock().mac(host)
     }
 
     /// A host as the agent gets it: with the address in use as its VTEP.
@@ -149,7 +169,13 @@ impl AddressBook {
         }
         let mut table = self.table.lock();
         let evicted = match &event {
-            Event::MemberUp(host) => table.evict(host.vtep.into(), Some(host.id)),
+            Event::MemberUp(host) => {
+                // A proof from before its move behind NAT says nothing about a LAN.
+                if host.is_behind_nat() && table.mac(host.id).is_none() && table.remove(host.id) {
+                    self.unsaved.notify_one();
+                }
+                table.evict(host.vtep.into(), Some(host.id))
+            }
             Event::NetworkAdded(network) => {
                 let subnets = network.subnets();
                 subnets
@@ -176,6 +202,11 @@ impl AddressBook {
             return;
         };
         if self.own.set_behind_nat(is) {
+            let mut table = self.table.lock();
+            for host in table.lasting().into_keys() {
+                table.remove(host);
+            }
+            drop(table);
             let hosts = view.state().hosts().map(|host| host.id);
             self.announce_address(view, hosts.filter(|id| *id != self.me));
         }
@@ -204,4 +235,11 @@ impl AddressBook {
             false => vtep,
         }
     }
+}
+
+/// Whether two hosts have a NAT path, because one of them is behind NAT.
+fn has_path(state: &ClusterState, pair: [HostId; 2]) -> bool {
+    pair.into_iter()
+        .filter_map(|id| state.host(id))
+        .any(Host::is_behind_nat)
 }

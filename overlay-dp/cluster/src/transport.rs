@@ -38,6 +38,8 @@ pub const MAX_FROM_MANAGER: usize = 64 << 20;
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed if nothing arrives on it for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
+/// See [`lan_transport`].
+const LAN_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Keep-alive interval of control connections. [`request::Pulse`] counts the acknowledgements.
 const CONTROL_KEEP_ALIVE: Duration = Duration::from_millis(300);
@@ -147,6 +149,15 @@ fn gossip_transport() -> TransportConfig {
     transport.datagram_receive_buffer_size(Some(128 << 10));
     transport.datagram_send_buffer_size(128 << 10);
     transport
+}
+
+/// For a connection that proves a neighbour in a LAN, and must end soon after that has left.
+pub fn lan_transport() -> Arc<TransportConfig> {
+    let mut transport = transport(1);
+    transport
+        .keep_alive_interval(Some(LAN_IDLE_TIMEOUT / 4))
+        .max_idle_timeout(IdleTimeout::try_from(LAN_IDLE_TIMEOUT).ok());
+    Arc::new(transport)
 }
 
 fn transport(streams: u32) -> TransportConfig {

@@ -143,14 +143,6 @@ impl Names {
         self.zones.values().all(|zone| zone.endpoints.is_empty())
     }
 
-    /// Whether an address is a gateway's, where we answer ourselves.
-    pub fn is_gateway(&self, ip: IpAddr) -> bool {
-        let networks = self.zones.values().filter_map(|zone| zone.network.as_ref());
-        networks
-            .flat_map(Network::gateways)
-            .any(|gateway| gateway == ip)
-    }
-
     /// The ports that an endpoint's service publishes.
     pub(crate) fn published_of(&self, endpoint: &Endpoint) -> &[ServicePort] {
         let service = endpoint.service.as_ref();

@@ -8,7 +8,6 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, RecordType};
@@ -665,7 +664,7 @@ fn changes_count_at_once() {
     names.host_gone(A);
     names.network_gone(vni(1));
     names.network_gone(vni(2));
-    assert!(names.is_empty() && !names.is_gateway("10.0.0.1".parse().unwrap()));
+    assert!(names.is_empty());
 }
 
 #[test]
@@ -687,7 +686,6 @@ fn an_endpoint_may_be_called_what_is_ours() {
     is_missing(&names, odd, RecordType::PTR, ResponseCode::NoError, odd);
     let compose = data(&names, "64.0.0.10.in-addr.arpa", RecordType::PTR);
     assert_eq!(compose, set(["app_db_1.uber-net."]));
-    assert!(names.is_gateway("10.0.0.1".parse::<IpAddr>().unwrap()));
 }
 
 /// Docker Compose gives each container its service's name as an alias.

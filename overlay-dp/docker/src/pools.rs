@@ -186,7 +186,7 @@ impl Plugin {
                 );
             }
         }
-        self.agent.routes().await?.check(subnet)
+        self.agent.check_subnet(subnet).await
     }
 
     /// A private /24 that overlaps no network, no other pool and no route of this host.

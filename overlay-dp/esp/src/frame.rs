@@ -14,6 +14,7 @@ use overlay_common::wire::{
 };
 use overlay_core::model::HostId;
 
+use crate::fragment::{self, Fragment, Reassembly};
 use crate::sa::{DUMMY_SUBSPACE, Outbound, Sas, Sealed};
 
 const MALFORMED: DropReason = DropReason::MalformedEsp;
@@ -137,6 +138,32 @@ pub fn seal_for_path(
     Ok(seal_payload(sas, ports, (&outer, frame), out)?.0)
 }
 
+/// Same as [`seal_for_path`], for a part of a frame.
+///
+/// # Errors
+/// Returns the reason if it can't be sealed.
+pub fn seal_fragment(
+    sas: &Sas,
+    fragment: &Fragment<'_>,
+    out: &mut [u8],
+) -> Result<usize, DropReason> {
+    let Fragment {
+        frame,
+        header,
+        data,
+    } = fragment;
+    let outer = Outer::read(frame).ok_or(DropReason::NotPunted)?;
+    let port = frame[outer.udp_at..]
+        .first_chunk()
+        .ok_or(DropReason::Truncated)?;
+    let sa = sas.outbound.get(&outer.dst).ok_or(DropReason::NoKey)?;
+    let content = (fragment::NEXT_HEADER, header.len() + data.len());
+    encrypt(sa, *port, content, out, |payload| {
+        payload[..header.len()].copy_from_slice(header);
+        payload[header.len()..].copy_from_slice(data);
+    })
+}
+
 /// Writes the ESP packet. Returns its length, and the frame's outer source port.
 #[inline]
 fn seal_payload(
@@ -153,25 +180,48 @@ fn seal_payload(
         return Err(DropReason::NotPunted);
     }
 
-    let sealed_len = (inside.len() + TRAILER_LEN).next_multiple_of(ALIGN);
+    let port = [udp[0], udp[1]];
+    let len = encrypt(sa, port, (PROTO_UDP, inside.len()), out, |payload| {
+        payload.copy_from_slice(inside);
+        finish_udp(payload);
+    })?;
+    Ok((len, port))
+}
+
+/// Segmentation may have left a wrong length and checksum, which would trip up the receiver.
+#[inline]
+fn finish_udp(datagram: &mut [u8]) {
+    let [high, low] = u16::try_from(datagram.len()).unwrap_or(0).to_be_bytes();
+    if let Some(fields) = datagram.get_mut(4..UDP_LEN) {
+        fields.copy_from_slice(&[high, low, 0, 0]);
+    }
+}
+
+/// Writes an ESP packet with the payload that `fill` writes, and returns its length. The frame's outer
+/// source port selects the subspace.
+#[inline]
+fn encrypt(
+    sa: &Outbound,
+    port: [u8; 2],
+    (next_header, payload_len): (u8, usize),
+    out: &mut [u8],
+    fill: impl FnOnce(&mut [u8]),
+) -> Result<usize, DropReason> {
+    let sealed_len = (payload_len + TRAILER_LEN).next_multiple_of(ALIGN);
     let len = HEADER_LEN + IV_LEN + sealed_len + ICV_LEN;
     let out = out.get_mut(..len).ok_or(DropReason::PuntTooBig)?;
     let (front, rest) = out.split_at_mut(HEADER_LEN + IV_LEN);
     let (text, end) = rest.split_at_mut(sealed_len);
 
-    let (payload, trailer) = text.split_at_mut(inside.len());
-    payload.copy_from_slice(inside);
-    // Segmentation may have left a wrong length and checksum, which would trip up the receiver.
-    let inside_len = u16::try_from(inside.len()).map_err(|_| DropReason::PuntTooBig)?;
-    payload[4..6].copy_from_slice(&inside_len.to_be_bytes());
-    payload[6..8].fill(0);
-    write_trailer(trailer);
+    let (payload, trailer) = text.split_at_mut(payload_len);
+    fill(payload);
+    write_trailer(trailer, next_header);
 
-    let Sealed { header, iv, icv } = sa.seal(esp::subspace(be16(udp[0], udp[1])), text)?;
+    let Sealed { header, iv, icv } = sa.seal(esp::subspace(u16::from_be_bytes(port)), text)?;
     front[..HEADER_LEN].copy_from_slice(&header);
     front[HEADER_LEN..].copy_from_slice(&iv);
     end.copy_from_slice(&icv);
-    Ok((len, [udp[0], udp[1]]))
+    Ok(len)
 }
 
 /// The UDP payload of a dummy packet. Its receiver only counts it, which shows that ESP gets there.
@@ -214,16 +264,15 @@ pub fn dummy_frame(dummy: &[u8], ports: Ports, (src, dst): (IpAddr, IpAddr)) -> 
     Some([&marker[..], &ip, udp.as_flattened(), dummy].concat())
 }
 
-/// Writes the padding 1, 2, 3 …, its length, and the next header, which is UDP (RFC 4303 section
-/// 2.4).
-fn write_trailer(trailer: &mut [u8]) {
+/// Writes the padding 1, 2, 3 …, its length, and the next header (RFC 4303 section 2.4).
+fn write_trailer(trailer: &mut [u8], next_header: u8) {
     let padding = trailer.len().saturating_sub(TRAILER_LEN);
     for (index, byte) in trailer.iter_mut().enumerate() {
         // There are at most three bytes of padding, and two after it.
         *byte = match index {
             _ if index < padding => index as u8 + 1,
             _ if index == padding => padding as u8,
-            _ => PROTO_UDP,
+            _ => next_header,
         };
     }
 }
@@ -241,11 +290,11 @@ pub fn open(sas: &Sas, ports: Ports, frame: &[u8], out: &mut [u8]) -> Result<usi
     // A driver may have padded the frame.
     let datagram = datagram.get(..udp_len).ok_or(MALFORMED)?;
     let esp = datagram.get(UDP_LEN..).ok_or(MALFORMED)?;
-    open_payload(sas, ports, (&outer, frame), esp, out)
+    open_payload(sas, ports, (&outer, frame), esp, None, out)
 }
 
 /// Same as [`open`], for an ESP packet that has come by a path. Both outer addresses are the
-/// sender's path address.
+/// sender's path address. The result is 0 for a fragment that completes no frame.
 ///
 /// # Errors
 /// Returns the reason if the packet is refused.
@@ -253,6 +302,7 @@ pub fn open_from_path(
     sas: &Sas,
     ports: Ports,
     (from, esp): (HostId, &[u8]),
+    reassembly: &mut Reassembly,
     out: &mut [u8],
 ) -> Result<usize, DropReason> {
     let addr = ip16(from.path_addr());
@@ -266,7 +316,7 @@ pub fn open_from_path(
         src: addr,
         dst: addr,
     };
-    open_payload(sas, ports, (&outer, &head), esp, out)
+    open_payload(sas, ports, (&outer, &head), esp, Some(reassembly), out)
 }
 
 /// `frame` begins with the headers that `outer` describes.
@@ -276,6 +326,7 @@ fn open_payload(
     ports: Ports,
     (outer, frame): (&Outer, &[u8]),
     esp: &[u8],
+    reassembly: Option<&mut Reassembly>,
     out: &mut [u8],
 ) -> Result<usize, DropReason> {
     let (header, rest) = esp.split_first_chunk::<HEADER_LEN>().ok_or(MALFORMED)?;
@@ -286,7 +337,8 @@ fn open_payload(
     }
 
     let [s0, s1, s2, s3, ..] = *header;
-    let sa = sas.inbound.get(&u32::from_be_bytes([s0, s1, s2, s3]));
+    let spi = u32::from_be_bytes([s0, s1, s2, s3]);
+    let sa = sas.inbound.get(&spi);
     let sa = sa.filter(|sa| *sa.peer() == outer.src);
     let sa = sa.ok_or(DropReason::UnknownSpi)?;
     let room = out.get_mut(outer.udp_at..outer.udp_at + sealed.len());
@@ -296,23 +348,42 @@ fn open_payload(
         return Ok(0);
     }
 
-    let inside = payload(text).filter(|inside| be16(inside[2], inside[3]) == ports.data);
+    let datagram = match (strip_trailer(text).ok_or(MALFORMED)?, reassembly) {
+        ((PROTO_UDP, datagram), _) => datagram,
+        ((fragment::NEXT_HEADER, fragment), Some(reassembly)) => {
+            let Some(whole) = reassembly.add(spi, fragment)? else {
+                return Ok(0);
+            };
+            let room = out.get_mut(outer.udp_at..outer.udp_at + whole.len());
+            let room = room.ok_or(DropReason::PuntTooBig)?;
+            room.copy_from_slice(&whole);
+            finish_udp(room);
+            room
+        }
+        _ => return Err(MALFORMED),
+    };
+    let inside = vxlan_datagram(datagram).filter(|inside| be16(inside[2], inside[3]) == ports.data);
     let len = outer.udp_at + inside.ok_or(MALFORMED)?.len();
     let out = out.get_mut(..len).ok_or(MALFORMED)?;
     outer.write(Kind::Opened, frame, out).ok_or(MALFORMED)?;
     Ok(len)
 }
 
-/// The UDP datagram of the VXLAN frame that was sealed, without the ESP trailer.
-fn payload(text: &[u8]) -> Option<&[u8]> {
+/// The next header and the payload of a decrypted packet.
+fn strip_trailer(text: &[u8]) -> Option<(u8, &[u8])> {
     let (text, [padding, next]) = text.split_last_chunk::<TRAILER_LEN>()?;
     let end = text.len().checked_sub(usize::from(*padding))?;
     let (inside, padding) = text.split_at_checked(end)?;
     let counted = padding.iter().zip(1..=u8::MAX).all(|(byte, n)| *byte == n);
+    counted.then_some((*next, inside))
+}
+
+/// The UDP datagram at the start of a payload, if it is long enough for VXLAN.
+fn vxlan_datagram(inside: &[u8]) -> Option<&[u8]> {
     let udp: &[u8; UDP_LEN] = inside.first_chunk()?;
     let len = usize::from(be16(udp[4], udp[5]));
     let long_enough = len >= UDP_LEN + VXLAN_LEN + ETH_LEN;
-    if *next != PROTO_UDP || !counted || !long_enough {
+    if !long_enough {
         return None;
     }
     // What follows hides the frame's length (RFC 4303 section 2.7).

@@ -61,6 +61,9 @@ pub struct KeyRequest {
     /// Whether the asking host has a replay window for each subspace. Release 0.2.0 has one in all.
     #[serde(default)]
     pub subspaces: bool,
+    /// Whether the asking host reassembles [fragments](crate::fragment). Releases up to 0.3.0 don't.
+    #[serde(default)]
+    pub fragments: bool,
     /// Whether the asking host has found that its ESP packets don't reach the other one.
     #[serde(default)]
     pub lost: bool,
@@ -76,6 +79,9 @@ pub struct KeyResponse {
     /// See [`KeyRequest::subspaces`].
     #[serde(default)]
     pub subspaces: bool,
+    /// See [`KeyRequest::fragments`].
+    #[serde(default)]
+    pub fragments: bool,
     /// What has arrived with the key that the asking host sends with from now on. Releases up to
     /// 0.3.0 send none.
     #[serde(default)]
@@ -280,6 +286,7 @@ impl Keys {
             give: given,
             holds: peer.holds(),
             subspaces: true,
+            fragments: true,
         })
     }
 

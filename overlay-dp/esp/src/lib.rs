@@ -2,6 +2,7 @@
 //! agree on the keys.
 //!
 //! - [`frame`] turns a VXLAN frame into an ESP packet, and back.
+//! - [`fragment`] splits a frame that is too large for a path through NAT.
 //! - [`sa`] has the security associations (RFC 4301 section 4.1), each for one direction between
 //!   two hosts: a key, and the sequence numbers that were sent or seen ([`window`]).
 //! - [`keys`] decides when a host gives another one a new key. The receiver chooses the key, and
@@ -11,6 +12,7 @@
 //! There are no clocks and no sockets here, and all randomness comes from [`secret::Secret::draw`].
 #![forbid(unsafe_code)]
 
+pub mod fragment;
 pub mod frame;
 pub mod keys;
 pub mod sa;

@@ -62,6 +62,9 @@ pub struct UplinkSpec {
     pub previous_name: Option<String>,
     /// Addresses of a few other hosts. For an address on `lo` or a dummy, their routes name the uplink.
     pub peers: Vec<IpAddr>,
+    /// Whether the interface with the default route replaces one that has failed. That is only safe
+    /// behind NAT: a server's tunnels must not move from its private interface to the public one.
+    pub roams: bool,
 }
 
 /// The fields of an [`Uplink`] that later choices keep to.
@@ -86,6 +89,28 @@ impl Uplink {
     /// Returns an error if the interface doesn't exist, is down, has an unsupported link type or
     /// too small an MTU, if it has no usable address, or if it lacks or can't use the one to advertise.
     pub async fn find(host: &Netlink, spec: &UplinkSpec) -> Result<Option<Uplink>> {
+        let found = Uplink::find_by_spec(host, spec).await;
+        let is_vpn = spec.previous.as_ref().is_some_and(|it| it.is_vpn);
+        if spec.roams
+            && !is_vpn
+            && !matches!(&found, Ok(Some(uplink)) if uplink.up)
+            && let Ok(default) = host.default_uplink(None).await
+        {
+            let other = UplinkSpec {
+                iface: Some(default.name),
+                family: spec.family,
+                ..UplinkSpec::default()
+            };
+            if let Ok(Some(other)) = Uplink::find_by_spec(host, &other).await
+                && other.up
+            {
+                return Ok(Some(other));
+            }
+        }
+        found
+    }
+
+    async fn find_by_spec(host: &Netlink, spec: &UplinkSpec) -> Result<Option<Uplink>> {
         let interfaces = host.interfaces_for(spec).await?;
         let choice = match choice::choose(spec, &interfaces) {
             Err(Error::NoInterface { name, .. }) => {

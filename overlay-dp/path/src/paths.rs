@@ -26,6 +26,7 @@ const CONTACT_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Paths {
     me: HostId,
     is_relay: bool,
+    is_port_forwarded: bool,
     candidates: Candidates,
     forbidden: Vec<IpNetwork>,
     peers: HashMap<HostId, Peer>,
@@ -48,6 +49,7 @@ impl Paths {
         Paths {
             me,
             is_relay: false,
+            is_port_forwarded: false,
             candidates: Candidates {
                 local,
                 public: Vec::new(),
@@ -68,6 +70,11 @@ impl Paths {
     /// Sets whether this host forwards between others.
     pub fn set_relay(&mut self, is_relay: bool) {
         self.is_relay = is_relay;
+    }
+
+    /// Sets whether the NAT may forward the UDP socket's port to this host.
+    pub fn set_port_forwarded(&mut self, is_forwarded: bool) {
+        self.is_port_forwarded = is_forwarded;
     }
 
     /// Changes this host's own address.
@@ -322,7 +329,7 @@ impl Paths {
         }
     }
 
-    /// The addresses from which relays see this host.
+    /// The addresses from which relays see this host, after that of its forwarded port.
     fn public_addresses(&self) -> Vec<SocketAddr> {
         let seen = self.contacts.iter().filter_map(|contact| {
             let way = Way::Direct(Remote::Udp(contact.addr.udp));
@@ -332,6 +339,11 @@ impl Paths {
         let mut seen = Vec::from_iter(seen.collect::<BTreeSet<_>>());
         // Those of its own site come last.
         seen.sort_by_key(|addr| *addr == self.candidates.local);
+        if let Some(first) = seen.first().filter(|_| self.is_port_forwarded) {
+            let forwarded = SocketAddr::new(first.ip(), self.candidates.local.port());
+            seen.retain(|addr| *addr != forwarded);
+            seen.insert(0, forwarded);
+        }
         seen.truncate(MAX_PUBLIC);
         seen
     }

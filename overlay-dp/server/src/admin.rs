@@ -34,7 +34,7 @@ pub(super) fn router() -> Router<Ctx> {
         .merge(tokens::router())
 }
 
-fn host_info(leader: Option<HostId>, member: &Member) -> HostInfo {
+fn host_info(ctx: &Ctx, leader: Option<HostId>, member: &Member) -> HostInfo {
     let state = match member.state {
         MemberState::Alive => "alive",
         MemberState::Suspect => "suspect",
@@ -46,7 +46,7 @@ fn host_info(leader: Option<HostId>, member: &Member) -> HostInfo {
         manager: member.host.manager,
         leader: leader == Some(member.host.id),
         state: state.to_owned(),
-        vtep: member.advertised,
+        vtep: ctx.cluster.display_addr(member.advertised),
         rtt_us: member.rtt.map(micros),
         this: member.me,
         version: member.version.clone(),
@@ -102,7 +102,7 @@ async fn fill_in(ctx: &Ctx, hosts: &mut [HostInfo]) -> Result<()> {
 /// All hosts, sorted by name.
 pub(super) fn host_infos(ctx: &Ctx, leader: Option<HostId>) -> Vec<HostInfo> {
     let members = ctx.cluster.members();
-    let mut list: Vec<HostInfo> = members.iter().map(|m| host_info(leader, m)).collect();
+    let mut list: Vec<HostInfo> = members.iter().map(|m| host_info(ctx, leader, m)).collect();
     list.sort_by(|a, b| compare_str(&a.name, &b.name).then(a.id.cmp(&b.id)));
     list
 }
@@ -113,7 +113,7 @@ async fn host(State(ctx): State<Ctx>, Path(text): Path<String>) -> Answer<HostDe
     let certificate_end = ctx.cluster.certificate_end(id).await;
     let leader = ctx.cluster.control_now().await.leader;
     let member = find(&ctx, &id.to_string())?;
-    let mut host = host_info(leader, &member);
+    let mut host = host_info(&ctx, leader, &member);
     fill_in(&ctx, std::slice::from_mut(&mut host)).await?;
     let mut addresses = Vec::new();
     let mut containers = Vec::new();
@@ -182,7 +182,7 @@ async fn host_remove(
         )
         .into());
     }
-    let info = host_info(ctx.cluster.control().leader, &member);
+    let info = host_info(&ctx, ctx.cluster.control().leader, &member);
     ctx.cluster.host_remove(member.host.id, ask.force).await?;
     Ok(Json(info))
 }
@@ -203,7 +203,7 @@ async fn role(
     }
     ctx.cluster.set_role(id, ask.manager, ask.force).await?;
     let leader = ctx.cluster.control().leader;
-    Ok(Json(host_info(leader, &find(&ctx, &id.to_string())?)))
+    Ok(Json(host_info(&ctx, leader, &find(&ctx, &id.to_string())?)))
 }
 
 async fn cluster(State(ctx): State<Ctx>) -> Answer<ClusterInfo> {
@@ -223,7 +223,9 @@ pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
     let control = ctx.cluster.control_now().await;
     let members = ctx.cluster.members();
     let managers = members.iter().filter(|m| m.host.manager);
-    let mut managers: Vec<HostInfo> = managers.map(|m| host_info(control.leader, m)).collect();
+    let mut managers: Vec<HostInfo> = managers
+        .map(|m| host_info(ctx, control.leader, m))
+        .collect();
     managers.sort_by(|a, b| compare_str(&a.name, &b.name).then(a.id.cmp(&b.id)));
     let (voters, broken, conflicts) = tokio::join!(
         quorum::of_leader(ctx, control.leader),
@@ -253,7 +255,7 @@ pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
         conflicts,
         encryption: ctx.cluster.state(|state| state.encrypts_all()),
         rotating_ca: ctx.cluster.is_rotating_ca(),
-        nat_traversal: nat_traversal::info(ctx),
+        nat_traversal: nat_traversal::info(ctx).await,
         last_recovery: recovery::last(ctx),
         version: control.version.to_string(),
         hosts: members.len(),

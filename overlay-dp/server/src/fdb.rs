@@ -19,7 +19,11 @@ pub(super) fn router() -> Router<Ctx> {
 }
 
 async fn fdb(State(ctx): State<Ctx>) -> Answer<Vec<FdbRow>> {
-    Ok(Json(ctx.fdb().await?))
+    let mut rows = ctx.fdb().await?;
+    for row in &mut rows {
+        row.vtep = row.vtep.map(|it| ctx.cluster.display_addr(it));
+    }
+    Ok(Json(rows))
 }
 
 async fn add(

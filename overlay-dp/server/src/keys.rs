@@ -42,7 +42,7 @@ fn infos(ctx: &Ctx) -> Vec<KeyInfo> {
         KeyInfo {
             host: row.host,
             host_name: member.map_or_else(|| row.host.to_string(), |m| m.host.name.clone()),
-            vtep: member.map(|member| member.host.vtep),
+            vtep: member.map(|member| ctx.cluster.display_addr(member.host.vtep)),
             inbound: row.inbound.iter().map(sa_info).collect(),
             outbound: row.outbound.as_ref().map(sa_info),
         }

@@ -13,5 +13,9 @@ pub(super) fn router() -> Router<Ctx> {
 }
 
 async fn mdb(State(ctx): State<Ctx>) -> Answer<Vec<MdbRow>> {
-    Ok(Json(ctx.mdb().await?))
+    let mut rows = ctx.mdb().await?;
+    for row in &mut rows {
+        row.vtep = row.vtep.map(|it| ctx.cluster.display_addr(it));
+    }
+    Ok(Json(rows))
 }

@@ -2,7 +2,9 @@
 
 use axum::extract::State;
 use axum::{Json, Router};
-use overlay_api::nat_traversal::{NatTraversalInfo, NatTraversalRequest, RelayContact};
+use overlay_api::nat_traversal::{
+    ListenRequest, NatTraversalInfo, NatTraversalRequest, RelayContact,
+};
 use overlay_cluster::PathCounter;
 use overlay_path::{RelayStatus, Remote};
 
@@ -11,7 +13,9 @@ use super::routing::post;
 use super::server::{Answer, Body};
 
 pub(super) fn router() -> Router<Ctx> {
-    Router::new().route("/v1/cluster/nat-traversal", post(set))
+    Router::new()
+        .route("/v1/cluster/nat-traversal", post(set))
+        .route("/v1/cluster/nat-traversal/listen", post(listen))
 }
 
 async fn set(
@@ -19,11 +23,20 @@ async fn set(
     Body(ask): Body<NatTraversalRequest>,
 ) -> Answer<Option<NatTraversalInfo>> {
     overlay_agent::configure_nat_traversal(&ctx.cluster, ask).await?;
-    Ok(Json(info(&ctx)))
+    Ok(Json(info(&ctx).await))
+}
+
+async fn listen(
+    State(ctx): State<Ctx>,
+    Body(request): Body<ListenRequest>,
+) -> Answer<Option<NatTraversalInfo>> {
+    ctx.set_relay_port(request.port).await?;
+    Ok(Json(info(&ctx).await))
 }
 
 /// `None` if NAT traversal is off.
-pub(super) fn info(ctx: &Ctx) -> Option<NatTraversalInfo> {
+pub(super) async fn info(ctx: &Ctx) -> Option<NatTraversalInfo> {
+    let (listener, problem) = ctx.relay_port().await.unwrap_or_default();
     let settings = ctx.cluster.state(|state| state.nat_traversal().cloned())?;
     let (paths, counters) = (ctx.cluster.paths(), ctx.cluster.paths().counters());
     let name_of = |id| {
@@ -44,7 +57,8 @@ pub(super) fn info(ctx: &Ctx) -> Option<NatTraversalInfo> {
         behind_nat: ctx.cluster.me().is_behind_nat(),
         local_port: paths.port(),
         contacts: paths.relays().into_iter().map(contact).collect(),
-        problems: paths.problems(),
+        problems: paths.problems().into_iter().chain(problem).collect(),
+        listener,
         relayed_packets: counters.get(PathCounter::Relayed),
         relayed_bytes: counters.get(PathCounter::RelayedBytes),
         drops: drops.into(),

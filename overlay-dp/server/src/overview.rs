@@ -38,7 +38,7 @@ pub(super) async fn gather(ctx: &Ctx, all: bool) -> Result<Overview> {
     let own = LatencyRow {
         host: status.host,
         host_name: status.host_name.clone(),
-        vteps: ctx.vteps().await?,
+        vteps: super::server::shown_vteps(ctx).await?,
         problem: None,
     };
     let (others, networks, cluster) = futures_util::join!(

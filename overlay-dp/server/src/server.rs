@@ -204,7 +204,17 @@ async fn status(State(ctx): State<Ctx>) -> Answer<Status> {
 }
 
 async fn vteps(State(ctx): State<Ctx>) -> Answer<Vec<VtepInfo>> {
-    Ok(Json(ctx.vteps().await?))
+    Ok(Json(shown_vteps(&ctx).await?))
+}
+
+/// The VTEPs with the addresses that users know them by.
+pub(super) async fn shown_vteps(ctx: &Ctx) -> anyhow::Result<Vec<VtepInfo>> {
+    let mut all = ctx.vteps().await?;
+    for vtep in &mut all {
+        vtep.address = ctx.cluster.display_addr(vtep.address);
+    }
+    all.sort_by_key(|vtep| vtep.address);
+    Ok(all)
 }
 
 async fn detach(State(ctx): State<Ctx>, Body(ask): Body<Detach>) -> Answer<Detached> {

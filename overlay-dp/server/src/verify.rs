@@ -59,6 +59,8 @@ async fn verify(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
     let unasked = asked.err().map(|error| error.to_string());
     found.extend(unasked.map(|problem| finding("facts", "managers", problem)));
     found.extend(check_cluster(ctx).await);
+    let (_, problem) = ctx.relay_port().await?;
+    found.extend(problem.map(|problem| finding("underlay", "NAT traversal", problem)));
     let swarm = ctx.docker.iter().flat_map(|it| it.swarm_problems());
     let swarm = swarm.filter(|it| it.is_fault);
     found.extend(swarm.map(|problem| finding("docker", "Swarm", problem.text)));
@@ -88,6 +90,9 @@ async fn check_cluster(ctx: &Ctx) -> Vec<Finding> {
     }
     for conflict in recovery::conflicts(ctx).await {
         add(&format!("host {}", conflict.host), conflict.problem);
+    }
+    for (host, problem) in ctx.lans.collisions() {
+        add(&format!("host {}", name(host)), problem);
     }
     for mismatch in ctx.cluster.mismatches() {
         add(&format!("host {}", name(mismatch.host)), mismatch.problem);

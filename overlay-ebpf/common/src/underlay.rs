@@ -28,6 +28,10 @@ pub struct PathKey {
 pod!(PathKey, 20);
 
 impl PathKey {
+    /// In place of an ifindex: nothing goes to this VTEP once the [lease](Underlay::lease_ns) has ended,
+    /// because only the agent would notice that another machine has its address.
+    pub const NEEDS_LEASE: u32 = 0;
+
     /// The key of the path to `vtep` over the interface with this ifindex.
     #[inline(always)]
     pub const fn new(ifindex: u32, vtep: &Ip16) -> PathKey {

@@ -33,6 +33,9 @@ pub struct AgentProc {
 }
 
 impl AgentProc {
+    /// Among the arguments, this lets the agent choose its uplink, which is otherwise `eth0`.
+    pub const ANY_UPLINK: &str = "--iface-any";
+
     pub(crate) fn start(host: &Host, args: &str) -> Result<AgentProc> {
         // An emulated CPU may be too slow for a handshake. Try again, as people would.
         let mut tries = if emulated() { 5 } else { 1 };
@@ -66,7 +69,10 @@ impl AgentProc {
                     .iter()
                     .filter(|_| !args.contains("--iface")),
             )
-            .args(args.split_whitespace())
+            .args(
+                args.split_whitespace()
+                    .filter(|it| *it != AgentProc::ANY_UPLINK),
+            )
             .env("PATH", search_path())
             .env("OVERLAY_DP_INSTANCE", &host.instance)
             // Not the option, which the released agent would refuse.

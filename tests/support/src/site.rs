@@ -50,13 +50,75 @@ impl Site {
         self.ns.run(&route).map(drop)
     }
 
-    /// Moves `host`, whose agent doesn't run yet, into this site, at 192.168.78.5.
+    /// Moves `host`, whose agent doesn't run yet, into another subnet of this site, at 192.168.78.5.
     ///
     /// # Errors
     /// Returns an error if a command fails.
-    pub fn add_neighbour(&self, host: &Host) -> Result<()> {
+    pub fn add_routed_neighbour(&self, host: &Host) -> Result<()> {
         host.ns.run("ip link del eth0")?;
-        add_lan(&self.ns, "lan2", host, Ipv4Addr::new(192, 168, 78, 5), 1500)
+        add_lan(
+            &self.ns,
+            "lan2",
+            &host.ns,
+            Ipv4Addr::new(192, 168, 78, 5),
+            1500,
+        )
+    }
+
+    /// Plugs a new interface of a machine into the first host's LAN, at 192.168.77.`last`, and gives it
+    /// the default route. The switch is the bridge `switch`, and the port is `port<last>`.
+    ///
+    /// # Errors
+    /// Returns an error if a command fails.
+    pub fn plug(&self, machine: &Ns, interface: &str, last: u8) -> Result<()> {
+        if self
+            .ns
+            .run("ip link add switch up address 02:00:00:00:77:01 type bridge")
+            .is_ok()
+        {
+            self.ns.run("ip -4 addr flush dev lan")?;
+            self.ns.run("ip link set lan master switch")?;
+            self.ns.run("ip addr add 192.168.77.1/24 dev switch")?;
+        }
+        machine.add_veth(interface, &self.ns, &format!("port{last}"))?;
+        self.ns
+            .run(&format!("ip link set port{last} up master switch"))?;
+        machine.run(&format!("ip addr add 192.168.77.{last}/24 dev {interface}"))?;
+        machine.run(&format!("ip link set {interface} up"))?;
+        machine
+            .run(&format!(
+                "ip route replace default via 192.168.77.1 dev {interface}"
+            ))
+            .map(drop)
+    }
+
+    /// Puts a second NAT router between this one and its host, which gets `ip`. That must end with 5.
+    ///
+    /// # Errors
+    /// Returns an error if a command fails.
+    pub fn add_inner_nat(&self, inner: &Ns, host: &Host, ip: Ipv4Addr) -> Result<()> {
+        host.ns.run("ip link del eth0")?;
+        add_lan(&self.ns, "lan", inner, Site::PRIVATE, 1500)?;
+        add_lan(inner, "lan", &host.ns, ip, 1500)?;
+        let chain =
+            "chain out { type nat hook postrouting priority 100; oifname eth0 masquerade; };";
+        inner
+            .run(&format!("nft add table ip site {{ {chain} }}"))
+            .map(drop)
+    }
+
+    /// Forwards what matches an nftables expression to the first host.
+    ///
+    /// # Errors
+    /// Returns an error if a command fails.
+    pub fn forward(&self, what: &str) -> Result<()> {
+        let rule = format!("iifname eth0 {what} dnat to {}", Site::PRIVATE);
+        let chain = format!("chain in {{ type nat hook prerouting priority 0; {rule}; }};");
+        self.ns
+            .run(&format!("nft add table ip site {{ {chain} }}"))?;
+        self.ns
+            .run("nft add rule ip site through ct status dnat accept")
+            .map(drop)
     }
 
     /// How many mappings it has made so far.
@@ -80,7 +142,7 @@ impl Lab {
         let ns = self.add_container(&format!("site{number}"))?;
         host.ns.run("ip link del eth0")?;
         connect(self.router(), &ns, host, self.mtu())?;
-        add_lan(&ns, "lan", host, Site::PRIVATE, self.mtu())?;
+        add_lan(&ns, "lan", &host.ns, Site::PRIVATE, self.mtu())?;
         let (allowed, ports) = match nat {
             Nat::KeepsPorts => ("", ""),
             Nat::ChangesPorts => ("", "fully-random"),
@@ -109,16 +171,16 @@ impl Lab {
     }
 }
 
-fn add_lan(site: &Ns, name: &str, host: &Host, ip: Ipv4Addr, mtu: u32) -> Result<()> {
+fn add_lan(site: &Ns, name: &str, host: &Ns, ip: Ipv4Addr, mtu: u32) -> Result<()> {
     let gateway = Ipv4Addr::from_bits(ip.to_bits() - 4);
-    host.ns.add_veth_with_mtu("eth0", site, name, mtu)?;
+    host.add_veth_with_mtu("eth0", site, name, mtu)?;
     for (ns, line) in [
         (site, "sysctl -qw net.ipv4.ip_forward=1".to_owned()),
         (site, format!("ip addr add {gateway}/24 dev {name}")),
         (site, format!("ip link set {name} up")),
-        (&host.ns, format!("ip addr add {ip}/24 dev eth0")),
-        (&host.ns, "ip link set eth0 up".to_owned()),
-        (&host.ns, format!("ip route add default via {gateway}")),
+        (host, format!("ip addr add {ip}/24 dev eth0")),
+        (host, "ip link set eth0 up".to_owned()),
+        (host, format!("ip route add default via {gateway}")),
     ] {
         ns.run(&line)?;
     }

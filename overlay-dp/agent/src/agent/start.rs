@@ -120,6 +120,7 @@ pub(super) async fn start(
         tokio::spawn(Arc::clone(&agent.handle.addresses).run());
         tokio::spawn(agent.handle.clone().watch_xdp());
         tokio::spawn(nat_traversal::detect_nat(cluster.clone()));
+        tokio::spawn(agent.handle.clone().watch_relay_port());
         keep_joined(&agent);
         steps.done("contact");
         announce(&agent, begins && is_alone, &steps).await;
@@ -251,7 +252,7 @@ async fn take_over(
 
     let (sender, calls) = mpsc::channel(CALLS);
     Ok(Agent {
-        handle: AgentHandle::new(&options, cluster, addresses, &parts, sender),
+        handle: AgentHandle::new(&options, cluster, addresses, &parts, sender)?,
         options,
         cluster: cluster.clone(),
         host,

@@ -73,11 +73,6 @@ impl Datapath {
         tables.next_hop(vtep, next_hop);
     }
 
-    /// Sets a VTEP's next hop, which includes the path MTU. `None` means unresolved.
-    pub fn set_next_hop(&self, vtep: IpAddr, next_hop: Option<NextHop>) {
-        self.tables.write().next_hop(vtep, next_hop);
-    }
-
     /// Starts to drain the tasks and routers behind a VTEP. See [`Tables::host_unreachable`].
     pub fn mark_unreachable(&self, vtep: IpAddr, now: Duration) {
         self.tables.write().host_unreachable(vtep, now);

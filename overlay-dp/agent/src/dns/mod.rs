@@ -100,6 +100,14 @@ impl Dns {
 
     /// Applies the change of a router.
     pub fn on_router(&self, Delta { key, before, after }: &Delta<Vni, Router>) {
+        let (routed, gateways) = (
+            after.as_ref().filter(|it| it.conflict.is_none()),
+            &self.resolver.routed_gateways,
+        );
+        match routed.and_then(|it| it.needed_by.as_ref()) {
+            Some(network) => gateways.write().insert(*key, network.gateways().collect()),
+            None => gateways.write().remove(key),
+        };
         let ports = [before, after].map(|it| it.as_ref()?.port.as_ref());
         self.replace_local(ports);
         let [before, after] = ports.map(|port| port.map(ContainerPort::ifindex));

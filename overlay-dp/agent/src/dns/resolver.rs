@@ -2,10 +2,12 @@
 //! overlay are answered at once, and need none of the slots in which other queries wait.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_core::model::Vni;
 use overlay_dns::{
     ForwardOptions, ForwardResult, Forwarder, Names, Outcome, Pool, Question, Slot, Transport,
     answer, confirms_absence, serve_stream,
@@ -39,6 +41,9 @@ pub struct Resolver {
     pub names: RwLock<Names>,
     /// What is added to the names after [`LEARNING`]. It is locked before them.
     pub restored: Mutex<Restored>,
+    /// The gateways that this host routes to, and so must not ask. Any other gateway's address may also
+    /// be that of its LAN's resolver.
+    pub routed_gateways: RwLock<BTreeMap<Vni, Vec<IpAddr>>>,
     queue: Arc<DnsQueue>,
     forwarder: Forwarder,
     pool: Arc<Pool>,
@@ -89,6 +94,7 @@ impl Resolver {
         Resolver {
             names: RwLock::new(Names::new()),
             restored: Mutex::default(),
+            routed_gateways: RwLock::default(),
             queue,
             forwarder: Forwarder::new(resolv_conf, PORT),
             pool: Pool::new((files / 4).min(MAX_SLOTS) as usize),
@@ -278,7 +284,13 @@ impl Resolver {
     }
 
     async fn ask_host(&self, question: &Question, options: ForwardOptions) -> Vec<u8> {
-        let is_ours = |ip| self.names.read().is_gateway(ip);
+        let is_ours = |ip| {
+            self.routed_gateways
+                .read()
+                .values()
+                .flatten()
+                .any(|it| *it == ip)
+        };
         match self.forwarder.ask(question, options, is_ours).await {
             ForwardResult::Answer(bytes) => bytes,
             ForwardResult::Failure(bytes) => {

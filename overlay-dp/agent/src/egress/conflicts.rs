@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use overlay_api::Publish;
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{Host, ServicePort};
+use overlay_core::model::{Host, PortCount, Protocol, ServicePort};
 
 use super::bound::check_unused;
 use crate::local::{ContainerPort, LocalState, Lookup, check_may_publish};
@@ -61,6 +61,18 @@ pub fn check_new_ports(
         check_unused(&publish, own.iter().any(has_first), me)?;
     }
     Ok(())
+}
+
+/// Whether a service, or a container of this host, publishes a TCP port.
+pub fn is_tcp_published(port: u16, local: &LocalState, state: &ClusterState) -> bool {
+    let publish = Publish::from(ServicePort {
+        host_port: port,
+        port,
+        protocol: Protocol::Tcp,
+        count: PortCount::default(),
+    });
+    containers_with(&publish, local).next().is_some()
+        || services_with(&publish, state).next().is_some()
 }
 
 /// Docker sends a range as thousands of single ports, so this must not compare all pairs.

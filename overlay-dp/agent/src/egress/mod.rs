@@ -28,7 +28,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use bound::BoundPorts;
-pub use conflicts::check_new_ports;
+pub use conflicts::{check_new_ports, is_tcp_published};
 pub use firewall::{Departure, has_changed_host, outlook, restore_host};
 use firewall::{EgressInterface, Firewall, Owner, Rules};
 use reply_routes::ReplyRoutes;

@@ -6,6 +6,7 @@
 //! The workers know nothing about networks and make no decisions about frames. The BPF programs
 //! hand them the packets to encrypt, and check decrypted packets like all others from the underlay.
 
+mod mss;
 mod path;
 mod placement;
 mod queue;
@@ -38,11 +39,14 @@ use queue::Queue;
 use urgency::Urgency;
 use worker::{CryptWorker, Stop};
 
+use crate::reachability::PathMtus;
+
 /// What the workers and the agent share.
 pub struct CryptState {
     ports: Ports,
     /// Carries ESP for path addresses.
     paths: Arc<PathLayer>,
+    path_mtus: Arc<PathMtus>,
     /// Sends dummy packets on the crypt link, once the workers run.
     sender: OnceLock<Arc<PacketSocket>>,
     sas: RwLock<Arc<Sas>>,
@@ -57,10 +61,16 @@ pub struct CryptState {
 
 impl CryptState {
     /// Starts without keys, so nothing can be encrypted or decrypted yet.
-    pub fn new(ports: Ports, spis: Spis, paths: Arc<PathLayer>) -> Arc<CryptState> {
+    pub fn new(
+        ports: Ports,
+        spis: Spis,
+        paths: Arc<PathLayer>,
+        path_mtus: Arc<PathMtus>,
+    ) -> Arc<CryptState> {
         Arc::new(CryptState {
             ports,
             paths,
+            path_mtus,
             sender: OnceLock::new(),
             sas: RwLock::default(),
             spis: Mutex::new(spis),

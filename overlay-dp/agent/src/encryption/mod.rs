@@ -62,7 +62,7 @@ impl Encryption {
             esp: options.esp_port,
         };
         let spis = Spis::open(&options.instance.pin_dir())?;
-        let shared = CryptState::new(ports, spis, Arc::clone(cluster.paths()));
+        let shared = CryptState::new(ports, spis, Arc::clone(cluster.paths()), peers.path_mtus());
         let keys = KeyBook::new(Arc::clone(&shared), Arc::clone(peers), options.key_lifetime);
         let members = cluster.members();
         keys.set_idle(&members);

@@ -11,6 +11,7 @@
 
 mod inbound;
 mod nat_path;
+mod path_mtus;
 mod peer;
 pub mod probes;
 mod route;
@@ -33,6 +34,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub use inbound::Inbound;
+pub use path_mtus::PathMtus;
 pub use peer::{Cleartext, Peer, Site};
 use probes::ProbeSchedule;
 pub use route::{Hop, NO_MAC, Route};
@@ -44,6 +46,7 @@ use table::{PeerTable, Swim};
 pub struct Reachability {
     /// Only the cluster's locks may be taken while this one is held.
     table: Mutex<PeerTable>,
+    path_mtus: Arc<PathMtus>,
     cluster: Cluster,
     started: Instant,
     /// Signals that a probe may be due earlier.
@@ -57,6 +60,7 @@ impl Reachability {
     pub(crate) fn new(cluster: &Cluster) -> Arc<Reachability> {
         let this = Reachability {
             table: Mutex::new(PeerTable::new()),
+            path_mtus: Arc::default(),
             cluster: cluster.clone(),
             started: Instant::now(),
             wake_prober: Notify::new(),
@@ -110,12 +114,35 @@ impl Reachability {
                 .cluster
                 .state(|it| it.host(host.id).unwrap_or(&host).vtep),
         };
-        self.update(|table, now| table.set_host(host, default_addr, now))
+        let (id, mac) = (host.id, self.cluster.proven_mac(host.id));
+        self.update(|table, now| {
+            let old = table.set_host(host, default_addr, now);
+            table.set_proven_mac(id, mac);
+            old
+        })
     }
 
     /// See [`PeerTable::set_esp`].
     pub(crate) fn set_esp(&self, host: HostId, verdict: EspVerdict) {
         self.table.lock().set_esp(host, verdict);
+    }
+
+    /// See [`PeerTable::set_reassembles`].
+    pub(crate) fn set_reassembles(&self, host: HostId, reassembles: bool) {
+        self.change(|table, _| table.set_reassembles(host, reassembles));
+    }
+
+    /// The MTUs of the NAT paths, as of [`Reachability::publish_mtu`].
+    pub(crate) fn path_mtus(&self) -> Arc<PathMtus> {
+        Arc::clone(&self.path_mtus)
+    }
+
+    /// Gives the crypt workers the MTU of a path address. Call this before its next hop changes.
+    pub(crate) fn publish_mtu(&self, vtep: IpAddr) {
+        if let Some(host) = HostId::of_path_addr(vtep) {
+            self.path_mtus
+                .set(host, self.read(|table| table.inner_mtu(vtep)));
+        }
     }
 
     /// Gives the table an input, with the current time.

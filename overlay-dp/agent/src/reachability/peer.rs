@@ -13,11 +13,13 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use overlay_api::DataPath;
-use overlay_core::model::{Host, is_path_addr, is_public};
+use overlay_core::model::{Host, MacAddr, is_path_addr, is_public};
 use overlay_esp::keys::Reachability as EspVerdict;
 
+use super::route::Route;
+
 /// How long a private address may be silent while the host's agent is up. A fallback lasts until
-/// this agent restarts, so a host that is back from an outage must have time to answer a probe.
+/// the link changes, so a host that is back from an outage must have time to answer a probe.
 const FALLBACK_DELAY: Duration = Duration::from_millis(4500);
 
 /// Whether frames of unencrypted networks go to a peer in the clear.
@@ -59,7 +61,11 @@ pub struct Peer {
     /// The candidate that needs no proof: its path address if either host is behind NAT, or else the
     /// advertised address.
     default_addr: IpAddr,
+    /// The MAC with which it has proven its private address in this host's LAN.
+    pub(super) proven_mac: Option<MacAddr>,
     state: State,
+    /// Whether it reassembles fragments on its NAT path.
+    pub(super) reassembles: bool,
     /// Whether ESP packets pass.
     pub(super) esp: EspVerdict,
 }
@@ -69,6 +75,8 @@ impl Peer {
         Peer {
             host,
             default_addr,
+            proven_mac: None,
+            reassembles: false,
             state: State::Up,
             esp: EspVerdict::default(),
         }
@@ -90,6 +98,18 @@ impl Peer {
         } else {
             Cleartext::Exposed
         }
+    }
+
+    /// Whether a private address in this host's LAN replaces its encrypted NAT path.
+    pub fn is_on_lan(&self) -> bool {
+        is_path_addr(self.default_addr) && !is_path_addr(self.host.vtep)
+    }
+
+    /// Whether the route leads such an address to a router or to another machine.
+    pub(super) fn is_misrouted(&self, route: Route) -> bool {
+        let mac = route.hop.and_then(|hop| hop.dst_mac).map(MacAddr);
+        let is_on_link = route.shared_link(self.host.vtep).is_some();
+        self.is_on_lan() && mac.is_some() && !(is_on_link && mac == self.proven_mac)
     }
 
     pub(super) fn is_down(&self) -> bool {
@@ -129,10 +149,12 @@ impl Peer {
         }
     }
 
-    /// Handles the probes' verdict on the chosen address. Idempotent.
-    pub(super) fn on_data_path(&mut self, path: DataPath, now: Duration) {
-        let has_fallback = is_path_addr(self.default_addr) && self.host.vtep != self.default_addr;
-        self.state = match (self.state, has_fallback && path == DataPath::Silent) {
+    /// Handles the probes' verdict on the chosen address, if it is probed. Idempotent.
+    pub(super) fn on_data_path(&mut self, path: Option<DataPath>, now: Duration) {
+        self.state = match (
+            self.state,
+            self.is_on_lan() && path.is_some_and(|it| it != DataPath::Answers),
+        ) {
             (State::Up, true) => State::Failing {
                 deadline: now + FALLBACK_DELAY,
             },

@@ -9,13 +9,16 @@ use std::time::Duration;
 
 use overlay_api::DataPath;
 use overlay_cluster::MemberState;
-use overlay_core::model::{Host, HostId};
+use overlay_core::model::{Host, HostId, MacAddr, is_path_addr};
 use overlay_core::tables::NextHop;
 use overlay_esp::keys::Reachability as EspVerdict;
 
 use super::peer::Peer;
-use super::probes::ProbeSchedule;
+use super::probes::{FLOOR, ProbeSchedule};
 use super::route::Route;
+
+/// The MTU of a path that fragments. It leaves 1500 bytes after encryption.
+const FRAGMENTED_MTU: u32 = 1542;
 
 /// Returns SWIM's current verdict on a host. No event tells of a suspicion, or of a host that has
 /// not been heard from since the start.
@@ -102,6 +105,22 @@ impl PeerTable {
         self.probes.set_idle(idle, now);
     }
 
+    /// Sets the MAC with which a peer has proven its private address in this host's LAN.
+    pub fn set_proven_mac(&mut self, id: HostId, mac: Option<MacAddr>) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.proven_mac = mac;
+        }
+    }
+
+    /// Sets whether a peer reassembles fragments on its NAT path.
+    pub fn set_reassembles(&mut self, id: HostId, reassembles: bool) {
+        if let Some(peer) = self.peers.get_mut(&id)
+            && std::mem::replace(&mut peer.reassembles, reassembles) != reassembles
+        {
+            self.probes.mark_changed(id.path_addr());
+        }
+    }
+
     /// Sets the verdict of the ESP probes.
     pub fn set_esp(&mut self, id: HostId, verdict: EspVerdict) {
         if let Some(peer) = self.peers.get_mut(&id) {
@@ -114,6 +133,9 @@ impl PeerTable {
         let before = self.routes.insert(vtep, route).unwrap_or_default();
         if let Some(hop) = route.changed_hop(before) {
             self.probes.watch(vtep, hop.mtu, now);
+        }
+        if self.peers_at(vtep).any(|peer| peer.is_misrouted(route)) {
+            self.probes.mark_changed(vtep);
         }
         if before.is_blocked(vtep) && !route.is_blocked(vtep) {
             self.recheck_if_down(vtep, swim, now);
@@ -191,9 +213,33 @@ impl PeerTable {
         self.peers().map(|peer| peer.host().vtep)
     }
 
-    /// The maps' entry for a VTEP: its route, limited to the measured MTU.
+    /// The maps' entry for a VTEP: its route, limited to the measured MTU unless larger packets are
+    /// fragmented. A peer in the LAN has none while anyone else might get its frames: switches
+    /// flood those for a MAC that is gone.
     pub fn next_hop(&self, vtep: IpAddr) -> Option<NextHop> {
-        self.routes.get(&vtep)?.next_hop(self.probes.mtu(vtep))
+        let route = *self.routes.get(&vtep)?;
+        let is_silent = || self.probes.data_path(vtep) == DataPath::Silent;
+        let may_leak = |peer: &Peer| peer.is_misrouted(route) || peer.is_on_lan() && is_silent();
+        if self.peers_at(vtep).any(may_leak) {
+            return None;
+        }
+        let hop = route.next_hop(self.probes.mtu(vtep))?;
+        let mtu = if self.may_fragment(vtep) {
+            FRAGMENTED_MTU
+        } else {
+            hop.mtu
+        };
+        Some(NextHop { mtu, ..hop })
+    }
+
+    /// The largest unencrypted inner packet that fits on the path to a VTEP. Where larger ones are
+    /// fragmented, a path counts as narrow until it is measured.
+    pub fn inner_mtu(&self, vtep: IpAddr) -> Option<u32> {
+        let mtu = self
+            .probes
+            .mtu(vtep)
+            .or(self.may_fragment(vtep).then_some(FLOOR));
+        Some(self.routes.get(&vtep)?.next_hop(mtu)?.mtu)
     }
 
     /// When a peer last answered a probe at its chosen address.
@@ -208,6 +254,10 @@ impl PeerTable {
         answering.map(|host| host.id).collect()
     }
 
+    fn may_fragment(&self, vtep: IpAddr) -> bool {
+        is_path_addr(vtep) && self.peers_at(vtep).any(|peer| peer.reassembles)
+    }
+
     fn on_path_changed(&self, vtep: IpAddr, actions: &mut Vec<Action>) {
         let Some((report, route)) = self.probes.report(vtep).zip(self.routes.get(&vtep)) else {
             return;
@@ -217,7 +267,12 @@ impl PeerTable {
             let peer = self.peers_at(vtep).max_by_key(|peer| peer.is_down());
             actions.extend(peer.map(|peer| Action::Withdraw(peer.host().id)));
         }
-        if report.dead || report.path == DataPath::Silent {
+        if let Some(peer) = self.peers_at(vtep).find(|peer| peer.is_on_lan()) {
+            actions.extend(
+                peer.is_misrouted(*route)
+                    .then_some(Action::FallBack(peer.host().id)),
+            );
+        } else if report.dead || report.path == DataPath::Silent {
             let link = route.shared_link(vtep);
             actions.extend(link.map(|ifindex| Action::ResolveNeighbour(vtep, ifindex)));
         }
@@ -248,7 +303,7 @@ impl PeerTable {
         let mut peer = self.take(id)?;
         let result = change(&mut peer);
         let vtep = peer.host().vtep;
-        peer.on_data_path(self.probes.data_path(vtep), now);
+        peer.on_data_path(self.probes.report(vtep).map(|it| it.path), now);
         self.by_vtep.insert((vtep, id));
         self.deadlines.extend(peer.deadline().map(|at| (at, id)));
         self.peers.insert(id, peer);

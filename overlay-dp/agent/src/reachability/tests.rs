@@ -37,6 +37,30 @@ fn the_maps_follow_the_route_and_the_measured_mtu() {
 }
 
 #[test]
+fn only_a_peer_that_reassembles_gets_more_than_its_nat_path_carries() {
+    let (mut world, path) = (World::new(PRIVATE), PEER.path_addr());
+    world.table.set_reassembles(PEER, true);
+    assert_eq!(world.table.next_hop(PRIVATE).unwrap().mtu, 1450);
+    world.table.remove_vtep(PRIVATE, world.now);
+    world.table.set_host(host(PEER, path), path, world.now);
+    world
+        .table
+        .set_route(path, via(path, true), &|_| None, world.now);
+    assert_eq!(world.table.inner_mtu(path), Some(1230));
+    world.mtu = 1400;
+    world.run(20_000);
+    assert_eq!(world.table.inner_mtu(path), Some(1350));
+    assert_eq!(
+        world.map_mtu.map(overlay_common::esp::inner_mtu),
+        Some(1500)
+    );
+    // The peer has gone back to release 0.3.0.
+    world.table.set_reassembles(PEER, false);
+    world.run(10);
+    assert_eq!(world.map_mtu, Some(1350));
+}
+
+#[test]
 fn endpoints_stay_until_neither_agent_nor_data_path_answers() {
     let mut world = World::new(PRIVATE);
     assert_eq!(world.table.forwarding_without_agent(), []);
@@ -132,6 +156,29 @@ fn a_silent_private_address_falls_back_to_the_nat_path() {
     let path = PEER.path_addr();
     world.table.set_host(host(PEER, path), path, world.now);
     assert_eq!(world.run(60_000), []);
+}
+
+#[test]
+fn cleartext_in_a_lan_only_goes_to_the_proven_neighbour() {
+    let mut other_machine = via(PRIVATE, true);
+    other_machine.hop.as_mut().unwrap().dst_mac = Some([6; 6]);
+    for route in [other_machine, via(GATEWAY, true)] {
+        let mut world = World::new(PEER.path_addr());
+        assert_eq!(world.map_mtu, Some(1450));
+        world.set_route(route);
+        assert_eq!(world.table.next_hop(PRIVATE), None);
+        assert_eq!(world.run(10), [FallBack(PEER)]);
+    }
+    assert_eq!(failing_peer().map_mtu, None);
+}
+
+#[test]
+fn a_private_address_that_has_never_answered_falls_back_too() {
+    let mut world = World::new(PEER.path_addr());
+    world.table.remove_vtep(PRIVATE, world.now);
+    world.mtu = 0;
+    world.set_route(via(PRIVATE, true));
+    assert_eq!(world.run(5_000), [FallBack(PEER)]);
 }
 
 #[test]

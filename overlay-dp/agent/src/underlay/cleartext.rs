@@ -1,14 +1,47 @@
-//! Warns if a network that isn't encrypted spans hosts that reach each other at public addresses.
+//! Where networks that aren't encrypted are sent in the clear.
 
 use std::collections::HashMap;
 
+use overlay_cluster::Lan;
 use overlay_core::model::{Host, HostId};
+use overlay_host::HostEvent;
 
 use super::Underlay;
 use crate::reachability::{Cleartext, Peer, Site};
 
 impl Underlay {
-    /// Says so in the log, once for each network.
+    /// The LAN in which cleartext may replace a NAT path, while the uplink is in one.
+    pub(super) fn uplink_lan(&self) -> Option<Lan> {
+        let uplink = &self.uplink;
+        let mut own = self.lans().iter().filter(|(_, name)| *name == uplink.name);
+        let (subnet, mac) = (own.find(|(it, _)| it.contains(uplink.addr))?.0, uplink.mac?);
+        // Only NAT paths fragment.
+        let fits = uplink.container_mtu() >= self.tables.read().local().mtu;
+        (fits && uplink.up && self.watch.problem.is_none()).then_some(Lan { mac, subnet })
+    }
+
+    /// Leaves the LAN when the uplink loses its carrier or address. This can't wait for the next
+    /// lookup: by then, the host may be in another LAN that looks the same.
+    pub(super) fn watch_lan(&self, event: &HostEvent) {
+        let has_left = match event {
+            HostEvent::LinkGone { ifindex, .. }
+            | HostEvent::LinkChanged {
+                ifindex,
+                carrier: false,
+                ..
+            } => *ifindex == self.uplink.ifindex,
+            HostEvent::Address {
+                ip, added: false, ..
+            } => *ip == self.uplink.addr,
+            HostEvent::Overrun => true,
+            _ => false,
+        };
+        if has_left {
+            self.cluster.set_lan(None);
+        }
+    }
+
+    /// Warns once of each such network that spans hosts which reach each other at public addresses.
     pub(super) fn warn_of_cleartext(&mut self) {
         let site = Site {
             lans: self.lans(),
@@ -35,7 +68,7 @@ impl Underlay {
                     continue;
                 }
                 let participants = state.participants(network.vni);
-if let Some(host) = participants.iter().find_map(|id| exposed.get(id)) {
+                if let Some(host) = participants.iter().find_map(|id| exposed.get(id)) {
                     tracing::warn!(
                         "network '{}' is not encrypted, and reaches host {} at the public address {}: \
                          anyone on the way can read and forge its traffic; run \

@@ -89,7 +89,9 @@ fn read_spec(options: &Options) -> Result<UplinkSpec> {
     let own = stored.as_ref().and_then(own_address);
     let join = options.join.as_deref().and_then(literal);
     let peers = stored.iter().flat_map(|it| &it.peers).copied();
+    let me = stored.as_ref().and_then(|it| it.host.as_ref());
     Ok(UplinkSpec {
+        roams: options.chooses_uplink() && me.is_some_and(|me| me.is_behind_nat()),
         iface: options.iface.clone(),
         advertise: options.advertise,
         family: join
@@ -137,6 +139,12 @@ async fn look(
             Some("it has the address of --advertise-addr")
         } else if spec.previous_name.as_ref() == Some(&uplink.name) {
             Some("it was used before")
+        } else if spec
+            .previous
+            .as_ref()
+            .is_none_or(|it| it.addr != uplink.addr)
+        {
+            Some("it has the default route")
         } else {
             Some("it has the address that was used before")
         };

@@ -32,6 +32,7 @@ impl Underlay {
 
     /// Handles an event of the cluster.
     pub async fn on_cluster(&mut self, event: &Event, datapath: &mut Datapath) {
+        self.cluster_lans.on_cluster(event);
         match event {
             Event::MemberUp(host) => self.on_host_up(host, datapath).await,
             Event::MemberDown(id) => {
@@ -173,8 +174,9 @@ impl Underlay {
 
     async fn on_host_up(&mut self, host: &Host, datapath: &mut Datapath) {
         tracing::info!(host = %host.name, vtep = %host.vtep, "host up");
-        self.add_vtep(host.vtep, datapath).await;
+        // This comes first, because the peer's state decides whether it gets a next hop.
         let moved_from = self.peers.set_host(host.clone());
+        self.add_vtep(host.vtep, datapath).await;
         if let Some(downtime) = self
             .peers
             .update(|table, now| table.on_agent_up(host.id, now))

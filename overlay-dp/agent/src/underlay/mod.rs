@@ -21,6 +21,7 @@ use std::time::Instant;
 use anyhow::Result;
 use ipnetwork::IpNetwork;
 use overlay_cluster::Cluster;
+use overlay_common::underlay::PathKey;
 use overlay_common::wire::ip16;
 use overlay_core::tables::NextHop;
 use overlay_host::{HostEvent, Netlink, Uplink};
@@ -37,7 +38,8 @@ pub use verify::check_cluster;
 use crate::datapath::{Datapath, RENEW_INTERVAL, SharedTables};
 use crate::ifnames::ROUTER_PREFIX;
 use crate::options::Options;
-use crate::reachability::{Action, Reachability};
+use crate::reachability::{Action, Peer, Reachability};
+use crate::subnets::ClusterLans;
 
 /// What is known about the underlay.
 pub struct Underlay {
@@ -49,6 +51,7 @@ pub struct Underlay {
     watch: UplinkWatch,
     data_port: DataPort,
     lans: Lans,
+    cluster_lans: Arc<ClusterLans>,
     next_hops: NextHops,
     /// When the next hops' lease is due for renewal.
     renewal: Instant,
@@ -92,7 +95,7 @@ impl Underlay {
         // An earlier agent may have left hooks on other interfaces.
         next_hops.look_soon();
         let watch = UplinkWatch::start(options, &uplink)?;
-        Ok(Underlay {
+        let underlay = Underlay {
             options: options.clone(),
             cluster: cluster.clone(),
             host: host.clone(),
@@ -101,6 +104,7 @@ impl Underlay {
             watch,
             data_port,
             lans: Lans::default(),
+            cluster_lans: ClusterLans::start(&options.instance.state_dir(), cluster)?,
             next_hops,
             renewal: Instant::now(),
             hook_problem: None,
@@ -108,12 +112,19 @@ impl Underlay {
             prober: Prober::start(Arc::clone(&peers), socket, paths, options.data_port)?,
             peers,
             started: Instant::now(),
-        })
+        };
+        underlay.fit_inner_mtu(datapath);
+        Ok(underlay)
     }
 
     /// Whether and how each peer is reachable.
     pub fn reachability(&self) -> &Arc<Reachability> {
         &self.peers
+    }
+
+    /// The LANs of all hosts.
+    pub fn cluster_lans(&self) -> &Arc<ClusterLans> {
+        &self.cluster_lans
     }
 
     /// The uplink.
@@ -128,7 +139,13 @@ impl Underlay {
 
     /// Reads the host's subnets again, if they may have changed. Returns whether they have.
     pub async fn refresh_lans(&mut self) -> bool {
-        self.lans.refresh(&self.host).await
+        let has_changed = self.lans.refresh(&self.host).await;
+        if has_changed {
+            let subnets = self.lans().iter().map(|(subnet, _)| *subnet);
+            self.cluster_lans.set(self.cluster.me().id, subnets);
+        }
+        self.cluster.set_lan(self.uplink_lan());
+        has_changed
     }
 
     /// The VTEPs where offloaded checksums arrive wrong.
@@ -171,6 +188,7 @@ impl Underlay {
     pub async fn on_host(&mut self, event: &HostEvent) {
         self.lans.on_host(event);
         self.next_hops.on_host(event);
+        self.watch_lan(event);
         self.watch_uplink(event);
         if let HostEvent::Route(to) = event
             && self
@@ -212,6 +230,7 @@ impl Underlay {
         if self.tables.read().vtep_entry(&ip16(vtep)).is_none() {
             self.next_hops.forget(vtep);
             self.peers.update(|table, now| table.remove_vtep(vtep, now));
+            self.peers.publish_mtu(vtep);
         }
     }
 
@@ -233,7 +252,13 @@ impl Underlay {
     }
 
     fn set_next_hop(&self, vtep: IpAddr, next_hop: Option<NextHop>, datapath: &Datapath) {
-        datapath.set_route(vtep, next_hop, self.next_hops.interfaces_of(vtep));
+        let mut interfaces = self.next_hops.interfaces_of(vtep).to_vec();
+        let is_on_lan = self
+            .peers
+            .read(|table| table.peers_at(vtep).any(Peer::is_on_lan));
+        interfaces.extend(is_on_lan.then_some(PathKey::NEEDS_LEASE));
+        self.peers.publish_mtu(vtep);
+        datapath.set_route(vtep, next_hop, &interfaces);
     }
 
     /// Lets tunnels arrive on the interfaces that lead to VTEPs.
@@ -248,7 +273,7 @@ impl Underlay {
 
     async fn apply(&self, action: Action, datapath: &Datapath) {
         match action {
-            Action::SetNextHop(vtep, next_hop) => datapath.set_next_hop(vtep, next_hop),
+            Action::SetNextHop(vtep, next_hop) => self.set_next_hop(vtep, next_hop, datapath),
             Action::Withdraw(host) => self.withdraw_host(host),
             Action::FallBack(host) => self.fall_back_to_nat_path(host),
             Action::ResolveNeighbour(vtep, ifindex) => {

@@ -43,10 +43,16 @@ impl Underlay {
                 state: state_of(peer).to_owned(),
                 next_hop: vtep.next_hop.and_then(mac_of),
                 ifindex: vtep.next_hop.map(|h| h.ifindex),
-                mtu: vtep.next_hop.map(|h| h.mtu),
+                mtu: vtep
+                    .next_hop
+                    .and(self.peers.read(|table| table.inner_mtu(vtep.ip))),
             }
         };
-        self.tables.read().vteps().map(status).collect()
+        let mut all: Vec<VtepStatus> = self.tables.read().vteps().map(status).collect();
+        for vtep in &mut all {
+            vtep.address = self.cluster.display_addr(vtep.address);
+        }
+        all
     }
 
     /// The prober's counters.

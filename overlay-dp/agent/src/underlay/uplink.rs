@@ -20,6 +20,8 @@ use crate::options::Options;
 const GRACE: Duration = Duration::from_secs(2);
 /// How many other hosts' routes decide the uplink of an address on `lo` or a dummy.
 pub(super) const PEERS: usize = 8;
+/// The MTU of most other hosts' uplinks.
+const ETHERNET_MTU: u32 = 1500;
 
 /// The uplink's problems.
 pub struct UplinkWatch {
@@ -67,7 +69,8 @@ impl Underlay {
             }
             // This includes interfaces that may become the uplink.
             HostEvent::Address { .. } | HostEvent::Overrun => true,
-            HostEvent::Neighbour { .. } | HostEvent::Route(_) => false,
+            HostEvent::Route(to) => to.prefix() == 0 && self.watch.problem.is_some(),
+            HostEvent::Neighbour { .. } => false,
         };
         if ours {
             self.next_hops.look_soon();
@@ -169,6 +172,7 @@ impl Underlay {
             previous: Some(uplink.as_previous()),
             previous_name: Some(uplink.name.clone()),
             peers,
+            roams: self.options.chooses_uplink() && self.cluster.me().is_behind_nat(),
         }
     }
 
@@ -189,14 +193,25 @@ impl Underlay {
     /// Takes over a new MTU. Containers keep theirs, and get an ICMP error for packets that are now
     /// too big.
     fn uplink_mtu(&mut self, mtu: u32, datapath: &Datapath) {
-        if mtu == self.uplink.mtu {
-            return;
+        let has_changed = std::mem::replace(&mut self.uplink.mtu, mtu) != mtu;
+        let containers = self.fit_inner_mtu(datapath);
+        if has_changed {
+            tracing::warn!(mtu, containers, "the uplink's MTU has changed");
         }
-        self.uplink.mtu = mtu;
-        let most = self.uplink.container_mtu();
-        let inner_mtu = self.options.mtu.map_or(most, |wanted| wanted.min(most));
-        tracing::warn!(mtu, containers = inner_mtu, "the uplink's MTU has changed");
-        datapath.set_inner_mtu(inner_mtu);
+    }
+
+    /// Sets and returns the MTU of new containers. Behind NAT, a narrow uplink doesn't lower it: paths
+    /// fragment, and the containers must accept what those of other hosts send.
+    pub(super) fn fit_inner_mtu(&self, datapath: &Datapath) -> u32 {
+        let mut most = self.uplink.container_mtu();
+        if self.cluster.me().is_behind_nat() {
+            most += ETHERNET_MTU.saturating_sub(self.uplink.mtu);
+        }
+        let mtu = self.options.mtu.map_or(most, |wanted| wanted.min(most));
+        if mtu != self.tables.read().local().mtu {
+            datapath.set_inner_mtu(mtu);
+        }
+        mtu
     }
 
     /// Changes this host's VTEP address.

@@ -20,7 +20,7 @@ use crate::admin::{
 use crate::datapath::{TrialEnd, TrialStart};
 use crate::docker::DockerCreate;
 use crate::monitor::MonitorRequest;
-use crate::nat_traversal::NatTraversalRequest;
+use crate::nat_traversal::{ListenRequest, NatTraversalRequest};
 use crate::overview::OverviewQuery;
 use crate::policies::{PolicyAdd, PolicyDefault};
 use crate::tokens::TokenCreate;

@@ -246,14 +246,18 @@ impl Parts {
         })
     }
 
-    /// The driver of paths through NAT.
-    pub(super) fn nat_paths(&self) -> Arc<NatPaths> {
-        let relay_streams = Arc::new(RelayStreams {
+    /// The TCP connections of paths through NAT.
+    pub(super) fn relay_streams(&self) -> Arc<RelayStreams> {
+        Arc::new(RelayStreams {
             tasks: self.tasks.clone(),
             refusals: self.refusals.clone(),
             tls: self.tls.clone(),
             paths: self.paths.clone(),
-        });
+        })
+    }
+
+    /// The driver of paths through NAT.
+    pub(super) fn nat_paths(&self) -> Arc<NatPaths> {
         let handshakes = Arc::new(Handshakes {
             tasks: self.tasks.clone(),
             refusals: self.refusals.clone(),
@@ -270,7 +274,7 @@ impl Parts {
             replica: self.replica.clone(),
             paths: self.paths.clone(),
             sockets: self.sockets.clone(),
-            relay_streams,
+            relay_streams: self.relay_streams(),
             handshakes,
         })
     }
@@ -278,6 +282,7 @@ impl Parts {
     /// The search for relays.
     pub(super) fn relays(&self) -> Arc<Relays> {
         Arc::new(Relays {
+            addresses: self.addresses.clone(),
             own: self.own.clone(),
             replica: self.replica.clone(),
             paths: self.paths.clone(),

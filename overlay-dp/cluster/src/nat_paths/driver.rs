@@ -14,7 +14,7 @@ use tokio::time::sleep_until;
 use super::handshake::Handshakes;
 use crate::state::own_host::OwnHost;
 use crate::state::replica::Replica;
-use crate::transport::paths::streams::{self, RelayStreams};
+use crate::transport::paths::streams::RelayStreams;
 use crate::transport::paths::{PathEvent, PathLayer};
 use crate::transport::sockets::Sockets;
 
@@ -43,8 +43,6 @@ struct Driver {
     own_port: Option<u16>,
     /// The port that the UDP socket was opened for. 0 stands for any.
     udp_port: Option<u16>,
-    /// The TCP port, and the task that serves it.
-    listener: Option<(u16, JoinSet<()>)>,
     handshakes: JoinSet<Result<(), DuplicateHost>>,
     last_duplicate: Option<Instant>,
 }
@@ -57,7 +55,6 @@ impl NatPaths {
             parts: self,
             own_port,
             udp_port: None,
-            listener: None,
             handshakes: JoinSet::new(),
             last_duplicate: None,
         };
@@ -100,10 +97,7 @@ impl Driver {
             None if parts.own.is_behind_nat() => 0,
             None => settings.port,
         });
-        let tls_port = settings.and_then(|it| it.tls_port).filter(|_| is_relay);
-        let mut problems = Vec::new();
-        problems.extend(self.open_udp(udp_port).err());
-        problems.extend(self.listen(tls_port).err());
+        let mut problems = Vec::from_iter(self.open_udp(udp_port).err());
         if udp_port.is_some() {
             problems.extend(
                 parts
@@ -136,6 +130,7 @@ impl Driver {
         parts.paths.change(|paths, _| {
             paths.set_relay(is_relay);
             paths.set_local(local);
+            paths.set_port_forwarded(self.own_port == Some(local.port()));
             paths.set_forbidden(subnets);
         });
     }
@@ -160,26 +155,12 @@ impl Driver {
             true => "attach --path-port",
             false => "cluster nat-traversal on --port",
         };
-        Err(port_problem(&format!("{port}/udp"), &error, remedy))
+        Err(port_problem(port, &error, remedy))
     }
 
     fn replace_socket(&mut self, port: u16) -> io::Result<()> {
         self.parts.paths.open_udp(port)?;
         self.udp_port = Some(port);
-        Ok(())
-    }
-
-    fn listen(&mut self, port: Option<u16>) -> Result<(), String> {
-        self.listener.take_if(|(own, _)| Some(*own) != port);
-        let Some(port) = port.filter(|_| self.listener.is_none()) else {
-            return Ok(());
-        };
-        let remedy = "cluster nat-traversal on --tls-port";
-        let listener = streams::listen(port);
-        let listener = listener.map_err(|it| port_problem(&format!("{port}/tcp"), &it, remedy))?;
-        let mut task = JoinSet::new();
-        task.spawn(self.parts.relay_streams.clone().accept(listener));
-        self.listener = Some((port, task));
         Ok(())
     }
 
@@ -202,13 +183,13 @@ impl Driver {
     }
 }
 
-fn port_problem(port: &str, error: &io::Error, remedy: &str) -> String {
+fn port_problem(port: u16, error: &io::Error, remedy: &str) -> String {
     let cause = match error.kind() {
         ErrorKind::AddrInUse => "another program uses it".to_owned(),
         _ => error.to_string(),
     };
     format!(
-        "can't open port {port} for hosts behind NAT ({cause}): free it, or choose another with 'overlay-dp {remedy}'"
+        "can't open port {port}/udp for hosts behind NAT ({cause}): free it, or choose another with 'overlay-dp {remedy}'"
     )
 }
 

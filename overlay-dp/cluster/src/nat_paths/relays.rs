@@ -1,5 +1,5 @@
-//! Where this host looks for relays: at the managers' VTEPs, at the operator's names, and where it
-//! has joined.
+//! Where this host looks for relays: at the managers' VTEPs or NATs, at the operator's names, and
+//! where it has joined.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -11,6 +11,7 @@ use overlay_path::RelayAddr;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::peer_addresses::AddressBook;
 use crate::state::own_host::OwnHost;
 use crate::state::replica::Replica;
 use crate::transport::paths::PathLayer;
@@ -25,6 +26,7 @@ const MAX_ADDRESSES: usize = 8;
 
 /// Finds the addresses of relays.
 pub struct Relays {
+    pub addresses: Arc<AddressBook>,
     pub own: Arc<OwnHost>,
     pub replica: Arc<Replica>,
     pub paths: Arc<PathLayer>,
@@ -61,6 +63,7 @@ impl Relays {
                     last_lookup = Instant::now();
                 }
             }
+            self.locate_managers();
             let addrs = self.replica.state(|state| self.addresses(state, &resolved));
             if addrs != before {
                 self.paths
@@ -76,6 +79,27 @@ impl Relays {
         }
     }
 
+    /// Learns the public addresses of managers behind NAT from their paths. The last one stays, because
+    /// it may be the only way back into the cluster.
+    fn locate_managers(&self) {
+        let managers: Vec<_> = self.replica.state(|state| {
+            let others = state.managers().filter(|host| host.id != self.own.id);
+            others
+                .filter(|host| host.is_behind_nat())
+                .map(|host| host.id)
+                .collect()
+        });
+        let known = self.addresses.relays();
+        let locate = |id| {
+            let current = self.paths.public_addr(id).map(|addr| addr.ip());
+            Some((id, current.or(known.get(&id).copied())?))
+        };
+        let located = managers.into_iter().filter_map(locate).collect();
+        if located != known {
+            self.addresses.set_relays(located);
+        }
+    }
+
     fn addresses(
         &self,
         state: &ClusterState,
@@ -88,6 +112,7 @@ impl Relays {
         let own = [self.own.local(), self.own.info().vtep];
         let ips = managers.map(|host| host.vtep);
         let ips = ips.chain(resolved.values().flatten().copied());
+        let ips = ips.chain(self.addresses.relays().into_values());
         let addr = |ip| RelayAddr {
             udp: SocketAddr::new(ip, settings.port),
             tcp_port: settings.tls_port,

@@ -22,6 +22,8 @@ pub struct SavedPeers {
     pub join_addr: Option<String>,
     /// The addresses that are used in place of advertised ones, ordered by host.
     pub in_use: Vec<(HostId, IpAddr)>,
+    /// The public addresses of managers behind NAT, ordered by host.
+    pub relays: Vec<(HostId, IpAddr)>,
 }
 
 impl SavedPeers {
@@ -78,6 +80,7 @@ mod tests {
         let expected = SavedPeers {
             join_name: Some("manager.example".to_owned()),
             join_addr: Some("manager.example".to_owned()),
+            relays: Vec::new(),
             in_use: vec![(HostId(0x5664_5895_d106_8d21), [172, 31, 1, 5].into())],
         };
         assert_eq!(

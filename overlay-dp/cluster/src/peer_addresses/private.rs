@@ -11,6 +11,10 @@
 //! 3. If that has failed, it says so on the stream, and both use the advertised addresses.
 //!
 //! Without a gossip connection nothing changes, so traffic continues while an agent is down.
+//!
+//! If either host is behind NAT, its private address replaces an encrypted path, and the host may move
+//! at any time. So both must be in one [`Lan`], and the addresses only last as long as the connection
+//! of step 2.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,12 +23,12 @@ use std::time::{Duration, Instant};
 use overlay_core::backoff::Backoff;
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::format::Format;
-use overlay_core::model::{HostId, is_public};
+use overlay_core::model::HostId;
 use quinn::{Connection, RecvStream, SendStream};
-use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::AddressBook;
+use super::offer::{Lan, Offer};
 use super::table::InUse;
 use crate::identity::pki::host_name;
 use crate::refusals::Refusals;
@@ -39,48 +43,22 @@ use crate::transport::{self, CloseReason, REQUEST_TIMEOUT};
 
 /// Maximum size of a message, in bytes.
 const MAX_SIZE: usize = 64;
+/// How often hosts behind NAT check whether they have come into one LAN.
+const LAN_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// How long a private address has to answer.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(4);
 /// The delay before a private address is tried again.
 const BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(1), Duration::from_secs(1800)).with_factor(4);
 
-/// What a host says about its own address.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Offer {
-    local: IpAddr,
-    /// Whether it advertises another one.
-    is_translated: bool,
-}
-
 /// How one round has ended.
-enum Outcome {
+enum Outcome<'a> {
     /// The private addresses are in use, for as long as this connection is open.
-    Proven(Connection, InUse),
+    Proven(Proof<'a>),
     /// The advertised ones are, as the private ones don't work now.
     Failed,
     /// The advertised ones are, and there are no others.
     Settled,
-}
-
-impl Offer {
-    /// Whether these hosts may be in one VPC. A host with a public interface calls no private address:
-    /// its provider would take that for a scan.
-    fn may_pair_with(self, other: Offer) -> bool {
-        (self.is_translated || other.is_translated)
-            && self.local != other.local
-            && self.local.is_ipv4() == other.local.is_ipv4()
-            && is_private(self.local)
-            && is_private(other.local)
-    }
-}
-
-fn is_private(ip: IpAddr) -> bool {
-    let is_special = match ip {
-        IpAddr::V4(ip) => ip.is_link_local() || ip.octets()[0] == 0 || ip.octets()[0] >= 224,
-        IpAddr::V6(ip) => !ip.is_unique_local(),
-    };
-    !is_public(ip) && !ip.is_loopback() && !is_special
 }
 
 /// Whether `ip` may stand for `host`: it is neither another host's, nor one that containers may have.
@@ -116,14 +94,17 @@ impl PrivateAddresses {
         let mut backoff = BACKOFF;
         loop {
             match self.decide(gossip, host).await {
-                Ok(Outcome::Proven(proof, in_use)) => {
+                Ok(Outcome::Proven(proof)) => {
                     let begun = Instant::now();
-                    hold(&proof, in_use).await;
+                    proof.hold().await;
                     if begun.elapsed() > PROOF_TIMEOUT {
                         backoff.reset();
                     }
                 }
                 Ok(Outcome::Failed) => {}
+                Ok(Outcome::Settled) if self.has_path(host) => {
+                    backoff.limit_next(LAN_CHECK_INTERVAL)
+                }
                 Ok(Outcome::Settled) => return,
                 Err(error) => {
                     tracing::debug!(%host, %error, "can't agree on addresses");
@@ -135,7 +116,7 @@ impl PrivateAddresses {
         }
     }
 
-    async fn decide(&self, gossip: &Connection, host: HostId) -> Result<Outcome, StreamError> {
+    async fn decide(&self, gossip: &Connection, host: HostId) -> Result<Outcome<'_>, StreamError> {
         let (mut out, mut recv) = gossip.open_bi().await?;
         out.write_all(&[OFFER_ADDRESS]).await?;
         let (own, format) = (self.offer_for(host), transport::format(gossip));
@@ -148,9 +129,9 @@ impl PrivateAddresses {
         {
             match timeout(PROOF_TIMEOUT, self.prove(host, own, theirs.local)).await {
                 Ok(Ok(proof)) => {
-                    let in_use = self.use_private(host, theirs.local);
+                    let proof = self.use_private(host, theirs, proof);
                     send(&mut out, format, &true, MAX_SIZE).await?;
-                    return Ok(Outcome::Proven(proof, in_use));
+                    return Ok(Outcome::Proven(proof));
                 }
                 Ok(Err(error)) => tracing::debug!(%host, %error, "not at its private address"),
                 Err(_) => tracing::debug!(%host, "no answer at its private address"),
@@ -189,9 +170,11 @@ impl PrivateAddresses {
             .replica
             .state(|state| Some(state.host(host)?.gossip_port));
         let (socket, port) = self.sockets.gossip().zip(port).ok_or(GONE)?;
-        let addr = SocketAddr::new(ip, port);
-        let proof =
-            transport::connect(&socket, self.tls.path_client(), addr, &host_name(host))?.await?;
+        let (addr, mut config) = (SocketAddr::new(ip, port), self.tls.path_client());
+        if own.lan.is_some() {
+            config.transport_config(transport::lan_transport());
+        }
+        let proof = transport::connect(&socket, config, addr, &host_name(host))?.await?;
         let (mut out, mut recv) = proof.open_bi().await?;
         let format = transport::format(&proof);
         send(&mut out, format, &(own, ip), MAX_SIZE).await?;
@@ -209,14 +192,14 @@ impl PrivateAddresses {
         let this = self.clone();
         self.tasks.spawn(async move {
             match timeout(PROOF_TIMEOUT, this.check(host, &proof)).await {
-                Ok(Ok(in_use)) => hold(&proof, in_use).await,
+                Ok(Ok(proof)) => proof.hold().await,
                 Ok(Err(error)) => tracing::debug!(%host, %error, "its private address is refused"),
                 Err(_) => {}
             }
         });
     }
 
-    async fn check(&self, host: HostId, proof: &Connection) -> Result<InUse, StreamError> {
+    async fn check(&self, host: HostId, proof: &Connection) -> Result<Proof<'_>, StreamError> {
         let (mut out, mut recv) = proof.accept_bi().await?;
         let format = transport::format(proof);
         let (theirs, called): (Offer, IpAddr) =
@@ -235,20 +218,29 @@ impl PrivateAddresses {
             ));
         }
         send(&mut out, format, &(), MAX_SIZE).await?;
-        Ok(self.use_private(host, theirs.local))
+        Ok(self.use_private(host, theirs, proof.clone()))
     }
 
     /// Uses an address at which a host has shown its certificate.
-    fn use_private(&self, host: HostId, ip: IpAddr) -> InUse {
+    fn use_private(&self, host: HostId, offer: Offer, connection: Connection) -> Proof<'_> {
         let in_use = self.replica.view(|view| {
-            let (in_use, changed) = self.addresses.table.lock().insert(host, ip);
+            let (in_use, changed) =
+                self.addresses
+                    .table
+                    .lock()
+                    .insert(host, offer.local, offer.mac());
             self.addresses.announce_address(view, changed);
             in_use
         });
         // Only over a connection do the two hosts find out that the address no longer works.
         self.addresses.table.lock().unconnected.insert(host);
         self.addresses.unconnected.notify_one();
-        in_use
+        Proof {
+            owner: self,
+            host,
+            connection,
+            in_use,
+        }
     }
 
     /// Goes back to the address that a host advertises.
@@ -260,32 +252,73 @@ impl PrivateAddresses {
         });
     }
 
-    /// Goes back to the path to a host, until the agent restarts. That ends the proof, so the other
-    /// host follows.
+    /// Goes back to the path to a host, until the LAN changes or the agent restarts. That ends the
+    /// proof, so the other host follows.
     pub fn prefer_path(&self, host: HostId) {
         self.addresses.table.lock().unusable.insert(host);
         self.use_advertised(host);
     }
 
+    /// Sets the LAN. A change ends all proofs that were made in the previous one.
+    pub fn set_lan(&self, lan: Option<Lan>) {
+        self.replica.view(|view| {
+            let evicted = self.addresses.table.lock().set_lan(lan);
+            self.addresses.announce_address(view, evicted);
+        });
+    }
+
+    /// Whether this host or the other one is behind NAT.
+    pub fn has_path(&self, host: HostId) -> bool {
+        self.replica
+            .state(|state| super::has_path(state, [self.me, host]))
+    }
+
     /// What this host tells another about its own address.
     fn offer_for(&self, host: HostId) -> Offer {
+        let has_path = self.has_path(host);
+        let lan = self
+            .addresses
+            .table
+            .lock()
+            .lan_for(host)
+            .filter(|_| has_path);
         // Nobody pairs with a path address.
-        let local = match self.addresses.table.lock().unusable.contains(&host) {
+        let local = match has_path && lan.is_none() {
             true => self.me.path_addr(),
             false => self.own.local(),
         };
         Offer {
             local,
             is_translated: local != self.own.info().vtep,
+            lan: lan.map(|lan| (lan.mac, lan.subnet.prefix())),
         }
     }
 }
 
-/// Keeps a proof open until it ends, or the table no longer has its address.
-async fn hold(proof: &Connection, mut in_use: InUse) {
-    tokio::select! {
-        _ = proof.closed() => {}
-        _ = in_use.changed() => CloseReason::Done.close(proof),
+/// The connection that proves a private address. Dropping it ends the use of an address in a LAN.
+struct Proof<'a> {
+    owner: &'a PrivateAddresses,
+    host: HostId,
+    connection: Connection,
+    in_use: InUse,
+}
+
+impl Proof<'_> {
+    /// Keeps the connection open until it ends, or the table no longer has its address.
+    async fn hold(mut self) {
+        tokio::select! {
+            _ = self.connection.closed() => {}
+            _ = self.in_use.changed() => CloseReason::Done.close(&self.connection),
+        }
+    }
+}
+
+impl Drop for Proof<'_> {
+    fn drop(&mut self) {
+        let is_current = self.in_use.has_changed().is_ok();
+        if is_current && self.owner.addresses.mac(self.host).is_some() {
+            self.owner.use_advertised(self.host);
+        }
     }
 }
 
@@ -312,31 +345,5 @@ mod tests {
         let is_free = |host, ip: [u8; 4]| is_free_for(machine.state(), HostId(host), ip.into());
         assert!(is_free(1, [192, 168, 0, 1]) && is_free(2, [10, 0, 1, 2]));
         assert!(!is_free(2, [192, 168, 0, 1]) && !is_free(2, [10, 0, 0, 2]));
-    }
-
-    #[test]
-    fn only_two_private_addresses_are_tried_and_only_behind_nat() {
-        let offer = |text: &str| Offer {
-            local: text.trim_end_matches('*').parse().unwrap(),
-            is_translated: text.ends_with('*'),
-        };
-        for (own, other, expected) in [
-            ("10.0.0.1*", "10.0.1.1*", true),
-            ("10.0.0.1", "10.0.1.1*", true),
-            ("fd00::1*", "fd00::2*", true),
-            ("10.0.0.1", "10.0.1.1", false),
-            ("10.0.0.1*", "10.0.0.1*", false),
-            ("10.0.0.1*", "fd00::2*", false),
-            ("10.0.0.1*", "198.51.100.1*", false),
-            ("fd00::1*", "100::2*", false),
-            ("10.0.0.1*", "127.0.0.1*", false),
-            ("10.0.0.1*", "169.254.0.1*", false),
-            ("10.0.0.1*", "224.0.0.1*", false),
-            ("fd00::1*", "::ffff:10.0.0.1*", false),
-        ] {
-            let (a, b) = (offer(own), offer(other));
-            let found = [a.may_pair_with(b), b.may_pair_with(a)];
-            assert_eq!(found, [expected; 2], "{own} {other}");
-        }
     }
 }

@@ -138,6 +138,11 @@ impl PathLayer {
         self.paths.read().status(host)
     }
 
+    /// See [`Paths::public_addr`].
+    pub(crate) fn public_addr(&self, host: HostId) -> Option<SocketAddr> {
+        self.paths.read().public_addr(host)
+    }
+
     /// The contact with each relay.
     pub fn relays(&self) -> Vec<RelayStatus> {
         self.paths.read().relay_status()

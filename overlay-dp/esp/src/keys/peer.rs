@@ -140,6 +140,7 @@ impl Peer {
             holds: self.holds(),
             renew,
             subspaces: true,
+            fragments: true,
             lost: self.reachability().outbound_lost(),
         }
     }

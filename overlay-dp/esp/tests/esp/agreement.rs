@@ -202,6 +202,7 @@ fn who_was_removed_is_forgotten_at_once() {
         holds: None,
         renew: true,
         subspaces: true,
+        fragments: true,
         lost: false,
     };
     let mut draw = || Secret::new(5000, [0; 32], [0; 4]);

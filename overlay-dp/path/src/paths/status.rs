@@ -1,6 +1,8 @@
 //! The paths as users see them.
 
-use overlay_core::model::HostId;
+use std::net::SocketAddr;
+
+use overlay_core::model::{HostId, is_public};
 
 use super::Paths;
 use crate::peer::Peer;
@@ -18,6 +20,25 @@ impl Paths {
             obstacle: self.obstacle(peer, way),
             rtt: route.and_then(|route| route.rtt),
         })
+    }
+
+    /// The address of a host's NAT, or of this host's own, as far as it is known now.
+    pub fn public_addr(&self, host: HostId) -> Option<SocketAddr> {
+        let is_usable = |addr: &SocketAddr| is_public(addr.ip());
+        if host == self.me {
+            return self.candidates.public.iter().copied().find(is_usable);
+        }
+        let peer = self.peers.get(&host)?;
+        let direct = match peer.working()?.way {
+            Way::Direct(Remote::Udp(addr)) => Some(addr),
+            _ => None,
+        };
+        let offered = peer
+            .punch
+            .theirs
+            .iter()
+            .flat_map(|it| &it.candidates.public);
+        direct.into_iter().chain(offered.copied()).find(is_usable)
     }
 
     /// Whether QUIC to a host has a way to go.

@@ -6,6 +6,7 @@
 mod encryption;
 mod networks;
 mod ports;
+mod relay;
 mod status;
 mod uplink;
 mod verify;
@@ -26,12 +27,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::{Agent, Call, Exit};
 use crate::addresses::Addresses;
 use crate::encryption::KeyBook;
+use crate::nat_traversal::RelayPort;
 use crate::options::Options;
 use crate::peer::{AgentRequest, response};
 use crate::ports::{Attacher, stopping};
 use crate::reachability::Reachability;
 use crate::reconciler::Components;
 use crate::self_test::probe_requester;
+use crate::subnets::ClusterLans;
 
 /// A handle to the running agent. It is cheap to clone. All methods fail once the agent is stopping.
 #[derive(Clone)]
@@ -44,11 +47,14 @@ pub struct AgentHandle {
     pub keys: Arc<KeyBook>,
     /// Whether and how each peer is reachable.
     pub reachability: Arc<Reachability>,
+    /// The LANs of all hosts.
+    pub lans: Arc<ClusterLans>,
     /// The nonce of the last echo that came back through the data path.
     echoes: watch::Receiver<u64>,
     /// Kubernetes' API server, if this host is a node.
     pub kubernetes: Option<ApiServer>,
     attacher: Arc<Attacher>,
+    relay_port: Arc<tokio::sync::Mutex<RelayPort>>,
     /// The host's resolv.conf.
     resolv_conf: Arc<Path>,
     /// Whether all networks that are created here are encrypted.
@@ -65,10 +71,13 @@ impl AgentHandle {
         addresses: Arc<Addresses>,
         parts: &Components,
         calls: mpsc::Sender<Call>,
-    ) -> AgentHandle {
-        AgentHandle {
+    ) -> Result<AgentHandle> {
+        let dir = options.instance.state_dir();
+        Ok(AgentHandle {
+            relay_port: Arc::new(RelayPort::load(&dir, cluster)?.into()),
             cluster: cluster.clone(),
             addresses,
+            lans: Arc::clone(parts.underlay.cluster_lans()),
             keys: Arc::clone(parts.encryption.keys()),
             echoes: parts.datapath.slow().echoes(),
             kubernetes: options.join_secret.as_ref().map(|it| it.server().clone()),
@@ -78,7 +87,7 @@ impl AgentHandle {
             encrypt_networks: options.encrypt_networks,
             reserved_subnets: Arc::default(),
             calls,
-        }
+        })
     }
 
     /// A handle whose changes the audit log attributes to a front end, and to its local user.
@@ -92,6 +101,11 @@ impl AgentHandle {
     pub async fn serve_peer(&self, from: HostId, request: AgentRequest) -> Result<Vec<u8>> {
         match request {
             AgentRequest::Keys(request) => response(self.keys.asked(from, &request)),
+            AgentRequest::ReportLans(lans) => {
+                self.lans.set(from, lans);
+                response(Ok(()))
+            }
+            AgentRequest::Lans => response(Ok(self.lans.known())),
             AgentRequest::Reach => {
                 response(probe_requester(&self.cluster, &self.reachability, from).await)
             }

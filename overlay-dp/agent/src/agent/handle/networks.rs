@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use ipnetwork::IpNetwork;
 use overlay_api::FdbRow;
+use overlay_api::Publish;
 use overlay_cluster::Error;
 use overlay_core::cluster_state::{NetworkSpec, Refusal, ServiceSpec};
-use overlay_core::model::{Differences, MacAddr, Network, Service, ServicePort, Vni};
+use overlay_core::model::{Differences, MacAddr, Network, Protocol, Service, ServicePort, Vni};
 use overlay_core::tables::StaticEntry;
 use tokio::time::{Instant, sleep};
 
@@ -49,9 +50,15 @@ impl AgentHandle {
             .state(|state| state.network_differences(network, &spec))
     }
 
+    /// Checks a subnet that the user has given against this host's routes.
+    pub async fn check_subnet(&self, subnet: IpNetwork) -> Result<()> {
+        Routes::read(Vec::new()).await?.check(subnet)
+    }
+
     /// What new networks should keep clear of.
     pub async fn routes(&self) -> Result<Routes> {
-        let reserved = self.reserved_subnets.lock().clone();
+        let mut reserved = self.reserved_subnets.lock().clone();
+        reserved.extend(self.lans.all().await);
         Routes::read(reserved).await
     }
 
@@ -133,6 +140,15 @@ impl AgentHandle {
 
     /// Checks whether this host can publish these ports for a service, which need not exist yet.
     pub async fn check_service_ports(&self, service: &str, ports: &[ServicePort]) -> Result<()> {
+        if let Some(port) = self.relay_port.lock().await.wanted() {
+            let has_it = |it: &ServicePort| {
+                it.protocol == Protocol::Tcp && Publish::from(*it).host_ports().contains(port)
+            };
+            anyhow::ensure!(
+                !ports.iter().any(has_it),
+                "this host relays on port {port}/tcp: free it with 'overlay-dp cluster nat-traversal listen 0'"
+            );
+        }
         let (service, ports) = (service.to_owned(), ports.to_vec());
         self.call(move |agent| {
             let (me, local) = (agent.cluster.me(), agent.parts.ports.state());

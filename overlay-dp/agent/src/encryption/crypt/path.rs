@@ -6,9 +6,14 @@ use std::sync::Arc;
 use overlay_cluster::{EspReceiver, PathLayer};
 use overlay_common::counters::DropReason;
 use overlay_common::punt;
+use overlay_common::wire::{ETH_LEN, OUTER_V6_LEN};
 use overlay_core::model::HostId;
+use overlay_esp::fragment;
+use overlay_esp::frame::{Ports, seal_for_path, seal_fragment};
+use overlay_esp::sa::Sas;
 use overlay_path::wire::{Channel, HEADER_LEN, MAX_GSO_LEN};
 
+use super::mss;
 use super::queue::Queue;
 
 /// More than any datagram.
@@ -39,11 +44,29 @@ impl PathBatch {
         }
     }
 
-    /// Lets `seal` write an ESP packet and return its length. Sends what it can't be joined with.
+    /// Encrypts a VXLAN frame for a host whose path carries inner packets of `mtu` bytes. TCP is told
+    /// to stay below that, and anything larger is fragmented.
     ///
     /// # Errors
-    /// Returns the error of `seal`.
-    pub fn add(
+    /// Returns the reason if the frame can't be encrypted.
+    pub fn seal(
+        &mut self,
+        sas: &Sas,
+        ports: Ports,
+        (host, mtu): (HostId, usize),
+        frame: &mut [u8],
+    ) -> Result<(), DropReason> {
+        let inner = frame.get_mut(OUTER_V6_LEN..).ok_or(DropReason::Truncated)?;
+        mss::clamp(inner, mtu);
+        if inner.len() <= ETH_LEN + mtu {
+            return self.add(host, |out| seal_for_path(sas, ports, frame, out));
+        }
+        fragment::split(frame, mtu)
+            .try_for_each(|part| self.add(host, |out| seal_fragment(sas, &part, out)))
+    }
+
+    /// Lets `seal` write an ESP packet and return its length. Sends what it can't be joined with.
+    fn add(
         &mut self,
         host: HostId,
         seal: impl FnOnce(&mut [u8]) -> Result<usize, DropReason>,

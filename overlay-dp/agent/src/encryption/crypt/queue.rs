@@ -10,6 +10,7 @@ use overlay_common::wire::{
     ETH_LEN, IPV6_LEN, OUTER_V4_LEN, OUTER_V6_LEN, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
 };
 use overlay_core::model::HostId;
+use overlay_esp::fragment::Reassembly;
 use overlay_esp::frame;
 use overlay_esp::sa::Sas;
 use overlay_gso::batch::Batch;
@@ -32,6 +33,7 @@ pub struct Queue {
     output: Output,
     sealed: Unsent,
     opened: Unsent,
+    reassembly: Reassembly,
     /// The full batches since the socket's drops were counted. It can't overflow without one.
     full_batches: u32,
 }
@@ -67,6 +69,7 @@ impl Queue {
         Queue {
             sealed: unsent(),
             opened: unsent(),
+            reassembly: Reassembly::default(),
             output: Output {
                 socket,
                 sas: shared.sas(),
@@ -125,7 +128,7 @@ impl Queue {
     /// Decrypts an ESP packet that has come by a path. [`Queue::flush`] sends the rest.
     pub fn open_from_path(&mut self, from: HostId, packet: &[u8]) {
         let open = |sas: &Sas, ports, out: &mut [u8]| {
-            frame::open_from_path(sas, ports, (from, packet), out)
+            frame::open_from_path(sas, ports, (from, packet), &mut self.reassembly, out)
         };
         self.output
             .add(&mut self.opened, OUTER_V6_LEN + ETH_LEN, open);
@@ -206,16 +209,16 @@ impl Output {
         {
             return None;
         }
-        let path_host = frame::path_host(frame);
+        let path = frame::path_host(frame).map(|host| (host, self.shared.path_mtus.get(host)));
         segment(frame, offload, ip_at, |packet| {
             if let Some(checksum) = offload.checksum {
                 finish_checksum(packet, checksum);
             }
-            if let Some(host) = path_host {
-                let seal = |out: &mut [u8]| {
-                    frame::seal_for_path(&self.sas, self.shared.ports, packet, out)
-                };
-                if let Err(reason) = sealed.by_path.add(host, seal) {
+            if let Some(path) = path {
+                if let Err(reason) = sealed
+                    .by_path
+                    .seal(&self.sas, self.shared.ports, path, packet)
+                {
                     self.shared.count_drops(reason, 1);
                 }
                 return;
@@ -232,7 +235,7 @@ impl Output {
         &mut self,
         unsent: &mut Unsent,
         ip_at: usize,
-        make: impl Fn(&Sas, frame::Ports, &mut [u8]) -> Result<usize, DropReason>,
+        mut make: impl FnMut(&Sas, frame::Ports, &mut [u8]) -> Result<usize, DropReason>,
     ) {
         let ports = self.shared.ports;
         let mut made = unsent

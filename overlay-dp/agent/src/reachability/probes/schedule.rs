@@ -228,6 +228,11 @@ impl ProbeSchedule {
         self.counters
     }
 
+    /// Makes [`ProbeSchedule::take_changed`] return a VTEP.
+    pub(in crate::reachability) fn mark_changed(&mut self, vtep: IpAddr) {
+        self.changed.insert(vtep);
+    }
+
     /// Whether [`ProbeSchedule::take_changed`] would return any VTEP.
     pub fn has_changed(&self) -> bool {
         !self.changed.is_empty()

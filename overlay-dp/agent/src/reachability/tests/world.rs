@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use overlay_cluster::{Member, MemberState};
 use overlay_common::echo::{Answer, Says};
-use overlay_core::model::{Host, HostId};
+use overlay_core::model::{Host, HostId, MacAddr, is_path_addr};
 
 use crate::reachability::table::PeerTable;
 use crate::reachability::{Action, Hop, PeerStatus, Route};
@@ -53,7 +53,8 @@ pub struct World {
 }
 
 impl World {
-    /// Starts with [`PEER`] at [`PRIVATE`] behind a gateway, where it has answered for a while.
+    /// Starts with [`PEER`] at [`PRIVATE`] where it has answered for a while. That is in the LAN if it
+    /// has a NAT path, and otherwise behind a gateway.
     pub fn new(default_addr: IpAddr) -> World {
         let mut world = World {
             table: PeerTable::new(),
@@ -66,7 +67,11 @@ impl World {
         world
             .table
             .set_host(host(PEER, PRIVATE), default_addr, world.now);
-        world.set_route(via(GATEWAY, true));
+        let is_on_lan = is_path_addr(default_addr);
+        world
+            .table
+            .set_proven_mac(PEER, is_on_lan.then_some(MacAddr([4; 6])));
+        world.set_route(via(if is_on_lan { PRIVATE } else { GATEWAY }, true));
         assert_eq!(world.run(5_000), []);
         world
     }
