@@ -164,7 +164,9 @@ fn any_policy_isolates_an_unidentified_port() {
             .iter()
             .all(|it| maps.filters[&7].sets(*it).restrict())
     );
-    assert!(maps.rules.is_empty());
+    let id = maps.filters[&7].ingress.network;
+    let closed = RuleSet::compile(id, Vec::new(), Vec::new());
+    assert_eq!(maps.rules, closed.entries().clone().into_iter().collect());
     tables.port_up(7, &task(2, None)).unwrap();
     assert!(tables.filter_entry(7).is_none());
 }
