@@ -8,6 +8,7 @@
 //!
 //! c1 and c2 are tasks of the service, c3 and c4 only its clients.
 
+mod balancing;
 mod crowded;
 mod datagrams;
 mod source_ports;

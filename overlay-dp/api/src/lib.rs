@@ -51,7 +51,7 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 #[cfg(doc)]
 use overlay_core::cluster_state::NetworkSpec;
-use overlay_core::model::{HostId, MacAddr, Multicast, Name, Subnet, Vni};
+use overlay_core::model::{HostId, Ingress, MacAddr, Multicast, Name, Subnet, Vni};
 use overlay_core::policy::RateLimit;
 use serde::{Deserialize, Serialize};
 
@@ -116,13 +116,21 @@ pub struct NetworkInfo {
     /// Where its containers here look for short names.
     #[serde(default)]
     pub search: Vec<String>,
+    /// Who serves its services' published ports, if it belongs to Docker Swarm.
+    #[serde(default)]
+    pub ingress: Option<Ingress>,
 }
 
 /// The settings that a network should have.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NetworkUpdate {
-    /// Whether its traffic between hosts is encrypted. This can't be turned off again.
+    /// Whether its traffic between hosts is encrypted. This can't be turned off again. With `ingress`,
+    /// false leaves it as it is.
+    #[serde(default)]
     pub encrypted: bool,
+    /// Who is to serve the published ports of a network of Docker Swarm.
+    #[serde(default)]
+    pub ingress: Option<Ingress>,
 }
 
 /// What a network's containers have as resolv.conf.

@@ -10,6 +10,7 @@ use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::{ClusterInfo, HostInfo};
+use crate::services::ServiceInfo;
 use crate::{ContainerInfo, NetworkInfo, Status, VtepInfo};
 
 /// The query parameters.
@@ -35,6 +36,9 @@ pub struct Overview {
     pub networks: Vec<NetworkInfo>,
     /// Containers on all hosts: those of networks attached to this host, or of all networks.
     pub containers: Vec<ContainerInfo>,
+    /// All services.
+    #[serde(default)]
+    pub services: Vec<ServiceInfo>,
     /// Traffic of this host's containers.
     pub traffic: Vec<PortTraffic>,
     /// The latency matrix: this host's row, or all rows.

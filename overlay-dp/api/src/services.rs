@@ -10,10 +10,11 @@
 
 use std::net::IpAddr;
 
+use ipnetwork::IpNetwork;
 #[cfg(doc)]
 use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
 use overlay_core::health::HealthCheck;
-use overlay_core::model::{EndpointMode, ServicePort, Vni};
+use overlay_core::model::{Balancing, EndpointMode, Ingress, ServicePort, Vni};
 use serde::{Deserialize, Serialize};
 
 use crate::ContainerInfo;
@@ -31,10 +32,26 @@ pub struct ServiceInfo {
     pub publish: Vec<ServicePort>,
     /// What its name resolves to.
     pub mode: EndpointMode,
-    /// Its virtual IPs (VIPs), one per address family of its network, IPv4 first.
+    /// Its virtual IPs (VIPs), one per address family of its network, IPv4 first. Those that a service of
+    /// Swarm has in other networks follow.
     pub vips: Vec<IpAddr>,
     /// The health check that decides whether its tasks are ready.
     pub check: Option<HealthCheck>,
+    /// How new connections choose a task.
+    #[serde(default)]
+    pub balancing: Balancing,
+    /// Set if it belongs to Docker Swarm.
+    #[serde(default)]
+    pub swarm: Option<SwarmInfo>,
+}
+
+/// What only a service of Docker Swarm has.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SwarmInfo {
+    /// Who serves its published ports.
+    pub ingress: Ingress,
+    /// The hosts' addresses at which a port answers, by the port. Others answer at all of them.
+    pub bind: Vec<(u16, Vec<IpNetwork>)>,
 }
 
 /// A service with its tasks.

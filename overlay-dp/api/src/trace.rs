@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 /// A request to trace a packet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TraceRequest {
-    /// The sender: a container's name or address.
+    /// The sender: a container's name or address, or an address outside all networks.
     pub from: String,
-    /// The destination: the name of a container or service, `gateway`, or any address.
+    /// The destination: the name of a container or service, `gateway`, or any address. From outside, it is
+    /// the name or an address of a host, or the name of a service.
     pub to: String,
     /// The network; needed if the names are on several.
     pub network: Option<String>,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 use ipnetwork::IpNetwork;
-use overlay_core::model::{MacAddr, Multicast, Vni};
+use overlay_core::model::{Ingress, MacAddr, Multicast, Vni};
 
 use super::admin::{ClusterCommand, HostCommand};
 use super::attach::{AttachArgs, DetachArgs};
@@ -205,14 +205,20 @@ pub enum NetworkCommand {
         names: Vec<String>,
     },
     /// Change a network while its containers run
-    #[command(after_help = "Example:
-  overlay-dp network update --encrypted uber-net")]
+    #[command(
+        group = clap::ArgGroup::new("change").required(true).multiple(true).args(["encrypted", "ingress"]),
+        after_help = "Examples:
+  overlay-dp network update --encrypted uber-net
+  overlay-dp network update --ingress overlay-dp swarm-net")]
     Update {
         /// Name of the network
         name: String,
         /// Encrypt traffic between hosts from now on; connections stay open
-        #[arg(long, required = true)]
+        #[arg(long)]
         encrypted: bool,
+        /// Who serves the published ports of a network of Docker Swarm; connections stay open
+        #[arg(long, value_name = "overlay-dp|docker", value_parser = parse_ingress)]
+        ingress: Option<Ingress>,
     },
     /// Connect a container of this host to a further network
     Connect(super::connect::ConnectArgs),
@@ -401,6 +407,10 @@ fn parse_vni(text: &str) -> Result<Vni, String> {
         .parse()
         .map_err(|_| format!("'{text}' is not a number"))?;
     Vni::try_from(number).map_err(|e| e.to_string())
+}
+
+fn parse_ingress(text: &str) -> Result<Ingress, &'static str> {
+    Ingress::named(text).ok_or("use overlay-dp or docker")
 }
 
 #[cfg(test)]

@@ -189,11 +189,21 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
             let found = Batch::of(&names, ask).await;
             found.print(json, render::network_details)
         }
-        NetworkCommand::Update { name, encrypted } => {
+        NetworkCommand::Update {
+            name,
+            encrypted,
+            ingress,
+        } => {
             let path = format!("/v1/networks/{}/update", path_part(&name));
-            let update = overlay_api::NetworkUpdate { encrypted };
+            let update = overlay_api::NetworkUpdate { encrypted, ingress };
             let network: NetworkInfo = call(instance, Method::POST, &path, Some(&update)).await?;
-            print(json, &network, || format!("{}: encrypted", network.name))
+            let changes = encrypted.then(|| "encrypted".to_owned()).into_iter();
+            let changes: Vec<_> = changes
+                .chain(ingress.map(|it| format!("ingress {}", it.name())))
+                .collect();
+            print(json, &network, || {
+                format!("{}: {}", network.name, changes.join(", "))
+            })
         }
         NetworkCommand::Connect(args) => {
             let added = connect::connect(instance, args).await?;

@@ -103,7 +103,7 @@ pub fn network_details(details: &[NetworkDetail]) -> String {
     let one = |d: &NetworkDetail| {
         let n = &d.network;
         format!(
-            "{}\n  VNI       {}\n  subnet    {}\n  gateway   {}\n  attached  {}\n  internal  {}\n  encrypted {}\n  multicast {}{}\n\n{}",
+            "{}\n  VNI       {}\n  subnet    {}\n  gateway   {}\n  attached  {}\n  internal  {}\n  encrypted {}\n  multicast {}{}{}\n\n{}",
             n.name,
             n.vni,
             list(&families(n).map(|(subnet, _)| subnet).collect::<Vec<_>>()),
@@ -126,6 +126,8 @@ pub fn network_details(details: &[NetworkDetail]) -> String {
                 "no"
             },
             multicast(n),
+            n.ingress
+                .map_or(String::new(), |it| format!("\n  ingress   {}", it.name())),
             labels(n),
             containers(&d.containers),
         )

@@ -13,7 +13,7 @@ use overlay_api::client::call;
 use overlay_api::services::{ServiceDetail, ServiceInfo};
 use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
 use overlay_core::health::CheckUpdate;
-use overlay_core::model::{EndpointMode, PortSelector, ServicePort};
+use overlay_core::model::{Balancing, EndpointMode, PortSelector, ServicePort};
 
 use options::{CheckArgs, parse_port, parse_selector};
 use render::{one, rows, tasks};
@@ -59,6 +59,12 @@ Examples:
         /// Virtual IP [default: the next free address]
         #[arg(long, value_name = "ADDR")]
         ip: Option<IpAddr>,
+        /// Send all connections from one client address to the same task
+        #[arg(long)]
+        sticky: bool,
+        /// Use only a host's own tasks while one of them is ready
+        #[arg(long)]
+        prefer_local: bool,
         /// The health check
         #[command(flatten)]
         check: CheckArgs,
@@ -66,11 +72,11 @@ Examples:
         #[command(flatten)]
         repeat: Repeat,
     },
-    /// Change the published ports or the health check of a service, and keep its VIP
+    /// Change the published ports, the balancing or the health check of a service, and keep its VIP
     #[command(
         override_usage = "overlay-dp service update [OPTIONS] <NAME>",
         group = ArgGroup::new("change").required(true).multiple(true)
-            .args(["publish_add", "publish_rm", "no_healthcheck", "check"]).args(CheckArgs::TUNING),
+            .args(["publish_add", "publish_rm", "no_healthcheck", "check", "sticky", "prefer_local"]).args(CheckArgs::TUNING),
         after_help = "Connections stay open, except those to a published port that is removed or leads to \
     another port afterwards. All changes of one command take effect together.
 
@@ -78,6 +84,7 @@ Examples:
   overlay-dp service update web --publish-add 8443:443 --publish-rm 80
   overlay-dp service update sip --publish-rm 10000-10999/udp --publish-add 10000-19999:10000-19999/udp
   overlay-dp service update api --check http:8080/ready --health-interval 2s
+  overlay-dp service update web --sticky --prefer-local=false
   overlay-dp service update api --no-healthcheck"
     )]
     Update {
@@ -89,6 +96,12 @@ Examples:
         /// Stop publishing a port or range of the tasks; repeatable
         #[arg(long, value_name = "[HOSTPORT:]PORT[/udp]", value_parser = parse_selector)]
         publish_rm: Vec<PortSelector>,
+        /// Send all connections from one client address to the same task
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        sticky: Option<bool>,
+        /// Use only a host's own tasks while one of them is ready
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        prefer_local: Option<bool>,
         /// The changes to the health check
         #[command(flatten)]
         check: CheckArgs,
@@ -171,6 +184,8 @@ pub(super) async fn service(
             publish,
             endpoint_mode,
             ip,
+            sticky,
+            prefer_local,
             check,
             repeat,
         } => {
@@ -181,6 +196,10 @@ pub(super) async fn service(
                 mode: endpoint_mode.into(),
                 ip,
                 check: CheckUpdate::from(check).apply(None),
+                balancing: Balancing {
+                    sticky,
+                    prefer_local,
+                },
             };
             let made: ServiceInfo = repeat.create(instance, "/v1/services", &spec).await?;
             print(json, &made, || one(&made))
@@ -189,6 +208,8 @@ pub(super) async fn service(
             name,
             publish_add,
             publish_rm,
+            sticky,
+            prefer_local,
             check,
             no_healthcheck,
         } => {
@@ -197,6 +218,8 @@ pub(super) async fn service(
                 publish_add,
                 no_check: no_healthcheck,
                 check: check.into(),
+                sticky,
+                prefer_local,
             };
             let path = format!("{}/update", path(&name));
             let updated: ServiceInfo = call(instance, Method::POST, &path, Some(&update)).await?;

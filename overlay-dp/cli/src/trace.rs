@@ -19,12 +19,13 @@ use super::print;
 Examples:
   overlay-dp trace test.1 test.2
   overlay-dp trace test.1 10.0.0.9 --proto tcp --port 443
-  overlay-dp trace test.1 test.2 --size 1500        # what happens to packets that are too large"
+  overlay-dp trace test.1 test.2 --size 1500        # what happens to packets that are too large
+  overlay-dp trace 203.0.113.9 host2 --proto tcp --port 8080    # from outside to a published port"
 )]
 pub struct TraceArgs {
-    /// Sender: a container's name or address
+    /// Sender: a container's name or address, or a client's address outside
     from: String,
-    /// Receiver: the name of a container or service, an address, or 'gateway'
+    /// Receiver: the name of a container or service, an address, or 'gateway'; from outside, a host or a service
     to: String,
     /// Network, if both are on several
     #[arg(long)]

@@ -51,6 +51,21 @@ impl<T> FromIterator<(T, Health)> for BackendSet<T> {
 }
 
 impl<T> BackendSet<T> {
+    /// Drains all other tasks, if one of those that match passes its health check.
+    pub fn prefer(&mut self, is_preferred: impl Fn(&T) -> bool) {
+        let passes =
+            |(task, health): &(T, Health)| *health == Health::Passing && is_preferred(task);
+        if self.tasks.iter().any(passes) {
+            for (_, health) in self
+                .tasks
+                .iter_mut()
+                .filter(|(task, _)| !is_preferred(task))
+            {
+                *health = Health::Failing.max(*health);
+            }
+        }
+    }
+
     /// All tasks, each with its state for flows of this protocol.
     pub fn states(&self, protocol: Protocol) -> impl Iterator<Item = (&T, State)> {
         self.tasks.iter().map(move |(task, health)| {
@@ -90,6 +105,22 @@ mod tests {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             assert_eq!(states(&[Passing, Failing], protocol), [Ready, Draining]);
             assert_eq!(states(&[Failing, Failing], protocol), [Ready, Ready]);
+        }
+    }
+
+    #[test]
+    fn others_drain_while_a_preferred_task_passes() {
+        for (first, expected) in [
+            (Passing, [Ready, Draining, Gone]),
+            (Failing, [Draining, Ready, Gone]),
+        ] {
+            let mut set = BackendSet::from_iter([(1, first), (2, Passing), (3, Unreachable)]);
+            set.prefer(|task| *task == 1);
+            assert!(
+                set.states(Protocol::Udp)
+                    .map(|(_, state)| state)
+                    .eq(expected)
+            );
         }
     }
 

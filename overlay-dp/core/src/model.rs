@@ -29,8 +29,10 @@ pub use ids::{HostId, MacAddr, NetworkId, Vni};
 pub use mtu::MTU_LABEL;
 pub use name::{Name, check_name, check_new_name, is_same_name};
 pub use nat_traversal::{NatTraversal, is_path_addr};
-pub use service::{EndpointMode, PortCount, PortSelector, Protocol, Service, ServicePort};
-pub use swarm::SWARM_LABEL;
+pub use service::{
+    Balancing, EndpointMode, PortCount, PortSelector, Protocol, Service, ServicePort,
+};
+pub use swarm::{INGRESS_LABEL, Ingress, SWARM_LABEL, SwarmService};
 
 /// A network: one L2 segment. Every host of the cluster knows all networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -219,12 +221,16 @@ impl Network {
     /// The offset from which `mac` is derived: the inverse of [`Network::mac_at`]. Returns `None`
     /// if there is none.
     pub fn offset_of_mac(&self, mac: MacAddr) -> Option<u32> {
+        let offset = self.any_offset_of_mac(mac)?;
+        (self.usable().contains(offset) || self.is_swarm_router(offset)).then_some(offset)
+    }
+
+    fn any_offset_of_mac(&self, mac: MacAddr) -> Option<u32> {
         let [0x02, 0x42, a, b, c, d] = mac.0 else {
             return None;
         };
         let base = u32::from_be_bytes(self.mac_at(0).0[2..].try_into().ok()?);
-        let offset = u32::from_be_bytes([a, b, c, d]).wrapping_sub(base);
-        self.usable().contains(offset).then_some(offset)
+        Some(u32::from_be_bytes([a, b, c, d]).wrapping_sub(base))
     }
 
     /// The offsets that are host addresses in every subnet. Endpoints can have these, except for

@@ -403,6 +403,8 @@ fn service(name: &str, number: u32, publish: &[(u16, u16, Protocol)]) -> Service
             count: PortCount::ONE,
         });
     Service {
+        balancing: Default::default(),
+        swarm: None,
         name: name.into(),
         vni: vni(number),
         publish: publish.collect(),

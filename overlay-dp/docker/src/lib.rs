@@ -97,7 +97,7 @@ pub struct Docker {
     plugin: Arc<Plugin>,
     stop: oneshot::Sender<()>,
     served: JoinHandle<()>,
-    tasks: [JoinHandle<()>; 4],
+    tasks: [JoinHandle<()>; 5],
     socket: PathBuf,
 }
 
@@ -138,6 +138,7 @@ pub fn start(
         tokio::spawn(names::run(Arc::clone(&plugin))),
         tokio::spawn(everywhere::run(Arc::clone(&plugin))),
         tokio::spawn(swarm::run(Arc::clone(&plugin))),
+        tokio::spawn(swarm::follow_services(Arc::clone(&plugin))),
         tokio::spawn(swarm::follow_tasks(Arc::clone(&plugin))),
     ];
     let (stop, stopped) = oneshot::channel::<()>();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail};
-use overlay_core::model::{MTU_LABEL, Multicast, Network, Vni};
+use overlay_core::model::{INGRESS_LABEL, Ingress, MTU_LABEL, Multicast, Network, Vni};
 use serde_json::Value;
 
 use super::wire::{GENERIC, INTERNAL, NetworkRequest};
@@ -32,6 +32,8 @@ pub(super) struct Wanted {
     pub internal: bool,
     pub encrypted: bool,
     pub multicast: Option<Multicast>,
+    /// Who serves the published ports. Only Swarm's networks have any.
+    pub ingress: Option<Ingress>,
     /// The labels that carry options to all hosts.
     pub labels: BTreeMap<String, String>,
     /// Those of Docker's own options that this driver doesn't have.
@@ -56,6 +58,7 @@ impl Wanted {
             internal: internal.transpose()?.unwrap_or(false),
             encrypted: false,
             multicast: None,
+            ingress: None,
             labels: BTreeMap::new(),
             unsupported: Vec::new(),
         };
@@ -79,9 +82,13 @@ impl Wanted {
                     })?;
                     wanted.multicast = Some(mode);
                 }
+                INGRESS_LABEL => {
+                    let expected = || format!("-o {key}={text}: expected overlay-dp or docker");
+                    wanted.ingress = Some(Ingress::named(text).with_context(expected)?);
+                }
                 _ if key.starts_with("overlay-dp.") => bail!(
                     "unknown option -o {key}: use {NETWORK_OPTION}, {EVERYWHERE_OPTION}, {VNI_OPTION}, \
-                     {MULTICAST_OPTION} or {ENCRYPTED_OPTION}"
+                     {MULTICAST_OPTION}, {INGRESS_LABEL} or {ENCRYPTED_OPTION}"
                 ),
                 MTU_OPTION => match text.parse::<u32>() {
                     Ok(0) => {}
@@ -119,7 +126,13 @@ impl Wanted {
                 network.name
             )
         };
-        unsupported.chain(mtu).map(describe).collect()
+        let ingress = self.ingress.filter(|_| !network.is_swarm());
+        let ingress = ingress.map(|_| (INGRESS_LABEL, "it is only for the networks of Swarm"));
+        unsupported
+            .chain(mtu)
+            .chain(ingress)
+            .map(describe)
+            .collect()
     }
 }
 
@@ -129,9 +142,14 @@ fn flag(key: &str, value: &Value) -> Result<bool> {
     let text = value
         .as_str()
         .map_or_else(|| value.to_string(), str::to_ascii_lowercase);
-    match text.as_str() {
-        "" | "true" | "t" | "1" | "yes" | "on" => Ok(true),
-        "false" | "f" | "0" | "no" | "off" | "null" => Ok(false),
-        _ => bail!("-o {key}={text}: expected true or false"),
+    parse_bool(&text).with_context(|| format!("-o {key}={text}: expected true or false"))
+}
+
+/// Parses the value of a boolean option or label.
+pub(super) fn parse_bool(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "" | "true" | "t" | "1" | "yes" | "on" => Some(true),
+        "false" | "f" | "0" | "no" | "off" | "null" => Some(false),
+        _ => None,
     }
 }

@@ -40,7 +40,8 @@ fn well_formed(endpoint: &Endpoint) -> bool {
     let mut names = endpoint.aliases.iter().chain(&endpoint.service);
     check_name(&endpoint.name).is_ok()
         && endpoint.mac.is_unicast()
-        && (1..=MAX_IPS).contains(&endpoint.ips.len())
+        // A router in Swarm's network may have no address.
+        && (usize::from(!endpoint.router)..=MAX_IPS).contains(&endpoint.ips.len())
         && endpoint.aliases.len() <= MAX_ALIASES
         && names.all(|name| check_name(name).is_ok())
 }

@@ -12,7 +12,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
+use ipnetwork::IpNetwork;
 use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
 
@@ -22,6 +24,8 @@ use crate::{Error, Netlink, Netns, Result};
 
 /// Added to the interface index to get the number of its routing table.
 const TABLES: u32 = 4_789_000;
+/// Rule priority for an address that is [exclusive](Published::is_exclusive) to its interface.
+const EXCLUSIVE: u32 = 29_999;
 /// Rule priority for looking up the main table's routes, except the default route.
 const DIRECT: u32 = 30_000;
 /// Rule priority for looking up an interface's own table.
@@ -45,6 +49,9 @@ pub struct Published<'a> {
     pub gateways: &'a [IpAddr],
     /// The container's published UDP ports.
     pub udp_ports: &'a [RangeInclusive<u16>],
+    /// Whether packets from its addresses also leave here if another interface is in their destination's
+    /// subnet. Docker's own interfaces are in subnets that real clients may be in as well.
+    pub is_exclusive: bool,
 }
 
 /// The packets that a rule is for.
@@ -74,6 +81,13 @@ impl Netlink {
                 if let Some(ip) = of_family(published.addrs, *gateway) {
                     inside.route_replies(link.index, ip, *gateway).await?;
                     let table = TABLES + link.index;
+                    let own = published.addrs.iter().find(|(it, _)| *it == ip);
+                    if let Some((_, prefix)) = own.filter(|_| published.is_exclusive) {
+                        inside
+                            .add_link_route(link.index, ip, *prefix, table)
+                            .await?;
+                        inside.rule(EXCLUSIVE, table, Packets::From(ip)).await?;
+                    }
                     for ports in published.udp_ports.iter().filter_map(rule_ports) {
                         let packets = Packets::Unbound(ports, ip);
                         inside.rule(UNBOUND, table, packets).await?;
@@ -114,6 +128,37 @@ impl Netlink {
         let ipv6 = ip.is_ipv6();
         self.rule(DIRECT, 254, Packets::All { ipv6 }).await?;
         self.rule(OWN, table, Packets::From(ip)).await
+    }
+
+    /// Routes the subnet of `ip` through an interface, without a gateway. Returns false, and changes
+    /// nothing, if the table already has a route for that subnet.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub async fn add_link_route(
+        &self,
+        index: u32,
+        ip: IpAddr,
+        prefix: u8,
+        table: u32,
+    ) -> Result<bool> {
+        let subnet = IpNetwork::new(ip, prefix).map_or(ip, |it| it.network());
+        let route = match subnet {
+            IpAddr::V4(subnet) => RouteMessageBuilder::<Ipv4Addr>::new()
+                .destination_prefix(subnet, prefix)
+                .scope(RouteScope::Link)
+                .output_interface(index)
+                .table_id(table)
+                .build(),
+            IpAddr::V6(subnet) => RouteMessageBuilder::<Ipv6Addr>::new()
+                .destination_prefix(subnet, prefix)
+                .output_interface(index)
+                .table_id(table)
+                .build(),
+        };
+        let added = self.handle.route().add(route).execute().await;
+        let is_new = added.is_ok();
+        present_is_fine(added, || format!("add the route to {subnet}/{prefix}")).map(|()| is_new)
     }
 
     /// Makes packets look up a routing table.

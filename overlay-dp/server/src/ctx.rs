@@ -8,7 +8,7 @@ use alphanumeric_sort::compare_str;
 use anyhow::Result;
 use overlay_agent::{AgentHandle, ContainerPort};
 use overlay_api::{ContainerInfo, LocalContainer, NetworkInfo};
-use overlay_core::model::{Endpoint, Host, HostId, Network, Vni};
+use overlay_core::model::{Endpoint, Host, HostId, Ingress, Network, Vni};
 use overlay_docker::Plugin;
 
 use super::verify::LastVerify;
@@ -110,6 +110,14 @@ impl Ctx {
         ports.into_iter().map(one).collect()
     }
 
+    /// Who serves the published ports of a network of Swarm.
+    pub fn ingress_of(&self, network: &Network) -> Option<Ingress> {
+        let chosen = self.cluster.state(|state| state.ingress(network.vni));
+        network
+            .is_swarm()
+            .then(|| chosen.unwrap_or(Ingress::Docker))
+    }
+
     pub fn network_info(&self, network: Network) -> NetworkInfo {
         let mut endpoints = self.cluster.endpoints(network.vni);
         endpoints.retain(|(_, endpoint)| !endpoint.router);
@@ -122,6 +130,7 @@ impl Ctx {
             hosts: self.cluster.state(|f| f.participants(network.vni).len()),
             endpoints: attached.then_some(endpoints.len()),
             search: self.search_domains(&network.name),
+            ingress: self.ingress_of(&network),
             switching: network.encryption().is_mixed(),
             name: network.name,
             vni: network.vni,

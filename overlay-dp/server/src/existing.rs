@@ -93,6 +93,12 @@ pub(super) async fn service(ctx: &Ctx, spec: &ServiceSpec) -> Result<Option<Serv
         .set("publish", &service.publish, &spec.publish)
         .value("endpoint-mode", service.mode().name(), spec.mode.name())
         .chosen("ip", vips, spec.ip)
+        .value("sticky", service.balancing.sticky, spec.balancing.sticky)
+        .value(
+            "prefer-local",
+            service.balancing.prefer_local,
+            spec.balancing.prefer_local,
+        )
         .set("check", check(&service.check), check(&spec.check));
     check_equal(&format!("service '{}'", spec.name), &differences)?;
     Ok(Some(service))

@@ -2,10 +2,12 @@
 //! `attach --metrics` listens.
 //!
 //! Each scrape reads the counters of the agent and the kernel; nothing is counted here. Labels are
-//! names of this host's containers and networks, names of the cluster's hosts, and fixed words.
+//! names of this host's containers and networks, names of the cluster's hosts and services, and fixed words.
 
 mod families;
 mod process;
+
+use std::collections::{HashMap, HashSet};
 
 use anyhow::Result;
 use axum::Router;
@@ -15,13 +17,14 @@ use axum::response::{IntoResponse, Response};
 use overlay_api::admin::{ClusterInfo, HostInfo};
 use overlay_api::mdb::MdbRow;
 use overlay_api::overview::PortTraffic;
+use overlay_api::services::ServiceInfo;
 use overlay_api::{NetworkInfo, Status, VtepInfo};
 
-use super::admin;
 use super::ctx::Ctx;
 use super::overview;
 use super::routing::get;
 use super::server::ApiError;
+use super::{admin, services};
 
 /// Content type of OpenMetrics.
 pub(super) const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -35,6 +38,8 @@ pub(super) struct Sources {
     pub cluster: ClusterInfo,
     pub hosts: Vec<HostInfo>,
     pub networks: Vec<NetworkInfo>,
+    /// Each with its ready and its other tasks, unless this host doesn't follow its network.
+    pub services: Vec<(ServiceInfo, Option<[usize; 2]>)>,
     pub groups: Vec<MdbRow>,
     pub refused: overlay_cluster::Counters,
     /// Expiry of this host's certificate, in seconds since 1970.
@@ -70,9 +75,35 @@ async fn sources(ctx: &Ctx) -> Result<Sources> {
             .into_iter()
             .map(|network| ctx.network_info(network))
             .collect(),
+        services: services_with_tasks(ctx),
         groups: ctx.mdb().await?,
         refused: ctx.cluster.counters(),
         differences: super::verify::last_differences(ctx),
         certificate_end: ctx.cluster.certificate_end(ctx.cluster.me().id).await,
     })
+}
+
+fn services_with_tasks(ctx: &Ctx) -> Vec<(ServiceInfo, Option<[usize; 2]>)> {
+    let (all, me) = (services::known(ctx), ctx.cluster.me().id);
+    let (mut followed, mut tasks) = (HashSet::new(), HashMap::<_, [usize; 2]>::new());
+    for vni in all.iter().map(|it| it.vni).collect::<HashSet<_>>() {
+        for (host, endpoint) in ctx.cluster.endpoints(vni) {
+            followed.extend((host == me).then_some(vni));
+            if let Some(service) = endpoint.service {
+                let counts = tasks
+                    .entry((vni, service.to_ascii_lowercase()))
+                    .or_default();
+                counts[usize::from(endpoint.unready)] += 1;
+            }
+        }
+    }
+    let with_tasks = |service| {
+        let info = services::info(ctx, service);
+        let counts = tasks.get(&(info.vni, info.name.to_ascii_lowercase()));
+        let counts = followed
+            .contains(&info.vni)
+            .then(|| counts.copied().unwrap_or_default());
+        (info, counts)
+    };
+    all.into_iter().map(with_tasks).collect()
 }

@@ -81,9 +81,12 @@ async fn update(
 ) -> Answer<NetworkInfo> {
     ctx.cluster.refresh().await?;
     let network = ctx.network(&name).await?;
+    if let Some(ingress) = update.ingress {
+        ctx.cluster.network_ingress(&network.name, ingress).await?;
+    }
     if update.encrypted {
         ctx.encrypt_network(network).await?;
-    } else if network.encryption().is_prepared() {
+    } else if network.encryption().is_prepared() && update.ingress.is_none() {
         return Err(anyhow!("encryption can't be turned off: create another network").into());
     }
     Ok(Json(ctx.network_info(ctx.network(&name).await?)))

@@ -14,9 +14,9 @@ use overlay_host::LinkStats;
 
 use super::admin::{cluster_info, host_infos};
 use super::ctx::Ctx;
-use super::peers;
 use super::routing::get;
 use super::server::Answer;
+use super::{peers, services};
 
 /// Maximum number of hosts asked for their row of the latency matrix.
 const MAX_ROWS: usize = 64;
@@ -52,6 +52,7 @@ pub(super) async fn gather(ctx: &Ctx, all: bool) -> Result<Overview> {
         cluster_info(ctx),
     );
     let (networks, containers) = networks?;
+    let services = services::known(ctx).into_iter();
     let mut latency = vec![own];
     latency.extend(others);
     latency.sort_by(|a, b| compare_str(&a.host_name, &b.host_name).then(a.host.cmp(&b.host)));
@@ -61,6 +62,7 @@ pub(super) async fn gather(ctx: &Ctx, all: bool) -> Result<Overview> {
         cluster,
         networks,
         containers,
+        services: services.map(|it| services::info(ctx, it)).collect(),
         traffic: traffic(ctx).await?,
         latency,
         status,

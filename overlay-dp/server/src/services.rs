@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use axum::extract::{Path, State};
 use axum::{Json, Router};
 use futures_util::future::join_all;
 use overlay_api::ContainerInfo;
-use overlay_api::services::{ServiceDetail, ServiceInfo};
+use overlay_api::services::{ServiceDetail, ServiceInfo, SwarmInfo};
 use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
-use overlay_core::model::{Network, Service, Vni, check_new_name, is_same_name};
+use overlay_core::model::{
+    Balancing, Endpoint, HostId, Network, Service, Vni, check_new_name, is_same_name,
+};
 
 use super::ctx::Ctx;
 use super::existing::{self, IfNotExists};
@@ -23,27 +25,104 @@ pub(super) fn router() -> Router<Ctx> {
         .route("/v1/services/{name}/update", post(update))
 }
 
-fn info(ctx: &Ctx, service: Service) -> ServiceInfo {
+/// Describes a service.
+pub(super) fn info(ctx: &Ctx, service: Service) -> ServiceInfo {
     let network = network_of(ctx, &service);
-    let vips = network.as_ref().zip(service.vip);
+    let own = network.as_ref().zip(service.vip);
+    let mut vips = own.map_or_else(Vec::new, |(network, offset)| network.address_at(offset));
+    let mut of_swarm = Vec::from_iter(service.swarm_vips());
+    of_swarm.sort_by_key(|(vni, _)| *vni != service.vni);
+    ctx.cluster.state(|state| {
+        let addresses = |(vni, ip)| {
+            Some(
+                state
+                    .network(vni)?
+                    .address_at(state.network(vni)?.offset_of(ip)?),
+            )
+        };
+        vips.extend(of_swarm.into_iter().filter_map(addresses).flatten());
+    });
+    let ingress = network.as_ref().and_then(|it| ctx.ingress_of(it));
     ServiceInfo {
         mode: service.mode(),
-        vips: vips.map_or_else(Vec::new, |(network, offset)| network.address_at(offset)),
+        vips,
         network: network.map_or_else(|| service.vni.to_string(), |network| network.name),
         name: service.name,
         vni: service.vni,
         publish: service.publish,
         check: service.check,
+        balancing: service.balancing,
+        swarm: service
+            .swarm
+            .zip(ingress)
+            .map(|(swarm, ingress)| SwarmInfo {
+                ingress,
+                bind: swarm.bind.into_iter().collect(),
+            }),
     }
+}
+
+/// All services by name, as far as this host knows them without asking.
+pub(super) fn known(ctx: &Ctx) -> Vec<Service> {
+    let networks = ctx.cluster.networks().into_iter().filter(Network::is_swarm);
+    with_announced(ctx, networks.flat_map(|it| ctx.cluster.endpoints(it.vni)))
+}
+
+/// Same as [`known`], with the services that only other hosts know of.
+pub(super) async fn all(ctx: &Ctx) -> Vec<Service> {
+    let networks = ctx.cluster.networks().into_iter().filter(Network::is_swarm);
+    let lists = join_all(networks.map(|it| ctx.cluster.look_up(it.vni))).await;
+    with_announced(ctx, lists.into_iter().flatten())
+}
+
+/// Adds the services of Swarm that have ready tasks but no copy in the cluster state, as on the networks of
+/// release 0.3.0.
+fn with_announced(ctx: &Ctx, endpoints: impl Iterator<Item = (HostId, Endpoint)>) -> Vec<Service> {
+    let mut all: BTreeMap<String, Service> = BTreeMap::new();
+    for (_, task) in endpoints.filter(|(_, it)| !it.unready) {
+        let Some(name) = task.service else { continue };
+        let service = all.entry(name.clone()).or_insert_with(|| Service {
+            name,
+            vni: task.vni,
+            publish: Vec::new(),
+            vip: None,
+            check: None,
+            balancing: Balancing::default(),
+            swarm: None,
+        });
+        let swarm = service.swarm.get_or_insert_default();
+        swarm.vips.extend(task.swarm_vip.map(|ip| (task.vni, ip)));
+    }
+    ctx.cluster
+        .state(|state| all.extend(state.services().map(|it| (it.name.clone(), it.clone()))));
+    all.into_values().collect()
 }
 
 /// Finds a service by name, ignoring case. Asks a manager if it is not known here yet.
 async fn find(ctx: &Ctx, name: &str) -> Result<Service> {
-    let known = || ctx.cluster.state(|state| state.find_service(name).cloned());
-    if known().is_none() {
+    let stored = || ctx.cluster.state(|state| state.find_service(name).cloned());
+    if stored().is_none() {
         ctx.cluster.refresh().await?;
     }
-    known().ok_or_else(|| anyhow!("no service '{name}': see 'overlay-dp service ls'"))
+    let found = match stored() {
+        Some(service) => Some(service),
+        None => all(ctx)
+            .await
+            .into_iter()
+            .find(|it| is_same_name(&it.name, name)),
+    };
+    found.ok_or_else(|| anyhow!("no service '{name}': see 'overlay-dp service ls'"))
+}
+
+/// Same as [`find`], for a change that `docker service VERB` makes to Swarm's services.
+async fn find_own(ctx: &Ctx, name: &str, verb: &str) -> Result<Service> {
+    let service = find(ctx, name).await?;
+    ensure!(
+        service.swarm.is_none(),
+        "service '{0}' belongs to Docker Swarm: use 'docker service {verb} {0}'",
+        service.name
+    );
+    Ok(service)
 }
 
 fn is_task(container: &ContainerInfo, service: &str) -> bool {
@@ -80,10 +159,7 @@ async fn details(ctx: &Ctx, services: Vec<Service>) -> Result<Vec<ServiceDetail>
 }
 
 async fn services(State(ctx): State<Ctx>) -> Answer<Vec<ServiceDetail>> {
-    let all: Vec<Service> = ctx
-        .cluster
-        .state(|state| state.services().cloned().collect());
-    Ok(Json(details(&ctx, all).await?))
+    Ok(Json(details(&ctx, all(&ctx).await).await?))
 }
 
 async fn create(
@@ -141,7 +217,7 @@ async fn update(
     Body(update): Body<ServiceUpdate>,
 ) -> Answer<ServiceInfo> {
     ctx.cluster.refresh().await?;
-    let name = find(&ctx, &name).await?.name;
+    let name = find_own(&ctx, &name, "update").await?.name;
     ctx.check_service_ports(&name, &update.publish_add).await?;
     let service = ctx.cluster.service_update(&name, update).await?;
     ctx.sync().await?;
@@ -149,7 +225,7 @@ async fn update(
 }
 
 async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<ServiceInfo> {
-    let service = find(&ctx, &name).await?;
+    let service = find_own(&ctx, &name, "rm").await?;
     ctx.cluster.service_remove(&service.name).await?;
     ctx.sync().await?;
     Ok(Json(info(&ctx, service)))

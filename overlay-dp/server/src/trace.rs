@@ -9,6 +9,7 @@ mod advice;
 mod arrive;
 mod cluster_ip;
 mod depart;
+mod enter;
 mod packet;
 mod resolve;
 mod underlay;
@@ -40,6 +41,9 @@ pub(super) fn router() -> Router<Ctx> {
 }
 
 async fn trace(State(ctx): State<Ctx>, Body(ask): Body<TraceRequest>) -> Answer<Trace> {
+    if let Some(client) = enter::client(&ctx, &ask) {
+        return Ok(Json(enter::enter(&ctx, &ask, client).await?));
+    }
     let (network, from) = resolve::sender(&ctx, &ask).await?;
     let me = ctx.cluster.me().id;
     if from.host == me {
@@ -58,6 +62,9 @@ async fn trace(State(ctx): State<Ctx>, Body(ask): Body<TraceRequest>) -> Answer<
 
 /// Traces for another host's agent, which has found that the sender is here.
 pub(super) async fn trace_here(ctx: &Ctx, ask: &TraceRequest) -> Result<Trace> {
+    if let Some(client) = enter::client(ctx, ask) {
+        return enter::enter_here(ctx, ask, client).await;
+    }
     let (network, from) = resolve::sender(ctx, ask).await?;
     if from.host != ctx.cluster.me().id {
         bail!("'{}' is no longer on this host: try again", ask.from);

@@ -24,7 +24,7 @@ use crate::layout::{FdbKey, NeighbourKey, pod};
 use crate::outer::mix;
 use crate::source_port::{self, Sockets};
 use crate::verdict::Tables;
-use crate::wire::{Ip16, PROTO_TCP, PROTO_UDP, copy_mac, ip_eq, mac_eq, words};
+use crate::wire::{Ip16, PROTO_TCP, PROTO_UDP, copy_mac, half, ip_eq, mac_eq, words};
 
 /// Number of slots in a VIP's table. It is prime, so that every order in which backends claim slots
 /// covers all of them.
@@ -32,6 +32,9 @@ pub const SLOTS: u32 = 1021;
 /// The first slots of a VIP's table stand in for those that a full map lacks. The smallest map has
 /// room for this many slots of every VIP that a cluster can have.
 pub const RESERVED_SLOTS: u32 = 16;
+
+/// As the port of a table's first slot, this makes the client's address alone choose the slot.
+pub const STICKY: [u8; 2] = [0, 1];
 
 /// A slot in a VIP's table.
 #[repr(C)]
@@ -115,7 +118,8 @@ pub fn choose<T: Tables + Slots, S: Sockets>(
     }
     let flow = &scratch.packet.flow;
     let slot = |slot| tables.slot(&SlotKey::new(flow.vni, flow.dst, slot));
-    let index = hash(flow) % SLOTS;
+    let is_sticky = slot(0).is_some_and(|first| half(&first.port, 0) == half(&STICKY, 0));
+    let index = hash(flow, is_sticky) % SLOTS;
     let Some(backend) = slot(index).or_else(|| slot(index % RESERVED_SLOTS)) else {
         return Ok(false);
     };
@@ -259,8 +263,12 @@ fn is_backend<T: Tables>(tables: &T, scratch: &Scratch) -> bool {
 
 /// Distributes connections over the slots.
 #[inline(always)]
-fn hash(flow: &FlowKey) -> u32 {
+fn hash(flow: &FlowKey, is_sticky: bool) -> u32 {
+    let (protocol, ports) = match is_sticky {
+        true => (0, 0),
+        false => (flow.protocol, u32::from_ne_bytes(flow.ports)),
+    };
     let [a, b, c, d] = words(&flow.src);
-    let hash = mix(mix(mix(mix(flow.protocol, a), b), c), d);
-    mix(hash, u32::from_ne_bytes(flow.ports))
+    let hash = mix(mix(mix(mix(protocol, a), b), c), d);
+    mix(hash, ports)
 }

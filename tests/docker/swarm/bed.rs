@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use overlay_lab::{AgentProc, Debian, Dockerd, IMAGE, Lab, LabSpec, Ns, skip, test, wait_until};
+use overlay_lab::{
+    AgentProc, Debian, Dockerd, IMAGE, Lab, LabSpec, Ns, Outside, skip, test, wait_until,
+};
 
-use crate::BIN;
 use crate::bed::args;
 
 pub const DRIVER: &str = "overlay-dp:swarm";
@@ -22,12 +23,14 @@ pub struct Bed<'a> {
     pub dockers: Vec<Dockerd>,
     pub agents: Vec<Option<AgentProc>>,
     pub lab: &'a Lab,
+    pub outside: Outside,
     debian: Option<&'a Debian>,
     adopted: Cell<usize>,
 }
 
 /// Runs a test with daemons on this many hosts. It starts the agents itself.
 pub fn with_hosts(
+    bin: &str,
     hosts: usize,
     debian: Option<&Debian>,
     body: impl FnOnce(&mut Bed) -> Result<()>,
@@ -41,11 +44,12 @@ pub fn with_hosts(
         containers: 0,
         ..LabSpec::default()
     };
-    test(BIN, spec, |lab| {
+    test(bin, spec, |lab| {
         let mut bed = Bed {
             dockers: Vec::new(),
             agents: (0..hosts).map(|_| None).collect(),
             lab,
+            outside: Outside::connect(lab)?,
             debian,
             adopted: Cell::new(0),
         };

@@ -1,20 +1,22 @@
 //! Swarm's services on networks of the cluster, with `-d overlay-dp:swarm`.
 
 mod bed;
+mod ingress;
 mod parity;
 mod services;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Debian, Host, IMAGE};
 
+use crate::BIN;
 use crate::bed::pings;
 use bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly, with_hosts};
-use services::{balances, ipv6, policies, rolling_update, tutorial};
+use services::{balances, balances_at, ipv6, policies, rolling_update, tutorial};
 
 /// With this machine's Docker, and a cluster that was there first.
 #[test]
 fn the_swarm_tutorial() {
-    with_hosts(2, None, |bed| {
+    with_hosts(BIN, 2, None, |bed| {
         bed.start_agents()?;
         swarm_comes_second(bed)?;
         tutorial(bed)?;
@@ -34,7 +36,7 @@ fn the_swarm_tutorial_with_todays_docker() {
     let Some(debian) = Debian::with_engines().expect("another Debian's programs") else {
         return;
     };
-    with_hosts(3, Some(&debian), |bed| {
+    with_hosts(BIN, 3, Some(&debian), |bed| {
         bed.init_swarm("")?;
         bed.join_swarm("manager")?;
         let command = bed.start_agents()?;
@@ -199,9 +201,12 @@ fn a_new_leader(bed: &mut Bed) -> Result<()> {
         bed.start_agent(number, "")?;
     }
     balances(&client, vip, 2)?;
+    let published = (bed.lab.host(1).ip, 8082).into();
+    balances_at(&bed.outside.ns, published, 2)?;
     // The new leader knows which addresses are taken.
     bed.docker(2).docker("service scale -d web=4")?;
     balances(&client, vip, 4)?;
+    balances_at(&bed.outside.ns, published, 4)?;
     pings(bed.docker(1), &bed.task(1, "test")?, &bed.task(3, "test")?)
 }
 
@@ -210,10 +215,23 @@ fn nodes_leave(bed: &Bed) -> Result<()> {
     let (client, vip) = (bed.enter(1, "test")?, bed.vip(1, "web")?);
     let (docker, host) = (bed.docker(1), bed.lab.host(1));
     let node = |number| bed.lab.host(number).ns.name();
-    let is_empty = |number| Ok(!bed.lab.host(number).ns.run("ip -br link")?.contains("ovp-"));
+    let ports = |number| {
+        anyhow::Ok(
+            bed.lab
+                .host(number)
+                .ns
+                .run("ip -br link")?
+                .lines()
+                .filter(|it| it.starts_with("ovp-"))
+                .count(),
+        )
+    };
     docker.docker(&format!("node update --availability drain {}", node(3)))?;
-    wait_slowly("the drained node has no ports", || is_empty(3))?;
+    wait_slowly("the drained node only has its router's port", || {
+        Ok(ports(3)? == 1 && bed.lab.host(3).overlay_json("status")?["ports"] == 0)
+    })?;
     balances(&client, vip, 4)?;
+    balances_at(&bed.outside.ns, (bed.lab.host(3).ip, 8082).into(), 4)?;
     let run = format!("run --rm --network uber-net {IMAGE} /busybox wget -qO- web/passwd");
     ensure!(bed.docker(2).docker(&run)?.starts_with("root:"));
     for number in [3, 2] {
@@ -225,7 +243,7 @@ fn nodes_leave(bed: &Bed) -> Result<()> {
     for number in 1..=3 {
         wait_slowly("nothing is left of the swarm", || {
             let plugins = bed.docker(number).docker("plugin ls -q")?;
-            Ok(is_empty(number)? && plugins.is_empty() && networks(host)?.is_empty())
+            Ok(ports(number)? == 0 && plugins.is_empty() && networks(host)?.is_empty())
         })?;
     }
     Ok(())

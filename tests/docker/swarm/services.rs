@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Ns, Outside, Teller, Told};
+use overlay_lab::{Ns, Teller, Told, ask_udp};
 
 use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly};
 use crate::bed::pings;
@@ -28,8 +27,13 @@ fn served_by(from: &Ns, to: impl Into<SocketAddr>) -> Result<String> {
 
 /// Waits until a VIP leads to exactly this many tasks, and to nothing else.
 pub fn balances(from: &Ns, vip: IpAddr, tasks: usize) -> Result<()> {
-    wait_slowly(&format!("{vip} leads to {tasks} tasks"), || {
-        let all = (0..50).map(|_| served_by(from, (vip, 80)));
+    balances_at(from, (vip, 80).into(), tasks)
+}
+
+/// The same for any port.
+pub fn balances_at(from: &Ns, to: SocketAddr, tasks: usize) -> Result<()> {
+    wait_slowly(&format!("{to} leads to {tasks} tasks"), || {
+        let all = (0..50).map(|_| served_by(from, to));
         Ok(all.collect::<Result<BTreeSet<_>>>()?.len() == tasks)
     })
 }
@@ -59,7 +63,7 @@ pub fn tutorial(bed: &Bed) -> Result<()> {
     let client = bed.enter(1, "test")?;
     balances(&client, bed.vip(1, "test")?, bed.dockers.len())?;
 
-    let outside = Outside::connect(bed.lab)?;
+    let outside = &bed.outside;
     Teller::serve(&outside.ns, 7000, "outside")?;
     let (host1, host2) = (bed.lab.host(1), bed.lab.host(2));
     ensure!(Told::connect(&client, (outside.ip, 7000))?.client == host1.ip);
@@ -67,14 +71,7 @@ pub fn tutorial(bed: &Bed) -> Result<()> {
         two.inspect(&second, ".Id")?
             .starts_with(&served_by(&outside.ns, (host2.ip, 8081))?)
     );
-    if Path::new("/proc/net/ip_vs").exists() {
-        wait_slowly("ingress leads to all tasks", || {
-            let all = (0..6).map(|_| served_by(&outside.ns, (host2.ip, 8080)));
-            Ok(all.collect::<Result<BTreeSet<_>>>()?.len() == bed.dockers.len())
-        })?;
-    } else {
-        eprintln!("this kernel has no IPVS: Docker's ingress network can't be tried");
-    }
+    balances_at(&outside.ns, (host2.ip, 8080).into(), bed.dockers.len())?;
 
     let trace = host1.overlay(&format!("trace {first} test --proto tcp --port 80"))?;
     ensure!(trace.contains("the service's backend"), "{trace}");
@@ -85,7 +82,7 @@ pub fn tutorial(bed: &Bed) -> Result<()> {
 
 /// Leaves the service `web`, with two tasks. Each listens only a second after its start.
 pub fn rolling_update(bed: &Bed) -> Result<()> {
-    let options = "--network uber-net --replicas 2 --health-interval 300ms --health-start-period 60s \
+    let options = "--network uber-net --replicas 2 --publish 8082:80 --health-interval 300ms --health-start-period 60s \
                    --update-monitor 1s --health-cmd";
     let check = "/busybox wget -qO- 127.0.0.1/hostname";
     bed.service(
@@ -96,12 +93,15 @@ pub fn rolling_update(bed: &Bed) -> Result<()> {
     )?;
     let (client, vip) = (bed.enter(2, "test")?, bed.vip(1, "web")?);
     balances(&client, vip, 2)?;
+    let (outside, published) = (&bed.outside.ns, (bed.lab.host(1).ip, 8082).into());
+    balances_at(outside, published, 2)?;
     let is_done = AtomicBool::new(false);
     let seen = std::thread::scope(|scope| {
         let load = scope.spawn(|| {
             let mut seen = BTreeSet::new();
             while !is_done.load(Ordering::Relaxed) {
                 seen.insert(served_by(&client, (vip, 80)).context("a request is lost")?);
+                seen.insert(served_by(outside, published).context("one from outside is lost")?);
                 std::thread::sleep(Duration::from_millis(10));
             }
             anyhow::Ok(seen)
@@ -153,5 +153,20 @@ pub fn ipv6(bed: &Bed) -> Result<()> {
     wait_slowly("IPv6 works", || {
         Ok(id.starts_with(&served_by(&client, (ip, 80))?))
     })?;
-    docker.docker("service rm six").map(drop)
+    bed.outside.with_ipv6(bed.lab)?;
+    let node = bed.lab.host(2).ns.name();
+    let options =
+        format!("--network dual --constraint node.hostname=={node} -p 8086:7000 -p 8086:7000/udp");
+    bed.service("published", &options, &[], SERVER)?;
+    Teller::serve(&bed.enter(2, "published")?, 7000, "published")?;
+    for host in ["[2001:db8:0:1::5]:8086", "[2001:db8:0:2::5]:8086"] {
+        let (outside, to) = (&bed.outside, host.parse::<SocketAddr>()?);
+        wait_slowly("the task sees an IPv6 client", || {
+            Ok([
+                Told::connect(&outside.ns, to)?.client,
+                ask_udp(&outside.ns, to)?.1,
+            ] == [outside.ip6; 2])
+        })?;
+    }
+    docker.docker("service rm six published").map(drop)
 }

@@ -47,7 +47,7 @@ pub struct AddressRequest {
     pub ip: Option<IpAddr>,
     /// The MAC address. 02:42 and the IPv4 address if absent.
     pub mac: Option<MacAddr>,
-    /// Whether to take an address from the end of the range instead of the next free one.
+    /// Whether it is a router, which gets [no container's address](Leases::take_last).
     pub last: bool,
 }
 
@@ -138,8 +138,7 @@ impl Addresses {
         let vni = endpoint.vni;
         let network = self.cluster.state(|state| state.network(vni).cloned());
         let held = network.and_then(|network| {
-            let mut ips = endpoint.ips.iter();
-            let offset = ips.find_map(|ip| network.offset_of(*ip))?;
+            let offset = network.offset_of_endpoint(endpoint)?;
             let mac = Some(endpoint.mac).filter(|mac| network.mac_at(offset) != *mac);
             Some(HeldAddress { offset, mac })
         });
@@ -209,7 +208,9 @@ impl Addresses {
     /// Returns an error if another container of this host has the name, if the request can't be
     /// met, if a manager must be asked and none answers, or if the network belongs to Swarm.
     pub async fn take(&self, request: AddressRequest) -> Result<AssignedAddresses> {
-        refuse_swarm(&request.network)?;
+        if !request.last {
+            refuse_swarm(&request.network)?;
+        }
         self.take_assigned(request).await
     }
 

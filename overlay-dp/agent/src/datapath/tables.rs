@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_core::model::{Endpoint, MacAddr, Network, Vni};
+use overlay_core::model::{Balancing, Endpoint, MacAddr, Network, Vni};
 use overlay_core::multicast::Group;
 use overlay_core::rules::RuleSets;
 use overlay_core::tables::{Error, NetPolicies, NextHop, StaticEntry, Tables};
@@ -126,10 +126,16 @@ impl Datapath {
         self.tables.write().service_set(vni, service, mac, ips)
     }
 
+    /// Sets how a service's VIP chooses its backends, from now on or once it has one.
+    pub fn set_balancing(&self, vni: Vni, service: &str, balancing: Balancing) {
+        self.tables.write().service_balance(vni, service, balancing);
+    }
+
     /// Removes a service's VIP.
     pub fn remove_vip(&self, vni: Vni, service: &str, mac: MacAddr) {
         // Only addresses can be rejected.
         let _ = self.set_vip(vni, service, mac, &[]);
+        self.set_balancing(vni, service, Balancing::default());
     }
 
     /// Takes the next service whose backends may have changed, by network and name.

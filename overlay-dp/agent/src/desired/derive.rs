@@ -8,11 +8,14 @@ use overlay_api::{PortProtocol, Publish};
 use overlay_core::backends::{BackendSet, State};
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::health::HealthCheck;
-use overlay_core::model::{Endpoint, MacAddr, Network, ServicePort, Vni, is_same_name, overlap};
+use overlay_core::model::{
+    self, Balancing, Endpoint, Ingress, MacAddr, Network, ServicePort, SwarmService, Vni,
+    is_same_name, overlap,
+};
 use overlay_core::policy::PortRange;
 use overlay_core::tables::NetPolicies;
 
-use super::bridge::{self, BridgeFilter};
+use super::bridge::{self, BridgeFilter, MeshFilter};
 use super::swarm::Announcements;
 use crate::local::{ContainerPort, LocalState, Lookup, why_no_router};
 
@@ -26,6 +29,8 @@ pub struct Inputs<'a> {
     pub lans: &'a [(IpNetwork, String)],
     /// The networks that get a router even without containers here.
     pub connect: &'a [String],
+    /// Whether this host is a node of Docker Swarm. Only those publish the ports of its services.
+    pub is_swarm_node: bool,
     /// The tasks of a service, on all hosts.
     pub backends: &'a dyn Fn(Vni, &str) -> BackendSet<IpAddr>,
     /// The VIPs that Swarm's tasks announce in a network.
@@ -47,6 +52,8 @@ pub struct Port {
     pub is_isolated: bool,
     /// What may reach the container through Docker's gateway bridge, if not everything may.
     pub bridge_filter: Option<BridgeFilter>,
+    /// The same for Docker's ingress network.
+    pub mesh_filter: Option<MeshFilter>,
 }
 
 /// A service.
@@ -56,12 +63,16 @@ pub struct Service {
     pub vni: Vni,
     /// Its virtual IP, unless it uses DNS round robin.
     pub vip: Option<Vip>,
-    /// The ports that it publishes on every host.
+    /// The ports that this host publishes for it.
     pub ports: Vec<ServicePort>,
     /// The backends of each of these ports, in the same order on all hosts.
     pub backends: Vec<Vec<Backend>>,
     /// Its network's gateways, which show the address families to publish in.
     pub gateways: Vec<IpAddr>,
+    /// Whether a client's address alone chooses the backend of these ports.
+    pub is_sticky: bool,
+    /// Set if it belongs to Docker Swarm.
+    pub swarm: Option<SwarmService>,
 }
 
 /// A service's virtual IP.
@@ -71,6 +82,8 @@ pub struct Vip {
     pub mac: MacAddr,
     /// One address per family, IPv4 first.
     pub ips: Vec<IpAddr>,
+    /// How it chooses its backends.
+    pub balancing: Balancing,
 }
 
 /// A container that a published port leads to.
@@ -94,8 +107,9 @@ pub struct Router {
 }
 
 impl Vip {
-    pub(super) fn at(network: &Network, offset: u32) -> Vip {
+    pub(super) fn at(network: &Network, offset: u32, balancing: Balancing) -> Vip {
         Vip {
+            balancing,
             mac: network.mac_at(offset),
             ips: network.address_at(offset),
         }
@@ -122,7 +136,7 @@ impl Inputs<'_> {
         let endpoint = &port.endpoint;
         let mut mappings = port.publish.clone();
         if endpoint.service.is_some() {
-            let services = self.state.services().filter(|it| !it.publish.is_empty());
+            let services = self.state.services().filter(|it| self.is_published(it));
             let its = services.filter(|it| it.vni == endpoint.vni && endpoint.is_task_of(&it.name));
             mappings.extend(its.flat_map(|it| &it.publish).copied().map(Publish::from));
         }
@@ -142,36 +156,76 @@ impl Inputs<'_> {
             networks,
             is_isolated: siblings().all(is_internal),
             bridge_filter: bridge::filter(self.state, port),
+            mesh_filter: bridge::mesh_filter(self.state, port),
         })
     }
 
     pub(super) fn service(&self, name: &str) -> Option<Service> {
         let service = self.state.service(name)?;
         let network = self.state.network(service.vni);
-        let vip = |(network, offset)| Vip::at(network, offset);
-        let mut backends = Vec::new();
-        if !service.publish.is_empty() {
-            let tasks = (self.backends)(service.vni, name);
-            backends.extend(service.publish.iter().map(|port| backends_of(&tasks, port)));
+        let vip = |(network, offset)| Vip::at(network, offset, service.balancing);
+        // Without a router, a port's traffic would follow the host's default route.
+        let has_route = service.swarm.is_none() || self.local.router(service.vni).is_some();
+        let is_published = self.is_published(service);
+        let mut ports = service.publish.clone();
+        ports.retain(|_| is_published || has_route);
+        let mut backends = vec![Vec::new(); ports.len()];
+        if has_route && !ports.is_empty() {
+            let tasks = self.tasks_of(service);
+            backends = ports.iter().map(|port| backends_of(&tasks, port)).collect();
+        }
+        let mut swarm = service.swarm.clone();
+        if let Some(swarm) = swarm.as_mut().filter(|_| !is_published) {
+            // The ports are Docker's again. Those connections that we have translated go on.
+            swarm.bind.clear();
+            backends
+                .iter_mut()
+                .flatten()
+                .for_each(|it| it.draining = true);
         }
         Some(Service {
             vni: service.vni,
             vip: network.zip(service.vip).map(vip),
-            ports: service.publish.clone(),
+            ports,
             backends,
             gateways: network.into_iter().flat_map(Network::gateways).collect(),
+            is_sticky: service.balancing.sticky,
+            swarm,
         })
     }
 
+    /// Whether this host takes new connections to ports of a service.
+    fn is_published(&self, service: &model::Service) -> bool {
+        let is_ours =
+            || self.is_swarm_node && self.state.ingress(service.vni) == Some(Ingress::Overlay);
+        !service.publish.is_empty() && (service.swarm.is_none() || is_ours())
+    }
+
+    fn tasks_of(&self, service: &model::Service) -> BackendSet<IpAddr> {
+        let mut tasks = (self.backends)(service.vni, &service.name);
+        if service.balancing.prefer_local {
+            let here = self.local.find(&Lookup::tasks(service.vni, &service.name));
+            let here: BTreeSet<IpAddr> = here.flat_map(ContainerPort::routable_ips).collect();
+            tasks.prefer(|ip| here.contains(ip));
+        }
+        tasks
+    }
+
     pub(super) fn router(&self, vni: Vni) -> Option<Router> {
-        let is_used = |network: &Network| {
-            let (mut connect, mut services) = (self.connect.iter(), self.state.services());
-            self.local.find(&Lookup::Containers(vni)).next().is_some()
-                || connect.any(|name| is_same_name(name, &network.name))
-                || services.any(|service| service.vni == vni && !service.publish.is_empty())
+        let is_needed = |network: &&Network| {
+            let has_egress = why_no_router(network).is_none()
+                && (self.local.find(&Lookup::Containers(vni)).next().is_some()
+                    || self
+                        .connect
+                        .iter()
+                        .any(|name| is_same_name(name, &network.name)));
+            // A router outlasts a switch to Docker's ingress, for the connections that it carries.
+            let is_kept = self.is_swarm_node && self.local.router(vni).is_some();
+            let mut services = self.state.services().filter(|it| it.vni == vni);
+            has_egress
+                || services.any(|it| self.is_published(it) || is_kept && !it.publish.is_empty())
         };
-        let network = self.state.network(vni);
-        let network = network.filter(|it| why_no_router(it).is_none() && is_used(it));
+        let network = self.state.network(vni).filter(is_needed);
         let port = self.local.router(vni).cloned();
         (network.is_some() || port.is_some()).then(|| Router {
             conflict: network.and_then(|network| self.conflict(network)),
@@ -187,9 +241,15 @@ impl Inputs<'_> {
             let lan = lans.find(|(lan, _)| overlap(*lan, family.subnet))?;
             Some((family.subnet, lan))
         })?;
+        let effect = match network.is_swarm() {
+            true => {
+                "published ports don't work with its tasks here; run 'overlay-dp network update --ingress docker', or"
+            }
+            false => "its containers here reach each other, but nothing outside;",
+        };
         Some(format!(
-            "network '{}' has {subnet}, which overlaps this host's network {lan} (dev {interface}): its containers \
-             here reach each other, but nothing outside; create the network with another --subnet",
+            "network '{}' has {subnet}, which overlaps this host's network {lan} (dev {interface}): {effect} \
+             create the network with another --subnet",
             network.name
         ))
     }

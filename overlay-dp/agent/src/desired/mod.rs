@@ -16,7 +16,7 @@ use overlay_core::cluster_state::{Change, StateUpdate};
 use overlay_core::model::Vni;
 use overlay_core::tables::NetPolicies;
 
-pub use bridge::BridgeFilter;
+pub use bridge::{BridgeFilter, MeshFilter, OutsideRules};
 pub use derive::{Backend, Inputs, Port, Router, Service, Vip, health_check, policies};
 pub use swarm::SwarmVips;
 
@@ -102,9 +102,9 @@ impl Trigger {
     pub fn of_update(update: &StateUpdate) -> Vec<Trigger> {
         let trigger = |change: &Change| match change {
             Change::NetworkSet { network, .. } => Some(Trigger::Network(network.vni)),
-            Change::NetworkGone(vni) | Change::NetworkSwitched { vni, .. } => {
-                Some(Trigger::Network(*vni))
-            }
+            Change::NetworkGone(vni)
+            | Change::NetworkSwitched { vni, .. }
+            | Change::NetworkIngress(vni, ..) => Some(Trigger::Network(*vni)),
             Change::ServiceSet(service) => Some(Trigger::Service(service.name.clone())),
             Change::ServiceGone(name) => Some(Trigger::Service(name.clone())),
             Change::PolicySet(policy) => Some(Trigger::Policy(policy.name.clone())),
@@ -158,6 +158,10 @@ impl Desired {
         let ports = |key: Lookup| local.find(&key).map(ContainerPort::ifindex);
         // The names that a container sees, and whether it is isolated, depend on all of its networks.
         let siblings = |port: &ContainerPort| ports(Lookup::Netns(port.local.netns.clone()));
+        let services_of = |vni| {
+            let services = state.services().filter(move |service| service.vni == vni);
+            services.map(|it| it.name.clone())
+        };
         let mut stale = Stale::default();
         let mut backends = BTreeSet::new();
         // The networks whose policies have changed.
@@ -172,8 +176,7 @@ impl Desired {
                     stale.swarm_vips.insert(*vni);
                     let containers = local.find(&Lookup::Containers(*vni));
                     stale.ports.extend(containers.flat_map(siblings));
-                    let services = state.services().filter(|service| service.vni == *vni);
-                    stale.services.extend(services.map(|it| it.name.clone()));
+                    stale.services.extend(services_of(*vni));
                 }
                 Trigger::Leases(vni) => stale.swarm_vips.extend([vni]),
                 Trigger::Service(name) => {
@@ -184,6 +187,17 @@ impl Desired {
                         stale.routers.insert(vni);
                         stale.ports.extend(ports(Lookup::tasks(vni, name)));
                     }
+                    let has_vip = state
+                        .service(name)
+                        .into_iter()
+                        .flat_map(|it| it.swarm_vips());
+                    stale.swarm_vips.extend(has_vip.map(|(vni, _)| vni));
+                    let before = self.services.get(name).into_iter();
+                    stale.swarm_vips.extend(
+                        before
+                            .flat_map(|it| &it.swarm)
+                            .flat_map(|it| it.vips.keys()),
+                    );
                 }
                 Trigger::Policy(name) => {
                     let has_it = |all: &NetPolicies| all.policies.iter().any(|it| it.name == *name);
@@ -195,6 +209,10 @@ impl Desired {
                 Trigger::Port(ifindex, vni) => {
                     stale.ports.insert(*ifindex);
                     stale.routers.insert(*vni);
+                    let had_router = self.routers.get(vni).is_some_and(|it| it.port.is_some());
+                    if had_router != local.router(*vni).is_some() {
+                        stale.services.extend(services_of(*vni));
+                    }
                     let before = self.ports.get(ifindex).map(|it| &it.port);
                     for port in before.into_iter().chain(local.port_at(*ifindex)) {
                         stale.ports.extend(siblings(port));
@@ -209,7 +227,7 @@ impl Desired {
         for vni in redefined {
             stale.policies.insert(vni);
             let containers = local.find(&Lookup::Containers(vni));
-            let bridged = containers.filter(|port| port.bridge.is_some());
+            let bridged = containers.filter(|port| port.bridge.is_some() || port.mesh_ip.is_some());
             stale.ports.extend(bridged.map(ContainerPort::ifindex));
         }
         if !backends.is_empty() {

@@ -1,4 +1,5 @@
-//! The VIPs of Swarm's services, which their tasks announce.
+//! The VIPs of Swarm's services. The cluster state has them, but not for networks of release 0.3.0, nor
+//! while no agent runs on a manager of the swarm. So their tasks announce them too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,7 +17,8 @@ pub type SwarmVips = BTreeMap<String, Vip>;
 pub type Announcements = BTreeSet<(Health, String, IpAddr)>;
 
 /// Chooses at most one VIP for each service, and one service for each VIP. The tasks of a removed
-/// service still announce theirs while they stop, so those that are ready come first.
+/// service still announce theirs while they stop, so those that are ready come first, and then the
+/// cluster state.
 pub(super) fn vips(
     state: &ClusterState,
     vni: Vni,
@@ -27,12 +29,26 @@ pub(super) fn vips(
     let is_free =
         |offset: &u32| state.is_usable(vni, *offset) && state.owner(vni, *offset).is_none();
     let (mut vips, mut taken) = (SwarmVips::new(), BTreeSet::new());
-    for (_, service, ip) in announced() {
+    let copies = state.services().filter_map(|it| {
+        let ip = *it.swarm.as_ref()?.vips.get(&vni)?;
+        Some((it.name.to_ascii_lowercase(), (ip, it.balancing)))
+    });
+    let copies: BTreeMap<_, _> = copies.collect();
+    let (ready, others): (Vec<_>, Vec<_>) = announced()
+        .into_iter()
+        .partition(|(health, ..)| *health == Health::Passing);
+    let without_health = |(_, service, ip)| (service, ip);
+    let agreed = copies
+        .iter()
+        .map(|(service, (ip, _))| (service.clone(), *ip));
+    let candidates = ready.into_iter().map(without_health).chain(agreed);
+    for (service, ip) in candidates.chain(others.into_iter().map(without_health)) {
         if let Some(offset) = network.offset_of(ip).filter(is_free)
             && !vips.contains_key(&service)
             && taken.insert(offset)
         {
-            vips.insert(service, Vip::at(network, offset));
+            let balancing = copies.get(&service).map(|(_, it)| *it).unwrap_or_default();
+            vips.insert(service, Vip::at(network, offset, balancing));
         }
     }
     (!vips.is_empty()).then_some(vips)

@@ -10,7 +10,8 @@ use overlay_core::cluster_state::{
 };
 use overlay_core::format::{Format, Only};
 use overlay_core::model::{
-    Endpoint, Host, HostId, Network, PortCount, Protocol, SWARM_LABEL, ServicePort,
+    self, Balancing, Endpoint, Host, HostId, Ingress, Network, PortCount, Protocol, SWARM_LABEL,
+    ServicePort, SwarmService,
 };
 use overlay_core::policy::{PolicyAction, PolicyRule, PortRange, Selector};
 use proptest::prelude::*;
@@ -25,6 +26,7 @@ pub struct World {
     seen: StateId,
     local: LocalState,
     lans: Vec<(IpNetwork, String)>,
+    is_swarm_node: bool,
     triggers: BTreeSet<Trigger>,
     desired: Desired,
 }
@@ -47,6 +49,7 @@ impl World {
             seen: StateId::default(),
             local: LocalState::default(),
             lans: Vec::new(),
+            is_swarm_node: true,
             triggers: BTreeSet::new(),
             desired: Desired::default(),
         }
@@ -131,6 +134,46 @@ impl World {
         self.agree(Command::ServiceCreate { spec, from: None });
     }
 
+    /// Sets the copy of a Swarm service whose VIP has this offset.
+    fn swarm_service(&mut self, name: &str, network: &Network, offset: u32, prefer_local: bool) {
+        let port = ServicePort {
+            host_port: 8000 + offset as u16,
+            port: 80,
+            protocol: Protocol::Tcp,
+            count: PortCount::ONE,
+        };
+        let swarm = SwarmService {
+            vips: [(network.vni, network.address_at(offset)[0])].into(),
+            bind: [(port.host_port, Vec::new())].into(),
+        };
+        let service = model::Service {
+            name: name.to_owned(),
+            vni: network.vni,
+            publish: vec![port],
+            vip: None,
+            check: None,
+            balancing: Balancing {
+                sticky: false,
+                prefer_local,
+            },
+            swarm: Some(swarm),
+        };
+        self.agree(Command::SwarmServiceSet(service, Only));
+    }
+
+    fn set_ingress(&mut self, network: &Network, ingress: Ingress) {
+        self.agree(Command::NetworkIngress(network.name.clone(), ingress, Only));
+    }
+
+    /// Gives a network its router, unless it has one.
+    fn add_router(&mut self, network: &Network) {
+        let number = 100 + network.vni.get() as u8 % 100;
+        let mut port = local::tests::port(number, number.into());
+        (port.endpoint.vni, port.endpoint.router) = (network.vni, true);
+        self.trigger(&port);
+        self.local.apply(local::Change::Port(Box::new(port)));
+    }
+
     pub fn allow_from(&mut self, name: &str, network: &str, container: &str) {
         let spec = PolicySpec {
             unlimited: false,
@@ -193,6 +236,7 @@ impl World {
             local: &self.local,
             lans: &self.lans,
             connect: &[],
+            is_swarm_node: self.is_swarm_node,
             backends: &backends,
             swarm_vips: &swarm_vips,
         })
@@ -331,9 +375,64 @@ fn swarms_vips_take_nobodys_address() {
     assert_eq!(vips(&mut world), [""; 0]);
 }
 
+#[test]
+fn swarms_ports_follow_the_ingress_and_the_router() {
+    let mut world = World::new();
+    let net = world.swarm_network("net");
+    // Whether a router is wanted, whether the port is bound, and whether each backend drains.
+    let published = |world: &mut World| {
+        let has_router = world.has_router(&net);
+        let service = &world.desired.services["web"];
+        let is_bound = !service.swarm.as_ref().unwrap().bind.is_empty();
+        let backends = service.backends.iter().flatten();
+        (
+            has_router,
+            is_bound,
+            Vec::from_iter(backends.map(|it| it.draining)),
+        )
+    };
+    world.swarm_service("web", &net, 2, false);
+    assert_eq!(published(&mut world), (false, false, vec![]));
+    assert_eq!(
+        world.desired.swarm_vips[&net.vni]["web"].ips,
+        net.address_at(2)
+    );
+    world.attach(1, 1, &net, Some("web"));
+    world.set_ingress(&net, Ingress::Overlay);
+    assert_eq!(published(&mut world), (true, true, vec![]));
+    world.add_router(&net);
+    assert_eq!(published(&mut world), (true, true, vec![false]));
+    world.set_ingress(&net, Ingress::Docker);
+    assert_eq!(published(&mut world), (true, false, vec![true]));
+    world.set_ingress(&net, Ingress::Overlay);
+    world.is_swarm_node = false;
+    world.triggers.insert(Trigger::All);
+    assert_eq!(published(&mut world), (false, false, vec![true]));
+}
+
 fn on_bridge(ips: BridgeIps) -> impl FnOnce(&mut ContainerPort) {
     let ifname = "docker_gwbridge".to_owned();
     |port| port.bridge = Some(Bridge { ifname, ips })
+}
+
+/// Adds a policy to the network `net`.
+fn add(world: &mut World, name: &str, to: &str, from: &str, action: PolicyAction) {
+    let rule = PolicyRule {
+        direction: Default::default(),
+        to: to.parse().unwrap(),
+        from: from.parse().unwrap(),
+        protocol: None,
+        ports: None,
+        action,
+    };
+    let (name, network) = (name.to_owned(), "net".to_owned());
+    let spec = PolicySpec {
+        unlimited: false,
+        name,
+        network,
+        rule,
+    };
+    world.agree(Command::PolicyAdd { spec });
 }
 
 #[test]
@@ -343,29 +442,11 @@ fn policies_close_dockers_bridge_from_the_start() {
     let is_isolated = |world: &mut World| {
         world.update();
         let filter = world.desired.ports[&1].bridge_filter.as_ref();
-        filter.map(|it| (!it.isolated.is_empty(), it.rules.len()))
+        filter.map(|it| (!it.policy.isolated.is_empty(), it.policy.rules.len()))
     };
     world.attach(1, 1, &net, None);
     world.change(1, on_bridge(BridgeIps::NoneOf(Vec::new())));
     assert_eq!(is_isolated(&mut world), None);
-    let add = |world: &mut World, name: &str, to: &str, from: &str, action| {
-        let rule = PolicyRule {
-            direction: Default::default(),
-            to: to.parse().unwrap(),
-            from: from.parse().unwrap(),
-            protocol: None,
-            ports: None,
-            action,
-        };
-        let (name, network) = (name.to_owned(), "net".to_owned());
-        let spec = PolicySpec {
-            unlimited: false,
-            name,
-            network,
-            rule,
-        };
-        world.agree(Command::PolicyAdd { spec });
-    };
     add(
         &mut world,
         "db",
@@ -384,6 +465,26 @@ fn policies_close_dockers_bridge_from_the_start() {
         deny: true,
     });
     assert_eq!(is_isolated(&mut world), Some((true, 1)));
+}
+
+#[test]
+fn dockers_mesh_admits_nobody_by_an_address() {
+    let mut world = World::new();
+    let net = world.swarm_network("net");
+    world.attach(1, 1, &net, None);
+    world.change(1, |port| port.mesh_ip = Some([10, 255, 0, 2].into()));
+    add(&mut world, "a", "any", "192.0.2.0/24", PolicyAction::Allow);
+    add(&mut world, "b", "any", "192.0.2.7", PolicyAction::Deny);
+    world.update();
+    assert_eq!(
+        world.desired.ports[&1].mesh_filter, None,
+        "Docker serves its ports"
+    );
+    world.set_ingress(&net, Ingress::Overlay);
+    world.update();
+    let policy = &world.desired.ports[&1].mesh_filter.as_ref().unwrap().policy;
+    let rules = policy.rules.iter().map(|it| (it.action, &it.from));
+    assert!(rules.eq([(PolicyAction::Deny, &Selector::Outside)]) && !policy.isolated.is_empty());
 }
 
 #[test]
@@ -414,7 +515,7 @@ proptest! {
     /// A missing dependency would leave a stale object behind.
     #[test]
     fn updates_by_key_give_the_same_as_computing_everything(
-        steps in prop::collection::vec((0..13_u8, 0..4_u8, 0..2_u8, any::<bool>(), any::<bool>()), 1..60),
+        steps in prop::collection::vec((0..17_u8, 0..4_u8, 0..2_u8, any::<bool>(), any::<bool>()), 1..60),
     ) {
         let mut world = World::new();
         for (kind, number, which, flag, is_updated) in steps {
@@ -435,6 +536,10 @@ proptest! {
                 (8 | 9, Some(network)) => world.change(number, |port| {
                     port.endpoint.swarm_vip = Some(network.address_at(u32::from(number) + 2)[0]);
                 }),
+                (13, Some(network)) => world.swarm_service(&name, &network, u32::from(number / 2) + 2, flag),
+                (14, Some(network)) => world.set_ingress(&network, [Ingress::Docker, Ingress::Overlay][usize::from(flag)]),
+                (15, Some(network)) => world.add_router(&network),
+                (16, _) => world.change(number, |port| port.mesh_ip = Some([10, 255, 0, number].into())),
                 (_, Some(network)) => {
                     let service = format!("S{}", number / 2);
                     world.attach(number, number % 2, &network, flag.then_some(&service));

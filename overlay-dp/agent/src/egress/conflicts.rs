@@ -24,7 +24,7 @@ pub fn check_container(
             let by = format!("for container '{}'", other.endpoint.name);
             return Err(taken(number, publish, &by));
         }
-        if let Some((name, number)) = services_with(publish, state).next() {
+        if let Some((name, number)) = services_with(publish, local, state).next() {
             let by = format!("on every host for service '{name}'");
             return Err(taken(number, publish, &by));
         }
@@ -52,7 +52,7 @@ pub fn check_new_ports(
     let own = state.service(service).map_or(&[][..], |it| &it.publish);
     for publish in ports.iter().copied().map(Publish::from) {
         check_service(&publish, local)?;
-        let mut services = services_with(&publish, state);
+        let mut services = services_with(&publish, local, state);
         if let Some((name, number)) = services.find(|(name, _)| *name != service) {
             return Err(taken(number, &publish, &format!("for service '{name}'")));
         }
@@ -72,7 +72,7 @@ pub fn is_tcp_published(port: u16, local: &LocalState, state: &ClusterState) -> 
         count: PortCount::default(),
     });
     containers_with(&publish, local).next().is_some()
-        || services_with(&publish, state).next().is_some()
+        || services_with(&publish, local, state).next().is_some()
 }
 
 /// Docker sends a range as thousands of single ports, so this must not compare all pairs.
@@ -106,13 +106,17 @@ fn containers_with<'a>(
     })
 }
 
-/// The names of the services that have one of these ports, each with that port.
+/// The names of the services that have one of these ports, each with that port. Those of Swarm only count
+/// if this host serves them.
 fn services_with<'a>(
     publish: &Publish,
+    local: &'a LocalState,
     state: &'a ClusterState,
 ) -> impl Iterator<Item = (&'a str, u16)> + use<'a> {
     let wanted = publish.clone();
-    state.services().filter_map(move |service| {
+    let services = state.services();
+    let services = services.filter(|it| it.swarm.is_none() || local.router(it.vni).is_some());
+    services.filter_map(move |service| {
         let mut ports = service.publish.iter().copied().map(Publish::from);
         let number = ports.find_map(|it| it.conflict(&wanted))?;
         Some((service.name.as_str(), number))

@@ -29,8 +29,8 @@ use tokio::time::{Instant, sleep_until};
 
 use bound::BoundPorts;
 pub use conflicts::{check_new_ports, is_tcp_published};
-pub use firewall::{Departure, has_changed_host, outlook, restore_host};
-use firewall::{EgressInterface, Firewall, Owner, Rules};
+pub use firewall::{Departure, Entry, has_changed_host, outlook, restore_host};
+use firewall::{EgressInterface, Firewall, MeshFilters, Owner, PortOptions, Rules};
 use reply_routes::ReplyRoutes;
 pub use routers::CreateRouter;
 use routers::{RouterState, Routers};
@@ -56,6 +56,7 @@ pub struct Egress {
     firewall: Firewall,
     bound: BoundPorts,
     reply_routes: ReplyRoutes,
+    mesh_filters: MeshFilters,
     /// By the ifindex of each container's port.
     bridge_filters: BTreeMap<u32, BridgeFilter>,
     /// The rules that pods and their rule sets have in the firewall.
@@ -91,6 +92,7 @@ impl Egress {
             firewall,
             bound: BoundPorts::new(cluster.me()),
             reply_routes: ReplyRoutes::new(cluster, host),
+            mesh_filters: MeshFilters::start(host),
             bridge_filters: BTreeMap::new(),
             pods: BTreeMap::new(),
             blocked: BTreeMap::new(),
@@ -152,6 +154,7 @@ impl Egress {
             .as_ref()
             .and_then(|it| it.bridge_filter.as_ref());
         self.filter_bridge(delta.key, filter);
+        self.mesh_filters.on_port(delta);
         self.reply_routes.on_port(delta).await;
     }
 
@@ -292,6 +295,7 @@ impl Egress {
     pub async fn retry(&mut self) {
         self.has_released = true;
         self.routers.retry();
+        self.mesh_filters.retry();
         self.reply_routes.retry().await;
     }
 
@@ -303,6 +307,7 @@ impl Egress {
     /// Reports the missing routers, the services that this host can't publish, and programs that
     /// listen within a published range.
     pub fn check(&self, report: &mut Report) {
+        self.mesh_filters.check(report);
         for (publish, listener) in self.bound.hidden_listeners() {
             let problem = format!(
                 "a program of this host listens at {listener}, but containers get that traffic: \
@@ -359,10 +364,27 @@ impl Egress {
             let mut problems = Vec::new();
             for (publish, backends) in ports.into_iter().zip(&service.backends) {
                 let free = conflicts::check_service(&publish, local);
-                match free.and_then(|()| self.bound.bind(&owner, &publish, &service.gateways)) {
-                    Ok(()) => rules.published.push((publish, backends.clone())),
-                    Err(error) => problems.push(format!("{error:#}")),
+                let held = free.and_then(|()| match service.swarm {
+                    // Docker binds the ports of Swarm's services itself.
+                    Some(_) => Ok(()),
+                    None => self.bound.bind(&owner, &publish, &service.gateways),
+                });
+                if let Err(error) = held {
+                    problems.push(format!("{error:#}"));
+                    continue;
                 }
+                let bind = service
+                    .swarm
+                    .as_ref()
+                    .and_then(|it| it.bind.get(&publish.host_port));
+                let options = PortOptions {
+                    is_sticky: service.is_sticky,
+                    bind: bind.cloned(),
+                };
+                if options != PortOptions::default() {
+                    rules.port_options.insert(publish.clone(), options);
+                }
+                rules.published.push((publish, backends.clone()));
             }
             if !problems.is_empty() {
                 let blocked = (service.clone(), problems);

@@ -9,7 +9,7 @@ use overlay_cluster::Cluster;
 use overlay_host::{Netlink, Published};
 
 use crate::desired::{Delta, Port};
-use crate::local::{gateways_for, with_prefixes};
+use crate::local::with_prefixes;
 
 /// Adds the routes.
 pub struct ReplyRoutes {
@@ -68,8 +68,9 @@ impl ReplyRoutes {
             netns: &inside,
             ifname: &port.local.ifname,
             addrs: &with_prefixes(&network, endpoint),
-            gateways: &gateways_for(&network, endpoint),
+            gateways: &Vec::from_iter(network.gateways()),
             udp_ports: &udp_ports,
+            is_exclusive: network.is_swarm(),
         };
         Ok(self.host.route_answers(&published).await?)
     }

@@ -41,6 +41,9 @@ pub struct ContainerPort {
     /// Set if Docker provides the container's egress and published ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge: Option<Bridge>,
+    /// Its address in Docker's ingress network, if it is a task of Swarm that publishes ports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mesh_ip: Option<IpAddr>,
 }
 
 /// A container's interface on Docker's gateway bridge. The network's policies apply to it as well.
@@ -192,7 +195,7 @@ pub fn with_prefixes(network: &Network, endpoint: &Endpoint) -> Vec<(IpAddr, u8)
 }
 
 /// An endpoint's default gateways. A router has none because the host has its own default route,
-/// and neither has an endpoint of a network without routers.
+/// and neither has an endpoint of a network without egress through routers.
 pub fn gateways_for(network: &Network, endpoint: &Endpoint) -> Vec<IpAddr> {
     match endpoint.router || why_no_router(network).is_some() {
         true => Vec::new(),
@@ -200,7 +203,7 @@ pub fn gateways_for(network: &Network, endpoint: &Endpoint) -> Vec<IpAddr> {
     }
 }
 
-/// Why no host has a router in a network, if so.
+/// Why hosts have no router in a network for its containers' egress, or to reach them, if so.
 pub fn why_no_router(network: &Network) -> Option<&'static str> {
     match (network.internal, network.is_swarm()) {
         (true, _) => Some("it is internal"),

@@ -45,6 +45,7 @@ pub fn port(number: u8, ifindex: u32) -> ContainerPort {
         runtime_binds_ports: false,
         is_unidentified: false,
         bridge: None,
+        mesh_ip: None,
         docker: None,
         publish: Vec::new(),
     }

@@ -255,6 +255,8 @@ impl Attacher {
             gateways: &gateways,
         };
         let veth = self.host.create_port(&veth).await?;
+        self.route_unnumbered(network, &endpoint, veth.container_ifindex)
+            .await?;
         let offload = self.offload.load(Ordering::Relaxed);
         inside.run(|| set_offloads(&ifname, offload))??;
         spec.steps.done("veth");
@@ -285,6 +287,7 @@ impl Attacher {
             // Docker's resolver has all names of Swarm's networks.
             intercept_dns: spec.docker.is_some() && !network.is_swarm(),
             bridge: spec.bridge.clone(),
+            mesh_ip: None,
             docker: spec.docker.as_ref().map(|(id, _)| id.clone()),
             publish: spec.publish.clone(),
             runtime_binds_ports: spec.runtime_binds_ports,

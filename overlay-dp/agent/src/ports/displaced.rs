@@ -124,10 +124,7 @@ impl Ports {
 /// Whether the endpoint's VNI belongs to another network than the one that it was attached to.
 fn is_in_other_network(state: &ClusterState, endpoint: &Endpoint) -> bool {
     match state.network_of(endpoint) {
-        Ok(network) => !endpoint
-            .ips
-            .iter()
-            .any(|ip| network.offset_of(*ip).is_some()),
+        Ok(network) => network.offset_of_endpoint(endpoint).is_none(),
         Err(fault) => matches!(fault, RecordFault::OtherNetwork(_)),
     }
 }

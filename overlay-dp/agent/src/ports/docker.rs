@@ -28,6 +28,8 @@ pub struct DockerName {
     pub is_first: bool,
     /// The container's interface on Docker's gateway bridge, if this endpoint relies on that.
     pub bridge: Option<Bridge>,
+    /// See [`ContainerPort::mesh_ip`].
+    pub mesh_ip: Option<IpAddr>,
 }
 
 /// What Swarm says about one of its tasks.
@@ -68,6 +70,7 @@ impl Ports {
             port.endpoint.service = named.service;
             port.is_unidentified = false;
             port.bridge = named.bridge.or(port.bridge);
+            port.mesh_ip = named.mesh_ip;
             if port.endpoint.service != before.endpoint.service {
                 port.endpoint.unready = self.is_checked(&port.endpoint);
             }

@@ -57,6 +57,8 @@ pub struct Reconciler {
     host: Netlink,
     /// See [`Inputs::connect`].
     connect: Vec<String>,
+    /// See [`Inputs::is_swarm_node`].
+    is_swarm_node: bool,
     instance: Instance,
     desired: Desired,
     /// The version of the cluster state that `desired` includes.
@@ -101,6 +103,11 @@ impl Reconciler {
             cluster: cluster.clone(),
             host: host.clone(),
             connect: options.connect.clone(),
+            // Docker may not be there to ask, and the ports of an earlier agent must stay open.
+            is_swarm_node: cluster.state(|state| {
+                let mut networks = parts.ports.state().networks();
+                networks.any(|vni| state.network(vni).is_some_and(Network::is_swarm))
+            }),
             instance: options.instance.clone(),
             desired: Desired::default(),
             version: Version::default(),
@@ -178,6 +185,13 @@ impl Reconciler {
     pub async fn refresh_lans(&mut self, parts: &mut Components) {
         if parts.underlay.refresh_lans().await {
             self.triggers.insert(Trigger::Lans);
+        }
+    }
+
+    /// Sets [`Inputs::is_swarm_node`].
+    pub fn set_swarm_node(&mut self, is: bool) {
+        if std::mem::replace(&mut self.is_swarm_node, is) != is {
+            self.triggers.insert(Trigger::All);
         }
     }
 
@@ -282,6 +296,7 @@ impl Reconciler {
             local: parts.ports.state(),
             lans: parts.underlay.lans(),
             connect: &self.connect,
+            is_swarm_node: self.is_swarm_node,
             backends: &|vni, name| parts.datapath.tables().read().backends(vni, name),
             swarm_vips: &swarm_vips,
         };

@@ -51,7 +51,10 @@ impl Services {
         if before == after {
             return;
         }
-        if let Some((vni, vip)) = before {
+        let stays = |(vni, vip): &(Vni, &Vip)| {
+            after.is_some_and(|it| (it.0, &it.1.ips) == (*vni, &vip.ips))
+        };
+        if let Some((vni, vip)) = before.filter(|it| !stays(it)) {
             remove_vip(vni, key, vip, datapath);
         }
         if let Some((vni, vip)) = after {
@@ -65,16 +68,14 @@ impl Services {
         Delta { key, before, after }: &Delta<Vni, SwarmVips>,
         datapath: &Datapath,
     ) {
-        let lacks = |vips: &Option<SwarmVips>, name: &str, vip: &Vip| {
-            vips.as_ref().and_then(|vips| vips.get(name)) != Some(vip)
-        };
         for (name, vip) in before.iter().flatten() {
-            if lacks(after, name, vip) {
+            let now = after.as_ref().and_then(|vips| vips.get(name));
+            if now.is_none_or(|now| now.ips != vip.ips) {
                 remove_vip(*key, name, vip, datapath);
             }
         }
         for (name, vip) in after.iter().flatten() {
-            if lacks(before, name, vip) {
+            if before.as_ref().and_then(|vips| vips.get(name)) != Some(vip) {
                 add_vip(*key, name, vip, datapath);
             }
         }
@@ -109,8 +110,15 @@ impl Services {
     /// The VIPs that only the tables have, and those that they lack.
     fn differences(&self, desired: &Desired) -> (Vips, Vips) {
         let entry = |row: VipRow| {
-            let (mac, ips) = (row.mac, row.ips);
-            ((row.vni, row.service), Vip { mac, ips })
+            let (mac, ips, balancing) = (row.mac, row.ips, row.balancing);
+            (
+                (row.vni, row.service),
+                Vip {
+                    mac,
+                    ips,
+                    balancing,
+                },
+            )
         };
         let mut surplus: Vips = self.tables.read().services().map(entry).collect();
         let mut missing = Vips::new();
@@ -131,6 +139,7 @@ impl Services {
 
 fn add_vip(vni: Vni, name: &str, vip: &Vip, datapath: &Datapath) {
     tracing::info!(service = %name, %vni, vip = ?vip.ips, "service has a VIP");
+    datapath.set_balancing(vni, name, vip.balancing);
     if let Err(error) = datapath.set_vip(vni, name, vip.mac, &vip.ips) {
         tracing::error!(service = %name, %error, "service VIP rejected");
     }

@@ -51,7 +51,11 @@ pub(super) const ROUTES: &[Route] = &[
     .with(&[field(V0_2, "labels labels.*", "{}"), IF_NOT_EXISTS]),
     route(V0_1, "GET /v1/networks/{name}", ""),
     route(V0_1, "DELETE /v1/networks/{name}", ""),
-    route(V0_3, "POST /v1/networks/{name}/update", "encrypted"),
+    route(V0_3, "POST /v1/networks/{name}/update", "encrypted").with(&[field(
+        V0_4,
+        "ingress ingress=docker ingress=overlay-dp",
+        "null",
+    )]),
     route(V0_1, "POST /v1/docker/networks", "name everywhere"),
     route(V0_1, "GET /v1/fdb", ""),
     route(V0_1, "POST /v1/fdb", "network mac vtep ips").with(&[IF_NOT_EXISTS]),
@@ -99,7 +103,15 @@ pub(super) const ROUTES: &[Route] = &[
          check check.probe check.probe=tcp check.probe=http
          check.interval_ms check.timeout_ms check.retries",
     )
-    .with(&[field(V0_3, "publish.count", "1"), IF_NOT_EXISTS]),
+    .with(&[
+        field(V0_3, "publish.count", "1"),
+        field(
+            V0_4,
+            "balancing balancing.sticky balancing.prefer_local",
+            r#"{"prefer_local":false,"sticky":false}"#,
+        ),
+        IF_NOT_EXISTS,
+    ]),
     route(V0_1, "GET /v1/services/{name}", ""),
     route(V0_1, "DELETE /v1/services/{name}", ""),
     route(
@@ -111,7 +123,8 @@ pub(super) const ROUTES: &[Route] = &[
          publish_add.protocol publish_add.protocol=tcp publish_add.protocol=udp
          no_check check check.probe check.probe=tcp check.probe=http
          check.interval_ms check.timeout_ms check.retries",
-    ),
+    )
+    .with(&[field(V0_4, "sticky prefer_local", "null")]),
     // Policies
     route(V0_1, "GET /v1/policies", ""),
     route(

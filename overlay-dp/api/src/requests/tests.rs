@@ -177,6 +177,8 @@ fn the_listed_defaults_are_the_real_ones() {
             "POST /v1/networks" => complete::<NetworkSpec>(least),
             "POST /v1/containers" => complete::<ContainerAdd>(least),
             "POST /v1/services" => complete::<ServiceSpec>(least),
+            "POST /v1/networks/{name}/update" => complete::<NetworkUpdate>(least),
+            "POST /v1/services/{name}/update" => complete::<ServiceUpdate>(least),
             "POST /v1/policies" => complete::<PolicyAdd>(least),
             "POST /v1/fdb" => complete::<FdbAdd>(least),
             "POST /v1/tokens" => complete::<TokenCreate>(least),

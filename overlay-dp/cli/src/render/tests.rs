@@ -9,6 +9,7 @@ use super::*;
 
 fn network(internal: bool) -> NetworkInfo {
     NetworkInfo {
+        ingress: None,
         search: Vec::new(),
         name: "backend".to_owned(),
         vni: Vni::new(4096).expect("a VNI"),

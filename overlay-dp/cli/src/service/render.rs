@@ -3,6 +3,7 @@
 use overlay_api::ContainerInfo;
 use overlay_api::services::{ServiceDetail, ServiceInfo};
 use overlay_core::health::HealthCheck;
+use overlay_core::model::Ingress;
 
 use crate::render::{list, table};
 
@@ -22,7 +23,22 @@ pub fn tasks(tasks: &[ContainerInfo]) -> String {
 }
 
 fn published(service: &ServiceInfo) -> String {
-    or_none(list(&service.publish))
+    let Some(swarm) = &service.swarm else {
+        return or_none(list(&service.publish));
+    };
+    let ports = service.publish.iter().map(|port| {
+        let bind = swarm
+            .bind
+            .iter()
+            .find(|(first, _)| *first == port.host_port);
+        match (swarm.ingress, bind) {
+            (Ingress::Docker, _) => format!("{port} (by Docker)"),
+            (Ingress::Overlay, Some((_, at))) if at.is_empty() => format!("{port} (closed)"),
+            (Ingress::Overlay, Some((_, at))) => format!("{port} (at {})", list(at)),
+            (Ingress::Overlay, None) => port.to_string(),
+        }
+    });
+    or_none(list(&Vec::from_iter(ports)))
 }
 
 fn or_none(text: String) -> String {
@@ -35,13 +51,18 @@ fn or_none(text: String) -> String {
 /// One service, without its tasks.
 pub fn one(service: &ServiceInfo) -> String {
     format!(
-        "{}\n  network    {}\n  mode       {}\n  VIP        {}\n  published  {}\n  check      {}",
+        "{}\n  network    {}\n  mode       {}\n  VIP        {}\n  published  {}\n  check      {}\n  balanced   {}{}",
         service.name,
         service.network,
         service.mode.name(),
         or_none(list(&service.vips)),
         published(service),
         service.check.as_ref().map_or("-".to_owned(), check),
+        service.balancing,
+        service
+            .swarm
+            .as_ref()
+            .map_or("", |_| "\n  owner      Docker Swarm"),
     )
 }
 

@@ -164,6 +164,8 @@ impl MemberRequests {
                 update,
                 since,
             },
+            Request::SwarmServiceSet(service, since) => Command::SwarmServiceSet(service, since),
+            Request::NetworkIngress(name, to, since) => Command::NetworkIngress(name, to, since),
             Request::ServiceRemove { name } => Command::ServiceRemove { name },
             Request::PolicyAdd { spec } => Command::PolicyAdd { spec },
             Request::PolicyRemove { name } => Command::PolicyRemove { name },

@@ -6,7 +6,7 @@ use overlay_core::cluster_state::{
     Version,
 };
 use overlay_core::format::Only;
-use overlay_core::model::{Encryption, MacAddr, Network, Service, Vni};
+use overlay_core::model::{Encryption, Ingress, MacAddr, Network, Service, Vni};
 use overlay_core::policy::Policy;
 
 use super::Cluster;
@@ -134,6 +134,7 @@ impl Cluster {
                         && service.publish == wanted.publish
                         && service.mode() == wanted.mode
                         && service.check == wanted.check
+                        && service.balancing == wanted.balancing
                         && wanted.ip.is_none_or(has);
                     fits.then_some(service)
                 });
@@ -160,6 +161,26 @@ impl Cluster {
             Reply::Service(service) => Ok(service),
             _ => Err(unexpected_response()),
         }
+    }
+
+    /// Creates or replaces the copy of a service of Docker Swarm.
+    ///
+    /// # Errors
+    /// Returns an error if a host runs an older version, or if the managers refuse or don't answer.
+    pub async fn swarm_service_set(&self, service: Service) -> Result<(), Error> {
+        self.change(Request::SwarmServiceSet(service, Only))
+            .await
+            .map(drop)
+    }
+
+    /// Sets who serves the published ports of a network of Docker Swarm.
+    ///
+    /// # Errors
+    /// Same as [`Cluster::swarm_service_set`].
+    pub async fn network_ingress(&self, name: &str, to: Ingress) -> Result<(), Error> {
+        self.change(Request::NetworkIngress(name.to_owned(), to, Only))
+            .await
+            .map(drop)
     }
 
     /// Removes a service. Its tasks keep running.

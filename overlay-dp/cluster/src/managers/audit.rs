@@ -1,7 +1,7 @@
 //! Describes commands for the audit log.
 
 use overlay_core::cluster_state::{CaStep, ClusterState, Command};
-use overlay_core::model::HostId;
+use overlay_core::model::{HostId, Ingress, Service};
 use overlay_raft::{AuditRecord, Caller};
 
 use crate::identity::token::{ca_name, redact};
@@ -88,6 +88,25 @@ fn describe(state: &ClusterState, command: &Command) -> Option<(&'static str, St
         Command::NetworkSwitch { name, .. } => ("network.encrypt", name.clone()),
         Command::ServiceCreate { spec, .. } => ("service.create", spec.name.clone()),
         Command::ServiceUpdate { name, .. } => ("service.update", name.clone()),
+        Command::SwarmServiceSet(Service { name, .. }, _) => (
+            choose(
+                &state.service(name).is_some(),
+                "service.update",
+                "service.create",
+            ),
+            name.clone(),
+        ),
+        Command::NetworkIngress(name, to, _) => {
+            let is_docker = *to == Ingress::Docker;
+            (
+                choose(
+                    &is_docker,
+                    "network.ingress-docker",
+                    "network.ingress-overlay-dp",
+                ),
+                name.clone(),
+            )
+        }
         Command::ServiceRemove { name } => ("service.remove", name.clone()),
         Command::PolicyAdd { spec } => ("policy.add", spec.name.clone()),
         Command::PolicyRemove { name } => ("policy.remove", name.clone()),

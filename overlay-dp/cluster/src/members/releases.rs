@@ -61,7 +61,7 @@ impl Members {
     /// A worker only knows that of its neighbours, a manager of all hosts. Returns none once the
     /// cluster state uses such features: it is too late then to wait for these hosts.
     fn hosts_without(&self, format: Format) -> Vec<String> {
-        if format == Format::FIRST || self.replica.state(format::needed) >= format {
+        if format == Format::FIRST {
             return Vec::new();
         }
         let neighbours = self.replica.read_view().neighbours();
@@ -74,7 +74,12 @@ impl Members {
                 None if !neighbours.contains(&host.id) => None,
                 None => Some(format!("{} (not heard of)", host.name)),
             });
-            others.collect()
+            let others: Vec<String> = others.collect();
+            // This encodes the whole state, so it comes last.
+            match others.is_empty() || format::needed(state) >= format {
+                true => Vec::new(),
+                false => others,
+            }
         })
     }
 }

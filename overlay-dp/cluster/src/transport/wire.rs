@@ -9,7 +9,9 @@ use overlay_core::cluster_state::{
     ServiceSpec, ServiceUpdate, SignedUpdate, StateId, Version,
 };
 use overlay_core::format::{Hint, Only};
-use overlay_core::model::{Encryption, HostId, MacAddr, NatTraversal, NetworkId, Vni};
+use overlay_core::model::{
+    Encryption, HostId, Ingress, MacAddr, NatTraversal, NetworkId, Service, Vni,
+};
 use overlay_raft::{Caller, RequestId};
 use serde::{Deserialize, Serialize};
 
@@ -178,6 +180,8 @@ pub enum Request {
     EncryptAll(bool, Only<9>),
     /// Removes this network of Swarm although hosts have addresses in it. Only managers may send this.
     NetworkEvict(Vni, NetworkId, Only<9>),
+    SwarmServiceSet(Service, Only<9>),
+    NetworkIngress(String, Ingress, Only<9>),
 }
 
 impl Request {

@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::pool::{Claim, Grant, Pool};
 use super::{ClusterState, OffsetRange, Version, WaitingHost};
 use crate::format::Only;
-use crate::model::{Encryption, Host, HostId, MacAddr, NatTraversal, Network, Service, Vni};
+use crate::model::{
+    Encryption, Host, HostId, Ingress, MacAddr, NatTraversal, Network, Service, Vni,
+};
 use crate::policy::Policy;
 
 /// One difference between two versions of the cluster state.
@@ -123,6 +125,8 @@ pub enum Change {
     TrustedCas(Vec<Vec<u8>>, Only<8>),
     /// See [`ClusterState::encrypts_all`].
     EncryptAll(bool, Only<9>),
+    /// See [`ClusterState::ingress`].
+    NetworkIngress(Vni, Ingress, Only<9>),
 }
 
 /// What a copy of the cluster state needs to become current.
@@ -216,6 +220,7 @@ impl ClusterState {
                 self.pools.remove(vni);
                 self.everywhere.remove(vni);
                 self.denying.remove(vni);
+                self.ingress.remove(vni);
                 self.policies.retain(|_, policy| policy.vni != *vni);
             }
             Change::NetworkSwitched { vni, to, .. } => {
@@ -223,6 +228,9 @@ impl ClusterState {
             }
             Change::NatTraversal(settings, _) => self.nat_traversal.clone_from(settings),
             Change::EncryptAll(on, _) => self.encrypts_all = *on,
+            Change::NetworkIngress(vni, ingress, _) => {
+                self.ingress.insert(*vni, *ingress);
+            }
             Change::TrustedCas(certs, _) => self.trusted_cas.clone_from(certs),
             Change::NetworkEverywhere(vni) => {
                 self.everywhere.insert(*vni);

@@ -102,7 +102,13 @@ impl ClusterState {
                 Err(RecordFault::NotGranted { ip: *ip, host })
             }
         });
-        let offset = offsets.next().ok_or(RecordFault::Addresses)??;
+        let offset = match (offsets.next(), network.offset_of_endpoint(endpoint)) {
+            (Some(offset), _) => offset?,
+            // A router in Swarm's network only has its MAC.
+            (None, Some(offset)) if self.owner(vni, offset) == Some(host) => offset,
+            (None, Some(_)) => return Err(RecordFault::Mac(endpoint.mac)),
+            (None, None) => return Err(RecordFault::Addresses),
+        };
         for other in offsets {
             if other? != offset {
                 return Err(RecordFault::Offsets);
@@ -138,7 +144,7 @@ fn routable(endpoint: &Endpoint) -> Result<Vec<IpAddr>, RecordFault> {
             return Err(RecordFault::LinkLocal(*ip));
         }
     }
-    if of_network.is_empty() {
+    if of_network.is_empty() && !endpoint.router {
         return Err(RecordFault::Addresses);
     }
     Ok(of_network)

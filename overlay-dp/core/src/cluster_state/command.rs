@@ -10,8 +10,8 @@ use super::{Absorbed, CaRotation, Change, LimitedToken, OffsetRange, Version};
 use crate::format::{Only, Since};
 use crate::health::{CheckUpdate, HealthCheck};
 use crate::model::{
-    Encryption, EndpointMode, Host, HostId, MacAddr, Multicast, NatTraversal, Network,
-    PortSelector, Service, ServicePort, Vni,
+    Balancing, Encryption, EndpointMode, Host, HostId, Ingress, MacAddr, Multicast, NatTraversal,
+    Network, PortSelector, Service, ServicePort, Vni,
 };
 use crate::policy::{Policy, PolicyRule};
 
@@ -65,6 +65,9 @@ pub struct ServiceSpec {
     pub ip: Option<IpAddr>,
     /// The health check of the tasks.
     pub check: Option<HealthCheck>,
+    /// How new connections choose a task.
+    #[serde(default, with = "Since::<9>")]
+    pub balancing: Balancing,
 }
 
 /// A user's changes to a service. The managers apply them to the service as it is then, so
@@ -80,6 +83,12 @@ pub struct ServiceUpdate {
     pub no_check: bool,
     /// The changes to the health check after that.
     pub check: CheckUpdate,
+    /// The new value of [`Balancing::sticky`].
+    #[serde(default, with = "Since::<9>")]
+    pub sticky: Option<bool>,
+    /// The new value of [`Balancing::prefer_local`].
+    #[serde(default, with = "Since::<9>")]
+    pub prefer_local: Option<bool>,
 }
 
 /// A user's request for a policy.
@@ -295,6 +304,10 @@ pub enum Command {
     RotateCa(CaRotation, Only<8>),
     /// Sets whether all new networks are encrypted.
     EncryptAll(bool, Only<9>),
+    /// Creates or replaces the copy of a service of Docker Swarm.
+    SwarmServiceSet(Service, Only<9>),
+    /// Sets who serves the published ports of Swarm's network with this name.
+    NetworkIngress(String, Ingress, Only<9>),
 }
 
 /// What a host asks for in a network.
@@ -312,6 +325,8 @@ pub enum LeaseRequest {
     Mac(MacAddr),
     /// The offset of a floating address, which all hosts that ask for it share.
     Floating(IpAddr, Only<7>),
+    /// This offset of [`Network::SWARM_ROUTERS`].
+    Router(u32, Only<9>),
 }
 
 /// A host that is waiting for an address. In the meantime, other hosts return those that they don't

@@ -14,7 +14,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::format::{self, Since};
-use crate::model::{Host, HostId, MacAddr, NatTraversal, Network, Service, Vni, is_same_name};
+use crate::model::{
+    Host, HostId, INGRESS_LABEL, Ingress, MacAddr, NatTraversal, Network, Service, Vni,
+    is_same_name,
+};
 use crate::policy::Policy;
 
 mod change;
@@ -120,6 +123,9 @@ pub struct ClusterState {
     trusted_cas: Vec<Vec<u8>>,
     #[serde(default, with = "Since::<9>")]
     encrypts_all: bool,
+    /// What has replaced the [`INGRESS_LABEL`] of networks. Labels are part of a network's identity.
+    #[serde(default, with = "Since::<9>")]
+    ingress: BTreeMap<Vni, Ingress>,
 }
 
 impl ClusterState {
@@ -190,6 +196,14 @@ impl ClusterState {
     /// Whether every host's Docker gets this network.
     pub fn is_everywhere(&self, vni: Vni) -> bool {
         self.everywhere.contains(&vni)
+    }
+
+    /// Who serves the published ports of a network of Swarm. `None` for other networks, and for those
+    /// of release 0.3.0 until the user chooses: Docker serves these, and their services are not copied.
+    pub fn ingress(&self, vni: Vni) -> Option<Ingress> {
+        let network = self.network(vni).filter(|network| network.is_swarm())?;
+        let created_with = || Ingress::named(network.labels.get(INGRESS_LABEL)?);
+        self.ingress.get(&vni).copied().or_else(created_with)
     }
 
     /// All services, by name.
@@ -302,6 +316,12 @@ impl ClusterState {
         let pool = self.pools.get(&vni).into_iter();
         pool.flat_map(|pool| pool.holders().map(|(host, _)| host))
             .collect()
+    }
+
+    /// Whether a host has addresses in a network, which keep it from being removed.
+    pub fn is_in_use(&self, vni: Vni) -> bool {
+        let pool = self.pools.get(&vni);
+        pool.is_some_and(|pool| pool.users().next().is_some())
     }
 
     /// The networks in which a host has a grant.

@@ -177,6 +177,14 @@ impl Pool {
             .filter(|(_, count)| *count > 0)
     }
 
+    /// Those of the [holders](Pool::holders) that have more than a router of Swarm's network.
+    pub fn users(&self) -> impl Iterator<Item = HostId> {
+        self.shares.iter().filter_map(|(host, share)| {
+            let lowest = share.offsets.iter().next()?;
+            (!self.network.is_swarm_router(lowest.first)).then_some(*host)
+        })
+    }
+
     /// How many addresses can be assigned automatically, including those in use.
     pub fn size(&self) -> u64 {
         let gateways: BTreeSet<u32> = self
@@ -287,7 +295,9 @@ impl Pool {
             if grant.spare {
                 self.spares -= cut.count();
             }
-            self.free.insert(cut);
+            if !self.network.is_swarm_router(cut.first) {
+                self.free.insert(cut);
+            }
             if let Some(share) = self.shares.get_mut(&grant.host) {
                 share.offsets.remove(cut);
             }

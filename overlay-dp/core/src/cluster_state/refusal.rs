@@ -12,7 +12,7 @@ use super::{
 use crate::format::Only;
 use crate::health::CheckError;
 use crate::model::{
-    HostId, MacAddr, ModelError, NatTraversal, Network, PortSelector, Protocol, Vni,
+    HostId, MacAddr, ModelError, NatTraversal, Network, PortSelector, Protocol, SwarmService, Vni,
 };
 use crate::policy::PolicyError;
 
@@ -404,6 +404,15 @@ pub enum Refusal {
         "another rotation of the CA is under way: run this command again when that one has ended"
     )]
     OtherRotation(Only<8>),
+    /// The network with this name doesn't belong to Docker Swarm.
+    #[error("'{0}' is not a network of Docker Swarm")]
+    NotSwarm(String, Only<9>),
+    /// See [`SwarmService::MAX_ADDRESSES`].
+    #[error(
+        "a service can have {} networks, and a port as many addresses: use fewer, or a prefix",
+        SwarmService::MAX_ADDRESSES
+    )]
+    TooManyServiceAddresses(Only<9>),
 }
 
 impl Refusal {

@@ -17,7 +17,7 @@ use super::{
     Version,
 };
 use crate::format::canonical;
-use crate::model::{Host, HostId, MacAddr, NatTraversal, Network, Service, Vni};
+use crate::model::{Host, HostId, Ingress, MacAddr, NatTraversal, Network, Service, Vni};
 use crate::policy::Policy;
 
 /// What is hashed. Stored signatures depend on this encoding, so variants may only be appended.
@@ -38,6 +38,7 @@ enum Record<'a> {
     NatTraversal(&'a NatTraversal),
     TrustedCa(usize, &'a [u8]),
     EncryptAll,
+    Ingress(Vni, Ingress),
 }
 
 /// The signing key, and the hash of the current state's contents.
@@ -135,6 +136,12 @@ fn all_records(state: &ClusterState) -> Vec<Record<'_>> {
     all.extend(state.nat_traversal().map(Record::NatTraversal));
     all.extend(trusted_cas(state));
     all.extend(state.encrypts_all.then_some(Record::EncryptAll));
+    all.extend(
+        state
+            .ingress
+            .iter()
+            .map(|(vni, it)| Record::Ingress(*vni, *it)),
+    );
     all
 }
 
@@ -151,6 +158,7 @@ fn touched_records<'a>(state: &'a ClusterState, change: &Change) -> Vec<Record<'
     let near = |vni, range| pool(vni).flat_map(move |pool| around(pool, range));
     let everywhere = |vni: &Vni| state.everywhere.get(vni).copied().map(Record::Everywhere);
     let denying = |vni: &Vni| state.denying.get(vni).copied().map(Record::Denying);
+    let ingress = |vni: &Vni| state.ingress.get(vni).map(|it| Record::Ingress(*vni, *it));
     match change {
         Change::HostSet(host) => all.extend(state.host(host.id).map(Record::Host)),
         Change::HostGone(id) => {
@@ -163,10 +171,16 @@ fn touched_records<'a>(state: &'a ClusterState, change: &Change) -> Vec<Record<'
         }
         Change::NetworkGone(vni) => {
             all.extend(pool(vni).flat_map(of_pool));
-            all.extend(everywhere(vni).into_iter().chain(denying(vni)));
+            all.extend(
+                everywhere(vni)
+                    .into_iter()
+                    .chain(denying(vni))
+                    .chain(ingress(vni)),
+            );
             let policies = state.policies().filter(|policy| policy.vni == *vni);
             all.extend(policies.map(Record::Policy));
         }
+        Change::NetworkIngress(vni, ..) => all.extend(ingress(vni)),
         Change::NetworkEverywhere(vni) => all.extend(everywhere(vni)),
         Change::Granted { vni, range, .. } | Change::Returned { vni, range } => {
             all.extend(near(vni, *range));

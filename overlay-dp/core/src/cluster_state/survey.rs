@@ -40,8 +40,7 @@ impl Witness {
     /// Records the address of a local endpoint, if its network is in `state`.
     pub fn add_endpoint(&mut self, state: &ClusterState, endpoint: &Endpoint) {
         let network = state.network_of(endpoint).ok();
-        let mut ips = endpoint.ips.iter();
-        let Some(offset) = ips.find_map(|ip| network?.offset_of(*ip)) else {
+        let Some(offset) = network.and_then(|it| it.offset_of_endpoint(endpoint)) else {
             return;
         };
         let usage = self.usage.entry(endpoint.vni).or_default();

@@ -112,8 +112,11 @@ impl Leases {
             let lacking = held.used.iter().flat_map(|range| ordinary.gaps(range));
             let again = lacking
                 .flat_map(|range| range.first..=range.last)
-                .filter_map(|offset| network.address_at(offset).first().copied());
-            all.extend(again.map(|ip| (*vni, LeaseRequest::Ip(ip))));
+                .filter_map(|offset| match network.is_swarm_router(offset) {
+                    true => Some(LeaseRequest::Router(offset, Only)),
+                    false => Some(LeaseRequest::Ip(*network.address_at(offset).first()?)),
+                });
+            all.extend(again.map(|request| (*vni, request)));
 
             let missing = held.floating.keys().filter(|offset| {
                 let mut floating = state.floating(me, *vni);

@@ -18,7 +18,7 @@ use crate::cluster_state::{
     ClusterState, Command, Grant, LeaseRequest, OffsetRange, OffsetSet, Refusal, Version,
 };
 use crate::format::Only;
-use crate::model::{HostId, MacAddr, Vni};
+use crate::model::{HostId, MacAddr, Network, Vni};
 
 mod background;
 
@@ -194,7 +194,7 @@ impl Leases {
     /// Takes any offset that is granted and unused, even a spare. For when no manager can be
     /// reached, or there are no addresses left.
     pub fn take_spare(&mut self, state: &ClusterState, me: HostId, vni: Vni) -> Option<u32> {
-        if self.outdated(state) {
+        if self.outdated(state) || state.network(vni).is_some_and(Network::is_swarm) {
             return None;
         }
         let held = self.networks.entry(vni).or_default();
@@ -205,7 +205,7 @@ impl Leases {
     }
 
     /// Same as [`Leases::take`], but prefers an offset from the end of the range, because those at
-    /// its beginning are for containers.
+    /// its beginning are for containers. In a network of Swarm, it is one of [`Network::SWARM_ROUTERS`].
     ///
     /// # Errors
     /// Same as [`Leases::take`].
@@ -215,6 +215,9 @@ impl Leases {
         me: HostId,
         vni: Vni,
     ) -> Result<u32, LeaseError> {
+        if state.network(vni).is_some_and(Network::is_swarm) {
+            return self.take_swarm_router(state, me, vni);
+        }
         let outdated = self.outdated(state);
         let held = self.networks.entry(vni).or_default();
         let next = held.next;
@@ -230,6 +233,30 @@ impl Leases {
         Err(LeaseError::Ask(LeaseRequest::Spare(
             background::KEPT as u32,
         )))
+    }
+
+    fn take_swarm_router(
+        &mut self,
+        state: &ClusterState,
+        me: HostId,
+        vni: Vni,
+    ) -> Result<u32, LeaseError> {
+        // Ids are random, so hosts that ask at the same time rarely ask for the same offset.
+        let OffsetRange { first, last } = Network::SWARM_ROUTERS;
+        let start = first + (me.0 % Network::SWARM_ROUTERS.count()) as u32;
+        let is_available = |offset: &u32| state.owner(vni, *offset).is_none_or(|owner| owner == me);
+        let offset = (start..=last).chain(first..start).find(is_available);
+        let offset = offset.unwrap_or(start);
+        let outdated = self.outdated(state);
+        let held = self.networks.entry(vni).or_default();
+        let grant = state.grant(vni, offset);
+        if !outdated && grant.is_some_and(|grant| held.is_free(state, me, grant, offset)) {
+            held.asked.remove(&None);
+            held.used.insert(OffsetRange::one(offset));
+            return Ok(offset);
+        }
+        held.asked.insert(None);
+        Err(LeaseError::Ask(LeaseRequest::Router(offset, Only)))
     }
 
     /// Takes a MAC address for an endpoint that doesn't use the one of its offset.

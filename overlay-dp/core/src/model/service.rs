@@ -1,13 +1,14 @@
 //! Services, and the ports that they publish.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
 
-use super::Vni;
 #[cfg(doc)]
 use super::check_name;
+use super::{SwarmService, Vni};
 use crate::format::Since;
 use crate::health::HealthCheck;
 use crate::policy::PortRange;
@@ -49,6 +50,39 @@ pub struct Service {
     pub vip: Option<u32>,
     /// The health check of the tasks. Without one they are always ready.
     pub check: Option<HealthCheck>,
+    /// How new connections choose a task.
+    #[serde(default, with = "Since::<9>")]
+    pub balancing: Balancing,
+    /// Set if this is the copy of a service of Docker Swarm. Its network is then the one through
+    /// which its ports are published.
+    #[serde(default, with = "Since::<9>")]
+    pub swarm: Option<SwarmService>,
+}
+
+/// How connections to a service's VIP and published ports choose among its ready tasks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Balancing {
+    /// Whether all connections from one address go to the same task.
+    pub sticky: bool,
+    /// Whether a host that has a ready task of its own uses only its own.
+    pub prefer_local: bool,
+}
+
+impl fmt::Display for Balancing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let by = if self.sticky {
+            "client address"
+        } else {
+            "connection"
+        };
+        let local = if self.prefer_local {
+            ", local tasks first"
+        } else {
+            ""
+        };
+        write!(f, "by {by}{local}")
+    }
 }
 
 /// What DNS returns for a service's name.
@@ -74,11 +108,17 @@ impl EndpointMode {
 
 impl Service {
     /// What DNS returns for the service's name.
-    pub const fn mode(&self) -> EndpointMode {
-        match self.vip {
-            Some(_) => EndpointMode::Vip,
-            None => EndpointMode::Dnsrr,
+    pub fn mode(&self) -> EndpointMode {
+        match self.vip.is_some() || self.swarm_vips().next().is_some() {
+            true => EndpointMode::Vip,
+            false => EndpointMode::Dnsrr,
         }
+    }
+
+    /// The VIPs that Swarm has assigned to it, by network.
+    pub fn swarm_vips(&self) -> impl Iterator<Item = (Vni, IpAddr)> {
+        let all = self.swarm.iter().flat_map(|it| &it.vips);
+        all.map(|(vni, ip)| (*vni, *ip))
     }
 }
 

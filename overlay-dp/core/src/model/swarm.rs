@@ -1,12 +1,70 @@
-//! Networks that belong to Docker Swarm. Swarm assigns their addresses, so hosts only lease the ones
-//! that it has given to their containers.
+//! Networks and services that belong to Docker Swarm. Swarm assigns their addresses, so hosts only
+//! lease the ones that it has given to their containers.
 
-use super::Network;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+use super::{Endpoint, MacAddr, Network, Vni};
+use crate::cluster_state::OffsetRange;
 
 /// The label that marks such a network. Its value is `SWARM/NETWORK`, with Docker's ids.
 pub const SWARM_LABEL: &str = "overlay-dp.swarm";
+/// The label with the [`Ingress`] that such a network was created with.
+pub const INGRESS_LABEL: &str = "overlay-dp.ingress";
+
+/// Who serves the ports that Swarm's services publish in ingress mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ingress {
+    /// Docker's routing mesh.
+    #[serde(rename = "docker")]
+    Docker,
+    /// The hosts' routers, as for the cluster's own services.
+    #[serde(rename = "overlay-dp")]
+    Overlay,
+}
+
+impl Ingress {
+    /// The name in commands and output.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Ingress::Docker => "docker",
+            Ingress::Overlay => "overlay-dp",
+        }
+    }
+
+    /// Parses that name.
+    pub fn named(text: &str) -> Option<Ingress> {
+        let all = [Ingress::Docker, Ingress::Overlay];
+        all.into_iter().find(|it| it.name() == text)
+    }
+}
+
+/// What only the copy of a Swarm service has. The agents on Swarm's managers write it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SwarmService {
+    /// Its VIP in each of its networks. They are not leased, because Swarm may reassign them at any time.
+    pub vips: BTreeMap<Vni, IpAddr>,
+    /// The hosts' addresses at which a port answers, by the port's first number on the hosts. A port
+    /// without an entry answers at all of them.
+    pub bind: BTreeMap<u16, Vec<IpNetwork>>,
+}
+
+impl SwarmService {
+    /// The maximum number of VIPs, and of prefixes for one port.
+    pub const MAX_ADDRESSES: usize = 64;
+}
 
 impl Network {
+    /// The offsets that routers lease in Swarm's networks. Swarm may assign any IPv4 address of the
+    /// subnet, so these are beyond its end: they only stand for a MAC, and for an IPv6 address.
+    pub const SWARM_ROUTERS: OffsetRange = OffsetRange {
+        first: 0x8000_0000,
+        last: 0x80ff_ffff,
+    };
+
     /// The ids of the swarm and of its network, if this network belongs to Docker Swarm.
     pub fn swarm_ids(&self) -> Option<(&str, &str)> {
         self.labels.get(SWARM_LABEL)?.split_once('/')
@@ -15,5 +73,25 @@ impl Network {
     /// Whether this network belongs to Docker Swarm.
     pub fn is_swarm(&self) -> bool {
         self.swarm_ids().is_some()
+    }
+
+    /// Whether an offset is one of this network's [`Network::SWARM_ROUTERS`].
+    pub fn is_swarm_router(&self, offset: u32) -> bool {
+        Network::SWARM_ROUTERS.contains(offset) && self.is_swarm()
+    }
+
+    /// The offset that an endpoint has leased, if it fits this network.
+    pub fn offset_of_endpoint(&self, endpoint: &Endpoint) -> Option<u32> {
+        let by_address = endpoint.ips.iter().find_map(|ip| self.offset_of(*ip));
+        by_address.or_else(|| {
+            self.swarm_router_at(endpoint.mac)
+                .filter(|_| endpoint.router)
+        })
+    }
+
+    /// The offset of the router whose MAC this is, in a network of Swarm.
+    pub(crate) fn swarm_router_at(&self, mac: MacAddr) -> Option<u32> {
+        self.any_offset_of_mac(mac)
+            .filter(|offset| self.is_swarm_router(*offset))
     }
 }

@@ -60,7 +60,7 @@ pub use record::MAX_IPS;
 pub use unreachable::GRACE_PERIOD;
 pub use updates::{MapContents, MapUpdate};
 
-use crate::model::{Endpoint, MacAddr, Network, Vni};
+use crate::model::{Balancing, Endpoint, MacAddr, Network, Vni};
 use claims::Owner;
 use filters::Filters;
 use names::Names;
@@ -364,6 +364,16 @@ impl Tables {
         net.set_vips(name, (mac, ips), &mut self.seq, &mut self.updates);
         self.forget_net_if_empty(vni);
         Ok(())
+    }
+
+    /// Sets how a service's VIPs choose their backends. That is kept until it is the default again.
+    pub fn service_balance(&mut self, vni: Vni, name: &str, balancing: Balancing) {
+        let net = net_or_new(&mut self.nets, vni, &self.local);
+        let slots = net.services.set_balancing(name, balancing);
+        if net.active {
+            self.updates.extend(slots.into_iter());
+        }
+        self.forget_net_if_empty(vni);
     }
 
     /// Sets the policies of a network.

@@ -15,7 +15,7 @@ use super::net::Net;
 use super::record::Record;
 use super::{MapContents, NetPolicies, NextHop, Tables};
 use crate::backends::{BackendSet, Health};
-use crate::model::{MacAddr, Network, Vni};
+use crate::model::{Balancing, MacAddr, Network, Vni};
 
 /// Where a MAC is, and who says so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +58,8 @@ pub struct VipRow {
     pub mac: MacAddr,
     /// At most one per address family.
     pub ips: Vec<IpAddr>,
+    /// How they choose their backends.
+    pub balancing: Balancing,
 }
 
 /// A VTEP.
@@ -145,6 +147,7 @@ impl Tables {
             all.map(|(service, record)| VipRow {
                 vni: net.vni,
                 service: service.to_owned(),
+                balancing: net.services.balancing(service),
                 mac: record.mac,
                 ips: record.ips.iter().map(|(ip, _)| ip_addr(ip)).collect(),
             })

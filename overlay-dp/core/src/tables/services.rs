@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_common::service::{Peer, SLOTS, SlotKey};
+use overlay_common::service::{Peer, SLOTS, STICKY, SlotKey};
 use overlay_common::wire::{Family, Ip16, UNSPECIFIED};
 
 use super::claims::Owner;
@@ -11,7 +11,7 @@ use super::record::Record;
 use super::updates::MapUpdate;
 use crate::backends::{BackendSet, Health};
 use crate::maglev;
-use crate::model::{MacAddr, Vni};
+use crate::model::{Balancing, MacAddr, Vni};
 
 #[derive(Debug)]
 pub(super) struct Services {
@@ -28,6 +28,7 @@ struct Service {
     /// Backends by MAC, VTEP and claim. For a while, an endpoint that moves may be known behind both
     /// VTEPs, and one that was replaced beside its successor.
     backends: Backends,
+    balancing: Balancing,
     /// The backend of each slot, by VIP; empty if there are no backends.
     tables: BTreeMap<Ip16, Arc<[Peer]>>,
 }
@@ -102,6 +103,21 @@ impl Services {
         (old, self.renew(&key(name)))
     }
 
+    /// How a service's VIPs choose their backends.
+    pub fn balancing(&self, name: &str) -> Balancing {
+        let service = self.all.get(&key(name));
+        service.map(|it| it.balancing).unwrap_or_default()
+    }
+
+    /// Sets that. Returns the map updates that follow.
+    pub fn set_balancing(&mut self, name: &str, balancing: Balancing) -> Vec<MapUpdate> {
+        if self.balancing(name) == balancing {
+            return Vec::new();
+        }
+        self.all.entry(key(name)).or_default().balancing = balancing;
+        self.renew(&key(name))
+    }
+
     /// Replaces an endpoint's claims with others of the same owner. Returns the map updates that follow.
     pub fn replace(
         &mut self,
@@ -162,7 +178,7 @@ impl Services {
             return Vec::new();
         };
         let vips = service.vips.values().flat_map(|record| record.ips.iter());
-        let now = vips.map(|(vip, _)| (*vip, table(*vip, &service.backends)));
+        let now = vips.map(|(vip, _)| (*vip, table(*vip, service)));
         let now: BTreeMap<Ip16, Arc<[Peer]>> = now.filter(|(_, table)| !table.is_empty()).collect();
         let mut updates = Vec::new();
         for (vip, table) in &now {
@@ -179,7 +195,10 @@ impl Services {
             updates.extend((0..SLOTS).map(delete));
         }
         service.tables = now;
-        if service.vips.is_empty() && service.backends.is_empty() {
+        if service.vips.is_empty()
+            && service.backends.is_empty()
+            && service.balancing == Balancing::default()
+        {
             self.all.remove(name);
         }
         updates
@@ -192,24 +211,31 @@ fn key(name: &str) -> String {
 }
 
 /// A VIP's table; empty if no ready backend has an address of its family.
-fn table(vip: Ip16, backends: &Backends) -> Arc<[Peer]> {
+fn table(vip: Ip16, service: &Service) -> Arc<[Peer]> {
     let fits = |ip: &&Ip16| Family::of(ip) == Family::of(&vip);
-    let peer = |((mac, ..), backend): (&(MacAddr, Ip16, u64), &Backend)| {
+    let peer = |((mac, vtep, _), backend): (&(MacAddr, Ip16, u64), &Backend)| {
         let ip = backend.ips.iter().find(fits)?;
         let peer = Peer {
             ip: *ip,
             mac: mac.0,
             port: [0; 2],
         };
-        Some((peer, backend.health))
+        Some(((peer, *vtep == UNSPECIFIED), backend.health))
     };
-    let all: BackendSet<Peer> = backends.iter().filter_map(peer).collect();
-    let mut peers: Vec<Peer> = all.ready().copied().collect();
+    let mut all: BackendSet<(Peer, bool)> = service.backends.iter().filter_map(peer).collect();
+    if service.balancing.prefer_local {
+        all.prefer(|(_, is_local)| *is_local);
+    }
+    let mut peers: Vec<Peer> = all.ready().map(|(peer, _)| *peer).collect();
     peers.dedup_by_key(|peer| peer.mac);
     // MACs are unique among a network's endpoints, and the same on all hosts.
     let names: Vec<String> = peers.iter().map(|p| MacAddr(p.mac).to_string()).collect();
     let slots = maglev::table(&names, SLOTS as usize);
-    slots.into_iter().map(|i| peers[i]).collect()
+    let mut table: Vec<Peer> = slots.into_iter().map(|i| peers[i]).collect();
+    if let Some(first) = table.first_mut().filter(|_| service.balancing.sticky) {
+        first.port = STICKY;
+    }
+    table.into()
 }
 
 fn is_link_local(ip: &Ip16) -> bool {

@@ -242,3 +242,63 @@ fn nothing_is_kept_in_reserve_in_swarms_networks() {
     held.free(vni, 3);
     assert_eq!(held.returns(rig.state(), id(1))[0].ranges, [range(3, 3)]);
 }
+
+#[test]
+fn routers_take_none_of_swarms_addresses() {
+    let mut rig = Rig::new(2);
+    let spec = NetworkSpec {
+        name: "net".to_owned(),
+        labels: [(SWARM_LABEL.to_owned(), "swarm/net".to_owned())].into(),
+        ..NetworkSpec::default()
+    };
+    let avoid = Vec::new();
+    rig.apply(Command::NetworkCreate { spec, avoid }).unwrap();
+    let network = rig.state().network_named("net").unwrap().clone();
+    let (vni, mut held) = (network.vni, Leases::new());
+    let mut request = |rig: &Rig| match held.take_last(rig.state(), id(1), vni) {
+        Err(LeaseError::Ask(request)) => request,
+        other => panic!("{other:?}"),
+    };
+    // Another host has been faster.
+    let taken = request(&rig);
+    rig.ask(2, vni, taken).unwrap();
+    assert!(rig.ask(1, vni, taken).is_err());
+    let own = request(&rig);
+    rig.ask(1, vni, own).unwrap();
+    let offset = held.take_last(rig.state(), id(1), vni).unwrap();
+    assert!(network.address_at(offset).is_empty());
+    assert_eq!(rig.state().participants(vni).len(), 2);
+
+    let mut router = overlay_core::model::Endpoint {
+        name: "host1.gw".to_owned(),
+        vni,
+        mac: network.mac_at(offset),
+        ips: Vec::new(),
+        aliases: Vec::new(),
+        service: None,
+        router: true,
+        unready: false,
+        network_id: None,
+        swarm_vip: None,
+    };
+    assert!(
+        rig.state().check(id(1), &router).is_ok() && rig.state().check(id(2), &router).is_err()
+    );
+    router.router = false;
+    assert!(rig.state().check(id(1), &router).is_err());
+
+    // After a restore, the lease is asked for again.
+    let back = Command::Return {
+        host: id(1),
+        vni,
+        ranges: vec![range(offset, offset)],
+        macs: Vec::new(),
+        seen: rig.state().version(),
+    };
+    rig.apply(back).unwrap();
+    assert_eq!(held.wants(rig.state(), id(1)), [(vni, own)]);
+    assert!(!rig.state().is_usable(vni, offset));
+    // The router of a host that is down doesn't keep the network.
+    let name = "net".to_owned();
+    rig.apply(Command::NetworkRemove { name }).unwrap();
+}

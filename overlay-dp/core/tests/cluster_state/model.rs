@@ -311,6 +311,7 @@ fn expect_grant(
         _ => Vec::new(),
     };
     match want {
+        LeaseRequest::Router(..) => unreachable!("only networks of Swarm have those"),
         LeaseRequest::Addresses(count) => {
             // How many depends on who waits. They must be the lowest ones, and none only if none is left.
             assert!(granted.len() <= count.max(1) as usize);

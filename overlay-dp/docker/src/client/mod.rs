@@ -1,6 +1,8 @@
 //! A client for Docker's API.
 
+mod events;
 mod objects;
+mod services;
 mod swarm;
 
 use std::path::PathBuf;
@@ -19,7 +21,9 @@ use serde_json::{Value, json};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-pub use objects::{Attached, Container, Listed, Network};
+pub use events::take_events;
+pub use objects::{Attached, Config, Container, Listed, Network};
+pub use services::{PublishedPort, SwarmService};
 pub use swarm::{NodeState, SwarmInfo};
 
 /// While a container starts, Docker delays replies about it until it has started.

@@ -134,6 +134,9 @@ pub struct InNetwork {
     pub endpoint_id: String,
     #[serde(rename = "NetworkID")]
     pub network_id: String,
+    /// Empty while the container isn't running.
+    #[serde(rename = "IPAddress")]
+    pub ip_address: String,
     #[serde(rename = "IPAMConfig")]
     pub requested: Option<RequestedAddress>,
 }

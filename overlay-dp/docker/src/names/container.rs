@@ -36,6 +36,7 @@ impl Plugin {
             service: None,
             pid: None,
             is_first: true,
+            mesh_ip: None,
             bridge: None,
         };
         if check_name(&first.name).is_ok() && self.is_free(vni, &first).await? {
@@ -51,6 +52,7 @@ impl Plugin {
         let mut name = found.name.trim_start_matches('/').to_owned();
         let (mut aliases, mut ignored, mut task) = (Vec::new(), Vec::new(), None);
         let mut service = service_of(&found, SERVICE_LABEL);
+        let mut mesh_ip = None;
         if network.is_swarm() {
             // Docker's resolver serves the aliases.
             (name, service) = (
@@ -58,6 +60,9 @@ impl Plugin {
                 service_of(&found, swarm::SERVICE_LABEL),
             );
             task = Task::of(&found, endpoint, network_name);
+            if service.is_some() {
+                mesh_ip = self.mesh_ip(&found).await?;
+            }
         } else {
             (aliases, ignored) = aliases_of(&name, here.aliases.clone().unwrap_or_default());
         }
@@ -75,6 +80,7 @@ impl Plugin {
                 service,
                 pid: Some(found.state.pid).filter(|pid| *pid > 0),
                 is_first: false,
+                mesh_ip,
                 bridge: None,
             },
         }))

@@ -15,13 +15,12 @@ use anyhow::Result;
 use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use serde::Deserialize;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use container::Known;
 
 use super::bridge::GatewayBridge;
-use super::client::Attached;
+use super::client::{Attached, take_events};
 use super::network::short;
 use super::{Plugin, revive};
 
@@ -59,22 +58,6 @@ pub(super) struct Watch {
     taken: HashSet<String>,
     /// Endpoints whose ports can't be published at the moment. This has been logged.
     pub(super) unpublished: HashSet<String>,
-}
-
-/// One line of Docker's event stream.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Event {
-    actor: Actor,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Actor {
-    #[serde(rename = "ID")]
-    id: String,
-    #[serde(rename = "Attributes")]
-    attributes: HashMap<String, String>,
 }
 
 /// Runs as long as the agent, and connects to Docker again whenever it restarts.
@@ -143,13 +126,8 @@ async fn follow(plugin: &Plugin, watch: &mut Watch, mut events: Incoming) {
 
 /// The ids of the containers in all complete lines, which are removed from `text`.
 fn containers_in(text: &mut Vec<u8>) -> Vec<String> {
-    let Some(end) = text.iter().rposition(|byte| *byte == b'\n') else {
-        return Vec::new();
-    };
-    let lines: Vec<u8> = text.drain(..=end).collect();
-    let events = lines.split(|byte| *byte == b'\n');
-    events
-        .filter_map(|line| serde_json::from_slice::<Event>(line).ok())
+    take_events(text)
+        .into_iter()
         .map(|event| match event.actor.attributes.get("container") {
             Some(container) => container.clone(),
             None => event.actor.id,

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::SERVICE_LABEL;
 use super::networks::{find, spec_for, unusable};
 use crate::Plugin;
-use crate::client::Listed;
+use crate::client::{Container, Listed};
 use crate::endpoint::address;
 use crate::records::{DockerEndpoint, DockerNetwork};
 use crate::wire::{EndpointRequest, Interface};
@@ -77,6 +77,22 @@ impl Plugin {
             (spec.name, spec.service) = (name, Some(service.clone()));
         }
         Ok(())
+    }
+
+    /// A task's address in Docker's ingress network, if it has one.
+    pub(crate) async fn mesh_ip(&self, task: &Container) -> Result<Option<IpAddr>> {
+        for attached in task.network_settings.networks.values() {
+            let id = &attached.network_id;
+            let known = self.swarm.is_ingress.lock().get(id).copied();
+            let is_ingress = match known {
+                Some(is_ingress) => is_ingress,
+                None => self.client.network(id).await?.is_some_and(|it| it.ingress),
+            };
+            if is_ingress {
+                return Ok(attached.ip_address.parse().ok());
+            }
+        }
+        Ok(None)
     }
 
     async fn lease(&self, network: &Network, ip: IpAddr, offset: u32) -> Result<()> {

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `install` | every node | keeps the managed plugin, which is the [relay](crate::relay), installed |
 //! | `networks` | Swarm's managers | keeps a network of the cluster for each of Swarm's |
+//! | `services` | Swarm's managers | keeps a copy of each service in the cluster state, as `service_copy` derives it |
 //! | `removals` | Swarm's managers | gives the tasks of a removed network time to stop |
 //! | `endpoints` | every node | leases the addresses that Swarm has assigned |
 //! | `tasks` | every node | announces which tasks are ready, and their VIPs |
@@ -15,8 +16,11 @@ mod endpoints;
 mod install;
 mod networks;
 mod removals;
+mod service_copy;
+mod services;
 mod tasks;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,6 +39,7 @@ use conflicts::Unallocated;
 pub use endpoints::fit_name;
 pub use install::uninstall;
 use removals::Removals;
+pub use services::run as follow_services;
 use tasks::Tasks;
 pub use tasks::{Task, run as follow_tasks};
 
@@ -68,6 +73,10 @@ pub struct Swarm {
     /// Whether the stream of Docker's events is open.
     is_connected: AtomicBool,
     problems: Mutex<Vec<SwarmProblem>>,
+    /// What is wrong with each of Swarm's services, by name.
+    service_problems: Mutex<BTreeMap<String, Vec<SwarmProblem>>>,
+    /// Whether each of Docker's networks is the ingress network, by id.
+    is_ingress: Mutex<BTreeMap<String, bool>>,
     /// The tasks on this node.
     pub tasks: Tasks,
 }
@@ -90,6 +99,8 @@ impl Swarm {
             is_member: AtomicBool::new(false),
             is_connected: AtomicBool::new(false),
             problems: Mutex::default(),
+            service_problems: Mutex::default(),
+            is_ingress: Mutex::default(),
             tasks: Tasks::default(),
         }
     }
@@ -108,12 +119,16 @@ impl Swarm {
     }
 
     fn set_problems(&self, problems: Vec<SwarmProblem>) {
-        let mut known = self.problems.lock();
-        for problem in problems.iter().filter(|it| !known.contains(it)) {
-            tracing::warn!("Docker Swarm: {}", problem.text);
-        }
-        *known = problems;
+        replace_problems(&mut self.problems.lock(), problems);
     }
+}
+
+/// Replaces a list of problems, and logs the new ones.
+fn replace_problems(known: &mut Vec<SwarmProblem>, problems: Vec<SwarmProblem>) {
+    for problem in problems.iter().filter(|it| !known.contains(it)) {
+        tracing::warn!("Docker Swarm: {}", problem.text);
+    }
+    *known = problems;
 }
 
 impl SwarmProblem {
@@ -121,6 +136,13 @@ impl SwarmProblem {
         SwarmProblem {
             text,
             is_fault: true,
+        }
+    }
+
+    fn warning(text: String) -> SwarmProblem {
+        SwarmProblem {
+            text,
+            is_fault: false,
         }
     }
 }
@@ -143,6 +165,14 @@ impl Plugin {
     /// What keeps Swarm on this host from working with the cluster.
     pub fn swarm_problems(&self) -> Vec<SwarmProblem> {
         let mut all = self.swarm.problems.lock().clone();
+        all.extend(
+            self.swarm
+                .service_problems
+                .lock()
+                .values()
+                .flatten()
+                .cloned(),
+        );
         all.extend(self.task_problems().into_iter().map(SwarmProblem::fault));
         all
     }
@@ -168,17 +198,17 @@ impl Plugin {
                     Some(Ok(_)) => backoff.reset(),
                     Some(Err(_)) | None => return,
                 },
-                () = self.networks_differ(&before, &removals), if self.swarm.is_member() => backoff.reset(),
+                () = self.state_differs(|it| watched(it, &removals), &before), if self.swarm.is_member() => backoff.reset(),
                 () = sleep(backoff.next_delay()) => {}
             }
         }
     }
 
-    /// Completes when the [`watched`] networks are others than `before`.
-    async fn networks_differ(&self, before: &[Vec<Vni>; 2], removals: &Removals) {
+    /// Completes when a part of the cluster state is another than `before`.
+    async fn state_differs<T: PartialEq>(&self, part: impl Fn(&ClusterState) -> T, before: &T) {
         loop {
             let changed = self.agent.cluster.state_changed();
-            if self.agent.cluster.state(|it| watched(it, removals)) != *before {
+            if self.agent.cluster.state(&part) != *before {
                 return;
             }
             changed.await;
@@ -193,6 +223,7 @@ impl Plugin {
         let info = self.client.swarm().await?;
         let is_member = info.local_node_state != NodeState::Inactive;
         self.swarm.is_member.store(is_member, Ordering::Relaxed);
+        self.agent.set_swarm_node(is_member).await?;
         if !is_member {
             self.agent.reserve_subnets(Vec::new());
             self.remove_networks_of_ended_swarm().await?;
@@ -208,6 +239,10 @@ impl Plugin {
         let ours = self.agent.cluster.networks();
         let theirs = self.client.swarm_networks().await?;
         self.agent.reserve_subnets(conflicts::reserved(&theirs));
+        *self.swarm.is_ingress.lock() = theirs
+            .iter()
+            .map(|it| (it.id.clone(), it.ingress))
+            .collect();
         if let Some(swarm) = &info.cluster {
             self.store.change(|records| {
                 records.only_manager_of = (info.managers == 1).then(|| swarm.id.clone());
@@ -223,10 +258,7 @@ impl Plugin {
             .state(|it| networks::option_warnings(it, &theirs));
         let warnings = conflicts::of_subnets(&ours, &theirs)
             .chain(options)
-            .map(|text| SwarmProblem {
-                text,
-                is_fault: false,
-            });
+            .map(SwarmProblem::warning);
         let faults = faults.into_iter().map(SwarmProblem::fault);
         Ok(faults.chain(warnings).collect())
     }

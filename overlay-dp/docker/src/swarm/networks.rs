@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_cluster::Error;
 use overlay_core::cluster_state::{ClusterState, NetworkSpec, Refusal};
-use overlay_core::model::{Network, SWARM_LABEL, check_name, is_same_name, overlap};
+use overlay_core::model::{
+    INGRESS_LABEL, Ingress, Network, SWARM_LABEL, check_name, is_same_name, overlap,
+};
 use serde_json::json;
 use tokio::time::timeout_at;
 
@@ -114,7 +116,7 @@ impl Plugin {
         let cluster = &self.agent.cluster;
         loop {
             let changed = cluster.state_changed();
-            if cluster.state(|state| state.participants(network.vni).is_empty()) {
+            if !cluster.state(|state| state.is_in_use(network.vni)) {
                 return self.remove_swarm_network(network).await;
             }
             if timeout_at(deadline.into(), changed).await.is_err() {
@@ -218,6 +220,8 @@ pub(super) fn spec_for(state: &ClusterState, theirs: &client::Network) -> Result
             other.name
         );
     }
+    let (mut labels, ingress) = (wanted.labels, wanted.ingress.unwrap_or(Ingress::Overlay));
+    labels.insert(INGRESS_LABEL.to_owned(), ingress.name().to_owned());
     Ok(NetworkSpec {
         name,
         subnets: vec![subnet],
@@ -227,7 +231,7 @@ pub(super) fn spec_for(state: &ClusterState, theirs: &client::Network) -> Result
         internal: theirs.internal,
         encrypted: wanted.encrypted,
         multicast: wanted.multicast,
-        labels: wanted.labels,
+        labels,
         ..NetworkSpec::default()
     })
 }
@@ -258,6 +262,7 @@ mod tests {
             ipv6: true,
             internal: true,
             encrypted: true,
+            labels: [(INGRESS_LABEL.to_owned(), "overlay-dp".to_owned())].into(),
             ..NetworkSpec::default()
         };
         let given = json!({"Options": options, "Internal": true, "EnableIPv6": true});
@@ -271,6 +276,10 @@ mod tests {
             (json!({"Ingress": true}), "-d overlay"),
             (json!({"IPAM": two}), "one --subnet"),
             (json!({"Options": {"encrypted": "ture"}}), "true or false"),
+            (
+                json!({"Options": {INGRESS_LABEL: "ours"}}),
+                "overlay-dp or docker",
+            ),
         ] {
             let error = spec(given).unwrap_err().to_string();
             assert!(error.contains(words), "{error}");

@@ -34,8 +34,7 @@ impl Removals {
     /// The networks that are waited for and no longer in use.
     pub fn unused(&self, state: &ClusterState) -> Vec<Vni> {
         let all = self.0.keys().copied();
-        all.filter(|vni| state.participants(*vni).is_empty())
-            .collect()
+        all.filter(|vni| !state.is_in_use(*vni)).collect()
     }
 }
 

@@ -1,7 +1,6 @@
 //! How the view takes in a new cluster state: only what has changed is checked again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -198,6 +197,7 @@ impl ClusterView {
                 | Change::NatTraversal(..)
                 | Change::TrustedCas(..)
                 | Change::EncryptAll(..)
+                | Change::NetworkIngress(..)
                 | Change::PolicyDefault { .. } => {}
             }
         }
@@ -366,13 +366,12 @@ impl Differences {
 
 impl Part {
     fn has(&self, endpoint: &Endpoint, network: &Network) -> bool {
-        let inside = |range: &OffsetRange, ip: &IpAddr| {
-            let offset = network.offset_of(*ip);
-            offset.is_some_and(|offset| range.contains(offset))
-        };
         match self {
             Part::All => true,
-            Part::Offsets(range) => endpoint.ips.iter().any(|ip| inside(range, ip)),
+            Part::Offsets(range) => {
+                let offset = network.offset_of_endpoint(endpoint);
+                offset.is_some_and(|offset| range.contains(offset))
+            }
             Part::Mac(mac) => endpoint.mac == *mac,
         }
     }

@@ -163,6 +163,7 @@ fn answers_come_from_the_address_that_was_asked() {
             };
             host.create_port(&port).await.unwrap();
             let published = Published {
+                is_exclusive: false,
                 netns: &netns,
                 ifname: &ifname,
                 addrs: &addrs,

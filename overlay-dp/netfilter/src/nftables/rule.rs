@@ -117,10 +117,14 @@ impl Rule {
 
     /// Requires an address to be in the subnet with this network address and netmask.
     pub fn is_within(self, field: Field, network: IpAddr, mask: IpAddr) -> Rule {
-        let mask = Value::from(mask).0;
-        self.load(field, 0)
-            .bitwise(&mask, &vec![0; mask.len()])
+        self.load_masked(field, mask)
             .compare(Operator::Equal, Value::from(network).0)
+    }
+
+    /// The opposite of [`Rule::is_within`].
+    pub fn is_not_within(self, field: Field, network: IpAddr, mask: IpAddr) -> Rule {
+        self.load_masked(field, mask)
+            .compare(Operator::NotEqual, Value::from(network).0)
     }
 
     /// `fib daddr type local`
@@ -206,6 +210,17 @@ impl Rule {
         self.immediate(Register::Verdict, verdict(Verdict::Other(NF_DROP), None))
     }
 
+    /// `reject`, with the ICMP error for a closed port.
+    pub fn reject(self) -> Rule {
+        self.push(Expressions::Other {
+            expression_type: "reject".to_owned(),
+            // NFTA_REJECT_TYPE (ICMPX_UNREACH); then _ICMP_CODE (PORT_UNREACH), a single byte.
+            attributes: numbers(&[(1, 2)])
+                .chain([DefaultNla::new(2, vec![1])])
+                .collect(),
+        })
+    }
+
     /// `return`
     pub fn leave(self) -> Rule {
         self.immediate(Register::Verdict, verdict(Verdict::Return, None))
@@ -229,14 +244,35 @@ impl Rule {
 
     /// `dnat to ADDRESS:PORT`
     pub fn dnat(self, ip: IpAddr, port: DnatPort<'_>) -> Rule {
+        self.constant(Register::Reg1, ip.into())
+            .dnat_to_loaded(Family::of(ip), port)
+    }
+
+    /// `dnat to jhash saddr mod SLOTS seed 0 map @MAP:PORT`, with a [map](super::Set::slots) of that
+    /// many slots.
+    pub fn dnat_by_client(
+        self,
+        family: Family,
+        (map, slots): (&str, u32),
+        port: DnatPort<'_>,
+    ) -> Rule {
+        let len = Field::Source(family).layout().0;
+        self.load(Field::Source(family), 16)
+            // NFTA_HASH_SREG, _DREG, _LEN, _MODULUS, _SEED
+            .other("hash", &[(1, 2), (2, 1), (3, len), (4, slots), (5, 0)])
+            .lookup(Register::Reg1, map, Some(Register::Reg1))
+            .dnat_to_loaded(family, port)
+    }
+
+    /// Translates the destination to the address in the first register.
+    fn dnat_to_loaded(self, family: Family, port: DnatPort<'_>) -> Rule {
         // NFTA_NAT_TYPE (DNAT), _FAMILY, _REG_ADDR_MIN, _REG_PROTO_MIN
-        let attributes = [(1, 1), (2, Family::of(ip) as u32), (3, 1), (5, 2)];
-        let rule = self.constant(Register::Reg1, ip.into());
+        let attributes = [(1, 1), (2, family as u32), (3, 1), (5, 2)];
         let rule = match port {
-            DnatPort::Same => return rule.other("nat", &attributes[..3]),
-            DnatPort::Fixed(port) => rule.constant(Register::Reg2, Value::port(port)),
+            DnatPort::Same => return self.other("nat", &attributes[..3]),
+            DnatPort::Fixed(port) => self.constant(Register::Reg2, Value::port(port)),
             DnatPort::Mapped(map) => {
-                let (rule, port) = (rule.load(Field::DestinationPort, 16), Register::Reg2);
+                let (rule, port) = (self.load(Field::DestinationPort, 16), Register::Reg2);
                 rule.lookup(port, map, Some(port))
             }
         };
@@ -354,6 +390,11 @@ impl Rule {
                 self.payload(TRANSPORT_HEADER, field.offset(), len, to)
             }
         }
+    }
+
+    fn load_masked(self, field: Field, mask: IpAddr) -> Rule {
+        let mask = Value::from(mask).0;
+        self.load(field, 0).bitwise(&mask, &vec![0; mask.len()])
     }
 
     fn load_all(mut self, fields: &[Field], mut at: u32) -> Rule {

@@ -3,6 +3,7 @@
 //! The meaning of a name never changes. The encoder appends the unit, always a base unit, and `_total` for counters.
 
 mod paths;
+mod services;
 
 use std::collections::BTreeMap;
 use std::fmt::Error;
@@ -46,6 +47,7 @@ impl Collector for All {
         self.vteps(&mut to)?;
         self.paths(&mut to)?;
         self.cluster(&mut to)?;
+        self.services(&mut to)?;
         self.dns(&mut to)
     }
 }

@@ -46,11 +46,7 @@ pub async fn depart(
         steps: Vec::new(),
     };
     walk.all(to.as_ref()).await?;
-    let kind = match ask.protocol {
-        Protocol::Icmp => "ICMP echo request".to_owned(),
-        Protocol::Tcp => format!("TCP SYN to port {}", ask.port),
-        Protocol::Udp => format!("UDP to port {}", ask.port),
-    };
+    let kind = packet::describe(ask.protocol, ask.port);
     Ok(Trace {
         packet: format!(
             "{kind}, {src} ({name}) to {dst} ({}), network {}",
@@ -59,6 +55,39 @@ pub async fn depart(
         arrives: walk.steps.iter().all(|step| step.good),
         steps: walk.steps,
     })
+}
+
+/// Traces a packet that this host forwards to a container, from its router on.
+pub async fn forward(
+    ctx: &Ctx,
+    ask: &TraceRequest,
+    (network, router): (&Network, &ContainerPort),
+    (client, backend): (IpAddr, SocketAddr),
+) -> Result<Vec<Step>> {
+    let (dst, to) = resolve::receiver(ctx, network, &backend.ip().to_string()).await?;
+    let to = to.with_context(|| format!("{dst} is gone, or its host is down: try again"))?;
+    let ends = Ends {
+        src_mac: router.endpoint.mac,
+        dst_mac: to.endpoint.mac,
+        src: client,
+        dst,
+    };
+    let mut walk = Walk {
+        ctx,
+        ask: TraceRequest {
+            port: backend.port(),
+            ..ask.clone()
+        },
+        network,
+        port: router,
+        here: ctx.cluster.me().name,
+        src: client,
+        dst,
+        steps: Vec::new(),
+    };
+    let frame = packet::build(&ends, ask.protocol, backend.port(), ask.size)?;
+    walk.sent(frame, Some(&to)).await?;
+    Ok(walk.steps)
 }
 
 struct Walk<'a> {

@@ -24,6 +24,15 @@ pub struct Ends {
     pub dst: IpAddr,
 }
 
+/// Says what kind of packet is traced.
+pub fn describe(protocol: Protocol, port: u16) -> String {
+    match protocol {
+        Protocol::Icmp => "ICMP echo request".to_owned(),
+        Protocol::Tcp => format!("TCP SYN to port {port}"),
+        Protocol::Udp => format!("UDP to port {port}"),
+    }
+}
+
 /// Builds a frame whose IP packet has `size` bytes; by default a small one.
 pub fn build(ends: &Ends, protocol: Protocol, port: u16, size: Option<u16>) -> Result<Vec<u8>> {
     let eth = PacketBuilder::ethernet2(ends.src_mac.0, ends.dst_mac.0);

@@ -97,10 +97,19 @@ pub async fn receiver(
         return Ok((network.gateway, None));
     }
     let service = ctx.cluster.state(|state| state.find_service(to).cloned());
-    if let Some(offset) = service.filter(|s| s.vni == network.vni).and_then(|s| s.vip)
+    if let Some(offset) = service
+        .as_ref()
+        .filter(|s| s.vni == network.vni)
+        .and_then(|s| s.vip)
         && let Some(ip) = network.address_at(offset).first()
     {
         return Ok((*ip, None));
+    }
+    if let Some(vip) = service
+        .as_ref()
+        .and_then(|it| it.swarm.as_ref()?.vips.get(&network.vni))
+    {
+        return Ok((*vip, None));
     }
     let mut tasks = places().filter(|(_, endpoint)| endpoint.is_task_of(to));
     if let Some(vip) = tasks.find_map(|(_, task)| task.swarm_vip) {

@@ -180,8 +180,11 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
         }
         let probe = u32::from_ne_bytes(arp.sender_ip) == 0 && arp.op == ARP_REQUEST;
         let own = u32::from_ne_bytes(arp.sender_ip) == u32::from_ne_bytes(self.entry.ip4);
+        // A router without an address asks from one of its host's.
+        let unnumbered =
+            self.is_router() && arp.op == ARP_REQUEST && u32::from_ne_bytes(self.entry.ip4) == 0;
         if !mac_eq(&arp.sender_mac, &self.entry.mac)
-            || !(own || probe || self.may_use(&map_v4(arp.sender_ip)))
+            || !(own || probe || unnumbered || self.may_use(&map_v4(arp.sender_ip)))
         {
             return Err(DropReason::SpoofedNeighbour);
         }

@@ -68,6 +68,12 @@ impl AgentHandle {
         *self.reserved_subnets.lock() = subnets;
     }
 
+    /// Sets whether this host is a node of Docker Swarm, and so publishes the ports of its services.
+    pub async fn set_swarm_node(&self, is: bool) -> Result<()> {
+        self.call(move |agent| agent.reconciler.set_swarm_node(is))
+            .await
+    }
+
     /// The network with this name, ignoring case. Asks a manager if it isn't known here yet.
     pub async fn find_network(&self, name: &str) -> Result<Option<Network>> {
         let known = || self.cluster.state(|it| it.find_network(name).cloned());

@@ -84,6 +84,12 @@ impl AgentHandle {
             .await
     }
 
+    /// This host's own port in a network.
+    pub async fn router(&self, vni: Vni) -> Result<Option<ContainerPort>> {
+        self.call(move |agent| agent.parts.ports.state().router(vni).cloned())
+            .await
+    }
+
     /// The port with this ifindex, which may also be a router.
     pub async fn port_at(&self, ifindex: u32) -> Result<Option<ContainerPort>> {
         self.call(move |agent| agent.parts.ports.state().port_at(ifindex).cloned())

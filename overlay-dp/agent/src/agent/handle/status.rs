@@ -1,13 +1,13 @@
 //! What the agent knows, as users see it, and the tools that examine the data path.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
 use overlay_api::mdb::MdbRow;
 use overlay_api::monitor::DroppedFlows;
 use overlay_api::trace::{Step, TraceRequest};
-use overlay_api::{FdbRow, Status, VtepInfo};
+use overlay_api::{FdbRow, PortProtocol, Status, VtepInfo};
 use overlay_common::counters::DropReason;
 use overlay_core::model::HostId;
 use overlay_host::Netlink;
@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 use super::{Agent, AgentHandle};
 use crate::datapath::{HookCheck, TestRun, TestRunResult};
-use crate::egress::Departure;
+use crate::egress::{Departure, Entry};
 use crate::local::Lookup;
 use crate::{fdb, multicast, verify};
 
@@ -125,6 +125,13 @@ impl AgentHandle {
         let here = self.cluster.me().name;
         let step = self.call(|it| it.parts.egress.firewall().trace(here, departure));
         step.await?.await.map(Some)
+    }
+
+    /// Traces a packet with this source, destination and protocol from outside to a published port.
+    pub async fn trace_entry(&self, packet: (IpAddr, SocketAddr, PortProtocol)) -> Result<Entry> {
+        let here = self.cluster.me().name;
+        let entry = self.call(move |it| it.parts.egress.firewall().trace_entry(here, packet));
+        entry.await?.await
     }
 }
 

@@ -16,14 +16,14 @@ use overlay_netfilter::nftables::Field::{
 use overlay_netfilter::nftables::{BaseChain, Family, Hook, Rule, Set, Status, Table, Value};
 
 use super::table::{add, label, of};
-use crate::desired::BridgeFilter;
+use crate::desired::{BridgeFilter, OutsideRules};
 use crate::local::BridgeIps;
 
 /// Adds the filters, by the ifindex of each container's port.
 pub fn add_to(table: &mut Table, filters: &BTreeMap<u32, BridgeFilter>) {
     for direction in [PolicyDirection::Ingress, PolicyDirection::Egress] {
         let mut filters: Vec<_> = filters.iter().collect();
-        filters.retain(|(_, filter)| filter.restricts(direction));
+        filters.retain(|(_, filter)| filter.policy.restricts(direction));
         if !filters.is_empty() {
             add_direction(table, &filters, direction);
         }
@@ -48,7 +48,7 @@ fn add_direction(table: &mut Table, filters: &[(&u32, &BridgeFilter)], direction
                     let jumps = filtered.entry((ifname, *ip)).or_default();
                     jumps.push(Rule::new().jump(&chain));
                 }
-                add(table, &chain, None, rules_of(filter, direction));
+                add(table, &chain, None, rules_of(&filter.policy, direction));
             }
             BridgeIps::NoneOf(others) => {
                 let others: BTreeSet<IpAddr> = others.iter().copied().collect();
@@ -90,7 +90,8 @@ fn add_direction(table: &mut Table, filters: &[(&u32, &BridgeFilter)], direction
     add(table, name, BaseChain::filter(hook, priority), rules);
 }
 
-fn rules_of(filter: &BridgeFilter, direction: PolicyDirection) -> Vec<Rule> {
+/// The rules of a chain that returns if a packet may pass.
+pub fn rules_of(filter: &OutsideRules, direction: PolicyDirection) -> Vec<Rule> {
     let each = |rule| Family::ALL.map(|family| translate(rule, family));
     let rules = filter.rules.iter().filter(|it| it.direction == direction);
     let default = filter

@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
 use anyhow::{Context, Result};
-use nix::ifaddrs::getifaddrs;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use overlay_api::Publish;
 use overlay_common::wire::PROTO_TCP;
 use overlay_core::policy::PortRange;
@@ -48,12 +48,14 @@ pub fn forget(before: &Rules, now: &Rules, all_ports: bool) -> Result<usize> {
 
 fn own_addresses() -> Result<Vec<IpAddr>> {
     let interfaces = getifaddrs().context("this host's addresses")?;
-    let addresses = interfaces.filter_map(|interface| {
-        let address = interface.address?;
-        let v4 = address.as_sockaddr_in().map(|it| it.ip().into());
-        v4.or_else(|| address.as_sockaddr_in6().map(|it| it.ip().into()))
-    });
-    Ok(addresses.collect())
+    Ok(interfaces.filter_map(|it| address_of(&it)).collect())
+}
+
+/// The IP address in an entry of `getifaddrs`, if it has one.
+pub(super) fn address_of(interface: &InterfaceAddress) -> Option<IpAddr> {
+    let address = interface.address?;
+    let v4 = address.as_sockaddr_in().map(|it| it.ip().into());
+    v4.or_else(|| address.as_sockaddr_in6().map(|it| it.ip().into()))
 }
 
 /// Published ports, for lookups by port.

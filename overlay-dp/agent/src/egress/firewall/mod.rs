@@ -10,6 +10,7 @@ mod firewalld;
 mod iptables;
 mod legacy;
 mod marks;
+mod mesh;
 mod obstacles;
 pub mod outlook;
 mod parts;
@@ -22,13 +23,14 @@ mod table;
 mod trace;
 
 use std::future::Future;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures_util::future::OptionFuture;
-use overlay_api::Instance;
 use overlay_api::trace::Step;
+use overlay_api::{Instance, PortProtocol};
 use overlay_host::Netlink;
 use overlay_netfilter::nftables::Nftables;
 use overlay_netfilter::trace::Traces;
@@ -39,11 +41,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use events::{Due, Events};
 use marks::Marks;
+pub use mesh::MeshFilters;
 pub use parts::Owner;
 use parts::Update;
 use reconcile::Reconciler;
-pub use rules::{EgressInterface, Rules};
-pub use trace::Departure;
+pub use rules::{EgressInterface, PortOptions, Rules};
+pub use trace::{Departure, Entry};
 
 /// How often to check what the kernel sends no notification for.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -212,6 +215,22 @@ impl Firewall {
             };
             let says = format!("the host's rules are incomplete: {problem}");
             Ok(Step::new(&here, "host", false, says).advice("the agent keeps trying: see its log"))
+        }
+    }
+
+    /// The steps of a trace in which a packet from outside reaches a published port of this host.
+    pub fn trace_entry(
+        &self,
+        here: String,
+        packet: (IpAddr, SocketAddr, PortProtocol),
+    ) -> impl Future<Output = Result<Entry>> + Send + use<> {
+        let (applied, reconciler) = (self.applied(), Arc::clone(&self.reconciler));
+        async move {
+            if let Some(problem) = applied.await {
+                anyhow::bail!("the rules of {here} are incomplete: {problem}");
+            }
+            let snapshot = spawn_blocking(move || reconciler.lock().snapshot()).await?;
+            trace::enter(&here, &snapshot.rules, packet).await
         }
     }
 

@@ -107,6 +107,7 @@ fn merge<'a>(parts: impl Iterator<Item = &'a Rules>, redirects: bool) -> Rules {
     for part in parts {
         all.routers.extend_from_slice(&part.routers);
         all.published.extend_from_slice(&part.published);
+        all.port_options.extend(part.port_options.clone());
         all.containers.extend(&part.containers);
         all.vips.extend(&part.vips);
         all.bridge_filters.extend(part.bridge_filters.clone());

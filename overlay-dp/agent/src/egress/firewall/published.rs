@@ -6,20 +6,27 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use ipnetwork::IpNetwork;
 use overlay_api::{PortProtocol, Publish};
+use overlay_common::service::SLOTS;
+use overlay_core::maglev;
 use overlay_netfilter::nftables::Field::{self, Destination, DestinationPort};
 use overlay_netfilter::nftables::{
     BaseChain, DnatPort, Family, Hook, Key, Rule, Set, Table, Value,
 };
 
-use super::rules::{Backend, number_of};
+use super::rules::{Backend, PortOptions, Rules, number_of};
 use super::table::{add, label, of};
 
 /// The key of the map of single ports that are published at all addresses.
 const ANY_ADDRESS: [Field; 3] = [Field::Family, Field::Protocol, DestinationPort];
 
-/// Adds the chains and maps for these ports.
-pub fn add_to(table: &mut Table, published: &[(Publish, Vec<Backend>)]) {
+/// Just before iptables' `nat` table, in which Docker leads the ports of Swarm's services to its mesh.
+/// The first chain that translates a destination wins.
+const PRIORITY: i32 = -101;
+
+/// Adds the chains and maps for the published ports.
+pub fn add_to(table: &mut Table, rules: &Rules) {
     // IPv6 has no route_localnet, so the container's reply to ::1 would be dropped. A client that
     // is refused instead tries 127.0.0.1 next.
     let loopback = IpAddr::from(Ipv6Addr::LOCALHOST);
@@ -27,8 +34,9 @@ pub fn add_to(table: &mut Table, published: &[(Publish, Vec<Backend>)]) {
     let (mut dispatch, mut at_any) = (vec![to_loopback.leave()], Vec::new());
     for family in Family::ALL {
         let (mut at_one, mut ranges) = (Vec::new(), Vec::new());
-        for (publish, backends) in published {
-            let Some(chain) = add_chain(table, publish, backends, family) else {
+        for (publish, backends) in &rules.published {
+            let options = rules.port_options.get(publish).cloned().unwrap_or_default();
+            let Some(chain) = add_chain(table, (publish, &options), backends, family) else {
                 continue;
             };
             let protocol = Value::protocol(number_of(publish.protocol));
@@ -53,21 +61,23 @@ pub fn add_to(table: &mut Table, published: &[(Publish, Vec<Backend>)]) {
     add(table, "published", None, dispatch);
     for (chain, hook) in [("arriving", Hook::Prerouting), ("own", Hook::Output)] {
         let rule = Rule::new().to_local().jump("published");
-        add(table, chain, BaseChain::nat(hook, -100), [rule]);
+        add(table, chain, BaseChain::nat(hook, PRIORITY), [rule]);
     }
 }
 
 /// Adds the chain of a port or range, and returns its name. There is none without an open backend
-/// of this family.
+/// of this family, unless it has addresses to refuse.
 fn add_chain(
     table: &mut Table,
-    publish: &Publish,
+    (publish, options): (&Publish, &PortOptions),
     backends: &[Backend],
     family: Family,
 ) -> Option<String> {
     let is_open = |backend: &&Backend| !backend.draining && Family::of(backend.ip) == family;
     let ips: Vec<IpAddr> = backends.iter().filter(is_open).map(|it| it.ip).collect();
-    if ips.is_empty() || publish.host_ip.is_some_and(|ip| Family::of(ip) != family) {
+    if (ips.is_empty() && options.bind.is_none())
+        || publish.host_ip.is_some_and(|ip| Family::of(ip) != family)
+    {
         return None;
     }
     // nft's names can't have colons.
@@ -76,8 +86,33 @@ fn add_chain(
     let (protocol, ports) = (publish.protocol.name(), publish.host_ports());
     let chain = format!("port-{ports}-{protocol}-{place}");
     let port = target_port(table, publish, &chain);
-    add(table, &chain, None, balance(publish, &ips, port));
+    let mut rules = Vec::from_iter(options.bind.as_deref().map(|it| refuse_others(it, family)));
+    if options.is_sticky && ips.len() > 1 {
+        let map = format!("{chain}-backends");
+        table.sets.insert(map.clone(), slots(&ips, family));
+        rules.push(matching(family, publish.protocol).dnat_by_client(family, (&map, SLOTS), port));
+    } else {
+        rules.extend(balance(publish, &ips, port));
+    }
+    add(table, &chain, None, rules);
     Some(chain)
+}
+
+/// The rule that refuses connections to all other addresses. Docker's mesh would take them.
+fn refuse_others(bind: &[IpNetwork], family: Family) -> Rule {
+    let own = bind.iter().filter(|it| Family::of(it.ip()) == family);
+    let outside = |rule: Rule, it: &IpNetwork| {
+        rule.is_not_within(Destination(family), it.network(), it.mask())
+    };
+    own.fold(of(family, Rule::new()), outside).reject()
+}
+
+/// The backend for each hash of a client's address. It is the same on all hosts, and few slots change
+/// when a backend comes or goes.
+fn slots(backends: &[IpAddr], family: Family) -> Set {
+    let names: Vec<String> = backends.iter().map(IpAddr::to_string).collect();
+    let table = maglev::table(&names, SLOTS as usize);
+    Set::slots(family, table.into_iter().map(|index| backends[index]))
 }
 
 /// Adds the map of a protocol's ranges, and returns the rule that uses it. Family and protocol are
@@ -158,7 +193,11 @@ mod tests {
         };
         let backends = backends.iter().map(backend).collect();
         let mut table = Table::default();
-        add_to(&mut table, &[(publish.parse().unwrap(), backends)]);
+        let rules = Rules {
+            published: vec![(publish.parse().unwrap(), backends)],
+            ..Rules::default()
+        };
+        add_to(&mut table, &rules);
         table
     }
 

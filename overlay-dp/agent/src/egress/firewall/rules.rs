@@ -18,6 +18,8 @@ pub struct Rules {
     pub routers: Vec<EgressInterface>,
     /// Published ports, with the backends that each leads to.
     pub published: Vec<(Publish, Vec<Backend>)>,
+    /// The options of those ports that have any.
+    pub port_options: BTreeMap<Publish, PortOptions>,
     /// The addresses of this host's containers, each with the ifindex of its port.
     pub containers: BTreeSet<(IpAddr, u32)>,
     /// Whether containers keep their addresses when another program, such as Kubernetes' kube-proxy,
@@ -34,6 +36,23 @@ pub struct Rules {
     pub rule_sets: BTreeMap<u64, Arc<RuleSet>>,
     /// Whether to trace the packets that they deny.
     pub is_watched: bool,
+}
+
+/// How a published port treats new connections.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PortOptions {
+    /// Whether the client's address alone chooses the backend.
+    pub is_sticky: bool,
+    /// If set, it refuses connections to those of the host's addresses that are in none of these.
+    pub bind: Option<Vec<IpNetwork>>,
+}
+
+impl PortOptions {
+    /// Whether the port answers at this address of the host.
+    pub fn is_bound_to(&self, ip: IpAddr) -> bool {
+        let bind = self.bind.as_ref();
+        bind.is_none_or(|all| all.iter().any(|it| it.contains(ip)))
+    }
 }
 
 /// The host's interface in a network, for egress and published ports.

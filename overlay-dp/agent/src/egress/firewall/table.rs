@@ -46,7 +46,7 @@ pub fn build(rules: &Rules, transit: &Transit) -> Table {
     filter(&mut table, rules);
     block_transit(&mut table, transit);
     masquerade(&mut table, rules);
-    published::add_to(&mut table, &rules.published);
+    published::add_to(&mut table, rules);
     bridge::add_to(&mut table, &rules.bridge_filters);
     if rules.redirects {
         pods::add_to(&mut table, rules);

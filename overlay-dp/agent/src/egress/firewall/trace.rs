@@ -1,15 +1,16 @@
-//! The part of a trace in which the sender's host routes the packet.
+//! The parts of a trace in which a host routes the packet: out of a network, or into one.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result};
+use overlay_api::PortProtocol;
 use overlay_api::trace::{Protocol, Step, TraceRequest};
 use overlay_common::wire::{PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
 use overlay_host::{Netlink, Routed};
 use overlay_netfilter::nftables::{Family, Hook, Packet, Status};
 
 use super::obstacles::{Obstacle, describe, indexed, named, obstacle, predict, reversed};
-use super::rules::{Rules, is_addressed};
+use super::rules::{Rules, is_addressed, number_of};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// The first packet of a connection from a container, which reaches the host through a router.
@@ -86,7 +87,7 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
             step.advice("a policy of the sender must allow it: see 'kubectl get networkpolicy'")
         );
     }
-    let mut passes = match &output {
+    let passes = match &output {
         Some(output) if output.name.starts_with(ROUTER_PREFIX) => {
             let step = step(false, "dropped: networks don't reach each other");
             return Ok(step.advice("attach the container to both networks, or publish the port"));
@@ -108,12 +109,110 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
         port: departure.port,
         status: Status::New,
     };
+    check_firewall(hook, packet, passes).await
+}
+
+/// What becomes of a packet from outside.
+pub struct Entry {
+    /// What the host does with it.
+    pub step: Step,
+    /// The container's address and port that it is forwarded to, if it is.
+    pub backend: Option<SocketAddr>,
+}
+
+/// Follows a packet with this source, destination and protocol from outside to a published port.
+///
+/// # Errors
+/// Returns an error if the kernel can't be queried.
+pub async fn enter(
+    here: &str,
+    rules: &Rules,
+    (client, to, protocol): (IpAddr, SocketAddr, PortProtocol),
+) -> Result<Entry> {
+    let stops = |says: String, advice: &str| {
+        let step = Step::new(here, "host", false, says).advice(advice);
+        Ok(Entry {
+            step,
+            backend: None,
+        })
+    };
+    let (number, name) = (
+        number_of(protocol),
+        format!("{}/{}", to.port(), protocol.name()),
+    );
+    let mut published = rules.published.iter();
+    let Some((publish, backends)) = published.find(|(it, _)| is_addressed(it, number, to)) else {
+        let says = format!("overlay-dp doesn't publish port {name} at {}", to.ip());
+        return stops(
+            says,
+            "'overlay-dp service ls' and 'container ls' list the published ports",
+        );
+    };
+    let options = rules.port_options.get(publish);
+    if options.is_some_and(|it| !it.is_bound_to(to.ip())) {
+        let says = format!("refused: port {name} is not bound to {}", to.ip());
+        return stops(says, "see the service's label overlay-dp.bind");
+    }
+    let open = backends
+        .iter()
+        .filter(|it| !it.draining && it.ip.is_ipv4() == client.is_ipv4());
+    let open: Vec<IpAddr> = open.map(|it| it.ip).collect();
+    let Some(ip) = open.first() else {
+        let says = format!("port {name} has no ready task with an address of the client's family");
+        return stops(
+            says,
+            "'overlay-dp service ps' lists the tasks, and 'overlay-dp verify' what this host lacks",
+        );
+    };
+    let backend = SocketAddr::new(*ip, publish.port + (to.port() - publish.host_port));
+    let mut passes = Step::new(
+        here,
+        "host",
+        true,
+        format!("published port {name} leads to {backend}"),
+    );
+    if open.len() > 1 {
+        passes = passes.detail(format!(
+            "another connection may go to another of {} tasks",
+            open.len()
+        ));
+    }
+    let host = Netlink::new()?;
+    let interface = async |ip| match host.look_up_route(ip, None).await? {
+        Routed::Through(index) => anyhow::Ok(indexed(index)),
+        Routed::Local | Routed::Nowhere => Ok(None),
+    };
+    let packet = Packet {
+        family: Family::of(client),
+        protocol: number,
+        input: interface(client).await?,
+        output: interface(*ip).await?,
+        source: Some(client),
+        destination: Some(*ip),
+        port: Some(backend.port()),
+        status: Status::Dnat,
+    };
+    if !packet
+        .output
+        .as_ref()
+        .is_some_and(|it| it.name.starts_with(ROUTER_PREFIX))
+    {
+        let says = format!("the host doesn't route {ip} into its network");
+        return stops(says, "'overlay-dp verify' on this host says why");
+    }
+    let step = check_firewall(Hook::Forward, packet, passes).await?;
+    let backend = step.good.then_some(backend);
+    Ok(Entry { step, backend })
+}
+
+/// Returns the step `passes`, unless a chain of this hook drops the packet or its reply.
+async fn check_firewall(hook: Hook, packet: Packet, mut passes: Step) -> Result<Step> {
     let reply = (hook == Hook::Forward).then(|| reversed(&packet, Status::Established));
     let predictions = predict(hook, [packet].into_iter().chain(reply).collect()).await?;
     for (packet, prediction) in predictions.drops {
         if prediction.is_certain {
             let Obstacle { cause, remedy } = obstacle(hook, &packet, &prediction);
-            return Ok(step(false, &cause).advice(remedy));
+            return Ok(Step::new(&passes.host, passes.at, false, cause).advice(remedy));
         }
         let chain = format!("parts of {}", describe(&prediction.base));
         if !passes.unchecked.contains(&chain) {

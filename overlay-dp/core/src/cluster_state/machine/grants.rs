@@ -47,6 +47,7 @@ impl<'a> Asked<'a> {
             LeaseRequest::Addresses(count) => (self.addresses(count, changes)?, false),
             LeaseRequest::Spare(count) => (self.spares(count), true),
             LeaseRequest::Ip(ip) => (vec![self.address(ip, changes)?], false),
+            LeaseRequest::Router(offset, _) => (vec![self.router(offset)?], false),
             LeaseRequest::Mac(mac) => {
                 self.mac(mac, changes)?;
                 return Ok(Reply::Done);
@@ -162,6 +163,22 @@ impl<'a> Asked<'a> {
         refuse_floating(self.state, self.pool, offset, ip)?;
         if self.is_own_or_free(ip, offset, changes)?.is_none() {
             self.room()?;
+        }
+        Ok(OffsetRange::one(offset))
+    }
+
+    fn router(&self, offset: u32) -> Result<OffsetRange, Refusal> {
+        let network = &self.pool.network;
+        if !network.is_swarm_router(offset) {
+            return Err(Refusal::NotSwarm(network.name.clone(), Only));
+        }
+        match self.pool.grant_at(offset).map(|grant| grant.host) {
+            Some(owner) if owner != self.host => {
+                let mac = network.mac_at(offset).to_string();
+                return Err(taken(self.state, self.pool, "MAC address", &mac, owner));
+            }
+            Some(_) => {}
+            None => drop(self.room()?),
         }
         Ok(OffsetRange::one(offset))
     }
@@ -355,7 +372,7 @@ pub(super) fn holders(state: &ClusterState, pool: &Pool) -> String {
 
 /// The names of up to five hosts that have addresses in a network.
 pub(super) fn holding_hosts(state: &ClusterState, pool: &Pool) -> String {
-    let names = pool.holders().map(|(host, _)| state.host_label(host));
+    let names = pool.users().map(|host| state.host_label(host));
     let mut names: Vec<String> = names.collect();
     names.sort();
     let more = names.len().saturating_sub(5);

@@ -273,6 +273,10 @@ impl StateMachine {
             Command::ServiceUpdate { name, update, .. } => {
                 return services::update(state, name, update, changes).map(Reply::Service);
             }
+            Command::SwarmServiceSet(service, _) => services::set_swarm(state, service, changes)?,
+            Command::NetworkIngress(name, ingress, _) => {
+                networks::set_ingress(state, name, *ingress, changes)?;
+            }
             Command::ServiceRemove { name } => services::remove(state, name, changes)?,
             Command::PolicyAdd { spec } => {
                 return policies::add(state, spec, changes).map(Reply::Policy);

@@ -12,7 +12,7 @@ use crate::cluster_state::{
     OffsetRange, Refusal,
 };
 use crate::format::Only;
-use crate::model::{Differences, Encryption, Multicast, Network, Subnet, Vni, check_name};
+use crate::model::{Differences, Encryption, Ingress, Multicast, Network, Subnet, Vni, check_name};
 
 /// Returns the network for a spec, and the offsets from which its addresses are assigned
 /// automatically.
@@ -197,20 +197,40 @@ pub(super) fn remove(
     let pool = state.pools.values().find(|pool| pool.network.name == name);
     let pool = pool.ok_or_else(|| Refusal::NoNetwork(name.to_owned()))?;
     let its = state.services().filter(|s| s.vni == pool.network.vni);
-    let services: Vec<&str> = its.take(5).map(|service| service.name.as_str()).collect();
+    let (copies, own): (Vec<_>, Vec<_>) = its.partition(|service| service.swarm.is_some());
+    let services: Vec<&str> = own.iter().take(5).map(|it| it.name.as_str()).collect();
     if !services.is_empty() {
         return Err(Refusal::HasServices {
             network: name.to_owned(),
             services: services.join(", "),
         });
     }
-    if pool.holders().next().is_some() {
+    if pool.users().next().is_some() {
         return Err(Refusal::InUse {
             network: name.to_owned(),
             hosts: holding_hosts(state, pool),
         });
     }
+    changes.extend(copies.iter().map(|it| Change::ServiceGone(it.name.clone())));
     changes.push(Change::NetworkGone(pool.network.vni));
+    Ok(())
+}
+
+/// See [`Command::NetworkIngress`](crate::cluster_state::Command::NetworkIngress).
+pub(super) fn set_ingress(
+    state: &ClusterState,
+    name: &str,
+    ingress: Ingress,
+    changes: &mut Vec<Change>,
+) -> Result<(), Refusal> {
+    let network = state.network_named(name);
+    let network = network.ok_or_else(|| Refusal::NoNetwork(name.to_owned()))?;
+    if !network.is_swarm() {
+        return Err(Refusal::NotSwarm(name.to_owned(), Only));
+    }
+    if state.ingress(network.vni) != Some(ingress) {
+        changes.push(Change::NetworkIngress(network.vni, ingress, Only));
+    }
     Ok(())
 }
 

@@ -9,7 +9,9 @@ use crate::cluster_state::{
 };
 use crate::format::Only;
 use crate::health::CheckUpdate;
-use crate::model::{EndpointMode, HostId, Network, Service, ServicePort, Vni, check_name};
+use crate::model::{
+    Balancing, EndpointMode, HostId, Network, Service, ServicePort, SwarmService, Vni, check_name,
+};
 
 /// Creates the service for a spec.
 pub(super) fn create(
@@ -35,6 +37,8 @@ pub(super) fn create(
         vni: network.vni,
         publish: spec.publish.clone(),
         check: spec.check.clone(),
+        balancing: spec.balancing,
+        swarm: None,
         vip: match (spec.mode, spec.ip) {
             (EndpointMode::Vip, ip) => Some(vip(state, network.vni, ip, from)?),
             (EndpointMode::Dnsrr, None) => None,
@@ -43,6 +47,36 @@ pub(super) fn create(
     };
     changes.push(Change::ServiceSet(service.clone()));
     Ok(service)
+}
+
+/// Creates or replaces the copy of a service of Docker Swarm.
+pub(super) fn set_swarm(
+    state: &ClusterState,
+    service: &Service,
+    changes: &mut Vec<Change>,
+) -> Result<(), Refusal> {
+    let Service { name, vni, .. } = service;
+    check_name(name)?;
+    let network = state.network(*vni).ok_or(Refusal::NoVni(*vni))?;
+    let swarm = service.swarm.as_ref();
+    let swarm =
+        swarm.filter(|_| network.is_swarm() && service.vip.is_none() && service.check.is_none());
+    let swarm = swarm.ok_or_else(|| Refusal::NotSwarm(network.name.clone(), Only))?;
+    let old = state.find_service(name);
+    if let Some(other) = old.filter(|it| it.swarm.is_none() || it.name != *name) {
+        return Err(Refusal::ServiceExists(other.name.clone()));
+    }
+    let is_full = old.is_none() && state.services.len() >= MAX_SERVICES;
+    if is_full || service.publish.len().max(swarm.bind.len()) > MAX_PUBLISHED {
+        return Err(Refusal::TooManyServices);
+    }
+    let mut counts = swarm.bind.values().map(Vec::len).chain([swarm.vips.len()]);
+    if counts.any(|count| count > SwarmService::MAX_ADDRESSES) {
+        return Err(Refusal::TooManyServiceAddresses(Only));
+    }
+    check_ports(state, name, network, &service.publish)?;
+    changes.extend((old != Some(service)).then(|| Change::ServiceSet(service.clone())));
+    Ok(())
 }
 
 /// Applies a user's changes to a service.
@@ -67,6 +101,10 @@ pub(super) fn update(
     let service = Service {
         publish,
         check,
+        balancing: Balancing {
+            sticky: update.sticky.unwrap_or(old.balancing.sticky),
+            prefer_local: update.prefer_local.unwrap_or(old.balancing.prefer_local),
+        },
         ..old.clone()
     };
     if service != *old {

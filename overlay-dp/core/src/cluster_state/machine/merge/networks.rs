@@ -16,8 +16,10 @@ impl<'a> Merger<'a> {
         for (rank, state, pool) in self.missing_networks() {
             self.add_network(rank, state, pool);
         }
-        let vnis: Vec<Vni> = self.state.pools.keys().copied().collect();
-        vnis.into_iter().for_each(|vni| self.merge_settings(vni));
+        for vni in Vec::from_iter(self.state.pools.keys().copied()) {
+            self.merge_settings(vni);
+            self.merge_ingress(vni);
+        }
         for pool in self.machine.state.pools.values() {
             if has(&self.state, pool) && self.is_brought_back(|state| has(state, pool)) {
                 self.report.brought_back.push(describe(&pool.network));
@@ -97,6 +99,16 @@ impl<'a> Merger<'a> {
         spec.encrypted = pool.network.original().encrypted;
         let (network, pool) = networks::plan(state, &spec, &[], [0; 6], FIRST_VNI)?;
         Ok(Change::NetworkSet { network, pool })
+    }
+
+    /// The latest trusted state that has switched a network's ingress counts.
+    fn merge_ingress(&mut self, vni: Vni) {
+        let trusted = self.sources.iter().filter(|source| source.is_trusted());
+        let mut with_it = trusted.filter(|source| self.same_pool(source.state, vni).is_some());
+        let latest = with_it.find_map(|source| source.state.ingress.get(&vni).copied());
+        if let Some(ingress) = latest.filter(|it| self.state.ingress(vni) != Some(*it)) {
+            self.apply(Change::NetworkIngress(vni, ingress, Only));
+        }
     }
 
     /// A network denies by default, is encrypted, and is in every Docker, if any state says so.

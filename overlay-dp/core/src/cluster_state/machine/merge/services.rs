@@ -156,11 +156,15 @@ impl<'a> Merger<'a> {
             mode: service.mode(),
             ip: vip.and_then(|vip| network.address_at(vip).first().copied()),
             check: service.check.clone(),
+            balancing: service.balancing,
         };
         // An outdated lease of the VIP's address passes to the service.
         let holder = vip.and_then(|vip| self.state.owner(vni, vip));
         let mut changes = Vec::new();
-        services::create(&self.state, &spec, holder, &mut changes)?;
+        match service.swarm {
+            Some(_) => services::set_swarm(&self.state, service, &mut changes)?,
+            None => drop(services::create(&self.state, &spec, holder, &mut changes)?),
+        }
         changes.into_iter().for_each(|change| self.apply(change));
         Ok(())
     }

@@ -1,0 +1,245 @@
+//! Derives the cluster's copy of one of Swarm's services, without I/O.
+
+use std::collections::BTreeMap;
+
+use ipnetwork::IpNetwork;
+use overlay_core::cluster_state::ClusterState;
+use overlay_core::model::{
+    self, Balancing, Ingress, Network, PortCount, Protocol, Service, ServicePort,
+};
+
+use super::SwarmProblem;
+use super::networks::find;
+use crate::client::{PublishedPort, SwarmService};
+use crate::options::parse_bool;
+
+const PREFIX: &str = "overlay-dp.";
+/// The hosts' addresses at which the ports answer. `.PORT` limits it to one published port.
+const BIND: &str = "overlay-dp.bind";
+const STICKY: &str = "overlay-dp.sticky";
+const PREFER_LOCAL: &str = "overlay-dp.prefer-local";
+
+/// The result for one service.
+#[derive(Debug, Default)]
+pub struct ServiceCopy {
+    /// The copy, unless the service is left alone.
+    pub service: Option<Service>,
+    /// What it asks for in vain.
+    pub problems: Vec<SwarmProblem>,
+}
+
+/// What a service's labels ask for.
+#[derive(Default)]
+struct Labels {
+    balancing: Balancing,
+    /// By published port; `None` stands for all others.
+    bind: BTreeMap<Option<u16>, Vec<IpNetwork>>,
+}
+
+/// Derives the copy. It is in the network through which the ports are published.
+pub fn derive(state: &ClusterState, theirs: &SwarmService) -> ServiceCopy {
+    let (spec, mut faults, mut warnings) = (&theirs.spec, Vec::new(), Vec::new());
+    let labels = spec.labels.iter().flatten();
+    let labels: Vec<_> = labels.filter(|(key, _)| key.starts_with(PREFIX)).collect();
+    let of_containers = spec.task_template.container_spec.labels.iter().flatten();
+    for (key, _) in of_containers.filter(|(it, _)| {
+        [BIND, STICKY, PREFER_LOCAL]
+            .iter()
+            .any(|ours| it.starts_with(ours))
+    }) {
+        faults.push(format!(
+            "has the label {} on its containers, where it has no effect: move it to deploy.labels, or use --label",
+            key.escape_debug()
+        ));
+    }
+    let attachments = spec
+        .task_template
+        .networks
+        .iter()
+        .chain(&spec.networks)
+        .flatten();
+    let networks: Vec<&Network> = attachments
+        .filter_map(|it| find(state, &it.target))
+        .collect();
+    let current = state.service(&spec.name).map(|it| it.vni);
+    // The network only changes when it must, because connections end with it.
+    let rank = |it: &&&Network| {
+        let is_dockers = state.ingress(it.vni) != Some(Ingress::Overlay);
+        (it.internal, is_dockers, Some(it.vni) != current)
+    };
+    let chosen = networks
+        .iter()
+        .filter(|it| state.ingress(it.vni).is_some())
+        .min_by_key(rank);
+    let service = chosen.map(|network| {
+        let Labels { balancing, bind } = parse_labels(&labels, &mut faults);
+        let mut ports = ingress_ports(theirs, &mut warnings);
+        let is_ours = state.ingress(network.vni) == Some(Ingress::Overlay);
+        if network.internal && !std::mem::take(&mut ports).is_empty() && is_ours {
+            warnings.push(
+                "is only on internal networks, so Docker's ingress serves its ports, and hides the clients: add a \
+                 network that isn't internal".to_owned(),
+            );
+        }
+        for port in bind.keys() {
+            let label = port.map_or(BIND.to_owned(), |port| format!("{BIND}.{port}"));
+            if !ports.iter().any(|it| port.is_none_or(|port| port == it.host_port)) {
+                faults.push(format!("has the label {label}, but overlay-dp serves no such port of it: remove the label"));
+            } else if !is_ours {
+                faults.push(format!("has the label {label}, which Docker's ingress ignores: {}", switch(network)));
+            }
+        }
+        let (publish, bind) = join_ranges(ports, &bind);
+        let vips = theirs.endpoint.vips.iter().flatten().filter_map(|it| {
+            Some((find(state, &it.network_id)?.vni, it.addr.parse::<IpNetwork>().ok()?.ip()))
+        });
+        Service {
+            name: spec.name.clone(),
+            vni: network.vni,
+            publish,
+            vip: None,
+            check: None,
+            balancing,
+            swarm: Some(model::SwarmService { vips: vips.collect(), bind }),
+        }
+    });
+    if let (None, Some((key, _))) = (&service, labels.first()) {
+        let remedy = networks.first().map_or(
+            "add a network with the driver overlay-dp:swarm".to_owned(),
+            |it| switch(it),
+        );
+        faults.push(format!(
+            "has the label {}, which has no effect: {remedy}",
+            key.escape_debug()
+        ));
+    }
+    let about = |text| format!("service '{}' {text}", spec.name);
+    let faults = faults.into_iter().map(about).map(SwarmProblem::fault);
+    let problems = faults.chain(warnings.into_iter().map(about).map(SwarmProblem::warning));
+    ServiceCopy {
+        service,
+        problems: problems.collect(),
+    }
+}
+
+fn switch(network: &Network) -> String {
+    format!(
+        "run 'overlay-dp network update --ingress overlay-dp {}'",
+        network.name
+    )
+}
+
+/// A mistake in an address closes the port: it must not be open at more addresses than were meant.
+fn parse_labels(labels: &[(&String, &String)], faults: &mut Vec<String>) -> Labels {
+    let mut parsed = Labels::default();
+    for (key, value) in labels {
+        let mut refuse = |remedy: &str| {
+            faults.push(format!(
+                "has the label {}={}: {remedy}",
+                key.escape_debug(),
+                value.escape_debug()
+            ));
+        };
+        let port = match key.strip_prefix(BIND) {
+            Some("") => Some(None),
+            Some(rest) => rest
+                .strip_prefix('.')
+                .and_then(|it| it.parse().ok())
+                .map(Some),
+            None => None,
+        };
+        match (key.as_str(), parse_bool(value), port) {
+            (STICKY, Some(is), _) => parsed.balancing.sticky = is,
+            (PREFER_LOCAL, Some(is), _) => parsed.balancing.prefer_local = is,
+            (STICKY | PREFER_LOCAL, None, _) => refuse("use true or false"),
+            (.., Some(port)) => {
+                let addresses = parse_addresses(value).unwrap_or_else(|| {
+                    refuse("the port stays closed until that is a list of addresses or prefixes, such as 127.0.0.1,10.1.0.0/16");
+                    Vec::new()
+                });
+                parsed.bind.insert(port, addresses);
+            }
+            _ => refuse(&format!(
+                "it is unknown, so use {BIND}, {BIND}.PORT, {STICKY} or {PREFER_LOCAL}"
+            )),
+        }
+    }
+    parsed
+}
+
+/// As with `docker run -p`, 0.0.0.0 and :: stand for all addresses of their family.
+fn parse_addresses(text: &str) -> Option<Vec<IpNetwork>> {
+    let parse = |word: &str| {
+        let (address, prefix) = word
+            .trim()
+            .split_once('/')
+            .map_or((word.trim(), None), |(it, len)| (it, Some(len)));
+        // `IpNetwork` would also take abbreviations such as 10.1.
+        let ip: std::net::IpAddr = address.parse().ok()?;
+        let whole = if ip.is_unspecified() {
+            0
+        } else {
+            IpNetwork::from(ip).prefix()
+        };
+        IpNetwork::new(ip, prefix.map_or(Some(whole), |it| it.parse().ok())?).ok()
+    };
+    let all: Vec<IpNetwork> = text.split(',').map(parse).collect::<Option<_>>()?;
+    (all.len() <= model::SwarmService::MAX_ADDRESSES).then_some(all)
+}
+
+/// The single ports that a service publishes in ingress mode, in order.
+fn ingress_ports(theirs: &SwarmService, warnings: &mut Vec<String>) -> Vec<ServicePort> {
+    let all = theirs.endpoint.ports.iter().flatten();
+    let all = all.filter(|it| it.publish_mode != "host" && it.published_port != 0);
+    let convert = |it: &PublishedPort| {
+        let protocol = [Protocol::Tcp, Protocol::Udp]
+            .into_iter()
+            .find(|ours| ours.name() == it.protocol);
+        Some(ServicePort {
+            host_port: it.published_port.try_into().ok()?,
+            port: it.target_port.try_into().ok().filter(|port| *port != 0)?,
+            protocol: protocol?,
+            count: PortCount::ONE,
+        })
+    };
+    if let Some(other) = all.clone().find(|it| convert(it).is_none()) {
+        warnings.push(format!(
+            "publishes {}/{}, which stays with Docker's ingress: only TCP and UDP show the client's address",
+            other.published_port,
+            other.protocol.escape_debug()
+        ));
+    }
+    let mut ports: Vec<ServicePort> = all.filter_map(convert).collect();
+    ports.sort_by_key(|it| (it.protocol, it.host_port));
+    ports
+}
+
+/// Joins consecutive ports to ranges. Also returns [`model::SwarmService::bind`] for them.
+fn join_ranges(
+    ports: Vec<ServicePort>,
+    bind: &BTreeMap<Option<u16>, Vec<IpNetwork>>,
+) -> (Vec<ServicePort>, BTreeMap<u16, Vec<IpNetwork>>) {
+    let bind_of = |it: &ServicePort| bind.get(&Some(it.host_port)).or(bind.get(&None));
+    let follows = |a: &ServicePort, b: &ServicePort| {
+        a.protocol == b.protocol
+            && a.host_port.checked_add(1) == Some(b.host_port)
+            && a.port.checked_add(1) == Some(b.port)
+            && bind_of(a) == bind_of(b)
+    };
+    let range = |all: &[ServicePort]| {
+        let count = PortCount::new(all.len().try_into().ok()?)?;
+        Some(ServicePort {
+            count,
+            ..*all.first()?
+        })
+    };
+    let ranges: Vec<ServicePort> = ports.chunk_by(follows).filter_map(range).collect();
+    let bound = ranges
+        .iter()
+        .filter_map(|it| Some((it.host_port, bind_of(it)?.clone())));
+    let bound = bound.collect();
+    (ranges, bound)
+}
+
+#[cfg(test)]
+mod tests;

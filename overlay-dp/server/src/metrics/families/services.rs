@@ -1,0 +1,36 @@
+//! The metrics of services.
+
+use std::fmt::Error;
+
+use super::{All, Writer};
+
+impl All {
+    pub(super) fn services(&self, to: &mut Writer<'_>) -> Result<(), Error> {
+        let all = &self.sources.services;
+        let rows = all.iter().map(|(service, _)| {
+            let ingress = service.swarm.as_ref().map(|it| it.ingress.name());
+            let labels = [
+                ("service", service.name.as_str()),
+                ("network", &service.network),
+                ("owner", ingress.map_or("overlay-dp", |_| "swarm")),
+                ("ingress", ingress.unwrap_or("overlay-dp")),
+            ];
+            (labels, 1.0)
+        });
+        let help = "A service, whose it is, and who serves its published ports; always 1";
+        to.gauges("service_info", help, None, rows)?;
+        let rows = all.iter().flat_map(|(service, counts)| {
+            let states = counts.iter().flatten().zip(["ready", "unready"]);
+            states.map(|(count, state)| {
+                let labels = [
+                    ("service", service.name.as_str()),
+                    ("network", &service.network),
+                    ("state", state),
+                ];
+                (labels, *count as f64)
+            })
+        });
+        let help = "A service's tasks on all hosts, if this host has a port in its network";
+        to.gauges("service_tasks", help, None, rows)
+    }
+}

@@ -1,0 +1,148 @@
+//! Traces a packet from outside to a published port.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use overlay_agent::peer;
+use overlay_api::PortProtocol;
+use overlay_api::trace::{Protocol, Step, Trace, TraceRequest};
+use overlay_core::model::{Ingress, Service, is_same_name};
+use overlay_host::{Netlink, Routed};
+
+use super::{PATIENCE, depart, packet};
+use crate::ctx::Ctx;
+use crate::peers::Question;
+
+/// The sender's address, if it is outside all networks.
+pub fn client(ctx: &Ctx, ask: &TraceRequest) -> Option<IpAddr> {
+    let ip: IpAddr = ask.from.parse().ok()?;
+    let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let is_inside = ctx.cluster.state(|state| {
+        let mut subnets = state.networks().flat_map(|network| network.subnets());
+        subnets.any(|family| family.subnet.contains(ip))
+    });
+    (!is_link_local && !is_inside).then_some(ip)
+}
+
+/// Has the host that the packet is sent to trace it. A service's name stands for this host.
+pub async fn enter(ctx: &Ctx, ask: &TraceRequest, client: IpAddr) -> Result<Trace> {
+    let mut hosts = ctx.cluster.members().into_iter().filter(|it| !it.me);
+    let host = hosts
+        .find(|it| is_same_name(&it.host.name, &ask.to) || ask.to.parse() == Ok(it.advertised));
+    match host {
+        Some(it) => {
+            peer::request(
+                &ctx.cluster,
+                it.host.id,
+                &Question::Trace(ask.clone()),
+                3 * PATIENCE,
+            )
+            .await
+        }
+        None => enter_here(ctx, ask, client).await,
+    }
+}
+
+/// Traces a packet that is sent to this host.
+pub async fn enter_here(ctx: &Ctx, ask: &TraceRequest, client: IpAddr) -> Result<Trace> {
+    let protocol = match ask.protocol {
+        Protocol::Tcp => PortProtocol::Tcp,
+        Protocol::Udp => PortProtocol::Udp,
+        Protocol::Icmp => bail!(
+            "no container has {client}, and from outside only published ports are reached: add --proto tcp \
+             or udp, and --port"
+        ),
+    };
+    let (here, to) = (
+        ctx.cluster.me().name,
+        destination(ctx, ask, client, protocol).await?,
+    );
+    let publishes = |it: &&Service| has_port(it, protocol, to.port());
+    let with_docker = ctx.cluster.state(|state| {
+        let service = state.services().find(publishes)?;
+        (state.ingress(service.vni) == Some(Ingress::Docker)).then(|| service.name.clone())
+    });
+    let steps = match with_docker {
+        Some(name) => {
+            let step = Step::new(
+                &here,
+                "host",
+                true,
+                format!("Docker's ingress serves this port of '{name}'"),
+            );
+            vec![step.unchecked("Docker's ingress network")]
+        }
+        None => steps(ctx, ask, (client, to, protocol)).await?,
+    };
+    let kind = packet::describe(ask.protocol, ask.port);
+    Ok(Trace {
+        packet: format!("{kind}, {client} (outside) to {} ({here})", to.ip()),
+        arrives: steps.iter().all(|step| step.good),
+        steps,
+    })
+}
+
+fn has_port(service: &Service, protocol: PortProtocol, port: u16) -> bool {
+    let mut ports = service.publish.iter();
+    ports.any(|it| PortProtocol::from(it.protocol) == protocol && it.host_ports().contains(port))
+}
+
+/// The address and port at which the packet reaches this host.
+async fn destination(
+    ctx: &Ctx,
+    ask: &TraceRequest,
+    client: IpAddr,
+    protocol: PortProtocol,
+) -> Result<SocketAddr> {
+    let (me, to) = (ctx.cluster.me(), &ask.to);
+    let ip = match to.parse::<IpAddr>() {
+        Ok(ip) if ip != me.vtep => {
+            let route = Netlink::new()?.look_up_route(ip, None).await?;
+            ensure!(
+                route == Routed::Local,
+                "{ip} is not an address of {}: name a host, or run this there",
+                me.name
+            );
+            ip
+        }
+        Ok(_) => ctx.cluster.local_addr(),
+        Err(_) if is_same_name(to, &me.name) => ctx.cluster.local_addr(),
+        Err(_) => {
+            let service = ctx.cluster.state(|state| state.find_service(to).cloned());
+            let service = service.with_context(|| {
+                format!("no host or service '{to}': name one, or give a host's address")
+            })?;
+            ensure!(
+                has_port(&service, protocol, ask.port),
+                "service '{to}' doesn't publish port {}/{}: see 'overlay-dp service ls'",
+                ask.port,
+                protocol.name()
+            );
+            ctx.cluster.local_addr()
+        }
+    };
+    ensure!(
+        ip.is_ipv4() == client.is_ipv4(),
+        "{client} and {ip} are of different families: give an address of the host that the client can reach"
+    );
+    Ok(SocketAddr::new(ip, ask.port))
+}
+
+async fn steps(
+    ctx: &Ctx,
+    ask: &TraceRequest,
+    packet @ (client, ..): (IpAddr, SocketAddr, PortProtocol),
+) -> Result<Vec<Step>> {
+    let entry = ctx.trace_entry(packet).await?;
+    let mut steps = vec![entry.step];
+    let Some(backend) = entry.backend else {
+        return Ok(steps);
+    };
+    let mut networks = ctx.cluster.networks().into_iter();
+    let network = networks.find(|it| it.offset_of(backend.ip()).is_some());
+    let network = network.context("the network has just gone")?;
+    let router = ctx.router(network.vni).await?;
+    let router = router.context("this host's port in the network has just gone: try again")?;
+    steps.extend(depart::forward(ctx, ask, (&network, &router), (client, backend)).await?);
+    Ok(steps)
+}

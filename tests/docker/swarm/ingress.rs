@@ -1,0 +1,327 @@
+//! The published ports of Swarm's services, on a network of the last release. Each step needs what the
+//! earlier ones leave.
+//!
+//! ```text
+//!   outside ── router ─┬─ host1: the task of `guest`
+//!                      └─ host2: the task of `web`
+//! ```
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use overlay_lab::{Ns, Teller, Told, ask_udp, released};
+
+use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly, with_hosts};
+use super::reports;
+use crate::BIN;
+use crate::bed::ip;
+use crate::bridge::connects;
+
+/// The published port of `web`. Its task has a [`Teller`] at port 7000.
+const PORT: u16 = 8080;
+
+#[test]
+fn published_ports_show_the_client() {
+    let released = released(BIN);
+    with_hosts(&released, 2, None, |bed| {
+        bed.init_swarm("")?;
+        bed.join_swarm("worker")?;
+        if !bed.lab.host(1).overlay("--version")?.contains(" 0.3.") {
+            // Earlier releases have no driver for Swarm.
+            bed.lab
+                .hosts()
+                .iter()
+                .for_each(|host| host.install(Path::new(BIN)));
+        }
+        let task = upgrade(bed)?;
+        the_switch_keeps_connections(bed, &task)?;
+        all_clients_get_through(bed)?;
+        policies_apply(bed)?;
+        labels(bed)?;
+        the_switch_back_keeps_connections(bed)?;
+        nothing_is_left(bed)
+    });
+}
+
+fn at(bed: &Bed, number: usize) -> SocketAddr {
+    (bed.lab.host(number).ip, PORT).into()
+}
+
+fn update(bed: &Bed, options: &str) -> Result<()> {
+    let update = format!("service update -d --no-resolve-image {options} web");
+    bed.docker(1).docker(&update).map(drop)
+}
+
+/// Waits until new connections from outside reach a server.
+fn wait_for(bed: &Bed, to: SocketAddr, server: &str) -> Result<()> {
+    wait_slowly(&format!("{to} leads to {server}"), || {
+        Ok(Told::connect(&bed.outside.ns, to)?.server == server)
+    })
+}
+
+fn is_refused(from: &Ns, to: SocketAddr) -> Result<bool> {
+    let result = from.within(|| Ok(TcpStream::connect_timeout(&to, Duration::from_secs(1))))?;
+    Ok(result.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused))
+}
+
+/// Returns the namespace of the task of `web`.
+fn upgrade(bed: &mut Bed) -> Result<Ns> {
+    bed.start_agents()?;
+    bed.wait_for_driver()?;
+    let is_old = bed.lab.host(1).overlay("--version")?.contains(" 0.3.");
+    let option = if is_old {
+        ""
+    } else {
+        "-o overlay-dp.ingress=docker"
+    };
+    bed.docker(1)
+        .docker(&format!("network create -d {DRIVER} {option} net"))?;
+    for (name, number, ports) in [
+        ("web", 2, "-p 8080:7000 -p 8080:7000/udp"),
+        ("guest", 1, "-p 8090:80"),
+    ] {
+        let node = bed.lab.host(number).ns.name();
+        let options = format!("--network net --constraint node.hostname=={node} {ports}");
+        bed.service(name, &options, &[], SERVER)?;
+    }
+    let task = bed.enter(2, "web")?;
+    Teller::serve(&task, 7000, "web")?;
+    for number in [1, 2] {
+        bed.kill_agent(number);
+        bed.lab.host(number).install(Path::new(BIN));
+        bed.start_agent(number, "")?;
+    }
+    let host = bed.lab.host(1);
+    wait_slowly("both services are listed", || {
+        Ok(host.overlay("service ls -q")?.lines().eq(["guest", "web"]))
+    })?;
+    ensure!(host.overlay_json("network inspect net")?[0]["ingress"] == "docker");
+    bed.lab.verify_clean(EVENTUALLY)?;
+    for host in bed.lab.hosts() {
+        ensure!(!host.ns.run("nft list tables")?.contains("overlay-dp"));
+    }
+    Ok(task)
+}
+
+fn the_switch_keeps_connections(bed: &Bed, task: &Ns) -> Result<()> {
+    // These rules stand in for those of Docker's mesh, which needs IPVS.
+    let bridged = bed.docker(2).docker(&format!(
+        "exec {} /busybox ip route get 192.0.2.1",
+        bed.task(2, "web")?
+    ))?;
+    let bridged = bridged
+        .split_whitespace()
+        .skip_while(|it| *it != "src")
+        .nth(1)
+        .unwrap_or_default();
+    Teller::serve(task, 7001, "mesh")?;
+    for rule in [
+        format!(
+            "PREROUTING -t nat -p tcp -i eth0 --dport {PORT} -j DNAT --to-destination {bridged}:7001"
+        ),
+        "DOCKER-USER -p tcp --dport 7001 -j ACCEPT".to_owned(),
+    ] {
+        bed.lab.host(2).ns.run(&format!("iptables -I {rule}"))?;
+    }
+    let mut older = Told::connect(&bed.outside.ns, at(bed, 2))?;
+    ensure!(older.server == "mesh");
+    bed.lab
+        .host(2)
+        .overlay("network update net --ingress overlay-dp")?;
+    (1..=2).try_for_each(|number| wait_for(bed, at(bed, number), "web"))?;
+    older.echo(100_000)
+}
+
+fn all_clients_get_through(bed: &mut Bed) -> Result<()> {
+    let guest = bed.enter(1, "guest")?;
+    let (outside, manager) = (&bed.outside, bed.lab.host(1));
+    // The task has this address's subnet on its interface in Docker's ingress network.
+    let (lan, clashing) = (bed.lab.add_container("lan")?, Ipv4Addr::new(10, 0, 0, 200));
+    lan.add_veth("eth0", bed.lab.router(), "to-lan")?;
+    for (ns, line) in [
+        (bed.lab.router(), "addr add 10.0.0.199/24 dev to-lan"),
+        (bed.lab.router(), "link set to-lan up"),
+        (&lan, "addr add 10.0.0.200/24 dev eth0"),
+        (&lan, "link set eth0 up"),
+        (&lan, "route add default via 10.0.0.199"),
+    ] {
+        ns.run(&format!("ip {line}"))?;
+    }
+    for (host, to) in bed.lab.hosts().iter().zip([at(bed, 1), at(bed, 2)]) {
+        let mut told = Told::connect(&outside.ns, to)?;
+        told.echo(300_000)?;
+        ensure!([told.client, ask_udp(&outside.ns, to)?.1] == [outside.ip; 2]);
+        ensure!(Told::connect(&lan, to)?.client == IpAddr::from(clashing));
+        for to in [to, (Ipv4Addr::LOCALHOST, PORT).into()] {
+            ensure!(
+                [
+                    Told::connect(&host.ns, to)?.client,
+                    ask_udp(&host.ns, to)?.1
+                ] == [host.ip; 2]
+            );
+        }
+        ensure!(Told::connect(&guest, to)?.client == manager.ip);
+    }
+
+    let trace = format!("trace {} host1 --proto tcp --port {PORT}", outside.ip);
+    ensure!(
+        bed.lab
+            .host(2)
+            .overlay(&trace)?
+            .contains("reaches its interface")
+    );
+    let rule = "DOCKER-USER -p tcp --dport 7000 -j DROP";
+    manager.ns.run(&format!("iptables -I {rule}"))?;
+    ensure!(!connects(&outside.ns, at(bed, 1)));
+    manager.overlay_fails(&trace, &["does not arrive"])?;
+    manager.ns.run(&format!("iptables -D {rule}"))?;
+
+    ensure!(manager.overlay("service ls")?.contains("8080:7000/udp"));
+    ensure!(
+        manager
+            .overlay("service ps web")?
+            .contains(&bed.task(2, "web")?)
+    );
+    let tasks = r#"overlay_dp_service_tasks{service="web",network="net",state="ready"} 1"#;
+    ensure!(manager.metrics()?.contains(tasks));
+    manager.overlay_fails("service rm web", &["docker service rm web"])?;
+
+    let mut older = Told::connect(&outside.ns, at(bed, 1))?;
+    (1..=2).for_each(|number| bed.kill_agent(number));
+    bed.lab.host(1).ns.run("ip neigh flush all")?;
+    Told::connect(&bed.outside.ns, at(bed, 1))?.echo(1000)?;
+    (1..=2).try_for_each(|number| bed.start_agent(number, ""))?;
+    bed.lab.verify_clean(EVENTUALLY)?;
+    older.echo(1000)
+}
+
+fn policies_apply(bed: &Bed) -> Result<()> {
+    let (host, outside, guest) = (bed.lab.host(1), &bed.outside, bed.enter(1, "guest")?);
+    let in_mesh = (ip(bed.docker(2), &bed.task(2, "web")?, "ingress")?, 7000).into();
+    ensure!(connects(&guest, in_mesh));
+    let allow = "--network net --to service:web --from";
+    host.overlay(&format!("policy add p {allow} 192.0.2.0/24"))?;
+    wait_slowly("all ways are closed", || {
+        Ok(!connects(&guest, in_mesh)
+            && !connects(&outside.ns, at(bed, 1))
+            && !connects(&outside.ns, at(bed, 2)))
+    })?;
+    let trace = format!("trace {} web --proto tcp --port {PORT}", outside.ip);
+    host.overlay_fails(&trace, &["policy"])?;
+    host.overlay(&format!("policy add q {allow} {}", outside.ip))?;
+    (1..=2).try_for_each(|number| wait_for(bed, at(bed, number), "web"))?;
+    ensure!(!connects(bed.lab.router(), at(bed, 1)) && !connects(&guest, in_mesh));
+    host.overlay("policy rm p q")?;
+    wait_slowly("the ingress network is open again", || {
+        Ok(connects(&guest, in_mesh))
+    })
+}
+
+fn labels(bed: &Bed) -> Result<()> {
+    let (host, outside) = (bed.lab.host(2), &bed.outside.ns);
+    let loopback = (Ipv4Addr::LOCALHOST, PORT).into();
+    update(
+        bed,
+        &format!(
+            "--label-add overlay-dp.bind=127.0.0.1,{}/24",
+            bed.lab.host(1).ip
+        ),
+    )?;
+    wait_slowly("host2 refuses, although Docker would not", || {
+        is_refused(outside, at(bed, 2))
+    })?;
+    ensure!(connects(&host.ns, loopback) && connects(outside, at(bed, 1)));
+    update(
+        bed,
+        "--label-add overlay-dp.bind=localhost --label-add overlay-dp.stiky=true",
+    )?;
+    reports(
+        bed.lab.host(1),
+        &["overlay-dp.bind=localhost", "overlay-dp.stiky"],
+    )?;
+    wait_slowly("the port is closed", || is_refused(&host.ns, loopback))?;
+    update(
+        bed,
+        "--label-rm overlay-dp.bind --label-rm overlay-dp.stiky",
+    )?;
+    wait_for(bed, at(bed, 2), "web")?;
+
+    bed.service(
+        "both",
+        "--network net --mode global -p 8081:7000",
+        &[],
+        SERVER,
+    )?;
+    for number in [1, 2] {
+        Teller::serve(&bed.enter(number, "both")?, 7000, &format!("task{number}"))?;
+    }
+    let guest = bed.enter(1, "guest")?;
+    let ways = [
+        (&guest, SocketAddr::new(bed.vip(1, "both")?, 7000)),
+        (outside, SocketAddr::from((bed.lab.host(1).ip, 8081))),
+        (outside, SocketAddr::from((host.ip, 8081))),
+    ];
+    let wait = |options: &str, is_right: &dyn Fn([BTreeSet<String>; 3]) -> bool| {
+        bed.docker(1).docker(&format!(
+            "service update -d --no-resolve-image {options} both"
+        ))?;
+        wait_slowly(options, || {
+            let [a, b, c] = ways.map(|(from, to)| {
+                (0..24)
+                    .map(|_| Ok(Told::connect(from, to)?.server))
+                    .collect::<Result<_>>()
+            });
+            Ok(is_right([a?, b?, c?]))
+        })
+    };
+    wait("--label-add overlay-dp.sticky=false", &|seen| {
+        seen.iter().all(|it| it.len() == 2)
+    })?;
+    wait("--label-add overlay-dp.sticky=true", &|[vip, one, two]| {
+        vip.len() == 1 && one.len() == 1 && one == two
+    })?;
+    wait(
+        "--label-rm overlay-dp.sticky --label-add overlay-dp.prefer-local=true",
+        &|seen| seen.iter().flatten().eq(["task1", "task1", "task2"]),
+    )?;
+
+    bed.docker(1)
+        .docker("service update -d --no-resolve-image --constraint-add node.hostname==none both")?;
+    wait_slowly("the tasks are gone", || {
+        Ok(bed.tasks(1, "both")?.is_empty() && bed.tasks(2, "both")?.is_empty())
+    })?;
+    wait_slowly("the VIP refuses", || is_refused(&guest, ways[0].1))?;
+    bed.lab.verify_clean(EVENTUALLY)
+}
+
+fn the_switch_back_keeps_connections(bed: &Bed) -> Result<()> {
+    let (outside, host) = (&bed.outside.ns, bed.lab.host(1));
+    let mut older = [
+        Told::connect(outside, at(bed, 1))?,
+        Told::connect(outside, at(bed, 2))?,
+    ];
+    host.overlay("network update net --ingress docker")?;
+    wait_for(bed, at(bed, 2), "mesh")?;
+    older.iter_mut().try_for_each(|it| it.echo(100_000))?;
+    host.overlay("network update net --ingress overlay-dp")?;
+    wait_for(bed, at(bed, 2), "web")
+}
+
+fn nothing_is_left(bed: &Bed) -> Result<()> {
+    update(bed, "--publish-rm 7000/tcp --publish-rm 7000/udp")?;
+    bed.docker(1).docker("service rm guest both")?;
+    for host in bed.lab.hosts() {
+        wait_slowly("the router and the table are gone", || {
+            Ok(!host.ns.run("ip -br link")?.contains("ovr-")
+                && !host.ns.run("nft list tables")?.contains("overlay-dp"))
+        })?;
+    }
+    ensure!(bed.lab.host(1).overlay("service ls -q")?.trim() == "web");
+    bed.docker(1).docker("service rm web")?;
+    wait_slowly("the tasks are gone", || Ok(bed.tasks(2, "web")?.is_empty()))?;
+    bed.lab.verify_clean(EVENTUALLY)
+}
