@@ -120,17 +120,24 @@ impl Table {
                 ));
             }
         }
-        for name in before.chains.keys() {
-            if !self.chains.contains_key(name) {
-                all.push((
-                    0,
-                    NfTablesMessage::DeleteChain(chain_message(table, name, None)),
-                ));
-            }
-        }
-        // Last, because the rules that use a set must be gone.
-        let gone = before.sets.keys().filter(|it| !self.sets.contains_key(*it));
-        all.extend(gone.map(|name| Set::deletion(table, name)));
+        // Rules refer to sets and chains, and maps to chains. Nothing can be deleted while it is referred to.
+        let chains = before
+            .chains
+            .keys()
+            .filter(|it| !self.chains.contains_key(*it));
+        all.extend(
+            chains
+                .clone()
+                .map(|name| (0, NfTablesMessage::DeleteRule(rules_of(table, name)))),
+        );
+        let sets = before.sets.keys().filter(|it| !self.sets.contains_key(*it));
+        all.extend(sets.map(|name| Set::deletion(table, name)));
+        all.extend(chains.map(|name| {
+            (
+                0,
+                NfTablesMessage::DeleteChain(chain_message(table, name, None)),
+            )
+        }));
         all
     }
 }
@@ -207,7 +214,7 @@ mod tests {
             assert_eq!(small.commands(&small, "t").len(), 0);
             // A chain, its rule and an element.
             assert_eq!(large.commands(&small, "t").len(), 3);
-            assert_eq!(small.commands(&large, "t").len(), 2);
+            assert_eq!(small.commands(&large, "t").len(), 3);
         }
     }
 }
