@@ -202,6 +202,8 @@ fn all_clients_get_through(bed: &mut Bed) -> Result<()> {
 fn policies_apply(bed: &Bed) -> Result<()> {
     let (host, outside, guest) = (bed.lab.host(1), &bed.outside, bed.enter(1, "guest")?);
     let in_mesh = (ip(bed.docker(2), &bed.task(2, "web")?, "ingress")?, 7000).into();
+    // Without Docker's rules in its namespace, that task can stand in for the mesh.
+    guest.run("iptables -F")?;
     ensure!(connects(&guest, in_mesh));
     let allow = "--network net --to service:web --from";
     host.overlay(&format!("policy add p {allow} 192.0.2.0/24"))?;
@@ -320,7 +322,11 @@ fn nothing_is_left(bed: &Bed) -> Result<()> {
                 && !host.ns.run("nft list tables")?.contains("overlay-dp"))
         })?;
     }
-    ensure!(bed.lab.host(1).overlay("service ls -q")?.trim() == "web");
+    wait_slowly("only web is listed", || {
+        Ok(bed.lab.host(1).overlay("service ls -q")?.trim() == "web")
+    })?;
+    // No change of the table has failed, and so made an agent replace it.
+    ensure!(!bed.lab.host(2).log().contains("restored it"));
     bed.docker(1).docker("service rm web")?;
     wait_slowly("the tasks are gone", || Ok(bed.tasks(2, "web")?.is_empty()))?;
     bed.lab.verify_clean(EVENTUALLY)
