@@ -77,7 +77,7 @@ pub fn deb(debug: bool, architecture: Option<Architecture>) -> Result<PathBuf> {
 }
 
 /// Builds the binary.
-fn binary(profile: &str) -> Result<PathBuf> {
+pub fn binary(profile: &str) -> Result<PathBuf> {
     step(format!("building overlay-dp ({profile})"));
     let mut build = cargo();
     build.arg("build");

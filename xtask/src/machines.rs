@@ -9,6 +9,7 @@ mod guest;
 mod image;
 mod measure;
 mod steps;
+pub mod swarm;
 
 use std::fs;
 
@@ -19,7 +20,7 @@ use crate::kernels::{Accel, Kernel, SERIES};
 use crate::process::{is_root, step};
 use crate::{dist, packages};
 use guest::{Guest, Hardware};
-use image::Image;
+use image::{Image, Recipe};
 
 /// Two guests with the same kernel.
 struct Variation {
@@ -52,6 +53,13 @@ const VARIATIONS: [Variation; 4] = [
     },
 ];
 
+/// The hosts are guests here.
+const ROUTER_ONLY: LabSpec = LabSpec {
+    hosts: 0,
+    containers: 0,
+    mtu: 1500,
+};
+
 const fn card(queues: u32, mrg_rxbuf: bool, uplink: &'static str) -> Hardware {
     Hardware {
         queues,
@@ -83,7 +91,11 @@ pub fn run(name: Option<&str>, debug: bool) -> Result<bool> {
         .map(Kernel::fetch)
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
-    let image = Image::ensure(&kernels)?;
+    let recipe = Recipe {
+        name: "plain",
+        packages: &[],
+    };
+    let image = Image::ensure(&recipe, &kernels)?;
     let accel = Accel::here();
     if accel == Accel::Tcg {
         step(
@@ -99,13 +111,7 @@ pub fn run(name: Option<&str>, debug: bool) -> Result<bool> {
             "{}: Linux {}, {:?}",
             variation.name, kernel.release, variation.hardware
         ));
-        // Only the router, because the hosts are guests here, and run the package.
-        let spec = LabSpec {
-            hosts: 0,
-            containers: 0,
-            mtu: 1500,
-        };
-        let lab = Lab::new(&spec, &package)?;
+        let lab = Lab::new(&ROUTER_ONLY, &package)?;
         let [first, second] = variation.hardware;
         let mut guests = [
             Guest::new(1, first, &lab, kernel, accel, &image)?,

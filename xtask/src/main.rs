@@ -48,6 +48,12 @@ enum Task {
     Kernels(KernelsArgs),
     /// The package on two whole machines with Linux 6.1 and 6.12, booted by QEMU
     Machines(MachinesArgs),
+    /// Swarm's published ports beside Docker's routing mesh, on two whole machines with IPVS
+    Swarm {
+        /// With a build that is not optimized
+        #[arg(long)]
+        debug: bool,
+    },
     /// The arm64 package on an emulated ARM machine: two hosts, plain and encrypted
     Arm64,
     /// A real Kubernetes cluster in network namespaces, and checks of what its users expect
@@ -150,6 +156,9 @@ fn main() -> ExitCode {
             .map(|passed| ExitCode::from(u8::from(!passed))),
         Task::Machines(args) => machines::run(args.pair.as_deref(), args.debug)
             .map(|passed| ExitCode::from(u8::from(!passed))),
+        Task::Swarm { debug } => {
+            machines::swarm::run(debug).map(|passed| ExitCode::from(u8::from(!passed)))
+        }
         Task::Kubernetes(options) => {
             kubernetes::check(&options).map(|passed| ExitCode::from(u8::from(!passed)))
         }

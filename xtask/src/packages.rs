@@ -145,6 +145,9 @@ pub const MACHINES: [Package; 7] = [
     package("iperf3", "iperf3", "TCP load from and to them"),
 ];
 
+/// The load generator for Swarm on whole machines. [`MACHINES`] are needed as well.
+pub const SWARM: [Package; 1] = [package("wrk", "wrk", "HTTP load for published ports")];
+
 /// Programs that unpack current container engines.
 pub const ENGINES: [Package; 1] = [package(
     "mmdebstrap",

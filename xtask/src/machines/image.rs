@@ -30,6 +30,14 @@ const FILES: [(&str, &str); 3] = [
     ("etc/machine-id", ""),
 ];
 
+/// A kind of disk.
+pub struct Recipe {
+    /// Its directory in [`dir`].
+    pub name: &'static str,
+    /// What it has in addition to [`PACKAGES`].
+    pub packages: &'static [&'static str],
+}
+
 /// The disk image, and the key for root's account.
 pub struct Image {
     pub disk: PathBuf,
@@ -48,14 +56,15 @@ impl Image {
     /// # Errors
     /// Returns an error if apt has no sources for Debian 12, or if something can't be downloaded
     /// or written.
-    pub fn ensure(kernels: &[Kernel]) -> Result<Image> {
-        let dir = dir();
+    pub fn ensure(recipe: &Recipe, kernels: &[Kernel]) -> Result<Image> {
+        let dir = dir().join(recipe.name);
+        let packages = [&[PACKAGES], recipe.packages].concat().join(",");
         let image = Image {
             disk: dir.join("disk.raw"),
             key: dir.join("key"),
         };
         let releases: Vec<&str> = kernels.iter().map(|k| k.release.as_str()).collect();
-        let recipe = format!("{releases:?} {PACKAGES} {FILES:?}");
+        let recipe = format!("{releases:?} {packages} {FILES:?}");
         let made = dir.join("recipe");
         if fs::read_to_string(&made).is_ok_and(|made| made == recipe) {
             return Ok(image);
@@ -64,7 +73,7 @@ impl Image {
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir)?;
         let tree = dir.join("tree");
-        debian(&dir, &tree)?;
+        debian(&dir, &tree, &packages)?;
         for kernel in kernels {
             add_modules(&tree, kernel)?;
         }
@@ -84,7 +93,7 @@ impl Image {
 }
 
 /// Unpacks and configures Debian, from the same mirror that this machine's apt uses.
-fn debian(dir: &Path, tree: &Path) -> Result<()> {
+fn debian(dir: &Path, tree: &Path, packages: &str) -> Result<()> {
     let format = "deb $(REPO_URI) $(RELEASE) $(COMPONENT)";
     let ours = ["Identifier: Packages", "Origin: Debian"];
     let sources = output(
@@ -101,7 +110,7 @@ fn debian(dir: &Path, tree: &Path) -> Result<()> {
     let list = dir.join("sources.list");
     fs::write(&list, sources.join("\n") + "\n")?;
     run(Command::new("mmdebstrap")
-        .args(["--quiet", "--variant=important", "--include", PACKAGES])
+        .args(["--quiet", "--variant=important", "--include", packages])
         .args(["--aptopt=APT::Install-Recommends false", RELEASE])
         .arg(tree)
         .arg(list))

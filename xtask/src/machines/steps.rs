@@ -13,7 +13,7 @@ use super::measure;
 use crate::kernels::Accel;
 
 /// Time limit for hosts to find each other again, and for names to be known.
-const FOUND: Duration = Duration::from_secs(300);
+pub const FOUND: Duration = Duration::from_secs(300);
 
 /// Runs all steps.
 ///
@@ -35,19 +35,7 @@ pub fn all(guests: &mut [Guest; 2], package: &Path, accel: Accel) -> Result<()> 
         enable(&guests[0])
     })?;
     step("host2: the same, with --join and the token", || {
-        let shown = json(&guests[0], "token show")?;
-        let token = shown["token"].as_str().context("no token")?;
-        for line in [
-            "install -m 600 /dev/null /etc/default/overlay-dp".to_owned(),
-            format!(
-                "echo 'OVERLAY_DP_ATTACH=--join {}' >> /etc/default/overlay-dp",
-                guests[0].ip
-            ),
-            format!("echo 'OVERLAY_DP_TOKEN={token}' >> /etc/default/overlay-dp"),
-        ] {
-            guests[1].run(&line)?;
-        }
-        enable(&guests[1])
+        join(guests, "")
     })?;
     step("overlay-dp network create uber-net", || {
         guests[0].run("overlay-dp network create uber-net")
@@ -111,7 +99,7 @@ pub fn all(guests: &mut [Guest; 2], package: &Path, accel: Accel) -> Result<()> 
 }
 
 /// Runs a step, and prints its result.
-fn step(what: &str, job: impl FnOnce() -> Result<String>) -> Result<()> {
+pub fn step(what: &str, job: impl FnOnce() -> Result<String>) -> Result<()> {
     let begun = Instant::now();
     let done = job();
     let seconds = begun.elapsed().as_secs();
@@ -124,7 +112,7 @@ fn step(what: &str, job: impl FnOnce() -> Result<String>) -> Result<()> {
 }
 
 /// Runs a job on both guests at the same time.
-fn both(guests: &[Guest; 2], job: impl Fn(&Guest) -> Result<String> + Sync) -> Result<String> {
+pub fn both(guests: &[Guest; 2], job: impl Fn(&Guest) -> Result<String> + Sync) -> Result<String> {
     thread::scope(|scope| {
         let job = &job;
         let jobs = guests
@@ -138,7 +126,25 @@ fn both(guests: &[Guest; 2], job: impl Fn(&Guest) -> Result<String> + Sync) -> R
     })
 }
 
-fn enable(guest: &Guest) -> Result<String> {
+/// Makes the second guest join the first one's cluster, with further options of `attach`.
+pub fn join(guests: &[Guest; 2], options: &str) -> Result<String> {
+    let shown = json(&guests[0], "token show")?;
+    let token = shown["token"].as_str().context("no token")?;
+    for line in [
+        "install -m 600 /dev/null /etc/default/overlay-dp".to_owned(),
+        format!(
+            "echo 'OVERLAY_DP_ATTACH=--join {} {options}' >> /etc/default/overlay-dp",
+            guests[0].ip
+        ),
+        format!("echo 'OVERLAY_DP_TOKEN={token}' >> /etc/default/overlay-dp"),
+    ] {
+        guests[1].run(&line)?;
+    }
+    enable(&guests[1])
+}
+
+/// Starts the agent's unit.
+pub fn enable(guest: &Guest) -> Result<String> {
     guest.run("systemctl enable --now overlay-dp")?;
     guest.run("overlay-dp status | head -n 1")
 }
@@ -181,7 +187,7 @@ fn ping_by_name(guests: &[Guest; 2]) -> Result<String> {
     guests[0].run("ip netns exec c1 ping -c 5 -i 0.3 test.2")
 }
 
-fn no_warnings(guest: &Guest) -> Result<String> {
+pub fn no_warnings(guest: &Guest) -> Result<String> {
     let found = guest.run(
         "dmesg | grep -E 'WARNING: |BUG: |Oops|general protection|hung task|refcount_t' || true",
     )?;
@@ -190,7 +196,7 @@ fn no_warnings(guest: &Guest) -> Result<String> {
 }
 
 /// Repeats a command until it succeeds.
-fn wait(guest: &Guest, what: &str, line: &str) -> Result<String> {
+pub fn wait(guest: &Guest, what: &str, line: &str) -> Result<String> {
     let mut last = Ok(String::new());
     let met = wait_until(&format!("{}: {what}", guest.name), FOUND, || {
         last = guest.run(line);
