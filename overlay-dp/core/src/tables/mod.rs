@@ -163,6 +163,7 @@ impl Tables {
         let new = Record::new(network.gateway_mac(), &ips, old.as_ref(), &mut self.seq);
         net.replace(Owner::Gateway, old.as_ref(), Some(&new), &mut self.updates);
         net.gateway = Some(new);
+        net.services.is_swarm = network.is_swarm();
         net.network = Some(network);
         net.set_router(net.router, &mut self.updates);
         net.activate(&self.ports, &mut self.updates);

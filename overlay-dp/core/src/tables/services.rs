@@ -16,6 +16,8 @@ use crate::model::{Balancing, MacAddr, Vni};
 #[derive(Debug)]
 pub(super) struct Services {
     vni: u32,
+    /// Whether the network belongs to Docker Swarm. It is set before any VIP.
+    pub is_swarm: bool,
     /// By [`key`].
     all: BTreeMap<String, Service>,
 }
@@ -43,10 +45,25 @@ struct Backend {
     swarm_vip: Option<Ip16>,
 }
 
+impl Service {
+    /// The backends that may get connections. A task of Swarm gets none before it has been ready, even
+    /// if no other is. From then on it has its service's VIP.
+    fn candidates(
+        &self,
+        is_swarm: bool,
+    ) -> impl Iterator<Item = (&(MacAddr, Ip16, u64), &Backend)> {
+        let all = self.backends.iter();
+        all.filter(move |(_, it)| {
+            !is_swarm || it.health == Health::Passing || it.swarm_vip.is_some()
+        })
+    }
+}
+
 impl Services {
     pub fn new(vni: Vni) -> Services {
         Services {
             vni: vni.get(),
+            is_swarm: false,
             all: BTreeMap::new(),
         }
     }
@@ -70,8 +87,8 @@ impl Services {
     /// The addresses of a service's backends.
     pub fn addresses(&self, name: &str) -> impl Iterator<Item = (&Ip16, Health)> + use<'_> {
         let service = self.all.get(&key(name)).into_iter();
-        let backends = service.flat_map(|service| service.backends.values());
-        backends.flat_map(|backend| backend.ips.iter().map(|ip| (ip, backend.health)))
+        let backends = service.flat_map(|service| service.candidates(self.is_swarm));
+        backends.flat_map(|(_, backend)| backend.ips.iter().map(|ip| (ip, backend.health)))
     }
 
     /// The VIP that each of Swarm's tasks announces, with the task's health and its service's [`key`].
@@ -173,12 +190,12 @@ impl Services {
 
     /// Recomputes the tables of the service with this [`key`]. Returns the changes.
     fn renew(&mut self, name: &str) -> Vec<MapUpdate> {
-        let vni = self.vni;
+        let (vni, is_swarm) = (self.vni, self.is_swarm);
         let Some(service) = self.all.get_mut(name) else {
             return Vec::new();
         };
         let vips = service.vips.values().flat_map(|record| record.ips.iter());
-        let now = vips.map(|(vip, _)| (*vip, table(*vip, service)));
+        let now = vips.map(|(vip, _)| (*vip, table(*vip, service, is_swarm)));
         let now: BTreeMap<Ip16, Arc<[Peer]>> = now.filter(|(_, table)| !table.is_empty()).collect();
         let mut updates = Vec::new();
         for (vip, table) in &now {
@@ -211,7 +228,7 @@ fn key(name: &str) -> String {
 }
 
 /// A VIP's table; empty if no ready backend has an address of its family.
-fn table(vip: Ip16, service: &Service) -> Arc<[Peer]> {
+fn table(vip: Ip16, service: &Service, is_swarm: bool) -> Arc<[Peer]> {
     let fits = |ip: &&Ip16| Family::of(ip) == Family::of(&vip);
     let peer = |((mac, vtep, _), backend): (&(MacAddr, Ip16, u64), &Backend)| {
         let ip = backend.ips.iter().find(fits)?;
@@ -222,7 +239,7 @@ fn table(vip: Ip16, service: &Service) -> Arc<[Peer]> {
         };
         Some(((peer, *vtep == UNSPECIFIED), backend.health))
     };
-    let mut all: BackendSet<(Peer, bool)> = service.backends.iter().filter_map(peer).collect();
+    let mut all: BackendSet<(Peer, bool)> = service.candidates(is_swarm).filter_map(peer).collect();
     if service.balancing.prefer_local {
         all.prefer(|(_, is_local)| *is_local);
     }

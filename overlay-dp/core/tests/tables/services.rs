@@ -3,7 +3,7 @@
 use overlay_common::layout::{FDB_BACKEND, FdbKey, PORT_BACKEND, PORT_REDIRECTS, PORT_ROUTER};
 use overlay_common::service::{SLOTS, SlotKey};
 use overlay_common::wire::{Ip16, ip16};
-use overlay_core::model::Endpoint;
+use overlay_core::model::{Endpoint, SWARM_LABEL};
 use overlay_core::tables::{LocalVtep, MapContents, MapUpdate};
 
 use super::maps::drain;
@@ -231,4 +231,23 @@ fn service_names_ignore_case() {
     tables.service_set(vni(1), "Web", mac(201), &other).unwrap();
     assert!(tables.services().map(|row| row.service).eq(["Web", "web"]));
     assert_eq!(tables.snapshot().slots.len(), 2 * SLOTS as usize);
+}
+
+#[test]
+fn swarms_tasks_get_nothing_before_they_have_been_ready() {
+    let (mut tables, mut swarms) = (tables(), network(1));
+    swarms.labels.insert(SWARM_LABEL.into(), "swarm/net".into());
+    tables.network_add(swarms);
+    set_vip(&mut tables, &[vip()]);
+    let mut task = task(2, Some("web"));
+    for (unready, swarm_vip, count) in [
+        (true, None, 0),
+        (false, Some(vip()), 1),
+        (true, Some(vip()), 1),
+    ] {
+        (task.unready, task.swarm_vip) = (unready, swarm_vip);
+        tables.port_up(7, &task).unwrap();
+        assert_eq!(shares(&tables.snapshot()).len(), count);
+        assert_eq!(tables.backends(vni(1), "web").ready().count(), count);
+    }
 }
