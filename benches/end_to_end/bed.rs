@@ -175,15 +175,16 @@ impl Bed {
     }
 
     fn make(peer: Peer) -> Result<Bed> {
-        let bin = match peer {
-            Peer::Previous => released(BIN),
-            _ => BIN.to_owned(),
-        };
         let spec = LabSpec {
             hosts: if peer.is_through_nat() { 3 } else { 2 },
             ..LabSpec::default()
         };
-        let lab = Lab::new(&spec, Path::new(&bin))?;
+        let lab = Lab::new(&spec, Path::new(BIN))?;
+        // Not by `Lab::new`, where `OVERLAY_DP_BIN` would replace it.
+        if peer == Peer::Previous {
+            let previous = Path::new(&released(BIN)).canonicalize()?;
+            lab.hosts().iter().for_each(|host| host.install(&previous));
+        }
         let mut ends = [1, 2].map(|number| lab.c(number).clone());
         let (mut overlay, mut docker, mut wireguard, mut through_nat) = (None, None, None, None);
         let [from, to] = match peer {
