@@ -1,13 +1,13 @@
 //! A network that Docker or the cluster has lost comes back as it was.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Dockerd, Host};
+use overlay_lab::{Dockerd, Host, wait_until};
 use serde_json::{Value, json};
 
-use super::bed::{ip, with_dockers};
+use super::bed::{SOON, ip, with_dockers};
 
 const OPTIONS: &str = "--subnet 10.0.7.0/24 --gateway 10.0.7.254 --ip-range 10.0.7.128/26 --internal \
-                       --encrypted --multicast off --label team=red";
+                       --encrypted --multicast off --label team=red --policy-default deny";
 
 /// What Docker shows of the network, without what differs each time.
 fn of_docker(docker: &Dockerd) -> Result<Value> {
@@ -30,6 +30,13 @@ fn of_cluster(host: &Host) -> Result<Vec<Value>> {
         "labels",
     ];
     Ok(fields.map(|field| shown[0][field].clone()).into())
+}
+
+/// The policy default of the only network.
+fn default_of(host: &Host) -> Result<String> {
+    let shown = host.overlay("policy default")?;
+    let action = shown.split_whitespace().last().context("no default")?;
+    Ok(action.to_owned())
 }
 
 #[test]
@@ -56,7 +63,22 @@ fn a_lost_network_comes_back_as_it_was() {
         ensure!(after == before, "{before:?} {after:?}");
         let first = ip(docker, "first", "uber-net")?;
         ensure!(first.to_string() == "10.0.7.128", "{first}");
+        ensure!(default_of(host)? == "deny");
         docker.docker("rm -f first")?;
+
+        // A default that was changed later.
+        host.overlay("policy default uber-net allow")?;
+        host.overlay("policy default uber-net audit")?;
+        wait_until("the plugin has recorded it", SOON, || {
+            std::fs::read_to_string(host.state_dir().join("docker.json"))
+                .is_ok_and(|records| records.contains(r#""audit""#))
+        })?;
+        wait_until("the network is removed", SOON, || {
+            host.overlay("network rm uber-net").is_ok()
+        })?;
+        docker.run("second", "--network uber-net")?;
+        ensure!(default_of(host)? == "audit");
+        docker.docker("rm -f second")?;
         docker.docker("network rm uber-net").map(drop)
     });
 }

@@ -18,7 +18,7 @@ const PERIOD: Duration = Duration::from_secs(5);
 pub async fn run(plugin: Arc<Plugin>) {
     loop {
         let changed = plugin.agent.cluster.state_changed();
-        if let Err(error) = plugin.record_encryption() {
+        if let Err(error) = plugin.record_protection() {
             tracing::warn!("{error:#}");
         }
         if let Err(error) = plugin.follow_state().await {

@@ -125,10 +125,7 @@ impl Plugin {
         for warning in wanted.warnings(&network) {
             tracing::warn!("{warning}");
         }
-        let spec = NetworkSpec {
-            policy_default: wanted.policy_default,
-            ..self.spec_of(&network, wanted.vni)?
-        };
+        let spec = self.spec_of(&network, wanted.vni)?;
         self.store.change(|records| {
             let docker_network = DockerNetwork {
                 name: name.clone(),
@@ -258,25 +255,39 @@ impl Plugin {
     /// How to create a network again if the cluster loses it. Without `vni` it gets a new one,
     /// because another network may have its VNI by then.
     pub(super) fn spec_of(&self, network: &Network, vni: Option<Vni>) -> Result<NetworkSpec> {
-        let spec = self.agent.cluster.state(|state| state.spec_of(network.vni));
-        let spec = spec.with_context(|| format!("network '{}' has just gone", network.name))?;
-        Ok(NetworkSpec { vni, ..spec })
+        let spec = self.agent.cluster.state(|state| {
+            Some(NetworkSpec {
+                vni,
+                policy_default: state.default_action(network.vni),
+                ..state.spec_of(network.vni)?
+            })
+        });
+        spec.with_context(|| format!("network '{}' has just gone", network.name))
     }
 
-    /// Notes which networks have been switched to encryption, so that none is created again without.
-    pub(super) fn record_encryption(&self) -> Result<()> {
-        let is_switched = |network: &DockerNetwork| {
-            let is_so = |it: &Network| it.encryption().is_prepared();
-            let cluster = &self.agent.cluster;
-            !network.spec.encrypted
-                && cluster.state(|it| it.network_named(&network.name).is_some_and(is_so))
+    /// Records the networks' current encryption and policy default, so that none is created again with
+    /// less protection than it had.
+    pub(super) fn record_protection(&self) -> Result<()> {
+        let updated = |DockerNetwork { name, spec, .. }: &DockerNetwork| {
+            let now = self.agent.cluster.state(|state| {
+                let network = state.network_named(name)?;
+                Some(NetworkSpec {
+                    encrypted: spec.encrypted || network.encryption().is_prepared(),
+                    policy_default: state.default_action(network.vni),
+                    ..spec.clone()
+                })
+            });
+            now.filter(|now| now != spec)
         };
-        if !self.store.read(|it| it.networks.values().any(is_switched)) {
+        let is_outdated = |network: &DockerNetwork| updated(network).is_some();
+        if !self.store.read(|it| it.networks.values().any(is_outdated)) {
             return Ok(());
         }
         self.store.change(|records| {
             for network in records.networks.values_mut() {
-                network.spec.encrypted |= is_switched(network);
+                if let Some(spec) = updated(network) {
+                    network.spec = spec;
+                }
             }
             Ok(())
         })
