@@ -36,6 +36,17 @@ fn a_backup_of_0_3_0_restores() {
     );
 }
 
+#[test]
+fn a_backup_of_0_4_0_restores() {
+    let numbered: Vec<String> = (1..=33).map(|number| format!("p{number}")).collect();
+    restores(
+        "16816d0b",
+        &format!("{NETWORKS} late swarm-net"),
+        &format!("{SERVICES} ftp task"),
+        &format!("by-name web-only smtp try {}", numbered.join(" ")),
+    );
+}
+
 /// None of the backup's hosts is left.
 fn restores(commit: &str, networks: &str, services: &str, policies: &str) {
     test(BIN, LabSpec::default(), |lab| {

@@ -1,4 +1,4 @@
-//! The released agents, from which upgrades are tested. `cargo xtask test` builds only the last one.
+//! The released agents, from which upgrades are tested. `cargo xtask test` builds only the one before this version.
 //!
 //! Most dependencies have been compiled already, so an agent is built in the same target
 //! directory, and always from the same path. Only the workspace's own crates take time.
@@ -19,6 +19,7 @@ use crate::process::{AGENT_AS_TESTED, cargo, output, root, run, step};
 pub const VARIABLE: &str = "OVERLAY_DP_PREVIOUS_BIN";
 
 /// A version that users have. What it has stored must remain readable forever: see tests/released.
+/// The default is the last one before this version.
 #[derive(Clone, Copy, Default, ValueEnum)]
 pub enum Release {
     #[value(name = "0.1.0")]
@@ -27,7 +28,9 @@ pub enum Release {
     Second,
     #[default]
     #[value(name = "0.3.0")]
-    Last,
+    Third,
+    #[value(name = "0.4.0")]
+    Fourth,
 }
 
 impl Release {
@@ -36,7 +39,8 @@ impl Release {
         match self {
             Release::First => "bed39b326a18c66f0ae1ba311704cad5fca0700e",
             Release::Second => "3c76982d7b763ebfbf7b139348ec7f2134fb4030",
-            Release::Last => "0fd87a7edba64be6dbe3e0b8faae13f02faeb6a9",
+            Release::Third => "0fd87a7edba64be6dbe3e0b8faae13f02faeb6a9",
+            Release::Fourth => "16816d0bdab2d5c2d154c83dba2492de98e8c81a",
         }
     }
 
@@ -53,7 +57,7 @@ object = { version = "*", default-features = false, features = ["build"] }
 tokio = { version = "*", features = ["test-util"] }
 "#
             }
-            Release::Second | Release::Last => "",
+            Release::Second | Release::Third | Release::Fourth => "",
         }
     }
 

@@ -39,7 +39,7 @@ pub fn all(strict: bool) -> Result<ExitCode> {
         let installing = scope.spawn(|| if is_root() { install(strict) } else { Ok(None) });
         let previous = lint().and_then(|()| {
             if is_root() {
-                previous::build(previous::Release::Last)
+                previous::build(previous::Release::default())
             } else {
                 Ok(None)
             }

@@ -280,4 +280,18 @@ mod tests {
             assert_eq!(records.held["swarm-net"].keys().collect::<Vec<_>>(), [&3]);
         });
     }
+
+    #[test]
+    fn what_release_0_4_0_wrote_is_read() {
+        let dir = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/released/16816d0b/h1"
+        );
+        Store::open(dir.as_ref(), true).unwrap().read(|records| {
+            let network = records.networks.values().next().unwrap();
+            assert!(records.has_policy_labels && network.swarm && network.spec.encrypted);
+            assert_eq!(network.spec.policy_default.name(), "audit");
+            assert_eq!(records.endpoints.len(), 1);
+        });
+    }
 }

@@ -160,4 +160,25 @@ mod tests {
             "5000-5009:6000-6009/udp"
         );
     }
+
+    #[test]
+    fn what_release_0_4_0_wrote_is_read() {
+        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/16816d0b");
+        let file = JsonFile::<Containers>::new(dir.as_ref(), FILE).unwrap();
+        let Containers {
+            networks, ports, ..
+        } = file.load().unwrap();
+        assert!(
+            networks
+                .iter()
+                .map(|it| (&it.name[..], it.encrypted))
+                .eq([("uber-net", true)])
+        );
+        assert_eq!(ports.len(), 4);
+        assert_eq!(ports[1].endpoint.name, "web-p4bss.default");
+        assert_eq!(
+            ports[1].local.attachment.as_ref().unwrap().owner,
+            "cni:uber-net"
+        );
+    }
 }

@@ -298,12 +298,48 @@ fn what_release_0_3_0_wrote_is_there_again() {
     assert!(worker.ports().last().unwrap().runtime_binds_ports);
 }
 
-/// The samples of all releases have this on their manager, and later ones have `more_ports`.
+#[test]
+fn what_release_0_4_0_wrote_is_there_again() {
+    let manager = released("16816d0b/h1");
+    let state = LocalState::load(manager.path()).unwrap();
+    let task = state.ports().find(|it| it.docker.is_some()).unwrap();
+    let others = ["sec", "h1.gw", "media", "h1.gw", "h1.gw", "web.1", "h1.gw"];
+    assert_eq!(
+        names(&state),
+        [&others[..], &[&task.endpoint.name]].concat()
+    );
+    check_common(&manager);
+    check_leases(&released("16816d0b/recovered"));
+    assert_eq!(task.mesh_ip, Some([10, 200, 0, 5].into()));
+    for (labels, name) in [
+        (&task.labels.of_container, "pay"),
+        (&task.labels.of_service, "public"),
+    ] {
+        assert!(labels.parse(None).map(|it| it.unwrap().name).eq([name]));
+    }
+    // The router of a Swarm network has no address.
+    assert!(state.ports().nth(6).unwrap().endpoint.ips.is_empty());
+
+    let worker = LocalState::load(released("16816d0b/h2").path()).unwrap();
+    assert_eq!(names(&worker), ["h2.gw", "web.2", "h2.gw"]);
+}
+
+/// The samples up to release 0.3.0 have these ports on their manager, and later ones have `more_ports`.
 fn check_manager(dir: &tempfile::TempDir, more_ports: &[&str]) {
     let state = JournalFile::open(dir.path()).unwrap().state;
     let common = ["h1.gw", "web.1", "sec", "h1.gw"];
     assert_eq!(names(&state), [&common, more_ports].concat());
-    let web = state.ports().nth(1).unwrap();
+    check_common(dir);
+    check_leases(dir);
+}
+
+/// The samples of all releases have this on their manager.
+fn check_common(dir: &tempfile::TempDir) {
+    let state = JournalFile::open(dir.path()).unwrap().state;
+    let web = state
+        .ports()
+        .find(|it| it.endpoint.name == "web.1")
+        .unwrap();
     assert_eq!(web.local.limit.map(|limit| limit.rate), Some(1_250_000));
     assert_eq!((web.publish[0].host_port, web.publish[0].port), (9090, 90));
     assert_eq!(web.netns, NetnsSpec::Name("smp-c1".to_owned()));
@@ -312,7 +348,9 @@ fn check_manager(dir: &tempfile::TempDir, more_ports: &[&str]) {
         .map(|entry| entry.vtep.to_string())
         .collect();
     assert_eq!(statics, ["192.0.2.7"]);
+}
 
+fn check_leases(dir: &tempfile::TempDir) {
     let leases: JsonFile<Leases> = JsonFile::new(dir.path(), "addresses.json").unwrap();
     assert_ne!(leases.load().unwrap(), Leases::default());
 }

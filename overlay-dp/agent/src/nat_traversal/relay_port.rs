@@ -177,3 +177,18 @@ fn cant_open(port: Option<u16>) -> String {
         port.unwrap_or(0)
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_release_0_4_0_wrote_is_read() {
+        let dir = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/released/16816d0b/h1"
+        );
+        let file = JsonFile::<Record>::new(dir.as_ref(), "relay.json").unwrap();
+        assert_eq!(file.load().unwrap().chosen, Some(4443));
+    }
+}

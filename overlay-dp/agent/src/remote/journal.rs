@@ -300,4 +300,20 @@ mod tests {
         fs::write(rig.journal.path(HOST), "\0\0").unwrap();
         assert_eq!(rig.reopen(Some(1), 2), Some(Announcements::default()));
     }
+
+    #[test]
+    fn what_release_0_4_0_wrote_is_read() {
+        let dir = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/released/16816d0b/endpoints"
+        );
+        let copy = tempfile::tempdir().unwrap();
+        for file in fs::read_dir(dir).unwrap().map(Result::unwrap) {
+            fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
+        }
+        let journal = Journal::open(copy.path().into(), Some(1_798_546_201_896_383), 1).unwrap();
+        let worker = &journal.read()[&HostId(0xa44a_010d_70b6_f75b)];
+        let names: Vec<_> = worker.endpoints.iter().map(|it| &it.name[..]).collect();
+        assert_eq!(names, ["h2.gw", "web.2", "h2.gw"]);
+    }
 }

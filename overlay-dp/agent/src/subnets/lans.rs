@@ -195,3 +195,20 @@ fn collision(network: &Network, lans: &[IpNetwork]) -> Option<String> {
         network.name
     ))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_release_0_4_0_wrote_is_read() {
+        let dir = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/released/16816d0b/h1"
+        );
+        let file = JsonFile::new(dir.as_ref(), "lans.json").unwrap();
+        let hosts: Vec<(HostId, Vec<IpNetwork>)> = file.load().unwrap();
+        assert_eq!(hosts[1].0, HostId(0xa44a_010d_70b6_f75b));
+        assert_eq!(hosts[1].1[0].to_string(), "192.168.1.0/24");
+    }
+}

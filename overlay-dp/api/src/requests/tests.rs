@@ -160,8 +160,13 @@ fn the_entries_of_releases_are_frozen() {
     }
     let own = Release::parse(env!("CARGO_PKG_VERSION")).unwrap();
     assert!(counts.keys().all(|since| *since <= own));
-    let released = [Release(0, 1, 0), Release(0, 2, 0), Release(0, 3, 0)];
-    assert_eq!(released.map(|release| counts[&release]), [151, 18, 53]);
+    let released = [
+        Release(0, 1, 0),
+        Release(0, 2, 0),
+        Release(0, 3, 0),
+        Release(0, 4, 0),
+    ];
+    assert_eq!(released.map(|release| counts[&release]), [151, 18, 53, 30]);
 }
 
 /// The client omits a field that has its listed default, so the agent must assume the same value.

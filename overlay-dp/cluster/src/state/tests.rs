@@ -320,3 +320,19 @@ fn the_files_and_journals_of_release_0_3_0_are_read() {
         written["identity"]
     );
 }
+
+#[test]
+fn the_files_and_journals_of_release_0_4_0_are_read() {
+    let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released/16816d0b");
+    let open = |host: &str| load(&sample.join(host).join("cluster")).unwrap().unwrap();
+    let (manager, worker, recovered) = (open("h1"), open("h2"), open("recovered"));
+    assert_eq!(manager.state_id(), worker.state_id());
+    for stored in [&manager, &worker, &recovered] {
+        let state = &stored.state;
+        assert!(state.encrypts_all() && state.policy("try").unwrap().rule.audit);
+        assert!(state.service("ftp").unwrap().balancing.sticky);
+        assert!(state.services().any(|it| it.swarm.is_some()));
+    }
+    assert_eq!(recovered.removed, [manager.id]);
+    assert!(!recovered.identity.other_ca.is_empty());
+}

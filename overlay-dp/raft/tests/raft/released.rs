@@ -5,8 +5,8 @@ use std::path::Path;
 
 use super::common::{Cluster, file, network};
 use overlay_core::cluster_state::{ClusterState, StateMachine};
-use overlay_core::model::{Encryption, EndpointMode, HostId, Vni};
-use overlay_core::policy::PolicyDirection;
+use overlay_core::model::{Encryption, EndpointMode, HostId, Ingress, Network, Vni};
+use overlay_core::policy::{DefaultAction, PolicyDirection};
 use overlay_raft::read_backup;
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released");
@@ -19,7 +19,7 @@ struct Sample {
     check: fn(&StateMachine, HostId),
 }
 
-const SAMPLES: [Sample; 3] = [
+const SAMPLES: [Sample; 4] = [
     Sample {
         commit: "bed39b3",
         manager: HostId(0x460a_2ab6_c9b4_4935),
@@ -34,6 +34,11 @@ const SAMPLES: [Sample; 3] = [
         commit: "0fd87a7e",
         manager: HostId(0x5664_5895_d106_8d21),
         check: check_0_3_0,
+    },
+    Sample {
+        commit: "16816d0b",
+        manager: HostId(0x970c_6eda_c369_9805),
+        check: check_0_4_0,
     },
 ];
 
@@ -69,6 +74,20 @@ fn check_0_3_0(machine: &StateMachine, manager: HostId) {
     assert_eq!(state.trusted_cas(), [&machine.secrets().ca_cert[..]]);
 }
 
+fn check_0_4_0(machine: &StateMachine, manager: HostId) {
+    let state = machine.state();
+    check_format_6(state, manager, &[("late", 4099), ("swarm-net", 4100)]);
+    check_format_7(state);
+    check_format_8(state);
+    check_format_9(state);
+    let swarm = state.network_named("swarm-net").unwrap().vni;
+    assert!(
+        state
+            .owners(swarm, Network::SWARM_ROUTERS)
+            .any(|it| it == manager)
+    );
+}
+
 /// What all samples have. Later ones have `more_networks`.
 fn check_format_6(state: &ClusterState, manager: HostId, more_networks: &[(&str, u32)]) {
     let hosts: Vec<_> = state.hosts().map(|h| (&h.name[..], h.manager)).collect();
@@ -82,7 +101,8 @@ fn check_format_6(state: &ClusterState, manager: HostId, more_networks: &[(&str,
     assert_eq!(networks, [&common, more_networks].concat());
     let [uber, secret, lan] =
         ["uber-net", "secret", "lan"].map(|n| state.network_named(n).unwrap());
-    assert!(secret.encrypted && secret.ipv6.is_some() && !lan.encrypted && lan.internal);
+    assert!(secret.encrypted && secret.ipv6.is_some() && lan.internal);
+    assert_eq!(lan.encrypted, state.encrypts_all());
     assert_eq!(lan.subnet.to_string(), "10.9.0.0/24");
     assert_eq!(lan.multicast.map(|mode| mode.name()), Some("flood"));
 
@@ -130,6 +150,31 @@ fn check_format_8(state: &ClusterState) {
     assert!(swarm.labels.contains_key("overlay-dp.swarm"));
 }
 
+fn check_format_9(state: &ClusterState) {
+    assert!(state.encrypts_all());
+    let ftp = state.service("ftp").unwrap().balancing;
+    assert!(ftp.sticky && ftp.prefer_local);
+    let rule = &state.policy("try").unwrap().rule;
+    assert!(rule.audit);
+    assert_eq!(rule.to.to_string(), "dns:*.example.test");
+    let [late, swarm] = ["late", "swarm-net"].map(|it| state.network_named(it).unwrap().vni);
+    assert_eq!(
+        [late, swarm].map(|it| state.default_action(it)),
+        [DefaultAction::Audit; 2]
+    );
+    // Its label still says `docker`.
+    assert_eq!(state.ingress(swarm), Some(Ingress::Overlay));
+    let task = state.services().find_map(|it| it.swarm.as_ref()).unwrap();
+    assert_eq!(task.vips[&swarm].to_string(), "10.200.1.2");
+    assert_eq!(task.bind[&8090][0].to_string(), "172.31.0.0/16");
+    assert!(
+        task.policies
+            .parse(None)
+            .map(|it| it.unwrap().name)
+            .eq(["public"])
+    );
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_managers_file_goes_on() {
     for sample in SAMPLES {
@@ -147,13 +192,16 @@ async fn a_managers_file_goes_on() {
 }
 
 /// The worker has recovered the cluster and removed the manager, and was killed in a rotation of the CA.
-#[tokio::test(start_paused = true)]
-async fn a_recovered_managers_file_goes_on() {
-    let (mut cluster, id) = (Cluster::one().await, 0x04bc_2b09_3015_5e60);
+async fn recovered_file_goes_on(sample: &Sample, id: u64, check: fn(&ClusterState)) {
+    let mut cluster = Cluster::one().await;
     let dir = cluster.path(id);
     std::fs::create_dir(&dir).unwrap();
-    let sample = Path::new(RELEASED).join("0fd87a7e/recovered/cluster/raft/raft.redb");
-    std::fs::copy(sample, file(&dir)).unwrap();
+    let released = Path::new(RELEASED).join(sample.commit);
+    std::fs::copy(
+        released.join("recovered/cluster/raft/raft.redb"),
+        file(&dir),
+    )
+    .unwrap();
     cluster.open(id).await;
     let manager = cluster.get(id);
     manager.ensure_linear().await.unwrap();
@@ -161,13 +209,20 @@ async fn a_recovered_managers_file_goes_on() {
         let (state, secrets) = (machine.state(), machine.secrets());
         assert_eq!(state.network_named("lan").unwrap().labels["team"], "red");
         check_format_8(state);
-        assert_eq!(state.version().epoch, 1_798_430_881);
+        check(state);
         assert_eq!(state.trusted_cas().len(), 2);
-        assert!(machine.has_removed(SAMPLES[2].manager));
+        assert!(machine.has_removed(sample.manager));
         assert!(secrets.former_ca.is_some() && secrets.next_ca_key.is_some());
     };
     manager.read(check).unwrap();
     manager.propose(network("new")).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recovered_managers_file_goes_on() {
+    let has_epoch = |state: &ClusterState| assert_eq!(state.version().epoch, 1_798_430_881);
+    recovered_file_goes_on(&SAMPLES[2], 0x04bc_2b09_3015_5e60, has_epoch).await;
+    recovered_file_goes_on(&SAMPLES[3], 0xa44a_010d_70b6_f75b, check_format_9).await;
 }
 
 #[test]

@@ -131,6 +131,7 @@ mod tests {
             ("bed39b3", &[][..], 3),
             ("3c76982", &[], 3),
             ("0fd87a7e", &["iptables"], 5),
+            ("16816d0b", &["iptables"], 5),
         ] {
             let root = env!("CARGO_MANIFEST_DIR");
             let dir = format!("{root}/../../tests/released/{release}/h1");

@@ -53,6 +53,7 @@ mod tests {
     use overlay_core::policy::{PolicyDirection, PolicyProtocol, PortRange, Selector};
 
     use super::*;
+    use crate::json_file::JsonFile;
 
     #[test]
     fn a_port_scan_stays_within_the_bound_and_leaves_a_gap() {
@@ -73,5 +74,25 @@ mod tests {
             (record.connections.len(), record.gaps.len()),
             (MAX_CONNECTIONS, 1)
         );
+    }
+
+    #[test]
+    fn what_release_0_4_0_wrote_is_read() {
+        let dir = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/released/16816d0b/h1"
+        );
+        let file = JsonFile::<Records>::new(dir.as_ref(), "audited.json").unwrap();
+        let (_, record) = &file.load().unwrap().0[&Vni::new(4096).unwrap()];
+        let seen = Connection {
+            subject: Selector::Service("web".to_owned()),
+            stack: None,
+            has_other_networks: false,
+            direction: PolicyDirection::Egress,
+            peer: "203.0.113.9".parse().unwrap(),
+            protocol: Some(PolicyProtocol::Tcp),
+            ports: Some(PortRange::one(7443)),
+        };
+        assert_eq!(record.connections, [seen].into());
     }
 }

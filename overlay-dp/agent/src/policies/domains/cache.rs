@@ -226,4 +226,19 @@ mod tests {
         assert_eq!(cache.insert("b.example.com", &all[..1], 1000), Err(Full));
         assert_eq!(cache.insert("a.example.com", &all[..1], 1000), Ok(true));
     }
+
+    #[test]
+    fn what_release_0_4_0_wrote_is_read() {
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/released/16816d0b/h1/resolved/31"
+        );
+        let cache: Cache = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+        assert!(
+            cache
+                .names_of([203, 0, 113, 9].into())
+                .eq(["pay.example.test"])
+        );
+        assert_eq!(cache.next_expiry(), Some(51_630));
+    }
 }
