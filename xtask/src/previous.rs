@@ -26,9 +26,9 @@ pub enum Release {
     First,
     #[value(name = "0.2.0")]
     Second,
-    #[default]
     #[value(name = "0.3.0")]
     Third,
+    #[default]
     #[value(name = "0.4.0")]
     Fourth,
 }

@@ -315,4 +315,4 @@ spec:
         - name: config
           configMap:
             name: overlay-dp
-# Generated from ../helm by 'cargo xtask manifests': d19804a16ffadbd7
+# Generated from ../helm by 'cargo xtask manifests': 3c6570c8dabce81f

@@ -84,4 +84,4 @@ spec:
         - name: bpffs
           hostPath:
             path: /sys/fs/bpf
-# Generated from ../helm by 'cargo xtask manifests': 6370084f38b55a90
+# Generated from ../helm by 'cargo xtask manifests': 7acab8f4258474b1
