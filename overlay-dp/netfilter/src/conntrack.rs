@@ -1,4 +1,6 @@
-//! Lists and deletes conntrack entries.
+//! Lists, deletes and replaces conntrack entries.
+
+mod replace;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,6 +11,8 @@ use netlink_packet_netfilter::conntrack::{
     ProtoTuple, Tuple,
 };
 use netlink_packet_netfilter::{NetfilterMessageInner, NetfilterProtoFamily};
+
+pub use replace::replace_ipv4;
 
 use crate::socket::{Socket, if_found, nested, parse};
 

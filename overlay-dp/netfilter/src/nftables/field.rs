@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 
 const IFNAMSIZ: usize = 16;
+/// The length of an ICMP error's header, which the quoted packet follows.
+pub(super) const ICMP_LEN: u32 = 8;
 
 /// An IP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,12 +43,20 @@ pub enum Field {
     InputKind,
     /// `fib saddr oifname`
     ReversePathName,
+    /// `fib daddr oifname`
+    RouteName,
     /// `ip saddr` or `ip6 saddr`
     Source(Family),
     /// `ct original ip saddr`: the client's address before any NAT.
     OriginalSource(Family),
     /// `ip daddr` or `ip6 daddr`
     Destination(Family),
+    /// `ct reply ip daddr`: the client's address after NAT.
+    ReplyDestination(Family),
+    /// The source of the packet that an ICMP error quotes.
+    QuotedSource(Family),
+    /// The destination of that packet.
+    QuotedDestination(Family),
     /// `th sport`
     SourcePort,
     /// `th dport`
@@ -59,12 +69,17 @@ impl Field {
         match self {
             Field::Family => (1, 2),
             Field::Protocol => (1, 12),
-            Field::InputName | Field::OutputName | Field::InputKind | Field::ReversePathName => {
-                (16, 41)
-            }
+            Field::InputName
+            | Field::OutputName
+            | Field::InputKind
+            | Field::ReversePathName
+            | Field::RouteName => (16, 41),
             Field::Source(Family::Ipv4) | Field::Destination(Family::Ipv4) => (4, 7),
             Field::Source(Family::Ipv6) | Field::Destination(Family::Ipv6) => (16, 8),
-            Field::OriginalSource(family) => Field::Source(family).layout(),
+            Field::OriginalSource(family)
+            | Field::ReplyDestination(family)
+            | Field::QuotedSource(family)
+            | Field::QuotedDestination(family) => Field::Source(family).layout(),
             Field::SourcePort | Field::DestinationPort => (2, 13),
         }
     }
@@ -76,6 +91,8 @@ impl Field {
             Field::Destination(Family::Ipv4) => 16,
             Field::Source(Family::Ipv6) => 8,
             Field::Destination(Family::Ipv6) => 24,
+            Field::QuotedSource(family) => ICMP_LEN + Field::Source(family).offset(),
+            Field::QuotedDestination(family) => ICMP_LEN + Field::Destination(family).offset(),
             Field::DestinationPort => 2,
             _ => 0,
         }

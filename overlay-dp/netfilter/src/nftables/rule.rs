@@ -1,6 +1,8 @@
 //! Builds rules from the same expressions as `nft` does, so that `nft list` shows them, and what it
 //! shows can be loaded again.
 
+mod rewrite;
+
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -20,7 +22,9 @@ pub(super) const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
 pub(super) const CT_STATUS: u32 = 2;
 const CT_SRC_IP: u32 = 19;
+const CT_DST_IP: u32 = 20;
 const CT_SRC_IP6: u32 = 21;
+const CT_DST_IP6: u32 = 22;
 const NFTA_FIB_F_SADDR: u32 = 1;
 const NFTA_FIB_F_DADDR: u32 = 2;
 const NFTA_COUNTER_PACKETS: u16 = 2;
@@ -169,6 +173,12 @@ impl Rule {
             .compare(Operator::Equal, vec![0; 4])
     }
 
+    /// `iif != 0`: the packet has come in on an interface.
+    pub fn has_input(self) -> Rule {
+        self.meta(MetaKey::Iif, Register::Reg1)
+            .compare(Operator::NotEqual, vec![0; 4])
+    }
+
     /// `jhash saddr . sport mod COUNT seed 0 == INDEX`
     pub fn client_hash(self, family: Family, count: u32, index: u32) -> Rule {
         let len = Field::Source(family).layout().0 + 4;
@@ -282,6 +292,12 @@ impl Rule {
             .dnat_to_loaded(family, port)
     }
 
+    /// `dnat to daddr`, which changes nothing, but keeps later chains from translating the connection.
+    pub fn keep_destination(self, family: Family) -> Rule {
+        self.load(Field::Destination(family), 0)
+            .dnat_to_loaded(family, DnatPort::Same)
+    }
+
     /// Translates the destination to the address in the first register.
     fn dnat_to_loaded(self, family: Family, port: DnatPort<'_>) -> Rule {
         // NFTA_NAT_TYPE (DNAT), _FAMILY, _REG_ADDR_MIN, _REG_PROTO_MIN
@@ -387,27 +403,31 @@ impl Rule {
             Field::InputKind => self.meta(MetaKey::Iifkind, to),
             // NFTA_FIB_DREG, _RESULT (OIFNAME), _FLAGS (SADDR)
             Field::ReversePathName => self.other("fib", &[(1, number), (2, 2), (3, 1)]),
+            Field::RouteName => self.other("fib", &[(1, number), (2, 2), (3, NFTA_FIB_F_DADDR)]),
             Field::Source(_) | Field::Destination(_) => {
                 self.payload(NETWORK_HEADER, field.offset(), len, to)
             }
-            Field::OriginalSource(family) => {
-                let key = match family {
-                    Family::Ipv4 => CT_SRC_IP,
-                    Family::Ipv6 => CT_SRC_IP6,
-                };
-                // NFTA_CT_DREG, _KEY, and _DIRECTION, which is a single byte
-                let mut attributes: Vec<_> = numbers(&[(1, number), (2, key)]).collect();
-                attributes.push(DefaultNla::new(3, vec![0]));
-                let expression_type = "ct".to_owned();
-                self.push(Expressions::Other {
-                    expression_type,
-                    attributes,
-                })
-            }
-            Field::SourcePort | Field::DestinationPort => {
+            Field::OriginalSource(Family::Ipv4) => self.load_tuple(CT_SRC_IP, false, number),
+            Field::OriginalSource(Family::Ipv6) => self.load_tuple(CT_SRC_IP6, false, number),
+            Field::ReplyDestination(Family::Ipv4) => self.load_tuple(CT_DST_IP, true, number),
+            Field::ReplyDestination(Family::Ipv6) => self.load_tuple(CT_DST_IP6, true, number),
+            Field::SourcePort
+            | Field::DestinationPort
+            | Field::QuotedSource(_)
+            | Field::QuotedDestination(_) => {
                 self.payload(TRANSPORT_HEADER, field.offset(), len, to)
             }
         }
+    }
+
+    fn load_tuple(self, key: u32, is_reply: bool, register: u32) -> Rule {
+        // NFTA_CT_DREG, _KEY, and _DIRECTION, which is a single byte
+        let mut attributes: Vec<_> = numbers(&[(1, register), (2, key)]).collect();
+        attributes.push(DefaultNla::new(3, vec![is_reply.into()]));
+        self.push(Expressions::Other {
+            expression_type: "ct".to_owned(),
+            attributes,
+        })
     }
 
     fn load_masked(self, field: Field, mask: IpAddr) -> Rule {
