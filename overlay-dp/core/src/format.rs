@@ -49,7 +49,9 @@ impl Format {
     /// The first format whose hosts enforce the policies in containers' labels.
     pub const LABELS: Format = Format(9);
     /// The latest format.
-    pub const LATEST: Format = Format(9);
+    pub const LATEST: Format = Format(10);
+    /// The first format whose hosts don't route Swarm's subnets, so that VTEPs may be in them.
+    pub const SWARM_OVERLAP: Format = Format(10);
 
     /// Returns `None` if this version of the program doesn't know the format.
     pub fn known(number: u16) -> Option<Format> {
@@ -75,7 +77,8 @@ impl Format {
             ..=6 => "0.1.0",
             7 => "0.2.0",
             8 => "0.3.0",
-            _ => "0.4.0",
+            9 => "0.4.0",
+            _ => "0.5.0",
         }
     }
 }

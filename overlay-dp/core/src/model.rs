@@ -1,6 +1,7 @@
 //! The types that hosts exchange: networks, endpoints, services and hosts.
 
 mod address;
+mod alias;
 mod allowed_ip;
 mod differences;
 mod encryption;
@@ -22,6 +23,7 @@ use crate::cluster_state::OffsetRange;
 use crate::format::{self, Hint, Since};
 
 pub use address::is_public;
+pub use alias::SubnetAlias;
 pub use allowed_ip::AllowedIp;
 pub use differences::Differences;
 pub use encryption::Encryption;

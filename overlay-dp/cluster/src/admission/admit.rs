@@ -87,6 +87,9 @@ impl Admission {
         if needed > known {
             return Err(denied(too_old(needed)));
         }
+        if known < Format::SWARM_OVERLAP && read(raft, |state| state.state().has_swarm_overlap())? {
+            return Err(denied(too_old(Format::SWARM_OVERLAP)));
+        }
         let id = read(raft, |state| id_of(state.secrets(), secret, csr))?;
         let info = info.placed(id);
         // Certify first, so that a bad request doesn't leave a host without a certificate in the
@@ -105,6 +108,7 @@ impl Admission {
                     now: pki::wall_clock(),
                     since: Only,
                 };
+                let add = self.allow_swarm_overlap(raft, known, add)?;
                 raft.submit(None, add, Some(record)).await?;
             }
         }
@@ -175,6 +179,7 @@ impl Admission {
             host: host.clone(),
             replace,
         };
+        let add = self.allow_swarm_overlap(raft, known, add)?;
         match raft.submit(None, add, record.clone()).await {
             Err(ProposeError::Refused(Refusal::TooManyHosts)) => {}
             added => return added.map(drop).map_err(RequestError::from),
@@ -184,15 +189,34 @@ impl Admission {
             replace,
             since: Only,
         };
-        let needed = format::needed(&add);
+        self.check_known(known, &add)?;
+        raft.submit(None, add, record).await?;
+        Ok(())
+    }
+
+    /// Returns the command to propose for a host that knows the format `known`. It differs from
+    /// `command` if that puts a VTEP in a subnet of Swarm.
+    pub fn allow_swarm_overlap(
+        &self,
+        raft: &Raft,
+        known: Format,
+        command: Command,
+    ) -> Result<Command, RequestError> {
+        match read(raft, |state| state.state().allow_swarm_overlap(&command))? {
+            Some(allowed) => self.check_known(known, &allowed).map(|()| allowed),
+            None => Ok(command),
+        }
+    }
+
+    /// Checks that a command is known to all members, and to a host that knows the format `known`.
+    fn check_known(&self, known: Format, command: &Command) -> Result<(), RequestError> {
+        let needed = format::needed(command);
         if needed > known {
             return Err(denied(too_old(needed)));
         }
         self.members
-            .check_known_everywhere(&add)
-            .map_err(|error| denied(error.to_string()))?;
-        raft.submit(None, add, record).await?;
-        Ok(())
+            .check_known_everywhere(command)
+            .map_err(|error| denied(error.to_string()))
     }
 }
 

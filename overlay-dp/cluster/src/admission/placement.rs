@@ -36,7 +36,6 @@ impl Admission {
 
 /// A host that joins may take the place of a dead one with its address, so only subnets count then.
 fn is_taken(state: &ClusterState, host: Option<HostId>, vtep: IpAddr) -> bool {
-    let mut subnets = state.networks().flat_map(|network| network.subnets());
-    subnets.any(|family| family.subnet.contains(vtep))
+    state.routed_subnets().any(|subnet| subnet.contains(vtep))
         || host.is_some_and(|id| state.hosts().any(|it| it.id != id && it.vtep == vtep))
 }

@@ -230,6 +230,9 @@ impl MemberRequests {
             Request::EncryptAll(on, since) => Command::EncryptAll(on, since),
             Request::Leave => Command::HostRemove { id: from },
         };
+        let command = self
+            .admission
+            .allow_swarm_overlap(raft, sender.format, command)?;
         let record = read(raft, |it| audit::record(it.state(), from, caller, &command))?;
         // Release 0.1.0 sends no request id.
         let id = id.map(|id| (id, again));

@@ -77,6 +77,7 @@ fn describe(state: &ClusterState, command: &Command) -> Option<(&'static str, St
         | Command::HostAdd { .. }
         | Command::HostAddLarge { .. }
         | Command::HostAddByToken { .. } => return None,
+        Command::SwarmOverlap(change, _) => return describe(state, &change.command()),
         Command::HostUpdate { id, .. } => ("host.update", host(id)),
         Command::HostRemove { id } => ("host.remove", host(id)),
         Command::SetRole { id, manager } => {

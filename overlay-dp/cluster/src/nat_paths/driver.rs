@@ -123,10 +123,9 @@ impl Driver {
     fn configure(&self, is_relay: bool) {
         let parts = &self.parts;
         let local = SocketAddr::new(parts.own.local(), parts.paths.port().unwrap_or(0));
-        let subnets = parts.replica.state(|state| {
-            let subnets = state.networks().flat_map(|network| network.subnets());
-            subnets.map(|family| family.subnet).collect()
-        });
+        let subnets = parts
+            .replica
+            .state(|state| state.routed_subnets().collect());
         parts.paths.change(|paths, _| {
             paths.set_relay(is_relay);
             paths.set_local(local);

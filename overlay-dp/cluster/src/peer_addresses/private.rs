@@ -63,9 +63,8 @@ enum Outcome<'a> {
 
 /// Whether `ip` may stand for `host`: it is neither another host's, nor one that containers may have.
 fn is_free_for(state: &ClusterState, host: HostId, ip: IpAddr) -> bool {
-    let mut subnets = state.networks().flat_map(|network| network.subnets());
     state.hosts().all(|it| it.id == host || it.vtep != ip)
-        && !subnets.any(|family| family.subnet.contains(ip))
+        && !state.routed_subnets().any(|subnet| subnet.contains(ip))
 }
 
 /// Proves private addresses, and enters them in the address book.

@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use super::{Absorbed, CaRotation, Change, LimitedToken, OffsetRange, Version};
+use super::{Absorbed, CaRotation, Change, LimitedToken, OffsetRange, SwarmOverlap, Version};
 use crate::format::{Only, Since};
 use crate::health::{CheckUpdate, HealthCheck};
 use crate::model::{
     Balancing, Encryption, EndpointMode, Host, HostId, Ingress, MacAddr, Multicast, NatTraversal,
-    Network, PortSelector, Service, ServicePort, Vni,
+    Network, PortSelector, SWARM_LABEL, Service, ServicePort, Vni,
 };
 use crate::policy::{DefaultAction, Policy, PolicyRule};
 
@@ -49,6 +49,14 @@ pub struct NetworkSpec {
     /// See [`ClusterState::default_action`](super::ClusterState::default_action).
     #[serde(default, with = "Since::<9>")]
     pub policy_default: DefaultAction,
+}
+
+impl NetworkSpec {
+    /// The [`Network::swarm_subnet`] of the requested network.
+    pub fn swarm_subnet(&self) -> Option<IpNetwork> {
+        self.labels.get(SWARM_LABEL)?.split_once('/')?;
+        self.subnets.iter().copied().find(IpNetwork::is_ipv4)
+    }
 }
 
 /// A user's request for a service.
@@ -313,6 +321,8 @@ pub enum Command {
     NetworkIngress(String, Ingress, Only<9>),
     /// Sets the default of the network with this name to audit mode, unless it denies.
     PolicyAudit(String, Only<9>),
+    /// Makes a change after which a host's VTEP is in a subnet of Swarm.
+    SwarmOverlap(SwarmOverlap, Only<10>),
 }
 
 /// What a host asks for in a network.

@@ -43,7 +43,7 @@ pub use command::{
 pub use history::History;
 pub use id::{Proof, Signature, SignedUpdate, StateId};
 pub use lineage::{Absorbed, Relation};
-pub use machine::{CaRotation, CaStep, MergeReport, Secrets, StateMachine, Takeover};
+pub use machine::{CaRotation, CaStep, MergeReport, Secrets, StateMachine, SwarmOverlap, Takeover};
 pub use neighbours::MAX_MESH;
 pub use pool::{Claim, Grant};
 pub use ranges::{OffsetRange, OffsetSet};
@@ -132,6 +132,11 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
+    /// The [`Network::routed_subnets`] of all networks.
+    pub fn routed_subnets(&self) -> impl Iterator<Item = ipnetwork::IpNetwork> {
+        self.networks().flat_map(Network::routed_subnets)
+    }
+
     /// The state's version.
     pub fn version(&self) -> Version {
         self.version

@@ -78,6 +78,18 @@ impl Network {
         self.swarm_ids().is_some()
     }
 
+    /// The subnet that Swarm has chosen, if this network is Swarm's. It is an address space of its own,
+    /// which hosts don't route, so their own addresses may be in it.
+    pub fn swarm_subnet(&self) -> Option<IpNetwork> {
+        self.is_swarm().then_some(self.subnet)
+    }
+
+    /// All subnets except [`Network::swarm_subnet`]. They share the hosts' address space.
+    pub fn routed_subnets(&self) -> impl Iterator<Item = IpNetwork> {
+        let subnets = self.subnets().map(|family| family.subnet);
+        subnets.filter(|subnet| Some(*subnet) != self.swarm_subnet())
+    }
+
     /// Whether an offset is one of this network's [`Network::SWARM_ROUTERS`].
     pub fn is_swarm_router(&self, offset: u32) -> bool {
         Network::SWARM_ROUTERS.contains(offset) && self.is_swarm()

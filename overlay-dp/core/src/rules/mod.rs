@@ -74,7 +74,7 @@ pub enum Effect {
 }
 
 impl Effect {
-    const fn denies(self) -> bool {
+    pub(crate) const fn denies(self) -> bool {
         matches!(self, Effect::Deny | Effect::AuditDeny)
     }
 

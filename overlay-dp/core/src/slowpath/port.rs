@@ -4,10 +4,11 @@ use core::time::Duration;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use overlay_common::counters::DropReason;
-use overlay_common::layout::{FdbKey, NeighbourEntry, NeighbourKey, PortEntry};
+use overlay_common::layout::{FdbKey, NeighbourEntry, NeighbourKey, PORT_ROUTER, PortEntry};
 use overlay_common::punt::Reason;
+use overlay_common::verdict::neighbour::Arp;
 use overlay_common::verdict::{self, Verdict};
-use overlay_common::wire::{ETH_LEN, Mac, OUTER_V4_LEN, be16};
+use overlay_common::wire::{ETH_LEN, ETH_P_ARP, Mac, OUTER_V4_LEN, be16};
 
 use super::emit::{self, Sink};
 use super::floating::{Holders, PROBE_MAC};
@@ -137,6 +138,7 @@ impl<'a> FromPort<'a> {
                         self.fill_neighbour(sink);
                         neighbour::advertise(self, mac, sink)
                     }
+                    _ if self.asks_from_foreign_address() => Err(DropReason::UnknownDestination),
                     Some(_) => self.flood_own_address(limiter, holders, now, sink),
                     None => self.flood_essential(limiter, holders, now, sink),
                 },
@@ -185,6 +187,17 @@ impl<'a> FromPort<'a> {
             IpAddr::V4(_) => None,
             IpAddr::V6(ip) => Some(ip),
         })
+    }
+
+    /// Whether this is a router's ARP request from an address of its host that is also in the network.
+    /// Containers would take the router for the owner of that address.
+    fn asks_from_foreign_address(&self) -> bool {
+        let arp = self.inner[ETH_LEN..].first_chunk().map(Arp::new);
+        self.port.flags & PORT_ROUTER != 0
+            && self.ethertype == ETH_P_ARP
+            && arp.is_some_and(|Arp { sender_ip, .. }| {
+                sender_ip != self.port.ip4 && self.network.subnet.contains(sender_ip.into())
+            })
     }
 
     fn fill_fdb(&self, sink: &mut Sink<'_, impl Output>) {

@@ -13,7 +13,7 @@ use super::net::Net;
 use super::policies::PortRules;
 use super::port::Port;
 use super::updates::Updates;
-use super::{MapUpdate, NetPolicies, OwnPolicies, Tables};
+use super::{MapUpdate, OwnPolicies, Tables};
 use crate::policy::Resolved;
 use crate::rules::{Effect, RuleSet, RuleSets, digest};
 
@@ -141,12 +141,9 @@ impl Tables {
         let Some(net) = self.nets.get_mut(&port.vni.get()) else {
             return;
         };
-        let is_policed = self.filters.set(
-            ifindex,
-            port,
-            (&net.policies, &self.names),
-            &mut self.updates,
-        );
+        let is_policed = self
+            .filters
+            .set(ifindex, port, (net, &self.names), &mut self.updates);
         net.set_policed(ifindex, port, is_policed, &mut self.updates);
         if !is_policed {
             self.filters.remove(ifindex, &mut self.updates);
@@ -186,15 +183,17 @@ impl Filters {
         &mut self,
         ifindex: u32,
         port: &Port,
-        (policies, names): (&NetPolicies, &Names),
+        (net, names): (&Net, &Names),
         updates: &mut Updates,
     ) -> bool {
+        let policies = &net.policies;
         let network = RuleSets::new(|direction| {
             let (port, peers) = (
                 (port, self.own.get(&ifindex)),
                 (names, self.resolved.get(&ifindex)),
             );
-            let PortRules { fixed, resolved } = policies.rules(port, direction, peers)?;
+            let PortRules { fixed, resolved } =
+                policies.rules(port, direction, peers, net.network.as_ref())?;
             let compile = |id, rules| Arc::new(RuleSet::compile(id, rules, Vec::new()));
             // Resolved addresses belong to one container, and change its rule set in place.
             if let Some(rules) = resolved {

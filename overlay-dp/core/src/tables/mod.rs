@@ -486,12 +486,10 @@ impl Tables {
         self.updates.extend(floating);
         let net = net_or_new(&mut self.nets, endpoint.vni, &self.local);
         net.ports.insert(ifindex);
-        if self.filters.set(
-            ifindex,
-            &port,
-            (&net.policies, &self.names),
-            &mut self.updates,
-        ) {
+        if self
+            .filters
+            .set(ifindex, &port, (net, &self.names), &mut self.updates)
+        {
             port.entry.flags |= PORT_POLICED;
             net.policed.insert(ifindex);
         }

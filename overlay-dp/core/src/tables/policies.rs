@@ -6,9 +6,9 @@ use overlay_common::policy::Direction;
 
 use super::names::Names;
 use super::port::Port;
-use crate::model::is_same_name;
 use crate::model::placeholder::is_placeholder;
-use crate::policy::{DefaultAction, Policy, Resolved, Selector};
+use crate::model::{Network, Subnet, SubnetAlias, is_same_name};
+use crate::policy::{DefaultAction, Policy, PolicyDirection, Resolved, Selector};
 use crate::rules::{Effect, Peer, Rule};
 
 /// The policies of one network: who may reach whom.
@@ -72,6 +72,7 @@ impl NetPolicies {
         (port, own): (&Port, Option<&OwnPolicies>),
         direction: Direction,
         (names, resolved): (&Names, Option<&Resolved>),
+        network: Option<&Network>,
     ) -> Option<PortRules> {
         let (record, direction) = (&port.record, direction.into());
         if record.router {
@@ -93,7 +94,10 @@ impl NetPolicies {
         let own = own.into_iter().flat_map(|own| &own.policies);
         let all = self.policies.iter().filter(applies).chain(own);
         let policies: Vec<&Policy> = all.filter(|it| it.rule.direction == direction).collect();
-        let mut fixed: Vec<Rule> = policies.iter().map(|it| resolve(it, names)).collect();
+        let mut fixed: Vec<Rule> = policies
+            .iter()
+            .map(|it| resolve(it, names, network))
+            .collect();
         let all = |action| Rule {
             action,
             ..Rule::allow(vec![Peer::Any])
@@ -137,7 +141,7 @@ fn depend_on(policies: &[Policy], name: &str) -> bool {
 
 /// A policy's rule, with the addresses of the container that it names. A container whose name is
 /// unknown may be that one: no policy allows it by name, and each that denies by name denies it.
-fn resolve(policy: &Policy, names: &Names) -> Rule {
+fn resolve(policy: &Policy, names: &Names, network: Option<&Network>) -> Rule {
     let mut rule = policy.compiled();
     if let Selector::Container(name) = policy.rule.peer() {
         let mut ips = names.addresses(policy.vni, name);
@@ -145,6 +149,21 @@ fn resolve(policy: &Policy, names: &Names) -> Rule {
             ips.extend(names.unnamed(policy.vni));
         }
         rule.peers = ips.iter().map(|ip| address(ip).into()).collect();
+    }
+    // Outside clients with an address of the network appear under its alias. A range within the
+    // subnet means containers, but a wider one includes those clients.
+    if let Selector::Addresses(range) = policy.rule.peer()
+        && policy.rule.direction == PolicyDirection::Ingress
+        && let Some(Subnet { subnet, .. }) =
+            network.and_then(|network| network.subnet_of(range.ip()))
+        && range.prefix() < subnet.prefix()
+        && range.contains(subnet.ip())
+    {
+        // Clients from other networks' subnets have aliases too. Those are ambiguous, so only a denial
+        // covers them.
+        let covered = if rule.action.denies() { *range } else { subnet };
+        rule.peers
+            .push(SubnetAlias::preferred(covered).alias.into());
     }
     rule
 }

@@ -19,6 +19,7 @@ mod policies;
 mod service_updates;
 mod services;
 mod signatures;
+mod swarm_overlap;
 mod switch;
 
 use std::net::IpAddr;

@@ -125,3 +125,20 @@ fn detection_of_an_own_address_only_leaves_the_cluster() {
         out.flooded(&[&[To::Port(12)], &VTEPS[..]].concat(), &unknown);
     }
 }
+
+#[test]
+fn a_host_with_a_containers_address_does_not_announce_it() {
+    let mut rig = Rig::new();
+    let router = Endpoint {
+        router: true,
+        ips: Vec::new(),
+        ..endpoint(1, 13)
+    };
+    rig.tables.port_up(13, &router).unwrap();
+    let mut resolve = |target| {
+        let request = arp(etherparse::ArpOperation::REQUEST, 13, v4(11), v4(target));
+        rig.handle(&from_port(13, 1, Reason::UnknownNeighbour, &request))
+    };
+    assert_eq!(resolve(11).only().to, To::Port(13));
+    resolve(99).dropped(DropReason::UnknownDestination);
+}

@@ -181,8 +181,7 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
         let probe = u32::from_ne_bytes(arp.sender_ip) == 0 && arp.op == ARP_REQUEST;
         let own = u32::from_ne_bytes(arp.sender_ip) == u32::from_ne_bytes(self.entry.ip4);
         // A router without an address asks from one of its host's.
-        let unnumbered =
-            self.is_router() && arp.op == ARP_REQUEST && u32::from_ne_bytes(self.entry.ip4) == 0;
+        let unnumbered = self.is_router() && arp.op == ARP_REQUEST && !own;
         if !mac_eq(&arp.sender_mac, &self.entry.mac)
             || !(own || probe || unnumbered || self.may_use(&map_v4(arp.sender_ip)))
         {
@@ -197,7 +196,8 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
             {
                 return Ok(act(Verdict::ArpReply { mac: known.mac }));
             }
-            if self.eth.dst.is_group() {
+            // A container may have the host's address too, so others must not learn it from this frame.
+            if self.eth.dst.is_group() || unnumbered {
                 return Ok(act(self.punt(Reason::UnknownNeighbour)));
             }
         }

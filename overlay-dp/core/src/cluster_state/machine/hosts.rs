@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::nat_traversal::keep_a_relay;
-use crate::cluster_state::{Change, ClusterState, Refusal};
+use crate::cluster_state::{Change, ClusterState, Command, Refusal};
 use crate::model::{Host, HostId, check_name};
 
 /// `most` is how many hosts there may be then.
@@ -32,6 +32,32 @@ pub(super) fn add(
     changes.extend(replaced.map(|host| Change::HostGone(host.id)));
     changes.push(Change::HostSet(host.clone()));
     Ok(())
+}
+
+/// A member as a [`Command::HostUpdate`] would leave it. `None` for other commands and hosts.
+pub(super) fn updated_by(state: &ClusterState, command: &Command) -> Option<Host> {
+    let &Command::HostUpdate {
+        id,
+        ref name,
+        vtep,
+        data_port,
+        esp_port,
+        control_port,
+        gossip_port,
+    } = command
+    else {
+        return None;
+    };
+    Some(Host {
+        id,
+        name: name.clone(),
+        vtep,
+        data_port,
+        esp_port,
+        control_port,
+        gossip_port,
+        manager: state.host(id)?.manager,
+    })
 }
 
 pub(super) fn update(
@@ -127,13 +153,13 @@ fn check(state: &ClusterState, host: &Host, instead_of: Option<HostId>) -> Resul
         }
     }
     for network in state.networks() {
-        if let Some(family) = network
-            .subnets()
-            .find(|family| family.subnet.contains(host.vtep))
+        if let Some(subnet) = network
+            .routed_subnets()
+            .find(|subnet| subnet.contains(host.vtep))
         {
             return Err(Refusal::VtepInNetwork {
                 vtep: host.vtep,
-                subnet: family.subnet,
+                subnet,
                 network: network.name.clone(),
             });
         }

@@ -23,11 +23,13 @@ mod policies;
 mod recovery;
 mod services;
 mod subnets;
+mod swarm_overlap;
 mod tokens;
 
 pub use authority::{CaRotation, CaStep};
 pub use merge::MergeReport;
 pub use recovery::Takeover;
+pub use swarm_overlap::SwarmOverlap;
 
 /// What only managers may know.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -170,6 +172,9 @@ impl StateMachine {
     /// Returns why the command was refused. Nothing has changed then, except that the host may be
     /// recorded as waiting for an address.
     pub fn apply(&mut self, index: u64, command: &Command) -> Result<Reply, Refusal> {
+        if let Some((_, refusal)) = swarm_overlap::find(&self.state, command) {
+            return Err(refusal);
+        }
         let after = self.state.version;
         let version = Version {
             epoch: after.epoch,
@@ -203,26 +208,12 @@ impl StateMachine {
             Command::HostAdd { host, replace } => {
                 hosts::add(state, host, *replace, MAX_FIRST_HOSTS, changes)?;
             }
-            Command::HostUpdate {
-                id,
-                name,
-                vtep,
-                data_port,
-                esp_port,
-                control_port,
-                gossip_port,
-            } => {
-                let host = Host {
-                    id: *id,
-                    name: name.clone(),
-                    vtep: *vtep,
-                    data_port: *data_port,
-                    esp_port: *esp_port,
-                    control_port: *control_port,
-                    gossip_port: *gossip_port,
-                    manager: state.host(*id).is_some_and(|host| host.manager),
-                };
+            Command::HostUpdate { id, .. } => {
+                let host = hosts::updated_by(state, command).ok_or(Refusal::NoHost(*id))?;
                 hosts::update(state, host, changes)?;
+            }
+            Command::SwarmOverlap(change, _) => {
+                return self.decide(&change.command(), version, changes);
             }
             Command::HostRemove { id } => hosts::remove(state, *id, changes)?,
             Command::SetRole { id, manager } => hosts::set_role(state, *id, *manager, changes)?,

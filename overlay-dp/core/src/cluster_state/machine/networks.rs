@@ -39,7 +39,7 @@ pub(super) fn plan(
     let given6 = one_of_family(&spec.subnets, "subnet", |subnet| subnet.is_ipv6())?;
     let subnets = Subnets::new(state, avoid, ula);
     for subnet in &spec.subnets {
-        subnets.check(*subnet)?;
+        subnets.check(*subnet, spec.swarm_subnet() != Some(*subnet))?;
     }
     let only6 = given6.is_some() && given4.is_none() && !spec.ipv6;
     let subnet4 = match given4 {

@@ -38,8 +38,9 @@ impl ClusterState {
 /// What new subnets must not overlap.
 pub(super) struct Subnets<'a> {
     state: &'a ClusterState,
-    /// Routes and VTEPs. Default routes are left out, because they overlap everything.
-    avoid: Vec<IpNetwork>,
+    /// Routes. Default routes are left out, because they overlap everything.
+    routes: Vec<IpNetwork>,
+    vteps: Vec<IpNetwork>,
     ula: [u8; 6],
 }
 
@@ -49,13 +50,14 @@ impl<'a> Subnets<'a> {
         let vteps = state.hosts().map(|host| IpNetwork::from(host.vtep));
         Subnets {
             state,
-            avoid: routes.chain(vteps).collect(),
+            routes: routes.collect(),
+            vteps: vteps.collect(),
             ula,
         }
     }
 
-    /// Checks that a network can have this subnet.
-    pub fn check(&self, subnet: IpNetwork) -> Result<(), Refusal> {
+    /// Checks that a network can have this subnet. If hosts route it, it must contain no VTEP.
+    pub fn check(&self, subnet: IpNetwork, is_routed: bool) -> Result<(), Refusal> {
         if subnet.ip() != subnet.network() {
             return Err(Refusal::HostBits {
                 subnet,
@@ -91,7 +93,13 @@ impl<'a> Subnets<'a> {
                 });
             }
         }
-        match self.avoid.iter().find(|other| overlap(**other, subnet)) {
+        let vteps = self.vteps.iter().filter(|_| is_routed);
+        match self
+            .routes
+            .iter()
+            .chain(vteps)
+            .find(|other| overlap(**other, subnet))
+        {
             Some(other) => Err(Refusal::Route {
                 subnet,
                 other: *other,
@@ -157,7 +165,7 @@ impl<'a> Subnets<'a> {
         let networks = self.state.networks().flat_map(|network| network.subnets());
         let all = networks
             .map(|family| family.subnet)
-            .chain(self.avoid.iter().copied());
+            .chain(self.routes.iter().chain(&self.vteps).copied());
         let mut taken: Vec<(u32, u32)> = all.filter_map(numbers).collect();
         taken.sort_unstable();
         let mut free = 0;
