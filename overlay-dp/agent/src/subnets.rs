@@ -68,7 +68,11 @@ impl Routes {
 
 /// Creates a network, with subnets that this host doesn't route elsewhere unless they are given.
 pub async fn create(cluster: &Cluster, spec: NetworkSpec, routes: &Routes) -> Result<Network> {
-    for subnet in &spec.subnets {
+    for subnet in spec
+        .subnets
+        .iter()
+        .filter(|subnet| spec.swarm_subnet() != Some(**subnet))
+    {
         routes.check(*subnet)?;
     }
     // The managers refuse a given subnet that overlaps anything in this list.

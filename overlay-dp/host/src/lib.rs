@@ -23,6 +23,7 @@ pub mod inherited;
 pub mod ipsec;
 pub mod kernel;
 pub mod link;
+mod link_routes;
 pub mod memory;
 pub mod monitor;
 pub mod netdev;

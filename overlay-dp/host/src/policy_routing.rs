@@ -14,7 +14,6 @@ use std::ops::RangeInclusive;
 
 use ipnetwork::IpNetwork;
 use rtnetlink::RouteMessageBuilder;
-use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
 
@@ -82,10 +81,9 @@ impl Netlink {
                     inside.route_replies(link.index, ip, *gateway).await?;
                     let table = TABLES + link.index;
                     let own = published.addrs.iter().find(|(it, _)| *it == ip);
-                    if let Some((_, prefix)) = own.filter(|_| published.is_exclusive) {
-                        inside
-                            .add_link_route(link.index, ip, *prefix, table)
-                            .await?;
+                    let own = own.and_then(|(_, prefix)| IpNetwork::new(ip, *prefix).ok());
+                    if let Some(subnet) = own.filter(|_| published.is_exclusive) {
+                        inside.set_link_route(link.index, subnet, table).await?;
                         inside.rule(EXCLUSIVE, table, Packets::From(ip)).await?;
                     }
                     for ports in published.udp_ports.iter().filter_map(rule_ports) {
@@ -128,37 +126,6 @@ impl Netlink {
         let ipv6 = ip.is_ipv6();
         self.rule(DIRECT, 254, Packets::All { ipv6 }).await?;
         self.rule(OWN, table, Packets::From(ip)).await
-    }
-
-    /// Routes the subnet of `ip` through an interface, without a gateway. Returns false, and changes
-    /// nothing, if the table already has a route for that subnet.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel refuses.
-    pub async fn add_link_route(
-        &self,
-        index: u32,
-        ip: IpAddr,
-        prefix: u8,
-        table: u32,
-    ) -> Result<bool> {
-        let subnet = IpNetwork::new(ip, prefix).map_or(ip, |it| it.network());
-        let route = match subnet {
-            IpAddr::V4(subnet) => RouteMessageBuilder::<Ipv4Addr>::new()
-                .destination_prefix(subnet, prefix)
-                .scope(RouteScope::Link)
-                .output_interface(index)
-                .table_id(table)
-                .build(),
-            IpAddr::V6(subnet) => RouteMessageBuilder::<Ipv6Addr>::new()
-                .destination_prefix(subnet, prefix)
-                .output_interface(index)
-                .table_id(table)
-                .build(),
-        };
-        let added = self.handle.route().add(route).execute().await;
-        let is_new = added.is_ok();
-        present_is_fine(added, || format!("add the route to {subnet}/{prefix}")).map(|()| is_new)
     }
 
     /// Makes packets look up a routing table.

@@ -41,7 +41,7 @@ pub(super) fn router() -> Router<Ctx> {
 }
 
 async fn trace(State(ctx): State<Ctx>, Body(ask): Body<TraceRequest>) -> Answer<Trace> {
-    if let Some(client) = enter::client(&ctx, &ask) {
+    if let Some(client) = enter::client(&ctx, &ask).await {
         return Ok(Json(enter::enter(&ctx, &ask, client).await?));
     }
     let (network, from) = resolve::sender(&ctx, &ask).await?;
@@ -62,7 +62,7 @@ async fn trace(State(ctx): State<Ctx>, Body(ask): Body<TraceRequest>) -> Answer<
 
 /// Traces for another host's agent, which has found that the sender is here.
 pub(super) async fn trace_here(ctx: &Ctx, ask: &TraceRequest) -> Result<Trace> {
-    if let Some(client) = enter::client(ctx, ask) {
+    if let Some(client) = enter::client(ctx, ask).await {
         return enter::enter_here(ctx, ask, client).await;
     }
     let (network, from) = resolve::sender(ctx, ask).await?;

@@ -27,7 +27,6 @@ use axum::response::{IntoResponse, Response};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use overlay_core::model::Network;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, Semaphore};
 
@@ -101,9 +100,9 @@ impl Web {
                     continue;
                 }
             };
-            let networks = ctx.cluster.networks();
-            let subnets = networks.iter().flat_map(Network::subnets);
-            let may = visitors.lets_in(from.ip(), subnets.map(|family| family.subnet));
+            let may = ctx
+                .cluster
+                .state(|state| visitors.lets_in(from.ip(), state.routed_subnets()));
             let service = if may { &service } else { &closed }.clone();
             tokio::spawn(async move {
                 let _slot = slot;

@@ -215,7 +215,11 @@ async fn take_over(
     let addresses = Addresses::load(cluster.clone(), &instance.state_dir(), is_member)?;
     let ports = Ports::new(store, &options, (cluster, &addresses), &host, &datapath);
     let attacher = Arc::clone(ports.attacher());
-    let create_router = move |network| Arc::clone(&attacher).attach_router(network).boxed();
+    let create_router = move |network, aliased| {
+        Arc::clone(&attacher)
+            .attach_router(network, aliased)
+            .boxed()
+    };
     let (domains, resolutions) = Domains::new(instance, ports.state());
     let mut parts = Components {
         underlay: Underlay::new(

@@ -9,8 +9,8 @@ use overlay_core::backends::{BackendSet, State};
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::health::HealthCheck;
 use overlay_core::model::{
-    self, Balancing, Endpoint, Ingress, MacAddr, Network, ServicePort, SwarmService, Vni,
-    is_same_name, overlap,
+    self, Balancing, Endpoint, Ingress, MacAddr, Network, ServicePort, SubnetAlias, SwarmService,
+    Vni, is_same_name, overlap,
 };
 use overlay_core::policy::PortRange;
 use overlay_core::tables::NetPolicies;
@@ -47,6 +47,10 @@ pub struct Port {
     pub check: Option<HealthCheck>,
     /// The container's ports that are published, for it or for its service.
     pub served: BTreeSet<(PortProtocol, PortRange)>,
+    /// The ports of the host that lead to this container alone.
+    pub publish: Vec<Publish>,
+    /// The addresses under which the host reaches it. Empty if the host has no route to it.
+    pub host_ips: Vec<IpAddr>,
     /// The container's networks: this port's, then the others in the order of their ports.
     pub networks: Vec<Vni>,
     /// Whether the container is only on internal networks.
@@ -94,7 +98,7 @@ pub struct Vip {
 /// A container that a published port leads to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Backend {
-    /// The container's address.
+    /// The address under which the host reaches the container.
     pub ip: IpAddr,
     /// Whether it keeps the connections that it has, but gets no new ones.
     pub draining: bool,
@@ -105,7 +109,9 @@ pub struct Backend {
 pub struct Router {
     /// The network, if it needs a router here.
     pub needed_by: Option<Network>,
-    /// Why it can't have one, if so.
+    /// The subnets that the host must not route, and reaches under aliases instead.
+    pub aliased: Vec<IpNetwork>,
+    /// Describes a LAN of the host that overlaps a subnet which the host would otherwise route.
     pub conflict: Option<String>,
     /// Its port, if it exists.
     pub port: Option<ContainerPort>,
@@ -122,9 +128,10 @@ impl Vip {
 }
 
 impl Router {
-    /// The network, if the router should exist.
-    pub fn wanted(&self) -> Option<&Network> {
-        self.needed_by.as_ref().filter(|_| self.conflict.is_none())
+    /// The port, if the router is needed and has its aliases.
+    pub fn ready_port(&self) -> Option<&ContainerPort> {
+        let port = self.needed_by.as_ref().and(self.port.as_ref());
+        port.filter(|port| port.aliased_subnets() == self.aliased)
     }
 }
 
@@ -139,13 +146,35 @@ impl Inputs<'_> {
         let port = self.local.port_at(ifindex);
         let port = port.filter(|port| !port.endpoint.router)?;
         let endpoint = &port.endpoint;
-        let mut mappings = port.publish.clone();
+        let (mut mappings, mut publish) = (Vec::new(), port.publish.clone());
         if endpoint.service.is_some() {
-            let services = self.state.services().filter(|it| self.is_published(it));
-            let its = services.filter(|it| it.vni == endpoint.vni && endpoint.is_task_of(&it.name));
-            mappings.extend(its.flat_map(|it| &it.publish).copied().map(Publish::from));
+            let services = self.state.services();
+            for service in
+                services.filter(|it| it.vni == endpoint.vni && endpoint.is_task_of(&it.name))
+            {
+                let ports: Vec<Publish> =
+                    service.publish.iter().copied().map(Publish::from).collect();
+                // A UDP server replies through one interface only, so Docker's ports with the same target
+                // have to lead through ours as well.
+                let is_shared = |dockers: &&Publish| {
+                    ports.iter().any(|ours| {
+                        ours.protocol == dockers.protocol && ours.ports().contains(dockers.port)
+                    })
+                };
+                if self.local.router(endpoint.vni).is_some() {
+                    publish.extend(port.bridge_udp_ports.iter().filter(is_shared).cloned());
+                }
+                mappings.extend(ports.into_iter().filter(|_| self.is_published(service)));
+            }
         }
-        let served = mappings.iter().map(|it| (it.protocol, it.ports()));
+        let aliases = self.route_to(endpoint.vni);
+        let host_ips = port
+            .routable_ips()
+            .filter_map(|ip| Some(SubnetAlias::apply(aliases?, ip)));
+        let served = mappings
+            .iter()
+            .chain(&publish)
+            .map(|it| (it.protocol, it.ports()));
         let is_internal = |port: &ContainerPort| {
             let network = self.state.network(port.endpoint.vni);
             network.is_some_and(|network| network.internal)
@@ -159,6 +188,8 @@ impl Inputs<'_> {
             port: port.clone(),
             check: health_check(self.state, endpoint),
             served: served.collect(),
+            publish,
+            host_ips: host_ips.collect(),
             networks,
             is_isolated: siblings().all(is_internal),
             bridge_filter: bridge::filter(self.state, port, &policies),
@@ -172,15 +203,19 @@ impl Inputs<'_> {
         let service = self.state.service(name)?;
         let network = self.state.network(service.vni);
         let vip = |(network, offset)| Vip::at(network, offset, service.balancing);
-        // Without a router, a port's traffic would follow the host's default route.
-        let has_route = service.swarm.is_none() || self.local.router(service.vni).is_some();
+        let aliases = self.route_to(service.vni);
         let is_published = self.is_published(service);
         let mut ports = service.publish.clone();
-        ports.retain(|_| is_published || has_route);
+        ports.retain(|_| is_published || aliases.is_some());
         let mut backends = vec![Vec::new(); ports.len()];
-        if has_route && !ports.is_empty() {
+        if let Some(aliases) = aliases
+            && !ports.is_empty()
+        {
             let tasks = self.tasks_of(service);
-            backends = ports.iter().map(|port| backends_of(&tasks, port)).collect();
+            backends = ports
+                .iter()
+                .map(|port| backends_of(&tasks, port, aliases))
+                .collect();
         }
         let mut swarm = service.swarm.clone();
         if let Some(swarm) = swarm.as_mut().filter(|_| !is_published) {
@@ -236,30 +271,51 @@ impl Inputs<'_> {
         let network = self.state.network(vni).filter(is_needed);
         let port = self.local.router(vni).cloned();
         (network.is_some() || port.is_some()).then(|| Router {
+            aliased: network
+                .map(|network| self.aliased(network))
+                .unwrap_or_default(),
             conflict: network.and_then(|network| self.conflict(network)),
             needed_by: network.cloned(),
             port,
         })
     }
 
-    /// Describes how a network overlaps a LAN that this host is in. The host keeps using the LAN.
+    /// The aliases with which the host reaches a network. `None` if packets to the network's addresses
+    /// would go elsewhere, because it is internal or its aliases aren't in place.
+    fn route_to(&self, vni: Vni) -> Option<&[SubnetAlias]> {
+        let network = self
+            .state
+            .network(vni)
+            .filter(|network| !network.internal)?;
+        let router = self.local.router(vni);
+        let aliases = router.map_or(&[][..], |router| &router.subnet_aliases);
+        let subnets = aliases.iter().map(|entry| entry.subnet);
+        subnets.eq(self.aliased(network)).then_some(aliases)
+    }
+
+    /// See [`Router::aliased`]. Swarm's subnet may be in use anywhere behind the default route.
+    fn aliased(&self, network: &Network) -> Vec<IpNetwork> {
+        let in_lans = network
+            .routed_subnets()
+            .filter(|subnet| self.lan_in(*subnet).is_some());
+        network.swarm_subnet().into_iter().chain(in_lans).collect()
+    }
+
+    fn lan_in(&self, subnet: IpNetwork) -> Option<&(IpNetwork, String)> {
+        self.lans.iter().find(|(lan, _)| overlap(*lan, subnet))
+    }
+
+    /// See [`Router::conflict`].
     fn conflict(&self, network: &Network) -> Option<String> {
-        let (subnet, (lan, interface)) = network.subnets().find_map(|family| {
-            let mut lans = self.lans.iter();
-            let lan = lans.find(|(lan, _)| overlap(*lan, family.subnet))?;
-            Some((family.subnet, lan))
-        })?;
-        let effect = match network.is_swarm() {
-            true => {
-                "published ports don't work with its tasks here; run 'overlay-dp network update --ingress docker', or"
-            }
-            false => "its containers here reach each other, but nothing outside;",
-        };
-        Some(format!(
-            "network '{}' has {subnet}, which overlaps this host's network {lan} (dev {interface}): {effect} \
-             create the network with another --subnet",
-            network.name
-        ))
+        network.routed_subnets().find_map(|subnet| {
+            let (lan, interface) = self.lan_in(subnet)?;
+            Some(format!(
+                "network '{}' has {subnet}, which overlaps this host's network {lan} (dev {interface}): its \
+                 containers can't reach that LAN, and the host can't reach them at their own addresses; if \
+                 you need either, create the network with another --subnet",
+                network.name
+            ))
+        })
     }
 }
 
@@ -273,14 +329,18 @@ pub fn policies(state: &ClusterState, vni: Vni) -> Option<NetPolicies> {
     (!all.is_empty()).then_some(all)
 }
 
-fn backends_of(tasks: &BackendSet<IpAddr>, port: &ServicePort) -> Vec<Backend> {
+fn backends_of(
+    tasks: &BackendSet<IpAddr>,
+    port: &ServicePort,
+    aliases: &[SubnetAlias],
+) -> Vec<Backend> {
     let mut all: Vec<(&IpAddr, State)> = tasks.states(port.protocol).collect();
     // A task that moves is known on two hosts for a while. Its better state counts.
     all.sort_unstable();
     all.dedup_by_key(|(ip, _)| *ip);
     all.retain(|(_, state)| *state != State::Gone);
     let backend = |(ip, state): (&IpAddr, State)| Backend {
-        ip: *ip,
+        ip: SubnetAlias::apply(aliases, *ip),
         draining: state == State::Draining,
     };
     all.into_iter().map(backend).collect()

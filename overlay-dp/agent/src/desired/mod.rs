@@ -172,8 +172,7 @@ impl Desired {
         let mut redefined = BTreeSet::<Vni>::new();
         for trigger in triggers {
             match trigger {
-                Trigger::All => return self.everything(inputs),
-                Trigger::Lans => stale.routers.extend(self.routers.keys()),
+                Trigger::All | Trigger::Lans => return self.everything(inputs),
                 Trigger::Network(vni) => {
                     stale.routers.insert(*vni);
                     stale.policies.insert(*vni);
@@ -216,9 +215,13 @@ impl Desired {
                 Trigger::Port(ifindex, vni) => {
                     stale.ports.insert(*ifindex);
                     stale.routers.insert(*vni);
-                    let had_router = self.routers.get(vni).is_some_and(|it| it.port.is_some());
-                    if had_router != local.router(*vni).is_some() {
+                    let router = self
+                        .routers
+                        .get(vni)
+                        .and_then(|router| router.port.as_ref());
+                    if router != local.router(*vni) {
                         stale.services.extend(services_of(*vni));
+                        stale.ports.extend(ports(Lookup::Containers(*vni)));
                     }
                     let before = self.ports.get(ifindex).map(|it| &it.port);
                     for port in before.into_iter().chain(local.port_at(*ifindex)) {

@@ -172,6 +172,8 @@ impl World {
         let number = 100 + network.vni.get() as u8 % 100;
         let mut port = local::tests::port(number, number.into());
         (port.endpoint.vni, port.endpoint.router) = (network.vni, true);
+        port.subnet_aliases
+            .extend(network.swarm_subnet().map(model::SubnetAlias::preferred));
         self.trigger(&port);
         self.local.apply(local::Change::Port(Box::new(port)));
     }
@@ -272,7 +274,7 @@ impl World {
     fn has_router(&mut self, network: &Network) -> bool {
         self.update();
         let router = self.desired.routers.get(&network.vni);
-        router.is_some_and(|router| router.wanted().is_some())
+        router.is_some_and(|router| router.needed_by.is_some())
     }
 }
 
@@ -292,9 +294,23 @@ fn containers_and_published_services_need_a_router() {
 
     world.lans.push((net.subnet, "eth1".to_owned()));
     world.triggers.insert(Trigger::Lans);
-    assert!(!world.has_router(&net));
+    assert!(world.has_router(&net));
+    assert_eq!(world.desired.routers[&net.vni].aliased, [net.subnet]);
     let conflict = world.desired.routers[&net.vni].conflict.as_ref().unwrap();
     assert!(conflict.contains("dev eth1"), "{conflict}");
+}
+
+#[test]
+fn the_host_knows_swarms_tasks_only_by_their_aliases() {
+    let mut world = World::new();
+    let net = world.swarm_network("net");
+    world.attach(1, 1, &net, None);
+    world.update();
+    // Otherwise the task's end would delete the connections of a machine with the same address.
+    assert!(world.desired.ports[&1].host_ips.is_empty());
+    world.add_router(&net);
+    world.update();
+    assert_eq!(world.desired.ports[&1].host_ips[0].to_string(), "0.0.0.11");
 }
 
 #[test]

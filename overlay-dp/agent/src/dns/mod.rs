@@ -128,7 +128,7 @@ impl Dns {
     /// Applies the change of a router.
     pub fn on_router(&self, Delta { key, before, after }: &Delta<Vni, Router>) {
         let (routed, gateways) = (
-            after.as_ref().filter(|it| it.conflict.is_none()),
+            after.as_ref().filter(|it| it.aliased.is_empty()),
             &self.resolver.routed_gateways,
         );
         match routed.and_then(|it| it.needed_by.as_ref()) {

@@ -21,7 +21,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use overlay_api::{Instance, Publish};
 use overlay_cluster::Cluster;
 use overlay_common::layout::FdbKey;
-use overlay_core::model::Vni;
+use overlay_core::model::{SubnetAlias, Vni};
 use overlay_core::policy::Resolved;
 use overlay_host::Netlink;
 use overlay_kubernetes::network_policy::Container;
@@ -135,20 +135,25 @@ impl Egress {
         let before = delta.before.as_ref().map(|it| &it.port.publish);
         self.has_released |= before.is_some_and(|before| !before.is_empty());
         match &delta.after {
-            Some(Port { port, .. }) => {
+            Some(Port {
+                port,
+                publish,
+                host_ips,
+                ..
+            }) => {
                 // This only does something for the ports of an earlier agent.
                 if before.is_none()
                     && let Err(error) = self.bound.bind_container(port)
                 {
                     tracing::warn!(container = %port.endpoint.name, "{error:#}");
                 }
-                rules.containers = port.routable_ips().map(|ip| (ip, delta.key)).collect();
+                rules.containers = host_ips.iter().map(|ip| (*ip, delta.key)).collect();
                 let backend = |ip| Backend {
                     ip,
                     draining: false,
                 };
-                for publish in &port.publish {
-                    let backends = port.routable_ips().map(backend).collect();
+                for publish in publish {
+                    let backends = host_ips.iter().copied().map(backend).collect();
                     rules.published.push((publish.clone(), backends));
                 }
             }
@@ -193,13 +198,26 @@ impl Egress {
         for owner in self.pods.keys().filter(|it| !parts.contains_key(it)) {
             self.firewall.set(owner.clone(), Rules::default());
         }
-        for (owner, rules) in parts
-            .iter()
-            .filter(|(owner, it)| self.pods.get(owner) != Some(it))
-        {
-            self.firewall.set(owner.clone(), rules.clone());
+        for (owner, rules) in &parts {
+            if self.pods.get(owner) != Some(rules) {
+                self.set_pod_rules(owner.clone(), rules.clone());
+            }
         }
         self.pods = parts;
+    }
+
+    /// Sets a pod's rules, for the addresses under which the host sees the pod.
+    fn set_pod_rules(&mut self, owner: Owner, mut rules: Rules) {
+        for router in self
+            .routers
+            .needed()
+            .values()
+            .filter_map(Router::ready_port)
+        {
+            let on_host = |(ip, set)| (SubnetAlias::apply(&router.subnet_aliases, ip), set);
+            rules.pods = rules.pods.into_iter().map(on_host).collect();
+        }
+        self.firewall.set(owner, rules);
     }
 
     /// Whether the policies of the pod behind a port need the firewall.
@@ -237,20 +255,40 @@ impl Egress {
     }
 
     /// Applies the change of a router. Removing its port is left to the caller.
-    pub fn on_router(&mut self, Delta { key, after, .. }: &Delta<Vni, Router>) {
+    pub fn on_router(&mut self, Delta { key, before, after }: &Delta<Vni, Router>) {
         self.routers.set(*key, after.as_ref());
-        let existing = after.as_ref().filter(|router| router.port.is_some());
-        let interface = existing
-            .and_then(Router::wanted)
-            .map(|network| EgressInterface {
+        let interface = |router: &Router| {
+            let network = router.needed_by.as_ref()?;
+            Some(EgressInterface {
                 ifname: router_ifname(*key),
                 subnets: network.subnets().map(|family| family.subnet).collect(),
-            });
+                aliases: router.ready_port()?.subnet_aliases.clone(),
+            })
+        };
         let rules = Rules {
-            routers: interface.into_iter().collect(),
+            routers: after.iter().filter_map(interface).collect(),
             ..Rules::default()
         };
         self.firewall.set(Owner::Router(*key), rules);
+        if before
+            .iter()
+            .chain(after)
+            .any(|router| !router.aliased.is_empty())
+        {
+            for (owner, rules) in self.pods.clone() {
+                self.set_pod_rules(owner, rules);
+            }
+        }
+    }
+
+    /// Records that a router could not get its aliases.
+    pub fn on_router_failure(&mut self, vni: Vni, error: &anyhow::Error) {
+        self.routers.set_failed(vni, error);
+    }
+
+    /// The [`Router::conflict`] of a network.
+    pub fn conflict(&self, vni: Vni) -> Option<String> {
+        self.routers.needed().get(&vni)?.conflict.clone()
     }
 
     /// Has the firewall apply the changes since the last call. `redirects` says whether containers
@@ -340,6 +378,11 @@ impl Egress {
                     name,
                     format!("not published on this host: {problem}"),
                 );
+            }
+        }
+        for router in self.routers.needed().values() {
+            if let (Some(network), Some(conflict)) = (&router.needed_by, &router.conflict) {
+                report.add("kernel", &network.name, conflict);
             }
         }
         for (network, why) in self.routers.problems() {

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use futures_util::future::BoxFuture;
+use ipnetwork::IpNetwork;
 use overlay_core::model::{Network, Vni};
 use tokio::task::JoinSet;
 
 use crate::desired::Router;
 
-/// Creates the router of a network.
-pub type CreateRouter = Box<dyn Fn(Network) -> BoxFuture<'static, Result<()>>>;
+/// Creates the router of a network, given its [`Router::aliased`].
+pub type CreateRouter = Box<dyn Fn(Network, Vec<IpNetwork>) -> BoxFuture<'static, Result<()>>>;
 
 /// The routers that are needed, and how far they are.
 pub struct Routers {
@@ -69,10 +70,14 @@ impl Routers {
 
     /// Starts to create a router, if it is missing.
     pub fn ensure(&mut self, vni: Vni) {
-        if let Some(network) = self.missing(vni).cloned()
+        if let Some(Router {
+            needed_by: Some(network),
+            aliased,
+            ..
+        }) = self.missing(vni).cloned()
             && self.creating.insert(vni)
         {
-            let created = (self.create)(network);
+            let created = (self.create)(network, aliased);
             self.tasks.spawn(async move { (vni, created.await) });
         }
     }
@@ -93,12 +98,20 @@ impl Routers {
         match result {
             // It may have been removed again in the meantime.
             Ok(()) => self.ensure(vni),
-            Err(error) if self.missing(vni).is_some() => {
-                tracing::warn!(%vni, "a network has no route out of this host: {error:#}");
-                self.failures.insert(vni, format!("{error:#}"));
-            }
+            Err(error) if self.missing(vni).is_some() => self.set_failed(vni, &error),
             Err(_) => {}
         }
+    }
+
+    /// Records why a router could not be set up, until it changes.
+    pub fn set_failed(&mut self, vni: Vni, error: &anyhow::Error) {
+        tracing::warn!(%vni, "a network has no route out of this host: {error:#}");
+        self.failures.insert(vni, format!("{error:#}"));
+    }
+
+    /// The routers that are needed.
+    pub fn needed(&self) -> &BTreeMap<Vni, Router> {
+        &self.needed
     }
 
     /// The state of a network's router.
@@ -106,10 +119,7 @@ impl Routers {
         let Some(router) = self.needed.get(&vni) else {
             return RouterState::Unneeded;
         };
-        match (
-            router.conflict.as_ref().or(self.failures.get(&vni)),
-            &router.port,
-        ) {
+        match (self.failures.get(&vni), router.ready_port()) {
             (Some(problem), _) => RouterState::Failed(problem),
             (None, Some(_)) => RouterState::Ready,
             (None, None) => RouterState::Creating,
@@ -128,9 +138,8 @@ impl Routers {
         })
     }
 
-    fn missing(&self, vni: Vni) -> Option<&Network> {
-        let router = self.needed.get(&vni)?;
-        router.wanted().filter(|_| router.port.is_none())
+    fn missing(&self, vni: Vni) -> Option<&Router> {
+        self.needed.get(&vni).filter(|router| router.port.is_none())
     }
 }
 
@@ -146,7 +155,7 @@ mod tests {
     async fn a_failed_router_is_only_created_again_on_a_retry() {
         let attempts = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&attempts);
-        let mut routers = Routers::new(Box::new(move |_| {
+        let mut routers = Routers::new(Box::new(move |_, _| {
             counter.fetch_add(1, Ordering::Relaxed);
             Box::pin(async { anyhow::bail!("no address") })
         }));
@@ -154,6 +163,7 @@ mod tests {
         let (vni, attempts) = (network.vni, || attempts.load(Ordering::Relaxed));
         let mut router = Router {
             needed_by: Some(network),
+            aliased: Vec::new(),
             conflict: None,
             port: None,
         };

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
+use ipnetwork::IpNetwork;
 use overlay_api::{LocalContainer, NetnsSpec, Publish};
 use overlay_common::layout::PORT_INTERCEPT_DNS;
-use overlay_core::model::{Endpoint, Network};
+use overlay_core::model::{Endpoint, Network, SubnetAlias};
 use overlay_core::policy::Selector;
 use overlay_core::policy::labels::LabelSet;
 use overlay_core::tables::PortOptions;
@@ -49,6 +50,12 @@ pub struct ContainerPort {
     /// Its address in Docker's ingress network, if it is a task of Swarm that publishes ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh_ip: Option<IpAddr>,
+    /// The UDP ports that Docker publishes for it through the gateway bridge.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bridge_udp_ports: Vec<Publish>,
+    /// For a router: the subnets that the host reaches under aliases, instead of routing them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subnet_aliases: Vec<SubnetAlias>,
     /// The policies in its labels.
     #[serde(default, skip_serializing_if = "Labels::is_blank")]
     pub labels: Labels,
@@ -144,6 +151,20 @@ impl ContainerPort {
     pub fn routable_ips(&self) -> impl Iterator<Item = IpAddr> {
         let ips = self.endpoint.ips.iter().copied();
         ips.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))
+    }
+
+    /// The addresses that its interface must have. A router has none in a subnet with an alias.
+    pub fn interface_ips(&self) -> impl Iterator<Item = IpAddr> {
+        self.routable_ips()
+            .filter(|ip| SubnetAlias::apply(&self.subnet_aliases, *ip) == *ip)
+    }
+
+    /// The subnets in [`ContainerPort::subnet_aliases`].
+    pub fn aliased_subnets(&self) -> Vec<IpNetwork> {
+        self.subnet_aliases
+            .iter()
+            .map(|entry| entry.subnet)
+            .collect()
     }
 
     /// Its addresses on Docker's gateway bridge, as far as they are known.

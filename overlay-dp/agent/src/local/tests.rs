@@ -46,6 +46,8 @@ pub fn port(number: u8, ifindex: u32) -> ContainerPort {
         is_unidentified: false,
         bridge: None,
         mesh_ip: None,
+        bridge_udp_ports: Vec::new(),
+        subnet_aliases: Vec::new(),
         labels: Labels::default(),
         is_starting: false,
         docker: None,

@@ -12,6 +12,7 @@ use anyhow::Result;
 use overlay_bpf::{Restricted, Tracker};
 use overlay_common::policy::{Direction, EPHEMERAL};
 use overlay_common::wire::PROTO_UDP;
+use overlay_core::model::SubnetAlias;
 use overlay_host::sockets::{self, Socket};
 use overlay_host::tcp_diag::{self, Open};
 use overlay_netfilter::conntrack::{self, Filter};
@@ -35,6 +36,13 @@ pub fn track_older(datapath: &mut Datapath, local: &LocalState) -> Option<JoinHa
     if ports.is_empty() {
         return None;
     }
+    let routers = ports
+        .iter()
+        .filter_map(|(port, _)| local.router(port.endpoint.vni));
+    let mut aliases: Vec<SubnetAlias> = routers
+        .flat_map(|router| router.subnet_aliases.clone())
+        .collect();
+    aliases.dedup();
     let tracker = datapath.bpf().tracker();
     Some(spawn_blocking(move || match tracker {
         Ok(mut tracker) => {
@@ -51,7 +59,7 @@ pub fn track_older(datapath: &mut Datapath, local: &LocalState) -> Option<JoinHa
             for (port, _) in &ports {
                 log(port, track_udp(port, &mut tracker, &mut udp));
             }
-            if let Err(error) = track_routed(&udp, &mut tracker) {
+            if let Err(error) = track_routed(&udp, &aliases, &mut tracker) {
                 tracing::warn!(
                     "can't read the host's conntrack, so policies apply to replies on older UDP flows: {error:#}"
                 );
@@ -95,15 +103,25 @@ fn track_udp(port: &ContainerPort, tracker: &mut Tracker, found: &mut UdpSockets
 
 /// Records the flows that these sockets have begun through the host, to the outside or to a
 /// Kubernetes service. The kernel's conntrack has seen their first datagrams.
-fn track_routed(sockets: &UdpSockets, tracker: &mut Tracker) -> Result<()> {
+fn track_routed(
+    sockets: &UdpSockets,
+    aliases: &[SubnetAlias],
+    tracker: &mut Tracker,
+) -> Result<()> {
     let mut added = Ok(());
     if !sockets.is_empty() {
         conntrack::for_each(Filter::All, |flow| {
-            if let Some(place) = sockets.get(&flow.from)
+            let from = SocketAddr::new(
+                SubnetAlias::resolve(aliases, flow.from.ip()),
+                flow.from.port(),
+            );
+            if let Some(place) = sockets.get(&from)
+                // A machine outside may have the container's real address.
+                && SubnetAlias::apply(aliases, from.ip()) == flow.from.ip()
                 && flow.protocol == PROTO_UDP
                 && added.is_ok()
             {
-                added = tracker.add_opened_udp(*place, (flow.from, flow.to));
+                added = tracker.add_opened_udp(*place, (from, flow.to));
             }
         })?;
     }

@@ -15,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::future::BoxFuture;
+use ipnetwork::IpNetwork;
 use overlay_api::{LocalContainer, NetnsSpec};
 use overlay_cluster::Cluster;
 use overlay_core::model::{Endpoint, Network, check_name};
@@ -25,6 +26,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
 
+use super::aliases::interface_addresses;
 use super::configs::ConfigDifferences;
 use super::names::PortNames;
 use super::veth::{host_mtu, set_offloads};
@@ -100,15 +102,19 @@ impl Attacher {
         tokio::spawn(async move { this.run(spec).await }).await?
     }
 
-    /// Creates this host's router in a network.
+    /// Creates this host's router in a network, without an address in the `aliased` subnets.
     ///
     /// # Errors
     /// Same as [`Attacher::attach`].
-    pub async fn attach_router(self: Arc<Self>, network: Network) -> Result<()> {
+    pub async fn attach_router(
+        self: Arc<Self>,
+        network: Network,
+        aliased: Vec<IpNetwork>,
+    ) -> Result<()> {
         let me = self.cluster.me();
         let name = Some(format!("{}.gw", me.name)).filter(|name| check_name(name).is_ok());
         let name = name.unwrap_or_else(|| format!("{}.gw", me.id));
-        let spec = Attach::new(network, name, Placement::Router);
+        let spec = Attach::new(network, name, Placement::Router { aliased });
         self.attach(spec).await.map(drop)
     }
 
@@ -135,7 +141,7 @@ impl Attacher {
             policies.know(pod).await?;
             spec.steps.done("pod");
         }
-        let is_router = matches!(spec.placement, Placement::Router);
+        let is_router = matches!(spec.placement, Placement::Router { .. });
         let (addresses, lease) = match &spec.docker {
             Some((_, addresses)) => (addresses.clone(), None),
             None => {
@@ -219,19 +225,24 @@ impl Attacher {
             ips,
             aliases: spec.aliases.clone(),
             service: spec.service.clone(),
-            router: matches!(spec.placement, Placement::Router),
+            router: matches!(spec.placement, Placement::Router { .. }),
             unready: false,
             network_id: Some(network.id()),
             swarm_vip: None,
         };
         let sandbox = match &spec.placement {
             Placement::Docker { found_at, .. } => Some(found_at.clone()),
-            Placement::Container { .. } | Placement::Router => None,
+            Placement::Container { .. } | Placement::Router { .. } => None,
         };
-        let (addrs, gateways) = match (&sandbox, &spec.bridge) {
-            (Some(_), _) => Default::default(),
-            (None, Some(_)) => (with_prefixes(network, &endpoint), Vec::new()),
-            (None, None) => (
+        let (addrs, gateways) = match (&spec.placement, &spec.bridge) {
+            (Placement::Docker { .. }, _) => Default::default(),
+            (Placement::Router { aliased }, _) => {
+                (interface_addresses(network, &endpoint, aliased), Vec::new())
+            }
+            (Placement::Container { .. }, Some(_)) => {
+                (with_prefixes(network, &endpoint), Vec::new())
+            }
+            (Placement::Container { .. }, None) => (
                 with_prefixes(network, &endpoint),
                 gateways_for(network, &endpoint),
             ),
@@ -255,8 +266,6 @@ impl Attacher {
             gateways: &gateways,
         };
         let veth = self.host.create_port(&veth).await?;
-        self.route_unnumbered(network, &endpoint, veth.container_ifindex)
-            .await?;
         let offload = self.offload.load(Ordering::Relaxed);
         inside.run(|| set_offloads(&ifname, offload))??;
         spec.steps.done("veth");
@@ -288,6 +297,8 @@ impl Attacher {
             intercept_dns: spec.docker.is_some() && !network.is_swarm(),
             bridge: spec.bridge.clone(),
             mesh_ip: None,
+            bridge_udp_ports: Vec::new(),
+            subnet_aliases: Vec::new(),
             docker: spec.docker.as_ref().map(|(id, _)| id.clone()),
             publish: spec.publish.clone(),
             runtime_binds_ports: spec.runtime_binds_ports,
@@ -322,7 +333,7 @@ impl Attacher {
                 let ifname = name.replacen(PORT_PREFIX, DOCKER_PREFIX, 1);
                 return Ok((NetnsSpec::Path(sandbox.clone()), Netns::current()?, ifname));
             }
-            Placement::Router => {
+            Placement::Router { .. } => {
                 let netns = NetnsSpec::Path(OWN_NETNS.into());
                 let inside = open_netns(&netns)?;
                 return Ok((netns, inside, router_ifname(spec.network.vni)));

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
-use overlay_api::NetnsSpec;
+use overlay_api::{NetnsSpec, Publish};
 use overlay_core::cluster_state::{Change, StateUpdate};
 use overlay_core::model::{Encryption, Endpoint};
 
@@ -31,6 +31,8 @@ pub struct DockerName {
     pub bridge: Option<Bridge>,
     /// See [`ContainerPort::mesh_ip`].
     pub mesh_ip: Option<IpAddr>,
+    /// See [`ContainerPort::bridge_udp_ports`].
+    pub bridge_udp_ports: Vec<Publish>,
     /// The container's labels. Those of its service are added here.
     pub labels: Labels,
 }
@@ -75,6 +77,7 @@ impl Ports {
             port.is_starting &= named.pid.is_none();
             port.bridge = named.bridge.or(port.bridge);
             port.mesh_ip = named.mesh_ip;
+            port.bridge_udp_ports = named.bridge_udp_ports;
             let of_service = port.labels.of_service;
             port.labels = Labels {
                 of_service,

@@ -1,5 +1,6 @@
 //! This host's ports: attaches and removes them, and announces their endpoints to the cluster.
 
+mod aliases;
 mod attach;
 mod checksums;
 mod configs;

@@ -78,7 +78,10 @@ pub enum Placement {
         found_at: PathBuf,
     },
     /// On the host, as the host's own interface in the network.
-    Router,
+    Router {
+        /// The subnets in which it gets no address, because the host must not route them.
+        aliased: Vec<IpNetwork>,
+    },
 }
 
 impl Attach {

@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 use overlay_cluster::Cluster;
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::leases::Surplus;
-use overlay_core::model::{Endpoint, Vni};
+use overlay_core::model::{Endpoint, SubnetAlias, Vni};
 use overlay_host::{LinkInfo, Netlink, Routed};
 
 use super::{Attacher, Ports};
@@ -225,7 +225,7 @@ pub async fn check_port(
     let found = host.container_addresses(&inside, &local.ifname).await;
     let found = found.map_err(|e| e.to_string())?;
     let has = |ip: &IpAddr| found.addrs.iter().any(|(has, _)| has == ip);
-    let missing = port.routable_ips().find(|ip| !has(ip));
+    let missing = port.interface_ips().find(|ip| !has(ip));
     missing.map_or(Ok(()), |ip| Err(format!("{its} lacks {ip}")))
 }
 
@@ -275,8 +275,10 @@ async fn is_routing(host: &Netlink, cluster: &Cluster, router: &ContainerPort) -
     let (Some(network), Some(link)) = (network, host.link(&router.local.ifname).await?) else {
         return Ok(true);
     };
-    let own = router.routable_ips().map(|ip| (ip, Routed::Local));
-    let others = network.gateways();
+    let own = router.interface_ips().map(|ip| (ip, Routed::Local));
+    let others = network
+        .gateways()
+        .map(|ip| SubnetAlias::apply(&router.subnet_aliases, ip));
     for (ip, wanted) in own.chain(others.map(|ip| (ip, Routed::Through(link.index)))) {
         if host.look_up_route(ip, None).await? != wanted {
             return Ok(false);

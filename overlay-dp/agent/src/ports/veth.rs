@@ -1,13 +1,13 @@
 //! The veth pair of a port: its parameters and offloads.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{Endpoint, Network};
+use overlay_host::PortSpec;
 use overlay_host::offload::{self, Offload};
-use overlay_host::{PortSpec, Routed};
 
 use super::Attacher;
-use crate::local::{ContainerPort, gateways_for, with_prefixes};
+use super::aliases::interface_addresses;
+use crate::local::{ContainerPort, gateways_for};
 
 /// By how much the MTU of a port's host end exceeds the container's: see [`host_mtu`].
 const PORT_MTU_SLACK: u32 = 1500;
@@ -36,43 +36,14 @@ impl Attacher {
             owner: &self.owner,
             host_mtu: host_mtu(local.mtu),
             container_mtu: local.mtu,
-            addrs: &with_prefixes(&network, endpoint),
+            addrs: &interface_addresses(&network, endpoint, &port.aliased_subnets()),
             gateways: &match port.bridge {
                 Some(_) => Vec::new(),
                 None => gateways_for(&network, endpoint),
             },
         };
         self.host.restore_port(&spec).await?;
-        if endpoint.router
-            && let Some(link) = self.host.link(&local.ifname).await?
-        {
-            self.route_unnumbered(&network, endpoint, link.index)
-                .await?;
-        }
-        Ok(())
-    }
-
-    /// Routes a network's subnet to the interface `ifindex`, if that is a router's without an address there.
-    pub(super) async fn route_unnumbered(
-        &self,
-        network: &Network,
-        endpoint: &Endpoint,
-        ifindex: u32,
-    ) -> Result<()> {
-        let (subnet, gateway) = (network.subnet, network.gateway);
-        if !endpoint.router || endpoint.ips.iter().any(|ip| subnet.contains(*ip)) {
-            return Ok(());
-        }
-        let main = libc::RT_TABLE_MAIN.into();
-        let is_new = self
-            .host
-            .add_link_route(ifindex, gateway, subnet.prefix(), main)
-            .await?;
-        ensure!(
-            is_new || self.host.look_up_route(gateway, None).await? == Routed::Through(ifindex),
-            "this host routes {subnet} elsewhere: remove that route, or create the network with another --subnet"
-        );
-        Ok(())
+        self.route_aliases(port).await
     }
 }
 

@@ -351,12 +351,17 @@ async fn apply(deltas: &Deltas, parts: &mut Components) {
     for delta in &deltas.routers {
         parts.dns.on_router(delta);
         parts.egress.on_router(delta);
-        let surplus = delta.after.as_ref().filter(|it| it.wanted().is_none());
-        if let Some(port) = surplus.and_then(|router| router.port.as_ref()) {
-            parts
-                .ports
-                .remove_at(port.ifindex(), &mut parts.datapath)
-                .await;
+        let Some(router) = &delta.after else { continue };
+        let Some(port) = &router.port else { continue };
+        let Components {
+            ports, datapath, ..
+        } = parts;
+        if router.needed_by.is_none() {
+            ports.remove_at(port.ifindex(), datapath).await;
+        } else if router.ready_port().is_none()
+            && let Err(error) = ports.set_aliases(port, &router.aliased, datapath).await
+        {
+            parts.egress.on_router_failure(delta.key, &error);
         }
     }
     for delta in &deltas.policies {

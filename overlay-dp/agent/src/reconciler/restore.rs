@@ -34,8 +34,15 @@ impl Reconciler {
             }
             HostEvent::Route(to) => {
                 for (vni, router) in &self.desired.routers {
-                    let mut subnets = router.needed_by.iter().flat_map(|it| it.subnets());
-                    if subnets.any(|family| family.subnet == *to) {
+                    let routed = router
+                        .needed_by
+                        .iter()
+                        .flat_map(|network| network.routed_subnets());
+                    let aliases = router.port.iter().flat_map(|port| &port.subnet_aliases);
+                    if routed
+                        .chain(aliases.map(|entry| entry.alias))
+                        .any(|subnet| subnet == *to)
+                    {
                         self.drift.suspect(router_ifname(*vni), now);
                     }
                 }

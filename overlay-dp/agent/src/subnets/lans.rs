@@ -186,11 +186,13 @@ impl ClusterLans {
 }
 
 fn collision(network: &Network, lans: &[IpNetwork]) -> Option<String> {
-    let lan = lans
-        .iter()
-        .find(|lan| network.subnets().any(|it| overlap(**lan, it.subnet)))?;
+    let lan = lans.iter().find(|lan| {
+        network
+            .routed_subnets()
+            .any(|subnet| overlap(**lan, subnet))
+    })?;
     Some(format!(
-        "its LAN {lan} overlaps network '{}', whose containers there reach nothing outside: renumber \
+        "its LAN {lan} overlaps network '{}', so containers there can't reach the LAN: renumber \
          the LAN, or create the network with another --subnet",
         network.name
     ))

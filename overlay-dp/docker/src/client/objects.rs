@@ -5,6 +5,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use ipnetwork::IpNetwork;
+use overlay_api::{PortProtocol, Publish};
+use overlay_core::model::PortCount;
 use serde::Deserialize;
 
 /// A network, as in `docker network inspect`.
@@ -123,6 +125,16 @@ pub struct NetworkSettings {
     /// The file of the container's network namespace.
     pub sandbox_key: PathBuf,
     pub networks: BTreeMap<String, InNetwork>,
+    /// The ports that Docker publishes, by the container's port, such as `53/udp`.
+    pub ports: Option<BTreeMap<String, Option<Vec<HostPort>>>>,
+}
+
+/// The host's side of a port that Docker publishes.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HostPort {
+    pub host_ip: String,
+    pub host_port: String,
 }
 
 /// A container's settings in one network.
@@ -155,6 +167,23 @@ impl Network {
     pub fn subnets(&self) -> impl Iterator<Item = IpNetwork> {
         let pools = self.ipam.config.iter().flatten();
         pools.filter_map(|pool| pool.subnet.parse().ok())
+    }
+}
+
+impl NetworkSettings {
+    /// The UDP ports that Docker publishes.
+    pub fn udp_ports(&self) -> impl Iterator<Item = Publish> {
+        self.ports.iter().flatten().flat_map(|(port, bindings)| {
+            bindings.iter().flatten().filter_map(|binding| {
+                Some(Publish {
+                    host_ip: binding.host_ip.parse().ok(),
+                    host_port: binding.host_port.parse().ok()?,
+                    port: port.strip_suffix("/udp")?.parse().ok()?,
+                    protocol: PortProtocol::Udp,
+                    count: PortCount::ONE,
+                })
+            })
+        })
     }
 }
 

@@ -36,6 +36,7 @@ impl Plugin {
             is_first: true,
             labels: Labels::default(),
             mesh_ip: None,
+            bridge_udp_ports: Vec::new(),
             bridge: None,
         };
         if check_name(&first.name).is_ok() && self.is_free(vni, &first).await? {
@@ -68,6 +69,10 @@ impl Plugin {
             (aliases, ignored) = aliases_of(&name, here.aliases.clone().unwrap_or_default());
         }
         ignored.extend(service.take_if(|service| check_name(service).is_err()));
+        let udp_ports = found.network_settings.udp_ports();
+        let bridge_udp_ports = udp_ports
+            .filter(|_| endpoint.bridged && service.is_some())
+            .collect();
         Ok(Some(Known {
             vni,
             container: container.to_owned(),
@@ -83,6 +88,7 @@ impl Plugin {
                 is_first: false,
                 labels,
                 mesh_ip,
+                bridge_udp_ports,
                 bridge: None,
             },
         }))

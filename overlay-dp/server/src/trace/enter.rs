@@ -13,15 +13,36 @@ use super::{PATIENCE, depart, packet};
 use crate::ctx::Ctx;
 use crate::peers::Question;
 
-/// The sender's address, if it is outside all networks.
-pub fn client(ctx: &Ctx, ask: &TraceRequest) -> Option<IpAddr> {
+/// The sender's address, if the sender is outside the cluster's networks.
+///
+/// A machine outside may have an address of a network, even a container's. Such an address stands for
+/// that machine if the packet is sent to a host, or if no container has it, unless a network is named.
+pub async fn client(ctx: &Ctx, ask: &TraceRequest) -> Option<IpAddr> {
     let ip: IpAddr = ask.from.parse().ok()?;
-    let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    let is_inside = ctx.cluster.state(|state| {
-        let mut subnets = state.networks().flat_map(|network| network.subnets());
-        subnets.any(|family| family.subnet.contains(ip))
+    if matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()) {
+        return None;
+    }
+    let mut networks = ctx.cluster.networks().into_iter();
+    let Some(network) = networks.find(|network| network.offset_of(ip).is_some()) else {
+        return Some(ip);
+    };
+    if ask.network.is_some() || ask.protocol == Protocol::Icmp {
+        return None;
+    }
+    let endpoints = ctx.cluster.look_up(network.vni).await;
+    let has_container = endpoints
+        .iter()
+        .any(|(_, endpoint)| endpoint.ips.contains(&ip));
+    let is_to_host = ctx.cluster.state(|state| {
+        let is_published = |service| has_port(service, ask);
+        state.hosts().any(|host| {
+            is_same_name(&host.name, &ask.to)
+                || network.is_swarm()
+                    && ask.to.parse() == Ok(host.vtep)
+                    && state.services().any(is_published)
+        })
     });
-    (!is_link_local && !is_inside).then_some(ip)
+    (is_to_host || !has_container).then_some(ip)
 }
 
 /// Has the host that the packet is sent to trace it. A service's name stands for this host.
@@ -57,7 +78,7 @@ pub async fn enter_here(ctx: &Ctx, ask: &TraceRequest, client: IpAddr) -> Result
         ctx.cluster.me().name,
         destination(ctx, ask, client, protocol).await?,
     );
-    let publishes = |it: &&Service| has_port(it, protocol, to.port());
+    let publishes = |it: &&Service| has_port(it, ask);
     let with_docker = ctx.cluster.state(|state| {
         let service = state.services().find(publishes)?;
         (state.ingress(service.vni) == Some(Ingress::Docker)).then(|| service.name.clone())
@@ -82,9 +103,15 @@ pub async fn enter_here(ctx: &Ctx, ask: &TraceRequest, client: IpAddr) -> Result
     })
 }
 
-fn has_port(service: &Service, protocol: PortProtocol, port: u16) -> bool {
+fn has_port(service: &Service, ask: &TraceRequest) -> bool {
+    let protocol = if ask.protocol == Protocol::Udp {
+        PortProtocol::Udp
+    } else {
+        PortProtocol::Tcp
+    };
     let mut ports = service.publish.iter();
-    ports.any(|it| PortProtocol::from(it.protocol) == protocol && it.host_ports().contains(port))
+    ports
+        .any(|it| PortProtocol::from(it.protocol) == protocol && it.host_ports().contains(ask.port))
 }
 
 /// The address and port at which the packet reaches this host.
@@ -113,7 +140,7 @@ async fn destination(
                 format!("no host or service '{to}': name one, or give a host's address")
             })?;
             ensure!(
-                has_port(&service, protocol, ask.port),
+                has_port(&service, ask),
                 "service '{to}' doesn't publish port {}/{}: see 'overlay-dp service ls'",
                 ask.port,
                 protocol.name()
@@ -131,7 +158,7 @@ async fn destination(
 async fn steps(
     ctx: &Ctx,
     ask: &TraceRequest,
-    packet @ (client, ..): (IpAddr, SocketAddr, PortProtocol),
+    packet: (IpAddr, SocketAddr, PortProtocol),
 ) -> Result<Vec<Step>> {
     let entry = ctx.trace_entry(packet).await?;
     let mut steps = vec![entry.step];
@@ -143,6 +170,6 @@ async fn steps(
     let network = network.context("the network has just gone")?;
     let router = ctx.router(network.vni).await?;
     let router = router.context("this host's port in the network has just gone: try again")?;
-    steps.extend(depart::forward(ctx, ask, (&network, &router), (client, backend)).await?);
+    steps.extend(depart::forward(ctx, ask, (&network, &router), (entry.source, backend)).await?);
     Ok(steps)
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use axum::http::header::HOST;
 use axum::http::{HeaderMap, uri::Authority};
 use ipnetwork::IpNetwork;
+use overlay_core::model::SubnetAlias;
 
 /// Everyone who can reach the address has access, except for containers, and other sites' pages that use DNS rebinding.
 #[derive(Clone, Debug, Default)]
@@ -41,7 +42,9 @@ impl Visitors {
     /// Whether a client at this address has access. `subnets` are those of the containers.
     pub fn lets_in(&self, address: IpAddr, subnets: impl IntoIterator<Item = IpNetwork>) -> bool {
         let address = address.to_canonical();
-        self.containers || !subnets.into_iter().any(|subnet| subnet.contains(address))
+        let is_container = SubnetAlias::is_alias(address)
+            || subnets.into_iter().any(|subnet| subnet.contains(address));
+        self.containers || !is_container
     }
 }
 

@@ -17,7 +17,7 @@ use crate::ports::{Attach, Attached, DockerName, SwarmTask};
 const EGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl AgentHandle {
-    /// Attaches an endpoint. Also returns why its network has no egress here, if so.
+    /// Attaches an endpoint. Also returns what is wrong with its network's egress here, if anything.
     ///
     /// # Errors
     /// Nothing of the endpoint is left after an error. It is one if its ports can't be published.
@@ -45,7 +45,9 @@ impl AgentHandle {
             }
             tracing::warn!(%network, "there is no route out of this host: {problem}");
         }
-        Ok((port, problem))
+        let vni = port.endpoint.vni;
+        let conflict = self.call(move |agent| agent.parts.egress.conflict(vni));
+        Ok((port, problem.or(conflict.await.unwrap_or_default())))
     }
 
     /// Removes the ports of the container with exactly this name, in one network or in all.

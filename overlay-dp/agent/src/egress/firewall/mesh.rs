@@ -1,13 +1,17 @@
 //! Enforces policies on the interface that a task of Swarm has in Docker's ingress network.
 //!
 //! That network's traffic passes no hook of the host. So the task's own namespace gets an nftables table
-//! for each of its networks with policies, and all of them must let a packet pass.
+//! for each of its networks with policies, and all of them must let a packet pass. That table also has the task's
+//! [aliases for clients](super::aliases::add_for_task).
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use ipnetwork::IpNetwork;
 use nix::ifaddrs::getifaddrs;
+use overlay_core::model::overlap;
 use overlay_core::policy::{PolicyAction, PolicyDirection};
 use overlay_host::Netlink;
 use overlay_netfilter::nftables::Field::{InputName, OutputName};
@@ -17,6 +21,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
+use super::aliases;
 use super::bridge::condition;
 use super::conntrack::address_of;
 use super::table::add;
@@ -49,8 +54,15 @@ impl MeshFilters {
 
     /// Applies the change of a container's port.
     pub fn on_port(&self, Delta { key, before, after }: &Delta<u32, Port>) {
+        let inputs = |port: &Port| {
+            (
+                port.mesh_filter.clone(),
+                port.port.mesh_ip,
+                port.host_ips.clone(),
+            )
+        };
         let change = match (before, after) {
-            (Some(before), Some(after)) if before.mesh_filter == after.mesh_filter => return,
+            (Some(before), Some(after)) if inputs(before) == inputs(after) => return,
             // Without `before`, an earlier agent may have left a table.
             (_, Some(after)) if after.port.mesh_ip.is_some() => {
                 Change::Set(Box::new(after.clone()))
@@ -68,7 +80,9 @@ impl MeshFilters {
     /// Reports what has failed.
     pub fn check(&self, report: &mut Report) {
         for (Port { port, .. }, why) in self.failures.lock().values() {
-            let problem = format!("its policies don't apply in Docker's ingress network: {why}");
+            let problem = format!(
+                "its rules for published ports and Docker's ingress network are missing: {why}"
+            );
             // A task's namespace goes before its port.
             report.add_with(true, "kernel", &port.endpoint.name, problem);
         }
@@ -113,23 +127,50 @@ async fn run(
 async fn apply(
     host: &Netlink,
     Port {
-        port, mesh_filter, ..
+        port,
+        mesh_filter,
+        host_ips,
+        ..
     }: &Port,
 ) -> Result<()> {
     let name = format!("overlay-dp_{}", port.endpoint.vni);
     port.open_container(host).await?.run(|| {
-        let mut nftables = Nftables::open()?;
-        let Some(MeshFilter { ip, policy }) = mesh_filter else {
-            return Ok(nftables.remove(&name)?);
+        let (mut nftables, mut table) = (Nftables::open()?, Table::default());
+        let addresses = ipv4_addresses()?;
+        let find = |ip: IpAddr| {
+            let found = addresses.iter().find(|(_, address)| address.ip() == ip);
+            found.with_context(|| format!("it has no interface with {ip}"))
         };
-        let interface = getifaddrs()?.find(|it| address_of(it) == Some(*ip));
-        let interface = interface.with_context(|| format!("it has no interface with {ip}"))?;
-        Ok(nftables.replace(&name, &table(&interface.interface_name, policy))?)
+        if let Some(MeshFilter { ip, policy }) = mesh_filter {
+            add_filter(&mut table, &find(*ip)?.0, policy);
+        }
+        if let Some(ip) = port.routable_ips().next().filter(|_| !host_ips.is_empty()) {
+            let (ifname, own) = find(ip)?;
+            let others = addresses.iter().map(|(_, address)| *address);
+            let others: Vec<_> = others.filter(|other| !overlap(*other, *own)).collect();
+            aliases::add_for_task(&mut table, ifname, *own, &others);
+        }
+        if table.chains.is_empty() {
+            return Ok(nftables.remove(&name)?);
+        }
+        Ok(nftables.replace(&name, &table)?)
     })?
 }
 
-fn table(ifname: &str, policy: &OutsideRules) -> Table {
-    let mut table = Table::default();
+/// The interfaces of the thread's namespace with their IPv4 addresses, except for loopback addresses.
+fn ipv4_addresses() -> Result<Vec<(String, IpNetwork)>> {
+    let entries = getifaddrs()?.filter_map(|entry| {
+        let ip = address_of(&entry).filter(|ip| !ip.is_loopback())?;
+        let mask = entry.netmask?.as_sockaddr_in()?.ip();
+        Some((
+            entry.interface_name,
+            IpNetwork::with_netmask(ip, mask.into()).ok()?,
+        ))
+    });
+    Ok(entries.collect())
+}
+
+fn add_filter(table: &mut Table, ifname: &str, policy: &OutsideRules) {
     for (name, direction, hook, interface) in [
         ("received", PolicyDirection::Ingress, Hook::Input, InputName),
         ("sent", PolicyDirection::Egress, Hook::Output, OutputName),
@@ -144,10 +185,9 @@ fn table(ifname: &str, policy: &OutsideRules) -> Table {
             .conntrack(Status::Established)
             .conntrack(Status::Dnat);
         let entries = [is_older.accept(), on_mesh.is_from_client().jump(&rules)];
-        add(&mut table, name, BaseChain::filter(hook, 0), entries);
-        add(&mut table, &rules, None, rules_of(policy, direction));
+        add(table, name, BaseChain::filter(hook, 0), entries);
+        add(table, &rules, None, rules_of(policy, direction));
     }
-    table
 }
 
 /// The rules of a chain that returns if a packet may pass.

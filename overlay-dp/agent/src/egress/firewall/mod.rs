@@ -2,6 +2,7 @@
 //! forwarding published ports. A task of its own makes the changes, so nothing else has to wait for
 //! them. It restores them when the kernel reports that another program has undone one.
 
+mod aliases;
 mod audit;
 mod bridge;
 mod command;
@@ -19,9 +20,11 @@ mod pods;
 mod published;
 mod reconcile;
 mod rules;
+mod shadowed;
 mod sysctl;
 mod table;
 mod trace;
+mod upgrade;
 mod verdicts;
 
 use std::future::Future;

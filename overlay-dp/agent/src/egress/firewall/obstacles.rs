@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use ipnetwork::IpNetwork;
 use nix::net::if_::if_nametoindex;
 use overlay_common::wire::PROTO_TCP;
+use overlay_core::model::SubnetAlias;
 use overlay_host::{Netlink, Routed};
 use overlay_netfilter::nftables::{
     ChainName, Family, Hook, Interface, Nftables, Packet, Prediction, Status,
@@ -44,8 +45,8 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
         let Some(router) = named(&interface.ifname) else {
             continue;
         };
-        for subnet in &interface.subnets {
-            let source = an_address(rules, *subnet);
+        for subnet in interface.routes() {
+            let source = an_address(rules, subnet);
             if host.look_up_route(source, None).await? != Routed::Through(router.index) {
                 problems.push(format!(
                     "the host does not route {subnet} to {}: see 'ip route get {source}' and 'ip rule'",
@@ -71,10 +72,14 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
                 status: Status::New,
             };
             let mut backends = rules.published.iter().flat_map(|(_, backends)| backends);
+            let inbound = |status| Packet {
+                destination: Some(SubnetAlias::resolve(&interface.aliases, source)),
+                ..reversed(&egress, status)
+            };
             if backends.any(|backend| subnet.contains(backend.ip)) {
-                packets.push(reversed(&egress, Status::Dnat));
+                packets.push(inbound(Status::Dnat));
             }
-            packets.extend([reversed(&egress, Status::Established), egress]);
+            packets.extend([inbound(Status::Established), egress]);
         }
     }
     let mut reported = Vec::new();

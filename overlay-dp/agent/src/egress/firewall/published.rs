@@ -4,7 +4,7 @@
 //! Single ports are in hash maps. Ranges are in interval maps, which the kernel copies for each
 //! change.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 use overlay_api::{PortProtocol, Publish};
@@ -16,7 +16,7 @@ use overlay_netfilter::nftables::{
 };
 
 use super::rules::{Backend, PortOptions, Rules, number_of};
-use super::table::{add, label, of};
+use super::table::{LOOPBACK, add, label, of};
 
 /// The key of the map of single ports that are published at all addresses.
 const ANY_ADDRESS: [Field; 3] = [Field::Family, Field::Protocol, DestinationPort];
@@ -24,6 +24,7 @@ const ANY_ADDRESS: [Field; 3] = [Field::Family, Field::Protocol, DestinationPort
 /// Just before iptables' `nat` table, in which Docker leads the ports of Swarm's services to its mesh.
 /// The first chain that translates a destination wins.
 const PRIORITY: i32 = -101;
+const DNS_PORT: u16 = 53;
 
 /// Adds the chains and maps for the published ports.
 pub fn add_to(table: &mut Table, rules: &Rules) {
@@ -66,7 +67,7 @@ pub fn add_to(table: &mut Table, rules: &Rules) {
 }
 
 /// Adds the chain of a port or range, and returns its name. There is none without an open backend
-/// of this family, unless it has addresses to refuse.
+/// of this family, unless it has addresses to refuse or to spare.
 fn add_chain(
     table: &mut Table,
     (publish, options): (&Publish, &PortOptions),
@@ -75,7 +76,9 @@ fn add_chain(
 ) -> Option<String> {
     let is_open = |backend: &&Backend| !backend.draining && Family::of(backend.ip) == family;
     let ips: Vec<IpAddr> = backends.iter().filter(is_open).map(|it| it.ip).collect();
-    if (ips.is_empty() && options.bind.is_none())
+    let mut rules = Vec::from_iter(spare_stub_resolvers(publish, family));
+    rules.extend(options.bind.as_deref().map(|it| refuse_others(it, family)));
+    if (ips.is_empty() && rules.is_empty())
         || publish.host_ip.is_some_and(|ip| Family::of(ip) != family)
     {
         return None;
@@ -86,7 +89,6 @@ fn add_chain(
     let (protocol, ports) = (publish.protocol.name(), publish.host_ports());
     let chain = format!("port-{ports}-{protocol}-{place}");
     let port = target_port(table, publish, &chain);
-    let mut rules = Vec::from_iter(options.bind.as_deref().map(|it| refuse_others(it, family)));
     if options.is_sticky && ips.len() > 1 {
         let map = format!("{chain}-backends");
         table.sets.insert(map.clone(), slots(&ips, family));
@@ -96,6 +98,24 @@ fn add_chain(
     }
     add(table, &chain, None, rules);
     Some(chain)
+}
+
+/// The rule that leaves port 53 of loopback addresses other than 127.0.0.1 to the host's stub resolver,
+/// such as systemd's at 127.0.0.53. It also keeps Docker's mesh from taking these queries.
+fn spare_stub_resolvers(publish: &Publish, family: Family) -> Option<Rule> {
+    let is_affected = family == Family::Ipv4
+        && address(publish).is_none()
+        && publish.host_ports().contains(DNS_PORT);
+    is_affected.then(|| {
+        matching(family, publish.protocol)
+            .is(DestinationPort, Value::port(DNS_PORT))
+            .is(Destination(family), Value::prefix(LOOPBACK))
+            .is_not(
+                Destination(family),
+                IpAddr::from(Ipv4Addr::LOCALHOST).into(),
+            )
+            .keep_destination(family)
+    })
 }
 
 /// The rule that refuses connections to all other addresses. Docker's mesh would take them.

@@ -12,6 +12,7 @@ use super::marks::Marks;
 use super::parts::{Parts, Update};
 use super::rules::{EgressInterface, Rules};
 use super::sysctl::Transit;
+use super::upgrade::OldRoutes;
 use super::{conntrack, firewalld, iptables, sysctl, table};
 use crate::desired::BridgeFilter;
 use crate::ifnames::ROUTER_PREFIX;
@@ -121,8 +122,15 @@ impl Reconciler {
         self.marks.made.table = true;
         self.marks.save()?;
         let routed = if due.routing { self.route() } else { Ok(()) };
+        let old_routes = OldRoutes::find(&self.host, &after.routers)?;
+        let name = table::name(&self.instance);
+        if let Err(error) = old_routes.move_connections(self.nftables()?, &name) {
+            tracing::warn!("open connections to Swarm's published ports are lost: {error:#}");
+        }
+        due.table |= !old_routes.is_empty();
         // The table filters what the other steps let in, so they must not happen without it.
         let was_replaced = self.load((&before, &after), transit, due.table)?;
+        old_routes.remove(&self.host)?;
         let steps = [
             sysctl::write(&plan),
             match was_replaced {
@@ -216,8 +224,7 @@ impl Reconciler {
         let subnets = self
             .parts
             .routers()
-            .flat_map(|it| &it.subnets)
-            .copied()
+            .flat_map(EgressInterface::routes)
             .collect();
         for rule in Handle::current().block_on(self.host.set_routing_rules(&subnets))? {
             tracing::info!(?rule, "added a routing rule");

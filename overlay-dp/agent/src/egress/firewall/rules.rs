@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use overlay_api::{PortProtocol, Publish};
+use overlay_core::model::SubnetAlias;
 use overlay_core::policy::Resolved;
 use overlay_core::rules::RuleSet;
 
@@ -21,7 +22,7 @@ pub struct Rules {
     pub published: Vec<(Publish, Vec<Backend>)>,
     /// The options of those ports that have any.
     pub port_options: BTreeMap<Publish, PortOptions>,
-    /// The addresses of this host's containers, each with the ifindex of its port.
+    /// The addresses under which the host reaches its containers, each with the ifindex of its port.
     pub containers: BTreeSet<(IpAddr, u32)>,
     /// Whether containers keep their addresses when another program, such as Kubernetes' kube-proxy,
     /// redirects their connections to containers of the same network.
@@ -65,6 +66,8 @@ pub struct EgressInterface {
     pub ifname: String,
     /// The network's subnets.
     pub subnets: Vec<IpNetwork>,
+    /// Those of them that the host reaches under aliases.
+    pub aliases: Vec<SubnetAlias>,
 }
 
 impl Rules {
@@ -75,6 +78,30 @@ impl Rules {
 }
 
 impl EgressInterface {
+    /// The destinations that the host routes to this interface: each subnet, or its alias.
+    pub fn routes(&self) -> impl Iterator<Item = IpNetwork> {
+        self.subnets
+            .iter()
+            .map(|subnet| self.alias_of(*subnet).unwrap_or(*subnet))
+    }
+
+    /// The subnets without an alias.
+    pub fn routed_subnets(&self) -> impl Iterator<Item = IpNetwork> {
+        self.subnets
+            .iter()
+            .copied()
+            .filter(|subnet| self.alias_of(*subnet).is_none())
+    }
+
+    fn alias_of(&self, subnet: IpNetwork) -> Option<IpNetwork> {
+        Some(
+            self.aliases
+                .iter()
+                .find(|entry| entry.subnet == subnet)?
+                .alias,
+        )
+    }
+
     /// Whether the network has IPv6 addresses.
     pub fn has_ipv6(&self) -> bool {
         self.subnets.iter().any(IpNetwork::is_ipv6)

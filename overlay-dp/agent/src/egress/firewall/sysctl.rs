@@ -280,7 +280,9 @@ pub fn plan_routers(root: &Path, routers: &[EgressInterface]) -> Plan {
         let forced = interface
             .has_ipv6()
             .then_some(("ipv6", "force_forwarding", "1"));
-        for (family, key, value) in ROUTERS.into_iter().chain(forced) {
+        // Without our table, containers keep their real addresses, and could pass for machines outside.
+        let filtered = (!interface.aliases.is_empty()).then_some(("ipv4", "rp_filter", "1"));
+        for (family, key, value) in ROUTERS.into_iter().chain(forced).chain(filtered) {
             let path = root
                 .join(family)
                 .join("conf")

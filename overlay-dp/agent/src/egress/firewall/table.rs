@@ -16,9 +16,10 @@ use overlay_netfilter::nftables::{
     BaseChain, Chain, Family, Hook, Rule, Set, Status, Table, Value,
 };
 
+use super::aliases::{self, Stage};
 use super::rules::Rules;
 use super::sysctl::Transit;
-use super::{bridge, pods, published, verdicts};
+use super::{bridge, pods, published, shadowed, verdicts};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// Marks the first packet of a connection that must be masqueraded, unless it has another program's
@@ -27,7 +28,7 @@ const MASQUERADE: u32 = 0x2000;
 /// The chain that marks packets for routers.
 pub(super) const ADMIT: &str = "admit";
 /// The first byte of IPv4's loopback addresses.
-const LOOPBACK: [u8; 1] = [127];
+pub(super) const LOOPBACK: [u8; 1] = [127];
 
 /// The protocols whose replies the programs can give to the host.
 const WITH_PORTS: [u8; 3] = [PROTO_TCP, PROTO_UDP, PROTO_SCTP];
@@ -51,6 +52,11 @@ pub fn build(rules: &Rules, transit: &Transit) -> Table {
     bridge::add_to(&mut table, rules);
     if rules.redirects {
         pods::add_to(&mut table, rules);
+    }
+    aliases::add_to(&mut table, rules);
+    if let Some(admit) = table.chains.get_mut(ADMIT) {
+        // The rules before this one need the client's real address.
+        admit.rules.push(Stage::Sent.dispatch());
     }
     table
 }
@@ -88,19 +94,35 @@ fn filter(table: &mut Table, rules: &Rules) {
     // must not reach the host's loopback that way.
     let to_loopback = of(Family::Ipv4, from_router());
     let to_loopback = to_loopback.is(Destination(Family::Ipv4), Value::prefix(LOOPBACK));
-    let mut guard = vec![to_loopback.discard()];
+    let mut guard = vec![to_loopback.discard(), Stage::Received.dispatch()];
     if rules.redirects {
         // Nobody outside may pass for a container: the replies would be the host's.
         let outside = Rule::new().is_not(InputName, routers());
         guard.push(outside.is(ReversePathName, routers()).discard());
     }
+    // Before the raw chains, which must see the same addresses as routing does.
     add(
         table,
         "guard",
-        BaseChain::filter(Hook::Prerouting, -300),
+        BaseChain::filter(Hook::Prerouting, -301),
         guard,
     );
+    let before_routing = [
+        Rule::new().is_not(InputName, routers()).accept(),
+        Stage::Opened.dispatch(),
+        shadowed::before_routing(Family::Ipv4),
+        shadowed::before_routing(Family::Ipv6),
+    ];
+    add(
+        table,
+        "routing",
+        BaseChain::filter(Hook::Prerouting, i32::MAX - 1),
+        before_routing,
+    );
     let passing = [
+        shadowed::after_routing(Family::Ipv4),
+        shadowed::after_routing(Family::Ipv6),
+        Stage::Routed.dispatch(),
         // Senders behind a container that forwards, such as containers inside it, may not know the
         // network's MTU.
         from_router().clamp_mss(),
@@ -111,10 +133,11 @@ fn filter(table: &mut Table, rules: &Rules) {
         to_router().conntrack(Status::Dnat).accept(),
         to_router().discard(),
     ];
+    // Before the mangle and filter chains, which must see real destinations.
     add(
         table,
         "passing",
-        BaseChain::filter(Hook::Forward, 0),
+        BaseChain::filter(Hook::Forward, -151),
         passing,
     );
 }
@@ -154,6 +177,7 @@ fn masquerade(table: &mut Table, rules: &Rules) {
         from_loopback.masquerade(),
         from_router().is_not(OutputName, routers()).masquerade(),
     ];
+    leaving.extend(Family::ALL.map(|family| shadowed::masquerade(table, rules, family)));
     // Traffic that leaves a network and comes back into it is for a published port or a Kubernetes
     // service. Without masquerading, the reply would go directly to the client, which doesn't know
     // its sender. This can't be limited to connections that conntrack marks as translated, because
@@ -240,7 +264,7 @@ fn pairs<'a>(names: impl Iterator<Item = &'a String>) -> Set {
     Set::new(&IN_AND_OUT, names.map(pair))
 }
 
-fn routers() -> Value {
+pub(super) fn routers() -> Value {
     Value::prefix(ROUTER_PREFIX)
 }
 

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result};
 use overlay_api::PortProtocol;
 use overlay_api::trace::{Protocol, Step, TraceRequest};
 use overlay_common::wire::{PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
+use overlay_core::model::SubnetAlias;
 use overlay_host::{Netlink, Routed};
 use overlay_netfilter::nftables::{Family, Hook, Packet, Status};
 
@@ -60,7 +61,8 @@ impl Departure {
 /// # Errors
 /// Returns an error if the kernel can't be queried.
 pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<Step> {
-    let (source, destination) = (departure.source, departure.destination);
+    let source = SubnetAlias::apply(&aliases_of(rules), departure.source);
+    let destination = departure.destination;
     let step = |good, says: &str| Step::new(here, "host", good, says);
     let router = named(&departure.ifname).context("the network's interface is gone")?;
     let host = Netlink::new()?;
@@ -118,6 +120,8 @@ pub struct Entry {
     pub step: Step,
     /// The container's address and port that it is forwarded to, if it is.
     pub backend: Option<SocketAddr>,
+    /// The source address that it has in the container's network.
+    pub source: IpAddr,
 }
 
 /// Follows a packet with this source, destination and protocol from outside to a published port.
@@ -134,6 +138,7 @@ pub async fn enter(
         Ok(Entry {
             step,
             backend: None,
+            source: client,
         })
     };
     let (number, name) = (
@@ -164,7 +169,8 @@ pub async fn enter(
             "'overlay-dp service ps' lists the tasks, and 'overlay-dp verify' what this host lacks",
         );
     };
-    let backend = SocketAddr::new(*ip, publish.port + (to.port() - publish.host_port));
+    let real = SubnetAlias::resolve(&aliases_of(rules), *ip);
+    let backend = SocketAddr::new(real, publish.port + (to.port() - publish.host_port));
     let mut passes = Step::new(
         here,
         "host",
@@ -177,6 +183,12 @@ pub async fn enter(
             open.len()
         ));
     }
+    let source = SubnetAlias::apply(&client_aliases(rules, real), client);
+    if source != client {
+        passes = passes.detail(format!(
+            "a container could have the address {client}, so the client appears as {source}"
+        ));
+    }
     let host = Netlink::new()?;
     let interface = async |ip| match host.look_up_route(ip, None).await? {
         Routed::Through(index) => anyhow::Ok(indexed(index)),
@@ -185,10 +197,12 @@ pub async fn enter(
     let packet = Packet {
         family: Family::of(client),
         protocol: number,
-        input: interface(client).await?,
+        input: interface(client)
+            .await?
+            .filter(|input| !input.name.starts_with(ROUTER_PREFIX)),
         output: interface(*ip).await?,
         source: Some(client),
-        destination: Some(*ip),
+        destination: Some(real),
         port: Some(backend.port()),
         status: Status::Dnat,
     };
@@ -202,7 +216,33 @@ pub async fn enter(
     }
     let step = check_firewall(Hook::Forward, packet, passes).await?;
     let backend = step.good.then_some(backend);
-    Ok(Entry { step, backend })
+    Ok(Entry {
+        step,
+        backend,
+        source,
+    })
+}
+
+/// The aliases under which the host reaches containers.
+fn aliases_of(rules: &Rules) -> Vec<SubnetAlias> {
+    rules
+        .routers
+        .iter()
+        .flat_map(|router| &router.aliases)
+        .copied()
+        .collect()
+}
+
+/// The aliases under which the container with this address sees clients from outside.
+fn client_aliases(rules: &Rules, container: IpAddr) -> Vec<SubnetAlias> {
+    let subnets = rules.routers.iter().flat_map(|router| {
+        let own = router
+            .subnets
+            .iter()
+            .filter(|subnet| subnet.contains(container));
+        own.copied().chain(router.routed_subnets())
+    });
+    subnets.map(SubnetAlias::preferred).collect()
 }
 
 /// Returns the step `passes`, unless a chain of this hook drops the packet or its reply.

@@ -102,8 +102,8 @@ impl Domains {
         let loaded = self.loaded.remove(key);
         let watched = after
             .as_ref()
-            .and_then(|it| Some((&it.port, it.policies.domains.as_ref()?)));
-        let Some((port, patterns)) = watched else {
+            .and_then(|it| Some((it, it.policies.domains.as_ref()?)));
+        let Some((Port { port, host_ips, .. }, patterns)) = watched else {
             if self.containers.remove(key).is_some() || loaded.is_some() {
                 self.stale.insert(*key);
                 self.unsaved.insert(*key);
@@ -113,10 +113,7 @@ impl Domains {
         let container = self.containers.entry(*key).or_default();
         container.name.clone_from(&port.endpoint.name);
         container.patterns.clone_from(patterns);
-        container.sources = port
-            .routable_ips()
-            .chain(port.bridge_ips().iter().copied())
-            .collect();
+        container.sources = [host_ips, port.bridge_ips()].concat();
         container.is_bridged = port.bridge.is_some();
         if let Some(cache) = loaded {
             container.cache = cache;

@@ -1,0 +1,184 @@
+//! The rules that translate between a network and a host which doesn't route the network's subnet.
+//!
+//! The subnet may be in use on both sides, so each side sees the other's addresses in it as
+//! [aliases](SubnetAlias):
+//!
+//! ```text
+//!                              on the host    in the network
+//!   container 10.0.1.5         0.0.1.5        10.0.1.5
+//!   outside client 10.0.1.200  10.0.1.200     0.0.1.200
+//! ```
+//!
+//! The rules keep no state. They run before conntrack and after NAT, so the kernel's routing, NAT and
+//! reverse path filters see an ordinary subnet, and it doesn't matter who has masqueraded a client.
+
+use ipnetwork::IpNetwork;
+use overlay_common::wire::PROTO_UDP;
+use overlay_core::model::SubnetAlias;
+use overlay_netfilter::nftables::Field::{
+    self, Destination, InputName, OutputName, Protocol, QuotedDestination, QuotedSource, Source,
+};
+use overlay_netfilter::nftables::{BaseChain, Family, Hook, Rule, Set, Status, Table, Value};
+
+use super::rules::Rules;
+use super::table::{add, from_router, label, of, to_router};
+
+/// A point on a packet's path through the host. Each has a map with a chain for every aliased subnet.
+#[derive(Clone, Copy)]
+pub enum Stage {
+    /// From the network, before conntrack.
+    Received,
+    /// The first packet of a connection from the network, after DNAT.
+    Opened,
+    /// Into the network, before other programs' forward chains, so that they see the container's address.
+    Routed,
+    /// Into the network, after SNAT.
+    Sent,
+}
+
+impl Stage {
+    /// The rule that leads to the chains of this stage.
+    pub fn dispatch(self) -> Rule {
+        let rule = match self {
+            Stage::Received => from_router(),
+            Stage::Opened => from_router().conntrack(Status::New),
+            Stage::Routed | Stage::Sent => to_router(),
+        };
+        rule.dispatch(&self.key(), self.map())
+    }
+
+    fn map(self) -> &'static str {
+        match self {
+            Stage::Received => "alias-received",
+            Stage::Opened => "alias-opened",
+            Stage::Routed => "alias-routed",
+            Stage::Sent => "alias-sent",
+        }
+    }
+
+    fn key(self) -> [Field; 2] {
+        match self {
+            Stage::Received | Stage::Opened => [Field::Family, InputName],
+            Stage::Routed | Stage::Sent => [Field::Family, OutputName],
+        }
+    }
+
+    fn rules(self, SubnetAlias { subnet, alias }: SubnetAlias) -> Vec<Rule> {
+        let (family, clients) = (
+            Family::of(subnet.ip()),
+            SubnetAlias::preferred(subnet).alias,
+        );
+        let any = of(family, Rule::new());
+        match self {
+            Stage::Received => [
+                map_source(&any, subnet, alias),
+                map_destination(&any, clients, subnet),
+            ]
+            .concat(),
+            // The clients' aliases are only for replies. Otherwise they would lead around egress policies.
+            Stage::Opened => vec![within(any, Destination(family), subnet).discard()],
+            Stage::Routed => vec![map(any, Destination(family), alias, subnet)],
+            Stage::Sent => [
+                map_destination(&any, alias, subnet),
+                map_source(&any, subnet, clients),
+            ]
+            .concat(),
+        }
+    }
+}
+
+/// Adds the maps and chains of all stages.
+pub fn add_to(table: &mut Table, rules: &Rules) {
+    for stage in [Stage::Received, Stage::Opened, Stage::Routed, Stage::Sent] {
+        let mut jumps = Vec::new();
+        for router in &rules.routers {
+            for alias in &router.aliases {
+                let family = Family::of(alias.subnet.ip());
+                let chain = format!("{}-{}-{}", stage.map(), router.ifname, label(family));
+                add(table, &chain, None, stage.rules(*alias));
+                let key = Value::concat([family.into(), Value::name(&router.ifname)]);
+                jumps.push((key.into(), chain));
+            }
+        }
+        table
+            .sets
+            .insert(stage.map().into(), Set::jumps(&stage.key(), jumps));
+    }
+}
+
+/// Adds chains for the namespace of a Swarm task, whose interface `ifname` has the address `own`. They
+/// give aliases to the clients that the task would look for on the interfaces with the addresses `others`.
+///
+/// TCP replies are routed by their source, so only the task's own addresses need aliases. A UDP server's
+/// replies have no source yet when they are routed, so for UDP the whole subnets do.
+pub fn add_for_task(table: &mut Table, ifname: &str, own: IpNetwork, others: &[IpNetwork]) {
+    let family = Family::of(own.ip());
+    let any = of(family, Rule::new());
+    let skip = |interface| Rule::new().is_not(interface, Value::name(ifname)).accept();
+    // The host has given these aliases, and resolves them itself.
+    let of_host = within(
+        any.clone(),
+        Destination(family),
+        SubnetAlias::preferred(own).alias,
+    );
+    let (mut received, mut sent) = (
+        vec![skip(InputName)],
+        vec![skip(OutputName), of_host.accept()],
+    );
+    for other in others {
+        let alias = SubnetAlias::preferred(*other).alias;
+        let udp = any.clone().is(Protocol, Value::protocol(PROTO_UDP));
+        received.push(map(udp, Source(family), *other, alias));
+        received.extend(map_source(&any, other.ip().into(), alias));
+        sent.extend(map_destination(&any, alias, *other));
+    }
+    add(
+        table,
+        "alias-received",
+        BaseChain::filter(Hook::Prerouting, -301),
+        received,
+    );
+    add(
+        table,
+        "alias-sent",
+        BaseChain::filter(Hook::Postrouting, i32::MAX - 1),
+        sent,
+    );
+}
+
+/// Translates a packet's source. The packet that an ICMP error quotes went the other way.
+fn map_source(rule: &Rule, from: IpNetwork, to: IpNetwork) -> [Rule; 2] {
+    let family = Family::of(from.ip());
+    [
+        map(rule.clone(), Source(family), from, to),
+        map(
+            rule.clone().is_icmp_error(family),
+            QuotedDestination(family),
+            from,
+            to,
+        ),
+    ]
+}
+
+/// Same as [`map_source`], for a packet's destination.
+fn map_destination(rule: &Rule, from: IpNetwork, to: IpNetwork) -> [Rule; 2] {
+    let family = Family::of(from.ip());
+    [
+        map(rule.clone(), Destination(family), from, to),
+        map(
+            rule.clone().is_icmp_error(family),
+            QuotedSource(family),
+            from,
+            to,
+        ),
+    ]
+}
+
+fn map(rule: Rule, field: Field, from: IpNetwork, to: IpNetwork) -> Rule {
+    within(rule, field, from).set_first_byte(field, to.ip())
+}
+
+/// Requires an address to be in a subnet.
+pub(super) fn within(rule: Rule, field: Field, subnet: IpNetwork) -> Rule {
+    rule.is_within(field, subnet.network(), subnet.mask())
+}

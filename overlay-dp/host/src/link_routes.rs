@@ -1,0 +1,77 @@
+//! Routes that lead a subnet to an interface, without a gateway.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+use rtnetlink::packet_route::route::{RouteMessage, RouteScope};
+use rtnetlink::{AddressMessageBuilder, RouteMessageBuilder};
+
+use crate::error::errno;
+use crate::{Error, Netlink, Result};
+
+impl Netlink {
+    /// Routes a subnet through the interface `index`, in place of the table's route for it.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub async fn set_link_route(&self, index: u32, subnet: IpNetwork, table: u32) -> Result<()> {
+        let request = self.handle.route().add(link_route(index, subnet, table));
+        let added = request.replace().execute().await;
+        added.map_err(|error| Error::netlink(format!("add the route to {subnet}"), error))
+    }
+
+    /// Removes such a route, if it exists.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub async fn remove_link_route(&self, index: u32, subnet: IpNetwork, table: u32) -> Result<()> {
+        let request = self.handle.route().del(link_route(index, subnet, table));
+        match request.execute().await {
+            Err(error) if errno(&error) != Some(libc::ESRCH) => Err(Error::netlink(
+                format!("delete the route to {subnet}"),
+                error,
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes an address of the interface `index`, if it exists, and so the route to its subnet.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub async fn remove_address(&self, index: u32, ip: IpAddr, prefix: u8) -> Result<()> {
+        let message = match ip {
+            IpAddr::V4(ip) => AddressMessageBuilder::<Ipv4Addr>::new()
+                .index(index)
+                .address(ip, prefix)
+                .build(),
+            IpAddr::V6(ip) => AddressMessageBuilder::<Ipv6Addr>::new()
+                .index(index)
+                .address(ip, prefix)
+                .build(),
+        };
+        match self.handle.address().del(message).execute().await {
+            Err(error) if errno(&error) != Some(libc::EADDRNOTAVAIL) => Err(Error::netlink(
+                format!("delete address {ip}/{prefix}"),
+                error,
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn link_route(index: u32, subnet: IpNetwork, table: u32) -> RouteMessage {
+    match subnet {
+        IpNetwork::V4(subnet) => RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(subnet.network(), subnet.prefix())
+            .scope(RouteScope::Link)
+            .output_interface(index)
+            .table_id(table)
+            .build(),
+        IpNetwork::V6(subnet) => RouteMessageBuilder::<Ipv6Addr>::new()
+            .destination_prefix(subnet.network(), subnet.prefix())
+            .output_interface(index)
+            .table_id(table)
+            .build(),
+    }
+}
