@@ -8,6 +8,7 @@
 
 mod firewalls;
 mod forwarding;
+mod overlap;
 mod reload;
 mod site;
 

@@ -48,8 +48,8 @@ impl Site<'_> {
         })
     }
 
-    /// Waits until egress and the published ports work in both families, and `verify` is clean.
-    pub fn works(&self, when: &str) -> Result<()> {
+    /// Waits until egress and the published ports work in both families.
+    pub fn carries_traffic(&self, when: &str) -> Result<()> {
         let (inside, outside) = (&self.container.ns, &self.outside);
         for (from, to, port) in [
             (inside, outside.ip, PORT),
@@ -75,6 +75,12 @@ impl Site<'_> {
             tried.as_ref().is_err_and(is_refused),
             "{when}, {to}: {tried:?}"
         );
+        Ok(())
+    }
+
+    /// Same as [`Site::carries_traffic`], and waits until `verify` is clean.
+    pub fn works(&self, when: &str) -> Result<()> {
+        self.carries_traffic(when)?;
         let mut found = Ok(Vec::new());
         let clean = wait_until("verify is clean", SOON, || {
             found = self.host.differences();

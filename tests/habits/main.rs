@@ -67,12 +67,14 @@ fn keeps_its_lan(lab: &Lab) -> Result<()> {
     ensure!(added.stdout.contains(why), "{added:?}");
     let near = Container::from_json(&serde_json::from_str(&added.stdout)?, &near)?;
     near.wait_reaches(&far, SOON)?;
+    near.ns
+        .run(&format!("ping -c 1 -w 10 {}", host.gateway()))?;
     let route = host.ns.run("ip route get 10.0.7.9")?;
     ensure!(route.contains("dev lan0"), "{route}");
-    // Once the LAN is gone, the network gets its way out immediately.
+    // Once the LAN is gone, the host routes the network.
     host.ns.run("ip link del lan0")?;
-    wait_until("the host's own port in the network", SOON, || {
-        host.ns.run("ip link show ovr-4097").is_ok()
+    wait_until("the host's own address in the network", SOON, || {
+        host.router_ip(4097).is_ok()
     })
 }
 

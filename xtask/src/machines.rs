@@ -60,7 +60,11 @@ const ROUTER_ONLY: LabSpec = LabSpec {
     hosts: 0,
     containers: 0,
     mtu: 1500,
+    is_cloud: false,
 };
+
+/// The first three bytes of the guests' addresses.
+const LANS: [&str; 2] = ["172.31.1", "192.168.1"];
 
 const fn card(queues: u32, mrg_rxbuf: bool, uplink: &'static str) -> Hardware {
     Hardware {
@@ -116,8 +120,8 @@ pub fn run(name: Option<&str>, debug: bool) -> Result<bool> {
         let lab = Lab::new(&ROUTER_ONLY, &package)?;
         let [first, second] = variation.hardware;
         let mut guests = [
-            Guest::new(1, first, &lab, kernel, accel, &image)?,
-            Guest::new(2, second, &lab, kernel, accel, &image)?,
+            Guest::new(1, LANS, first, &lab, kernel, accel, &image)?,
+            Guest::new(2, LANS, second, &lab, kernel, accel, &image)?,
         ];
         if let Err(error) = steps::all(&mut guests, &package, accel) {
             overlay_lab::check_signals()?;
@@ -130,7 +134,11 @@ pub fn run(name: Option<&str>, debug: bool) -> Result<bool> {
 }
 
 /// Boots two guests with Docker, and runs `steps` with them. Returns whether these have passed.
-fn with_docker(agent: &Path, steps: impl FnOnce(&mut [Guest; 2]) -> Result<()>) -> Result<bool> {
+fn with_docker(
+    agent: &Path,
+    lans: [&str; 2],
+    steps: impl FnOnce(&mut [Guest; 2]) -> Result<()>,
+) -> Result<bool> {
     ensure!(
         is_root(),
         "network namespaces and the guests' disk can only be made by root"
@@ -145,7 +153,7 @@ fn with_docker(agent: &Path, steps: impl FnOnce(&mut [Guest; 2]) -> Result<()>) 
     overlay_lab::stop_on_signals()?;
     let lab = Lab::new(&ROUTER_ONLY, agent)?;
     let (hardware, accel) = (card(1, true, "eth0"), Accel::here());
-    let guest = |number| Guest::new(number, hardware, &lab, &kernels[0], accel, &image);
+    let guest = |number| Guest::new(number, lans, hardware, &lab, &kernels[0], accel, &image);
     let mut guests = [guest(1)?, guest(2)?];
     let result = steps::boot(&mut guests).and_then(|()| steps(&mut guests));
     if let Err(error) = &result {

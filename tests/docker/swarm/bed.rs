@@ -15,6 +15,8 @@ pub const DRIVER: &str = "overlay-dp:swarm";
 /// For what Swarm does. On a busy machine, Docker takes a minute to store a plugin without
 /// optimization, and a node reports it up to 20 seconds later.
 pub const EVENTUALLY: Duration = Duration::from_secs(240);
+/// The hosts' resolver: the router's address towards the outside.
+pub const RESOLVER: &str = "203.0.113.1";
 /// A task that serves its /etc by HTTP.
 pub const SERVER: &str = "exec /busybox httpd -f -p 80 -h /etc";
 
@@ -42,6 +44,7 @@ pub fn with_hosts(
     let spec = LabSpec {
         hosts,
         containers: 0,
+        is_cloud: true,
         ..LabSpec::default()
     };
     test(bin, spec, |lab| {
@@ -57,7 +60,7 @@ pub fn with_hosts(
             let dir = Dockerd::dir(lab, number);
             std::fs::create_dir_all(&dir)?;
             // Nobody listens there.
-            std::fs::write(dir.join("resolv.conf"), "nameserver 172.31.1.1\n")?;
+            std::fs::write(dir.join("resolv.conf"), format!("nameserver {RESOLVER}\n"))?;
             let docker = bed.start_docker(number)?;
             bed.dockers.push(docker);
         }

@@ -30,7 +30,8 @@ fn published_ports_show_the_client() {
     with_hosts(&released, 2, None, |bed| {
         bed.init_swarm("")?;
         bed.join_swarm("worker")?;
-        if !bed.lab.host(1).overlay("--version")?.contains(" 0.3.") {
+        let version = bed.lab.host(1).overlay("--version")?;
+        if version.contains(" 0.1.") || version.contains(" 0.2.") {
             // Earlier releases have no driver for Swarm.
             bed.lab
                 .hosts()
@@ -43,7 +44,8 @@ fn published_ports_show_the_client() {
         policies_apply(bed)?;
         labels(bed)?;
         the_switch_back_keeps_connections(bed)?;
-        nothing_is_left(bed)
+        nothing_is_left(bed)?;
+        super::cloud::readmes_stack(bed)
     });
 }
 
@@ -78,8 +80,15 @@ fn upgrade(bed: &mut Bed) -> Result<Ns> {
     } else {
         "-o overlay-dp.ingress=docker"
     };
-    bed.docker(1)
-        .docker(&format!("network create -d {DRIVER} {option} net"))?;
+    // Earlier releases refuse a subnet that has a node in it.
+    bed.docker(1).docker(&format!(
+        "network create -d {DRIVER} --subnet 10.0.9.0/24 {option} net"
+    ))?;
+    let mut open = if is_old {
+        Vec::new()
+    } else {
+        open_connections(bed)?
+    };
     for (name, number, ports) in [
         ("web", 2, "-p 8080:7000 -p 8080:7000/udp"),
         ("guest", 1, "-p 8090:80"),
@@ -94,6 +103,13 @@ fn upgrade(bed: &mut Bed) -> Result<Ns> {
         bed.kill_agent(number);
         bed.lab.host(number).install(Path::new(BIN));
         bed.start_agent(number, "")?;
+        wait_slowly("the host no longer routes Swarm's subnet", || {
+            Ok(!bed.lab.host(number).ns.run("ip route")?.contains("ovr-"))
+        })?;
+        open.iter_mut().try_for_each(|told| told.echo(100_000))?;
+    }
+    if !is_old {
+        bed.docker(1).docker("service rm open")?;
     }
     let host = bed.lab.host(1);
     wait_slowly("both services are listed", || {
@@ -105,6 +121,34 @@ fn upgrade(bed: &mut Bed) -> Result<Ns> {
         ensure!(!host.ns.run("nft list tables")?.contains("overlay-dp"));
     }
     Ok(task)
+}
+
+/// Opens connections to a published port with two tasks, from outside and from the nodes themselves.
+fn open_connections(bed: &Bed) -> Result<Vec<Told>> {
+    bed.docker(1).docker(&format!(
+        "network create -d {DRIVER} --subnet 10.0.8.0/24 open"
+    ))?;
+    bed.service(
+        "open",
+        "--network open --mode global -p 8070:7000",
+        &[],
+        SERVER,
+    )?;
+    for number in [1, 2] {
+        Teller::serve(&bed.enter(number, "open")?, 7000, &format!("task{number}"))?;
+    }
+    let mut all = Vec::new();
+    for host in bed.lab.hosts() {
+        for task in ["task1", "task2"] {
+            for (from, ip) in [(&bed.outside.ns, host.ip), (&host.ns, Ipv4Addr::LOCALHOST)] {
+                wait_slowly(&format!("{ip} leads to {task}"), || {
+                    all.push(Told::connect(from, (ip, 8070))?);
+                    Ok(all.last().is_some_and(|told| told.server == task))
+                })?;
+            }
+        }
+    }
+    Ok(all)
 }
 
 fn the_switch_keeps_connections(bed: &Bed, task: &Ns) -> Result<()> {
@@ -156,6 +200,7 @@ fn all_clients_get_through(bed: &mut Bed) -> Result<()> {
         told.echo(300_000)?;
         ensure!([told.client, ask_udp(&outside.ns, to)?.1] == [outside.ip; 2]);
         ensure!(Told::connect(&lan, to)?.client == IpAddr::from(clashing));
+        ensure!(ask_udp(&lan, to)?.1 == IpAddr::from([0, 0, 0, 200]));
         for to in [to, (Ipv4Addr::LOCALHOST, PORT).into()] {
             ensure!(
                 [

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Dockerd, Host, IMAGE, NameServer, Ns, Teller, http};
 
-use super::bed::{Bed, DRIVER, wait_slowly};
+use super::bed::{Bed, DRIVER, RESOLVER, wait_slowly};
 use super::reports;
 use crate::bridge::connects;
 
@@ -85,7 +85,7 @@ fn request(from: &Ns, to: SocketAddr) -> Result<()> {
 }
 
 pub fn policies_are_adopted(bed: &mut Bed) -> Result<()> {
-    let resolver = NameServer::start(bed.lab.router(), "172.31.1.1")?;
+    let resolver = NameServer::start(bed.lab.router(), RESOLVER)?;
     let other = "203.0.113.10".parse()?;
     bed.outside
         .ns
@@ -151,7 +151,7 @@ fn audit_and_enforce(bed: &Bed) -> Result<()> {
         // Docker's resolver may ask from the task's namespace. Allowed names don't need that.
         let needed = all
             .lines()
-            .filter(|line| !line.contains("172.31.1.1-udp-53"));
+            .filter(|line| !line.contains(&format!("{RESOLVER}-udp-53")));
         anyhow::Ok(
             needed
                 .map(|line| line.to_owned() + "\n")

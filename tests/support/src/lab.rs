@@ -25,6 +25,8 @@ pub struct LabSpec {
     pub containers: usize,
     /// MTU of all underlay links, in bytes.
     pub mtu: u32,
+    /// Whether host n has 10.0.n.5/24, as in a cloud's private network. Swarm uses the same subnets.
+    pub is_cloud: bool,
 }
 
 impl Default for LabSpec {
@@ -34,6 +36,7 @@ impl Default for LabSpec {
             hosts: 2,
             containers: 2,
             mtu: 1500,
+            is_cloud: false,
         }
     }
 }
@@ -203,7 +206,7 @@ impl Lab {
             .map(|number| {
                 let host = Host {
                     ns: Ns::create(id, &format!("host{number}"))?,
-                    ip: underlay_ip(number)?,
+                    ip: underlay_ip(number, spec.is_cloud)?,
                     instance: format!("{id}-host{number}"),
                     bin: Arc::new(RwLock::new(bin.to_owned())),
                     log: dir.join(format!("host{number}.log")),
@@ -367,9 +370,10 @@ impl Drop for Lab {
     }
 }
 
-/// 172.31.1.5, 192.168.1.5, 172.31.2.5, 172.31.3.5, …
-fn underlay_ip(number: usize) -> Result<Ipv4Addr> {
+/// 172.31.1.5, 192.168.1.5, 172.31.2.5, 172.31.3.5, …, unless the lab [is a cloud](LabSpec::is_cloud).
+fn underlay_ip(number: usize, is_cloud: bool) -> Result<Ipv4Addr> {
     Ok(match number {
+        _ if is_cloud => Ipv4Addr::new(10, 0, u8::try_from(number).context("too many hosts")?, 5),
         1 => Ipv4Addr::new(172, 31, 1, 5),
         2 => Ipv4Addr::new(192, 168, 1, 5),
         _ => Ipv4Addr::new(

@@ -50,12 +50,14 @@ pub struct Guest<'a> {
 }
 
 impl<'a> Guest<'a> {
-    /// Creates guest `number` with its own disk and a cable to the lab's router. It is off.
+    /// Creates guest `number` with its own disk and a cable to the lab's router. It is off. `lans` has
+    /// the first three bytes of each guest's address.
     ///
     /// # Errors
     /// Returns an error if a command fails.
     pub fn new(
         number: usize,
+        lans: [&str; 2],
         hardware: Hardware,
         lab: &'a Lab,
         kernel: &'a Kernel,
@@ -63,7 +65,7 @@ impl<'a> Guest<'a> {
         image: &Image,
     ) -> Result<Guest<'a>> {
         let name = format!("host{number}");
-        let net = if number == 1 { "172.31.1" } else { "192.168.1" };
+        let net = lans[number - 1];
         let disk = image::dir().join(format!("{name}.raw"));
         run(Command::new("cp")
             .arg("--sparse=always")

@@ -19,6 +19,10 @@ use crate::process::root;
 use crate::{dist, ebpf};
 use http::{Client, compare};
 
+/// The nodes are in the subnets that Swarm gives to its first two networks.
+const CLOUD_LANS: [&str; 2] = ["10.0.1", "10.0.2"];
+/// The address of the clients.
+const CLIENT: &str = "203.0.113.9";
 /// The port of `web`, which is on our network.
 const OURS: u16 = 8080;
 /// The port of `mesh`, which is on a network with Docker's driver.
@@ -44,7 +48,7 @@ pub fn run(debug: bool) -> Result<bool> {
             dist::binary(if debug { "dev" } else { "release" })?
         }
     };
-    with_docker(&binary, |guests| {
+    with_docker(&binary, CLOUD_LANS, |guests| {
         set_up(guests, &binary)?;
         check(guests)
     })
@@ -64,6 +68,11 @@ fn set_up(guests: &[Guest; 2], binary: &Path) -> Result<()> {
         })
     })?;
     let [manager, worker] = guests;
+    let router = manager.router();
+    router.run(&format!("ip addr add {CLIENT} dev lo"))?;
+    for Guest { ip, name, .. } in guests {
+        router.run(&format!("ip route add {ip} dev to-{name} src {CLIENT}"))?;
+    }
     step("docker swarm init, and join", || {
         // An emulated node misses heartbeats under load.
         manager.run("docker swarm init --dispatcher-heartbeat 60s")?;
@@ -115,7 +124,8 @@ fn check(guests: &[Guest; 2]) -> Result<()> {
             guest.run(&format!(
                 "{} | grep -Fx {}",
                 get("127.0.0.1", OURS),
-                guest.ip
+                // The task sees the node in its own subnet under an alias.
+                guest.ip.replace("10.0.1.", "0.0.1.")
             ))
         })
     })?;
