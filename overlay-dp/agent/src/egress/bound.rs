@@ -162,17 +162,89 @@ fn hold(address: SocketAddr, protocol: PortProtocol) -> Result<Option<OwnedFd>, 
         SocketAddr::V4(_) => AddressFamily::INET,
         SocketAddr::V6(_) => AddressFamily::INET6,
     };
-    let (kind, protocol) = match protocol {
+    let (kind, number) = match protocol {
         PortProtocol::Tcp => (SocketType::STREAM, ipproto::TCP),
         PortProtocol::Udp => (SocketType::DGRAM, ipproto::UDP),
         // A socket would load the kernel's SCTP, which aborts the associations of stacks in user
         // space.
         PortProtocol::Sctp => return Ok(None),
     };
-    let socket = socket_with(family, kind, SocketFlags::CLOEXEC, Some(protocol))?;
+    let socket = socket_with(family, kind, SocketFlags::CLOEXEC, Some(number))?;
     if address.is_ipv6() {
         sockopt::set_ipv6_v6only(&socket, true)?;
     }
-    bind(&socket, &address)?;
+    match bind(&socket, &address) {
+        // The connections of a stopped server may linger, as in TIME_WAIT. SO_REUSEADDR ignores them,
+        // but no listener. The first attempt goes without it: if all sockets of a port were bound with
+        // the option, Linux lets further ones bind unchecked.
+        Err(Errno::ADDRINUSE) if protocol == PortProtocol::Tcp => {
+            sockopt::set_socket_reuseaddr(&socket, true)?;
+            bind(&socket, &address)?;
+            // This socket never listens, so with the option it would share its port.
+            sockopt::set_socket_reuseaddr(&socket, false)?;
+        }
+        result => result?,
+    }
     Ok(Some(socket))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+    use std::net::{TcpListener, TcpStream};
+
+    use rustix::net::{Shutdown, getsockname, shutdown, socket};
+
+    use super::*;
+
+    const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
+    /// Binds with SO_REUSEADDR, as servers do.
+    fn bind_server(kind: SocketType, address: SocketAddr) -> Result<OwnedFd, Errno> {
+        let socket = socket(AddressFamily::INET, kind, None)?;
+        sockopt::set_socket_reuseaddr(&socket, true)?;
+        bind(&socket, &address)?;
+        Ok(socket)
+    }
+
+    fn address_of(socket: &OwnedFd) -> SocketAddr {
+        getsockname(socket).unwrap().try_into().unwrap()
+    }
+
+    #[track_caller]
+    fn assert_in_use(address: SocketAddr) {
+        let in_use = Some(Errno::ADDRINUSE);
+        assert_eq!(bind_server(SocketType::STREAM, address).err(), in_use);
+        assert_eq!(hold(address, PortProtocol::Tcp).err(), in_use);
+    }
+
+    #[test]
+    fn a_free_port_is_held_exclusively() {
+        let held = hold(ANY_PORT, PortProtocol::Tcp).unwrap().unwrap();
+        assert_in_use(address_of(&held));
+    }
+
+    #[test]
+    fn a_port_with_connections_in_time_wait_is_held_exclusively() {
+        let server = TcpListener::bind(ANY_PORT).unwrap();
+        let address = server.local_addr().unwrap();
+        let mut client = TcpStream::connect(address).unwrap();
+        // The side that closes first enters TIME_WAIT.
+        drop(server.accept().unwrap());
+        assert_eq!(client.read(&mut [0]).unwrap(), 0);
+        drop(client);
+        assert_in_use(address);
+
+        // Closing isn't enough while another test's child process has a copy of the descriptor.
+        shutdown(server, Shutdown::Both).unwrap();
+        let _held = hold(address, PortProtocol::Tcp).unwrap();
+        assert_in_use(address);
+    }
+
+    #[test]
+    fn a_udp_port_is_not_shared_with_a_server() {
+        let server = bind_server(SocketType::DGRAM, ANY_PORT).unwrap();
+        let held = hold(address_of(&server), PortProtocol::Udp);
+        assert_eq!(held.err(), Some(Errno::ADDRINUSE));
+    }
 }
