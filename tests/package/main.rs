@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use overlay_lab::{require_root, skip};
 use serde_json::Value;
 
-/// Run in mount, PID and network namespaces of its own with a directory, a package, and what is to
+/// Run in mount, PID and network namespaces of its own with a directory, a file for /tmp, and what is to
 /// be done in a copy of this system that keeps no change.
 const COPY: &str = r#"
 set -e
@@ -23,8 +23,8 @@ mount -t overlay -o lowerdir=/,upperdir=$dir/upper,workdir=$dir/work overlay-lab
 mount -t proc proc $dir/root/proc
 mount --rbind /dev $dir/root/dev
 mount -t tmpfs overlay-lab $dir/root/run
-cp "$2" $dir/root/tmp/overlay-dp.deb
-exec chroot $dir/root sh -exc "$3"
+cp "$2" $dir/root/tmp/
+exec chroot $dir/root sh -exc "$3" sh "/tmp/${2##*/}"
 "#;
 
 /// Installs, uses, removes and purges it. Nothing of it may be there before or after. The first line
@@ -32,7 +32,7 @@ exec chroot $dir/root sh -exc "$3"
 const LIFE: &str = r#"
 rm -f /var/lib/man-db/auto-update
 rm -rf /var/lib/overlay-dp /etc/netns
-dpkg --force-depends -i /tmp/overlay-dp.deb
+dpkg --force-depends -i "$1"
 overlay-dp --version
 echo '{"cniVersion":"1.0.0"}' | CNI_COMMAND=VERSION /usr/lib/cni/overlay-dp | grep supportedVersions
 /usr/lib/netavark/overlay-dp info | grep api_version
@@ -44,18 +44,79 @@ test -f /usr/share/doc/overlay-dp/copyright
 test -f /usr/lib/systemd/system/overlay-dp.service
 test -f /usr/lib/systemd/system/overlay-dp.service.d/10-address-families.conf
 ! overlay-dp status
-mkdir -p /var/lib/overlay-dp/default /run/overlay-dp/default
+mkdir -p /var/lib/overlay-dp/default/cluster/backups /run/overlay-dp/default
+echo state > /var/lib/overlay-dp/default/cluster/backups/cluster-1.backup
 touch /var/lib/overlay-dp/default/x
 echo 'OVERLAY_DP_TOKEN=x' > /etc/default/overlay-dp
-dpkg --force-depends -i /tmp/overlay-dp.deb
+dpkg --force-depends -i "$1"
 test -f /var/lib/overlay-dp/default/x
-dpkg -r overlay-dp
+dpkg -r overlay-dp > /tmp/output
+grep -x state "$(grep -o '/var/lib/overlay-dp/removed-.*' /tmp/output)"
 test -f /etc/default/overlay-dp
 dpkg -P overlay-dp
 test -z "$(find /usr /etc /var/lib /run -name '*overlay-dp*' -not -path '/var/lib/dpkg/*')"
 ! grep -q '^Package: overlay-dp$' /var/lib/dpkg/status
 echo purged
 "#;
+
+/// Runs a package's removal script with the arguments `$upgrade` and `$remove`. The program is a stub,
+/// which makes a backup if /tmp/state exists.
+const REMOVALS: &str = r#"
+stub=$(mktemp -d)
+cat > $stub/overlay-dp <<'END'
+#!/bin/sh
+case "$1 $2" in
+    'cluster backup') cp /tmp/state "$3" ;;
+    'detach --force') rm -r /var/lib/overlay-dp/default /run/overlay-dp/default ;;
+esac
+END
+chmod +x $stub/overlay-dp
+PATH=$stub:$PATH
+backups=/var/lib/overlay-dp/default/cluster/backups
+rm -rf /var/lib/overlay-dp /tmp/state
+
+# A worker keeps nothing.
+mkdir -p /var/lib/overlay-dp/default /run/overlay-dp/default
+output=$(sh "$1" $remove)
+test -z "$output$(ls /var/lib/overlay-dp)"
+
+# A manager whose agent is stopped keeps the newest backup, but not in an upgrade.
+mkdir -p $backups /run/overlay-dp/default
+echo newest > $backups/before-1.backup
+touch -d yesterday $backups/before-0.backup $backups/cluster-1.backup
+sh "$1" $upgrade
+test "$(ls /var/lib/overlay-dp)" = default
+first=$(sh "$1" $remove | grep -o '/var/lib/.*')
+test ! -e $backups
+
+# A running manager makes a new one, and the earlier removal's stays.
+sleep 1
+mkdir -p $backups /run/overlay-dp/default
+touch $backups/cluster-2.backup
+echo current > /tmp/state
+second=$(sh "$1" $remove | grep -o '/var/lib/.*')
+grep -x newest "$first"
+grep -x current "$second"
+"#;
+
+/// Runs a script in a copy of this system, with a copy of `file` as `$1`. Returns its output.
+fn run_in_copy(file: &Path, script: &str) -> Result<String> {
+    let name = file.file_name().context("no file name")?.display();
+    let dir =
+        std::env::temp_dir().join(format!("overlay-dp-package-{}-{name}", std::process::id()));
+    fs::create_dir_all(&dir)?;
+    let done = Command::new("unshare")
+        .args([
+            "--mount", "--net", "--pid", "--fork", "sh", "-c", COPY, "copy",
+        ])
+        .args([dir.as_os_str(), file.as_os_str(), script.as_ref()])
+        .output();
+    fs::remove_dir_all(&dir)?;
+    let done = done?;
+    let shown = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+    ensure!(done.status.success(), "{shown}");
+    Ok(shown)
+}
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -140,26 +201,24 @@ fn the_debian_package_comes_and_goes() -> Result<()> {
         found += 1;
     }
     ensure!(found > 0, "README has no links");
-    let dir = std::env::temp_dir().join(format!("overlay-dp-package-{}", std::process::id()));
-    fs::create_dir_all(&dir)?;
-    let lived = Command::new("unshare")
-        .args([
-            "--mount", "--net", "--pid", "--fork", "sh", "-c", COPY, "copy",
-        ])
-        .args([dir.as_os_str(), deb.as_os_str(), LIFE.as_ref()])
-        .output();
-    fs::remove_dir_all(&dir)?;
-    let lived = lived?;
-    let shown = format!(
-        "{}{}",
-        String::from_utf8_lossy(&lived.stdout),
-        String::from_utf8_lossy(&lived.stderr)
-    );
-    ensure!(
-        lived.status.success() && shown.contains("purged"),
-        "{shown}"
-    );
+    let shown = run_in_copy(&deb, LIFE)?;
+    ensure!(shown.contains("purged"), "{shown}");
     image::is_built(&deb)
+}
+
+#[test]
+fn removing_either_package_keeps_a_managers_backup() -> Result<()> {
+    if !require_root() {
+        return Ok(());
+    }
+    for (script, arguments) in [
+        ("debian/prerm", "upgrade=upgrade remove=remove"),
+        ("rpm/preun", "upgrade=1 remove=0"),
+    ] {
+        let path = root().join("overlay-dp/dist").join(script);
+        run_in_copy(&path, &format!("{arguments}{REMOVALS}")).context(script)?;
+    }
+    Ok(())
 }
 
 #[test]
