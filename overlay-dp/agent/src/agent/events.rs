@@ -36,7 +36,6 @@ impl Agent {
     pub(super) async fn on_host(&mut self, event: &HostEvent) {
         let parts = &mut self.parts;
         parts.underlay.on_host(event).await;
-        parts.dns.on_host(event).await;
         parts.ports.on_host(event, &mut parts.datapath).await;
         self.reconciler.on_host(event, parts);
         if let Err(error) = parts.datapath.on_host(event) {
@@ -129,16 +128,17 @@ impl Agent {
             parts.ports.fit_mtu(&network, &parts.datapath).await;
         }
         self.reconcile().await;
-        if let Some(sandbox) = sandbox.filter(|_| self.parts.dns.wants_queries(&port)) {
-            self.parts.dns.serve_docker(&port, sandbox).await;
-        }
+        let dns = match sandbox.filter(|_| self.parts.dns.wants_queries(&port)) {
+            Some(sandbox) => self.parts.dns.serve_docker(&port, sandbox).await,
+            None => None,
+        };
         let enforced = self.parts.policies.enforced();
         let egress = self.parts.egress.readiness(port.endpoint.vni);
         let ready = Box::pin(async move {
             enforced.await;
             egress.await
         });
-        Ok((Attached { port, ready }, saved))
+        Ok((Attached { port, ready, dns }, saved))
     }
 
     async fn reconcile_offloads(&mut self) {

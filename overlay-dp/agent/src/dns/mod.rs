@@ -10,7 +10,7 @@ mod resolver;
 mod restored;
 mod watch;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ use overlay_api::NetnsSpec;
 use overlay_cluster::{Cluster, Event};
 use overlay_core::model::{HostId, Vni};
 use overlay_dns::Names;
-use overlay_host::{HostEvent, Netns, NetnsRef};
-use tokio::sync::mpsc;
+use overlay_host::{Netns, NetnsRef};
+use tokio::sync::{mpsc, oneshot};
 
 use client::Scope;
 use docker::DockerDns;
@@ -41,9 +41,6 @@ pub struct Dns {
     resolver: Arc<Resolver>,
     gateway: Gateway,
     docker: DockerDns,
-    /// The ports that Docker has yet to move into their containers, by the name of that interface,
-    /// with the paths of the containers' namespaces.
-    joining: HashMap<String, (ContainerPort, PathBuf)>,
 }
 
 impl Dns {
@@ -71,7 +68,6 @@ impl Dns {
             gateway: Gateway::start(Arc::clone(&resolver), queue),
             resolver,
             docker: DockerDns::new(options.instance.pin_dir(), inherited),
-            joining: HashMap::new(),
         }
     }
 
@@ -120,8 +116,7 @@ impl Dns {
         if let (Some(Port { port, .. }), None) = (before, after)
             && port.docker.is_some()
         {
-            self.docker.remove(*key);
-            self.joining.retain(|_, (port, _)| port.ifindex() != *key);
+            self.docker.containers().remove(*key);
         }
     }
 
@@ -174,26 +169,25 @@ impl Dns {
 
     /// Whether the queries of a Docker container are intercepted.
     pub fn intercepts(&self, ifindex: u32) -> bool {
-        self.docker.serves(ifindex)
+        self.docker.containers().serves(ifindex)
     }
 
     /// Intercepts the queries of a Docker container, whose network namespace is at `netns`. From
-    /// Docker 28 on, that exists when the port is created. Earlier versions create it when they
-    /// move the interface there.
-    pub async fn serve_docker(&mut self, port: &ContainerPort, netns: PathBuf) {
-        if !self.intercept(port, &netns).await {
-            let ifname = port.local.ifname.clone();
-            self.joining.insert(ifname, (port.clone(), netns));
+    /// Docker 28 on, that exists when the port is created. Earlier versions create it later, and
+    /// must not go on before the returned receiver completes.
+    pub async fn serve_docker(
+        &mut self,
+        port: &ContainerPort,
+        netns: PathBuf,
+    ) -> Option<oneshot::Receiver<()>> {
+        if self.intercept(port, &netns).await {
+            return None;
         }
-    }
-
-    /// Handles a change on the host. An interface that is gone may have moved into its container.
-    pub async fn on_host(&mut self, event: &HostEvent) {
-        if let HostEvent::LinkGone { name, .. } = event
-            && let Some((port, netns)) = self.joining.remove(name)
-        {
-            self.intercept(&port, &netns).await;
-        }
+        let vni = port.intercept_dns.then_some(port.endpoint.vni);
+        Some(
+            self.docker
+                .add_when_created(netns, port.ifindex(), vni, &self.resolver),
+        )
     }
 
     /// Intercepts the queries of a Docker container. Returns false if its namespace doesn't exist.
@@ -236,7 +230,9 @@ impl Dns {
     /// Leaves new queries of Docker's containers to the next agent. The future is ready when those in
     /// progress are answered.
     pub fn hand_over(&mut self) -> impl Future<Output = ()> + use<> {
-        self.docker.hand_over(|port| self.resolver.watch.has(port));
+        self.docker
+            .containers()
+            .hand_over(|port| self.resolver.watch.has(port));
         let resolver = Arc::clone(&self.resolver);
         async move { resolver.drain().await }
     }
@@ -246,7 +242,7 @@ impl Dns {
     /// # Errors
     /// Returns an error if the task that answers queries has ended.
     pub fn on_tick(&mut self) -> Result<()> {
-        self.docker.remove_unclaimed();
+        self.docker.containers().remove_unclaimed();
         let is_running = self.gateway.is_running();
         ensure!(is_running, "the name service stopped unexpectedly");
         Ok(())

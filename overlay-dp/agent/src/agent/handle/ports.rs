@@ -23,7 +23,10 @@ impl AgentHandle {
     /// Nothing of the endpoint is left after an error. It is one if its ports can't be published.
     pub async fn attach(&self, spec: Attach) -> Result<(ContainerPort, Option<String>)> {
         let network = spec.network.name.clone();
-        let Attached { port, ready } = self.attacher.attach(spec).await?;
+        let Attached { port, ready, dns } = self.attacher.attach(spec).await?;
+        if let Some(dns) = dns {
+            let _ = dns.await;
+        }
         let problem = within_timeout(ready).await;
         if let Some(problem) = &problem {
             if !port.publish.is_empty() {

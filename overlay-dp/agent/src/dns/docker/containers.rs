@@ -1,0 +1,229 @@
+//! The containers whose queries are redirected, and the tasks that serve them.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::Result;
+use overlay_bpf::{ResolverHook, ResolverProgram};
+use overlay_core::model::Vni;
+use overlay_dns::Transport;
+use overlay_host::Netns;
+use overlay_host::inherited::netns_cookie;
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::inherited::InheritedSockets;
+use super::sockets::{self, Sockets};
+use super::upstream::{DockerResolver, Sandbox};
+use crate::dns::client::Client;
+use crate::dns::listener::{RETRY_INTERVAL, accept};
+use crate::dns::resolver::{Query, Resolver, Upstream};
+use crate::process::service_manager;
+
+/// The containers whose queries are redirected to the agent.
+pub struct Containers {
+    pin_dir: PathBuf,
+    inherited: InheritedSockets,
+    /// The namespaces in which an earlier agent has left a program that no container has claimed yet.
+    unclaimed: BTreeSet<u64>,
+    containers: Vec<Container>,
+    /// The ports whose containers are starting, and may be added from outside the event loop.
+    pub expected: BTreeSet<u32>,
+}
+
+struct Container {
+    netns: Netns,
+    /// The container's ports by ifindex, with their networks if the agent answers for these.
+    ports: Vec<(u32, Option<Vni>)>,
+    proxy: Arc<Proxy>,
+    hook: ResolverHook,
+    sockets: (Arc<UdpSocket>, Arc<TcpListener>),
+    /// They read the sockets.
+    tasks: JoinSet<()>,
+}
+
+/// Stands between a container and Docker's resolver.
+struct Proxy {
+    resolver: Arc<Resolver>,
+    client: Arc<Client>,
+    sandbox: Arc<Sandbox>,
+}
+
+impl Containers {
+    /// Serves no container yet.
+    pub fn new(pin_dir: PathBuf, inherited: InheritedSockets) -> Containers {
+        Containers {
+            unclaimed: ResolverHook::cookies(&pin_dir).into_iter().collect(),
+            pin_dir,
+            inherited,
+            containers: Vec::new(),
+            expected: BTreeSet::new(),
+        }
+    }
+
+    /// Starts answering a container's queries, or adds another port's network to a container that
+    /// is already served. Takes `program` if the namespace has none, and returns false if both lack it.
+    ///
+    /// # Errors
+    /// Returns an error if the container's namespace is gone, or if the kernel refuses the program.
+    pub fn add(
+        &mut self,
+        netns: &Netns,
+        port: u32,
+        vni: Option<Vni>,
+        resolver: &Arc<Resolver>,
+        program: &mut Option<ResolverProgram>,
+    ) -> Result<bool> {
+        let mut known = self.containers.iter_mut();
+        if let Some(container) = known.find(|container| container.netns.is_same(netns)) {
+            if !container.ports.contains(&(port, vni)) {
+                container.ports.push((port, vni));
+                container.proxy.set_scope(&container.ports);
+            }
+            return Ok(true);
+        }
+        let Sockets {
+            questions,
+            answers,
+            connections,
+            netns: descriptor,
+        } = netns.run(Sockets::open)??;
+        let cookie = netns_cookie(&questions)?;
+        let hook = ResolverHook::of(&self.pin_dir, cookie);
+        if !hook.is_attached() {
+            let Some(program) = program.take() else {
+                return Ok(false);
+            };
+            program.attach(&descriptor, &hook)?;
+        }
+        self.unclaimed.remove(&cookie);
+        let (udp, tcp) = (self.inherited.claim(cookie)).unwrap_or((questions, connections));
+        hook.set_sockets(&udp, &tcp)?;
+        let proxy = Arc::new(Proxy {
+            resolver: Arc::clone(resolver),
+            client: resolver.new_client(),
+            sandbox: Arc::new(Sandbox::new(descriptor)?),
+        });
+        proxy.set_scope(&[(port, vni)]);
+        let mut tasks = JoinSet::new();
+        let udp = Arc::new(UdpSocket::from_std(udp)?);
+        let tcp = Arc::new(TcpListener::from_std(tcp)?);
+        tasks.spawn(Arc::clone(&proxy).by_udp(Arc::clone(&udp), Arc::new(answers)));
+        tasks.spawn(Arc::clone(&proxy).by_tcp(Arc::clone(&tcp)));
+        self.containers.push(Container {
+            netns: netns.clone(),
+            ports: vec![(port, vni)],
+            proxy,
+            hook,
+            sockets: (udp, tcp),
+            tasks,
+        });
+        Ok(true)
+    }
+
+    /// Whether the queries of a port's container are redirected.
+    pub fn serves(&self, port: u32) -> bool {
+        let mut ports = self.containers.iter().flat_map(|it| &it.ports);
+        ports.any(|(ifindex, _)| *ifindex == port)
+    }
+
+    /// Removes a port. Without any ports, a container is no longer served.
+    pub fn remove(&mut self, port: u32) {
+        self.expected.remove(&port);
+        self.containers.retain_mut(|container| {
+            let before = container.ports.len();
+            container.ports.retain(|(ifindex, _)| *ifindex != port);
+            if container.ports.len() != before {
+                container.proxy.set_scope(&container.ports);
+            }
+            if container.ports.is_empty() {
+                detach(&container.hook);
+            }
+            !container.ports.is_empty()
+        });
+    }
+
+    /// Removes the programs of containers that have ended while no agent ran.
+    pub fn remove_unclaimed(&mut self) {
+        for cookie in std::mem::take(&mut self.unclaimed) {
+            detach(&ResolverHook::of(&self.pin_dir, cookie));
+        }
+    }
+
+    /// Leaves the sockets and all new queries to the next agent, if a service manager can keep them.
+    /// `is_watched` says whether policies need a port's queries.
+    pub fn hand_over(&mut self, is_watched: impl Fn(u32) -> bool) {
+        if !service_manager::is_there() {
+            return;
+        }
+        // The next agent wouldn't claim those of a task whose egress policies are gone.
+        let is_wanted = |(port, vni): &(u32, Option<Vni>)| vni.is_some() || is_watched(*port);
+        let wanted = self.containers.iter_mut();
+        for Container { sockets, tasks, .. } in wanted.filter(|it| it.ports.iter().any(is_wanted)) {
+            tasks.abort_all();
+            service_manager::store(&[sockets.0.as_fd(), sockets.1.as_fd()]);
+        }
+    }
+}
+
+fn detach(hook: &ResolverHook) {
+    if let Err(error) = hook.detach() {
+        tracing::error!("{error:#}");
+    }
+}
+
+impl Proxy {
+    fn set_scope(&self, ports: &[(u32, Option<Vni>)]) {
+        let mut scope = self.client.scope.write();
+        scope.networks = ports.iter().filter_map(|(_, vni)| *vni).collect();
+        scope.ports = ports.iter().map(|(ifindex, _)| *ifindex).collect();
+    }
+
+    async fn by_udp(self: Arc<Self>, questions: Arc<UdpSocket>, answers: Arc<OwnedFd>) {
+        let mut buffer = vec![0; sockets::LONGEST];
+        loop {
+            let Ok(asked) = sockets::receive(&questions, &mut buffer).await else {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            let now = Instant::now();
+            if self.client.throttled_until(now).is_some() {
+                self.resolver.count_throttled();
+                continue;
+            }
+            self.client.charge(1, now);
+            let query = Query {
+                client: Arc::clone(&self.client),
+                message: buffer[..asked.len].to_vec(),
+                transport: Transport::UDP,
+                upstream: self.upstream(asked.to.into()),
+            };
+            let answers = Arc::clone(&answers);
+            self.resolver.serve_datagram(query, move |response| {
+                // The container may be gone by now.
+                let _ = sockets::reply(&answers, &asked, &response);
+            });
+        }
+    }
+
+    async fn by_tcp(self: Arc<Self>, connections: Arc<TcpListener>) {
+        loop {
+            let (stream, _) = accept(&connections).await;
+            // The client has connected to the address of Docker's resolver.
+            if let Ok(address) = stream.local_addr() {
+                let (client, upstream) = (Arc::clone(&self.client), self.upstream(address));
+                self.resolver.serve_connection(stream, client, upstream);
+            }
+        }
+    }
+
+    fn upstream(&self, address: SocketAddr) -> Upstream {
+        let sandbox = Arc::clone(&self.sandbox);
+        Upstream::Docker(DockerResolver { sandbox, address })
+    }
+}
