@@ -10,6 +10,7 @@
 
 mod bed;
 mod bridge;
+mod dns;
 mod labels;
 mod made_again;
 mod protocol;

@@ -7,7 +7,7 @@ use super::bed::{Bed, DRIVERS, SOON, args, ip, pings, with_dockers};
 
 #[test]
 fn the_overlay_tutorial() {
-    // Nobody listens there: what is no name of ours is known at once to be none. One host is its
+    // Nobody listens there: the cluster's names must work without any resolver. One host is its
     // own resolver, which Docker asks on the host itself.
     with_dockers(["172.31.1.1", "127.0.0.1"], walk_through);
 }

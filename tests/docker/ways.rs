@@ -3,7 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Dockerd, Host, Lab, Ns, Outside, Teller, Told, ask_udp, ping, wait_until};
+use overlay_lab::{
+    Dockerd, Host, Lab, NameServer, Ns, Outside, Teller, Told, ask_udp, ping, wait_until,
+};
 
 use super::bed::{Bed, DRIVERS, SOON, args, pings, with_dockers};
 
@@ -108,6 +110,7 @@ fn published_ports_and_ways_out() {
 
         refusals(one)?;
         super::bridge::ports_that_docker_chooses(lab, one, &outside)?;
+        super::dns::queries_reach_their_server(lab, &bed.dockers, &outside)?;
         restarts(lab, bed, &outside)?;
 
         let [one, two] = &bed.dockers;
@@ -209,6 +212,12 @@ fn internal_networks_are_internal_on_every_host() {
         two.docker("exec in.2 /busybox ip route add default via 10.0.0.1")?;
         let stats = ping(&ns, outside.ip, 2, 56, false)?;
         ensure!(stats.lost() == 2, "{}", stats.output);
+        let server = NameServer::start(&outside.ns, &outside.ip.to_string())?;
+        let dig = ns.run(&format!(
+            "dig @{} +tries=1 +time=1 example.test",
+            outside.ip
+        ));
+        ensure!(dig.is_err() && server.asked().is_empty(), "{dig:?}");
         ensure!(Told::connect(&outside.ns, at(host1, 8080)).is_err());
         for host in [host1, host2] {
             let links = host.ns.run("ip -br link")?;

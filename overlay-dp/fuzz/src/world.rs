@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use overlay_common::conntrack::{self, Entry, FlowKey, Key};
 use overlay_common::layout::{
     Config, FDB_BACKEND, FDB_ROUTER, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, NetworkEntry,
-    PORT_BACKEND, PORT_INTERCEPT_DNS, PORT_ROUTER, PortEntry, VtepEntry,
+    PORT_BACKEND, PORT_ROUTER, PortEntry, VtepEntry,
 };
 use overlay_common::verdict::testing::Memory;
 use overlay_common::wire::{Ip16, Mac, UNSPECIFIED, map_v4};
@@ -62,11 +62,7 @@ pub fn tables(v6: bool) -> Memory {
         }),
         ..Memory::default()
     };
-    for (ifindex, last, flags) in [
-        (1, A, PORT_INTERCEPT_DNS),
-        (7, B, PORT_BACKEND),
-        (9, 1, PORT_ROUTER),
-    ] {
+    for (ifindex, last, flags) in [(1, A, 0), (7, B, PORT_BACKEND), (9, 1, PORT_ROUTER)] {
         tables.ports.insert(
             ifindex,
             PortEntry {

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 
 use ipnetwork::IpNetwork;
 use overlay_api::{LocalContainer, NetnsSpec, Publish};
-use overlay_common::layout::PORT_INTERCEPT_DNS;
 use overlay_core::model::{Endpoint, Network, SubnetAlias};
 use overlay_core::policy::Selector;
 use overlay_core::policy::labels::LabelSet;
@@ -26,7 +25,7 @@ pub struct ContainerPort {
     /// The resolv.conf that was written for it.
     #[serde(default)]
     pub resolv_conf: Option<PathBuf>,
-    /// Whether the agent also answers DNS queries to other resolvers.
+    /// Whether the agent answers for this network's names in place of Docker's resolver.
     #[serde(default)]
     pub intercept_dns: bool,
     /// Docker's id of the endpoint, if Docker moves the inner end into the container.
@@ -109,10 +108,7 @@ impl ContainerPort {
     /// The settings in the port's map entry that don't come from the endpoint.
     pub fn options(&self) -> PortOptions {
         PortOptions {
-            flags: match self.intercept_dns {
-                true => PORT_INTERCEPT_DNS,
-                false => 0,
-            },
+            flags: 0,
             is_unidentified: self.is_unidentified,
             has_own_policies: self.labels.has_policies(),
             limit: self.local.limit,

@@ -1,12 +1,11 @@
 //! A network's gateway. It doesn't route. It answers echo requests to its addresses, one per
-//! address family, passes on TCP segments and DNS queries (for ports that want this, also those to
-//! other resolvers), answers other UDP datagrams with port unreachable, and drops everything else.
+//! address family, passes on TCP segments and DNS queries, answers other UDP datagrams with port
+//! unreachable, and drops everything else.
 
 use core::time::Duration;
 
 use overlay_common::checksum::fold;
 use overlay_common::counters::DropReason;
-use overlay_common::layout::PORT_INTERCEPT_DNS;
 use overlay_common::wire::{
     ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Ip16, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP,
     be16, map_v4,
@@ -53,18 +52,16 @@ pub(super) fn answer(
             .gateway6()
             .is_some_and(|gateway| gateway.octets() == ip),
     };
-    let asks = to.protocol == PROTO_UDP && to.message.get(2..4) == Some(&query::PORT.to_be_bytes());
-    // Some ports get answers to all their DNS queries from here, in the name of the resolver they asked.
-    let intercepted = asks && from.port.flags & PORT_INTERCEPT_DNS != 0;
-    if !is_gateway && !intercepted {
+    if !is_gateway {
         return Err(not_ours);
     }
+    let is_dns = to.message.get(2..4) == Some(&query::PORT.to_be_bytes());
     match (to.protocol, to.ends) {
         (PROTO_ICMP | PROTO_ICMPV6, _) => ping(from, &to, sink),
-        (PROTO_UDP, ends) if asks => {
+        (PROTO_UDP, ends) if is_dns => {
             // Drop queries that can't be answered, such as those without a source address.
             may_be_told(ends, packet).ok_or(not_ours)?;
-            query::ask(from, (ends, !is_gateway), to.message, limiter, now, sink)
+            query::ask(from, ends, to.message, limiter, now, sink)
         }
         (PROTO_TCP, ends) => {
             may_be_told(ends, packet).ok_or(not_ours)?;

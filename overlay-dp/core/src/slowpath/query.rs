@@ -26,18 +26,12 @@ pub struct DnsClient {
     ends: IpPair,
     /// The UDP port. It is 0 for TCP, whose segments have their ports in them.
     port: u16,
-    is_intercepted: bool,
 }
 
 impl DnsClient {
     /// The port that the query came in on.
     pub fn ifindex(&self) -> u32 {
         self.link.ifindex
-    }
-
-    /// Whether the query was addressed to another resolver than the gateway.
-    pub fn is_intercepted(&self) -> bool {
-        self.is_intercepted
     }
 
     /// The largest UDP payload that fits the container's MTU, in bytes.
@@ -79,7 +73,6 @@ impl DnsClient {
             mtu: from.port.mtu,
             ends,
             port: 0,
-            is_intercepted: false,
         }
     }
 
@@ -106,7 +99,7 @@ impl DnsClient {
 /// Passes a datagram for a gateway's port 53 to the caller. `ends` are those of the reply.
 pub(super) fn ask(
     from: &FromPort<'_>,
-    (ends, is_intercepted): (IpPair, bool),
+    ends: IpPair,
     datagram: &[u8],
     limiter: &mut Limiter,
     now: Duration,
@@ -126,7 +119,6 @@ pub(super) fn ask(
     }
     let client = DnsClient {
         port: be16(s0, s1),
-        is_intercepted,
         ..DnsClient::new(from, ends)
     };
     match limiter.query(from.ifindex, now) {

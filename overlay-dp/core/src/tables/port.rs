@@ -31,7 +31,7 @@ pub(super) struct Port {
 /// What is set for a port itself, not for its endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortOptions {
-    /// Flags of a [`PortEntry`], such as [`PORT_INTERCEPT_DNS`](overlay_common::layout::PORT_INTERCEPT_DNS).
+    /// Flags of a [`PortEntry`], such as [`PORT_ROUTER`](overlay_common::layout::PORT_ROUTER).
     pub flags: u32,
     /// Rate limit for what its container sends.
     pub limit: Option<RateLimit>,

@@ -70,7 +70,7 @@ fn an_ipv4_query_is_handed_out_and_its_answer_sent() {
         rig.port(Reason::UnknownDestination, &dns4(11, b"who?")),
         b"who?",
     );
-    assert_eq!((asker.ifindex(), asker.is_intercepted()), (11, false));
+    assert_eq!(asker.ifindex(), 11);
     let mtu = rig.tables.port_entry(11).unwrap().mtu;
     assert_eq!(u32::from(asker.max_payload()), mtu - 28);
     for payload in [&b""[..], b"it is me", &[7; 1232]] {
@@ -85,7 +85,7 @@ fn an_ipv4_query_is_handed_out_and_its_answer_sent() {
 }
 
 #[test]
-fn what_a_port_asks_of_other_resolvers_is_answered_in_their_name() {
+fn a_query_to_another_server_is_not_answered() {
     let mut rig = Rig::new();
     let mut frame = dns4(11, b"who?");
     // Change the destination, and the checksums to match. The UDP checksum may be left out.
@@ -102,21 +102,6 @@ fn what_a_port_asks_of_other_resolvers_is_answered_in_their_name() {
     frame[40..42].fill(0);
     rig.port(Reason::UnknownDestination, &frame)
         .dropped(DropReason::UnknownDestination);
-    let options = overlay_core::tables::PortOptions {
-        flags: overlay_common::layout::PORT_INTERCEPT_DNS,
-        ..Default::default()
-    };
-    rig.tables
-        .port_up_with(11, &endpoint(1, 11), options)
-        .unwrap();
-    let asker = asked(rig.port(Reason::UnknownDestination, &frame), b"who?");
-    assert!(asker.is_intercepted());
-    let mut out = Out::default();
-    asker.answer(&rig.tables, b"it is me", &mut out);
-    let sent = out.only();
-    assert_eq!(sent.inner[..12], [mac(11), mac(1)].concat()[..]);
-    assert_eq!(sent.inner[26..34], [resolver, v4(11)].concat()[..]);
-    assert_eq!(datagram(&sent.inner), (53, 4000, b"it is me".to_vec()));
 }
 
 #[test]

@@ -93,13 +93,11 @@ async fn serve_udp(shared: Arc<Shared>) {
             continue;
         };
         let max_payload = from.max_payload();
-        // Docker's containers may have other search domains than the host.
-        let search = !from.is_intercepted();
         let query = Query {
             client,
             message,
             transport: Transport::Udp { max_payload },
-            upstream: Upstream::Host { search },
+            upstream: Upstream::Host { search: true },
         };
         let queue = Arc::clone(&shared.queue);
         let send = move |response| queue.push_reply(from, DnsReply::Datagram(response));
