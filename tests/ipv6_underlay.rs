@@ -225,7 +225,7 @@ fn load(from: &Container, to: &Container) -> Result<()> {
         let udp = iperf3(&from.ns, &to.ns, to.ip, Load::Udp { mbit, payload }, 1)?;
         println!("{payload}: {udp:?}");
         ensure!(
-            udp.datagrams > 0 && udp.uncounted == 0,
+            udp.datagrams > 0 && udp.uncounted == 0 && udp.lost * 1000 <= udp.datagrams,
             "{payload}: {udp:?}"
         );
     }
@@ -272,7 +272,10 @@ fn kernel_vxlan_interoperates() {
                     let tcp = iperf3(from, server, to, Load::Tcp, 1)?;
                     ensure!(tcp.gbit > 0.1, "{checksum}, {}: {tcp:?}", container.name);
                     let udp = iperf3(from, server, to, load, 1)?;
-                    ensure!(udp.uncounted == 0, "{checksum}: {udp:?}");
+                    ensure!(
+                        udp.uncounted == 0 && udp.lost * 1000 <= udp.datagrams,
+                        "{checksum}: {udp:?}"
+                    );
                 }
             }
             for ns in [&c4, &overlay.containers[0].ns, &overlay.containers[1].ns] {

@@ -132,7 +132,7 @@ fn carries(from: &Container, to: &Container) -> Result<()> {
     for (mbit, payload) in [(50, 1400), (10, 64), (20, 8000)] {
         let udp = iperf3(&from.ns, &to.ns, to.ip, Load::Udp { mbit, payload }, 1)?;
         ensure!(
-            udp.datagrams > 0 && udp.uncounted == 0,
+            udp.datagrams > 0 && udp.uncounted == 0 && udp.lost * 1000 <= udp.datagrams,
             "{payload}: {udp:?}"
         );
     }

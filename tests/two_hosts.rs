@@ -207,7 +207,7 @@ fn load(from: &Container, to: &Container) -> Result<()> {
     for (mbit, payload) in [(100, 1400), (10, 64), (50, 8000)] {
         let udp = iperf3(&from.ns, &to.ns, to.ip, Load::Udp { mbit, payload }, 1)?;
         ensure!(
-            udp.datagrams > 0 && udp.uncounted == 0,
+            udp.datagrams > 0 && udp.uncounted == 0 && udp.lost * 1000 <= udp.datagrams,
             "{payload}: {udp:?}"
         );
     }

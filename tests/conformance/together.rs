@@ -209,7 +209,7 @@ fn carries(kind: &Kind, c1: &Container, c2: &Ns) -> Result<()> {
         for (mbit, payload) in [(30, 1400), (5, 64)] {
             let udp = iperf3(from, server, to, Load::Udp { mbit, payload }, 1)?;
             ensure!(
-                udp.datagrams > 0 && udp.uncounted == 0,
+                udp.datagrams > 0 && udp.uncounted == 0 && udp.lost * 1000 <= udp.datagrams,
                 "{payload}: {udp:?}"
             );
         }

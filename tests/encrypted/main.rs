@@ -159,7 +159,19 @@ fn carries_everything(datapath: &str) {
                 payload: 1300,
             };
             let udp = iperf3(&from.ns, &to.ns, to.ip, rate, 1)?;
-            ensure!(udp.datagrams > 0 && udp.uncounted == 0, "{udp:?}");
+            ensure!(
+                udp.datagrams > 0 && udp.uncounted == 0 && udp.lost * 100 <= udp.datagrams,
+                "{udp:?}"
+            );
+            let rate = Load::Udp {
+                mbit: 20,
+                payload: 1300,
+            };
+            let udp = iperf3(&from.ns, &to.ns, to.ip, rate, 1)?;
+            ensure!(
+                udp.datagrams > 0 && udp.lost * 100 <= udp.datagrams,
+                "{udp:?}"
+            );
         }
         for container in &secret.containers {
             let errors = checksum_errors(&container.ns)?;

@@ -290,7 +290,10 @@ fn iperf_through_the_mesh(lab: &Lab, outside: &Outside) -> Result<()> {
         },
         1,
     )?;
-    ensure!(udp.datagrams > 0 && udp.uncounted == 0, "{udp:?}");
+    ensure!(
+        udp.datagrams > 0 && udp.uncounted == 0 && udp.lost * 100 <= udp.datagrams,
+        "{udp:?}"
+    );
     lab.host(1).overlay("service rm perf")?;
     perf.detach(lab.host(2))?;
     Ok(())
