@@ -44,10 +44,12 @@ const SAMPLES: [Sample; 4] = [
 
 fn check_0_1_0(machine: &StateMachine, manager: HostId) {
     check_format_6(machine.state(), manager, &[]);
+    check_lan_is_cleartext(machine.state());
 }
 
 fn check_0_2_0(machine: &StateMachine, manager: HostId) {
     check_format_6(machine.state(), manager, &[]);
+    check_lan_is_cleartext(machine.state());
     check_format_7(machine.state());
 }
 
@@ -56,6 +58,7 @@ fn check_0_3_0(machine: &StateMachine, manager: HostId) {
     check_format_6(state, manager, &[("late", 4099), ("swarm-net", 4100)]);
     check_format_7(state);
     check_format_8(state);
+    check_lan_is_cleartext(state);
     let tokens = machine.secrets().tokens.iter();
     let tokens: Vec<_> = tokens
         .map(|it| (it.id(), it.manager, it.expiry, it.uses))
@@ -102,7 +105,6 @@ fn check_format_6(state: &ClusterState, manager: HostId, more_networks: &[(&str,
     let [uber, secret, lan] =
         ["uber-net", "secret", "lan"].map(|n| state.network_named(n).unwrap());
     assert!(secret.encrypted && secret.ipv6.is_some() && lan.internal);
-    assert_eq!(lan.encrypted, state.encrypts_all());
     assert_eq!(lan.subnet.to_string(), "10.9.0.0/24");
     assert_eq!(lan.multicast.map(|mode| mode.name()), Some("flood"));
 
@@ -124,6 +126,12 @@ fn check_format_6(state: &ClusterState, manager: HostId, more_networks: &[(&str,
     // web.1's address, and those held in reserve.
     assert_eq!(state.owner(uber.vni, 3), Some(manager));
     assert!(state.granted(manager, Vni::new(4096).unwrap()).len() > 1);
+}
+
+/// The samples up to release 0.3.0 don't encrypt all networks.
+fn check_lan_is_cleartext(state: &ClusterState) {
+    assert!(!state.encrypts_all());
+    assert!(!state.network_named("lan").unwrap().encrypted);
 }
 
 fn check_format_7(state: &ClusterState) {
@@ -152,6 +160,7 @@ fn check_format_8(state: &ClusterState) {
 
 fn check_format_9(state: &ClusterState) {
     assert!(state.encrypts_all());
+    assert!(state.network_named("lan").unwrap().encrypted);
     let ftp = state.service("ftp").unwrap().balancing;
     assert!(ftp.sticky && ftp.prefer_local);
     let rule = &state.policy("try").unwrap().rule;
