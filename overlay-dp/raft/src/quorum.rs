@@ -76,19 +76,27 @@ impl Raft {
     /// silent is left out, because it gets none until it answers.
     ///
     /// # Errors
-    /// Fails unless this manager leads a majority.
+    /// Fails unless this manager leads a majority during the whole call.
     pub async fn poll_managers(&self) -> Result<Quorum, ProposeError> {
         let core = &self.core;
         core.await_leadership(Instant::now() + core.timings.propose)
             .await?;
         let begun = Instant::now();
         loop {
+            // Only a leader sends heartbeats, so all others seem silent to one that has stepped down.
+            if !core.leads() {
+                return Err(ProposeError::NotLeader(core.leader()));
+            }
             let managers = core.managers().into_iter().map(HostId);
             let mut quorum = Quorum::of(managers, |host| {
                 core.last_answer(*host).is_some_and(|when| when >= begun)
             });
             if quorum.silent.is_empty() || begun.elapsed() >= core.quorum_window() {
                 let voters = core.voters();
+                // Otherwise this manager may be the one that is cut off, and already replaced.
+                if !core.recent_quorum(&voters).holds() {
+                    return Err(ProposeError::NoQuorum);
+                }
                 quorum.silent.retain(|host| voters.contains(&host.0));
                 return Ok(quorum);
             }

@@ -106,6 +106,50 @@ async fn a_leader_that_is_removed_hands_over() {
     }
 }
 
+/// A demoted leader sends one more heartbeat, and doesn't repeat it if the responses are late.
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_steps_down_reports_no_running_manager_as_silent() {
+    let cluster = Cluster::of(3).await;
+    let id = HostId(cluster.await_leader().await);
+    let (leader, manager) = (cluster.get(id.0), false);
+    // This returns right after a heartbeat, and a leader only steps down with the next one.
+    sleep(SHORT.heartbeat).await;
+    leader.poll_managers().await.unwrap();
+    cluster.propose(Command::SetRole { id, manager }).await;
+    assert!(leader.reconcile(PATIENCE).await);
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!(leader.leader(), Some(id));
+
+    let late = 2 * SHORT.heartbeat.as_micros() as u64;
+    cluster.net.busy.store(late, Ordering::Relaxed);
+    let polled = leader.poll_managers().await;
+    assert!(
+        matches!(polled, Err(ProposeError::NotLeader(_))),
+        "{polled:?}"
+    );
+
+    cluster.net.busy.store(0, Ordering::Relaxed);
+    let next = cluster.get(cluster.await_leader().await);
+    let quorum = next.poll_managers().await.unwrap();
+    assert_eq!((quorum.answering.len(), quorum.silent.len()), (2, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_is_cut_off_reports_no_running_manager_as_silent() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.await_leader().await;
+    cluster.net.cut_off(&[leader], &[1, 2, 3]);
+    sleep(Duration::from_millis(1)).await;
+    let polled = cluster.get(leader).poll_managers().await;
+    assert!(
+        matches!(
+            polled,
+            Err(ProposeError::NotLeader(_) | ProposeError::NoQuorum)
+        ),
+        "{polled:?}"
+    );
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_lost_minority_is_unnoticed() {
     for dead in 1..=3 {
