@@ -13,6 +13,7 @@ use overlay_api::admin::{
 use overlay_cluster::{Member, MemberState, RoleChange};
 use overlay_core::cluster_state::OffsetRange;
 use overlay_core::model::{HostId, Network, is_same_name};
+use tokio::time::{sleep, timeout};
 
 use super::ctx::Ctx;
 use super::recovery;
@@ -198,12 +199,26 @@ async fn role(
         let role = if ask.manager { "manager" } else { "worker" };
         return Err(anyhow!("{name} is already a {role}").into());
     }
-    if ask.manager && member.state != MemberState::Alive {
+    if ask.manager && !is_alive_soon(&ctx, id).await {
         return Err(anyhow!("{name} is down: it can be promoted once it is up").into());
     }
     ctx.cluster.set_role(id, ask.manager, ask.force).await?;
     let leader = ctx.cluster.control().leader;
     Ok(Json(host_info(&ctx, leader, &find(&ctx, &id.to_string())?)))
+}
+
+/// Whether a host is alive, or turns out to be in a moment. One that has just restarted counts as
+/// suspect or down until it has connected again.
+async fn is_alive_soon(ctx: &Ctx, id: HostId) -> bool {
+    const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+    const POLL_INTERVAL: Duration = Duration::from_millis(100);
+    let is_alive = |member: &Member| member.host.id == id && member.state == MemberState::Alive;
+    let wait = async {
+        while !ctx.cluster.members().iter().any(is_alive) {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(CONNECT_TIMEOUT, wait).await.is_ok()
 }
 
 async fn cluster(State(ctx): State<Ctx>) -> Answer<ClusterInfo> {
