@@ -19,8 +19,8 @@ pub const CONTROL_PORT: u16 = 2377;
 /// This host's settings, and where it keeps its state.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Holds `state.json`, `state.journal`, `peers.json` and, on managers, the directories `raft`
-    /// and `backups`.
+    /// Holds `state.json`, `state.journal`, `peers.json`, `releases.json` and, on managers, the
+    /// directories `raft` and `backups`.
     /// Created if absent.
     pub state_dir: PathBuf,
     /// The name that people see.

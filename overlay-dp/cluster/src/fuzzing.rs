@@ -8,17 +8,18 @@ use overlay_core::model::{HostId, Vni};
 
 use crate::api::HostInfo;
 use crate::identity::pki::{self, Authority};
+use crate::members::releases::HostRelease;
 use crate::state;
 use crate::transport::framing::decode;
 use crate::transport::wire::{Request, RequestEnvelope, Response};
 
-/// Parses a control port message as a request, as an answer, and as the answer to a survey.
-/// Certificate requests are also
-/// certified, as a manager would.
+/// Parses a control port message as a request, as an answer, as the answer to a survey, and as the
+/// hosts' releases. Certificate requests are also certified, as a manager would.
 pub fn message(bytes: &[u8]) {
     for format in Format::all() {
         let _ = decode::<Response>(format, bytes);
         let _ = decode::<(Witness, Option<ClusterState>)>(format, bytes);
+        let _ = decode::<Vec<HostRelease>>(format, bytes);
         if let Ok(ask) = decode(format, bytes) {
             look_at(ask);
         }

@@ -142,6 +142,11 @@ pub fn remove_peers(dir: &Path) {
     let _ = fs::remove_file(peers_path(dir));
 }
 
+/// The path of the file with other hosts' releases.
+pub fn releases_path(dir: &Path) -> PathBuf {
+    dir.join("releases.json")
+}
+
 /// The path of Raft's store in a state directory.
 pub fn raft_dir(dir: &Path) -> PathBuf {
     dir.join(RAFT)
@@ -257,10 +262,11 @@ pub fn parse(path: &Path, bytes: &[u8]) -> Result<Stored, Error> {
     Ok(stored)
 }
 
-/// Removes the state file, its journal, and the addresses of other hosts.
+/// Removes the state file, its journal, and the addresses and releases of other hosts.
 pub fn remove(dir: &Path) -> Result<(), Error> {
     // A journal that stays behind does no harm.
     let _ = fs::remove_file(changes::path(dir));
+    let _ = fs::remove_file(releases_path(dir));
     remove_peers(dir);
     let path = path(dir);
     fs::remove_file(&path).map_err(|e| {

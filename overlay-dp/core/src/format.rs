@@ -48,10 +48,12 @@ impl Format {
     pub const GUARDED: Format = Format(9);
     /// The first format whose hosts enforce the policies in containers' labels.
     pub const LABELS: Format = Format(9);
-    /// The latest format.
-    pub const LATEST: Format = Format(10);
+    /// The first format in which managers share which releases the hosts run.
+    pub const SHARED_RELEASES: Format = Format(10);
     /// The first format whose hosts don't route Swarm's subnets, so that VTEPs may be in them.
     pub const SWARM_OVERLAP: Format = Format(10);
+    /// The latest format.
+    pub const LATEST: Format = Format(10);
 
     /// Returns `None` if this version of the program doesn't know the format.
     pub fn known(number: u16) -> Option<Format> {

@@ -21,7 +21,7 @@ mod view;
 mod wire;
 
 pub use log::{MAX_ENDPOINTS, MAX_WAITING, OwnLogs};
-pub use session::{Fault, Follower, Leader};
+pub use session::{Fault, Follower, Leader, is_valid_release};
 pub use swim::Swim;
 pub use view::{Announcements, ClusterView};
 pub use wire::{MAX_FRAME, Position};

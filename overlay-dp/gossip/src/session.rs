@@ -14,7 +14,7 @@ mod leader;
 mod reflection;
 
 pub use follower::Follower;
-pub use leader::Leader;
+pub use leader::{Leader, is_valid_release};
 
 /// Invalid input: the stream must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -123,7 +123,7 @@ impl ControlClient {
         Origin { caller, force }: Origin,
         request: Request,
     ) -> Result<Response, Error> {
-        self.members.check_known_everywhere(&request)?;
+        self.members.check_known_by_connected(&request)?;
         let managers: Vec<HostId> = self
             .replica
             .state(|state| state.managers().map(|host| host.id).collect());

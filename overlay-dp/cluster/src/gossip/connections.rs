@@ -166,6 +166,7 @@ impl Connections {
             ended = self.members.receive_datagrams(&connection, host) => ended,
             ended = self.streams.serve(&connection, host) => ended,
             ended = self.streams.follow(&connection, host) => ended,
+            ended = self.streams.sync_releases(&connection, host) => ended,
             () = self.wait_until_unneeded(&connection, host) => {
                 CloseReason::Done.close(&connection);
                 ConnectionError::LocallyClosed

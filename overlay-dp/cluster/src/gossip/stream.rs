@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::{StateId, StateUpdate};
+use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use overlay_gossip::{Follower, Leader, MAX_FRAME};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
@@ -18,13 +19,16 @@ use crate::control::server::ControlServer;
 use crate::history::History;
 use crate::managers::RaftSlot;
 use crate::members::Members;
+use crate::members::releases::HostRelease;
 use crate::peer_addresses::private::PrivateAddresses;
 use crate::recovery::contact::ManagerSearch;
 use crate::refusals::Refusals;
 use crate::state::events::Events;
 use crate::state::replica::Replica;
 use crate::transport::framing::{Frames, StreamError, receive, receive_within, send, send_frame};
-use crate::transport::stream_kind::{AGENT_REQUEST, FOLLOW, OFFER_ADDRESS, STATE_REQUEST};
+use crate::transport::stream_kind::{
+    AGENT_REQUEST, FOLLOW, OFFER_ADDRESS, RELEASES_REQUEST, STATE_REQUEST,
+};
 use crate::transport::wire::{Request, RequestEnvelope, Response};
 use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE, REQUEST_TIMEOUT, Sender};
 
@@ -78,6 +82,33 @@ impl GossipStreams {
         }
     }
 
+    /// Fetches the other host's records of releases each time that both have become managers. Once is
+    /// enough, because from then on all hosts that are up greet this one.
+    pub async fn sync_releases(&self, connection: &Connection, host: HostId) -> ConnectionError {
+        if transport::format(connection) < Format::SHARED_RELEASES {
+            return connection.closed().await;
+        }
+        let mut changed = self.replica.changed.subscribe();
+        let mut is_synced = false;
+        loop {
+            let are_managers = self.replica.is_manager(host) && self.replica.is_manager(self.me);
+            if are_managers && !is_synced {
+                match request_releases(connection).await {
+                    Ok(records) => self.members.merge_releases(records),
+                    Err(StreamError::Connection(ended)) => return ended,
+                    Err(error) => {
+                        self.report_error(host, &error);
+                        sleep(REQUEST_TIMEOUT).await;
+                        continue;
+                    }
+                }
+            }
+            is_synced = are_managers;
+            // The replica owns the sender, so this can't fail.
+            let _ = changed.changed().await;
+        }
+    }
+
     fn report_error(&self, host: HostId, error: &StreamError) {
         if let StreamError::Malformed(_)
         | StreamError::Protocol(_)
@@ -115,6 +146,12 @@ impl GossipStreams {
                 let _ = out.finish();
                 Ok(())
             }
+            [RELEASES_REQUEST] if format >= Format::SHARED_RELEASES => {
+                let records = self.members.release_records();
+                send(&mut out, format, &records, MAX_FROM_MANAGER).await?;
+                let _ = out.finish();
+                Ok(())
+            }
             [AGENT_REQUEST] => self.agent_requests.serve(host, format, out, recv).await,
             [OFFER_ADDRESS] => self.private.follow(host, format, (out, recv)).await,
             _ => Err(StreamError::Protocol("a stream of no known kind")),
@@ -141,7 +178,7 @@ impl GossipStreams {
                 self.history.record_claim(from, state);
             }
             if let Some(id) = greeted.transpose()?.flatten() {
-                self.members.releases.record(host, format, leader.release());
+                self.members.releases.record(id, format, leader.release());
                 self.members.swim(|swim, now| swim.connected(id, now));
             }
             changed.borrow_and_update();
@@ -234,4 +271,11 @@ pub async fn request_state(
     send(&mut out, format, &envelope, MAX_MESSAGE).await?;
     let _ = out.finish();
     receive(&mut recv, format, MAX_FROM_MANAGER).await
+}
+
+async fn request_releases(connection: &Connection) -> Result<Vec<HostRelease>, StreamError> {
+    let (mut out, mut recv) = connection.open_bi().await?;
+    out.write_all(&[RELEASES_REQUEST]).await?;
+    let _ = out.finish();
+    receive(&mut recv, transport::format(connection), MAX_FROM_MANAGER).await
 }

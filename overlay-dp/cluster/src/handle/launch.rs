@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::history::report::Outcome;
 use crate::managers::audit;
 use crate::managers::raft_transport::RaftTransport;
+use crate::members::releases::file::ReleaseFile;
 use crate::peer_addresses::SavedPeers;
 use crate::state::{self, Store, Stored};
 use crate::transport;
@@ -60,6 +61,7 @@ pub(super) async fn launch(
     };
     let previous = stored.incarnation;
     stored.incarnation = wall_clock().max(previous + 1);
+    ReleaseFile::remove_if_stale(&config.state_dir, &stored);
     let store = Store::create(&config.state_dir, &stored)?;
     state::keep_new_raft(&config.state_dir)?;
     let resumes = matches!(origin, Origin::Disk);
@@ -105,6 +107,7 @@ pub(super) async fn launch(
     tasks.spawn(parts.saver.clone().run());
     tasks.spawn(parts.backups().run());
     tasks.spawn(parts.addresses.clone().run());
+    tasks.spawn(parts.release_file.clone().run());
     tasks.spawn(recovery.clone().run());
     let given = manager.filter(|_| resumes);
     tasks.spawn(search.clone().find_managers(given, saved.join_name));

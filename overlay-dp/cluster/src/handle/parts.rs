@@ -15,6 +15,7 @@ use crate::managers::RaftSlot;
 use crate::managers::connector::Connector;
 use crate::members::Members;
 use crate::members::links::Links;
+use crate::members::releases::file::ReleaseFile;
 use crate::peer_addresses::dial::Dialer;
 use crate::peer_addresses::{AddressBook, SavedPeers};
 use crate::refusals::Refusals;
@@ -45,6 +46,7 @@ pub struct Parts {
     pub dialer: Arc<Dialer>,
     pub links: Arc<Links>,
     pub members: Arc<Members>,
+    pub release_file: Arc<ReleaseFile>,
     pub raft: Arc<RaftSlot>,
     pub connector: Arc<Connector>,
     pub history: Arc<History>,
@@ -83,6 +85,7 @@ impl Parts {
         let dialer = Dialer::new(&addresses, &replica, &paths, &sockets);
         let links = Arc::<Links>::default();
         let members = Members::new(me, incarnations, &refusals, &replica, &paths, &links);
+        let release_file = ReleaseFile::open(&dir, &members);
         let raft = Arc::<RaftSlot>::default();
         let connector = Arc::new(Connector {
             tls: tls.clone(),
@@ -108,6 +111,7 @@ impl Parts {
             dialer,
             links,
             members,
+            release_file,
             raft,
             connector,
             history,
@@ -127,6 +131,9 @@ impl Parts {
         self.sockets.close().await;
         if let Err(error) = self.addresses.save().await {
             tracing::debug!(%error, "can't save the addresses of other hosts");
+        }
+        if let Err(error) = self.release_file.save().await {
+            tracing::debug!(%error, "can't save the releases of other hosts");
         }
         // This fails after leaving, when the state file is gone.
         if let Err(error) = self.saver.save_snapshot().await {

@@ -8,3 +8,5 @@ pub const STATE_REQUEST: u8 = 1;
 pub const AGENT_REQUEST: u8 = 2;
 /// The host that opens the stream decides which addresses the two use with each other.
 pub const OFFER_ADDRESS: u8 = 3;
+/// The manager that opens the stream asks another which releases the hosts run. Since format 10.
+pub const RELEASES_REQUEST: u8 = 4;

@@ -28,6 +28,11 @@ const CHECK_AFTER: Duration = Duration::from_secs(2);
 /// Maximum length of a release's name, in bytes.
 const MAX_RELEASE: usize = 32;
 
+/// Whether the name of a release, as another host has sent it, is safe to store and to print.
+pub fn is_valid_release(name: &str) -> bool {
+    name.len() <= MAX_RELEASE && name.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
 /// What is left to send of a message that may take several frames.
 enum Rest {
     Snapshot {
@@ -147,7 +152,7 @@ impl Leader {
                     return Err(Fault::Protocol("the identity of another host"));
                 }
                 // Users get to see this, so it must be printable.
-                if release.len() > MAX_RELEASE || !release.bytes().all(|b| b.is_ascii_graphic()) {
+                if !is_valid_release(&release) {
                     return Err(Fault::Protocol("a release that is none"));
                 }
                 if !release.is_empty() {

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use overlay_core::cluster_state::MAX_FIRST_HOSTS;
+use overlay_gossip::swim::Id;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
@@ -49,7 +50,7 @@ async fn a_large_cluster_waits_until_all_hosts_have_room_for_it() {
         joins.join_all().await;
     }
     let heard = |n, format: Format| {
-        let id = HostId(n as u64);
+        let id = Id::new(HostId(n as u64), 1);
         parts.members.releases.record(id, format, format.release());
     };
     (2..=MAX_FIRST_HOSTS).for_each(|n| heard(n, Format::LATEST));
