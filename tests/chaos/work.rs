@@ -60,9 +60,7 @@ impl Chaos<'_> {
             return Ok(());
         };
         let name = self.ledger.new_name("net");
-        // Labels need the same format as a guard's policies. A restarted manager refuses the first
-        // use of a format while a host is down, so that use comes here, and not in a disaster.
-        let made = self.command(host, &format!("network create {name} --label chaos=1"))?;
+        let made = self.command(host, &format!("network create {name}"))?;
         let exists = if made.is_some() {
             Exists::Yes
         } else {
