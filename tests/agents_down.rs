@@ -74,7 +74,7 @@ fn policies_services_and_names_outlive_both_agents() {
     });
 }
 
-/// The release leaves only its maps, which have no names.
+/// Releases up to 0.3.0 leave only their maps, which have no names.
 #[test]
 fn an_upgrade_stays_closed_and_serves_while_the_other_agent_is_down() {
     test(&released(BIN), spec(), |lab| {
@@ -84,7 +84,7 @@ fn an_upgrade_stays_closed_and_serves_while_the_other_agent_is_down() {
             cluster.kill(2);
             cluster.kill(1);
             host.install(Path::new(BIN));
-            // The release may be this binary.
+            // Later releases also leave this journal.
             let run_dir = Path::new("/run/overlay-dp").join(&host.instance);
             let _ = fs::remove_dir_all(run_dir.join("endpoints"));
             cluster.restart(1)?;
@@ -98,6 +98,33 @@ fn an_upgrade_stays_closed_and_serves_while_the_other_agent_is_down() {
             bed.good.wait_reaches(&bed.vault, SOON)?;
             bed.check_all()
         })?;
+        Ok([1, 2].map(|number| cluster.take(number)))
+    });
+}
+
+/// From 0.4.0 on, a release leaves the other hosts' endpoints, with their names.
+#[test]
+fn an_upgrade_keeps_the_names_while_the_other_agent_is_down() {
+    test(&released(BIN), spec(), |lab| {
+        let (mut cluster, bed) = Bed::start(lab)?;
+        let version = lab.host(1).overlay("--version")?;
+        if ["0.1.0", "0.2.0", "0.3.0"]
+            .iter()
+            .any(|old| version.contains(old))
+        {
+            eprintln!("SKIPPED: this test needs release 0.4.0 or later");
+        } else {
+            bed.while_denied_traffic_is_sent(|| {
+                cluster.kill(2);
+                cluster.kill(1);
+                lab.host(1).install(Path::new(BIN));
+                cluster.restart(1)?;
+                bed.check_service()?;
+                ensure!(bed.good.reaches(&bed.vault), "its name is forgotten");
+                cluster.restart(2)?;
+                bed.check_all()
+            })?;
+        }
         Ok([1, 2].map(|number| cluster.take(number)))
     });
 }

@@ -195,7 +195,7 @@ fn a_first_policy_stops_what_it_denies_and_nothing_else() {
 }
 
 #[test]
-fn an_upgrade_ends_the_guesses_of_the_last_release() {
+fn after_an_upgrade_only_the_allowed_older_flows_go_on() {
     let released = released(BIN);
     test(&released, LabSpec::default(), |lab| {
         let mut bed = Bed::start(lab)?;
@@ -216,10 +216,16 @@ fn an_upgrade_ends_the_guesses_of_the_last_release() {
             "--to container:denied --from service:peers --action deny",
         )?;
         bed.policy("only", "--to container:isolated --proto icmp")?;
-        bed.go_on(&older, runs)?;
+        // Releases up to 0.3.0 guess that the container has begun this UDP flow, and its entry outlives
+        // them. In later ones, its replies need a policy.
+        let version = lab.host(2).overlay("--version")?;
+        let guesses = ["0.1.0", "0.2.0", "0.3.0"]
+            .iter()
+            .any(|old| version.contains(old));
+        let older_runs = if guesses { runs } else { tcp_runs };
+        bed.go_on(&older, older_runs)?;
         let high = [PORTS[0], PORTS[2]];
         let kept = [
-            older,
             bed.flows(&isolated, (&peer, peer.ip), Style::Streams, &high)?,
             bed.flows(&denied, (&peer, peer.ip), Style::Connected, &high)?,
         ];
@@ -233,9 +239,11 @@ fn an_upgrade_ends_the_guesses_of_the_last_release() {
             check_stopped.is_some()
         })?;
         bed.go_on(&kept.concat(), runs)?;
+        bed.go_on(&older, older_runs)?;
         check_stopped.map_or(Ok(()), |check| check(&bed.flows))?;
         for bin in [released.as_str(), BIN] {
             bed.replace_agent(bin)?;
+            bed.go_on(&older, older_runs)?;
             bed.go_on(&kept.concat(), runs)?;
         }
         Ok([1, 2].map(|host| bed.cluster.take(host)))

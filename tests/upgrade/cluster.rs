@@ -27,9 +27,9 @@ const SINCE_FORMAT_8: [&str; 3] = [
 ];
 /// What needs release 0.4.0 on all hosts.
 const SINCE_FORMAT_9: [&str; 4] = [
-    "policy add try --network uber-net --to service:web --audit",
-    "policy add pay --network uber-net --egress --to dns:example.com",
-    "policy default uber-net audit",
+    "policy add try --network trial --proto icmp --audit",
+    "policy add pay --network trial --egress --to dns:example.com",
+    "policy default trial audit",
     "network create closed --policy-default deny",
 ];
 
@@ -49,6 +49,7 @@ fn hosts_of_both_versions_are_one_cluster() {
         for line in [
             "network create uber-net",
             "network create vault --encrypted",
+            "network create trial",
             "service create web --network uber-net",
             "policy add http --network uber-net --to service:web --proto tcp --port 80",
         ] {
@@ -71,6 +72,7 @@ fn hosts_of_both_versions_are_one_cluster() {
         let shown = first.overlay("--version")?;
         let version = shown.split_whitespace().nth(1).context("no version")?;
         let has_format_8 = installed_version(first)? >= (0, 3, 0);
+        let has_format_9 = installed_version(first)? >= (0, 4, 0);
         let mut before = offered(first)?;
         // This is the record to put into tests/released.
         let record = format!("{}/interface-{version}.txt", env!("CARGO_TARGET_TMPDIR"));
@@ -89,7 +91,13 @@ fn hosts_of_both_versions_are_one_cluster() {
                 let words = ["upgrade", &format!("host{old}")];
                 lab.host(number).overlay_fails(LABELLED, &words)?;
             }
-            if let Some(old) = old.first().filter(|_| version != Format::LATEST.release()) {
+            if has_format_9 && done == 1 {
+                for line in SINCE_FORMAT_9 {
+                    lab.host(number).overlay(line)?;
+                }
+                has_features_of_format_9(first)?;
+            }
+            if let Some(old) = old.first().filter(|_| !has_format_9) {
                 for line in SINCE_FORMAT_9 {
                     lab.host(number)
                         .overlay_fails(line, &["0.4.0", "first upgrade", &format!("host{old}")])?;
@@ -143,6 +151,9 @@ fn hosts_of_both_versions_are_one_cluster() {
             }
             if has_format_8 {
                 has_features_of_format_8(lab.host(number))?;
+            }
+            if has_format_9 {
+                has_features_of_format_9(lab.host(number))?;
             }
         }
         if version == FIRST {
@@ -201,6 +212,22 @@ fn has_features_of_format_8(host: &Host) -> Result<()> {
         services.contains("21000-21099")
             && services.contains("8443")
             && policy[0]["direction"] == "egress"
+    })
+}
+
+/// The host knows what [`SINCE_FORMAT_9`] has created.
+fn has_features_of_format_9(host: &Host) -> Result<()> {
+    let has_row = |command, words: [&str; 2]| {
+        let table = host.overlay(command).unwrap_or_default();
+        table
+            .lines()
+            .any(|row| words.iter().all(|word| row.contains(word)))
+    };
+    wait_until("the host has the policies and defaults", NOTICED, || {
+        has_row("policy ls", ["try", "audit"])
+            && has_row("policy ls", ["pay", "dns:example.com"])
+            && has_row("policy default", ["trial", "audit"])
+            && has_row("policy default", ["closed", "deny"])
     })
 }
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{BIN, installed_version};
 
 /// Commands, each with the first minor version that can carry it out.
-const COMMANDS: [(&str, u32); 10] = [
+const COMMANDS: [(&str, u32); 14] = [
     ("network create plain", 1),
     ("service create web --network net --publish 8080:80", 1),
     ("policy add in --network net --to service:web", 1),
@@ -30,6 +30,13 @@ const COMMANDS: [(&str, u32); 10] = [
         3,
     ),
     ("token create", 3),
+    ("policy add try --network net --to service:web --audit", 4),
+    (
+        "policy add pay --network plain --egress --to dns:example.com",
+        4,
+    ),
+    ("policy default plain audit", 4),
+    ("network create closed --policy-default deny", 4),
 ];
 
 #[test]
