@@ -271,13 +271,10 @@ impl Plugin {
         let updated = |DockerNetwork { name, spec, .. }: &DockerNetwork| {
             let now = self.agent.cluster.state(|state| {
                 let network = state.network_named(name)?;
-                Some(NetworkSpec {
-                    encrypted: spec.encrypted || network.encryption().is_prepared(),
-                    policy_default: state.default_action(network.vni),
-                    ..spec.clone()
-                })
+                let encrypted = spec.encrypted || network.encryption().is_prepared();
+                Some((encrypted, state.default_action(network.vni)))
             });
-            now.filter(|now| now != spec)
+            now.filter(|now| *now != (spec.encrypted, spec.policy_default))
         };
         let is_outdated = |network: &DockerNetwork| updated(network).is_some();
         if !self.store.read(|it| it.networks.values().any(is_outdated)) {
@@ -285,8 +282,9 @@ impl Plugin {
         }
         self.store.change(|records| {
             for network in records.networks.values_mut() {
-                if let Some(spec) = updated(network) {
-                    network.spec = spec;
+                if let Some((encrypted, policy_default)) = updated(network) {
+                    network.spec.encrypted = encrypted;
+                    network.spec.policy_default = policy_default;
                 }
             }
             Ok(())
