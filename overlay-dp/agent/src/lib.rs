@@ -37,6 +37,8 @@ mod reachability;
 mod reconciler;
 mod remote;
 mod report;
+#[cfg(test)]
+mod samples;
 pub mod self_test;
 mod services;
 mod steps;

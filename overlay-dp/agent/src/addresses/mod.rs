@@ -25,6 +25,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::json_file::JsonFile;
 
+/// The file with the leases, in the state directory.
+pub const FILE: &str = "addresses.json";
 /// How long an attach waits for other hosts to give back what they don't use.
 const RECLAIM: Duration = Duration::from_secs(3);
 /// Pause before returning or requesting addresses is tried again after an error.
@@ -115,7 +117,7 @@ impl Addresses {
     /// # Errors
     /// Returns an error if the file in `dir` can't be read.
     pub fn load(cluster: Cluster, dir: &Path, resume: bool) -> Result<Arc<Addresses>> {
-        let file: JsonFile<Leases> = JsonFile::new(dir, "addresses.json")?;
+        let file: JsonFile<Leases> = JsonFile::new(dir, FILE)?;
         let leases = if resume { file.load()? } else { Leases::new() };
         Ok(Arc::new(Addresses {
             me: cluster.me().id,

@@ -128,14 +128,13 @@ async fn ensure_network(cluster: &Cluster, mut spec: NetworkSpec, switched: Encr
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::samples;
 
     #[test]
     fn what_release_0_2_0_wrote_is_read() {
-        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/3c76982");
-        let file = JsonFile::<Containers>::new(dir.as_ref(), FILE).unwrap();
         let Containers {
             networks, ports, ..
-        } = file.load().unwrap();
+        } = samples::load::<Containers>("3c76982", FILE);
         let networks: Vec<_> = networks
             .iter()
             .map(|n| (&n.name[..], n.encrypted))
@@ -147,9 +146,7 @@ mod tests {
 
     #[test]
     fn what_release_0_3_0_wrote_is_read() {
-        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/0fd87a7e");
-        let file = JsonFile::<Containers>::new(dir.as_ref(), FILE).unwrap();
-        let copy = file.load().unwrap();
+        let copy = samples::load::<Containers>("0fd87a7e", FILE);
         let networks: Vec<_> = copy.networks.iter().map(|it| &it.name[..]).collect();
         assert_eq!(networks, ["uber-net", "secret", "late", "swarm-net"]);
         assert_eq!(copy.switched, [("late".to_owned(), Encryption::On)].into());
@@ -163,11 +160,9 @@ mod tests {
 
     #[test]
     fn what_release_0_4_0_wrote_is_read() {
-        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/16816d0b");
-        let file = JsonFile::<Containers>::new(dir.as_ref(), FILE).unwrap();
         let Containers {
             networks, ports, ..
-        } = file.load().unwrap();
+        } = samples::load::<Containers>("16816d0b", FILE);
         assert!(
             networks
                 .iter()

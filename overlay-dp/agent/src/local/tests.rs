@@ -1,7 +1,6 @@
 //! Tests of the local state and its journal.
 
 use std::fs;
-use std::path::Path;
 
 use overlay_api::{LocalContainer, NetnsSpec};
 use overlay_core::leases::Leases;
@@ -10,6 +9,7 @@ use overlay_core::model::Endpoint;
 use super::journal::{JOURNAL, JournalFile, SLACK, SPARE, WHOLE, Whole};
 use super::*;
 use crate::json_file::JsonFile;
+use crate::{addresses, samples};
 
 /// A container's port in the first network.
 pub fn port(number: u8, ifindex: u32) -> ContainerPort {
@@ -234,28 +234,15 @@ fn a_change_that_could_not_be_written_follows_with_the_next() {
     assert_eq!(names(&LocalState::load(dir.path()).unwrap()), ["c1", "c2"]);
 }
 
-/// A copy of the files that a release has left on a host.
-fn released(host: &str) -> tempfile::TempDir {
-    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released");
-    let dir = tempfile::tempdir().unwrap();
-    for entry in fs::read_dir(released.join(host)).unwrap() {
-        let file = entry.unwrap().path();
-        if file.is_file() {
-            fs::copy(&file, dir.path().join(file.file_name().unwrap())).unwrap();
-        }
-    }
-    dir
-}
-
 #[test]
 fn what_release_0_1_0_wrote_is_there_again() {
-    check_manager(&released("bed39b3/h1"), &[]);
+    check_manager("bed39b3/h1", &[]);
 }
 
 #[test]
 fn what_release_0_2_0_wrote_is_there_again() {
-    let manager = released("3c76982/h1");
-    check_manager(&manager, &[]);
+    let manager = samples::copy("3c76982/h1");
+    check_manager("3c76982/h1", &[]);
     let state = LocalState::load(manager.path()).unwrap();
     let web = state.ports().nth(1).unwrap();
     assert_eq!(web.endpoint.aliases, ["www"]);
@@ -264,7 +251,7 @@ fn what_release_0_2_0_wrote_is_there_again() {
     let proof = crate::datapath::load_proof(manager.path());
     assert!(format!("{proof:?}").contains("veth"), "{proof:?}");
 
-    let worker = JournalFile::open(released("3c76982/h2").path())
+    let worker = JournalFile::open(samples::copy("3c76982/h2").path())
         .unwrap()
         .state;
     assert_eq!(names(&worker), ["h2.gw", "web.2", "c4"]);
@@ -274,9 +261,9 @@ fn what_release_0_2_0_wrote_is_there_again() {
 
 #[test]
 fn what_release_0_3_0_wrote_is_there_again() {
-    let manager = released("0fd87a7e/h1");
+    let manager = samples::copy("0fd87a7e/h1");
     let task = "task.1.fmf9tbkoz9ggzz5cwsiftq22s";
-    check_manager(&manager, &["media", "h1.gw", "app", task]);
+    check_manager("0fd87a7e/h1", &["media", "h1.gw", "app", task]);
     let state = LocalState::load(manager.path()).unwrap();
     let port = |name| state.ports().find(|it| it.endpoint.name == name).unwrap();
     assert!(state.ports().all(|it| it.endpoint.network_id.is_some()));
@@ -295,23 +282,23 @@ fn what_release_0_3_0_wrote_is_there_again() {
     let proof = crate::datapath::load_proof(manager.path());
     assert!(format!("{proof:?}").contains("veth"), "{proof:?}");
 
-    let worker = LocalState::load(released("0fd87a7e/h2").path()).unwrap();
+    let worker = LocalState::load(samples::copy("0fd87a7e/h2").path()).unwrap();
     assert_eq!(names(&worker), ["h2.gw", "web.2", "c4"]);
     assert!(worker.ports().last().unwrap().runtime_binds_ports);
 }
 
 #[test]
 fn what_release_0_4_0_wrote_is_there_again() {
-    let manager = released("16816d0b/h1");
-    let state = LocalState::load(manager.path()).unwrap();
+    let manager = samples::copy("16816d0b/h1");
+    let state = JournalFile::open(manager.path()).unwrap().state;
     let task = state.ports().find(|it| it.docker.is_some()).unwrap();
     let others = ["sec", "h1.gw", "media", "h1.gw", "h1.gw", "web.1", "h1.gw"];
     assert_eq!(
         names(&state),
         [&others[..], &[&task.endpoint.name]].concat()
     );
-    check_common(&manager);
-    check_leases(&released("16816d0b/recovered"));
+    check_common(&state);
+    check_leases("16816d0b/recovered");
     assert_eq!(task.mesh_ip, Some([10, 200, 0, 5].into()));
     for (labels, name) in [
         (&task.labels.of_container, "pay"),
@@ -322,22 +309,21 @@ fn what_release_0_4_0_wrote_is_there_again() {
     // The router of a Swarm network has no address.
     assert!(state.ports().nth(6).unwrap().endpoint.ips.is_empty());
 
-    let worker = LocalState::load(released("16816d0b/h2").path()).unwrap();
+    let worker = LocalState::load(samples::copy("16816d0b/h2").path()).unwrap();
     assert_eq!(names(&worker), ["h2.gw", "web.2", "h2.gw"]);
 }
 
 /// The samples up to release 0.3.0 have these ports on their manager, and later ones have `more_ports`.
-fn check_manager(dir: &tempfile::TempDir, more_ports: &[&str]) {
-    let state = JournalFile::open(dir.path()).unwrap().state;
+fn check_manager(dir: &str, more_ports: &[&str]) {
+    let state = JournalFile::open(samples::copy(dir).path()).unwrap().state;
     let common = ["h1.gw", "web.1", "sec", "h1.gw"];
     assert_eq!(names(&state), [&common, more_ports].concat());
-    check_common(dir);
+    check_common(&state);
     check_leases(dir);
 }
 
 /// The samples of all releases have this on their manager.
-fn check_common(dir: &tempfile::TempDir) {
-    let state = JournalFile::open(dir.path()).unwrap().state;
+fn check_common(state: &LocalState) {
     let web = state
         .ports()
         .find(|it| it.endpoint.name == "web.1")
@@ -352,9 +338,9 @@ fn check_common(dir: &tempfile::TempDir) {
     assert_eq!(statics, ["192.0.2.7"]);
 }
 
-fn check_leases(dir: &tempfile::TempDir) {
-    let leases: JsonFile<Leases> = JsonFile::new(dir.path(), "addresses.json").unwrap();
-    assert_ne!(leases.load().unwrap(), Leases::default());
+fn check_leases(dir: &str) {
+    let leases: Leases = samples::load(dir, addresses::FILE);
+    assert_ne!(leases, Leases::default());
 }
 
 #[test]

@@ -15,6 +15,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::json_file::JsonFile;
 
+const FILE: &str = "relay.json";
+
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Record {
@@ -44,7 +46,7 @@ impl RelayPort {
     /// # Errors
     /// Returns an error if the file is damaged.
     pub fn load(dir: &Path, cluster: &Cluster) -> Result<RelayPort> {
-        let file = JsonFile::<Record>::new(dir, "relay.json")?;
+        let file = JsonFile::<Record>::new(dir, FILE)?;
         let saved = file.load()?;
         Ok(RelayPort {
             cluster: cluster.clone(),
@@ -181,14 +183,13 @@ fn cant_open(port: Option<u16>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::samples;
 
     #[test]
     fn what_release_0_4_0_wrote_is_read() {
-        let dir = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../tests/released/16816d0b/h1"
+        assert_eq!(
+            samples::load::<Record>("16816d0b/h1", FILE).chosen,
+            Some(4443)
         );
-        let file = JsonFile::<Record>::new(dir.as_ref(), "relay.json").unwrap();
-        assert_eq!(file.load().unwrap().chosen, Some(4443));
     }
 }

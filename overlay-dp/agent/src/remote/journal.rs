@@ -207,6 +207,7 @@ mod tests {
 
     use super::*;
     use crate::local;
+    use crate::samples;
 
     const HOST: HostId = HostId(u64::MAX);
 
@@ -303,14 +304,7 @@ mod tests {
 
     #[test]
     fn what_release_0_4_0_wrote_is_read() {
-        let dir = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../tests/released/16816d0b/endpoints"
-        );
-        let copy = tempfile::tempdir().unwrap();
-        for file in fs::read_dir(dir).unwrap().map(Result::unwrap) {
-            fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
-        }
+        let copy = samples::copy("16816d0b/endpoints");
         let journal = Journal::open(copy.path().into(), Some(1_798_546_201_896_383), 1).unwrap();
         let worker = &journal.read()[&HostId(0xa44a_010d_70b6_f75b)];
         let names: Vec<_> = worker.endpoints.iter().map(|it| &it.name[..]).collect();

@@ -98,6 +98,7 @@ impl Record {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::samples;
 
     #[test]
     fn other_options_make_the_agent_choose_again() {
@@ -117,12 +118,8 @@ mod tests {
 
     #[test]
     fn what_release_0_3_0_wrote_is_read() {
-        let dir = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../tests/released/0fd87a7e/h1"
-        );
-        let file = JsonFile::<Option<Record>>::new(dir.as_ref(), FILE).unwrap();
-        let Record { iface, uplink } = file.load().unwrap().unwrap();
+        let Record { iface, uplink } =
+            samples::load::<Option<Record>>("0fd87a7e/h1", FILE).unwrap();
         assert_eq!(
             (iface.as_deref(), &uplink.holder[..]),
             (Some("eth0"), "eth0")

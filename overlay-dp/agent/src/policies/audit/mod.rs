@@ -30,6 +30,8 @@ use crate::desired::{Delta, Port};
 use crate::egress::{BridgeFlow, BridgeFlows};
 use crate::json_file::JsonFile;
 
+const FILE: &str = "audited.json";
+
 /// The ports in audit mode, and what they have carried.
 pub struct Audit {
     cluster: Cluster,
@@ -69,7 +71,7 @@ impl Audit {
     /// # Errors
     /// Returns an error if the state directory can't be created.
     pub fn new(instance: &Instance, cluster: &Cluster) -> Result<Audit> {
-        let file = JsonFile::new(&instance.state_dir(), "audited.json")?;
+        let file = JsonFile::new(&instance.state_dir(), FILE)?;
         let records = file.load().unwrap_or_else(|_| {
             let mut records = Records::default();
             for network in cluster.networks() {

@@ -53,7 +53,8 @@ mod tests {
     use overlay_core::policy::{PolicyDirection, PolicyProtocol, PortRange, Selector};
 
     use super::*;
-    use crate::json_file::JsonFile;
+    use crate::policies::audit::FILE;
+    use crate::samples;
 
     #[test]
     fn a_port_scan_stays_within_the_bound_and_leaves_a_gap() {
@@ -78,12 +79,8 @@ mod tests {
 
     #[test]
     fn what_release_0_4_0_wrote_is_read() {
-        let dir = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../tests/released/16816d0b/h1"
-        );
-        let file = JsonFile::<Records>::new(dir.as_ref(), "audited.json").unwrap();
-        let (_, record) = &file.load().unwrap().0[&Vni::new(4096).unwrap()];
+        let (_, record) =
+            &samples::load::<Records>("16816d0b/h1", FILE).0[&Vni::new(4096).unwrap()];
         let seen = Connection {
             subject: Selector::Service("web".to_owned()),
             stack: None,

@@ -152,6 +152,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
+    use crate::samples;
 
     fn ip(number: u32) -> IpAddr {
         Ipv4Addr::from_bits(number).into()
@@ -229,11 +230,7 @@ mod tests {
 
     #[test]
     fn what_release_0_4_0_wrote_is_read() {
-        let path = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../tests/released/16816d0b/h1/resolved/31"
-        );
-        let cache: Cache = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+        let cache: Cache = samples::load("16816d0b/h1/resolved", "31");
         assert!(
             cache
                 .names_of([203, 0, 113, 9].into())
