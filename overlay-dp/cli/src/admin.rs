@@ -39,7 +39,7 @@ pub enum HostCommand {
     /// Remove hosts, cutting them off from the cluster and from other hosts' containers
     #[command(
         after_help = "To remove a host that is up, run 'overlay-dp detach' there. This command is for hosts that are \
-    lost or no longer trusted: the host's certificate is revoked and its addresses are released; if its agent is \
+    lost or no longer trusted: the others refuse the host's connections, and its addresses are released; if its agent is \
     still running, it detaches its containers and exits. Run this on a manager.
 
 Examples:
