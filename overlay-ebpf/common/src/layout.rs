@@ -172,9 +172,7 @@ pub const MARK_FROM_HOST: u32 = 0x4f56_1800;
 /// A port's flag: the host itself is behind it, so frames from it may have any source IP, if they
 /// have [`MARK_ADMITTED`].
 pub const PORT_ROUTER: u32 = 1;
-/// A port's flag: the agent answers all DNS queries that the container sends to the gateway's MAC,
-/// for whatever resolver (UDP port 53).
-pub const PORT_INTERCEPT_DNS: u32 = 2;
+// The flag 2 is reserved: maps of releases up to 0.4.0 have it.
 /// A port's flag: its endpoint may be asked by way of another address. See [`FDB_BACKEND`].
 pub const PORT_BACKEND: u32 = 4;
 /// A port's flag: its network is encrypted, so nothing that it sends leaves the host unencrypted.
@@ -202,7 +200,7 @@ pub struct PortEntry {
     /// The IPv6 source addresses that it may use, besides floating ones. Unused places are
     /// [`UNSPECIFIED`].
     pub ip6: [Ip16; 2],
-    /// [`PORT_ROUTER`], [`PORT_INTERCEPT_DNS`], [`PORT_BACKEND`], [`PORT_ENCRYPTED`],
+    /// [`PORT_ROUTER`], [`PORT_BACKEND`], [`PORT_ENCRYPTED`],
     /// [`PORT_POLICED`], [`PORT_REDIRECTS`].
     pub flags: u32,
     /// How many bytes per second it may send. 0 means that there is no limit. See [`crate::rate`].

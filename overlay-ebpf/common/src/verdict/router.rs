@@ -8,15 +8,10 @@
 use super::{Eth, Frame, Tables, Verdict};
 use crate::counters::DropReason;
 use crate::ingress::{self, Entrance};
-use crate::layout::{FdbKey, NetworkEntry, PORT_INTERCEPT_DNS};
+use crate::layout::{FdbKey, NetworkEntry};
 use crate::outer::Meta;
 use crate::punt::Reason;
-use crate::wire::{
-    ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Ip16, PROTO_UDP, be16, words,
-};
-
-/// UDP port of DNS.
-const DNS: u16 = 53;
+use crate::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, Ip16, words};
 
 /// Whether an IPv4 address is neither in the network nor a loopback address.
 #[inline(always)]
@@ -37,40 +32,23 @@ pub(crate) fn is_outside6(network: &NetworkEntry, ip: &Ip16) -> bool {
     ip[0] != 0xff && !(ip[0] == 0xfe && ip[1] & 0xc0 == 0x80) && differs != 0
 }
 
-/// Whether a frame to the gateway's MAC leaves the network. Other frames are for the agent: those
-/// to the gateway itself, and DNS queries if the port's `flags` say that they are intercepted.
+/// Whether a frame to the gateway's MAC leaves the network. Other frames are for the agent.
 #[inline(always)]
-fn leaves<F: Frame>(frame: &F, network: &NetworkEntry, ethertype: u16, flags: u32) -> bool {
-    let (protocol, l4) = match ethertype {
+fn leaves<F: Frame>(frame: &F, network: &NetworkEntry, ethertype: u16) -> bool {
+    match ethertype {
         ETH_P_IP => {
             let Some(h) = frame.load::<IPV4_LEN>(ETH_LEN) else {
                 return false;
             };
-            if !is_outside4(network, [h[16], h[17], h[18], h[19]]) {
-                return false;
-            }
-            (h[9], ETH_LEN + IPV4_LEN)
+            is_outside4(network, [h[16], h[17], h[18], h[19]])
         }
         ETH_P_IPV6 => {
             let Some(dst) = frame.load::<16>(ETH_LEN + 24) else {
                 return false;
             };
-            if !is_outside6(network, &dst) {
-                return false;
-            }
-            match frame.load::<1>(ETH_LEN + 6) {
-                Some([next]) => (next, ETH_LEN + IPV6_LEN),
-                None => return false,
-            }
+            is_outside6(network, &dst)
         }
-        _ => return false,
-    };
-    if flags & PORT_INTERCEPT_DNS == 0 || protocol != PROTO_UDP {
-        return true;
-    }
-    match frame.load::<4>(l4) {
-        Some(ports) => be16(ports[2], ports[3]) != DNS,
-        None => false,
+        _ => false,
     }
 }
 
@@ -136,7 +114,7 @@ where
     let Some(network) = tables.network(vni) else {
         return Ok(act(Verdict::Punt { reason, vni }));
     };
-    if !leaves(frame, network, eth.ethertype, entry.flags) {
+    if !leaves(frame, network, eth.ethertype) {
         return Ok(act(Verdict::Punt { reason, vni }));
     }
     let entrance = frame.entrance(tables, vni, port);
