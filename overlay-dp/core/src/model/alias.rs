@@ -61,6 +61,28 @@ impl SubnetAlias {
         first_bytes(ip.into()).contains(&first_byte(ip))
     }
 
+    /// The aliases that a policy for clients in `range` must also match, on a network with `subnet`.
+    ///
+    /// A range within the subnet means containers, but a wider one includes outside clients. Clients from
+    /// other networks' subnets have aliases too. Those are ambiguous, so only a denial covers them, and only
+    /// that of a private range: a list of blocked public ranges must not lock a load balancer out.
+    pub(crate) fn of_clients(
+        range: IpNetwork,
+        subnet: IpNetwork,
+        denies: bool,
+    ) -> Option<IpNetwork> {
+        let is_private = match range.ip() {
+            IpAddr::V4(ip) => ip.is_private(),
+            IpAddr::V6(ip) => ip.is_unique_local(),
+        };
+        let covered = if overlap(range, subnet) {
+            (range.prefix() < subnet.prefix()).then_some(if denies { range } else { subnet })
+        } else {
+            (denies && is_private).then_some(range)
+        };
+        covered.map(|range| SubnetAlias::preferred(range).alias)
+    }
+
     fn with_first_byte(subnet: IpNetwork, byte: u8) -> SubnetAlias {
         let first = replace_first_byte(subnet.network(), byte);
         let alias = IpNetwork::new(first, subnet.prefix().max(8)).unwrap_or(first.into());
@@ -113,6 +135,20 @@ mod tests {
             assert_eq!(SubnetAlias::apply(&aliases, real), alias);
             assert_eq!(SubnetAlias::resolve(&aliases, alias), real);
             assert_eq!(SubnetAlias::is_alias(alias), real != alias);
+        }
+    }
+
+    #[test]
+    fn an_alias_neither_escapes_a_denial_nor_passes_for_a_container() {
+        for (range, allowed, denied) in [
+            ("10.0.1.0/24", None, None),
+            ("10.0.0.0/16", Some("0.0.1.0/24"), Some("0.0.0.0/16")),
+            ("10.16.0.0/24", None, Some("0.16.0.0/24")),
+            ("5.0.0.0/8", None, None),
+        ] {
+            let covered = |denies| SubnetAlias::of_clients(net(range), net("10.0.1.0/24"), denies);
+            assert_eq!(covered(false), allowed.map(net), "{range}");
+            assert_eq!(covered(true), denied.map(net), "{range}");
         }
     }
 

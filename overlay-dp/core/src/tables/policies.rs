@@ -150,20 +150,13 @@ fn resolve(policy: &Policy, names: &Names, network: Option<&Network>) -> Rule {
         }
         rule.peers = ips.iter().map(|ip| address(ip).into()).collect();
     }
-    // Outside clients with an address of the network appear under its alias. A range within the
-    // subnet means containers, but a wider one includes those clients.
     if let Selector::Addresses(range) = policy.rule.peer()
         && policy.rule.direction == PolicyDirection::Ingress
         && let Some(Subnet { subnet, .. }) =
             network.and_then(|network| network.subnet_of(range.ip()))
-        && range.prefix() < subnet.prefix()
-        && range.contains(subnet.ip())
     {
-        // Clients from other networks' subnets have aliases too. Those are ambiguous, so only a denial
-        // covers them.
-        let covered = if rule.action.denies() { *range } else { subnet };
-        rule.peers
-            .push(SubnetAlias::preferred(covered).alias.into());
+        let aliases = SubnetAlias::of_clients(*range, subnet, rule.action.denies());
+        rule.peers.extend(aliases.map(Peer::from));
     }
     rule
 }
