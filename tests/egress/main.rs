@@ -92,7 +92,7 @@ fn carries(c: &Container, outside: &Outside) -> Result<()> {
             1,
         )?;
         ensure!(
-            udp.datagrams > 0 && udp.uncounted == 0,
+            udp.datagrams > 0 && udp.uncounted == 0 && udp.lost * 100 <= udp.datagrams,
             "{payload}: {udp:?}"
         );
     }

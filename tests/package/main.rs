@@ -43,7 +43,7 @@ test -f /usr/share/fish/vendor_completions.d/overlay-dp.fish
 test -f /usr/share/doc/overlay-dp/copyright
 test -f /usr/lib/systemd/system/overlay-dp.service
 test -f /usr/lib/systemd/system/overlay-dp.service.d/10-address-families.conf
-! overlay-dp status
+if overlay-dp status; then exit 1; fi
 mkdir -p /var/lib/overlay-dp/default/cluster/backups /run/overlay-dp/default
 echo state > /var/lib/overlay-dp/default/cluster/backups/cluster-1.backup
 touch /var/lib/overlay-dp/default/x
@@ -55,7 +55,7 @@ grep -x state "$(grep -o '/var/lib/overlay-dp/removed-.*' /tmp/output)"
 test -f /etc/default/overlay-dp
 dpkg -P overlay-dp
 test -z "$(find /usr /etc /var/lib /run -name '*overlay-dp*' -not -path '/var/lib/dpkg/*')"
-! grep -q '^Package: overlay-dp$' /var/lib/dpkg/status
+if grep -q '^Package: overlay-dp$' /var/lib/dpkg/status; then exit 1; fi
 echo purged
 "#;
 
