@@ -120,9 +120,9 @@ pub fn policies(bed: &Bed) -> Result<()> {
     let host = bed.lab.host(1);
     let (client, web) = (bed.enter(2, "web")?, bed.vip(1, "web")?);
     let (test, published) = (bed.vip(1, "test")?, (host.ip, 8081).into());
-    ensure!(connects(bed.lab.router(), published));
+    ensure!(connects(&bed.outside.ns, published));
     host.overlay("policy add p --network uber-net --to service:test --from service:web")?;
-    ensure!(!connects(bed.lab.router(), published));
+    ensure!(!connects(&bed.outside.ns, published));
     balances(&client, test, 2)?;
     let other = bed.enter(1, "test")?;
     let peer = crate::bed::ip(bed.docker(2), &bed.task(2, "test")?, "uber-net")?;
