@@ -111,6 +111,7 @@ pub fn test(datapath: &str, kind: &Kind) {
         hosts: 2,
         containers: 1,
         mtu: kind.mtu,
+        is_cloud: false,
     };
     overlay_lab::test(BIN, spec, |lab| {
         let args = format!("--datapath {datapath} --data-port {}", kind.port);

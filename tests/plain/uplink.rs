@@ -17,6 +17,7 @@ const ONE_HOST: LabSpec = LabSpec {
     hosts: 1,
     containers: 0,
     mtu: 1500,
+    is_cloud: false,
 };
 
 /// What `sd_notify` leads to.
