@@ -49,6 +49,10 @@ pub struct ContainerPort {
     /// Its address in Docker's ingress network, if it is a task of Swarm that publishes ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh_ip: Option<IpAddr>,
+    /// Docker's name for the container, if the endpoint can't have it because it is taken or invalid.
+    /// Policies about that name apply all the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container_name: Option<String>,
     /// The UDP ports that Docker publishes for it through the gateway bridge.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bridge_udp_ports: Vec<Publish>,
@@ -70,6 +74,9 @@ pub struct Labels {
     pub of_container: LabelSet,
     /// Those of its Swarm service, as last seen in the cluster state.
     pub of_service: LabelSet,
+    /// Swarm's id of that service. A later service may have the same name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service_id: Option<String>,
     /// Whether Docker has yet to tell them.
     pub is_pending: bool,
 }

@@ -298,7 +298,8 @@ impl Attacher {
             // Docker's resolver has all names of Swarm's networks.
             intercept_dns: spec.docker.is_some() && !network.is_swarm(),
             bridge: spec.bridge.clone(),
-            mesh_ip: None,
+            mesh_ip: spec.mesh.map(|mesh| mesh.ip()),
+            container_name: spec.container_name.clone(),
             bridge_udp_ports: Vec::new(),
             subnet_aliases: Vec::new(),
             docker: spec.docker.as_ref().map(|(id, _)| id.clone()),

@@ -41,6 +41,10 @@ pub struct Attach {
     pub docker: Option<(String, AssignedAddresses)>,
     /// Its interface on Docker's gateway bridge, if it gets one in place of our gateway.
     pub bridge: Option<Bridge>,
+    /// Its address and prefix length in Docker's ingress network, if it gets an interface there.
+    pub mesh: Option<IpNetwork>,
+    /// See [`ContainerPort::container_name`](crate::ContainerPort::container_name).
+    pub container_name: Option<String>,
     /// The container as its runtime knows it, if a runtime asks for the port.
     pub attachment: Option<Attachment>,
     /// The Kubernetes pod that it belongs to.
@@ -99,6 +103,8 @@ impl Attach {
             allow_prefixes: Vec::new(),
             docker: None,
             bridge: None,
+            mesh: None,
+            container_name: None,
             attachment: None,
             pod: None,
             config_differences: Vec::new(),

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Endpoint, MacAddr, Network, Vni};
 use crate::cluster_state::OffsetRange;
+use crate::format::Since;
 use crate::policy::labels::LabelSet;
 
 /// The label that marks such a network. Its value is `SWARM/NETWORK`, with Docker's ids.
@@ -53,11 +54,22 @@ pub struct SwarmService {
     pub bind: BTreeMap<u16, Vec<IpNetwork>>,
     /// The policies in its own labels, which only Swarm's managers see.
     pub policies: LabelSet,
+    /// Swarm's id, unless a host of release 0.4.0 has to read the copy.
+    #[serde(default, with = "Since::<10>")]
+    pub id: Option<String>,
 }
 
 impl SwarmService {
     /// The maximum number of VIPs, and of prefixes for one port.
     pub const MAX_ADDRESSES: usize = 64;
+
+    /// Whether this may be the copy of the service with Swarm's `id`, given that it has the same name.
+    pub fn matches_id(&self, id: Option<&str>) -> bool {
+        self.id
+            .as_deref()
+            .zip(id)
+            .is_none_or(|(own, other)| own == other)
+    }
 }
 
 impl Network {
