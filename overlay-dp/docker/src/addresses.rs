@@ -7,12 +7,12 @@ use ipnetwork::IpNetwork;
 use overlay_agent::{AddressRequest, refuse_swarm};
 use overlay_core::model::Network;
 
-use super::Plugin;
+use super::network::Ipam;
 use super::pools::{subnet_of, subnets};
 use super::records::{HeldAddress, Records};
 use super::wire::{ADDRESS_TYPE, GATEWAY, PoolRequest};
 
-impl Plugin {
+impl Ipam {
     /// Returns an address with its prefix length.
     pub(super) async fn request_address(&self, ask: PoolRequest) -> Result<String> {
         let subnet = subnet_of(&ask.pool_id)?;

@@ -8,12 +8,14 @@ use ipnetwork::IpNetwork;
 use overlay_core::model::{Network, is_same_name};
 
 use super::client::{self, Attached, Listed};
+use super::create::NetworkCreator;
+use super::model::{Input, RestoredPort};
 use super::pools::{pool_id, subnets};
 use super::records::{DockerNetwork, Pool};
 use super::wire::{EndpointRequest, Interface};
-use super::{DRIVER, NETWORK_OPTION, Plugin};
+use super::{DRIVER, NETWORK_OPTION};
 
-impl Plugin {
+impl NetworkCreator {
     /// Takes over Docker's network with the same name, and returns its id. Returns `None` if there
     /// is none. A network that doesn't match is removed if no container uses it, and the result is
     /// `None` as well.
@@ -69,13 +71,12 @@ impl Plugin {
                 tracing::warn!(container = %attached.name, "can't reconnect a container, so restart it: {error:#}");
             }
         }
-        self.news.notify_one();
         Ok(Some(found.id))
     }
 
     /// Records what Docker sent when it created the network.
     fn enter(&self, network: &Network, found: &client::Network, follows: bool) -> Result<()> {
-        let spec = self.spec_of(network, None)?;
+        let spec = self.ipam.spec_of(network, None)?;
         self.store.change(|records| {
             for subnet in &spec.subnets {
                 let pool = records.pools.entry(pool_id(*subnet)).or_insert(Pool {
@@ -103,7 +104,7 @@ impl Plugin {
         })
     }
 
-    /// Lets a running container keep its address. Its port is created later, by `names`.
+    /// Lets a running container keep its address. Its port is created later, for the model.
     async fn adopt_endpoint(
         &self,
         network: &Network,
@@ -116,27 +117,32 @@ impl Plugin {
         for address in [&attached.ipv4_address, &attached.ipv6_address] {
             if !address.is_empty() {
                 let ip = address.parse::<IpNetwork>()?.ip();
-                self.take(network, ip.is_ipv4(), Some(ip)).await?;
+                self.ipam.take(network, ip.is_ipv4(), Some(ip)).await?;
             }
         }
         let id = &attached.endpoint_id;
-        self.create_endpoint(EndpointRequest {
-            network_id: network_id.to_owned(),
-            endpoint_id: id.clone(),
-            interface: Some(Interface {
-                address: attached.ipv4_address.clone(),
-                address_ipv6: attached.ipv6_address.clone(),
-                mac_address: attached.mac_address.clone(),
-            }),
-            ..EndpointRequest::default()
-        })
-        .await?;
+        self.endpoints
+            .create_endpoint(EndpointRequest {
+                network_id: network_id.to_owned(),
+                endpoint_id: id.clone(),
+                interface: Some(Interface {
+                    address: attached.ipv4_address.clone(),
+                    address_ipv6: attached.ipv6_address.clone(),
+                    mac_address: attached.mac_address.clone(),
+                }),
+                ..EndpointRequest::default()
+            })
+            .await?;
         self.store.change(|records| {
             let endpoint = records.endpoints.get_mut(id);
             endpoint.context("it has just gone")?.sandbox = Some(sandbox);
             Ok(())
         })?;
-        self.store.portless.lock().insert(id.clone());
+        self.endpoints.lifecycle.submit(Input::Restored {
+            endpoint: id.clone(),
+            is_bridged: false,
+            port: RestoredPort::Missing,
+        });
         Ok(())
     }
 }

@@ -1,16 +1,33 @@
 //! Creates a network of the cluster in Docker, through Docker's API. The request has every option,
 //! so that the plugin doesn't have to guess.
 
+use std::sync::Arc;
+
 use anyhow::{Context, Result};
 use ipnetwork::IpNetwork;
-use overlay_agent::refuse_swarm;
+use overlay_agent::{AgentHandle, refuse_swarm};
 use overlay_api::docker::DockerNetwork;
 use overlay_core::model::Network;
 use serde_json::{Value, json};
 
-use super::{DRIVER, EVERYWHERE_OPTION, FOLLOWS, NETWORK_OPTION, Plugin};
+use super::client::Client;
+use super::endpoint::Endpoints;
+use super::network::Ipam;
+use super::records::Store;
+use super::{DRIVER, EVERYWHERE_OPTION, FOLLOWS, NETWORK_OPTION};
 
-impl Plugin {
+/// Creates the cluster's networks in Docker.
+pub struct NetworkCreator {
+    pub(super) agent: AgentHandle,
+    pub(super) store: Arc<Store>,
+    pub(super) client: Arc<Client>,
+    pub(super) ipam: Arc<Ipam>,
+    pub(super) endpoints: Arc<Endpoints>,
+    /// Held while a network is created, so that two callers don't create it twice.
+    pub(super) creating: tokio::sync::Mutex<()>,
+}
+
+impl NetworkCreator {
     /// Creates the network in Docker, with the same name, unless Docker already has it. Docker
     /// calls the plugin while it does so. With `follows`, it is removed from Docker when the
     /// cluster's network is removed.
@@ -23,7 +40,7 @@ impl Plugin {
         let id = match self.adopt(network, follows).await? {
             Some(id) => id,
             None => {
-                let ip_range = self.spec_of(network, None)?.ip_range;
+                let ip_range = self.ipam.spec_of(network, None)?.ip_range;
                 let ask = request(network, ip_range, follows);
                 let made = self.client.create_network(&ask).await;
                 made.with_context(|| format!("Docker has no network '{}'", network.name))?

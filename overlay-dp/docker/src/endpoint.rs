@@ -1,25 +1,64 @@
-//! Creates and removes endpoints, and the ports that Docker moves into containers.
-//!
-//! Docker holds the container's lock while it waits for the reply, so nothing here may inspect it.
-//! The container's name comes later, see [`super::names`].
+//! Records endpoints as Docker creates, joins and removes them, and tells the [model](crate::model).
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use ipnetwork::IpNetwork;
-use overlay_agent::{AssignedAddresses, Attach, Placement};
+use overlay_agent::AgentHandle;
 use overlay_core::model::{AllowedIp, MacAddr, Network};
 
-use super::Plugin;
+use super::client::Client;
+use super::executor::Lifecycle;
 use super::floating::allowed;
-use super::network::short;
+use super::model::{Attachment, Input};
+use super::network::{Ipam, short};
 use super::publish::needs_docker;
-use super::records::{DockerEndpoint, HeldAddress};
-use super::server::Daemon;
-use super::wire::{EndpointRequest, Interface, InterfaceName, JoinResponse};
+use super::records::{DockerEndpoint, HeldAddress, Store};
+use super::wire::{EndpointRequest, Interface, InterfaceName, JoinResponse, StaticRoute};
 
-impl Plugin {
+/// All of IPv6. With a default route, Docker would send the published ports to this driver.
+const IPV6_HALVES: [&str; 2] = ["::/1", "8000::/1"];
+
+/// The records of Docker's endpoints, with their addresses and published ports.
+pub struct Endpoints {
+    pub agent: AgentHandle,
+    pub store: Arc<Store>,
+    pub client: Arc<Client>,
+    pub ipam: Arc<Ipam>,
+    pub lifecycle: Arc<Lifecycle>,
+}
+
+impl Endpoints {
+    /// The record of the endpoint with Docker's `id`.
+    pub(super) fn record(&self, id: &str) -> Result<DockerEndpoint> {
+        let record = self
+            .store
+            .read(|records| records.endpoints.get(id).cloned());
+        record.with_context(|| format!("no endpoint {}", short(id)))
+    }
+
+    /// Whether an endpoint's network belongs to Swarm.
+    pub(super) fn is_swarm(&self, record: &DockerEndpoint) -> bool {
+        self.store.read(|records| {
+            records
+                .networks
+                .get(&record.network)
+                .is_some_and(|network| network.swarm)
+        })
+    }
+
+    /// Tells the model that an endpoint exists.
+    pub(super) fn submit_created(&self, id: &str, record: &DockerEndpoint) {
+        let attachment = Attachment {
+            network: record.network.clone(),
+            ips: record.ips.clone(),
+            is_swarm: self.is_swarm(record),
+        };
+        self.lifecycle
+            .submit(Input::Created(id.to_owned(), attachment));
+    }
+
     pub(super) async fn create_endpoint(&self, ask: EndpointRequest) -> Result<Interface> {
         let network = self.network_of(&ask.network_id).await?;
         ensure!(!ask.endpoint_id.is_empty(), "the endpoint has no id");
@@ -81,6 +120,7 @@ impl Plugin {
                     self.free_floating(&endpoint).await;
                 }
                 added?;
+                self.submit_created(&ask.endpoint_id, &endpoint);
             }
         }
         Ok(Interface {
@@ -134,7 +174,7 @@ impl Plugin {
         })
     }
 
-    pub(super) async fn join(&self, ask: EndpointRequest, daemon: Daemon) -> Result<JoinResponse> {
+    pub(super) async fn join(&self, ask: EndpointRequest) -> Result<JoinResponse> {
         let network = self.network_of(&ask.network_id).await?;
         let (endpoint, internal) = self.store.read(|records| {
             let endpoint = records.endpoints.get(&ask.endpoint_id).cloned();
@@ -146,24 +186,8 @@ impl Plugin {
             .filter(|endpoint| endpoint.network == ask.network_id)
             .with_context(|| format!("no endpoint {}", short(&ask.endpoint_id)))?;
         endpoint.check_network(&network)?;
-        let sandbox = PathBuf::from(&ask.sandbox_key);
-        let mut ips = endpoint.ips.clone();
-        // Docker gives containers without an IPv6 address no link-local one, either.
-        if ips.iter().any(IpAddr::is_ipv6) {
-            ips.push(endpoint.mac.link_local().into());
-        }
-        let placement = Placement::Docker {
-            found_at: daemon.path(&sandbox),
-            sandbox: sandbox.clone(),
-        };
-        let mut spec = attach_spec(&ask.endpoint_id, &endpoint, ips, &network, placement);
-        self.identify((&ask.endpoint_id, &ask.network_id), &mut spec)
-            .await?;
         endpoint.bridged = !internal && (network.is_swarm() || needs_docker(&ask)?);
-        if endpoint.bridged {
-            spec.bridge = Some(self.expect_on_bridge(&spec).await?);
-        }
-        endpoint.sandbox = Some(sandbox);
+        endpoint.sandbox = Some(ask.sandbox_key.as_str().into());
         // Docker sends the ports again after this.
         endpoint.publish.clear();
         self.store.change(|records| {
@@ -172,11 +196,11 @@ impl Plugin {
             }
             Ok(())
         })?;
-        if self.agent.docker_port(&ask.endpoint_id).await?.is_some() {
-            self.agent.detach_docker(&ask.endpoint_id).await?;
-        }
-        let (port, _) = self.agent.attach(spec).await?;
-        self.names_wanted();
+        self.lifecycle
+            .join(ask.endpoint_id.clone(), endpoint.bridged)
+            .await?;
+        let port = self.agent.docker_port(&ask.endpoint_id).await?;
+        let port = port.context("its port has just been removed")?;
         let gateway = |v4: bool| {
             let has = endpoint.ips.iter().any(|ip| ip.is_ipv4() == v4);
             let gateway = network.gateways().find(|ip| ip.is_ipv4() == v4);
@@ -199,9 +223,31 @@ impl Plugin {
         })
     }
 
+    /// Docker's gateway bridge has no IPv6, so that leaves through the container's first network that has it.
+    fn ipv6_routes(&self, endpoint: &DockerEndpoint, gateway: IpAddr) -> Vec<StaticRoute> {
+        let is_routed = self.store.read(|records| {
+            let others = records
+                .endpoints
+                .values()
+                .filter(|other| *other != endpoint);
+            let mut siblings = others.filter(|other| other.sandbox == endpoint.sandbox);
+            siblings.any(|other| other.bridged && other.ips.iter().any(IpAddr::is_ipv6))
+        });
+        let route = |destination| StaticRoute {
+            destination,
+            next_hop: gateway,
+        };
+        IPV6_HALVES
+            .into_iter()
+            .filter(|_| !is_routed)
+            .map(route)
+            .collect()
+    }
+
     /// Docker moves the interface out of the container by itself. The port is removed with the
     /// endpoint.
     pub(super) fn leave(&self, ask: &EndpointRequest) -> Result<()> {
+        self.lifecycle.submit(Input::Left(ask.endpoint_id.clone()));
         self.store.change(|records| {
             if let Some(endpoint) = records.endpoints.get_mut(&ask.endpoint_id) {
                 endpoint.sandbox = None;
@@ -211,10 +257,18 @@ impl Plugin {
     }
 
     pub(super) async fn delete_endpoint(&self, id: &str) -> Result<()> {
-        self.agent.detach_docker(id).await?;
-        let gone = self
-            .store
-            .change(|records| Ok(records.endpoints.remove(id)))?;
+        // This comes first, so that the model removes a port whose creation is under way.
+        self.lifecycle.submit(Input::Deleted(id.to_owned()));
+        let detached = self.agent.detach_docker(id).await;
+        let gone = detached.and_then(|()| {
+            self.store
+                .change(|records| Ok(records.endpoints.remove(id)))
+        });
+        if let Ok(record) = self.record(id) {
+            // Docker doesn't repeat a deletion that has failed, but the model does.
+            self.submit_created(id, &record);
+        }
+        let gone = gone?;
         if let Some(endpoint) = gone {
             self.free_floating(&endpoint).await;
         }
@@ -234,24 +288,6 @@ impl Plugin {
         })?;
         let network = self.agent.cluster.network(&name).await?;
         network.with_context(|| format!("the cluster no longer has a network '{name}'"))
-    }
-}
-
-/// The request for the port of the endpoint with Docker's `id`. It is named after that, until
-/// [`super::names`] has asked Docker for the container's name.
-pub(super) fn attach_spec(
-    id: &str,
-    endpoint: &DockerEndpoint,
-    ips: Vec<IpAddr>,
-    network: &Network,
-    placement: Placement,
-) -> Attach {
-    let mac = endpoint.mac;
-    Attach {
-        docker: Some((id.to_owned(), AssignedAddresses { ips, mac })),
-        allow_ips: endpoint.allow_ips.clone(),
-        allow_prefixes: endpoint.allow_prefixes.clone(),
-        ..Attach::new(network.clone(), short(id).to_owned(), placement)
     }
 }
 

@@ -2,36 +2,12 @@
 //! when they are removed from the cluster. Which networks these are is part of the cluster state,
 //! so hosts that were down or join later get them, too.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
-use tokio::time::sleep;
 
-use super::Plugin;
+use super::create::NetworkCreator;
 use super::network::short;
 
-/// How often to retry what Docker has failed to do.
-const PERIOD: Duration = Duration::from_secs(5);
-
-/// Runs as long as the agent, and updates Docker after each change of the cluster state.
-pub async fn run(plugin: Arc<Plugin>) {
-    loop {
-        let changed = plugin.agent.cluster.state_changed();
-        if let Err(error) = plugin.record_protection() {
-            tracing::warn!("{error:#}");
-        }
-        if let Err(error) = plugin.follow_state().await {
-            tracing::debug!("can't update Docker's networks yet: {error:#}");
-        }
-        tokio::select! {
-            () = changed => {}
-            () = sleep(PERIOD) => {}
-        }
-    }
-}
-
-impl Plugin {
+impl NetworkCreator {
     /// Creates such a network now, rather than with the next change.
     ///
     /// # Errors
@@ -54,7 +30,8 @@ impl Plugin {
         Ok(())
     }
 
-    async fn follow_state(&self) -> Result<()> {
+    /// Creates and removes such networks, as the cluster state has them.
+    pub(super) async fn follow_state(&self) -> Result<()> {
         let cluster = &self.agent.cluster;
         let wanted = cluster.state(|state| {
             let networks = state.networks();

@@ -5,7 +5,7 @@
 use anyhow::{Result, anyhow};
 use overlay_core::model::AllowedIp;
 
-use super::Plugin;
+use super::endpoint::Endpoints;
 use super::records::DockerEndpoint;
 use super::wire::EndpointRequest;
 
@@ -22,7 +22,7 @@ pub(super) fn allowed(ask: &EndpointRequest) -> Result<Vec<AllowedIp>> {
     ips.map(parse).collect()
 }
 
-impl Plugin {
+impl Endpoints {
     /// Releases the floating addresses of an endpoint that is gone.
     pub(super) async fn free_floating(&self, endpoint: &DockerEndpoint) {
         if !endpoint.allow_ips.is_empty()

@@ -1,14 +1,15 @@
-//! Releases what Docker no longer has. The plugin misses a removal if the agent or Docker was down
-//! at the time.
+//! Releases what Docker no longer has.
 
 use anyhow::Result;
+use overlay_core::model::Network;
 
-use super::Plugin;
-use super::names::Watch;
+use super::endpoint::Endpoints;
+use super::model::{Leftover, Outcome};
 use super::pools::pool_id;
+use super::records::Records;
 use super::wire::NetworkRequest;
 
-impl Plugin {
+impl Endpoints {
     pub(super) async fn forget_endpoint(&self, id: &str) -> Result<()> {
         let endpoint = self
             .store
@@ -22,7 +23,7 @@ impl Plugin {
         let network = network?;
         for ip in &endpoint.ips {
             if let Some(offset) = network.offset_of(*ip) {
-                self.release(&network, offset, ip.is_ipv4())?;
+                self.ipam.release(&network, offset, ip.is_ipv4())?;
             }
         }
         Ok(())
@@ -50,38 +51,60 @@ impl Plugin {
             }
             Ok(())
         })?;
-        self.delete_network(&NetworkRequest {
-            network_id: id.to_owned(),
-            ..Default::default()
-        })
-        .await
+        self.ipam
+            .delete_network(&NetworkRequest {
+                network_id: id.to_owned(),
+                ..Default::default()
+            })
+            .await
     }
 
-    /// Releases addresses that never got an endpoint, or whose release by Docker was missed.
-    pub(super) fn forget_addresses(&self, watch: &mut Watch) -> Result<()> {
-        let networks = self.agent.cluster.networks();
-        for network in networks {
-            let lost = self.store.read(|records| {
-                let held = records.held.get(&network.name).into_iter().flatten();
-                let held = held.filter(|(_, held)| !held.reserved);
-                held.map(|(offset, held)| {
-                    (
-                        *offset,
-                        held.key(),
-                        records.endpoint_at(&network, *offset).is_none(),
-                    )
-                })
-                .collect::<Vec<_>>()
-            });
-            for (offset, key, is_lost) in lost {
-                if watch.is_forgotten(&key, is_lost) {
-                    tracing::info!(network = %network.name, offset, "released an address that Docker no longer uses");
-                    self.release(&network, offset, true)?;
-                    self.release(&network, offset, false)?;
-                    watch.missing.remove(&key);
+    /// Lists the networks, and the addresses that never got an endpoint or whose release was missed.
+    pub(super) fn list_leftovers(&self) -> Outcome {
+        let networks = self
+            .store
+            .read(|records| records.networks.keys().cloned().collect());
+        let all = self.agent.cluster.networks();
+        let unused = self.store.read(|records| {
+            all.iter()
+                .flat_map(|network| unused_addresses(records, network))
+                .collect()
+        });
+        Outcome::Swept { networks, unused }
+    }
+
+    pub(super) async fn release(&self, leftover: &Leftover) -> Result<()> {
+        tracing::info!(?leftover, "releasing what Docker no longer has");
+        match leftover {
+            Leftover::Endpoint(id) => self.forget_endpoint(id).await,
+            Leftover::Network(id) => self.forget_network(id).await,
+            Leftover::Address {
+                network, offset, ..
+            } => {
+                if let Some(network) = self.agent.cluster.network(network).await?
+                    && self
+                        .store
+                        .read(|records| unused_addresses(records, &network).contains(leftover))
+                {
+                    self.ipam.release(&network, *offset, true)?;
+                    self.ipam.release(&network, *offset, false)?;
                 }
+                Ok(())
             }
         }
-        Ok(())
     }
+}
+
+fn unused_addresses(records: &Records, network: &Network) -> Vec<Leftover> {
+    let held = records.held.get(&network.name).into_iter().flatten();
+    let unused = held.filter(|(offset, held)| {
+        !held.reserved && records.endpoint_at(network, **offset).is_none()
+    });
+    unused
+        .map(|(offset, held)| Leftover::Address {
+            network: network.name.clone(),
+            offset: *offset,
+            serial: held.serial,
+        })
+        .collect()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_core::policy::labels::LabelSet;
 
-use super::server::parse;
+use super::plugin::parse;
 use super::wire::{EndpointRequest, NetworkRequest, PoolRequest, RequestPool};
 use super::{floating, options, publish};
 

@@ -2,46 +2,51 @@
 //! Its scope is local: each Docker creates its own network, and all that have the same
 //! `-o overlay-dp.network=NAME` are one network.
 //!
-//! Docker calls the agent (`server`). The agent calls Docker (`client`) for the names of containers,
-//! and to see whether Docker still has the recorded networks and endpoints (`names`).
+//! Docker calls the `plugin`. The `observer` reads what Docker doesn't tell plugins, the `model` decides,
+//! and the `executor` acts.
 //!
 //! Swarm only accepts managed plugins, so there is a second driver, of global scope (`swarm`).
 
 mod addresses;
 mod adopt;
-mod bridge;
 mod client;
 mod create;
 mod endpoint;
 mod everywhere;
+mod executor;
 mod floating;
 mod forget;
 #[doc(hidden)]
 pub mod fuzzing;
-mod identity;
-mod names;
+mod model;
 mod network;
+mod observer;
 mod options;
+mod plugin;
 mod pools;
 mod publish;
 mod records;
 pub mod relay;
 mod revive;
-mod server;
 mod swarm;
 mod wire;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use overlay_agent::AgentHandle;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use client::{Client, NodeState};
+pub use create::NetworkCreator;
+use endpoint::Endpoints;
+use executor::{Executor, Lifecycle};
+use network::Ipam;
+use observer::Observer;
 use records::Store;
 use swarm::Swarm;
 pub use swarm::{SwarmProblem, uninstall};
@@ -81,26 +86,14 @@ pub struct Options {
     pub daemon: PathBuf,
 }
 
-/// What the request handlers and the background tasks share.
-pub struct Plugin {
-    agent: AgentHandle,
-    store: Store,
-    /// See [`pools`].
-    pending_name: Mutex<Option<pools::PendingName>>,
-    client: Client,
-    /// Wakes [`names`] to ask Docker about new endpoints.
-    news: Notify,
-    /// Held while a network is created in Docker, so that two callers don't create it twice.
-    creating: tokio::sync::Mutex<()>,
-    swarm: Swarm,
-}
+/// What the agent's API may ask of the plugin.
+pub struct Plugin(Arc<Executor>);
 
 /// The running plugin.
 pub struct Docker {
     plugin: Arc<Plugin>,
     stop: oneshot::Sender<()>,
     served: JoinHandle<()>,
-    tasks: [JoinHandle<()>; 5],
     socket: PathBuf,
 }
 
@@ -122,46 +115,70 @@ pub fn start(
     let Some(socket) = &options.plugin else {
         return Ok(None);
     };
-    let client = Client::new(options.daemon.clone());
     store.change(|records| {
         records.socket = Some(socket.to_owned());
         Ok(())
     })?;
-    let listener = server::listen(socket)?;
-    let plugin = Arc::new(Plugin {
-        agent,
-        store,
-        pending_name: Mutex::new(None),
-        client,
-        news: Notify::new(),
-        creating: tokio::sync::Mutex::default(),
-        swarm: Swarm::new(socket, &options.daemon),
-    });
-    let tasks = [
-        tokio::spawn(names::run(Arc::clone(&plugin))),
-        tokio::spawn(everywhere::run(Arc::clone(&plugin))),
-        tokio::spawn(swarm::run(Arc::clone(&plugin))),
-        tokio::spawn(swarm::follow_services(Arc::clone(&plugin))),
-        tokio::spawn(swarm::follow_tasks(Arc::clone(&plugin))),
-    ];
+    let listener = plugin::listen(socket)?;
+    let executor = Arc::new(assemble(agent, store, socket, &options.daemon));
+    let plugin = Arc::new(Plugin(Arc::clone(&executor)));
     let (stop, stopped) = oneshot::channel::<()>();
-    let router = server::router(Arc::clone(&plugin));
-    let router = router.into_make_service_with_connect_info::<server::Daemon>();
-    let served = tokio::spawn(async move {
-        let served = axum::serve(listener, router).with_graceful_shutdown(async {
-            let _ = stopped.await;
-        });
-        if let Err(error) = served.await {
-            tracing::error!(%error, "the Docker plugin stopped unexpectedly");
+    let serve = async move {
+        executor.restore().await?;
+        let server = axum::serve(listener, plugin::router(Arc::clone(&executor)));
+        tokio::select! {
+            served = server.with_graceful_shutdown(async { drop(stopped.await) }) => served?,
+            () = executor.run() => {}
+        }
+        anyhow::Ok(())
+    };
+    let served = tokio::spawn(async {
+        if let Err(error) = serve.await {
+            tracing::error!("the Docker plugin stopped unexpectedly: {error:#}");
         }
     });
     Ok(Some(Docker {
         plugin,
         stop,
         served,
-        tasks,
         socket: socket.to_owned(),
     }))
+}
+
+fn assemble(agent: AgentHandle, store: Store, socket: &Path, daemon: &Path) -> Executor {
+    let (store, client) = (Arc::new(store), Arc::new(Client::new(daemon.to_owned())));
+    let lifecycle = Arc::<Lifecycle>::default();
+    let ipam = Arc::new(Ipam {
+        agent: agent.clone(),
+        store: Arc::clone(&store),
+        pending_name: Mutex::default(),
+    });
+    let endpoints = Arc::new(Endpoints {
+        agent: agent.clone(),
+        store: Arc::clone(&store),
+        client: Arc::clone(&client),
+        ipam: Arc::clone(&ipam),
+        lifecycle: Arc::clone(&lifecycle),
+    });
+    let creator = NetworkCreator {
+        agent: agent.clone(),
+        store: Arc::clone(&store),
+        client: Arc::clone(&client),
+        ipam: Arc::clone(&ipam),
+        endpoints: Arc::clone(&endpoints),
+        creating: tokio::sync::Mutex::default(),
+    };
+    Executor {
+        observer: Observer::new(&client),
+        swarm: Swarm::new(&agent, &store, &client, socket, daemon),
+        agent,
+        store,
+        client,
+        lifecycle,
+        ipam,
+        endpoints,
+        creator,
+    }
 }
 
 /// Checks that Docker answers, and returns whether this host is in a swarm.
@@ -186,10 +203,10 @@ impl Docker {
     }
 
     /// Finishes requests in progress, and removes the socket.
-    pub async fn stop(self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
+    pub async fn stop(mut self) {
         let _ = self.stop.send(());
-        let _ = tokio::time::timeout(ANSWER_WAIT, self.served).await;
+        let _ = tokio::time::timeout(ANSWER_WAIT, &mut self.served).await;
+        self.served.abort();
         remove_socket(&self.socket);
     }
 }
@@ -221,8 +238,38 @@ fn remove_socket(socket: &Path) {
 }
 
 impl Plugin {
-    /// Call this after Docker has attached an endpoint whose container isn't known.
-    fn names_wanted(&self) {
-        self.news.notify_one();
+    /// Creates the cluster's networks in Docker.
+    pub fn networks(&self) -> &NetworkCreator {
+        &self.0.creator
+    }
+
+    /// What keeps Docker and Swarm on this host from working with the cluster.
+    pub fn swarm_problems(&self) -> Vec<SwarmProblem> {
+        let Executor {
+            agent,
+            lifecycle,
+            swarm,
+            ..
+        } = &*self.0;
+        let mut all = lifecycle.read(|model| {
+            let mut all = model.problems(Instant::now());
+            if model.is_connected() {
+                all.extend(swarm.service_problems());
+            }
+            all.extend(model.vips().filter_map(|(network, service, vip)| {
+                let host = agent.cluster.state(|state| {
+                    let network = swarm::find_network(state, network)?;
+                    Some(state.host(state.owner(network.vni, network.offset_of(vip)?)?)?.name.clone())
+                })?;
+                Some(SwarmProblem::fault(format!(
+                    "the VIP of '{service}' is not served, because host '{host}' has not returned {vip}: \
+                     start its agent, or run 'overlay-dp host rm {host}' if it is gone"
+                )))
+            }));
+            all
+        });
+        all.sort();
+        all.dedup();
+        all
     }
 }

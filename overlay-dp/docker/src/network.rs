@@ -2,20 +2,23 @@
 //! one network of the cluster.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use ipnetwork::IpNetwork;
+use overlay_agent::AgentHandle;
 use overlay_agent::refuse_swarm;
 use overlay_cluster::Error;
 use overlay_core::cluster_state::{NetworkSpec, Refusal};
 use overlay_core::model::{Name, Network, Vni};
+use parking_lot::Mutex;
 
 use super::options::Wanted;
 use super::pools::{PendingName, pool_id, subnets};
-use super::records::DockerNetwork;
+use super::records::{DockerNetwork, Store};
 use super::wire::{NetworkRequest, PoolData};
-use super::{DEFAULT_OPTION, ENCRYPTED_OPTION, NETWORK_OPTION, Plugin, SWARM_DRIVER};
+use super::{DEFAULT_OPTION, ENCRYPTED_OPTION, NETWORK_OPTION, SWARM_DRIVER};
 
 /// How long to wait for other hosts to return their addresses before the network is removed.
 const GIVE_BACK: Duration = Duration::from_secs(3);
@@ -24,8 +27,20 @@ const GIVE_BACK: Duration = Duration::from_secs(3);
 const COMPOSE: &str = "in a Compose file: driver_opts: {overlay-dp.network: NAME}, \
                        ipam: {driver: overlay-dp, config: [{subnet: 10.33.0.0/24}]}";
 
-impl Plugin {
-    pub(super) async fn create_network(&self, ask: NetworkRequest) -> Result<()> {
+/// Docker's networks, their pools, and the addresses that Docker holds in them.
+pub struct Ipam {
+    pub agent: AgentHandle,
+    pub store: Arc<Store>,
+    /// See [`super::pools`].
+    pub pending_name: Mutex<Option<PendingName>>,
+}
+
+impl Ipam {
+    pub(super) async fn create_network(
+        &self,
+        ask: NetworkRequest,
+        is_in_swarm: bool,
+    ) -> Result<()> {
         let id = ask.network_id;
         ensure!(!id.is_empty(), "the network has no id");
         if self
@@ -51,7 +66,7 @@ impl Plugin {
         });
         let pools = pools.with_context(|| {
             let remedy = format!("add --ipam-driver overlay-dp ({COMPOSE})");
-            match self.swarm.is_member() {
+            match is_in_swarm {
                 true => format!(
                     "Swarm needs the driver's full name: docker network create -d {SWARM_DRIVER} NAME; for a \
                      network without Swarm, {remedy}"
@@ -149,7 +164,6 @@ impl Plugin {
             self.agent.cluster.network_everywhere(&name).await?;
         }
         tracing::info!(network = %network.name, docker = %short(&id), made, "network created in Docker");
-        self.news.notify_one();
         Ok(())
     }
 

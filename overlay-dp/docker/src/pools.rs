@@ -13,9 +13,10 @@ use ipnetwork::IpNetwork;
 use overlay_agent::refuse_swarm;
 use overlay_core::model::{Name, Network, overlap};
 
+use super::NETWORK_OPTION;
+use super::network::Ipam;
 use super::records::Pool;
 use super::wire::{GATEWAY, PoolRequest, RequestPool, RequestPoolResponse};
-use super::{NETWORK_OPTION, Plugin};
 
 /// Prefix of a pool's id. The subnet follows.
 const POOL: &str = "overlay-dp/";
@@ -29,7 +30,7 @@ pub struct PendingName {
     pub since: Instant,
 }
 
-impl Plugin {
+impl Ipam {
     pub(super) async fn request_pool(&self, ask: RequestPool) -> Result<RequestPoolResponse> {
         let options = ask.options.unwrap_or_default();
         let unknown = |key: &&String| key.starts_with("overlay-dp.") && *key != NETWORK_OPTION;

@@ -9,8 +9,7 @@ use overlay_api::PortProtocol;
 use overlay_api::Publish;
 use serde::Deserialize;
 
-use super::Plugin;
-use super::names::Watch;
+use super::endpoint::Endpoints;
 use super::network::short;
 use super::wire::{EndpointRequest, PORT_MAP};
 
@@ -99,7 +98,7 @@ pub(super) fn needs_docker(ask: &EndpointRequest) -> Result<bool> {
     Ok(bindings(ask)?.iter().any(is_dockers))
 }
 
-impl Plugin {
+impl Endpoints {
     /// Publishes the ports of `-p`. If this fails, Docker doesn't start the container.
     pub(super) async fn publish(&self, ask: EndpointRequest) -> Result<()> {
         let id = ask.endpoint_id.clone();
@@ -146,9 +145,9 @@ impl Plugin {
     }
 
     /// Publishes the recorded ports of all endpoints again, in case a container's port was created
-    /// again and has lost them. If another program uses one of the host's ports, that is retried
-    /// until it is free.
-    pub(super) async fn publish_again(&self, watch: &mut Watch) {
+    /// again and has lost them. If another program uses one of the host's ports, this fails
+    /// after it has tried all others.
+    pub(super) async fn publish_again(&self) -> Result<()> {
         let all = self.store.read(|records| {
             let publishing = records
                 .endpoints
@@ -156,21 +155,19 @@ impl Plugin {
                 .filter(|(_, it)| !it.publish.is_empty());
             publishing.map(|(id, _)| id.clone()).collect::<Vec<_>>()
         });
-        watch.unpublished.retain(|id| all.contains(id));
+        let mut result = Ok(());
         for id in all {
             let mut last = None;
             // Docker may have changed the ports in the meantime.
             while let Some(publish) = self.noted(&id).filter(|now| last.as_ref() != Some(now)) {
-                match self.agent.publish_docker_ports(&id, publish.clone()).await {
-                    Ok(()) => drop(watch.unpublished.remove(&id)),
-                    Err(error) if watch.unpublished.insert(id.clone()) => {
-                        tracing::warn!(endpoint = %short(&id), "not published again yet: {error:#}");
-                    }
-                    Err(_) => {}
-                }
+                let published = self.agent.publish_docker_ports(&id, publish.clone()).await;
+                result = result.and(published.with_context(|| {
+                    format!("can't publish the ports of endpoint {} again", short(&id))
+                }));
                 last = Some(publish);
             }
         }
+        result
     }
 
     fn noted(&self, id: &str) -> Option<Vec<Publish>> {

@@ -1,7 +1,7 @@
 //! Records what Docker and the plugin have told each other. Docker never repeats it, so it is
 //! written to disk before the plugin replies.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -174,9 +174,6 @@ impl Records {
 pub struct Store {
     records: Mutex<Records>,
     file: JsonFile<Records>,
-    /// Endpoints that may have lost their port while their container is running. Docker won't join
-    /// them again, so the agent has to create the port.
-    pub portless: Mutex<HashSet<String>>,
 }
 
 impl Store {
@@ -192,8 +189,6 @@ impl Store {
             false => Records::default(),
         };
         Ok(Store {
-            // The previous agent may have removed their ports when it stopped.
-            portless: Mutex::new(records.endpoints.keys().cloned().collect()),
             records: Mutex::new(records),
             file,
         })

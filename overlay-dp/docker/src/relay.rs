@@ -22,7 +22,7 @@ use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::client::request;
-use super::server::{listen, parse, reply};
+use super::plugin::{listen, parse, reply};
 use super::wire::NetworkRequest;
 
 /// The path of the program in the plugin's container.

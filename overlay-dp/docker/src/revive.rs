@@ -1,51 +1,42 @@
 //! Starts containers that Docker couldn't start because the agent wasn't running, such as when
 //! Docker starts first at boot. Docker doesn't try again.
 
-use std::sync::Arc;
-
 use anyhow::Result;
 
-use super::client::{Container, Listed};
-use super::{DRIVER, Plugin};
+use super::DRIVER;
+use super::client::{Client, Container, Listed};
+use super::records::Store;
 
 /// The restart policies with which Docker starts containers when the daemon starts.
 const POLICIES: [&str; 2] = ["always", "unless-stopped"];
 
 /// Starts these containers through Docker's API.
-pub async fn run(plugin: Arc<Plugin>) {
-    if let Err(error) = plugin.revive().await {
-        tracing::debug!("containers that Docker could not start: {error:#}");
-    }
-}
-
-impl Plugin {
-    async fn revive(&self) -> Result<()> {
-        let networks = |records: &super::records::Records| -> Vec<String> {
-            records.networks.keys().cloned().collect()
-        };
-        for network in self.store.read(networks) {
-            let stopped = self.client.containers_on(&network, &["created", "exited"]);
-            for Listed { id, .. } in stopped.await? {
-                let Some(container) = self.client.container(&id).await? else {
-                    continue;
-                };
-                if !lacked_us(&container) {
-                    continue;
-                }
-                let name = container.name.trim_start_matches('/');
-                match self.client.start(&id).await {
-                    Ok(()) => tracing::info!(
-                        container = name,
-                        "started, which Docker could not do without this agent"
-                    ),
-                    Err(error) => {
-                        tracing::warn!(container = name, "Docker still can't start it: {error:#}");
-                    }
+pub async fn run(client: &Client, store: &Store) -> Result<()> {
+    let networks = |records: &super::records::Records| -> Vec<String> {
+        records.networks.keys().cloned().collect()
+    };
+    for network in store.read(networks) {
+        let stopped = client.containers_on(&network, &["created", "exited"]);
+        for Listed { id, .. } in stopped.await? {
+            let Some(container) = client.container(&id).await? else {
+                continue;
+            };
+            if !lacked_us(&container) {
+                continue;
+            }
+            let name = container.name.trim_start_matches('/');
+            match client.start(&id).await {
+                Ok(()) => tracing::info!(
+                    container = name,
+                    "started, which Docker could not do without this agent"
+                ),
+                Err(error) => {
+                    tracing::warn!(container = name, "Docker still can't start it: {error:#}");
                 }
             }
         }
-        Ok(())
     }
+    Ok(())
 }
 
 /// Whether Docker failed to start the container because there was no agent. If a user stops the

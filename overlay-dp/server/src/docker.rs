@@ -24,7 +24,7 @@ async fn create(State(ctx): State<Ctx>, Body(ask): Body<DockerCreate>) -> Answer
     let network = ctx.network(&ask.name).await?;
     // In its own task, so that it completes even if the client disconnects.
     let made = tokio::spawn(async move {
-        let mut made = docker.create(&network, false).await?;
+        let mut made = docker.networks().create(&network, false).await?;
         if ask.everywhere {
             ctx.cluster.network_everywhere(&network.name).await?;
             made.warning = missing(&ctx, &network.name).await;
@@ -60,7 +60,7 @@ async fn missing(ctx: &Ctx, network: &str) -> Option<String> {
 /// Returns an error if Docker can't create it, if it was removed here before, or if the agent has no Docker plugin.
 pub(super) async fn follow(ctx: &Ctx, network: &str) -> Result<()> {
     match &ctx.docker {
-        Some(docker) => docker.follow(network).await,
+        Some(docker) => docker.networks().follow(network).await,
         None => bail!("its agent has no Docker plugin (--docker-plugin)"),
     }
 }

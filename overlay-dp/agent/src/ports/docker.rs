@@ -1,5 +1,4 @@
-//! Completes the ports of Docker's containers. When Docker asks for a port, neither the container's
-//! name nor its process is known yet.
+//! Completes the ports of Docker's containers. When Docker asks for a port, the container doesn't run yet.
 
 use std::net::IpAddr;
 
@@ -24,9 +23,8 @@ pub struct DockerName {
     pub service: Option<String>,
     /// A process in the container, once there is one.
     pub pid: Option<u32>,
-    /// Whether only the name is known so far. It is then only used if the endpoint has no proper
-    /// name yet.
-    pub is_first: bool,
+    /// See [`ContainerPort::container_name`].
+    pub container_name: Option<String>,
     /// The container's interface on Docker's gateway bridge, if this endpoint relies on that.
     pub bridge: Option<Bridge>,
     /// See [`ContainerPort::mesh_ip`].
@@ -69,27 +67,28 @@ impl Ports {
             return Ok(None);
         };
         let mut port = before.clone();
-        let was_provisional = named.id.starts_with(&before.endpoint.name);
-        if !named.is_first {
-            port.endpoint.aliases = named.aliases;
-            port.endpoint.service = named.service;
-            port.is_unidentified = false;
-            port.is_starting &= named.pid.is_none();
-            port.bridge = named.bridge.or(port.bridge);
-            port.mesh_ip = named.mesh_ip;
-            port.bridge_udp_ports = named.bridge_udp_ports;
-            let of_service = port.labels.of_service;
-            port.labels = Labels {
-                of_service,
-                ..named.labels
-            };
-            self.copy_service_labels(&mut port);
-            if port.endpoint.service != before.endpoint.service {
-                port.endpoint.unready = self.is_checked(&port.endpoint);
-            }
-        }
-        if was_provisional || !named.is_first {
-            port.endpoint.name = named.name;
+        port.endpoint.name = named.name;
+        port.container_name = named.container_name;
+        port.endpoint.aliases = named.aliases;
+        port.endpoint.service = named.service;
+        port.is_unidentified = false;
+        port.is_starting &= named.pid.is_none();
+        port.bridge = named.bridge.or(port.bridge);
+        port.mesh_ip = named.mesh_ip;
+        port.bridge_udp_ports = named.bridge_udp_ports;
+        // An identified task has followed its service's labels, which may be gone by now.
+        let of_service = if before.is_unidentified {
+            named.labels.of_service.clone()
+        } else {
+            port.labels.of_service
+        };
+        port.labels = Labels {
+            of_service,
+            ..named.labels
+        };
+        self.copy_service_labels(&mut port);
+        if port.endpoint.service != before.endpoint.service {
+            port.endpoint.unready = self.is_checked(&port.endpoint);
         }
         if let Some(pid) = named.pid {
             if let Err(error) = self.find_inside(&mut port, pid).await {
@@ -147,14 +146,9 @@ impl Ports {
         let Endpoint { vni, service, .. } = &port.endpoint;
         let labels = self.attacher.cluster.state(|state| {
             state.network(*vni).filter(|it| it.is_swarm())?;
-            Some(
-                state
-                    .service(service.as_ref()?)?
-                    .swarm
-                    .as_ref()?
-                    .policies
-                    .clone(),
-            )
+            let copy = state.service(service.as_ref()?)?.swarm.as_ref()?;
+            copy.matches_id(port.labels.service_id.as_deref())
+                .then(|| copy.policies.clone())
         });
         if let Some(labels) = labels {
             port.labels.of_service = labels;

@@ -1,5 +1,6 @@
 //! A client for Docker's API.
 
+mod daemon;
 mod events;
 mod objects;
 mod services;
@@ -21,8 +22,10 @@ use serde_json::{Value, json};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-pub use events::take_events;
-pub use objects::{Attached, Config, Container, Listed, Network};
+use daemon::Activation;
+pub use daemon::Daemon;
+pub use events::{Event, take_events};
+pub use objects::{Attached, Config, Container, Listed, Network, NetworkSettings};
 pub use services::{PublishedPort, SwarmService};
 pub use swarm::{NodeState, SwarmInfo};
 
@@ -37,6 +40,7 @@ const VERSION: ApiVersion = ApiVersion(1, 44);
 /// A client for Docker's API.
 pub struct Client {
     socket: PathBuf,
+    activation: Mutex<Activation>,
     /// The API version to use with the running daemon, once it is known.
     version: Mutex<Option<ApiVersion>>,
 }
@@ -57,8 +61,23 @@ impl Client {
     pub fn new(socket: PathBuf) -> Client {
         Client {
             socket,
+            activation: Mutex::default(),
             version: Mutex::new(None),
         }
+    }
+
+    /// The process that listens on the socket. This works before the API is served.
+    pub async fn daemon(&self) -> Result<Daemon> {
+        Ok(Daemon::of(&self.connect().await?))
+    }
+
+    /// Docker's data directory, as the daemon sees it.
+    pub async fn data_dir(&self) -> Result<PathBuf> {
+        let info: Value = self.get("/info").await?.unwrap_or_default();
+        Ok(info["DockerRootDir"]
+            .as_str()
+            .context("Docker names no data directory")?
+            .into())
     }
 
     /// Whether the API responds within `limit`.
@@ -240,6 +259,9 @@ impl Client {
     }
 
     async fn connect(&self) -> Result<UnixStream> {
+        if self.activation.lock().would_start_docker(&self.socket) {
+            bail!("Docker is stopped: start it with 'systemctl start docker'");
+        }
         let stream = UnixStream::connect(&self.socket).await;
         stream.with_context(|| format!("no Docker on {}", self.socket.display()))
     }

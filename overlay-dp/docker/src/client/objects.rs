@@ -149,6 +149,17 @@ pub struct InNetwork {
     /// Empty while the container isn't running.
     #[serde(rename = "IPAddress")]
     pub ip_address: String,
+    /// The addresses that the container has asked for.
+    #[serde(rename = "IPAMConfig")]
+    pub requested: serde_json::Value,
+}
+
+impl InNetwork {
+    /// The IPv4 address that the container has, or is going to have.
+    pub fn ip(&self) -> Option<IpAddr> {
+        let requested = || self.requested["IPv4Address"].as_str()?.parse().ok();
+        self.ip_address.parse().ok().or_else(requested)
+    }
 }
 
 /// A container, as in `docker ps`.

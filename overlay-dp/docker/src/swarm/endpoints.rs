@@ -12,16 +12,14 @@ use overlay_core::model::{Name, Network, check_name};
 use tokio::time::{Instant, timeout_at};
 
 use super::networks::{find, spec_for, unusable};
-use crate::Plugin;
-use crate::client::Container;
-use crate::endpoint::address;
+use crate::endpoint::{Endpoints, address};
 use crate::records::DockerNetwork;
 use crate::wire::{EndpointRequest, Interface};
 
 /// How long an endpoint waits for one of Swarm's managers to create the cluster's network.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Plugin {
+impl Endpoints {
     pub(crate) async fn create_swarm_endpoint(
         &self,
         mut ask: EndpointRequest,
@@ -41,25 +39,9 @@ impl Plugin {
         self.lease(&network, ip, offset).await?;
         let created = self.create_endpoint(ask).await;
         if created.is_err() {
-            self.release(&network, offset, true)?;
+            self.ipam.release(&network, offset, true)?;
         }
         created
-    }
-
-    /// A task's address in Docker's ingress network, if it has one.
-    pub(crate) async fn mesh_ip(&self, task: &Container) -> Result<Option<IpAddr>> {
-        for attached in task.network_settings.networks.values() {
-            let id = &attached.network_id;
-            let known = self.swarm.is_ingress.lock().get(id).copied();
-            let is_ingress = match known {
-                Some(is_ingress) => is_ingress,
-                None => self.client.network(id).await?.is_some_and(|it| it.ingress),
-            };
-            if is_ingress {
-                return Ok(attached.ip_address.parse().ok());
-            }
-        }
-        Ok(None)
     }
 
     async fn lease(&self, network: &Network, ip: IpAddr, offset: u32) -> Result<()> {
@@ -72,8 +54,8 @@ impl Plugin {
         if let Some(id) = earlier {
             self.forget_endpoint(&id).await?;
         }
-        self.release(network, offset, true)?;
-        let Err(error) = self.take(network, true, Some(ip)).await else {
+        self.ipam.release(network, offset, true)?;
+        let Err(error) = self.ipam.take(network, true, Some(ip)).await else {
             return Ok(());
         };
         match error.downcast_ref() {
@@ -113,7 +95,7 @@ impl Plugin {
             made: false,
             follows: false,
             swarm: true,
-            spec: self.spec_of(&network, None)?,
+            spec: self.ipam.spec_of(&network, None)?,
         };
         self.store.change(|records| {
             records.networks.insert(id.to_owned(), record);

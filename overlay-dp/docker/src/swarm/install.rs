@@ -8,24 +8,22 @@ use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::archive;
+use super::{Swarm, archive};
 use crate::client::Client;
 use crate::records::{self, Store};
-use crate::{Plugin, SWARM_DRIVER, relay};
+use crate::{SWARM_DRIVER, relay};
 
 /// Tells our plugin from another one with its name.
 const DESCRIPTION: &str = "overlay-dp's network driver for Swarm";
 /// Where the plugin sees the directory of the agent's socket.
 const MOUNT_POINT: &str = "/agent";
-/// How long Docker may take to create the plugin.
-const CREATE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long `detach` waits for Docker.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-impl Plugin {
+impl Swarm {
     /// Makes sure that Docker has the plugin, and runs it.
-    pub(super) async fn install_plugin(&self) -> Result<()> {
-        let wanted = config(&self.swarm.socket)?;
+    pub async fn install_plugin(&self) -> Result<()> {
+        let wanted = config(&self.socket)?;
         let found = self.client.plugin(SWARM_DRIVER).await?;
         ensure!(
             found.iter().all(|it| is_ours(&it.config)),
@@ -33,7 +31,7 @@ impl Plugin {
              {SWARM_DRIVER}'"
         );
         self.store.change(|records| {
-            records.installed_in = Some(self.swarm.daemon.clone());
+            records.installed_in = Some(self.daemon.clone());
             Ok(())
         })?;
         let installed = async {
@@ -55,7 +53,7 @@ impl Plugin {
     }
 
     /// Removes the plugin, if this agent has installed it.
-    pub(super) async fn remove_plugin(&self) -> Result<()> {
+    pub async fn remove_plugin(&self) -> Result<()> {
         if self.store.read(|records| records.installed_in.is_none()) {
             return Ok(());
         }
@@ -70,11 +68,8 @@ impl Plugin {
 
     async fn create_plugin(&self, config: Value) -> Result<()> {
         let archive = spawn_blocking(|| archive::build(config)).await??;
-        let created = timeout(
-            CREATE_TIMEOUT,
-            self.client.create_plugin(SWARM_DRIVER, archive),
-        );
-        created.await.context("Docker does not answer")?
+        // Docker keeps the name locked after an interrupted upload, so this has no timeout.
+        self.client.create_plugin(SWARM_DRIVER, archive).await
     }
 }
 

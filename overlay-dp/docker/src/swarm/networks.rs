@@ -12,16 +12,17 @@ use overlay_core::model::{
 use serde_json::json;
 use tokio::time::timeout_at;
 
+use super::Swarm;
 use super::removals::Removals;
 use crate::options::Wanted;
 use crate::records::Records;
 use crate::wire::GENERIC;
-use crate::{NETWORK_OPTION, Plugin, SWARM_DRIVER, client};
+use crate::{NETWORK_OPTION, SWARM_DRIVER, client};
 
 /// How long the tasks of a removed network may keep its successor waiting. New tasks wait longer.
 const EVICTION_DELAY: Duration = Duration::from_secs(4);
 
-impl Plugin {
+impl Swarm {
     /// Removes those of `ours` that this swarm no longer has, and creates what is missing of
     /// `theirs`. Returns what has failed.
     pub(super) async fn reconcile_networks(
@@ -71,15 +72,27 @@ impl Plugin {
         Ok(problems)
     }
 
-    /// Removes the networks of a swarm whose last manager was this host, once they are unused.
-    pub(super) async fn remove_networks_of_ended_swarm(&self) -> Result<()> {
-        let Some(swarm) = self.store.read(|records| records.only_manager_of.clone()) else {
+    /// Removes the networks of a swarm whose last manager was this host, once they are unused. `current` is
+    /// the swarm that it manages now, with its networks, which don't wait for that.
+    pub(super) async fn remove_networks_of_ended_swarm(
+        &self,
+        current: Option<(&str, &[client::Network])>,
+    ) -> Result<()> {
+        let ended = self.store.read(|records| records.only_manager_of.clone());
+        let Some(swarm) = ended.filter(|ended| current.is_none_or(|(id, _)| id != ended)) else {
             return Ok(());
         };
-        let mut is_done = true;
+        let (mut is_done, deadline) = (true, Instant::now() + EVICTION_DELAY);
         for network in self.agent.cluster.networks() {
             if network.swarm_ids().is_some_and(|(its, _)| its == swarm) {
-                is_done &= self.remove_swarm_network(&network).await.is_ok();
+                let is_in_the_way = current
+                    .is_some_and(|(_, theirs)| theirs.iter().any(|new| blocks(&network, new)));
+                let removed = if is_in_the_way {
+                    self.evict(&network, deadline).await
+                } else {
+                    self.remove_swarm_network(&network).await
+                };
+                is_done &= removed.is_ok();
             }
         }
         self.store.change(|records| {
@@ -156,7 +169,7 @@ impl Plugin {
 }
 
 /// The cluster's network for the one with Swarm's `id`.
-pub(super) fn find<'a>(state: &'a ClusterState, id: &str) -> Option<&'a Network> {
+pub fn find<'a>(state: &'a ClusterState, id: &str) -> Option<&'a Network> {
     let is_its = |network: &&Network| network.swarm_ids().is_some_and(|(_, its)| its == id);
     state.networks().find(is_its)
 }

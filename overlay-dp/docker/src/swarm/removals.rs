@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::Vni;
 
 /// How long a task may take beyond its grace period: to drain, to be killed, and to have its address
@@ -29,12 +28,6 @@ impl Removals {
     /// Stops waiting for all networks but these.
     pub fn retain(&mut self, in_use: &[Vni]) {
         self.0.retain(|vni, _| in_use.contains(vni));
-    }
-
-    /// The networks that are waited for and no longer in use.
-    pub fn unused(&self, state: &ClusterState) -> Vec<Vni> {
-        let all = self.0.keys().copied();
-        all.filter(|vni| !state.is_in_use(*vni)).collect()
     }
 }
 

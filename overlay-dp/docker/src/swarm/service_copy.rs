@@ -12,7 +12,7 @@ use overlay_core::policy::labels::{LabelSet, is_policy};
 use super::SwarmProblem;
 use super::networks::find;
 use crate::client::{PublishedPort, SwarmService};
-use crate::identity::STACK_LABEL;
+use crate::observer::STACK_LABEL;
 use crate::options::parse_bool;
 
 const PREFIX: &str = "overlay-dp.";

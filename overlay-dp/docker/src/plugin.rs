@@ -5,23 +5,21 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
-use axum::extract::connect_info::{ConnectInfo, Connected};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::serve::IncomingStream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
 
-use super::Plugin;
+use super::executor::Executor;
 use super::relay::RELAYED;
 use super::wire::{CONTENT_TYPE, EndpointRequest, NetworkRequest, PoolRequest, RequestPool};
 
@@ -30,7 +28,12 @@ use super::wire::{CONTENT_TYPE, EndpointRequest, NetworkRequest, PoolRequest, Re
 /// # Errors
 /// Fails if the socket can't be created.
 pub(super) fn listen(path: &Path) -> Result<UnixListener> {
-    let at = || format!("can't serve Docker on {} (--docker-plugin)", path.display());
+    let at = || {
+        format!(
+            "can't serve Docker on {} (--docker-executor)",
+            path.display()
+        )
+    };
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir).with_context(at)?;
     }
@@ -46,60 +49,31 @@ pub(super) fn listen(path: &Path) -> Result<UnixListener> {
     Ok(listener)
 }
 
-/// The PID of the caller. It is Docker's daemon, which may be in another mount namespace.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Daemon(Option<i32>);
-
-impl Connected<IncomingStream<'_, UnixListener>> for Daemon {
-    fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Daemon {
-        Daemon(stream.io().peer_cred().ok().and_then(|caller| caller.pid()))
-    }
+pub(super) fn router(executor: Arc<Executor>) -> Router {
+    Router::new().fallback(call).with_state(executor)
 }
 
-impl Daemon {
-    /// Where this process finds a file that the daemon names.
-    pub fn path(self, path: &Path) -> PathBuf {
-        match self.0 {
-            Some(pid) => {
-                let inside = path.strip_prefix("/").unwrap_or(path);
-                Path::new(&format!("/proc/{pid}/root")).join(inside)
-            }
-            None => path.to_owned(),
-        }
-    }
-}
-
-pub(super) fn router(plugin: Arc<Plugin>) -> Router {
-    Router::new().fallback(call).with_state(plugin)
-}
-
-async fn call(
-    State(plugin): State<Arc<Plugin>>,
-    ConnectInfo(daemon): ConnectInfo<Daemon>,
-    uri: Uri,
-    body: Bytes,
-) -> Response {
+async fn call(State(executor): State<Arc<Executor>>, uri: Uri, body: Bytes) -> Response {
     // In a task of its own, so that the request is completed even if the caller disconnects.
-    let answered =
-        tokio::spawn(async move { answer(&plugin, daemon, uri.path(), &body).await }).await;
+    let answered = tokio::spawn(async move { answer(&executor, uri.path(), &body).await }).await;
     answered.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }
 
-async fn answer(plugin: &Plugin, daemon: Daemon, path: &str, body: &[u8]) -> Response {
+async fn answer(executor: &Executor, path: &str, body: &[u8]) -> Response {
     let Some((api, method)) = path.strip_prefix('/').and_then(|path| path.split_once('.')) else {
         return not_found(path);
     };
     let done = match (api, method) {
         ("Plugin", "Activate") => Ok(json!({"Implements": ["NetworkDriver", "IpamDriver"]})),
-        ("NetworkDriver", method) => match network_driver(plugin, daemon, method, body).await {
+        ("NetworkDriver", method) => match network_driver(executor, method, body).await {
             Some(done) => done,
             None => return not_found(path),
         },
-        (RELAYED, method) => match swarm_driver(plugin, daemon, method, body).await {
+        (RELAYED, method) => match swarm_driver(executor, method, body).await {
             Some(done) => done,
             None => return not_found(path),
         },
-        ("IpamDriver", method) => match ipam_driver(plugin, method, body).await {
+        ("IpamDriver", method) => match ipam_driver(executor, method, body).await {
             Some(done) => done,
             None => return not_found(path),
         },
@@ -122,49 +96,59 @@ async fn answer(plugin: &Plugin, daemon: Daemon, path: &str, body: &[u8]) -> Res
 }
 
 /// Returns `None` if there is no such method.
-async fn network_driver(
-    plugin: &Plugin,
-    daemon: Daemon,
-    method: &str,
-    body: &[u8],
-) -> Option<Result<Value>> {
+async fn network_driver(executor: &Executor, method: &str, body: &[u8]) -> Option<Result<Value>> {
     let done = match method {
         "GetCapabilities" => Ok(json!({
             "Scope": "local", "ConnectivityScope": "global", "GwAllocChecker": false,
         })),
         "CreateNetwork" => match parse::<NetworkRequest>(body) {
-            Ok(ask) => plugin.create_network(ask).await.map(nothing),
+            Ok(ask) => executor
+                .ipam
+                .create_network(
+                    ask,
+                    executor.lifecycle.read(|model| model.is_swarm_member()),
+                )
+                .await
+                .map(nothing),
             Err(error) => Err(error),
         },
         "DeleteNetwork" => match parse::<NetworkRequest>(body) {
-            Ok(ask) => plugin.delete_network(&ask).await.map(nothing),
+            Ok(ask) => executor.ipam.delete_network(&ask).await.map(nothing),
             Err(error) => Err(error),
         },
         "CreateEndpoint" => match parse::<EndpointRequest>(body) {
             Ok(ask) => {
-                let made = plugin.create_endpoint(ask).await;
+                let made = executor.endpoints.create_endpoint(ask).await;
                 made.map(|interface| json!({"Interface": interface}))
             }
             Err(error) => Err(error),
         },
         "DeleteEndpoint" => match parse::<EndpointRequest>(body) {
-            Ok(ask) => plugin.delete_endpoint(&ask.endpoint_id).await.map(nothing),
+            Ok(ask) => executor
+                .endpoints
+                .delete_endpoint(&ask.endpoint_id)
+                .await
+                .map(nothing),
             Err(error) => Err(error),
         },
         "EndpointOperInfo" => Ok(json!({"Value": {}})),
         "Join" => match parse::<EndpointRequest>(body) {
-            Ok(ask) => plugin.join(ask, daemon).await.and_then(to_value),
+            Ok(ask) => executor.endpoints.join(ask).await.and_then(to_value),
             Err(error) => Err(error),
         },
         "Leave" => parse::<EndpointRequest>(body)
-            .and_then(|ask| plugin.leave(&ask))
+            .and_then(|ask| executor.endpoints.leave(&ask))
             .map(nothing),
         "ProgramExternalConnectivity" => match parse::<EndpointRequest>(body) {
-            Ok(ask) => plugin.publish(ask).await.map(nothing),
+            Ok(ask) => executor.endpoints.publish(ask).await.map(nothing),
             Err(error) => Err(error),
         },
         "RevokeExternalConnectivity" => match parse::<EndpointRequest>(body) {
-            Ok(ask) => plugin.unpublish(&ask.endpoint_id).await.map(nothing),
+            Ok(ask) => executor
+                .endpoints
+                .unpublish(&ask.endpoint_id)
+                .await
+                .map(nothing),
             Err(error) => Err(error),
         },
         // These report a swarm's other nodes. The agent knows the hosts from the cluster state.
@@ -175,20 +159,23 @@ async fn network_driver(
 }
 
 /// The calls that the [relay](super::relay) passes on. Returns `None` if there is no such method.
-async fn swarm_driver(
-    plugin: &Plugin,
-    daemon: Daemon,
-    method: &str,
-    body: &[u8],
-) -> Option<Result<Value>> {
+async fn swarm_driver(executor: &Executor, method: &str, body: &[u8]) -> Option<Result<Value>> {
     let done = match (method, parse::<EndpointRequest>(body)) {
         ("CreateEndpoint", Ok(ask)) => {
-            let made = plugin.create_swarm_endpoint(ask).await;
+            let made = executor.endpoints.create_swarm_endpoint(ask).await;
             made.map(|interface| json!({"Interface": interface}))
         }
-        ("DeleteEndpoint", Ok(ask)) => plugin.forget_endpoint(&ask.endpoint_id).await.map(nothing),
-        ("DeleteNetwork", Ok(ask)) => plugin.forget_network(&ask.network_id).await.map(nothing),
-        ("Join" | "Leave", Ok(_)) => return network_driver(plugin, daemon, method, body).await,
+        ("DeleteEndpoint", Ok(ask)) => executor
+            .endpoints
+            .forget_endpoint(&ask.endpoint_id)
+            .await
+            .map(nothing),
+        ("DeleteNetwork", Ok(ask)) => executor
+            .endpoints
+            .forget_network(&ask.network_id)
+            .await
+            .map(nothing),
+        ("Join" | "Leave", Ok(_)) => return network_driver(executor, method, body).await,
         (_, Err(error)) => Err(error),
         _ => return None,
     };
@@ -196,7 +183,7 @@ async fn swarm_driver(
 }
 
 /// Returns `None` if there is no such method.
-async fn ipam_driver(plugin: &Plugin, method: &str, body: &[u8]) -> Option<Result<Value>> {
+async fn ipam_driver(executor: &Executor, method: &str, body: &[u8]) -> Option<Result<Value>> {
     let done = match method {
         "GetCapabilities" => Ok(json!({
             "RequiresMACAddress": false, "RequiresRequestReplay": false,
@@ -205,21 +192,21 @@ async fn ipam_driver(plugin: &Plugin, method: &str, body: &[u8]) -> Option<Resul
             "LocalDefaultAddressSpace": "overlay-dp", "GlobalDefaultAddressSpace": "overlay-dp",
         })),
         "RequestPool" => match parse::<RequestPool>(body) {
-            Ok(ask) => plugin.request_pool(ask).await.and_then(to_value),
+            Ok(ask) => executor.ipam.request_pool(ask).await.and_then(to_value),
             Err(error) => Err(error),
         },
         "ReleasePool" => parse::<PoolRequest>(body)
-            .and_then(|ask| plugin.release_pool(&ask))
+            .and_then(|ask| executor.ipam.release_pool(&ask))
             .map(nothing),
         "RequestAddress" => match parse::<PoolRequest>(body) {
             Ok(ask) => {
-                let given = plugin.request_address(ask).await;
+                let given = executor.ipam.request_address(ask).await;
                 given.map(|address| json!({"Address": address, "Data": {}}))
             }
             Err(error) => Err(error),
         },
         "ReleaseAddress" => parse::<PoolRequest>(body)
-            .and_then(|ask| plugin.release_address(&ask))
+            .and_then(|ask| executor.ipam.release_address(&ask))
             .map(nothing),
         _ => return None,
     };

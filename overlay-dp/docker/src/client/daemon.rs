@@ -1,0 +1,92 @@
+//! Docker's daemon as a process: whether it runs, and where its files are.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use tokio::net::UnixStream;
+
+/// The process at the other end of a connection. It may be in another mount namespace.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Daemon(Option<i32>);
+
+impl Daemon {
+    /// The peer of a connection.
+    pub fn of(stream: &UnixStream) -> Daemon {
+        Daemon(
+            stream
+                .peer_cred()
+                .ok()
+                .and_then(|peer| peer.pid())
+                .filter(|pid| *pid > 0),
+        )
+    }
+
+    /// Where this process finds a file that the daemon names.
+    pub fn path(self, path: &Path) -> PathBuf {
+        let inside = path.strip_prefix("/").unwrap_or(path);
+        self.0.map_or(path.to_owned(), |pid| {
+            Path::new(&format!("/proc/{pid}/root")).join(inside)
+        })
+    }
+}
+
+/// Detects socket activation. After `systemctl stop docker`, systemd still listens, and any connection
+/// would start Docker again.
+#[derive(Default)]
+pub struct Activation {
+    /// dockerd's descriptor of the listening socket below /proc, and that link's target.
+    held: Option<(PathBuf, PathBuf)>,
+}
+
+impl Activation {
+    /// Whether systemd listens at `socket`, and dockerd doesn't.
+    pub fn would_start_docker(&mut self, socket: &Path) -> bool {
+        if self
+            .held
+            .as_ref()
+            .is_some_and(|(link, target)| leads_to(link, target))
+        {
+            return false;
+        }
+        let Some(listener) = listener_at(socket) else {
+            return false;
+        };
+        self.held = descriptor("dockerd", &listener).map(|link| (link, listener.clone()));
+        self.held.is_none() && descriptor("systemd", &listener).is_some()
+    }
+}
+
+/// The socket that listens at a path, as the target of a link in /proc/PID/fd.
+fn listener_at(socket: &Path) -> Option<PathBuf> {
+    const LISTENING: &str = "00010000";
+    let socket = fs::canonicalize(socket).ok()?;
+    let table = fs::read("/proc/thread-self/net/unix").ok()?;
+    String::from_utf8_lossy(&table).lines().find_map(|line| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, _, _, LISTENING, _, _, inode, path] = fields[..] else {
+            return None;
+        };
+        (fs::canonicalize(path).ok()? == socket).then(|| format!("socket:[{inode}]").into())
+    })
+}
+
+/// A descriptor of `target` in a process whose name begins with `program`.
+fn descriptor(program: &str, target: &Path) -> Option<PathBuf> {
+    let entries = |dir: PathBuf| {
+        fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
+    entries("/proc".into())
+        .filter(|process| {
+            fs::read_to_string(process.join("comm")).is_ok_and(|name| name.starts_with(program))
+        })
+        .flat_map(|process| entries(process.join("fd")))
+        .find(|link| leads_to(link, target))
+}
+
+fn leads_to(link: &Path, target: &Path) -> bool {
+    fs::read_link(link).is_ok_and(|found| found == target)
+}

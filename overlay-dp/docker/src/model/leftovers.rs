@@ -1,0 +1,87 @@
+//! Compares the records with Docker's lists. The plugin misses a removal if the agent or Docker was down
+//! at the time.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::endpoints::State;
+use super::{Job, Leftover, Model};
+
+/// What Docker has lacked for this long is gone. Before that, Docker may still be creating it.
+const MISSING_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Model {
+    pub(super) fn on_swept(&mut self, networks: Vec<String>, unused: Vec<Leftover>, now: Instant) {
+        self.missing.retain(|leftover, _| match leftover {
+            Leftover::Endpoint(_) => true,
+            Leftover::Network(id) => networks.contains(id),
+            Leftover::Address { .. } => unused.contains(leftover),
+        });
+        for address in unused {
+            self.set_missing(address, Some(MISSING_TIMEOUT), now);
+        }
+        let in_use = self
+            .endpoints
+            .values()
+            .map(|endpoint| endpoint.attachment.network.clone());
+        for network in networks.into_iter().chain(in_use) {
+            self.jobs.schedule(Job::ListEndpoints(network), now);
+        }
+    }
+
+    pub(super) fn on_endpoints(
+        &mut self,
+        network: String,
+        listed: Option<BTreeMap<String, (String, String)>>,
+        started: Instant,
+        now: Instant,
+    ) {
+        let ids = self.ids_where(|endpoint| endpoint.attachment.network == network);
+        let is_gone = listed.is_none() && ids.is_empty();
+        self.set_missing(
+            Leftover::Network(network),
+            is_gone.then_some(MISSING_TIMEOUT),
+            now,
+        );
+        for id in ids {
+            let endpoint = self.endpoints.get_mut(&id);
+            let Some(endpoint) =
+                endpoint.filter(|endpoint| endpoint.since <= started && !endpoint.is_joining())
+            else {
+                continue;
+            };
+            let has_joined = endpoint.state > State::Created;
+            let timeout = match listed.as_ref().and_then(|listed| listed.get(&id)) {
+                Some((container, name)) => {
+                    if has_joined
+                        && endpoint
+                            .container
+                            .as_ref()
+                            .is_none_or(|known| known.name != *name)
+                    {
+                        endpoint.container_id = Some(container.clone());
+                        self.jobs.schedule(Job::Inspect(id.clone()), now);
+                    }
+                    None
+                }
+                // Swarm soon gives the address to another task.
+                None if has_joined && endpoint.attachment.is_swarm => Some(Duration::ZERO),
+                None => Some(MISSING_TIMEOUT),
+            };
+            self.advance(&id, now);
+            self.set_missing(Leftover::Endpoint(id), timeout, now);
+        }
+    }
+
+    /// Releases something once Docker has lacked it for `timeout`. `None` says that Docker has it.
+    fn set_missing(&mut self, leftover: Leftover, timeout: Option<Duration>, now: Instant) {
+        let since = self.missing.remove(&leftover).unwrap_or(now);
+        match timeout {
+            Some(timeout) if now >= since + timeout => {
+                self.jobs.schedule(Job::Release(leftover), now)
+            }
+            Some(_) => drop(self.missing.insert(leftover, since)),
+            None => {}
+        }
+    }
+}

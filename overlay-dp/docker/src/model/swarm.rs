@@ -1,0 +1,127 @@
+//! Decides when Swarm's plugin, networks and services are reconciled.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use overlay_core::backoff::Backoff;
+
+use super::jobs::Jobs;
+use super::{ClusterView, Job, Work};
+use crate::SwarmProblem;
+
+/// The delays between reconciliations, starting over with each event. Docker reports some changes
+/// before they are complete.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
+/// How often a manager copies all services, in case it has missed an event.
+const COPY_INTERVAL: Duration = Duration::from_secs(60);
+/// How long the plugin stays after the node has left its swarm. Installers leave and create one in a row.
+const REMOVAL_DELAY: Duration = Duration::from_secs(30);
+
+/// This node's role in Swarm, and what has changed there.
+#[derive(Default)]
+pub struct SwarmSchedule {
+    is_member: bool,
+    is_manager: bool,
+    /// Since when the node is known to be in no swarm.
+    left: Option<Instant>,
+    /// The number of reconciliations since the last event.
+    rounds: u32,
+    /// The names of the services that have changed since they were copied.
+    changed: BTreeSet<String>,
+    /// When to copy all services, unless that is due already.
+    next_full_copy: Option<Instant>,
+    problems: Vec<SwarmProblem>,
+}
+
+impl SwarmSchedule {
+    pub fn is_member(&self) -> bool {
+        self.is_member
+    }
+
+    pub fn problems(&self) -> &[SwarmProblem] {
+        &self.problems
+    }
+
+    pub fn on_connected(&mut self, jobs: &mut Jobs, now: Instant) {
+        self.problems.clear();
+        self.is_manager = false;
+        self.on_changed(jobs, now);
+    }
+
+    pub fn on_changed(&mut self, jobs: &mut Jobs, now: Instant) {
+        self.rounds = 0;
+        jobs.schedule(Job::Swarm, now);
+    }
+
+    pub fn on_service_changed(&mut self, name: String, jobs: &mut Jobs, now: Instant) {
+        self.changed.insert(name);
+        jobs.schedule(Job::Services, now);
+    }
+
+    pub fn on_cluster(
+        &mut self,
+        before: &ClusterView,
+        after: &ClusterView,
+        jobs: &mut Jobs,
+        now: Instant,
+    ) {
+        if self.is_member && before.networks != after.networks {
+            self.on_changed(jobs, now);
+        }
+        if self.is_manager && before.with_copies != after.with_copies {
+            self.copy_all_next();
+            jobs.schedule(Job::Services, now);
+        }
+    }
+
+    pub fn on_role(
+        &mut self,
+        is_member: bool,
+        is_manager: bool,
+        problems: Vec<SwarmProblem>,
+        jobs: &mut Jobs,
+        now: Instant,
+    ) {
+        if is_manager != self.is_manager {
+            self.copy_all_next();
+            jobs.schedule(Job::Services, now);
+        }
+        (self.is_member, self.is_manager, self.problems) = (is_member, is_manager, problems);
+        self.left = (!is_member).then(|| self.left.unwrap_or(now));
+        jobs.schedule(Job::Plugin, now);
+        jobs.schedule(Job::Swarm, now + BACKOFF.nth_delay(self.rounds));
+        self.rounds = self.rounds.saturating_add(1);
+    }
+
+    /// Makes the next job for the services copy all of them.
+    pub fn copy_all_next(&mut self) {
+        self.next_full_copy = None;
+    }
+
+    pub fn work_for(&mut self, job: &Job, jobs: &mut Jobs, now: Instant) -> Option<Work> {
+        match job {
+            Job::Plugin => match self.left.map(|left| left + REMOVAL_DELAY) {
+                Some(due) if now < due => {
+                    jobs.schedule(Job::Swarm, due);
+                    None
+                }
+                due => Some(Work::Plugin {
+                    is_wanted: due.is_none(),
+                }),
+            },
+            Job::Services => {
+                let later = self.next_full_copy.filter(|at| now < *at);
+                let next = *self
+                    .next_full_copy
+                    .insert(later.unwrap_or(now + COPY_INTERVAL));
+                if self.is_manager {
+                    jobs.schedule(Job::Services, next);
+                }
+                Some(Work::Services(
+                    later.and(Some(std::mem::take(&mut self.changed))),
+                ))
+            }
+            _ => Some(Work::Swarm),
+        }
+    }
+}

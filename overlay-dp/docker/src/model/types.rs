@@ -1,0 +1,259 @@
+//! The model's inputs and actions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use overlay_agent::{Bridge, BridgeIps, Labels, SwarmTask};
+use overlay_api::Publish;
+use overlay_core::model::{Ingress, SwarmService, Vni};
+
+use crate::SwarmProblem;
+
+/// Something that has happened. Strings are Docker's ids, unless they are called names.
+#[derive(Debug)]
+pub enum Input {
+    /// Docker has created an endpoint.
+    Created(String, Attachment),
+    /// An endpoint had joined a container before this agent knew it.
+    Restored {
+        endpoint: String,
+        is_bridged: bool,
+        port: RestoredPort,
+    },
+    /// An endpoint is joining a container. Docker waits for an [`Action::Reply`].
+    Join { endpoint: String, is_bridged: bool },
+    /// An endpoint has left its container.
+    Left(String),
+    /// An endpoint is being deleted.
+    Deleted(String),
+    /// Docker's event stream has opened or closed.
+    Connected(bool),
+    /// A container has changed.
+    ContainerChanged(String),
+    /// The Swarm service with this name has changed.
+    ServiceChanged(String),
+    /// A node, a network or a plugin has changed.
+    SwarmChanged,
+    /// Swarm may have changed one of this node's tasks. `is_watched` says whether further changes
+    /// will be reported.
+    TasksChanged { is_watched: bool },
+    /// The cluster state has changed.
+    Cluster(ClusterView),
+    /// A job has ended.
+    Done(Job, Result<Outcome, String>),
+}
+
+/// What the executor has to do.
+#[derive(Debug)]
+pub enum Action {
+    /// Answer the Join of an endpoint.
+    Reply(String, Result<(), String>),
+    /// Do some work, and report the result with [`Input::Done`].
+    Run(Job, Work),
+}
+
+/// Identifies work that must not run twice at the same time.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Job {
+    Identify(String),
+    /// Fails a Join that has taken too long. The model does this by itself.
+    JoinTimeout(String),
+    Port(String),
+    Inspect(String),
+    ListEndpoints(String),
+    ListBridge,
+    ListVips(String),
+    /// By network, and the service's name.
+    Resolve(String, String),
+    Announce,
+    Ping,
+    /// Drains the tasks of a daemon that doesn't respond. The model does this by itself.
+    SilenceTimeout,
+    Sweep,
+    Republish,
+    Release(Leftover),
+    Revive,
+    Everywhere,
+    Swarm,
+    Plugin,
+    Services,
+}
+
+/// The work of a [`Job`].
+#[derive(Debug)]
+pub enum Work {
+    /// Find the container that an endpoint is joining.
+    Identify(String, Attachment),
+    /// Create an endpoint's port. Without a container, the port is closed.
+    Attach(String, Option<Box<Container>>),
+    /// Give an endpoint's port what is known about its container.
+    Describe(String, Box<Container>, Option<Bridge>),
+    /// Read an endpoint's container. Docker delays this while it starts the container.
+    Inspect {
+        endpoint: String,
+        container: String,
+        is_swarm: bool,
+    },
+    /// Read a network's endpoints.
+    ListEndpoints(String),
+    /// Read who is on Docker's gateway bridge.
+    ListBridge,
+    /// Read the VIPs in a network.
+    ListVips(String),
+    /// Ask Docker's resolver in a process's namespace for a service's ready tasks, by their names.
+    Resolve {
+        pid: u32,
+        network: String,
+        service: String,
+    },
+    /// Announce the states of these endpoints' tasks, in this order.
+    Announce(Vec<(String, SwarmTask)>),
+    /// Check that Docker responds.
+    Ping,
+    /// List what may be left over.
+    Sweep,
+    /// Publish the recorded ports of all endpoints again.
+    Republish,
+    /// Release something that Docker no longer has.
+    Release(Leftover),
+    /// Start the containers that Docker couldn't start without an agent.
+    Revive,
+    /// Create and remove the networks that every host's Docker has.
+    Everywhere,
+    /// Read this node's role in Swarm, and reconcile the cluster's networks with Swarm's.
+    Swarm,
+    /// Install or remove the managed plugin.
+    Plugin { is_wanted: bool },
+    /// Copy the Swarm services with these names to the cluster state, or all of them.
+    Services(Option<BTreeSet<String>>),
+}
+
+/// The result of some [`Work`].
+#[derive(Debug)]
+pub enum Outcome {
+    Done,
+    /// Docker is restarting its containers, and doesn't serve its API yet.
+    Unavailable,
+    /// The container, unless Docker doesn't show it with this endpoint.
+    Container(Option<Box<Container>>),
+    /// The port is in place. `has_name` is false while another endpoint has the container's name.
+    Port {
+        is_identified: bool,
+        has_name: bool,
+    },
+    /// The id and name of each endpoint's container, unless the network is gone.
+    Endpoints(Option<BTreeMap<String, (String, String)>>),
+    Bridge(GatewayBridge),
+    /// By the service's name. A service with DNS round robin has none.
+    Vips(BTreeMap<String, Option<IpAddr>>),
+    /// The addresses of the ready tasks.
+    Resolved(Vec<IpAddr>),
+    Announced(Vec<(String, SwarmTask)>),
+    /// The recorded networks, and the addresses without an endpoint.
+    Swept {
+        networks: Vec<String>,
+        unused: Vec<Leftover>,
+    },
+    Swarm {
+        is_member: bool,
+        is_manager: bool,
+        problems: Vec<SwarmProblem>,
+    },
+}
+
+/// Something that is recorded for Docker.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Leftover {
+    Endpoint(String),
+    Network(String),
+    /// An address in the cluster's network with this name. The serial tells it from a later lease.
+    Address {
+        network: String,
+        offset: u32,
+        serial: u64,
+    },
+}
+
+/// An endpoint's place in one of Docker's networks.
+#[derive(Clone, Debug)]
+pub struct Attachment {
+    pub network: String,
+    pub ips: Vec<IpAddr>,
+    /// Whether the network belongs to Swarm.
+    pub is_swarm: bool,
+}
+
+/// The port that an earlier agent has left for an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoredPort {
+    Missing,
+    /// It doesn't know its container.
+    Closed,
+    /// It enforces its container's policies. A ready task also has its announcement.
+    Enforced(Option<SwarmTask>),
+}
+
+/// An endpoint's container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Container {
+    pub id: String,
+    pub name: String,
+    /// The name of its service. One from a label may be invalid.
+    pub service: Option<String>,
+    /// Whether that is one of Swarm's.
+    pub is_task: bool,
+    pub labels: Labels,
+    /// Its address in Docker's ingress network.
+    pub mesh: Option<IpNetwork>,
+    pub running: Option<Running>,
+}
+
+/// What Docker only shows of a container once it runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Running {
+    pub pid: u32,
+    /// Docker's name for the endpoint's network.
+    pub network: String,
+    pub aliases: Vec<String>,
+    /// The UDP ports that Docker publishes for it.
+    pub udp_ports: Vec<Publish>,
+    /// Whether it has yet to pass its first health check.
+    pub is_starting: bool,
+}
+
+/// Docker's gateway bridge. A container gets an interface there if none of its networks offers a gateway.
+#[derive(Clone, Debug, Default)]
+pub struct GatewayBridge {
+    pub ifname: String,
+    /// By container.
+    pub addresses: BTreeMap<String, Vec<IpAddr>>,
+}
+
+impl GatewayBridge {
+    /// The interface that a container has, or is about to get. It may have one from an earlier network.
+    pub fn interface_of(&self, container: Option<&Container>) -> Bridge {
+        let own = container.and_then(|container| self.addresses.get(&container.id));
+        let ips = match own {
+            Some(ips) => BridgeIps::Known(ips.clone()),
+            None => BridgeIps::NoneOf(self.addresses.values().flatten().copied().collect()),
+        };
+        Bridge {
+            ifname: self.ifname.clone(),
+            ips,
+        }
+    }
+}
+
+/// The parts of the cluster state that the model depends on.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterView {
+    /// Swarm's networks whose services are copied to the cluster state, by Docker's id.
+    pub with_copies: BTreeMap<String, (Vni, Ingress)>,
+    /// The copies, by name.
+    pub services: BTreeMap<String, SwarmService>,
+    /// All networks, each with whether it is one of Swarm's that could be removed.
+    pub networks: Vec<(Vni, bool)>,
+    /// The networks that every host's Docker has.
+    pub everywhere: Vec<Vni>,
+}

@@ -1,0 +1,173 @@
+//! Turns changes in Docker and in the cluster state into the model's inputs.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::Result;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use overlay_cluster::Cluster;
+use overlay_core::format::Format;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::time::{sleep, timeout};
+
+use crate::client::{Client, Event, take_events};
+use crate::model::{ClusterView, Input};
+
+const TYPES: [&str; 5] = ["container", "network", "node", "plugin", "service"];
+const EVENTS: [&str; 12] = [
+    "start",
+    "rename",
+    "health_status",
+    "kill",
+    "die",
+    "connect",
+    "disconnect",
+    "create",
+    "update",
+    "destroy",
+    "remove",
+    "disable",
+];
+/// How long Docker may take to start the event stream.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause before connecting to Docker again, or looking for its file of tasks.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause before a watch that couldn't be set up is tried again.
+const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// How long writes to that file are collected into one input.
+const DEBOUNCE_TIME: Duration = Duration::from_millis(100);
+/// Where Swarm's worker stores its assignments, below Docker's data directory.
+const TASKS_FILE: &str = "swarm/worker/tasks.db";
+
+/// Follows Docker's event stream, and connects again whenever Docker restarts.
+pub async fn follow_docker(client: &Client, submit: impl Fn(Input)) {
+    loop {
+        if let Ok(Ok(events)) = timeout(SUBSCRIBE_TIMEOUT, client.events(&TYPES, &EVENTS)).await {
+            submit(Input::Connected(true));
+            let tasks = async {
+                loop {
+                    submit(Input::TasksChanged { is_watched: false });
+                    let Err(error) = watch_tasks(client, &submit).await;
+                    tracing::debug!("can't watch Swarm's tasks, so they are polled: {error:#}");
+                    sleep(WATCH_RETRY_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = read_events(events, &submit) => {}
+                () = tasks => {}
+            }
+            submit(Input::Connected(false));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// The parts of the cluster state that the model depends on.
+pub fn cluster_view(cluster: &Cluster) -> ClusterView {
+    let has_copies = cluster.hosts_older_than(Format::LABELS).is_empty();
+    cluster.state(|state| {
+        let mut view = ClusterView::default();
+        for network in state.networks() {
+            let vni = network.vni;
+            view.networks
+                .push((vni, network.is_swarm() && !state.is_in_use(vni)));
+            view.everywhere
+                .extend(state.is_everywhere(vni).then_some(vni));
+            if let Some(((_, id), ingress)) = network
+                .swarm_ids()
+                .zip(state.ingress(vni))
+                .filter(|_| has_copies)
+            {
+                view.with_copies.insert(id.to_owned(), (vni, ingress));
+            }
+        }
+        let copies = state
+            .services()
+            .filter_map(|service| Some((service.name.clone(), service.swarm.clone()?)));
+        view.services.extend(copies);
+        view
+    })
+}
+
+async fn read_events(mut events: Incoming, submit: impl Fn(Input)) {
+    let mut text = Vec::new();
+    while let Some(Ok(frame)) = events.frame().await {
+        text.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
+        take_events(&mut text)
+            .into_iter()
+            .filter_map(input_for)
+            .for_each(&submit);
+    }
+}
+
+fn input_for(Event { kind, mut actor }: Event) -> Option<Input> {
+    Some(
+        match (kind.as_str(), actor.attributes.remove("container")) {
+            ("container", _) => Input::ContainerChanged(actor.id),
+            ("network", Some(container)) => Input::ContainerChanged(container),
+            ("service", _) => Input::ServiceChanged(actor.attributes.remove("name")?),
+            // A node that joins or leaves a swarm creates or removes networks.
+            _ => Input::SwarmChanged,
+        },
+    )
+}
+
+/// Reports writes to the worker's file of tasks. They are the only early sign of a task's withdrawal.
+async fn watch_tasks(client: &Client, submit: impl Fn(Input)) -> Result<Infallible> {
+    let path = client
+        .daemon()
+        .await?
+        .path(&client.data_dir().await?.join(TASKS_FILE));
+    let inotify = AsyncFd::new(inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?)?;
+    let flags = WatchFlags::MODIFY | WatchFlags::ATTRIB | WatchFlags::MOVE_SELF;
+    loop {
+        // Each swarm that the node joins has a new file.
+        let is_watched = inotify::add_watch(&inotify, &path, flags).is_ok();
+        submit(Input::TasksChanged { is_watched });
+        if is_watched {
+            inotify
+                .async_io(Interest::READABLE, |fd| {
+                    Ok(rustix::io::read(fd, &mut [0; 4096])?)
+                })
+                .await?;
+        }
+        sleep(if is_watched {
+            DEBOUNCE_TIME
+        } else {
+            RETRY_INTERVAL
+        })
+        .await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn containers_in(text: &mut Vec<u8>) -> Vec<String> {
+        let inputs = take_events(text).into_iter().filter_map(input_for);
+        inputs
+            .filter_map(|input| match input {
+                Input::ContainerChanged(id) => Some(id),
+                _ => None,
+            })
+            .collect()
+    }
+
+    #[test]
+    fn events_are_read_line_by_line_as_they_come() {
+        let mut text = br#"{"Type":"container","Action":"rename","Actor":{"ID":"c1","Attributes":{"name":"x"}}}
+{"Type":"network","Action":"connect","Actor":{"ID":"n1","Attributes":{"container":"c2"}}}
+no event
+{"Type":"cont"#
+            .to_vec();
+        assert_eq!(containers_in(&mut text), ["c1", "c2"]);
+        assert_eq!(text, br#"{"Type":"cont"#);
+        text.extend_from_slice(b"ainer\",\"Actor\":{\"ID\":\"c3\"}}\n");
+        assert_eq!(containers_in(&mut text), ["c3"]);
+        assert!(text.is_empty());
+    }
+}
