@@ -69,7 +69,9 @@ impl PortPolicies {
         let endpoint = &port.endpoint;
         let applies = |Policy { vni, rule, .. }: &&Policy| {
             let (service, ips) = (endpoint.service.as_deref(), endpoint.ips.iter().copied());
-            *vni == endpoint.vni && (is_unknown || rule.is_about(&endpoint.name, service, ips))
+            let mut names = port.container_name.iter().chain([&endpoint.name]);
+            *vni == endpoint.vni
+                && (is_unknown || names.any(|name| rule.is_about(name, service, ips.clone())))
         };
         let own = self.own.iter().flat_map(|own| &own.policies);
         let all = state.policies().filter(applies).chain(own);

@@ -116,6 +116,7 @@ impl ContainerPort {
     pub fn options(&self) -> PortOptions {
         PortOptions {
             flags: 0,
+            container_name: self.container_name.clone(),
             is_unidentified: self.is_unidentified,
             has_own_policies: self.labels.has_policies(),
             limit: self.local.limit,

@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_cluster::Cluster;
-use overlay_core::model::Vni;
+use overlay_core::model::{Vni, is_same_name};
+use overlay_core::policy::{Policy, PolicyAction, Selector};
 use overlay_core::tables::NetPolicies;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -28,7 +29,7 @@ pub use labels::{label_policies, label_problems, on_labels};
 pub use pods::Pods;
 
 use crate::datapath::{Datapath, SharedTables};
-use crate::desired::{Delta, Desired};
+use crate::desired::{Delta, Desired, Port};
 use crate::local::LocalState;
 use crate::report::{Report, network_name};
 
@@ -137,6 +138,7 @@ impl Policies {
             let name = local.port_at(port).map_or("?", |port| &port.endpoint.name);
             report.add("tables", name, problem);
         }
+        check_denied_names(desired, report);
     }
 
     /// Corrects what [`Policies::check`] finds.
@@ -168,6 +170,28 @@ impl Policies {
             let (count, default) = (policies.policies.len(), policies.default.name());
             tracing::info!(%vni, count, default, "policies of a network");
             datapath.set_policies(vni, policies);
+        }
+    }
+}
+
+/// Reports the containers that escape a deny policy as its peer, because their endpoints have other names.
+fn check_denied_names(desired: &Desired, report: &mut Report) {
+    for Port { port, .. } in desired.ports.values() {
+        let Some(own) = &port.container_name else {
+            continue;
+        };
+        let of_networks = desired.policies.values().flat_map(|all| &all.policies);
+        let labels = desired.ports.values().flat_map(|other| &other.policies.own);
+        for Policy { name, vni, rule } in of_networks.chain(labels.flat_map(|all| &all.policies)) {
+            let is_peer =
+                matches!(rule.peer(), Selector::Container(peer) if is_same_name(peer, own));
+            if is_peer && *vni == port.endpoint.vni && rule.action == PolicyAction::Deny {
+                let problem = format!(
+                    "policy '{name}' does not deny it, because another container on the network has \
+                     its name: rename one of them, or deny a service instead"
+                );
+                report.add("config", format!("container {own}"), problem);
+            }
         }
     }
 }

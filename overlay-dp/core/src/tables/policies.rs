@@ -87,9 +87,10 @@ impl NetPolicies {
             });
         }
         let ips = || record.ips.iter().map(|(ip, _)| address(ip));
-        let applies = |it: &&Policy| {
-            it.rule
-                .is_about(&port.name, record.service.as_deref(), ips())
+        let applies = |policy: &&Policy| {
+            let is_about =
+                |name: &str| policy.rule.is_about(name, record.service.as_deref(), ips());
+            is_about(&port.name) || port.container_name.as_deref().is_some_and(is_about)
         };
         let own = own.into_iter().flat_map(|own| &own.policies);
         let all = self.policies.iter().filter(applies).chain(own);

@@ -17,6 +17,8 @@ pub(super) struct Port {
     pub vni: Vni,
     /// The name of its endpoint.
     pub name: Box<str>,
+    /// See [`PortOptions::container_name`].
+    pub container_name: Option<String>,
     pub record: Record,
     pub entry: PortEntry,
     pub ingress_limit: Option<RateLimit>,
@@ -41,6 +43,8 @@ pub struct PortOptions {
     pub floating: Vec<IpAddr>,
     /// Prefixes that its container may send from as a router.
     pub prefixes: Vec<IpNetwork>,
+    /// Its container's name, if the endpoint has another. Policies about either name apply to it.
+    pub container_name: Option<String>,
     /// Whether its container's name and service are yet to be learned. Any policy may be about it, so it
     /// is isolated if its network has one.
     pub is_unidentified: bool,
@@ -56,6 +60,7 @@ impl Port {
             limit,
             ingress_limit,
             floating,
+            container_name,
             is_unidentified,
             has_own_policies,
             ..
@@ -77,6 +82,7 @@ impl Port {
         Port {
             vni,
             name: endpoint.name.as_str().into(),
+            container_name,
             record,
             entry,
             ingress_limit,

@@ -178,6 +178,25 @@ fn any_policy_isolates_an_unidentified_port() {
 }
 
 #[test]
+fn a_policy_applies_to_a_container_whose_name_is_taken() {
+    let mut tables = tables();
+    tables.network_add(network(1));
+    set(
+        &mut tables,
+        &[policy("no", "container:job", "any", PolicyAction::Deny)],
+        false,
+    );
+    for (name, is_filtered) in [("job", true), ("other", false)] {
+        let options = PortOptions {
+            container_name: Some(name.to_owned()),
+            ..PortOptions::default()
+        };
+        tables.port_up_with(7, &task(2, None), options).unwrap();
+        assert_eq!(tables.filter_entry(7).is_some(), is_filtered);
+    }
+}
+
+#[test]
 fn a_port_has_its_rate() {
     let (mut tables, mut maps) = (tables(), MapContents::default());
     tables.network_add(network(1));
