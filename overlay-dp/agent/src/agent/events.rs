@@ -129,7 +129,7 @@ impl Agent {
         }
         self.reconcile().await;
         let dns = match sandbox.filter(|_| self.parts.dns.wants_queries(&port)) {
-            Some(sandbox) => self.parts.dns.serve_docker(&port, sandbox).await,
+            Some(sandbox) => Some(self.parts.dns.serve_docker(&port, sandbox).await),
             None => None,
         };
         let enforced = self.parts.policies.enforced();

@@ -79,23 +79,23 @@ impl DockerDns {
 
     /// Adds a container as soon as its namespace appears at `path`. Docker starts the container then
     /// without asking the plugin, so this can wait neither for the event loop nor for a program. The
-    /// receiver completes when the program is loaded.
+    /// future completes when the program is loaded, or fails if the kernel refuses it.
     ///
-    /// Failures are left to [`DockerDns::add`], which follows when the container runs.
+    /// Later failures are left to [`DockerDns::add`], which follows when the container runs.
     pub fn add_when_created(
         &self,
         path: PathBuf,
         port: u32,
         vni: Option<Vni>,
         resolver: &Arc<Resolver>,
-    ) -> oneshot::Receiver<()> {
+    ) -> impl Future<Output = Result<()>> + Send + use<> {
         self.containers().expected.insert(port);
         let (containers, programs) = (Arc::downgrade(&self.containers), self.programs.clone());
         let (path, resolver) = (NetnsRef::Path(path), Arc::clone(resolver));
         let (loaded, is_loaded) = oneshot::channel();
         tokio::spawn(async move {
-            let mut program = programs.take().await.ok();
-            let _ = loaded.send(());
+            let mut program = None;
+            let _ = loaded.send(programs.take().await.map(|taken| program = Some(taken)));
             let deadline = Instant::now() + NAMESPACE_TIMEOUT;
             while program.is_some() && Instant::now() < deadline {
                 sleep(POLL_INTERVAL).await;
@@ -116,6 +116,6 @@ impl DockerDns {
                 }
             }
         });
-        is_loaded
+        async { is_loaded.await? }
     }
 }

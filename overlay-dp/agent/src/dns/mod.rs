@@ -11,16 +11,19 @@ mod restored;
 mod watch;
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use overlay_api::NetnsSpec;
 use overlay_cluster::{Cluster, Event};
 use overlay_core::model::{HostId, Vni};
 use overlay_dns::Names;
 use overlay_host::{Netns, NetnsRef};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use client::Scope;
 use docker::DockerDns;
@@ -32,7 +35,7 @@ use watch::Watch;
 
 use crate::datapath::DnsQueue;
 use crate::desired::{Delta, Port, Router, Service};
-use crate::local::ContainerPort;
+use crate::local::{ContainerPort, open_sandbox};
 use crate::options::Options;
 
 /// The names, and who is served with them.
@@ -174,26 +177,37 @@ impl Dns {
 
     /// Intercepts the queries of a Docker container, whose network namespace is at `netns`. From
     /// Docker 28 on, that exists when the port is created. Earlier versions create it later, and
-    /// must not go on before the returned receiver completes.
+    /// must not go on before the returned future completes.
+    ///
+    /// The future fails if the port's policies need queries that can't be intercepted.
     pub async fn serve_docker(
         &mut self,
         port: &ContainerPort,
         netns: PathBuf,
-    ) -> Option<oneshot::Receiver<()>> {
-        if self.intercept(port, &netns).await {
-            return None;
+    ) -> BoxFuture<'static, Result<()>> {
+        let (docker, resolver) = (&self.docker, &self.resolver);
+        let (ifindex, vni) = (
+            port.ifindex(),
+            port.intercept_dns.then_some(port.endpoint.vni),
+        );
+        let served = match open_sandbox(&netns) {
+            Ok(Some(inside)) => ready(docker.add(&inside, ifindex, vni, resolver).await).boxed(),
+            Ok(None) => docker
+                .add_when_created(netns, ifindex, vni, resolver)
+                .boxed(),
+            Err(error) => ready(Err(error.into())).boxed(),
+        };
+        if resolver.watch.has(ifindex) {
+            return served;
         }
-        let vni = port.intercept_dns.then_some(port.endpoint.vni);
-        Some(
-            self.docker
-                .add_when_created(netns, port.ifindex(), vni, &self.resolver),
-        )
+        // `intercept` tries again when the container runs, and logs a failure.
+        served.map(|_| Ok(())).boxed()
     }
 
-    /// Intercepts the queries of a Docker container. Returns false if its namespace doesn't exist.
-    pub async fn intercept(&mut self, port: &ContainerPort, netns: &Path) -> bool {
+    /// Intercepts the queries of a running Docker container, unless it has ended meanwhile.
+    pub async fn intercept(&mut self, port: &ContainerPort, netns: &Path) {
         let Ok(inside) = Netns::open(&NetnsRef::Path(netns.to_owned())) else {
-            return false;
+            return;
         };
         let (vni, resolver) = (
             port.intercept_dns.then_some(port.endpoint.vni),
@@ -209,7 +223,6 @@ impl Dns {
                 "can't intercept its DNS queries, so it can neither look up containers on other hosts, nor use policies by DNS name: {error:#}"
             );
         }
-        true
     }
 
     /// Counters of what was done with queries.

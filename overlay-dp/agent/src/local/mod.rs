@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 pub use journal::fuzzing;
 pub use port::{
     Bridge, BridgeIps, ContainerPort, Labels, check_may_publish, gateways_for, open_netns,
-    why_no_router, with_prefixes,
+    open_sandbox, why_no_router, with_prefixes,
 };
 use sequence::Sequence;
 pub use store::{Saved, Store};

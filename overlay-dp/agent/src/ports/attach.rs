@@ -91,7 +91,7 @@ pub struct Attached {
     /// Completes once policies and egress apply to it, with what is wrong with the latter.
     pub ready: BoxFuture<'static, Option<String>>,
     /// Completes once the agent is prepared to intercept the container's first DNS query.
-    pub dns: Option<oneshot::Receiver<()>>,
+    pub dns: Option<BoxFuture<'static, Result<()>>>,
 }
 
 impl Attacher {

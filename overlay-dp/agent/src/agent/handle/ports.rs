@@ -24,8 +24,13 @@ impl AgentHandle {
     pub async fn attach(&self, spec: Attach) -> Result<(ContainerPort, Option<String>)> {
         let network = spec.network.name.clone();
         let Attached { port, ready, dns } = self.attacher.attach(spec).await?;
-        if let Some(dns) = dns {
-            let _ = dns.await;
+        if let Some(dns) = dns
+            && let Err(error) = dns.await
+        {
+            self.attacher.undo(&port).await?;
+            bail!(
+                "its egress policies need its DNS queries, which can't be intercepted: {error:#}"
+            );
         }
         let problem = within_timeout(ready).await;
         if let Some(problem) = &problem {
