@@ -11,7 +11,7 @@ use netlink_packet_netfilter::nftables::DataAttribute;
 use super::client::ListedChain;
 use super::machine::{Action, Sets, actions};
 use super::rule::NF_DROP;
-use super::{Family, Hook, LegacyTable, Nftables, Packet, Rule};
+use super::{Family, Hook, Key, LegacyTable, Nftables, Packet, Rule, Table, Value};
 
 /// A chain's full name. It displays as in `nft`'s commands: family, table and chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,6 +95,23 @@ impl Nftables {
             }
         }
         Ok(all)
+    }
+}
+
+impl Table {
+    /// Follows a packet from a chain of this table, which need not be loaded. Returns `None` if no rule
+    /// can drop it.
+    ///
+    /// # Errors
+    /// Fails if the packet reaches a chain that the table lacks.
+    pub fn predict(&self, chain: &str, packet: &Packet) -> io::Result<Option<Prediction>> {
+        let name = ChainName {
+            family: "inet",
+            table: String::new(),
+            chain: chain.to_owned(),
+        };
+        let mut table = self;
+        follow(&mut table, &name, false, packet)
     }
 }
 
@@ -214,5 +231,44 @@ impl Sets for KernelTable<'_> {
         let ListedChain { family, table, .. } = self.base;
         let all = self.nftables.elements(*family, table, set).ok()?;
         Some(all.into_iter().filter_map(|(_, data)| data).collect())
+    }
+}
+
+impl Chains for &Table {
+    type Rule = Rule;
+
+    fn rules(&mut self, chain: &str) -> io::Result<Rc<[Rule]>> {
+        let chain = self.chains.get(chain).ok_or(io::ErrorKind::NotFound)?;
+        Ok(chain.rules.as_slice().into())
+    }
+
+    fn actions(&mut self, rule: &Rule, packet: &Packet) -> Vec<Action> {
+        actions(rule, packet, self)
+    }
+}
+
+impl Sets for &Table {
+    fn key_len(&mut self, set: &str) -> Option<usize> {
+        Some(self.sets.get(set)?.key_len as usize)
+    }
+
+    fn get(&mut self, set: &str, key: Vec<u8>) -> Option<Option<Option<DataAttribute>>> {
+        let set = self
+            .sets
+            .get(set)
+            .filter(|set| set.interval_fields.is_empty())?;
+        Some(set.elements.get(&Key::from(Value(key))).cloned())
+    }
+
+    fn values(&mut self, set: &str) -> Option<Vec<DataAttribute>> {
+        Some(
+            self.sets
+                .get(set)?
+                .elements
+                .values()
+                .flatten()
+                .cloned()
+                .collect(),
+        )
     }
 }

@@ -9,7 +9,9 @@ use netlink_packet_netfilter::nftables::{
     Register, Verdict, VerdictAttribute,
 };
 
-use super::rule::{CT_STATE, CT_STATUS, NETWORK_HEADER, NF_ACCEPT, NF_DROP, TRANSPORT_HEADER};
+use super::rule::{
+    CT_DIRECTION, CT_STATE, CT_STATUS, NETWORK_HEADER, NF_ACCEPT, NF_DROP, TRANSPORT_HEADER,
+};
 use super::{Family, Field, Rule, Status, Value};
 use crate::socket::attributes;
 
@@ -279,7 +281,7 @@ impl Machine<'_> {
             (CT_STATE, Status::Invalid) => Some(1),
             (CT_STATE, Status::Established) => Some(2),
             (CT_STATE, Status::New | Status::Dnat) => Some(8),
-            (CT_STATUS, Status::New) => Some(0),
+            (CT_DIRECTION, Status::New | Status::Dnat) | (CT_STATUS, Status::New) => Some(0),
             (CT_STATUS, Status::Dnat) => Some(0x20),
             // A reply to a masqueraded connection: seen-reply, confirmed, snat.
             (CT_STATUS, Status::Established) => Some(0x02 | 0x08 | 0x10),

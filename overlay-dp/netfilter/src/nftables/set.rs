@@ -44,7 +44,7 @@ pub struct Set {
     /// The type of a map's data.
     data_type: Option<u32>,
     /// If the keys are intervals, the length of each of their fields.
-    interval_fields: Vec<u32>,
+    pub(super) interval_fields: Vec<u32>,
     /// The capacity of a set to which rules add. Its elements are not part of the table.
     pub(super) dynamic_size: Option<u32>,
     pub(super) elements: BTreeMap<Key, Option<DataAttribute>>,
