@@ -28,6 +28,7 @@ mod local;
 mod monitor;
 mod multicast;
 mod nat_traversal;
+mod nft;
 mod options;
 pub mod peer;
 mod policies;

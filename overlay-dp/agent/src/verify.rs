@@ -31,6 +31,7 @@ pub struct Snapshot {
     groups: Option<Arc<[MdbEntry]>>,
     data_port: Option<String>,
     firewall: BoxFuture<'static, Vec<String>>,
+    sandboxes: Box<dyn Fn(&mut Report) + Send>,
 }
 
 /// What a check has found.
@@ -73,6 +74,7 @@ impl Snapshot {
             groups: parts.datapath.slow().members(),
             data_port: parts.underlay.data_port_ifname(),
             firewall: Box::pin(parts.egress.firewall().differences()),
+            sandboxes: Box::new(parts.egress.sandboxes.check()),
         })
     }
 
@@ -103,6 +105,7 @@ impl Snapshot {
         for problem in self.firewall.await {
             report.add("kernel", "ways out", problem);
         }
+        (self.sandboxes)(&mut report);
         Ok(Checked { report, damage })
     }
 }

@@ -98,6 +98,11 @@ impl Bpf {
         !self.backlog.contains_key(names::FDB)
     }
 
+    /// Whether no filter and no rule waits to be written.
+    pub fn are_policies_complete(&self) -> bool {
+        !self.backlog.contains_key(names::FILTERS) && !self.backlog.contains_key(names::RULES)
+    }
+
     /// Whether an entry of the same table with a longer prefix waits to be written.
     fn lacks_rule_before(&self, key: &RuleKey) -> bool {
         let longer = Target::Rule(RuleKey::first(key.table()))..Target::Rule(*key);

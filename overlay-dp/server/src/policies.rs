@@ -2,12 +2,12 @@
 
 mod others;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use axum::extract::{Path, State};
 use axum::{Json, Router};
 use overlay_api::policies::{PolicyAdd, PolicyDefault, PolicyInfo, PolicyOwner, Suggestions};
 use overlay_core::cluster_state::{ClusterState, PolicySpec};
-use overlay_core::model::{Endpoint, Network, is_same_name};
+use overlay_core::model::{Endpoint, Network, Vni, is_same_name};
 use overlay_core::policy::{Policy, PolicyRule, Selector};
 
 use super::ctx::Ctx;
@@ -100,9 +100,15 @@ async fn add(
 ) -> Answer<PolicyInfo> {
     let find = || existing::policy(&ctx, &ask);
     let policy = repeat.or_create(find, add_new(&ctx, ask.clone())).await?;
-    // It holds for this host's containers when the answer arrives.
-    ctx.sync().await?;
+    enforce(&ctx, policy.vni).await?;
     Ok(Json(info(&ctx, policy)))
+}
+
+/// Waits until a change of a network's policies holds for this host's containers.
+async fn enforce(ctx: &Ctx, vni: Vni) -> Result<()> {
+    let failure =
+        "the cluster has the change, but this host does not enforce it yet, and keeps trying";
+    ctx.enforce_policies(vni).await.context(failure)
 }
 
 async fn add_new(ctx: &Ctx, ask: PolicyAdd) -> Result<Policy> {
@@ -135,7 +141,7 @@ async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<Poli
         return Err(anyhow!("policy '{name}' {}", where_to_remove(owner)).into());
     }
     ctx.cluster.policy_remove(&name).await?;
-    ctx.sync().await?;
+    enforce(&ctx, policy.vni).await?;
     Ok(Json(policy))
 }
 
@@ -177,8 +183,10 @@ async fn set_default(
     State(ctx): State<Ctx>,
     Body(ask): Body<PolicyDefault>,
 ) -> Answer<PolicyDefault> {
-    let network = ctx.network(&ask.network).await?.name;
+    let Network {
+        name: network, vni, ..
+    } = ctx.network(&ask.network).await?;
     ctx.cluster.policy_default(&network, ask.action).await?;
-    ctx.sync().await?;
+    enforce(&ctx, vni).await?;
     Ok(Json(PolicyDefault { network, ..ask }))
 }

@@ -118,6 +118,9 @@ impl Agent {
         let plugged = parts.ports.plug(&new, &mut parts.datapath).await;
         let saved = plugged.inspect_err(|_| parts.egress.release(&new.port))?;
         let NewPort { port, sandbox, .. } = new;
+        if let Some(sandbox) = sandbox.clone() {
+            parts.egress.sandboxes.add_sandbox(port.ifindex(), sandbox);
+        }
         // The network may have been switched to encryption since the interface was made.
         let network = self
             .cluster
@@ -129,7 +132,7 @@ impl Agent {
         }
         self.reconcile().await;
         let dns = match sandbox.filter(|_| self.parts.dns.wants_queries(&port)) {
-            Some(sandbox) => Some(self.parts.dns.serve_docker(&port, sandbox).await),
+            Some(sandbox) => Some(self.parts.dns.serve_docker(&port, sandbox.path).await),
             None => None,
         };
         let enforced = self.parts.policies.enforced();

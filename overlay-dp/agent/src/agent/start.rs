@@ -25,7 +25,7 @@ use crate::encryption::Encryption;
 use crate::join::{choose_start, cluster_config, join_command, remove_restore_file};
 use crate::local::{Change, Store, copy};
 use crate::options::Options;
-use crate::policies::{Audit, Domains, Pods, Policies, takeover};
+use crate::policies::{Audit, DockerInterfaces, Domains, Pods, Policies, takeover};
 use crate::ports::Ports;
 use crate::process::{Lock, service_manager};
 use crate::reachability::Reachability;
@@ -240,6 +240,7 @@ async fn take_over(
             &options,
             is_restart,
         ),
+        interfaces: DockerInterfaces::default(),
         domains,
         audit: Audit::new(instance, cluster)?,
         pods,

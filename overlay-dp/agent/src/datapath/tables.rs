@@ -144,6 +144,11 @@ impl Datapath {
         self.tables.write().poll_service()
     }
 
+    /// Takes the ifindexes of the ports whose rule sets may have changed.
+    pub fn take_refiltered(&self) -> BTreeSet<u32> {
+        self.tables.write().take_refiltered()
+    }
+
     /// Sets a network's policies.
     pub fn set_policies(&self, vni: Vni, policies: NetPolicies) {
         self.tables.write().policies_set(vni, policies);

@@ -15,7 +15,6 @@ use overlay_core::model::{
 use overlay_core::policy::PortRange;
 use overlay_core::tables::NetPolicies;
 
-use super::bridge::{self, BridgeFilter, MeshFilter};
 use super::policies::PortPolicies;
 use super::swarm::Announcements;
 use crate::local::{ContainerPort, LocalState, Lookup, why_no_router};
@@ -59,10 +58,8 @@ pub struct Port {
     pub siblings: Vec<u32>,
     /// Its policies.
     pub policies: PortPolicies,
-    /// What may reach the container through Docker's gateway bridge, if not everything may.
-    pub bridge_filter: Option<BridgeFilter>,
-    /// The same for Docker's ingress network.
-    pub mesh_filter: Option<MeshFilter>,
+    /// Its address in Docker's ingress network, unless its network leaves published ports to Docker.
+    pub filtered_mesh_ip: Option<IpAddr>,
 }
 
 /// A service.
@@ -192,8 +189,9 @@ impl Inputs<'_> {
             host_ips: host_ips.collect(),
             networks,
             is_isolated: siblings().all(is_internal),
-            bridge_filter: bridge::filter(self.state, port, &policies),
-            mesh_filter: bridge::mesh_filter(self.state, port, &policies),
+            filtered_mesh_ip: port
+                .mesh_ip
+                .filter(|_| self.state.ingress(endpoint.vni) == Some(Ingress::Overlay)),
             siblings: siblings().map(ContainerPort::ifindex).collect(),
             policies,
         })

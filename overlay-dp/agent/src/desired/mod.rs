@@ -4,7 +4,6 @@
 //! which of them a [`Trigger`] makes stale, so that one change recomputes only what depends on it.
 //! Nothing here does I/O.
 
-mod bridge;
 mod derive;
 mod policies;
 mod swarm;
@@ -17,9 +16,7 @@ use overlay_core::cluster_state::{Change, StateUpdate};
 use overlay_core::model::Vni;
 use overlay_core::tables::NetPolicies;
 
-pub use bridge::{BridgeFilter, MeshFilter, OutsideRules};
 pub use derive::{Backend, Inputs, Port, Router, Service, Vip, health_check, policies};
-pub use policies::PortPolicies;
 pub use swarm::SwarmVips;
 
 use crate::local::{ContainerPort, Lookup};

@@ -34,7 +34,7 @@ impl PortPolicies {
                 is_closed,
             });
         }
-        let rules = this.rules(state, port, false);
+        let rules = this.rules(state, port);
         let default = state.default_action(port.endpoint.vni);
         let is_audited = |it: &_| default.with_rules(*it, &rules) == DefaultAction::Audit;
         let directions = [PolicyDirection::Ingress, PolicyDirection::Egress];
@@ -59,19 +59,13 @@ impl PortPolicies {
         self.own.as_ref().is_some_and(|own| own.is_closed)
     }
 
-    /// The rules that apply to the port. With `is_unknown`, any of its network's may.
-    pub(super) fn rules(
-        &self,
-        state: &ClusterState,
-        port: &ContainerPort,
-        is_unknown: bool,
-    ) -> Vec<PolicyRule> {
+    /// The rules that apply to the port.
+    fn rules(&self, state: &ClusterState, port: &ContainerPort) -> Vec<PolicyRule> {
         let endpoint = &port.endpoint;
         let applies = |Policy { vni, rule, .. }: &&Policy| {
             let (service, ips) = (endpoint.service.as_deref(), endpoint.ips.iter().copied());
             let mut names = port.container_name.iter().chain([&endpoint.name]);
-            *vni == endpoint.vni
-                && (is_unknown || names.any(|name| rule.is_about(name, service, ips.clone())))
+            *vni == endpoint.vni && names.any(|name| rule.is_about(name, service, ips.clone()))
         };
         let own = self.own.iter().flat_map(|own| &own.policies);
         let all = state.policies().filter(applies).chain(own);

@@ -434,59 +434,6 @@ fn on_bridge(ips: BridgeIps) -> impl FnOnce(&mut ContainerPort) {
     |port| port.bridge = Some(Bridge { ifname, ips })
 }
 
-/// Adds a policy to the network `net`.
-fn add(world: &mut World, name: &str, to: &str, from: &str, action: PolicyAction) {
-    let rule = PolicyRule {
-        direction: Default::default(),
-        audit: false,
-        to: to.parse().unwrap(),
-        from: from.parse().unwrap(),
-        protocol: None,
-        ports: None,
-        action,
-    };
-    let (name, network) = (name.to_owned(), "net".to_owned());
-    let spec = PolicySpec {
-        unlimited: false,
-        name,
-        network,
-        rule,
-    };
-    world.agree(Command::PolicyAdd { spec });
-}
-
-#[test]
-fn policies_close_dockers_bridge_from_the_start() {
-    let mut world = World::new();
-    let net = world.network("net", false);
-    let is_isolated = |world: &mut World| {
-        world.update();
-        let filter = world.desired.ports[&1].bridge_filter.as_ref();
-        filter.map(|it| (!it.policy.isolated.is_empty(), it.policy.rules.len()))
-    };
-    world.attach(1, 1, &net, None);
-    world.change(1, on_bridge(BridgeIps::NoneOf(Vec::new())));
-    assert_eq!(is_isolated(&mut world), None);
-    add(
-        &mut world,
-        "db",
-        "service:db",
-        "service:api",
-        PolicyAction::Allow,
-    );
-    assert_eq!(is_isolated(&mut world), Some((true, 0)), "it may be a task");
-    world.change(1, on_bridge(BridgeIps::Known(vec![[172, 18, 0, 2].into()])));
-    assert_eq!(is_isolated(&mut world), None);
-    add(&mut world, "no", "any", "192.0.2.0/24", PolicyAction::Deny);
-    assert_eq!(is_isolated(&mut world), Some((false, 1)));
-    let network = "net".to_owned();
-    world.agree(Command::PolicyDefault {
-        network,
-        deny: true,
-    });
-    assert_eq!(is_isolated(&mut world), Some((true, 1)));
-}
-
 fn label(value: &str) -> impl FnOnce(&mut ContainerPort) {
     let set = LabelSet::select([(&"overlay-dp.policy.p".to_owned(), &value.to_owned())]);
     |port| port.labels.of_container = set
@@ -499,47 +446,38 @@ fn a_label_applies_to_the_network_that_it_names_and_a_mistake_closes_all() {
         let net = world.network(name, false);
         world.attach(number, 1, &net, None);
         world.change(number, |port| port.labels.stack = Some("shop".to_owned()));
-        world.change(number, on_bridge(BridgeIps::Known(Vec::new())));
     }
-    let mut isolated_with = |value: &str| {
+    let mut policies_with = |value: &str| {
         for number in [1, 2] {
             world.change(number, label(value));
         }
         world.update();
-        [1, 2].map(|it| {
-            world.desired.ports[&it]
-                .bridge_filter
-                .as_ref()
-                .map(|it| it.policy.isolated.len())
+        [1, 2].map(|ifindex| {
+            let own = world.desired.ports[&ifindex].policies.own.as_ref().unwrap();
+            let enforced = own.policies.iter().filter(|policy| !policy.rule.audit);
+            (!own.is_closed).then(|| enforced.count())
         })
     };
-    assert_eq!(isolated_with("--from any"), [Some(1), Some(1)]);
-    assert_eq!(isolated_with("--from any --audit"), [Some(0), Some(0)]);
-    assert_eq!(isolated_with("--from any --network back"), [None, Some(1)]);
+    assert_eq!(policies_with("--from any"), [Some(1), Some(1)]);
+    assert_eq!(policies_with("--from any --audit"), [Some(0), Some(0)]);
     assert_eq!(
-        isolated_with("--from any --network bakc"),
-        [Some(2), Some(2)]
+        policies_with("--from any --network back"),
+        [Some(0), Some(1)]
     );
+    assert_eq!(policies_with("--from any --network bakc"), [None, None]);
 }
 
 #[test]
-fn dockers_mesh_admits_nobody_by_an_address() {
+fn dockers_mesh_is_filtered_unless_docker_serves_the_ports() {
     let mut world = World::new();
-    let net = world.swarm_network("net");
+    let (net, ip) = (world.swarm_network("net"), Some([10, 255, 0, 2].into()));
     world.attach(1, 1, &net, None);
-    world.change(1, |port| port.mesh_ip = Some([10, 255, 0, 2].into()));
-    add(&mut world, "a", "any", "192.0.2.0/24", PolicyAction::Allow);
-    add(&mut world, "b", "any", "192.0.2.7", PolicyAction::Deny);
+    world.change(1, |port| port.mesh_ip = ip);
     world.update();
-    assert_eq!(
-        world.desired.ports[&1].mesh_filter, None,
-        "Docker serves its ports"
-    );
+    assert_eq!(world.desired.ports[&1].filtered_mesh_ip, None);
     world.set_ingress(&net, Ingress::Overlay);
     world.update();
-    let policy = &world.desired.ports[&1].mesh_filter.as_ref().unwrap().policy;
-    let rules = policy.rules.iter().map(|it| (it.action, &it.from));
-    assert!(rules.eq([(PolicyAction::Deny, &Selector::Outside)]) && !policy.isolated.is_empty());
+    assert_eq!(world.desired.ports[&1].filtered_mesh_ip, ip);
 }
 
 #[test]

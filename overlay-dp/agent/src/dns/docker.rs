@@ -14,7 +14,7 @@ mod upstream;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::Result;
 use overlay_core::model::Vni;
@@ -24,16 +24,11 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::resolver::Resolver;
+use crate::local::Sandbox;
 use containers::Containers;
 pub use inherited::InheritedSockets;
 use programs::Programs;
 pub use upstream::DockerResolver;
-
-/// How often the namespace of a starting container is looked for. Between its creation and the
-/// container's start, Docker runs iptables several times and moves the interfaces.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long that namespace may take to appear.
-const NAMESPACE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Redirects the queries of Docker's containers to the agent.
 pub struct DockerDns {
@@ -96,9 +91,9 @@ impl DockerDns {
         tokio::spawn(async move {
             let mut program = None;
             let _ = loaded.send(programs.take().await.map(|taken| program = Some(taken)));
-            let deadline = Instant::now() + NAMESPACE_TIMEOUT;
+            let deadline = Instant::now() + Sandbox::TIMEOUT;
             while program.is_some() && Instant::now() < deadline {
-                sleep(POLL_INTERVAL).await;
+                sleep(Sandbox::POLL_INTERVAL).await;
                 let Some(containers) = containers.upgrade() else {
                     return;
                 };

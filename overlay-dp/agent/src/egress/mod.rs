@@ -17,12 +17,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::future::{BoxFuture, OptionFuture, join};
 use overlay_api::{Instance, Publish};
 use overlay_cluster::Cluster;
 use overlay_common::layout::FdbKey;
 use overlay_core::model::{SubnetAlias, Vni};
-use overlay_core::policy::Resolved;
 use overlay_host::Netlink;
 use overlay_kubernetes::network_policy::Container;
 use tokio::sync::oneshot;
@@ -30,18 +29,18 @@ use tokio::time::{Instant, sleep_until};
 
 use bound::BoundPorts;
 pub use conflicts::{check_new_ports, is_tcp_published};
-pub use firewall::{
-    BridgeFlow, BridgeFlows, Departure, Entry, has_changed_host, outlook, restore_host,
-};
-use firewall::{EgressInterface, Firewall, MeshFilters, Owner, PortOptions, Rules};
+pub use firewall::{Departure, Entry, has_changed_host, outlook, restore_host};
+use firewall::{EgressInterface, Firewall, Owner, PortOptions, Rules, SandboxTables};
 use reply_routes::ReplyRoutes;
 pub use routers::CreateRouter;
 use routers::{RouterState, Routers};
 
 use crate::datapath::SharedTables;
-use crate::desired::{Backend, BridgeFilter, Delta, Port, Router, Service};
+use crate::desired::{Backend, Delta, Port, Router, Service};
 use crate::ifnames::router_ifname;
 use crate::local::{ContainerPort, LocalState};
+use crate::policies::nftables::bridge::BridgeFilters;
+use crate::policies::nftables::sandbox::SandboxFilter;
 use crate::report::Report;
 
 /// How long after a restart to wait for other hosts to announce their tasks.
@@ -52,6 +51,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Completes with what is wrong with a network's egress, if anything.
 pub type Readiness = BoxFuture<'static, Option<String>>;
 
+/// Gets the readiness of a commit. With a network, it also waits for the router there.
+type Waiter = (Option<Vni>, oneshot::Sender<Readiness>);
+
 /// Traffic between networks and the rest of the world, through this host.
 pub struct Egress {
     cluster: Cluster,
@@ -59,19 +61,17 @@ pub struct Egress {
     firewall: Firewall,
     bound: BoundPorts,
     reply_routes: ReplyRoutes,
-    mesh_filters: MeshFilters,
-    /// By the ifindex of each container's port.
-    bridge_filters: BTreeMap<u32, BridgeFilter>,
-    /// The addresses behind the DNS names in these filters, likewise.
-    resolved: BTreeMap<u32, Resolved>,
+    /// The tables in the namespaces of Docker's containers.
+    pub sandboxes: SandboxTables,
+    bridge_filters: BridgeFilters,
     /// The rules that pods and their rule sets have in the firewall.
     pods: BTreeMap<Owner, Rules>,
     /// The services with ports that this host can't publish, each with the reasons.
     blocked: BTreeMap<String, (Service, Vec<String>)>,
     /// Whether a port has been released since those were last tried.
     has_released: bool,
-    /// Those who wait for a router that is being created.
-    waiting: Vec<(Vni, oneshot::Sender<Readiness>)>,
+    /// Those who wait for the next commit.
+    waiting: Vec<Waiter>,
     /// While the last agent's rules stay in place: until when at most, and the next check.
     learning: Option<(Instant, Instant)>,
 }
@@ -97,9 +97,8 @@ impl Egress {
             firewall,
             bound: BoundPorts::new(cluster.me()),
             reply_routes: ReplyRoutes::new(cluster, host),
-            mesh_filters: MeshFilters::start(host),
+            sandboxes: SandboxTables::new(host),
             bridge_filters: BTreeMap::new(),
-            resolved: BTreeMap::new(),
             pods: BTreeMap::new(),
             blocked: BTreeMap::new(),
             has_released: false,
@@ -157,35 +156,38 @@ impl Egress {
                     rules.published.push((publish.clone(), backends));
                 }
             }
-            None => self.bound.retain(&owner, &[]),
+            None => {
+                self.bound.retain(&owner, &[]);
+                self.sandboxes.remove(delta.key);
+            }
         }
         self.firewall.set(owner, rules);
-        let filter = delta
-            .after
-            .as_ref()
-            .and_then(|it| it.bridge_filter.as_ref());
-        self.filter_bridge(delta.key, filter);
-        self.mesh_filters.on_port(delta);
         self.reply_routes.on_port(delta).await;
     }
 
-    /// Sets the addresses behind the DNS names in the filter of a port's interface on Docker's bridge.
-    pub fn set_resolved(&mut self, ifindex: u32, resolved: Resolved) {
-        if self.resolved.get(&ifindex).unwrap_or(&Resolved::new()) == &resolved {
-            return;
+    /// Sets the filters of all containers on Docker's gateway bridge.
+    pub fn set_bridge_filters(&mut self, bridge_filters: BridgeFilters) {
+        if self.bridge_filters != bridge_filters {
+            self.bridge_filters.clone_from(&bridge_filters);
+            let rules = Rules {
+                bridge_filters,
+                ..Rules::default()
+            };
+            self.firewall.set(Owner::Bridge, rules);
         }
-        match resolved.is_empty() {
-            true => self.resolved.remove(&ifindex),
-            false => self.resolved.insert(ifindex, resolved),
-        };
-        self.set_bridge_rules();
+    }
+
+    /// Sets what is filtered inside a port's container.
+    pub fn set_sandbox_filter(&mut self, port: &Port, filter: Option<SandboxFilter>) {
+        let host_table = || next_commit(&mut self.waiting, None);
+        self.sandboxes.set(port, filter, host_table);
     }
 
     /// Sets the rules of all pods, by the ifindex of their ports.
     pub fn on_pods(&mut self, pods: &BTreeMap<u32, Container>) {
         let mut parts: BTreeMap<Owner, Rules> = BTreeMap::new();
         for (ifindex, Container { ips, rules }) in pods {
-            if rules.iter().next().is_some() {
+            if !rules.is_empty() {
                 let egress = rules.egress.as_ref().map(|set| set.id());
                 let part = parts.entry(Owner::Pod(*ifindex)).or_default();
                 part.pods = ips.iter().map(|ip| (*ip, egress)).collect();
@@ -241,10 +243,21 @@ impl Egress {
             .then(|| self.firewall.applied().boxed())
     }
 
-    /// Completes once the committed filters for Docker's gateway bridge are in effect.
-    pub fn enforced(&self) -> impl Future<Output = ()> + Send + use<> {
-        let applied = (!self.bridge_filters.is_empty()).then(|| self.firewall.applied());
-        OptionFuture::from(applied).map(drop)
+    /// Completes once the filters of these ports hold on the interfaces that Docker adds.
+    pub fn enforced(&mut self, ports: &BTreeSet<u32>) -> Readiness {
+        let is_bridged = self.bridge_filters.keys().any(|port| ports.contains(port));
+        let on_host = OptionFuture::from(is_bridged.then(|| next_commit(&mut self.waiting, None)));
+        let inside = self.sandboxes.enforced(|port| ports.contains(&port));
+        async { on_host.await.flatten().or(inside.await) }.boxed()
+    }
+
+    /// See [`Firewall::policy_counts`]. This includes the tables inside containers.
+    pub fn policy_counts(&self) -> impl Future<Output = [u64; 2]> + Send + use<> {
+        let both = join(
+            self.firewall.policy_counts(),
+            self.sandboxes.policy_counts(),
+        );
+        both.map(|(host, inside)| [0, 1].map(|index| host[index].saturating_add(inside[index])))
     }
 
     /// Applies the change of a service.
@@ -310,7 +323,7 @@ impl Egress {
             self.firewall.commit(redirects);
         }
         for (vni, waiter) in std::mem::take(&mut self.waiting) {
-            let state = self.routers.state(vni);
+            let state = vni.map_or(RouterState::Unneeded, |vni| self.routers.state(vni));
             let filters = !self.bridge_filters.is_empty() || !self.pods.is_empty();
             if state == RouterState::Creating || (filters && self.learning.is_some()) {
                 self.waiting.push((vni, waiter));
@@ -328,14 +341,7 @@ impl Egress {
     /// Completes once the next commit is in effect, and a network has its router.
     pub fn readiness(&mut self, vni: Vni) -> Readiness {
         self.routers.ensure(vni);
-        let (waiter, readiness) = oneshot::channel();
-        self.waiting.push((vni, waiter));
-        Box::pin(async move {
-            match readiness.await {
-                Ok(readiness) => readiness.await,
-                Err(_) => Some("the agent is stopping".to_owned()),
-            }
-        })
+        next_commit(&mut self.waiting, Some(vni))
     }
 
     /// Waits until a commit is due without any change. Cancel safe.
@@ -351,7 +357,7 @@ impl Egress {
     pub async fn retry(&mut self) {
         self.has_released = true;
         self.routers.retry();
-        self.mesh_filters.retry();
+        self.sandboxes.retry(false);
         self.reply_routes.retry().await;
     }
 
@@ -363,7 +369,6 @@ impl Egress {
     /// Reports the missing routers, the services that this host can't publish, and programs that
     /// listen within a published range.
     pub fn check(&self, report: &mut Report) {
-        self.mesh_filters.check(report);
         for (publish, listener) in self.bound.hidden_listeners() {
             let problem = format!(
                 "a program of this host listens at {listener}, but containers get that traffic: \
@@ -395,25 +400,6 @@ impl Egress {
     /// Stops the firewall's task, and leaves its rules in place.
     pub async fn stop(self) {
         self.firewall.stop().await;
-    }
-
-    fn filter_bridge(&mut self, ifindex: u32, filter: Option<&BridgeFilter>) {
-        let before = match filter {
-            Some(filter) => self.bridge_filters.insert(ifindex, filter.clone()),
-            None => self.bridge_filters.remove(&ifindex),
-        };
-        if before.as_ref() != filter {
-            self.set_bridge_rules();
-        }
-    }
-
-    fn set_bridge_rules(&mut self) {
-        let rules = Rules {
-            bridge_filters: self.bridge_filters.clone(),
-            resolved: self.resolved.clone(),
-            ..Rules::default()
-        };
-        self.firewall.set(Owner::Bridge, rules);
     }
 
     /// Sets a service's rules, without the ports that this host can't publish.
@@ -478,4 +464,16 @@ impl Egress {
         let is_known = |vni: Vni| self.cluster.incomplete(vni).is_empty() && has_all_tasks(vni);
         networks.into_iter().all(is_known)
     }
+}
+
+/// Adds a [`Waiter`], and returns what it gets.
+fn next_commit(waiting: &mut Vec<Waiter>, vni: Option<Vni>) -> Readiness {
+    let (waiter, readiness) = oneshot::channel();
+    waiting.push((vni, waiter));
+    Box::pin(async move {
+        match readiness.await {
+            Ok(readiness) => readiness.await,
+            Err(_) => Some("the agent is stopping".to_owned()),
+        }
+    })
 }

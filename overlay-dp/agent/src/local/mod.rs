@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub use journal::fuzzing;
 pub use port::{
-    Bridge, BridgeIps, ContainerPort, Labels, check_may_publish, gateways_for, open_netns,
+    Bridge, BridgeIps, ContainerPort, Labels, Sandbox, check_may_publish, gateways_for, open_netns,
     open_sandbox, why_no_router, with_prefixes,
 };
 use sequence::Sequence;

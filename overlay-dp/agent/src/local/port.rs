@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use overlay_api::{LocalContainer, NetnsSpec, Publish};
@@ -109,6 +110,24 @@ pub enum BridgeIps {
     Known(Vec<IpAddr>),
     /// Docker hasn't said yet. These addresses belong to other containers.
     NoneOf(Vec<IpAddr>),
+}
+
+/// The namespace in which Docker is about to start a container. Before Docker 28, it is created after
+/// the container's ports.
+#[derive(Clone, Debug)]
+pub struct Sandbox {
+    /// Where this process finds it.
+    pub path: PathBuf,
+    /// The address and prefix length that it gets in Docker's ingress network.
+    pub mesh: Option<IpNetwork>,
+}
+
+impl Sandbox {
+    /// How often to look for the namespace. Between its creation and the container's start, Docker runs
+    /// iptables several times and moves the interfaces.
+    pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
+    /// How long the namespace may take to appear.
+    pub const TIMEOUT: Duration = Duration::from_secs(120);
 }
 
 impl ContainerPort {

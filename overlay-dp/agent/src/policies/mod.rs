@@ -6,7 +6,9 @@
 mod audit;
 mod connections;
 mod domains;
+mod interfaces;
 mod labels;
+pub mod nftables;
 mod pods;
 pub mod takeover;
 
@@ -25,6 +27,7 @@ use tokio::time::timeout;
 pub use audit::{Audit, AuditRecord, Due as AuditDue};
 pub use connections::track_older;
 pub use domains::{Domains, check_queries};
+pub use interfaces::DockerInterfaces;
 pub use labels::{label_policies, label_problems, on_labels};
 pub use pods::Pods;
 

@@ -35,7 +35,7 @@ use crate::addresses::{AddressRequest, Addresses, AssignedAddresses};
 use crate::datapath::SharedTables;
 use crate::ifnames::{DOCKER_PREFIX, PORT_PREFIX, router_ifname};
 use crate::local::{
-    ContainerPort, Saved, check_may_publish, gateways_for, open_netns, with_prefixes,
+    ContainerPort, Sandbox, Saved, check_may_publish, gateways_for, open_netns, with_prefixes,
 };
 
 /// The path of the host's own network namespace, valid in every thread.
@@ -76,8 +76,8 @@ pub enum PortRequest {
 pub struct NewPort {
     /// Its record.
     pub port: ContainerPort,
-    /// For Docker's containers: the path of the namespace that the interface will be moved to.
-    pub sandbox: Option<PathBuf>,
+    /// For Docker's containers: the namespace that the interface will be moved to.
+    pub sandbox: Option<Sandbox>,
     /// The namespace that the inner end is in.
     pub(super) inside: Netns,
     /// Whether the inner end has checksum offload.
@@ -233,7 +233,10 @@ impl Attacher {
             swarm_vip: None,
         };
         let sandbox = match &spec.placement {
-            Placement::Docker { found_at, .. } => Some(found_at.clone()),
+            Placement::Docker { found_at, .. } => Some(Sandbox {
+                path: found_at.clone(),
+                mesh: spec.mesh,
+            }),
             Placement::Container { .. } | Placement::Router { .. } => None,
         };
         let (addrs, gateways) = match (&spec.placement, &spec.bridge) {

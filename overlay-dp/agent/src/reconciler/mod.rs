@@ -28,7 +28,7 @@ use crate::fdb::Statics;
 use crate::local::{ContainerPort, why_no_router};
 use crate::monitor::Monitor;
 use crate::options::Options;
-use crate::policies::{self, Audit, Domains, Pods, Policies};
+use crate::policies::{self, Audit, DockerInterfaces, Domains, Pods, Policies};
 use crate::ports::Ports;
 use crate::remote::Remote;
 use crate::report::Report;
@@ -44,6 +44,7 @@ pub struct Components {
     pub egress: Egress,
     pub services: Services,
     pub policies: Policies,
+    pub interfaces: DockerInterfaces,
     pub domains: Domains,
     pub audit: Audit,
     /// `None` outside Kubernetes.
@@ -129,7 +130,7 @@ impl Reconciler {
         deltas.routers.clear();
         desired.routers.clear();
         apply(&deltas, parts).await;
-        parts.domains.apply(&parts.datapath, &mut parts.egress);
+        parts.domains.apply(&parts.datapath);
         this.desired = desired;
         // Another program may have changed the interfaces while no agent ran.
         this.suspect_all(parts);
@@ -151,7 +152,10 @@ impl Reconciler {
             apply(&deltas, parts).await;
         }
         self.apply_pod_rules(parts);
-        parts.domains.apply(&parts.datapath, &mut parts.egress);
+        parts.domains.apply(&parts.datapath);
+        parts
+            .interfaces
+            .apply(&self.desired, &parts.datapath, &mut parts.egress);
         parts.datapath.flush();
         if let Some(tracker) = policies::track_older(&mut parts.datapath, parts.ports.state()) {
             parts.audit.on_tracking(tracker);
@@ -271,6 +275,7 @@ impl Reconciler {
         }
         parts.egress.retry().await;
         parts.egress.firewall().check_now();
+        parts.egress.sandboxes.retry(true);
     }
 
     /// Fetches the changes of the inputs. Returns `None` if there are none.
@@ -333,6 +338,7 @@ async fn apply(deltas: &Deltas, parts: &mut Components) {
         policies::on_labels(delta, &parts.datapath);
         parts.audit.on_port(delta, &parts.domains);
         parts.domains.on_port(delta);
+        parts.interfaces.on_port(delta);
         parts.dns.on_port(delta).await;
         parts.services.on_port(delta);
         parts.egress.on_port(delta).await;

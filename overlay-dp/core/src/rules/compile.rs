@@ -130,7 +130,8 @@ fn prefixes(range: PortRange) -> impl Iterator<Item = (u16, u32)> {
     })
 }
 
-fn peer_key(id: u64, peer: &Peer) -> RuleKey {
+/// The key of a peer in the table `id`.
+pub fn peer_key(id: u64, peer: &Peer) -> RuleKey {
     let whole = |subject, value| RuleKey::new(id, subject, value, u128::BITS);
     match peer {
         Peer::Any => RuleKey::any(id),

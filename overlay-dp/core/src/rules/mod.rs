@@ -5,7 +5,7 @@ mod compile;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
@@ -174,6 +174,11 @@ impl RuleSets {
         }
     }
 
+    /// Whether both directions are open.
+    pub fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
     /// The rule sets that there are.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<RuleSet>> {
         self.ingress.iter().chain(&self.egress)
@@ -246,10 +251,20 @@ impl RuleSet {
         self.is_too_large
     }
 
-    /// The address ranges, longest first, each with the id of its port table. `None` stands for all
-    /// other addresses.
-    pub fn ranges(&self) -> impl Iterator<Item = (Option<IpNetwork>, u64)> {
-        table(&self.entries, self.id).filter_map(|(key, ports)| {
+    /// Whether audit mode [isolates](Effect::AuditIsolate) the container, so that its connections are recorded.
+    pub fn records_connections(&self) -> bool {
+        let others = self.entries.get(&RuleKey::any(self.id));
+        let actions = others.and_then(|ports| self.entries.get(&RuleKey::any(*ports)));
+        actions.is_some_and(|actions| actions & audit::ISOLATE != 0)
+    }
+
+    /// The address ranges that lie within none of `subnets`, longest first, each with the id of its port
+    /// table. `None` stands for all other addresses.
+    pub fn ranges_outside(
+        &self,
+        subnets: &[IpNetwork],
+    ) -> impl Iterator<Item = (Option<IpNetwork>, u64)> {
+        table(&self.entries, self.id).filter_map(move |(key, ports)| {
             let Some((subject, value, len)) = key.prefix() else {
                 return Some((None, ports));
             };
@@ -259,22 +274,38 @@ impl RuleSet {
                 Subject::IPV6 => (IpAddr::V6(ip), len),
                 _ => return None,
             };
-            Some((Some(IpNetwork::new(ip, len.try_into().ok()?).ok()?), ports))
+            let range = IpNetwork::new(ip, len.try_into().ok()?).ok()?;
+            let covers =
+                |subnet: &IpNetwork| subnet.prefix() <= range.prefix() && subnet.contains(ip);
+            (!subnets.iter().any(covers)).then_some((Some(range), ports))
         })
     }
 
-    /// The ports in a port table, narrowest first, each with whether they pass. `None` stands for all
-    /// others.
-    pub fn ports(&self, id: u64) -> impl Iterator<Item = (Option<Ports>, bool)> {
-        table(&self.entries, id).map(|(key, actions)| {
+    /// The actions for a peer that is [outside](Peer::Outside), and whose address leads to the port table
+    /// `id`. The denials in the port tables `denying` are added. The narrowest ports come first, and `None`
+    /// stands for all others.
+    pub fn outside_ports(&self, id: u64, denying: &[u64]) -> Vec<(Option<Ports>, u64)> {
+        let outside = self.rule(&compile::peer_key(self.id, &Peer::Outside));
+        // Each port table, with the mask of the actions that count.
+        let mut tables: BTreeMap<u64, u64> =
+            denying.iter().map(|id| (*id, DENY | audit::DENY)).collect();
+        tables.extend(outside.into_iter().chain([id]).map(|id| (id, u64::MAX)));
+        let entries = tables.keys().flat_map(|id| table(&self.entries, *id));
+        let mut keys: BTreeSet<RuleKey> = entries.map(|(key, _)| key.in_table(0)).collect();
+        keys.insert(RuleKey::any(0));
+        let entry = |key: RuleKey| {
             let ports = key.prefix().and_then(|(subject, value, len)| {
                 let first = (value >> compile::PORT_SHIFT) as u16;
                 let last = first | u16::MAX.checked_shr(len).unwrap_or(0);
                 let (protocol, range) = (subject.as_protocol()?, PortRange { first, last });
                 Some(Ports { protocol, range })
             });
-            (ports, actions == ALLOW)
-        })
+            let actions = tables.iter().fold(0, |all, (id, mask)| {
+                all | (self.rule(&key.in_table(*id)).unwrap_or(DENY) & mask)
+            });
+            (ports, actions)
+        };
+        keys.into_iter().map(entry).collect()
     }
 
     /// Whether a packet passes, as the programs decide it.

@@ -98,11 +98,11 @@ proptest! {
             prop_assert_eq!((set.admits(&query), set.denied_by(&query, Effect::Deny)), (passes, denial));
 
             // The host's nftables table takes the first range and the first ports that match.
-            if (query.group, query.role) == (Subject::NONE, Subject::NONE) {
-                let (_, table) = set.ranges().find(|(it, _)| it.is_none_or(|it| it.contains(ip))).unwrap();
+            if (query.group, query.role) == (Subject::OUTSIDE, Subject::NONE) {
+                let (_, table) = set.ranges_outside(&[]).find(|(it, _)| it.is_none_or(|it| it.contains(ip))).unwrap();
                 let is_port = |it: Ports| it.protocol == query.protocol && it.range.contains(query.port);
-                let listed = set.ports(table).find(|(it, _)| it.is_none_or(is_port));
-                prop_assert_eq!(listed.map(|(_, passes)| passes), Some(passes));
+                let listed = set.outside_ports(table, &[]).into_iter().find(|(it, _)| it.is_none_or(is_port));
+                prop_assert_eq!(listed.map(|(_, actions)| actions == ALLOW), Some(passes));
             }
         }
     }

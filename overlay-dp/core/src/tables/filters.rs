@@ -33,6 +33,8 @@ pub(super) struct Filters {
     pub entries: HashMap<RuleKey, u64>,
     /// The rule sets by their ids, each with the number of references to it.
     sets: HashMap<u64, (Arc<RuleSet>, usize)>,
+    /// See [`Tables::take_refiltered`].
+    refiltered: BTreeSet<u32>,
 }
 
 impl Tables {
@@ -88,6 +90,21 @@ impl Tables {
     /// The map's entry for the filter of a port.
     pub fn filter_entry(&self, ifindex: u32) -> Option<&Filter> {
         self.filters.ports.get(&ifindex)
+    }
+
+    /// The rule sets that a port has from its network's policies and its labels. `None` if there is no
+    /// such port.
+    pub fn rule_sets(&self, ifindex: u32) -> Option<RuleSets> {
+        self.ports.get(&ifindex)?;
+        Some(RuleSets::new(|direction| {
+            let id = self.filter_entry(ifindex)?.sets(direction).network;
+            Some(Arc::clone(&self.filters.sets.get(&id)?.0))
+        }))
+    }
+
+    /// Takes the ifindexes of the ports whose [rule sets](Tables::rule_sets) may have changed.
+    pub fn take_refiltered(&mut self) -> BTreeSet<u32> {
+        std::mem::take(&mut self.filters.refiltered)
     }
 
     /// The map's entry for exactly this key of a rule set.
@@ -186,6 +203,7 @@ impl Filters {
         (net, names): (&Net, &Names),
         updates: &mut Updates,
     ) -> bool {
+        self.refiltered.insert(ifindex);
         let policies = &net.policies;
         let network = RuleSets::new(|direction| {
             let (port, peers) = (

@@ -99,12 +99,11 @@ impl AgentHandle {
     }
 
     /// Returns once the services and policies in this host's copy of the cluster state apply to its
-    /// containers.
+    /// containers' ports.
     pub async fn sync(&self) -> Result<()> {
-        let enforced = self.call(|it| (it.parts.policies.enforced(), it.parts.egress.enforced()));
-        let (in_maps, on_bridges) = enforced.await?;
-        in_maps.await;
-        on_bridges.await;
+        self.call(|agent| agent.parts.policies.enforced())
+            .await?
+            .await;
         Ok(())
     }
 

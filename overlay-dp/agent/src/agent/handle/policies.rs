@@ -1,21 +1,62 @@
-//! The policies in labels, and the record of audit mode.
+//! The enforcement of policies, those in labels, and the record of audit mode.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail, ensure};
 use futures_util::future::OptionFuture;
 use overlay_api::policies::PolicyInfo;
-use overlay_core::model::Network;
+use overlay_core::model::{Network, Vni};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::{Agent, AgentHandle};
+use crate::local::ContainerPort;
 use crate::policies::{AuditDue, AuditRecord, label_policies};
 
 /// How often the audited connections are collected.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(2);
+/// How long to wait for nftables. Docker gives a plugin's call 30 s.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl AgentHandle {
+    /// Returns once a network's policies hold on all interfaces of its containers here.
+    ///
+    /// # Errors
+    /// Returns why rules could not be loaded. The agent keeps trying.
+    pub async fn enforce_policies(&self, vni: Vni) -> Result<()> {
+        self.enforce(move |port| port.endpoint.vni == vni).await
+    }
+
+    /// Same as [`AgentHandle::enforce_policies`], for the selected ports.
+    pub(super) async fn enforce(
+        &self,
+        is_selected: impl Fn(&ContainerPort) -> bool + Send + 'static,
+    ) -> Result<()> {
+        // nftables gets its rule sets from the tables, so these come first.
+        self.sync().await?;
+        let loaded = self.call(move |Agent { parts, .. }| {
+            let ports = parts
+                .ports
+                .state()
+                .containers()
+                .filter(|port| is_selected(port));
+            let mut ports: BTreeSet<u32> = ports.map(ContainerPort::ifindex).collect();
+            let tables = parts.datapath.tables().read();
+            ports.retain(|ifindex| tables.filter_entry(*ifindex).is_some());
+            ensure!(
+                ports.is_empty() || parts.datapath.bpf().are_policies_complete(),
+                "the BPF maps have refused some rules: see the agent's log"
+            );
+            Ok(parts.egress.enforced(&ports))
+        });
+        match timeout(LOAD_TIMEOUT, loaded.await??).await {
+            Ok(None) => Ok(()),
+            Ok(Some(problem)) => bail!(problem),
+            Err(_) => bail!("nftables has not loaded the rules within {LOAD_TIMEOUT:?}"),
+        }
+    }
+
     /// The policies in the labels of this host's containers.
     pub async fn label_policies(&self) -> Result<Vec<PolicyInfo>> {
         self.call(|it| label_policies(it.reconciler.desired(), &it.cluster))

@@ -20,7 +20,8 @@ impl AgentHandle {
     /// Attaches an endpoint. Also returns what is wrong with its network's egress here, if anything.
     ///
     /// # Errors
-    /// Nothing of the endpoint is left after an error. It is one if its ports can't be published.
+    /// Nothing of the endpoint is left after an error. It is one if its ports can't be published, or if
+    /// its policies don't hold on all of its container's interfaces.
     pub async fn attach(&self, spec: Attach) -> Result<(ContainerPort, Option<String>)> {
         let network = spec.network.name.clone();
         let Attached { port, ready, dns } = self.attacher.attach(spec).await?;
@@ -33,16 +34,18 @@ impl AgentHandle {
             );
         }
         let problem = within_timeout(ready).await;
+        let ifindex = port.ifindex();
+        if port.docker.is_some()
+            && let Err(error) = self.enforce(move |other| other.ifindex() == ifindex).await
+        {
+            self.attacher.undo(&port).await?;
+            bail!("its policies can't be enforced: {error:#}");
+        }
         if let Some(problem) = &problem {
             if !port.publish.is_empty() {
                 self.attacher.undo(&port).await?;
                 bail!("ports can't be published: {problem}");
             }
-            if port.is_joining_bridge() {
-                self.attacher.undo(&port).await?;
-                bail!("the network's policies can't be enforced on Docker's bridge: {problem}");
-            }
-            let ifindex = port.ifindex();
             if self
                 .call(move |it| it.parts.egress.filters_pod(ifindex))
                 .await?

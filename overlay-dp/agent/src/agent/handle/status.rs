@@ -26,19 +26,19 @@ use crate::{fdb, monitor, multicast, verify};
 impl AgentHandle {
     /// The state of this host, without the conflicts that only managers know.
     pub async fn status(&self) -> Result<Status> {
-        let known =
-            self.call(|agent| (status(agent), agent.parts.egress.firewall().policy_counts()));
+        let known = self.call(|agent| (status(agent), agent.parts.egress.policy_counts()));
         let (status, counts) = known.await?;
         let (mut status, hooks) = status?;
         let links = verify::links(&Netlink::new()?).await?;
         status.hooks = spawn_blocking(move || hooks.current(&links)).await?;
         let [denied, audited] = counts.await;
-        let name = |reason: DropReason| reason.name().to_owned();
-        *status.drops.entry(name(DropReason::Policy)).or_default() += denied;
-        *status
-            .stats
-            .entry(name(DropReason::PolicyAudit))
-            .or_default() += audited;
+        for (counters, reason, count) in [
+            (&mut status.drops, DropReason::Policy, denied),
+            (&mut status.stats, DropReason::PolicyAudit, audited),
+        ] {
+            let total = counters.entry(reason.name().to_owned()).or_default();
+            *total = total.saturating_add(count);
+        }
         Ok(status)
     }
 

@@ -3,8 +3,6 @@
 //! them. It restores them when the kernel reports that another program has undone one.
 
 mod aliases;
-mod audit;
-mod bridge;
 mod command;
 mod conntrack;
 mod events;
@@ -12,7 +10,6 @@ mod firewalld;
 mod iptables;
 mod legacy;
 mod marks;
-mod mesh;
 mod obstacles;
 pub mod outlook;
 mod parts;
@@ -20,12 +17,12 @@ mod pods;
 mod published;
 mod reconcile;
 mod rules;
+mod sandboxes;
 mod shadowed;
 mod sysctl;
 mod table;
 mod trace;
 mod upgrade;
-mod verdicts;
 
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
@@ -44,15 +41,17 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub use audit::{BridgeFlow, BridgeFlows};
 use events::{Due, Events};
 use marks::Marks;
-pub use mesh::MeshFilters;
 pub use parts::Owner;
 use parts::Update;
 use reconcile::Reconciler;
 pub use rules::{EgressInterface, PortOptions, Rules};
+pub use sandboxes::SandboxTables;
 pub use trace::{Departure, Entry};
+
+use crate::policies::nftables::audit::BridgeFlows;
+use crate::policies::nftables::verdicts;
 
 /// How often to check what the kernel sends no notification for.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -198,11 +197,7 @@ impl Firewall {
     /// have without audit mode.
     pub fn policy_counts(&self) -> impl Future<Output = [u64; 2]> + Send + use<> {
         let table = self.table.clone();
-        let read = move || {
-            let mut nftables = Nftables::open().ok()?;
-            let chains = [verdicts::DENIED, verdicts::AUDITED];
-            Some(chains.map(|chain| nftables.packets(&table, chain).unwrap_or(0)))
-        };
+        let read = move || Some(verdicts::counts(&mut Nftables::open().ok()?, &table));
         async {
             spawn_blocking(read)
                 .await

@@ -111,7 +111,6 @@ fn merge<'a>(parts: impl Iterator<Item = &'a Rules>, redirects: bool) -> Rules {
         all.containers.extend(&part.containers);
         all.vips.extend(&part.vips);
         all.bridge_filters.extend(part.bridge_filters.clone());
-        all.resolved.extend(part.resolved.clone());
         all.pods.extend(&part.pods);
         all.rule_sets.extend(part.rule_sets.clone());
         all.is_watched |= part.is_watched;

@@ -6,7 +6,6 @@ use overlay_host::Netlink;
 use overlay_netfilter::nftables::{Nftables, Table};
 use tokio::runtime::Handle;
 
-use super::audit::{self, BridgeFlows};
 use super::events::Due;
 use super::marks::Marks;
 use super::parts::{Parts, Update};
@@ -14,8 +13,8 @@ use super::rules::{EgressInterface, Rules};
 use super::sysctl::Transit;
 use super::upgrade::OldRoutes;
 use super::{conntrack, firewalld, iptables, sysctl, table};
-use crate::desired::BridgeFilter;
 use crate::ifnames::ROUTER_PREFIX;
+use crate::policies::nftables::audit::{self, BridgeFlows};
 
 /// Owns our changes to the host's network stack.
 pub struct Reconciler {
@@ -92,9 +91,10 @@ impl Reconciler {
         self.parts.update(update);
         let (has_routers, has_ipv6) = families(&self.parts);
         let (before, after) = self.parts.changed();
-        let is_audited = |it: &BridgeFilter| !it.policy.audited.is_empty();
+        let filters = before.bridge_filters.values();
+        let mut sets = filters.flat_map(|(_, filter)| filter.sets.iter());
         if before.bridge_filters != after.bridge_filters
-            && before.bridge_filters.values().any(is_audited)
+            && sets.any(|set| set.records_connections())
         {
             self.audited = self.take_audited();
         }
@@ -289,7 +289,8 @@ fn with_routers<'a>(routers: impl Iterator<Item = &'a EgressInterface>) -> Rules
     }
 }
 
-fn table_difference(nftables: &mut Nftables, name: &str, wanted: &Table) -> Option<String> {
+/// Describes how the kernel's table differs from `wanted`.
+pub fn table_difference(nftables: &mut Nftables, name: &str, wanted: &Table) -> Option<String> {
     let difference = match nftables.read(name) {
         Ok(None) => "is gone".to_owned(),
         Ok(Some(found)) => {

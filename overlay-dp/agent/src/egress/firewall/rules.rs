@@ -7,11 +7,10 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 use overlay_api::{PortProtocol, Publish};
 use overlay_core::model::SubnetAlias;
-use overlay_core::policy::Resolved;
 use overlay_core::rules::RuleSet;
 
 pub use crate::desired::Backend;
-use crate::desired::BridgeFilter;
+use crate::policies::nftables::bridge::BridgeFilters;
 
 /// The input from which the nftables table, sysctls and routing rules follow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,9 +29,7 @@ pub struct Rules {
     /// The services' virtual IPs, which only matter if `redirects` is set.
     pub vips: Vec<IpAddr>,
     /// What may reach containers through Docker's gateway bridge, by the ifindex of their ports.
-    pub bridge_filters: BTreeMap<u32, BridgeFilter>,
-    /// The addresses behind the DNS names in these filters, likewise.
-    pub resolved: BTreeMap<u32, Resolved>,
+    pub bridge_filters: BridgeFilters,
     /// The addresses of the pods that have network policies, each with the id of its egress rules.
     /// Like the next field, this only matters if `redirects` is set.
     pub pods: BTreeMap<IpAddr, Option<u64>>,

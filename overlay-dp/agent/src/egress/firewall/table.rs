@@ -12,15 +12,15 @@ use overlay_netfilter::nftables::Field::{
     self, Destination, InputKind, InputName, OutputName, Protocol, ReversePathName, Source,
     SourcePort,
 };
-use overlay_netfilter::nftables::{
-    BaseChain, Chain, Family, Hook, Rule, Set, Status, Table, Value,
-};
+use overlay_netfilter::nftables::{BaseChain, Family, Hook, Rule, Set, Status, Table, Value};
 
 use super::aliases::{self, Stage};
 use super::rules::Rules;
 use super::sysctl::Transit;
-use super::{bridge, pods, published, shadowed, verdicts};
+use super::{pods, published, shadowed};
 use crate::ifnames::ROUTER_PREFIX;
+pub(super) use crate::nft::{add, label, of};
+use crate::policies::nftables::{bridge, verdicts};
 
 /// Marks the first packet of a connection that must be masqueraded, unless it has another program's
 /// mark. CNI's `portmap` and Podman use this value for the same purpose.
@@ -49,7 +49,7 @@ pub fn build(rules: &Rules, transit: &Transit) -> Table {
     masquerade(&mut table, rules);
     published::add_to(&mut table, rules);
     verdicts::add_to(&mut table, rules.is_watched);
-    bridge::add_to(&mut table, rules);
+    bridge::add_to(&mut table, &rules.bridge_filters);
     if rules.redirects {
         pods::add_to(&mut table, rules);
     }
@@ -246,17 +246,6 @@ fn keep_clients(table: &mut Table, rules: &Rules) -> Vec<Rule> {
     masqueraded.into_iter().map(Rule::masquerade).collect()
 }
 
-/// Adds a chain.
-pub(super) fn add(
-    table: &mut Table,
-    name: &str,
-    base: impl Into<Option<BaseChain>>,
-    rules: impl IntoIterator<Item = Rule>,
-) {
-    let (base, rules) = (base.into(), rules.into_iter().collect());
-    table.chains.insert(name.to_owned(), Chain { base, rules });
-}
-
 /// The set that matches packets which leave through the interface that they came in on, if that is
 /// one of these.
 fn pairs<'a>(names: impl Iterator<Item = &'a String>) -> Set {
@@ -278,17 +267,4 @@ pub(super) fn to_router() -> Rule {
 
 fn hairpin() -> Rule {
     Rule::new().in_set(&IN_AND_OUT, "hairpin")
-}
-
-/// Limits a rule to a family.
-pub(super) fn of(family: Family, rule: Rule) -> Rule {
-    rule.is(Field::Family, family)
-}
-
-/// A family in the names of sets and chains.
-pub(super) fn label(family: Family) -> &'static str {
-    match family {
-        Family::Ipv4 => "ipv4",
-        Family::Ipv6 => "ipv6",
-    }
 }

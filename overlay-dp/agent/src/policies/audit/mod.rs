@@ -25,9 +25,9 @@ use tokio::task::JoinHandle;
 pub use record::{AuditRecord, Records};
 
 use super::domains::{Domains, SeenNames};
+use super::nftables::audit::{BridgeFlow, BridgeFlows};
 use crate::datapath::Datapath;
 use crate::desired::{Delta, Port};
-use crate::egress::{BridgeFlow, BridgeFlows};
 use crate::json_file::JsonFile;
 
 const FILE: &str = "audited.json";

@@ -141,17 +141,13 @@ impl Domains {
         }
     }
 
-    /// Passes the changed addresses on to the tables and the firewall.
-    pub fn apply(&mut self, datapath: &Datapath, egress: &mut Egress) {
+    /// Passes the changed addresses on to the tables.
+    pub fn apply(&mut self, datapath: &Datapath) {
         for ifindex in std::mem::take(&mut self.stale) {
             let container = self.containers.get(&ifindex);
             let resolved = container
                 .map(|it| it.cache.resolve(&it.patterns))
                 .unwrap_or_default();
-            let on_bridge = container
-                .filter(|it| it.is_bridged)
-                .map(|_| resolved.clone());
-            egress.set_resolved(ifindex, on_bridge.unwrap_or_default());
             datapath.set_resolved(ifindex, resolved);
             self.schedule_sweep(ifindex);
         }

@@ -9,7 +9,7 @@ use overlay_core::policy::PolicyDirection::{self, Egress, Ingress};
 use overlay_netfilter::nftables::Field::{self, Destination, DestinationPort, Protocol, Source};
 use overlay_netfilter::nftables::{Family, Nftables, Rule, Set, Table, Value};
 
-use super::table::{add, label, of};
+use crate::nft::{add, label, of};
 
 /// The capacity of each set.
 const SIZE: u32 = 4096;

@@ -1,9 +1,9 @@
-//! The chains that count what policies drop in our nftables table, or would drop without audit mode.
+//! The chains that count what policies drop in an nftables table, or would drop without audit mode.
 
 use overlay_common::counters::DropReason;
-use overlay_netfilter::nftables::{Rule, Table};
+use overlay_netfilter::nftables::{Nftables, Rule, Table};
 
-use super::table::add;
+use crate::nft::add;
 
 /// The chain that counts and drops a packet.
 pub const DENIED: &str = "policy-denied";
@@ -23,4 +23,9 @@ pub fn add_to(table: &mut Table, is_watched: bool) {
     });
     add(table, DENIED, None, [denied, Rule::new().discard()]);
     add(table, AUDITED, None, [audited]);
+}
+
+/// How many packets a table has denied, and how many more it would have without audit mode.
+pub fn counts(nftables: &mut Nftables, table: &str) -> [u64; 2] {
+    [DENIED, AUDITED].map(|chain| nftables.packets(table, chain).unwrap_or(0))
 }

@@ -1,0 +1,107 @@
+//! Extends the rule sets of a port to the interfaces that Docker adds to its container: one on the
+//! gateway bridge if no network offers a gateway, and one in Swarm's ingress network for published ports.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_core::model::Network;
+
+use super::nftables::Filter;
+use super::nftables::sandbox::SandboxFilter;
+use crate::datapath::Datapath;
+use crate::desired::{Delta, Desired, Port};
+use crate::egress::Egress;
+use crate::local::{Bridge, BridgeIps};
+
+/// Follows the rule sets in the tables, and passes them on to the firewall.
+#[derive(Default)]
+pub struct DockerInterfaces {
+    /// By the ifindex of each port whose container is on the bridge.
+    bridged: BTreeMap<u32, Bridged>,
+    /// The ports that have changed since the last [`DockerInterfaces::apply`].
+    stale: BTreeSet<u32>,
+}
+
+struct Bridged {
+    /// Identifies the container. It is the port's first namespace, because records change one by one.
+    sandbox: String,
+    bridge: Bridge,
+    filter: Filter,
+}
+
+impl DockerInterfaces {
+    /// Records the change of a container's port.
+    pub fn on_port(&mut self, delta: &Delta<u32, Port>) {
+        self.stale.insert(delta.key);
+    }
+
+    /// Sets the filters of the ports whose records or rule sets have changed.
+    pub fn apply(&mut self, desired: &Desired, datapath: &Datapath, egress: &mut Egress) {
+        self.stale.append(&mut datapath.take_refiltered());
+        let mut has_bridge_changed = false;
+        for ifindex in std::mem::take(&mut self.stale) {
+            let Some(wanted @ Port { port, .. }) = desired.ports.get(&ifindex) else {
+                has_bridge_changed |= self.bridged.remove(&ifindex).is_some();
+                continue;
+            };
+            let tables = datapath.tables().read();
+            // A port that the tables have lost keeps its last filters.
+            let Some(sets) = tables.rule_sets(ifindex) else {
+                continue;
+            };
+            let network = tables.network(port.endpoint.vni).into_iter();
+            let subnets = network
+                .flat_map(Network::subnets)
+                .map(|family| family.subnet)
+                .collect();
+            let (filter, mut exempted) = (Filter { sets, subnets }, Vec::new());
+            drop(tables);
+            if let Some(bridge) = port.bridge.clone() {
+                let before = self.bridged.remove(&ifindex);
+                let sandbox = before.map_or(port.local.netns.clone(), |before| before.sandbox);
+                let bridged = Bridged {
+                    sandbox,
+                    bridge,
+                    filter: filter.clone(),
+                };
+                if let BridgeIps::NoneOf(others) = self.interface_of(&bridged).ips {
+                    exempted = others;
+                }
+                self.bridged.insert(ifindex, bridged);
+                has_bridge_changed = true;
+            }
+            let mesh_ip = wanted.filtered_mesh_ip;
+            let is_needed = !filter.sets.is_empty() && (mesh_ip.is_some() || !exempted.is_empty());
+            let inside = SandboxFilter {
+                filter,
+                mesh_ip,
+                exempted,
+            };
+            egress.set_sandbox_filter(wanted, is_needed.then_some(inside));
+        }
+        if has_bridge_changed {
+            let filtered = self
+                .bridged
+                .iter()
+                .filter(|(_, port)| !port.filter.sets.is_empty());
+            let filters = filtered
+                .map(|(ifindex, port)| (*ifindex, (self.interface_of(port), port.filter.clone())));
+            egress.set_bridge_filters(filters.collect());
+        }
+    }
+
+    /// A port's interface on the bridge. A joining container can't have the address of another one here,
+    /// which may have got it after Docker's listing.
+    fn interface_of(&self, port: &Bridged) -> Bridge {
+        let mut bridge = port.bridge.clone();
+        if let BridgeIps::NoneOf(exempted) = &mut bridge.ips {
+            for other in self.bridged.values() {
+                if let BridgeIps::Known(ips) = &other.bridge.ips
+                    && other.sandbox != port.sandbox
+                {
+                    exempted.extend(ips);
+                }
+            }
+        }
+        bridge
+    }
+}
