@@ -5,6 +5,8 @@
 //!                                     └─ pay.example.test, outside
 //! ```
 
+mod mesh;
+
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
