@@ -17,8 +17,8 @@ pub type SwarmVips = BTreeMap<String, Vip>;
 pub type Announcements = BTreeSet<(Health, String, IpAddr)>;
 
 /// Chooses at most one VIP for each service, and one service for each VIP. The tasks of a removed
-/// service still announce theirs while they stop, so those that are ready come first, and then the
-/// cluster state.
+/// service still announce theirs while they stop, so the cluster state comes first, and then the
+/// tasks that are ready.
 pub(super) fn vips(
     state: &ClusterState,
     vni: Vni,
@@ -34,15 +34,13 @@ pub(super) fn vips(
         Some((it.name.to_ascii_lowercase(), (ip, it.balancing)))
     });
     let copies: BTreeMap<_, _> = copies.collect();
-    let (ready, others): (Vec<_>, Vec<_>) = announced()
+    let announced = announced()
         .into_iter()
-        .partition(|(health, ..)| *health == Health::Passing);
-    let without_health = |(_, service, ip)| (service, ip);
+        .map(|(_, service, ip)| (service, ip));
     let agreed = copies
         .iter()
         .map(|(service, (ip, _))| (service.clone(), *ip));
-    let candidates = ready.into_iter().map(without_health).chain(agreed);
-    for (service, ip) in candidates.chain(others.into_iter().map(without_health)) {
+    for (service, ip) in agreed.chain(announced) {
         if let Some(offset) = network.offset_of(ip).filter(is_free)
             && !vips.contains_key(&service)
             && taken.insert(offset)

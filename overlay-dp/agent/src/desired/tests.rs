@@ -392,6 +392,11 @@ fn swarms_vips_take_nobodys_address() {
     world.detach(5);
     world.lease(&net, 2);
     assert_eq!(vips(&mut world), [""; 0]);
+    // Docker may have given a ready task the VIP of a removed service with the same name.
+    announce(&mut world, 4, &net, "new", 3, false);
+    announce(&mut world, 5, &net, "other", 4, false);
+    world.swarm_service("new", &net, 4, false);
+    assert_eq!(vips(&mut world), ["new 10.0.0.4"]);
 }
 
 #[test]
