@@ -34,7 +34,7 @@ pub use nat_traversal::{NatTraversal, is_path_addr};
 pub use service::{
     Balancing, EndpointMode, PortCount, PortSelector, Protocol, Service, ServicePort,
 };
-pub use swarm::{INGRESS_LABEL, Ingress, SWARM_LABEL, SwarmService};
+pub use swarm::{FormerPorts, INGRESS_LABEL, Ingress, SWARM_LABEL, SwarmService};
 
 /// A network: one L2 segment. Every host of the cluster knows all networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -97,6 +97,8 @@ pub struct Vip {
 pub struct Backend {
     /// The address under which the host reaches the container.
     pub ip: IpAddr,
+    /// The container's port, or the first of its range. A service's tasks may differ during an update.
+    pub port: u16,
     /// Whether it keeps the connections that it has, but gets no new ones.
     pub draining: bool,
 }
@@ -145,12 +147,14 @@ impl Inputs<'_> {
         let endpoint = &port.endpoint;
         let (mut mappings, mut publish) = (Vec::new(), port.publish.clone());
         if endpoint.service.is_some() {
+            let network = self.state.network(endpoint.vni);
+            let offset = network.and_then(|network| network.offset_of_endpoint(endpoint));
             let services = self.state.services();
             for service in
                 services.filter(|it| it.vni == endpoint.vni && endpoint.is_task_of(&it.name))
             {
-                let ports: Vec<Publish> =
-                    service.publish.iter().copied().map(Publish::from).collect();
+                let own = |port: &ServicePort| service.port_of_task(*port, offset).into();
+                let ports: Vec<Publish> = service.publish.iter().map(own).collect();
                 // A UDP server replies through one interface only, so Docker's ports with the same target
                 // have to lead through ours as well.
                 let is_shared = |dockers: &&Publish| {
@@ -206,13 +210,13 @@ impl Inputs<'_> {
         let mut ports = service.publish.clone();
         ports.retain(|_| is_published || aliases.is_some());
         let mut backends = vec![Vec::new(); ports.len()];
-        if let Some(aliases) = aliases
+        if let Some((network, aliases)) = network.zip(aliases)
             && !ports.is_empty()
         {
             let tasks = self.tasks_of(service);
             backends = ports
                 .iter()
-                .map(|port| backends_of(&tasks, port, aliases))
+                .map(|port| backends_of(service, network, &tasks, port, aliases))
                 .collect();
         }
         let mut swarm = service.swarm.clone();
@@ -328,6 +332,8 @@ pub fn policies(state: &ClusterState, vni: Vni) -> Option<NetPolicies> {
 }
 
 fn backends_of(
+    service: &model::Service,
+    network: &Network,
     tasks: &BackendSet<IpAddr>,
     port: &ServicePort,
     aliases: &[SubnetAlias],
@@ -339,6 +345,7 @@ fn backends_of(
     all.retain(|(_, state)| *state != State::Gone);
     let backend = |(ip, state): (&IpAddr, State)| Backend {
         ip: SubnetAlias::apply(aliases, *ip),
+        port: service.port_of_task(*port, network.offset_of(*ip)).port,
         draining: state == State::Draining,
     };
     all.into_iter().map(backend).collect()

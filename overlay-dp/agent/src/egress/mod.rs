@@ -147,11 +147,12 @@ impl Egress {
                     tracing::warn!(container = %port.endpoint.name, "{error:#}");
                 }
                 rules.containers = host_ips.iter().map(|ip| (*ip, delta.key)).collect();
-                let backend = |ip| Backend {
-                    ip,
-                    draining: false,
-                };
                 for publish in publish {
+                    let backend = |ip| Backend {
+                        ip,
+                        port: publish.port,
+                        draining: false,
+                    };
                     let backends = host_ips.iter().copied().map(backend).collect();
                     rules.published.push((publish.clone(), backends));
                 }

@@ -115,6 +115,18 @@ impl Service {
         }
     }
 
+    /// One of the service's ports, with the target of the task at this offset of its network.
+    pub fn port_of_task(&self, port: ServicePort, offset: Option<u32>) -> ServicePort {
+        let mut versions = self.swarm.iter().flat_map(|swarm| &swarm.former);
+        let former =
+            offset.and_then(|offset| versions.find(|former| former.tasks.contains_key(&offset)));
+        let own = former.map(|former| ServicePort {
+            port: former.target(&port),
+            ..port
+        });
+        own.filter(ServicePort::is_valid).unwrap_or(port)
+    }
+
     /// The VIPs that Swarm has assigned to it, by network.
     pub fn swarm_vips(&self) -> impl Iterator<Item = (Vni, IpAddr)> {
         let all = self.swarm.iter().flat_map(|it| &it.vips);
@@ -151,6 +163,13 @@ impl ServicePort {
     /// Whether all ports on both sides are from 1 to 65535.
     pub fn is_valid(&self) -> bool {
         self.count.fits_from(self.host_port) && self.count.fits_from(self.port)
+    }
+
+    /// Where this leads the first of the hosts' ports in `other`, if it includes that port.
+    pub fn target_of(&self, other: &ServicePort) -> Option<u16> {
+        let is_included =
+            self.protocol == other.protocol && self.host_ports().contains(other.host_port);
+        is_included.then(|| self.port.saturating_add(other.host_port - self.host_port))
     }
 
     /// The lowest port of the hosts that both need.

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use super::{Endpoint, MacAddr, Network, Vni};
+use super::{Endpoint, MacAddr, Network, ServicePort, Vni};
 use crate::cluster_state::OffsetRange;
 use crate::format::Since;
 use crate::policy::labels::LabelSet;
@@ -57,11 +57,39 @@ pub struct SwarmService {
     /// Swarm's id, unless a host of release 0.4.0 has to read the copy.
     #[serde(default, with = "Since::<10>")]
     pub id: Option<String>,
+    /// The ports of the tasks that an update or rollback has yet to replace, if their targets differ.
+    #[serde(default, with = "Since::<10>")]
+    pub former: Vec<FormerPorts>,
+}
+
+/// The ports of an earlier version of a Swarm service, and the tasks that still run it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerPorts {
+    /// The ports of that version.
+    pub publish: Vec<ServicePort>,
+    /// Swarm's ids of the tasks, by their offsets in the service's network.
+    pub tasks: BTreeMap<u32, String>,
+}
+
+impl FormerPorts {
+    /// The maximum number of earlier versions of one service.
+    pub const MAX_VERSIONS: usize = 8;
+    /// The maximum number of tasks of one version.
+    pub const MAX_TASKS: usize = 1024;
+
+    /// These tasks' target for the first port of `current`. It is the current target if their
+    /// version didn't publish that port.
+    pub fn target(&self, current: &ServicePort) -> u16 {
+        let mut targets = self.publish.iter().filter_map(|own| own.target_of(current));
+        targets.next().unwrap_or(current.port)
+    }
 }
 
 impl SwarmService {
     /// The maximum number of VIPs, and of prefixes for one port.
     pub const MAX_ADDRESSES: usize = 64;
+    /// The maximum length of a service's or task's id. Swarm's have 25 characters.
+    pub const MAX_ID_LEN: usize = 32;
 
     /// Whether this may be the copy of the service with Swarm's `id`, given that it has the same name.
     pub fn matches_id(&self, id: Option<&str>) -> bool {

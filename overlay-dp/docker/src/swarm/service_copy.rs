@@ -116,7 +116,7 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService) -> ServiceCopy {
             vip: None,
             check: None,
             balancing,
-            swarm: Some(model::SwarmService { vips: vips.collect(), bind, policies, id: None }),
+            swarm: Some(model::SwarmService { vips: vips.collect(), bind, policies, id: None, former: Vec::new() }),
         }
     });
     if let (None, Some((key, _))) = (&service, labels.first()) {

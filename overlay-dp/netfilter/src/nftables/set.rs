@@ -134,8 +134,8 @@ impl Set {
         }
     }
 
-    /// A map from the numbers 0, 1, 2 … to these addresses.
-    pub fn slots(family: Family, ips: impl IntoIterator<Item = IpAddr>) -> Set {
+    /// A map from slot numbers to addresses.
+    pub fn slots(family: Family, slots: impl IntoIterator<Item = (u32, IpAddr)>) -> Set {
         let element = |(slot, ip): (u32, IpAddr)| {
             let ip = DataAttribute::Value(Value::from(ip).0);
             (Value(slot.to_ne_bytes().into()).into(), Some(ip))
@@ -146,7 +146,7 @@ impl Set {
             data_type: Some(Field::Destination(family).layout().1),
             interval_fields: Vec::new(),
             dynamic_size: None,
-            elements: (0..).zip(ips).map(element).collect(),
+            elements: slots.into_iter().map(element).collect(),
         }
     }
 

@@ -87,8 +87,11 @@ impl<'a> Ports<'a> {
     /// Whether a flow leads to one of its port's backends, which may be draining.
     fn leads(&self, flow: &Flow) -> bool {
         self.find(flow).is_some_and(|(publish, backends)| {
-            let port = publish.port.checked_add(flow.to.port() - publish.host_port);
-            port == Some(flow.by.port()) && backends.iter().any(|it| it.ip == flow.by.ip())
+            let index = flow.to.port() - publish.host_port;
+            backends.iter().any(|backend| {
+                backend.ip == flow.by.ip()
+                    && backend.port.checked_add(index) == Some(flow.by.port())
+            })
         })
     }
 }
@@ -169,9 +172,7 @@ fn targets(entries: Option<&Vec<&Entry>>) -> HashSet<(Option<IpAddr>, IpAddr, u1
         .into_iter()
         .flatten()
         .flat_map(|(publish, backends)| {
-            backends
-                .iter()
-                .map(|it| (publish.host_ip, it.ip, publish.port))
+            backends.iter().map(|it| (publish.host_ip, it.ip, it.port))
         });
     targets.collect()
 }
@@ -188,11 +189,13 @@ mod tests {
 
     fn rules(published: &[(&str, &str)]) -> Rules {
         let published = published.iter().map(|(publish, to)| {
+            let publish: Publish = publish.parse().unwrap();
             let backend = Backend {
                 ip: to.parse().unwrap(),
+                port: publish.port,
                 draining: false,
             };
-            (publish.parse().unwrap(), vec![backend])
+            (publish, vec![backend])
         });
         Rules {
             published: published.collect(),

@@ -4,6 +4,7 @@
 //! Single ports are in hash maps. Ranges are in interval maps, which the kernel copies for each
 //! change.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
@@ -75,10 +76,10 @@ fn add_chain(
     family: Family,
 ) -> Option<String> {
     let is_open = |backend: &&Backend| !backend.draining && Family::of(backend.ip) == family;
-    let ips: Vec<IpAddr> = backends.iter().filter(is_open).map(|it| it.ip).collect();
+    let open: Vec<Backend> = backends.iter().filter(is_open).copied().collect();
     let mut rules = Vec::from_iter(spare_stub_resolvers(publish, family));
     rules.extend(options.bind.as_deref().map(|it| refuse_others(it, family)));
-    if (ips.is_empty() && rules.is_empty())
+    if (open.is_empty() && rules.is_empty())
         || publish.host_ip.is_some_and(|ip| Family::of(ip) != family)
     {
         return None;
@@ -88,13 +89,36 @@ fn add_chain(
         address(publish).map_or(label(family).into(), |ip| ip.to_string().replace(':', "."));
     let (protocol, ports) = (publish.protocol.name(), publish.host_ports());
     let chain = format!("port-{ports}-{protocol}-{place}");
-    let port = target_port(table, publish, &chain);
-    if options.is_sticky && ips.len() > 1 {
-        let map = format!("{chain}-backends");
-        table.sets.insert(map.clone(), slots(&ips, family));
-        rules.push(matching(family, publish.protocol).dnat_by_client(family, (&map, SLOTS), port));
-    } else {
-        rules.extend(balance(publish, &ips, port));
+    // The rules of each target match only its backends' share of the clients.
+    let targets: BTreeSet<u16> = open.iter().map(|backend| backend.port).collect();
+    let mut balanced = 0;
+    for target in targets {
+        let name = if target == publish.port {
+            chain.clone()
+        } else {
+            format!("{chain}-to-{target}")
+        };
+        let port = target_port(table, publish, target, &name);
+        if options.is_sticky && open.len() > 1 {
+            let map = format!("{name}-backends");
+            table.sets.insert(map.clone(), slots(&open, target, family));
+            rules.push(matching(family, publish.protocol).dnat_by_client(
+                family,
+                (&map, SLOTS),
+                port,
+            ));
+            continue;
+        }
+        for backend in open.iter().filter(|backend| backend.port == target) {
+            let share = share(
+                matching(family, publish.protocol),
+                family,
+                balanced,
+                open.len() as u32,
+            );
+            rules.push(share.dnat(backend.ip, port));
+            balanced += 1;
+        }
     }
     add(table, &chain, None, rules);
     Some(chain)
@@ -127,12 +151,19 @@ fn refuse_others(bind: &[IpNetwork], family: Family) -> Rule {
     own.fold(of(family, Rule::new()), outside).reject()
 }
 
-/// The backend for each hash of a client's address. It is the same on all hosts, and few slots change
-/// when a backend comes or goes.
-fn slots(backends: &[IpAddr], family: Family) -> Set {
-    let names: Vec<String> = backends.iter().map(IpAddr::to_string).collect();
-    let table = maglev::table(&names, SLOTS as usize);
-    Set::slots(family, table.into_iter().map(|index| backends[index]))
+/// The backend for each hash of a client's address, if it has this target. It is the same on all hosts,
+/// and few slots change when a backend comes or goes.
+fn slots(backends: &[Backend], target: u16, family: Family) -> Set {
+    let names: Vec<String> = backends
+        .iter()
+        .map(|backend| backend.ip.to_string())
+        .collect();
+    let slots = (0..).zip(maglev::table(&names, SLOTS as usize));
+    let slots = slots.filter(|(_, index)| backends[*index].port == target);
+    Set::slots(
+        family,
+        slots.map(|(slot, index)| (slot, backends[index].ip)),
+    )
 }
 
 /// Adds the map of a protocol's ranges, and returns the rule that uses it. Family and protocol are
@@ -173,33 +204,33 @@ fn matching(family: Family, protocol: PortProtocol) -> Rule {
 }
 
 /// How the host's port becomes the container's. nftables can't add a number to a port, so a range
-/// that leads to other ports gets a map, with the name of its chain.
-fn target_port<'a>(table: &mut Table, publish: &Publish, chain: &'a str) -> DnatPort<'a> {
+/// that leads to other ports gets a map, with this name.
+fn target_port<'a>(
+    table: &mut Table,
+    publish: &Publish,
+    target: u16,
+    name: &'a str,
+) -> DnatPort<'a> {
     if !publish.is_range() {
-        return DnatPort::Fixed(publish.port);
+        return DnatPort::Fixed(target);
     }
-    let (from, to) = (publish.host_ports(), publish.ports());
+    let (from, to) = (publish.host_ports(), publish.count.starting_at(target));
     if from == to {
         return DnatPort::Same;
     }
     let map = Set::ports((from.first..=from.last).zip(to.first..=to.last));
-    table.sets.insert(chain.to_owned(), map);
-    DnatPort::Mapped(chain)
+    table.sets.insert(name.to_owned(), map);
+    DnatPort::Mapped(name)
 }
 
-/// The rules that spread new connections over backends of one family. They hash the client's
-/// address and port, so a repeated first packet goes to the same backend.
-fn balance(publish: &Publish, backends: &[IpAddr], port: DnatPort<'_>) -> Vec<Rule> {
-    let count = backends.len() as u32;
-    let rule = |(index, ip): (u32, &IpAddr)| {
-        let family = Family::of(*ip);
-        let mut rule = matching(family, publish.protocol);
-        if index + 1 < count {
-            rule = rule.client_hash(family, count, index);
-        }
-        rule.dnat(*ip, port)
-    };
-    (0..).zip(backends).map(rule).collect()
+/// Limits a rule to one of `count` shares of new connections; the last takes all that are left. It
+/// hashes the client's address and port, so a repeated first packet goes to the same backend.
+fn share(rule: Rule, family: Family, index: u32, count: u32) -> Rule {
+    if index + 1 < count {
+        rule.client_hash(family, count, index)
+    } else {
+        rule
+    }
 }
 
 #[cfg(test)]
@@ -207,14 +238,16 @@ mod tests {
     use super::*;
 
     fn table(publish: &str, backends: &[(&str, bool)]) -> Table {
+        let publish: Publish = publish.parse().unwrap();
         let backend = |(ip, draining): &(&str, bool)| Backend {
             ip: ip.parse().unwrap(),
+            port: publish.port,
             draining: *draining,
         };
         let backends = backends.iter().map(backend).collect();
         let mut table = Table::default();
         let rules = Rules {
-            published: vec![(publish.parse().unwrap(), backends)],
+            published: vec![(publish, backends)],
             ..Rules::default()
         };
         add_to(&mut table, &rules);

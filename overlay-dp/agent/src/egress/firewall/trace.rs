@@ -11,7 +11,7 @@ use overlay_host::{Netlink, Routed};
 use overlay_netfilter::nftables::{Family, Hook, Packet, Status};
 
 use super::obstacles::{Obstacle, describe, indexed, named, obstacle, predict, reversed};
-use super::rules::{Rules, is_addressed, number_of};
+use super::rules::{Backend, Rules, is_addressed, number_of};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// The first packet of a connection from a container, which reaches the host through a router.
@@ -161,8 +161,8 @@ pub async fn enter(
     let open = backends
         .iter()
         .filter(|it| !it.draining && it.ip.is_ipv4() == client.is_ipv4());
-    let open: Vec<IpAddr> = open.map(|it| it.ip).collect();
-    let Some(ip) = open.first() else {
+    let open: Vec<Backend> = open.copied().collect();
+    let Some(Backend { ip, port, .. }) = open.first() else {
         let says = format!("port {name} has no ready task with an address of the client's family");
         return stops(
             says,
@@ -170,7 +170,7 @@ pub async fn enter(
         );
     };
     let real = SubnetAlias::resolve(&aliases_of(rules), *ip);
-    let backend = SocketAddr::new(real, publish.port + (to.port() - publish.host_port));
+    let backend = SocketAddr::new(real, port + (to.port() - publish.host_port));
     let mut passes = Step::new(
         here,
         "host",

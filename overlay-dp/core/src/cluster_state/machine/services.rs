@@ -10,7 +10,8 @@ use crate::cluster_state::{
 use crate::format::Only;
 use crate::health::CheckUpdate;
 use crate::model::{
-    Balancing, EndpointMode, HostId, Network, Service, ServicePort, SwarmService, Vni, check_name,
+    Balancing, EndpointMode, FormerPorts, HostId, Network, Service, ServicePort, SwarmService, Vni,
+    check_name,
 };
 
 /// Creates the service for a spec.
@@ -74,7 +75,17 @@ pub(super) fn set_swarm(
     if counts.any(|count| count > SwarmService::MAX_ADDRESSES) {
         return Err(Refusal::TooManyServiceAddresses(Only));
     }
-    if !swarm.policies.fits() {
+    let id_fits = |id: &String| id.len() <= SwarmService::MAX_ID_LEN;
+    let version_fits = |former: &FormerPorts| {
+        former.publish.len() <= MAX_PUBLISHED
+            && former.tasks.len() <= FormerPorts::MAX_TASKS
+            && former.tasks.values().all(id_fits)
+    };
+    let fits = swarm.policies.fits()
+        && swarm.id.iter().all(id_fits)
+        && swarm.former.len() <= FormerPorts::MAX_VERSIONS
+        && swarm.former.iter().all(version_fits);
+    if !fits {
         return Err(Refusal::TooLong);
     }
     check_ports(state, name, network, &service.publish)?;
