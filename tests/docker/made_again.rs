@@ -70,8 +70,10 @@ fn a_lost_network_comes_back_as_it_was() {
         host.overlay("policy default uber-net allow")?;
         host.overlay("policy default uber-net audit")?;
         wait_until("the plugin has recorded it", SOON, || {
-            std::fs::read_to_string(host.state_dir().join("docker.json"))
-                .is_ok_and(|records| records.contains(r#""audit""#))
+            ["docker.json", "docker.journal"].iter().any(|file| {
+                std::fs::read_to_string(host.state_dir().join(file))
+                    .is_ok_and(|records| records.contains(r#""audit""#))
+            })
         })?;
         wait_until("the network is removed", SOON, || {
             host.overlay("network rm uber-net").is_ok()

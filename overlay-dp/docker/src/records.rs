@@ -1,20 +1,26 @@
 //! Records what Docker and the plugin have told each other. Docker never repeats it, so it is
 //! written to disk before the plugin replies.
 
+mod files;
+mod tracked;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use ipnetwork::IpNetwork;
-use overlay_agent::{Addresses, JsonFile};
+use overlay_agent::Addresses;
 use overlay_api::Publish;
 use overlay_core::cluster_state::NetworkSpec;
 use overlay_core::model::{MacAddr, Network, NetworkId, Vni};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The contents of the file.
+use files::Files;
+use tracked::TrackedMap;
+
+/// All records.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Records {
@@ -29,15 +35,20 @@ pub struct Records {
     /// By Docker's network id.
     pub networks: BTreeMap<String, DockerNetwork>,
     /// By Docker's endpoint id.
-    pub endpoints: BTreeMap<String, DockerEndpoint>,
+    pub endpoints: TrackedMap<String, DockerEndpoint>,
     /// Addresses assigned to Docker, by the network's name in the cluster and the offset.
-    pub held: BTreeMap<String, BTreeMap<u32, HeldAddress>>,
+    pub held: BTreeMap<String, TrackedMap<u32, HeldAddress>>,
     /// Networks for every host that a user has removed from this Docker.
     pub declined: BTreeSet<Vni>,
     /// Whether a container here has ever had policies in its labels.
     pub has_policy_labels: bool,
     /// The last [`HeldAddress::serial`].
     pub count: u64,
+    /// Ties the journal to the file. Releases up to 0.4.0 drop it when they write the file.
+    snapshot_id: Option<u64>,
+    /// The endpoints' addresses and ids, as of the last completed change.
+    #[serde(skip)]
+    by_ip: BTreeSet<(IpAddr, String)>,
 }
 
 /// An address pool that Docker has requested, perhaps for a network that doesn't exist yet.
@@ -161,7 +172,16 @@ impl Records {
                     .iter()
                     .any(|ip| network.offset_of(*ip) == Some(offset))
         };
-        self.endpoints.values().find(here)
+        if !self.endpoints.is_clean() {
+            return self.endpoints.values().find(here);
+        }
+        let indexed = network.address_at(offset).into_iter().flat_map(|ip| {
+            let from_ip = self.by_ip.range((ip, String::new())..);
+            from_ip.take_while(move |(other, _)| *other == ip)
+        });
+        indexed
+            .filter_map(|(_, id)| self.endpoints.get(id))
+            .find(here)
     }
 
     /// Whether this Docker has the network of the cluster with this name.
@@ -170,10 +190,9 @@ impl Records {
     }
 }
 
-/// The records and their file.
+/// The records and their files.
 pub struct Store {
-    records: Mutex<Records>,
-    file: JsonFile<Records>,
+    state: Mutex<(Records, Files)>,
 }
 
 impl Store {
@@ -183,20 +202,16 @@ impl Store {
     /// # Errors
     /// Fails if the file can't be read.
     pub fn open(dir: &Path, resume: bool) -> Result<Store> {
-        let file: JsonFile<Records> = JsonFile::new(dir, FILE)?;
-        let records = match resume {
-            true => file.load()?,
-            false => Records::default(),
-        };
+        let files = Files::open(dir, resume)?;
+        let records = files.records();
         Ok(Store {
-            records: Mutex::new(records),
-            file,
+            state: Mutex::new((records, files)),
         })
     }
 
     /// Reads the records.
     pub fn read<R>(&self, look: impl FnOnce(&Records) -> R) -> R {
-        look(&self.records.lock())
+        look(&self.state.lock().0)
     }
 
     /// Changes the records and saves them. If this fails, nothing has changed, neither in memory
@@ -205,19 +220,22 @@ impl Store {
     /// # Errors
     /// Returns the error of `change`, or fails if the file can't be written.
     pub fn change<R>(&self, change: impl FnOnce(&mut Records) -> Result<R>) -> Result<R> {
-        let mut records = self.records.lock();
-        let mut new = records.clone();
-        let done = change(&mut new)?;
-        if new != *records {
-            self.file.save(&new)?;
-            *records = new;
+        let (records, files) = &mut *self.state.lock();
+        let result = change(records).and_then(|done| files.save(records).map(|()| done));
+        result.inspect_err(|_| *records = files.records())
+    }
+
+    /// Leaves all records in [`FILE`], because releases up to 0.4.0 don't read the journal.
+    pub fn close(&self) {
+        let (records, files) = &mut *self.state.lock();
+        if let Err(error) = files.close(records) {
+            tracing::warn!("{error:#}");
         }
-        Ok(done)
     }
 
     /// After a restart, marks the addresses that Docker has as used.
     pub fn keep(&self, addresses: &Addresses, network: impl Fn(&str) -> Option<Network>) {
-        let records = self.records.lock();
+        let (records, _) = &*self.state.lock();
         for endpoint in records.endpoints.values() {
             let of = records.networks.get(&endpoint.network);
             if let Some(network) = of.and_then(|of| network(&of.name)) {
