@@ -3,15 +3,16 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use hyper::Method;
+use hyper::{Method, Request};
 use overlay_api::client::{agent_runs, call};
-use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove, Instance, NetnsSpec};
+use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove, Instance, NetnsSpec, http};
 use overlay_bench::process::{cpu, memory};
 use overlay_core::cluster_state::NetworkSpec;
-use overlay_lab::{AgentProc, Host, Lab, LabSpec, Ns};
+use overlay_lab::{AgentProc, Dockerd, Host, Lab, LabSpec, Ns};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
@@ -76,6 +77,21 @@ impl Bench {
         self.runtime
             .block_on(call(&self.instance, method, path, body))
             .with_context(|| path.to_owned())
+    }
+
+    /// Calls the agent's plugin, as Docker does.
+    pub fn call_plugin(&self, method: &str, body: &Value) -> Result<Value> {
+        let socket = Dockerd::dir(&self.lab, 1).join("overlay-dp.sock");
+        let bytes = self.runtime.block_on(async {
+            let stream = UnixStream::connect(socket).await?;
+            let response =
+                http::send(stream, Request::post(format!("/{method}")), Some(body)).await?;
+            http::read(response, 1 << 20, "the plugin's").await
+        })?;
+        let response: Value = serde_json::from_slice(&bytes)?;
+        let error = response.get("Err").or(response.get("Error"));
+        anyhow::ensure!(error.is_none(), "{method}: {response}");
+        Ok(response)
     }
 
     pub fn timed<B: Serialize>(

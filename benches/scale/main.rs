@@ -8,12 +8,15 @@
 //! - `growth`: the agent's CPU time for one more container, published port, network or service, on a
 //!   small host and on one of ten times the size.
 //! - `start`: starts of agents, with and without saved state.
+//! - `join`: Docker's CreateEndpoint and Join beside 100 and 1,000 endpoints.
+//! - `idle`: the CPU time of the agent and dockerd with 100 idle services of Swarm, against Docker's driver.
 //!
 //! `--only ports,start` selects parts, `--ports 300` sets the number of ports and VTEPs, and `OVERLAY_DP_BIN`
 //! names a binary to compare with. The results are also written to target/scale.json, or to `--json FILE`.
 //! `--only growth --one-more network,service --percent 20` measures two kinds at a fifth of the sizes.
 
 mod agent;
+mod docker;
 mod fdb;
 mod growth;
 mod maps;
@@ -22,6 +25,7 @@ mod start;
 mod table;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Result;
 use clap::Parser;
@@ -38,9 +42,15 @@ struct Args {
     /// Only these parts
     #[arg(long, value_delimiter = ',', value_parser = PARTS, default_values = PARTS)]
     only: Vec<String>,
-    /// So many ports and VTEPs
+    /// So many ports, VTEPs and endpoints of Docker
     #[arg(long, default_value = "1000", value_parser = clap::value_parser!(u32).range(100..=4000))]
     ports: u32,
+    /// For 'idle': the number of services
+    #[arg(long, default_value = "100", value_parser = clap::value_parser!(u16).range(1..=500))]
+    services: u16,
+    /// For 'idle': the duration of each measurement, and of the pause before it
+    #[arg(long, default_value = "60", value_parser = clap::value_parser!(u64).range(1..=600))]
+    idle_seconds: u64,
     #[command(flatten)]
     growth: growth::Options,
     /// Where the rows go
@@ -51,7 +61,9 @@ struct Args {
     cargo: CargoArgs,
 }
 
-const PARTS: [&str; 6] = ["maps", "ports", "vteps", "networks", "growth", "start"];
+const PARTS: [&str; 8] = [
+    "maps", "ports", "vteps", "networks", "growth", "start", "join", "idle",
+];
 
 fn main() -> Result<()> {
     let args = Args::parse();
@@ -73,6 +85,15 @@ fn main() -> Result<()> {
             "vteps" => fdb::measure(&mut table, count)?,
             "networks" => ports::measure_networks(&mut table, if small { 5 } else { 100 })?,
             "growth" => growth::measure(&mut table, &args.growth, small)?,
+            "join" => docker::measure_join(&mut table, count, if small { 2 } else { 20 })?,
+            "idle" if small => {
+                eprintln!("skipped 'idle': setting up two swarms takes too long for a test")
+            }
+            "idle" => docker::measure_idle(
+                &mut table,
+                args.services.into(),
+                Duration::from_secs(args.idle_seconds),
+            )?,
             _ => start::measure(&mut table, if small { 2 } else { 10 })?,
         }
     }

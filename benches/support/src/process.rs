@@ -46,7 +46,8 @@ pub fn cpu_with_children(pid: u32) -> Result<Duration> {
     Ok(total)
 }
 
-fn cpu_clock(pid: u32) -> Result<Duration> {
+/// CPU time of a process, including threads that have ended.
+pub fn cpu_clock(pid: u32) -> Result<Duration> {
     let mut clock = 0;
     let mut time = libc::timespec {
         tv_sec: 0,
