@@ -244,6 +244,15 @@ impl Plugin {
         &self.0.creator
     }
 
+    /// On a manager of Swarm, describes the VIPs and ports that differ from Swarm's current ones.
+    pub async fn verify_services(&self) -> Vec<String> {
+        if !self.0.lifecycle.read(|model| model.is_swarm_manager()) {
+            return Vec::new();
+        }
+        let found = self.0.swarm.verify_services().await;
+        found.unwrap_or_else(|error| vec![format!("can't compare its services: {error:#}")])
+    }
+
     /// What keeps Docker and Swarm on this host from working with the cluster.
     pub fn swarm_problems(&self) -> Vec<SwarmProblem> {
         let Executor {

@@ -61,6 +61,10 @@ async fn verify(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
     found.extend(check_cluster(ctx).await);
     let (_, problem) = ctx.relay_port().await?;
     found.extend(problem.map(|problem| finding("underlay", "NAT traversal", problem)));
+    if let Some(docker) = &ctx.docker {
+        let differences = docker.verify_services().await.into_iter();
+        found.extend(differences.map(|problem| finding("docker", "Swarm", problem)));
+    }
     let swarm = ctx.docker.iter().flat_map(|it| it.swarm_problems());
     let swarm = swarm.filter(|it| it.is_fault);
     found.extend(swarm.map(|problem| finding("docker", "Swarm", problem.text)));

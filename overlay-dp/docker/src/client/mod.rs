@@ -26,7 +26,7 @@ use daemon::Activation;
 pub use daemon::Daemon;
 pub use events::{Event, take_events};
 pub use objects::{Attached, Config, Container, Listed, Network, NetworkSettings};
-pub use services::{PublishedPort, SwarmService};
+pub use services::{PublishedPort, ServiceTask, SwarmService};
 pub use swarm::{NodeState, SwarmInfo};
 
 /// While a container starts, Docker delays replies about it until it has started.

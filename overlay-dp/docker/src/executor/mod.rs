@@ -150,11 +150,12 @@ impl Executor {
             Work::Everywhere => self.creator.follow_state().await?,
             Work::Plugin { is_wanted: true } => self.swarm.install_plugin().await?,
             Work::Plugin { is_wanted: false } => self.swarm.remove_plugin().await?,
-            Work::Services(names) => self
-                .swarm
-                .copy_services(names)
-                .await
-                .context("can't copy Swarm's services")?,
+            Work::Services(names) => {
+                let copied = self.swarm.copy_services(names).await;
+                return copied
+                    .map(Outcome::Unsettled)
+                    .context("can't copy Swarm's services");
+            }
         }
         Ok(Outcome::Done)
     }

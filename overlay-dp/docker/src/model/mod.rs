@@ -128,6 +128,11 @@ impl Model {
         self.swarm.is_member()
     }
 
+    /// Whether Docker is connected, and was a manager of a swarm when it was last asked.
+    pub fn is_swarm_manager(&self) -> bool {
+        self.swarm.is_manager()
+    }
+
     /// What is wrong, including the jobs that keep failing.
     pub fn problems(&self, now: Instant) -> Vec<SwarmProblem> {
         let failures = self.jobs.failures().iter();
@@ -216,6 +221,7 @@ impl Model {
             }
             (Job::Ping, _) => self.on_response(now),
             (_, Outcome::Bridge(bridge)) => self.on_bridge(&bridge, started, now),
+            (_, Outcome::Unsettled(names)) => self.swarm.on_unsettled(names, &mut self.jobs, now),
             (_, Outcome::Announced(tasks)) => self.on_announced(tasks, now),
             (_, Outcome::Swept { networks, unused }) => self.on_swept(networks, unused, now),
             (

@@ -14,6 +14,8 @@ use crate::SwarmProblem;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 /// How often a manager copies all services, in case it has missed an event.
 const COPY_INTERVAL: Duration = Duration::from_secs(60);
+/// How often it copies a service that may change without an event.
+const UNSETTLED_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the plugin stays after the node has left its swarm. Installers leave and create one in a row.
 const REMOVAL_DELAY: Duration = Duration::from_secs(30);
 
@@ -38,6 +40,10 @@ impl SwarmSchedule {
         self.is_member
     }
 
+    pub fn is_manager(&self) -> bool {
+        self.is_manager
+    }
+
     pub fn problems(&self) -> &[SwarmProblem] {
         &self.problems
     }
@@ -56,6 +62,12 @@ impl SwarmSchedule {
     pub fn on_service_changed(&mut self, name: String, jobs: &mut Jobs, now: Instant) {
         self.changed.insert(name);
         jobs.schedule(Job::Services, now);
+    }
+
+    pub fn on_unsettled(&mut self, names: BTreeSet<String>, jobs: &mut Jobs, now: Instant) {
+        for name in names {
+            self.on_service_changed(name, jobs, now + UNSETTLED_INTERVAL);
+        }
     }
 
     pub fn on_cluster(

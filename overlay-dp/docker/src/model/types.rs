@@ -149,6 +149,8 @@ pub enum Outcome {
     Vips(BTreeMap<String, Option<IpAddr>>),
     /// The addresses of the ready tasks.
     Resolved(Vec<IpAddr>),
+    /// The services whose copies may change without an event.
+    Unsettled(BTreeSet<String>),
     Announced(Vec<(String, SwarmTask)>),
     /// The recorded networks, and the addresses without an endpoint.
     Swept {

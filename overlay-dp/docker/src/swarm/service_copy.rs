@@ -1,19 +1,25 @@
 //! Derives the cluster's copy of one of Swarm's services, without I/O.
 
+mod former;
+mod verify;
+
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use overlay_core::cluster_state::ClusterState;
+use overlay_core::cluster_state::{ClusterState, MAX_PUBLISHED};
 use overlay_core::model::{
-    self, Balancing, Ingress, Network, PortCount, Protocol, Service, ServicePort,
+    self, Balancing, FormerPorts, Ingress, Network, PortCount, Protocol, Service, ServicePort, Vni,
 };
 use overlay_core::policy::labels::{LabelSet, is_policy};
 
 use super::SwarmProblem;
 use super::networks::find;
-use crate::client::{PublishedPort, SwarmService};
+use crate::client::{PublishedPort, ServiceTask, SwarmService};
 use crate::observer::STACK_LABEL;
 use crate::options::parse_bool;
+pub use former::needs_tasks;
+pub use verify::differences;
 
 const PREFIX: &str = "overlay-dp.";
 /// The hosts' addresses at which the ports answer. `.PORT` limits it to one published port.
@@ -28,6 +34,9 @@ pub struct ServiceCopy {
     pub service: Option<Service>,
     /// What it asks for in vain.
     pub problems: Vec<SwarmProblem>,
+    /// Whether the copy may change without an event of this service: when an old task ends, or another
+    /// service gives up a port.
+    pub is_unsettled: bool,
 }
 
 /// What a service's labels ask for.
@@ -38,8 +47,9 @@ struct Labels {
     bind: BTreeMap<Option<u16>, Vec<IpNetwork>>,
 }
 
-/// Derives the copy. It is in the network through which the ports are published.
-pub fn derive(state: &ClusterState, theirs: &SwarmService) -> ServiceCopy {
+/// Derives the copy. It is in the network through which the ports are published. `tasks` may be empty
+/// unless [`needs_tasks`] says otherwise.
+pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]) -> ServiceCopy {
     let (spec, mut faults, mut warnings) = (&theirs.spec, Vec::new(), Vec::new());
     let labels = spec.labels.iter().flatten();
     let policies = LabelSet::select(labels.clone());
@@ -77,7 +87,8 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService) -> ServiceCopy {
     let networks: Vec<&Network> = attachments
         .filter_map(|it| find(state, &it.target))
         .collect();
-    let current = state.service(&spec.name).map(|it| it.vni);
+    let stored = state.service(&spec.name);
+    let current = stored.map(|service| service.vni);
     // The network only changes when it must, because connections end with it.
     let rank = |it: &&&Network| {
         let is_dockers = state.ingress(it.vni) != Some(Ingress::Overlay);
@@ -87,6 +98,7 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService) -> ServiceCopy {
         .iter()
         .filter(|it| state.ingress(it.vni).is_some())
         .min_by_key(rank);
+    let mut is_unsettled = false;
     let service = chosen.map(|network| {
         let Labels { balancing, bind } = parse_labels(&labels, &mut faults);
         let mut ports = ingress_ports(theirs, &mut warnings);
@@ -105,10 +117,18 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService) -> ServiceCopy {
                 faults.push(format!("has the label {label}, which Docker's ingress ignores: {}", switch(network)));
             }
         }
-        let (publish, bind) = join_ranges(ports, &bind);
-        let vips = theirs.endpoint.vips.iter().flatten().filter_map(|it| {
-            Some((find(state, &it.network_id)?.vni, it.addr.parse::<IpNetwork>().ok()?.ip()))
-        });
+        let former = stored.map_or(Vec::new(), |stored| former::versions(stored, theirs, tasks, network, &ports));
+        let bind_of = |port: &ServicePort| bind.get(&Some(port.host_port)).or(bind.get(&None)).cloned();
+        let mut publish = join_ranges(&ports, &former, bind_of);
+        let has_conflict = drop_refused_ports(state, &spec.name, &mut publish, &mut faults);
+        is_unsettled = has_conflict || !former.is_empty();
+        let swarm = model::SwarmService {
+            vips: vips(state, theirs),
+            bind: publish.iter().filter_map(|port| Some((port.host_port, bind_of(port)?))).collect(),
+            policies,
+            id: Some(theirs.id.clone()),
+            former,
+        };
         Service {
             name: spec.name.clone(),
             vni: network.vni,
@@ -116,7 +136,7 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService) -> ServiceCopy {
             vip: None,
             check: None,
             balancing,
-            swarm: Some(model::SwarmService { vips: vips.collect(), bind, policies, id: None, former: Vec::new() }),
+            swarm: Some(swarm),
         }
     });
     if let (None, Some((key, _))) = (&service, labels.first()) {
@@ -138,7 +158,62 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService) -> ServiceCopy {
     ServiceCopy {
         service,
         problems: problems.collect(),
+        is_unsettled,
     }
+}
+
+/// The copy without the fields that release 0.4.0 can't read.
+pub fn for_older_hosts(mut service: Service) -> Service {
+    if let Some(swarm) = &mut service.swarm {
+        (swarm.id, swarm.former) = (None, Vec::new());
+    }
+    service
+}
+
+/// Whether a stored copy needs no change. A missing id alone is none: an upgrade would otherwise
+/// raise the cluster state's format, and so prevent a rollback.
+pub fn is_current(stored: &Service, wanted: &Service) -> bool {
+    let has_former = wanted.swarm.iter().any(|swarm| !swarm.former.is_empty());
+    stored == wanted || !has_former && *stored == for_older_hosts(wanted.clone())
+}
+
+/// A service's VIPs in the cluster's networks.
+fn vips(state: &ClusterState, theirs: &SwarmService) -> BTreeMap<Vni, IpAddr> {
+    let vips = theirs.endpoint.vips.iter().flatten().filter_map(|vip| {
+        Some((
+            find(state, &vip.network_id)?.vni,
+            vip.addr.parse::<IpNetwork>().ok()?.ip(),
+        ))
+    });
+    vips.collect()
+}
+
+/// Leaves out the ports for which the managers would refuse the whole copy. No task starts without it.
+/// Returns true if another service has one of them.
+fn drop_refused_ports(
+    state: &ClusterState,
+    name: &str,
+    ranges: &mut Vec<ServicePort>,
+    faults: &mut Vec<String>,
+) -> bool {
+    let count = ranges.len();
+    ranges.retain(|range| {
+        let mut others = state.services().filter(|other| other.name != name);
+        let owner = others.find(|other| other.publish.iter().any(|port| port.conflict(range).is_some()));
+        faults.extend(owner.map(|owner| {
+            format!("can't publish {range}, which conflicts with service '{}': give one of them another port", owner.name)
+        }));
+        owner.is_none()
+    });
+    let has_conflict = ranges.len() < count;
+    if let Some(first) = ranges.get(MAX_PUBLISHED) {
+        faults.push(format!(
+            "has more than {MAX_PUBLISHED} ports or ranges, so Docker's ingress serves those from {first} on, at all \
+             addresses and without the client's: publish fewer, or consecutive ones"
+        ));
+    }
+    ranges.truncate(MAX_PUBLISHED);
+    has_conflict
 }
 
 fn switch(network: &Network) -> String {
@@ -194,7 +269,7 @@ fn parse_addresses(text: &str) -> Option<Vec<IpNetwork>> {
             .split_once('/')
             .map_or((word.trim(), None), |(it, len)| (it, Some(len)));
         // `IpNetwork` would also take abbreviations such as 10.1.
-        let ip: std::net::IpAddr = address.parse().ok()?;
+        let ip: IpAddr = address.parse().ok()?;
         let whole = if ip.is_unspecified() {
             0
         } else {
@@ -233,17 +308,20 @@ fn ingress_ports(theirs: &SwarmService, warnings: &mut Vec<String>) -> Vec<Servi
     ports
 }
 
-/// Joins consecutive ports to ranges. Also returns [`model::SwarmService::bind`] for them.
+/// Joins ports to ranges, where they have the same addresses and are consecutive for all tasks.
 fn join_ranges(
-    ports: Vec<ServicePort>,
-    bind: &BTreeMap<Option<u16>, Vec<IpNetwork>>,
-) -> (Vec<ServicePort>, BTreeMap<u16, Vec<IpNetwork>>) {
-    let bind_of = |it: &ServicePort| bind.get(&Some(it.host_port)).or(bind.get(&None));
+    ports: &[ServicePort],
+    former: &[FormerPorts],
+    bind_of: impl Fn(&ServicePort) -> Option<Vec<IpNetwork>>,
+) -> Vec<ServicePort> {
     let follows = |a: &ServicePort, b: &ServicePort| {
         a.protocol == b.protocol
             && a.host_port.checked_add(1) == Some(b.host_port)
             && a.port.checked_add(1) == Some(b.port)
             && bind_of(a) == bind_of(b)
+            && former
+                .iter()
+                .all(|old| old.target(a).checked_add(1) == Some(old.target(b)))
     };
     let range = |all: &[ServicePort]| {
         let count = PortCount::new(all.len().try_into().ok()?)?;
@@ -252,12 +330,7 @@ fn join_ranges(
             ..*all.first()?
         })
     };
-    let ranges: Vec<ServicePort> = ports.chunk_by(follows).filter_map(range).collect();
-    let bound = ranges
-        .iter()
-        .filter_map(|it| Some((it.host_port, bind_of(it)?.clone())));
-    let bound = bound.collect();
-    (ranges, bound)
+    ports.chunk_by(follows).filter_map(range).collect()
 }
 
 #[cfg(test)]

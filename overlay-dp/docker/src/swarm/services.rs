@@ -2,105 +2,151 @@
 //! ports. Each of Swarm's managers does this, since only they know the ports and labels.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use overlay_cluster::Error;
 use overlay_core::cluster_state::Refusal;
+use overlay_core::format;
 use overlay_core::model::Service;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::service_copy::{self, ServiceCopy};
 use super::{Swarm, SwarmProblem, replace_problems};
 use crate::client::SwarmService;
 
+/// How long a change of a service may take to arrive here before `verify` reports a difference.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long `verify` waits for Docker's list of services.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Swarm's services by name, with `None` for one that is gone.
+type Listing = BTreeMap<String, Option<SwarmService>>;
+
 impl Swarm {
-    /// Copies the services with these names, or all of them.
-    pub async fn copy_services(&self, names: Option<BTreeSet<String>>) -> Result<()> {
-        let mut is_done = names.is_some() || self.copy_all().await?;
-        for name in names.iter().flatten() {
-            is_done &= self
-                .copy(name, self.client.service(name).await?.as_ref())
-                .await;
+    /// Copies the services with these names, or all of them. Returns the names of those that are
+    /// [unsettled](ServiceCopy::is_unsettled).
+    pub async fn copy_services(&self, names: Option<BTreeSet<String>>) -> Result<BTreeSet<String>> {
+        let mut listing = Listing::new();
+        if names.is_none() {
+            listing = self.list_services().await?;
+            self.service_problems
+                .lock()
+                .retain(|name, _| listing.contains_key(name));
         }
-        ensure!(is_done, "the cluster has not stored all of them");
-        Ok(())
+        for name in names.into_iter().flatten() {
+            let service = self.client.service(&name).await?;
+            listing.insert(name, service);
+        }
+        // Removals come first, because others may have taken over their ports.
+        let mut listing = Vec::from_iter(listing);
+        listing.sort_by_key(|(_, theirs)| theirs.is_some());
+        let (mut unsettled, mut result) = (BTreeSet::new(), Ok(()));
+        for (name, theirs) in listing {
+            match self.copy(&name, theirs.as_ref()).await {
+                Ok(is_unsettled) => unsettled.extend(is_unsettled.then_some(name)),
+                Err(error) => result = Err(error.context(format!("service '{name}'"))),
+            }
+        }
+        result.map(|()| unsettled)
     }
 
-    /// Returns false if a copy has failed.
-    async fn copy_all(&self) -> Result<bool> {
-        let Some(swarm) = self.client.swarm().await?.cluster.map(|it| it.id) else {
-            self.service_problems.lock().clear();
-            return Ok(true);
-        };
-        // A service that is created meanwhile must not look like a leftover.
-        let mut leftovers: BTreeSet<String> = self.agent.cluster.state(|state| {
-            let is_its = |it: &&Service| {
-                let ids = state
-                    .network(it.vni)
-                    .and_then(|network| network.swarm_ids());
-                it.swarm.is_some() && ids.is_some_and(|(its, _)| its == swarm)
+    /// On a manager, describes where the VIPs and ports that this host serves differ from Swarm's.
+    pub async fn verify_services(&self) -> Result<Vec<String>> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        loop {
+            let listing = timeout(LIST_TIMEOUT, self.list_services())
+                .await
+                .context("Docker does not answer")??;
+            let served = self.agent.vips().await?;
+            let compare = |(name, theirs)| match theirs {
+                Some(theirs) => self
+                    .agent
+                    .cluster
+                    .state(|state| service_copy::differences(state, &theirs, &served)),
+                None => vec![format!(
+                    "service '{name}' is gone from Swarm, but stays here"
+                )],
             };
-            state
-                .services()
-                .filter(is_its)
-                .map(|it| it.name.clone())
-                .collect()
-        });
-        leftovers.extend(self.service_problems.lock().keys().cloned());
-        let theirs = self.client.services().await?.into_iter();
-        let theirs: BTreeMap<_, _> = theirs.map(|it| (it.spec.name.clone(), it)).collect();
-        let mut is_done = true;
-        // Removals come first, because others may have taken over their ports.
-        for name in leftovers.iter().filter(|it| !theirs.contains_key(*it)) {
-            is_done &= self.copy(name, None).await;
+            let found: Vec<String> = listing.into_iter().flat_map(compare).collect();
+            if found.is_empty() || Instant::now() >= deadline {
+                return Ok(found);
+            }
+            sleep(SETTLE_TIMEOUT / 4).await;
         }
-        for (name, service) in &theirs {
-            is_done &= self.copy(name, Some(service)).await;
+    }
+
+    /// Lists Swarm's services and those that only have a copy. Empty unless this node is a manager.
+    async fn list_services(&self) -> Result<Listing> {
+        let mut listing = Listing::new();
+        if let Some(swarm) = self.client.swarm().await?.cluster {
+            // The copies are read first, so that a service that is created meanwhile doesn't seem gone.
+            self.agent.cluster.state(|state| {
+                let copies = state.services().filter(|service| {
+                    let ids = state
+                        .network(service.vni)
+                        .and_then(|network| network.swarm_ids());
+                    service.swarm.is_some() && ids.is_some_and(|(id, _)| id == swarm.id)
+                });
+                listing.extend(copies.map(|copy| (copy.name.clone(), None)));
+            });
+            let theirs = self.client.services().await?.into_iter();
+            listing.extend(theirs.map(|service| (service.spec.name.clone(), Some(service))));
         }
-        Ok(is_done)
+        Ok(listing)
     }
 
     /// Makes the cluster state match one of Swarm's services, or its absence, and records its problems.
-    /// Returns false if that has failed.
-    async fn copy(&self, name: &str, theirs: Option<&SwarmService>) -> bool {
-        let derive = |it| {
-            self.agent
-                .cluster
-                .state(|state| service_copy::derive(state, it))
-        };
-        let ServiceCopy {
-            service,
-            mut problems,
-        } = theirs.map(derive).unwrap_or_default();
-        let stored = self.store_copy(name, service).await;
+    /// Returns true if the copy is unsettled.
+    async fn copy(&self, name: &str, theirs: Option<&SwarmService>) -> Result<bool> {
+        let (cluster, mut copy) = (&self.agent.cluster, ServiceCopy::default());
+        if let Some(theirs) = theirs {
+            let mut tasks = Vec::new();
+            if cluster.state(|state| service_copy::needs_tasks(state, theirs)) {
+                tasks = self.client.service_tasks(&theirs.id).await?;
+            }
+            copy = cluster.state(|state| service_copy::derive(state, theirs, &tasks));
+        }
+        let stored = self.store_copy(name, copy.service).await;
         if let Err(error) = &stored {
             let text = format!("service '{name}' {error:#}");
             // Anything else passes, as does an upgrade that is under way.
             let is_fault = matches!(error.downcast_ref(), Some(Error::Refused(_)));
-            problems.push(SwarmProblem { text, is_fault });
+            copy.problems.push(SwarmProblem { text, is_fault });
         }
         let mut all = self.service_problems.lock();
         let mut known = all.remove(name).unwrap_or_default();
-        replace_problems(&mut known, problems);
+        replace_problems(&mut known, copy.problems);
         if !known.is_empty() {
             all.insert(name.to_owned(), known);
         }
-        stored.is_ok()
+        stored.map(|()| copy.is_unsettled)
     }
 
     async fn store_copy(&self, name: &str, wanted: Option<Service>) -> Result<()> {
         let cluster = &self.agent.cluster;
         let stored = cluster.state(|state| state.service(name).cloned());
-        if stored.filter(|it| it.swarm.is_some()) == wanted {
-            return Ok(());
-        }
-        let Some(service) = wanted else {
-            return match cluster.service_remove(name).await {
+        match (stored.filter(|service| service.swarm.is_some()), wanted) {
+            (None, None) => Ok(()),
+            (Some(stored), Some(wanted)) if service_copy::is_current(&stored, &wanted) => Ok(()),
+            (Some(_), None) => match cluster.service_remove(name).await {
                 // Another manager has been faster.
                 Ok(()) | Err(Error::Refused(Refusal::NoService(_))) => Ok(()),
                 Err(error) => Err(error).context("is gone from Swarm, but stays here"),
-            };
-        };
-        let stored = cluster.swarm_service_set(service).await;
-        stored.context("can't be copied, so Docker's ingress serves its new ports, and its labels have no effect")
+            },
+            (_, Some(wanted)) => {
+                // Only the managers know for certain which releases the hosts run, so this tries first.
+                let mut result = cluster.swarm_service_set(wanted.clone()).await;
+                if let Err(error) = &result
+                    && (matches!(error, Error::Older { .. } | Error::Denied(_))
+                        || !cluster.hosts_older_than(format::needed(&wanted)).is_empty())
+                {
+                    result = cluster
+                        .swarm_service_set(service_copy::for_older_hosts(wanted))
+                        .await;
+                }
+                result.context("can't be copied, so its new ports and labels have no effect, and its tasks may not start")
+            }
+        }
     }
 }

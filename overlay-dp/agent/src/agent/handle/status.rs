@@ -12,6 +12,7 @@ use overlay_common::counters::DropReason;
 use overlay_common::wire::be16;
 use overlay_core::model::HostId;
 use overlay_core::slowpath::Bytes;
+use overlay_core::tables::VipRow;
 use overlay_host::Netlink;
 use tokio::task::spawn_blocking;
 
@@ -56,6 +57,12 @@ impl AgentHandle {
     /// How the other VTEPs are reached, sorted by address.
     pub async fn vteps(&self) -> Result<Vec<VtepInfo>> {
         self.call(|agent| agent.parts.underlay.vteps()).await
+    }
+
+    /// The VIPs that this host serves.
+    pub async fn vips(&self) -> Result<Vec<VipRow>> {
+        self.call(|Agent { parts, .. }| parts.datapath.tables().read().services().collect())
+            .await
     }
 
     /// The forwarding table, sorted.

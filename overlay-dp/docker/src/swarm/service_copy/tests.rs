@@ -2,6 +2,7 @@
 
 use overlay_core::cluster_state::{Command, NetworkSpec, Secrets, StateMachine};
 use overlay_core::model::{Host, HostId, INGRESS_LABEL, SWARM_LABEL};
+use overlay_core::tables::VipRow;
 use serde_json::{Value, json};
 
 use super::*;
@@ -54,7 +55,8 @@ fn web(networks: &str, ports: &str, labels: Value) -> SwarmService {
         {"NetworkID": "front", "Addr": "10.0.0.2/24"},
     ]);
     let service = json!({
-        "Spec": {"Name": "web", "Labels": labels, "TaskTemplate": {"Networks": Vec::from_iter(networks)}},
+        "ID": "id",
+        "Spec": {"Name": "web", "EndpointSpec": {}, "Labels": labels, "TaskTemplate": {"Networks": Vec::from_iter(networks)}},
         "Endpoint": {"Ports": Vec::from_iter(ports), "VirtualIPs": vips},
     });
     serde_json::from_value(service).unwrap()
@@ -64,7 +66,7 @@ fn web(networks: &str, ports: &str, labels: Value) -> SwarmService {
 fn ports_are_published_through_the_best_network_and_stay_there() {
     let mut managers = managers();
     let chosen = |managers: &StateMachine, networks| {
-        let service = derive(managers.state(), &web(networks, "80:80", Value::Null)).service?;
+        let service = derive(managers.state(), &web(networks, "80:80", Value::Null), &[]).service?;
         Some((managers.state().network(service.vni)?.name.clone(), service))
     };
     for (networks, expected) in [
@@ -92,7 +94,7 @@ fn ports_are_published_through_the_best_network_and_stay_there() {
 fn ranges_end_where_their_ports_differ() {
     let ports = "101:201 100:200 102:202 103:203 104:300 100:200:udp 90:90:tcp:host 91:91:sctp";
     let labels = json!({"overlay-dp.bind.103": "127.0.0.1, 0.0.0.0", "overlay-dp.sticky": "True"});
-    let copy = derive(managers().state(), &web("front", ports, labels));
+    let copy = derive(managers().state(), &web("front", ports, labels), &[]);
     let service = copy.service.unwrap();
     let ports = service.publish.iter().map(ToString::to_string);
     assert!(ports.eq([
@@ -152,8 +154,9 @@ fn a_label_without_effect_is_a_fault() {
         ),
     ] {
         let labels = json!({key: value, "traefik.enable": "true"});
-        let ServiceCopy { service, problems } =
-            derive(managers.state(), &web(network, "80:80", labels));
+        let ServiceCopy {
+            service, problems, ..
+        } = derive(managers.state(), &web(network, "80:80", labels), &[]);
         assert!(
             matches!(&problems[..], [it] if it.is_fault && it.text.contains(words)),
             "{problems:?}"
@@ -165,8 +168,154 @@ fn a_label_without_effect_is_a_fault() {
     misplaced.spec.task_template.container_spec.labels =
         Some([(STICKY.to_owned(), String::new())].into());
     assert!(
-        derive(managers.state(), &misplaced).problems[0]
+        derive(managers.state(), &misplaced, &[]).problems[0]
             .text
             .contains("deploy.labels")
+    );
+}
+
+/// Derives a copy, and has the managers store it as their command `index`.
+fn store(
+    managers: &mut StateMachine,
+    index: u64,
+    theirs: &SwarmService,
+    tasks: &[ServiceTask],
+) -> Service {
+    let service = derive(managers.state(), theirs, tasks).service.unwrap();
+    let set = Command::SwarmServiceSet(service.clone(), Default::default());
+    managers.apply(index, &set).unwrap();
+    service
+}
+
+#[test]
+fn a_copy_is_rewritten_for_another_id_but_not_for_its_first() {
+    let (mut managers, mut theirs) = (managers(), web("front", "80:80", Value::Null));
+    let first = store(&mut managers, 10, &theirs, &[]);
+    let older = for_older_hosts(first.clone());
+    assert_eq!(overlay_core::format::needed(&older).release(), "0.4.0");
+    assert!(is_current(&older, &first));
+    theirs.id = "other".to_owned();
+    assert!(!is_current(&first, &store(&mut managers, 11, &theirs, &[])));
+}
+
+#[test]
+fn ports_never_cost_a_service_its_copy() {
+    let (mut managers, mut other) = (managers(), web("front", "1:80", Value::Null));
+    other.spec.name = "other".to_owned();
+    store(&mut managers, 10, &other, &[]);
+    let ports = Vec::from_iter((1..=70).map(|port| format!("{port}:80"))).join(" ");
+    let theirs = web("front", &ports, json!({BIND: "127.0.0.1"}));
+    let stored = store(&mut managers, 11, &theirs, &[]);
+    assert!(stored.publish.iter().map(|port| port.host_port).eq(2..=65));
+    let problems = derive(managers.state(), &theirs, &[]).problems;
+    assert!(problems[0].text.contains("'other'") && problems[1].text.contains("66:80/tcp"));
+}
+
+#[test]
+fn tasks_keep_their_targets_through_an_update_and_its_rollback() {
+    let task = |offset: u32, version: u64, state: &str, desired: &str| -> ServiceTask {
+        let task = json!({
+            "ID": offset.to_string(), "Version": {"Index": version}, "Status": {"State": state}, "DesiredState": desired,
+            "NetworksAttachments": [{"Network": {"ID": "front"}, "Addresses": [format!("10.0.0.{offset}/24")]}],
+        });
+        serde_json::from_value(task).unwrap()
+    };
+    let (mut managers, old, new) = (managers(), "1:80 2:90", "1:70 2:71");
+    // Task 3 runs throughout. The targets are those of tasks 3 and 4, for each range.
+    for (version, ports, update, fourth, expected) in [
+        (
+            10,
+            old,
+            "",
+            task(4, 1, "failed", "shutdown"),
+            &[80, 80, 90, 90][..],
+        ),
+        (
+            20,
+            new,
+            "",
+            task(4, 19, "pending", "running"),
+            &[80, 70, 90, 71],
+        ),
+        (
+            30,
+            new,
+            "paused",
+            task(4, 25, "running", "running"),
+            &[80, 70, 90, 71],
+        ),
+        (
+            40,
+            old,
+            "rollback_started",
+            task(4, 25, "running", "running"),
+            &[80, 70, 90, 71],
+        ),
+        (
+            50,
+            old,
+            "rollback_completed",
+            task(4, 45, "running", "shutdown"),
+            &[80, 70, 90, 71],
+        ),
+        (
+            51,
+            old,
+            "rollback_completed",
+            task(4, 55, "shutdown", "shutdown"),
+            &[80, 80, 90, 90],
+        ),
+        // No agent has seen this update begin.
+        (
+            70,
+            new,
+            "completed",
+            task(4, 65, "running", "running"),
+            &[70, 70],
+        ),
+    ] {
+        let mut theirs = web("front", ports, Value::Null);
+        (theirs.version.index, theirs.update_status.state) = (version, update.to_owned());
+        assert_eq!(needs_tasks(managers.state(), &theirs), version > 10);
+        let service = store(
+            &mut managers,
+            version,
+            &theirs,
+            &[task(3, 11, "running", "running"), fourth],
+        );
+        let targets = |port: &ServicePort| {
+            [3, 4].map(|offset| service.port_of_task(*port, Some(offset)).port)
+        };
+        assert_eq!(
+            Vec::from_iter(service.publish.iter().flat_map(targets)),
+            expected,
+            "{version}"
+        );
+    }
+}
+
+#[test]
+fn outdated_vips_and_ports_are_differences() {
+    let (mut managers, theirs) = (managers(), web("front", "80:80 81:81", Value::Null));
+    let stored = store(&mut managers, 10, &theirs, &[]);
+    let served = |last: u8| VipRow {
+        vni: stored.vni,
+        service: stored.name.clone(),
+        mac: model::MacAddr([2; 6]),
+        ips: vec![[10, 0, 0, last].into()],
+        balancing: stored.balancing,
+    };
+    assert!(differences(managers.state(), &theirs, &[served(2)]).is_empty());
+    assert_eq!(
+        differences(
+            managers.state(),
+            &web("front", "80:80 81:90", Value::Null),
+            &[served(9)]
+        ),
+        [
+            "service 'web' has the VIP 10.0.0.2 in Swarm, but 10.0.0.9 here",
+            "service 'web' publishes 81:90/tcp in Swarm, but not here",
+            "service 'web' publishes 81:81/tcp here, but not in Swarm",
+        ]
     );
 }

@@ -1,0 +1,59 @@
+//! Compares what this host serves with one of Swarm's services.
+
+use std::collections::BTreeSet;
+
+use overlay_core::cluster_state::ClusterState;
+use overlay_core::model::{PortCount, Service, ServicePort, is_same_name};
+use overlay_core::tables::VipRow;
+
+use crate::client::SwarmService;
+
+/// Describes the VIPs and ports that differ. `served` are the VIPs in the forwarding tables. Ports are
+/// compared with the copy, against which the agent verifies its firewall.
+pub fn differences(state: &ClusterState, theirs: &SwarmService, served: &[VipRow]) -> Vec<String> {
+    let (name, mut found) = (&theirs.spec.name, Vec::new());
+    let wanted = super::derive(state, theirs, &[]).service;
+    for (vni, vip) in super::vips(state, theirs) {
+        let row = served
+            .iter()
+            .find(|row| row.vni == vni && is_same_name(&row.service, name));
+        let ours = match row.and_then(|row| row.ips.first()) {
+            Some(ip) if *ip != vip => ip.to_string(),
+            // Without a copy, a VIP only exists while a task announces it.
+            None if wanted.is_some() => "none".to_owned(),
+            _ => continue,
+        };
+        found.push(format!(
+            "service '{name}' has the VIP {vip} in Swarm, but {ours} here"
+        ));
+    }
+    let stored = state
+        .service(name)
+        .filter(|service| service.swarm.is_some());
+    let (ours, swarms) = (single_ports(stored), single_ports(wanted.as_ref()));
+    if let Some(port) = swarms.difference(&ours).next() {
+        found.push(format!(
+            "service '{name}' publishes {port} in Swarm, but not here"
+        ));
+    }
+    if let Some(port) = ours.difference(&swarms).next() {
+        found.push(format!(
+            "service '{name}' publishes {port} here, but not in Swarm"
+        ));
+    }
+    found
+}
+
+/// The same ports are joined to other ranges during an update.
+fn single_ports(service: Option<&Service>) -> BTreeSet<String> {
+    let ranges = service.into_iter().flat_map(|service| &service.publish);
+    let ports = ranges.flat_map(|range| {
+        (0..range.count.get()).map(|index| ServicePort {
+            host_port: range.host_port.saturating_add(index),
+            port: range.port.saturating_add(index),
+            protocol: range.protocol,
+            count: PortCount::ONE,
+        })
+    });
+    ports.map(|port| port.to_string()).collect()
+}
