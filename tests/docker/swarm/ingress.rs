@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Ns, Teller, Told, ask_udp, released};
 
 use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly, with_hosts};
@@ -43,6 +43,8 @@ fn published_ports_show_the_client() {
         all_clients_get_through(bed)?;
         policies_apply(bed)?;
         labels(bed)?;
+        each_task_keeps_its_target(bed)?;
+        a_redeployed_service_has_its_new_vip(bed)?;
         the_switch_back_keeps_connections(bed)?;
         nothing_is_left(bed)?;
         super::cloud::readmes_stack(bed)
@@ -107,6 +109,13 @@ fn upgrade(bed: &mut Bed) -> Result<Ns> {
             Ok(!bed.lab.host(number).ns.run("ip route")?.contains("ovr-"))
         })?;
         open.iter_mut().try_for_each(|told| told.echo(100_000))?;
+        if number == 1 && !is_old {
+            bed.service("mixed", "--network net --replicas 0", &[], SERVER)?;
+            wait_slowly("the last release gets new copies", || {
+                Ok(bed.lab.host(2).overlay("service ls -q")?.contains("mixed"))
+            })?;
+            bed.docker(1).docker("service rm mixed")?;
+        }
     }
     if !is_old {
         bed.docker(1).docker("service rm open")?;
@@ -343,6 +352,89 @@ fn labels(bed: &Bed) -> Result<()> {
     })?;
     wait_slowly("the VIP refuses", || is_refused(&guest, ways[0].1))?;
     bed.lab.verify_clean(EVENTUALLY)
+}
+
+/// An update to another target port stops halfway, and is rolled back.
+fn each_task_keeps_its_target(bed: &Bed) -> Result<()> {
+    let (outside, to) = (
+        &bed.outside.ns,
+        SocketAddr::from((bed.lab.host(1).ip, 8082)),
+    );
+    let update = |options: &str| {
+        bed.docker(1)
+            .docker(&format!("service update -d {options} moved"))
+    };
+    let options = "--network net --mode global -p 8082:7000 -p 8082:7000/udp --update-delay 1h --stop-grace-period 8s";
+    bed.service("moved", options, &[], &format!("trap '' TERM; {SERVER}"))?;
+    let (mut names, mut open) = (Vec::new(), Vec::new());
+    let connect_to = |server: &str| {
+        let mut found = None;
+        wait_slowly(&format!("{to} leads to {server}"), || {
+            found = Some(Told::connect(outside, to)?).filter(|told| told.server == server);
+            Ok(found.is_some())
+        })?;
+        found.context("no connection")
+    };
+    for number in [1, 2] {
+        let name = bed.task(number, "moved")?;
+        Teller::serve(&bed.enter(number, "moved")?, 7000, &name)?;
+        open.push(connect_to(&name)?);
+        names.push(name);
+    }
+    update(
+        "--no-resolve-image --publish-rm 7000/tcp --publish-rm 7000/udp --publish-add 8082:7002 --publish-add 8082:7002/udp",
+    )?;
+    let mut replaced = 0;
+    wait_slowly("one task is replaced", || {
+        replaced = replaced % 2 + 1;
+        Ok(bed
+            .tasks(replaced, "moved")?
+            .iter()
+            .any(|name| !names.contains(name)))
+    })?;
+    open.remove(replaced - 1);
+    Teller::serve(&bed.enter(replaced, "moved")?, 7002, "new")?;
+    open.push(connect_to("new")?);
+    let mut seen = BTreeSet::new();
+    for _ in 0..24 {
+        seen.extend([
+            ("tcp", Told::connect(outside, to)?.server),
+            ("udp", ask_udp(outside, to)?.0),
+        ]);
+    }
+    ensure!(seen.len() == 4, "{seen:?}");
+    bed.lab.verify_clean(EVENTUALLY)?;
+
+    update("--rollback")?;
+    wait_slowly("the copy has the old target", || {
+        Ok(bed.lab.host(1).overlay("service ls")?.contains("8082:7000"))
+    })?;
+    open.iter_mut().try_for_each(|told| told.echo(100_000))?;
+    wait_slowly("no rule has the other target", || {
+        Ok(!bed
+            .lab
+            .host(1)
+            .ns
+            .run("nft list ruleset")?
+            .contains(":7002"))
+    })?;
+    open[0].echo(100_000)?;
+    bed.docker(1).docker("service rm moved").map(drop)
+}
+
+/// While the old task stops, Docker may give its VIP for the new service's name.
+fn a_redeployed_service_has_its_new_vip(bed: &Bed) -> Result<()> {
+    let guest = bed.enter(1, "guest")?;
+    for port in [81, 82, 83] {
+        let server = format!("trap '' TERM; exec /busybox httpd -f -p {port}");
+        bed.service("again", "--network net --mode global", &[], &server)?;
+        wait_slowly("the current VIP answers", || {
+            Ok(connects(&guest, (bed.vip(1, "again")?, port).into()))
+        })?;
+        bed.lab.verify_clean(EVENTUALLY)?;
+        bed.docker(1).docker("service rm again")?;
+    }
+    Ok(())
 }
 
 fn the_switch_back_keeps_connections(bed: &Bed) -> Result<()> {
