@@ -57,6 +57,8 @@ pub enum Field {
     QuotedSource(Family),
     /// The destination of that packet.
     QuotedDestination(Family),
+    /// The protocol of that packet.
+    QuotedProtocol(Family),
     /// `th sport`
     SourcePort,
     /// `th dport`
@@ -68,7 +70,7 @@ impl Field {
     pub(super) fn layout(self) -> (u32, u32) {
         match self {
             Field::Family => (1, 2),
-            Field::Protocol => (1, 12),
+            Field::Protocol | Field::QuotedProtocol(_) => (1, 12),
             Field::InputName
             | Field::OutputName
             | Field::InputKind
@@ -84,7 +86,7 @@ impl Field {
         }
     }
 
-    /// The offset of an address or a port in its header.
+    /// The offset of a field in its header.
     pub(super) fn offset(self) -> u32 {
         match self {
             Field::Source(Family::Ipv4) => 12,
@@ -93,6 +95,8 @@ impl Field {
             Field::Destination(Family::Ipv6) => 24,
             Field::QuotedSource(family) => ICMP_LEN + Field::Source(family).offset(),
             Field::QuotedDestination(family) => ICMP_LEN + Field::Destination(family).offset(),
+            Field::QuotedProtocol(Family::Ipv4) => ICMP_LEN + 9,
+            Field::QuotedProtocol(Family::Ipv6) => ICMP_LEN + 6,
             Field::DestinationPort => 2,
             _ => 0,
         }

@@ -413,6 +413,7 @@ impl Rule {
             Field::ReplyDestination(Family::Ipv6) => self.load_tuple(CT_DST_IP6, true, number),
             Field::SourcePort
             | Field::DestinationPort
+            | Field::QuotedProtocol(_)
             | Field::QuotedSource(_)
             | Field::QuotedDestination(_) => {
                 self.payload(TRANSPORT_HEADER, field.offset(), len, to)

@@ -16,7 +16,8 @@ use ipnetwork::IpNetwork;
 use overlay_common::wire::PROTO_UDP;
 use overlay_core::model::SubnetAlias;
 use overlay_netfilter::nftables::Field::{
-    self, Destination, InputName, OutputName, Protocol, QuotedDestination, QuotedSource, Source,
+    self, Destination, InputName, OutputName, Protocol, QuotedDestination, QuotedProtocol,
+    QuotedSource, Source,
 };
 use overlay_netfilter::nftables::{BaseChain, Family, Hook, Rule, Set, Status, Table, Value};
 
@@ -129,6 +130,11 @@ pub fn add_for_task(table: &mut Table, ifname: &str, own: IpNetwork, others: &[I
         let alias = SubnetAlias::preferred(*other).alias;
         let udp = any.clone().is(Protocol, Value::protocol(PROTO_UDP));
         received.push(map(udp, Source(family), *other, alias));
+        let about_udp = any
+            .clone()
+            .is_icmp_error(family)
+            .is(QuotedProtocol(family), Value::protocol(PROTO_UDP));
+        received.push(map(about_udp, QuotedDestination(family), *other, alias));
         received.extend(map_source(&any, other.ip().into(), alias));
         sent.extend(map_destination(&any, alias, *other));
     }
