@@ -134,7 +134,6 @@ impl ContainerPort {
     /// The settings in the port's map entry that don't come from the endpoint.
     pub fn options(&self) -> PortOptions {
         PortOptions {
-            flags: 0,
             container_name: self.container_name.clone(),
             is_unidentified: self.is_unidentified,
             has_own_policies: self.labels.has_policies(),

@@ -430,7 +430,7 @@ impl Tables {
         &mut self,
         ifindex: u32,
         endpoint: &Endpoint,
-        mut options: PortOptions,
+        options: PortOptions,
     ) -> Result<(), Error> {
         if ifindex == 0 {
             return Err(Error::Ifindex);
@@ -440,20 +440,20 @@ impl Tables {
         let record = Record::of_endpoint(endpoint, None, &mut self.seq);
         self.add_name(endpoint.vni, &endpoint.name, &record);
         let old = self.ports.get(&ifindex);
+        let net = net_or_new(&mut self.nets, endpoint.vni, &self.local);
+        let mut port = Port::new(endpoint, record, net.inner_mtu(), options);
         if endpoint.router {
-            options.flags |= PORT_ROUTER;
+            port.entry.flags |= PORT_ROUTER;
         }
         if self.local.redirects {
-            options.flags |= match endpoint.router {
+            port.entry.flags |= match endpoint.router {
                 true => PORT_REDIRECTS,
                 false => PORT_BACKEND,
             };
         }
-        let net = net_or_new(&mut self.nets, endpoint.vni, &self.local);
         if net.encryption.seals() {
-            options.flags |= PORT_ENCRYPTED;
+            port.entry.flags |= PORT_ENCRYPTED;
         }
-        let mut port = Port::new(endpoint, record, net.inner_mtu(), options);
         // With other floating addresses it is another port.
         let old = old.filter(|old| old.floating == port.floating);
         // An endpoint that keeps its network, MAC and addresses, but changes its service, for

@@ -33,8 +33,6 @@ pub(super) struct Port {
 /// What is set for a port itself, not for its endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortOptions {
-    /// Flags of a [`PortEntry`], such as [`PORT_ROUTER`](overlay_common::layout::PORT_ROUTER).
-    pub flags: u32,
     /// Rate limit for what its container sends.
     pub limit: Option<RateLimit>,
     /// Rate limit for what its container receives.
@@ -56,7 +54,6 @@ impl Port {
     pub fn new(endpoint: &Endpoint, record: Record, mtu: u32, options: PortOptions) -> Port {
         let vni = endpoint.vni;
         let PortOptions {
-            flags,
             limit,
             ingress_limit,
             floating,
@@ -75,7 +72,7 @@ impl Port {
             _zero: [0; 2],
             ip4: ips().find(is_v4).map_or([0; 4], |ip| unmap_v4(&ip)),
             ip6: [(); 2].map(|()| v6.next().unwrap_or(UNSPECIFIED)),
-            flags: flags | record.service.as_ref().map_or(0, |_| PORT_BACKEND),
+            flags: record.service.as_ref().map_or(0, |_| PORT_BACKEND),
             rate: limit.map_or(0, |limit| limit.rate),
             burst_ns: limit.map_or(0, |limit| burst_ns(limit.burst, limit.rate)),
         };
