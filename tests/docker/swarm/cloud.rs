@@ -6,11 +6,12 @@
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Dockerd, IMAGE, Ns, Teller, Told, ask_udp};
 
-use super::bed::{Bed, EVENTUALLY, SERVER, wait_slowly};
+use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly};
 use crate::bed::ip;
 use crate::bridge::connects;
 
@@ -42,6 +43,7 @@ pub fn readmes_stack(bed: &Bed) -> Result<()> {
     clients_with_the_tasks_addresses(bed, &db)?;
     a_node_with_the_tasks_address(bed)?;
     a_dns_server(bed)?;
+    a_client_in_another_network_of_the_task(bed)?;
     bed.lab.verify_clean(EVENTUALLY)
 }
 
@@ -167,4 +169,57 @@ fn a_dns_server(bed: &Bed) -> Result<()> {
     });
     ensure!(ask_udp(&host.ns, address)?.0 == "stub");
     Ok(())
+}
+
+/// The outside machine has an address in a network of the task through which no port is published.
+fn a_client_in_another_network_of_the_task(bed: &Bed) -> Result<()> {
+    let (docker, client, router) = (bed.docker(1), &bed.outside.ns, bed.lab.router());
+    let to = SocketAddr::from((bed.lab.host(2).ip, 8099));
+    docker.docker(&format!(
+        "network create -d {DRIVER} --internal --subnet 10.79.0.0/24 back"
+    ))?;
+    let options = format!(
+        "--network readme_default --network back -p 8099:80 -p 8099:80/udp --constraint node.hostname=={}",
+        bed.lab.host(2).ns.name()
+    );
+    bed.service("both", &options, &[], SERVER)?;
+    client.run("ip addr add 10.79.0.200 dev eth0")?;
+    client.run(&format!(
+        "ip route add {} via 203.0.113.1 src 10.79.0.200",
+        to.ip()
+    ))?;
+    router.run(&format!(
+        "ip route add 10.79.0.200 via {} mtu 1200",
+        bed.outside.ip
+    ))?;
+    wait_slowly("the port is open", || Ok(connects(client, to)))?;
+
+    let bind = |ns: &Ns| {
+        let socket = ns.within(|| Ok(UdpSocket::bind("0.0.0.0:80")?))?;
+        socket.set_read_timeout(Some(Duration::from_millis(500)))?;
+        anyhow::Ok(socket)
+    };
+    let (near, far) = (bind(client)?, bind(&bed.enter(2, "both")?)?);
+    wait_slowly("the task learns the path's MTU", || {
+        near.send_to(b"?", to)?;
+        far.send_to(&[0; 1400], far.recv_from(&mut [0])?.1)?;
+        Ok(near.recv(&mut [0; 1500])? == 1400)
+    })?;
+
+    for (more, is_admitted) in [("", false), (" --network readme_default", true)] {
+        let label = format!("overlay-dp.policy.in=--from 10.79.0.0/24{more}");
+        docker
+            .start_docker(
+                "service update -d --no-resolve-image both --label-add",
+                &[&label],
+            )?
+            .finish(EVENTUALLY)?
+            .ok()?;
+        wait_slowly(&label, || Ok(connects(client, to) == is_admitted))?;
+    }
+    client.run(&format!("ip route del {}", to.ip()))?;
+    docker.docker("service rm both")?;
+    wait_slowly("the network is removed", || {
+        docker.docker("network rm back").map(|_| true)
+    })
 }

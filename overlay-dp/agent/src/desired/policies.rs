@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 
 use overlay_core::cluster_state::ClusterState;
+use overlay_core::model::Endpoint;
 use overlay_core::policy::labels::{self, LabelPolicy};
-use overlay_core::policy::{DefaultAction, DomainPattern, Policy, PolicyDirection, PolicyRule};
+use overlay_core::policy::{
+    DefaultAction, DomainPattern, Policy, PolicyAction, PolicyDirection, PolicyRule, Selector,
+};
 use overlay_core::tables::OwnPolicies;
 
 use crate::local::ContainerPort;
@@ -27,12 +30,7 @@ impl PortPolicies {
     pub(super) fn derive(state: &ClusterState, port: &ContainerPort) -> PortPolicies {
         let mut this = PortPolicies::default();
         if port.labels.has_policies() {
-            let policies = of_labels(state, port, &mut this.mistakes);
-            let is_closed = port.labels.is_pending || !this.mistakes.is_empty();
-            this.own = Some(OwnPolicies {
-                policies,
-                is_closed,
-            });
+            this.own = Some(of_labels(state, port, &mut this.mistakes));
         }
         let rules = this.rules(state, port);
         let default = state.default_action(port.endpoint.vni);
@@ -79,18 +77,22 @@ fn of_labels(
     state: &ClusterState,
     port: &ContainerPort,
     mistakes: &mut Vec<String>,
-) -> Vec<Policy> {
+) -> OwnPolicies {
     let (endpoint, stack) = (&port.endpoint, port.labels.stack.as_deref());
     let owner = endpoint.service.as_ref().unwrap_or(&endpoint.name);
     let find_network = |name: &str| {
         let in_stack = stack.and_then(|stack| state.find_network(&labels::qualified(stack, name)));
         Some(in_stack.or_else(|| state.find_network(name))?.vni)
     };
-    let resolve = |LabelPolicy {
-                       name,
-                       network,
-                       mut rule,
-                   }| {
+    let mut for_other_networks = Vec::new();
+    let mut resolve = |LabelPolicy {
+                           name,
+                           network,
+                           mut rule,
+                       }| {
+        if network.is_none() && admits_other_network(state, endpoint, &rule) {
+            for_other_networks.push(format!("{owner}.{name}"));
+        }
         let vni = match network {
             None => endpoint.vni,
             Some(network) => find_network(&network).ok_or_else(|| {
@@ -108,11 +110,33 @@ fn of_labels(
     let sets = [&port.labels.of_container, &port.labels.of_service];
     let mut policies = Vec::new();
     for parsed in sets.into_iter().flat_map(|set| set.parse(stack)) {
-        match parsed.and_then(resolve) {
+        match parsed.and_then(&mut resolve) {
             Ok(policy) if policy.vni == endpoint.vni => policies.push(policy),
             Ok(_) => {}
             Err(mistake) => mistakes.push(mistake),
         }
     }
-    policies
+    OwnPolicies {
+        policies,
+        for_other_networks,
+        is_closed: port.labels.is_pending || !mistakes.is_empty(),
+    }
+}
+
+/// Whether a task's ports are published through this endpoint, and a rule admits addresses within another
+/// of its networks.
+fn admits_other_network(state: &ClusterState, endpoint: &Endpoint, rule: &PolicyRule) -> bool {
+    let (PolicyDirection::Ingress, PolicyAction::Allow, Selector::Addresses(range)) =
+        (rule.direction, rule.action, rule.peer())
+    else {
+        return false;
+    };
+    let copy = endpoint
+        .service
+        .iter()
+        .filter_map(|name| state.service_on(endpoint.vni, name)?.swarm.as_ref());
+    copy.flat_map(|copy| copy.vips.keys())
+        .filter(|vni| **vni != endpoint.vni)
+        .filter_map(|vni| state.network(*vni)?.swarm_subnet())
+        .any(|subnet| subnet.contains(range.ip()) && subnet.prefix() <= range.prefix())
 }

@@ -72,7 +72,8 @@ impl SubnetAlias {
         denies: bool,
     ) -> Option<IpNetwork> {
         let is_private = match range.ip() {
-            IpAddr::V4(ip) => ip.is_private(),
+            // Clouds also number their networks from the shared address space (RFC 6598).
+            IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..128, ..]),
             IpAddr::V6(ip) => ip.is_unique_local(),
         };
         let covered = if overlap(range, subnet) {
@@ -144,6 +145,7 @@ mod tests {
             ("10.0.1.0/24", None, None),
             ("10.0.0.0/16", Some("0.0.1.0/24"), Some("0.0.0.0/16")),
             ("10.16.0.0/24", None, Some("0.16.0.0/24")),
+            ("100.64.1.0/24", None, Some("0.64.1.0/24")),
             ("5.0.0.0/8", None, None),
         ] {
             let covered = |denies| SubnetAlias::of_clients(net(range), net("10.0.1.0/24"), denies);

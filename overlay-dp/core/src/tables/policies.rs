@@ -25,6 +25,9 @@ pub struct NetPolicies {
 pub struct OwnPolicies {
     /// The policies.
     pub policies: Vec<Policy>,
+    /// The names of those that admit containers of another of the container's networks by address. Here
+    /// they admit nobody, because only an outside client could have such an address.
+    pub for_other_networks: Vec<String>,
     /// Whether nothing may pass, because the labels are unknown or have a mistake.
     pub is_closed: bool,
 }
@@ -92,13 +95,17 @@ impl NetPolicies {
                 |name: &str| policy.rule.is_about(name, record.service.as_deref(), ips());
             is_about(&port.name) || port.container_name.as_deref().is_some_and(is_about)
         };
+        let compile = |policy: &&Policy| {
+            let mut rule = resolve(policy, names, network);
+            if own.is_some_and(|own| own.for_other_networks.contains(&policy.name)) {
+                rule.peers.clear();
+            }
+            rule
+        };
         let own = own.into_iter().flat_map(|own| &own.policies);
         let all = self.policies.iter().filter(applies).chain(own);
         let policies: Vec<&Policy> = all.filter(|it| it.rule.direction == direction).collect();
-        let mut fixed: Vec<Rule> = policies
-            .iter()
-            .map(|it| resolve(it, names, network))
-            .collect();
+        let mut fixed: Vec<Rule> = policies.iter().map(compile).collect();
         let all = |action| Rule {
             action,
             ..Rule::allow(vec![Peer::Any])

@@ -30,7 +30,7 @@ fn labels_close_their_port_until_they_are_known_and_yield_to_a_deny_policy() {
     let policies = vec![policy("db.api", "any", "container:api", Allow)];
     let own = OwnPolicies {
         policies,
-        is_closed: false,
+        ..OwnPolicies::default()
     };
     tables.own_policies_set(7, Some(own.clone()));
     assert_eq!(admitted(&mut tables), [false, false]);
