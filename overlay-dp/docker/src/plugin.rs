@@ -28,12 +28,7 @@ use super::wire::{CONTENT_TYPE, EndpointRequest, NetworkRequest, PoolRequest, Re
 /// # Errors
 /// Fails if the socket can't be created.
 pub(super) fn listen(path: &Path) -> Result<UnixListener> {
-    let at = || {
-        format!(
-            "can't serve Docker on {} (--docker-executor)",
-            path.display()
-        )
-    };
+    let at = || format!("can't serve Docker on {} (--docker-plugin)", path.display());
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir).with_context(at)?;
     }

@@ -2,13 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use overlay_agent::{Bridge, BridgeIps};
 use overlay_core::model::SwarmService;
 
+use super::bridge::Bridged;
 use super::tasks::Task;
 use super::{
-    Action, Attachment, ClusterView, Container, GatewayBridge, Job, Model, Outcome, RestoredPort,
-    Running, Work,
+    Action, Attachment, ClusterView, Container, Job, Model, Outcome, RestoredPort, Running, Work,
 };
 
 /// How long a Join may wait for its container's identity. Docker gives up after 30 s.
@@ -60,11 +59,9 @@ pub struct Endpoint {
     pub container_id: Option<String>,
     pub container: Option<Container>,
     pub task: Task,
+    /// Set if its container relies on the gateway bridge.
+    pub bridged: Option<Bridged>,
     port: Port,
-    is_bridged: bool,
-    bridge: Option<Bridge>,
-    /// Set while `bridge` needs a listing that starts after this time.
-    bridge_changed: Option<Instant>,
 }
 
 impl Endpoint {
@@ -77,9 +74,7 @@ impl Endpoint {
             container: None,
             task: Task::default(),
             port: Port::Missing,
-            is_bridged: false,
-            bridge: None,
-            bridge_changed: None,
+            bridged: None,
         }
     }
 
@@ -130,7 +125,13 @@ impl Endpoint {
         }
     }
 
-    fn outdate_port(&mut self) {
+    /// See [`Bridged::changed`].
+    pub fn bridge_changed(&self) -> Option<Instant> {
+        self.bridged.as_ref()?.changed
+    }
+
+    /// Has the port described again.
+    pub fn outdate_port(&mut self) {
         if matches!(self.port, Port::Unnamed | Port::Current) {
             self.port = Port::Outdated;
         }
@@ -148,7 +149,7 @@ impl Model {
         *endpoint = Endpoint {
             state: State::Joined,
             port: Port::Awaited,
-            is_bridged,
+            bridged: is_bridged.then(Bridged::default),
             ..Endpoint::new(endpoint.attachment.clone(), now)
         };
         let timeout = Job::JoinTimeout(id.to_owned());
@@ -167,7 +168,7 @@ impl Model {
         let Some(endpoint) = self.endpoints.get_mut(id) else {
             return;
         };
-        endpoint.is_bridged = is_bridged;
+        endpoint.bridged = is_bridged.then(Bridged::default);
         (endpoint.state, endpoint.port, endpoint.task.announced) = match port {
             RestoredPort::Missing => (State::Joined, Port::Missing, None),
             RestoredPort::Closed => (State::Joined, Port::Current, None),
@@ -236,20 +237,31 @@ impl Model {
         })
     }
 
-    pub(super) fn port_work(&mut self, id: &str) -> Option<Work> {
+    pub(super) fn port_work(&mut self, id: &str, now: Instant) -> Option<Work> {
+        if self.awaits_turn(self.endpoints.get(id)?, now) {
+            self.jobs
+                .schedule(Job::Port(id.to_owned()), now + POLL_INTERVALS.0);
+            return None;
+        }
         let endpoint = self
             .endpoints
             .get_mut(id)
             .filter(|endpoint| endpoint.needs_port_work())?;
         let container = endpoint.container.clone().map(Box::new);
         if endpoint.port != Port::Outdated {
+            if let Some(bridged) = &mut endpoint.bridged {
+                bridged.is_entering = true;
+            }
             return Some(Work::Attach(id.to_owned(), container));
         }
         endpoint.port = Port::Current;
         Some(Work::Describe(
             id.to_owned(),
             container?,
-            endpoint.bridge.clone(),
+            endpoint
+                .bridged
+                .as_ref()
+                .and_then(|bridged| bridged.known.clone()),
         ))
     }
 
@@ -285,8 +297,8 @@ impl Model {
                 if endpoint.container.as_ref() != Some(&container) {
                     endpoint.outdate_port();
                 }
-                if endpoint.is_bridged && container.running.is_some() {
-                    endpoint.bridge_changed = Some(now);
+                if let (Some(bridged), Some(_)) = (&mut endpoint.bridged, &container.running) {
+                    bridged.changed = Some(now);
                     self.jobs.schedule(Job::ListBridge, now);
                 }
                 endpoint.container_id = Some(container.id.clone());
@@ -299,7 +311,9 @@ impl Model {
             } => {
                 if endpoint.is_joining() {
                     self.replies.push_back(Action::Reply(id.to_owned(), Ok(())));
-                    endpoint.bridge_changed = endpoint.is_bridged.then_some(now);
+                    if let Some(bridged) = &mut endpoint.bridged {
+                        bridged.changed = Some(now);
+                    }
                 }
                 if endpoint.port == Port::Missing {
                     self.jobs.schedule(Job::Republish, now);
@@ -310,6 +324,10 @@ impl Model {
                     _ if has_name => Port::Current,
                     _ => Port::Unnamed,
                 };
+                if let Some(bridged) = &mut endpoint.bridged {
+                    bridged.is_entering &=
+                        bridged.known.is_none() || endpoint.port == Port::Outdated;
+                }
                 if is_identified {
                     endpoint.state = endpoint.state.max(State::Enforced);
                 }
@@ -317,27 +335,6 @@ impl Model {
             _ => {}
         }
         self.advance(id, now);
-    }
-
-    pub(super) fn on_bridge(&mut self, listed: &GatewayBridge, started: Instant, now: Instant) {
-        for id in self.ids_where(|endpoint| endpoint.bridge_changed.is_some_and(|at| at <= started))
-        {
-            let Some(endpoint) = self.endpoints.get_mut(&id) else {
-                continue;
-            };
-            let mut bridge = listed.interface_of(endpoint.container.as_ref());
-            if matches!(bridge.ips, BridgeIps::NoneOf(_)) && endpoint.running().is_some() {
-                // Another of the container's networks has a gateway.
-                bridge.ips = BridgeIps::Known(Vec::new());
-            }
-            if matches!(bridge.ips, BridgeIps::Known(_)) {
-                endpoint.bridge_changed = None;
-                if endpoint.bridge.replace(bridge.clone()) != Some(bridge) {
-                    endpoint.outdate_port();
-                }
-            }
-            self.advance(&id, now);
-        }
     }
 
     /// Tries the names again that were taken, and asks about the containers that may have become healthy.
@@ -387,8 +384,10 @@ impl Model {
         if endpoint.needs_port_work() {
             self.jobs.schedule(Job::Port(id.to_owned()), now);
         }
-        // Polls slow down as the endpoint ages.
-        let soon = now + ((now - endpoint.since) / 8).clamp(POLL_INTERVALS.0, POLL_INTERVALS.1);
+        // Polls slow down over time.
+        let next_poll =
+            |since: Instant| now + ((now - since) / 8).clamp(POLL_INTERVALS.0, POLL_INTERVALS.1);
+        let soon = next_poll(endpoint.since);
         let poll = match (&endpoint.container_id, endpoint.running()) {
             _ if endpoint.state == State::Created => None,
             _ if endpoint.is_joining() => Some((Job::Identify(id.to_owned()), soon)),
@@ -399,10 +398,11 @@ impl Model {
             (Some(_), None) => Some((Job::Inspect(id.to_owned()), soon + START_EVENT_TIMEOUT)),
             (Some(_), Some(_)) => None,
         };
-        for (job, at) in poll
-            .into_iter()
-            .chain(endpoint.bridge_changed.map(|_| (Job::ListBridge, soon)))
-        {
+        for (job, at) in poll.into_iter().chain(
+            endpoint
+                .bridge_changed()
+                .map(|at| (Job::ListBridge, next_poll(at))),
+        ) {
             self.jobs.schedule(job, at);
         }
         self.update_readiness(id, now, soon);

@@ -6,10 +6,12 @@
 //! | module | decides about |
 //! |---|---|
 //! | `endpoints` | the lifecycle, up to a port that enforces its container's policies |
+//! | `bridge` | a container's address on Docker's gateway bridge |
 //! | `tasks` | readiness, and when to ask Docker's resolver |
 //! | `leftovers` | what Docker no longer has |
 //! | `swarm` | when to reconcile Swarm's plugin, networks and services |
 
+mod bridge;
 mod endpoints;
 mod jobs;
 mod leftovers;
@@ -22,6 +24,7 @@ mod types;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+pub use bridge::GatewayBridge;
 use endpoints::Endpoint;
 use jobs::Jobs;
 use swarm::SwarmSchedule;
@@ -163,7 +166,7 @@ impl Model {
     fn work_for(&mut self, job: &Job, now: Instant) -> Option<Work> {
         match job {
             Job::Identify(id) => self.identify_work(id),
-            Job::Port(id) => self.port_work(id),
+            Job::Port(id) => self.port_work(id, now),
             Job::Announce => self.announce_work(),
             Job::Release(leftover) => Some(Work::Release(leftover.clone())),
             Job::JoinTimeout(id) => {

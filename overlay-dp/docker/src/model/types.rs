@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use overlay_agent::{Bridge, BridgeIps, Labels, SwarmTask};
+use overlay_agent::{Bridge, Labels, SwarmTask};
 use overlay_api::Publish;
 use overlay_core::model::{Ingress, SwarmService, Vni};
 
+use super::GatewayBridge;
 use crate::SwarmProblem;
 
 /// Something that has happened. Strings are Docker's ids, unless they are called names.
@@ -224,29 +225,6 @@ pub struct Running {
     pub is_starting: bool,
 }
 
-/// Docker's gateway bridge. A container gets an interface there if none of its networks offers a gateway.
-#[derive(Clone, Debug, Default)]
-pub struct GatewayBridge {
-    pub ifname: String,
-    /// By container.
-    pub addresses: BTreeMap<String, Vec<IpAddr>>,
-}
-
-impl GatewayBridge {
-    /// The interface that a container has, or is about to get. It may have one from an earlier network.
-    pub fn interface_of(&self, container: Option<&Container>) -> Bridge {
-        let own = container.and_then(|container| self.addresses.get(&container.id));
-        let ips = match own {
-            Some(ips) => BridgeIps::Known(ips.clone()),
-            None => BridgeIps::NoneOf(self.addresses.values().flatten().copied().collect()),
-        };
-        Bridge {
-            ifname: self.ifname.clone(),
-            ips,
-        }
-    }
-}
-
 /// The parts of the cluster state that the model depends on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterView {
@@ -258,4 +236,6 @@ pub struct ClusterView {
     pub networks: Vec<(Vni, bool)>,
     /// The networks that every host's Docker has.
     pub everywhere: Vec<Vni>,
+    /// Whether any network has an egress policy.
+    pub has_egress_policies: bool,
 }

@@ -8,9 +8,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use overlay_cluster::Cluster;
 use overlay_core::format::Format;
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use overlay_core::policy::PolicyDirection;
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, Event, take_events};
@@ -37,8 +35,8 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a watch that couldn't be set up is tried again.
 const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// How long writes to that file are collected into one input.
-const DEBOUNCE_TIME: Duration = Duration::from_millis(100);
+/// How often that file's modification time is read.
+const STAT_INTERVAL: Duration = Duration::from_millis(200);
 /// Where Swarm's worker stores its assignments, below Docker's data directory.
 const TASKS_FILE: &str = "swarm/worker/tasks.db";
 
@@ -69,7 +67,12 @@ pub async fn follow_docker(client: &Client, submit: impl Fn(Input)) {
 pub fn cluster_view(cluster: &Cluster) -> ClusterView {
     let has_copies = cluster.hosts_older_than(Format::LABELS).is_empty();
     cluster.state(|state| {
-        let mut view = ClusterView::default();
+        let mut view = ClusterView {
+            has_egress_policies: state
+                .policies()
+                .any(|policy| policy.rule.direction == PolicyDirection::Egress),
+            ..ClusterView::default()
+        };
         for network in state.networks() {
             let vni = network.vni;
             view.networks
@@ -121,21 +124,18 @@ async fn watch_tasks(client: &Client, submit: impl Fn(Input)) -> Result<Infallib
         .daemon()
         .await?
         .path(&client.data_dir().await?.join(TASKS_FILE));
-    let inotify = AsyncFd::new(inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?)?;
-    let flags = WatchFlags::MODIFY | WatchFlags::ATTRIB | WatchFlags::MOVE_SELF;
+    let mut last = None;
     loop {
-        // Each swarm that the node joins has a new file.
-        let is_watched = inotify::add_watch(&inotify, &path, flags).is_ok();
-        submit(Input::TasksChanged { is_watched });
-        if is_watched {
-            inotify
-                .async_io(Interest::READABLE, |fd| {
-                    Ok(rustix::io::read(fd, &mut [0; 4096])?)
-                })
-                .await?;
+        let modified = tokio::fs::metadata(&path)
+            .await
+            .and_then(|file| file.modified())
+            .ok();
+        let is_watched = modified.is_some();
+        if std::mem::replace(&mut last, modified) != modified {
+            submit(Input::TasksChanged { is_watched });
         }
         sleep(if is_watched {
-            DEBOUNCE_TIME
+            STAT_INTERVAL
         } else {
             RETRY_INTERVAL
         })
