@@ -34,12 +34,11 @@ mod plan;
 mod sentry;
 mod work;
 
-use std::str::FromStr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use overlay_lab::{Cluster, Lab, LabSpec, released, test};
+use overlay_lab::{Cluster, Lab, LabSpec, released, setting, test};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -94,10 +93,6 @@ fn with_chaos(bin: &str, args: &str, events: impl FnOnce(&mut Chaos<'_>) -> Resu
         });
         run.with_context(|| format!("OVERLAY_DP_CHAOS_SEED={seed}"))
     });
-}
-
-fn setting<T: FromStr>(name: &str) -> Option<T> {
-    std::env::var(name).ok()?.parse().ok()
 }
 
 /// All of a run.

@@ -21,12 +21,11 @@ mod flow;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::str::FromStr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Cluster, Container, Lab, LabSpec, Ns, test};
+use overlay_lab::{Cluster, Container, Lab, LabSpec, Ns, setting, test};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
@@ -73,10 +72,6 @@ fn nothing_leaks_and_nothing_is_lost() {
         });
         run.with_context(|| format!("OVERLAY_DP_LONG_SEED={seed}"))
     });
-}
-
-fn setting<T: FromStr>(name: &str) -> Option<T> {
-    std::env::var(name).ok()?.parse().ok()
 }
 
 /// All of a run.

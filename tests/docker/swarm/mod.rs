@@ -1,6 +1,7 @@
 //! Swarm's services on networks of the cluster, with `-d overlay-dp:swarm`.
 
 mod bed;
+mod chaos;
 mod cloud;
 mod ingress;
 mod parity;

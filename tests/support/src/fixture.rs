@@ -61,6 +61,11 @@ pub fn released(bin: &str) -> String {
     })
 }
 
+/// The value of an environment variable, such as a seed.
+pub fn setting<T: std::str::FromStr>(name: &str) -> Option<T> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
 /// A container namespace that has been added to a network.
 #[derive(Clone, Debug)]
 pub struct Container {

@@ -60,7 +60,9 @@ pub use cluster::{Cluster, join_args, token};
 pub use debian::Debian;
 pub use distance::Distance;
 pub use docker::{Dockerd, IMAGE};
-pub use fixture::{Container, Overlay, all_reach_each_other, released, test, wait_checksums};
+pub use fixture::{
+    Container, Overlay, all_reach_each_other, released, setting, test, wait_checksums,
+};
 pub use flows::{Counts, FlowSpec, Flows, Style};
 pub use iperf::{Load, Traffic, iperf3, least};
 pub use lab::{Host, Lab, LabSpec};
