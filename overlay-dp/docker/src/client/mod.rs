@@ -117,9 +117,21 @@ impl Client {
             .find(|it| it.names.iter().any(|it| it.strip_prefix('/') == Some(name))))
     }
 
-    /// Starts a container. Succeeds if it is already running.
-    pub async fn start(&self, id: &str) -> Result<()> {
-        let path = format!("/containers/{id}/start");
+    /// Whether a container has never run. Docker answers this even while it starts that container.
+    pub async fn is_unstarted(&self, id: &str) -> Result<bool> {
+        let path = format!(
+            "/containers/json?{}",
+            filters(&json!({"id": [id], "status": ["created"]}))
+        );
+        Ok(self
+            .get::<Vec<Listed>>(&path)
+            .await?
+            .is_some_and(|found| !found.is_empty()))
+    }
+
+    /// Has Docker `start` or `kill` a container. Starting a running one succeeds.
+    pub async fn control(&self, id: &str, command: &str) -> Result<()> {
+        let path = format!("/containers/{id}/{command}");
         let (status, bytes) = self.change(Method::POST, &path, None).await?;
         match status {
             204 | 304 => Ok(()),

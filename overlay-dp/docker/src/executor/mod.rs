@@ -147,6 +147,9 @@ impl Executor {
                 agent.check_firewall().await?;
                 revive::run(&self.client, &self.store).await?;
             }
+            Work::KillStranded(container) => {
+                revive::kill_if_stranded(&self.client, &container).await?
+            }
             Work::Everywhere => self.creator.follow_state().await?,
             Work::Plugin { is_wanted: true } => self.swarm.install_plugin().await?,
             Work::Plugin { is_wanted: false } => self.swarm.remove_plugin().await?,

@@ -16,6 +16,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(5));
 /// How long to wait for the event of a container's start before asking.
 const START_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long after a task has left a network to check that it has stopped.
+const STRANDED_DELAY: Duration = Duration::from_secs(3);
 
 /// How far an endpoint has come. One that is gone has no entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -186,6 +188,15 @@ impl Model {
         if endpoint.is_joining() {
             self.replies
                 .push_back(Action::Reply(id.to_owned(), Err(reason.to_owned())));
+        }
+        if let Some(task) = endpoint
+            .container
+            .as_ref()
+            .filter(|container| container.is_task)
+        {
+            let job = Job::KillStranded(task.id.clone());
+            self.jobs.cancel(&job);
+            self.jobs.schedule(job, now + STRANDED_DELAY);
         }
         let announced = endpoint.task.announced;
         *endpoint = Endpoint::new(endpoint.attachment.clone(), now);

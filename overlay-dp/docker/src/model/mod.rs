@@ -197,6 +197,7 @@ impl Model {
                 Some(Work::Sweep)
             }
             Job::Republish => Some(Work::Republish),
+            Job::KillStranded(container) => Some(Work::KillStranded(container.clone())),
             Job::Revive => Some(Work::Revive),
             Job::Everywhere => Some(Work::Everywhere),
             Job::Swarm | Job::Plugin | Job::Services => {

@@ -75,6 +75,8 @@ pub enum Job {
     Republish,
     Release(Leftover),
     Revive,
+    /// By container.
+    KillStranded(String),
     Everywhere,
     Swarm,
     Plugin,
@@ -120,6 +122,8 @@ pub enum Work {
     Release(Leftover),
     /// Start the containers that Docker couldn't start without an agent.
     Revive,
+    /// Kill the task with this container if it runs without its networks.
+    KillStranded(String),
     /// Create and remove the networks that every host's Docker has.
     Everywhere,
     /// Read this node's role in Swarm, and reconcile the cluster's networks with Swarm's.

@@ -31,6 +31,8 @@ pub struct Observer {
     client: Arc<Client>,
     /// By network id: the prefix length of the ingress network, and `None` for all others.
     ingress_prefixes: Mutex<BTreeMap<String, Option<u8>>>,
+    /// The id of the gateway bridge's network. Given its name, a manager also asks Swarm's leader.
+    bridge_id: Mutex<Option<String>>,
 }
 
 impl Observer {
@@ -39,6 +41,7 @@ impl Observer {
         Observer {
             client: Arc::clone(client),
             ingress_prefixes: Mutex::default(),
+            bridge_id: Mutex::default(),
         }
     }
 
@@ -76,6 +79,11 @@ impl Observer {
         id: String,
         is_swarm: bool,
     ) -> Result<Option<Container>> {
+        // A request that waits for a starting task's lock delays Docker's own handling of an exit, and so
+        // provokes the race that `revive::kill_if_stranded` repairs.
+        if is_swarm && self.client.is_unstarted(&id).await? {
+            return Ok(None);
+        }
         let Some(found) = self.client.container(&id).await? else {
             return Ok(None);
         };
@@ -126,7 +134,16 @@ impl Observer {
 
     /// Reads who is on the gateway bridge. Docker answers even while it starts a container.
     pub async fn gateway_bridge(&self) -> Result<GatewayBridge> {
-        let Some(network) = self.client.network(GATEWAY_BRIDGE).await? else {
+        let known = self.bridge_id.lock().clone();
+        let mut found = self
+            .client
+            .network(known.as_deref().unwrap_or(GATEWAY_BRIDGE))
+            .await?;
+        if known.is_some() && found.is_none() {
+            found = self.client.network(GATEWAY_BRIDGE).await?;
+        }
+        *self.bridge_id.lock() = found.as_ref().map(|network| network.id.clone());
+        let Some(network) = found else {
             return Ok(empty_bridge());
         };
         let ifname = network

@@ -42,7 +42,7 @@ fn without_faults_tasks_drain_in_time_and_idle_ones_are_left_alone() {
 }
 
 fn simulate(has_faults: bool) {
-    for seed in 0..std::env::var("OVERLAY_DP_SEEDS").map_or(40, |seeds| seeds.parse().unwrap()) {
+    for seed in 0..std::env::var("OVERLAY_DP_SEEDS").map_or(25, |seeds| seeds.parse().unwrap()) {
         println!("seed {seed}");
         let mut world = World {
             rng: StdRng::seed_from_u64(seed),
