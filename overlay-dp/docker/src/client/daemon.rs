@@ -90,3 +90,44 @@ fn descriptor(program: &str, target: &Path) -> Option<PathBuf> {
 fn leads_to(link: &Path, target: &Path) -> bool {
     fs::read_link(link).is_ok_and(|found| found == target)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::OwnedFd;
+    use std::os::unix::net::UnixListener;
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn a_socket_that_only_systemd_holds_would_start_docker() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("docker.sock");
+        let listener = OwnedFd::from(UnixListener::bind(&socket).unwrap());
+        let holders = ["dockerd", "systemd"].map(|name| {
+            let program = dir.path().join(name);
+            std::os::unix::fs::symlink("/bin/sleep", &program).unwrap();
+            let holder = Command::new(program)
+                .arg("30")
+                .stdin(listener.try_clone().unwrap())
+                .spawn()
+                .unwrap();
+            // The kernel renames a process after its parent has resumed.
+            while fs::read_to_string(format!("/proc/{}/comm", holder.id()))
+                .unwrap()
+                .trim()
+                != name
+            {
+                std::thread::yield_now();
+            }
+            holder
+        });
+        let mut activation = Activation::default();
+        assert!(!activation.would_start_docker(&socket));
+        for (mut holder, expected) in holders.into_iter().zip([true, false]) {
+            holder.kill().unwrap();
+            holder.wait().unwrap();
+            assert_eq!(activation.would_start_docker(&socket), expected);
+        }
+    }
+}

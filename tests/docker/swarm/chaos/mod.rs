@@ -14,7 +14,7 @@ mod stack;
 
 use std::time::Instant;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Debian, IMAGE, NameServer, setting};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
@@ -52,7 +52,7 @@ fn services_answer_and_policies_hold_through_redeployments() {
         return;
     };
     with_hosts(BIN, 2, (seed % 2 == 1).then_some(&debian), |bed| {
-        let _resolver = NameServer::start(bed.lab.router(), RESOLVER)?;
+        let resolver = NameServer::start(bed.lab.router(), RESOLVER)?;
         let result = Chaos::start(bed, seed).and_then(Chaos::run);
         result.with_context(|| {
             let tasks = bed
@@ -62,7 +62,16 @@ fn services_answer_and_policies_hold_through_redeployments() {
                 "OVERLAY_DP_CHAOS_SEED={seed}\n{}",
                 tasks.unwrap_or_default()
             )
-        })
+        })?;
+        let leaked = resolver
+            .asked()
+            .into_iter()
+            .find(|name| name.starts_with("tasks.s"));
+        ensure!(
+            leaked.is_none(),
+            "the outside resolver was asked for {leaked:?}"
+        );
+        Ok(())
     });
 }
 

@@ -8,11 +8,11 @@ use std::io::Write as _;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::Debian;
+use overlay_lab::{Debian, NameServer};
 
 use crate::BIN;
 use crate::bed::ip;
-use crate::swarm::bed::{Bed, DRIVER, SERVER, wait_slowly, with_hosts};
+use crate::swarm::bed::{Bed, DRIVER, RESOLVER, SERVER, wait_slowly, with_hosts};
 
 #[test]
 fn policies_hold_in_the_ingress_network() {
@@ -31,6 +31,9 @@ fn all_steps(bed: &mut Bed) -> Result<()> {
     bed.start_agents()?;
     bed.wait_for_driver()?;
     let docker = bed.docker(1);
+    // Installers do this without a pause.
+    docker.docker("swarm leave --force")?;
+    bed.init_swarm("")?;
     docker.docker(&format!("network create -d {DRIVER} net"))?;
     bed.service("web", "--network net -p 8080:80", &[], SERVER)?;
     let web = ip(docker, &bed.task(1, "web")?, "ingress")?;
@@ -45,13 +48,15 @@ fn all_steps(bed: &mut Bed) -> Result<()> {
 
 fn the_first_packets_are_filtered(bed: &Bed, ping: &str) -> Result<()> {
     const TASKS: usize = 4;
-    let outside = bed.outside.ip;
-    let label = format!("overlay-dp.policy.out=--egress --to {outside}");
+    let outside = "pay.example.test";
+    let resolver = NameServer::start(bed.lab.router(), RESOLVER)?;
+    resolver.set(outside, [bed.outside.ip]);
+    let label = format!("overlay-dp.policy.out=--egress --to dns:{outside}");
     bed.service(
         "client",
         &format!("--network net -p 8081:80 --replicas {TASKS}"),
         &["--container-label", &label],
-        &format!("{ping} >/denied & ping -c 1 -W 2 {outside} >/allowed; {SERVER}"),
+        &format!("{ping} >/denied & ping -n -c 1 -W 2 {outside} >/allowed; {SERVER}"),
     )?;
     wait_slowly("the clients run", || {
         Ok(bed.tasks(1, "client")?.len() == TASKS)
