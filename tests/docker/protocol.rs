@@ -532,7 +532,9 @@ fn daemon(socket: &Path, known: &Known) -> Result<()> {
                 continue;
             }
             let known = known.lock().unwrap_or_else(|broken| broken.into_inner());
-            let found = known.iter().find(|(of, _)| *of == path);
+            let found = known
+                .iter()
+                .find(|(of, _)| path.split('?').next() == Some(of));
             let (status, body) = match found {
                 Some((_, body)) => ("200 OK", body.to_string()),
                 None => ("404 Not Found", "{}".to_owned()),
@@ -571,7 +573,10 @@ fn what_docker_knows_is_taken_and_what_it_has_forgotten_given_back() {
             "Name": "/web.1", "State": {"Pid": 0}, "Config": {"Labels": {"overlay-dp.service": "web"}},
             "NetworkSettings": {"Networks": {"x": {"EndpointID": id, "Aliases": ["a", "web.1", "no name"]}}},
         });
+        let listed =
+            json!([{"Id": "c1", "Names": ["/web.1"], "Labels": container["Config"]["Labels"]}]);
         set(vec![
+            ("/containers/json", listed),
             ("/networks/n1", json!({"Containers": attached})),
             ("/containers/c1/json", container),
         ]);
