@@ -17,6 +17,7 @@ use axum::extract::State;
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::Response;
 use overlay_api::http;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
@@ -38,6 +39,13 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum size of the agent's reply, in bytes.
 const LIMIT: usize = 1 << 20;
+/// How long it takes to create a network within [`RETRY_WINDOW`] of a deletion. Docker deletes a network with
+/// a node's last task, fails the starts of the replacements, and retries them at once. Each retry then has to
+/// wait here, which lets Docker handle the failed attempt first: see `revive::kill_if_stranded`.
+const RETRY_DELAY: Duration = Duration::from_millis(1500);
+const RETRY_WINDOW: Duration = Duration::from_secs(10);
+
+static LAST_DELETION: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// Runs the relay if that is what the program was started as. Its argument is the agent's socket.
 pub fn called() -> Option<ExitCode> {
@@ -70,6 +78,17 @@ async fn serve(agent: PathBuf) -> Result<()> {
 
 async fn call(State(agent): State<Arc<Path>>, uri: Uri, body: Bytes) -> Response {
     let method = uri.path().strip_prefix("/NetworkDriver.");
+    match method {
+        Some("DeleteNetwork") => *LAST_DELETION.lock() = Some(Instant::now()),
+        Some("CreateNetwork")
+            if LAST_DELETION
+                .lock()
+                .is_some_and(|at| at.elapsed() < RETRY_WINDOW) =>
+        {
+            tokio::time::sleep(RETRY_DELAY).await
+        }
+        _ => {}
+    }
     match answer(&agent, method.unwrap_or_default(), body).await {
         Some(Ok(answer)) => reply(StatusCode::OK, &answer),
         Some(Err(error)) => reply(StatusCode::OK, &json!({"Err": format!("{error:#}")})),
