@@ -297,6 +297,28 @@ fn small_mtu() {
 }
 
 #[test]
+fn a_joining_host_learns_the_ports_and_keeps_them() {
+    let spec = LabSpec {
+        containers: 0,
+        ..LabSpec::default()
+    };
+    test(BIN, spec, |lab| {
+        let first = lab.start_agent(1, "--data-port 5000 --esp-port 5001")?;
+        let shown = lab.host(1).overlay_json("token show")?;
+        let token = shown["token"].as_str().context("no token")?;
+        lab.start_agent(2, &format!("--join {} --token {token}", lab.host(1).ip))?
+            .stop()?;
+        let second = lab.start_agent(2, "")?;
+        let sockets = lab.host(2).ns.run("ss -uln")?;
+        ensure!(
+            sockets.contains(":5000 ") && !sockets.contains(":4789 "),
+            "{sockets}"
+        );
+        Ok([first, second])
+    });
+}
+
+#[test]
 fn different_data_and_esp_ports_are_refused() {
     let spec = LabSpec {
         containers: 0,

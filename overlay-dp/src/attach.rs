@@ -31,7 +31,9 @@ pub async fn attach(
     group: Option<u32>,
 ) -> ExitCode {
     log::to_stderr(args.bpf_log);
-    let Err(error) = run(instance, &args, group).await else {
+    let Err(error) =
+        run(instance, &args, group).await
+    else {
         return ExitCode::SUCCESS;
     };
     overlay_cli::complain(json, &error);
@@ -44,10 +46,15 @@ pub async fn attach(
 
 async fn run(instance: &Instance, args: &AttachArgs, group: Option<u32>) -> Result<()> {
     let docker = docker_options(instance, args)?;
-    let options = options(instance, args, choose_ports(instance, args).await?)?;
-    let mut servers = Servers::new(&options, args, group)?;
-    let Err(error) = overlay_agent::run(options, &mut servers).await else {
-        return Ok(());
+    let mut given = given_ports(args);
+    let error = loop {
+        let options = options(instance, args, choose_ports(instance, args, given).await?)?;
+        let mut servers = Servers::new(&options, args, group)?;
+        match overlay_agent::run(options, &mut servers).await {
+            Ok(()) => return Ok(()),
+            Err(error) if given.learn(&error) => {}
+            Err(error) => break error,
+        }
     };
     match error.downcast_ref::<DataPortTaken>() {
         Some(taken) if overlay_docker::is_in_swarm(&docker).await => Err(anyhow!(taken.by_swarm())),
@@ -55,18 +62,26 @@ async fn run(instance: &Instance, args: &AttachArgs, group: Option<u32>) -> Resu
     }
 }
 
-/// The ports that `attach` takes with these arguments.
-pub async fn choose_ports(instance: &Instance, args: &AttachArgs) -> Result<UdpPorts> {
-    let docker = docker_options(instance, args)?;
-    let given = UdpPorts {
+/// The ports on the command line.
+pub fn given_ports(args: &AttachArgs) -> UdpPorts<Option<u16>> {
+    UdpPorts {
         data: args.data_port,
         gossip: args.gossip_port,
-    };
+        esp: args.esp_port,
+    }
+}
+
+/// The ports that `attach` takes with these arguments.
+pub async fn choose_ports(
+    instance: &Instance,
+    args: &AttachArgs,
+    given: UdpPorts<Option<u16>>,
+) -> Result<UdpPorts> {
+    let docker = docker_options(instance, args)?;
     // Kubernetes nodes can't tell each other about their choice.
-    let is_founder =
-        args.join.is_none() && args.join_secret.is_none() && !instance.restore_file().exists();
+    let is_flexible = args.join_secret.is_none() && !instance.restore_file().exists();
     let is_in_swarm = overlay_docker::is_in_swarm(&docker);
-    Ok(UdpPorts::choose(instance, given, is_founder, is_in_swarm).await)
+    Ok(UdpPorts::choose(instance, given, is_flexible, is_in_swarm).await)
 }
 
 /// The agent's options.
@@ -102,7 +117,7 @@ pub fn options(instance: &Instance, args: &AttachArgs, ports: UdpPorts) -> Resul
         mtu: args.mtu,
         advertise: args.advertise_addr,
         data_port: ports.data,
-        esp_port: args.esp_port,
+        esp_port: ports.esp,
         key_lifetime: args.key_lifetime,
         crypt_workers: args.crypt_workers,
         encrypt_networks: args.encrypt_networks,

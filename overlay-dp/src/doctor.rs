@@ -9,7 +9,7 @@ use overlay_api::client::agent_runs;
 use overlay_api::doctor::{Check, Level};
 use overlay_cli::doctor::{self, DoctorArgs};
 
-use crate::attach::{choose_ports, options};
+use crate::attach::{choose_ports, given_ports, options};
 use crate::front_ends::docker_options;
 
 /// Checks this host, and prints the results.
@@ -18,7 +18,11 @@ pub async fn doctor(instance: &Instance, json: bool, args: &DoctorArgs) -> Resul
     let options = Options {
         // With it, the start would delete a membership that has expired.
         join_secret: None,
-        ..options(instance, attach, choose_ports(instance, attach).await?)?
+        ..options(
+            instance,
+            attach,
+            choose_ports(instance, attach, given_ports(attach)).await?,
+        )?
     };
     let is_running = agent_runs(instance).await;
     let mut checks = overlay_agent::doctor::check(&options, is_running).await;

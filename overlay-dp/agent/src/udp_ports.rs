@@ -1,18 +1,22 @@
-//! Chooses the data and gossip ports that `attach` wasn't given. Docker Swarm has the same defaults.
+//! Chooses the UDP ports that `attach` wasn't given. Docker Swarm has the same defaults.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use overlay_api::Instance;
+use overlay_cluster::Error;
+use overlay_core::cluster_state::Refusal;
 use overlay_host::Netlink;
 
-/// The UDP ports that Docker Swarm uses, too.
+/// A host's UDP ports, other than the control port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UdpPorts<T = u16> {
     /// For VXLAN. It is the same on all hosts, and never changes.
     pub data: T,
     /// For gossip.
     pub gossip: T,
+    /// For ESP. It is the same on all hosts too.
+    pub esp: T,
 }
 
 impl UdpPorts {
@@ -20,31 +24,36 @@ impl UdpPorts {
     pub const DEFAULT: UdpPorts = UdpPorts {
         data: overlay_common::wire::VXLAN_PORT,
         gossip: 7946,
+        esp: 4500,
     };
     /// The ports for hosts on which the usual ones are taken.
     pub const ALTERNATIVE: UdpPorts = UdpPorts {
         data: 4790,
         gossip: 7947,
+        ..UdpPorts::DEFAULT
     };
 
     /// Completes the `given` ports with those that this host has stored, or else with a pair that is
-    /// free. `is_founder` says whether a host that is no member creates a new cluster.
+    /// free. `is_flexible` says whether a host that is no member may start with another data port: it
+    /// creates a new cluster, or [learns](UdpPorts::learn) the right one.
     pub async fn choose(
         instance: &Instance,
         given: UdpPorts<Option<u16>>,
-        is_founder: bool,
+        is_flexible: bool,
         is_in_swarm: impl Future<Output = bool>,
     ) -> UdpPorts {
         // If the state can't be read, the agent says so when it starts.
         let stored = overlay_cluster::stored(&instance.cluster_dir()).unwrap_or(None);
         let may_move = UdpPorts {
-            data: given.data.is_none() && is_founder,
+            data: given.data.is_none() && is_flexible,
+            esp: false,
             gossip: given.gossip.is_none(),
         };
         let chosen = match stored.map(|stored| stored.host) {
             Some(host) => host.map_or(UdpPorts::DEFAULT, |host| UdpPorts {
                 data: host.data_port,
                 gossip: host.gossip_port,
+                esp: host.esp_port,
             }),
             None if (may_move.data
                 && is_data_port_taken(instance, UdpPorts::DEFAULT.data).await)
@@ -53,7 +62,7 @@ impl UdpPorts {
             {
                 tracing::info!("the default ports are taken, or are Docker Swarm's: using others");
                 UdpPorts {
-                    data: match is_founder {
+                    data: match is_flexible {
                         true => UdpPorts::ALTERNATIVE.data,
                         false => UdpPorts::DEFAULT.data,
                     },
@@ -65,7 +74,23 @@ impl UdpPorts {
         UdpPorts {
             data: given.data.unwrap_or(chosen.data),
             gossip: given.gossip.unwrap_or(chosen.gossip),
+            esp: given.esp.unwrap_or(chosen.esp),
         }
+    }
+}
+
+impl UdpPorts<Option<u16>> {
+    /// Takes a port that wasn't given from a manager's refusal to admit this host. Returns true if that
+    /// was the cause of `error`.
+    pub fn learn(&mut self, error: &anyhow::Error) -> bool {
+        let (given, port) = match error.downcast_ref() {
+            Some(Error::Refused(Refusal::DataPort { cluster, .. })) => (&mut self.data, *cluster),
+            Some(Error::Refused(Refusal::EspPort { cluster, .. })) => (&mut self.esp, *cluster),
+            _ => return false,
+        };
+        let is_new = given.is_none();
+        given.get_or_insert(port);
+        is_new
     }
 }
 

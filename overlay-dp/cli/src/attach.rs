@@ -66,9 +66,10 @@ pub struct AttachArgs {
     /// 4790 beside Docker Swarm]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub data_port: Option<u16>,
-    /// UDP port for ESP, for encrypted networks; the same on all hosts
-    #[arg(long, default_value_t = 4500, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
-    pub esp_port: u16,
+    /// UDP port for ESP, for encrypted networks; the same on all hosts [default: the cluster's; for a new
+    /// one 4500]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub esp_port: Option<u16>,
     /// Key rotation interval for encrypted networks
     #[arg(long, default_value = "12h", value_name = "TIME", value_parser = parse_lifetime)]
     pub key_lifetime: Duration,
@@ -154,7 +155,8 @@ Examples:
   overlay-dp detach --force      # the only manager: this deletes the cluster"
 )]
 pub struct DetachArgs {
-    /// Detach a manager even if that deletes the cluster, or may cost its quorum
+    /// Detach a manager even if that deletes the cluster, or may cost its quorum; and a node that runs
+    /// tasks of Docker Swarm on the cluster's networks
     #[arg(long)]
     pub force: bool,
 }

@@ -63,8 +63,8 @@ impl DataPortTaken {
     /// The message for the case that the host is in a Docker swarm.
     pub fn by_swarm(&self) -> String {
         format!(
-            "port {}/udp is used by Docker Swarm: remove this host from the swarm, or create \
-             the cluster with --data-port {} --gossip-port 7947 on all hosts",
+            "port {}/udp is used by Docker Swarm: create the cluster with --data-port {}, or the swarm \
+             with another --data-path-port",
             self.0,
             alternative(self.0)
         )
