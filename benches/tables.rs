@@ -152,6 +152,7 @@ fn slow_path(criterion: &mut Criterion) -> Result<()> {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     };
     tables.port_up(THIRD_PORT, &third)?;
     let tables: Tables = tables;

@@ -99,6 +99,7 @@ pub fn endpoint(name: &str, ip: Ipv4Addr) -> Endpoint {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     }
 }
 

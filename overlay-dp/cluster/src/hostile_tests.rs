@@ -113,6 +113,7 @@ fn endpoint(network: &Network, name: &str, offset: u32) -> Endpoint {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     }
 }
 

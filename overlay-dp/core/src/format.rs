@@ -52,6 +52,8 @@ impl Format {
     pub const SHARED_RELEASES: Format = Format(10);
     /// The first format whose hosts don't route Swarm's subnets, so that VTEPs may be in them.
     pub const SWARM_OVERLAP: Format = Format(10);
+    /// The first in which the endpoints of Swarm need no lease.
+    pub const UNLEASED: Format = Format(10);
     /// The latest format.
     pub const LATEST: Format = Format(10);
 

@@ -286,6 +286,10 @@ pub struct Endpoint {
     /// cluster state: it exists while a task announces it.
     #[serde(default, with = "Hint::<8>")]
     pub swarm_vip: Option<IpAddr>,
+    /// When Docker Swarm assigned its address, in Unix milliseconds. Such an endpoint needs no lease, and
+    /// of several with the same address, the latest counts.
+    #[serde(default, with = "Hint::<10>")]
+    pub assigned: Option<u64>,
 }
 
 impl Endpoint {

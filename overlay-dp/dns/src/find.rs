@@ -168,7 +168,7 @@ impl Zone {
 }
 
 /// A name in lower case, without the trailing dot. Characters that our names can't have become `?`.
-fn text(name: &Name) -> String {
+pub(crate) fn text(name: &Name) -> String {
     let mut text = String::with_capacity(name.len());
     for label in name.iter() {
         if !text.is_empty() {

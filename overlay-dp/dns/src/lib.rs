@@ -38,6 +38,7 @@ mod quota;
 mod resolv;
 mod silence;
 mod stream;
+mod swarm;
 mod upstream;
 mod wire;
 
@@ -49,4 +50,5 @@ pub use question::{Question, Transport};
 pub use quota::{Pool, Quota, Slot};
 pub use resolv::{name_servers, search_domains};
 pub use stream::{IDLE_TIMEOUT, exchange_tcp, serve_stream};
+pub use swarm::{SwarmAnswer, SwarmNames, without_forwarding};
 pub use upstream::receive_udp;

@@ -17,6 +17,8 @@ pub struct Names {
     /// The ports that services publish, by network and lower-case name. Services that publish none
     /// are missing.
     published: BTreeMap<(Vni, String), Vec<ServicePort>>,
+    /// What else is needed to stand in for Docker's resolver.
+    pub swarm: crate::SwarmNames,
     /// The SOA's serial number, which counts changes.
     serial: u32,
 }
@@ -98,6 +100,7 @@ impl Names {
     /// Removes a host with all its endpoints.
     pub fn host_gone(&mut self, host: HostId) {
         self.changed();
+        self.swarm.silent_hosts.remove(&host);
         let mut vnis = Vec::new();
         for (vni, zone) in &mut self.zones {
             let its = |key: &&Key| key.0 == host;
@@ -136,6 +139,12 @@ impl Names {
             [] => self.published.remove(&key),
             ports => self.published.insert(key, ports.to_vec()),
         };
+    }
+
+    /// Whether a network belongs to Docker Swarm.
+    pub fn is_swarm(&self, vni: Vni) -> bool {
+        self.zone(vni)
+            .is_some_and(|zone| zone.network.iter().any(Network::is_swarm))
     }
 
     /// Whether there are no endpoints.

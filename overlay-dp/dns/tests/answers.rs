@@ -12,9 +12,10 @@ use std::collections::BTreeSet;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, RecordType};
 use overlay_core::model::{
-    Endpoint, HostId, MacAddr, Network, PortCount, Protocol, Service, ServicePort, Subnet, Vni,
+    Endpoint, HostId, MacAddr, Network, PortCount, Protocol, SWARM_LABEL, Service, ServicePort,
+    Subnet, Vni,
 };
-use overlay_dns::{Names, Outcome, Transport};
+use overlay_dns::{Names, Outcome, SwarmAnswer, Transport, addresses_in};
 use proptest::prelude::*;
 
 const A: HostId = HostId(1);
@@ -52,6 +53,7 @@ fn endpoint(number: u32, name: &str, ips: &[&str]) -> Endpoint {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     }
 }
 
@@ -793,4 +795,55 @@ fn check(names: &Names, message: &[u8], seed: u64) {
         }
         Outcome::Ignore => {}
     }
+}
+
+#[test]
+fn dockers_response_for_a_service_is_only_completed() {
+    let mut names = names();
+    let mut swarm = network(1, "uber-net", "10.0.0.0/24");
+    swarm.labels.insert(SWARM_LABEL.into(), "swarm/net".into());
+    names.network_set(swarm);
+    names
+        .swarm
+        .set_aliases("web", &[], &[(vni(1), "WWW".into())]);
+    let query = question("tasks.www.", RecordType::A, None);
+    let Outcome::Forward(asked) = answer(&names, &[], &query, 0) else {
+        panic!("it is not forwarded")
+    };
+    let addresses = |names: &Names, dockers: Option<[u8; 4]>| {
+        let dockers = dockers.map(|ip| {
+            let mut message = Message::from_vec(&query).unwrap();
+            let name = message.queries[0].name().clone();
+            message.add_answer(hickory_proto::rr::Record::from_rdata(
+                name,
+                600,
+                std::net::IpAddr::from(ip).into(),
+            ));
+            message.to_vec().unwrap()
+        });
+        let response =
+            SwarmAnswer::find(names, &[vni(2), vni(1)], &asked)?.complete(&asked, dockers, 0);
+        Some(
+            Vec::from_iter(
+                addresses_in(&asked, &response)
+                    .iter()
+                    .map(|(ip, _)| ip.to_string()),
+            )
+            .join(" "),
+        )
+    };
+    let all = "10.0.0.11 10.0.0.12 10.0.0.13";
+    assert_eq!(addresses(&names, None).unwrap(), all);
+    assert_eq!(addresses(&names, Some([10, 0, 0, 11])).unwrap(), all);
+    assert_eq!(
+        addresses(&names, Some([10, 9, 0, 2])).unwrap(),
+        "10.9.0.2",
+        "on another driver's network"
+    );
+    names.swarm.silent_hosts.insert(B);
+    assert_eq!(addresses(&names, None).unwrap(), "10.0.0.11");
+    names
+        .swarm
+        .set_aliases("web", &[(vni(1), "WWW".into())], &[]);
+    assert_eq!(addresses(&names, None), None);
 }

@@ -79,6 +79,9 @@ impl Endpoints {
             mac.is_unicast(),
             "{mac} is no single interface's address: it is a group's, or zero"
         );
+        let assigned = network
+            .is_swarm()
+            .then(|| self.agent.cluster.assignment_time(network.vni, ips[0]));
         let endpoint = DockerEndpoint {
             network: ask.network_id,
             ips,
@@ -89,6 +92,7 @@ impl Endpoints {
             allow_ips,
             allow_prefixes,
             network_id: Some(network.id()),
+            assigned,
         };
         let before = self.store.read(|records| {
             let before = records.endpoints.get(&ask.endpoint_id).cloned();

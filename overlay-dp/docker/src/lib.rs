@@ -49,7 +49,7 @@ use network::Ipam;
 use observer::Observer;
 use records::Store;
 use swarm::Swarm;
-pub use swarm::{SwarmProblem, uninstall};
+pub use swarm::{SwarmProblem, promote, uninstall};
 
 /// The name of both drivers in Docker.
 const DRIVER: &str = "overlay-dp";
@@ -268,7 +268,7 @@ impl Plugin {
             }
             all.extend(model.vips().filter_map(|(network, service, vip)| {
                 let host = agent.cluster.state(|state| {
-                    let network = swarm::find_network(state, network)?;
+                    let network = swarm::find_network(state, network).filter(|_| state.service(service).is_none())?;
                     Some(state.host(state.owner(network.vni, network.offset_of(vip)?)?)?.name.clone())
                 })?;
                 Some(SwarmProblem::fault(format!(
@@ -278,6 +278,13 @@ impl Plugin {
             }));
             all
         });
+        all.extend(
+            agent
+                .cluster
+                .state(swarm::nearly_full_subnets)
+                .into_iter()
+                .map(|(_, text)| SwarmProblem::warning(text)),
+        );
         all.sort();
         all.dedup();
         all

@@ -115,6 +115,9 @@ pub struct DockerEndpoint {
     /// endpoint.
     #[serde(default)]
     pub network_id: Option<NetworkId>,
+    /// See [`Endpoint::assigned`](overlay_core::model::Endpoint::assigned). A port that is created again keeps it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub assigned: Option<u64>,
 }
 
 impl DockerEndpoint {

@@ -38,6 +38,7 @@ fn names() -> Names {
                 unready: false,
                 network_id: None,
                 swarm_vip: None,
+                assigned: None,
             },
         );
     }

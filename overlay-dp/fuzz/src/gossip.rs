@@ -157,6 +157,7 @@ pub fn stream_seeds() -> Vec<Vec<u8>> {
             unready: false,
             network_id: None,
             swarm_vip: None,
+            assigned: None,
         });
     }
     let group = |last| overlay_core::multicast::Group::new([239, 1, 1, last].into());

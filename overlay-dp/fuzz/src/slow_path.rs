@@ -88,6 +88,7 @@ fn build() -> Result<Tables, overlay_core::tables::Error> {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     };
     for (ifindex, last) in [(1, A), (7, B)] {
         tables.port_up(ifindex, &endpoint(last))?;

@@ -95,7 +95,7 @@ impl World {
         })
     }
 
-    fn create(&mut self, spec: NetworkSpec) -> Network {
+    pub fn create(&mut self, spec: NetworkSpec) -> Network {
         let avoid = Vec::new();
         match self.agree(Command::NetworkCreate { spec, avoid }) {
             Reply::Network(network) => network,
@@ -154,5 +154,6 @@ pub fn endpoint(network: &Network, offset: u32) -> Endpoint {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     }
 }

@@ -21,6 +21,7 @@ use crate::Event;
 use crate::log::{Account, Diff, OwnLogs, PeerLog};
 use crate::wire::Position;
 
+mod assignments;
 mod client;
 mod logs;
 mod neighbours;
@@ -87,6 +88,7 @@ pub struct ClusterView {
     with_groups: BTreeSet<(HostId, Vni)>,
     /// Where the agent awaits an [`Event::MemberResynced`].
     unsynced: BTreeSet<(HostId, Vni)>,
+    assignments: assignments::Assignments,
     events: VecDeque<Event>,
 }
 
@@ -119,6 +121,7 @@ impl ClusterView {
             state_refused: 0,
             with_groups: BTreeSet::new(),
             unsynced: BTreeSet::new(),
+            assignments: assignments::Assignments::default(),
             events: VecDeque::new(),
         };
         view.replace_state(state, now);
@@ -174,7 +177,10 @@ impl ClusterView {
             log.visible()
                 .map(move |endpoint| (id, Endpoint::clone(endpoint)))
         });
-        own.chain(others).collect()
+        own.chain(
+            others.filter(|(host, endpoint)| !self.assignments.is_superseded(*host, endpoint)),
+        )
+        .collect()
     }
 
     /// The other hosts with multicast group members in a network of interest, and their groups.

@@ -115,6 +115,7 @@ mod tests {
             unready: false,
             network_id: None,
             swarm_vip: None,
+            assigned: None,
         };
         (HostId(1), endpoint)
     }

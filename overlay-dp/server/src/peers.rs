@@ -41,6 +41,8 @@ pub(super) enum Question {
     /// What the host has seen in audit mode in the network with this name, and whether to forget that.
     /// Answer: an [`overlay_agent::AuditRecord`].
     Audited(String, bool),
+    /// Promotes the sender, which proves that it is a manager of Docker Swarm. Answer: nothing.
+    SwarmPromotion(String),
 }
 
 /// Answers requests until the agent stops.
@@ -81,6 +83,9 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
         Question::Audited(network, reset) => {
             let record = async { ctx.audit_record(ctx.network(&network).await?, reset).await };
             response(record.await)
+        }
+        Question::SwarmPromotion(proof) => {
+            response(overlay_docker::promote(&ctx.cluster, from, &proof).await)
         }
         Question::Clock => response(Ok(seen_by_others::seconds())),
         Question::Docker(network) => response(docker::follow(ctx, &network).await),

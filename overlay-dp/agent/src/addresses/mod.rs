@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail, ensure};
 use overlay_cluster::{Cluster, Error};
 use overlay_core::cluster_state::{ClusterState, Refusal};
+use overlay_core::format::Format;
 use overlay_core::leases::{LeaseError, Leases, Release, Surplus};
 use overlay_core::model::{Endpoint, HostId, MacAddr, Network, Vni};
 use parking_lot::Mutex;
@@ -118,9 +119,17 @@ impl Addresses {
     /// Returns an error if the file in `dir` can't be read.
     pub fn load(cluster: Cluster, dir: &Path, resume: bool) -> Result<Arc<Addresses>> {
         let file: JsonFile<Leases> = JsonFile::new(dir, FILE)?;
-        let leases = if resume { file.load()? } else { Leases::new() };
+        let mut leases = if resume { file.load()? } else { Leases::new() };
+        // Until Docker answers, keep what an earlier agent had.
+        let me = cluster.me().id;
+        leases.is_swarm_node = cluster.state(|state| {
+            state
+                .networks_of(me)
+                .into_iter()
+                .any(|vni| state.ingress(vni).is_some())
+        });
         Ok(Arc::new(Addresses {
-            me: cluster.me().id,
+            me,
             cluster,
             state: Mutex::new(State {
                 leases,
@@ -133,6 +142,13 @@ impl Addresses {
             work: Notify::new(),
             idle: Notify::new(),
         }))
+    }
+
+    /// Sets [`Leases::is_swarm_node`].
+    pub fn set_swarm_node(&self, is: bool) {
+        if std::mem::replace(&mut self.state.lock().leases.is_swarm_node, is) != is {
+            self.tidy();
+        }
     }
 
     /// Marks the address of a container that an earlier agent attached as used.
@@ -251,6 +267,14 @@ impl Addresses {
 
     async fn find(&self, request: &AddressRequest) -> Result<HeldAddress> {
         let vni = request.network.vni;
+        // The lease follows in the background, and only keeps the network from being removed.
+        if let (Some(ip), None, true) = (request.ip, request.mac, request.network.is_swarm())
+            && self.cluster.hosts_older_than(Format::UNLEASED).is_empty()
+            && let Some(offset) =
+                self.with(&mut |leases, state, me| leases.take_unleased(state, me, vni, ip))
+        {
+            return Ok(HeldAddress { offset, mac: None });
+        }
         let take = |leases: &mut Leases, state: &ClusterState, me| match request.last {
             true => leases.take_last(state, me, vni),
             false => leases.take(state, me, vni, request.ip),

@@ -14,6 +14,7 @@ use overlay_host::{LinkInfo, Netlink};
 
 use crate::local::LocalState;
 use crate::local::copy;
+use crate::local::{Store, open_netns};
 use crate::policies::takeover;
 use crate::process::lock_instance;
 use crate::{egress, ports};
@@ -149,6 +150,20 @@ pub fn clean_up_after_dead_agent<'a>(
     Box::pin(clean_up(instance, force, front_ends))
 }
 
+/// Swarm would go on showing a task without its network as running, and never replace it.
+pub(super) fn check_no_swarm_tasks(local: &LocalState) -> Result<()> {
+    let tasks = local
+        .containers()
+        .filter(|port| port.labels.service_id.is_some());
+    let count = tasks.filter(|port| open_netns(&port.netns).is_ok()).count();
+    ensure!(
+        count == 0,
+        "tasks of Docker Swarm have {count} interfaces on the cluster's networks here, and would run on without them: \
+         first run 'docker node update --availability drain NODE' on a manager, or use --force"
+    );
+    Ok(())
+}
+
 async fn clean_up(
     instance: &Instance,
     force: bool,
@@ -167,6 +182,12 @@ async fn clean_up(
     let lock = lock_instance(instance)?;
     if !force {
         overlay_cluster::check_may_delete(&instance.cluster_dir())?;
+        // A damaged journal must not keep the host from being cleaned up.
+        if instance.state_dir().exists()
+            && let Ok(store) = Store::open(&instance.state_dir())
+        {
+            check_no_swarm_tasks(&store)?;
+        }
     }
     let plugins = front_ends.await;
     let host = Netlink::new()?;

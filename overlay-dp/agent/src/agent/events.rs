@@ -131,7 +131,7 @@ impl Agent {
             parts.ports.fit_mtu(&network, &parts.datapath).await;
         }
         self.reconcile().await;
-        let dns = match sandbox.filter(|_| self.parts.dns.wants_queries(&port)) {
+        let dns = match sandbox {
             Some(sandbox) => Some(self.parts.dns.serve_docker(&port, sandbox.path).await),
             None => None,
         };

@@ -116,6 +116,13 @@ pub struct Router {
     pub port: Option<ContainerPort>,
 }
 
+impl Service {
+    /// See [`model::Service::port_networks`].
+    pub(super) fn port_networks(&self) -> impl Iterator<Item = Vni> {
+        std::iter::once(self.vni).chain(self.swarm.as_ref().and_then(|swarm| swarm.former_network))
+    }
+}
+
 impl Vip {
     pub(super) fn at(network: &Network, offset: u32, balancing: Balancing) -> Vip {
         Vip {
@@ -150,9 +157,10 @@ impl Inputs<'_> {
             let network = self.state.network(endpoint.vni);
             let offset = network.and_then(|network| network.offset_of_endpoint(endpoint));
             let services = self.state.services();
-            for service in
-                services.filter(|it| it.vni == endpoint.vni && endpoint.is_task_of(&it.name))
+            for service in services
+                .filter(|it| it.leads_through(endpoint.vni) && endpoint.is_task_of(&it.name))
             {
+                let offset = offset.filter(|_| service.vni == endpoint.vni);
                 let own = |port: &ServicePort| service.port_of_task(*port, offset).into();
                 let ports: Vec<Publish> = service.publish.iter().map(own).collect();
                 // A UDP server replies through one interface only, so Docker's ports with the same target
@@ -209,15 +217,22 @@ impl Inputs<'_> {
         let is_published = self.is_published(service);
         let mut ports = service.publish.clone();
         ports.retain(|_| is_published || aliases.is_some());
-        let mut backends = vec![Vec::new(); ports.len()];
-        if let Some((network, aliases)) = network.zip(aliases)
-            && !ports.is_empty()
-        {
-            let tasks = self.tasks_of(service);
-            backends = ports
-                .iter()
-                .map(|port| backends_of(service, network, &tasks, port, aliases))
-                .collect();
+        let mut backends: Vec<Vec<Backend>> = vec![Vec::new(); ports.len()];
+        for vni in service.port_networks().filter(|_| !ports.is_empty()) {
+            let Some((network, aliases)) = self.state.network(vni).zip(self.route_to(vni)) else {
+                continue;
+            };
+            let tasks = self.tasks_of(service, vni);
+            for (port, all) in ports.iter().zip(&mut backends) {
+                let more = backends_of(service, network, &tasks, port, aliases);
+                // A UDP server on both networks goes on replying through the former one.
+                if port.protocol == model::Protocol::Udp
+                    && more.iter().any(|backend| !backend.draining)
+                {
+                    all.iter_mut().for_each(|backend| backend.draining = true);
+                }
+                all.extend(more);
+            }
         }
         let mut swarm = service.swarm.clone();
         if let Some(swarm) = swarm.as_mut().filter(|_| !is_published) {
@@ -246,10 +261,10 @@ impl Inputs<'_> {
         !service.publish.is_empty() && (service.swarm.is_none() || is_ours())
     }
 
-    fn tasks_of(&self, service: &model::Service) -> BackendSet<IpAddr> {
-        let mut tasks = (self.backends)(service.vni, &service.name);
+    fn tasks_of(&self, service: &model::Service, vni: Vni) -> BackendSet<IpAddr> {
+        let mut tasks = (self.backends)(vni, &service.name);
         if service.balancing.prefer_local {
-            let here = self.local.find(&Lookup::tasks(service.vni, &service.name));
+            let here = self.local.find(&Lookup::tasks(vni, &service.name));
             let here: BTreeSet<IpAddr> = here.flat_map(ContainerPort::routable_ips).collect();
             tasks.prefer(|ip| here.contains(ip));
         }
@@ -266,7 +281,7 @@ impl Inputs<'_> {
                         .any(|name| is_same_name(name, &network.name)));
             // A router outlasts a switch to Docker's ingress, for the connections that it carries.
             let is_kept = self.is_swarm_node && self.local.router(vni).is_some();
-            let mut services = self.state.services().filter(|it| it.vni == vni);
+            let mut services = self.state.services().filter(|it| it.leads_through(vni));
             has_egress
                 || services.any(|it| self.is_published(it) || is_kept && !it.publish.is_empty())
         };
@@ -345,7 +360,14 @@ fn backends_of(
     all.retain(|(_, state)| *state != State::Gone);
     let backend = |(ip, state): (&IpAddr, State)| Backend {
         ip: SubnetAlias::apply(aliases, *ip),
-        port: service.port_of_task(*port, network.offset_of(*ip)).port,
+        port: service
+            .port_of_task(
+                *port,
+                network
+                    .offset_of(*ip)
+                    .filter(|_| network.vni == service.vni),
+            )
+            .port,
         draining: state == State::Draining,
     };
     all.into_iter().map(backend).collect()

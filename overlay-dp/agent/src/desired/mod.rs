@@ -160,7 +160,9 @@ impl Desired {
         // The names that a container sees, and whether it is isolated, depend on all of its networks.
         let siblings = |port: &ContainerPort| ports(Lookup::Netns(port.local.netns.clone()));
         let services_of = |vni| {
-            let services = state.services().filter(move |service| service.vni == vni);
+            let services = state
+                .services()
+                .filter(move |service| service.leads_through(vni));
             services.map(|it| it.name.clone())
         };
         let mut stale = Stale::default();
@@ -184,9 +186,16 @@ impl Desired {
                 Trigger::Leases(vni) => stale.swarm_vips.extend([vni]),
                 Trigger::Service(name) => {
                     stale.services.insert(name.clone());
-                    let before = self.services.get(name).map(|service| service.vni);
-                    let now = state.service(name).map(|service| service.vni);
-                    for vni in before.into_iter().chain(now) {
+                    let before = self
+                        .services
+                        .get(name)
+                        .into_iter()
+                        .flat_map(Service::port_networks);
+                    let now = state
+                        .service(name)
+                        .into_iter()
+                        .flat_map(|service| service.port_networks());
+                    for vni in before.chain(now) {
                         stale.routers.insert(vni);
                         stale.ports.extend(ports(Lookup::tasks(vni, name)));
                     }
@@ -237,8 +246,10 @@ impl Desired {
         }
         if !backends.is_empty() {
             let published = self.services.iter().filter(|(_, it)| !it.ports.is_empty());
-            let changed = published
-                .filter(|(name, it)| backends.contains(&(it.vni, name.to_ascii_lowercase())));
+            let changed = published.filter(|(name, it)| {
+                it.port_networks()
+                    .any(|vni| backends.contains(&(vni, name.to_ascii_lowercase())))
+            });
             stale.services.extend(changed.map(|(name, _)| name.clone()));
         }
         stale

@@ -25,9 +25,12 @@ pub(super) fn vips(
     announced: impl FnOnce() -> Announcements,
 ) -> Option<SwarmVips> {
     let network = state.network(vni).filter(|network| network.is_swarm())?;
-    // No announcement can take the address of a container or of the gateway.
-    let is_free =
-        |offset: &u32| state.is_usable(vni, *offset) && state.owner(vni, *offset).is_none();
+    // No announcement can take the address of a container. A copy can, because a lost node keeps its leases.
+    let is_free = |ip| {
+        network
+            .offset_of(ip)
+            .is_some_and(|offset| state.owner(vni, offset).is_none())
+    };
     let (mut vips, mut taken) = (SwarmVips::new(), BTreeSet::new());
     let copies = state.services().filter_map(|it| {
         let ip = *it.swarm.as_ref()?.vips.get(&vni)?;
@@ -36,12 +39,15 @@ pub(super) fn vips(
     let copies: BTreeMap<_, _> = copies.collect();
     let announced = announced()
         .into_iter()
+        .filter(|(.., ip)| is_free(*ip))
         .map(|(_, service, ip)| (service, ip));
     let agreed = copies
         .iter()
         .map(|(service, (ip, _))| (service.clone(), *ip));
     for (service, ip) in agreed.chain(announced) {
-        if let Some(offset) = network.offset_of(ip).filter(is_free)
+        if let Some(offset) = network
+            .offset_of(ip)
+            .filter(|offset| state.is_usable(vni, *offset))
             && !vips.contains_key(&service)
             && taken.insert(offset)
         {

@@ -58,7 +58,7 @@ impl DockerDns {
         &self,
         netns: &Netns,
         port: u32,
-        vni: Option<Vni>,
+        vni: Vni,
         resolver: &Arc<Resolver>,
     ) -> Result<()> {
         self.containers().expected.remove(&port);
@@ -81,7 +81,7 @@ impl DockerDns {
         &self,
         path: PathBuf,
         port: u32,
-        vni: Option<Vni>,
+        vni: Vni,
         resolver: &Arc<Resolver>,
     ) -> impl Future<Output = Result<()>> + Send + use<> {
         self.containers().expected.insert(port);

@@ -18,7 +18,6 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use overlay_api::NetnsSpec;
 use overlay_cluster::{Cluster, Event};
 use overlay_core::model::{HostId, Vni};
 use overlay_dns::Names;
@@ -84,6 +83,8 @@ impl Dns {
         self.resolver.restored.lock().supersede(event);
         self.change(|names| match event {
             Event::MemberLeft(host) => names.host_gone(*host),
+            Event::MemberDown(host) => drop(names.swarm.silent_hosts.insert(*host)),
+            Event::MemberUp(host) => drop(names.swarm.silent_hosts.remove(&host.id)),
             Event::NetworkAdded(network) => names.network_set(network.clone()),
             Event::NetworkRemoved(network) => names.network_gone(network.vni),
             Event::EndpointUp { host, endpoint } | Event::EndpointChanged { host, endpoint } => {
@@ -95,7 +96,7 @@ impl Dns {
     }
 
     /// Applies the change of a container's port. The cluster has no events for local endpoints.
-    pub async fn on_port(&mut self, Delta { key, before, after }: &Delta<u32, Port>) {
+    pub fn on_port(&mut self, Delta { key, before, after }: &Delta<u32, Port>) {
         let scope = after.as_ref().map(|port| Scope {
             networks: port.networks.clone(),
             ports: port.siblings.clone(),
@@ -105,15 +106,6 @@ impl Dns {
         let domains = after.as_ref().filter(|it| !it.is_isolated);
         let domains = domains.and_then(|it| it.policies.domains.clone());
         self.resolver.watch.set(*key, domains);
-        // A running task of Swarm has got its first egress policy.
-        if let (Some(_), Some(Port { port, .. })) = (before, after)
-            && let (false, NetnsSpec::Pid(pid)) = (port.intercept_dns, &port.netns)
-            && self.wants_queries(port)
-            && !self.intercepts(*key)
-        {
-            self.intercept(port, format!("/proc/{pid}/ns/net").as_ref())
-                .await;
-        }
         self.gateway.set_port(*key, scope);
         self.replace_local([before, after].map(|it| Some(&it.as_ref()?.port)));
         if let (Some(Port { port, .. }), None) = (before, after)
@@ -152,6 +144,11 @@ impl Dns {
     /// Applies the change of a service.
     pub fn on_service(&self, Delta { key, before, after }: &Delta<String, Service>) {
         self.change(|names| {
+            let [old, new] =
+                [before, after].map(|service| Some(&service.as_ref()?.swarm.as_ref()?.aliases[..]));
+            names
+                .swarm
+                .set_aliases(key, old.unwrap_or_default(), new.unwrap_or_default());
             if let Some(Service { vni, .. }) = before {
                 names.service_set(*vni, key, &[]);
                 names.service_ports_set(*vni, key, &[]);
@@ -162,12 +159,6 @@ impl Dns {
                 names.service_ports_set(service.vni, key, &service.ports);
             }
         });
-    }
-
-    /// Whether to intercept the queries of a port's container. Docker's resolver has all names of Swarm's
-    /// networks, so only policies need those of its tasks.
-    pub fn wants_queries(&self, port: &ContainerPort) -> bool {
-        port.intercept_dns || (port.docker.is_some() && self.resolver.watch.has(port.ifindex()))
     }
 
     /// Whether the queries of a Docker container are intercepted.
@@ -186,10 +177,7 @@ impl Dns {
         netns: PathBuf,
     ) -> BoxFuture<'static, Result<()>> {
         let (docker, resolver) = (&self.docker, &self.resolver);
-        let (ifindex, vni) = (
-            port.ifindex(),
-            port.intercept_dns.then_some(port.endpoint.vni),
-        );
+        let (ifindex, vni) = (port.ifindex(), port.endpoint.vni);
         let served = match open_sandbox(&netns) {
             Ok(Some(inside)) => ready(docker.add(&inside, ifindex, vni, resolver).await).boxed(),
             Ok(None) => docker
@@ -209,10 +197,7 @@ impl Dns {
         let Ok(inside) = Netns::open(&NetnsRef::Path(netns.to_owned())) else {
             return;
         };
-        let (vni, resolver) = (
-            port.intercept_dns.then_some(port.endpoint.vni),
-            &self.resolver,
-        );
+        let (vni, resolver) = (port.endpoint.vni, &self.resolver);
         if let Err(error) = self
             .docker
             .add(&inside, port.ifindex(), vni, resolver)
@@ -243,9 +228,7 @@ impl Dns {
     /// Leaves new queries of Docker's containers to the next agent. The future is ready when those in
     /// progress are answered.
     pub fn hand_over(&mut self) -> impl Future<Output = ()> + use<> {
-        self.docker
-            .containers()
-            .hand_over(|port| self.resolver.watch.has(port));
+        self.docker.containers().hand_over();
         let resolver = Arc::clone(&self.resolver);
         async move { resolver.drain().await }
     }

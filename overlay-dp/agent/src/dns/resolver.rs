@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use overlay_core::model::Vni;
 use overlay_dns::{
-    ForwardOptions, ForwardResult, Forwarder, Names, Outcome, Pool, Question, Slot, Transport,
-    answer, confirms_absence, serve_stream,
+    ForwardOptions, ForwardResult, Forwarder, Names, Outcome, Pool, Question, Slot, SwarmAnswer,
+    Transport, answer, confirms_absence, serve_stream, without_forwarding,
 };
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
@@ -37,6 +37,8 @@ const DRAIN_POLL: Duration = Duration::from_millis(5);
 pub const PORT: u16 = 53;
 /// How long the host's resolvers may take: as long as glibc waits, in two attempts.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long Docker's resolver may take for a service's name. Older ones don't respond if they lack it.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of slots. Each query has a source port of its own, and the host needs some too.
 const MAX_SLOTS: u64 = 16_384;
 /// A response over TCP counts against the rate limit as one query for each so many bytes.
@@ -228,14 +230,12 @@ impl Resolver {
             ..
         } = &*query.client.scope.read();
         let (message, transport) = (&query.message, query.transport);
-        let outcome = answer(
-            &self.names.read(),
-            networks,
-            message,
-            transport,
-            rand::random(),
-        );
         let is_docker = matches!(query.upstream, Upstream::Docker(_));
+        let outcome = {
+            let (names, mut networks) = (self.names.read(), networks.clone());
+            networks.retain(|vni| !is_docker || !names.is_swarm(*vni));
+            answer(&names, &networks, message, transport, rand::random())
+        };
         let respond = |counter, response| {
             count(counter);
             Step::Respond(response)
@@ -307,6 +307,11 @@ impl Resolver {
             } => (Some(question), Some((bytes, is_private))),
             _ => (None, None),
         };
+        if let Some(question) = &question
+            && let Some(response) = self.resolve_swarm_name(query, question).await
+        {
+            return Some(response);
+        }
         let watched = question.as_ref().and_then(|question| {
             Some((
                 self.watch
@@ -343,6 +348,18 @@ impl Resolver {
             }
             _ => response.or_else(|| Some(question?.failure())),
         }
+    }
+
+    /// Returns `None` unless a Docker container asks for one of Swarm's services on our networks.
+    async fn resolve_swarm_name(&self, query: &Query, question: &Question) -> Option<Vec<u8>> {
+        let Upstream::Docker(docker) = &query.upstream else {
+            return None;
+        };
+        let networks = query.client.scope.read().networks.clone();
+        let ours = SwarmAnswer::find(&self.names.read(), &networks, question)?;
+        let message = without_forwarding(&query.message);
+        let dockers = timeout(DOCKER_TIMEOUT, docker.ask(&message, query.transport)).await;
+        Some(ours.complete(question, dockers.ok().and_then(Result::ok), rand::random()))
     }
 
     async fn ask_host(&self, question: &Question, options: ForwardOptions) -> Vec<u8> {

@@ -25,6 +25,7 @@ pub fn port(number: u8, ifindex: u32) -> ContainerPort {
             unready: false,
             network_id: None,
             swarm_vip: None,
+            assigned: None,
         },
         netns: NetnsSpec::Pid(number.into()),
         local: LocalContainer {

@@ -47,7 +47,12 @@ pub fn track_older(datapath: &mut Datapath, local: &LocalState) -> Option<JoinHa
     Some(spawn_blocking(move || match tracker {
         Ok(mut tracker) => {
             let log = |port: &ContainerPort, result: Result<()>| {
-                if let Err(error) = result {
+                if let Err(error) = result
+                    && !matches!(
+                        error.downcast_ref(),
+                        Some(overlay_host::Error::NoProcess(_))
+                    )
+                {
                     tracing::warn!(
                         container = %port.endpoint.name,
                         "can't read its sockets, so its policies apply to replies on older connections: {error:#}"

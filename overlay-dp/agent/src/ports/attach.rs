@@ -231,6 +231,7 @@ impl Attacher {
             unready: false,
             network_id: Some(network.id()),
             swarm_vip: None,
+            assigned: spec.assigned,
         };
         let sandbox = match &spec.placement {
             Placement::Docker { found_at, .. } => Some(Sandbox {

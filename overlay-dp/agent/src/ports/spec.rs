@@ -43,6 +43,8 @@ pub struct Attach {
     pub bridge: Option<Bridge>,
     /// Its address and prefix length in Docker's ingress network, if it gets an interface there.
     pub mesh: Option<IpNetwork>,
+    /// See [`Endpoint::assigned`](overlay_core::model::Endpoint::assigned).
+    pub assigned: Option<u64>,
     /// See [`ContainerPort::container_name`](crate::ContainerPort::container_name).
     pub container_name: Option<String>,
     /// The container as its runtime knows it, if a runtime asks for the port.
@@ -104,6 +106,7 @@ impl Attach {
             docker: None,
             bridge: None,
             mesh: None,
+            assigned: None,
             container_name: None,
             attachment: None,
             pod: None,

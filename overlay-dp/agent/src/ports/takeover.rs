@@ -86,7 +86,12 @@ impl Ports {
             tracing::warn!(container = %name, "can't update its search domains: {error:#}");
         }
         // The offloads come first, because XDP must not see frames without checksums.
-        if let Err(error) = self.take_over_offloads(&port, datapath).await {
+        if let Err(error) = self.take_over_offloads(&port, datapath).await
+            && !matches!(
+                error.downcast_ref(),
+                Some(overlay_host::Error::NoProcess(_))
+            )
+        {
             tracing::warn!(container = %name, "can't set its offloads: {error:#}");
         }
         self.record_namespace(&port, datapath).await;

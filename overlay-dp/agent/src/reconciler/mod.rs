@@ -339,7 +339,7 @@ async fn apply(deltas: &Deltas, parts: &mut Components) {
         parts.audit.on_port(delta, &parts.domains);
         parts.domains.on_port(delta);
         parts.interfaces.on_port(delta);
-        parts.dns.on_port(delta).await;
+        parts.dns.on_port(delta);
         parts.services.on_port(delta);
         parts.egress.on_port(delta).await;
         if let Some(after) = &delta.after {

@@ -85,6 +85,7 @@ impl<'a> Reader<'a> {
             unready: vip.is_some() && !self.with_slots.contains(key),
             network_id: Some(network.id()),
             swarm_vip: swarm_vip.and_then(|vip| self.addresses.get(vip)?.first().copied()),
+            assigned: None,
         })
     }
 }
@@ -112,6 +113,7 @@ mod tests {
             unready: false,
             network_id: Some(network.id()),
             swarm_vip: service.map(|_| network.address_at(VIP)[0]),
+            assigned: None,
         }
     }
 

@@ -31,16 +31,28 @@ impl Cluster {
             if view.own.is_full() {
                 return Err(fault("this host has too many endpoints".into()));
             }
-            view.own.publish(endpoint);
+            view.publish(endpoint);
             Ok(())
         })
     }
 
+    /// The [`Endpoint::assigned`] for an address that Swarm has just assigned. It is later than that of any
+    /// known endpoint with this address, even if another host's clock is ahead.
+    pub fn assignment_time(&self, vni: Vni, ip: std::net::IpAddr) -> u64 {
+        let now = std::time::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_millis() as u64;
+        let latest = self
+            .parts
+            .replica
+            .view(|view| view.latest_assignment(vni, ip));
+        now.max(latest.unwrap_or(0).saturating_add(1))
+    }
+
     /// Announces that an endpoint of this host is gone.
     pub fn withdraw(&self, vni: Vni, name: &str) {
-        self.parts
-            .replica
-            .publish(|view| view.own.withdraw(vni, name));
+        self.parts.replica.publish(|view| view.withdraw(vni, name));
     }
 
     /// Announces which multicast groups have members among this host's endpoints in a network.

@@ -205,6 +205,7 @@ impl Request {
 
 /// A manager's response to a [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "each is sent or handled at once")]
 pub enum Response {
     Joined {
         id: HostId,

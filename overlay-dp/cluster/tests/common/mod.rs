@@ -191,6 +191,7 @@ impl TestHost {
             unready: false,
             network_id: None,
             swarm_vip: None,
+            assigned: None,
         }
     }
 

@@ -93,10 +93,13 @@ impl ClusterState {
         }
         let vni = endpoint.vni;
         let network = self.network_of(endpoint)?;
+        let is_assigned = network.is_swarm() && endpoint.assigned.is_some() && !endpoint.router;
 
         let mut offsets = addresses.iter().map(|ip| {
             let offset = network.offset_of(*ip).ok_or(RecordFault::Address(*ip))?;
-            if self.owner(vni, offset) == Some(host) {
+            let needs_no_lease =
+                is_assigned && self.is_usable(vni, offset) && !network.is_swarm_router(offset);
+            if needs_no_lease || self.owner(vni, offset) == Some(host) {
                 Ok(offset)
             } else {
                 Err(RecordFault::NotGranted { ip: *ip, host })

@@ -36,7 +36,7 @@ impl Leases {
                 held.floating.clear();
             }
             held.settle(state, me, *vni);
-            let offsets = held.to_return(state, me, *vni);
+            let offsets = held.to_return(state, me, *vni, self.is_swarm_node);
             let macs = held.macs_to_return(state, me, *vni);
             let seen = state.version();
             for offset in &offsets {
@@ -72,7 +72,7 @@ impl Leases {
             let held = self.networks.get(&vni).unwrap_or(&unknown);
             Surplus {
                 vni,
-                offsets: held.to_return(state, me, vni).len(),
+                offsets: held.to_return(state, me, vni, self.is_swarm_node).len(),
                 macs: held.macs_to_return(state, me, vni).len(),
             }
         };
@@ -104,6 +104,15 @@ impl Leases {
         if self.outdated(state) {
             return all;
         }
+        for vni in state
+            .networks()
+            .filter(|_| self.is_swarm_node)
+            .map(|network| network.vni)
+        {
+            let missing = standing_offset(state, me, vni)
+                .filter(|offset| state.owner(vni, *offset).is_none());
+            all.extend(missing.map(|offset| (vni, LeaseRequest::Router(offset, Only))));
+        }
         for (vni, held) in &self.networks {
             let Some(network) = state.network(*vni) else {
                 continue;
@@ -112,6 +121,7 @@ impl Leases {
             let lacking = held.used.iter().flat_map(|range| ordinary.gaps(range));
             let again = lacking
                 .flat_map(|range| range.first..=range.last)
+                .filter(|offset| !is_reassigned(state, me, *vni, *offset))
                 .filter_map(|offset| match network.is_swarm_router(offset) {
                     true => Some(LeaseRequest::Router(offset, Only)),
                     false => Some(LeaseRequest::Ip(*network.address_at(offset).first()?)),
@@ -151,7 +161,10 @@ impl Leases {
         for (vni, held) in &self.networks {
             let in_use = held.used.iter().flat_map(|range| range.first..=range.last);
             let other = |offset: &u32| state.owner(*vni, *offset).is_some_and(|host| host != me);
-            all.extend(in_use.filter(other).map(|offset| (*vni, offset)));
+            let lost = in_use
+                .filter(other)
+                .filter(|offset| !is_reassigned(state, me, *vni, *offset));
+            all.extend(lost.map(|offset| (*vni, offset)));
         }
         all
     }
@@ -198,7 +211,14 @@ impl NetworkLeases {
         offsets
     }
 
-    fn to_return(&self, state: &ClusterState, me: HostId, vni: Vni) -> BTreeSet<u32> {
+    fn to_return(
+        &self,
+        state: &ClusterState,
+        me: HostId,
+        vni: Vni,
+        is_swarm_node: bool,
+    ) -> BTreeSet<u32> {
+        let standing = standing_offset(state, me, vni).filter(|_| is_swarm_node);
         let floating = state.floating(me, vni).map(|(offset, _)| offset);
         let needed = |offset: &u32| {
             self.floating.contains_key(offset) || self.asked.contains(&Some(*offset))
@@ -214,7 +234,7 @@ impl NetworkLeases {
                 }
             } else if grant.spare {
                 spares.push(offset);
-            } else if !self.asked.contains(&Some(offset)) {
+            } else if !self.asked.contains(&Some(offset)) && Some(offset) != standing {
                 ordinary.push(offset);
             }
         }
@@ -251,6 +271,21 @@ impl NetworkLeases {
             .filter(|mac| !self.used_macs.contains(mac) && !self.asked_macs.contains(mac))
             .collect()
     }
+}
+
+/// See [`Leases::is_swarm_node`]. The networks of release 0.3.0 have no routers.
+fn standing_offset(state: &ClusterState, me: HostId, vni: Vni) -> Option<u32> {
+    state
+        .ingress(vni)
+        .map(|_| super::swarm_router_offset(state, me, vni))
+}
+
+/// Whether Swarm has assigned an address whose lease its last host has yet to return.
+fn is_reassigned(state: &ClusterState, me: HostId, vni: Vni, offset: u32) -> bool {
+    state
+        .network(vni)
+        .is_some_and(|network| network.is_swarm() && !network.is_swarm_router(offset))
+        && state.owner(vni, offset).is_some_and(|host| host != me)
 }
 
 /// Whether a host may have addresses in reserve. Swarm may give any free address to any host.

@@ -92,6 +92,10 @@ pub struct Leases {
     /// used again.
     #[serde(default)]
     looked: Version,
+    /// Whether this host is a node of Docker Swarm. It then keeps its router's offset in each of Swarm's
+    /// networks, so that other hosts follow its endpoints there even if no manager can grant anything.
+    #[serde(skip)]
+    pub is_swarm_node: bool,
 }
 
 /// What is in use or being returned in one network.
@@ -235,18 +239,32 @@ impl Leases {
         )))
     }
 
+    /// Takes an address that Swarm has assigned, whoever has its lease. Returns `None` if other hosts
+    /// wouldn't follow this one in that network.
+    pub fn take_unleased(
+        &mut self,
+        state: &ClusterState,
+        me: HostId,
+        vni: Vni,
+        ip: IpAddr,
+    ) -> Option<u32> {
+        let network = state.network(vni)?;
+        let held = self.networks.entry(vni).or_default();
+        let offset = held.unused_offset(state, vni, ip).ok()?;
+        state
+            .grants(me, vni)
+            .find(|grant| network.is_swarm_router(grant.range.first))?;
+        held.used.insert(OffsetRange::one(offset));
+        Some(offset)
+    }
+
     fn take_swarm_router(
         &mut self,
         state: &ClusterState,
         me: HostId,
         vni: Vni,
     ) -> Result<u32, LeaseError> {
-        // Ids are random, so hosts that ask at the same time rarely ask for the same offset.
-        let OffsetRange { first, last } = Network::SWARM_ROUTERS;
-        let start = first + (me.0 % Network::SWARM_ROUTERS.count()) as u32;
-        let is_available = |offset: &u32| state.owner(vni, *offset).is_none_or(|owner| owner == me);
-        let offset = (start..=last).chain(first..start).find(is_available);
-        let offset = offset.unwrap_or(start);
+        let offset = swarm_router_offset(state, me, vni);
         let outdated = self.outdated(state);
         let held = self.networks.entry(vni).or_default();
         let grant = state.grant(vni, offset);
@@ -431,6 +449,18 @@ impl NetworkLeases {
             && grant.since.epoch == state.version().epoch
             && !is_going(self.returning.get(&offset), grant.since)
     }
+}
+
+/// The offset for this host's router in a network of Swarm.
+fn swarm_router_offset(state: &ClusterState, me: HostId, vni: Vni) -> u32 {
+    // Ids are random, so hosts that ask at the same time rarely ask for the same offset.
+    let OffsetRange { first, last } = Network::SWARM_ROUTERS;
+    let start = first + (me.0 % Network::SWARM_ROUTERS.count()) as u32;
+    let is_available = |offset: &u32| state.owner(vni, *offset).is_none_or(|owner| owner == me);
+    (start..=last)
+        .chain(first..start)
+        .find(is_available)
+        .unwrap_or(start)
 }
 
 /// Whether a return under way may still take what was granted at `since`.

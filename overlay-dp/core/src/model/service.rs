@@ -132,6 +132,16 @@ impl Service {
         let all = self.swarm.iter().flat_map(|it| &it.vips);
         all.map(|(vni, ip)| (*vni, *ip))
     }
+
+    /// The networks that its ports lead through: its own, and a [former one](super::SwarmService::former_network).
+    pub fn port_networks(&self) -> impl Iterator<Item = Vni> {
+        std::iter::once(self.vni).chain(self.swarm.as_ref().and_then(|swarm| swarm.former_network))
+    }
+
+    /// Whether this is one of its [`Service::port_networks`].
+    pub fn leads_through(&self, vni: Vni) -> bool {
+        self.port_networks().any(|own| own == vni)
+    }
 }
 
 /// A port, or a range of ports, that every host publishes for a service.

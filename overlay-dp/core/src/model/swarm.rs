@@ -60,6 +60,12 @@ pub struct SwarmService {
     /// The ports of the tasks that an update or rollback has yet to replace, if their targets differ.
     #[serde(default, with = "Since::<10>")]
     pub former: Vec<FormerPorts>,
+    /// A network that an update takes from it. Its ports also lead through that while tasks remain there.
+    #[serde(default, with = "Since::<10>")]
+    pub former_network: Option<Vni>,
+    /// Its further names, each with its network.
+    #[serde(default, with = "Since::<10>")]
+    pub aliases: Vec<(Vni, String)>,
 }
 
 /// The ports of an earlier version of a Swarm service, and the tasks that still run it.
@@ -86,7 +92,7 @@ impl FormerPorts {
 }
 
 impl SwarmService {
-    /// The maximum number of VIPs, and of prefixes for one port.
+    /// The maximum number of VIPs, of aliases, and of prefixes for one port.
     pub const MAX_ADDRESSES: usize = 64;
     /// The maximum length of a service's or task's id. Swarm's have 25 characters.
     pub const MAX_ID_LEN: usize = 32;

@@ -17,6 +17,7 @@ fn endpoint(vni: Vni, mac: MacAddr, ips: &[&str]) -> Endpoint {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     }
 }
 

@@ -163,6 +163,7 @@ fn a_vip_is_nobody_elses_address() {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     };
     let checked = rig.state().check(id(1), &endpoint);
     assert!(matches!(checked, Err(RecordFault::NotGranted { .. })));

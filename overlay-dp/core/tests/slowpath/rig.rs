@@ -177,6 +177,7 @@ pub fn endpoint(number: u32, last: u8) -> Endpoint {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     }
 }
 

@@ -70,6 +70,7 @@ fn endpoint(name: &str, number: u32, last: u8) -> Endpoint {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     }
 }
 

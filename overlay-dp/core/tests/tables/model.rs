@@ -49,6 +49,7 @@ fn facts() -> impl Strategy<Value = Vec<Fact>> {
             unready: false,
             network_id: None,
             swarm_vip: None,
+            assigned: None,
         })
     };
     let gateway = (number(), 1..3_u8).prop_map(|(number, last)| Network {

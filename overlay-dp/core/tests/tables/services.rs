@@ -23,6 +23,7 @@ fn task(number: u8, service: Option<&str>) -> Endpoint {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     }
 }
 

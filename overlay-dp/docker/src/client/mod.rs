@@ -2,9 +2,11 @@
 
 mod daemon;
 mod events;
+mod nodes;
 mod objects;
 mod services;
 mod swarm;
+mod untyped;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,9 +27,11 @@ use tokio::time::timeout;
 use daemon::Activation;
 pub use daemon::Daemon;
 pub use events::{Event, take_events};
+pub use nodes::Node;
 pub use objects::{Attached, Config, Container, Listed, Network, NetworkSettings};
 pub use services::{PublishedPort, ServiceTask, SwarmService};
 pub use swarm::{NodeState, SwarmInfo};
+pub use untyped::{escape, items, text};
 
 /// While a container starts, Docker delays replies about it until it has started.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -43,6 +47,10 @@ pub struct Client {
     activation: Mutex<Activation>,
     /// The API version to use with the running daemon, once it is known.
     version: Mutex<Option<ApiVersion>>,
+    /// Whether to use the daemon's own version instead, in which objects have all their fields.
+    pub is_unversioned: bool,
+    /// The encoded credentials that Swarm passes on to the nodes of a new service.
+    pub registry_auth: Option<String>,
 }
 
 /// Major and minor version, as in `1.44`.
@@ -63,6 +71,8 @@ impl Client {
             socket,
             activation: Mutex::default(),
             version: Mutex::new(None),
+            is_unversioned: false,
+            registry_auth: None,
         }
     }
 
@@ -129,13 +139,13 @@ impl Client {
             .is_some_and(|found| !found.is_empty()))
     }
 
-    /// Has Docker `start` or `kill` a container. Starting a running one succeeds.
+    /// Has Docker `start`, `stop` or `kill` a container. Starting a running one succeeds.
     pub async fn control(&self, id: &str, command: &str) -> Result<()> {
         let path = format!("/containers/{id}/{command}");
         let (status, bytes) = self.change(Method::POST, &path, None).await?;
         match status {
             204 | 304 => Ok(()),
-            _ => bail!("{}", String::from_utf8_lossy(&bytes)),
+            _ => Err(refusal(status, &bytes)),
         }
     }
 
@@ -189,7 +199,8 @@ impl Client {
         Ok(response.into_body())
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
+    /// Reads an object. Returns `None` if it doesn't exist.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
         let (status, bytes) = timeout(PATIENCE, self.exchange(Method::GET, path, None))
             .await
             .with_context(|| format!("Docker does not answer {path}"))??;
@@ -257,6 +268,9 @@ impl Client {
     }
 
     async fn versioned(&self, path: &str) -> Result<String> {
+        if self.is_unversioned {
+            return Ok(path.to_owned());
+        }
         let ApiVersion(major, minor) = self.version().await?;
         Ok(format!("/v{major}.{minor}{path}"))
     }
@@ -267,7 +281,11 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Response<Incoming>> {
-        http::send(self.connect().await?, request(method, path), body).await
+        let mut request = request(method, path);
+        if let Some(auth) = &self.registry_auth {
+            request = request.header("x-registry-auth", auth);
+        }
+        http::send(self.connect().await?, request, body).await
     }
 
     async fn connect(&self) -> Result<UnixStream> {

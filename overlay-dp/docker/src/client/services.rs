@@ -45,7 +45,7 @@ pub struct ServiceTask {
     #[serde(rename = "ID")]
     pub id: String,
     pub version: Version,
-    status: Status,
+    pub status: Status,
     desired_state: String,
     pub networks_attachments: Vec<TaskAttachment>,
 }
@@ -55,6 +55,13 @@ impl ServiceTask {
     pub fn is_on_node(&self) -> bool {
         ["accepted", "preparing", "ready", "starting", "running"]
             .contains(&self.status.state.as_str())
+    }
+
+    /// Whether the task has an address in the network with this id.
+    pub fn is_on(&self, network: &str) -> bool {
+        self.networks_attachments
+            .iter()
+            .any(|attachment| attachment.network.id == network)
     }
 
     /// Whether Swarm has told the task to end.
@@ -91,6 +98,17 @@ pub struct Spec {
     pub networks: Option<Vec<Attachment>>,
 }
 
+impl Spec {
+    /// The service's networks.
+    pub fn attachments(&self) -> impl Iterator<Item = &Attachment> {
+        self.task_template
+            .networks
+            .iter()
+            .chain(&self.networks)
+            .flatten()
+    }
+}
+
 /// What each task gets.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -105,6 +123,7 @@ pub struct TaskTemplate {
 pub struct Attachment {
     /// The network's id.
     pub target: String,
+    pub aliases: Vec<String>,
 }
 
 /// What Swarm has allocated for a service.

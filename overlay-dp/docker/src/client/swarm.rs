@@ -18,6 +18,10 @@ const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 #[serde(rename_all = "PascalCase", default)]
 pub struct SwarmInfo {
     pub local_node_state: NodeState,
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// The address that this node advertises.
+    pub node_addr: String,
     /// The number of managers. Only managers know it.
     pub managers: u32,
     /// Only present on a manager that reaches the leader.
@@ -132,7 +136,8 @@ fn longest_grace_period(tasks: &[Value], network_id: &str) -> Duration {
     periods.fold(DEFAULT_GRACE_PERIOD, Duration::max)
 }
 
-fn check(status: u16, body: &[u8]) -> Result<()> {
+/// Turns an unsuccessful response into an error.
+pub(super) fn check(status: u16, body: &[u8]) -> Result<()> {
     match status {
         200..300 => Ok(()),
         _ => Err(refusal(status, body)),

@@ -136,6 +136,14 @@ impl Executor {
                     .await
                     .context("can't compare Swarm's networks with the cluster's");
             }
+            Work::Nodes => {
+                return self
+                    .swarm
+                    .compare_nodes()
+                    .await
+                    .map(Outcome::Nodes)
+                    .context("can't compare Swarm's nodes with the cluster's hosts");
+            }
             Work::Ping => ensure!(
                 self.client.responds(PING_TIMEOUT).await,
                 "Docker does not respond"

@@ -83,6 +83,7 @@ impl Executor {
         };
         let mut spec = Attach {
             docker: Some((id.to_owned(), AssignedAddresses { ips, mac })),
+            assigned: record.assigned,
             allow_ips: record.allow_ips,
             allow_prefixes: record.allow_prefixes,
             ..Attach::new(network, short(id).to_owned(), placement)

@@ -147,7 +147,7 @@ impl Model {
                 SwarmProblem::warning(format!("{} (the agent keeps trying)", failure.error))
             }),
         });
-        let all = self.swarm.problems().iter().cloned().chain(failures);
+        let all = self.swarm.problems().cloned().chain(failures);
         all.chain(self.task_problems(now)).collect()
     }
 
@@ -200,7 +200,7 @@ impl Model {
             Job::KillStranded(container) => Some(Work::KillStranded(container.clone())),
             Job::Revive => Some(Work::Revive),
             Job::Everywhere => Some(Work::Everywhere),
-            Job::Swarm | Job::Plugin | Job::Services => {
+            Job::Swarm | Job::Plugin | Job::Nodes | Job::Services => {
                 self.swarm.work_for(job, &mut self.jobs, now)
             }
         }
@@ -226,6 +226,7 @@ impl Model {
             (Job::Ping, _) => self.on_response(now),
             (_, Outcome::Bridge(bridge)) => self.on_bridge(&bridge, started, now),
             (_, Outcome::Unsettled(names)) => self.swarm.on_unsettled(names, &mut self.jobs, now),
+            (_, Outcome::Nodes(problems)) => self.swarm.node_problems = problems,
             (_, Outcome::Announced(tasks)) => self.on_announced(tasks, now),
             (_, Outcome::Swept { networks, unused }) => self.on_swept(networks, unused, now),
             (

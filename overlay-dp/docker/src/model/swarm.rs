@@ -14,6 +14,8 @@ use crate::SwarmProblem;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 /// How often a manager copies all services, in case it has missed an event.
 const COPY_INTERVAL: Duration = Duration::from_secs(60);
+/// How often it compares nodes and hosts without an event.
+const NODES_INTERVAL: Duration = Duration::from_secs(10);
 /// How often it copies a service that may change without an event.
 const UNSETTLED_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the plugin stays after the node has left its swarm. Installers leave and create one in a row.
@@ -33,6 +35,8 @@ pub struct SwarmSchedule {
     /// When to copy all services, unless that is due already.
     next_full_copy: Option<Instant>,
     problems: Vec<SwarmProblem>,
+    /// The result of the last comparison of nodes and hosts.
+    pub node_problems: Vec<SwarmProblem>,
 }
 
 impl SwarmSchedule {
@@ -44,8 +48,10 @@ impl SwarmSchedule {
         self.is_manager
     }
 
-    pub fn problems(&self) -> &[SwarmProblem] {
-        &self.problems
+    pub fn problems(&self) -> impl Iterator<Item = &SwarmProblem> {
+        self.problems
+            .iter()
+            .chain(self.node_problems.iter().filter(|_| self.is_manager))
     }
 
     pub fn on_connected(&mut self, jobs: &mut Jobs, now: Instant) {
@@ -80,6 +86,9 @@ impl SwarmSchedule {
         if self.is_member && before.networks != after.networks {
             self.on_changed(jobs, now);
         }
+        if before.hosts != after.hosts {
+            jobs.schedule(Job::Nodes, now);
+        }
         if self.is_manager && before.with_copies != after.with_copies {
             self.copy_all_next();
             jobs.schedule(Job::Services, now);
@@ -101,6 +110,7 @@ impl SwarmSchedule {
         (self.is_member, self.is_manager, self.problems) = (is_member, is_manager, problems);
         self.left = (!is_member).then(|| self.left.unwrap_or(now));
         jobs.schedule(Job::Plugin, now);
+        jobs.schedule(Job::Nodes, now);
         jobs.schedule(Job::Swarm, now + BACKOFF.nth_delay(self.rounds));
         self.rounds = self.rounds.saturating_add(1);
     }
@@ -121,6 +131,10 @@ impl SwarmSchedule {
                     is_wanted: due.is_none(),
                 }),
             },
+            Job::Nodes => self.is_manager.then(|| {
+                jobs.schedule(Job::Nodes, now + NODES_INTERVAL);
+                Work::Nodes
+            }),
             Job::Services => {
                 let later = self.next_full_copy.filter(|at| now < *at);
                 let next = *self

@@ -81,7 +81,11 @@ fn readiness(
 fn by_copy(endpoint: &Endpoint, cluster: &ClusterView) -> Option<SwarmTask> {
     let (vni, _) = cluster.with_copies.get(&endpoint.attachment.network)?;
     let vip = endpoint.service_copy(cluster)?.vips.get(vni).copied();
-    Some(SwarmTask::Ready { vip })
+    match endpoint.task.announced {
+        // Docker's resolver returns the VIP that an update takes away until the last old task is gone.
+        Some(earlier @ SwarmTask::Ready { .. }) if vip.is_none() => Some(earlier),
+        _ => Some(SwarmTask::Ready { vip }),
+    }
 }
 
 fn is_task_of(endpoint: &Endpoint, network: &str, service: &str) -> bool {

@@ -80,6 +80,7 @@ pub enum Job {
     Everywhere,
     Swarm,
     Plugin,
+    Nodes,
     Services,
 }
 
@@ -128,6 +129,8 @@ pub enum Work {
     Everywhere,
     /// Read this node's role in Swarm, and reconcile the cluster's networks with Swarm's.
     Swarm,
+    /// Compare Swarm's nodes with the cluster's hosts.
+    Nodes,
     /// Install or remove the managed plugin.
     Plugin { is_wanted: bool },
     /// Copy the Swarm services with these names to the cluster state, or all of them.
@@ -156,6 +159,8 @@ pub enum Outcome {
     Resolved(Vec<IpAddr>),
     /// The services whose copies may change without an event.
     Unsettled(BTreeSet<String>),
+    /// What is wrong with Swarm's nodes.
+    Nodes(Vec<SwarmProblem>),
     Announced(Vec<(String, SwarmTask)>),
     /// The recorded networks, and the addresses without an endpoint.
     Swept {
@@ -240,6 +245,8 @@ pub struct ClusterView {
     pub networks: Vec<(Vni, bool)>,
     /// The networks that every host's Docker has.
     pub everywhere: Vec<Vni>,
+    /// The numbers of hosts and of managers.
+    pub hosts: (usize, usize),
     /// Whether any network has an egress policy.
     pub has_egress_policies: bool,
 }

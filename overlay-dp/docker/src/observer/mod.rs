@@ -80,7 +80,7 @@ impl Observer {
         is_swarm: bool,
     ) -> Result<Option<Container>> {
         // A request that waits for a starting task's lock delays Docker's own handling of an exit, and so
-        // provokes the race that `revive::kill_if_stranded` repairs.
+        // widens the race that `revive::kill_if_stranded` repairs.
         if is_swarm && self.client.is_unstarted(&id).await? {
             return Ok(None);
         }

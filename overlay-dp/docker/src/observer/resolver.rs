@@ -12,11 +12,6 @@ use overlay_host::{Netns, NetnsRef};
 /// Docker's resolver, in each container.
 const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
 const QUERY_TIMEOUT: Duration = Duration::from_millis(400);
-/// A TSIG record (RFC 8945) without a name or data. Docker ignores it for the names that it knows. It has
-/// no key to sign the query again, so it can't pass a service's name on to the host's resolvers.
-const SIGNATURE: [u8; 11] = [0, 0, 250, 0, 255, 0, 0, 0, 0, 0, 0];
-/// The offset of the low byte of ARCOUNT in a message.
-const ADDITIONAL_COUNT: usize = 11;
 
 /// Asks in the namespace of the process `pid`, by Docker's names. Blocks the thread.
 pub fn ready_tasks(pid: u32, network: &str, service: &str) -> Result<Vec<IpAddr>> {
@@ -31,10 +26,7 @@ pub fn ready_tasks(pid: u32, network: &str, service: &str) -> Result<Vec<IpAddr>
     query
         .add_query(Query::query(name, RecordType::A))
         .set_edns(edns);
-    let mut buffer = query.to_vec()?;
-    buffer.extend(SIGNATURE);
-    buffer[ADDITIONAL_COUNT] += 1;
-    socket.send(&buffer)?;
+    socket.send(&overlay_dns::without_forwarding(&query.to_vec()?))?;
     let mut buffer = vec![0; u16::MAX.into()];
     let len = socket.recv(&mut buffer)?;
     let response = Message::from_vec(&buffer[..len])?;

@@ -14,7 +14,14 @@ use tokio::time::{sleep, timeout};
 use crate::client::{Client, Event, take_events};
 use crate::model::{ClusterView, Input};
 
-const TYPES: [&str; 5] = ["container", "network", "node", "plugin", "service"];
+const TYPES: [&str; 6] = [
+    "config",
+    "container",
+    "network",
+    "node",
+    "plugin",
+    "service",
+];
 const EVENTS: [&str; 12] = [
     "start",
     "rename",
@@ -71,6 +78,7 @@ pub fn cluster_view(cluster: &Cluster) -> ClusterView {
             has_egress_policies: state
                 .policies()
                 .any(|policy| policy.rule.direction == PolicyDirection::Egress),
+            hosts: (state.hosts().count(), state.managers().count()),
             ..ClusterView::default()
         };
         for network in state.networks() {

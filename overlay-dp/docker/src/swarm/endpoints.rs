@@ -1,5 +1,5 @@
-//! Endpoints on Swarm's networks. Swarm has assigned their addresses already. They are leased all
-//! the same, because other hosts only accept endpoints with leased addresses.
+//! Endpoints on Swarm's networks. Swarm has assigned their addresses already. They only wait for a
+//! lease while hosts of release 0.4.0 remain, which accept no endpoint without one.
 
 use std::net::IpAddr;
 use std::time::Duration;

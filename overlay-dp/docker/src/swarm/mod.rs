@@ -5,20 +5,25 @@
 //! | `install` | every node | keeps the managed plugin, which is the [relay](crate::relay), installed |
 //! | `networks` | Swarm's managers | keeps a network of the cluster for each of Swarm's |
 //! | `services` | Swarm's managers | keeps a copy of each service in the cluster state, as `service_copy` derives it |
+//! | `nodes` | Swarm's managers | reports what makes the cluster less available than Swarm |
+//! | `membership` | Swarm's managers | has the hosts follow Swarm's nodes, if the `settings` say so |
 //! | `removals` | Swarm's managers | gives the tasks of a removed network time to stop |
-//! | `endpoints` | every node | leases the addresses that Swarm has assigned |
+//! | `endpoints` | every node | takes the addresses that Swarm has assigned |
 //! | `conflicts` | every node | reports ports and subnets that both want |
 
 mod archive;
 mod conflicts;
 mod endpoints;
 mod install;
+mod membership;
 mod networks;
+mod nodes;
 mod removals;
 mod service_copy;
 mod services;
+pub mod settings;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -29,7 +34,9 @@ use parking_lot::Mutex;
 use conflicts::Unallocated;
 pub use endpoints::fit_name;
 pub use install::uninstall;
+pub use membership::promote;
 pub use networks::find as find_network;
+pub use nodes::nearly_full_subnets;
 use removals::Removals;
 
 use super::client::{Client, NodeState};
@@ -46,6 +53,8 @@ pub struct Swarm {
     /// The socket of Docker's API.
     daemon: PathBuf,
     rounds: tokio::sync::Mutex<Rounds>,
+    /// The ids of the nodes that have had a host. Swarm goes on listing their plugin for a while.
+    had_host: Mutex<BTreeSet<String>>,
     /// What is wrong with each of Swarm's services, by name.
     service_problems: Mutex<BTreeMap<String, Vec<SwarmProblem>>>,
 }
@@ -107,6 +116,7 @@ impl Swarm {
             socket: socket.to_owned(),
             daemon: daemon.to_owned(),
             rounds: tokio::sync::Mutex::default(),
+            had_host: Mutex::default(),
             service_problems: Mutex::default(),
         }
     }

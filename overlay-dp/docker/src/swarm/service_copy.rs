@@ -18,7 +18,6 @@ use super::networks::find;
 use crate::client::{PublishedPort, ServiceTask, SwarmService};
 use crate::observer::STACK_LABEL;
 use crate::options::parse_bool;
-pub use former::needs_tasks;
 pub use verify::differences;
 
 const PREFIX: &str = "overlay-dp.";
@@ -78,21 +77,27 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
             key.escape_debug()
         ));
     }
-    let attachments = spec
-        .task_template
-        .networks
-        .iter()
-        .chain(&spec.networks)
-        .flatten();
-    let networks: Vec<&Network> = attachments
+    let networks: Vec<&Network> = spec
+        .attachments()
         .filter_map(|it| find(state, &it.target))
         .collect();
     let stored = state.service(&spec.name);
     let current = stored.map(|service| service.vni);
+    let lacks_tasks = |network: &Network| {
+        let mut running = tasks.iter().filter(|task| task.status.state == "running");
+        network
+            .swarm_ids()
+            .is_some_and(|(_, id)| running.any(|task| !task.is_on(id)))
+    };
     // The network only changes when it must, because connections end with it.
     let rank = |it: &&&Network| {
         let is_dockers = state.ingress(it.vni) != Some(Ingress::Overlay);
-        (it.internal, is_dockers, Some(it.vni) != current)
+        (
+            it.internal,
+            lacks_tasks(it),
+            is_dockers,
+            Some(it.vni) != current,
+        )
     };
     let chosen = networks
         .iter()
@@ -117,17 +122,23 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
                 faults.push(format!("has the label {label}, which Docker's ingress ignores: {}", switch(network)));
             }
         }
+        // Docker's ingress keeps the ports until an update has brought all tasks to our network.
+        if lacks_tasks(network) && bind.is_empty() && stored.is_none_or(|stored| stored.publish.is_empty()) {
+            ports.clear();
+        }
         let former = stored.map_or(Vec::new(), |stored| former::versions(stored, theirs, tasks, network, &ports));
         let bind_of = |port: &ServicePort| bind.get(&Some(port.host_port)).or(bind.get(&None)).cloned();
         let mut publish = join_ranges(&ports, &former, bind_of);
         let has_conflict = drop_refused_ports(state, &spec.name, &mut publish, &mut faults);
-        is_unsettled = has_conflict || !former.is_empty();
+let former_network = stored.and_then(|stored| former::network(state, stored, &networks, tasks));
+        is_unsettled = former_network.is_some() || has_conflict || !former.is_empty() || networks.iter().any(|network| lacks_tasks(network));
         let swarm = model::SwarmService {
             vips: vips(state, theirs),
             bind: publish.iter().filter_map(|port| Some((port.host_port, bind_of(port)?))).collect(),
             policies,
             id: Some(theirs.id.clone()),
-            former,
+former, former_network,
+            aliases: aliases(state, theirs),
         };
         Service {
             name: spec.name.clone(),
@@ -162,19 +173,56 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
     }
 }
 
+/// Whether the service's copy depends on its tasks, for which Docker sends no events.
+pub fn needs_tasks(state: &ClusterState, theirs: &SwarmService) -> bool {
+    former::needs_tasks(state, theirs) || is_adding_network(theirs)
+}
+
+/// Whether some tasks of a service with published ports may still lack one of its networks.
+fn is_adding_network(theirs: &SwarmService) -> bool {
+    let SwarmService {
+        spec,
+        previous_spec,
+        ..
+    } = theirs;
+    theirs.endpoint.ports.is_some()
+        && !previous_spec.name.is_empty()
+        && !theirs.update_status.state.ends_with("completed")
+        && spec.attachments().any(|new| {
+            previous_spec
+                .attachments()
+                .all(|old| old.target != new.target)
+        })
+}
+
 /// The copy without the fields that release 0.4.0 can't read.
 pub fn for_older_hosts(mut service: Service) -> Service {
     if let Some(swarm) = &mut service.swarm {
-        (swarm.id, swarm.former) = (None, Vec::new());
+        (swarm.id, swarm.former, swarm.former_network, swarm.aliases) = Default::default();
     }
     service
 }
 
-/// Whether a stored copy needs no change. A missing id alone is none: an upgrade would otherwise
+/// Whether a stored copy needs no change. A missing id or aliases are none: an upgrade would otherwise
 /// raise the cluster state's format, and so prevent a rollback.
 pub fn is_current(stored: &Service, wanted: &Service) -> bool {
-    let has_former = wanted.swarm.iter().any(|swarm| !swarm.former.is_empty());
+    let has_former = wanted
+        .swarm
+        .iter()
+        .any(|swarm| !swarm.former.is_empty() || swarm.former_network.is_some());
     stored == wanted || !has_former && *stored == for_older_hosts(wanted.clone())
+}
+
+/// As many of a service's aliases in the cluster's networks as a copy can have.
+fn aliases(state: &ClusterState, theirs: &SwarmService) -> Vec<(Vni, String)> {
+    let ours = theirs
+        .spec
+        .attachments()
+        .filter_map(|attachment| Some((find(state, &attachment.target)?.vni, &attachment.aliases)));
+    ours.flat_map(|(vni, aliases)| aliases.iter().map(move |alias| (vni, alias.clone())))
+        .filter(|(_, alias)| model::check_name(alias).is_ok())
+        .take(model::SwarmService::MAX_ADDRESSES)
+        .collect()
 }
 
 /// A service's VIPs in the cluster's networks.

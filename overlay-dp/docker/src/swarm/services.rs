@@ -106,6 +106,21 @@ impl Swarm {
                 tasks = self.client.service_tasks(&theirs.id).await?;
             }
             copy = cluster.state(|state| service_copy::derive(state, theirs, &tasks));
+            for attachment in theirs.spec.attachments() {
+                // Its labels will take effect once the cluster has its network.
+                if copy.service.is_none()
+                    && !copy.problems.is_empty()
+                    && cluster
+                        .state(|state| super::find_network(state, &attachment.target).is_none())
+                    && self
+                        .client
+                        .network(&attachment.target)
+                        .await?
+                        .is_some_and(|network| network.driver == crate::SWARM_DRIVER)
+                {
+                    copy.problems.clear();
+                }
+            }
         }
         let stored = self.store_copy(name, copy.service).await;
         if let Err(error) = &stored {

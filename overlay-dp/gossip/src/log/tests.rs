@@ -27,6 +27,7 @@ fn endpoint(n: u8) -> Endpoint {
         unready: false,
         network_id: None,
         swarm_vip: None,
+        assigned: None,
     }
 }
 

@@ -71,15 +71,16 @@ impl ClusterView {
                 && (old.mac, &old.ips) == (new.mac, &new.ips)
             {
                 let endpoint = Endpoint::clone(new);
-                self.events
-                    .push_back(Event::EndpointChanged { host, endpoint });
+                self.report(Event::EndpointChanged { host, endpoint });
                 continue;
             }
             let down = old.map(copy);
             let down = down.map(|endpoint| Event::EndpointDown { host, endpoint });
             let up = new.map(copy);
             let up = up.map(|endpoint| Event::EndpointUp { host, endpoint });
-            self.events.extend(down.into_iter().chain(up));
+            down.into_iter()
+                .chain(up)
+                .for_each(|event| self.report(event));
         }
         let log = (self.peers.get_mut(&host)).and_then(|peer| peer.logs.get_mut(&vni));
         if log.as_deref().is_none_or(PeerLog::is_complete) && self.unsynced.remove(&(host, vni)) {
@@ -126,10 +127,11 @@ impl ClusterView {
     }
 
     pub(super) fn tell_all(&mut self, vni: Vni, event: impl Fn(HostId, Endpoint) -> Event) {
+        let mut all = Vec::new();
         for (id, peer) in &self.peers {
             let visible = peer.logs.get(&vni).into_iter().flat_map(PeerLog::visible);
-            self.events
-                .extend(visible.map(|endpoint| event(*id, Endpoint::clone(endpoint))));
+            all.extend(visible.map(|endpoint| event(*id, Endpoint::clone(endpoint))));
         }
+        all.into_iter().for_each(|event| self.report(event));
     }
 }

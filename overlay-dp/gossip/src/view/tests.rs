@@ -1,7 +1,7 @@
 use overlay_core::cluster_state::{
     Command, LeaseRequest, NetworkSpec, Reply, StateUpdate, Version,
 };
-use overlay_core::model::MacAddr;
+use overlay_core::model::{MacAddr, SWARM_LABEL};
 
 use super::*;
 use crate::testing::{ME, PEER, RETENTION, THIRD, World, at, endpoint, host};
@@ -350,4 +350,57 @@ fn only_changes_of_hosts_are_told_as_such() {
     world.agree(Command::HostRemove { id: THIRD });
     world.hear();
     assert_eq!(told(&mut world), 1, "not again for the neighbours");
+}
+
+#[test]
+fn swarms_latest_assignment_of_an_address_counts_whoever_has_the_lease() {
+    let mut world = World::new();
+    let net = world.create(NetworkSpec {
+        name: "net".into(),
+        labels: [(SWARM_LABEL.to_owned(), "swarm/net".to_owned())].into(),
+        ..NetworkSpec::default()
+    });
+    let offset = world.grant(PEER, net.vni, 1)[0].first;
+    world.grant(THIRD, net.vni, 1);
+    world.hear();
+    world.attach(&[&net]);
+    world.events();
+    let [stale, new, own] = [1, 2, 3].map(|time| Endpoint {
+        assigned: Some(time),
+        ..endpoint(&net, offset)
+    });
+    world.snapshot(PEER, net.vni, at(1, 1), &[&stale]);
+    world.snapshot(THIRD, net.vni, at(1, 1), &[&new]);
+    assert_eq!(
+        world.events(),
+        [up(PEER, &stale), down(PEER, &stale), up(THIRD, &new)]
+    );
+
+    world.snapshot(PEER, net.vni, at(2, 1), &[]);
+    world.snapshot(PEER, net.vni, at(2, 2), &[&stale]);
+    assert_eq!(
+        world.events(),
+        [],
+        "a node has returned with its stale task"
+    );
+    assert_eq!(world.view.endpoints(net.vni), [(THIRD, new.clone())]);
+    assert_eq!(world.view.latest_assignment(net.vni, new.ips[0]), Some(2));
+
+    world.view.publish(own.clone());
+    assert_eq!(world.events(), [down(THIRD, &new)]);
+    world.view.withdraw(net.vni, &own.name);
+    assert_eq!(world.events(), [up(THIRD, &new)]);
+}
+
+#[test]
+fn other_networks_need_a_lease_whatever_an_endpoint_says() {
+    let mut world = World::new();
+    let net = world.network("net");
+    let offset = world.grant(PEER, net.vni, 1)[0].first;
+    world.hear();
+    let forged = Endpoint {
+        assigned: Some(1),
+        ..endpoint(&net, offset)
+    };
+    assert!(world.view.state().check(THIRD, &forged).is_err());
 }

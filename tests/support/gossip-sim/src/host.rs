@@ -225,6 +225,7 @@ impl Node {
             unready: false,
             network_id: (self.format >= Format::SIGNED).then(|| network.id()),
             swarm_vip: None,
+            assigned: None,
         };
         (name.to_owned(), endpoint)
     }

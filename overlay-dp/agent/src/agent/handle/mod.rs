@@ -120,6 +120,8 @@ impl AgentHandle {
     /// Without `force`, refuses what would destroy the cluster or its quorum.
     pub async fn leave(&self, force: bool) -> Result<Detached> {
         if !force {
+            self.call(|agent| super::cleanup::check_no_swarm_tasks(agent.parts.ports.state()))
+                .await??;
             self.cluster.prepare_to_leave().await?;
         }
         let (reply, detached) = oneshot::channel();

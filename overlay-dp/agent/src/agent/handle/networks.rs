@@ -70,6 +70,7 @@ impl AgentHandle {
 
     /// Sets whether this host is a node of Docker Swarm, and so publishes the ports of its services.
     pub async fn set_swarm_node(&self, is: bool) -> Result<()> {
+        self.addresses.set_swarm_node(is);
         self.call(move |agent| agent.reconciler.set_swarm_node(is))
             .await
     }

@@ -121,9 +121,7 @@ impl AgentHandle {
         let saved = self.call_async(|agent| {
             Box::pin(async {
                 let parts = &mut agent.parts;
-                if let (Some(port), Some(pid)) = (parts.ports.docker_port(&named.id), named.pid)
-                    && parts.dns.wants_queries(port)
-                {
+                if let (Some(port), Some(pid)) = (parts.ports.docker_port(&named.id), named.pid) {
                     let netns = format!("/proc/{pid}/ns/net");
                     parts.dns.intercept(port, netns.as_ref()).await;
                 }

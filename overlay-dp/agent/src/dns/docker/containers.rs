@@ -38,8 +38,8 @@ pub struct Containers {
 
 struct Container {
     netns: Netns,
-    /// The container's ports by ifindex, with their networks if the agent answers for these.
-    ports: Vec<(u32, Option<Vni>)>,
+    /// The container's ports by ifindex, with their networks.
+    ports: Vec<(u32, Vni)>,
     proxy: Arc<Proxy>,
     hook: ResolverHook,
     sockets: (Arc<UdpSocket>, Arc<TcpListener>),
@@ -75,7 +75,7 @@ impl Containers {
         &mut self,
         netns: &Netns,
         port: u32,
-        vni: Option<Vni>,
+        vni: Vni,
         resolver: &Arc<Resolver>,
         program: &mut Option<ResolverProgram>,
     ) -> Result<bool> {
@@ -156,15 +156,11 @@ impl Containers {
     }
 
     /// Leaves the sockets and all new queries to the next agent, if a service manager can keep them.
-    /// `is_watched` says whether policies need a port's queries.
-    pub fn hand_over(&mut self, is_watched: impl Fn(u32) -> bool) {
+    pub fn hand_over(&mut self) {
         if !service_manager::is_there() {
             return;
         }
-        // The next agent wouldn't claim those of a task whose egress policies are gone.
-        let is_wanted = |(port, vni): &(u32, Option<Vni>)| vni.is_some() || is_watched(*port);
-        let wanted = self.containers.iter_mut();
-        for Container { sockets, tasks, .. } in wanted.filter(|it| it.ports.iter().any(is_wanted)) {
+        for Container { sockets, tasks, .. } in &mut self.containers {
             tasks.abort_all();
             service_manager::store(&[sockets.0.as_fd(), sockets.1.as_fd()]);
         }
@@ -178,9 +174,9 @@ fn detach(hook: &ResolverHook) {
 }
 
 impl Proxy {
-    fn set_scope(&self, ports: &[(u32, Option<Vni>)]) {
+    fn set_scope(&self, ports: &[(u32, Vni)]) {
         let mut scope = self.client.scope.write();
-        scope.networks = ports.iter().filter_map(|(_, vni)| *vni).collect();
+        scope.networks = ports.iter().map(|(_, vni)| *vni).collect();
         scope.ports = ports.iter().map(|(ifindex, _)| *ifindex).collect();
     }
 

@@ -71,10 +71,18 @@ pub(super) fn set_swarm(
     if is_full || service.publish.len().max(swarm.bind.len()) > MAX_PUBLISHED {
         return Err(Refusal::TooManyServices);
     }
-    let mut counts = swarm.bind.values().map(Vec::len).chain([swarm.vips.len()]);
+    let mut counts = swarm
+        .bind
+        .values()
+        .map(Vec::len)
+        .chain([swarm.vips.len(), swarm.aliases.len()]);
     if counts.any(|count| count > SwarmService::MAX_ADDRESSES) {
         return Err(Refusal::TooManyServiceAddresses(Only));
     }
+    swarm
+        .aliases
+        .iter()
+        .try_for_each(|(_, alias)| check_name(alias))?;
     let id_fits = |id: &String| id.len() <= SwarmService::MAX_ID_LEN;
     let version_fits = |former: &FormerPorts| {
         former.publish.len() <= MAX_PUBLISHED

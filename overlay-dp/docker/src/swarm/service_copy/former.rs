@@ -1,4 +1,4 @@
-//! Finds the tasks that keep their target ports while Swarm updates a service to others.
+//! Finds the tasks that keep their target ports or their network while Swarm updates a service to others.
 //!
 //! Docker's API doesn't show a task's ports. So when a copy's targets change, the tasks that are older
 //! than the change are listed with the copy's previous ports, until they have ended.
@@ -7,14 +7,21 @@ use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{FormerPorts, Network, Service, ServicePort};
+use overlay_core::model::{FormerPorts, Ingress, Network, Service, ServicePort, Vni};
 
 use crate::client::{ServiceTask, SwarmService};
 
-/// Whether the service's copy depends on its tasks, for which Docker sends no events.
+/// Whether the service has tasks of earlier versions, or may have.
 pub fn needs_tasks(state: &ClusterState, theirs: &SwarmService) -> bool {
     state.service(&theirs.spec.name).is_some_and(|stored| {
-        stored.swarm.iter().any(|swarm| !swarm.former.is_empty())
+        let has_left = |vni| {
+            theirs
+                .spec
+                .attachments()
+                .all(|own| super::find(state, &own.target).is_none_or(|network| network.vni != vni))
+        };
+        stored.port_networks().any(has_left)
+            || stored.swarm.iter().any(|swarm| !swarm.former.is_empty())
             || has_other_targets(
                 &stored.publish,
                 &super::ingress_ports(theirs, &mut Vec::new()),
@@ -65,6 +72,23 @@ pub fn versions(
     versions.retain(|former| !former.tasks.is_empty() && has_other_targets(&former.publish, ports));
     versions.truncate(FormerPorts::MAX_VERSIONS);
     versions
+}
+
+/// A network that the service's ports have led through, and that only its old tasks are still on.
+pub fn network(
+    state: &ClusterState,
+    stored: &Service,
+    current: &[&Network],
+    tasks: &[ServiceTask],
+) -> Option<Vni> {
+    stored.port_networks().find(|vni| {
+        let ids = state.network(*vni).and_then(Network::swarm_ids);
+        !stored.publish.is_empty()
+            && state.ingress(*vni) == Some(Ingress::Overlay)
+            && current.iter().all(|network| network.vni != *vni)
+            && ids
+                .is_some_and(|(_, id)| tasks.iter().any(|task| task.is_on_node() && task.is_on(id)))
+    })
 }
 
 fn has_other_targets(ranges: &[ServicePort], ports: &[ServicePort]) -> bool {

@@ -31,7 +31,11 @@ pub fn differences(state: &ClusterState, theirs: &SwarmService, served: &[VipRow
         .service(name)
         .filter(|service| service.swarm.is_some());
     let (ours, swarms) = (single_ports(stored), single_ports(wanted.as_ref()));
-    if let Some(port) = swarms.difference(&ours).next() {
+    if let Some(port) = swarms
+        .difference(&ours)
+        .next()
+        .filter(|_| !super::is_adding_network(theirs))
+    {
         found.push(format!(
             "service '{name}' publishes {port} in Swarm, but not here"
         ));

@@ -1,0 +1,61 @@
+//! Swarm's nodes. Only managers know them.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::Result;
+use serde_json::{Value, json};
+
+use super::{Client, items, text};
+use crate::SWARM_DRIVER;
+
+/// A node, as in `docker node ls`.
+#[derive(Clone, Debug, Default)]
+pub struct Node {
+    pub id: String,
+    pub name: String,
+    /// The address that it advertises if it is a manager, and otherwise the one that it connects from.
+    pub address: Option<IpAddr>,
+    pub is_manager: bool,
+    pub is_linux: bool,
+    /// Whether it is connected.
+    pub is_ready: bool,
+    /// Whether it is neither drained nor paused.
+    pub is_active: bool,
+    /// Whether it has reported our plugin.
+    pub has_driver: bool,
+}
+
+impl Client {
+    /// All nodes, by name.
+    pub async fn nodes(&self) -> Result<Vec<Node>> {
+        let mut all: Vec<Node> = self
+            .list("nodes", json!({}))
+            .await?
+            .iter()
+            .map(parse)
+            .collect();
+        all.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(all)
+    }
+}
+
+fn parse(node: &Value) -> Node {
+    let (description, advertised) = (
+        &node["Description"],
+        text(&node["ManagerStatus"]["Addr"]).parse::<SocketAddr>(),
+    );
+    Node {
+        id: text(&node["ID"]).to_owned(),
+        name: text(&description["Hostname"]).escape_debug().to_string(),
+        address: advertised
+            .map(|address| address.ip())
+            .or(text(&node["Status"]["Addr"]).parse())
+            .ok(),
+        is_manager: node["Spec"]["Role"] == "manager",
+        is_linux: description["Platform"]["OS"] == "linux",
+        is_ready: node["Status"]["State"] == "ready",
+        is_active: node["Spec"]["Availability"] == "active",
+        has_driver: items(&description["Engine"]["Plugins"])
+            .any(|plugin| plugin["Name"] == SWARM_DRIVER),
+    }
+}

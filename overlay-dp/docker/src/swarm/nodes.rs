@@ -1,0 +1,121 @@
+//! Compares Swarm's nodes with the cluster's hosts, and reports what could keep tasks from starting.
+
+use anyhow::Result;
+use overlay_core::cluster_state::ClusterState;
+use overlay_core::model::{Host, is_same_name};
+use serde_json::json;
+
+use super::membership::Membership;
+use super::{Swarm, SwarmProblem};
+use crate::client::{Node, items};
+
+impl Swarm {
+    /// Has the hosts follow the nodes if that is switched on, and returns what is wrong.
+    pub async fn compare_nodes(&self) -> Result<Vec<SwarmProblem>> {
+        let (cluster, nodes) = (&self.agent.cluster, self.client.nodes().await?);
+        let followed = Membership {
+            client: &self.client,
+            cluster,
+        }
+        .follow(&nodes)
+        .await;
+        let mut problems = Vec::from_iter(followed.err().map(|error| {
+            SwarmProblem::warning(format!(
+                "the hosts don't follow Swarm's nodes yet: {error:#}"
+            ))
+        }));
+        let (hosts, is_used) = cluster.state(|state| {
+            (
+                Vec::from_iter(state.hosts().cloned()),
+                state.networks().any(|network| network.is_swarm()),
+            )
+        });
+        let mut found = Vec::from_iter(weaker_quorum(&hosts, &nodes));
+        for node in &nodes {
+            let mut had_host = self.had_host.lock();
+            if host_of(node, &hosts).is_some() {
+                had_host.insert(node.id.clone());
+            } else if node.is_manager && (!node.has_driver || had_host.contains(&node.id)) {
+                found.push(format!(
+                    "manager '{}' has no agent, so no task would start anywhere while it leads: install overlay-dp there, or \
+                     run 'docker node demote {}'", node.name, node.id
+                ));
+            }
+        }
+        // Without a network of ours, Swarm doesn't depend on the cluster.
+        problems.extend(found.into_iter().map(|text| SwarmProblem {
+            text,
+            is_fault: is_used,
+        }));
+        problems.extend(
+            self.waiting_for_addresses()
+                .await?
+                .into_iter()
+                .map(SwarmProblem::fault),
+        );
+        Ok(problems)
+    }
+
+    /// Swarm leaves a task in the state New, without an error, if it has no address for it.
+    async fn waiting_for_addresses(&self) -> Result<Vec<String>> {
+        let full = self.agent.cluster.state(nearly_full_subnets);
+        if full.is_empty() {
+            return Ok(Vec::new());
+        }
+        let tasks = self
+            .client
+            .list("tasks", json!({"desired-state": ["ready", "running"]}))
+            .await?;
+        let new = tasks.iter().filter(|task| task["Status"]["State"] == "new");
+        let wanted = new.flat_map(|task| items(&task["Spec"]["Networks"]));
+        let blocked = full
+            .into_iter()
+            .filter(|(id, _)| wanted.clone().any(|network| network["Target"] == *id));
+        Ok(blocked
+            .map(|(_, text)| format!("tasks wait in the state New, because {text}"))
+            .collect())
+    }
+}
+
+/// A node's host: the one with its address, or else the only one with its name.
+pub fn host_of<'a>(node: &Node, hosts: &'a [Host]) -> Option<&'a Host> {
+    hosts
+        .iter()
+        .find(|host| Some(host.vtep) == node.address)
+        .or_else(|| {
+            let mut named = hosts
+                .iter()
+                .filter(|host| is_same_name(&host.name, &node.name));
+            named.next().filter(|_| named.next().is_none())
+        })
+}
+
+/// Describes Swarm's networks that have at most a tenth of their addresses left, each with Docker's id.
+pub fn nearly_full_subnets(state: &ClusterState) -> Vec<(String, String)> {
+    let described = state.networks().filter_map(|network| {
+        let (vni, (_, id)) = (network.vni, network.swarm_ids()?);
+        // One is the gateway's.
+        let size = state.chosen_from(vni)?.count() - 1;
+        let leases = state.participants(vni).into_iter().flat_map(|host| state.granted(host, vni));
+        let tasks: u64 = leases.filter(|range| !network.is_swarm_router(range.first)).map(|range| range.count()).sum();
+        let vips = state.services().flat_map(|service| &service.swarm).filter(|copy| copy.vips.contains_key(&vni));
+        let used = size.min(tasks + vips.count() as u64);
+        let text = format!(
+            "network '{}' uses {used} of its {size} addresses: move services to a network with a larger --subnet", network.name
+        );
+        (10 * used >= 9 * size).then(|| (id.to_owned(), text))
+    });
+    described.collect()
+}
+
+fn weaker_quorum(hosts: &[Host], nodes: &[Node]) -> Option<String> {
+    let managers = [
+        hosts.iter().filter(|host| host.manager).count(),
+        nodes.iter().filter(|node| node.is_manager).count(),
+    ];
+    let [ours, swarms] = managers.map(|count| count.saturating_sub(1) / 2);
+    (ours < swarms).then(|| format!(
+        "Swarm may lose {swarms} of its managers, but the cluster only {ours}, and then no new network or service would \
+         work: run 'overlay-dp swarm follow on', or promote more hosts"
+    ))
+}
