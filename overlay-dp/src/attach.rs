@@ -32,7 +32,7 @@ pub async fn attach(
 ) -> ExitCode {
     log::to_stderr(args.bpf_log);
     let Err(error) =
-        run(instance, &args, group).await
+        overlay_docker::commands::supervise(instance, run(instance, &args, group)).await
     else {
         return ExitCode::SUCCESS;
     };

@@ -1,12 +1,13 @@
 //! overlay-dp: agent and command line in one binary.
 //!
-//! `attach` runs the agent. `doctor` uses its code, and so does `detach` when no agent is running. All
-//! other commands ask the running agent, and are in `overlay_cli`.
+//! `attach` runs the agent. `doctor` uses its code, and so does `detach` when no agent is running. `swarm`
+//! uses that of Docker's front end. All other commands ask the running agent, and are in `overlay_cli`.
 
 mod attach;
 mod doctor;
 mod front_ends;
 mod log;
+mod swarm;
 
 use std::process::ExitCode;
 
@@ -59,6 +60,9 @@ fn run(cli: Cli) -> Result<ExitCode> {
                 doctor::doctor(&instance, cli.json, &args).await?;
                 Ok(ExitCode::SUCCESS)
             }
+            Command::Swarm(args) => swarm::run(&instance, cli.json, args)
+                .await
+                .map(|()| ExitCode::SUCCESS),
             Command::Detach(args) if !agent_runs(&instance).await => {
                 let plugins = Box::pin(front_ends::uninstall(&instance));
                 let detached =

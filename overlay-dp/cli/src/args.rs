@@ -68,6 +68,8 @@ pub enum Command {
     /// Make networks available to Docker
     #[command(subcommand)]
     Docker(super::docker::DockerCommand),
+    /// Install overlay-dp on a Docker swarm, and move its networks
+    Swarm(super::swarm::SwarmArgs),
     /// Manage services, and the ports they publish on every host
     #[command(subcommand)]
     Service(ServiceCommand),

@@ -29,6 +29,7 @@ mod repeat;
 mod run;
 mod search_path;
 mod service;
+pub mod swarm;
 mod token;
 pub mod token_arg;
 mod top;
@@ -88,6 +89,7 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
     match command {
         Command::Attach(_)
         | Command::Doctor(_)
+        | Command::Swarm(_)
         | Command::Run(_)
         | Command::Completion(_)
         | Command::Man(_) => {

@@ -10,6 +10,7 @@
 mod addresses;
 mod adopt;
 mod client;
+pub mod commands;
 mod create;
 mod endpoint;
 mod everywhere;

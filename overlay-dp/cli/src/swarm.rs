@@ -1,0 +1,135 @@
+//! The options of `swarm`. Docker's front end carries the commands out.
+
+use std::path::PathBuf;
+
+use anyhow::{Result, anyhow, ensure};
+use clap::{Args, Parser as _, Subcommand};
+
+use super::args::Cli;
+
+/// The options of `attach` that `swarm install` sets for each node.
+const RESERVED: [&str; 7] = [
+    "--join",
+    "--token",
+    "--on-exit",
+    "--advertise-addr",
+    "--host-name",
+    "--instance",
+    "--docker-",
+];
+
+/// `swarm`
+#[derive(Debug, Args)]
+pub struct SwarmArgs {
+    /// Docker's API socket on this manager of the swarm
+    #[arg(
+        long,
+        global = true,
+        default_value = "/run/docker.sock",
+        value_name = "PATH"
+    )]
+    pub docker_socket: PathBuf,
+    /// What to do
+    #[command(subcommand)]
+    pub command: SwarmCommand,
+}
+
+/// The commands of `swarm`.
+#[derive(Debug, Subcommand)]
+pub enum SwarmCommand {
+    /// Install or upgrade the agent on all Linux nodes, and on those that join later
+    #[command(
+        after_help = "Checks each node's kernel and the UDP ports between the nodes first. Agents from a package stay as they \
+        are. With another image or other options, replaces one agent at a time, and stops at the first failure.
+
+Examples:
+  overlay-dp swarm install --image registry.example.com/overlay-dp:0.5.0
+  overlay-dp swarm install --image registry.example.com/overlay-dp:0.5.0 -- --metrics"
+    )]
+    Install {
+        /// Image of overlay-dp that all nodes can pull
+        #[arg(long, value_name = "REF")]
+        image: String,
+        /// Send the password of 'docker login' to the nodes
+        #[arg(long)]
+        with_registry_auth: bool,
+        /// Options of 'attach' for all agents [default: those of the last installation]
+        #[arg(last = true)]
+        options: Vec<String>,
+    },
+    /// Remove the agents that 'swarm install' has installed, unless their networks are in use
+    #[command(after_help = "Examples:
+  overlay-dp swarm uninstall")]
+    Uninstall,
+    /// Show or set whether hosts are promoted, demoted and removed with their nodes
+    #[command(after_help = "Examples:
+  overlay-dp swarm follow
+  overlay-dp swarm follow on")]
+    Follow {
+        /// New setting
+        #[arg(value_parser = ["on", "off"])]
+        setting: Option<String>,
+    },
+    /// Give a network another driver, by rolling updates of its services
+    #[command(
+        after_help = "The network keeps its name, subnet, labels and options, and services keep their aliases. After an \
+        interruption, the same command resumes.
+
+Examples:
+  overlay-dp swarm migrate --dry-run shop_default
+  overlay-dp swarm migrate shop_default
+  overlay-dp swarm migrate --to overlay shop_default"
+    )]
+    Migrate {
+        /// Name of the network in Swarm
+        network: String,
+        /// New driver
+        #[arg(long, default_value = "overlay-dp:swarm", value_name = "DRIVER", value_parser = ["overlay-dp:swarm", "overlay"])]
+        to: String,
+        /// Only show the plan, and what stands in its way
+        #[arg(long)]
+        dry_run: bool,
+        /// Go back to Docker's driver even if that ends policies or encryption
+        #[arg(long)]
+        force: bool,
+    },
+    /// Take one step of an installation on this node
+    #[command(
+        hide = true,
+        after_help = r#"Example:
+  overlay-dp swarm step '["Survey", {"image": "overlay-dp:0.5.0", "options": []}]'"#
+    )]
+    Step {
+        /// The step, as JSON
+        request: String,
+    },
+}
+
+/// Checks the options of `attach` that `swarm install` passes on.
+///
+/// # Errors
+/// Names the first one that is invalid.
+pub fn check_options(options: &[String]) -> Result<()> {
+    for option in options.iter().filter_map(|word| word.split('=').next()) {
+        ensure!(
+            !RESERVED.iter().any(|reserved| option.starts_with(reserved)),
+            "'swarm install' chooses {option} for each node: omit it"
+        );
+    }
+    let words = ["overlay-dp", "attach"]
+        .into_iter()
+        .chain(options.iter().map(String::as_str));
+    Cli::try_parse_from(words)
+        .map(drop)
+        .map_err(|error| anyhow!(super::usage::in_one_line(&error)))
+}
+
+/// Prints a command's result.
+///
+/// # Errors
+/// Fails if standard output can't be written.
+pub fn print_result(json: bool, result: &str) -> Result<()> {
+    super::print(json, &serde_json::json!({"result": result}), || {
+        result.to_owned()
+    })
+}

@@ -1,0 +1,82 @@
+//! Checks the UDP ports between the nodes, before agents listen there. All nodes do this at the same time.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
+
+/// How long to try. Nodes start their jobs at different times.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const INTERVAL: Duration = Duration::from_millis(250);
+/// How long a node goes on answering after the last request, whose reply may be lost.
+const LINGER: Duration = Duration::from_secs(1);
+const REQUEST: &[u8] = b"overlay-dp?";
+const REPLY: &[u8] = b"overlay-dp!";
+
+/// Who asks whom.
+#[derive(Serialize, Deserialize)]
+pub struct Probe {
+    /// The number of nodes that ask.
+    pub senders: usize,
+    /// The nodes that listen, because they have no agent.
+    pub listeners: Vec<IpAddr>,
+    pub ports: Vec<u16>,
+}
+
+impl Probe {
+    /// Returns where the node with the address `own` gets no reply. Blocks the thread.
+    pub fn run(&self, own: IpAddr) -> Result<BTreeSet<SocketAddr>> {
+        let any: IpAddr = if own.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        let bind = |port: &u16| {
+            let socket = UdpSocket::bind((any, *port))
+                .with_context(|| format!("can't listen on UDP port {port}"))?;
+            socket.set_nonblocking(true)?;
+            Ok(socket)
+        };
+        // Requests leave from another port, or they would open the listeners' in a stateful firewall.
+        let sender = bind(&0)?;
+        let listeners: Vec<_> = self
+            .ports
+            .iter()
+            .filter(|_| self.listeners.contains(&own))
+            .map(bind)
+            .collect::<Result<_>>()?;
+        let others = self.listeners.iter().filter(|ip| **ip != own);
+        let mut silent: BTreeSet<SocketAddr> = others
+            .flat_map(|ip| self.ports.iter().map(|port| (*ip, *port).into()))
+            .collect();
+        let (started, mut last_request, mut heard) =
+            (Instant::now(), Instant::now(), BTreeSet::new());
+        let expected = listeners.len() * self.senders.saturating_sub(1);
+        while started.elapsed() < TIMEOUT
+            && (!silent.is_empty() || heard.len() < expected || last_request.elapsed() < LINGER)
+        {
+            // An error is the same as silence.
+            silent
+                .iter()
+                .for_each(|to| drop(sender.send_to(REQUEST, to)));
+            std::thread::sleep(INTERVAL);
+            for (index, socket) in listeners.iter().chain([&sender]).enumerate() {
+                let mut buffer = [0; REQUEST.len()];
+                while let Ok((len, from)) = socket.recv_from(&mut buffer)
+                    && started.elapsed() < TIMEOUT
+                {
+                    if buffer[..len] == *REPLY {
+                        silent.remove(&from);
+                    } else if buffer[..len] == *REQUEST {
+                        let _ = socket.send_to(REPLY, from);
+                        heard.insert((index, from));
+                        last_request = Instant::now();
+                    }
+                }
+            }
+        }
+        Ok(silent)
+    }
+}

@@ -1,0 +1,41 @@
+//! `swarm`: passes the command line on to Docker's front end.
+
+use anyhow::Result;
+use overlay_api::Instance;
+use overlay_cli::swarm::{SwarmArgs, SwarmCommand, check_options, print_result};
+use overlay_docker::commands::{self, Migration};
+
+/// Runs a command, and prints its result.
+pub async fn run(instance: &Instance, json: bool, args: SwarmArgs) -> Result<()> {
+    let socket = &args.docker_socket;
+    let result = match args.command {
+        SwarmCommand::Install {
+            image,
+            with_registry_auth,
+            options,
+        } => {
+            check_options(&options)?;
+            commands::install(socket, image, options, with_registry_auth).await
+        }
+        SwarmCommand::Uninstall => commands::uninstall(socket).await,
+        SwarmCommand::Follow { setting } => {
+            commands::follow(socket, setting.map(|setting| setting == "on")).await
+        }
+        SwarmCommand::Migrate {
+            network,
+            to,
+            dry_run,
+            force,
+        } => {
+            let migration = Migration {
+                network,
+                driver: to,
+                is_dry_run: dry_run,
+                is_forced: force,
+            };
+            commands::migrate(socket, instance, &migration).await
+        }
+        SwarmCommand::Step { request } => commands::run_step(instance, &request).await,
+    };
+    print_result(json, &result?)
+}
