@@ -68,7 +68,7 @@ pub const KUBERNETES: [Package; 2] = [
 ];
 
 /// Programs that the tests need in addition to [`LAB`].
-pub const TESTS: [Package; 20] = [
+pub const TESTS: [Package; 21] = [
     package("faketime", "faketime", "sets an agent's clock ahead"),
     package(
         "firewalld",
@@ -111,6 +111,11 @@ pub const TESTS: [Package; 20] = [
         "what is in containers",
     ),
     package("docker.io", "dockerd", "containers of Docker's"),
+    package(
+        "docker-registry",
+        "docker-registry",
+        "serves our image to a swarm",
+    ),
     package("containerd", "containerd", "watches Docker's containers"),
     package("util-linux", "setpriv", "runs the agent as systemd does"),
     package("systemd", "systemd-analyze", "checks the unit"),

@@ -37,6 +37,17 @@ pub fn with_hosts(
     debian: Option<&Debian>,
     body: impl FnOnce(&mut Bed) -> Result<()>,
 ) {
+    with_prepared_hosts(bin, hosts, debian, |_, _| Ok(()), body);
+}
+
+/// Same as [`with_hosts`], and calls `prepare` before each daemon starts.
+pub fn with_prepared_hosts(
+    bin: &str,
+    hosts: usize,
+    debian: Option<&Debian>,
+    prepare: fn(&Lab, usize) -> Result<()>,
+    body: impl FnOnce(&mut Bed) -> Result<()>,
+) {
     if let Err(error) = Dockerd::check_installed() {
         skip(error);
         return;
@@ -61,6 +72,7 @@ pub fn with_hosts(
             std::fs::create_dir_all(&dir)?;
             // Nobody listens there.
             std::fs::write(dir.join("resolv.conf"), format!("nameserver {RESOLVER}\n"))?;
+            prepare(lab, number)?;
             let docker = bed.start_docker(number)?;
             bed.dockers.push(docker);
         }
@@ -103,7 +115,12 @@ impl Bed<'_> {
         let shown = self.lab.host(1).overlay_json("token show")?;
         let command = shown["join_command"].as_str().context("no command")?;
         for number in 2..=self.agents.len() {
-            self.start_agent(number, command.trim_start_matches("overlay-dp attach"))?;
+            let mut options = command.trim_start_matches("overlay-dp attach");
+            if number > 2 {
+                // It learns the ports from the manager.
+                options = options.split(" --data-port").next().unwrap_or(options);
+            }
+            self.start_agent(number, options)?;
         }
         Ok(command.to_owned())
     }

@@ -45,6 +45,7 @@ fn published_ports_show_the_client() {
         labels(bed)?;
         each_task_keeps_its_target(bed)?;
         a_redeployed_service_has_its_new_vip(bed)?;
+        old_tasks_keep_their_network(bed)?;
         the_switch_back_keeps_connections(bed)?;
         nothing_is_left(bed)?;
         super::cloud::readmes_stack(bed)
@@ -355,6 +356,34 @@ fn labels(bed: &Bed) -> Result<()> {
 }
 
 /// An update to another target port stops halfway, and is rolled back.
+/// The update that would move a service to another network never gets a task running.
+fn old_tasks_keep_their_network(bed: &Bed) -> Result<()> {
+    let (docker, to) = (bed.docker(1), SocketAddr::from((bed.lab.host(1).ip, 8084)));
+    docker.docker(&format!(
+        "network create -d {DRIVER} --subnet 10.0.7.0/24 next"
+    ))?;
+    let options = format!(
+        "--network net -p 8084:7000 -p 8084:7000/udp --update-order start-first --constraint node.hostname=={}",
+        bed.lab.host(2).ns.name()
+    );
+    bed.service("leaving", &options, &[], SERVER)?;
+    Teller::serve(&bed.enter(2, "leaving")?, 7000, "old")?;
+    wait_for(bed, to, "old")?;
+    let (mut open, vip) = (Told::connect(&bed.outside.ns, to)?, bed.vip(1, "leaving")?);
+    docker.docker("service update -d --no-resolve-image --network-rm net --network-add next --constraint-add node.labels.none==1 leaving")?;
+    wait_slowly("the copy has the new network", || {
+        Ok(bed.lab.host(2).overlay("service ls")?.contains("next"))
+    })?;
+    bed.lab.verify_clean(EVENTUALLY)?;
+    open.echo(100_000)?;
+    ensure!(connects(&bed.outside.ns, to) && ask_udp(&bed.outside.ns, to)?.0 == "old");
+    ensure!(connects(&bed.enter(1, "guest")?, (vip, 7000).into()));
+    docker.docker("service rm leaving")?;
+    wait_slowly("the network is removed", || {
+        docker.docker("network rm next").map(|_| true)
+    })
+}
+
 fn each_task_keeps_its_target(bed: &Bed) -> Result<()> {
     let (outside, to) = (
         &bed.outside.ns,

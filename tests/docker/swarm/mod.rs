@@ -1,9 +1,11 @@
 //! Swarm's services on networks of the cluster, with `-d overlay-dp:swarm`.
 
+mod availability;
 mod bed;
 mod chaos;
 mod cloud;
 mod ingress;
+mod install;
 mod parity;
 mod services;
 mod stack;
@@ -49,6 +51,7 @@ fn the_swarm_tutorial_with_todays_docker() {
             "{command}"
         );
         bed.wait_for_driver()?;
+        availability::managers_follow_swarm(bed)?;
         tutorial(bed)?;
         rolling_update(bed)?;
         ipv6(bed)?;
@@ -174,7 +177,13 @@ fn detach_removes_the_plugin(bed: &mut Bed) -> Result<()> {
     bed.docker(2)
         .docker(&format!("plugin disable -f {DRIVER}"))?;
     wait_slowly("it is enabled again", || Ok(plugins(bed, 2)? == "true"))?;
+    bed.lab
+        .host(2)
+        .overlay_fails("detach", &["tasks of Docker Swarm", "--force"])?;
     bed.docker(1).docker("service rm test web")?;
+    wait_slowly("the tasks are gone", || {
+        Ok(bed.docker(2).docker("ps -q -f is-task=true")?.is_empty())
+    })?;
     bed.kill_agent(2);
     // With a dead agent, and with a running one.
     for (number, force) in [(2, ""), (1, "--force")] {

@@ -51,6 +51,11 @@ if [ -e $dir/resolv.conf ]; then
 fi
 hostname $2
 shift 2
+if [ -e $dir/hosts-agent ]; then
+    mount -t bpf overlay-lab /sys/fs/bpf
+    rm -rf /var/lib/overlay-dp
+    exec dockerd "$@" -H unix:///run/docker.sock --storage-driver overlay2 --insecure-registry 203.0.113.0/24
+fi
 # Swarm's tasks take the image that is there, and ask no registry.
 DOCKER_SERVICE_PREFER_OFFLINE_IMAGE=1 exec dockerd "$@"
 "#;
@@ -101,6 +106,18 @@ impl Dockerd {
         let dir = Dockerd::dir(lab, number);
         let dir = dir.display();
         format!("--docker-plugin {dir}/overlay-dp.sock --docker-socket {dir}/docker.sock")
+    }
+
+    /// Prepares host `number`'s next daemon for an agent in a container: it gets Docker's usual socket, a BPF
+    /// file system of its own, storage for a large image, and access to a registry outside.
+    ///
+    /// # Errors
+    /// Returns an error if its directory doesn't exist.
+    pub fn host_agent(lab: &Lab, number: usize) -> Result<()> {
+        Ok(fs::write(
+            Dockerd::dir(lab, number).join("hosts-agent"),
+            "",
+        )?)
     }
 
     /// Starts or restarts this machine's dockerd on host `number`. [`Dockerd::wait`] waits until it is ready.

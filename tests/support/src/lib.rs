@@ -41,6 +41,7 @@ mod pins;
 mod power;
 mod probe;
 mod process;
+mod registry;
 mod remove;
 mod service_manager;
 mod site;
@@ -77,6 +78,7 @@ pub use probe::{Hop, PingRun, PingStats, checksum_errors, nstat, ping, start_pin
 pub use process::{
     Background, Done, check_signals, emulated, program, stop_on_signals, wait_until,
 };
+pub use registry::Registry;
 pub use remove::{kept_labs, remove_kept, remove_stale};
 pub use service_manager::ServiceManager;
 pub use site::{Nat, Site};

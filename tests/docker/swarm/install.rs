@@ -1,0 +1,352 @@
+//! A swarm with a stack on Docker's driver gets overlay-dp, and gets rid of it again, under traffic.
+//!
+//! ```text
+//!   outside ── router, with the registry ─┬─ host1, host2, host3: managers
+//!                                         └─ host4: joins later
+//! ```
+//!
+//! Docker's VIPs and ingress need IPVS, so `web` finds `db` by DNS round robin, and its published port is
+//! only checked with our driver.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_lab::{Background, Debian, Dockerd, Done, IMAGE, Registry};
+use serde_json::Value;
+
+use super::bed::{Bed, DRIVER, RESOLVER, SERVER, wait_slowly, with_prepared_hosts};
+use crate::BIN;
+use crate::bridge::connects;
+
+const TIMEOUT: Duration = Duration::from_secs(600);
+const MIGRATE: &str = "exec overlay-dp overlay-dp swarm migrate shop_default";
+
+#[test]
+#[ignore = "it takes a whole machine for ten minutes: see docs/testing.md"]
+fn one_command_installs_and_swarm_manages_the_rest() {
+    let Some(debian) = Debian::with_engines().expect("another Debian's programs") else {
+        return;
+    };
+    with_prepared_hosts(BIN, 4, Some(&debian), Dockerd::host_agent, |bed| {
+        bed.lab.ends_without_agents();
+        all_steps(bed).inspect_err(|_| {
+            let logs = bed
+                .dockers
+                .iter()
+                .filter_map(|docker| docker.docker_any("logs -n 60 overlay-dp").ok());
+            logs.for_each(|log| eprintln!("--- an agent\n{}", log.stderr));
+        })
+    });
+}
+
+fn all_steps(bed: &mut Bed) -> Result<()> {
+    bed.init_swarm("--task-history-limit 1")?;
+    [2, 3]
+        .into_iter()
+        .try_for_each(|number| join(bed, number, "manager"))?;
+    let shared = tempfile::tempdir_in("/tmp")?;
+    let tree = std::env::var("OVERLAY_DP_ENGINES")?;
+    let registry = Registry::start(bed.lab.router(), RESOLVER, BIN.as_ref(), tree.as_ref())?;
+    deploy(bed, shared.path())?;
+    let (image, log, started) = (
+        &registry.image,
+        shared.path().join("requests"),
+        Instant::now(),
+    );
+    let no_request_has_failed = |step| {
+        println!("{:4} s: {step}", started.elapsed().as_secs());
+        let requests = fs::read_to_string(&log)?;
+        let failure = requests.lines().find(|line| *line != "ok");
+        ensure!(
+            failure.is_none() && !requests.is_empty(),
+            "during the {step}: {failure:?}"
+        );
+        Ok(fs::write(&log, "")?)
+    };
+    settle(bed, &log)?;
+    install(bed, image)?;
+    no_request_has_failed("installation")?;
+    let before = settings(bed)?;
+    migrate(bed)?;
+    ensure!(settings(bed)? == before, "{:#?}", settings(bed)?);
+    no_request_has_failed("migration")?;
+    swarm(bed, image, "uninstall")?.fails_with(&["migrate --to overlay shop_default"])?;
+
+    join(bed, 4, "worker")?;
+    upgrade(bed, image)?;
+    no_request_has_failed("upgrade")?;
+    lose_the_first_manager(bed)?;
+    settle(bed, &log)?;
+    run(bed, &format!("{MIGRATE} --to overlay"))?
+        .finish(TIMEOUT)?
+        .ok()?;
+    ensure!(settings(bed)? == before);
+    swarm(bed, image, "uninstall")?.ok()?;
+    no_request_has_failed("way back")?;
+    nothing_is_left(bed)
+}
+
+fn join(bed: &Bed, number: usize, role: &str) -> Result<()> {
+    let token = bed
+        .docker(1)
+        .docker(&format!("swarm join-token -q {role}"))?;
+    bed.docker(number)
+        .docker(&format!(
+            "swarm join --token {token} {}",
+            bed.lab.host(1).ip
+        ))
+        .map(drop)
+}
+
+/// Starts a command of Docker on host2, which stays a manager.
+fn run(bed: &Bed, command: &str) -> Result<Background> {
+    bed.docker(2).start_docker(command, &[])
+}
+
+fn swarm(bed: &Bed, image: &str, command: &str) -> Result<Done> {
+    run(bed, &format!("run --rm -q --network none -v /run/docker.sock:/run/docker.sock {image} swarm {command}"))?.finish(TIMEOUT)
+}
+
+fn deploy(bed: &Bed, shared: &Path) -> Result<()> {
+    let image = format!("{RESOLVER}:5000/{IMAGE}");
+    bed.docker(1).docker(&format!("tag {IMAGE} {image}"))?;
+    bed.docker(1).docker(&format!("push {image}"))?;
+    let request = "/busybox timeout 20 /busybox wget -qO /dev/null http://db/passwd && echo ok || /busybox date";
+    let stack = format!(
+        "x-task: &task
+  image: {image}
+  init: true
+  volumes: ['{}:/shared']
+x-update: &update {{order: start-first, parallelism: 0, monitor: 1s}}
+services:
+  web:
+    <<: *task
+    command: [/bin/sh, -c, '/busybox httpd -h /etc; for i in $$(/busybox seq 9000); do /busybox sleep 0.3; {request}; done >> /shared/requests 2>&1']
+    ports: ['8080:80']
+    deploy: {{replicas: 2, update_config: *update}}
+  db:
+    <<: *task
+    command: [/bin/sh, -c, '{SERVER}']
+    deploy: {{replicas: 2, endpoint_mode: dnsrr, update_config: *update}}
+networks:
+  default: {{attachable: true, labels: {{team: red}}, driver_opts: {{com.docker.network.driver.mtu: '1400'}}}}
+", shared.display());
+    let file = Dockerd::dir(bed.lab, 1).join("shop.yml");
+    fs::write(&file, stack)?;
+    bed.docker(1)
+        .docker(&format!(
+            "stack deploy --resolve-image never -c {} shop",
+            file.display()
+        ))
+        .map(drop)
+}
+
+/// Waits until the stack works, and forgets the failures until then.
+fn settle(bed: &Bed, log: &Path) -> Result<()> {
+    wait_slowly("the stack works", || {
+        let services = bed.docker(2).docker("stack services shop")?;
+        ensure!(
+            services.matches(" 2/2 ").count() == 2,
+            "{}",
+            bed.docker(2).docker("stack ps --no-trunc shop")?
+        );
+        let requests = fs::read_to_string(log)?;
+        Ok(requests
+            .lines()
+            .rev()
+            .take_while(|line| *line == "ok")
+            .count()
+            > 100)
+    })?;
+    Ok(fs::write(log, "")?)
+}
+
+/// What a migration must keep.
+fn settings(bed: &Bed) -> Result<Vec<Value>> {
+    let network: Value =
+        serde_json::from_str(&bed.docker(2).docker("network inspect shop_default")?)?;
+    let kept = [
+        "/0/Labels",
+        "/0/Attachable",
+        "/0/IPAM/Config",
+        "/0/Options/com.docker.network.driver.mtu",
+    ];
+    kept.into_iter()
+        .map(|part| network.pointer(part).cloned().context(part))
+        .collect()
+}
+
+/// Waits until the cluster has so many hosts and managers. This command only observes.
+fn has_hosts(bed: &Bed, hosts: usize, managers: usize) -> Result<()> {
+    wait_slowly("the hosts follow the nodes", || {
+        let listed = bed.docker(2).docker("exec overlay-dp overlay-dp host ls")?;
+        ensure!(
+            (
+                listed.lines().count() - 1,
+                listed.matches(" manager").count()
+            ) == (hosts, managers),
+            "{listed}"
+        );
+        Ok(true)
+    })
+}
+
+/// The ids of the agents' containers.
+fn agents(bed: &Bed) -> Vec<String> {
+    bed.dockers
+        .iter()
+        .filter_map(|docker| {
+            docker
+                .docker("container inspect -f {{.Id}} overlay-dp")
+                .ok()
+        })
+        .collect()
+}
+
+fn install(bed: &Bed, image: &str) -> Result<()> {
+    let command = format!("install --image {image}");
+    let rule = format!(
+        "FORWARD -d {} -p udp --dport 4790 -j DROP",
+        bed.lab.host(3).ip
+    );
+    bed.lab.router().run(&format!("iptables -I {rule}"))?;
+    let refused = swarm(bed, image, &command)?;
+    let expected = format!("{}: UDP port 4790", bed.lab.host(3).ns.name());
+    ensure!(
+        refused.stderr.contains(&expected) && agents(bed).is_empty(),
+        "{refused:?}"
+    );
+    bed.lab.router().run(&format!("iptables -D {rule}"))?;
+
+    let socket = Dockerd::dir(bed.lab, 1).join("docker.sock");
+    let binary = bed.lab.host(1).overlay_cmd(&format!(
+        "swarm --docker-socket {} {command}",
+        socket.display()
+    ));
+    Background::start(binary)?.finish(TIMEOUT)?.ok()?;
+    let first = agents(bed);
+    swarm(bed, image, &command)?.ok()?;
+    ensure!(first.len() == 3 && agents(bed) == first);
+    has_hosts(bed, 3, 3)
+}
+
+fn migrate(bed: &Bed) -> Result<()> {
+    let docker = bed.docker(2);
+    bed.docker(3).run("plain", "--network shop_default")?;
+    ensure!(
+        docker
+            .docker_any(MIGRATE)?
+            .stderr
+            .contains("docker network disconnect shop_default")
+    );
+    bed.docker(3).docker("rm -f plain")?;
+    docker
+        .host()
+        .ns
+        .run("iptables -I DOCKER-USER -s 192.0.2.1 -p tcp --dport 8080 -j DROP")?;
+    wait_slowly("nothing is in the way", || {
+        let plan = docker.docker_any(&format!("{MIGRATE} --dry-run"))?;
+        ensure!(plan.stderr.contains("--ctorigdstport 8080"), "{plan:?}");
+        plan.ok().map(|_| true)
+    })?;
+    let is_under_way = || anyhow::Ok(docker.docker("network ls")?.contains("migration"));
+    ensure!(!is_under_way()?);
+    wait_slowly("a migration is interrupted", || {
+        docker.docker_any("exec overlay-dp timeout 5 overlay-dp swarm migrate shop_default")?;
+        is_under_way()
+    })?;
+    run(bed, MIGRATE)?.finish(TIMEOUT)?.ok()?;
+    ensure!(docker.inspect("shop_default", ".Driver")? == DRIVER && !is_under_way()?);
+    Ok(())
+}
+
+/// The node that has just joined takes part.
+fn upgrade(bed: &Bed, image: &str) -> Result<()> {
+    for host in bed.lab.hosts() {
+        wait_slowly("the port answers", || {
+            Ok(connects(&bed.outside.ns, (host.ip, 8080).into()))
+        })?;
+    }
+    has_hosts(bed, 4, 3)?;
+    let before = agents(bed);
+    let failed = swarm(
+        bed,
+        image,
+        &format!("install --image {image} -- --iface nonesuch"),
+    )?;
+    ensure!(
+        failed.stderr.contains("the previous agent runs again") && agents(bed)[1..] == before[1..],
+        "{failed:?}"
+    );
+    let docker = bed.docker(2);
+    docker.docker(&format!("create --name next -l version=2 {image}"))?;
+    docker.docker(&format!("commit next {image}:2"))?;
+    docker.docker("rm next")?;
+    docker.docker(&format!("push {image}:2"))?;
+    swarm(bed, image, &format!("install --image {image}:2"))?.ok()?;
+    for docker in &bed.dockers {
+        ensure!(docker.inspect("overlay-dp", ".Config.Labels.version")? == "2");
+    }
+    Ok(())
+}
+
+fn lose_the_first_manager(bed: &mut Bed) -> Result<()> {
+    let token = |bed: &Bed| {
+        anyhow::Ok(
+            bed.docker(2)
+                .docker("exec overlay-dp overlay-dp token show")?
+                .lines()
+                .next()
+                .map(str::to_owned),
+        )
+    };
+    let (before, [first, fourth]) = (
+        token(bed)?,
+        [1, 4].map(|number| bed.lab.host(number).ns.name()),
+    );
+    bed.lab.host(1).ns.run("ip link set eth0 down")?;
+    bed.dockers[0].stop();
+    for (command, hosts, managers) in [
+        (format!("demote {first}"), 4, 2),
+        (format!("rm {first}"), 3, 2),
+        (format!("promote {fourth}"), 3, 3),
+    ] {
+        wait_slowly(&command, || {
+            bed.docker(2)
+                .docker(&format!("node {command}"))
+                .map(|_| true)
+        })?;
+        has_hosts(bed, hosts, managers)?;
+    }
+    ensure!(token(bed)? != before, "the removed node could join again");
+    Ok(())
+}
+
+fn nothing_is_left(bed: &Bed) -> Result<()> {
+    let files = format!(
+        "run --rm --network none -v /run:/r -v /var/lib:/l -v /sys/fs/bpf:/b {IMAGE} /busybox ls /r /l /b"
+    );
+    wait_slowly("nothing is left", || {
+        for docker in &bed.dockers[1..] {
+            let in_docker = [
+                "ps -a",
+                "plugin ls",
+                "service ls",
+                "secret ls",
+                "config ls",
+                "network ls",
+                &files,
+            ]
+            .map(|command| docker.docker(command));
+            let on_host = ["ip -d link", "nft list tables", "iptables -S"]
+                .map(|command| docker.host().ns.run(command));
+            for listed in in_docker.into_iter().chain(on_host) {
+                let listed = listed?;
+                ensure!(!listed.contains("overlay-dp"), "{listed}");
+            }
+        }
+        Ok(true)
+    })
+}

@@ -1,0 +1,81 @@
+//! A registry with the agent's image, built from its Containerfile.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use tempfile::TempDir;
+
+use crate::ns::Ns;
+use crate::process::Background;
+
+/// Runs in a mount namespace of its own, with a directory, the program, a Debian for the base image, the
+/// Containerfile and the image's name. The package only has the program, so that nothing is compiled again.
+const BUILD: &str = r#"
+cd $1
+podman() {
+    command podman --root $PWD/root --runroot $PWD/run --tmpdir $PWD/tmp --storage-driver vfs \
+        --cgroup-manager cgroupfs --runtime runc "$@"
+}
+arch=$(dpkg --print-architecture)
+mkdir -p context deb/DEBIAN deb/usr/bin
+strip -o deb/usr/bin/overlay-dp "$2"
+printf '%s\n' 'Package: overlay-dp' 'Version: 0' "Architecture: $arch" > deb/DEBIAN/control
+dpkg-deb -Znone --build deb context/overlay-dp_0_$arch.deb
+tar -C "$3" -c --exclude=./old --exclude='./etc/apt/sources.list*' --exclude='./var/lib/apt/lists/*' \
+    --exclude='./var/cache/apt/*.bin' --exclude=./usr/libexec --exclude='./usr/*/podman' --exclude='*docker*' \
+    --exclude='./usr/bin/containerd*' --exclude=./usr/bin/ctr . | podman import - base
+podman build --layers=false --network=none --build-arg=BASE=localhost/base --tag=$5 --file "$4" context
+podman push --tls-verify=false $5
+rm -r deb context root
+"#;
+
+/// Debian's `docker-registry`. It stops when this is dropped.
+#[derive(Debug)]
+pub struct Registry {
+    /// The image's name.
+    pub image: String,
+    _server: Background,
+    _dir: TempDir,
+}
+
+impl Registry {
+    /// Serves an image with this program at an address of `ns`. `debian` is the tree of `cargo xtask build-engines`.
+    ///
+    /// # Errors
+    /// Returns the output of the step that has failed.
+    pub fn start(ns: &Ns, ip: &str, program: &Path, debian: &Path) -> Result<Registry> {
+        let (dir, image) = (
+            tempfile::tempdir_in("/var/tmp")?,
+            format!("{ip}:5000/overlay-dp"),
+        );
+        let (config, at) = (dir.path().join("config.yml"), dir.path().display());
+        let log = "{level: error, accesslog: {disabled: true}}";
+        std::fs::write(
+            &config,
+            format!(
+                "{{version: '0.1', log: {log}, http: {{addr: '{ip}:5000'}}, storage: {{filesystem: {{rootdirectory: {at}}}}}}}"
+            ),
+        )?;
+        let server =
+            Background::start(ns.cmd("docker-registry", ["serve", &config.display().to_string()]))?;
+        let mut build = ns.cmd("unshare", ["--mount", "sh", "-exc", BUILD, "build"]);
+        let file = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../overlay-dp/dist/kubernetes/Containerfile"
+        );
+        build
+            .args([dir.path(), program, debian])
+            .args([file, &image])
+            .env("NO_PROXY", ip);
+        Background::start(build)?
+            .finish(Duration::from_secs(600))?
+            .ok()
+            .context("can't build the image")?;
+        Ok(Registry {
+            image,
+            _server: server,
+            _dir: dir,
+        })
+    }
+}
