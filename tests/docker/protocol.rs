@@ -568,9 +568,11 @@ fn what_docker_knows_is_taken_and_what_it_has_forgotten_given_back() {
             "NetworkDriver.CreateEndpoint",
             endpoint("n1", id, &[&address]),
         )?;
+        let process =
+            overlay_lab::Background::start(lab.add_container("c1")?.cmd("sleep", ["300"]))?;
         let attached = json!({"c1": {"Name": "web.1", "EndpointID": id}});
         let container = json!({
-            "Name": "/web.1", "State": {"Pid": 0}, "Config": {"Labels": {"overlay-dp.service": "web"}},
+            "Name": "/web.1", "State": {"Pid": process.pid()}, "Config": {"Labels": {"overlay-dp.service": "web"}},
             "NetworkSettings": {"Networks": {"x": {"EndpointID": id, "Aliases": ["a", "web.1", "no name"]}}},
         });
         let listed =
