@@ -55,8 +55,8 @@ impl Model {
             return false;
         };
         let may_differ = |other: &Container| {
-            let is_alike = own.id == other.id || own.is_task && own.labels == other.labels;
-            !is_alike
+            // Even the tasks of one service differ, in the addresses that they have resolved.
+            own.id != other.id
                 && (self.cluster.has_egress_policies
                     || own.labels.has_policies()
                     || other.labels.has_policies())
