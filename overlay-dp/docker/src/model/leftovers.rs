@@ -85,3 +85,24 @@ impl Model {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_stays_missing_is_released() {
+        let (mut model, start) = (Model::default(), Instant::now());
+        let mut is_released = |is_missing: bool, seconds| {
+            let now = start + Duration::from_secs(seconds);
+            model.on_endpoints("a".to_owned(), (!is_missing).then(BTreeMap::new), now, now);
+            let release = Job::Release(Leftover::Network("a".to_owned()));
+            model.jobs.cancel(&release).is_some()
+        };
+        assert!(!is_released(true, 0));
+        assert!(!is_released(false, 30));
+        assert!(!is_released(true, 31), "it was there again");
+        assert!(!is_released(true, 60));
+        assert!(is_released(true, 61));
+    }
+}
