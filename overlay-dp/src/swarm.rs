@@ -12,9 +12,11 @@ pub async fn run(instance: &Instance, json: bool, args: SwarmArgs) -> Result<()>
         SwarmCommand::Install {
             image,
             with_registry_auth,
+            reset_options,
             options,
         } => {
             check_options(&options)?;
+            let options = (reset_options || !options.is_empty()).then_some(options);
             commands::install(socket, image, options, with_registry_auth).await
         }
         SwarmCommand::Uninstall => commands::uninstall(socket).await,

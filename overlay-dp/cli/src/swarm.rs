@@ -53,6 +53,9 @@ Examples:
         /// Send the password of 'docker login' to the nodes
         #[arg(long)]
         with_registry_auth: bool,
+        /// Don't keep the options of the last installation
+        #[arg(long)]
+        reset_options: bool,
         /// Options of 'attach' for all agents [default: those of the last installation]
         #[arg(last = true)]
         options: Vec<String>,

@@ -25,7 +25,7 @@ use crate::swarm::settings::{Release, Settings};
 pub async fn install(
     socket: &Path,
     image: String,
-    options: Vec<String>,
+    options: Option<Vec<String>>,
     with_registry_auth: bool,
 ) -> Result<String> {
     super::container::refuse_inside()?;
@@ -36,10 +36,10 @@ pub async fn install(
     let earlier = Settings::read(&client)
         .await?
         .installed
-        .filter(|_| options.is_empty());
+        .map(|earlier| earlier.options);
     let release = Release {
         image,
-        options: earlier.map_or(options, |earlier| earlier.options),
+        options: options.or(earlier).unwrap_or_default(),
     };
     let (jobs, all) = (
         Jobs {
@@ -94,17 +94,17 @@ pub async fn install(
     .await?;
     if let Some(founder) = founder {
         eprintln!("{}: creating the cluster", founder.name);
-        jobs.run::<()>(&Step::Start, &[founder]).await?;
+        jobs.run::<String>(&Step::Start, &[founder]).await?;
         missing.retain(|node| node.id != founder.id);
     }
     for node in with(Agent::Outdated) {
         eprintln!("{}: replacing its agent", node.name);
-        jobs.run::<()>(&Step::Start, &[node]).await?;
+        jobs.run::<String>(&Step::Start, &[node]).await?;
     }
     missing
         .iter()
         .for_each(|node| eprintln!("{}: joining the cluster", node.name));
-    jobs.run::<()>(&Step::Join, &missing).await?;
+    jobs.run::<String>(&Step::Join, &missing).await?;
     Settings::change(&client, |settings| {
         settings.installed = Some(release.clone())
     })

@@ -7,6 +7,8 @@
 
 mod plan;
 
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,10 +21,9 @@ use serde_json::{Value, json};
 
 use super::{REACTION_TIMEOUT, connect, none_left, refuse, wait};
 use crate::client::{Client, escape, items, text};
+use crate::swarm::settings::PLAN_LABEL;
 use plan::{DOCKERS_DRIVER, attachment, attachments};
 
-/// The label of the temporary network, with the request that creates the final one.
-const PLAN_LABEL: &str = "overlay-dp.migration";
 /// How long the updates of one step may take.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// How long Swarm may take to give a new network its subnet.
@@ -99,6 +100,14 @@ pub async fn migrate(socket: &Path, instance: &Instance, migration: &Migration) 
             "{name} can move to the driver {driver}; nothing was changed"
         ));
     }
+    // The kernel frees an abstract socket's name when its process ends, in any container with the host's network.
+    let _lock = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!(
+        "{PLAN_LABEL}/{name}"
+    ))?)
+    .ok()
+    .with_context(|| {
+        format!("another command is migrating {name}: wait for it, or interrupt it")
+    })?;
     let moved = carry_out(client, instance, &wanted, old).await;
     moved.with_context(|| {
         format!("the migration of {name} has stopped, and the same command resumes it")

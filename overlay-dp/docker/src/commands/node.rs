@@ -100,7 +100,7 @@ pub async fn run_step(instance: &Instance, request: &str) -> Result<String> {
         (Step::Remove, Agent::Outdated | Agent::Current) => local.remove().await?,
         _ => {}
     }
-    Ok(Value::Null.to_string())
+    Ok(json!("done").to_string())
 }
 
 impl Local<'_> {

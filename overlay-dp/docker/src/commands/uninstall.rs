@@ -62,6 +62,13 @@ pub async fn uninstall(socket: &Path) -> Result<String> {
         .copied()
         .zip(jobs.run(&Step::Survey, &nodes).await?)
         .collect();
+    // Agents from a package go on serving the networks.
+    if ours
+        .iter()
+        .all(|(node, survey)| !node.is_manager || survey.agent == Agent::Foreign)
+    {
+        networks.clear();
+    }
     ours.retain(|(_, survey)| matches!(survey.agent, Agent::Outdated | Agent::Current));
     refuse(&obstacles_on(&ours))?;
 
@@ -81,7 +88,7 @@ pub async fn uninstall(socket: &Path) -> Result<String> {
         group
             .iter()
             .for_each(|node| eprintln!("{}: removing its agent", node.name));
-        jobs.run::<()>(&Step::Remove, &group).await?;
+        jobs.run::<String>(&Step::Remove, &group).await?;
     }
     Settings::change(&client, |settings| settings.installed = None).await?;
     for secret in client.list("secrets", json!({"label": [NAME]})).await? {

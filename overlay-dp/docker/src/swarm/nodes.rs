@@ -6,6 +6,7 @@ use overlay_core::model::{Host, is_same_name};
 use serde_json::json;
 
 use super::membership::Membership;
+use super::settings::PLAN_LABEL;
 use super::{Swarm, SwarmProblem};
 use crate::client::{Node, items};
 
@@ -53,6 +54,18 @@ impl Swarm {
                 .into_iter()
                 .map(SwarmProblem::fault),
         );
+        for network in self
+            .client
+            .list(
+                "networks",
+                json!({"scope": ["swarm"], "label": [PLAN_LABEL]}),
+            )
+            .await?
+        {
+            problems.push(SwarmProblem::fault(format!(
+                "a migration is not complete, because the network {} still exists: unless 'overlay-dp swarm migrate' is running, repeat it", network["Name"]
+            )));
+        }
         Ok(problems)
     }
 

@@ -12,6 +12,8 @@ use crate::client::{Client, text};
 /// The name of the config with the settings, of the job that installs agents on new nodes, and of the
 /// agents' containers. It is also the key of the label that marks our objects.
 pub const NAME: &str = "overlay-dp";
+/// The label of a migration's temporary network, with the request that creates the final one.
+pub const PLAN_LABEL: &str = "overlay-dp.migration";
 /// Where a job finds the [`Invitation`].
 pub const INVITATION_FILE: &str = "/overlay-dp-invitation";
 /// How often a change is tried while others change the settings too.

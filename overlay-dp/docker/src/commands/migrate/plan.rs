@@ -7,13 +7,13 @@ use hyper::Method;
 use ipnetwork::IpNetwork;
 use overlay_api::client::call;
 use overlay_api::policies::{PolicyDefault, PolicyInfo};
-use overlay_api::{Instance, NetworkInfo};
+use overlay_api::{HostInfo, Instance, NetworkInfo};
 use overlay_core::model::{check_name, is_same_name, overlap};
 use overlay_core::policy::DefaultAction;
 use serde_json::{Value, json};
 
 use super::Migration;
-use crate::client::{Client, items, text};
+use crate::client::{Client, Node, items, text};
 use crate::options::{Wanted, parse_bool};
 use crate::wire::GENERIC;
 use crate::{NETWORK_OPTION, SWARM_DRIVER};
@@ -255,6 +255,11 @@ pub async fn obstacles(
             ));
         }
     }
+    if old["Attachable"] == true {
+        eprintln!(
+            "warning: Swarm doesn't list stopped containers; after the migration, disconnect any from {name} and connect them again"
+        );
+    }
     // An update may run all tasks twice, and Docker's driver takes an address on each node.
     let needed = 2 * tasks.len() + services.len() + nodes.len();
     let swarm: Value = client.get("/swarm").await?.unwrap_or_default();
@@ -262,7 +267,7 @@ pub async fn obstacles(
     if needed + 3 > 1 << (32 - prefix) {
         all.push(format!("the temporary network is a /{prefix}, but may need {needed} addresses: scale the services down first"));
     }
-    let ours = in_cluster(instance, migration, old, services).await;
+    let ours = in_cluster(instance, migration, old, services, &nodes).await;
     all.extend(ours.context("this node's agent must answer, so after 'swarm install', use 'docker exec overlay-dp overlay-dp swarm migrate'")?);
     Ok(all)
 }
@@ -273,6 +278,7 @@ async fn in_cluster(
     migration: &Migration,
     old: &Value,
     services: &[Value],
+    nodes: &[Node],
 ) -> Result<Vec<String>> {
     let networks: Vec<NetworkInfo> =
         call::<(), _>(instance, Method::GET, "/v1/networks", None).await?;
@@ -282,6 +288,24 @@ async fn in_cluster(
             Wanted::parse(&[(GENERIC.to_owned(), old["Options"].clone())].into())
                 .err()
                 .map(|error| format!("{error:#}")),
+        );
+        let hosts: Vec<HostInfo> = call::<(), _>(instance, Method::GET, "/v1/hosts", None).await?;
+        let is_needed = |host: &&HostInfo| {
+            nodes
+                .iter()
+                .any(|node| node.is_ready && node.address == Some(host.vtep))
+        };
+        all.extend(
+            hosts
+                .iter()
+                .filter(is_needed)
+                .filter(|host| host.state == "down")
+                .map(|host| {
+                    format!(
+                        "the agent on {} is down, so no task could start there: start it",
+                        host.name
+                    )
+                }),
         );
         all.extend(check_name(name).err().map(|error| error.to_string()));
         let subnet = text(&old["IPAM"]["Config"][0]["Subnet"])
