@@ -38,6 +38,7 @@ fn its_pods_and_their_network_go_on_in_a_new_cluster() {
         host.overlay(&format!("network create uber-net {OPTIONS}"))?;
         let old = Pod::attach(host, lab.c(1), "shop/old")?;
         host.overlay("network update --encrypted uber-net")?;
+        host.overlay("policy default uber-net deny")?;
         let before = shown(host)?;
         agent.kill();
         fs::remove_dir_all(format!("/var/lib/overlay-dp/{}", host.instance))?;
@@ -45,6 +46,8 @@ fn its_pods_and_their_network_go_on_in_a_new_cluster() {
         let agent = lab.start_agent(1, ATTACH)?;
         let after = shown(host)?;
         ensure!(after == before, "{before:?} {after:?}");
+        ensure!(host.overlay_json("policy default")?[0]["action"] == "deny");
+        host.overlay("policy default uber-net allow")?;
         let new = Pod::attach(host, lab.c(2), "shop/new")?;
         let ip = new.ips[0].to_string();
         ensure!(ip.starts_with("10.244.128."), "{ip} is outside the range");

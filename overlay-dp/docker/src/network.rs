@@ -272,7 +272,6 @@ impl Ipam {
         let spec = self.agent.cluster.state(|state| {
             Some(NetworkSpec {
                 vni,
-                policy_default: state.default_action(network.vni),
                 ..state.spec_of(network.vni)?
             })
         });

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use overlay_api::Instance;
 use overlay_cluster::Cluster;
-use overlay_core::cluster_state::{ClusterState, NetworkSpec};
+use overlay_core::cluster_state::{self, ClusterState, NetworkSpec, StateUpdate};
 use overlay_core::model::{Encryption, Endpoint};
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +61,21 @@ pub async fn attach(
         }
     });
     Ok(())
+}
+
+/// Has the copy written again if a network's policy default may have changed, which changes no port.
+pub fn on_state(store: &mut Store, update: &StateUpdate) {
+    let is_default = |change: &_| {
+        matches!(
+            change,
+            cluster_state::Change::PolicyDefault { .. } | cluster_state::Change::PolicyAudit(..)
+        )
+    };
+    match update {
+        StateUpdate::Nothing => {}
+        StateUpdate::Changes { changes, .. } if !changes.iter().any(is_default) => {}
+        _ => drop(store.change(Vec::new())),
+    }
 }
 
 /// Reads the ports from the copy. Returns `None` if there is none, because the agent ran without

@@ -9,6 +9,7 @@ use overlay_core::model::{Endpoint, Vni};
 
 use super::Ports;
 use crate::datapath::Datapath;
+use crate::local::copy;
 use crate::local::{self, ContainerPort, Lookup};
 
 const OTHER_NETWORK: &str = "its network no longer exists in the cluster";
@@ -28,6 +29,7 @@ impl Ports {
     /// Handles an update of the cluster state.
     pub async fn on_state(&mut self, update: &StateUpdate, datapath: &mut Datapath) {
         self.follow_service_labels(update, datapath);
+        copy::on_state(&mut self.store, update);
         let me = self.attacher.cluster.me().id;
         let may_take_ours = |change: &Change| match change {
             Change::Granted { vni, host, .. } if *host != me => {

@@ -102,6 +102,7 @@ impl ClusterState {
             encrypted: network.encrypted,
             multicast: network.multicast,
             labels: network.labels.clone(),
+            policy_default: self.default_action(vni),
             ..NetworkSpec::default()
         })
     }

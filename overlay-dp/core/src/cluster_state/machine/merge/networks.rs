@@ -96,6 +96,8 @@ impl<'a> Merger<'a> {
         let state = cleared.as_ref().unwrap_or(&self.state);
         let vni = pool.network.vni;
         let mut spec = source.spec_of(vni).ok_or(Refusal::NoVni(vni))?;
+        // The default is merged with the policies.
+        spec.policy_default = Default::default();
         // Its identity depends on how it was created. A switch follows with the settings.
         spec.encrypted = pool.network.original().encrypted;
         let (network, pool) = networks::plan(state, &spec, &[], [0; 6], FIRST_VNI)?;
