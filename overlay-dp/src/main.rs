@@ -60,6 +60,9 @@ fn run(cli: Cli) -> Result<ExitCode> {
                 doctor::doctor(&instance, cli.json, &args).await?;
                 Ok(ExitCode::SUCCESS)
             }
+            Command::Stack(command) => swarm::check_stack(&instance, cli.json, command)
+                .await
+                .map(|()| ExitCode::SUCCESS),
             Command::Swarm(args) => swarm::run(&instance, cli.json, args)
                 .await
                 .map(|()| ExitCode::SUCCESS),

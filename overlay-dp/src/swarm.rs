@@ -1,7 +1,8 @@
-//! `swarm`: passes the command line on to Docker's front end.
+//! `swarm` and `stack`: passes the command line on to Docker's front end.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use overlay_api::Instance;
+use overlay_cli::stack::{StackCommand, print_report};
 use overlay_cli::swarm::{SwarmArgs, SwarmCommand, check_options, print_result};
 use overlay_docker::commands::{self, Migration};
 
@@ -40,4 +41,21 @@ pub async fn run(instance: &Instance, json: bool, args: SwarmArgs) -> Result<()>
         SwarmCommand::Step { request } => commands::run_step(instance, &request).await,
     };
     print_result(json, &result?)
+}
+
+/// Runs `stack check`, and prints its report.
+pub async fn check_stack(instance: &Instance, json: bool, command: StackCommand) -> Result<()> {
+    let StackCommand::Check {
+        compose_files,
+        stack,
+        docker_socket,
+    } = command;
+    let report =
+        overlay_docker::stack::check(&compose_files, stack, &docker_socket, instance).await?;
+    print_report(json, &report)?;
+    match report.mistakes.len() {
+        0 => Ok(()),
+        1 => bail!("1 mistake"),
+        count => bail!("{count} mistakes"),
+    }
 }

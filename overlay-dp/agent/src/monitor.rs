@@ -13,9 +13,9 @@ use overlay_common::conntrack::{self, FlowKey, Scratch, Untracked};
 use overlay_common::counters::DropReason;
 use overlay_common::monitor::Report;
 use overlay_common::policy::Direction;
-use overlay_common::punt;
 use overlay_common::verdict::Frame as _;
 use overlay_common::wire::{Ip16, be16};
+use overlay_common::{punt, resolver};
 use overlay_core::model::{MacAddr, Vni};
 use overlay_core::slowpath::Bytes;
 use overlay_core::tables::Tables;
@@ -65,6 +65,7 @@ impl Monitor {
         if self.session.is_none() {
             // What is left in the queues is old.
             datapath.take_drops(MAX_REPORTS);
+            domains.watch().take_refused();
             egress.set_watched(true);
         }
         let session = self.session.get_or_insert_with(|| Session {
@@ -84,13 +85,21 @@ impl Monitor {
         };
         let mut reports: Vec<_> = reports.map(locate).collect();
         let denied = session.traces.iter_mut();
-        let denied =
-            denied.flat_map(|traces| egress.firewall().denied_packets(traces, MAX_REPORTS));
+        let denied = denied
+            .flat_map(|traces| egress.firewall().denied_packets(traces, MAX_REPORTS))
+            .chain(egress.sandboxes.denied_packets(MAX_REPORTS));
         reports.extend(
             denied.filter_map(|(reason, packet)| report_of(reason, &packet, &tables, local)),
         );
 
-        let flows = summarize(&reports, &tables, domains);
+        let mut flows = summarize(&reports, &tables, domains);
+        for ((ifindex, name), count) in domains.watch().take_refused() {
+            flows.extend(
+                local
+                    .port_at(ifindex)
+                    .map(|port| refused_query(port, name, count)),
+            );
+        }
         self.count += flows.len() as u64;
         session.log.extend(flows);
         session
@@ -121,6 +130,34 @@ impl Monitor {
     }
 }
 
+fn refused_query(
+    ContainerPort { endpoint, .. }: &ContainerPort,
+    name: String,
+    count: u64,
+) -> DroppedFlow {
+    DroppedFlow {
+        vni: Some(endpoint.vni),
+        network: None,
+        from: FlowEnd {
+            name: None,
+            mac: Some(endpoint.mac),
+            ip: endpoint.ips.first().copied(),
+            port: None,
+        },
+        to: FlowEnd {
+            name: None,
+            mac: None,
+            ip: Some(resolver::DOCKER.into()),
+            port: Some(53),
+        },
+        domain: Some(name),
+        protocol: "dns".to_owned(),
+        reason: DropReason::Policy.name().to_owned(),
+        policy: Some("no egress policy allows this name".to_owned()),
+        packets: count,
+    }
+}
+
 /// Makes a frame of the headers of a packet that the nftables table has dropped or audited: one that a
 /// pod sends, or one on Docker's bridge.
 fn report_of(
@@ -136,7 +173,7 @@ fn report_of(
         let ip = Ipv6Addr::from_octets(ip).to_canonical();
         let has_it = |it: &&ContainerPort| {
             let filter = tables.filter_entry(it.ifindex());
-            (it.endpoint.ips.contains(&ip) || it.bridge_ips().contains(&ip))
+            (it.endpoint.ips.contains(&ip) || it.other_ips().any(|own| own == ip))
                 && filter.is_some_and(|filter| filter.sets(direction).restrict())
         };
         local.containers().find(has_it)

@@ -42,8 +42,8 @@ pub struct DroppedFlow {
     /// The DNS name from which the source has got the destination's address, if it is known.
     #[serde(default)]
     pub domain: Option<String>,
-    /// `tcp`, `udp`, `sctp`, `icmp`, another IP protocol's number, `ip` if options hide that, `arp`
-    /// or `ethernet`.
+    /// `tcp`, `udp`, `sctp`, `icmp`, another IP protocol's number, `ip` if options hide that, `arp`,
+    /// `ethernet`, or `dns` for a query that was refused.
     pub protocol: String,
     /// The reason, as `status` counts it.
     pub reason: String,

@@ -30,6 +30,9 @@ pub struct PolicyInfo {
     /// Set if it comes from a label.
     #[serde(default)]
     pub owner: Option<PolicyOwner>,
+    /// In a list: the networks of other drivers that its containers are also on. Peers there aren't filtered.
+    #[serde(default)]
+    pub unfiltered_networks: Vec<String>,
 }
 
 /// The label that a policy comes from.

@@ -256,7 +256,13 @@ pub(super) async fn cluster(
 /// Returns an error if there are differences that were not repaired.
 pub(super) async fn verify(instance: &Instance, json: bool, repair: bool) -> Result<()> {
     let ask = VerifyRequest { repair };
-    let found: Vec<Finding> = call(instance, Method::POST, "/v1/verify", Some(&ask)).await?;
+    let mut found: Vec<Finding> = call(instance, Method::POST, "/v1/verify", Some(&ask)).await?;
+    found.extend(
+        crate::podman::ignored_labels(instance)
+            .await
+            .into_iter()
+            .flatten(),
+    );
     print(json, &found, || render::admin::findings(&found))?;
     match found.iter().filter(|f| !f.repaired).count() {
         0 => Ok(()),

@@ -70,6 +70,9 @@ pub enum Command {
     Docker(super::docker::DockerCommand),
     /// Install overlay-dp on a Docker swarm, and move its networks
     Swarm(super::swarm::SwarmArgs),
+    /// Check a stack or Compose file before it is deployed
+    #[command(subcommand)]
+    Stack(super::stack::StackCommand),
     /// Manage services, and the ports they publish on every host
     #[command(subcommand)]
     Service(ServiceCommand),

@@ -22,6 +22,7 @@ mod mdb;
 mod monitor;
 mod nat_traversal;
 pub mod plugins;
+mod podman;
 mod policy;
 mod prune;
 mod render;
@@ -29,6 +30,7 @@ mod repeat;
 mod run;
 mod search_path;
 mod service;
+pub mod stack;
 pub mod swarm;
 mod token;
 pub mod token_arg;
@@ -90,6 +92,7 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
         Command::Attach(_)
         | Command::Doctor(_)
         | Command::Swarm(_)
+        | Command::Stack(_)
         | Command::Run(_)
         | Command::Completion(_)
         | Command::Man(_) => {

@@ -2,6 +2,8 @@
 
 mod suggest;
 
+use std::str::FromStr;
+
 use anyhow::{Result, ensure};
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
@@ -10,7 +12,8 @@ use overlay_api::client::call;
 use overlay_api::policies::{PolicyAdd, PolicyDefault, PolicyInfo, Suggestions};
 use overlay_core::model::is_same_name;
 use overlay_core::policy::{
-    self, DefaultAction, PolicyDirection, PolicyProtocol, PolicyRule, PortRange, Selector,
+    self, DefaultAction, PolicyDirection, PolicyError, PolicyProtocol, PolicyRule, PortOption,
+    Selector,
 };
 
 use super::batch::Batch;
@@ -55,21 +58,26 @@ Examples:
         #[arg(long)]
         egress: bool,
         /// Destination of the traffic
-        #[arg(long, value_name = "WHO", default_value = "any")]
+        #[arg(long, value_name = "WHO", default_value = "any", value_parser = unquoted::<Selector>)]
         to: Selector,
         /// Source of the traffic
-        #[arg(long, value_name = "WHO", default_value = "any")]
+        #[arg(long, value_name = "WHO", default_value = "any", value_parser = unquoted::<Selector>)]
         from: Selector,
-        /// Protocol [default: any, without --port]
-        #[arg(long, value_name = "PROTOCOL")]
-        proto: Option<Proto>,
-        /// Destination port, or a range such as 8000-8010
-        #[arg(long = "port", value_name = "PORT", requires = "proto")]
-        ports: Option<PortRange>,
+        /// Protocol: tcp, udp or icmp [default: any]
+        #[arg(long, value_name = "PROTOCOL", value_parser = unquoted::<PolicyProtocol>)]
+        proto: Option<PolicyProtocol>,
+        /// Destination ports, such as 80, 8000-8010 or 80,443 with --proto, or 443/tcp
+        #[arg(long = "port", value_name = "PORT", value_parser = unquoted::<PortOption>)]
+        ports: Option<PortOption>,
         /// What to do with the traffic
-        #[arg(long, value_name = "ACTION", default_value = "allow")]
+        #[arg(
+            long,
+            value_name = "ACTION",
+            default_value = "allow",
+            ignore_case = true
+        )]
         action: Action,
-        /// Neither open nor drop anything, but report what would be dropped
+        /// Don't enforce this policy; only report what it would drop
         #[arg(long)]
         audit: bool,
         /// Also if no service or container has that name yet
@@ -162,17 +170,6 @@ impl From<DefaultArg> for DefaultAction {
     }
 }
 
-/// `--proto`
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum Proto {
-    /// TCP
-    Tcp,
-    /// UDP
-    Udp,
-    /// ICMP and ICMPv6, except errors, replies and neighbour discovery
-    Icmp,
-}
-
 /// `--action`
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Action {
@@ -182,14 +179,8 @@ pub enum Action {
     Deny,
 }
 
-impl From<Proto> for PolicyProtocol {
-    fn from(proto: Proto) -> PolicyProtocol {
-        match proto {
-            Proto::Tcp => PolicyProtocol::Tcp,
-            Proto::Udp => PolicyProtocol::Udp,
-            Proto::Icmp => PolicyProtocol::Icmp,
-        }
-    }
+fn unquoted<T: FromStr<Err = PolicyError>>(text: &str) -> Result<T, PolicyError> {
+    policy::labels::without_quotes(text).parse()
 }
 
 impl From<Action> for policy::PolicyAction {
@@ -218,14 +209,14 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
             force,
             repeat,
         } => {
-            let ask = PolicyAdd {
+            let mut ask = PolicyAdd {
                 name,
                 network,
                 rule: PolicyRule {
                     to,
                     from,
-                    protocol: proto.map(Into::into),
-                    ports,
+                    protocol: None,
+                    ports: None,
                     action: action.into(),
                     direction: match egress {
                         true => PolicyDirection::Egress,
@@ -235,6 +226,7 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
                 },
                 force,
             };
+            ask.rule.set_ports(proto, ports)?;
             let added: PolicyInfo = repeat.create(instance, "/v1/policies", &ask).await?;
             print(json, &added, || {
                 format!("{} on {}: {}", added.name, added.network, says(&added))
@@ -273,7 +265,10 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
                 false => suggest::commands(&found),
             })?;
             let gaps = found.incomplete.join("; ");
-            ensure!(gaps.is_empty(), "connections may be missing: {gaps}");
+            ensure!(
+                gaps.is_empty(),
+                "the record is incomplete, so connections may be missing: {gaps}"
+            );
             Ok(())
         }
         PolicyCommand::Default { network, action } => {
@@ -304,11 +299,7 @@ fn says(policy: &PolicyInfo) -> String {
     let PolicyRule {
         action, from, to, ..
     } = &policy.rule;
-    let what = match (policy.rule.protocol, policy.rule.ports) {
-        (None, _) => "anything".to_owned(),
-        (Some(protocol), None) => protocol.name().to_owned(),
-        (Some(protocol), Some(ports)) => format!("{} {ports}", protocol.name()),
-    };
+    let what = policy.rule.traffic();
     let way = match policy.rule.direction {
         PolicyDirection::Ingress => "",
         PolicyDirection::Egress => " (egress)",
@@ -322,7 +313,7 @@ fn says(policy: &PolicyInfo) -> String {
 }
 
 fn rows(policies: &[PolicyInfo]) -> String {
-    table(
+    let mut text = table(
         [
             "POLICY",
             "NETWORK",
@@ -344,7 +335,9 @@ fn rows(policies: &[PolicyInfo]) -> String {
                 rule.from.to_string(),
                 rule.to.to_string(),
                 rule.protocol.map_or("any", |p| p.name()).to_owned(),
-                rule.ports.map_or("any".to_owned(), |p| p.to_string()),
+                rule.ports
+                    .as_ref()
+                    .map_or("any".to_owned(), |p| p.to_string()),
                 rule.direction.name().to_owned(),
                 if rule.audit { "audit" } else { "enforce" }.to_owned(),
                 policy
@@ -356,5 +349,16 @@ fn rows(policies: &[PolicyInfo]) -> String {
                     }),
             ]
         }),
-    )
+    );
+    for policy in policies
+        .iter()
+        .filter(|policy| !policy.unfiltered_networks.is_empty())
+    {
+        text += &format!(
+            "\nwarning: {} does not filter peers on other drivers' networks: {}",
+            policy.name,
+            policy.unfiltered_networks.join(", ")
+        );
+    }
+    text
 }

@@ -4,6 +4,7 @@
 mod default_action;
 mod domain;
 pub mod labels;
+mod ports;
 mod suggest;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ use crate::rules::{Effect, Peer, Ports, Rule};
 
 pub use default_action::DefaultAction;
 pub use domain::{DomainPattern, Resolved};
+pub use ports::{PortList, PortOption, PortRange};
 pub use suggest::{Connection, suggest};
 
 /// A named rule for a network.
@@ -49,7 +51,7 @@ pub struct PolicyRule {
     /// The protocol; any if absent.
     pub protocol: Option<PolicyProtocol>,
     /// The destination ports; any if absent.
-    pub ports: Option<PortRange>,
+    pub ports: Option<PortList>,
     /// Whether matching traffic is allowed.
     #[serde(default)]
     pub action: PolicyAction,
@@ -131,16 +133,6 @@ pub enum PolicyProtocol {
     Icmp,
 }
 
-/// A range of TCP or UDP ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
-pub struct PortRange {
-    /// The first port.
-    pub first: u16,
-    /// The last port, inclusive.
-    pub last: u16,
-}
-
 /// What happens to traffic that a rule matches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -173,6 +165,27 @@ impl PolicyProtocol {
     }
 }
 
+impl FromStr for PolicyProtocol {
+    type Err = PolicyError;
+
+    fn from_str(text: &str) -> Result<PolicyProtocol, PolicyError> {
+        [
+            PolicyProtocol::Tcp,
+            PolicyProtocol::Udp,
+            PolicyProtocol::Icmp,
+        ]
+        .into_iter()
+        .find(|protocol| protocol.name().eq_ignore_ascii_case(text))
+        .ok_or_else(|| {
+            if text.contains(',') {
+                PolicyError::SeveralProtocols
+            } else {
+                PolicyError::Protocol(text.to_owned())
+            }
+        })
+    }
+}
+
 /// Why a rule is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PolicyError {
@@ -183,7 +196,9 @@ pub enum PolicyError {
     )]
     Selector(String),
     /// Not a port or a range of ports.
-    #[error("'{0}' is not a port: use 1 to 65535, or a range such as 8000-8010")]
+    #[error(
+        "'{0}' is not a port: use 1 to 65535, a range such as 8000-8010, or a list such as 80,443"
+    )]
     Ports(String),
     /// Ports without a protocol that has ports.
     #[error("only tcp and udp have ports: add --proto tcp or --proto udp, or omit --port")]
@@ -212,15 +227,24 @@ pub enum PolicyError {
         "dns:NAME can't be denied, because nobody knows all addresses of a name: allow the other names instead"
     )]
     DomainDenied,
+    /// Not a [`PolicyProtocol`].
+    #[error("'{0}' is not a protocol: use tcp, udp or icmp")]
+    Protocol(String),
+    /// Ports of different protocols.
+    #[error("a policy has only one protocol: use a policy for each")]
+    SeveralProtocols,
+    /// A list of ports that is too long.
+    #[error(
+        "a policy has at most {} ports or ranges: use wider ranges, or more policies",
+        ports::MAX_RANGES
+    )]
+    TooManyPorts,
 }
 
 impl Policy {
     /// The policy's rule. One whose peer is a container or a DNS name has no peers yet: only the tables
     /// know their addresses.
     pub fn compiled(&self) -> Rule {
-        let PolicyRule {
-            protocol, ports, ..
-        } = self.rule;
         let peer = match self.rule.peer() {
             Selector::Any => Some(Peer::Any),
             Selector::Service(name) => Some(Peer::Service(identity(name))),
@@ -228,18 +252,26 @@ impl Policy {
             Selector::Addresses(net) => Some(canonical(net).into()),
             Selector::Outside => Some(Peer::Outside),
         };
-        let ports = protocol.map(|protocol| Ports {
-            protocol: match protocol {
+        let ranges = self
+            .rule
+            .ports
+            .as_ref()
+            .map_or(&[PortRange::ALL][..], PortList::ranges);
+        let ports = self.rule.protocol.map(|protocol| {
+            let protocol = match protocol {
                 PolicyProtocol::Tcp => PROTO_TCP,
                 PolicyProtocol::Udp => PROTO_UDP,
                 PolicyProtocol::Icmp => ICMP,
-            },
-            range: ports.unwrap_or(PortRange::ALL),
+            };
+            ranges
+                .iter()
+                .map(|&range| Ports { protocol, range })
+                .collect()
         });
         Rule {
             policy: self.name.clone(),
             peers: peer.into_iter().collect(),
-            ports: ports.map(|ports| vec![ports]),
+            ports,
             action: match (self.rule.action, self.rule.audit) {
                 (PolicyAction::Allow, false) => Effect::Allow,
                 (PolicyAction::Deny, false) => Effect::Deny,
@@ -286,6 +318,32 @@ impl PolicyRule {
         }
     }
 
+    /// Sets the protocol and the ports from the values of `--proto` and `--port`.
+    ///
+    /// # Errors
+    /// Same as [`PortOption::with_protocol`].
+    pub fn set_ports(
+        &mut self,
+        protocol: Option<PolicyProtocol>,
+        ports: Option<PortOption>,
+    ) -> Result<(), PolicyError> {
+        let (named, ports) = ports
+            .map(|ports| ports.with_protocol(protocol))
+            .transpose()?
+            .unzip();
+        (self.protocol, self.ports) = (named.or(protocol), ports);
+        Ok(())
+    }
+
+    /// Describes the protocol and the ports, as in `tcp 80,443`.
+    pub fn traffic(&self) -> String {
+        match (self.protocol, &self.ports) {
+            (None, _) => "anything".to_owned(),
+            (Some(protocol), None) => protocol.name().to_owned(),
+            (Some(protocol), Some(ports)) => format!("{} {ports}", protocol.name()),
+        }
+    }
+
     /// The DNS names that the rule allows, if it names any.
     pub const fn domain(&self) -> Option<&DomainPattern> {
         match &self.to {
@@ -325,9 +383,14 @@ impl PolicyRule {
                 PolicyDirection::Egress => PolicyError::FromOutside,
             });
         }
-        match (self.protocol, self.ports) {
-            (_, Some(range)) if range.first == 0 || range.first > range.last => {
-                Err(PolicyError::Ports(range.to_string()))
+        match (self.protocol, &self.ports) {
+            (_, Some(list))
+                if list
+                    .ranges()
+                    .iter()
+                    .any(|range| range.first == 0 || range.first > range.last) =>
+            {
+                Err(PolicyError::Ports(list.to_string()))
             }
             (None | Some(PolicyProtocol::Icmp), Some(_)) => Err(PolicyError::NoPorts),
             _ => Ok(()),
@@ -442,68 +505,6 @@ impl TryFrom<String> for Selector {
     type Error = PolicyError;
 
     fn try_from(text: String) -> Result<Selector, PolicyError> {
-        text.parse()
-    }
-}
-
-impl PortRange {
-    /// All ports, and the 0 of packets without any.
-    pub const ALL: PortRange = PortRange {
-        first: 0,
-        last: u16::MAX,
-    };
-
-    /// The range of a single port.
-    pub const fn one(port: u16) -> PortRange {
-        PortRange {
-            first: port,
-            last: port,
-        }
-    }
-
-    /// Whether a port is in the range.
-    pub const fn contains(self, port: u16) -> bool {
-        self.first <= port && port <= self.last
-    }
-
-    /// The lowest port that is in both ranges.
-    pub fn first_shared(self, other: PortRange) -> Option<u16> {
-        let first = self.first.max(other.first);
-        (first <= self.last.min(other.last)).then_some(first)
-    }
-}
-
-impl fmt::Display for PortRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.first == self.last {
-            true => write!(f, "{}", self.first),
-            false => write!(f, "{}-{}", self.first, self.last),
-        }
-    }
-}
-
-impl FromStr for PortRange {
-    type Err = PolicyError;
-
-    fn from_str(text: &str) -> Result<PortRange, PolicyError> {
-        let (first, last) = text.split_once('-').unwrap_or((text, text));
-        let range = first.parse().ok().zip(last.parse().ok());
-        let range = range.map(|(first, last)| PortRange { first, last });
-        let range = range.filter(|range| range.first > 0 && range.first <= range.last);
-        range.ok_or_else(|| PolicyError::Ports(text.to_owned()))
-    }
-}
-
-impl From<PortRange> for String {
-    fn from(range: PortRange) -> String {
-        range.to_string()
-    }
-}
-
-impl TryFrom<String> for PortRange {
-    type Error = PolicyError;
-
-    fn try_from(text: String) -> Result<PortRange, PolicyError> {
         text.parse()
     }
 }

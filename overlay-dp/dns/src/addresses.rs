@@ -6,6 +6,7 @@ use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{RData, Record};
 
 use crate::Question;
+use crate::question::printable_name;
 
 /// The most CNAME records that are followed. Resolvers give up earlier.
 const MAX_ALIASES: usize = 32;
@@ -30,6 +31,25 @@ pub fn addresses_in(question: &Question, response: &[u8]) -> Vec<(IpAddr, u32)> 
     let address = |it: &Record| Some((it.data.ip_addr()?.to_canonical(), ttl.min(it.ttl)));
     let its = records.iter().filter(|record| record.name == *name);
     its.filter_map(address).collect()
+}
+
+/// The name in a search domain to which a response completes a short name. See [`ForwardOptions::search`](crate::ForwardOptions::search).
+pub fn completed_name(question: &Question, response: &[u8]) -> Option<String> {
+    let short = Some(question.name()).filter(|name| !name.contains('.'))?;
+    match &Message::from_vec(response).ok()?.answers.first()?.data {
+        RData::CNAME(target) => {
+            Some(printable_name(target)).filter(|full| full.split('.').next() == Some(&short))
+        }
+        _ => None,
+    }
+}
+
+/// Whether a response says something about its name, and not that the resolver has failed.
+pub fn is_answer(response: &[u8]) -> bool {
+    let code = response
+        .get(3)
+        .map(|flags| ResponseCode::from_low(flags & 0xf));
+    matches!(code, Some(ResponseCode::NoError | ResponseCode::NXDomain))
 }
 
 #[cfg(test)]

@@ -28,7 +28,9 @@ pub struct Forwarder {
 
 /// How a question is forwarded.
 #[derive(Clone, Copy, Debug)]
-pub struct ForwardOptions {
+pub struct ForwardOptions<'a> {
+    /// The resolvers to ask. If there are none, the host's are asked.
+    pub servers: &'a [IpAddr],
     /// Whether a name without dots is first looked up in the host's search domains.
     pub search: bool,
     /// How long all resolvers together may take.
@@ -66,11 +68,19 @@ impl Forwarder {
     pub async fn ask(
         &self,
         question: &Question,
-        options: ForwardOptions,
+        options: ForwardOptions<'_>,
         is_ours: impl Fn(IpAddr) -> bool,
     ) -> ForwardResult {
         let settings = self.conf.settings();
-        let servers = settings.addresses(self.port);
+        let given = options
+            .servers
+            .iter()
+            .map(|ip| SocketAddr::new(*ip, self.port));
+        let servers = given.chain(
+            settings
+                .addresses(self.port)
+                .filter(|_| options.servers.is_empty()),
+        );
         let lookup = Lookup {
             silence: &self.silence,
             servers: servers.filter(|server| !is_ours(server.ip())).collect(),

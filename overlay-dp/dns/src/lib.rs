@@ -42,7 +42,7 @@ mod swarm;
 mod upstream;
 mod wire;
 
-pub use addresses::addresses_in;
+pub use addresses::{addresses_in, completed_name, is_answer};
 pub use answer::{Outcome, answer, confirms_absence, is_private_domain};
 pub use forward::{ForwardOptions, ForwardResult, Forwarder};
 pub use names::Names;
@@ -50,5 +50,5 @@ pub use question::{Question, Transport};
 pub use quota::{Pool, Quota, Slot};
 pub use resolv::{name_servers, search_domains};
 pub use stream::{IDLE_TIMEOUT, exchange_tcp, serve_stream};
-pub use swarm::{SwarmAnswer, SwarmNames, without_forwarding};
+pub use swarm::{AGENT_MARK, SwarmAnswer, SwarmNames, without_forwarding};
 pub use upstream::receive_udp;

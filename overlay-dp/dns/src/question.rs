@@ -103,18 +103,29 @@ impl Question {
         Ok(question)
     }
 
+    /// The questions for a name's IPv4 and IPv6 addresses. There are none if the name is invalid.
+    pub fn for_addresses(name: &str) -> Vec<Question> {
+        let question = |kind| {
+            let mut message = Message::query();
+            message.metadata.recursion_desired = true;
+            message.add_query(Query::query(Name::from_ascii(name).ok()?, kind));
+            Question::parse(&message.to_vec().ok()?, Transport::Tcp).ok()
+        };
+        [RecordType::A, RecordType::AAAA]
+            .into_iter()
+            .filter_map(question)
+            .collect()
+    }
+
     /// The name that it asks about, in lower case and without the final dot. Bytes that host names
     /// don't have, such as a dot within a label, become `?`.
     pub fn name(&self) -> String {
-        let printable = |byte: &u8| match byte.is_ascii_alphanumeric() || b"-_".contains(byte) {
-            true => char::from(byte.to_ascii_lowercase()),
-            false => '?',
-        };
-        let labels = self.query.name().iter();
-        let labels: Vec<String> = labels
-            .map(|it| it.iter().map(printable).collect())
-            .collect();
-        labels.join(".")
+        printable_name(self.query.name())
+    }
+
+    /// Encodes the question again, without anything else that the client has put into its message.
+    pub fn to_vec(&self) -> Vec<u8> {
+        self.upstream(self.id)
     }
 
     /// Maximum size of the answer, in bytes.
@@ -196,6 +207,22 @@ impl Question {
         }
         message.to_vec().unwrap_or_default()
     }
+}
+
+/// See [`Question::name`].
+pub(crate) fn printable_name(name: &Name) -> String {
+    let printable = |byte: &u8| {
+        if byte.is_ascii_alphanumeric() || b"-_".contains(byte) {
+            char::from(byte.to_ascii_lowercase())
+        } else {
+            '?'
+        }
+    };
+    let labels: Vec<String> = name
+        .iter()
+        .map(|label| label.iter().map(printable).collect())
+        .collect();
+    labels.join(".")
 }
 
 fn edns(dnssec_ok: bool) -> Edns {

@@ -10,6 +10,8 @@ use overlay_core::model::{HostId, Vni};
 
 use crate::{Names, Question, addresses_in, encode, find};
 
+/// The mark of the agent's own queries to Docker's resolver. Setting a mark needs a capability.
+pub const AGENT_MARK: u32 = 0x2000_0000;
 /// A TSIG record (RFC 8945) without a name or data.
 const SIGNATURE: [u8; 11] = [0, 0, 250, 0, 255, 0, 0, 0, 0, 0, 0];
 /// The offset of the low byte of ARCOUNT in a message.

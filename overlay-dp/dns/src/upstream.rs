@@ -122,9 +122,7 @@ impl Reply {
 
     /// Whether it says something about the name, rather than about the resolver.
     pub fn is_answer(&self) -> bool {
-        let code = ResponseCode::from_low(self.message[3] & 0xf);
-        matches!(code, ResponseCode::NoError | ResponseCode::NXDomain)
-            && self.questions_end > HEADER
+        crate::is_answer(&self.message)
     }
 
     /// Whether the name exists, even if it has no records of this type.

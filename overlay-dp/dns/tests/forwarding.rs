@@ -15,7 +15,8 @@ use overlay_dns::{
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 
-const OPTIONS: ForwardOptions = ForwardOptions {
+const OPTIONS: ForwardOptions<'_> = ForwardOptions {
+    servers: &[],
     search: true,
     timeout: Duration::from_secs(30),
 };

@@ -29,6 +29,7 @@ mod publish;
 mod records;
 pub mod relay;
 mod revive;
+pub mod stack;
 mod swarm;
 mod wire;
 
@@ -56,6 +57,8 @@ pub use swarm::{SwarmProblem, promote, uninstall};
 const DRIVER: &str = "overlay-dp";
 /// The name of the driver for Swarm. As `overlay-dp:latest`, it would hide the other ones.
 const SWARM_DRIVER: &str = "overlay-dp:swarm";
+/// The name of Docker's own overlay driver.
+const DOCKERS_DRIVER: &str = "overlay";
 /// Names the cluster's network, in `-o` and `--ipam-opt`.
 const NETWORK_OPTION: &str = "overlay-dp.network";
 /// Also creates the network in the Docker of every other host.
@@ -71,6 +74,8 @@ const MULTICAST_OPTION: &str = "overlay-dp.multicast";
 /// The network's default for traffic that no policy matches.
 const DEFAULT_OPTION: &str = "overlay-dp.policy-default";
 
+/// How long `verify` waits for one of Docker's lists.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping agent waits for requests in progress.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
@@ -182,6 +187,10 @@ fn assemble(agent: AgentHandle, store: Store, socket: &Path, daemon: &Path) -> E
     }
 }
 
+fn is_our_driver(driver: &str) -> bool {
+    [DRIVER, SWARM_DRIVER].contains(&driver)
+}
+
 /// Checks that Docker answers, and returns whether this host is in a swarm.
 ///
 /// # Errors
@@ -243,6 +252,21 @@ impl Plugin {
     /// Creates the cluster's networks in Docker.
     pub fn networks(&self) -> &NetworkCreator {
         &self.0.creator
+    }
+
+    /// The names of running containers, each with a description of labels that are ignored.
+    pub async fn verify_labels(&self) -> Vec<(String, String)> {
+        if !self.0.lifecycle.read(|model| model.is_connected()) {
+            return Vec::new();
+        }
+        let listed =
+            async { tokio::time::timeout(LIST_TIMEOUT, self.0.observer.ignored_labels()).await? };
+        listed.await.unwrap_or_else(|error| {
+            vec![(
+                "labels".to_owned(),
+                format!("Docker does not list them: {error:#}"),
+            )]
+        })
     }
 
     /// On a manager of Swarm, describes the VIPs and ports that differ from Swarm's current ones.

@@ -24,6 +24,14 @@ const AUTOMATIC: [&str; 2] = [
     "com.docker.network.enable_ipv6",
 ];
 
+/// Swarm adds this option to the networks of Docker's driver.
+pub(super) const DOCKERS_VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+
+/// Whether a network may have an option that its user hasn't given.
+pub(super) fn is_automatic(key: &str) -> bool {
+    key == DOCKERS_VNI_OPTION || AUTOMATIC.contains(&key)
+}
+
 /// The options of a new network.
 pub(super) struct Wanted {
     pub name: Option<String>,

@@ -90,14 +90,15 @@ pub fn for_each(filter: Filter, mut visit: impl FnMut(Flow)) -> io::Result<()> {
     })
 }
 
-/// Same as [`for_each`], without the TCP connections that are closed.
+/// Same as [`for_each`], with whether each entry is open. A closed TCP connection stays for up to two minutes.
 ///
 /// # Errors
 /// Fails if the kernel refuses.
-pub fn for_each_open(filter: Filter, mut visit: impl FnMut(Flow)) -> io::Result<()> {
+pub fn for_each_with_state(filter: Filter, mut visit: impl FnMut(Flow, bool)) -> io::Result<()> {
     dump(filter, |_, entry| {
-        let open = flow(&entry).filter(|_| !entry.iter().any(is_closed));
-        open.into_iter().for_each(&mut visit);
+        if let Some(flow) = flow(&entry) {
+            visit(flow, !entry.iter().any(is_closed));
+        }
         Ok(())
     })
 }

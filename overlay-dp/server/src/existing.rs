@@ -119,7 +119,7 @@ pub(super) async fn policy(ctx: &Ctx, ask: &PolicyAdd) -> Result<Option<Policy>>
         .value("to", &has.to, &wanted.to)
         .value("from", &has.from, &wanted.from)
         .value("proto", protocol(has.protocol), protocol(wanted.protocol))
-        .set("port", has.ports, wanted.ports)
+        .set("port", &has.ports, &wanted.ports)
         .value("action", has.action.name(), wanted.action.name())
         .value("audit", has.audit, wanted.audit);
     check_equal(&format!("policy '{}'", ask.name), &differences)?;

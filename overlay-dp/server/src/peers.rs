@@ -38,6 +38,8 @@ pub(super) enum Question {
     Quorum,
     /// The policies in the labels of the containers there. Answer: a list of [`overlay_api::policies::PolicyInfo`].
     LabelPolicies,
+    /// The other drivers' networks of the containers there. Answer: pairs of a policy's and a network's name.
+    UnfilteredNetworks,
     /// What the host has seen in audit mode in the network with this name, and whether to forget that.
     /// Answer: an [`overlay_agent::AuditRecord`].
     Audited(String, bool),
@@ -80,6 +82,7 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
         Question::Conflicts => response(Ok(recovery::own_conflicts(ctx))),
         Question::Cas(cas) => response(ctx.cluster.check_cas(&cas).map_err(Into::into)),
         Question::LabelPolicies => response(ctx.label_policies().await),
+        Question::UnfilteredNetworks => response(ctx.unfiltered_networks().await),
         Question::Audited(network, reset) => {
             let record = async { ctx.audit_record(ctx.network(&network).await?, reset).await };
             response(record.await)

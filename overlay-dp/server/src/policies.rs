@@ -37,6 +37,7 @@ fn info(ctx: &Ctx, policy: Policy) -> PolicyInfo {
         vni,
         rule,
         owner: None,
+        unfiltered_networks: Vec::new(),
     }
 }
 
@@ -60,9 +61,18 @@ async fn policies(State(ctx): State<Ctx>) -> Answer<Vec<PolicyInfo>> {
         .cluster
         .state(|state| state.policies().cloned().collect());
     let all = all.into_iter().map(|p| info(&ctx, p));
-    Ok(Json(
-        all.chain(others::label_policies(&ctx).await?).collect(),
-    ))
+    let (labels, unfiltered) = tokio::try_join!(
+        others::label_policies(&ctx),
+        others::unfiltered_networks(&ctx)
+    )?;
+    let mut all = Vec::from_iter(all.chain(labels));
+    for policy in &mut all {
+        let networks = unfiltered
+            .range((policy.name.clone(), String::new())..)
+            .take_while(|(name, _)| *name == policy.name);
+        policy.unfiltered_networks = networks.map(|(_, network)| network.clone()).collect();
+    }
+    Ok(Json(all))
 }
 
 /// # Errors

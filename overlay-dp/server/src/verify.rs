@@ -62,6 +62,13 @@ async fn verify(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
     let (_, problem) = ctx.relay_port().await?;
     found.extend(problem.map(|problem| finding("underlay", "NAT traversal", problem)));
     if let Some(docker) = &ctx.docker {
+        for (container, problem) in docker.verify_labels().await {
+            found.push(finding(
+                "config",
+                &format!("container {container}"),
+                problem,
+            ));
+        }
         let differences = docker.verify_services().await.into_iter();
         found.extend(differences.map(|problem| finding("docker", "Swarm", problem)));
     }

@@ -220,7 +220,15 @@ async fn take_over(
             .attach_router(network, aliased)
             .boxed()
     };
-    let (domains, resolutions) = Domains::new(instance, ports.state());
+    let (sender, resolutions) = tokio::sync::mpsc::channel(Domains::QUEUE);
+    let dns = Dns::start(
+        (queries, checked.inherited),
+        sender,
+        cluster,
+        &options,
+        is_restart,
+    );
+    let domains = Domains::new(instance, ports.state(), dns.resolver(), resolutions);
     let mut parts = Components {
         underlay: Underlay::new(
             &options,
@@ -233,15 +241,10 @@ async fn take_over(
         egress: Egress::start(instance, cluster, &host, Box::new(create_router))?,
         services: Services::new(datapath.tables()),
         policies: Policies::new(cluster, datapath.tables()),
-        dns: Dns::start(
-            (queries, checked.inherited),
-            resolutions,
-            cluster,
-            &options,
-            is_restart,
-        ),
+        dns,
         interfaces: DockerInterfaces::default(),
         domains,
+        labels: Default::default(),
         audit: Audit::new(instance, cluster)?,
         pods,
         remote,

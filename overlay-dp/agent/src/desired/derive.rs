@@ -12,7 +12,7 @@ use overlay_core::model::{
     self, Balancing, Endpoint, Ingress, MacAddr, Network, ServicePort, SubnetAlias, SwarmService,
     Vni, is_same_name, overlap,
 };
-use overlay_core::policy::PortRange;
+use overlay_core::policy::{PolicyDirection, PortRange};
 use overlay_core::tables::NetPolicies;
 
 use super::policies::PortPolicies;
@@ -54,6 +54,8 @@ pub struct Port {
     pub networks: Vec<Vni>,
     /// Whether the container is only on internal networks.
     pub is_isolated: bool,
+    /// Whether this port's network is internal.
+    pub is_internal: bool,
     /// The ifindexes of the container's ports, including this one.
     pub siblings: Vec<u32>,
     /// Its policies.
@@ -114,6 +116,19 @@ pub struct Router {
     pub conflict: Option<String>,
     /// Its port, if it exists.
     pub port: Option<ContainerPort>,
+}
+
+impl Port {
+    /// Whether the port's policies apply to everything that its container sends to the outside.
+    pub fn governs_outside(&self) -> bool {
+        if self.port.labels.foreign_networks().next().is_some() {
+            self.policies
+                .container_wide
+                .contains(&PolicyDirection::Egress)
+        } else {
+            self.port.bridge.is_some()
+        }
+    }
 }
 
 impl Service {
@@ -200,6 +215,7 @@ impl Inputs<'_> {
             publish,
             host_ips: host_ips.collect(),
             networks,
+            is_internal: is_internal(port),
             is_isolated: siblings().all(is_internal),
             filtered_mesh_ip: port
                 .mesh_ip

@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::Endpoint;
-use overlay_core::policy::labels::{self, LabelPolicy};
+use overlay_core::policy::labels::{LabelPolicy, PREFIX};
 use overlay_core::policy::{
-    DefaultAction, DomainPattern, Policy, PolicyAction, PolicyDirection, PolicyRule, Selector,
+    DefaultAction, Policy, PolicyAction, PolicyDirection, PolicyRule, Selector,
 };
 use overlay_core::tables::OwnPolicies;
 
-use crate::local::ContainerPort;
+use super::DnsRules;
+use crate::local::{ContainerPort, ScopedLabel};
+
+const DIRECTIONS: [PolicyDirection; 2] = [PolicyDirection::Ingress, PolicyDirection::Egress];
 
 /// What the components need to know of a port's policies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,36 +22,67 @@ pub struct PortPolicies {
     pub own: Option<OwnPolicies>,
     /// The mistakes in its labels, each with its remedy.
     pub mistakes: Vec<String>,
-    /// The DNS names that it may connect to. `None` if it has no egress policy, so that its queries
-    /// are of no interest.
-    pub domains: Option<BTreeSet<DomainPattern>>,
+    /// Why policies may not do what was meant, each with its remedy.
+    pub warnings: Vec<String>,
+    /// The names of the policies that apply to it.
+    pub names: BTreeSet<String>,
+    /// The peers that should exist, each with the name of its label.
+    pub expected_peers: Vec<(String, Selector)>,
+    /// `None` if it has no egress policy.
+    pub dns: Option<DnsRules>,
     /// The directions in which its connections are recorded for `policy suggest`.
     pub audited: Vec<PolicyDirection>,
+    /// The directions in which a label is enforced for the whole container. There the port's policies also
+    /// apply to traffic with the outside through other drivers' networks.
+    pub container_wide: BTreeSet<PolicyDirection>,
 }
 
 impl PortPolicies {
     pub(super) fn derive(state: &ClusterState, port: &ContainerPort) -> PortPolicies {
-        let mut this = PortPolicies::default();
-        if port.labels.has_policies() {
-            this.own = Some(of_labels(state, port, &mut this.mistakes));
+        let (mut this, endpoint) = (PortPolicies::default(), &port.endpoint);
+        let own = this.parse_labels(state, port);
+        let applies = |Policy { vni, rule, .. }: &&Policy| {
+            let (service, ips) = (endpoint.service.as_deref(), endpoint.ips.iter().copied());
+            let mut names = port.container_name.iter().chain([&endpoint.name]);
+            *vni == endpoint.vni && names.any(|name| rule.is_about(name, service, ips.clone()))
+        };
+        let (mut all, default) = (
+            Vec::from_iter(state.policies().filter(applies)),
+            state.default_action(endpoint.vni),
+        );
+        let mut enforced = this.container_wide.clone();
+        enforced.extend(
+            all.iter()
+                .filter(|policy| !policy.rule.audit)
+                .map(|policy| policy.rule.direction),
+        );
+        enforced.extend((default == DefaultAction::Deny).then_some(PolicyDirection::Ingress));
+        this.warn_of_foreign_networks(port, &enforced);
+        this.warnings
+            .extend(port.labels.image_claim(state, endpoint.vni));
+
+        own.add_to(&mut all, default);
+        this.names = all.iter().map(|policy| policy.name.clone()).collect();
+        for ignored in own.of_image.iter().filter(|policy| !all.contains(policy)) {
+            this.warnings.push(format!(
+                "policy '{}' is ignored, because it is a label of the image, and would open what is closed: to allow \
+                 that traffic, give the container a label with another name", ignored.name
+            ));
         }
-        let rules = this.rules(state, port);
-        let default = state.default_action(port.endpoint.vni);
-        let is_audited = |it: &_| default.with_rules(*it, &rules) == DefaultAction::Audit;
-        let directions = [PolicyDirection::Ingress, PolicyDirection::Egress];
-        this.audited = directions.into_iter().filter(is_audited).collect();
-        if rules
-            .iter()
-            .any(|it| it.direction == PolicyDirection::Egress)
-        {
-            this.domains = Some(
-                rules
-                    .iter()
-                    .filter_map(PolicyRule::domain)
-                    .cloned()
-                    .collect(),
-            );
+        let rules = || all.iter().map(|policy| &policy.rule);
+        this.audited = DIRECTIONS
+            .into_iter()
+            .filter(|direction| default.with_rules(*direction, rules()) == DefaultAction::Audit)
+            .collect();
+        let is_from_image =
+            |rule: &PolicyRule| own.of_image.iter().any(|policy| policy.rule == *rule);
+        this.dns = state
+            .network(endpoint.vni)
+            .and_then(|network| DnsRules::derive(network, rules(), is_from_image));
+        if own.is_closed {
+            this.container_wide.extend(DIRECTIONS);
         }
+        this.own = port.labels.has_policies().then_some(own);
         this
     }
 
@@ -57,69 +91,101 @@ impl PortPolicies {
         self.own.as_ref().is_some_and(|own| own.is_closed)
     }
 
-    /// The rules that apply to the port.
-    fn rules(&self, state: &ClusterState, port: &ContainerPort) -> Vec<PolicyRule> {
-        let endpoint = &port.endpoint;
-        let applies = |Policy { vni, rule, .. }: &&Policy| {
-            let (service, ips) = (endpoint.service.as_deref(), endpoint.ips.iter().copied());
-            let mut names = port.container_name.iter().chain([&endpoint.name]);
-            *vni == endpoint.vni && names.any(|name| rule.is_about(name, service, ips.clone()))
-        };
-        let own = self.own.iter().flat_map(|own| &own.policies);
-        let all = state.policies().filter(applies).chain(own);
-        all.map(|policy| policy.rule.clone()).collect()
+    /// The policies in a container's labels that apply to this port. Each is named after its service or
+    /// container, and its label.
+    fn parse_labels(&mut self, state: &ClusterState, port: &ContainerPort) -> OwnPolicies {
+        let (
+            ContainerPort {
+                endpoint, labels, ..
+            },
+            mut own,
+        ) = (port, OwnPolicies::default());
+        let owner = endpoint.service.as_ref().unwrap_or(&endpoint.name);
+        for (set, is_from_image) in [
+            (&labels.of_container, false),
+            (&labels.of_service, false),
+            (&labels.of_image, true),
+        ] {
+            let valid = labels
+                .parse(set, state)
+                .filter_map(|parsed| parsed.map_err(|mistake| self.mistakes.push(mistake)).ok());
+            for ScopedLabel {
+                policy,
+                subnets,
+                warning,
+            } in valid
+            {
+                let LabelPolicy {
+                    name: label,
+                    mut rule,
+                    is_forced,
+                    ..
+                } = policy;
+                let name = format!("{owner}.{label}");
+                self.warnings.extend(warning);
+                match subnets {
+                    Some(subnets)
+                        if subnets
+                            .iter()
+                            .any(|subnet| port.routable_ips().any(|ip| subnet.contains(ip))) => {}
+                    Some(_) => continue,
+                    None => {
+                        self.container_wide
+                            .extend((!rule.audit).then_some(rule.direction));
+                        own.for_other_networks.extend(
+                            admits_other_network(state, endpoint, &rule).then(|| name.clone()),
+                        );
+                    }
+                }
+                if !is_forced && !is_from_image {
+                    self.expected_peers
+                        .push((format!("{PREFIX}{label}"), rule.peer().clone()));
+                }
+                rule.set_subject(port.selector());
+                let list = if is_from_image {
+                    &mut own.of_image
+                } else {
+                    &mut own.policies
+                };
+                list.push(Policy {
+                    name,
+                    vni: endpoint.vni,
+                    rule,
+                });
+            }
+        }
+        self.warnings
+            .extend(labels.service_mistake.iter().map(|mistake| {
+                format!("it keeps its service's previous policies, because of {mistake}")
+            }));
+        own.is_closed = labels.is_pending || !self.mistakes.is_empty();
+        own
     }
-}
 
-/// The policies in a container's labels that apply to this port. Each is named after its service or
-/// container, and its label.
-fn of_labels(
-    state: &ClusterState,
-    port: &ContainerPort,
-    mistakes: &mut Vec<String>,
-) -> OwnPolicies {
-    let (endpoint, stack) = (&port.endpoint, port.labels.stack.as_deref());
-    let owner = endpoint.service.as_ref().unwrap_or(&endpoint.name);
-    let find_network = |name: &str| {
-        let in_stack = stack.and_then(|stack| state.find_network(&labels::qualified(stack, name)));
-        Some(in_stack.or_else(|| state.find_network(name))?.vni)
-    };
-    let mut for_other_networks = Vec::new();
-    let mut resolve = |LabelPolicy {
-                           name,
-                           network,
-                           mut rule,
-                       }| {
-        if network.is_none() && admits_other_network(state, endpoint, &rule) {
-            for_other_networks.push(format!("{owner}.{name}"));
+    fn warn_of_foreign_networks(
+        &mut self,
+        port: &ContainerPort,
+        enforced: &BTreeSet<PolicyDirection>,
+    ) {
+        for network in port
+            .labels
+            .foreign_networks()
+            .filter(|_| !enforced.is_empty())
+        {
+            let peers = match (
+                enforced.is_subset(&self.container_wide),
+                network.isolates_peers,
+            ) {
+                (true, true) => continue,
+                (true, false) => "other containers",
+                (false, true) => "the outside",
+                (false, false) => "other containers and the outside",
+            };
+            self.warnings.push(format!(
+                "its policies don't filter its traffic with {peers} on network '{}', which has another driver: use only \
+                 networks of overlay-dp for it", network.name
+            ));
         }
-        let vni = match network {
-            None => endpoint.vni,
-            Some(network) => find_network(&network).ok_or_else(|| {
-                format!(
-                    "label {}{name}: there is no network '{}': see 'overlay-dp network ls'",
-                    labels::PREFIX,
-                    network.escape_debug()
-                )
-            })?,
-        };
-        rule.set_subject(port.selector());
-        let name = format!("{owner}.{name}");
-        Ok(Policy { name, vni, rule })
-    };
-    let sets = [&port.labels.of_container, &port.labels.of_service];
-    let mut policies = Vec::new();
-    for parsed in sets.into_iter().flat_map(|set| set.parse(stack)) {
-        match parsed.and_then(&mut resolve) {
-            Ok(policy) if policy.vni == endpoint.vni => policies.push(policy),
-            Ok(_) => {}
-            Err(mistake) => mistakes.push(mistake),
-        }
-    }
-    OwnPolicies {
-        policies,
-        for_other_networks,
-        is_closed: port.labels.is_pending || !mistakes.is_empty(),
     }
 }
 

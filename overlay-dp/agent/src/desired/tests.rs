@@ -445,6 +445,42 @@ fn label(value: &str) -> impl FnOnce(&mut ContainerPort) {
 }
 
 #[test]
+fn queries_are_refused_unless_a_policy_allows_the_outside_or_dns() {
+    let mut world = World::new();
+    let net = world.network("net", false);
+    world.attach(1, 1, &net, None);
+    let mut refuses = |rest: &str| {
+        world.change(1, label(&format!("--egress {rest}")));
+        world.update();
+        world.desired.ports[&1]
+            .policies
+            .dns
+            .as_ref()
+            .unwrap()
+            .refuses_others
+    };
+    for rest in [
+        "--to service:db",
+        "--to dns:example.com",
+        "--action deny",
+        "--to outside --action deny",
+        &format!("--to {}", net.subnet),
+    ] {
+        assert!(refuses(rest), "{rest}");
+    }
+    for rest in [
+        "--to 192.0.2.1",
+        "--port 443/tcp",
+        "--port 25/tcp --action deny",
+        "--to service:db --audit",
+        "--to service:dns --port 53/udp",
+        &format!("--to {}", net.gateway),
+    ] {
+        assert!(!refuses(rest), "{rest}");
+    }
+}
+
+#[test]
 fn a_label_applies_to_the_network_that_it_names_and_a_mistake_closes_all() {
     let mut world = World::new();
     for (number, name) in [(1, "shop_front"), (2, "shop_back")] {

@@ -1,12 +1,18 @@
 //! What the resolver knows about those who query it.
 
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use overlay_core::model::Vni;
 use overlay_core::slowpath::{QUERY_BURST, QUERY_INTERVAL};
 use overlay_dns::Quota;
 use parking_lot::{Mutex, RwLock};
+
+/// How long a name counts as unknown to Docker's resolver, which logs an error for each such query.
+const OUTSIDE_NAME_TTL: Duration = Duration::from_secs(60);
+/// The number of such names after which their cache starts over.
+const MAX_OUTSIDE_NAMES: usize = 256;
 
 /// A container, or the host behind its router port.
 pub struct Client {
@@ -16,6 +22,8 @@ pub struct Client {
     pub quota: Arc<Quota>,
     /// Its token bucket: the time at which that will be full again.
     full_at: Mutex<Instant>,
+    /// The names that Docker's resolver doesn't have, and when that knowledge expires.
+    outside_names: Mutex<HashMap<String, Instant>>,
 }
 
 /// What a client may look up.
@@ -36,8 +44,26 @@ impl Client {
         Client {
             scope: RwLock::default(),
             quota,
+            outside_names: Mutex::default(),
             full_at: Mutex::new(Instant::now()),
         }
+    }
+
+    /// Whether Docker's resolver has recently not known a name.
+    pub fn is_outside_name(&self, name: &str, now: Instant) -> bool {
+        self.outside_names
+            .lock()
+            .get(name)
+            .is_some_and(|expiry| now < *expiry)
+    }
+
+    /// Records that Docker's resolver doesn't know a name.
+    pub fn add_outside_name(&self, name: String, now: Instant) {
+        let mut names = self.outside_names.lock();
+        if names.len() >= MAX_OUTSIDE_NAMES {
+            names.clear();
+        }
+        names.insert(name, now + OUTSIDE_NAME_TTL);
     }
 
     /// When the rate limit allows its next query, if not `now`.

@@ -16,6 +16,8 @@ pub struct Counters {
     pub unanswered: AtomicU64,
     /// Queries that were answered with an error.
     pub unfit: AtomicU64,
+    /// Queries that egress policies have kept from leaving the host.
+    pub refused: AtomicU64,
     /// Messages that were no queries.
     pub ignored: AtomicU64,
     /// Queries and connections for which there was no slot.
@@ -29,6 +31,7 @@ impl Counters {
             ("answered", &self.answered),
             ("forwarded", &self.forwarded),
             ("unanswered-by-resolvers", &self.unanswered),
+            ("refused-by-policy", &self.refused),
             ("malformed", &self.unfit),
             ("no-questions", &self.ignored),
             ("dropped-too-many-waiting", &self.busy),

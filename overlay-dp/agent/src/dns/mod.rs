@@ -8,6 +8,7 @@ mod gateway;
 mod listener;
 mod resolver;
 mod restored;
+mod seen;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -28,9 +29,9 @@ use client::Scope;
 use docker::DockerDns;
 pub use docker::InheritedSockets;
 use gateway::Gateway;
-use resolver::Resolver;
-pub use watch::Resolution;
-use watch::Watch;
+pub use resolver::Resolver;
+pub use seen::SeenNames;
+pub use watch::{Resolution, Servers, Watch};
 
 use crate::datapath::DnsQueue;
 use crate::desired::{Delta, Port, Router, Service};
@@ -73,6 +74,11 @@ impl Dns {
         }
     }
 
+    /// The resolver that serves all queries.
+    pub fn resolver(&self) -> &Arc<Resolver> {
+        &self.resolver
+    }
+
     /// Handles an event for what was known at the start.
     pub fn on_restored(&self, event: &Event) {
         self.resolver.restored.lock().hold(event);
@@ -102,10 +108,7 @@ impl Dns {
             ports: port.siblings.clone(),
             is_isolated: port.is_isolated,
         });
-        // Without a way out, no name may reach the host's resolvers.
-        let domains = after.as_ref().filter(|it| !it.is_isolated);
-        let domains = domains.and_then(|it| it.policies.domains.clone());
-        self.resolver.watch.set(*key, domains);
+        self.resolver.watch.set(*key, after.as_ref());
         self.gateway.set_port(*key, scope);
         self.replace_local([before, after].map(|it| Some(&it.as_ref()?.port)));
         if let (Some(Port { port, .. }), None) = (before, after)
@@ -185,7 +188,7 @@ impl Dns {
                 .boxed(),
             Err(error) => ready(Err(error.into())).boxed(),
         };
-        if resolver.watch.has(ifindex) {
+        if resolver.watch.needs_queries(ifindex) {
             return served;
         }
         // `intercept` tries again when the container runs, and logs a failure.

@@ -1,6 +1,8 @@
 //! The one path of all queries: over UDP and TCP, to a gateway or to Docker's resolver. Names of the
 //! overlay are answered at once, and need none of the slots in which other queries wait.
 
+mod forward;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -8,10 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::model::Vni;
-use overlay_dns::{
-    ForwardOptions, ForwardResult, Forwarder, Names, Outcome, Pool, Question, Slot, SwarmAnswer,
-    Transport, answer, confirms_absence, serve_stream, without_forwarding,
-};
+use overlay_dns::{Forwarder, Names, Outcome, Pool, Slot, Transport, answer, serve_stream};
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpStream;
@@ -22,7 +21,7 @@ use super::client::{Client, Scope};
 use super::counters::Counters;
 use super::docker::DockerResolver;
 use super::restored::Restored;
-use super::watch::Watch;
+use super::watch::{Verdict, Watch};
 use crate::datapath::{DnsQueue, count};
 
 /// How long after a restart other hosts may take to announce their endpoints. Until they have, no
@@ -35,10 +34,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const DRAIN_POLL: Duration = Duration::from_millis(5);
 /// UDP and TCP port of DNS.
 pub const PORT: u16 = 53;
-/// How long the host's resolvers may take: as long as glibc waits, in two attempts.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long Docker's resolver may take for a service's name. Older ones don't respond if they lack it.
-const DOCKER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of slots. Each query has a source port of its own, and the host needs some too.
 const MAX_SLOTS: u64 = 16_384;
 /// A response over TCP counts against the rate limit as one query for each so many bytes.
@@ -53,7 +48,7 @@ pub struct Resolver {
     /// The gateways that this host routes to, and so must not ask. Any other gateway's address may also
     /// be that of its LAN's resolver.
     pub routed_gateways: RwLock<BTreeMap<Vni, Vec<IpAddr>>>,
-    /// The containers with egress policies.
+    /// The containers' policies and lookups.
     pub watch: Watch,
     queue: Arc<DnsQueue>,
     forwarder: Forwarder,
@@ -70,7 +65,7 @@ pub struct Resolver {
 pub enum Upstream {
     /// The host's resolvers.
     Host {
-        /// See [`ForwardOptions::search`].
+        /// See [`overlay_dns::ForwardOptions::search`].
         search: bool,
     },
     /// Docker's resolver in the client's container.
@@ -227,7 +222,7 @@ impl Resolver {
         let Scope {
             networks,
             is_isolated,
-            ..
+            ports,
         } = &*query.client.scope.read();
         let (message, transport) = (&query.message, query.transport);
         let is_docker = matches!(query.upstream, Upstream::Docker(_));
@@ -248,7 +243,12 @@ impl Resolver {
                 count(&self.counters.ignored);
                 Step::Drop
             }
-            Outcome::Unfit(bytes) if !is_docker => respond(unfit, bytes),
+            // Docker's resolver would forward the message, whatever it contains.
+            Outcome::Unfit(bytes)
+                if !is_docker || self.watch.verdict(ports, "") == Verdict::Refused =>
+            {
+                respond(unfit, bytes)
+            }
             Outcome::Answer { bytes, found } if found || !is_learning => respond(answered, bytes),
             _ if is_learning => self.slot(&query.client).map_or(Step::Drop, Step::Learn),
             // Docker's resolver has names of its own in the network.
@@ -291,90 +291,6 @@ impl Resolver {
                     drop(slot);
                     step = self.begin(query);
                 }
-            }
-        }
-    }
-
-    async fn forward(&self, query: &Query, outcome: Outcome) -> Option<Vec<u8>> {
-        count(&self.counters.forwarded);
-        // `own` is the response if nobody else knows the name either.
-        let (question, own) = match outcome {
-            Outcome::Forward(question) => (Some(question), None),
-            Outcome::Unknown {
-                question,
-                bytes,
-                is_private,
-            } => (Some(question), Some((bytes, is_private))),
-            _ => (None, None),
-        };
-        if let Some(question) = &question
-            && let Some(response) = self.resolve_swarm_name(query, question).await
-        {
-            return Some(response);
-        }
-        let watched = question.as_ref().and_then(|question| {
-            Some((
-                self.watch
-                    .query(&query.client.scope.read().ports, question)?,
-                question,
-            ))
-        });
-        // Docker's resolver may ask servers that the container has chosen.
-        let upstream = match (&query.upstream, &watched) {
-            (Upstream::Docker(_), Some((it, _))) if it.is_allowed => {
-                &Upstream::Host { search: false }
-            }
-            (upstream, _) => upstream,
-        };
-        let response = match upstream {
-            Upstream::Docker(docker) => docker.ask(&query.message, query.transport).await.ok(),
-            Upstream::Host { search } => {
-                let options = ForwardOptions {
-                    search: *search,
-                    timeout: TIMEOUT,
-                };
-                Some(self.ask_host(question.as_ref()?, options).await)
-            }
-        };
-        let response = match (response, watched) {
-            (Some(response), Some((it, question))) => {
-                Some(self.watch.response(it, question, response).await)
-            }
-            (response, _) => response,
-        };
-        match own {
-            Some((own, is_private)) if confirms_absence(response.as_deref(), is_private) => {
-                Some(own)
-            }
-            _ => response.or_else(|| Some(question?.failure())),
-        }
-    }
-
-    /// Returns `None` unless a Docker container asks for one of Swarm's services on our networks.
-    async fn resolve_swarm_name(&self, query: &Query, question: &Question) -> Option<Vec<u8>> {
-        let Upstream::Docker(docker) = &query.upstream else {
-            return None;
-        };
-        let networks = query.client.scope.read().networks.clone();
-        let ours = SwarmAnswer::find(&self.names.read(), &networks, question)?;
-        let message = without_forwarding(&query.message);
-        let dockers = timeout(DOCKER_TIMEOUT, docker.ask(&message, query.transport)).await;
-        Some(ours.complete(question, dockers.ok().and_then(Result::ok), rand::random()))
-    }
-
-    async fn ask_host(&self, question: &Question, options: ForwardOptions) -> Vec<u8> {
-        let is_ours = |ip| {
-            self.routed_gateways
-                .read()
-                .values()
-                .flatten()
-                .any(|it| *it == ip)
-        };
-        match self.forwarder.ask(question, options, is_ours).await {
-            ForwardResult::Answer(bytes) => bytes,
-            ForwardResult::Failure(bytes) => {
-                count(&self.counters.unanswered);
-                bytes
             }
         }
     }

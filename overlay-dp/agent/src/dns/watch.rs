@@ -1,44 +1,100 @@
-//! Shows the responses for containers with egress policies to [`Domains`](crate::policies::Domains).
+//! Applies the containers' egress policies to their queries, and passes the responses on to
+//! [`Domains`](crate::policies::Domains).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use overlay_core::policy::DomainPattern;
-use overlay_dns::{Question, addresses_in};
-use parking_lot::RwLock;
-use tokio::sync::{mpsc, oneshot};
+use overlay_api::NetnsSpec;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 
-/// How long a response waits until its addresses are allowed. Clients ask again by then.
-const ALLOW_TIMEOUT: Duration = Duration::from_secs(5);
+use super::seen::SeenNames;
+use crate::desired::{DnsRules, Port};
+use crate::local::ContainerPort;
 
-/// The addresses that a container is about to get for a name.
+/// How long a query waits for the event loop. Clients ask again by then.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// How many refused names wait for `monitor`.
+const MAX_REFUSED: usize = 256;
+
+/// The addresses that a container is about to get for a name in its policies.
 pub struct Resolution {
     /// The ifindexes of the container's ports.
     pub ports: Vec<u32>,
-    /// See [`Question::name`].
+    /// See [`overlay_dns::Question::name`].
     pub name: String,
     /// The addresses, each with its TTL in seconds.
     pub addresses: Vec<(IpAddr, u32)>,
-    /// Set if a policy has the name, and the response is from the host's resolvers. It waits until this
-    /// is signalled, and is withheld if this is dropped.
-    pub allowed: Option<oneshot::Sender<()>>,
+    /// Signalled when the addresses are allowed, and dropped if they can't be.
+    pub allowed: oneshot::Sender<()>,
 }
 
-/// The containers whose queries are of interest.
+/// The resolvers that answer a container's queries for outside names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Servers {
+    /// Docker only shows them once the container runs.
+    #[default]
+    Unknown,
+    /// The host reaches them. Without any, they are its own.
+    Outside(Vec<IpAddr>),
+    /// One is in the container or on its networks, so only Docker's resolver can ask it.
+    Inside,
+}
+
+/// What a Docker container's enforced policies say about an outside name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// They have no effect on the query.
+    Unrestricted,
+    /// The response opens addresses, so the container must not be able to forge it.
+    Allowed,
+    /// The query must not leave the host.
+    Refused,
+}
+
+/// The policies and lookups of all containers.
 pub struct Watch {
-    /// The names in the policies of each port, by its ifindex.
-    ports: RwLock<HashMap<u32, BTreeSet<DomainPattern>>>,
+    /// By ifindex.
+    ports: RwLock<HashMap<u32, Watched>>,
+    changed: Notify,
+    /// The number of refused queries, by port and name.
+    refused: Mutex<BTreeMap<(u32, String), u64>>,
     resolutions: mpsc::Sender<Resolution>,
 }
 
-/// A query of such a container.
-pub struct Watched {
-    ports: Vec<u32>,
-    name: String,
-    /// Whether a policy has its name. Then only the host's resolvers may be asked.
-    pub is_allowed: bool,
+struct Watched {
+    rules: DnsRules,
+    /// See [`Port::governs_outside`].
+    governs_outside: bool,
+    is_internal: bool,
+    has_foreign_networks: bool,
+    servers: Servers,
+    seen: Mutex<SeenNames>,
+}
+
+impl Servers {
+    /// Those of a port's container.
+    pub fn of(
+        ContainerPort {
+            docker,
+            netns,
+            labels,
+            ..
+        }: &ContainerPort,
+    ) -> Servers {
+        let is_inside = |ip: &IpAddr| {
+            ip.is_loopback() || labels.networks.iter().any(|network| network.contains(*ip))
+        };
+        if docker.is_some() && !matches!(netns, NetnsSpec::Pid(_)) {
+            Servers::Unknown
+        } else if labels.dns_servers.iter().any(is_inside) {
+            Servers::Inside
+        } else {
+            Servers::Outside(labels.dns_servers.clone())
+        }
+    }
 }
 
 impl Watch {
@@ -46,63 +102,150 @@ impl Watch {
     pub fn new(resolutions: mpsc::Sender<Resolution>) -> Watch {
         Watch {
             ports: RwLock::default(),
+            changed: Notify::new(),
+            refused: Mutex::default(),
             resolutions,
         }
     }
 
-    /// Sets the names in a port's policies, or ends the watch.
-    pub fn set(&self, ifindex: u32, domains: Option<BTreeSet<DomainPattern>>) {
-        match domains {
-            Some(domains) => self.ports.write().insert(ifindex, domains),
-            None => self.ports.write().remove(&ifindex),
+    /// Sets or removes a port.
+    pub fn set(&self, ifindex: u32, port: Option<&Port>) {
+        let mut ports = self.ports.write();
+        let seen = ports
+            .remove(&ifindex)
+            .map(|before| before.seen)
+            .unwrap_or_else(|| {
+                Mutex::new(SeenNames {
+                    is_complete: true,
+                    ..SeenNames::default()
+                })
+            });
+        let Some(port) = port else { return };
+        let watched = Watched {
+            rules: port.policies.dns.clone().unwrap_or_default(),
+            governs_outside: port.governs_outside(),
+            is_internal: port.is_internal,
+            has_foreign_networks: port.port.labels.foreign_networks().next().is_some(),
+            servers: Servers::of(&port.port),
+            seen,
         };
+        ports.insert(ifindex, watched);
+        self.changed.notify_waiters();
     }
 
-    /// Whether a port's queries are of interest.
-    pub fn has(&self, ifindex: u32) -> bool {
-        self.ports.read().contains_key(&ifindex)
+    /// Records that the current containers may have made lookups before this agent's start.
+    pub fn mark_incomplete(&self) {
+        for port in self.ports.read().values() {
+            port.seen.lock().is_complete = false;
+        }
     }
 
-    /// Returns `None` if none of a container's ports is watched.
-    pub fn query(&self, ports: &[u32], question: &Question) -> Option<Watched> {
+    /// Whether a port's policies depend on its queries.
+    pub fn needs_queries(&self, ifindex: u32) -> bool {
+        self.ports
+            .read()
+            .get(&ifindex)
+            .is_some_and(|port| port.rules != DnsRules::default())
+    }
+
+    /// Reads the lookups of a port's container.
+    pub fn seen<T: Default>(&self, ifindex: u32, read: impl FnOnce(&SeenNames) -> T) -> T {
+        self.ports
+            .read()
+            .get(&ifindex)
+            .map(|port| read(&port.seen.lock()))
+            .unwrap_or_default()
+    }
+
+    /// Decides about a query of the Docker container with these ports.
+    pub fn verdict(&self, ports: &[u32], name: &str) -> Verdict {
         let all = self.ports.read();
-        let mut watched = ports.iter().filter_map(|it| all.get(it)).peekable();
-        watched.peek()?;
-        let name = question.name();
-        Some(Watched {
-            ports: ports.to_vec(),
-            is_allowed: watched.flatten().any(|it| it.matches(&name)),
-            name,
-        })
+        let ports = ports.iter().filter_map(|ifindex| all.get(ifindex));
+        let ways_out =
+            Vec::from_iter(ports.filter(|port| port.governs_outside || !port.is_internal));
+        let refuses = |port: &Watched| port.rules.refuses_others && !port.rules.allows(name);
+        if ways_out
+            .iter()
+            .any(|port| port.governs_outside && refuses(port))
+            || !ways_out.is_empty()
+                && ways_out
+                    .iter()
+                    .all(|port| !port.has_foreign_networks && refuses(port))
+        {
+            Verdict::Refused
+        } else if ways_out.iter().any(|port| port.rules.allows(name)) {
+            Verdict::Allowed
+        } else {
+            Verdict::Unrestricted
+        }
     }
 
-    /// Returns the response once the container may connect to its addresses, or else a failure.
-    pub async fn response(
+    /// The servers of the container with these ports. Waits a while if they aren't known yet.
+    pub async fn servers(&self, ports: &[u32]) -> Servers {
+        let find = || {
+            let all = self.ports.read();
+            let mut servers = ports
+                .iter()
+                .filter_map(|ifindex| Some(&all.get(ifindex)?.servers));
+            servers
+                .find(|servers| **servers != Servers::Unknown)
+                .cloned()
+        };
+        let known = async {
+            loop {
+                let changed = self.changed.notified();
+                match find() {
+                    Some(servers) => return servers,
+                    None => changed.await,
+                }
+            }
+        };
+        timeout(TIMEOUT, known).await.unwrap_or(Servers::Unknown)
+    }
+
+    /// Records a refused query for `monitor`.
+    pub fn on_refused(&self, ports: &[u32], name: String) {
+        let mut refused = self.refused.lock();
+        if let Some(ifindex) = ports.first().filter(|_| refused.len() < MAX_REFUSED) {
+            *refused.entry((*ifindex, name)).or_default() += 1;
+        }
+    }
+
+    /// Takes the numbers of refused queries, by port and name.
+    pub fn take_refused(&self) -> BTreeMap<(u32, String), u64> {
+        std::mem::take(&mut self.refused.lock())
+    }
+
+    /// Records a response, and waits until the policies that have its name admit its addresses. Returns
+    /// false if an enforced policy can't.
+    pub async fn on_response(
         &self,
-        query: Watched,
-        question: &Question,
-        response: Vec<u8>,
-    ) -> Vec<u8> {
+        ports: Vec<u32>,
+        name: String,
+        addresses: Vec<(IpAddr, u32)>,
+    ) -> bool {
+        let (mut is_named, mut is_enforced) = (false, false);
+        for ifindex in &ports {
+            if let Some(port) = self.ports.read().get(ifindex) {
+                port.seen
+                    .lock()
+                    .insert(&name, addresses.iter().map(|(ip, _)| *ip));
+                is_named |= port.rules.names(&name);
+                is_enforced |= port.rules.allows(&name);
+            }
+        }
+        if !is_named || addresses.is_empty() {
+            return true;
+        }
         let (allowed, is_allowed) = oneshot::channel();
         let resolution = Resolution {
-            ports: query.ports,
-            name: query.name,
-            addresses: addresses_in(question, &response),
-            allowed: query.is_allowed.then_some(allowed),
+            ports,
+            name,
+            addresses,
+            allowed,
         };
-        if resolution.addresses.is_empty() {
-            return response;
-        }
-        if !query.is_allowed {
-            // The name is only for `monitor` and `policy suggest`, which no query waits for.
-            let _ = self.resolutions.try_send(resolution);
-            return response;
-        }
         let allow =
             async { self.resolutions.send(resolution).await.is_ok() && is_allowed.await.is_ok() };
-        match timeout(ALLOW_TIMEOUT, allow).await {
-            Ok(true) => response,
-            Ok(false) | Err(_) => question.failure(),
-        }
+        timeout(TIMEOUT, allow).await == Ok(true) || !is_enforced
     }
 }

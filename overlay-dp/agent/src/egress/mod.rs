@@ -235,6 +235,7 @@ impl Egress {
             ..Rules::default()
         };
         self.firewall.set(Owner::Monitor, rules);
+        self.sandboxes.set_watched(is_watched);
     }
 
     /// See [`Firewall::applied`]. Returns `None` while the last agent's rules stay in place.

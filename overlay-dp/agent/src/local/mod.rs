@@ -2,6 +2,7 @@
 
 pub mod copy;
 mod journal;
+mod labels;
 mod port;
 mod sequence;
 mod store;
@@ -17,8 +18,9 @@ use overlay_core::tables::StaticEntry;
 use serde::{Deserialize, Serialize};
 
 pub use journal::fuzzing;
+pub use labels::{Labels, ScopedLabel};
 pub use port::{
-    Bridge, BridgeIps, ContainerPort, Labels, Sandbox, check_may_publish, gateways_for, open_netns,
+    Bridge, BridgeIps, ContainerPort, Sandbox, check_may_publish, gateways_for, open_netns,
     open_sandbox, why_no_router, with_prefixes,
 };
 use sequence::Sequence;

@@ -9,10 +9,11 @@ use ipnetwork::IpNetwork;
 use overlay_api::{LocalContainer, NetnsSpec, Publish};
 use overlay_core::model::{Endpoint, Network, SubnetAlias};
 use overlay_core::policy::Selector;
-use overlay_core::policy::labels::LabelSet;
 use overlay_core::tables::PortOptions;
 use overlay_host::{Netlink, Netns, NetnsRef};
 use serde::{Deserialize, Serialize};
+
+use super::Labels;
 
 /// A container's attachment on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,34 +64,6 @@ pub struct ContainerPort {
     /// The policies in its labels.
     #[serde(default, skip_serializing_if = "Labels::is_blank")]
     pub labels: Labels,
-}
-
-/// The labels of a Docker container that policies depend on.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Labels {
-    /// Its stack or Compose project.
-    pub stack: Option<String>,
-    /// Its own policies.
-    pub of_container: LabelSet,
-    /// Those of its Swarm service, as last seen in the cluster state.
-    pub of_service: LabelSet,
-    /// Swarm's id of that service. A later service may have the same name.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub service_id: Option<String>,
-    /// Whether Docker has yet to tell them.
-    pub is_pending: bool,
-}
-
-impl Labels {
-    /// Whether the container has, or may have, policies of its own.
-    pub fn has_policies(&self) -> bool {
-        self.is_pending || !self.of_container.is_empty() || !self.of_service.is_empty()
-    }
-
-    fn is_blank(&self) -> bool {
-        *self == Labels::default()
-    }
 }
 
 /// A container's interface on Docker's gateway bridge. The network's policies apply to it as well.
@@ -195,6 +168,15 @@ impl ContainerPort {
             Some(BridgeIps::Known(ips)) => ips,
             _ => &[],
         }
+    }
+
+    /// Its container's addresses on the gateway bridge and on other drivers' networks.
+    pub fn other_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let foreign = self
+            .labels
+            .foreign_networks()
+            .flat_map(|network| &network.ips);
+        self.bridge_ips().iter().chain(foreign).copied()
     }
 
     /// How a policy names its container: by its service, if it has one.

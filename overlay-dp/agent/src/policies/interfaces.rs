@@ -1,5 +1,6 @@
 //! Extends the rule sets of a port to the interfaces that Docker adds to its container: one on the
-//! gateway bridge if no network offers a gateway, and one in Swarm's ingress network for published ports.
+//! gateway bridge if no network offers a gateway, one in Swarm's ingress network for published ports, and
+//! those in other drivers' networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,7 +40,7 @@ impl DockerInterfaces {
         self.stale.append(&mut datapath.take_refiltered());
         let mut has_bridge_changed = false;
         for ifindex in std::mem::take(&mut self.stale) {
-            let Some(wanted @ Port { port, .. }) = desired.ports.get(&ifindex) else {
+            let Some(wanted @ Port { port, policies, .. }) = desired.ports.get(&ifindex) else {
                 has_bridge_changed |= self.bridged.remove(&ifindex).is_some();
                 continue;
             };
@@ -70,11 +71,29 @@ impl DockerInterfaces {
                 has_bridge_changed = true;
             }
             let mesh_ip = wanted.filtered_mesh_ip;
-            let is_needed = !filter.sets.is_empty() && (mesh_ip.is_some() || !exempted.is_empty());
+            let has_directions =
+                !policies.container_wide.is_empty() || !policies.audited.is_empty();
+            let foreign = Vec::from_iter(
+                port.labels
+                    .foreign_networks()
+                    .filter(|_| has_directions)
+                    .cloned(),
+            );
+            let guards_resolver =
+                port.docker.is_some() && policies.dns.iter().any(|rules| rules.refuses_others);
+            let is_needed = !filter.sets.is_empty()
+                && (mesh_ip.is_some()
+                    || !exempted.is_empty()
+                    || !foreign.is_empty()
+                    || guards_resolver);
             let inside = SandboxFilter {
                 filter,
                 mesh_ip,
                 exempted,
+                foreign,
+                guards_resolver,
+                enforced: policies.container_wide.clone(),
+                audited: policies.audited.clone(),
             };
             egress.set_sandbox_filter(wanted, is_needed.then_some(inside));
         }

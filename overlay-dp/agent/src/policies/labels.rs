@@ -1,27 +1,126 @@
 //! The policies in the labels of this host's containers.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use overlay_api::policies::{PolicyInfo, PolicyOwner};
 use overlay_cluster::Cluster;
 use overlay_core::format::Format;
-use overlay_core::policy::{Policy, labels};
+use overlay_core::model::Vni;
+use overlay_core::policy::{Policy, Selector, labels};
+use overlay_core::tables::OwnPolicies;
 
+use super::Domains;
 use crate::datapath::Datapath;
 use crate::desired::{Delta, Desired, Port};
-use crate::report::network_name;
+use crate::report::{Report, network_name};
 
-/// Applies the change of a container's port. Its record is saved by itself, so nothing waits for the
-/// cluster state.
-pub fn on_labels(Delta { key, before, after }: &Delta<u32, Port>, datapath: &Datapath) {
-    let [was, own] = [before, after].map(|it| it.as_ref()?.policies.own.as_ref());
-    if was != own {
-        datapath.set_own_policies(*key, own.cloned());
-    }
-    let known = before.as_ref().map_or(&[][..], |it| &it.policies.mistakes);
-    if let Some(Port { port, policies, .. }) = after {
-        for mistake in policies.mistakes.iter().filter(|it| !known.contains(it)) {
-            tracing::warn!(container = %port.endpoint.name, "it is closed because of {mistake}");
+/// The labels that have yet to reach the tables, by the ifindex of their ports.
+#[derive(Default)]
+pub struct LabelUpdates(BTreeMap<u32, Option<OwnPolicies>>);
+
+impl LabelUpdates {
+    /// Records the change of a container's port. Its record is saved by itself, so nothing waits for the
+    /// cluster state.
+    pub fn on_port(&mut self, Delta { key, before, after }: &Delta<u32, Port>) {
+        let [was, own] = [before, after].map(|port| port.as_ref()?.policies.own.as_ref());
+        if was != own {
+            self.0.insert(*key, own.cloned());
+        }
+        let known = before
+            .as_ref()
+            .map_or(&[][..], |port| &port.policies.mistakes);
+        if let Some(Port { port, policies, .. }) = after {
+            for mistake in policies
+                .mistakes
+                .iter()
+                .filter(|mistake| !known.contains(mistake))
+            {
+                tracing::warn!(container = %port.endpoint.name, "it is closed because of {mistake}");
+            }
         }
     }
+
+    /// Enforces the labels that don't wait for the addresses of a DNS name.
+    pub fn apply(&mut self, domains: &Domains, datapath: &Datapath) {
+        for (ifindex, own) in self
+            .0
+            .extract_if(.., |ifindex, _| !domains.is_resolving(Some(*ifindex)))
+        {
+            datapath.set_own_policies(ifindex, own);
+        }
+    }
+}
+
+/// The names of policies, each with a network of another driver that one of its containers is on.
+pub fn unfiltered_networks(desired: &Desired) -> BTreeSet<(String, String)> {
+    let mut all = BTreeSet::new();
+    for Port { port, policies, .. } in desired.ports.values() {
+        for network in port
+            .labels
+            .foreign_networks()
+            .filter(|network| !network.isolates_peers)
+        {
+            all.extend(
+                policies
+                    .names
+                    .iter()
+                    .map(|name| (name.clone(), network.name.clone())),
+            );
+        }
+    }
+    all
+}
+
+/// Reports the labels that name a service or container which is on none of their networks.
+pub(super) fn check_peers(desired: &Desired, cluster: &Cluster, report: &mut Report) {
+    let (mut present, mut labels) = (BTreeMap::new(), BTreeMap::new());
+    for Port { port, policies, .. } in desired.ports.values() {
+        let vni = port.endpoint.vni;
+        for (label, peer) in &policies.expected_peers {
+            if matches!(peer, Selector::Service(_) | Selector::Container(_)) {
+                let names = present.entry(vni).or_insert_with(|| peers_on(cluster, vni));
+                *labels
+                    .entry((port.selector(), label, peer, port.labels.stack.as_deref()))
+                    .or_insert(false) |= names.contains(&peer.to_string().to_ascii_lowercase());
+            }
+        }
+    }
+    for ((owner, label, peer, stack), _) in labels.into_iter().filter(|(_, is_found)| !is_found) {
+        let remedy = match (peer, stack) {
+            (Selector::Service(_), Some(_)) => {
+                "use its name in the file, or service:/NAME for one from elsewhere"
+            }
+            _ => "see 'overlay-dp container ls'",
+        };
+        let problem = format!(
+            "label {label} matches nothing, because there is no {peer} on its networks: {remedy}; add --force if it only runs at times"
+        );
+        // The peer may be starting too.
+        report.add_with(true, "config", owner, problem);
+    }
+}
+
+/// The services and containers of a network, as selectors in lower case.
+fn peers_on(cluster: &Cluster, vni: Vni) -> BTreeSet<String> {
+    let mut all: Vec<Selector> = cluster.state(|state| {
+        let services = state.services().filter(|service| {
+            service.vni == vni
+                || service
+                    .swarm
+                    .iter()
+                    .any(|copy| copy.vips.contains_key(&vni))
+        });
+        services
+            .map(|service| Selector::Service(service.name.clone()))
+            .collect()
+    });
+    for (_, endpoint) in cluster.endpoints(vni) {
+        all.extend(endpoint.service.map(Selector::Service));
+        all.push(Selector::Container(endpoint.name));
+    }
+    all.iter()
+        .map(|peer| peer.to_string().to_ascii_lowercase())
+        .collect()
 }
 
 /// The policies, once for each port.
@@ -33,7 +132,14 @@ pub fn label_policies(desired: &Desired, cluster: &Cluster) -> Vec<PolicyInfo> {
             .service
             .as_ref()
             .unwrap_or(&port.endpoint.name);
-        for Policy { name, vni, rule } in policies.own.iter().flat_map(|it| it.policies.clone()) {
+        let own = policies
+            .own
+            .iter()
+            .flat_map(|own| own.policies.iter().chain(&own.of_image));
+        for Policy { name, vni, rule } in own
+            .filter(|policy| policies.names.contains(&policy.name))
+            .cloned()
+        {
             let label = name.get(owner.len() + 1..).unwrap_or_default();
             let owner = PolicyOwner {
                 label: format!("{}{label}", labels::PREFIX),
@@ -47,6 +153,7 @@ pub fn label_policies(desired: &Desired, cluster: &Cluster) -> Vec<PolicyInfo> {
                 vni,
                 rule,
                 owner: Some(owner),
+                unfiltered_networks: Vec::new(),
             });
         }
     }
@@ -59,11 +166,12 @@ pub fn label_problems(desired: &Desired, cluster: &Cluster) -> Vec<(String, Stri
     for Port { port, policies, .. } in desired.ports.values() {
         let mut add = |problem| all.push((format!("container {}", port.endpoint.name), problem));
         for mistake in &policies.mistakes {
-            add(format!("is closed because of {mistake}"));
+            add(format!("it is closed because of {mistake}"));
         }
+        policies.warnings.iter().cloned().for_each(&mut add);
         if port.labels.is_pending {
             add(
-                "is closed until Docker tells its labels: see whether 'docker ps' answers"
+                "all traffic is blocked until Docker returns its labels: see whether 'docker ps' answers"
                     .to_owned(),
             );
         }
@@ -72,7 +180,7 @@ pub fn label_problems(desired: &Desired, cluster: &Cluster) -> Vec<(String, Stri
     if has_labels {
         for host in cluster.hosts_older_than(Format::LABELS) {
             let problem = format!(
-                "ignores the policies in the labels of its containers: upgrade it to {}",
+                "it ignores the policies in the labels of its containers: upgrade it to {}",
                 Format::LABELS.release()
             );
             all.push((format!("host {}", host.name), problem));

@@ -28,7 +28,7 @@ pub use audit::{Audit, AuditRecord, Due as AuditDue};
 pub use connections::track_older;
 pub use domains::{Domains, check_queries};
 pub use interfaces::DockerInterfaces;
-pub use labels::{label_policies, label_problems, on_labels};
+pub use labels::{LabelUpdates, label_policies, label_problems, unfiltered_networks};
 pub use pods::Pods;
 
 use crate::datapath::{Datapath, SharedTables};
@@ -73,9 +73,11 @@ impl Policies {
         self.queued.networks.insert(*key, policies);
     }
 
-    /// Starts to save the cluster state for the queued changes, unless a save is in progress.
-    pub fn commit(&mut self) {
-        if self.saving.is_none() && !self.queued.networks.is_empty() {
+    /// Starts to save the cluster state for the queued changes, unless a save is in progress, or they
+    /// may lack the addresses of their DNS names.
+    pub fn commit(&mut self, domains: &Domains) {
+        if self.saving.is_none() && !domains.is_resolving(None) && !self.queued.networks.is_empty()
+        {
             let cluster = self.cluster.clone();
             let task = tokio::spawn(async move {
                 // The policies apply even if this fails. The cluster's own task retries, and logs it.
@@ -142,6 +144,7 @@ impl Policies {
             report.add("tables", name, problem);
         }
         check_denied_names(desired, report);
+        labels::check_peers(desired, &self.cluster, report);
     }
 
     /// Corrects what [`Policies::check`] finds.

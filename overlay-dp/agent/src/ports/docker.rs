@@ -142,16 +142,25 @@ impl Ports {
     }
 
     /// Gives a task the policies in its Swarm service's labels. The tasks of a removed service keep theirs.
+    /// So do those whose service gets a mistake: Swarm replaces no task then, and so wouldn't roll back.
     pub(super) fn copy_service_labels(&self, port: &mut ContainerPort) {
         let Endpoint { vni, service, .. } = &port.endpoint;
         let labels = self.attacher.cluster.state(|state| {
             state.network(*vni).filter(|it| it.is_swarm())?;
             let copy = state.service(service.as_ref()?)?.swarm.as_ref()?;
-            copy.matches_id(port.labels.service_id.as_deref())
-                .then(|| copy.policies.clone())
+            copy.matches_id(port.labels.service_id.as_deref()).then(|| {
+                port.labels
+                    .parse(&copy.policies, state)
+                    .find_map(Result::err)
+                    .map_or_else(|| Ok(copy.policies.clone()), Err)
+            })
         });
-        if let Some(labels) = labels {
-            port.labels.of_service = labels;
+        match labels {
+            Some(Ok(labels)) => {
+                (port.labels.of_service, port.labels.service_mistake) = (labels, None)
+            }
+            Some(Err(mistake)) => port.labels.service_mistake = Some(mistake),
+            None => {}
         }
     }
 

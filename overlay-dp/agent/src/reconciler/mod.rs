@@ -46,6 +46,7 @@ pub struct Components {
     pub policies: Policies,
     pub interfaces: DockerInterfaces,
     pub domains: Domains,
+    pub labels: policies::LabelUpdates,
     pub audit: Audit,
     /// `None` outside Kubernetes.
     pub pods: Option<Pods>,
@@ -131,6 +132,8 @@ impl Reconciler {
         desired.routers.clear();
         apply(&deltas, parts).await;
         parts.domains.apply(&parts.datapath);
+        parts.labels.apply(&parts.domains, &parts.datapath);
+        parts.domains.watch().mark_incomplete();
         this.desired = desired;
         // Another program may have changed the interfaces while no agent ran.
         this.suspect_all(parts);
@@ -153,6 +156,7 @@ impl Reconciler {
         }
         self.apply_pod_rules(parts);
         parts.domains.apply(&parts.datapath);
+        parts.labels.apply(&parts.domains, &parts.datapath);
         parts
             .interfaces
             .apply(&self.desired, &parts.datapath, &mut parts.egress);
@@ -160,7 +164,7 @@ impl Reconciler {
         if let Some(tracker) = policies::track_older(&mut parts.datapath, parts.ports.state()) {
             parts.audit.on_tracking(tracker);
         }
-        parts.policies.commit();
+        parts.policies.commit(&parts.domains);
         // Programs with another map layout would give the replies to the containers.
         let redirects = parts.pods.is_some() && !parts.datapath.bpf().has_late_hooks();
         let tables = parts.datapath.tables();
@@ -335,11 +339,11 @@ impl Reconciler {
 /// Hands each change to the components that it concerns.
 async fn apply(deltas: &Deltas, parts: &mut Components) {
     for delta in &deltas.ports {
-        policies::on_labels(delta, &parts.datapath);
+        parts.labels.on_port(delta);
         parts.audit.on_port(delta, &parts.domains);
-        parts.domains.on_port(delta);
         parts.interfaces.on_port(delta);
         parts.dns.on_port(delta);
+        parts.domains.on_port(delta);
         parts.services.on_port(delta);
         parts.egress.on_port(delta).await;
         if let Some(after) = &delta.after {

@@ -35,6 +35,11 @@ impl DomainPattern {
         DomainPattern::parse(name).filter(|_| !name.starts_with('*'))
     }
 
+    /// The only name that it matches, unless it has a wildcard.
+    pub fn name(&self) -> Option<&str> {
+        Some(self.0.as_str()).filter(|name| !name.starts_with('*'))
+    }
+
     /// Whether it matches a name in lower case, without the final dot, in which each dot ends a label.
     /// The `*` stands for one or more labels.
     pub fn matches(&self, name: &str) -> bool {

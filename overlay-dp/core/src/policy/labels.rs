@@ -2,16 +2,19 @@
 //!
 //! The container is always the subject of its labels, so only its own host needs to know them.
 
+mod networks;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{PolicyAction, PolicyDirection, PolicyProtocol, PolicyRule, Selector};
+use super::{PolicyAction, PolicyDirection, PolicyRule, Selector};
 use crate::model::check_name;
+pub use networks::{DockerNetwork, NamedNetwork, find_network};
 
 /// The beginning of the labels' keys.
 pub const PREFIX: &str = "overlay-dp.policy.";
-/// A key that begins like this is meant as a policy. If it is misspelt, that must close its container.
+/// A key that begins like this is meant as a policy. If it is misspelt, its container must not start.
 const STEM: &str = "overlay-dp.pol";
 /// The maximum size of the policy labels of a container or service, in bytes.
 pub const MAX_SIZE: usize = 16 << 10;
@@ -35,12 +38,39 @@ pub struct LabelPolicy {
     pub network: Option<String>,
     /// Its rule. The subject is [`Selector::Any`].
     pub rule: PolicyRule,
+    /// Whether its peer need not exist.
+    pub is_forced: bool,
 }
 
 /// Whether a label with this key is meant as a policy.
 pub fn is_policy(key: &str) -> bool {
     let stem = key.trim_start().get(..STEM.len());
     stem.is_some_and(|it| it.eq_ignore_ascii_case(STEM))
+}
+
+/// Whether a label seems to be meant for overlay-dp, even if its key is misspelt.
+pub fn looks_like_ours(key: &str, value: &str) -> bool {
+    let key = without_quotes(key).trim().to_ascii_lowercase();
+    let Some((first, _)) = key.split_once('.') else {
+        return false;
+    };
+    key.replace(['.', '-', '_'], "").starts_with("overlaydp")
+        || is_similar(first, "overlay-dp")
+        || key.contains("polic")
+            && ["--from", "--egress"]
+                .iter()
+                .any(|option| value.contains(option))
+}
+
+/// Whether one name may be a typo for the other.
+pub fn is_similar(a: &str, b: &str) -> bool {
+    let max_edits = (a.len().min(b.len()) / 3).min(2);
+    a.len().abs_diff(b.len()) <= max_edits && strsim::osa_distance(a, b) <= max_edits
+}
+
+/// Removes the quotes that a shell would have removed. No valid option contains any.
+pub fn without_quotes(text: &str) -> String {
+    text.replace(['"', '\'', '“', '”', '‘', '’'], "")
 }
 
 /// The full name of a service or network of a stack or a Compose project.
@@ -113,7 +143,8 @@ fn parse(key: &str, value: &str, stack: Option<&str>) -> Result<LabelPolicy, Str
     let name = name.ok_or(format!(
         "its key must be {PREFIX}NAME, with letters, digits, '.', '_' or '-'"
     ))?;
-    let mut options = options(value)?;
+    let value = Vec::from_iter(without_quotes(value).split(',').map(str::trim)).join(",");
+    let mut options = options(&value)?;
     let is_egress = options.remove("--egress").is_some();
     let (peer, subject, direction) = match is_egress {
         true => ("--to", "--from", PolicyDirection::Egress),
@@ -130,30 +161,39 @@ fn parse(key: &str, value: &str, stack: Option<&str>) -> Result<LabelPolicy, Str
     let mut rule = PolicyRule::with_peer(direction, peer.transpose()?.unwrap_or_default());
     rule.audit = options.remove("--audit").is_some();
     let network = options.remove("--network").map(str::to_owned);
-    for (option, value) in options {
-        match (option, value) {
-            ("--proto", "tcp") => rule.protocol = Some(PolicyProtocol::Tcp),
-            ("--proto", "udp") => rule.protocol = Some(PolicyProtocol::Udp),
-            ("--proto", "icmp") => rule.protocol = Some(PolicyProtocol::Icmp),
-            ("--proto", _) => return Err("--proto must be tcp, udp or icmp".to_owned()),
-            ("--action", "allow") => rule.action = PolicyAction::Allow,
-            ("--action", "deny") => rule.action = PolicyAction::Deny,
-            ("--action", _) => return Err("--action must be allow or deny".to_owned()),
-            _ => rule.ports = Some(value.parse().map_err(printable)?),
-        }
-    }
+    let protocol = options
+        .remove("--proto")
+        .map(str::parse)
+        .transpose()
+        .map_err(printable)?;
+    let ports = options
+        .remove("--port")
+        .map(str::parse)
+        .transpose()
+        .map_err(printable)?;
+    rule.set_ports(protocol, ports).map_err(printable)?;
+    rule.action = match options
+        .remove("--action")
+        .map(str::to_ascii_lowercase)
+        .as_deref()
+    {
+        None | Some("allow") => PolicyAction::Allow,
+        Some("deny") => PolicyAction::Deny,
+        Some(_) => return Err("--action must be allow or deny".to_owned()),
+    };
     rule.check().map_err(printable)?;
     let name = name.to_owned();
     Ok(LabelPolicy {
         name,
         network,
         rule,
+        is_forced: options.contains_key("--force"),
     })
 }
 
 /// Splits a label's value into options and their values.
 fn options(text: &str) -> Result<BTreeMap<&str, &str>, String> {
-    const FLAGS: [&str; 2] = ["--egress", "--audit"];
+    const FLAGS: [&str; 3] = ["--egress", "--audit", "--force"];
     const OTHERS: [&str; 6] = [
         "--from",
         "--to",
@@ -170,7 +210,10 @@ fn options(text: &str) -> Result<BTreeMap<&str, &str>, String> {
             _ if FLAGS.contains(&word) => (word, Some("")),
             _ => {
                 let all = [&OTHERS[..], &FLAGS].concat().join(", ");
-                return Err(format!("'{}' is none of {all}", word.escape_debug()));
+                return Err(format!(
+                    "'{}' is invalid: expected one of {all}",
+                    word.escape_debug()
+                ));
             }
         };
         if options
@@ -207,6 +250,7 @@ fn printable(error: super::PolicyError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::policy::PolicyProtocol;
 
     fn parsed(key: &str, value: &str, stack: Option<&str>) -> Result<LabelPolicy, String> {
         let all = BTreeMap::from([(key.to_owned(), value.to_owned())]);
@@ -250,9 +294,46 @@ mod tests {
             Ok(LabelPolicy {
                 name,
                 network,
-                rule
+                rule,
+                is_forced: false
             })
         );
+    }
+
+    #[test]
+    fn the_usual_spellings_mean_the_same() {
+        for value in [
+            "--from outside --proto TCP --port 80,443 --action Allow",
+            "'--from outside --port 443/tcp, 80/TCP'",
+            "--from=\"outside\" --port “80,443/tcp”",
+        ] {
+            let rule = parsed("overlay-dp.policy.a", value, None).unwrap().rule;
+            assert_eq!(
+                (rule.traffic().as_str(), rule.from),
+                ("tcp 80,443", Selector::Outside)
+            );
+        }
+    }
+
+    #[test]
+    fn misspelt_keys_look_like_ours() {
+        for key in [
+            "overlay_dp.policy.a",
+            "overlay-dp.ploicy.a",
+            "overlay.dp.service",
+            "ovrelay-dp.bind",
+            "com.overlay.policy.a",
+        ] {
+            assert!(looks_like_ours(key, "--from any"), "{key}");
+        }
+        for key in [
+            "overlay-dp",
+            "overlay.size",
+            "traefik.http.routers.overlay-dp.rule",
+            "backup.policy",
+        ] {
+            assert!(!looks_like_ours(key, "daily"), "{key}");
+        }
     }
 
     #[test]
@@ -261,13 +342,15 @@ mod tests {
             ("", "is empty"),
             ("--to service:db", "its own container"),
             ("--egress --from service:db", "its own container"),
-            ("--form any", "'--form' is none of"),
-            ("--audit=false", "is none of"),
+            ("--form any", "'--form' is invalid"),
+            ("--audit=false", "is invalid"),
             ("--from", "needs a value"),
             ("--from api", "neither a source"),
             ("--from any --from outside", "twice"),
             ("--port 80", "--proto"),
-            ("--proto tcp --port 80,443", "not a port"),
+            ("--proto tcp --port 80;443", "not a port"),
+            ("--proto udp --port 80/tcp", "only one protocol"),
+            ("--port 53/udp,53/tcp", "only one protocol"),
             ("--proto sctp", "tcp, udp or icmp"),
             ("--action drop", "allow or deny"),
             ("--from dns:example.com", "--egress"),

@@ -30,7 +30,7 @@ impl Connection {
     pub fn rule(&self) -> PolicyRule {
         let mut rule = PolicyRule::with_peer(self.direction, self.peer.clone());
         rule.set_subject(self.subject.clone());
-        (rule.protocol, rule.ports) = (self.protocol, self.ports);
+        (rule.protocol, rule.ports) = (self.protocol, self.ports.map(Into::into));
         rule
     }
 

@@ -3,10 +3,12 @@
 //! A rule set is written before a filter refers to it, and deleted when none does any more.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use overlay_common::policy::{Direction, Filter, Query, RuleKey, Sets};
+use overlay_common::policy::{Direction, Filter, Query, RuleKey, Sets, Subject};
 use overlay_common::rate::burst_ns;
+use overlay_common::wire::ip16;
 
 use super::names::Names;
 use super::net::Net;
@@ -135,6 +137,23 @@ impl Tables {
             [] => format!("no NetworkPolicy allows this {way}"),
             names => format!("NetworkPolicy {} allows no such {way}", names.join(", ")),
         })
+    }
+
+    /// Says why the policies of a port deny a new connection to a server outside its network, if they do.
+    pub fn outside_denial(&self, ifindex: u32, server: SocketAddr, protocol: u8) -> Option<String> {
+        let query = Query {
+            ip: ip16(server.ip()),
+            family: if server.is_ipv4() {
+                Subject::IPV4
+            } else {
+                Subject::IPV6
+            },
+            group: Subject::OUTSIDE,
+            port: server.port(),
+            protocol,
+            ..Query::default()
+        };
+        self.denial(ifindex, Direction::Egress, &query)
     }
 
     /// Says why the policies of a port would deny a packet without audit mode, if they would.

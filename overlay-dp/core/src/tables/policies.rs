@@ -8,7 +8,7 @@ use super::names::Names;
 use super::port::Port;
 use crate::model::placeholder::is_placeholder;
 use crate::model::{Network, Subnet, SubnetAlias, is_same_name};
-use crate::policy::{DefaultAction, Policy, PolicyDirection, Resolved, Selector};
+use crate::policy::{DefaultAction, Policy, PolicyAction, PolicyDirection, Resolved, Selector};
 use crate::rules::{Effect, Peer, Rule};
 
 /// The policies of one network: who may reach whom.
@@ -25,6 +25,8 @@ pub struct NetPolicies {
 pub struct OwnPolicies {
     /// The policies.
     pub policies: Vec<Policy>,
+    /// Those that the container's image has brought along. See [`OwnPolicies::add_to`].
+    pub of_image: Vec<Policy>,
     /// The names of those that admit containers of another of the container's networks by address. Here
     /// they admit nobody, because only an outside client could have such an address.
     pub for_other_networks: Vec<String>,
@@ -41,14 +43,30 @@ pub(super) struct PortRules {
 }
 
 impl OwnPolicies {
+    /// Adds the labels to the operator's policies for the container. An image may only restrict it, so
+    /// its allow policies don't count in a direction in which the container is isolated already.
+    pub fn add_to<'a>(&'a self, all: &mut Vec<&'a Policy>, default: DefaultAction) {
+        all.extend(&self.policies);
+        let restricts = |Policy { rule, .. }: &&Policy| {
+            rule.action == PolicyAction::Deny
+                || default.with_rules(rule.direction, all.iter().map(|policy| &policy.rule))
+                    != DefaultAction::Deny
+        };
+        let of_image = Vec::from_iter(self.of_image.iter().filter(restricts));
+        all.extend(of_image);
+    }
+
     /// Whether rules may have the addresses of the container with this name.
     pub(super) fn depend_on(&self, name: &str) -> bool {
-        depend_on(&self.policies, name)
+        depend_on(&self.policies, name) || depend_on(&self.of_image, name)
     }
 
     /// Whether a policy has a container as its peer.
     pub(super) fn has_named_peers(&self) -> bool {
-        named_peers(&self.policies).next().is_some()
+        named_peers(&self.policies)
+            .chain(named_peers(&self.of_image))
+            .next()
+            .is_some()
     }
 }
 
@@ -102,9 +120,11 @@ impl NetPolicies {
             }
             rule
         };
-        let own = own.into_iter().flat_map(|own| &own.policies);
-        let all = self.policies.iter().filter(applies).chain(own);
-        let policies: Vec<&Policy> = all.filter(|it| it.rule.direction == direction).collect();
+        let mut policies: Vec<&Policy> = self.policies.iter().filter(applies).collect();
+        if let Some(own) = own {
+            own.add_to(&mut policies, self.default);
+        }
+        policies.retain(|policy| policy.rule.direction == direction);
         let mut fixed: Vec<Rule> = policies.iter().map(compile).collect();
         let all = |action| Rule {
             action,

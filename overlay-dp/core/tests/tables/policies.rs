@@ -280,7 +280,7 @@ fn may(rules: &[PolicyRule], deny: bool, sender: usize, protocol: u8, port: u16)
             Some(PolicyProtocol::Udp) => 17,
             Some(PolicyProtocol::Icmp) => 1,
         };
-        let ports = rule.ports.is_none_or(|p| p.first <= port && port <= p.last);
+        let ports = rule.ports.as_ref().is_none_or(|p| p.contains(port));
         number == protocol && ports && is(&rule.from, last, service, outside)
     };
     let mine = || rules.iter().filter(about);

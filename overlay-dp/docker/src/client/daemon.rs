@@ -3,7 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use serde_json::Value;
 use tokio::net::UnixStream;
+
+use super::{items, text};
 
 /// The process at the other end of a connection. It may be in another mount namespace.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,6 +22,31 @@ impl Daemon {
                 .and_then(|peer| peer.pid())
                 .filter(|pid| *pid > 0),
         )
+    }
+
+    /// The default for `--dns`, from the daemon's options or its configuration file. The API doesn't show it.
+    pub fn dns_servers(self) -> Vec<String> {
+        let line = self
+            .0
+            .and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).ok())
+            .unwrap_or_default();
+        let words = Vec::from_iter(line.split(['\0', '=']));
+        let values_of = |option| {
+            words
+                .windows(2)
+                .filter(move |pair| pair[0] == option)
+                .map(|pair| pair[1])
+        };
+        let file = values_of("--config-file")
+            .next()
+            .unwrap_or("/etc/docker/daemon.json");
+        let config = fs::read(self.path(file.as_ref())).unwrap_or_default();
+        let config: Value = serde_json::from_slice(&config).unwrap_or_default();
+        values_of("--dns")
+            .chain(items(&config["dns"]).map(text))
+            .flat_map(|list| list.split(','))
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Where this process finds a file that the daemon names.

@@ -23,6 +23,7 @@ pub struct Network {
     pub enable_ipv6: bool,
     #[serde(rename = "IPAM")]
     pub ipam: Ipam,
+    pub labels: Option<BTreeMap<String, String>>,
     /// `-o`
     pub options: Option<BTreeMap<String, String>>,
     /// The endpoints of running containers, by container id.
@@ -76,6 +77,8 @@ pub struct Attached {
 #[serde(rename_all = "PascalCase", default)]
 pub struct Container {
     pub name: String,
+    /// The image's id.
+    pub image: String,
     pub config: Config,
     pub host_config: HostConfig,
     pub state: State,
@@ -93,6 +96,10 @@ pub struct Config {
 pub struct HostConfig {
     /// `--restart`
     pub restart_policy: RestartPolicy,
+    /// `--dns`
+    pub dns: Option<Vec<String>>,
+    /// `container:ID` if it shares another container's namespace.
+    pub network_mode: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -149,6 +156,8 @@ pub struct InNetwork {
     /// Empty while the container isn't running.
     #[serde(rename = "IPAddress")]
     pub ip_address: String,
+    #[serde(rename = "GlobalIPv6Address")]
+    pub ipv6_address: String,
     /// The addresses that the container has asked for.
     #[serde(rename = "IPAMConfig")]
     pub requested: serde_json::Value,
@@ -169,6 +178,9 @@ pub struct Listed {
     pub id: String,
     /// Each with a leading slash.
     pub names: Vec<String>,
+    #[serde(rename = "ImageID")]
+    pub image_id: String,
+    pub host_config: HostConfig,
     pub labels: Option<BTreeMap<String, String>>,
     pub network_settings: NetworkSettings,
 }

@@ -20,9 +20,10 @@ use overlay_core::model::Ingress;
 use serde_json::{Value, json};
 
 use super::{REACTION_TIMEOUT, connect, none_left, refuse, wait};
+use crate::DOCKERS_DRIVER;
 use crate::client::{Client, escape, items, text};
 use crate::swarm::settings::PLAN_LABEL;
-use plan::{DOCKERS_DRIVER, attachment, attachments};
+use plan::{attachment, attachments};
 
 /// How long the updates of one step may take.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use overlay_agent::{AssignedAddresses, Attach, Bridge, DockerName, Placement, SwarmTask};
 use overlay_api::NetnsSpec;
 use overlay_core::cluster_state::MAX_ALIASES;
@@ -93,6 +93,15 @@ impl Executor {
         }
         let mut bridge = empty_bridge();
         if let Some(container) = container {
+            // A container that runs already is closed instead.
+            if container.running.is_none()
+                && let Some(mistake) = self
+                    .agent
+                    .cluster
+                    .state(|state| container.labels.refusal(state, spec.network.vni))
+            {
+                bail!(mistake);
+            }
             self.record_labels(container)?;
             match timeout(NAME_TIMEOUT, self.free_name(&spec.network, container, None)).await {
                 Ok(Some(name)) => spec.name = name,
@@ -220,7 +229,7 @@ impl Executor {
 
     /// Records it if a container has policies in its labels.
     fn record_labels(&self, container: &Container) -> Result<()> {
-        if container.labels.of_container.is_empty()
+        if container.labels.of_container.is_empty() && container.labels.of_image.is_empty()
             || self.store.read(|records| records.has_policy_labels)
         {
             return Ok(());

@@ -1,21 +1,23 @@
 //! Reads what the [model](crate::model) needs to know from Docker and from the cluster state.
 
 mod identity;
+mod labels;
+mod networks;
 mod resolver;
 mod watch;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
-use ipnetwork::IpNetwork;
+use anyhow::Result;
 use parking_lot::Mutex;
 
-pub use identity::STACK_LABEL;
+pub use identity::{SERVICE_LABEL, STACK_LABEL};
+pub use labels::{unenforced_policies, unknown_label};
 pub use resolver::ready_tasks;
 pub use watch::{cluster_view, follow_docker};
 
-use crate::client::{Client, NetworkSettings};
+use crate::client::{Client, Network, text};
 use crate::model::{Attachment, Container, GatewayBridge, Outcome, Running};
 use crate::network::short;
 
@@ -23,14 +25,18 @@ use crate::network::short;
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 /// The option that names a network's bridge.
 const IFNAME_OPTION: &str = "com.docker.network.bridge.name";
-/// The number of networks after which the cache of their kinds starts over.
-const MAX_CACHED_NETWORKS: usize = 1024;
+/// The number of entries after which a cache starts over.
+const MAX_CACHED: usize = 1024;
+
+/// Objects that never change, by their ids.
+type Cache<T> = Mutex<BTreeMap<String, Arc<T>>>;
 
 /// Reads Docker's lists.
 pub struct Observer {
     client: Arc<Client>,
-    /// By network id: the prefix length of the ingress network, and `None` for all others.
-    ingress_prefixes: Mutex<BTreeMap<String, Option<u8>>>,
+    networks: Cache<Network>,
+    /// The relevant labels of images.
+    images: Cache<BTreeMap<String, String>>,
     /// The id of the gateway bridge's network. Given its name, a manager also asks Swarm's leader.
     bridge_id: Mutex<Option<String>>,
 }
@@ -40,7 +46,8 @@ impl Observer {
     pub fn new(client: &Arc<Client>) -> Observer {
         Observer {
             client: Arc::clone(client),
-            ingress_prefixes: Mutex::default(),
+            networks: Mutex::default(),
+            images: Mutex::default(),
             bridge_id: Mutex::default(),
         }
     }
@@ -60,16 +67,28 @@ impl Observer {
         let Some(found) = self.client.container_named(&name).await? else {
             return Ok(None);
         };
-        let container = identity::from_labels(found.labels.as_ref(), attachment.is_swarm);
-        let mesh = self
-            .mesh_address(&container, &found.network_settings)
+        let identity = self
+            .read_labels(found.labels, &found.image_id, attachment.is_swarm)
             .await?;
-        Ok(Some(Container {
+        let mut container = Container {
             id: found.id,
             name,
-            mesh,
-            ..container
-        }))
+            ..identity
+        };
+        if container.is_task || container.labels.has_policies() {
+            // Docker lists neither a network that is being connected, nor any ids before the first start.
+            let mut settings = found.network_settings;
+            if let Some(network) = self.network(&attachment.network).await? {
+                settings
+                    .networks
+                    .entry(network.name.clone())
+                    .or_default()
+                    .network_id
+                    .clone_from(&network.id);
+            }
+            self.add_networks(&mut container, &settings).await?;
+        }
+        Ok(Some(container))
     }
 
     /// Reads the container `id`, if it has this endpoint.
@@ -92,7 +111,9 @@ impl Observer {
         let Some((network, here)) = networks.find(|(_, here)| here.endpoint_id == endpoint) else {
             return Ok(None);
         };
-        let container = identity::from_labels(found.config.labels.as_ref(), is_swarm);
+        let identity = self
+            .read_labels(found.config.labels, &found.image, is_swarm)
+            .await?;
         let running = (state.pid > 0).then(|| Running {
             pid: state.pid,
             network: network.clone(),
@@ -109,14 +130,19 @@ impl Observer {
                 .any(|health| health.status == "starting"),
         });
         let name = found.name.trim_start_matches('/').to_owned();
-        let mesh = self.mesh_address(&container, settings).await?;
-        Ok(Some(Container {
+        let mut container = Container {
             id,
             name,
-            mesh,
             running,
-            ..container
-        }))
+            ..identity
+        };
+        self.add_networks(&mut container, settings).await?;
+        let mut servers = found.host_config.dns.unwrap_or_default();
+        if servers.is_empty() {
+            servers = self.client.daemon().await?.dns_servers();
+        }
+        container.labels.dns_servers = servers.iter().filter_map(|ip| ip.parse().ok()).collect();
+        Ok(Some(container))
     }
 
     /// See [`Outcome::Endpoints`].
@@ -134,16 +160,7 @@ impl Observer {
 
     /// Reads who is on the gateway bridge. Docker answers even while it starts a container.
     pub async fn gateway_bridge(&self) -> Result<GatewayBridge> {
-        let known = self.bridge_id.lock().clone();
-        let mut found = self
-            .client
-            .network(known.as_deref().unwrap_or(GATEWAY_BRIDGE))
-            .await?;
-        if known.is_some() && found.is_none() {
-            found = self.client.network(GATEWAY_BRIDGE).await?;
-        }
-        *self.bridge_id.lock() = found.as_ref().map(|network| network.id.clone());
-        let Some(network) = found else {
+        let Some(network) = self.bridge_network().await? else {
             return Ok(empty_bridge());
         };
         let ifname = network
@@ -172,47 +189,56 @@ impl Observer {
         ))
     }
 
-    /// A task's address in Docker's ingress network. Swarm assigns it before the task starts.
-    async fn mesh_address(
-        &self,
-        container: &Container,
-        settings: &NetworkSettings,
-    ) -> Result<Option<IpNetwork>> {
-        for (name, attached) in settings.networks.iter().filter(|_| container.is_task) {
-            let id = if attached.network_id.is_empty() {
-                name
-            } else {
-                &attached.network_id
-            };
-            if let Some(prefix) = self.ingress_prefix(id).await? {
-                let ip = attached
-                    .ip()
-                    .context("Docker shows no address in its ingress network")?;
-                return Ok(Some(IpNetwork::new(ip, prefix)?));
-            }
+    async fn bridge_network(&self) -> Result<Option<Network>> {
+        let known = self.bridge_id.lock().clone();
+        let mut found = self
+            .client
+            .network(known.as_deref().unwrap_or(GATEWAY_BRIDGE))
+            .await?;
+        if known.is_some() && found.is_none() {
+            found = self.client.network(GATEWAY_BRIDGE).await?;
         }
-        Ok(None)
+        *self.bridge_id.lock() = found.as_ref().map(|network| network.id.clone());
+        Ok(found)
     }
 
-    async fn ingress_prefix(&self, id: &str) -> Result<Option<u8>> {
-        if let Some(prefix) = self.ingress_prefixes.lock().get(id) {
-            return Ok(*prefix);
+    /// See [`identity::from_labels`].
+    async fn read_labels(
+        &self,
+        labels: Option<BTreeMap<String, String>>,
+        image: &str,
+        is_swarm: bool,
+    ) -> Result<Container> {
+        let (labels, mut inherited) = (
+            labels.unwrap_or_default(),
+            self.images.lock().get(image).cloned(),
+        );
+        if inherited.is_none() && labels.keys().any(|key| identity::is_relevant(key)) {
+            let found = self
+                .client
+                .object("images", image)
+                .await?
+                .unwrap_or_default();
+            let all = found["Config"]["Labels"].as_object().into_iter().flatten();
+            let relevant = all
+                .filter(|(key, _)| identity::is_relevant(key))
+                .map(|(key, value)| (key.clone(), text(value).to_owned()));
+            inherited = Some(remember(&self.images, image.to_owned(), relevant.collect()));
         }
-        let Some(network) = self.client.network(id).await? else {
-            return Ok(None);
-        };
-        let prefix = network
-            .subnets()
-            .next()
-            .filter(|_| network.ingress)
-            .map(|subnet| subnet.prefix());
-        let mut cache = self.ingress_prefixes.lock();
-        if cache.len() >= MAX_CACHED_NETWORKS {
-            cache.clear();
-        }
-        cache.insert(network.id, prefix);
-        Ok(prefix)
+        Ok(identity::from_labels(
+            &labels,
+            &inherited.unwrap_or_default(),
+            is_swarm,
+        ))
     }
+}
+
+fn remember<T>(cache: &Cache<T>, id: String, object: T) -> Arc<T> {
+    let mut cache = cache.lock();
+    if cache.len() >= MAX_CACHED {
+        cache.clear();
+    }
+    Arc::clone(cache.entry(id).or_insert(Arc::new(object)))
 }
 
 /// The gateway bridge before any container has needed it.

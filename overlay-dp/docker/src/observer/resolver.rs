@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use hickory_proto::op::{Edns, Message, Query};
 use hickory_proto::rr::{Name, RecordType};
+use nix::sys::socket::{setsockopt, sockopt};
 use overlay_common::resolver::AGENT;
 use overlay_host::{Netns, NetnsRef};
 
@@ -18,6 +19,7 @@ pub fn ready_tasks(pid: u32, network: &str, service: &str) -> Result<Vec<IpAddr>
     let inside = Netns::open(&NetnsRef::Pid(pid))?;
     // Queries from this address are never intercepted, so the task's own can't crowd them out.
     let socket = inside.run(|| UdpSocket::bind((Ipv4Addr::from(AGENT), 0)))??;
+    setsockopt(&socket, sockopt::Mark, &overlay_dns::AGENT_MARK)?;
     socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
     socket.connect(RESOLVER)?;
     let (mut query, mut edns) = (Message::query(), Edns::new());

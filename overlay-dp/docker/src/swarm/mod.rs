@@ -38,6 +38,7 @@ pub use membership::promote;
 pub use networks::find as find_network;
 pub use nodes::nearly_full_subnets;
 use removals::Removals;
+pub use service_copy::{is_service_label, service_label_mistakes};
 
 use super::client::{Client, NodeState};
 use super::model::Outcome;

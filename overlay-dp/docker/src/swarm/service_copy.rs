@@ -11,7 +11,7 @@ use overlay_core::cluster_state::{ClusterState, MAX_PUBLISHED};
 use overlay_core::model::{
     self, Balancing, FormerPorts, Ingress, Network, PortCount, Protocol, Service, ServicePort, Vni,
 };
-use overlay_core::policy::labels::{LabelSet, is_policy};
+use overlay_core::policy::labels::{LabelSet, is_policy, looks_like_ours};
 
 use super::SwarmProblem;
 use super::networks::find;
@@ -20,7 +20,6 @@ use crate::observer::STACK_LABEL;
 use crate::options::parse_bool;
 pub use verify::differences;
 
-const PREFIX: &str = "overlay-dp.";
 /// The hosts' addresses at which the ports answer. `.PORT` limits it to one published port.
 const BIND: &str = "overlay-dp.bind";
 const STICKY: &str = "overlay-dp.sticky";
@@ -53,7 +52,7 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
     let labels = spec.labels.iter().flatten();
     let policies = LabelSet::select(labels.clone());
     let labels: Vec<_> = labels
-        .filter(|(key, _)| key.starts_with(PREFIX) || is_policy(key))
+        .filter(|(key, value)| looks_like_ours(key, value))
         .collect();
     let of_containers = spec.task_template.container_spec.labels.iter().flatten();
     let container_policies = LabelSet::select(of_containers.clone());
@@ -65,13 +64,9 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
     faults.extend(
         parsed
             .filter_map(Result::err)
-            .map(|it| format!("has tasks that are closed because of {it}")),
+            .map(|it| format!("can't start new tasks because of {it}")),
     );
-    for (key, _) in of_containers.filter(|(it, _)| {
-        [BIND, STICKY, PREFER_LOCAL]
-            .iter()
-            .any(|ours| it.starts_with(ours))
-    }) {
+    for (key, _) in of_containers.filter(|(key, _)| is_service_label(key)) {
         faults.push(format!(
             "has the label {} on its containers, where it has no effect: move it to deploy.labels, or use --label",
             key.escape_debug()
@@ -171,6 +166,27 @@ former, former_network,
         problems: problems.collect(),
         is_unsettled,
     }
+}
+
+/// Whether a label only has an effect on a service, and not on its containers.
+pub fn is_service_label(key: &str) -> bool {
+    [BIND, STICKY, PREFER_LOCAL]
+        .iter()
+        .any(|ours| key.starts_with(ours))
+}
+
+/// Describes the mistakes in those labels of a service that aren't policies.
+pub fn service_label_mistakes(labels: &BTreeMap<String, String>) -> Vec<String> {
+    let mut mistakes = Vec::new();
+    parse_labels(
+        &Vec::from_iter(
+            labels
+                .iter()
+                .filter(|(key, value)| looks_like_ours(key, value)),
+        ),
+        &mut mistakes,
+    );
+    mistakes
 }
 
 /// Whether the service's copy depends on its tasks, for which Docker sends no events.

@@ -13,12 +13,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::service_copy::{self, ServiceCopy};
 use super::{Swarm, SwarmProblem, replace_problems};
+use crate::LIST_TIMEOUT;
 use crate::client::SwarmService;
 
 /// How long a change of a service may take to arrive here before `verify` reports a difference.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long `verify` waits for Docker's list of services.
-const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Swarm's services by name, with `None` for one that is gone.
 type Listing = BTreeMap<String, Option<SwarmService>>;

@@ -1,5 +1,6 @@
 //! What only each host knows: the policies in its containers' labels, and what it has seen in audit mode.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -33,6 +34,15 @@ pub async fn label_policies(ctx: &Ctx) -> Result<Vec<PolicyInfo>> {
         )
     });
     all.dedup_by(|a, b| (&a.name, a.vni, &a.rule) == (&b.name, b.vni, &b.rule));
+    Ok(all)
+}
+
+/// The names of policies, each with a network of another driver that one of its containers is on.
+pub async fn unfiltered_networks(ctx: &Ctx) -> Result<BTreeSet<(String, String)>> {
+    let mut all = ctx.unfiltered_networks().await?;
+    for (_, response) in ask_all(ctx, Question::UnfilteredNetworks, LIST_TIMEOUT).await {
+        all.append(&mut response.unwrap_or_default());
+    }
     Ok(all)
 }
 

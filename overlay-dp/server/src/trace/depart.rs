@@ -9,6 +9,8 @@ use overlay_agent::{
 };
 use overlay_api::VtepInfo;
 use overlay_api::trace::{Protocol, Step, Trace, TraceRequest};
+use overlay_common::policy::ICMP;
+use overlay_common::wire::{PROTO_TCP, PROTO_UDP};
 use overlay_core::model::{MacAddr, Network};
 
 use super::arrive::delivered;
@@ -125,16 +127,10 @@ impl Walk<'_> {
         if !self.is_near() && !self.cluster_ip().await {
             return Ok(());
         }
-        // Only a network with a router here has IPv6 routes beside the bridge.
-        let is_routed = self.dst.is_ipv6() && !self.network.is_swarm();
-        if self.port.bridge.is_some() && !self.is_near() && !is_routed {
-            let says = format!(
-                "{} is outside the network: Docker routes the packet",
-                self.dst
-            );
-            let step = self.step("route", true, says);
-            self.steps
-                .push(step.unchecked("Docker's bridges and their rules"));
+        if !self.is_near()
+            && let Some(step) = self.docker_exit().await?
+        {
+            self.steps.push(step);
             return Ok(());
         }
         let Some(dst_mac) = self.neighbour().await? else {
@@ -148,6 +144,38 @@ impl Walk<'_> {
         };
         let frame = packet::build(&ends, self.ask.protocol, self.ask.port, self.ask.size)?;
         self.sent(frame, to).await
+    }
+
+    /// The last step of a packet that leaves its container through an interface that Docker has added.
+    async fn docker_exit(&self) -> Result<Option<Step>> {
+        let (protocol, port) = match self.ask.protocol {
+            Protocol::Tcp => (PROTO_TCP, self.ask.port),
+            Protocol::Udp => (PROTO_UDP, self.ask.port),
+            Protocol::Icmp => (ICMP, 0),
+        };
+        let exit = self
+            .ctx
+            .trace_docker_exit(self.port, (self.dst, port).into(), protocol)
+            .await?;
+        Ok(exit.map(|exit| {
+            if let Some(denial) = exit.denial {
+                return self
+                    .step("route", false, format!("dropped: policy ({denial})"))
+                    .advice(advice::about("policy"));
+            }
+            let mut says = format!(
+                "{} is outside the network: Docker routes the packet",
+                self.dst
+            );
+            if let Some(name) = exit.network {
+                says += &format!(" through network '{name}'");
+            }
+            if !exit.is_filtered {
+                says += ", which has another driver, so no policy filters it";
+            }
+            self.step("route", true, says)
+                .unchecked("Docker's bridges and their rules")
+        }))
     }
 
     /// Follows kube-proxy's DNAT, if the destination is a ClusterIP. Returns whether the packet goes
@@ -177,10 +205,18 @@ impl Walk<'_> {
         let attached = hook
             .as_ref()
             .map_or("MISSING", |hook| hook.attached.as_str());
-        let step = self.step(&at, true, "sends").detail(format!(
+        let mut step = self.step(&at, true, "sends").detail(format!(
             "interface {} in {}, port {}, program {attached}",
             local.ifname, local.netns, local.port,
         ));
+        for network in self
+            .port
+            .labels
+            .foreign_networks()
+            .filter(|network| !network.isolates_peers)
+        {
+            step.details.push(format!("it is also on network '{}' of another driver, where no policy filters traffic between containers", network.name));
+        }
         let problem = match link {
             None => Some(("its port is gone", "add the container again")),
             Some(link) if !link.up => {

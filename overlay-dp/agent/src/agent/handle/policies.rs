@@ -1,23 +1,35 @@
 //! The enforcement of policies, those in labels, and the record of audit mode.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use futures_util::future::OptionFuture;
 use overlay_api::policies::PolicyInfo;
 use overlay_core::model::{Network, Vni};
+use overlay_host::Netlink;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::{Agent, AgentHandle};
 use crate::local::ContainerPort;
-use crate::policies::{AuditDue, AuditRecord, label_policies};
+use crate::policies::{AuditDue, AuditRecord, label_policies, unfiltered_networks};
 
 /// How often the audited connections are collected.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait for nftables. Docker gives a plugin's call 30 s.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How a connection leaves a container through an interface that Docker has added.
+pub struct DockerExit {
+    /// The name of the network, unless it is the gateway bridge.
+    pub network: Option<String>,
+    /// Whether policies apply to the connection.
+    pub is_filtered: bool,
+    /// Why they deny it, if they do.
+    pub denial: Option<String>,
+}
 
 impl AgentHandle {
     /// Returns once a network's policies hold on all interfaces of its containers here.
@@ -63,6 +75,79 @@ impl AgentHandle {
             .await
     }
 
+    /// The names of policies, each with a network of another driver that one of its containers here is on.
+    pub async fn unfiltered_networks(&self) -> Result<BTreeSet<(String, String)>> {
+        self.call(|agent| unfiltered_networks(agent.reconciler.desired()))
+            .await
+    }
+
+    /// Finds out what happens to a new connection from a port's container to a server outside its network.
+    /// Returns `None` unless it leaves through an interface that Docker has added.
+    pub async fn trace_docker_exit(
+        &self,
+        port: &ContainerPort,
+        server: SocketAddr,
+        protocol: u8,
+    ) -> Result<Option<DockerExit>> {
+        if port.other_ips().next().is_none() {
+            return Ok(None);
+        }
+        // Connecting a UDP socket chooses the route, and sends nothing.
+        let route = || {
+            let any: IpAddr = if server.is_ipv4() {
+                [0u8; 4].into()
+            } else {
+                [0u8; 16].into()
+            };
+            let socket = UdpSocket::bind((any, 0))?;
+            socket
+                .connect((server.ip(), 1))
+                .and_then(|()| socket.local_addr())
+        };
+        let source = port.open_container(&Netlink::new()?).await?.run(route)?;
+        let Some(source) = port
+            .other_ips()
+            .find(|ip| source.as_ref().is_ok_and(|source| source.ip() == *ip))
+        else {
+            return Ok(None);
+        };
+        let (ifindex, foreign) = (
+            port.ifindex(),
+            port.labels
+                .foreign_networks()
+                .find(|network| network.contains(source))
+                .cloned(),
+        );
+        self.call(
+            move |Agent {
+                      parts, reconciler, ..
+                  }| {
+                let ports = &reconciler.desired().ports;
+                let applies = |sibling: &&u32| {
+                    ports.get(sibling).is_some_and(|port| match &foreign {
+                        Some(network) => {
+                            port.governs_outside()
+                                && (!network.contains(server.ip())
+                                    || network.gateways.contains(&server.ip()))
+                        }
+                        None => port.port.bridge.is_some(),
+                    })
+                };
+                let filtering =
+                    Vec::from_iter(ports.get(&ifindex)?.siblings.iter().filter(applies));
+                let tables = parts.datapath.tables().read();
+                Some(DockerExit {
+                    is_filtered: !filtering.is_empty(),
+                    denial: filtering
+                        .iter()
+                        .find_map(|ifindex| tables.outside_denial(**ifindex, server, protocol)),
+                    network: foreign.map(|network| network.name),
+                })
+            },
+        )
+        .await
+    }
+
     /// The connections that this host has seen in a network in audit mode. With `reset`, it forgets them.
     pub async fn audit_record(&self, network: Network, reset: bool) -> Result<AuditRecord> {
         self.collect_once().await?;
@@ -94,12 +179,17 @@ impl AgentHandle {
     async fn collect_once(&self) -> Result<()> {
         let bridged = self.call(|Agent { parts, .. }| {
             let has_any = parts.audit.has_bridged_ports();
-            has_any.then(|| parts.egress.firewall().take_audited())
+            (
+                has_any.then(|| parts.egress.firewall().take_audited()),
+                parts.egress.sandboxes.take_audited(),
+            )
         });
-        let bridged = OptionFuture::from(bridged.await?)
+        let (on_host, add_inside) = bridged.await?;
+        let on_host = OptionFuture::from(on_host)
             .await
             .transpose()?
             .unwrap_or_default();
+        let bridged = spawn_blocking(|| add_inside(on_host)).await?;
         self.call(move |Agent { parts, .. }| {
             parts
                 .audit

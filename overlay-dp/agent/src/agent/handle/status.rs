@@ -209,7 +209,7 @@ fn status(agent: &Agent) -> Result<(Status, HookCheck)> {
         cluster_problems: Vec::new(),
         swarm_problems: Vec::new(),
         policy_problems: labels
-            .map(|(subject, problem)| format!("{subject} {problem}"))
+            .map(|(subject, problem)| format!("{subject}: {problem}"))
             .collect(),
     };
     Ok((status, parts.datapath.hook_check(|_| true)))

@@ -12,6 +12,7 @@ use etherparse::PacketBuilder;
 use nix::cmsg_space;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, setsockopt, sockopt};
 use overlay_common::resolver::AGENT;
+use overlay_dns::AGENT_MARK;
 use rustix::fs::{Mode, OFlags};
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
@@ -71,6 +72,7 @@ impl Sockets {
 /// A UDP socket whose queries the BPF program doesn't redirect.
 pub fn to_docker() -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(us())?;
+    setsockopt(&socket, sockopt::Mark, &AGENT_MARK)?;
     socket.set_nonblocking(true)?;
     Ok(socket)
 }
@@ -78,6 +80,7 @@ pub fn to_docker() -> io::Result<UdpSocket> {
 /// The same for TCP.
 pub fn to_docker_by_tcp() -> io::Result<TcpSocket> {
     let socket = TcpSocket::new_v4()?;
+    setsockopt(&socket, sockopt::Mark, &AGENT_MARK)?;
     socket.bind(us().into())?;
     Ok(socket)
 }

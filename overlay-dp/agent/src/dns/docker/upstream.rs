@@ -14,6 +14,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::sockets;
+use crate::dns::resolver::PORT;
 
 /// How long Docker's resolver may take. It asks other resolvers one after the other.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -58,6 +59,14 @@ impl Sandbox {
 }
 
 impl DockerResolver {
+    /// The same resolver at port 53. Docker translates that to one port for UDP, and another for TCP.
+    pub fn for_any_transport(&self) -> DockerResolver {
+        DockerResolver {
+            address: (self.address.ip(), PORT).into(),
+            ..self.clone()
+        }
+    }
+
     /// Uses a new socket for each query, so that its port can't be guessed (RFC 5452, section 9.2).
     ///
     /// # Errors

@@ -1,39 +1,32 @@
 //! Loads the nftables tables in the namespaces of Docker's containers, and reads them back.
 //!
 //! A container gets a table for each port that needs one, with a [`SandboxFilter`] and a task's
-//! [aliases for clients](aliases::add_for_task). Each table has a worker, because a change takes the
+//! [aliases for clients](super::aliases::add_for_task). Each table has a worker, because a change takes the
 //! kernel some milliseconds.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+mod loader;
 
-use anyhow::{Context as _, Result, ensure};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
 use futures_util::FutureExt as _;
 use futures_util::future::{Shared, join_all};
-use ipnetwork::IpNetwork;
-use nix::ifaddrs::getifaddrs;
-use overlay_api::NetnsSpec;
-use overlay_core::model::overlap;
+use overlay_common::counters::DropReason;
 use overlay_host::Error::{NamespaceGone, NoProcess};
-use overlay_host::{Netlink, Netns};
-use overlay_netfilter::nftables::{Nftables, Table};
+use overlay_host::Netlink;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::aliases;
-use super::conntrack::address_of;
-use super::reconcile::table_difference;
 use crate::desired::Port;
 use crate::egress::Readiness;
-use crate::local::{ContainerPort, Sandbox, open_sandbox};
-use crate::policies::nftables::sandbox::{Mesh, SandboxFilter};
-use crate::policies::nftables::verdicts;
+use crate::local::{ContainerPort, Sandbox};
+use crate::policies::nftables::audit::BridgeFlows;
+use crate::policies::nftables::sandbox::SandboxFilter;
 use crate::report::Report;
+use loader::Loader;
 
 /// Limits the threads that load tables at the same time.
 static THREADS: Semaphore = Semaphore::const_new(8);
@@ -45,7 +38,9 @@ pub struct SandboxTables {
     sandboxes: BTreeMap<u32, Sandbox>,
     /// Likewise by ifindex.
     workers: BTreeMap<u32, Worker>,
-    /// The [counts](verdicts::counts) of all tables, including those that are gone.
+    /// Whether somebody runs `monitor`.
+    is_watched: bool,
+    /// See [`SandboxTables::policy_counts`].
     totals: Arc<Mutex<[u64; 2]>>,
 }
 
@@ -64,19 +59,9 @@ struct Wanted {
     port: ContainerPort,
     filter: Option<SandboxFilter>,
     has_aliases: bool,
+    is_watched: bool,
     /// The host's table changes first, because it takes over from [`SandboxFilter::exempted`].
     host_table: Shared<Readiness>,
-}
-
-/// Changes and reads one table. Its methods block the thread.
-struct Loader {
-    host: Netlink,
-    name: String,
-    sandbox: Option<Sandbox>,
-    loaded: Option<(Netns, Table)>,
-    /// How much of the table's counts is included in `totals`.
-    counted: [u64; 2],
-    totals: Arc<Mutex<[u64; 2]>>,
 }
 
 impl SandboxTables {
@@ -86,6 +71,7 @@ impl SandboxTables {
             host: host.clone(),
             sandboxes: BTreeMap::new(),
             workers: BTreeMap::new(),
+            is_watched: false,
             totals: Arc::default(),
         }
     }
@@ -110,8 +96,13 @@ impl SandboxTables {
                 let is_same = last.filter == filter && last.has_aliases == has_aliases;
                 (is_same && last.port.netns == port.netns, last.number + 1)
             }
-            // An earlier agent may have left a table in a task.
-            None => (filter.is_none() && port.mesh_ip.is_none(), 1),
+            // An earlier agent may have left a table.
+            None => (
+                filter.is_none()
+                    && port.mesh_ip.is_none()
+                    && port.labels.foreign_networks().next().is_none(),
+                1,
+            ),
         };
         if is_current {
             return;
@@ -121,20 +112,19 @@ impl SandboxTables {
             port: port.clone(),
             filter,
             has_aliases,
+            is_watched: self.is_watched,
             host_table: host_table().shared(),
         };
         if let Some(worker) = worker {
             worker.wanted.send_replace(wanted);
             return;
         }
-        let loader = Arc::new(Mutex::new(Loader {
-            host: self.host.clone(),
-            name: format!("overlay-dp_{}", port.endpoint.vni),
-            sandbox: self.sandboxes.remove(&port.ifindex()),
-            loaded: None,
-            counted: [0; 2],
-            totals: Arc::clone(&self.totals),
-        }));
+        let loader = Arc::new(Mutex::new(Loader::new(
+            &self.host,
+            port.endpoint.vni,
+            self.sandboxes.remove(&port.ifindex()),
+            &self.totals,
+        )));
         let (wanted, requests) = watch::channel(wanted);
         let (done, applied) = watch::channel((0, None));
         tokio::spawn(run(Arc::clone(&loader), requests, done));
@@ -148,10 +138,56 @@ impl SandboxTables {
         );
     }
 
-    /// Forgets a port. Its table goes with the container's namespace.
+    /// Forgets a port, and removes its table.
     pub fn remove(&mut self, ifindex: u32) {
         self.sandboxes.remove(&ifindex);
-        self.workers.remove(&ifindex);
+        if let Some(Worker { loader, .. }) = self.workers.remove(&ifindex) {
+            spawn_blocking(move || loader.lock().unload());
+        }
+    }
+
+    /// Starts or stops to trace the packets that are denied on other drivers' networks.
+    pub fn set_watched(&mut self, is_watched: bool) {
+        self.is_watched = is_watched;
+        for worker in self.on_foreign_networks() {
+            worker.wanted.send_modify(|wanted| {
+                (wanted.is_watched, wanted.number) = (is_watched, wanted.number + 1)
+            });
+        }
+    }
+
+    /// The headers of those packets.
+    pub fn denied_packets(&self, limit: usize) -> impl Iterator<Item = (DropReason, Vec<u8>)> {
+        let idle = self
+            .on_foreign_networks()
+            .filter_map(|worker| worker.loader.try_lock());
+        idle.flat_map(move |mut loader| loader.denied_packets(limit))
+            .take(limit)
+    }
+
+    /// Returns a job that adds the connections which the tables have recorded. It blocks its thread.
+    pub fn take_audited(&self) -> impl FnOnce(BridgeFlows) -> BridgeFlows + Send + use<> {
+        let audited = self.on_foreign_networks().filter(|worker| {
+            worker
+                .wanted
+                .borrow()
+                .filter
+                .iter()
+                .any(|filter| !filter.audited.is_empty())
+        });
+        let loaders = Vec::from_iter(audited.map(|worker| Arc::clone(&worker.loader)));
+        move |mut all| {
+            loaders
+                .iter()
+                .for_each(|loader| loader.lock().take_audited(&mut all));
+            all
+        }
+    }
+
+    fn on_foreign_networks(&self) -> impl Iterator<Item = &Worker> {
+        self.workers
+            .values()
+            .filter(|worker| worker.wanted.borrow().has_foreign_networks())
     }
 
     /// Loads the tables again that have failed. With `all`, also restores those that were changed.
@@ -194,12 +230,18 @@ impl SandboxTables {
         }
     }
 
-    /// The [counts](verdicts::counts) of all tables.
+    /// How many packets all tables have denied and audited, including the tables that are gone.
     pub fn policy_counts(&self) -> impl Future<Output = [u64; 2]> + Send + use<> {
         let loaders = self.workers.values().map(|worker| &worker.loader);
         let (loaders, totals): (Vec<_>, _) = (loaders.cloned().collect(), Arc::clone(&self.totals));
         let counted = spawn_blocking(move || loaders.iter().for_each(|one| one.lock().count()));
         counted.map(move |_| *totals.lock())
+    }
+}
+
+impl Wanted {
+    fn has_foreign_networks(&self) -> bool {
+        self.filter.iter().any(|filter| !filter.foreign.is_empty())
     }
 }
 
@@ -254,111 +296,4 @@ async fn run(
             () = sleep(Sandbox::POLL_INTERVAL), if awaits_namespace => {}
         }
     }
-}
-
-impl Loader {
-    /// Makes the kernel's table match. Returns false if Docker has yet to create the namespace.
-    fn apply(&mut self, wanted: &Wanted, waited: Duration) -> Result<bool> {
-        let mut table = Table::default();
-        let inside = if matches!(wanted.port.netns, NetnsSpec::Pid(_)) {
-            let inside = Handle::current().block_on(wanted.port.open_container(&self.host))?;
-            inside.run(|| add_for_running(&mut table, wanted))??;
-            inside
-        } else if wanted.filter.is_none() && self.loaded.is_none() {
-            return Ok(true);
-        } else {
-            let sandbox = self.sandbox.as_ref().context("its process is unknown")?;
-            let Some(inside) = open_sandbox(&sandbox.path)? else {
-                ensure!(
-                    waited < Sandbox::TIMEOUT,
-                    "{} does not exist",
-                    sandbox.path.display()
-                );
-                return Ok(false);
-            };
-            if let Some(filter) = &wanted.filter {
-                let own = filter.mesh_ip.map(|ip| sandbox.mesh.unwrap_or(ip.into()));
-                filter.add_to(&mut table, own.map(Mesh::Expected));
-            }
-            inside
-        };
-        self.count();
-        inside.run(|| self.load(&table))??;
-        self.loaded = (!table.chains.is_empty()).then_some((inside, table));
-        Ok(true)
-    }
-
-    /// Loads a table into the thread's namespace.
-    fn load(&mut self, table: &Table) -> Result<()> {
-        let (mut nftables, name) = (Nftables::open()?, &self.name);
-        if table.chains.is_empty() {
-            if nftables.has_table(name)? {
-                nftables.remove(name)?;
-            }
-        } else if let Some((_, before)) = &self.loaded
-            && table_difference(&mut nftables, name, before).is_none()
-        {
-            nftables.update(name, before, table)?;
-        } else {
-            nftables.replace(name, table)?;
-        }
-        let counts = verdicts::counts(&mut nftables, name);
-        self.counted = [0, 1].map(|index| counts[index].min(self.counted[index]));
-        Ok(())
-    }
-
-    /// Describes how the kernel's table differs from the one that was loaded.
-    fn difference(&self) -> Option<String> {
-        let (inside, table) = self.loaded.as_ref()?;
-        let compare = || table_difference(&mut Nftables::open().ok()?, &self.name, table);
-        Some(format!("its {}", inside.run(compare).ok()??))
-    }
-
-    /// Adds to the totals what the table has counted since the last call.
-    fn count(&mut self) {
-        let read = || Nftables::open().map(|mut open| verdicts::counts(&mut open, &self.name));
-        if let Some((inside, table)) = &self.loaded
-            && table.chains.contains_key(verdicts::DENIED)
-            && let Ok(Ok(counts)) = inside.run(read)
-        {
-            for (index, total) in self.totals.lock().iter_mut().enumerate() {
-                // A container with CAP_NET_ADMIN can set its counters to anything.
-                *total = total.saturating_add(counts[index].saturating_sub(self.counted[index]));
-            }
-            self.counted = counts;
-        }
-    }
-}
-
-/// Adds the chains for a container that has all its interfaces. The thread must be in its namespace.
-fn add_for_running(table: &mut Table, wanted: &Wanted) -> Result<()> {
-    let addresses = ipv4_addresses()?;
-    let find = |ip: IpAddr| {
-        let found = addresses.iter().find(|(_, address)| address.ip() == ip);
-        found.with_context(|| format!("it has no interface with {ip}"))
-    };
-    if let Some(filter) = &wanted.filter {
-        let mesh = filter.mesh_ip.map(find).transpose()?;
-        filter.add_to(table, mesh.map(|(ifname, _)| Mesh::Named(ifname)));
-    }
-    if let Some(ip) = wanted.port.routable_ips().find(|_| wanted.has_aliases) {
-        let (ifname, own) = find(ip)?;
-        let others = addresses.iter().map(|(_, address)| *address);
-        let others: Vec<_> = others.filter(|other| !overlap(*other, *own)).collect();
-        aliases::add_for_task(table, ifname, *own, &others);
-    }
-    Ok(())
-}
-
-/// The interfaces of the thread's namespace with their IPv4 addresses, except for loopback addresses.
-fn ipv4_addresses() -> Result<Vec<(String, IpNetwork)>> {
-    let entries = getifaddrs()?.filter_map(|entry| {
-        let ip = address_of(&entry).filter(|ip| !ip.is_loopback())?;
-        let mask = entry.netmask?.as_sockaddr_in()?.ip();
-        Some((
-            entry.interface_name,
-            IpNetwork::with_netmask(ip, mask.into()).ok()?,
-        ))
-    });
-    Ok(entries.collect())
 }

@@ -6,7 +6,7 @@
 mod record;
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use anyhow::Result;
 use overlay_api::Instance;
@@ -24,12 +24,14 @@ use tokio::task::JoinHandle;
 
 pub use record::{AuditRecord, Records};
 
-use super::domains::{Domains, SeenNames};
+use super::domains::Domains;
 use super::nftables::audit::{BridgeFlow, BridgeFlows};
 use crate::datapath::Datapath;
 use crate::desired::{Delta, Port};
+use crate::dns::SeenNames;
 use crate::json_file::JsonFile;
 
+const DNS_PORT: u16 = 53;
 const FILE: &str = "audited.json";
 
 /// The ports in audit mode, and what they have carried.
@@ -92,7 +94,7 @@ impl Audit {
         })
     }
 
-    /// Applies the change of a container's port. `domains` must not have had it yet.
+    /// Applies the change of a container's port. The resolver must not have had it yet.
     pub fn on_port(&mut self, Delta { key, after, .. }: &Delta<u32, Port>, domains: &Domains) {
         let audited = after.as_ref().filter(|it| !it.policies.audited.is_empty());
         let network = |it: &Port| {
@@ -111,7 +113,7 @@ impl Audit {
         } else if let Some(audited) = self.ports.get_mut(key) {
             audited
                 .last_names
-                .get_or_insert_with(|| domains.seen_by(*key));
+                .get_or_insert_with(|| domains.watch().seen(*key, SeenNames::clone));
         } else {
             return;
         }
@@ -215,12 +217,12 @@ impl Audit {
             .server
             .map_or(PolicyDirection::Ingress, |_| PolicyDirection::Egress);
         let its = self.ports.iter().filter(|(_, it)| {
-            it.port.port.bridge_ips().contains(&flow.own)
+            it.port.port.other_ips().any(|ip| ip == flow.own)
                 && it.port.policies.audited.contains(&direction)
         });
         for ifindex in its.map(|(ifindex, _)| *ifindex).collect::<Vec<_>>() {
             let peers = match flow.server {
-                Some(ip) => self.servers_at(ifindex, ip, domains),
+                Some(ip) => self.servers_at(ifindex, (ip, flow.port).into(), domains),
                 None => vec![Selector::Outside],
             };
             self.add(ifindex, (direction, peers), (flow.protocol, flow.port));
@@ -248,7 +250,9 @@ impl Audit {
             self.services.get(&key.identity),
         ) {
             (true, PolicyDirection::Ingress, _) => Some(vec![Selector::Outside]),
-            (true, PolicyDirection::Egress, _) => Some(self.servers_at(key.ifindex, ip, domains)),
+            (true, PolicyDirection::Egress, _) => {
+                Some(self.servers_at(key.ifindex, (ip, key.port).into(), domains))
+            }
             (false, _, Some(name)) => Some(vec![Selector::Service(name.clone())]),
             (false, _, None) => {
                 let load = || {
@@ -297,18 +301,39 @@ impl Audit {
     }
 
     /// The names from which a container has got an address, or else that address.
-    fn servers_at(&self, ifindex: u32, ip: IpAddr, domains: &Domains) -> Vec<Selector> {
-        let last = self
-            .ports
-            .get(&ifindex)
-            .and_then(|it| it.last_names.as_ref());
-        let last = last.into_iter().flat_map(|it| it.names_of(ip));
-        let names = domains.names_of(ifindex, ip).chain(last);
-        let names: BTreeSet<_> = names.filter_map(DomainPattern::exactly).collect();
-        match names.is_empty() {
-            true => vec![Selector::Addresses(ip.into())],
-            false => names.into_iter().map(Selector::Dns).collect(),
+    fn servers_at(&mut self, ifindex: u32, server: SocketAddr, domains: &Domains) -> Vec<Selector> {
+        let (
+            Some(Audited {
+                port,
+                network,
+                last_names,
+            }),
+            ip,
+        ) = (self.ports.get(&ifindex), server.ip())
+        else {
+            return Vec::new();
+        };
+        let names = domains
+            .names_of(ifindex, ip)
+            .chain(last_names.iter().flat_map(|seen| seen.names_of(ip)));
+        let names: BTreeSet<_> = names
+            .filter_map(|name| DomainPattern::exactly(&name))
+            .collect();
+        if !names.is_empty() {
+            return names.into_iter().map(Selector::Dns).collect();
         }
+        let is_complete = last_names.as_ref().map_or_else(
+            || domains.watch().seen(ifindex, |seen| seen.is_complete),
+            |seen| seen.is_complete,
+        );
+        // Resolvers are always known by their addresses.
+        if !is_complete && server.port() != DNS_PORT {
+            self.is_unsaved |= self.records.of(port.port.endpoint.vni, *network).gaps.insert(format!(
+                "the agent has missed DNS lookups of {}, so an address may stand for a name: to get the name, restart its \
+                 containers, and start a new record with 'policy suggest --reset'", port.port.selector()
+            ));
+        }
+        vec![Selector::Addresses(ip.into())]
     }
 
     fn add(
@@ -317,6 +342,10 @@ impl Audit {
         (direction, peers): (PolicyDirection, Vec<Selector>),
         (protocol, port): (u8, u16),
     ) {
+        // A DNS client repeats its query over TCP when a response is large, which an audit rarely sees.
+        if (protocol, port) == (PROTO_UDP, DNS_PORT) {
+            self.add(ifindex, (direction, peers.clone()), (PROTO_TCP, port));
+        }
         let Some(Audited {
             port: it, network, ..
         }) = self.ports.get(&ifindex)

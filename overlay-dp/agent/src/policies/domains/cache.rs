@@ -96,6 +96,30 @@ impl Cache {
         names.map(|(name, _)| name.as_str())
     }
 
+    /// The names that have an address whose time has run out.
+    pub fn expired_names(&self, now: u64) -> impl Iterator<Item = &String> {
+        let names = self
+            .names
+            .iter()
+            .filter(move |(_, entries)| entries.values().any(|entry| entry.expires <= now));
+        names.map(|(name, _)| name)
+    }
+
+    /// Gives the selected addresses another grace period. Returns whether that is worth saving.
+    pub fn prolong(&mut self, now: u64, is_selected: impl Fn(&str, IpAddr) -> bool) -> bool {
+        let (expires, mut has_changed) =
+            ((now + GRACE_PERIOD).next_multiple_of(EXPIRY_STEP), false);
+        for (name, entries) in &mut self.names {
+            for (_, entry) in entries
+                .iter_mut()
+                .filter(|(ip, entry)| entry.expires < expires && is_selected(name, **ip))
+            {
+                (entry.expires, has_changed) = (expires, true);
+            }
+        }
+        has_changed
+    }
+
     /// When a [sweep](Cache::sweep) has something to do. That may be in the past.
     pub fn next_expiry(&self) -> Option<u64> {
         let entries = self.names.values().flat_map(BTreeMap::values);

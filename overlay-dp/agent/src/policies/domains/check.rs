@@ -6,9 +6,8 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use overlay_api::NetnsSpec;
-use overlay_common::policy::{Direction, Query, Subject};
 use overlay_common::resolver::DOCKER;
-use overlay_common::wire::{PROTO_UDP, ip16};
+use overlay_common::wire::{PROTO_TCP, PROTO_UDP};
 use overlay_core::tables::Tables;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
@@ -22,17 +21,32 @@ const MAX_SIZE: u64 = 64 << 10;
 
 /// Reports each such container, with the remedy.
 pub fn check_queries(desired: &Desired, tables: &Tables, dns: &Dns, report: &mut Report) {
-    let has_names = |it: &&Port| {
-        it.policies
-            .domains
+    for it in desired.ports.values() {
+        let Some(rules) = it
+            .policies
+            .dns
             .as_ref()
-            .is_some_and(|it| !it.is_empty())
-    };
-    for it in desired.ports.values().filter(has_names) {
+            .filter(|_| !it.is_isolated && !it.policies.is_closed())
+        else {
+            continue;
+        };
         let port = &it.port;
         let siblings = it.siblings.iter().filter_map(|it| desired.ports.get(it));
+        let mut gateways = tables
+            .network(port.endpoint.vni)
+            .into_iter()
+            .flat_map(|network| network.gateways());
+        let may_ask = |ip, protocol| may_ask(tables, port.ifindex(), ip, protocol);
+        if let Some(ip) = gateways
+            .find(|ip| port.docker.is_none() && may_ask(*ip, PROTO_UDP) && !may_ask(*ip, PROTO_TCP))
+        {
+            let problem = format!(
+                "its policies allow DNS only over UDP, so large responses fail: also allow '--egress --to {ip} --port 53/tcp'"
+            );
+            report.add("config", &port.endpoint.name, problem);
+        }
         let problem = match port.docker {
-            _ if it.is_isolated || it.policies.is_closed() => None,
+            _ if rules.patterns.is_empty() => None,
             Some(_) => of_docker(port, dns),
             None => of_gateways(port, siblings, tables),
         };
@@ -83,27 +97,19 @@ fn of_gateways<'a>(
             ));
         }
     }
-    let is_denied = |(ifindex, ip): &(u32, IpAddr)| {
-        let query = Query {
-            ip: ip16(*ip),
-            family: if ip.is_ipv4() {
-                Subject::IPV4
-            } else {
-                Subject::IPV6
-            },
-            group: Subject::OUTSIDE,
-            port: 53,
-            protocol: PROTO_UDP,
-            ..Query::default()
-        };
-        tables.denial(*ifindex, Direction::Egress, &query).is_some()
-    };
+    let is_denied = |(ifindex, ip): &(u32, IpAddr)| !may_ask(tables, *ifindex, *ip, PROTO_UDP);
     let (_, gateway) = gateways
         .first()
         .filter(|_| gateways.iter().all(is_denied))?;
     Some(format!(
         "it may not ask the gateway: allow '--egress --to {gateway}', and make that its nameserver"
     ))
+}
+
+fn may_ask(tables: &Tables, ifindex: u32, server: IpAddr, protocol: u8) -> bool {
+    tables
+        .outside_denial(ifindex, (server, 53).into(), protocol)
+        .is_none()
 }
 
 /// The resolver that a container asks first, if its resolv.conf can be found. The container controls

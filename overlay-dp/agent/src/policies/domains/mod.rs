@@ -1,22 +1,23 @@
 //! Egress by DNS name: allows the addresses that a container has resolved from the names in its policies.
 //!
 //! The resolver holds a response back until its addresses are in the BPF maps, in the firewall, and in
-//! a file. An address is only removed while the kernel's conntrack shows no connection to it.
+//! a file. An address is only removed after a [survey].
 
 mod cache;
 mod check;
-mod seen;
 mod store;
+mod survey;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use overlay_api::Instance;
-use overlay_core::policy::DomainPattern;
-use overlay_netfilter::conntrack::{self, Filter};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -24,28 +25,28 @@ use tokio::time::{Instant, sleep_until};
 
 use cache::{Cache, Full, MAX_ENTRIES};
 pub use check::check_queries;
-pub use seen::SeenNames;
 use store::Store;
+use survey::{Answers, Names, Survey};
 
 use crate::datapath::Datapath;
-use crate::desired::{Delta, Port};
-use crate::dns::Resolution;
+use crate::desired::{Delta, DnsRules, Port};
+use crate::dns::{Resolution, Resolver, Servers, Watch};
 use crate::egress::Egress;
 use crate::local::LocalState;
 
-/// How many responses may wait for the event loop.
-const QUEUE: usize = 1024;
 /// The shortest time between two sweeps for expired addresses. Each reads all of conntrack.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 /// The same if a container has too many addresses.
 const URGENT_SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The clients and servers of open connections.
-type Connections = HashSet<(IpAddr, IpAddr)>;
-
 /// The addresses of all containers with egress policies.
 pub struct Domains {
     store: Store,
+    resolver: Arc<Resolver>,
+    /// The names that running containers' policies have gained, and the ports of these containers.
+    new_names: (Names, Vec<u32>),
+    /// The lookups of such names.
+    lookups: FuturesUnordered<BoxFuture<'static, (Answers, Vec<u32>)>>,
     resolutions: mpsc::Receiver<Resolution>,
     /// By the ifindex of their ports.
     containers: HashMap<u32, Container>,
@@ -58,7 +59,7 @@ pub struct Domains {
     /// The responses that wait for the next save.
     waiters: Vec<oneshot::Sender<()>>,
     saving: Option<JoinHandle<()>>,
-    sweeping: Option<JoinHandle<io::Result<Connections>>>,
+    sweeping: Option<JoinHandle<io::Result<Survey>>>,
     last_sweep: Instant,
     next_sweep: Option<Instant>,
 }
@@ -66,22 +67,35 @@ pub struct Domains {
 #[derive(Default)]
 struct Container {
     name: String,
-    patterns: BTreeSet<DomainPattern>,
+    rules: DnsRules,
+    servers: Servers,
     /// Its own addresses, as conntrack sees them.
     sources: Vec<IpAddr>,
+    /// Whether nftables filters one of its interfaces.
     is_bridged: bool,
     cache: Cache,
-    seen: SeenNames,
+    /// How many of [`Domains::lookups`] its policies wait for.
+    lookups: usize,
     /// Whether its last response was refused.
     is_full: bool,
 }
 
 impl Domains {
-    /// Loads what an earlier agent has allowed. Returns the resolver's end, too.
-    pub fn new(instance: &Instance, local: &LocalState) -> (Domains, mpsc::Sender<Resolution>) {
-        let (sender, resolutions) = mpsc::channel(QUEUE);
+    /// How many responses may wait for the event loop.
+    pub const QUEUE: usize = 1024;
+
+    /// Loads what an earlier agent has allowed.
+    pub fn new(
+        instance: &Instance,
+        local: &LocalState,
+        resolver: &Arc<Resolver>,
+        resolutions: mpsc::Receiver<Resolution>,
+    ) -> Domains {
         let (store, loaded) = Store::open(instance, local);
-        let domains = Domains {
+        Domains {
+            resolver: Arc::clone(resolver),
+            new_names: Default::default(),
+            lookups: FuturesUnordered::new(),
             store,
             resolutions,
             containers: HashMap::new(),
@@ -93,17 +107,17 @@ impl Domains {
             sweeping: None,
             last_sweep: Instant::now(),
             next_sweep: None,
-        };
-        (domains, sender)
+        }
     }
 
-    /// Applies the change of a container's port.
-    pub fn on_port(&mut self, Delta { key, after, .. }: &Delta<u32, Port>) {
+    /// Applies the change of a container's port. A running container may be connected to the new names in
+    /// its policies, so what it has resolved for them is allowed at once, and they are looked up.
+    pub fn on_port(&mut self, Delta { key, before, after }: &Delta<u32, Port>) {
         let loaded = self.loaded.remove(key);
         let watched = after
             .as_ref()
-            .and_then(|it| Some((it, it.policies.domains.as_ref()?)));
-        let Some((Port { port, host_ips, .. }, patterns)) = watched else {
+            .and_then(|it| Some((it, it.policies.dns.as_ref()?)));
+        let Some((Port { port, host_ips, .. }, rules)) = watched else {
             if self.containers.remove(key).is_some() || loaded.is_some() {
                 self.stale.insert(*key);
                 self.unsaved.insert(*key);
@@ -112,13 +126,44 @@ impl Domains {
         };
         let container = self.containers.entry(*key).or_default();
         container.name.clone_from(&port.endpoint.name);
-        container.patterns.clone_from(patterns);
-        container.sources = [host_ips, port.bridge_ips()].concat();
-        container.is_bridged = port.bridge.is_some();
+        container.servers = Servers::of(port);
+        container.sources = host_ips.iter().copied().chain(port.other_ips()).collect();
+        container.is_bridged =
+            port.bridge.is_some() || port.labels.foreign_networks().next().is_some();
         if let Some(cache) = loaded {
             container.cache = cache;
         }
         self.stale.insert(*key);
+        let known = std::mem::replace(&mut container.rules, rules.clone());
+        for pattern in rules
+            .patterns
+            .difference(&known.patterns)
+            .filter(|_| before.is_some())
+        {
+            let seen = self.resolver.watch.seen(*key, |seen| seen.pairs.clone());
+            for (ip, name) in seen.iter().rev().filter(|(_, name)| pattern.matches(name)) {
+                self.unsaved
+                    .extend(container.allow(name, &[(*ip, 0)]).is_ok().then_some(key));
+            }
+            if let Some(name) = pattern.name() {
+                self.new_names
+                    .0
+                    .insert((container.servers.clone(), name.to_owned()));
+                self.new_names.1.push(*key);
+                container.lookups += 1;
+            }
+        }
+    }
+
+    /// Whether new policies have to wait for the addresses of their names: those of one port, or any.
+    pub fn is_resolving(&self, ifindex: Option<u32>) -> bool {
+        match ifindex {
+            Some(ifindex) => self
+                .containers
+                .get(&ifindex)
+                .is_some_and(|container| container.lookups > 0),
+            None => !self.lookups.is_empty(),
+        }
     }
 
     /// Waits for responses, and does the work in the background. Cancel safe.
@@ -132,6 +177,7 @@ impl Domains {
                     self.on_resolution(next);
                 }
             }
+            Some((answers, ports)) = self.lookups.next() => self.on_lookup(&answers, ports),
             Some(_) = OptionFuture::from(self.saving.as_mut()) => self.saving = None,
             Some(()) = OptionFuture::from(next_sweep.map(sleep_until)) => self.start_sweep(),
             Some(done) = OptionFuture::from(self.sweeping.as_mut()) => {
@@ -141,12 +187,21 @@ impl Domains {
         }
     }
 
-    /// Passes the changed addresses on to the tables.
+    /// Passes the changed addresses on to the tables, and starts the lookups of new names.
     pub fn apply(&mut self, datapath: &Datapath) {
+        let (names, ports) = std::mem::take(&mut self.new_names);
+        if !ports.is_empty() {
+            let lookup = tokio::spawn(survey::look_up(Arc::clone(&self.resolver), names));
+            self.lookups.push(
+                lookup
+                    .map(|answers| (answers.unwrap_or_default(), ports))
+                    .boxed(),
+            );
+        }
         for ifindex in std::mem::take(&mut self.stale) {
             let container = self.containers.get(&ifindex);
             let resolved = container
-                .map(|it| it.cache.resolve(&it.patterns))
+                .map(|it| it.cache.resolve(&it.rules.patterns))
                 .unwrap_or_default();
             datapath.set_resolved(ifindex, resolved);
             self.schedule_sweep(ifindex);
@@ -170,6 +225,9 @@ impl Domains {
             Some(None) => return,
             applied => applied.flatten(),
         };
+        let inside = egress
+            .sandboxes
+            .enforced(|ifindex| self.unsaved.contains(&ifindex));
         let copy = |ifindex| {
             (
                 ifindex,
@@ -190,7 +248,7 @@ impl Domains {
         };
         let waiters = std::mem::take(&mut self.waiters);
         self.saving = Some(tokio::spawn(async {
-            let _ = tokio::join!(spawn_blocking(save), OptionFuture::from(firewall));
+            let _ = tokio::join!(spawn_blocking(save), OptionFuture::from(firewall), inside);
             for waiter in waiters {
                 let _ = waiter.send(());
             }
@@ -198,22 +256,26 @@ impl Domains {
     }
 
     /// The names from which the container behind a port has got an address, the latest first.
-    pub fn names_of(&self, ifindex: u32, ip: IpAddr) -> impl Iterator<Item = &str> {
-        let container = self.containers.get(&ifindex).into_iter();
-        container.flat_map(move |it| it.seen.names_of(ip).chain(it.cache.names_of(ip)))
+    pub fn names_of(&self, ifindex: u32, ip: IpAddr) -> impl Iterator<Item = String> {
+        let seen: Vec<String> = self
+            .watch()
+            .seen(ifindex, |seen| seen.names_of(ip).collect());
+        let allowed = self
+            .containers
+            .get(&ifindex)
+            .into_iter()
+            .flat_map(move |container| container.cache.names_of(ip));
+        seen.into_iter().chain(allowed.map(str::to_owned))
     }
 
     /// The first of these.
     pub fn name_of(&self, ifindex: u32, ip: IpAddr) -> Option<String> {
-        self.names_of(ifindex, ip).next().map(str::to_owned)
+        self.names_of(ifindex, ip).next()
     }
 
-    /// The names that the container behind a port has resolved lately.
-    pub fn seen_by(&self, ifindex: u32) -> SeenNames {
-        self.containers
-            .get(&ifindex)
-            .map(|it| it.seen.clone())
-            .unwrap_or_default()
+    /// The containers' lookups.
+    pub fn watch(&self) -> &Watch {
+        &self.resolver.watch
     }
 
     fn on_resolution(
@@ -222,37 +284,47 @@ impl Domains {
             ports,
             name,
             addresses,
-            mut allowed,
+            allowed,
         }: Resolution,
     ) {
+        if ports
+            .into_iter()
+            .all(|ifindex| self.allow(ifindex, &name, &addresses))
+        {
+            self.waiters.push(allowed);
+        }
+    }
+
+    fn on_lookup(&mut self, answers: &Answers, ports: Vec<u32>) {
         for ifindex in ports {
             let Some(container) = self.containers.get_mut(&ifindex) else {
                 continue;
             };
-            container
-                .seen
-                .insert(&name, addresses.iter().map(|(ip, _)| *ip));
-            if allowed.is_none() || !container.patterns.iter().any(|it| it.matches(&name)) {
-                continue;
-            }
-            let inserted = container.cache.insert(&name, &addresses, now());
-            let was_full = std::mem::replace(&mut container.is_full, inserted.is_err());
-            match inserted {
-                Ok(false) => {}
-                Ok(true) => {
-                    self.stale.insert(ifindex);
-                    self.unsaved.insert(ifindex);
-                }
-                Err(Full) => {
-                    if !was_full {
-                        tracing::warn!(container = %container.name, %name, "it has {MAX_ENTRIES} resolved addresses, so queries for more fail: allow an address range instead");
-                    }
-                    allowed = None;
-                    self.sweep_after(URGENT_SWEEP_INTERVAL, Duration::ZERO);
-                }
+            container.lookups = container.lookups.saturating_sub(1);
+            let own = container.servers.clone();
+            for ((_, name), addresses) in answers.iter().filter(|((servers, _), _)| *servers == own)
+            {
+                self.allow(ifindex, name, addresses);
             }
         }
-        self.waiters.extend(allowed);
+    }
+
+    /// Allows a name's addresses if a port's policies have it. Returns false if there is no room.
+    fn allow(&mut self, ifindex: u32, name: &str, addresses: &[(IpAddr, u32)]) -> bool {
+        let container = self
+            .containers
+            .get_mut(&ifindex)
+            .filter(|container| container.rules.names(name));
+        let inserted = container.map_or(Ok(false), |container| container.allow(name, addresses));
+        match inserted {
+            Ok(false) => {}
+            Ok(true) => {
+                self.stale.insert(ifindex);
+                self.unsaved.insert(ifindex);
+            }
+            Err(Full) => self.sweep_after(URGENT_SWEEP_INTERVAL, Duration::ZERO),
+        }
+        inserted.is_ok()
     }
 
     fn schedule_sweep(&mut self, ifindex: u32) {
@@ -278,29 +350,45 @@ impl Domains {
     fn start_sweep(&mut self) {
         let sources = self.containers.values().flat_map(|it| &it.sources);
         let sources: HashSet<IpAddr> = sources.copied().collect();
-        self.sweeping = Some(spawn_blocking(move || {
-            let mut open = Connections::new();
-            conntrack::for_each_open(Filter::All, |flow| {
-                let ends = (flow.from.ip(), flow.to.ip());
-                open.extend(sources.contains(&ends.0).then_some(ends));
-            })?;
-            Ok(open)
-        }));
+        let (time, mut names) = (now(), Names::new());
+        for Container {
+            cache,
+            rules,
+            servers,
+            ..
+        } in self.containers.values()
+        {
+            let expired = cache.expired_names(time).filter(|name| rules.names(name));
+            names.extend(expired.map(|name| (servers.clone(), name.clone())));
+        }
+        self.sweeping = Some(tokio::spawn(Survey::run(
+            Arc::clone(&self.resolver),
+            time,
+            names,
+            sources,
+        )));
     }
 
-    fn finish_sweep(&mut self, open: io::Result<Connections>) {
+    fn finish_sweep(&mut self, survey: io::Result<Survey>) {
         (self.sweeping, self.next_sweep, self.last_sweep) = (None, None, Instant::now());
-        let open = match open {
-            Ok(open) => open,
+        let survey = match survey {
+            Ok(survey) => survey,
             Err(error) => {
                 tracing::warn!(%error, "can't read the host's conntrack, so resolved addresses stay allowed");
                 return self.sweep_after(SWEEP_INTERVAL, Duration::ZERO);
             }
         };
-        for (ifindex, Container { cache, sources, .. }) in &mut self.containers {
-            if cache.sweep(now(), |ip| {
-                sources.iter().any(|own| open.contains(&(*own, ip)))
-            }) {
+        for (
+            ifindex,
+            Container {
+                cache,
+                sources,
+                servers,
+                ..
+            },
+        ) in &mut self.containers
+        {
+            if survey.apply(cache, servers, sources) {
                 self.stale.insert(*ifindex);
                 self.unsaved.insert(*ifindex);
             }
@@ -308,6 +396,16 @@ impl Domains {
         for ifindex in Vec::from_iter(self.containers.keys().copied()) {
             self.schedule_sweep(ifindex);
         }
+    }
+}
+
+impl Container {
+    fn allow(&mut self, name: &str, addresses: &[(IpAddr, u32)]) -> Result<bool, Full> {
+        let inserted = self.cache.insert(name, addresses, now());
+        if !std::mem::replace(&mut self.is_full, inserted.is_err()) && self.is_full {
+            tracing::warn!(container = %self.name, %name, "it has {MAX_ENTRIES} resolved addresses, so queries for more fail: allow an address range instead");
+        }
+        inserted
     }
 }
 

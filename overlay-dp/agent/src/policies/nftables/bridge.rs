@@ -45,8 +45,8 @@ fn add_direction(table: &mut Table, filters: &BridgeFilters, direction: Directio
         let renderer = Renderer {
             direction,
             subnets,
-            hides_peers: false,
             records: true,
+            ..Renderer::default()
         };
         renderer.add(table, &chain, set);
         match ips {

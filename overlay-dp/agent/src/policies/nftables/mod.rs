@@ -46,6 +46,8 @@ pub struct Renderer<'a> {
     pub hides_peers: bool,
     /// Whether to [record](audit) the connections in audit mode.
     pub records: bool,
+    /// Whether packets pass even if the rule set denies them.
+    pub never_drops: bool,
 }
 
 impl Renderer<'_> {
@@ -101,7 +103,11 @@ impl Renderer<'_> {
         for (ports, actions) in entries {
             for rule in conditions(ports) {
                 if actions & (ALLOW | DENY) != ALLOW {
-                    rules.push(rule.goto(DENIED));
+                    rules.push(if self.never_drops {
+                        rule.leave()
+                    } else {
+                        rule.goto(DENIED)
+                    });
                     continue;
                 }
                 if self.records && needs_allow_rule(actions) {

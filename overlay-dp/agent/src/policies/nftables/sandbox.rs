@@ -1,9 +1,14 @@
 //! The part of the table in a container's own namespace that enforces policies.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use overlay_common::policy::Direction;
+use overlay_common::resolver::{AGENT, DOCKER};
+use overlay_core::policy::PolicyDirection;
+use overlay_core::policy::labels::DockerNetwork;
+use overlay_dns::AGENT_MARK;
 use overlay_netfilter::nftables::Field::{self, Destination, InputName, OutputName, Source};
 use overlay_netfilter::nftables::{BaseChain, Family, Hook, Rule, Set, Status, Table, Value};
 
@@ -11,7 +16,7 @@ use super::{Filter, Renderer, verdicts};
 use crate::nft::{add, label, of};
 
 /// What must be filtered inside a container.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SandboxFilter {
     /// The port's policies.
     pub filter: Filter,
@@ -20,6 +25,15 @@ pub struct SandboxFilter {
     /// The addresses that the host takes for other containers' while this one joins the gateway bridge.
     /// Docker may free one of them meanwhile, and give it to this container.
     pub exempted: Vec<IpAddr>,
+    /// The container's networks with other drivers, through which it may reach the outside.
+    pub foreign: Vec<DockerNetwork>,
+    /// The directions in which the policies are enforced for that traffic.
+    pub enforced: BTreeSet<PolicyDirection>,
+    /// The directions in which that traffic is recorded.
+    pub audited: Vec<PolicyDirection>,
+    /// Whether to keep the container from asking Docker's resolver from the agent's address, whose queries
+    /// aren't intercepted.
+    pub guards_resolver: bool,
 }
 
 /// Identifies a task's interface in Docker's ingress network.
@@ -32,8 +46,14 @@ pub enum Mesh<'a> {
 }
 
 impl SandboxFilter {
-    /// Adds the chains. `mesh` is the interface with [`SandboxFilter::mesh_ip`].
-    pub fn add_to(&self, table: &mut Table, mesh: Option<Mesh<'_>>) {
+    /// Adds the chains. `mesh` is the interface with [`SandboxFilter::mesh_ip`]. `addresses` are those that
+    /// the container has so far, each with its interface.
+    pub fn add_to(
+        &self,
+        table: &mut Table,
+        mesh: Option<Mesh<'_>>,
+        addresses: &[(String, IpNetwork)],
+    ) {
         verdicts::add_to(table, false);
         for direction in Direction::ALL {
             let Some(set) = self.filter.sets.get(direction) else {
@@ -48,7 +68,50 @@ impl SandboxFilter {
                 subnets: &self.filter.subnets,
                 ..Renderer::default()
             };
-            let mut rules = vec![Rule::new().is(interface, Value::name("lo")).accept()];
+            let mut rules = Vec::new();
+            if self.guards_resolver && direction == Direction::Egress {
+                let query = of(Family::Ipv4, Rule::new())
+                    .is(Source(Family::Ipv4), IpAddr::from(AGENT))
+                    .is(Destination(Family::Ipv4), IpAddr::from(DOCKER))
+                    .conntrack(Status::New);
+                rules.extend([
+                    query.clone().has_mark(AGENT_MARK).accept(),
+                    query.goto(verdicts::DENIED),
+                ]);
+            }
+            rules.push(Rule::new().is(interface, Value::name("lo")).accept());
+            let never_drops = !self.enforced.contains(&direction.into());
+            if !self.foreign.is_empty()
+                && (!never_drops || self.audited.contains(&direction.into()))
+            {
+                let (foreign, outside) = (format!("{name}-foreign"), format!("{name}-outside"));
+                Renderer {
+                    records: true,
+                    never_drops,
+                    ..renderer
+                }
+                .add(table, &outside, set);
+                add(
+                    table,
+                    &foreign,
+                    None,
+                    self.select_outside(direction, &outside),
+                );
+                // The addresses match before the interfaces exist, and the names match whatever source a socket has.
+                let named = addresses.iter().filter(|(_, address)| {
+                    self.foreign
+                        .iter()
+                        .any(|network| network.contains(address.ip()))
+                });
+                let by_name =
+                    named.map(|(ifname, _)| Rule::new().is(interface, Value::name(ifname)));
+                let by_address = self.foreign_subnets().map(|subnet| within(own, subnet));
+                rules.extend(
+                    by_name
+                        .chain(by_address)
+                        .map(|rule| rule.is_from_client().goto(&foreign)),
+                );
+            }
             for family in Family::ALL
                 .into_iter()
                 .filter(|_| !self.exempted.is_empty())
@@ -74,16 +137,42 @@ impl SandboxFilter {
             add(table, name, BaseChain::filter(hook, 0), rules);
         }
     }
+
+    /// The rules that lead to `chain` unless the peer is a container on one of the foreign networks.
+    fn select_outside(&self, direction: Direction, chain: &str) -> Vec<Rule> {
+        let peer = match direction {
+            Direction::Ingress => Source,
+            Direction::Egress => Destination,
+        };
+        let gateways = self.foreign.iter().flat_map(|network| &network.gateways);
+        let hosts = gateways.map(|ip| within(peer, (*ip).into()).goto(chain));
+        let containers = self
+            .foreign_subnets()
+            .map(|subnet| within(peer, subnet).accept());
+        hosts
+            .chain(containers)
+            .chain([Rule::new().goto(chain)])
+            .collect()
+    }
+
+    fn foreign_subnets(&self) -> impl Iterator<Item = IpNetwork> {
+        self.foreign
+            .iter()
+            .flat_map(|network| &network.subnets)
+            .copied()
+    }
+}
+
+fn within(field: fn(Family) -> Field, subnet: IpNetwork) -> Rule {
+    let family = Family::of(subnet.ip());
+    of(family, Rule::new()).is_within(field(family), subnet.network(), subnet.mask())
 }
 
 impl Mesh<'_> {
     fn condition(self, interface: Field) -> Rule {
         match self {
             Mesh::Named(ifname) => Rule::new().is(interface, Value::name(ifname)),
-            Mesh::Expected(own) => {
-                let family = Family::of(own.ip());
-                of(family, Rule::new()).is_within(Destination(family), own.network(), own.mask())
-            }
+            Mesh::Expected(own) => within(Destination, own),
         }
     }
 }

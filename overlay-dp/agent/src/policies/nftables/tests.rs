@@ -184,8 +184,9 @@ fn a_joining_container_is_filtered_whichever_address_it_gets() {
         filter,
         mesh_ip: None,
         exempted,
+        ..SandboxFilter::default()
     }
-    .add_to(&mut inside, None);
+    .add_to(&mut inside, None, &[]);
     for (own, table, [sent, received]) in [
         ("172.18.0.3", &host, ["sent-to-bridge", "bridged"]),
         ("172.18.0.2", &inside, ["sent", "received"]),
@@ -220,8 +221,9 @@ fn dockers_mesh_admits_nobody_by_an_address() {
                 filter,
                 mesh_ip: Some(own.ip()),
                 exempted: Vec::new(),
+                ..SandboxFilter::default()
             }
-            .add_to(&mut table, Some(mesh));
+            .add_to(&mut table, Some(mesh), &[]);
             dropped_in(&table, "received", &packet("10.255.0.2", "10.255.0.5")).is_none()
         };
         assert!(admits(filter(&["0.0.0.0/0"], &["10.9.0.7"])));

@@ -5,22 +5,19 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use hyper::Method;
 use ipnetwork::IpNetwork;
+use overlay_api::admin::HostInfo;
 use overlay_api::client::call;
 use overlay_api::policies::{PolicyDefault, PolicyInfo};
-use overlay_api::{HostInfo, Instance, NetworkInfo};
+use overlay_api::{Instance, NetworkInfo};
 use overlay_core::model::{check_name, is_same_name, overlap};
 use overlay_core::policy::DefaultAction;
 use serde_json::{Value, json};
 
 use super::Migration;
 use crate::client::{Client, Node, items, text};
-use crate::options::{Wanted, parse_bool};
+use crate::options::{DOCKERS_VNI_OPTION, Wanted, parse_bool};
 use crate::wire::GENERIC;
-use crate::{NETWORK_OPTION, SWARM_DRIVER};
-
-pub const DOCKERS_DRIVER: &str = "overlay";
-/// Swarm adds this option to the networks of Docker's driver.
-const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+use crate::{DOCKERS_DRIVER, NETWORK_OPTION, SWARM_DRIVER};
 
 /// Swarm's names have at most 63 characters.
 pub fn temporary_name(name: &str) -> String {
@@ -62,7 +59,7 @@ pub fn request_for(network: &Value) -> Value {
         .map(|key| (key, network[key].clone())),
     );
     if let Some(options) = request["Options"].as_object_mut() {
-        options.remove(VNI_OPTION);
+        options.remove(DOCKERS_VNI_OPTION);
         // Docker's driver encrypts with any value of this option, and ours doesn't.
         if let Some(value) = options.get("encrypted")
             && parse_bool(text(value)) != Some(true)
@@ -373,8 +370,7 @@ mod tests {
             (DOCKERS_DRIVER, json!({"encrypted": ""})),
             (SWARM_DRIVER, json!({})),
         ] {
-            let network =
-                json!({"Driver": driver, "Options": {"encrypted": "false", VNI_OPTION: "4097"}});
+            let network = json!({"Driver": driver, "Options": {"encrypted": "false", DOCKERS_VNI_OPTION: "4097"}});
             assert_eq!(request_for(&network)["Options"], expected);
         }
     }

@@ -1,0 +1,185 @@
+//! Asks other resolvers about the names that the overlay doesn't have.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use overlay_dns::{
+    ForwardOptions, ForwardResult, Outcome, Question, SwarmAnswer, Transport, addresses_in,
+    completed_name, confirms_absence, is_answer, without_forwarding,
+};
+use tokio::time::timeout;
+
+use super::{Query, Resolver, Upstream};
+use crate::datapath::count;
+use crate::dns::docker::DockerResolver;
+use crate::dns::watch::{Servers, Verdict};
+
+/// How long the host's resolvers may take: as long as glibc waits, in two attempts.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long Docker's resolver may take for a service's name. Older ones don't respond if they lack it.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for a name in a policy, which is rarely one of Docker's.
+const ALIAS_TIMEOUT: Duration = Duration::from_millis(250);
+
+impl Resolver {
+    /// Looks up a name for a policy. Returns `None` if its addresses can't be determined.
+    pub async fn look_up(&self, servers: &Servers, name: &str) -> Option<Vec<(IpAddr, u32)>> {
+        let Servers::Outside(servers) = servers else {
+            return None;
+        };
+        let all = Question::for_addresses(name)
+            .into_iter()
+            .map(|question| async move {
+                let response = self.ask_host(&question, servers, false).await;
+                is_answer(&response).then(|| addresses_in(&question, &response))
+            });
+        let answers = join_all(all).await;
+        let addresses = Vec::from_iter(answers.iter().flatten().flatten().copied());
+        (!addresses.is_empty() || answers.iter().all(Option::is_some)).then_some(addresses)
+    }
+
+    pub(super) async fn forward(&self, query: &Query, outcome: Outcome) -> Option<Vec<u8>> {
+        count(&self.counters.forwarded);
+        // `own` is the response if nobody else knows the name either.
+        let (question, own) = match (outcome, &query.upstream) {
+            (Outcome::Forward(question), _) => (question, None),
+            (
+                Outcome::Unknown {
+                    question,
+                    bytes,
+                    is_private,
+                },
+                _,
+            ) => (question, Some((bytes, is_private))),
+            (_, Upstream::Docker(docker)) => {
+                return docker.ask(&query.message, query.transport).await.ok();
+            }
+            _ => return None,
+        };
+        let ports = query.client.scope.read().ports.clone();
+        let response = match &query.upstream {
+            Upstream::Docker(docker) => {
+                self.forward_for_docker(query, &question, docker, ports)
+                    .await
+            }
+            Upstream::Host { search } => {
+                let response = self.ask_host(&question, &[], *search).await;
+                let name = completed_name(&question, &response).unwrap_or_else(|| question.name());
+                self.watch
+                    .on_response(ports, name, addresses_in(&question, &response))
+                    .await
+                    .then_some(response)
+            }
+        };
+        match own {
+            Some((own, is_private)) if confirms_absence(response.as_deref(), is_private) => {
+                Some(own)
+            }
+            _ => response.or_else(|| Some(question.failure())),
+        }
+    }
+
+    async fn forward_for_docker(
+        &self,
+        query: &Query,
+        question: &Question,
+        docker: &DockerResolver,
+        ports: Vec<u32>,
+    ) -> Option<Vec<u8>> {
+        let (
+            name,
+            Query {
+                client, transport, ..
+            },
+        ) = (question.name(), query);
+        let ask_locally = |limit| ask_without_forwarding(docker, question, *transport, limit);
+        let networks = client.scope.read().networks.clone();
+        let of_swarm = SwarmAnswer::find(&self.names.read(), &networks, question);
+        if let Some(ours) = of_swarm {
+            return Some(ours.complete(
+                question,
+                ask_locally(DOCKER_TIMEOUT).await,
+                rand::random(),
+            ));
+        }
+        let response = match self.watch.verdict(&ports, &name) {
+            Verdict::Unrestricted => docker.ask(&query.message, *transport).await.ok()?,
+            Verdict::Refused => {
+                return Some(ask_locally(DOCKER_TIMEOUT).await.unwrap_or_else(|| {
+                    count(&self.counters.refused);
+                    self.watch.on_refused(&ports, name);
+                    // With any other error, the C library would not go on to its next search domain.
+                    question.no_such_name()
+                }));
+            }
+            Verdict::Allowed => {
+                if !client.is_outside_name(&name, Instant::now()) {
+                    if let Some(alias) = ask_locally(ALIAS_TIMEOUT).await {
+                        return Some(alias);
+                    }
+                    client.add_outside_name(name.clone(), Instant::now());
+                }
+                // Docker's resolver runs in the container's namespace, where CAP_NET_RAW can forge its responses.
+                match self.watch.servers(&ports).await {
+                    Servers::Outside(servers) => self.ask_host(question, &servers, false).await,
+                    Servers::Inside => docker.ask(&question.to_vec(), *transport).await.ok()?,
+                    Servers::Unknown => return None,
+                }
+            }
+        };
+        self.watch
+            .on_response(ports, name, addresses_in(question, &response))
+            .await
+            .then_some(response)
+    }
+
+    async fn ask_host(&self, question: &Question, servers: &[IpAddr], search: bool) -> Vec<u8> {
+        let options = ForwardOptions {
+            servers,
+            search,
+            timeout: TIMEOUT,
+        };
+        let is_ours = |ip| {
+            self.routed_gateways
+                .read()
+                .values()
+                .flatten()
+                .any(|it| *it == ip)
+        };
+        match self.forwarder.ask(question, options, is_ours).await {
+            ForwardResult::Answer(bytes) => bytes,
+            ForwardResult::Failure(bytes) => {
+                count(&self.counters.unanswered);
+                bytes
+            }
+        }
+    }
+}
+
+/// Returns the response of Docker's resolver if the name is one of its own.
+async fn ask_without_forwarding(
+    docker: &DockerResolver,
+    question: &Question,
+    transport: Transport,
+    limit: Duration,
+) -> Option<Vec<u8>> {
+    let (docker, message) = (
+        docker.for_any_transport(),
+        without_forwarding(&question.to_vec()),
+    );
+    let ask = async |transport| {
+        timeout(limit, docker.ask(&message, transport))
+            .await
+            .ok()?
+            .ok()
+            .filter(|response| is_answer(response))
+    };
+    // For an unknown name over TCP, Docker would connect to its servers before it fails.
+    let response = ask(Transport::UDP).await?;
+    if transport == Transport::Tcp {
+        ask(transport).await
+    } else {
+        Some(response)
+    }
+}

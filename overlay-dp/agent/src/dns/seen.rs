@@ -1,0 +1,39 @@
+//! The names behind the addresses that a container has resolved lately.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+
+/// How many pairs of an address and a name are kept.
+const CAPACITY: usize = 1024;
+
+/// A container's lookups.
+#[derive(Clone, Debug, Default)]
+pub struct SeenNames {
+    /// The latest pairs come first.
+    pub pairs: VecDeque<(IpAddr, String)>,
+    /// Whether these are all lookups since the container's start.
+    pub is_complete: bool,
+}
+
+impl SeenNames {
+    /// Adds the addresses of a response.
+    pub fn insert(&mut self, name: &str, ips: impl Iterator<Item = IpAddr>) {
+        for ip in ips.take(CAPACITY + 1) {
+            let known = self
+                .pairs
+                .iter()
+                .position(|(other, its_name)| *other == ip && its_name == name);
+            let pair = known.and_then(|index| self.pairs.remove(index));
+            self.pairs
+                .push_front(pair.unwrap_or_else(|| (ip, name.to_owned())));
+        }
+        self.is_complete &= self.pairs.len() <= CAPACITY;
+        self.pairs.truncate(CAPACITY);
+    }
+
+    /// The names of an address, the latest first.
+    pub fn names_of(&self, ip: IpAddr) -> impl Iterator<Item = String> {
+        let pairs = self.pairs.iter().filter(move |(other, _)| *other == ip);
+        pairs.map(|(_, name)| name.clone())
+    }
+}

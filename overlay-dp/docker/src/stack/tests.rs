@@ -1,0 +1,151 @@
+use super::*;
+
+const FILE: &str = r#"
+x-quiet: &quiet
+  overlay-dp.policy.smtp: --egress --to outside --port 25/tcp --action deny
+services:
+  proxy:
+    ports: ["8080:80", {target: 9000}]
+    labels:
+      <<: *quiet
+      overlay-dp.policy.in: --from outside --port ${PORTS:-80,${TLS}}/tcp
+  api:
+    networks: {default: {aliases: [app]}, back: }
+    labels:
+      - overlay-dp.policy.in=--from service:proxy --proto TCP --port 80
+      - overlay-dp.policy.db="--egress --to service:db"
+      - overlay-dp.policy.pay=--egress --to dns:pay.example.com --port 443/tcp
+  db:
+    networks: [back]
+    deploy: {labels: {overlay-dp.policy.in: --from service:api --port 5432/tcp --network back}}
+networks:
+  default: {driver: "overlay-dp:swarm", driver_opts: {overlay-dp.policy-default: deny}}
+  back: {driver: "overlay-dp:swarm", internal: true, name: staging}
+"#;
+
+fn load(bytes: &[u8]) -> Result<Stack> {
+    let mut file = file::parse(bytes)?;
+    variables::substitute(
+        &mut file,
+        &|name| (name == "TLS").then(|| "443".to_owned()),
+        &mut BTreeSet::new(),
+    );
+    Stack::merge(vec![file], Some("shop".to_owned()))
+}
+
+fn checked(bytes: &[u8]) -> String {
+    let mut report = Report::default();
+    load(bytes)
+        .map(|stack| check_file(&stack, &mut report))
+        .map_or_else(|error| format!("{error:#}"), |()| report.to_string())
+}
+
+#[test]
+fn a_file_shows_who_may_reach_whom_however_it_was_saved() {
+    let expected = "\
+api -> db on back: tcp 5432
+api -> dns:pay.example.com: tcp 443
+proxy -> api on default: tcp 80
+outside -> proxy: tcp 80
+proxy -> outside: anything but tcp 25
+no mistakes";
+    let windows = format!("\u{feff}{}", FILE.trim_start().replace('\n', "\r\n"));
+    let utf16 = Vec::from_iter(windows.encode_utf16().flat_map(u16::to_le_bytes));
+    for bytes in [FILE.as_bytes(), windows.as_bytes(), &utf16] {
+        assert_eq!(checked(bytes), expected);
+    }
+}
+
+#[test]
+fn each_mistake_has_its_remedy() {
+    for (right, wrong, words) in [
+        ("service:api", "service:apii", "use service:api,"),
+        ("service:api", "service:shop_api", "use service:api,"),
+        (
+            "service:api",
+            "service:proxy",
+            "is on none of the label's networks",
+        ),
+        ("--network back", "--network bakc", "use one of [back]"),
+        ("--from outside", "--form outside", "'--form' is invalid"),
+        ("dp.policy.smtp", "dp.ploicy.smtp", "it is unknown"),
+        (
+            "{overlay-dp.policy.in",
+            "{overlay_dp.policy.in",
+            "it is unknown",
+        ),
+        ("policy.in=", "policy.in: ", "write '- KEY=VALUE'"),
+        ("networks: [back]", "networks: [bak]", "no network 'bak'"),
+        (
+            "ports: [",
+            "network_mode: service:api\n    ports: [",
+            "move them to that container",
+        ),
+        ("default: deny", "default: drop", "allow, audit or deny"),
+        (
+            ":swarm\", driver_opts",
+            ":swram\", driver_opts",
+            "there is no driver",
+        ),
+        (
+            "overlay-dp:swarm",
+            "overlay",
+            "none of its networks has a driver",
+        ),
+    ] {
+        let report = checked(FILE.replace(right, wrong).as_bytes());
+        assert!(
+            report.contains(words) && !report.contains("no mistakes"),
+            "{wrong}: {report}"
+        );
+    }
+}
+
+#[test]
+fn huge_files_are_refused() {
+    let levels = (1..20).map(|level| {
+        format!(
+            "a{level}: &a{level} [{}]\n",
+            format!("*a{}, ", level - 1).repeat(9)
+        )
+    });
+    let bomb = format!("a0: &a0 x\n{}", String::from_iter(levels));
+    let long = format!(
+        "a: &a {}\nb: [{}]",
+        "x".repeat(100_000),
+        "*a, ".repeat(1000)
+    );
+    for text in [bomb, long, "[".repeat(100_000), "- ".repeat(100_000)] {
+        assert!(checked(text.as_bytes()).contains("too large"), "{text:.20}");
+    }
+    assert!(file::parse(std::io::repeat(b' ')).is_err());
+}
+
+#[test]
+fn a_changed_network_gets_the_command_that_applies_the_change() {
+    let commands = |before: &str| {
+        let old = load(format!("networks: {{default: {before}}}").as_bytes()).unwrap();
+        let new = load(FILE.as_bytes()).unwrap();
+        let changes = deployed::changes(
+            &new.networks["default"],
+            &old.networks["default"],
+            "net",
+            "net",
+        );
+        Vec::from_iter(
+            changes
+                .into_iter()
+                .map(|(change, command)| command.unwrap_or(change)),
+        )
+    };
+    assert_eq!(
+        commands("{driver: overlay}"),
+        ["swarm migrate net", "policy default net deny"]
+    );
+    assert_eq!(
+        commands(
+            "{driver: 'overlay-dp:swarm', driver_opts: {overlay-dp.policy-default: deny, encrypted: ''}}"
+        ),
+        ["option encrypted"]
+    );
+}
