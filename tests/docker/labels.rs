@@ -59,7 +59,6 @@ pub fn labels_apply_from_the_first_packet([one, two]: &[Dockerd; 2]) -> Result<(
         ("api", "--egress --to service:db", true),
         ("api", "--egress --to service:cache", false),
         ("job", "--egress --to service:db", false),
-        ("api", "--to service:db", false),
     ] {
         let done = run(one, (service, "--rm"), policy, &ping)?;
         let words = if passes { " 1 received" } else { " 0 received" };
@@ -86,15 +85,19 @@ pub fn labels_apply_from_the_first_packet([one, two]: &[Dockerd; 2]) -> Result<(
     })?;
     host.overlay("policy rm no")?;
 
-    run(two, ("typo", "-d --name shop-typo"), "--form any", SLEEP)?.ok()?;
-    for shown in [host.overlay("status")?, host.overlay_any("verify")?.stdout] {
+    for (policy, words) in [
+        ("--form any", "'--form' is invalid"),
+        ("--to service:db", "a label only applies"),
+    ] {
+        let done = run(two, ("typo", "--rm"), policy, "/busybox true")?;
         ensure!(
-            shown.contains("closed because of label overlay-dp.policy.p: '--form'"),
-            "{shown}"
+            done.stderr
+                .contains(&format!("label overlay-dp.policy.p: {words}")),
+            "{done:?}"
         );
     }
     one.docker("rm -f shop-db")?;
-    two.docker("rm -f shop-api shop-typo")?;
+    two.docker("rm -f shop-api")?;
     ensure!(!host.overlay("policy ls")?.contains("shop_"));
     two.docker("network rm guarded")?;
     one.docker("network rm guarded").map(drop)

@@ -10,11 +10,13 @@
 
 mod bed;
 mod bridge;
+mod compose;
 mod dns;
 mod labels;
 mod made_again;
 mod protocol;
 mod reinstall;
+mod shop;
 mod swarm;
 mod today;
 mod tutorial;

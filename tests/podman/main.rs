@@ -52,8 +52,16 @@ fn with_cni() {
 
 /// The network is there on both, by whatever means.
 fn carries_and_goes(lab: &Lab, one: &Podman, two: &Podman) -> Result<()> {
-    one.container("web", "--network uber-net --network-alias www -p 8080:80")?;
+    one.container(
+        "web",
+        "--network uber-net --network-alias www -p 8080:80 -l overlay-dp.policy.a=--from=any",
+    )?;
     is_published(lab, one)?;
+    let found = one.verify()?;
+    ensure!(
+        found.contains("label overlay-dp.policy.a has no effect"),
+        "{found}"
+    );
     two.container(
         "db",
         "--network uber-net:ip=10.0.0.77,mac=02:42:00:00:00:77",

@@ -145,6 +145,28 @@ network_config_dir="{at}/net"
         Background::start(self.command(words))?.finish(PATIENCE)
     }
 
+    /// The output of `overlay-dp verify`, with this podman in its search path.
+    pub fn verify(&self) -> Result<String> {
+        let (podman, wrapper) = (self.command([]), self.dir.join("podman"));
+        let words = std::iter::once(podman.get_program()).chain(podman.get_args());
+        let line = Vec::from_iter(words.map(|word| word.to_string_lossy())).join(" ");
+        fs::write(
+            &wrapper,
+            format!("#!/bin/sh\nPATH=${{PATH#*:}} exec {line} \"$@\"\n"),
+        )?;
+        self.host
+            .ns
+            .run(&format!("chmod +x {}", wrapper.display()))?;
+        let mut verify = self.host.ns.cmd(BIN, ["verify"]);
+        verify.envs(
+            podman
+                .get_envs()
+                .filter_map(|(key, value)| Some((key, value?))),
+        );
+        verify.env("PATH", format!("{}:/usr/sbin:/usr/bin", self.dir.display()));
+        Ok(Background::start(verify)?.finish(PATIENCE)?.stdout)
+    }
+
     /// Starts a container that stays, with options such as `--network`.
     pub fn container(&self, name: &str, options: &str) -> Result<()> {
         let run = format!(

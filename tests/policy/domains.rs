@@ -57,7 +57,7 @@ fn names_allow_what_the_container_has_resolved() {
         Teller::serve(&outside.ns, PORT, "outside")?;
         let resolver = NameServer::start(&host.ns, "127.0.0.1")?;
         let file = tempfile::NamedTempFile::new()?;
-        std::fs::write(&file, "nameserver 127.0.0.1\n")?;
+        std::fs::write(&file, "nameserver 127.0.0.1\nsearch cdn.example.test\n")?;
         let args = format!("--resolv-conf {}", file.path().display());
         let agent = lab.start_agent(1, &args)?;
         host.overlay("network create net --ipv6")?;
@@ -75,11 +75,19 @@ fn names_allow_what_the_container_has_resolved() {
                 "policy add {name} --network net --egress --to {rest}"
             ))
         };
+        a_new_policy_keeps_connections(host, &resolver, &c1)?;
         allow("api", "dns:api.example.test --proto tcp --port 7000")?;
         allow("cdn", "dns:*.cdn.example.test")?;
         let found = host.overlay_any("verify")?.stdout;
         ensure!(found.contains("allow '--egress --to 10.0.0.1'"), "{found}");
-        allow("dns", "10.0.0.1")?;
+        allow("dns", "10.0.0.1 --port 53/udp")?;
+        let found = host.overlay_any("verify")?.stdout;
+        ensure!(found.contains("--port 53/tcp"), "{found}");
+        allow("dns-tcp", "10.0.0.1 --port 53/tcp")?;
+
+        resolver.set("short.cdn.example.test", [server(4)]);
+        ensure!(resolve(&c1, "short")? == [server(4)]);
+        connects_at_once(host, &c1, server(4))?;
 
         resolver.set("api.example.test", [server(0), outside.ip6]);
         is_silent(&c1.ns, (server(0), PORT).into())?;
@@ -124,8 +132,40 @@ fn names_allow_what_the_container_has_resolved() {
             found.contains("it asks 203.0.113.9: make 10.0.0.1 the first"),
             "{found}"
         );
+        host.overlay("policy rm cdn dns dns-tcp other-dns")?;
+        allow("try", "10.0.0.1 --audit")?;
+        Told::connect(&c2.ns, (server(9), PORT))?;
+        let suggested = host.overlay_any("policy suggest net")?;
+        ensure!(
+            suggested.status.code() == Some(1)
+                && suggested
+                    .stderr
+                    .contains("missed DNS lookups of container:c2"),
+            "{suggested:?}"
+        );
         Ok(vec![agent])
     });
+}
+
+/// One address is what the container has resolved, and the other is what the name has now.
+fn a_new_policy_keeps_connections(
+    host: &Host,
+    resolver: &NameServer,
+    from: &Container,
+) -> Result<()> {
+    resolver.set("pool.example.test", [server(5)]);
+    ensure!(resolve(from, "pool.example.test")? == [server(5)]);
+    resolver.set("pool.example.test", [server(6)]);
+    let mut pool = [
+        Told::connect(&from.ns, (server(5), PORT))?,
+        Told::connect(&from.ns, (server(6), PORT))?,
+    ];
+    host.overlay("policy add pool --network net --egress --to dns:pool.example.test")?;
+    for connection in &mut pool {
+        connection.echo(1000)?;
+    }
+    ensure!(host.drops("policy")? == 0);
+    host.overlay("policy rm pool").map(drop)
 }
 
 /// A wildcard doesn't match its own domain.

@@ -13,7 +13,7 @@ use crate::process::{output, root, run, step};
 /// The environment variable that tells tests where the tree is.
 pub const VARIABLE: &str = "OVERLAY_DP_ENGINES";
 const RELEASE: &str = "forky";
-const PACKAGES: &str = "docker.io,docker-cli,podman,netavark,catatonit,runc,iptables,nftables,iproute2,iputils-ping,nginx,libnginx-mod-stream";
+const PACKAGES: &str = "docker.io,docker-cli,docker-compose,podman,netavark,catatonit,runc,iptables,nftables,iproute2,iputils-ping,nginx,libnginx-mod-stream";
 const KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// Files that aren't needed there.
 const LEFT_OUT: [&str; 3] = [
@@ -28,9 +28,13 @@ const LEFT_OUT: [&str; 3] = [
 /// Returns an error if Debian's packages can't be downloaded.
 pub fn build() -> Result<PathBuf> {
     let tree = root().join("target/engines");
-    if ["dockerd", "nginx"]
-        .iter()
-        .all(|it| tree.join("usr/sbin").join(it).exists())
+    if [
+        "sbin/dockerd",
+        "sbin/nginx",
+        "libexec/docker/cli-plugins/docker-compose",
+    ]
+    .iter()
+    .all(|it| tree.join("usr").join(it).exists())
     {
         return Ok(tree);
     }
