@@ -147,7 +147,13 @@ fn with_docker(
     let kernels = [Kernel::fetch("6.1")?];
     let recipe = Recipe {
         name: "swarm",
-        packages: &["docker.io", "iptables", "nginx", "busybox-static"],
+        packages: &[
+            "apparmor",
+            "docker.io",
+            "iptables",
+            "nginx",
+            "busybox-static",
+        ],
     };
     let image = Image::ensure(&recipe, &kernels)?;
     overlay_lab::stop_on_signals()?;

@@ -50,6 +50,9 @@ enum Task {
     Machines(MachinesArgs),
     /// Swarm's published ports beside Docker's routing mesh, on two whole machines with IPVS
     Swarm {
+        /// Try 'swarm install' and a power cut instead
+        #[arg(long)]
+        install: bool,
         /// With a build that is not optimized
         #[arg(long)]
         debug: bool,
@@ -164,8 +167,8 @@ fn main() -> ExitCode {
             .map(|passed| ExitCode::from(u8::from(!passed))),
         Task::Machines(args) => machines::run(args.pair.as_deref(), args.debug)
             .map(|passed| ExitCode::from(u8::from(!passed))),
-        Task::Swarm { debug } => {
-            machines::swarm::run(debug).map(|passed| ExitCode::from(u8::from(!passed)))
+        Task::Swarm { debug, install } => {
+            machines::swarm::run(debug, install).map(|passed| ExitCode::from(u8::from(!passed)))
         }
         Task::Upgrade { old, debug } => {
             machines::upgrade::run(&old, debug).map(|passed| ExitCode::from(u8::from(!passed)))

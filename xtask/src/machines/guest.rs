@@ -111,9 +111,8 @@ impl<'a> Guest<'a> {
         } else {
             ""
         };
-        // Docker starts no container where AppArmor is enabled without its tools.
         let kernel_args = format!(
-            "root=/dev/nvme0n1 rw console=ttyS0 apparmor=0 systemd.hostname={} {names}",
+            "root=/dev/nvme0n1 rw console=ttyS0 systemd.hostname={} {names}",
             self.name
         );
         let mut words = qemu(self.kernel, self.accel, &kernel_args);

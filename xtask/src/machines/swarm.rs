@@ -5,6 +5,7 @@
 //! ```
 
 mod http;
+mod install;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -33,14 +34,14 @@ const HIDDEN: &str = "10.0.0.";
 /// Makes an image of the guest's own nginx, which responds with the client's address.
 const MAKE_IMAGE: &str = r#"echo 'daemon off; pid /pid; events { worker_connections 4096; } http { access_log off;
 keepalive_timeout 3600; keepalive_requests 1000000; server { listen 80; return 200 "$remote_addr\n"; } }' > /web.conf &&
-tar -ch /web.conf /etc/passwd /etc/group /var/lib/nginx /var/log/nginx /usr/bin/busybox /usr/sbin/nginx \
+tar -ch /web.conf /etc/passwd /etc/group /var/lib/nginx /var/log/nginx /bin/sh /usr/bin/busybox /usr/sbin/nginx \
 $(ldd /usr/sbin/nginx | grep -o '/[^ ]*') | docker import -c 'CMD ["/usr/sbin/nginx", "-c", "/web.conf"]' - web"#;
 
 /// Returns whether all steps have passed. `OVERLAY_DP_BIN` names an agent that is built already.
 ///
 /// # Errors
 /// Returns an error if something that they need is missing.
-pub fn run(debug: bool) -> Result<bool> {
+pub fn run(debug: bool, installs: bool) -> Result<bool> {
     let binary = match std::env::var_os("OVERLAY_DP_BIN") {
         Some(path) => PathBuf::from(path),
         None => {
@@ -49,20 +50,18 @@ pub fn run(debug: bool) -> Result<bool> {
         }
     };
     with_docker(&binary, CLOUD_LANS, |guests| {
+        create_swarm(guests)?;
+        if installs {
+            return install::check(guests, &binary);
+        }
         set_up(guests, &binary)?;
         check(guests)
     })
 }
 
-fn set_up(guests: &[Guest; 2], binary: &Path) -> Result<()> {
-    step("the agent and an image with nginx", || {
+fn create_swarm(guests: &[Guest; 2]) -> Result<()> {
+    step("an image with nginx", || {
         both(guests, |guest| {
-            guest.copy(binary, "/usr/bin/overlay-dp")?;
-            guest.copy(
-                &root().join("overlay-dp/dist/overlay-dp.service"),
-                "/etc/systemd/system/overlay-dp.service",
-            )?;
-            guest.run("chmod +x /usr/bin/overlay-dp")?;
             wait(guest, "Docker answers", "docker version")?;
             guest.run(MAKE_IMAGE)
         })
@@ -82,8 +81,20 @@ fn set_up(guests: &[Guest; 2], binary: &Path) -> Result<()> {
             token.trim(),
             manager.ip
         ))
-    })?;
+    })
+}
+
+fn set_up(guests: &[Guest; 2], binary: &Path) -> Result<()> {
+    let [manager, _] = guests;
     step("the agents install the driver", || {
+        both(guests, |guest| {
+            guest.copy(binary, "/usr/bin/overlay-dp")?;
+            guest.copy(
+                &root().join("overlay-dp/dist/overlay-dp.service"),
+                "/etc/systemd/system/overlay-dp.service",
+            )?;
+            guest.run("chmod +x /usr/bin/overlay-dp")
+        })?;
         enable(manager)?;
         join(guests, "--data-port 4790 --gossip-port 7947")?;
         let nodes = "docker node inspect host1 host2 -f '{{.Description.Engine.Plugins}}'";
