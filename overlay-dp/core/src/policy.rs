@@ -201,7 +201,7 @@ pub enum PolicyError {
     )]
     Ports(String),
     /// Ports without a protocol that has ports.
-    #[error("only tcp and udp have ports: add --proto tcp or --proto udp, or omit --port")]
+    #[error("--port needs the protocol tcp or udp: add --proto tcp or --proto udp, or omit --port")]
     NoPorts,
     /// An ingress policy for what is outside.
     #[error(

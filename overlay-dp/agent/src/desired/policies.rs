@@ -50,9 +50,14 @@ impl PortPolicies {
             Vec::from_iter(state.policies().filter(applies)),
             state.default_action(endpoint.vni),
         );
+        // `--network` says that other networks' containers are not meant, but there is only one outside.
+        let is_for_outside =
+            |policy: &&Policy| matches!(policy.rule.peer(), Selector::Outside | Selector::Dns(_));
         let mut enforced = this.container_wide.clone();
         enforced.extend(
             all.iter()
+                .copied()
+                .chain(own.policies.iter().filter(is_for_outside))
                 .filter(|policy| !policy.rule.audit)
                 .map(|policy| policy.rule.direction),
         );
@@ -181,9 +186,14 @@ impl PortPolicies {
                 (false, true) => "the outside",
                 (false, false) => "other containers and the outside",
             };
+            let remedy = if enforced.is_subset(&self.container_wide) {
+                ""
+            } else {
+                ", or filter the outside by a label without --network"
+            };
             self.warnings.push(format!(
                 "its policies don't filter its traffic with {peers} on network '{}', which has another driver: use only \
-                 networks of overlay-dp for it", network.name
+                 networks of overlay-dp for it{remedy}", network.name
             ));
         }
     }

@@ -9,6 +9,7 @@ use overlay_api::client::call;
 use overlay_api::policies::PolicyDefault;
 use overlay_api::{Instance, NetworkInfo};
 use overlay_core::model::{INGRESS_LABEL, Ingress};
+use overlay_core::policy::DefaultAction;
 
 use super::Report;
 use super::file::{Network, Stack};
@@ -34,10 +35,8 @@ pub async fn compare(
         .get("/networks")
         .await?
         .context("Docker does not list them")?;
-    let (is_manager, prefix) = (
-        client.swarm().await?.cluster.is_some(),
-        stack.prefix().to_owned(),
-    );
+    let swarm = client.swarm().await?;
+    let (is_manager, prefix) = (swarm.cluster.is_some(), stack.prefix().to_owned());
     for (key, wanted) in &mut stack.networks {
         let name = wanted.full_name(&prefix, key);
         let Some(found) = all.iter().find(|network| network.name == name) else {
@@ -49,7 +48,7 @@ pub async fn compare(
             is_internal: found.internal,
             is_external: true,
             name: Some(name.clone()),
-            ipam_driver: None,
+            ..Network::default()
         };
         let in_cluster = existing
             .options
@@ -82,6 +81,14 @@ pub async fn compare(
         }
     }
     ensure!(!is_manager || stack.name.is_some(), "give the stack's name");
+    let is_for_swarm = stack
+        .networks
+        .values()
+        .any(|network| !network.is_external && network.driver.as_deref() == Some(SWARM_DRIVER));
+    ensure!(
+        is_manager || !is_for_swarm,
+        "run the check on a manager of the swarm"
+    );
     Ok(())
 }
 
@@ -152,10 +159,13 @@ pub(super) fn changes(
         let (is_changed, command) = match (key.as_str(), &parsed) {
             (DEFAULT_OPTION, Some((new, old))) => (
                 new.policy_default != old.policy_default,
-                Some(format!(
-                    "policy default {in_cluster} {}",
-                    new.policy_default.name()
-                )),
+                Some(match (old.policy_default, new.policy_default) {
+                    // Audit mode is refused while the default denies.
+                    (DefaultAction::Deny, DefaultAction::Audit) => format!(
+                        "policy default {in_cluster} allow && overlay-dp policy default {in_cluster} audit"
+                    ),
+                    (_, action) => format!("policy default {in_cluster} {}", action.name()),
+                }),
             ),
             (ENCRYPTED_OPTION, Some((new, old))) => (
                 new.encrypted != old.encrypted,

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use overlay_core::policy::labels::qualified;
+use overlay_core::policy::labels::{PREFIX, qualified};
 use overlay_core::policy::{PolicyProtocol, PortRange};
 use serde_json::{Value, json};
 
@@ -20,6 +20,9 @@ const MAX_SIZE: usize = 4 << 20;
 const MAX_DEPTH: usize = 32;
 /// The report has a line for each pair of services.
 const MAX_SERVICES: usize = 500;
+
+/// The remedy for what only Compose resolves.
+const USE_COMPOSE: &str = "run 'docker compose config | overlay-dp stack check -c -'";
 
 /// The merged files.
 #[derive(Default)]
@@ -36,6 +39,8 @@ pub struct Service {
     pub networks: BTreeSet<String>,
     pub network_mode: Option<String>,
     pub container_name: Option<String>,
+    /// The names in `extra_hosts`.
+    pub fixed_names: Vec<String>,
     /// The container's ports that are published.
     pub ports: Vec<(PolicyProtocol, PortRange)>,
 }
@@ -46,6 +51,7 @@ pub struct Network {
     pub driver: Option<String>,
     pub ipam_driver: Option<String>,
     pub options: BTreeMap<String, String>,
+    pub labels: BTreeMap<String, String>,
     pub is_external: bool,
     pub is_internal: bool,
 }
@@ -72,9 +78,18 @@ pub fn parse(input: impl Read) -> Result<Value> {
         budget: serde_saphyr::budget! { max_depth: MAX_DEPTH, max_total_scalar_bytes: MAX_SIZE, max_nodes: 100_000, enforce_alias_anchor_ratio: false },
         strict_booleans: true,
         with_snippet: false,
+        reject_unsupported_tags: true,
+        non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::AsString,
     };
-    serde_saphyr::from_reader_with_options(&bytes[..], options)
-        .map_err(|error| anyhow!("it is invalid, too large or too deeply nested YAML: {error}"))
+    serde_saphyr::from_reader_with_options(&bytes[..], options).map_err(|error| match error {
+        serde_saphyr::Error::UnsupportedTag { .. } => {
+            anyhow!("tags such as !reset and !override are not supported: {USE_COMPOSE}")
+        }
+        _ => anyhow!(
+            "it is invalid, too large or too deeply nested YAML: {}",
+            error.render_with_formatter(&serde_saphyr::UserMessageFormatter)
+        ),
+    })
 }
 
 impl Stack {
@@ -87,8 +102,9 @@ impl Stack {
                 file["include"].is_null()
                     && services
                         .iter()
-                        .all(|(_, service)| service["extends"].is_null()),
-                "'include' and 'extends' are not followed: run 'docker compose config | overlay-dp stack check -c -'"
+                        .all(|(_, service)| service["extends"].is_null()
+                            && service["label_file"].is_null()),
+                "'include', 'extends' and 'label_file' are not followed: {USE_COMPOSE}"
             );
             update(&mut stack.name, &file["name"]);
             for (key, value) in services {
@@ -145,6 +161,12 @@ impl Service {
         }
         update(&mut self.network_mode, &value["network_mode"]);
         update(&mut self.container_name, &value["container_name"]);
+        let hosts = pairs(&value["extra_hosts"]).unwrap_or_default();
+        self.fixed_names.extend(
+            hosts
+                .keys()
+                .filter_map(|entry| entry.split(':').next().map(str::to_owned)),
+        );
         self.ports
             .extend(items(&value["ports"]).filter_map(published_port));
         Ok(())
@@ -184,6 +206,8 @@ impl Network {
         update(&mut self.ipam_driver, &value["ipam"]["driver"]);
         self.options
             .extend(pairs(&value["driver_opts"]).context("driver_opts")?);
+        self.labels
+            .extend(pairs(&value["labels"]).context("labels")?);
         self.is_external =
             flag("external").unwrap_or(self.is_external || value["external"].is_object());
         self.is_internal = flag("internal").unwrap_or(self.is_internal);
@@ -225,7 +249,18 @@ fn pairs(value: &Value) -> Result<BTreeMap<String, String>> {
         text => Ok((key.clone(), text.unwrap_or_default())),
     };
     match value {
-        Value::Array(list) => list.iter().map(of_list).collect(),
+        Value::Array(list) => list.iter().map(of_list).try_fold(
+            BTreeMap::new(),
+            |mut all, pair: Result<(String, String)>| {
+                let (key, value) = pair?;
+                ensure!(
+                    !(key.starts_with(PREFIX) && all.contains_key(&key)),
+                    "{key} appears twice, and only the last would count: rename one"
+                );
+                all.insert(key, value);
+                Ok(all)
+            },
+        ),
         _ => mapping(value)?.into_iter().map(of_mapping).collect(),
     }
 }

@@ -11,7 +11,7 @@ use super::Report;
 use super::file::{Network, Service, Stack};
 use crate::observer::{SERVICE_LABEL, unenforced_policies, unknown_label};
 use crate::swarm::service_label_mistakes;
-use crate::{DRIVER, SWARM_DRIVER};
+use crate::{DEFAULT_OPTION, DRIVER, SWARM_DRIVER};
 
 /// A service with its policies.
 pub struct Member<'a> {
@@ -75,8 +75,12 @@ fn network_mistake(network: &Network) -> Option<String> {
     let mut ours = network
         .options
         .keys()
-        .filter(|key| looks_like_ours(key, ""));
-    if driver == DRIVER && network.ipam_driver.as_deref() != Some(DRIVER) {
+        .filter(|key| looks_like_ours(key, "") || key.ends_with("policy-default"));
+    if network.labels.contains_key(DEFAULT_OPTION) {
+        Some(format!(
+            "label {DEFAULT_OPTION} has no effect: move it to driver_opts"
+        ))
+    } else if driver == DRIVER && network.ipam_driver.as_deref() != Some(DRIVER) {
         Some(format!(
             "in a stack, use the driver {SWARM_DRIVER}; with Compose, add 'ipam: {{driver: {DRIVER}}}'"
         ))
@@ -176,13 +180,25 @@ fn parse_service<'a>(
             ));
         }
     }
+    for policy in &policies {
+        let fixed = service.fixed_names.iter().filter(|name| {
+            policy
+                .rule
+                .domain()
+                .is_some_and(|pattern| pattern.matches(name))
+        });
+        mistakes.extend(fixed.map(|name| format!("label {PREFIX}{}: {name} is in extra_hosts, so it is never looked up: use its address", policy.name)));
+    }
     let about = |text| format!("service {key}: {text}");
     report.mistakes.extend(mistakes.into_iter().map(about));
     report.warnings.extend(warnings.into_iter().map(about));
     Member {
         key,
         service,
-        name: declared.cloned().unwrap_or_else(|| qualified(prefix, key)),
+        name: declared
+            .filter(|_| !has_driver(SWARM_DRIVER))
+            .cloned()
+            .unwrap_or_else(|| qualified(prefix, key)),
         policies,
     }
 }

@@ -37,18 +37,27 @@ struct Traffic(RangeInclusiveSet<u32>);
 /// Lists what is allowed, and warns of labels that allow something which the other end denies.
 pub fn all(stack: &Stack, members: &[Member<'_>], warnings: &mut BTreeSet<String>) -> Vec<Reach> {
     let mut all = Vec::new();
-    let mut add = |direction, own: &str, peer: &str, network: Option<&String>, traffic: Traffic| {
+    let mut add = |direction,
+                   own: &str,
+                   peer: &str,
+                   network: Option<&String>,
+                   traffic: Traffic,
+                   is_exception: bool| {
         let [from, to] = if direction == Egress {
             [own, peer]
         } else {
             [peer, own]
         }
         .map(str::to_owned);
-        all.extend((!traffic.0.is_empty()).then(|| Reach {
+        all.extend((is_exception || !traffic.0.is_empty()).then(|| Reach {
             from,
             to,
             network: network.cloned(),
-            traffic: traffic.describe(),
+            traffic: if traffic.0.is_empty() {
+                "nothing".to_owned()
+            } else {
+                traffic.describe()
+            },
         }));
     };
     for own in members {
@@ -67,12 +76,22 @@ pub fn all(stack: &Stack, members: &[Member<'_>], warnings: &mut BTreeSet<String
                 };
                 if traffic.0.is_empty() && (names(own, Egress, other) || names(other, Ingress, own))
                 {
-                    warnings.insert(format!("{} can't reach {} on {network}, although a label allows that: the policies of both must allow it", own.key, other.key));
+                    let (closed, label) = if sent.0.is_empty() {
+                        (own.key, format!("--egress --to service:{}", other.key))
+                    } else {
+                        (other.key, format!("--from service:{}", own.key))
+                    };
+                    warnings.insert(format!("{} can't reach {} on {network}, because the policies of {closed} don't allow it: give {closed} a label with '{label}'", own.key, other.key));
                 }
-                add(Egress, own.key, other.key, Some(network), traffic);
+                add(Egress, own.key, other.key, Some(network), traffic, false);
             }
         }
         for direction in [Ingress, Egress] {
+            warnings.extend(
+                outside_warnings(stack, own, direction)
+                    .into_iter()
+                    .map(|text| format!("service {}: {text}", own.key)),
+            );
             let named = own
                 .policies
                 .iter()
@@ -92,6 +111,7 @@ pub fn all(stack: &Stack, members: &[Member<'_>], warnings: &mut BTreeSet<String
                             allowed(stack, own, network, direction, |other| {
                                 includes(other, peer)
                             }),
+                            false,
                         );
                     }
                 } else {
@@ -101,6 +121,7 @@ pub fn all(stack: &Stack, members: &[Member<'_>], warnings: &mut BTreeSet<String
                         &text,
                         None,
                         with_outside(stack, own, direction, peer),
+                        peer.addresses().is_some(),
                     );
                 }
             }
@@ -166,6 +187,9 @@ fn with_outside(
         (Ingress, Selector::Outside) => Traffic::of_ports(service.ports.iter().copied()),
         _ => Traffic::everything(),
     };
+    if bypass(stack, member, direction).is_some() {
+        return traffic;
+    }
     let is_open = |key: &&String| {
         stack
             .networks
@@ -180,9 +204,7 @@ fn with_outside(
     {
         return Traffic::default();
     }
-    if keys.iter().all(|key| !stack.networks[*key].is_ours())
-        && rules(member, "", direction).next().is_some()
-    {
+    if keys.iter().all(|key| !stack.networks[*key].is_ours()) && has_wide_label(member, direction) {
         keys.extend(&service.networks);
     }
     for key in keys {
@@ -191,6 +213,57 @@ fn with_outside(
         }));
     }
     traffic
+}
+
+/// Whether a service has an enforced label without `--network`.
+fn has_wide_label(member: &Member<'_>, direction: PolicyDirection) -> bool {
+    rules(member, "", direction).next().is_some()
+}
+
+/// A network of another driver through which traffic with the outside passes unfiltered.
+fn bypass<'a>(
+    stack: &'a Stack,
+    member: &Member<'_>,
+    direction: PolicyDirection,
+) -> Option<&'a String> {
+    let mut open = member
+        .service
+        .networks
+        .iter()
+        .filter_map(|key| stack.networks.get_key_value(key))
+        .filter(|(_, network)| !network.is_internal);
+    // Swarm's networks share one way out, which the policies of ours filter.
+    let is_filtered = has_wide_label(member, direction)
+        || open
+            .clone()
+            .any(|(_, network)| network.driver.as_deref() == Some(crate::SWARM_DRIVER));
+    open.find(|(_, network)| !is_filtered && !network.is_ours())
+        .map(|(key, _)| key)
+}
+
+/// Where a service's labels leave more or less open to the outside than they seem to.
+fn outside_warnings(stack: &Stack, member: &Member<'_>, direction: PolicyDirection) -> Vec<String> {
+    let (service, mut all) = (member.service, Vec::new());
+    let mut enforced = service
+        .networks
+        .iter()
+        .flat_map(|key| rules(member, key, direction))
+        .peekable();
+    if enforced.peek().is_none() || (direction == Ingress && service.ports.is_empty()) {
+        return all;
+    }
+    all.extend(bypass(stack, member, direction).map(|network| format!("labels with --network don't filter its traffic with the outside through network {network}: omit --network")));
+    let published = Traffic::of_ports(service.ports.iter().copied());
+    if direction == Ingress
+        && enforced.any(|rule| {
+            *rule.peer() == Selector::Outside
+                && rule.ports.is_some()
+                && Traffic::of(rule).and(&published).0.is_empty()
+        })
+    {
+        all.push(format!("a label with '--from outside' matches no published port: policies name the container's port, here {}", published.describe()));
+    }
+    all
 }
 
 /// Whether everything that `inner` selects is also selected by `outer`.

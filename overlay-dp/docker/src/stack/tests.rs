@@ -81,6 +81,28 @@ fn each_mistake_has_its_remedy() {
             "network_mode: service:api\n    ports: [",
             "move them to that container",
         ),
+        (
+            "networks: [back]",
+            "labels: !reset []",
+            "docker compose config",
+        ),
+        (
+            "networks: [back]",
+            "label_file: db.env",
+            "docker compose config",
+        ),
+        ("policy.db=", "policy.in=", "appears twice"),
+        ("driver_opts", "labels", "move it to driver_opts"),
+        (
+            "{overlay-dp.policy-default",
+            "{policy-default",
+            "has no effect",
+        ),
+        (
+            "  api:\n",
+            "  api:\n    extra_hosts: ['pay.example.com:192.0.2.1']\n",
+            "use its address",
+        ),
         ("default: deny", "default: drop", "allow, audit or deny"),
         (
             ":swarm\", driver_opts",
@@ -98,6 +120,34 @@ fn each_mistake_has_its_remedy() {
             report.contains(words) && !report.contains("no mistakes"),
             "{wrong}: {report}"
         );
+    }
+}
+
+#[test]
+fn the_outside_is_shown_as_open_or_closed_as_it_is() {
+    for (label, line) in [
+        (
+            "--egress --to dns:a.example --network ours",
+            "db -> outside: anything",
+        ),
+        ("--from 192.0.2.0/24 --network ours", "omit --network"),
+        (
+            "--from 192.0.2.0/24 --action deny",
+            "192.0.2.0/24 -> db: nothing",
+        ),
+        (
+            "--from outside --port 8080/tcp",
+            "the container's port, here tcp 80",
+        ),
+    ] {
+        let service = format!(
+            "networks: [default, ours], ports: ['8080:80'], labels: ['overlay-dp.policy.a={label}']"
+        );
+        let report = checked(
+            format!("services: {{db: {{{service}}}}}\nnetworks: {{ours: {{external: true}}}}")
+                .as_bytes(),
+        );
+        assert!(report.contains(line), "{label}: {report}");
     }
 }
 
