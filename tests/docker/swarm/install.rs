@@ -41,6 +41,21 @@ fn one_command_installs_and_swarm_manages_the_rest() {
     });
 }
 
+#[test]
+#[ignore = "it builds and pulls our image: see docs/testing.md"]
+fn nothing_is_left_with_the_oldest_docker() {
+    with_prepared_hosts(BIN, 2, None, Dockerd::host_agent, |bed| {
+        bed.lab.ends_without_agents();
+        bed.init_swarm("")?;
+        join(bed, 2, "manager")?;
+        let tree = std::env::var("OVERLAY_DP_ENGINES")?;
+        let registry = Registry::start(bed.lab.router(), RESOLVER, BIN.as_ref(), tree.as_ref())?;
+        swarm(bed, &registry.image, &format!("install --image {}", registry.image))?.ok()?;
+        swarm(bed, &registry.image, "uninstall")?.ok()?;
+        nothing_is_left(bed)
+    });
+}
+
 fn all_steps(bed: &mut Bed) -> Result<()> {
     bed.init_swarm("--task-history-limit 1")?;
     [2, 3]

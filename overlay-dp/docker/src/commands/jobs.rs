@@ -10,7 +10,7 @@ use crate::client::{Client, Node, text};
 use crate::swarm::settings::{NAME, Release, secret_references};
 
 /// The name of a job that is removed when it has run.
-const STEP: &str = "overlay-dp-step";
+pub const STEP: &str = "overlay-dp-step";
 /// The pause before a new node tries its installation again, in nanoseconds.
 const RETRY_DELAY: u64 = 15_000_000_000;
 
@@ -42,7 +42,12 @@ impl Jobs<'_> {
         let job = self
             .create(STEP, step, constraints, json!({"Condition": "none"}))
             .await?;
-        let results = self.results(&job, nodes).await;
+        let results = match self.ended(&job, nodes).await {
+            // Its output is gone with its container.
+            Ok(_) if matches!(step, Step::Sweep) => Ok(Vec::new()),
+            Ok(tasks) => self.results(nodes, tasks).await,
+            Err(error) => Err(error),
+        };
         self.client.remove("services", text(&job["ID"])).await?;
         results
     }
@@ -104,8 +109,9 @@ impl Jobs<'_> {
             .context("Swarm refuses the job, which needs Docker 20.10 or later")
     }
 
-    async fn results<T: DeserializeOwned>(&self, job: &Value, nodes: &[&Node]) -> Result<Vec<T>> {
-        let ended = wait(START_TIMEOUT, async || {
+    /// Waits for the end of the job's task on each node.
+    async fn ended(&self, job: &Value, nodes: &[&Node]) -> Result<Vec<Value>> {
+        wait(START_TIMEOUT, async || {
             let mut tasks = self
                 .client
                 .list("tasks", json!({"service": [job["ID"]]}))
@@ -120,9 +126,17 @@ impl Jobs<'_> {
                 none_left("the job on", &left)
                     .map(|()| Vec::from_iter(nodes.iter().filter_map(of))),
             )
-        });
+        })
+        .await
+    }
+
+    async fn results<T: DeserializeOwned>(
+        &self,
+        nodes: &[&Node],
+        tasks: Vec<Value>,
+    ) -> Result<Vec<T>> {
         let (mut results, mut failures) = (Vec::new(), Vec::new());
-        for (node, task) in nodes.iter().zip(ended.await?) {
+        for (node, task) in nodes.iter().zip(tasks) {
             match self.result(&task).await {
                 Ok(result) => results.push(result),
                 Err(error) => failures.push(format!("{}: {error:#}", node.name)),

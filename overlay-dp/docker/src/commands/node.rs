@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::container::{self, MARKER, SOCKET, STATE_DIR};
+use super::jobs::STEP;
 use super::probe::Probe;
 use crate::client::{Client, text};
 use crate::swarm::settings::{INVITATION_FILE, Invitation, NAME, Release};
@@ -32,6 +33,8 @@ pub enum Step {
     Start,
     /// Leaves the cluster, and removes the agent.
     Remove,
+    /// Removes the containers of our jobs, including its own. Docker 20.10 keeps those of removed jobs.
+    Sweep,
 }
 
 /// What a node has.
@@ -98,6 +101,7 @@ pub async fn run_step(instance: &Instance, request: &str) -> Result<String> {
         }
         (Step::Start, Agent::Missing | Agent::Outdated) => local.start(None).await?,
         (Step::Remove, Agent::Outdated | Agent::Current) => local.remove().await?,
+        (Step::Sweep, _) => sweep(&local.client).await?,
         _ => {}
     }
     Ok(json!("done").to_string())
@@ -233,6 +237,18 @@ impl Local<'_> {
         container::remove_directories(self.instance);
         Ok(())
     }
+}
+
+async fn sweep(client: &Client) -> Result<()> {
+    for (job, status) in [(NAME, "exited"), (STEP, "exited"), (STEP, "running")] {
+        let filters =
+            json!({"label": [format!("com.docker.swarm.service.name={job}")], "status": [status]});
+        for container in client.list("containers/json", filters).await? {
+            // Later releases of Docker are removing it already.
+            let _ = client.remove("containers", text(&container["Id"])).await;
+        }
+    }
+    Ok(())
 }
 
 async fn own_address(client: &Client) -> Result<IpAddr> {

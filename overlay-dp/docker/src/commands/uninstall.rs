@@ -90,6 +90,7 @@ pub async fn uninstall(socket: &Path) -> Result<String> {
             .for_each(|node| eprintln!("{}: removing its agent", node.name));
         jobs.run::<String>(&Step::Remove, &group).await?;
     }
+    jobs.run::<()>(&Step::Sweep, &nodes).await?;
     Settings::change(&client, |settings| settings.installed = None).await?;
     for secret in client.list("secrets", json!({"label": [NAME]})).await? {
         client.remove("secrets", text(&secret["ID"])).await?;
