@@ -22,7 +22,7 @@ use overlay_netfilter::nftables::Field::{
 use overlay_netfilter::nftables::{BaseChain, Family, Hook, Rule, Set, Status, Table, Value};
 
 use super::rules::Rules;
-use super::table::{add, from_router, label, of, to_router};
+use super::table::{add, label, of};
 
 /// A point on a packet's path through the host. Each has a map with a chain for every aliased subnet.
 #[derive(Clone, Copy)]
@@ -38,12 +38,11 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// The rule that leads to the chains of this stage.
+    /// The rule that leads to the chains of this stage. It is for chains that only packets from or to routers reach.
     pub fn dispatch(self) -> Rule {
         let rule = match self {
-            Stage::Received => from_router(),
-            Stage::Opened => from_router().conntrack(Status::New),
-            Stage::Routed | Stage::Sent => to_router(),
+            Stage::Opened => Rule::new().conntrack(Status::New),
+            _ => Rule::new(),
         };
         rule.dispatch(&self.key(), self.map())
     }

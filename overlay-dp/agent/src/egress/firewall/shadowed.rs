@@ -16,7 +16,7 @@ use overlay_netfilter::nftables::{Family, Key, Rule, Set, Table, Value};
 
 use super::aliases::within;
 use super::rules::{EgressInterface, Rules};
-use super::table::{add, from_router, label, of, routers, to_router};
+use super::table::{add, label, of, routers, to_router};
 
 /// Adds the map of the routed subnets of a family, and returns the SNAT rule that uses it.
 pub fn masquerade(table: &mut Table, rules: &Rules, family: Family) -> Rule {
@@ -51,10 +51,10 @@ pub fn masquerade(table: &mut Table, rules: &Rules, family: Family) -> Rule {
     from_outside.dispatch(&key, &name)
 }
 
-/// The rule that gives a reply the client's alias as its destination, right before routing.
+/// The rule that gives a reply from a router the client's alias as its destination, right before routing.
 pub fn before_routing(family: Family) -> Rule {
     within(
-        of(family, from_router()),
+        of(family, Rule::new()),
         ReplyDestination(family),
         aliases(family),
     )
@@ -66,7 +66,7 @@ pub fn before_routing(family: Family) -> Rule {
 /// The rule that restores the client's address, right after routing.
 pub fn after_routing(family: Family) -> Rule {
     within(
-        of(family, from_router()),
+        of(family, Rule::new()),
         Destination(family),
         aliases(family),
     )

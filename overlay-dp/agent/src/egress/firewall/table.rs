@@ -1,6 +1,8 @@
 //! The contents of our nftables table. Its base chains don't depend on networks or ports: a network
 //! is one element of a set, and a published port is one element of a map with a chain of its own.
 //!
+//! Every forwarded packet passes the filter chains, so each of them tests the interface only once.
+//!
 //! Changing the table doesn't affect connections that are already translated, because conntrack
 //! keeps track of those.
 
@@ -76,13 +78,14 @@ pub fn upgrade(found: &Table) -> Option<Table> {
 fn admission() -> Table {
     let mut table = Table::default();
     let last = BaseChain::filter(Hook::Postrouting, i32::MAX - 1);
-    let from_host = to_router().has_no_input().is_from_local();
+    let from_host = Rule::new().has_no_input().is_from_local();
     add(
         &mut table,
         ADMIT,
         last,
         [
-            to_router().set_mark(MARK_ADMITTED),
+            Rule::new().is_not(OutputName, routers()).accept(),
+            Rule::new().set_mark(MARK_ADMITTED),
             from_host.set_mark(MARK_FROM_HOST),
         ],
     );
@@ -92,14 +95,18 @@ fn admission() -> Table {
 fn filter(table: &mut Table, rules: &Rules) {
     // `route_localnet` lets the host reach published ports through its loopback address. Containers
     // must not reach the host's loopback that way.
-    let to_loopback = of(Family::Ipv4, from_router());
+    let to_loopback = of(Family::Ipv4, Rule::new());
     let to_loopback = to_loopback.is(Destination(Family::Ipv4), Value::prefix(LOOPBACK));
-    let mut guard = vec![to_loopback.discard(), Stage::Received.dispatch()];
+    let mut guard = Vec::new();
     if rules.redirects {
         // Nobody outside may pass for a container: the replies would be the host's.
-        let outside = Rule::new().is_not(InputName, routers());
-        guard.push(outside.is(ReversePathName, routers()).discard());
+        guard.push(from_elsewhere().is(ReversePathName, routers()).discard());
     }
+    guard.extend([
+        from_elsewhere().accept(),
+        to_loopback.discard(),
+        Stage::Received.dispatch(),
+    ]);
     // Before the raw chains, which must see the same addresses as routing does.
     add(
         table,
@@ -108,7 +115,7 @@ fn filter(table: &mut Table, rules: &Rules) {
         guard,
     );
     let before_routing = [
-        Rule::new().is_not(InputName, routers()).accept(),
+        from_elsewhere().accept(),
         Stage::Opened.dispatch(),
         shadowed::before_routing(Family::Ipv4),
         shadowed::before_routing(Family::Ipv6),
@@ -119,19 +126,24 @@ fn filter(table: &mut Table, rules: &Rules) {
         BaseChain::filter(Hook::Prerouting, i32::MAX - 1),
         before_routing,
     );
-    let passing = [
+    let from_network = [
         shadowed::after_routing(Family::Ipv4),
         shadowed::after_routing(Family::Ipv6),
-        Stage::Routed.dispatch(),
         // Senders behind a container that forwards, such as containers inside it, may not know the
         // network's MTU.
-        from_router().clamp_mss(),
+        Rule::new().clamp_mss(),
         // An invalid packet belongs to no connection, so its source wouldn't be translated.
-        from_router().conntrack(Status::Invalid).discard(),
+        Rule::new().conntrack(Status::Invalid).discard(),
+    ];
+    add(table, "from-network", None, from_network);
+    let passing = [
+        from_router().jump("from-network"),
+        Rule::new().is_not(OutputName, routers()).goto("transit"),
+        Stage::Routed.dispatch(),
         // Only replies and traffic to published ports may enter a network.
-        to_router().conntrack(Status::Established).accept(),
-        to_router().conntrack(Status::Dnat).accept(),
-        to_router().discard(),
+        Rule::new().conntrack(Status::Established).accept(),
+        Rule::new().conntrack(Status::Dnat).accept(),
+        Rule::new().discard(),
     ];
     // Before the mangle and filter chains, which must see real destinations.
     add(
@@ -155,7 +167,7 @@ fn block_transit(table: &mut Table, transit: &Transit) {
     // With br_netfilter, frames that a bridge switches pass this hook too.
     let bridged = Rule::new().is(InputKind, Value::name("bridge"));
     let mut rules = vec![
-        to_router().accept(),
+        from_router().accept(),
         bridged.in_set(&IN_AND_OUT, "same-link").accept(),
     ];
     for family in Family::ALL {
@@ -165,7 +177,7 @@ fn block_transit(table: &mut Table, transit: &Transit) {
         }
         rules.push(rule.discard());
     }
-    add(table, "transit", BaseChain::filter(Hook::Forward, 0), rules);
+    add(table, "transit", None, rules);
 }
 
 fn masquerade(table: &mut Table, rules: &Rules) {
@@ -263,6 +275,10 @@ pub(super) fn from_router() -> Rule {
 
 pub(super) fn to_router() -> Rule {
     Rule::new().is(OutputName, routers())
+}
+
+fn from_elsewhere() -> Rule {
+    Rule::new().is_not(InputName, routers())
 }
 
 fn hairpin() -> Rule {
