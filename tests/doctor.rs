@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Background, Host, Lab, LabSpec, test};
+use overlay_lab::{Background, Host, Lab, LabSpec, Overlay, hide_af_xdp, test};
 use serde_json::Value;
 
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
@@ -97,11 +97,46 @@ fn state_of(host: &Host) -> Result<String> {
 }
 
 #[test]
+fn without_af_xdp_the_slow_path_uses_a_packet_socket() {
+    hide_af_xdp().expect("a seccomp filter");
+    test(BIN, LabSpec::default(), |lab| {
+        ensure!(findings(lab.host(1), "", "kernel", "ok")?.contains("in place of AF_XDP"));
+        let overlay = Overlay::start(lab, "")?;
+        ensure!(overlay.agents[0].log().contains("no AF_XDP"));
+        for transport in ["+notcp", "+tcp"] {
+            let answer = overlay
+                .c(1)
+                .ns
+                .run(&format!("dig +short {transport} @10.0.0.1 test.2"))?;
+            ensure!(answer.trim() == overlay.c(2).ip.to_string(), "{answer}");
+        }
+        Ok(overlay)
+    });
+}
+
+#[test]
+fn the_kernel_passes_where_an_agent_works() {
+    test(BIN, LabSpec::default(), |lab| {
+        let found = findings(lab.host(1), "", "kernel", "ok")?;
+        ensure!(found.contains("loads the eBPF programs"), "{found}");
+        eprintln!("{found}");
+        lab.start_agent(1, "")
+    });
+}
+
+#[test]
 fn before_and_after_the_first_attach() {
     test(BIN, LabSpec::default(), |lab| {
         let (first, second) = (lab.host(1), lab.host(2));
         let before = state_of(second)?;
         second.overlay("doctor")?;
+        let confined = Background::start(second.overlay_cmd_under("unshare -Urn", "doctor"))?
+            .finish(Duration::from_secs(30))?;
+        ensure!(
+            confined.stdout.contains("unprivileged container"),
+            "{}",
+            confined.stdout
+        );
         ensure!(findings(second, "--mtu 9000", "uplink", "problem")?.contains("1450"));
         let taken = second.ns.within(|| {
             Ok([

@@ -13,6 +13,11 @@ use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6
 
 use crate::packet::{Buffer, Packet, Skb, Xdp};
 
+/// Clears the tunnel's GSO type, which would make a NIC misread the packet if it is forwarded. Older
+/// kernels refuse the flag. They segment such packets on their way to the router, whose port lacks the
+/// tunnel offloads.
+const BPF_F_ADJ_ROOM_DECAP_L4_UDP: u32 = 1 << 10;
+
 /// A frame whose outer headers can be removed.
 pub trait Decap: Packet {
     fn decap(&mut self, family: Family) -> Result<(), DropReason>;
@@ -65,6 +70,11 @@ impl Decap for Skb {
         };
         let inner_ip = outer_len + ETH_LEN;
         pad(self, (inner_ip + kept) as u32)?;
+        if self.gso_size() != 0
+            && shrink(self, outer_len, flag | BPF_F_ADJ_ROOM_DECAP_L4_UDP).is_ok()
+        {
+            return self.store(0, eth);
+        }
         if flag != 0 && shrink(self, outer_len, flag).is_ok() {
             return self.store(0, eth);
         }

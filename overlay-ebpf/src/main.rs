@@ -28,7 +28,7 @@ mod underlay;
 use core::hint::black_box;
 use core::mem::MaybeUninit;
 
-use aya_ebpf::bindings::xdp_action::XDP_DROP;
+use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
 use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use overlay_common::capture::Place;
@@ -46,7 +46,7 @@ use overlay_common::wire::{ETH_LEN, ETH_P_IP, Family, IPV4_LEN, IPV6_LEN, Ip16, 
 use crate::aside::{Aside, Balanced, number};
 use crate::decap::{Decap, rewrite_ecn};
 use crate::encap::{Encap, EncapError, Headers};
-use crate::maps::{Maps, OVL_XSKS, count, count_drop};
+use crate::maps::{Maps, OVL_PUNT_PASSES, OVL_XSKS, count, count_drop};
 use crate::packet::{Call, Packet, Skb, Xdp};
 
 /// XDP on a port: frames from a container.
@@ -121,6 +121,11 @@ pub fn ovl_punt_xdp(ctx: XdpContext) -> u32 {
     }
     match OVL_XSKS.redirect(0, u64::from(XDP_DROP)) {
         Ok(action) => action,
+        Err(_) if OVL_PUNT_PASSES.get(0) == Some(&1) => {
+            // With this EtherType, neither GRO nor the host's IP stack touches the frame.
+            let hidden = frame.store(ETH_LEN - 2, &punt::ETH_P_TO_CRYPT.to_be_bytes());
+            hidden.map_or(XDP_DROP, |()| XDP_PASS)
+        }
         Err(_) if matches!(kind, Some(Kind::FromPort)) && held::hold(&frame) => XDP_DROP,
         Err(_) => {
             count_drop(DropReason::NoAgent);

@@ -61,6 +61,9 @@ static OVL_DROPS: PerCpuArray<u64> = PerCpuArray::pinned(DropReason::COUNT as u3
 static OVL_STATS: PerCpuArray<u64> = PerCpuArray::pinned(Stat::COUNT as u32, 0);
 #[map]
 pub static OVL_XSKS: XskMap = XskMap::pinned(1 + CRYPT_QUEUES, 0);
+/// See [`names::PUNT_PASSES`](overlay_common::layout::names::PUNT_PASSES).
+#[map]
+pub static OVL_PUNT_PASSES: Array<u32> = Array::with_max_entries(1, 0);
 
 /// What conntrack and policies work on. It is here because the stack has no room for it.
 #[map]

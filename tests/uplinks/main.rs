@@ -1,5 +1,6 @@
 //! Where a kernel vxlan device between two hosts works, the overlay works, also without its agents.
 
+mod offloads;
 mod shape;
 
 use std::net::{IpAddr, UdpSocket};
@@ -122,7 +123,17 @@ fn tun() {
 
 #[test]
 fn tun_over_ipv6_with_xdp() {
-    on(Shape::TunV6, "xdp", |_, _| Ok(()));
+    on(Shape::TunV6, "xdp", |_, overlay| {
+        let queues = overlay.c(1).ns.run("ethtool -l eth0")?;
+        let (most, current) = queues
+            .split_once("Current hardware settings:")
+            .context("no queues")?;
+        ensure!(
+            most.trim().ends_with(current.trim()) || current.contains("32"),
+            "not a queue for each CPU: {queues}"
+        );
+        Ok(())
+    });
 }
 
 #[test]

@@ -4,6 +4,7 @@
 mod debian;
 mod guest;
 mod image;
+mod minimal;
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -116,6 +117,22 @@ const TESTS: [Tests; 11] = [
     },
 ];
 
+/// What the [minimal] kernel runs instead.
+const ON_MINIMAL: [Tests; 3] = [
+    always("doctor", &["the_kernel"]),
+    always("two_hosts", &["tcx", "--exact"]),
+    always("uplinks", &["offloads"]),
+];
+
+const fn always(target: &'static str, chosen: &'static [&'static str]) -> Tests {
+    Tests {
+        target,
+        chosen,
+        emulated: chosen,
+        only_on: None,
+    }
+}
+
 /// More than all jobs take on an emulated CPU that only gets a tenth of a real CPU's time, because
 /// other tests run as well. The test runner would stop them soon after this.
 const LIMIT: Duration = Duration::from_secs(3300);
@@ -128,19 +145,25 @@ const LIMIT: Duration = Duration::from_secs(3300);
 pub fn run(series: Option<&str>, job: Option<&str>) -> Result<bool> {
     let series: Vec<&str> = match series {
         None => SERIES.to_vec(),
-        Some(asked) if SERIES.contains(&asked) => vec![asked],
+        Some(asked) if SERIES.contains(&asked) || asked == minimal::NAME => vec![asked],
         Some(asked) => bail!(
-            "there is no test on Linux {asked}: name one of {}",
-            SERIES.join(", ")
+            "there is no test on Linux {asked}: name one of {}, {}",
+            SERIES.join(", "),
+            minimal::NAME
         ),
     };
     let accel = Accel::here();
-    let tests: Vec<&Tests> = TESTS
+    let known: &[Tests] = if series == [minimal::NAME] {
+        &ON_MINIMAL
+    } else {
+        &TESTS
+    };
+    let tests: Vec<&Tests> = known
         .iter()
         .filter(|tests| job.is_none_or(|asked| asked == tests.target))
         .filter(|tests| accel == Accel::Kvm || !tests.emulated.is_empty())
         .collect();
-    let names: Vec<&str> = TESTS.iter().map(|tests| tests.target).collect();
+    let names: Vec<&str> = known.iter().map(|tests| tests.target).collect();
     ensure!(
         !tests.is_empty(),
         "no such tests: they are {}",
@@ -169,7 +192,7 @@ pub fn run(series: Option<&str>, job: Option<&str>) -> Result<bool> {
         step(
             "NO KVM HERE: the guests' CPUs are emulated. LOADS ARE SMALL, AND ONLY THESE TESTS RUN:",
         );
-        for tests in &TESTS {
+        for tests in known {
             let chosen = match tests.emulated {
                 [] => "LEFT OUT".to_owned(),
                 chosen => chosen.join(" "),
@@ -182,7 +205,13 @@ pub fn run(series: Option<&str>, job: Option<&str>) -> Result<bool> {
             eprintln!("    {:<14} {chosen}{only}", tests.target);
         }
     }
-    let kernels = series.into_iter().map(Kernel::fetch);
+    let kernels = series.into_iter().map(|series| {
+        if series == minimal::NAME {
+            minimal::build()
+        } else {
+            Kernel::fetch(series)
+        }
+    });
     let kernels = kernels.collect::<Result<Vec<_>>>()?;
     // At the same time, because a guest has little use for a second CPU.
     thread::scope(|scope| {

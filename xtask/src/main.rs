@@ -109,7 +109,7 @@ struct FuzzArgs {
 
 #[derive(Args)]
 struct KernelsArgs {
-    /// One kernel only: 6.1 or 6.12 [default: both, one after the other]
+    /// One kernel only: 6.1, 6.12, or minimal, which is built from source [default: 6.1 and 6.12]
     kernel: Option<String>,
     /// One of the guests' test targets only, such as two_hosts
     #[arg(long)]

@@ -1,16 +1,15 @@
 //! Runs the checks of the agent's start without starting it, and without changing the host.
 
+mod kernel;
+
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::Result;
 use overlay_api::doctor::{Check, Level};
 use overlay_cluster::Start;
-use overlay_common::punt;
 use overlay_core::model::NatTraversal;
-use overlay_host::{Netlink, Netns, Uplink};
-use overlay_netfilter::nftables::{Hook, Nftables};
-use rustix::io::Errno;
+use overlay_host::{Netlink, Uplink};
 
 use crate::egress::outlook::{self, Listener};
 use crate::join::{address_of, choose_start, cluster_config};
@@ -24,7 +23,7 @@ pub async fn check(options: &Options, is_running: bool) -> Vec<Check> {
     if let Err(error) = privileges {
         return vec![Check::of("privileges", Err(error.into()))];
     }
-    let mut checks = kernel();
+    let mut checks = kernel::check(options);
     let (host, uplink) = match uplink(options).await {
         Ok((host, uplink, check)) => {
             checks.push(check);
@@ -55,52 +54,6 @@ pub async fn check(options: &Options, is_running: bool) -> Vec<Check> {
         checks.push(Check::of("manager", found.map_err(Into::into)));
     }
     checks
-}
-
-fn kernel() -> Vec<Check> {
-    let has_vxlan = || -> Result<bool> {
-        overlay_bpf::require_features()?;
-        overlay_xsk::check_support()?;
-        let types = std::fs::read_to_string("/proc/filesystems").context("can't read /proc")?;
-        ensure!(
-            types.split_whitespace().any(|name| name == "bpf"),
-            "the kernel has no BPF file system: use one with CONFIG_BPF_SYSCALL"
-        );
-        Netns::run_in_empty(try_devices).context("can't create a network namespace")?
-    };
-    let release = overlay_host::kernel::release();
-    let has_vxlan = has_vxlan();
-    let lacks_vxlan = matches!(has_vxlan, Ok(false));
-    let found = has_vxlan.map(|_| format!("{release} has eBPF, AF_XDP, veth and nftables"));
-    let mut checks = vec![Check::of("kernel", found)];
-    let slow = "it has no vxlan device, so bulk transfers take more CPU: install the module vxlan";
-    checks.extend(lacks_vxlan.then(|| Check::new("kernel", Level::Warning, slow)));
-    checks
-}
-
-/// Creates the agent's kinds of interfaces in a namespace that ends with the thread. Returns
-/// whether the kernel has vxlan devices.
-fn try_devices() -> Result<bool> {
-    const OWNER: &str = "overlay-dp:doctor";
-    let rules = Nftables::open().and_then(|mut it| it.predict(Hook::Input, &[]));
-    rules.context("nftables doesn't answer, and egress needs it: install the module nf_tables")?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(async {
-        let host = Netlink::new()?;
-        let pair = host
-            .create_punt_pair("near", "far", punt::MTU, 1, OWNER)
-            .await;
-        pair.context("can't create a veth pair: install the module veth")?;
-        match host
-            .create_outer_gro(overlay_common::wire::VXLAN_PORT, OWNER)
-            .await
-        {
-            Err(error) if error.errno() == Some(Errno::OPNOTSUPP.raw_os_error()) => Ok(false),
-            created => Ok(created.map(|()| true)?),
-        }
-    })
 }
 
 async fn uplink(options: &Options) -> Result<(Netlink, Uplink, Check)> {

@@ -25,9 +25,16 @@ const HELPERS: [(ProgramType, BpfHelper); 5] = {
 /// # Errors
 /// Names what it lacks.
 pub fn require_features() -> Result<()> {
+    let types = std::fs::read_to_string("/proc/filesystems").context("can't read /proc")?;
+    ensure!(
+        types.split_whitespace().any(|name| name == "bpf"),
+        "the kernel has no eBPF: use one with CONFIG_BPF_SYSCALL"
+    );
     let mut missing = Vec::new();
     for (program, helper) in HELPERS {
-        if !is_helper_supported(program, helper).context("can't load eBPF programs")? {
+        if !is_helper_supported(program, helper)
+            .context("can't load eBPF programs; in a container, use --privileged")?
+        {
             missing.push(format!("{helper:?}").replace("BPF_FUNC_", "bpf_"));
         }
     }

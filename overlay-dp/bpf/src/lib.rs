@@ -2,6 +2,7 @@
 //! the maps that it shares with the programs. Maps are pinned, so a new agent takes over the
 //! previous one's.
 
+mod adapt;
 mod audit;
 mod conntrack;
 mod counters;
@@ -26,6 +27,7 @@ mod updates;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{Ordering, fence};
 
@@ -96,7 +98,9 @@ struct Maps {
     connections: Array<MapData, i64>,
     drops: PerCpuArray<MapData, u64>,
     stats: PerCpuArray<MapData, u64>,
-    xsks: XskMap<MapData>,
+    /// `None` if the kernel has no AF_XDP.
+    xsks: Option<XskMap<MapData>>,
+    punt_passes: Array<MapData, u32>,
 }
 
 impl Bpf {
@@ -174,9 +178,15 @@ impl Bpf {
         Ok(self.maps.config.get(&0, 0)?)
     }
 
-    /// Sets the agent's AF_XDP socket, which receives punted frames.
-    pub fn set_socket(&mut self, socket: &impl std::os::fd::AsRawFd) -> Result<()> {
-        Ok(self.maps.xsks.set(0, socket.as_raw_fd(), 0)?)
+    /// Sets the agent's AF_XDP socket, which receives punted frames. With `None`, they pass on to its packet socket.
+    pub fn set_socket(&mut self, socket: Option<BorrowedFd<'_>>) -> Result<()> {
+        if let Some((xsks, socket)) = self.maps.xsks.as_mut().zip(socket) {
+            xsks.set(0, socket, 0)?;
+        }
+        Ok(self
+            .maps
+            .punt_passes
+            .set(0, u32::from(socket.is_none()), 0)?)
     }
 
     /// Leaves the programs without a socket, so that they [hold](HeldFrames) DNS frames.
@@ -184,7 +194,12 @@ impl Bpf {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn unset_socket(&mut self) -> Result<()> {
-        Ok(self.maps.xsks.unset(0)?)
+        self.maps.punt_passes.set(0, 0, 0)?;
+        Ok(self
+            .maps
+            .xsks
+            .iter_mut()
+            .try_for_each(|xsks| xsks.unset(0))?)
     }
 
     /// Whether an earlier agent has left pinned links below `pin_dir`.
@@ -247,7 +262,8 @@ impl Maps {
             connections: map(names::CT_COUNT)?.try_into()?,
             drops: map(names::DROPS)?.try_into()?,
             stats: map(names::STATS)?.try_into()?,
-            xsks: map(names::XSKS)?.try_into()?,
+            xsks: map(names::XSKS)?.try_into().ok(),
+            punt_passes: map(names::PUNT_PASSES)?.try_into()?,
         })
     }
 

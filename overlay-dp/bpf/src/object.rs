@@ -16,10 +16,11 @@ use aya::{Ebpf, EbpfLoader};
 use overlay_api::instance::MAPS;
 use overlay_common::layout::names;
 
-use super::{Bpf, conntrack, sizes};
+use super::{Bpf, adapt, conntrack, sizes};
 
 /// Built by `cargo xtask build-ebpf`.
-static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../overlay-ebpf/overlay-ebpf.o");
+pub(super) static OBJECT: &[u8] =
+    aya::include_bytes_aligned!("../../../overlay-ebpf/overlay-ebpf.o");
 
 /// The subdirectory with the hashed directory, beside that of the layout's maps.
 const PROGRAMS: &str = "programs";
@@ -127,7 +128,7 @@ impl Object {
             .override_global("AYA_LOG_LEVEL", &settings.log_level, true)
             .override_global(names::SINGLE_UDP, &settings.single_udp, true)
             .override_global(names::CRYPT_FAR, &settings.crypt_far, true)
-            .load(OBJECT)
+            .load(&adapt::for_this_kernel(OBJECT)?)
             .context("the kernel rejected the eBPF programs")?;
         drop(loader);
         // The loader has parsed the types of the whole kernel.

@@ -137,6 +137,11 @@ fn load(name: &str, program: &mut Program) -> Result<()> {
             verifier_log,
         }) => {
             tracing::debug!("the verifier on {name}: {verifier_log}");
+            if super::adapt::lacks_needed_btf() {
+                bail!(
+                    "the kernel refused the program {name}, and has no BTF: use Linux 6.8 or newer, or a kernel with CONFIG_DEBUG_INFO_BTF"
+                );
+            }
             bail!("the kernel refused the program {name}: {io_error} (RUST_LOG=debug shows why)")
         }
         Err(other) => bail!("the kernel refused the program {name}: {other}"),

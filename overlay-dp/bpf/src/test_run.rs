@@ -67,7 +67,7 @@ impl Bpf {
         let marker = punt::encode(Kind::FromPort, None, far_ifindex, ETH_P_IP);
         frame[..marker.len()].copy_from_slice(&marker);
         let tried = self.try_on(Site::PuntFar, HookKind::Xdp, far_ifindex, &frame)?;
-        Ok(tried.action == Action::Redirect)
+        Ok(matches!(tried.action, Action::Redirect | Action::Pass))
     }
 
     fn try_on(

@@ -4,7 +4,7 @@ use overlay_common::wire::{
     ETH_LEN, IPV4_LEN, IPV6_LEN, PROTO_TCP, PROTO_UDP, UDP_LEN, VXLAN_LEN, be16,
 };
 
-use crate::ip::{add, get, put, set_len, sum};
+use crate::ip::{add, get, pseudo_sum, put, set_len, sum};
 use crate::offload::{Checksum, GsoType, OFFLOAD_LEN, Offload, Segments};
 
 /// Length of a TCP header without options.
@@ -301,23 +301,7 @@ impl Segment {
 
     /// The checksum of the pseudo-header, for a packet of this flow that fills `frame`.
     fn pseudo_sum(&self, frame: &[u8]) -> u16 {
-        // The IP header ends with both addresses.
-        let addresses_len = if self.l4_at - self.ip_at == IPV4_LEN {
-            8
-        } else {
-            32
-        };
-        let number = if self.protocol == GsoType::Udp {
-            PROTO_UDP
-        } else {
-            PROTO_TCP
-        };
-        let len = (frame.len() - self.l4_at) as u16;
-        add([
-            sum(&frame[self.l4_at - addresses_len..self.l4_at]),
-            number.into(),
-            len,
-        ])
+        pseudo_sum(frame, self.ip_at..self.l4_at, self.protocol)
     }
 
     /// Whether the checksum is correct. A UDP packet may have none.

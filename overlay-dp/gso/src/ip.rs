@@ -1,7 +1,11 @@
 //! Reads and updates the IP header fields that differ between segments, and computes checksums.
 
+use std::ops::Range;
+
 use overlay_common::checksum;
-use overlay_common::wire::{IPV6_LEN, be16};
+use overlay_common::wire::{IPV4_LEN, IPV6_LEN, PROTO_TCP, PROTO_UDP, be16};
+
+use crate::offload::GsoType;
 
 /// The one's complement sum of the bytes as big-endian 16-bit words (RFC 1071).
 pub fn sum(bytes: &[u8]) -> u16 {
@@ -30,6 +34,22 @@ pub fn sum(bytes: &[u8]) -> u16 {
 /// Adds numbers in one's complement, as checksums do.
 pub fn add(numbers: [u16; 3]) -> u16 {
     checksum::fold(numbers.into_iter().map(u32::from).sum())
+}
+
+/// The sum of a packet's pseudo-header. `ip` is its IP header, which has no options.
+pub fn pseudo_sum(frame: &[u8], ip: Range<usize>, protocol: GsoType) -> u16 {
+    // The IP header ends with both addresses.
+    let addresses_len = if ip.len() == IPV4_LEN { 8 } else { 32 };
+    let number = if protocol == GsoType::Udp {
+        PROTO_UDP
+    } else {
+        PROTO_TCP
+    };
+    add([
+        sum(&frame[ip.end - addresses_len..ip.end]),
+        number.into(),
+        (frame.len() - ip.end) as u16,
+    ])
 }
 
 /// Reads the 16-bit number at `at`.

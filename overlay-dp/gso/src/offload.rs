@@ -17,7 +17,7 @@ const GSO_ECN: u8 = 0x80;
 pub struct Offload {
     /// The checksum to compute.
     pub checksum: Option<Checksum>,
-    /// How to split the frame. A super-packet always has a checksum to compute, too.
+    /// How to split the frame. A super-packet has a checksum to compute, too, after [`with_checksum`](crate::segment::with_checksum).
     pub segments: Option<Segments>,
 }
 

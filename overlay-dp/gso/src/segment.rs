@@ -1,6 +1,8 @@
 //! Splits super-packets into single frames, as the kernel's GSO does.
 
-use crate::ip::{add, get, put, set_len, sum};
+use overlay_common::wire::{IPV4_LEN, IPV6_LEN};
+
+use crate::ip::{add, get, pseudo_sum, put, set_len, sum};
 use crate::offload::{Checksum, GsoType, Offload};
 
 /// Room for a frame's headers. Ethernet, VXLAN, IP and TCP headers together are shorter.
@@ -11,6 +13,31 @@ const LAST_ONLY: u8 = 0x01 | 0x08;
 const FIRST_ONLY: u8 = 0x80;
 /// Offset of the checksum in an SCTP header. No other protocol has its checksum there.
 const SCTP_CHECKSUM: u16 = 8;
+
+/// Gives a super-packet an offloaded checksum if it has none. With `rx-gro-list`, GRO only chains
+/// packets, and leaves the first one's checksum in the header. Returns `None` if the frame is too short.
+pub fn with_checksum(frame: &mut [u8], offload: Offload, ip_at: usize) -> Option<Offload> {
+    let (Some(segments), None) = (offload.segments, offload.checksum) else {
+        return Some(offload);
+    };
+    let l4_at = ip_at
+        + if frame.get(ip_at)? >> 4 == 6 {
+            IPV6_LEN
+        } else {
+            IPV4_LEN
+        };
+    let offset = segments.protocol.checksum_offset();
+    let pseudo =
+        (l4_at < frame.len()).then(|| pseudo_sum(frame, ip_at..l4_at, segments.protocol))?;
+    put(frame, l4_at + usize::from(offset), pseudo)?;
+    Some(Offload {
+        checksum: Some(Checksum {
+            start: l4_at as u16,
+            offset,
+        }),
+        ..offload
+    })
+}
 
 /// Calls `each` with every frame that `frame` stands for. If it isn't a super-packet, that is
 /// `frame` itself. The IP header to adjust is at `ip_at`. Checksums are left to

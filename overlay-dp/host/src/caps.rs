@@ -11,18 +11,24 @@ const NEEDED: [(CapabilitySet, &str); 3] = [
     (CapabilitySet::SYS_ADMIN, "CAP_SYS_ADMIN"),
 ];
 
+/// `PROC_USER_INIT_INO` of the kernel.
+const FIRST_USER_NAMESPACE: u64 = 0xefff_fffd;
+
 /// Checks the calling thread's effective capabilities. CAP_BPF is not checked: CAP_SYS_ADMIN, which
 /// is needed to enter containers' namespaces, includes it.
 ///
 /// # Errors
-/// Returns [`Error::Privileges`] with the missing ones.
+/// Returns [`Error::Privileges`] with the missing ones, or [`Error::Unprivileged`].
 pub fn check_privileges() -> Result<()> {
     let sets = capabilities(None).map_err(|e| Error::kernel("read the capabilities", e))?;
     let missing = missing(sets.effective);
-    if missing.is_empty() {
-        Ok(())
-    } else {
-        Err(Error::Privileges(missing))
+    if !missing.is_empty() {
+        return Err(Error::Privileges(missing));
+    }
+    // Only capabilities in the first user namespace count for eBPF.
+    match rustix::fs::stat("/proc/self/ns/user") {
+        Ok(namespace) if namespace.st_ino != FIRST_USER_NAMESPACE => Err(Error::Unprivileged),
+        _ => Ok(()),
     }
 }
 

@@ -233,6 +233,11 @@ pub enum Error {
     /// Missing capabilities.
     #[error("missing {}: run as root, or give the program these capabilities", list(.0))]
     Privileges(Vec<String>),
+    /// The process is in a user namespace.
+    #[error(
+        "this is an unprivileged container, which can't load eBPF programs: use a privileged one, a virtual machine, or the host"
+    )]
+    Unprivileged,
     /// There is no BPF file system at `path`, and mounting one failed.
     #[error(
         "cannot mount a BPF file system at {}: {cause}; run as root, or \

@@ -29,6 +29,48 @@ struct DriverInfo {
     counts: [u32; 5],
 }
 
+/// `ETHTOOL_GSTRINGS`, `ETHTOOL_SFEATURES` and `ETH_SS_FEATURES` of linux/ethtool.h.
+const GSTRINGS: u32 = 0x1b;
+const SFEATURES: u32 = 0x3b;
+const SS_FEATURES: u32 = 4;
+/// Room for blocks of 32 features. Linux has two.
+const MAX_BLOCKS: usize = 8;
+
+/// `struct ethtool_gstrings` of linux/ethtool.h.
+#[repr(C)]
+struct FeatureNames {
+    cmd: u32,
+    set: u32,
+    len: u32,
+    names: [[u8; 32]; 32 * MAX_BLOCKS],
+}
+
+/// `struct ethtool_sfeatures` of linux/ethtool.h. Each block is a mask and the new values.
+#[repr(C)]
+struct FeatureChange {
+    cmd: u32,
+    size: u32,
+    blocks: [[u32; 2]; MAX_BLOCKS],
+}
+
+/// `ETHTOOL_GCHANNELS` and `ETHTOOL_SCHANNELS` of linux/ethtool.h.
+const GCHANNELS: u32 = 0x3c;
+const SCHANNELS: u32 = 0x3d;
+
+/// `struct ethtool_channels` of linux/ethtool.h.
+#[derive(Default)]
+#[repr(C)]
+pub(crate) struct Channels {
+    cmd: u32,
+    pub max_rx: u32,
+    pub max_tx: u32,
+    max_others: [u32; 2],
+    pub rx: u32,
+    pub tx: u32,
+    others: [u32; 2],
+}
+
+const _: () = assert!(size_of::<Channels>() == 36);
 const _: () = assert!(size_of::<Value>() == 8);
 const _: () = assert!(size_of::<DriverInfo>() == 196);
 
@@ -36,7 +78,7 @@ mod sealed {
     /// A request structure for the commands that this module uses. The kernel fills it in completely.
     ///
     /// # Safety
-    /// Must be `repr(C)`, exactly as large as the kernel's structure for those commands, and valid
+    /// Must be `repr(C)`, at least as large as the kernel's structure for those commands, and valid
     /// for every bit pattern.
     pub(super) unsafe trait Request {}
 }
@@ -48,6 +90,51 @@ unsafe impl Request for Value {}
 // SAFETY: `repr(C)` with the fields of `struct ethtool_drvinfo` in order, byte arrays and u32
 // only, so without padding (asserted to be 196 bytes) and valid for every bit pattern.
 unsafe impl Request for DriverInfo {}
+// SAFETY: `repr(C)` with numbers only. `turn_off` checks that the kernel's features fit.
+unsafe impl Request for FeatureNames {}
+// SAFETY: as for `FeatureNames`.
+unsafe impl Request for FeatureChange {}
+// SAFETY: `repr(C)` with the nine u32 of `struct ethtool_channels`.
+unsafe impl Request for Channels {}
+
+/// Changes the numbers of an interface's queues, and returns them.
+pub(crate) fn change_channels(
+    ifname: &str,
+    change: impl FnOnce(&mut Channels),
+) -> io::Result<Channels> {
+    let mut channels = Channels {
+        cmd: GCHANNELS,
+        ..Channels::default()
+    };
+    call(ifname, &mut channels)?;
+    channels.cmd = SCHANNELS;
+    change(&mut channels);
+    call(ifname, &mut channels).map(|()| channels)
+}
+
+/// Turns off the features whose names begin with `prefix`.
+pub(crate) fn turn_off(ifname: &str, prefix: &str) -> io::Result<()> {
+    let size = value(ifname, ValueCommand::CountFeatureBlocks, 0)?;
+    if size as usize > MAX_BLOCKS {
+        return Err(io::Error::from_raw_os_error(libc::E2BIG));
+    }
+    let mut all = FeatureNames {
+        cmd: GSTRINGS,
+        set: SS_FEATURES,
+        len: 0,
+        names: [[0; 32]; _],
+    };
+    call(ifname, &mut all)?;
+    let mut change = FeatureChange {
+        cmd: SFEATURES,
+        size,
+        blocks: [[0; 2]; _],
+    };
+    for (bit, name) in all.names.iter().enumerate() {
+        change.blocks[bit / 32][0] |= u32::from(name.starts_with(prefix.as_bytes())) << (bit % 32);
+    }
+    call(ifname, &mut change)
+}
 
 /// Runs a command whose argument and result are a single u32, and returns the result.
 ///
@@ -73,6 +160,8 @@ pub(crate) enum ValueCommand {
     SetFlags = 0x26,
     GetGro = 0x2b,
     SetGro = 0x2c,
+    /// `ETHTOOL_GFEATURES`. With the argument 0, the kernel writes no blocks, and only returns their number.
+    CountFeatureBlocks = 0x3a,
 }
 
 /// An interface's driver. Fields that the driver doesn't report are empty.

@@ -105,6 +105,15 @@ pub fn set(ifname: &str, offload: Offload, on: bool) -> Result<()> {
     }
 }
 
+/// Makes the kernel segment GSO packets that have a UDP tunnel's type before the interface sends them.
+///
+/// # Errors
+/// Returns an error if there is no such interface.
+pub fn turn_off_tunnel_segmentation(ifname: &str) -> Result<()> {
+    ethtool::turn_off(ifname, "tx-udp_tnl-")
+        .map_err(|e| Error::kernel(format!("turn off tx-udp_tnl-segmentation of {ifname}"), e))
+}
+
 /// Queries an interface's driver. All fields are empty if it reports none.
 ///
 /// # Errors

@@ -58,14 +58,6 @@ pub use rx::Rx;
 pub use sys::raise_memlock;
 pub use tx::{Tx, TxFrame};
 
-/// Checks that this process can open AF_XDP sockets.
-///
-/// # Errors
-/// Returns an error if the kernel has none, or the process lacks the privileges.
-pub fn check_support() -> Result<(), XskError> {
-    sys::socket().map(drop).map_err(XskError::from_socket)
-}
-
 /// A kernel worker frees a queue some time after its last socket was closed, so a restarted agent
 /// finds it busy for a moment. This must not be reported as another process's socket.
 const BUSY_RETRY: Duration = Duration::from_millis(20);

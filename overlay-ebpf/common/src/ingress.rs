@@ -65,7 +65,9 @@ pub fn track<T: Tables>(
     let is_reserved = is_taken && is_aliased(scratch);
     let may_collide = scratch.flow.is_tcp() && client != 0 && is_for_task(tables, scratch);
     let is_new = may_collide && scratch.packet.is_syn();
-    if may_collide && find_alias(table, scratch) {
+    // A repeated SYN can only have an alias if another connection has had its port.
+    let is_free = is_new && (!found || is_own(scratch, 0));
+    if may_collide && !is_free && find_alias(table, scratch) {
         if is_new {
             create(table, scratch, client)?;
         } else {

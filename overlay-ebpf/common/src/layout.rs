@@ -63,6 +63,8 @@ pub mod names {
     /// `XskMap`: the slow path's AF_XDP socket at 0. The other places are for release 0.1.0, which
     /// has the sockets of its crypt workers there.
     pub const XSKS: &str = "OVL_XSKS";
+    /// Is 1 while the agent reads punted frames from a packet socket, because it has no AF_XDP.
+    pub const PUNT_PASSES: &str = "OVL_PUNT_PASSES";
     /// `HashMap<SlotKey, Peer>`: see [`crate::service`].
     pub const SLOTS: &str = "OVL_SLOTS";
     /// `HashMap<u32 ifindex, Filter>`: see [`crate::policy`].

@@ -17,7 +17,7 @@ use overlay_common::conntrack::{Conntrack, Entry, Key, Kind, QUOTA_DIVISOR, Tick
 use overlay_common::counters::DropReason;
 use overlay_common::sizes::{self, CONNECTIONS};
 
-use super::{Admission, spare, with_reply};
+use super::{Admission, refresh, spare, with_reply};
 use crate::atomic::add;
 use crate::maps::{Maps, aligned, has_port};
 
@@ -69,19 +69,22 @@ pub fn admit(key: &Key) -> Result<(), DropReason> {
     room(key)
 }
 
-/// Updates or adds a connection. Returns false if there is no room.
+/// Updates a connection. Returns false if it isn't there.
 #[inline(always)]
-pub fn store(key: &Key, entry: &mut Entry) -> bool {
-    if let Some(known) = OVL_CT_TCP.get_ptr_mut(key) {
-        // SAFETY: an aligned entry, whose memory outlives the program's run.
-        unsafe {
-            (&raw mut (*known).state).write_volatile(entry.state);
-            (&raw mut (*known).last_seen).write_volatile(entry.last_seen);
-        }
-        // The queue also moves while no connections are opened.
-        sweep(1);
-        return true;
-    }
+pub fn update(key: &Key, entry: &Entry) -> bool {
+    let Some(known) = OVL_CT_TCP.get_ptr_mut(key) else {
+        return false;
+    };
+    // SAFETY: the entry is in a map.
+    unsafe { refresh(known, entry) };
+    // The queue also moves while no connections are opened.
+    sweep(1);
+    true
+}
+
+/// Adds a connection. Returns false if there is no room.
+#[inline(always)]
+pub fn insert(key: &Key, entry: &mut Entry) -> bool {
     sweep(SWEEP_PER_TICKET);
     if room(key).is_err() {
         return false;
@@ -242,10 +245,12 @@ fn count(key: &Key, change: i64) {
         // SAFETY: an aligned number in a map.
         unsafe { add(count, change) };
     }
-    if change > 0 && OVL_CT_QUOTAS.get_ptr(key.port).is_none() {
+    let mut held = counter(key.port, key.kind.quota());
+    if change > 0 && held.is_none() {
         let _ = OVL_CT_QUOTAS.insert(key.port, &NONE, BPF_NOEXIST.into());
+        held = counter(key.port, key.kind.quota());
     }
-    if let Some(held) = counter(key.port, key.kind.quota()) {
+    if let Some(held) = held {
         // SAFETY: as above.
         unsafe { add(held, change) };
     }

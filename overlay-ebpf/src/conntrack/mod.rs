@@ -22,7 +22,7 @@ use overlay_common::conntrack::{Conntrack, Entry, FragmentKey, Key, Kind, Scratc
 use overlay_common::counters::DropReason;
 use overlay_common::layout::EntranceKey;
 use overlay_common::sizes;
-use overlay_common::wire::copy_mac;
+use overlay_common::wire::{copy_mac, half, ip_eq, mac_eq};
 
 use crate::maps::{Maps, aligned, lent};
 
@@ -225,7 +225,11 @@ extern "C" fn ovl_ct_store(scratch: *mut Scratch) -> bool {
         return false;
     };
     let (is_tcp, is_established) = (key.flow.is_tcp(), entry.state.is_established());
-    if is_tcp && is_established && established::store(key, entry) {
+    // A closing connection stays where it is, because the acknowledgement of its FIN would bring it back.
+    if is_tcp && (is_established || entry.state.is_closing()) && established::update(key, entry) {
+        return true;
+    }
+    if is_tcp && is_established && established::insert(key, entry) {
         return true;
     }
     let map = match is_established && !is_tcp {
@@ -234,8 +238,8 @@ extern "C" fn ovl_ct_store(scratch: *mut Scratch) -> bool {
     };
     // This only fails if other CPUs hold all elements that could be reused. The next packet tries
     // again.
-    let _ = map.insert(&*key, &*entry, 0);
-    with_reply(key, entry, |key, entry| map.insert(key, entry, 0).is_ok());
+    put(map, key, entry);
+    with_reply(key, entry, |key, entry| put(map, key, entry));
     if is_tcp && !is_established {
         established::remove(key);
     }
@@ -260,6 +264,38 @@ extern "C" fn ovl_ct_remove(scratch: *mut Scratch) -> bool {
         established::remove(key);
     }
     true
+}
+
+/// Stores an entry. An insertion takes several locks, so one that keeps its peer is changed in place.
+#[inline(always)]
+fn put(map: &LruHashMap<Key, Entry>, key: &Key, entry: &Entry) -> bool {
+    if let Some(place) = map.get_ptr_mut(key) {
+        // SAFETY: as in `ovl_ct_read`. The reference ends before the write.
+        let Entry { peer, vip_mac, .. } = aligned(unsafe { &*place });
+        if ip_eq(&peer.ip, &entry.peer.ip)
+            & mac_eq(&peer.mac, &entry.peer.mac)
+            & (half(&peer.port, 0) == half(&entry.peer.port, 0))
+            & mac_eq(vip_mac, &entry.vip_mac)
+        {
+            // SAFETY: the entry is in a map.
+            unsafe { refresh(place, entry) };
+            return true;
+        }
+    }
+    map.insert(key, entry, 0).is_ok()
+}
+
+/// Copies what changes during a connection.
+///
+/// # Safety
+/// `known` must be the result of a lookup in this run of the program.
+#[inline(always)]
+unsafe fn refresh(known: *mut Entry, entry: &Entry) {
+    // SAFETY: an aligned entry, whose memory outlives the program's run.
+    unsafe {
+        (&raw mut (*known).state).write_volatile(entry.state);
+        (&raw mut (*known).last_seen).write_volatile(entry.last_seen);
+    }
 }
 
 /// If the connection goes through a VIP, calls `then` with the key and the entry for its replies.

@@ -50,7 +50,12 @@ fn nothing_is_left_with_the_oldest_docker() {
         join(bed, 2, "manager")?;
         let tree = std::env::var("OVERLAY_DP_ENGINES")?;
         let registry = Registry::start(bed.lab.router(), RESOLVER, BIN.as_ref(), tree.as_ref())?;
-        swarm(bed, &registry.image, &format!("install --image {}", registry.image))?.ok()?;
+        swarm(
+            bed,
+            &registry.image,
+            &format!("install --image {}", registry.image),
+        )?
+        .ok()?;
         swarm(bed, &registry.image, "uninstall")?.ok()?;
         nothing_is_left(bed)
     });

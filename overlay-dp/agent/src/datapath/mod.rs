@@ -4,9 +4,11 @@
 mod dns_queue;
 mod held_queries;
 mod proof;
+mod punt_socket;
 mod reclaim;
 mod setup;
 mod slow;
+mod socket_thread;
 mod tables;
 mod takeover;
 mod test_run;
@@ -15,7 +17,6 @@ mod uplink_hook;
 mod verify;
 mod view;
 mod watchdog;
-mod xsk_thread;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,8 +40,9 @@ use proof::Proof;
 #[cfg(test)]
 pub use proof::load as load_proof;
 pub use proof::{Evidence, XdpLoss};
+pub use punt_socket::PuntSocket;
 use setup::Plan;
-pub use setup::{Prepared, crypt_link, crypt_queues, prepare};
+pub use setup::{Prepared, crypt_link, crypt_queues, load_programs, prepare};
 pub use slow::SlowThread;
 pub use tables::SharedTables;
 pub use takeover::POLL_INTERVAL as TAKEOVER_POLL_INTERVAL;

@@ -12,10 +12,10 @@ use overlay_common::punt;
 use overlay_core::tables::{LocalVtep, Tables};
 use overlay_host::offload::{self, Offload};
 use overlay_host::{Netlink, PuntPair, Uplink};
-use overlay_xsk::{Xsk, XskConfig};
 
 use super::dns_queue::DnsQueue;
 use super::proof::{self, Card, Proof};
+use super::punt_socket::PuntSocket;
 use super::slow::SlowThread;
 use super::tables::{SharedTables, TablesLock};
 use crate::options::Options;
@@ -125,15 +125,7 @@ pub async fn prepare(
     if options.bpf_log {
         forward_logs(&mut bpf)?;
     }
-    bpf.prepare(&[
-        (Site::Port, plan.port),
-        // For router ports.
-        (Site::Port, HookKind::Tcx),
-        (Site::Uplink, plan.uplink),
-        (Site::PuntNear, HookKind::Tcx),
-        (Site::PuntFar, HookKind::Xdp),
-        (Site::CryptFar, HookKind::Tcx),
-    ])?;
+    load_programs(&mut bpf, plan.port, plan.uplink)?;
     let punt = host
         .create_punt_pair(PUNT_NEAR, PUNT_FAR, punt::MTU, 1, &owner)
         .await?;
@@ -144,8 +136,8 @@ pub async fn prepare(
     // The far end's program sends frames back that only had to be segmented. A veth only accepts
     // them while it has GRO on, which also merges them again.
     offload::set(PUNT_NEAR, Offload::Gro, true)?;
-    let xsk = Xsk::bind(&XskConfig::new(punt.far_ifindex, 0))?;
-    bpf.set_socket(&xsk)?;
+    let socket = PuntSocket::open(punt.far_ifindex)?;
+    bpf.set_socket(socket.xdp())?;
     let local = LocalVtep {
         vtep: uplink.addr,
         data_port: options.data_port,
@@ -156,7 +148,7 @@ pub async fn prepare(
     let tables = Arc::new(TablesLock::new(Tables::new(local)?));
     let dns = Arc::new(DnsQueue::new()?);
     let queues = (Arc::clone(&dns), bpf.held_frames()?);
-    let slow = SlowThread::start(xsk, Arc::clone(&tables), queues, options.flood)?;
+    let slow = SlowThread::start(socket, Arc::clone(&tables), queues, options.flood)?;
     let config = Config {
         punt_ifindex: punt.near_ifindex,
         crypt_ifindex: crypt.near_ifindex,
@@ -173,6 +165,19 @@ pub async fn prepare(
         plan,
         proof,
     })
+}
+
+/// Loads the programs that a data path with these hooks needs.
+pub fn load_programs(bpf: &mut Bpf, port: HookKind, uplink: HookKind) -> Result<()> {
+    bpf.prepare(&[
+        (Site::Port, port),
+        // For router ports.
+        (Site::Port, HookKind::Tcx),
+        (Site::Uplink, uplink),
+        (Site::PuntNear, HookKind::Tcx),
+        (Site::PuntFar, HookKind::Xdp),
+        (Site::CryptFar, HookKind::Tcx),
+    ])
 }
 
 /// The number of CPUs that the agent may use, up to [`punt::CRYPT_QUEUES`].

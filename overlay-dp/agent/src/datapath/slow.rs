@@ -6,7 +6,7 @@
 //! found there are sent. The thread also reports which ports have joined which multicast groups.
 //! The agent tells the other hosts.
 
-use std::os::fd::OwnedFd;
+use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -20,17 +20,15 @@ use overlay_common::monitor::Report;
 use overlay_common::wire::Mac;
 use overlay_core::slowpath::{DnsClient, FloodLimit, LEARNING, MdbEntry, Output, SlowPath};
 use overlay_core::tables::MapUpdate;
-use overlay_xsk::{Tx, Xsk};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::dns_queue::{DnsQueue, DnsReply, count};
 use super::held_queries::HeldQueries;
+use super::punt_socket::{PuntSocket, Tx};
+use super::socket_thread::{SocketThread, Worker};
 use super::tables::SharedTables;
-use super::xsk_thread::{Worker, XskThread};
 
-/// Number of frames that are handled while the tables stay locked.
-const BATCH: usize = 64;
 /// How often waiting frames are tried again if the tables don't change.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(5);
 /// Minimum time between two reports of group members, because all other hosts are told each time.
@@ -80,7 +78,7 @@ pub struct SlowThread {
     shared: Arc<Shared>,
     /// Dropping this lets the thread begin, so it must come before `thread`.
     hold: Option<mpsc::Sender<()>>,
-    thread: XskThread,
+    thread: SocketThread,
 }
 
 impl SlowThread {
@@ -89,7 +87,7 @@ impl SlowThread {
     /// # Errors
     /// Returns an error if the kernel provides no thread or file descriptor.
     pub fn start(
-        xsk: Xsk,
+        socket: PuntSocket,
         tables: SharedTables,
         (dns, held_frames): (Arc<DnsQueue>, HeldFrames),
         flood: FloodLimit,
@@ -119,7 +117,7 @@ impl SlowThread {
             looked: (0, Duration::ZERO),
             shown: (None, Duration::ZERO),
         };
-        let thread = XskThread::start("slow-path", xsk, Some(dns.wakeups()), worker)?;
+        let thread = SocketThread::start("slow-path", socket, Some(dns.wakeups()), worker)?;
         Ok(SlowThread {
             shared,
             hold: Some(hold),
@@ -132,8 +130,8 @@ impl SlowThread {
         self.hold = None;
     }
 
-    /// The socket that receives punted frames.
-    pub fn socket(&self) -> &OwnedFd {
+    /// The socket that receives punted frames, if it is one of AF_XDP.
+    pub fn socket(&self) -> Option<BorrowedFd<'_>> {
         self.thread.socket()
     }
 
@@ -249,7 +247,7 @@ impl SlowWorker {
 }
 
 impl Worker for SlowWorker {
-    fn batch(&mut self, xsk: &mut Xsk) {
+    fn batch(&mut self, socket: &mut PuntSocket) {
         if let Some(held) = self.held.take() {
             let _ = held.recv();
             self.begin = Instant::now();
@@ -262,7 +260,7 @@ impl Worker for SlowWorker {
                 Command::HostReturned(away) => self.slow.host_returned(now.saturating_sub(away)),
             }
         }
-        let (rx, tx) = xsk.split();
+        let (rx, tx) = socket.split();
         {
             let tables = self.tables.read();
             let version = tables.version();
@@ -288,7 +286,7 @@ impl Worker for SlowWorker {
                     Err(reason) => output.drop(reason),
                 }
             }
-            rx.receive(BATCH, |frame| {
+            rx.receive(|frame| {
                 if !self.queries.hold(frame) {
                     self.slow.handle(&tables, frame, now, &mut output);
                 }
@@ -311,22 +309,15 @@ impl Worker for SlowWorker {
 
 /// Where the slow path's decisions go.
 struct Sender<'a> {
-    tx: &'a mut Tx,
+    tx: Tx<'a>,
     shared: &'a Shared,
     version: u64,
 }
 
 impl Output for Sender<'_> {
     fn frame(&mut self, len: usize, write: impl FnOnce(&mut [u8])) {
-        let Some(mut frame) = self.tx.reserve() else {
-            return self.drop(DropReason::PuntQueueFull);
-        };
-        match frame.buffer().get_mut(..len) {
-            Some(buffer) => write(buffer),
-            None => return self.drop(DropReason::PuntTooBig),
-        }
-        if frame.commit(len).is_err() {
-            self.drop(DropReason::PuntTooBig);
+        if let Err(reason) = self.tx.send(len, write) {
+            self.drop(reason);
         }
     }
 

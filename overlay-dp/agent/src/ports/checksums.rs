@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use overlay_api::ChecksumOffload;
+use overlay_host::Netns;
 
-use super::veth::{has_checksum_offload, set_offloads, set_port_offloads};
+use super::veth::{has_checksum_offload, set_offloads, set_port_offloads, set_queues};
 use super::{NewPort, Ports};
 use crate::datapath::Datapath;
 use crate::local::ContainerPort;
@@ -149,7 +150,7 @@ impl Ports {
             other => other,
         })??;
         if has_checksums {
-            return set_host_end(port, datapath);
+            return set_host_end(port, &inside, datapath);
         }
         self.checksums.found_off();
         self.share_offload();
@@ -162,14 +163,14 @@ impl Ports {
         if offload != new.offload {
             new.inside.run(|| set_offloads(ifname, offload))??;
         }
-        set_host_end(&new.port, datapath)
+        set_host_end(&new.port, &new.inside, datapath)
     }
 
     async fn renew_offloads(&self, port: &ContainerPort, datapath: &Datapath) -> Result<()> {
         let inside = port.open_container(&self.attacher.host).await?;
         let offload = self.checksums.offload();
         inside.run(|| set_offloads(&port.local.ifname, offload))??;
-        set_host_end(port, datapath)
+        set_host_end(port, &inside, datapath)
     }
 
     fn share_offload(&self) {
@@ -178,9 +179,17 @@ impl Ports {
     }
 }
 
-/// Sets the offloads of a port's host end. A router's port keeps the kernel's defaults, unless
+/// Sets the offloads of a port's host end. A router's port keeps TSO, unless
 /// ports use XDP: the host forwards what arrives there, which works best with GSO packets.
-fn set_host_end(port: &ContainerPort, datapath: &Datapath) -> Result<()> {
+fn set_host_end(port: &ContainerPort, inside: &Netns, datapath: &Datapath) -> Result<()> {
+    if port.endpoint.router {
+        // On older kernels, decapsulated packets keep the tunnel's GSO type. No NIC must see that.
+        overlay_host::offload::turn_off_tunnel_segmentation(&port.local.port)?;
+    } else if datapath.ports_use_xdp()
+        && let Err(error) = set_queues(port, inside)
+    {
+        tracing::warn!(container = %port.endpoint.name, "its latency will be higher under load: {error:#}");
+    }
     if !port.endpoint.router || datapath.ports_use_xdp() {
         set_port_offloads(&port.local.port)?;
     }

@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result};
 use overlay_core::cluster_state::ClusterState;
 use overlay_host::PortSpec;
 use overlay_host::offload::{self, Offload};
+use overlay_host::{Netns, queues};
 
 use super::Attacher;
 use super::aliases::interface_addresses;
@@ -58,6 +59,14 @@ pub fn host_mtu(container_mtu: u32) -> u32 {
 /// redirect to the port. A veth only does so if the sending end has TSO off.
 pub fn set_port_offloads(port: &str) -> overlay_host::Result<()> {
     offload::set(port, Offload::TcpSegmentation, false)
+}
+
+/// Gives a port with XDP a [queue for each CPU](queues) in both directions.
+pub fn set_queues(port: &ContainerPort, inside: &Netns) -> Result<()> {
+    let ifname = &port.local.ifname;
+    queues::receive_per_cpu(&port.local.port)?;
+    Ok(inside
+        .run(|| queues::receive_per_cpu(ifname).and_then(|()| queues::send_per_cpu(ifname)))??)
 }
 
 /// Sets the offloads of a container's interface, so that checksums and lengths are right for the

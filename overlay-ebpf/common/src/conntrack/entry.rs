@@ -401,6 +401,12 @@ impl State {
     pub const fn is_established(self) -> bool {
         self.0 & State::ACTIVE == State::ACTIVE && self.0 & State::FIN != State::FIN
     }
+
+    /// Whether one side has sent a FIN, and the other may go on.
+    #[inline(always)]
+    pub const fn is_closing(self) -> bool {
+        self.is_open() && self.0 & State::FIN != 0
+    }
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use overlay_gso::batch::Batch;
 use overlay_gso::coalesce::SuperPacket;
 use overlay_gso::offload::{Checksum, Offload};
 use overlay_gso::outbox::Outbox;
-use overlay_gso::segment::{finish_checksum, segment};
+use overlay_gso::segment::{finish_checksum, segment, with_checksum};
 use overlay_gso::socket::PacketSocket;
 
 use super::CryptState;
@@ -171,7 +171,8 @@ impl Queue {
                 if offload.segments.is_some() {
                     output.send_outbox();
                 }
-                let sealed = output.seal(&mut self.sealed, offload, frame, ip_at);
+                let sealed = with_checksum(frame, *offload, ip_at)
+                    .and_then(|offload| output.seal(&mut self.sealed, &offload, frame, ip_at));
                 self.sealed.tickets.extend(ticket);
                 // The receiver waits for the end of a GSO packet.
                 if offload.segments.is_some() {
@@ -180,7 +181,8 @@ impl Queue {
                 sealed
             }
             Kind::ToOpen => {
-                let opened = segment(frame, offload, ETH_LEN, |packet| {
+                let offload = with_checksum(frame, *offload, ETH_LEN).unwrap_or(*offload);
+                let opened = segment(frame, &offload, ETH_LEN, |packet| {
                     output.add(&mut self.opened, ip_at, |sas, ports, out| {
                         frame::open(sas, ports, packet, out)
                     });
