@@ -9,7 +9,6 @@ use overlay_bench::test_mode;
 use overlay_lab::Wire;
 
 use crate::bed::Peer;
-use crate::metric::Case;
 
 /// Measures overlay-dp from container to container, in turns with its peers.
 #[derive(Parser)]
@@ -24,7 +23,7 @@ pub struct Args {
     /// What the cables do with super-packets
     #[arg(long = "wire", value_delimiter = ',', default_values = ["gso", "mtu", "mtu+gro", "tun"])]
     pub wires: Vec<Wire>,
-    /// Who takes part [default: bare, kernel, xdp, tcx, auto, encrypted, vip]
+    /// Who takes part [default: bare, kernel, xdp, tcx, auto, encrypted, policies, vip, aliased]
     #[arg(long = "peer", value_delimiter = ',')]
     peers: Vec<Peer>,
     /// Docker's own overlay, too: two daemons in a swarm. Needs Docker to be installed, running or
@@ -65,11 +64,6 @@ impl Args {
     pub fn takes_part(&self, peer: Peer) -> bool {
         let is_default = self.peers.is_empty() && Peer::UNASKED.contains(&peer);
         is_default || self.peers.contains(&peer) || (self.docker && peer == Peer::Docker)
-    }
-
-    /// `--datapath xdp` is known to miss the limits under load, so it is only measured there on request.
-    pub fn measures(&self, case: Case, peer: Peer) -> bool {
-        case.is_for(peer) && !(self.peers.is_empty() && (case, peer) == (Case::Loaded, Peer::Xdp))
     }
 
     pub fn rounds(&self) -> u32 {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use anyhow::{Context, Result};
-use overlay_lab::{Container, Lab, LabSpec, Ns, Overlay, released};
+use overlay_lab::{Container, Lab, LabSpec, Ns, Outside, Overlay, released};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ use crate::args::Args;
 use crate::docker::{self, Docker};
 use crate::through_nat::ThroughNat;
 use crate::wireguard::Wireguard;
-use crate::{kernel_vxlan, routed};
+use crate::{http, kernel_vxlan, published, routed};
 
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
 
@@ -32,8 +32,10 @@ pub enum Peer {
     Encrypted,
     /// `Auto` with ingress and egress policies for both containers.
     Policies,
-    /// `Auto`, with `c2` as the task of a service that `c1` reaches by its VIP.
+    /// `Auto`, with `c2` as the task of a service that `c1` reaches by its VIP, and that has a published port.
     Vip,
+    /// The same on a network that the hosts reach under aliases, as they do those of Swarm.
+    Aliased,
     /// `Encrypted` with the binary in `OVERLAY_DP_PREVIOUS_BIN`.
     Previous,
     Wireguard,
@@ -46,7 +48,7 @@ pub enum Peer {
 }
 
 impl Peer {
-    pub const ALL: [Peer; 15] = [
+    pub const ALL: [Peer; 16] = [
         Peer::Bare,
         Peer::Kernel,
         Peer::Docker,
@@ -56,6 +58,7 @@ impl Peer {
         Peer::Encrypted,
         Peer::Policies,
         Peer::Vip,
+        Peer::Aliased,
         Peer::Previous,
         Peer::Wireguard,
         Peer::Nat,
@@ -64,7 +67,7 @@ impl Peer {
         Peer::NebulaRelayed,
     ];
     /// Names on the command line.
-    const NAMES: [&'static str; 15] = [
+    const NAMES: [&'static str; 16] = [
         "bare",
         "kernel",
         "docker",
@@ -74,6 +77,7 @@ impl Peer {
         "encrypted",
         "policies",
         "vip",
+        "aliased",
         "previous",
         "wireguard-go",
         "nat",
@@ -82,14 +86,16 @@ impl Peer {
         "nebula-relayed",
     ];
     /// The default peers: those that need no other software.
-    pub const UNASKED: [Peer; 7] = [
+    pub const UNASKED: [Peer; 9] = [
         Peer::Bare,
         Peer::Kernel,
         Peer::Xdp,
         Peer::Tcx,
         Peer::Auto,
         Peer::Encrypted,
+        Peer::Policies,
         Peer::Vip,
+        Peer::Aliased,
     ];
 
     /// Whether its hosts are behind NAT.
@@ -107,9 +113,12 @@ impl Peer {
             Peer::Nat | Peer::Relayed | Peer::Nebula | Peer::NebulaRelayed => None,
             Peer::Xdp => Some("xdp"),
             Peer::Tcx => Some("tcx"),
-            Peer::Auto | Peer::Encrypted | Peer::Policies | Peer::Vip | Peer::Previous => {
-                Some("auto")
-            }
+            Peer::Auto
+            | Peer::Encrypted
+            | Peer::Policies
+            | Peer::Vip
+            | Peer::Aliased
+            | Peer::Previous => Some("auto"),
         }
     }
 }
@@ -126,6 +135,7 @@ impl fmt::Display for Peer {
             Peer::Encrypted => "overlay-dp encrypted",
             Peer::Policies => "overlay-dp policies",
             Peer::Vip => "overlay-dp VIP",
+            Peer::Aliased => "overlay-dp aliased",
             Peer::Previous => "previous encrypted",
             Peer::Wireguard => "wireguard-go",
             Peer::Nat => "overlay-dp NAT",
@@ -153,6 +163,8 @@ pub struct Bed {
     pub from: IpAddr,
     /// `c2`'s.
     pub to: IpAddr,
+    /// The client of published ports.
+    pub outside: Outside,
     ends: [Ns; 2],
     /// Declared before the lab, so that agents and daemons end first.
     overlay: Option<Overlay>,
@@ -209,6 +221,7 @@ impl Bed {
             | Peer::Encrypted
             | Peer::Policies
             | Peer::Vip
+            | Peer::Aliased
             | Peer::Previous => {
                 let datapath = peer.datapath().context("no overlay-dp")?;
                 let args = format!("--datapath {datapath}");
@@ -222,12 +235,16 @@ impl Bed {
                     add_policies(&lab)?;
                 }
                 match peer {
-                    Peer::Vip => [overlay.c(1).ip, make_task(&lab, overlay.c(2))?],
+                    Peer::Vip | Peer::Aliased => [overlay.c(1).ip, make_task(&lab, overlay.c(2))?],
                     _ => [overlay.c(1).ip, overlay.c(2).ip],
                 }
             }
         };
+        if peer == Peer::Aliased {
+            published::alias_subnet(&lab)?;
+        }
         Ok(Bed {
+            outside: Outside::connect(&lab)?,
             peer,
             from,
             to,
@@ -283,7 +300,11 @@ impl Bed {
 fn make_task(lab: &Lab, container: &Container) -> Result<IpAddr> {
     let host = lab.host(2);
     container.detach(host)?;
-    let service = host.overlay_json("service create web --network uber-net")?;
+    let service = host.overlay_json(&format!(
+        "service create web --network uber-net --publish {}:{}",
+        published::PUBLISHED,
+        http::PORT
+    ))?;
     Container::attach(
         host,
         &container.ns,

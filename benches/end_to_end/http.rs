@@ -10,9 +10,11 @@ use tempfile::TempDir;
 
 use crate::bed::Bed;
 use crate::cpu::on_any_cpu;
+use crate::published::{Published, Task};
 use crate::run::{Carried, Probe};
 
-const PORT: u16 = 8080;
+/// The server's port.
+pub const PORT: u16 = 8080;
 const CONNECTIONS: u32 = 32;
 /// One process, which is all that must be killed afterwards.
 const CONFIG: &str = "daemon off; master_process off; pid nginx.pid; error_log stderr;
@@ -24,7 +26,7 @@ http {
 }";
 
 /// What the client asks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Requests {
     /// 100 bytes, over connections that stay open.
     KeepAlive,
@@ -40,6 +42,8 @@ pub struct Http {
     address: SocketAddr,
     header: &'static str,
     requests: u64,
+    task: Option<Task>,
+    _port: Option<Published>,
     _server: Background,
     _root: TempDir,
 }
@@ -50,8 +54,8 @@ impl Http {
         program("nginx").is_some() && program("wrk").is_some()
     }
 
-    /// Starts the server.
-    pub fn open(requests: Requests, bed: &Bed) -> Result<Http> {
+    /// Starts the server. With `task`, the client is outside, and uses a published port.
+    pub fn open(requests: Requests, task: Option<Task>, bed: &Bed) -> Result<Http> {
         let root = TempDir::new()?;
         let (len, header) = match requests {
             Requests::KeepAlive => (100, "Connection: keep-alive"),
@@ -63,12 +67,18 @@ impl Http {
         fs::write(root.path().join("nginx.conf"), config)?;
         let nginx = format!("nginx -e stderr -c nginx.conf -p {}", root.path().display());
         let server = on_any_cpu(|| bed.c2().start(&nginx))?;
-        let address = SocketAddr::new(bed.to, PORT);
+        let port = task.map(|task| Published::open(task, bed)).transpose()?;
+        let (client, address) = match &port {
+            Some(port) => (&bed.outside.ns, port.address),
+            None => (bed.c1(), SocketAddr::new(bed.to, PORT)),
+        };
         wait_until("nginx listens", Duration::from_secs(10), || {
-            bed.c1().within(|| Ok(TcpStream::connect(address)?)).is_ok()
+            client.within(|| Ok(TcpStream::connect(address)?)).is_ok()
         })?;
         Ok(Http {
-            client: bed.c1().clone(),
+            client: client.clone(),
+            task,
+            _port: port,
             address,
             header,
             requests: 0,
@@ -104,6 +114,10 @@ impl Probe for Http {
     }
 
     fn carried(&self) -> Carried {
-        Carried::Encapsulated(self.requests)
+        Carried::Encapsulated(if self.task == Some(Task::Local) {
+            0
+        } else {
+            self.requests
+        })
     }
 }

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 
 use crate::bed::Peer;
-use crate::metric::Metric;
+use crate::metric::{Goal, Metric};
 use crate::report::{Line, Report, Series};
 
 /// The round-trip times promised to users, in µs.
@@ -52,6 +52,7 @@ pub fn class(report: &Report) -> Result<()> {
 
 /// A goal of a line, and whether it was met.
 pub struct Outcome {
+    pub of: Peer,
     pub to: Peer,
     pub goal: f64,
     pub ratio: f64,
@@ -60,23 +61,27 @@ pub struct Outcome {
 
 /// The outcomes of all goals of a line.
 pub fn outcomes(line: &Line) -> Vec<Outcome> {
-    let goals = line.metric.goal(line.wire.parse().ok());
-    let judged = line.of(line.metric.judged());
-    let outcome = |to: Peer| {
-        let (goal, ratio) = (goals.to(to)?, judged?.ratio_to(to)?.median);
+    let outcome = |Goal {
+                       of,
+                       to,
+                       ratio: goal,
+                   }| {
+        let ratio = line.of(of)?.ratio_to(to)?.median;
         let met = if line.metric.more_is_better() {
             ratio >= goal
         } else {
             ratio <= goal
         };
         Some(Outcome {
+            of,
             to,
             goal,
             ratio,
             met,
         })
     };
-    [Peer::Kernel, Peer::Bare, Peer::Docker]
+    line.metric
+        .goals(line.wire.parse().ok())
         .into_iter()
         .filter_map(outcome)
         .collect()
@@ -91,9 +96,16 @@ pub fn goals(report: &Report) -> Result<()> {
         let missed = outcomes(line).into_iter().filter(|outcome| !outcome.met);
         missed.map(|outcome| {
             let Outcome {
-                to, goal, ratio, ..
+                of,
+                to,
+                goal,
+                ratio,
+                ..
             } = outcome;
-            format!("{}: {ratio:.2} of {to}, the goal is {goal:.2}", line.name())
+            format!(
+                "{}: {of} has {ratio:.2} of {to}, the goal is {goal:.2}",
+                line.name()
+            )
         })
     });
     let missed: Vec<String> = all.collect();

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use hdrhistogram::Histogram;
+use overlay_host::queues;
+use overlay_lab::Lab;
 
 use crate::bed::Bed;
 use crate::cpu::{on_any_cpu, preferred};
@@ -32,6 +34,9 @@ pub struct Loaded {
 impl Loaded {
     /// Connects `c1` with `c2`. Round trips are answered on `cpu`.
     pub fn open(bed: &Bed, cpu: usize) -> Result<Loaded> {
+        if !bed.peer.is_through_nat() {
+            add_queues(&bed.lab)?;
+        }
         let listener = bed.c2().within(|| Ok(TcpListener::bind((bed.to, 0))?))?;
         let stream = |_| connect_pair(bed, &listener);
         Ok(Loaded {
@@ -68,6 +73,18 @@ impl Probe for Loaded {
     fn histogram(&self) -> Option<&Histogram<u64>> {
         self.trips.histogram()
     }
+}
+
+/// Gives the lab's links a queue for each CPU, as NICs have. Otherwise their own rings are what is measured.
+fn add_queues(lab: &Lab) -> Result<()> {
+    for set in [queues::receive_per_cpu, queues::send_per_cpu] {
+        for host in lab.hosts() {
+            host.ns.within(|| Ok(set("eth0")?))?;
+            lab.router()
+                .within(|| Ok(set(&format!("to-{}", host.ns.label()))?))?;
+        }
+    }
+    Ok(())
 }
 
 /// Sends chunks of zeros until the slice is over, and then one of ones.

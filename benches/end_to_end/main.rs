@@ -32,6 +32,7 @@ mod live;
 mod loaded;
 mod metric;
 mod plot;
+mod published;
 mod report;
 mod round_trip;
 mod routed;

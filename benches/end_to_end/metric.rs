@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::bed::Peer;
 use crate::http::Requests;
+use crate::published::Task;
 
 /// Metrics that are measured together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +18,7 @@ pub enum Case {
     Stream,
     Loaded,
     Http(Requests),
+    Published(Task, Requests),
     ToSocket,
     Encap,
     Decap,
@@ -32,11 +34,17 @@ impl Case {
     ];
 
     /// Cases that take long, and are only measured on the first wire.
-    pub const ON_ONE_WIRE: [Case; 4] = [
+    pub const ON_ONE_WIRE: [Case; 10] = [
         Case::Loaded,
         Case::Http(Requests::KeepAlive),
         Case::Http(Requests::Close),
         Case::Http(Requests::Large),
+        Case::Published(Task::Local, Requests::KeepAlive),
+        Case::Published(Task::Local, Requests::Close),
+        Case::Published(Task::Local, Requests::Large),
+        Case::Published(Task::Remote, Requests::KeepAlive),
+        Case::Published(Task::Remote, Requests::Close),
+        Case::Published(Task::Remote, Requests::Large),
     ];
 
     /// Cases with live frames, for which the kind of wire doesn't matter.
@@ -46,6 +54,8 @@ impl Case {
     pub fn is_for(self, peer: Peer) -> bool {
         match self {
             Case::ToSocket | Case::Encap if peer.is_through_nat() => false,
+            Case::Published(..) => matches!(peer, Peer::Kernel | Peer::Vip | Peer::Aliased),
+            _ if peer == Peer::Aliased => false,
             Case::Http(_) => !matches!(peer, Peer::Bare | Peer::Xdp | Peer::Tcx),
             // The other cases bind to the address that they send to.
             _ if peer == Peer::Vip => false,
@@ -62,19 +72,20 @@ impl Case {
     }
 
     /// The metrics that a slice returns, in this order.
-    pub fn metrics(self) -> &'static [Metric] {
+    pub fn metrics(self) -> Vec<Metric> {
         match self {
-            Case::UdpRoundTrip => &[Metric::UdpP50, Metric::UdpP99],
-            Case::TcpRoundTrip => &[Metric::TcpP50, Metric::TcpP99],
-            Case::UdpRate => &[Metric::UdpRate, Metric::UdpLoss],
-            Case::Stream => &[Metric::Stream, Metric::StreamCpu],
-            Case::Loaded => &[Metric::LoadedP50, Metric::LoadedP99],
-            Case::Http(Requests::KeepAlive) => &[Metric::HttpKeepAlive],
-            Case::Http(Requests::Close) => &[Metric::HttpClose],
-            Case::Http(Requests::Large) => &[Metric::HttpLarge],
-            Case::ToSocket => &[Metric::ToSocket],
-            Case::Encap => &[Metric::Encap],
-            Case::Decap => &[Metric::Decap],
+            Case::UdpRoundTrip => vec![Metric::UdpP50, Metric::UdpP99],
+            Case::TcpRoundTrip => vec![Metric::TcpP50, Metric::TcpP99],
+            Case::UdpRate => vec![Metric::UdpRate, Metric::UdpLoss],
+            Case::Stream => vec![Metric::Stream, Metric::StreamCpu],
+            Case::Loaded => vec![Metric::LoadedP50, Metric::LoadedP99],
+            Case::Http(Requests::KeepAlive) => vec![Metric::HttpKeepAlive],
+            Case::Http(Requests::Close) => vec![Metric::HttpClose],
+            Case::Http(Requests::Large) => vec![Metric::HttpLarge],
+            Case::Published(task, requests) => vec![Metric::Published(task, requests)],
+            Case::ToSocket => vec![Metric::ToSocket],
+            Case::Encap => vec![Metric::Encap],
+            Case::Decap => vec![Metric::Decap],
         }
     }
 }
@@ -95,6 +106,7 @@ pub enum Metric {
     HttpKeepAlive,
     HttpClose,
     HttpLarge,
+    Published(Task, Requests),
     ToSocket,
     Encap,
     Decap,
@@ -106,7 +118,10 @@ impl Metric {
             Metric::UdpP50 | Metric::UdpP99 | Metric::TcpP50 | Metric::TcpP99 => "µs",
             Metric::UdpRate | Metric::ToSocket | Metric::Encap | Metric::Decap => "k/s",
             Metric::LoadedP50 | Metric::LoadedP99 => "µs",
-            Metric::HttpKeepAlive | Metric::HttpClose | Metric::HttpLarge => "k/s",
+            Metric::HttpKeepAlive
+            | Metric::HttpClose
+            | Metric::HttpLarge
+            | Metric::Published(..) => "k/s",
             Metric::UdpLoss => "%",
             Metric::Stream => "Gbit/s",
             Metric::StreamCpu => "CPU s/GB",
@@ -118,7 +133,10 @@ impl Metric {
             Metric::UdpP50 | Metric::UdpP99 | Metric::TcpP50 | Metric::TcpP99 => false,
             Metric::LoadedP50 | Metric::LoadedP99 => false,
             Metric::UdpLoss | Metric::StreamCpu => false,
-            Metric::HttpKeepAlive | Metric::HttpClose | Metric::HttpLarge => true,
+            Metric::HttpKeepAlive
+            | Metric::HttpClose
+            | Metric::HttpLarge
+            | Metric::Published(..) => true,
             Metric::UdpRate | Metric::Stream => true,
             Metric::ToSocket | Metric::Encap | Metric::Decap => true,
         }
@@ -126,7 +144,7 @@ impl Metric {
 
     /// The ratios that `--strict` demands. Each is about half a tenth worse than the usual one, so that
     /// chance passes and a regression of a tenth fails. Ratios to bare routing differ least between machines.
-    pub fn goal(self, wire: Option<Wire>) -> Goal {
+    pub fn goals(self, wire: Option<Wire>) -> Vec<Goal> {
         let (kernel, bare) = match (self, wire) {
             // socat takes most of the time there.
             (_, Some(Wire::Tun)) => (None, None),
@@ -142,29 +160,45 @@ impl Metric {
             (Metric::HttpKeepAlive, _) => (Some(1.24), None),
             (Metric::HttpClose, _) => (Some(1.30), None),
             (Metric::HttpLarge, _) => (Some(1.18), None),
+            (Metric::Published(Task::Local, Requests::KeepAlive), _) => (Some(1.05), None),
+            (Metric::Published(Task::Local, Requests::Close), _) => (Some(1.0), None),
+            (Metric::Published(Task::Local, Requests::Large), _) => (Some(1.0), None),
+            (Metric::Published(Task::Remote, Requests::KeepAlive), _) => (Some(1.35), None),
+            (Metric::Published(Task::Remote, Requests::Close), _) => (Some(1.15), None),
+            (Metric::Published(Task::Remote, Requests::Large), _) => (Some(1.15), None),
             (Metric::ToSocket, _) => (Some(1.5), None),
             (Metric::Encap, _) => (Some(6.8), None),
             (Metric::Decap, _) => (Some(6.6), None),
             (Metric::UdpLoss | Metric::LoadedP50 | Metric::LoadedP99, _) => (None, None),
         };
-        let docker = self.goal_to_docker();
-        Goal {
-            kernel,
-            bare,
-            docker,
+        let docker = matches!(self, Metric::UdpP50 | Metric::TcpP50).then_some(0.70);
+        let judged: &[Peer] = match self {
+            Metric::Encap | Metric::Decap => &[Peer::Xdp],
+            Metric::Published(..) => &[Peer::Vip, Peer::Aliased],
+            _ => &[Peer::Auto],
+        };
+        let mut all = Vec::new();
+        for (to, ratio) in [
+            (Peer::Kernel, kernel),
+            (Peer::Bare, bare),
+            (Peer::Docker, docker),
+        ] {
+            all.extend(judged.iter().filter_map(|&of| {
+                Some(Goal {
+                    of,
+                    to,
+                    ratio: ratio?,
+                })
+            }));
         }
-    }
-
-    fn goal_to_docker(self) -> Option<f64> {
-        matches!(self, Metric::UdpP50 | Metric::TcpP50).then_some(0.70)
-    }
-
-    /// The peer whose ratios must meet the goal: the default data path, or XDP if the metric is about that.
-    pub fn judged(self) -> Peer {
-        match self {
-            Metric::Encap | Metric::Decap => Peer::Xdp,
-            _ => Peer::Auto,
+        if self == Metric::HttpClose {
+            all.extend([Peer::Vip, Peer::Policies].map(|of| Goal {
+                of,
+                to: Peer::Auto,
+                ratio: 0.9,
+            }));
         }
+        all
     }
 }
 
@@ -184,6 +218,17 @@ impl fmt::Display for Metric {
             Metric::HttpKeepAlive => "HTTP keep-alive",
             Metric::HttpClose => "HTTP connections",
             Metric::HttpLarge => "HTTP 100 kB",
+            Metric::Published(task, requests) => {
+                let place = if *task == Task::Local {
+                    "local"
+                } else {
+                    "remote"
+                };
+                return f.pad(&format!(
+                    "published {place} {}",
+                    Case::Http(*requests).metrics()[0]
+                ));
+            }
             Metric::ToSocket => "live frames to a socket",
             Metric::Encap => "live frames encap",
             Metric::Decap => "live frames decap",
@@ -191,22 +236,10 @@ impl fmt::Display for Metric {
     }
 }
 
-/// Ratios to the peers that must be reached.
+/// A ratio of one peer to another that must be reached.
 #[derive(Clone, Copy, Debug)]
 pub struct Goal {
-    pub kernel: Option<f64>,
-    pub bare: Option<f64>,
-    pub docker: Option<f64>,
-}
-
-impl Goal {
-    /// The goal for the ratio to a peer.
-    pub fn to(self, peer: Peer) -> Option<f64> {
-        match peer {
-            Peer::Bare => self.bare,
-            Peer::Kernel => self.kernel,
-            Peer::Docker => self.docker,
-            _ => None,
-        }
-    }
+    pub of: Peer,
+    pub to: Peer,
+    pub ratio: f64,
 }

@@ -30,6 +30,7 @@ fn color(peer: Peer) -> RGBColor {
         Peer::Encrypted => RGBColor(190, 70, 90),
         Peer::Policies => RGBColor(150, 150, 40),
         Peer::Vip => RGBColor(40, 170, 170),
+        Peer::Aliased => RGBColor(20, 110, 120),
         Peer::Previous => RGBColor(220, 150, 160),
         Peer::Wireguard => RGBColor(120, 60, 60),
         Peer::Nat => RGBColor(30, 90, 60),

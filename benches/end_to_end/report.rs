@@ -178,7 +178,12 @@ impl Series {
             Peer::Previous => self.of_previous.as_ref(),
             Peer::Nebula | Peer::NebulaRelayed => self.of_nebula.as_ref(),
             Peer::Nat | Peer::Relayed => None,
-            Peer::Xdp | Peer::Tcx | Peer::Encrypted | Peer::Policies | Peer::Vip => None,
+            Peer::Xdp
+            | Peer::Tcx
+            | Peer::Encrypted
+            | Peer::Policies
+            | Peer::Vip
+            | Peer::Aliased => None,
         }
     }
 }

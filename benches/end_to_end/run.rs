@@ -75,8 +75,8 @@ fn measure_all(
 ) -> Result<()> {
     let name = |case: Case| Line::name_of(case.metrics()[0], wire);
     let wanted = |case: &&Case| {
-        let mut metrics = case.metrics().iter();
-        metrics.any(|metric| args.wants(&Line::name_of(*metric, wire)))
+        let mut metrics = case.metrics().into_iter();
+        metrics.any(|metric| args.wants(&Line::name_of(metric, wire)))
     };
     let cases: Vec<Case> = cases.iter().filter(wanted).copied().collect();
     if cases.is_empty() {
@@ -93,7 +93,7 @@ fn measure_all(
         bed.lab.set_wire(wire.unwrap_or(Wire::Gso))?;
     }
     for case in cases {
-        if matches!(case, Case::Http(_)) && !Http::is_installed() {
+        if matches!(case, Case::Http(_) | Case::Published(..)) && !Http::is_installed() {
             eprintln!(
                 "{} IS NOT MEASURED: 'apt-get install nginx-light wrk'",
                 name(case)
@@ -122,7 +122,7 @@ struct Slices {
 }
 
 fn measure(case: Case, beds: &[&Bed], args: &Args) -> Result<Measured> {
-    let beds = beds.iter().filter(|bed| args.measures(case, bed.peer));
+    let beds = beds.iter().filter(|bed| case.is_for(bed.peer));
     let mut turns = beds
         .map(|bed| Turns::open(case, bed, args).with_context(|| bed.peer.to_string()))
         .collect::<Result<Vec<_>>>()?;
@@ -185,7 +185,8 @@ fn open(case: Case, bed: &Bed, args: &Args) -> Result<Box<dyn Probe>> {
         Case::UdpRate => Box::new(UdpRate::open(bed)?),
         Case::Stream => Box::new(Stream::open(bed, &args.stream_cpus)?),
         Case::Loaded => Box::new(Loaded::open(bed, args.last_cpu())?),
-        Case::Http(requests) => Box::new(Http::open(requests, bed)?),
+        Case::Http(requests) => Box::new(Http::open(requests, None, bed)?),
+        Case::Published(task, requests) => Box::new(Http::open(requests, Some(task), bed)?),
         Case::ToSocket => Box::new(ToSocket::open(bed, args.watching_cpu)?),
         Case::Encap => Box::new(ToSink::encap(bed, args.watching_cpu)?),
         Case::Decap => Box::new(ToSink::decap(bed, args.watching_cpu)?),
@@ -194,7 +195,7 @@ fn open(case: Case, bed: &Bed, args: &Args) -> Result<Box<dyn Probe>> {
 
 fn length(case: Case) -> Duration {
     let millis = match case {
-        Case::Loaded | Case::Http(_) => 250,
+        Case::Loaded | Case::Http(_) | Case::Published(..) => 250,
         _ if test_mode() => 10,
         // The kernel reports idle times in steps of 10 ms.
         Case::Stream => 200,
@@ -230,9 +231,9 @@ fn check_fast_path(carried: &Carried, before: Counted, after: Counted) -> Result
 
 impl Measured {
     fn into_lines(self, wire: Option<Wire>) -> Vec<Line> {
-        let metrics = self.case.metrics().iter().enumerate();
+        let metrics = self.case.metrics().into_iter().enumerate();
         metrics
-            .map(|(index, &metric)| {
+            .map(|(index, metric)| {
                 let series = self.series.iter().map(|of| {
                     let values = of.values.iter().map(|slice| slice[index]).collect();
                     // Store the histogram only once, with the median.

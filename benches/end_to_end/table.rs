@@ -166,6 +166,7 @@ fn verdict(line: &Line) -> String {
         let to = match outcome.to {
             Peer::Bare => "bare",
             Peer::Docker => "docker",
+            Peer::Auto => "auto",
             _ => "kernel",
         };
         format!("{to} {sign} {:.2} {word}", outcome.goal)

@@ -1,0 +1,79 @@
+//! A published port, through which a client outside reaches the server in `c2`.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::Result;
+use overlay_lab::{Lab, Ns, wait_until};
+use serde::{Deserialize, Serialize};
+
+use crate::bed::{Bed, Peer};
+use crate::http::PORT;
+
+/// The port on all hosts.
+pub const PUBLISHED: u16 = 9090;
+
+/// Where the task is, as seen from the host that the client connects to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Task {
+    /// On that host.
+    Local,
+    /// On the other one.
+    Remote,
+}
+
+/// An open port. Dropping it removes the baseline's rules, which would slow down its other cases.
+pub struct Published {
+    /// Where the client connects to.
+    pub address: SocketAddr,
+    baseline: Option<Ns>,
+}
+
+impl Published {
+    /// For kernel vxlan, adds DNAT and masquerading onto the bridge. Our peers have their port already.
+    pub fn open(task: Task, bed: &Bed) -> Result<Published> {
+        let number = if task == Task::Local { 2 } else { 1 };
+        let host = bed.lab.host(number);
+        let baseline = (bed.peer == Peer::Kernel).then(|| host.ns.clone());
+        if let Some(ns) = &baseline {
+            ns.run("sysctl -qw net.ipv4.ip_forward=1")?;
+            ns.run(&format!("ip addr replace 10.0.0.25{number}/24 dev br0"))?;
+            ns.run(&format!(
+                "nft add table ip ports; \
+                 add chain ip ports pre {{ type nat hook prerouting priority dstnat; }}; \
+                 add chain ip ports post {{ type nat hook postrouting priority srcnat; }}; \
+                 add rule ip ports pre tcp dport {PUBLISHED} dnat to {}:{PORT}; \
+                 add rule ip ports post oifname br0 masquerade",
+                bed.to
+            ))?;
+        }
+        Ok(Published {
+            address: SocketAddr::new(host.ip.into(), PUBLISHED),
+            baseline,
+        })
+    }
+}
+
+impl Drop for Published {
+    fn drop(&mut self) {
+        if let Some(ns) = &self.baseline {
+            let _ = ns.run("nft delete table ip ports");
+        }
+    }
+}
+
+/// Gives the hosts a LAN in the network's subnet. They then reach it under aliases, as they do Swarm's networks.
+pub fn alias_subnet(lab: &Lab) -> Result<()> {
+    for host in lab.hosts() {
+        host.ns
+            .run("ip link add lan up type veth peer name lan-peer")?;
+        host.ns.run("ip link set lan-peer up")?;
+        host.ns.run("ip addr add 10.0.0.200/24 dev lan")?;
+        wait_until("the subnet has aliases", Duration::from_secs(30), || {
+            host.ns
+                .run("nft list chains")
+                .is_ok_and(|chains| chains.contains("alias-sent-ovr"))
+        })?;
+    }
+    Ok(())
+}
