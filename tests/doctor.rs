@@ -130,6 +130,14 @@ fn before_and_after_the_first_attach() {
         let (first, second) = (lab.host(1), lab.host(2));
         let before = state_of(second)?;
         second.overlay("doctor")?;
+        let script = lab.dir().join("read-only");
+        fs::write(&script, "mount -t tmpfs -o ro none /var/lib && exec \"$@\"")?;
+        let read_only =
+            second.overlay_cmd_under(&format!("unshare -m sh {}", script.display()), "doctor");
+        let shown = Background::start(read_only)?
+            .finish(Duration::from_secs(30))?
+            .stdout;
+        ensure!(shown.contains("can't write to /var/lib"), "{shown}");
         let confined = Background::start(second.overlay_cmd_under("unshare -Urn", "doctor"))?
             .finish(Duration::from_secs(30))?;
         ensure!(

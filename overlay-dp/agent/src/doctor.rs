@@ -6,10 +6,14 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener};
 
 use anyhow::Result;
+use overlay_api::Instance;
+use overlay_api::datapath::Datapath;
 use overlay_api::doctor::{Check, Level};
 use overlay_cluster::Start;
 use overlay_core::model::NatTraversal;
+use overlay_host::bpffs::is_bpffs;
 use overlay_host::{Netlink, Uplink};
+use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use crate::egress::outlook::{self, Listener};
 use crate::join::{address_of, choose_start, cluster_config};
@@ -24,6 +28,7 @@ pub async fn check(options: &Options, is_running: bool) -> Vec<Check> {
         return vec![Check::of("privileges", Err(error.into()))];
     }
     let mut checks = kernel::check(options);
+    checks.extend(directories(&options.instance));
     let (host, uplink) = match uplink(options).await {
         Ok((host, uplink, check)) => {
             checks.push(check);
@@ -34,6 +39,13 @@ pub async fn check(options: &Options, is_running: bool) -> Vec<Check> {
             return checks;
         }
     };
+    if options.datapath == Datapath::Xdp && uplink.mac.is_some() && !is_running {
+        let text = format!(
+            "--datapath xdp needs native XDP in the driver {}, which only attach tries, because it may reset the link",
+            uplink.driver.name
+        );
+        checks.push(Check::new("uplink", Level::Warning, text));
+    }
     let (membership, is_manager) = membership(options);
     checks.push(membership);
     let listeners = listeners(options, is_manager);
@@ -54,6 +66,29 @@ pub async fn check(options: &Options, is_running: bool) -> Vec<Check> {
         checks.push(Check::of("manager", found.map_err(Into::into)));
     }
     checks
+}
+
+/// Reports the agent's directories that can't be created or written.
+fn directories(instance: &Instance) -> impl Iterator<Item = Check> {
+    // If there is no BPF file system, the agent mounts one.
+    let pins = is_bpffs(Instance::BPFFS.as_ref())
+        .unwrap_or(false)
+        .then(|| instance.pin_dir());
+    [instance.state_dir(), instance.run_dir()]
+        .into_iter()
+        .chain(pins)
+        .filter_map(|dir| {
+            let existing = dir.ancestors().find(|path| path.exists())?;
+            let error = accessat(CWD, existing, Access::WRITE_OK, AtFlags::EACCESS).err()?;
+            Some(Check::new(
+                "directories",
+                Level::Problem,
+                format!(
+                    "can't write to {}: {error}; make it writable",
+                    existing.display()
+                ),
+            ))
+        })
 }
 
 async fn uplink(options: &Options) -> Result<(Netlink, Uplink, Check)> {

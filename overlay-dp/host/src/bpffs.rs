@@ -32,7 +32,11 @@ pub fn ensure_mounted(path: &Path) -> Result<()> {
     mount("bpf", path, "bpf", flags, c"mode=0700").map_err(|e| cannot(e.into()))
 }
 
-fn is_bpffs(path: &Path) -> io::Result<bool> {
+/// Whether `path` exists, and is on a BPF file system.
+///
+/// # Errors
+/// Fails if the path can't be examined.
+pub fn is_bpffs(path: &Path) -> io::Result<bool> {
     match rustix::fs::statfs(path) {
         // The type of `f_type` differs between architectures.
         Ok(found) => Ok((found.f_type as u64) & 0xffff_ffff == BPF_FS_MAGIC),

@@ -43,21 +43,35 @@ fn one_command_installs_and_swarm_manages_the_rest() {
 
 #[test]
 #[ignore = "it builds and pulls our image: see docs/testing.md"]
-fn nothing_is_left_with_the_oldest_docker() {
-    with_prepared_hosts(BIN, 2, None, Dockerd::host_agent, |bed| {
+fn the_last_step_removes_the_job_containers_that_the_oldest_docker_keeps() {
+    with_prepared_hosts(BIN, 1, None, Dockerd::host_agent, |bed| {
         bed.lab.ends_without_agents();
         bed.init_swarm("")?;
-        join(bed, 2, "manager")?;
         let tree = std::env::var("OVERLAY_DP_ENGINES")?;
         let registry = Registry::start(bed.lab.router(), RESOLVER, BIN.as_ref(), tree.as_ref())?;
-        swarm(
-            bed,
-            &registry.image,
-            &format!("install --image {}", registry.image),
-        )?
-        .ok()?;
-        swarm(bed, &registry.image, "uninstall")?.ok()?;
-        nothing_is_left(bed)
+        let (image, docker) = (&registry.image, &bed.dockers[0]);
+        let sweep = format!(r#"swarm step ["Sweep",{{"image":"{image}","options":[]}}]"#);
+        for (job, command, left) in [
+            ("overlay-dp", "--version", 1),
+            ("overlay-dp-step", "--version", 2),
+            ("overlay-dp-step", &sweep, 0),
+        ] {
+            docker.docker(&format!("service create -d --mode global-job --restart-condition none --name {job} --network host \
+                 --mount type=bind,src=/run,dst=/run {image} {command}"))?;
+            wait_slowly("the job has ended", || {
+                let state =
+                    docker.docker(&format!("service ps --format {{{{.CurrentState}}}} {job}"))?;
+                ensure!(
+                    state.contains("Complete") || state.contains("Failed"),
+                    "{state}"
+                );
+                let containers = docker.docker("ps -aq")?;
+                ensure!(containers.lines().count() == left, "{containers}");
+                Ok(true)
+            })?;
+            docker.docker(&format!("service rm {job}"))?;
+        }
+        Ok(())
     });
 }
 

@@ -172,6 +172,7 @@ impl Tree {
 
     fn modules(&self, kernel: &Kernel) -> Result<()> {
         let to = self.0.join("usr/lib/modules").join(&kernel.release);
+        fs::create_dir_all(&to)?;
         for part in MODULES {
             let from = kernel.modules.join(part);
             // Some kernels have this built in.

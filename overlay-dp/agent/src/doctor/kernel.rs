@@ -4,7 +4,7 @@
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail, ensure};
 use overlay_api::datapath::{Datapath, HookKind};
 use overlay_api::doctor::{Check, Level};
 use overlay_bpf::{Bpf, Site};
@@ -31,6 +31,12 @@ pub fn check(options: &Options) -> Vec<Check> {
     };
     let try_all = || -> Result<Vec<Check>> {
         overlay_bpf::require_features()?;
+        let has_seccomp =
+            std::fs::read_to_string("/proc/self/status")?.contains("Seccomp_filters:");
+        ensure!(
+            has_seccomp,
+            needs("limit the agent's system calls", "SECCOMP")
+        );
         try_netfilter()?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -48,12 +54,19 @@ fn needs(action: &str, option: &str) -> String {
     format!("can't {action}, which needs the kernel option CONFIG_{option}, or its module")
 }
 
+fn is_unsupported(error: &overlay_host::Error) -> bool {
+    error.errno() == Some(Errno::OPNOTSUPP.raw_os_error())
+}
+
 async fn try_data_path(pins: &Path, hook: HookKind) -> Result<Vec<Check>> {
     let host = Netlink::new()?;
-    let pair = host
+    let pair = match host
         .create_punt_pair("near", "far", punt::MTU, 1, OWNER)
         .await
-        .context(needs("create a veth pair", "VETH"))?;
+    {
+        Err(error) if is_unsupported(&error) => bail!(needs("create a veth pair", "VETH")),
+        created => created?,
+    };
     let mut bpf = Bpf::load(pins, false, true, pair.far_ifindex)?;
     load_programs(&mut bpf, hook, hook)?;
     bpf.attach(
@@ -78,7 +91,7 @@ async fn try_data_path(pins: &Path, hook: HookKind) -> Result<Vec<Check>> {
     );
     let mut checks = vec![Check::new("kernel", Level::Ok, found)];
     match host.create_outer_gro(VXLAN_PORT, OWNER).await {
-        Err(error) if error.errno() == Some(Errno::OPNOTSUPP.raw_os_error()) => checks.push(Check::new("kernel", Level::Warning,
+        Err(error) if is_unsupported(&error) => checks.push(Check::new("kernel", Level::Warning,
             "it has no vxlan device, so bulk transfers take more CPU: install the module vxlan (CONFIG_VXLAN)")),
         created => created?,
     }
