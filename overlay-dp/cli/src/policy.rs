@@ -2,9 +2,11 @@
 
 mod suggest;
 
+use std::ffi::OsStr;
 use std::str::FromStr;
 
 use anyhow::{Result, ensure};
+use clap::builder::{PossibleValue, TypedValueParser};
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
 use overlay_api::Instance;
@@ -63,8 +65,8 @@ Examples:
         /// Source of the traffic
         #[arg(long, value_name = "WHO", default_value = "any", value_parser = unquoted::<Selector>)]
         from: Selector,
-        /// Protocol: tcp, udp or icmp [default: any]
-        #[arg(long, value_name = "PROTOCOL", value_parser = unquoted::<PolicyProtocol>)]
+        /// Protocol [default: any]
+        #[arg(long, value_name = "PROTOCOL", value_parser = ProtocolParser)]
         proto: Option<PolicyProtocol>,
         /// Destination ports, such as 80, 8000-8010 or 80,443 with --proto, or 443/tcp
         #[arg(long = "port", value_name = "PORT", value_parser = unquoted::<PortOption>)]
@@ -177,6 +179,29 @@ pub enum Action {
     Allow,
     /// Drop it
     Deny,
+}
+
+/// Parses `--proto` as labels do, and offers its values to the shell's completion.
+#[derive(Clone)]
+struct ProtocolParser;
+
+impl TypedValueParser for ProtocolParser {
+    type Value = PolicyProtocol;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<PolicyProtocol, clap::Error> {
+        unquoted.parse_ref(command, arg, value)
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue>>> {
+        Some(Box::new(
+            ["tcp", "udp", "icmp"].into_iter().map(PossibleValue::new),
+        ))
+    }
 }
 
 fn unquoted<T: FromStr<Err = PolicyError>>(text: &str) -> Result<T, PolicyError> {

@@ -106,7 +106,7 @@ fn a_mistake_is_rolled_back(bed: &Bed) -> Result<()> {
     })?;
     let tasks = docker.docker("service ps --no-trunc shop_db")?;
     ensure!(
-        tasks.contains("label overlay-dp.policy.typo: '--form' is invalid"),
+        tasks.contains("label overlay-dp.policy.typo: '--form=any' is invalid"),
         "{tasks}"
     );
     Ok(())
