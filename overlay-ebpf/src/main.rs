@@ -28,7 +28,7 @@ mod underlay;
 use core::hint::black_box;
 use core::mem::MaybeUninit;
 
-use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
+use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS, XDP_REDIRECT};
 use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use overlay_common::capture::Place;
@@ -46,7 +46,7 @@ use overlay_common::wire::{ETH_LEN, ETH_P_IP, Family, IPV4_LEN, IPV6_LEN, Ip16, 
 use crate::aside::{Aside, Balanced, number};
 use crate::decap::{Decap, rewrite_ecn};
 use crate::encap::{Encap, EncapError, Headers};
-use crate::maps::{Maps, OVL_PUNT_PASSES, OVL_XSKS, count, count_drop};
+use crate::maps::{Maps, OVL_PUNT_PASSES, count, count_drop, redirect_to_socket};
 use crate::packet::{Call, Packet, Skb, Xdp};
 
 /// XDP on a port: frames from a container.
@@ -105,6 +105,10 @@ pub fn ovl_crypt_tc(ctx: TcContext) -> i32 {
 #[xdp]
 pub fn ovl_punt_xdp(ctx: XdpContext) -> u32 {
     let mut frame = Xdp::new(ctx.ctx);
+    // This comes first, so that the verifier doesn't follow it for each kind of frame.
+    let Some(passes) = OVL_PUNT_PASSES.get(0) else {
+        return XDP_DROP;
+    };
     let eth = frame.load::<ETH_LEN>(0);
     let marker = eth.and_then(|eth| punt::decode(&eth));
     let kind = marker.map(|marker| marker.kind);
@@ -119,15 +123,15 @@ pub fn ovl_punt_xdp(ctx: XdpContext) -> u32 {
             return XDP_DROP;
         }
     }
-    match OVL_XSKS.redirect(0, u64::from(XDP_DROP)) {
-        Ok(action) => action,
-        Err(_) if OVL_PUNT_PASSES.get(0) == Some(&1) => {
+    match redirect_to_socket() {
+        XDP_REDIRECT => XDP_REDIRECT,
+        _ if *passes != 0 => {
             // With this EtherType, neither GRO nor the host's IP stack touches the frame.
             let hidden = frame.store(ETH_LEN - 2, &punt::ETH_P_TO_CRYPT.to_be_bytes());
             hidden.map_or(XDP_DROP, |()| XDP_PASS)
         }
-        Err(_) if matches!(kind, Some(Kind::FromPort)) && held::hold(&frame) => XDP_DROP,
-        Err(_) => {
+        _ if matches!(kind, Some(Kind::FromPort)) && held::hold(&frame) => XDP_DROP,
+        _ => {
             count_drop(DropReason::NoAgent);
             XDP_DROP
         }

@@ -8,7 +8,7 @@ use core::arch::asm;
 use core::hint::assert_unchecked;
 
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
-use aya_ebpf::helpers::bpf_ktime_get_ns;
+use aya_ebpf::helpers::{bpf_ktime_get_ns, bpf_redirect_map};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::Key;
 use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, XskMap};
@@ -60,7 +60,7 @@ static OVL_DROPS: PerCpuArray<u64> = PerCpuArray::pinned(DropReason::COUNT as u3
 #[map]
 static OVL_STATS: PerCpuArray<u64> = PerCpuArray::pinned(Stat::COUNT as u32, 0);
 #[map]
-pub static OVL_XSKS: XskMap = XskMap::pinned(1 + CRYPT_QUEUES, 0);
+static OVL_XSKS: XskMap = XskMap::pinned(1 + CRYPT_QUEUES, 0);
 /// See [`names::PUNT_PASSES`](overlay_common::layout::names::PUNT_PASSES).
 #[map]
 pub static OVL_PUNT_PASSES: Array<u32> = Array::with_max_entries(1, 0);
@@ -75,6 +75,13 @@ static OVL_SCRATCH: PerCpuArray<Scratch> = PerCpuArray::with_max_entries(1, 0);
 pub static OVL_BULK: PerCpuArray<Bulk> = PerCpuArray::with_max_entries(BULK_SLOTS, 0);
 /// See [`OVL_BULK`].
 pub const BULK_SLOTS: u32 = 256;
+
+/// Returns `XDP_REDIRECT` if the agent has an AF_XDP socket. `XskMap::redirect` takes more instructions.
+#[inline(always)]
+pub fn redirect_to_socket() -> u32 {
+    // SAFETY: an `XskMap` is its map's definition, and the other arguments are numbers.
+    unsafe { bpf_redirect_map((&raw const OVL_XSKS).cast_mut().cast(), 0, 0) as u32 }
+}
 
 /// Counts an event.
 #[inline(always)]

@@ -22,7 +22,7 @@ use overlay_common::conntrack::{Conntrack, Entry, FragmentKey, Key, Kind, Scratc
 use overlay_common::counters::DropReason;
 use overlay_common::layout::EntranceKey;
 use overlay_common::sizes;
-use overlay_common::wire::{copy_mac, half, ip_eq, mac_eq};
+use overlay_common::wire::copy_mac;
 
 use crate::maps::{Maps, aligned, lent};
 
@@ -269,20 +269,26 @@ extern "C" fn ovl_ct_remove(scratch: *mut Scratch) -> bool {
 /// Stores an entry. An insertion takes several locks, so one that keeps its peer is changed in place.
 #[inline(always)]
 fn put(map: &LruHashMap<Key, Entry>, key: &Key, entry: &Entry) -> bool {
-    if let Some(place) = map.get_ptr_mut(key) {
+    match map.get_ptr_mut(key) {
         // SAFETY: as in `ovl_ct_read`. The reference ends before the write.
-        let Entry { peer, vip_mac, .. } = aligned(unsafe { &*place });
-        if ip_eq(&peer.ip, &entry.peer.ip)
-            & mac_eq(&peer.mac, &entry.peer.mac)
-            & (half(&peer.port, 0) == half(&entry.peer.port, 0))
-            & mac_eq(vip_mac, &entry.vip_mac)
-        {
+        Some(known) if has_same_peer(unsafe { &*known }, entry) => {
             // SAFETY: the entry is in a map.
-            unsafe { refresh(place, entry) };
-            return true;
+            unsafe { refresh(known, entry) };
+            true
         }
+        _ => map.insert(key, entry, 0).is_ok(),
     }
-    map.insert(key, entry, 0).is_ok()
+}
+
+/// Compares the fields before the state. The reads are volatile, or the compiler would keep their
+/// results on the stack, which has no room for them on Linux 6.1.
+#[inline(always)]
+fn has_same_peer(one: &Entry, other: &Entry) -> bool {
+    // SAFETY: the index is within the entry, which is aligned and has no padding.
+    let half = |entry: &Entry, index| unsafe {
+        (&raw const *entry).cast::<u16>().add(index).read_volatile()
+    };
+    (0..core::mem::offset_of!(Entry, state) / 2).all(|index| half(one, index) == half(other, index))
 }
 
 /// Copies what changes during a connection.
