@@ -56,7 +56,7 @@ fn the_last_step_removes_the_job_containers_that_the_oldest_docker_keeps() {
             ("overlay-dp-step", "--version", 2),
             ("overlay-dp-step", &sweep, 0),
         ] {
-            docker.docker(&format!("service create -d --mode global-job --restart-condition none --name {job} --network host \
+            docker.docker(&format!("service create -d --no-resolve-image --mode global-job --restart-condition none --name {job} --network host \
                  --mount type=bind,src=/run,dst=/run {image} {command}"))?;
             wait_slowly("the job has ended", || {
                 let state =
