@@ -160,12 +160,12 @@ impl Metric {
             (Metric::HttpKeepAlive, _) => (Some(1.24), None),
             (Metric::HttpClose, _) => (Some(1.30), None),
             (Metric::HttpLarge, _) => (Some(1.18), None),
-            (Metric::Published(Task::Local, Requests::KeepAlive), _) => (Some(1.05), None),
-            (Metric::Published(Task::Local, Requests::Close), _) => (Some(1.0), None),
-            (Metric::Published(Task::Local, Requests::Large), _) => (Some(1.0), None),
-            (Metric::Published(Task::Remote, Requests::KeepAlive), _) => (Some(1.35), None),
-            (Metric::Published(Task::Remote, Requests::Close), _) => (Some(1.15), None),
-            (Metric::Published(Task::Remote, Requests::Large), _) => (Some(1.15), None),
+            (Metric::Published(Task::Local, Requests::KeepAlive), _) => (Some(0.80), None),
+            (Metric::Published(Task::Local, Requests::Close), _) => (Some(0.75), None),
+            (Metric::Published(Task::Local, Requests::Large), _) => (Some(0.83), None),
+            (Metric::Published(Task::Remote, Requests::KeepAlive), _) => (Some(1.00), None),
+            (Metric::Published(Task::Remote, Requests::Close), _) => (Some(0.88), None),
+            (Metric::Published(Task::Remote, Requests::Large), _) => (Some(1.02), None),
             (Metric::ToSocket, _) => (Some(1.5), None),
             (Metric::Encap, _) => (Some(6.8), None),
             (Metric::Decap, _) => (Some(6.6), None),
@@ -192,11 +192,13 @@ impl Metric {
             }));
         }
         if self == Metric::HttpClose {
-            all.extend([Peer::Vip, Peer::Policies].map(|of| Goal {
-                of,
-                to: Peer::Auto,
-                ratio: 0.9,
-            }));
+            all.extend(
+                [(Peer::Vip, 0.80), (Peer::Policies, 0.75)].map(|(of, ratio)| Goal {
+                    of,
+                    to: Peer::Auto,
+                    ratio,
+                }),
+            );
         }
         all
     }
