@@ -19,6 +19,8 @@ mod floating;
 mod forget;
 #[doc(hidden)]
 pub mod fuzzing;
+#[cfg(test)]
+mod labels_page;
 mod model;
 mod network;
 mod observer;

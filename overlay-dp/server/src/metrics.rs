@@ -5,6 +5,8 @@
 //! names of this host's containers and networks, names of the cluster's hosts and services, and fixed words.
 
 mod families;
+#[cfg(test)]
+mod page;
 mod process;
 
 use std::collections::{HashMap, HashSet};

@@ -261,7 +261,7 @@ fn any_policy() -> impl Strategy<Value = PolicyRule> {
     )
 }
 
-/// The rules as described in `overlay-dp/docs/policy.md`.
+/// The rules as described in `overlay-dp/docs/policy-reference.md`.
 fn may(rules: &[PolicyRule], deny: bool, sender: usize, protocol: u8, port: u16) -> bool {
     let (last, service, outside) = SENDERS[sender];
     let is = |who: &Selector, last: u8, service: Option<&str>, outside: bool| match who {
