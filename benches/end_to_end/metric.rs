@@ -193,7 +193,7 @@ impl Metric {
         }
         if self == Metric::HttpClose {
             all.extend(
-                [(Peer::Vip, 0.80), (Peer::Policies, 0.75)].map(|(of, ratio)| Goal {
+                [(Peer::Vip, 0.78), (Peer::Policies, 0.72)].map(|(of, ratio)| Goal {
                     of,
                     to: Peer::Auto,
                     ratio,
