@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use overlay_core::model::Network;
 use overlay_core::policy::{DomainPattern, PolicyAction, PolicyDirection, PolicyRule, Selector};
 
-const DNS_PORT: u16 = 53;
+use crate::dns::DNS_PORT;
 
 /// The names in the egress policies of a port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -29,7 +29,7 @@ use client::Scope;
 use docker::DockerDns;
 pub use docker::InheritedSockets;
 use gateway::Gateway;
-pub use resolver::Resolver;
+pub use resolver::{PORT as DNS_PORT, Resolver};
 pub use seen::SeenNames;
 pub use watch::{Resolution, Servers, Watch};
 

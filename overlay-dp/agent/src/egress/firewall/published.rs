@@ -18,6 +18,7 @@ use overlay_netfilter::nftables::{
 
 use super::rules::{Backend, PortOptions, Rules, number_of};
 use super::table::{LOOPBACK, add, label, of};
+use crate::dns::DNS_PORT;
 
 /// The key of the map of single ports that are published at all addresses.
 const ANY_ADDRESS: [Field; 3] = [Field::Family, Field::Protocol, DestinationPort];
@@ -25,7 +26,6 @@ const ANY_ADDRESS: [Field; 3] = [Field::Family, Field::Protocol, DestinationPort
 /// Just before iptables' `nat` table, in which Docker leads the ports of Swarm's services to its mesh.
 /// The first chain that translates a destination wins.
 const PRIORITY: i32 = -101;
-const DNS_PORT: u16 = 53;
 
 /// Adds the chains and maps for the published ports.
 pub fn add_to(table: &mut Table, rules: &Rules) {

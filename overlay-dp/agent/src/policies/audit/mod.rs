@@ -28,10 +28,10 @@ use super::domains::Domains;
 use super::nftables::audit::{BridgeFlow, BridgeFlows};
 use crate::datapath::Datapath;
 use crate::desired::{Delta, Port};
+use crate::dns::DNS_PORT;
 use crate::dns::SeenNames;
 use crate::json_file::JsonFile;
 
-const DNS_PORT: u16 = 53;
 const FILE: &str = "audited.json";
 
 /// The ports in audit mode, and what they have carried.
