@@ -266,7 +266,7 @@ fn ignored_labels_are_reported(docker: &Dockerd) -> Result<()> {
         &[
             "shares another container's network",
             "label overlay_dp.policy.a has no effect",
-            "none of its networks has a driver",
+            "none of its networks uses an overlay-dp driver",
         ],
     )?;
     docker.docker("rm -f sidecar later").map(drop)

@@ -217,7 +217,7 @@ fn a_host_without_docker(lab: &Lab, docker: &mut Dockerd) -> Result<()> {
     let made = lab.host(1).overlay_any("docker create late --everywhere")?;
     let host = lab.host(2).ns.label();
     ensure!(
-        made.stderr.contains(host) && made.stderr.contains("no Docker on"),
+        made.stderr.contains(host) && made.stderr.contains("can't connect to Docker at"),
         "{made:?}"
     );
     made.ok()?;

@@ -129,7 +129,7 @@ fn names_allow_what_the_container_has_resolved() {
         let found = host.overlay_any("verify")?.stdout;
         std::fs::write(&resolv_conf, ours)?;
         ensure!(
-            found.contains("it asks 203.0.113.9: make 10.0.0.1 the first"),
+            found.contains("it sends DNS queries to 203.0.113.9: make 10.0.0.1 the first"),
             "{found}"
         );
         host.overlay("policy rm cdn dns dns-tcp other-dns")?;

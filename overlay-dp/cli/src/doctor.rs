@@ -31,7 +31,8 @@ Examples:
   overlay-dp doctor --report /tmp/overlay-dp-report.txt"
 )]
 pub struct DoctorArgs {
-    /// Write what a bug report needs to this new file; it has addresses and names, but no keys or tokens
+    /// Write diagnostics for a bug report to this new file; it contains addresses and names, but no keys
+    /// or tokens
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
     /// The options to check
@@ -57,7 +58,7 @@ pub async fn verify(instance: &Instance) -> Vec<Check> {
         true => vec![Check::new(
             "agent",
             Level::Ok,
-            "it runs, and 'verify' finds nothing",
+            "running, and 'verify' finds no problems",
         )],
         false => found.iter().map(problem).collect(),
     }

@@ -82,7 +82,7 @@ Examples:
         /// Don't enforce this policy; only report what it would drop
         #[arg(long)]
         audit: bool,
-        /// Also if no service or container has that name yet
+        /// Add the policy even if the service or container that it names doesn't exist yet
         #[arg(long)]
         force: bool,
         /// Whether it may exist already
@@ -94,7 +94,7 @@ Examples:
   overlay-dp policy ls
   overlay-dp policy ls --network uber-net --json")]
     Ls {
-        /// Only those on this network
+        /// Only list the policies of this network
         #[arg(long)]
         network: Option<String>,
         /// How to print the list
@@ -145,7 +145,7 @@ Examples:
         /// Print labels for a Compose or stack file, instead of commands
         #[arg(long)]
         labels: bool,
-        /// Then forget the connections
+        /// Clear the recorded connections after printing the suggestions
         #[arg(long)]
         reset: bool,
     },

@@ -20,7 +20,7 @@ Examples:
   docker stack config -c shop.yml | overlay-dp stack check -c -"
     )]
     Check {
-        /// File, or - for standard input; further files add to the first
+        /// Stack or Compose file, or - for standard input; repeat to merge several files
         #[arg(
             short,
             long = "compose-file",

@@ -50,7 +50,7 @@ Examples:
         /// Image of overlay-dp that all nodes can pull
         #[arg(long, value_name = "REF")]
         image: String,
-        /// Send the password of 'docker login' to the nodes
+        /// Send the registry credentials from 'docker login' to the nodes
         #[arg(long)]
         with_registry_auth: bool,
         /// Don't keep the options of the last installation
@@ -73,7 +73,7 @@ Examples:
         #[arg(value_parser = ["on", "off"])]
         setting: Option<String>,
     },
-    /// Give a network another driver, by rolling updates of its services
+    /// Change a network's driver, using rolling updates of its services
     #[command(
         after_help = "The network keeps its name, subnet, labels and options, and services keep their aliases. After an \
         interruption, the same command resumes.
@@ -89,10 +89,10 @@ Examples:
         /// New driver
         #[arg(long, default_value = "overlay-dp:swarm", value_name = "DRIVER", value_parser = ["overlay-dp:swarm", "overlay"])]
         to: String,
-        /// Only show the plan, and what stands in its way
+        /// Only show the plan, and any problems that would prevent the migration
         #[arg(long)]
         dry_run: bool,
-        /// Go back to Docker's driver even if that ends policies or encryption
+        /// Migrate to Docker's driver even if the network loses its policies or encryption
         #[arg(long)]
         force: bool,
     },

@@ -224,14 +224,14 @@ pub enum PolicyError {
     DomainNeedsEgress,
     /// A DNS name in a deny policy.
     #[error(
-        "dns:NAME can't be denied, because nobody knows all addresses of a name: allow the other names instead"
+        "dns:NAME can't be denied, because the agent can't know all addresses of a name: allow the other names instead"
     )]
     DomainDenied,
     /// Not a [`PolicyProtocol`].
     #[error("'{0}' is not a protocol: use tcp, udp or icmp")]
     Protocol(String),
     /// Ports of different protocols.
-    #[error("a policy has only one protocol: use a policy for each")]
+    #[error("a policy has only one protocol: use a separate policy for each protocol")]
     SeveralProtocols,
     /// A list of ports that is too long.
     #[error(

@@ -49,7 +49,7 @@ impl Ipam {
                         // has it, perhaps because it has reserved it as well, no container here can
                         // get it anyway.
                         if let Err(error) = self.reserve(&network, ip).await {
-                            tracing::info!(network = %network.name, "not reserved here: {error:#}");
+                            tracing::info!(network = %network.name, "can't reserve an --aux-address on this host: {error:#}");
                         }
                         ip
                     }
@@ -67,7 +67,10 @@ impl Ipam {
 
     pub(super) fn release_address(&self, ask: &PoolRequest) -> Result<()> {
         let subnet = subnet_of(&ask.pool_id)?;
-        let ip: IpAddr = ask.address.parse().context("the address to release")?;
+        let ip: IpAddr = ask
+            .address
+            .parse()
+            .context("Docker asked to release an invalid address")?;
         let Some(network) = self.network_with(subnet) else {
             return self.store.change(|records| {
                 if let Some(pool) = records.pools.get_mut(&ask.pool_id) {
@@ -157,7 +160,7 @@ impl Ipam {
         let given = self.agent.addresses.take_assigned(wish).await?;
         let noted = (|| {
             let offset = given.ips.iter().find_map(|ip| network.offset_of(*ip));
-            let offset = offset.context("an address that is not its network's")?;
+            let offset = offset.context("the assigned address is outside the network's subnets")?;
             let ip = address(network, offset, v4)?;
             self.store.change(|records| {
                 let of_network = records.held.entry(network.name.clone()).or_default();

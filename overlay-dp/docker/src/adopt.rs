@@ -51,9 +51,9 @@ impl NetworkCreator {
             let users: Vec<&str> = users.iter().filter_map(Listed::name).collect();
             ensure!(
                 users.is_empty(),
-                "Docker still has an earlier '{name}' with {}, and the cluster's has {}: create \
-                 the cluster's again with the earlier --subnet, or first remove Docker's \
-                 containers from it: {}",
+                "Docker still has an earlier '{name}' with {}, but the cluster's network has {}: \
+                 recreate the cluster's network with the earlier --subnet, or first remove these \
+                 containers from Docker's network: {}",
                 of_docker(&found).join(" and "),
                 subnets(network),
                 users.join(", ")
@@ -113,7 +113,10 @@ impl NetworkCreator {
         attached: &Attached,
     ) -> Result<()> {
         let found = self.client.container(container).await?;
-        let sandbox = found.context("it is gone")?.network_settings.sandbox_key;
+        let sandbox = found
+            .context("the container no longer exists")?
+            .network_settings
+            .sandbox_key;
         for address in [&attached.ipv4_address, &attached.ipv6_address] {
             if !address.is_empty() {
                 let ip = address.parse::<IpNetwork>()?.ip();
@@ -135,7 +138,9 @@ impl NetworkCreator {
             .await?;
         self.store.change(|records| {
             let endpoint = records.endpoints.get_mut(id);
-            endpoint.context("it has just gone")?.sandbox = Some(sandbox);
+            endpoint
+                .context("the endpoint has just been removed")?
+                .sandbox = Some(sandbox);
             Ok(())
         })?;
         self.endpoints.lifecycle.submit(Input::Restored {

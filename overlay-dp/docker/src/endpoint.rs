@@ -77,7 +77,7 @@ impl Endpoints {
         };
         ensure!(
             mac.is_unicast(),
-            "{mac} is no single interface's address: it is a group's, or zero"
+            "{mac} is a multicast or all-zero MAC address: use a unicast address"
         );
         let assigned = network
             .is_swarm()
@@ -204,7 +204,7 @@ impl Endpoints {
             .join(ask.endpoint_id.clone(), endpoint.bridged)
             .await?;
         let port = self.agent.docker_port(&ask.endpoint_id).await?;
-        let port = port.context("its port has just been removed")?;
+        let port = port.context("the endpoint's interface has just been removed")?;
         let gateway = |v4: bool| {
             let has = endpoint.ips.iter().any(|ip| ip.is_ipv4() == v4);
             let gateway = network.gateways().find(|ip| ip.is_ipv4() == v4);

@@ -15,7 +15,8 @@ impl NetworkCreator {
     /// from this Docker.
     pub async fn follow(&self, name: &str) -> Result<()> {
         let network = self.agent.cluster.network(name).await?;
-        let network = network.context("its agent has not heard of the network yet")?;
+        let network =
+            network.context("its agent has not received the network from the managers yet")?;
         let (has, declined) = self.store.read(|records| {
             let declined = records.declined.contains(&network.vni);
             (records.has_network(name), declined)
@@ -56,7 +57,7 @@ impl NetworkCreator {
         for id in gone {
             match self.client.remove_network(&id).await {
                 Ok(()) => tracing::info!(
-                    docker = %short(&id), "removed Docker's network, as the cluster's is gone"
+                    docker = %short(&id), "removed a network from Docker, because the cluster no longer has it"
                 ),
                 Err(error) => problem = Some(error),
             }
@@ -65,7 +66,7 @@ impl NetworkCreator {
             // One that Docker refuses must not keep the others away.
             match self.create(&network, true).await {
                 Ok(_) => {
-                    tracing::info!(network = %network.name, "created Docker's network, as on every host");
+                    tracing::info!(network = %network.name, "created a network in Docker, because it is configured for every host");
                 }
                 Err(error) => problem = Some(error),
             }

@@ -74,7 +74,7 @@ impl Endpoints {
     }
 
     pub(super) async fn release(&self, leftover: &Leftover) -> Result<()> {
-        tracing::info!(?leftover, "releasing what Docker no longer has");
+        tracing::info!(?leftover, "releasing a resource that Docker no longer uses");
         match leftover {
             Leftover::Endpoint(id) => self.forget_endpoint(id).await,
             Leftover::Network(id) => self.forget_network(id).await,

@@ -266,7 +266,7 @@ impl Plugin {
         listed.await.unwrap_or_else(|error| {
             vec![(
                 "labels".to_owned(),
-                format!("Docker does not list them: {error:#}"),
+                format!("can't read the containers' labels from Docker: {error:#}"),
             )]
         })
     }
@@ -277,7 +277,11 @@ impl Plugin {
             return Vec::new();
         }
         let found = self.0.swarm.verify_services().await;
-        found.unwrap_or_else(|error| vec![format!("can't compare its services: {error:#}")])
+        found.unwrap_or_else(|error| {
+            vec![format!(
+                "can't compare Swarm's services with those on this host: {error:#}"
+            )]
+        })
     }
 
     /// What keeps Docker and Swarm on this host from working with the cluster.

@@ -72,7 +72,7 @@ impl Ipam {
                      network without Swarm, {remedy}"
                 ),
                 false => format!(
-                    "its addresses come from another IPAM driver, which does not coordinate with other hosts: {remedy}"
+                    "the network's addresses come from another IPAM driver, which does not coordinate with other hosts: {remedy}"
                 ),
             }
         })?;
@@ -121,8 +121,8 @@ impl Ipam {
                 if let Some(other) = of_pools {
                     self.remember(&name);
                     bail!(
-                        "{} is network '{}' of the cluster, not '{name}': repeat the command, which now gets other \
-                         addresses, or add --subnet ({COMPOSE})",
+                        "{} belongs to network '{}' of the cluster, not '{name}': repeat the \
+                         command to get another subnet, or add --subnet ({COMPOSE})",
                         subnets(&other),
                         other.name,
                     );
@@ -133,7 +133,7 @@ impl Ipam {
         for pool in &pools {
             for ip in &pool.reserved {
                 if let Err(error) = self.reserve(&network, *ip).await {
-                    tracing::info!(network = %network.name, "not reserved here: {error:#}");
+                    tracing::info!(network = %network.name, "can't reserve an --aux-address on this host: {error:#}");
                 }
             }
         }
@@ -207,7 +207,8 @@ impl Ipam {
             .state(|it| it.default_action(network.vni));
         ensure!(
             default >= wanted.policy_default,
-            "the default of network '{}' of the cluster is {}: run 'overlay-dp policy default {0} {}', or omit -o {DEFAULT_OPTION}",
+            "the policy default of network '{}' of the cluster is {}: run 'overlay-dp policy \
+             default {0} {}', or omit -o {DEFAULT_OPTION}",
             network.name,
             default.name(),
             wanted.policy_default.name()
@@ -261,7 +262,7 @@ impl Ipam {
         match self.agent.remove_network(name, GIVE_BACK).await {
             Ok(()) | Err(Error::Refused(Refusal::NoNetwork(_))) => {}
             Err(error) => {
-                tracing::warn!(network = name, %error, "the cluster keeps the network: see 'overlay-dp network rm'");
+                tracing::warn!(network = name, %error, "the network was removed from Docker, but not from the cluster: see 'overlay-dp network rm'");
             }
         }
     }
@@ -275,7 +276,7 @@ impl Ipam {
                 ..state.spec_of(network.vni)?
             })
         });
-        spec.with_context(|| format!("network '{}' has just gone", network.name))
+        spec.with_context(|| format!("network '{}' has just been removed", network.name))
     }
 
     /// Records the networks' current encryption and policy default, so that none is created again with
@@ -322,7 +323,7 @@ impl Ipam {
             );
             return Ok(network);
         }
-        tracing::info!(network = %spec.name, "creating the network again, as Docker still has it");
+        tracing::info!(network = %spec.name, "recreating the network in the cluster, because Docker still has it");
         self.make(spec).await
     }
 
@@ -336,7 +337,9 @@ impl Ipam {
             // The Docker of another host was faster.
             Err(error) if is_taken(&error) => {
                 let network = self.agent.cluster.network(&name).await?;
-                let network = network.context("it was created and removed meanwhile: try again")?;
+                let network = network.context(
+                    "another host has just created and removed a network with this name: try again",
+                )?;
                 let same = |subnet: &IpNetwork| network.subnets().any(|f| f.subnet == *subnet);
                 if !spec.subnets.iter().all(same) {
                     self.remember(&name);
@@ -358,8 +361,9 @@ impl Ipam {
             let Some(family) = network.subnets().find(|family| family.subnet == *subnet) else {
                 self.remember(&network.name);
                 bail!(
-                    "network '{}' of the cluster has {}, not {subnet}: give --subnet {}. If you gave none, it was \
-                     chosen before the name was known: repeat the command within two minutes, or add --ipam-opt \
+                    "network '{}' of the cluster has {}, not {subnet}: give --subnet {}. If you \
+                     gave none, the driver had to choose a subnet before Docker sent the \
+                     network's name: repeat the command within two minutes, or add --ipam-opt \
                      {NETWORK_OPTION}={0}",
                     network.name,
                     subnets(network),

@@ -133,7 +133,7 @@ impl Wanted {
             .is_some_and(|it| network.labels.get(MTU_LABEL) != Some(it));
         let mtu = lacks_mtu.then_some((
             MTU_OPTION,
-            "the cluster has created the network without it, so create it again",
+            "the cluster's network was created without this option; recreate the network to apply it",
         ));
         let describe = |(option, remedy): (&str, _)| {
             format!(

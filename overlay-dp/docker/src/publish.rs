@@ -81,7 +81,7 @@ fn bindings(ask: &EndpointRequest) -> Result<Vec<PortBinding>> {
         .map(Option::<Vec<PortBinding>>::deserialize)
         .transpose();
     Ok(ports
-        .context("the ports of -p")?
+        .context("can't parse the published ports (-p) in Docker's request")?
         .flatten()
         .unwrap_or_default())
 }

@@ -27,10 +27,13 @@ pub async fn run(client: &Client, store: &Store) -> Result<()> {
             match client.control(&id, "start").await {
                 Ok(()) => tracing::info!(
                     container = name,
-                    "started, which Docker could not do without this agent"
+                    "started a container that Docker could not start while the agent was down"
                 ),
                 Err(error) => {
-                    tracing::warn!(container = name, "Docker still can't start it: {error:#}");
+                    tracing::warn!(
+                        container = name,
+                        "Docker still can't start the container: {error:#}"
+                    );
                 }
             }
         }

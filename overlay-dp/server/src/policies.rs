@@ -96,7 +96,7 @@ async fn check_names(ctx: &Ctx, network: &Network, rule: &PolicyRule) -> Result<
         };
         ensure!(
             found,
-            "there is no {who} on '{}': see 'overlay-dp container ls', or use --force if it comes later",
+            "there is no {who} on '{}': see 'overlay-dp container ls', or use --force if it will be created later",
             network.name
         );
     }
@@ -116,8 +116,7 @@ async fn add(
 
 /// Waits until a change of a network's policies holds for this host's containers.
 async fn enforce(ctx: &Ctx, vni: Vni) -> Result<()> {
-    let failure =
-        "the cluster has the change, but this host does not enforce it yet, and keeps trying";
+    let failure = "the change is saved in the cluster, but this host does not enforce it yet (the agent keeps trying)";
     ctx.enforce_policies(vni).await.context(failure)
 }
 
@@ -158,10 +157,10 @@ async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<Poli
 fn where_to_remove(PolicyOwner { label, of, stack }: &PolicyOwner) -> String {
     let remedy = match stack {
         Some(stack) => format!(
-            "remove that from the file of '{}', and deploy it again",
+            "remove the label from the file of '{}', and deploy it again",
             stack.escape_debug()
         ),
-        None => "update or recreate that without the label".to_owned(),
+        None => "update or recreate the service or container without the label".to_owned(),
     };
     format!("is the label {label} of {of}: {remedy}")
 }

@@ -55,7 +55,8 @@ pub fn track_older(datapath: &mut Datapath, local: &LocalState) -> Option<JoinHa
                 {
                     tracing::warn!(
                         container = %port.endpoint.name,
-                        "can't read its sockets, so its policies apply to replies on older connections: {error:#}"
+                        "can't read the container's sockets, so its policies may drop replies on \
+                         connections that were already open: {error:#}"
                     );
                 }
             };
@@ -66,7 +67,7 @@ pub fn track_older(datapath: &mut Datapath, local: &LocalState) -> Option<JoinHa
             }
             if let Err(error) = track_routed(&udp, &aliases, &mut tracker) {
                 tracing::warn!(
-                    "can't read the host's conntrack, so policies apply to replies on older UDP flows: {error:#}"
+                    "can't read the host's conntrack, so policies may drop replies on existing UDP flows: {error:#}"
                 );
             }
             for (port, restricted) in &ports {
@@ -169,7 +170,8 @@ fn tcp_origins() -> Vec<(Socket, Direction)> {
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "can't read the counters of TCP sockets, so policies apply to replies on a container's older connections: load the module tcp_diag"
+                    "can't read the counters of TCP sockets, so policies may drop replies on a \
+                     container's existing connections: load the kernel module tcp_diag"
                 );
                 break;
             }

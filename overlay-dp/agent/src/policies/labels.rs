@@ -35,7 +35,7 @@ impl LabelUpdates {
                 .iter()
                 .filter(|mistake| !known.contains(mistake))
             {
-                tracing::warn!(container = %port.endpoint.name, "it is closed because of {mistake}");
+                tracing::warn!(container = %port.endpoint.name, "the container's traffic is blocked because of {mistake}");
             }
         }
     }
@@ -88,12 +88,13 @@ pub(super) fn check_peers(desired: &Desired, cluster: &Cluster, report: &mut Rep
     for ((owner, label, peer, stack), _) in labels.into_iter().filter(|(_, is_found)| !is_found) {
         let remedy = match (peer, stack) {
             (Selector::Service(_), Some(_)) => {
-                "use its name in the file, or service:/NAME for one from elsewhere"
+                "use its name in the file, or service:/NAME for a service outside this stack or project"
             }
             _ => "see 'overlay-dp container ls'",
         };
         let problem = format!(
-            "label {label} matches nothing, because there is no {peer} on its networks: {remedy}; add --force if it only runs at times"
+            "label {label} matches nothing, because there is no {peer} on its networks: {remedy}; \
+             add --force to the label if that peer isn't always running"
         );
         // The peer may be starting too.
         report.add_with(true, "config", owner, problem);
@@ -166,7 +167,7 @@ pub fn label_problems(desired: &Desired, cluster: &Cluster) -> Vec<(String, Stri
     for Port { port, policies, .. } in desired.ports.values() {
         let mut add = |problem| all.push((format!("container {}", port.endpoint.name), problem));
         for mistake in &policies.mistakes {
-            add(format!("it is closed because of {mistake}"));
+            add(format!("its traffic is blocked because of {mistake}"));
         }
         policies.warnings.iter().cloned().for_each(&mut add);
         if port.labels.is_pending {
@@ -180,7 +181,7 @@ pub fn label_problems(desired: &Desired, cluster: &Cluster) -> Vec<(String, Stri
     if has_labels {
         for host in cluster.hosts_older_than(Format::LABELS) {
             let problem = format!(
-                "it ignores the policies in the labels of its containers: upgrade it to {}",
+                "its agent ignores the policies in the labels of its containers: upgrade it to {}",
                 Format::LABELS.release()
             );
             all.push((format!("host {}", host.name), problem));

@@ -174,7 +174,7 @@ impl Policies {
         let wanted = Some(&policies).filter(|policies| !policies.is_empty());
         if self.tables.read().policies_of(vni) != wanted {
             let (count, default) = (policies.policies.len(), policies.default.name());
-            tracing::info!(%vni, count, default, "policies of a network");
+            tracing::info!(%vni, count, default, "applying a network's policies");
             datapath.set_policies(vni, policies);
         }
     }
@@ -193,8 +193,8 @@ fn check_denied_names(desired: &Desired, report: &mut Report) {
                 matches!(rule.peer(), Selector::Container(peer) if is_same_name(peer, own));
             if is_peer && *vni == port.endpoint.vni && rule.action == PolicyAction::Deny {
                 let problem = format!(
-                    "policy '{name}' does not deny it, because another container on the network has \
-                     its name: rename one of them, or deny a service instead"
+                    "policy '{name}' does not block this container, because another container on \
+                     the network has its name: rename one of them, or deny a service instead"
                 );
                 report.add("config", format!("container {own}"), problem);
             }

@@ -111,7 +111,9 @@ impl Pods {
             }
         };
         self.old_tables = OldTables::Removing(tokio::spawn(async {
-            let log = |error: &anyhow::Error| tracing::debug!("earlier pod rules stay: {error:#}");
+            let log = |error: &anyhow::Error| {
+                tracing::debug!("can't remove the pod rules of an earlier release yet: {error:#}")
+            };
             replace.await.inspect_err(log).is_ok()
         }));
     }

@@ -35,7 +35,7 @@ pub async fn clock() -> Check {
     let installed = std::env::current_exe().and_then(|own| own.metadata()?.modified());
     if installed.is_ok_and(|installed| installed > now + SLACK) {
         let text = format!(
-            "it is {day} here, before this program was built: set the clock, or run 'timedatectl set-ntp true'"
+            "this host's date is {day}, which is before this program was built: set the clock, or run 'timedatectl set-ntp true'"
         );
         return Check::new("clock", Level::Problem, text);
     }
@@ -43,7 +43,7 @@ pub async fn clock() -> Check {
     match synchronized.as_deref().map(str::trim) {
         Some("no") => {
             let text = format!(
-                "it is {day} here, but nothing keeps the clock right: run 'timedatectl set-ntp true'"
+                "this host's date is {day}, but its clock is not synchronized: run 'timedatectl set-ntp true'"
             );
             Check::new("clock", Level::Warning, text)
         }
@@ -61,11 +61,15 @@ pub fn plugins() -> Vec<Check> {
         .iter()
         .find(|dir| Path::new(dir).join("overlay-dp").exists())
     {
-        Some(dir) => Check::new(engine, Level::Ok, format!("its plugin is in {dir}")),
+        Some(dir) => Check::new(
+            engine,
+            Level::Ok,
+            format!("the overlay-dp plugin is in {dir}"),
+        ),
         None => {
             let (dir, own) = (dirs[0], own.display());
             let text = format!(
-                "it has no plugin for these networks: run: mkdir -p {dir} && ln -s {own} {dir}/overlay-dp"
+                "the overlay-dp plugin is not installed; to install it, run: mkdir -p {dir} && ln -s {own} {dir}/overlay-dp"
             );
             Check::new(engine, Level::Warning, text)
         }

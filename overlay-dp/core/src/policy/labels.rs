@@ -225,7 +225,7 @@ fn options(text: &str) -> Result<BTreeMap<&str, &str>, String> {
     }
     match options.is_empty() {
         true => Err(
-            "it is empty: use options of 'overlay-dp policy add', such as --from service:api"
+            "its value is empty: use options of 'overlay-dp policy add', such as --from service:api"
                 .to_owned(),
         ),
         false => Ok(options),

@@ -86,7 +86,7 @@ impl Client {
         let info: Value = self.get("/info").await?.unwrap_or_default();
         Ok(info["DockerRootDir"]
             .as_str()
-            .context("Docker names no data directory")?
+            .context("Docker did not report its data directory")?
             .into())
     }
 
@@ -194,7 +194,7 @@ impl Client {
         );
         let response = self.send(Method::GET, &path, None).await?;
         if !response.status().is_success() {
-            bail!("Docker refuses its events: {}", response.status());
+            bail!("can't subscribe to Docker's events: {}", response.status());
         }
         Ok(response.into_body())
     }
@@ -209,7 +209,7 @@ impl Client {
             200 => Ok(Some(serde_json::from_slice(&bytes).with_context(|| {
                 format!("unexpected answer from Docker to {path}")
             })?)),
-            _ => bail!("Docker answers {status} to {path}"),
+            _ => bail!("Docker returned status {status} for {path}"),
         }
     }
 
@@ -249,7 +249,7 @@ impl Client {
         let answer = self.call(Method::GET, "/version", None).await?;
         let bytes = http::read(answer, LIMIT, "Docker's").await?;
         let versions: Versions =
-            serde_json::from_slice(&bytes).context("Docker does not say its version")?;
+            serde_json::from_slice(&bytes).context("Docker did not report its version")?;
         let newest = ApiVersion::parse(&versions.newest).unwrap_or(VERSION);
         let oldest = ApiVersion::parse(&versions.oldest).unwrap_or(newest);
         let version = VERSION.min(newest).max(oldest);
@@ -293,7 +293,7 @@ impl Client {
             bail!("Docker is stopped: start it with 'systemctl start docker'");
         }
         let stream = UnixStream::connect(&self.socket).await;
-        stream.with_context(|| format!("no Docker on {}", self.socket.display()))
+        stream.with_context(|| format!("can't connect to Docker at {}", self.socket.display()))
     }
 }
 
@@ -317,6 +317,6 @@ fn refusal(status: u16, body: &[u8]) -> anyhow::Error {
     }
     match serde_json::from_slice::<Refused>(body) {
         Ok(refused) => anyhow!("{}", refused.message),
-        Err(_) => anyhow!("it answers {status}"),
+        Err(_) => anyhow!("Docker returned status {status}"),
     }
 }

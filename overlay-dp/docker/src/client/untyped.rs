@@ -28,7 +28,7 @@ impl Client {
     pub async fn list(&self, kind: &str, wanted: Value) -> Result<Vec<Value>> {
         let all: Option<Option<_>> = self.get(&format!("/{kind}?{}", filters(&wanted))).await?;
         Ok(all
-            .with_context(|| format!("Docker does not list its {kind}"))?
+            .with_context(|| format!("can't list Docker's {kind}"))?
             .unwrap_or_default())
     }
 

@@ -18,11 +18,12 @@ use crate::swarm::settings::NAME;
 pub const SOCKET: &str = "/run/docker.sock";
 /// The agents' state on every node.
 pub const STATE_DIR: &str = "/var/lib/overlay-dp";
-/// Tells the state of our container from that of a package, even if somebody has removed the container.
+/// Marks the state directory as our container's rather than a package's, even after the container is
+/// removed.
 pub const MARKER: &str = "/var/lib/overlay-dp/swarm-install";
 /// Tells the agent that it runs in this container.
 const VARIABLE: &str = "OVERLAY_DP_SWARM_CONTAINER";
-/// How often the agent checks that its node is in a swarm, and how often in a row it may not be.
+/// How often the agent checks that its node is in a swarm, and the limit of consecutive failed checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_MISSES: u32 = 3;
 
@@ -72,7 +73,7 @@ async fn leave_with_node(instance: Instance) {
             && misses.is_power_of_two()
         {
             tracing::warn!(
-                "Docker has left the swarm, but this host stays in the cluster: {error:#}"
+                "Docker has left the swarm, but this host can't leave the cluster: {error:#}"
             );
         }
     }

@@ -66,7 +66,7 @@ pub async fn install(
     };
     for node in with(Agent::Foreign) {
         eprintln!(
-            "{}: leaving its agent in place, which was installed otherwise",
+            "{}: leaving its agent in place, because 'swarm install' did not install it",
             node.name
         );
     }
@@ -135,13 +135,13 @@ fn usable(all: &[Node]) -> Result<Vec<&Node>> {
             (false, _) => ("does not run Linux", "demote it".to_owned()),
             (_, false) => ("is down", "start it".to_owned()),
             _ => (
-                "takes no tasks",
+                "is drained or paused",
                 format!("run 'docker node update --availability active {id}'"),
             ),
         };
         if node.has_driver {
             eprintln!(
-                "warning: {name} {state}, and keeps its agent as it is: to upgrade that too, {remedy}, and repeat this command"
+                "warning: {name} {state}, so its agent is not upgraded: to upgrade it, {remedy}, and repeat this command"
             );
         } else if node.is_manager {
             obstacles.push(format!(
@@ -205,7 +205,7 @@ async fn check_ports(jobs: &Jobs<'_>, surveys: &[(&Node, Survey)]) -> Result<()>
     let [_, given_data, _, given_esp] = ports;
     ensure!(
         member.is_none() || (given_data, given_esp) == (data, esp),
-        "the cluster has the data port {data} and the ESP port {esp}, which can't change: omit --data-port and --esp-port"
+        "the cluster uses data port {data} and ESP port {esp}, which can't change: omit --data-port and --esp-port"
     );
     if listeners.is_empty() || surveys.len() == 1 {
         return Ok(());

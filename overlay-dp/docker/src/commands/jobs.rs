@@ -26,7 +26,7 @@ impl Jobs<'_> {
         if nodes.is_empty() {
             return Ok(Vec::new());
         }
-        // Swarm's constraints have no "or".
+        // Swarm's placement constraints can't be combined with "or".
         let others = self
             .client
             .nodes()
@@ -43,7 +43,7 @@ impl Jobs<'_> {
             .create(STEP, step, constraints, json!({"Condition": "none"}))
             .await?;
         let results = match self.ended(&job, nodes).await {
-            // Its output is gone with its container.
+            // A task's output is lost when its container is removed.
             Ok(_) if matches!(step, Step::Sweep) => Ok(Vec::new()),
             Ok(tasks) => self.results(nodes, tasks).await,
             Err(error) => Err(error),

@@ -63,7 +63,7 @@ pub async fn migrate(socket: &Path, instance: &Instance, migration: &Migration) 
         (_, Some(temporary)) => {
             let plan = serde_json::from_str::<Value>(text(&temporary["Labels"][PLAN_LABEL])).ok();
             plan.filter(|plan| plan["Name"] == *name).with_context(|| {
-                format!("network {} is in the way: remove it", temporary["Name"])
+                format!("network {} has the name that the migration needs for its temporary network: remove it", temporary["Name"])
             })?
         }
         (Some(current), None) if current["Driver"] == *driver => {
@@ -79,7 +79,7 @@ pub async fn migrate(socket: &Path, instance: &Instance, migration: &Migration) 
     let mut services: Vec<Value> = client
         .get("/services?status=true")
         .await?
-        .context("Docker does not list its services")?;
+        .context("can't list Swarm's services")?;
     services.retain(|service| {
         current
             .iter()
@@ -111,10 +111,10 @@ pub async fn migrate(socket: &Path, instance: &Instance, migration: &Migration) 
     })?;
     let moved = carry_out(client, instance, &wanted, old).await;
     moved.with_context(|| {
-        format!("the migration of {name} has stopped, and the same command resumes it")
+        format!("the migration of {name} has stopped (the same command resumes it)")
     })?;
     Ok(format!(
-        "{name} has the driver {driver}; name that driver in stack files that create the network"
+        "{name} has the driver {driver}; also set that driver in any stack files that create the network"
     ))
 }
 
@@ -191,7 +191,7 @@ async fn move_services(client: &Client, from: &Value, to: &Value) -> Result<()> 
     })
     .await?;
     let name = text(&from["Name"]);
-    eprintln!("disconnecting them from {name}");
+    eprintln!("disconnecting the services from {name}");
     update_all(client, [from, to], |service, networks| {
         networks
             .retain(|network| network["Target"] != from["Id"] || attachment(service, to).is_none());

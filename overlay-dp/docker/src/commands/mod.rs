@@ -60,7 +60,7 @@ async fn connect(socket: &Path) -> Result<Client> {
     client.is_unversioned = true;
     ensure!(
         client.swarm().await?.cluster.is_some(),
-        "this Docker is not a manager of a working swarm: run the command on one, see 'docker node ls'"
+        "this Docker is not a manager of a working swarm: run the command on a manager node (see 'docker node ls')"
     );
     Ok(client)
 }
@@ -78,7 +78,7 @@ async fn wait_for_agent(
     .await
 }
 
-/// Polls until `check` has a result. Until then, it returns what it waits for.
+/// Polls until `check` succeeds. While pending, `check` returns a description of what it is waiting for.
 async fn wait<T>(
     limit: Duration,
     mut check: impl AsyncFnMut() -> Result<Result<T, String>>,

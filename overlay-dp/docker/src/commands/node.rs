@@ -37,7 +37,7 @@ pub enum Step {
     Sweep,
 }
 
-/// What a node has.
+/// The state of overlay-dp on a node.
 #[derive(Serialize, Deserialize)]
 pub struct Survey {
     pub agent: Agent,
@@ -60,7 +60,7 @@ pub enum Agent {
     Missing,
     /// From a package, or by hand.
     Foreign,
-    /// By us, but it has another image or other options, or doesn't run.
+    /// By `swarm install`, but the agent has another image or other options, or isn't running.
     Outdated,
     Current,
 }
@@ -119,7 +119,7 @@ impl Local<'_> {
         let image = client
             .object("images", &release.image)
             .await?
-            .context("the image is gone")?;
+            .context("the image is no longer on this node")?;
         let container = client.object("containers", NAME).await?;
         Ok(Local {
             image: text(&image["Id"]).to_owned(),
@@ -183,7 +183,7 @@ impl Local<'_> {
         })
     }
 
-    /// Starts the agent. If that fails, the node gets back what it had.
+    /// Starts the agent. On failure, restores the node's previous state.
     async fn start(&self, invitation: Option<Invitation>) -> Result<()> {
         let Local {
             client, instance, ..
@@ -214,7 +214,7 @@ impl Local<'_> {
             spec["HostConfig"] = before["HostConfig"].clone();
             container::start(client, instance, spec)
                 .await
-                .with_context(|| format!("{error:#}; and with the previous image"))?;
+                .with_context(|| format!("{error:#}; restarting the previous agent also failed"))?;
             anyhow::bail!("{error:#}; the previous agent runs again");
         }
         Err(error)
@@ -225,13 +225,13 @@ impl Local<'_> {
         container::run_once(&self.client, &container::spec(&self.image, &arguments)).await?;
         ensure!(
             !container::is_member(self.instance),
-            "the agent has not detached: see 'docker logs {NAME}' there"
+            "the agent has not detached: see 'docker logs {NAME}' on that node"
         );
         // Docker refuses while the container removes itself.
         let removed = async || {
             Ok(container::remove(&self.client)
                 .await
-                .map_err(|error| format!("the container's removal: {error}")))
+                .map_err(|error| format!("the removal of the agent's container: {error}")))
         };
         super::wait(super::REACTION_TIMEOUT, removed).await?;
         container::remove_directories(self.instance);

@@ -15,10 +15,10 @@ const LINGER: Duration = Duration::from_secs(1);
 const REQUEST: &[u8] = b"overlay-dp?";
 const REPLY: &[u8] = b"overlay-dp!";
 
-/// Who asks whom.
+/// The nodes and ports that take part in a probe.
 #[derive(Serialize, Deserialize)]
 pub struct Probe {
-    /// The number of nodes that ask.
+    /// The number of nodes that send requests.
     pub senders: usize,
     /// The nodes that listen, because they have no agent.
     pub listeners: Vec<IpAddr>,
@@ -26,7 +26,7 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Returns where the node with the address `own` gets no reply. Blocks the thread.
+    /// Returns the addresses that don't reply to the node with the address `own`. Blocks the thread.
     pub fn run(&self, own: IpAddr) -> Result<BTreeSet<SocketAddr>> {
         let any: IpAddr = if own.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
@@ -57,7 +57,7 @@ impl Probe {
         while started.elapsed() < TIMEOUT
             && (!silent.is_empty() || heard.len() < expected || last_request.elapsed() < LINGER)
         {
-            // An error is the same as silence.
+            // An error counts as a missing reply.
             silent
                 .iter()
                 .for_each(|to| drop(sender.send_to(REQUEST, to)));

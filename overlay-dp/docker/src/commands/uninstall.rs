@@ -48,7 +48,7 @@ pub async fn uninstall(socket: &Path) -> Result<String> {
         .into_iter()
         .filter(|node| settings.nodes.values().any(|id| *id == node.id))
     {
-        obstacles.push(format!("{name} is down or takes no tasks, so its agent would stay: make it active, or remove it from the swarm"));
+        obstacles.push(format!("{name} is down, drained or paused, so its agent can't be removed: make it active, or remove it from the swarm"));
     }
     refuse(&obstacles)?;
 
@@ -113,7 +113,11 @@ fn obstacles_on(ours: &[(&Node, Survey)]) -> Vec<String> {
     if ours.iter().any(|(_, survey)| {
         survey.hosts > ours.len() && survey.managers.iter().copied().all(is_ours)
     }) {
-        all.push("the cluster's other hosts would lose all its managers: detach them, or run 'overlay-dp swarm follow off' and promote one".to_owned());
+        all.push(
+            "the cluster's remaining hosts would have no manager: detach them, or run 'overlay-dp \
+         swarm follow off' and promote one"
+                .to_owned(),
+        );
     }
     all
 }

@@ -46,7 +46,7 @@ impl Lifecycle {
         });
         reply
             .await
-            .context("Docker has repeated the request")?
+            .context("a newer request from Docker for the same endpoint has replaced this one")?
             .map_err(|error| anyhow!(error))
     }
 

@@ -93,7 +93,7 @@ impl Executor {
         }
         let mut bridge = empty_bridge();
         if let Some(container) = container {
-            // A container that runs already is closed instead.
+            // A container that is already running has its traffic blocked instead.
             if container.running.is_none()
                 && let Some(mistake) = self
                     .agent
@@ -173,8 +173,8 @@ impl Executor {
         if is_first_run && !has_name {
             tracing::warn!(
                 container = %container.name, called = %short(id),
-                "the name is taken on that network, or invalid: the container is named after \
-                 its endpoint instead"
+                "the container's name is taken on that network, or invalid: the container is \
+                 known by its endpoint's id instead"
             );
         }
         let has_bridge_ports = record.bridged && service.is_some();

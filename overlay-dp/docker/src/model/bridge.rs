@@ -29,7 +29,7 @@ pub struct Bridged {
     pub known: Option<Bridge>,
     /// Set while `known` needs a listing that starts after this time.
     pub changed: Option<Instant>,
-    /// Whether it has had its turn, and its port doesn't have the address yet.
+    /// Whether the Join has had its turn, but the port doesn't have the bridge address yet.
     pub is_entering: bool,
 }
 

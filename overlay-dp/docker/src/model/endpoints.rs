@@ -19,12 +19,12 @@ const START_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long after a task has left a network to check that it has stopped.
 const STRANDED_DELAY: Duration = Duration::from_secs(3);
 
-/// How far an endpoint has come. One that is gone has no entry.
+/// An endpoint's lifecycle state. A deleted endpoint has no entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
     /// It has addresses, but no container.
     Created,
-    /// It belongs to a container whose policies aren't known. If it has a port, that is closed.
+    /// It belongs to a container whose policies aren't known. Its port, if any, blocks all traffic.
     Joined,
     /// Its container's name and labels are known, and so are those of its Swarm service.
     Identified,
@@ -39,11 +39,11 @@ pub enum State {
 /// How a port compares with what is known about its container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Port {
-    /// Docker waits for it.
+    /// Docker is waiting for the port.
     Awaited,
-    /// Docker waits for it, and can't be asked about the container.
+    /// Docker is waiting for the port, but its API is unavailable, so the container is unknown.
     AwaitedClosed,
-    /// It doesn't exist, and Docker won't ask for it.
+    /// The port doesn't exist, and Docker won't request it.
     Missing,
     Outdated,
     /// It is up to date, except that another endpoint has its container's name.
@@ -132,7 +132,7 @@ impl Endpoint {
         self.bridged.as_ref()?.changed
     }
 
-    /// Has the port described again.
+    /// Marks the port as outdated, so that it is updated with its container's details.
     pub fn outdate_port(&mut self) {
         if matches!(self.port, Port::Unnamed | Port::Current) {
             self.port = Port::Outdated;

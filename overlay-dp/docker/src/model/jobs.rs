@@ -15,7 +15,7 @@ pub struct Jobs {
     due: BTreeMap<Job, Instant>,
     /// Those of `due` that aren't running, by time.
     queue: BTreeSet<(Instant, Job)>,
-    /// With the times of their starts.
+    /// The running jobs, with their start times.
     running: BTreeMap<Job, Instant>,
     failures: BTreeMap<Job, Failure>,
 }
@@ -30,7 +30,7 @@ pub struct Failure {
 }
 
 impl Jobs {
-    /// Has a job start at `at`, unless it is due earlier. A running job then runs again.
+    /// Schedules a job for `at`, unless it is due earlier. A running job then runs again.
     pub fn schedule(&mut self, job: Job, at: Instant) {
         let at = self.cancel(&job).map_or(at, |due| due.min(at));
         if !self.running.contains_key(&job) {

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use super::endpoints::State;
 use super::{Job, Leftover, Model};
 
-/// What Docker has lacked for this long is gone. Before that, Docker may still be creating it.
+/// An object that is missing from Docker's lists for this long counts as removed. Until then, Docker may
+/// still be creating it.
 const MISSING_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Model {
@@ -73,7 +74,8 @@ impl Model {
         }
     }
 
-    /// Releases something once Docker has lacked it for `timeout`. `None` says that Docker has it.
+    /// Releases an object once it has been missing from Docker for `timeout`. `None` means that Docker
+    /// has it.
     fn set_missing(&mut self, leftover: Leftover, timeout: Option<Duration>, now: Instant) {
         let since = self.missing.remove(&leftover).unwrap_or(now);
         match timeout {

@@ -42,7 +42,7 @@ const REPORT_AFTER: Duration = Duration::from_secs(20);
 #[derive(Default)]
 pub struct Model {
     endpoints: BTreeMap<String, Endpoint>,
-    /// What Docker lacks, and since when.
+    /// The recorded objects that are missing from Docker, and since when.
     missing: BTreeMap<Leftover, Instant>,
     cluster: ClusterView,
     is_connected: bool,

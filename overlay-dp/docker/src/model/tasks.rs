@@ -17,7 +17,7 @@ use crate::SwarmProblem;
 /// How often a service is polled after a sign of a change, and for how long.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const POLL_PERIOD: Duration = Duration::from_secs(3);
-/// The same while one of its tasks is expected to become ready.
+/// The poll interval and period while one of the service's tasks is expected to become ready.
 const FAST_INTERVAL: Duration = Duration::from_millis(50);
 const FAST_PERIOD: Duration = Duration::from_secs(1);
 /// How often Docker is checked while it has tasks. They outlive a daemon that crashes or hangs.
@@ -77,7 +77,7 @@ fn readiness(
     }
 }
 
-/// A ready task's announcement by the copy of its service.
+/// Derives a ready task's announcement from the copy of its service.
 fn by_copy(endpoint: &Endpoint, cluster: &ClusterView) -> Option<SwarmTask> {
     let (vni, _) = cluster.with_copies.get(&endpoint.attachment.network)?;
     let vip = endpoint.service_copy(cluster)?.vips.get(vni).copied();
@@ -318,7 +318,7 @@ impl Model {
         self.advance_where(is_listed, now);
     }
 
-    /// Has all tasks drain unless Docker responds in time.
+    /// Schedules all tasks to drain unless Docker responds in time.
     pub(super) fn expect_response(&mut self, now: Instant) {
         self.jobs
             .schedule(Job::SilenceTimeout, now + SILENCE_TIMEOUT);

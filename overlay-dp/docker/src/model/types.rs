@@ -200,7 +200,7 @@ pub struct Attachment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoredPort {
     Missing,
-    /// It doesn't know its container.
+    /// The port's container has not been identified.
     Closed,
     /// It enforces its container's policies. A ready task also has its announcement.
     Enforced(Option<SwarmTask>),

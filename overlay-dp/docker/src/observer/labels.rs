@@ -14,7 +14,7 @@ pub fn unknown_label(key: &str, value: &str) -> Option<String> {
     let remedy = if is_service_label(key) {
         "it belongs to a Swarm service, so move it to deploy.labels".to_owned()
     } else {
-        format!("it is unknown, so use {PREFIX}NAME or {SERVICE_LABEL}")
+        format!("the key is unknown; use {PREFIX}NAME or {SERVICE_LABEL}")
     };
     (looks_like_ours(key, value) && !is_policy(key) && key != SERVICE_LABEL)
         .then(|| format!("label {} has no effect: {remedy}", key.escape_debug()))
@@ -23,9 +23,9 @@ pub fn unknown_label(key: &str, value: &str) -> Option<String> {
 /// Why the policies of a container without any of our networks are ignored.
 pub fn unenforced_policies(is_sidecar: bool) -> String {
     let why = if is_sidecar {
-        "it shares another container's network: move them to that container"
+        "it shares another container's network: move the labels to that container"
     } else {
-        "none of its networks has a driver of overlay-dp: connect it to one"
+        "none of its networks uses an overlay-dp driver: connect the container to one that does"
     };
     format!("the policies in its labels have no effect, because {why}")
 }

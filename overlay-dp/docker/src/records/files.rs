@@ -100,7 +100,7 @@ impl Files {
     pub fn close(&mut self, records: &mut Records) -> Result<()> {
         self.is_closed = true;
         self.write_snapshot(records)?;
-        // A journal that stays is ignored.
+        // A leftover journal is ignored.
         let _ = std::fs::remove_file(&self.journal_path);
         Ok(())
     }

@@ -34,7 +34,7 @@ pub async fn compare(
     let all: Vec<client::Network> = client
         .get("/networks")
         .await?
-        .context("Docker does not list them")?;
+        .context("can't list Docker's networks")?;
     let swarm = client.swarm().await?;
     let (is_manager, prefix) = (swarm.cluster.is_some(), stack.prefix().to_owned());
     for (key, wanted) in &mut stack.networks {

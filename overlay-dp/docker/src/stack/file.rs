@@ -71,7 +71,7 @@ pub fn parse(input: impl Read) -> Result<Value> {
     input.take(MAX_SIZE as u64 + 1).read_to_end(&mut bytes)?;
     ensure!(
         bytes.len() <= MAX_SIZE,
-        "it has more than {} MiB, which is too large for a stack file",
+        "the file has more than {} MiB, which is too large for a stack file",
         MAX_SIZE >> 20
     );
     let options = serde_saphyr::options! {
@@ -86,7 +86,7 @@ pub fn parse(input: impl Read) -> Result<Value> {
             anyhow!("tags such as !reset and !override are not supported: {USE_COMPOSE}")
         }
         _ => anyhow!(
-            "it is invalid, too large or too deeply nested YAML: {}",
+            "the YAML is invalid, too large or too deeply nested: {}",
             error.render_with_formatter(&serde_saphyr::UserMessageFormatter)
         ),
     })
@@ -104,7 +104,7 @@ impl Stack {
                         .iter()
                         .all(|(_, service)| service["extends"].is_null()
                             && service["label_file"].is_null()),
-                "'include', 'extends' and 'label_file' are not followed: {USE_COMPOSE}"
+                "'include', 'extends' and 'label_file' are not supported: {USE_COMPOSE}"
             );
             update(&mut stack.name, &file["name"]);
             for (key, value) in services {

@@ -85,9 +85,9 @@ fn network_mistake(network: &Network) -> Option<String> {
             "in a stack, use the driver {SWARM_DRIVER}; with Compose, add 'ipam: {{driver: {DRIVER}}}'"
         ))
     } else if network.is_ours() {
-        let misspelt = ours
-            .find(|key| !key.starts_with("overlay-dp."))
-            .map(|key| format!("option {key} has no effect: ours begin with 'overlay-dp.'"));
+        let misspelt = ours.find(|key| !key.starts_with("overlay-dp.")).map(|key| {
+            format!("option {key} has no effect: this driver's options begin with 'overlay-dp.'")
+        });
         misspelt.or(network.wanted().err().map(|error| format!("{error:#}")))
     } else if driver.starts_with(DRIVER)
         || is_similar(driver, DRIVER)
@@ -176,7 +176,7 @@ fn parse_service<'a>(
             warnings.push(format!("its policies don't filter the containers on network {name}, which has another driver"));
         } else if network.driver.is_none() {
             report.warnings.insert(format!(
-                "network {name}: it is external, and is presumed to have a driver of overlay-dp"
+                "network {name}: it is external, so this check assumes that it uses an overlay-dp driver"
             ));
         }
     }
@@ -274,7 +274,7 @@ fn peer_mistake(
             policy.network.iter().all(|own| own == key)
                 && stack.networks.get(key).is_some_and(Network::is_ours)
         });
-        return (!is_reachable).then(|| format!("service {name} is on none of the label's networks with a driver of overlay-dp: connect it to one"));
+        return (!is_reachable).then(|| format!("service {name} is on none of the overlay-dp networks that the label applies to: connect it to one"));
     }
     let similar = members.iter().find(|member| {
         is_similar(member.key, name)
@@ -288,6 +288,6 @@ fn peer_mistake(
         )
     });
     Some(format!(
-        "service:{name} matches nothing in this file: use {hint}, or service:/NAME for a service from elsewhere"
+        "service:{name} matches nothing in this file: use {hint}, or service:/NAME for a service defined elsewhere"
     ))
 }

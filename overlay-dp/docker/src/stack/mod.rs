@@ -27,7 +27,7 @@ pub struct Report {
     pub connections: Vec<Reach>,
     /// What would fail or have no effect, each with its remedy.
     pub mistakes: BTreeSet<String>,
-    /// What may not be meant, or could not be checked.
+    /// Possible mistakes, and anything that could not be checked.
     pub warnings: BTreeSet<String>,
 }
 

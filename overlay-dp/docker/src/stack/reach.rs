@@ -232,7 +232,7 @@ fn bypass<'a>(
         .iter()
         .filter_map(|key| stack.networks.get_key_value(key))
         .filter(|(_, network)| !network.is_internal);
-    // Swarm's networks share one way out, which the policies of ours filter.
+    // Swarm's networks share one egress path, which the policies of our networks filter.
     let is_filtered = has_wide_label(member, direction)
         || open
             .clone()
@@ -261,7 +261,7 @@ fn outside_warnings(stack: &Stack, member: &Member<'_>, direction: PolicyDirecti
                 && Traffic::of(rule).and(&published).0.is_empty()
         })
     {
-        all.push(format!("a label with '--from outside' matches no published port: policies name the container's port, here {}", published.describe()));
+        all.push(format!("a label with '--from outside' matches no published port: use the container's port ({}), not the host's", published.describe()));
     }
     all
 }

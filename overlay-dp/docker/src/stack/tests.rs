@@ -64,22 +64,22 @@ fn each_mistake_has_its_remedy() {
         (
             "service:api",
             "service:proxy",
-            "is on none of the label's networks",
+            "is on none of the overlay-dp networks that the label applies to",
         ),
         ("--network back", "--network bakc", "use one of [back]"),
         ("--from outside", "--form outside", "'--form' is invalid"),
-        ("dp.policy.smtp", "dp.ploicy.smtp", "it is unknown"),
+        ("dp.policy.smtp", "dp.ploicy.smtp", "the key is unknown"),
         (
             "{overlay-dp.policy.in",
             "{overlay_dp.policy.in",
-            "it is unknown",
+            "the key is unknown",
         ),
         ("policy.in=", "policy.in: ", "write '- KEY=VALUE'"),
         ("networks: [back]", "networks: [bak]", "no network 'bak'"),
         (
             "ports: [",
             "network_mode: service:api\n    ports: [",
-            "move them to that container",
+            "move the labels to that container",
         ),
         (
             "networks: [back]",
@@ -112,7 +112,7 @@ fn each_mistake_has_its_remedy() {
         (
             "overlay-dp:swarm",
             "overlay",
-            "none of its networks has a driver",
+            "none of its networks uses an overlay-dp driver",
         ),
     ] {
         let report = checked(FILE.replace(right, wrong).as_bytes());
@@ -137,7 +137,7 @@ fn the_outside_is_shown_as_open_or_closed_as_it_is() {
         ),
         (
             "--from outside --port 8080/tcp",
-            "the container's port, here tcp 80",
+            "the container's port (tcp 80)",
         ),
     ] {
         let service = format!(

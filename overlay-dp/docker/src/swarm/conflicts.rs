@@ -79,7 +79,7 @@ pub fn of_ports(me: &Host, swarm: &SwarmInfo) -> Option<String> {
         ),
     };
     Some(format!(
-        "its networking can't work, because overlay-dp has UDP {ports}: {remedy}"
+        "its networking can't work, because overlay-dp already uses UDP {ports}: {remedy}"
     ))
 }
 

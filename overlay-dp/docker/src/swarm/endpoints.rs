@@ -80,7 +80,7 @@ impl Endpoints {
                     .client
                     .network(id)
                     .await?
-                    .context("its network is gone")?;
+                    .context("the endpoint's network no longer exists")?;
                 let spec = cluster.state(|state| spec_for(state, &theirs));
                 spec.with_context(|| unusable(&theirs))?;
                 bail!(

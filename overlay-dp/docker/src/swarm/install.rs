@@ -48,7 +48,7 @@ impl Swarm {
             tracing::info!("enabled the plugin {SWARM_DRIVER} in Docker");
             anyhow::Ok(())
         };
-        let failed = || format!("can't install the plugin {SWARM_DRIVER}, and keeps trying");
+        let failed = || format!("can't install the plugin {SWARM_DRIVER} yet");
         installed.await.with_context(failed)
     }
 

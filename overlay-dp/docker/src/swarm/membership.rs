@@ -19,7 +19,7 @@ use super::nodes::host_of;
 use super::settings::{Invitation, NAME, Settings, secret_references};
 use crate::client::{Client, Node, text};
 
-/// Both sides, on a manager of Swarm.
+/// Access to both Swarm and the cluster, on a manager of Swarm.
 pub struct Membership<'a> {
     pub client: &'a Client,
     pub cluster: &'a Cluster,
@@ -36,7 +36,8 @@ pub async fn promote(cluster: &Cluster, host: HostId, proof: &str) -> Result<()>
         .ct_eq(proof.as_bytes());
     ensure!(
         bool::from(is_right),
-        "the proof in Swarm's config '{NAME}' is outdated: run 'overlay-dp host promote' for this host on a manager"
+        "the promotion credential in Swarm's config '{NAME}' is outdated: run 'overlay-dp host \
+         promote' for this host on a manager"
     );
     Ok(cluster
         .on_behalf_of("docker", None)
@@ -82,7 +83,8 @@ impl Membership<'_> {
                 || hosts
                     .iter()
                     .any(|host| settings.nodes.contains_key(&host.id.to_string())),
-            "another cluster follows this swarm: if that one is gone, run 'docker config rm {NAME}' and 'overlay-dp swarm follow on'"
+            "another overlay-dp cluster follows this swarm: if that cluster no longer exists, run \
+             'docker config rm {NAME}' and 'overlay-dp swarm follow on'"
         );
         // A host that has left by itself knows the workers' token too.
         let left = settings
@@ -120,7 +122,8 @@ impl Membership<'_> {
         result
     }
 
-    /// Demotes or removes a host, if Swarm has done that to its node. The tokens that it knows end.
+    /// Demotes or removes a host if Swarm has done so to its node, and replaces the join tokens that the
+    /// host knows.
     async fn follow_node(&self, host: &Host, id: &str, nodes: &[Node]) -> Result<()> {
         if nodes
             .iter()
@@ -133,13 +136,13 @@ impl Membership<'_> {
         if host.manager && node.iter().all(|node| node["Spec"]["Role"] == "worker") {
             cluster.set_role(host.id, false, false).await?;
             cluster.token_rotate(true).await?;
-            tracing::info!(host = %host.name, "demoted a host, as Swarm has");
+            tracing::info!(host = %host.name, "demoted a host, because its Swarm node was demoted");
         }
         if node.is_none() {
             cluster.token_rotate(true).await?;
             cluster.token_rotate(false).await?;
             cluster.host_remove(host.id, false).await?;
-            tracing::info!(host = %host.name, "removed a host, as Swarm has, and replaced the join tokens");
+            tracing::info!(host = %host.name, "removed a host and replaced the join tokens, because the host's Swarm node was removed");
         }
         Ok(())
     }
@@ -192,7 +195,7 @@ impl Membership<'_> {
             .map(|secret| text(&secret["Spec"]["Name"]))
             .filter(|old| *old != name && Some(*old) != previous)
         {
-            // Docker refuses while a job has it, and the next round tries again.
+            // Docker refuses to remove a secret that a job uses. The next round tries again.
             let _ = client.remove("secrets", old).await;
         }
         Ok(name)

@@ -60,7 +60,7 @@ pub struct Swarm {
     service_problems: Mutex<BTreeMap<String, Vec<SwarmProblem>>>,
 }
 
-/// What one reconciliation of networks leaves to the next.
+/// The state that is kept between reconciliations of networks.
 #[derive(Default)]
 struct Rounds {
     unallocated: Unallocated,

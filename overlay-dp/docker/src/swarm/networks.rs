@@ -45,7 +45,7 @@ impl Swarm {
                     if theirs.iter().any(|it| blocks(network, it)) {
                         let evicted = self.evict(network, deadline).await;
                         problems.extend(evicted.err().map(|error| {
-                            format!("network '{name}' can't make way for its successor: {error}")
+                            format!("can't remove the old network '{name}', whose name or subnet a new network needs: {error}")
                         }));
                     }
                     in_use.push(vni);
@@ -59,7 +59,7 @@ impl Swarm {
                     }
                 }
                 problems.push(format!(
-                    "network '{name}' is gone from Swarm, but stays here: {error}"
+                    "network '{name}' is gone from Swarm, but can't be removed from the cluster: {error}"
                 ));
             }
         }
@@ -117,7 +117,9 @@ impl Swarm {
             return Ok(());
         }
         match self.agent.cluster.network_remove(&network.name).await {
-            Ok(()) => tracing::info!(network = %network.name, "removed a network, as Swarm has"),
+            Ok(()) => {
+                tracing::info!(network = %network.name, "removed a network, because it was removed from Swarm")
+            }
             Err(Error::Refused(Refusal::NoNetwork(_))) => {}
             Err(error) => return Err(error),
         }
@@ -133,7 +135,7 @@ impl Swarm {
                 return self.remove_swarm_network(network).await;
             }
             if timeout_at(deadline.into(), changed).await.is_err() {
-                tracing::warn!(network = %network.name, "detaching the last tasks of a removed network, to make way for its successor");
+                tracing::warn!(network = %network.name, "detaching the last tasks of a removed network, because a new network needs its name or subnet");
                 return cluster.network_evict(network).await;
             }
         }
@@ -197,7 +199,7 @@ fn options_of(theirs: &client::Network) -> Result<Wanted> {
 
 /// The beginning of the error for a network that the cluster can't have.
 pub(super) fn unusable(theirs: &client::Network) -> String {
-    format!("network '{}' can't carry tasks", theirs.name)
+    format!("tasks can't use network '{}'", theirs.name)
 }
 
 /// The request that creates the cluster's network for one of Swarm's, or why there can't be one.

@@ -22,7 +22,7 @@ impl Swarm {
         .await;
         let mut problems = Vec::from_iter(followed.err().map(|error| {
             SwarmProblem::warning(format!(
-                "the hosts don't follow Swarm's nodes yet: {error:#}"
+                "can't update the cluster's hosts to match Swarm's nodes yet: {error:#}"
             ))
         }));
         let (hosts, is_used) = cluster.state(|state| {
@@ -38,8 +38,9 @@ impl Swarm {
                 had_host.insert(node.id.clone());
             } else if node.is_manager && (!node.has_driver || had_host.contains(&node.id)) {
                 found.push(format!(
-                    "manager '{}' has no agent, so no task would start anywhere while it leads: install overlay-dp there, or \
-                     run 'docker node demote {}'", node.name, node.id
+                    "manager '{}' has no agent, so no task would start anywhere while it is \
+                     Swarm's leader: install overlay-dp there, or run 'docker node demote {}'",
+                    node.name, node.id
                 ));
             }
         }
@@ -63,7 +64,9 @@ impl Swarm {
             .await?
         {
             problems.push(SwarmProblem::fault(format!(
-                "a migration is not complete, because the network {} still exists: unless 'overlay-dp swarm migrate' is running, repeat it", network["Name"]
+                "a migration is not complete, because the network {} still exists: run \
+                 'overlay-dp swarm migrate' again, unless it is still running",
+                network["Name"]
             )));
         }
         Ok(problems)
@@ -107,7 +110,7 @@ pub fn host_of<'a>(node: &Node, hosts: &'a [Host]) -> Option<&'a Host> {
 pub fn nearly_full_subnets(state: &ClusterState) -> Vec<(String, String)> {
     let described = state.networks().filter_map(|network| {
         let (vni, (_, id)) = (network.vni, network.swarm_ids()?);
-        // One is the gateway's.
+        // The gateway takes one address.
         let size = state.chosen_from(vni)?.count() - 1;
         let leases = state.participants(vni).into_iter().flat_map(|host| state.granted(host, vni));
         let tasks: u64 = leases.filter(|range| !network.is_swarm_router(range.first)).map(|range| range.count()).sum();
@@ -127,8 +130,11 @@ fn weaker_quorum(hosts: &[Host], nodes: &[Node]) -> Option<String> {
         nodes.iter().filter(|node| node.is_manager).count(),
     ];
     let [ours, swarms] = managers.map(|count| count.saturating_sub(1) / 2);
-    (ours < swarms).then(|| format!(
-        "Swarm may lose {swarms} of its managers, but the cluster only {ours}, and then no new network or service would \
-         work: run 'overlay-dp swarm follow on', or promote more hosts"
-    ))
+    (ours < swarms).then(|| {
+        format!(
+            "Swarm tolerates the loss of {swarms} of its managers, but the overlay-dp cluster only \
+         {ours}, and new networks and services need a quorum in both: run 'overlay-dp swarm \
+         follow on', or promote more hosts"
+        )
+    })
 }

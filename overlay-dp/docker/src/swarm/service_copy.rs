@@ -105,14 +105,14 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
         let is_ours = state.ingress(network.vni) == Some(Ingress::Overlay);
         if network.internal && !std::mem::take(&mut ports).is_empty() && is_ours {
             warnings.push(
-                "is only on internal networks, so Docker's ingress serves its ports, and hides the clients: add a \
-                 network that isn't internal".to_owned(),
+                "is only on internal networks, so Docker's ingress serves its ports, and hides \
+                 the clients' addresses: add a network that isn't internal".to_owned(),
             );
         }
         for port in bind.keys() {
             let label = port.map_or(BIND.to_owned(), |port| format!("{BIND}.{port}"));
             if !ports.iter().any(|it| port.is_none_or(|port| port == it.host_port)) {
-                faults.push(format!("has the label {label}, but overlay-dp serves no such port of it: remove the label"));
+                faults.push(format!("has the label {label}, but overlay-dp publishes no such port for the service: remove the label"));
             } else if !is_ours {
                 faults.push(format!("has the label {label}, which Docker's ingress ignores: {}", switch(network)));
             }
@@ -219,8 +219,8 @@ pub fn for_older_hosts(mut service: Service) -> Service {
     service
 }
 
-/// Whether a stored copy needs no change. A missing id or aliases are none: an upgrade would otherwise
-/// raise the cluster state's format, and so prevent a rollback.
+/// Whether a stored copy needs no change. A missing id or missing aliases are ignored: an upgrade would
+/// otherwise raise the cluster state's format, and so prevent a rollback.
 pub fn is_current(stored: &Service, wanted: &Service) -> bool {
     let has_former = wanted
         .swarm
@@ -272,8 +272,9 @@ fn drop_refused_ports(
     let has_conflict = ranges.len() < count;
     if let Some(first) = ranges.get(MAX_PUBLISHED) {
         faults.push(format!(
-            "has more than {MAX_PUBLISHED} ports or ranges, so Docker's ingress serves those from {first} on, at all \
-             addresses and without the client's: publish fewer, or consecutive ones"
+            "has more than {MAX_PUBLISHED} ports or ranges, so Docker's ingress serves those from \
+             {first} on, on all node addresses, and hides the clients' addresses: publish fewer \
+             ports, or consecutive ones"
         ));
     }
     ranges.truncate(MAX_PUBLISHED);
@@ -312,13 +313,13 @@ fn parse_labels(labels: &[(&String, &String)], faults: &mut Vec<String>) -> Labe
             (STICKY | PREFER_LOCAL, None, _) => refuse("use true or false"),
             (.., Some(port)) => {
                 let addresses = parse_addresses(value).unwrap_or_else(|| {
-                    refuse("the port stays closed until that is a list of addresses or prefixes, such as 127.0.0.1,10.1.0.0/16");
+                    refuse("the port stays closed until the value is a list of addresses or prefixes, such as 127.0.0.1,10.1.0.0/16");
                     Vec::new()
                 });
                 parsed.bind.insert(port, addresses);
             }
             _ => refuse(&format!(
-                "it is unknown, so use {BIND}, {BIND}.PORT, {STICKY}, {PREFER_LOCAL} or overlay-dp.policy.NAME"
+                "the key is unknown; use {BIND}, {BIND}.PORT, {STICKY}, {PREFER_LOCAL} or overlay-dp.policy.NAME"
             )),
         }
     }
@@ -362,7 +363,7 @@ fn ingress_ports(theirs: &SwarmService, warnings: &mut Vec<String>) -> Vec<Servi
     };
     if let Some(other) = all.clone().find(|it| convert(it).is_none()) {
         warnings.push(format!(
-            "publishes {}/{}, which stays with Docker's ingress: only TCP and UDP show the client's address",
+            "publishes {}/{}, which stays with Docker's ingress: overlay-dp only preserves the client's address for TCP and UDP",
             other.published_port,
             other.protocol.escape_debug()
         ));

@@ -64,7 +64,7 @@ impl Swarm {
                     .cluster
                     .state(|state| service_copy::differences(state, &theirs, &served)),
                 None => vec![format!(
-                    "service '{name}' is gone from Swarm, but stays here"
+                    "service '{name}' is gone from Swarm, but still exists in the cluster"
                 )],
             };
             let found: Vec<String> = listing.into_iter().flat_map(compare).collect();
@@ -146,7 +146,9 @@ impl Swarm {
             (Some(_), None) => match cluster.service_remove(name).await {
                 // Another manager has been faster.
                 Ok(()) | Err(Error::Refused(Refusal::NoService(_))) => Ok(()),
-                Err(error) => Err(error).context("is gone from Swarm, but stays here"),
+                Err(error) => {
+                    Err(error).context("is gone from Swarm, but can't be removed from the cluster")
+                }
             },
             (_, Some(wanted)) => {
                 // Only the managers know for certain which releases the hosts run, so this tries first.
@@ -159,7 +161,7 @@ impl Swarm {
                         .swarm_service_set(service_copy::for_older_hosts(wanted))
                         .await;
                 }
-                result.context("can't be copied, so its new ports and labels have no effect, and its tasks may not start")
+                result.context("can't be copied to the cluster, so its new ports and labels have no effect, and its tasks may not start")
             }
         }
     }

@@ -78,7 +78,7 @@ impl Audit {
             let mut records = Records::default();
             for network in cluster.networks() {
                 let gaps = &mut records.of(network.vni, network.id()).gaps;
-                gaps.insert("its saved record could not be read".to_owned());
+                gaps.insert("the saved audit record could not be read".to_owned());
             }
             records
         });
@@ -94,7 +94,7 @@ impl Audit {
         })
     }
 
-    /// Applies the change of a container's port. The resolver must not have had it yet.
+    /// Applies a change to a container's port. Call this before the resolver receives the change.
     pub fn on_port(&mut self, Delta { key, after, .. }: &Delta<u32, Port>, domains: &Domains) {
         let audited = after.as_ref().filter(|it| !it.policies.audited.is_empty());
         let network = |it: &Port| {
@@ -269,7 +269,7 @@ impl Audit {
         match peer {
             Some(peers) => self.add(key.ifindex, (direction, peers), (key.protocol, key.port)),
             None => {
-                let gap = "a service had gone before its name was known".to_owned();
+                let gap = "a service was removed before the agent learned its name".to_owned();
                 self.is_unsaved |= self.records.of(vni, network).gaps.insert(gap);
             }
         }
@@ -328,10 +328,16 @@ impl Audit {
         );
         // Resolvers are always known by their addresses.
         if !is_complete && server.port() != DNS_PORT {
-            self.is_unsaved |= self.records.of(port.port.endpoint.vni, *network).gaps.insert(format!(
-                "the agent has missed DNS lookups of {}, so an address may stand for a name: to get the name, restart its \
-                 containers, and start a new record with 'policy suggest --reset'", port.port.selector()
-            ));
+            self.is_unsaved |= self
+                .records
+                .of(port.port.endpoint.vni, *network)
+                .gaps
+                .insert(format!(
+                    "the agent has missed DNS lookups of {}, so a suggestion may show an address \
+                 instead of a DNS name: to get the name, restart its containers, and start a new \
+                 record with 'policy suggest --reset'",
+                    port.port.selector()
+                ));
         }
         vec![Selector::Addresses(ip.into())]
     }

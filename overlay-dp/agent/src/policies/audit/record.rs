@@ -29,7 +29,7 @@ impl AuditRecord {
             return self.connections.insert(connection);
         }
         self.gaps.insert(format!(
-            "it has seen more than {MAX_CONNECTIONS} kinds of connections"
+            "the agent has seen more than {MAX_CONNECTIONS} kinds of connections"
         ))
     }
 }

@@ -96,7 +96,7 @@ impl Cache {
         names.map(|(name, _)| name.as_str())
     }
 
-    /// The names that have an address whose time has run out.
+    /// The names that have an expired address.
     pub fn expired_names(&self, now: u64) -> impl Iterator<Item = &String> {
         let names = self
             .names

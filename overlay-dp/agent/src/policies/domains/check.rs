@@ -66,13 +66,13 @@ pub fn check_queries(desired: &Desired, tables: &Tables, dns: &Dns, report: &mut
 fn of_docker(port: &ContainerPort, dns: &Dns) -> Option<String> {
     if !dns.intercepts(port.ifindex()) {
         return Some(
-            "the agent can't intercept its queries: see the log, and restart the container"
+            "the agent can't intercept its DNS queries: see the agent's log, and restart the container"
                 .to_owned(),
         );
     }
     let server = name_server(port).filter(|it| *it != IpAddr::from(DOCKER))?;
     Some(format!(
-        "it asks {server}: leave its /etc/resolv.conf to Docker"
+        "it uses the nameserver {server} instead of Docker's: don't override its /etc/resolv.conf"
     ))
 }
 
@@ -93,7 +93,7 @@ fn of_gateways<'a>(
         gateways.retain(|(_, ip)| *ip == server);
         if gateways.is_empty() {
             return Some(format!(
-                "it asks {server}: make {first} the first nameserver in its resolv.conf"
+                "it sends DNS queries to {server}: make {first} the first nameserver in its resolv.conf"
             ));
         }
     }
@@ -102,7 +102,7 @@ fn of_gateways<'a>(
         .first()
         .filter(|_| gateways.iter().all(is_denied))?;
     Some(format!(
-        "it may not ask the gateway: allow '--egress --to {gateway}', and make that its nameserver"
+        "its DNS queries to the gateway are denied: allow '--egress --to {gateway}', and use that address as its nameserver"
     ))
 }
 

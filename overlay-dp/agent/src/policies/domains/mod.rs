@@ -155,7 +155,7 @@ impl Domains {
         }
     }
 
-    /// Whether new policies have to wait for the addresses of their names: those of one port, or any.
+    /// Whether new policies are waiting for DNS lookups, on the given port or, with `None`, on any port.
     pub fn is_resolving(&self, ifindex: Option<u32>) -> bool {
         match ifindex {
             Some(ifindex) => self
@@ -403,7 +403,8 @@ impl Container {
     fn allow(&mut self, name: &str, addresses: &[(IpAddr, u32)]) -> Result<bool, Full> {
         let inserted = self.cache.insert(name, addresses, now());
         if !std::mem::replace(&mut self.is_full, inserted.is_err()) && self.is_full {
-            tracing::warn!(container = %self.name, %name, "it has {MAX_ENTRIES} resolved addresses, so queries for more fail: allow an address range instead");
+            tracing::warn!(container = %self.name, %name, "the container has reached the limit of {MAX_ENTRIES} resolved addresses, so DNS \
+             queries for more fail: allow an address range instead");
         }
         inserted
     }

@@ -31,7 +31,7 @@ pub struct Survey {
     time: u64,
     asked: Names,
     answers: Answers,
-    /// Whether a client has an open connection to a server, or only closed ones.
+    /// By client and server: true if they have an open connection, false if all are closed.
     connections: HashMap<(IpAddr, IpAddr), bool>,
 }
 
@@ -93,7 +93,7 @@ impl Survey {
                 .map(|addresses| cache.insert(&key.1, addresses, self.time))
             {
                 Some(Ok(is_renewed)) => has_changed |= is_renewed,
-                // A resolver's outage must not cut off a program that needs no resolver.
+                // A resolver outage must not cut off a program that has already resolved the name.
                 _ => unanswered.extend(self.asked.contains(&key).then_some(key.1)),
             }
         }

@@ -27,7 +27,7 @@ pub struct BridgeFlow {
     pub port: u16,
 }
 
-/// What the sets had.
+/// The contents of the audit sets.
 #[derive(Debug, Default)]
 pub struct BridgeFlows {
     /// The connections.

@@ -39,9 +39,9 @@ pub struct SandboxFilter {
 /// Identifies a task's interface in Docker's ingress network.
 #[derive(Clone, Copy)]
 pub enum Mesh<'a> {
-    /// It may not exist yet, and will have this address.
+    /// The interface's address. The interface may not exist yet.
     Expected(IpNetwork),
-    /// It has this name.
+    /// The interface's name.
     Named(&'a str),
 }
 

@@ -1,4 +1,4 @@
-//! What a migration creates, and what stands in its way.
+//! Plans a migration, and finds the problems that would prevent it.
 
 use std::process::Command;
 
@@ -116,7 +116,7 @@ pub fn describe(migration: &Migration, services: &[Value], is_resumed: bool) -> 
         ),
         format!("  2. create {network} again, with the driver {driver}"),
         format!(
-            "  3. connect them to {network}, disconnect them from {temporary}, and remove that"
+            "  3. connect them to {network}, disconnect them from {temporary}, and remove the temporary network"
         ),
         "each service gets four rolling updates".to_owned(),
     ];
@@ -240,7 +240,8 @@ pub async fn obstacles(
             .clone()
             .filter_map(|task| task["Spec"]["NetworkAttachmentSpec"]["ContainerID"].as_str())
         {
-            all.push(format!("container {container:.12} on {} is no task: run 'docker network disconnect {name} {container:.12}' there, and connect it afterwards", node.name));
+            all.push(format!("container {container:.12} on {} is not a Swarm task: run 'docker network disconnect \
+             {name} {container:.12}' there, and connect it afterwards", node.name));
         }
         if migration.driver == SWARM_DRIVER
             && !node.has_driver
@@ -265,7 +266,7 @@ pub async fn obstacles(
         all.push(format!("the temporary network is a /{prefix}, but may need {needed} addresses: scale the services down first"));
     }
     let ours = in_cluster(instance, migration, old, services, &nodes).await;
-    all.extend(ours.context("this node's agent must answer, so after 'swarm install', use 'docker exec overlay-dp overlay-dp swarm migrate'")?);
+    all.extend(ours.context("can't query this node's agent (after 'swarm install', use 'docker exec overlay-dp overlay-dp swarm migrate')")?);
     Ok(all)
 }
 

@@ -103,7 +103,10 @@ impl<'a> Merger<'a> {
                 break;
             };
             if self.state.policy(&other.name) == Some(other) {
-                let line = format!("{}: no room beside {what}", self.describe_policy(other));
+                let line = format!(
+                    "{}: the policy limit is reached, and {what} takes precedence",
+                    self.describe_policy(other)
+                );
                 self.report.dropped.push(line);
                 self.apply(Change::PolicyGone(other.name.clone()));
                 checked = self.check_policy(&policy);
