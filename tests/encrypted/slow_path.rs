@@ -54,12 +54,23 @@ fn decrypted_super_packets_arrive_whole(datapath: &str) {
                 let before = (secret.counted(2, "punted")?, secret.counted(2, "opened")?);
                 outbox.send_to(&all, at(to, 7003))?;
                 let mut buffer = [0; 2 * LEN];
-                for (number, datagram) in all.chunks(LEN).enumerate() {
+                let mut order = Vec::new();
+                for number in 0..COUNT {
                     let (got, _) = inbox
                         .recv_from(&mut buffer)
                         .with_context(|| format!("{to}, round {round}: datagram {number}"))?;
-                    ensure!(buffer[..got] == *datagram, "datagram {number} is another");
+                    let position = all.chunks(LEN).position(|sent| *sent == buffer[..got]);
+                    order.push(position.with_context(|| format!("datagram {number} is damaged"))?);
                 }
+                // Once the entry is back, the programs deliver the rest, while the agent may still have
+                // earlier datagrams. Each of the two keeps the order.
+                let mut by_agent = if to == one { 1..=COUNT } else { COUNT..=COUNT };
+                let is_in_order = by_agent.any(|count| {
+                    let (slow, fast): (Vec<usize>, Vec<_>) =
+                        order.iter().partition(|at| **at < count);
+                    slow.into_iter().chain(fast).eq(0..COUNT)
+                });
+                ensure!(is_in_order, "{to}: the datagrams came as {order:?}");
                 let after = (secret.counted(2, "punted")?, secret.counted(2, "opened")?);
                 ensure!(after.0 > before.0, "{to}: the agent didn't get it");
                 // Some of them were one frame, or this would test nothing.
