@@ -95,6 +95,11 @@ impl Multicast {
     }
 }
 
+/// Whether all addresses of `inner` are in `outer`.
+pub fn covers(outer: IpNetwork, inner: IpNetwork) -> bool {
+    outer.prefix() <= inner.prefix() && outer.contains(inner.ip())
+}
+
 /// Whether two subnets have addresses in common.
 pub fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
     match (one, other) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use overlay_core::model::placeholder::is_placeholder;
-use overlay_core::model::{Endpoint, HostId, Network, ServicePort, Vni};
+use overlay_core::model::{Endpoint, HostId, Network, ServicePort, Vni, covers};
 
 /// The names in all networks whose endpoints this host knows.
 ///
@@ -172,9 +172,7 @@ impl Names {
 
     /// Whether these addresses are all in the overlay, or link-local: nobody else can name them.
     pub(crate) fn is_inside(&self, prefix: IpNetwork) -> bool {
-        let within = |outer: IpNetwork| {
-            outer.prefix() <= prefix.prefix() && outer.contains(prefix.network())
-        };
+        let within = |outer| covers(outer, prefix);
         let networks = self.zones.values().filter_map(|zone| zone.network.as_ref());
         networks
             .flat_map(Network::subnets)

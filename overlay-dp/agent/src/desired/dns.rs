@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::model::Network;
+use overlay_core::model::{Network, covers};
 use overlay_core::policy::{DomainPattern, PolicyAction, PolicyDirection, PolicyRule, Selector};
 
 use crate::dns::DNS_PORT;
@@ -83,9 +83,7 @@ impl DnsRules {
 
 fn includes_outside(peer: &Selector, network: &Network) -> bool {
     match peer.addresses() {
-        Some(range) => !network.subnets().any(|family| {
-            family.subnet.contains(range.ip()) && family.subnet.prefix() <= range.prefix()
-        }),
+        Some(range) => !network.subnets().any(|family| covers(family.subnet, range)),
         None => matches!(peer, Selector::Any | Selector::Outside),
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::Endpoint;
+use overlay_core::model::{Endpoint, covers};
 use overlay_core::policy::labels::{LabelPolicy, PREFIX};
 use overlay_core::policy::{
     DefaultAction, Policy, PolicyAction, PolicyDirection, PolicyRule, Selector,
@@ -70,7 +70,7 @@ impl PortPolicies {
         this.names = all.iter().map(|policy| policy.name.clone()).collect();
         for ignored in own.of_image.iter().filter(|policy| !all.contains(policy)) {
             this.warnings.push(format!(
-                "policy '{}' is ignored, because it is a label of the image, and would open what is closed: to allow \
+                "policy '{}' is ignored, because it is a label of the image, which may only restrict a container: to allow \
                  that traffic, give the container a label with another name", ignored.name
             ));
         }
@@ -214,5 +214,5 @@ fn admits_other_network(state: &ClusterState, endpoint: &Endpoint, rule: &Policy
     copy.flat_map(|copy| copy.vips.keys())
         .filter(|vni| **vni != endpoint.vni)
         .filter_map(|vni| state.network(*vni)?.swarm_subnet())
-        .any(|subnet| subnet.contains(range.ip()) && subnet.prefix() <= range.prefix())
+        .any(|subnet| covers(subnet, *range))
 }

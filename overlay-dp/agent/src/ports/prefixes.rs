@@ -3,7 +3,7 @@
 use anyhow::{Result, bail, ensure};
 use ipnetwork::IpNetwork;
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::Subnet;
+use overlay_core::model::{Subnet, covers};
 
 /// The most that one container may have.
 const MAX_PREFIXES: usize = 256;
@@ -25,8 +25,8 @@ pub fn check(prefixes: &[IpNetwork], state: &ClusterState) -> Result<()> {
             first.to_canonical() == first,
             "{prefix} is IPv4-mapped: give an IPv4 prefix"
         );
-        let covers = |Subnet { subnet, .. }| subnet.contains(first) && subnet.prefix() <= len;
-        if let Some(network) = state.networks().find(|it| it.subnets().any(covers)) {
+        let has_prefix = |Subnet { subnet, .. }| covers(subnet, *prefix);
+        if let Some(network) = state.networks().find(|it| it.subnets().any(has_prefix)) {
             bail!(
                 "{prefix} is inside network '{}', and a prefix stands only for addresses outside \
                  the cluster's networks: give floating addresses without a length",

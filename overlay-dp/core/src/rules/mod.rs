@@ -15,6 +15,7 @@ use overlay_common::conntrack::Scratch;
 use overlay_common::policy::{self, ALLOW, DENY, Direction, Query, RuleKey, Rules, Subject, audit};
 use sha2::{Digest as _, Sha256};
 
+use crate::model::covers;
 use crate::policy::PortRange;
 
 /// The largest number of entries in one rule set, so that no single policy fills the host's map.
@@ -275,9 +276,7 @@ impl RuleSet {
                 _ => return None,
             };
             let range = IpNetwork::new(ip, len.try_into().ok()?).ok()?;
-            let covers =
-                |subnet: &IpNetwork| subnet.prefix() <= range.prefix() && subnet.contains(ip);
-            (!subnets.iter().any(covers)).then_some((Some(range), ports))
+            (!subnets.iter().any(|subnet| covers(*subnet, range))).then_some((Some(range), ports))
         })
     }
 
