@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -41,6 +42,7 @@ pub struct Service {
     pub container_name: Option<String>,
     /// The names in `extra_hosts`.
     pub fixed_names: Vec<String>,
+    pub dns_servers: BTreeSet<IpAddr>,
     /// The container's ports that are published.
     pub ports: Vec<(PolicyProtocol, PortRange)>,
 }
@@ -167,6 +169,9 @@ impl Service {
                 .keys()
                 .filter_map(|entry| entry.split(':').next().map(str::to_owned)),
         );
+        let servers = items(&value["dns"]).chain([&value["dns"]]);
+        self.dns_servers
+            .extend(servers.filter_map(|server| server.as_str()?.parse::<IpAddr>().ok()));
         self.ports
             .extend(items(&value["ports"]).filter_map(published_port));
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use overlay_core::model::{self, INGRESS_LABEL, covers};
 use overlay_core::policy::PolicyDirection::{self, Egress, Ingress};
 use overlay_core::policy::PolicyProtocol::{self, Icmp, Tcp, Udp};
 use overlay_core::policy::labels::peer_text;
@@ -187,7 +188,11 @@ fn with_outside(
         (Ingress, Selector::Outside) => Traffic::of_ports(service.ports.iter().copied()),
         _ => Traffic::everything(),
     };
-    if bypass(stack, member, direction).is_some() {
+    if bypass(stack, member, direction).is_some()
+        || (direction == Ingress
+            && *peer == Selector::Outside
+            && has_dockers_ingress(stack, member))
+    {
         return traffic;
     }
     let is_open = |key: &&String| {
@@ -213,6 +218,13 @@ fn with_outside(
         }));
     }
     traffic
+}
+
+/// Whether one of a service's networks may leave its published ports to Docker, where no policy applies.
+fn has_dockers_ingress(stack: &Stack, member: &Member<'_>) -> bool {
+    let keys = member.service.networks.iter();
+    keys.filter_map(|key| stack.networks.get(key)?.wanted().ok()?.ingress)
+        .any(|ingress| ingress == model::Ingress::Docker)
 }
 
 /// Whether a service has an enforced label without `--network`.
@@ -253,14 +265,37 @@ fn outside_warnings(stack: &Stack, member: &Member<'_>, direction: PolicyDirecti
         return all;
     }
     all.extend(bypass(stack, member, direction).map(|network| format!("labels with --network don't filter its traffic with the outside through network {network}: omit --network")));
+    if direction == Egress {
+        let queries = Traffic::of_ports([(
+            Udp,
+            PortRange {
+                first: 53,
+                last: 53,
+            },
+        )]);
+        for server in &service.dns_servers {
+            let allowed = with_outside(
+                stack,
+                member,
+                Egress,
+                &Selector::Addresses((*server).into()),
+            );
+            if allowed.and(&queries).0.is_empty() {
+                all.push(format!("its policies block its DNS server {server}: if it needs other names than those \
+                     of services and dns: policies, allow port 53 there"));
+            }
+        }
+        return all;
+    }
+    if has_dockers_ingress(stack, member) {
+        all.push(format!("its policies don't apply to ports that Docker's ingress serves: remove the option {INGRESS_LABEL}"));
+    }
     let published = Traffic::of_ports(service.ports.iter().copied());
-    if direction == Ingress
-        && enforced.any(|rule| {
-            *rule.peer() == Selector::Outside
-                && rule.ports.is_some()
-                && Traffic::of(rule).and(&published).0.is_empty()
-        })
-    {
+    if enforced.any(|rule| {
+        *rule.peer() == Selector::Outside
+            && rule.ports.is_some()
+            && Traffic::of(rule).and(&published).0.is_empty()
+    }) {
         all.push(format!("a label with '--from outside' matches no published port: use the container's port ({}), not the host's", published.describe()));
     }
     all
@@ -270,9 +305,7 @@ fn outside_warnings(stack: &Stack, member: &Member<'_>, direction: PolicyDirecti
 fn includes(outer: &Selector, inner: &Selector) -> bool {
     match (outer, inner) {
         (Selector::Any, _) | (Selector::Outside, Selector::Addresses(_) | Selector::Dns(_)) => true,
-        (Selector::Addresses(outer), Selector::Addresses(inner)) => {
-            outer.contains(inner.ip()) && outer.prefix() <= inner.prefix()
-        }
+        (Selector::Addresses(outer), Selector::Addresses(inner)) => covers(*outer, *inner),
         (Selector::Dns(outer), Selector::Dns(inner)) => outer.matches(&inner.to_string()),
         _ => outer == inner,
     }

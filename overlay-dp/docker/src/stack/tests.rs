@@ -152,6 +152,39 @@ fn the_outside_is_shown_as_open_or_closed_as_it_is() {
 }
 
 #[test]
+fn dockers_ingress_is_shown_as_unfiltered() {
+    let report = checked(
+        FILE.replace("default: deny", "default: deny, overlay-dp.ingress: docker")
+            .as_bytes(),
+    );
+    assert!(
+        report.contains("outside -> proxy: tcp 80,9000")
+            && report.contains("remove the option overlay-dp.ingress"),
+        "{report}"
+    );
+}
+
+#[test]
+fn a_blocked_dns_server_is_reported() {
+    for (service, servers, is_blocked) in [
+        ("api", "192.0.2.53", true),
+        ("api", "[192.0.2.53]", true),
+        ("proxy", "192.0.2.53", false),
+    ] {
+        let key = format!("  {service}:\n");
+        let report = checked(
+            FILE.replace(&key, &format!("{key}    dns: {servers}\n"))
+                .as_bytes(),
+        );
+        assert_eq!(
+            report.contains("block its DNS server 192.0.2.53"),
+            is_blocked,
+            "{report}"
+        );
+    }
+}
+
+#[test]
 fn huge_files_are_refused() {
     let levels = (1..20).map(|level| {
         format!(
