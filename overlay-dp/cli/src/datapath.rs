@@ -31,13 +31,13 @@ pub enum DatapathCommand {
 /// `datapath try`
 #[derive(Debug, Args)]
 #[command(
-    after_help = "XDP is faster with some network cards. With others it drops frames or slows down the host's own \
+    after_help = "XDP is faster with some NICs. With others it drops frames or slows down the host's own \
     traffic. So both commands are run several times, alternately with tcx and with XDP on the uplink. XDP is kept if \
     the driver supports what is needed, frames pass in both directions, container traffic is at least 1.05 times as \
-    fast, and the host's own traffic keeps at least 0.95 of its speed. The result is remembered until the card, its \
+    fast, and the host's own traffic keeps at least 0.95 of its speed. The result is remembered until the NIC, its \
     driver or the kernel changes.
 
-Choose a quiet time: some cards reset their link for a few seconds at every switch between the two. The agent must \
+Choose a quiet time: some NICs reset their link for a few seconds at every switch between the two. The agent must \
     have been started without --datapath. Ctrl-C stops the test and leaves the uplink as it was.
 
 Example, with 'iperf3 -s' on another host and in a container there:
@@ -48,7 +48,7 @@ pub struct TryArgs {
     /// host
     #[arg(long, value_name = "COMMAND")]
     containers: String,
-    /// Command that does the same for this host itself, over the same card
+    /// Command that does the same for this host itself, over the same NIC
     #[arg(long, value_name = "COMMAND")]
     host: String,
     /// Number of runs of each command with each hook

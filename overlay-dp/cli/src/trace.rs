@@ -23,7 +23,7 @@ Examples:
   overlay-dp trace 203.0.113.9 host2 --proto tcp --port 8080    # from outside to a published port"
 )]
 pub struct TraceArgs {
-    /// Sender: a container's name or address, or a client's address outside
+    /// Sender: a container's name or address, a service, or a client's address outside
     from: String,
     /// Receiver: the name of a container or service, an address, or 'gateway'; from outside, a host or a service
     to: String,

@@ -128,7 +128,7 @@ pub fn about(reason: &str) -> &'static str {
         }
         "policy" => {
             "a policy of the sender or the receiver must allow it: see 'overlay-dp policy ls', or \
-             'kubectl get networkpolicy'"
+             on Kubernetes 'kubectl get networkpolicy'"
         }
         "rate-limit" => {
             "the container exceeds its --rate or --ingress-rate: see 'overlay-dp container ls --json'"

@@ -18,7 +18,7 @@ pub struct LocatedEndpoint {
     pub endpoint: Endpoint,
 }
 
-/// Finds the sending endpoint and its network.
+/// Finds the sending endpoint and its network. A service stands for its first task.
 pub async fn sender(ctx: &Ctx, ask: &TraceRequest) -> Result<(Network, LocatedEndpoint)> {
     let networks: Vec<Network> = match &ask.network {
         Some(name) => vec![ctx.network(name).await?],
@@ -31,11 +31,23 @@ pub async fn sender(ctx: &Ctx, ask: &TraceRequest) -> Result<(Network, LocatedEn
     )
     .await;
     let mut found = Vec::new();
-    for (network, list) in networks.iter().zip(lists) {
-        let here = list
-            .into_iter()
-            .filter(|(_, endpoint)| is(endpoint, &ask.from));
-        found.extend(here.map(|(host, endpoint)| (network, LocatedEndpoint { host, endpoint })));
+    let is_container = lists
+        .iter()
+        .flatten()
+        .any(|(_, endpoint)| is(endpoint, &ask.from));
+    for (network, mut list) in networks.iter().zip(lists) {
+        if is_container {
+            list.retain(|(_, endpoint)| is(endpoint, &ask.from));
+        } else {
+            // The sender's host resolves the name again, and must choose the same task.
+            list.retain(|(_, endpoint)| endpoint.is_task_of(&ask.from));
+            list.sort_by(|(_, one), (_, other)| one.name.cmp(&other.name));
+            list.truncate(1);
+        }
+        found.extend(
+            list.into_iter()
+                .map(|(host, endpoint)| (network, LocatedEndpoint { host, endpoint })),
+        );
     }
     // If the sender is on several networks, take the one that the receiver is on, too.
     if found.len() > 1 {
@@ -43,7 +55,7 @@ pub async fn sender(ctx: &Ctx, ask: &TraceRequest) -> Result<(Network, LocatedEn
         for (network, place) in &found {
             if receiver(ctx, network, &ask.to)
                 .await
-                .is_ok_and(|(_, place)| place.is_some())
+                .is_ok_and(|(ip, _)| network.offset_of(ip).is_some())
             {
                 common.push((*network, place.clone()));
             }

@@ -86,7 +86,7 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
     if let Some(denial) = departure.denial.as_ref().filter(|_| hook == Hook::Forward) {
         let step = step(false, &format!("dropped: policy ({denial})"));
         return Ok(
-            step.advice("a policy of the sender must allow it: see 'kubectl get networkpolicy'")
+            step.advice("a policy of the sender must allow it: see 'overlay-dp policy ls', or on Kubernetes 'kubectl get networkpolicy'")
         );
     }
     let passes = match &output {
@@ -150,7 +150,8 @@ pub async fn enter(
         let says = format!("overlay-dp doesn't publish port {name} at {}", to.ip());
         return stops(
             says,
-            "'overlay-dp service ls' and 'container ls' list the published ports",
+            "'overlay-dp service ls' and 'container ls' list the published ports; those that Docker \
+             publishes itself, such as with mode=host, can't be traced and may work",
         );
     };
     let options = rules.port_options.get(publish);
