@@ -33,6 +33,11 @@ pub enum Error {
         "{} is not a network namespace: give a path like /run/netns/NAME or /proc/PID/ns/net", .0.display()
     )]
     NotANamespace(PathBuf),
+    /// The name's file exists, but this mount namespace lacks the mount on it.
+    #[error(
+        "the agent can't see the network namespace '{0}', because it is mounted elsewhere or no longer: give --pid instead"
+    )]
+    NamespaceNotMounted(String),
     /// The namespace existed when it was opened, but no longer does.
     #[error("the network namespace of {0} is gone: remove the container and add it again")]
     NamespaceGone(String),

@@ -162,6 +162,13 @@ fn on_thread<T: Send>(
 fn open_name(name: &str) -> Result<(PathBuf, OwnedFd)> {
     for dir in NAME_DIRS {
         let path = Path::new(dir).join(name);
+        // `ip netns` mounts a namespace on a file that has no permissions.
+        if path
+            .metadata()
+            .is_ok_and(|file| file.mode() == libc::S_IFREG)
+        {
+            return Err(Error::NamespaceNotMounted(name.to_owned()));
+        }
         match open_file(&path) {
             Ok(fd) => return Ok((path, fd)),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
