@@ -19,6 +19,7 @@ use crate::log;
 pub fn reduce_privileges(args: &AttachArgs) -> Result<Option<u32>> {
     token_arg::hide();
     let group = privileges::group(args.group.as_deref()).context("--group")?;
+    overlay_docker::commands::protect_from_oom_killer();
     privileges::reduce(group)?;
     Ok(group)
 }

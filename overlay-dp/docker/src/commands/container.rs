@@ -27,6 +27,15 @@ const VARIABLE: &str = "OVERLAY_DP_SWARM_CONTAINER";
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_MISSES: u32 = 3;
 
+/// Gives the agent in this container the same protection from the OOM killer that dockerd has. Needs
+/// `CAP_SYS_RESOURCE`, which a node that is itself a container lacks. There, Docker's option for this
+/// would fail the start.
+pub fn protect_from_oom_killer() {
+    if std::env::var_os(VARIABLE).is_some() {
+        let _ = std::fs::write("/proc/self/oom_score_adj", "-500");
+    }
+}
+
 /// Runs the agent. In the container of `swarm install`, the host leaves the cluster when the node leaves
 /// the swarm. Without its membership the container removes itself, or Docker would start it again.
 ///

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 
-pub use container::supervise;
+pub use container::{protect_from_oom_killer, supervise};
 pub use install::install;
 pub use migrate::{Migration, migrate};
 pub use node::run_step;
