@@ -338,7 +338,15 @@ fn different_data_and_esp_ports_are_refused() {
         done.fails_with(&["--esp-port 4500"])?;
         nothing_left(host)?;
         // It has not become a member by that.
-        let second = lab.start_agent(2, &join)?;
+        lab.start_agent(2, &join)?.stop()?;
+        let second = lab.start_agent(2, "--data-port 4790 --esp-port 4501")?;
+        let found = host.differences()?.join("\n");
+        ensure!(
+            found.contains("the cluster uses 4789") && found.contains("the cluster uses 4500"),
+            "{found}"
+        );
+        second.stop()?;
+        let second = lab.start_agent(2, "")?;
         Ok((first, second))
     });
 }

@@ -256,13 +256,19 @@ impl Plugin {
         &self.0.creator
     }
 
-    /// The names of running containers, each with a description of labels that are ignored.
-    pub async fn verify_labels(&self) -> Vec<(String, String)> {
+    /// The names of running containers, each with a description of an ignored label or a lost interface.
+    pub async fn verify_containers(&self) -> Vec<(String, String)> {
         if !self.0.lifecycle.read(|model| model.is_connected()) {
             return Vec::new();
         }
-        let listed =
-            async { tokio::time::timeout(LIST_TIMEOUT, self.0.observer.ignored_labels()).await? };
+        let is_known = |id: &str| {
+            self.0
+                .store
+                .read(|records| records.endpoints.contains_key(id))
+        };
+        let listed = async {
+            tokio::time::timeout(LIST_TIMEOUT, self.0.observer.container_problems(is_known)).await?
+        };
         listed.await.unwrap_or_else(|error| {
             vec![(
                 "labels".to_owned(),

@@ -62,7 +62,7 @@ async fn verify(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
     let (_, problem) = ctx.relay_port().await?;
     found.extend(problem.map(|problem| finding("underlay", "NAT traversal", problem)));
     if let Some(docker) = &ctx.docker {
-        for (container, problem) in docker.verify_labels().await {
+        for (container, problem) in docker.verify_containers().await {
             found.push(finding(
                 "config",
                 &format!("container {container}"),

@@ -40,7 +40,8 @@ fn the_cluster_is_as_available_as_swarm() {
         )?;
         a_full_subnet_is_reported(bed)?;
         tasks_move_without_quorum_or_dockers_gossip(bed)?;
-        a_manager_without_an_agent_is_reported(bed)
+        a_manager_without_an_agent_is_reported(bed)?;
+        tasks_from_before_a_detach_are_reported(bed)
     });
 }
 
@@ -119,6 +120,22 @@ fn a_manager_without_an_agent_is_reported(bed: &mut Bed) -> Result<()> {
     bed.docker(1)
         .docker(&format!("node demote {node}"))
         .map(drop)
+}
+
+fn tasks_from_before_a_detach_are_reported(bed: &mut Bed) -> Result<()> {
+    let shown = bed.lab.host(1).overlay_json("token show")?;
+    let token = shown["token"].as_str().unwrap_or_default();
+    bed.start_agent(3, &format!("--join {} --token {token}", bed.lab.host(1).ip))?;
+    wait_slowly("the tasks are reported", || {
+        Ok(bed
+            .lab
+            .host(3)
+            .differences()?
+            .concat()
+            .contains("has lost its interface on network 'small'"))
+    })?;
+    bed.docker(1).docker("service scale -d web=0")?;
+    bed.lab.verify_clean(EVENTUALLY)
 }
 
 /// Swarm has three managers, and the cluster one.

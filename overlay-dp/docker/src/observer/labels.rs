@@ -1,4 +1,4 @@
-//! Finds the labels of containers that have no effect.
+//! Finds containers whose labels have no effect, or whose interfaces the agent has lost.
 
 use anyhow::Result;
 use overlay_core::policy::labels::{PREFIX, is_policy, looks_like_ours};
@@ -31,8 +31,12 @@ pub fn unenforced_policies(is_sidecar: bool) -> String {
 }
 
 impl Observer {
-    /// The names of running containers, each with a description of labels that are ignored.
-    pub async fn ignored_labels(&self) -> Result<Vec<(String, String)>> {
+    /// The names of running containers, each with a description of a problem. `is_known` says whether the
+    /// agent has the endpoint with this id.
+    pub async fn container_problems(
+        &self,
+        is_known: impl Fn(&str) -> bool,
+    ) -> Result<Vec<(String, String)>> {
         let (running, mut all) = (
             self.client.get::<Vec<Listed>>("/containers/json").await?,
             Vec::new(),
@@ -44,7 +48,13 @@ impl Observer {
                     .clone()
                     .filter_map(|(key, value)| unknown_label(key, value)),
             );
-            if labels.any(|(key, _)| is_policy(key)) && !self.is_on_our_network(container).await? {
+            let ours = self.our_endpoints(container).await?;
+            for (network, id) in &ours {
+                if !id.is_empty() && !is_known(id) && self.runs_with(&container.id, id).await? {
+                    problems.push(format!("it has lost its interface on network '{network}', as happens with 'detach --force': restart it"));
+                }
+            }
+            if labels.any(|(key, _)| is_policy(key)) && ours.is_empty() {
                 problems.push(unenforced_policies(
                     container.host_config.network_mode.starts_with("container:"),
                 ));
@@ -59,21 +69,31 @@ impl Observer {
         Ok(all)
     }
 
-    async fn is_on_our_network(&self, container: &Listed) -> Result<bool> {
-        for attached in container
-            .network_settings
-            .networks
-            .values()
-            .filter(|attached| !attached.network_id.is_empty())
-        {
-            if self
-                .network(&attached.network_id)
-                .await?
-                .is_some_and(|network| is_our_driver(&network.driver))
+    /// The names of a container's networks with our drivers, each with the id of its endpoint.
+    async fn our_endpoints<'a>(&self, container: &'a Listed) -> Result<Vec<(&'a str, &'a str)>> {
+        let mut ours = Vec::new();
+        for (name, attached) in &container.network_settings.networks {
+            if !attached.network_id.is_empty()
+                && self
+                    .network(&attached.network_id)
+                    .await?
+                    .is_some_and(|network| is_our_driver(&network.driver))
             {
-                return Ok(true);
+                ours.push((name.as_str(), attached.endpoint_id.as_str()));
             }
         }
-        Ok(false)
+        Ok(ours)
+    }
+
+    /// Whether a container still has an endpoint. Docker's list lags behind a container that is stopping.
+    async fn runs_with(&self, container: &str, endpoint: &str) -> Result<bool> {
+        Ok(self
+            .client
+            .container(container)
+            .await?
+            .is_some_and(|container| {
+                let mut networks = container.network_settings.networks.values();
+                container.state.pid > 0 && networks.any(|network| network.endpoint_id == endpoint)
+            }))
     }
 }
