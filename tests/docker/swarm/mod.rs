@@ -7,6 +7,7 @@ mod cloud;
 mod ingress;
 mod install;
 mod parity;
+mod production;
 mod services;
 mod stack;
 

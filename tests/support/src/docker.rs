@@ -54,7 +54,8 @@ shift 2
 if [ -e $dir/hosts-agent ]; then
     mount -t bpf overlay-lab /sys/fs/bpf
     rm -rf /var/lib/overlay-dp
-    exec dockerd "$@" -H unix:///run/docker.sock --storage-driver overlay2 --insecure-registry 203.0.113.0/24
+    exec dockerd "$@" -H unix:///run/docker.sock --storage-driver overlay2 \
+        --insecure-registry 203.0.113.0/24 --registry-mirror http://203.0.113.1:5000
 fi
 # Swarm's tasks take the image that is there, and ask no registry.
 DOCKER_SERVICE_PREFER_OFFLINE_IMAGE=1 exec dockerd "$@"
