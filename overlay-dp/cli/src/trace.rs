@@ -30,25 +30,44 @@ pub struct TraceArgs {
     /// Network, if both are on several
     #[arg(long)]
     network: Option<String>,
-    /// Protocol to send
-    #[arg(long = "proto", value_enum, default_value_t)]
-    protocol: Protocol,
-    /// Destination port for TCP or UDP
-    #[arg(long, default_value_t = 80)]
-    port: u16,
+    /// Protocol to send [default: tcp with --port, otherwise icmp]
+    #[arg(long = "proto", value_enum)]
+    protocol: Option<Protocol>,
+    /// Destination port for TCP or UDP; 443/tcp also sets the protocol [default: 80]
+    #[arg(long, value_parser = parse_port)]
+    port: Option<(u16, Option<Protocol>)>,
     /// Length of the packet in bytes, including the IP header
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u16).range(28..=3000))]
     size: Option<u16>,
 }
 
+/// Parses a port as policies write it: `443` or `443/tcp`.
+fn parse_port(text: &str) -> Result<(u16, Option<Protocol>), &'static str> {
+    const EXPECTED: &str = "expected a port such as 443, 443/tcp or 53/udp";
+    let (port, protocol) = match text.split_once('/') {
+        None => (text, None),
+        Some((port, "tcp" | "TCP")) => (port, Some(Protocol::Tcp)),
+        Some((port, "udp" | "UDP")) => (port, Some(Protocol::Udp)),
+        Some(_) => return Err(EXPECTED),
+    };
+    Ok((port.parse().map_err(|_| EXPECTED)?, protocol))
+}
+
 /// Traces a packet, and prints the result. Returns an error if the packet does not arrive.
 pub async fn trace(instance: &Instance, json: bool, args: TraceArgs) -> Result<()> {
+    let (port, protocol) = match args.port {
+        None => (80, args.protocol.unwrap_or_default()),
+        Some((_, Some(own))) if args.protocol.is_some_and(|other| other != own) => {
+            bail!("--port and --proto name different protocols: omit --proto")
+        }
+        Some((port, own)) => (port, own.or(args.protocol).unwrap_or(Protocol::Tcp)),
+    };
     let ask = TraceRequest {
         from: args.from,
         to: args.to,
         network: args.network,
-        protocol: args.protocol,
-        port: args.port,
+        protocol,
+        port,
         size: args.size,
     };
     let trace: Trace = call(instance, Method::POST, "/v1/trace", Some(&ask)).await?;

@@ -75,12 +75,12 @@ pub fn tutorial(bed: &Bed) -> Result<()> {
 
     let trace = host1.overlay(&format!("trace {first} test --proto tcp --port 80"))?;
     ensure!(trace.contains("the service's backend"), "{trace}");
-    let trace = host1.overlay("trace test test --proto tcp --port 80")?;
+    let trace = host1.overlay("trace test test --port 80/tcp")?;
     ensure!(
         trace
             .lines()
             .next()
-            .is_some_and(|packet| packet.contains("test.1.")),
+            .is_some_and(|packet| packet.starts_with("TCP") && packet.contains("test.1.")),
         "{trace}"
     );
     let trace = host1.overlay(&format!("trace {first} {}", outside.ip))?;

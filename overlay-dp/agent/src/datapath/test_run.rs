@@ -114,7 +114,7 @@ impl Datapath {
         };
         let outcome = outcome(&verdict);
         let inner = view.inner(&bytes, run.port.unwrap_or(0));
-        let policy = inner.and_then(|inner| view.denial(&bytes, inner));
+        let mut policy = inner.and_then(|inner| view.denial(&bytes, inner));
         let audit = inner.and_then(|inner| view.audit_denial(&bytes, inner));
         drop(tables);
         let mut frame = run.frame.clone();
@@ -133,12 +133,19 @@ impl Datapath {
                 None => (Site::Uplink, self.plan.uplink, uplink),
             },
         };
+        let programs = self.try_program(site, kind, ifindex, &mut frame);
+        if let (TableOutcome::Balanced, Ok(ProgramOutcome::Dropped(_)), Some(inner)) =
+            (&outcome, &programs, inner)
+        {
+            // Policies apply to the backend, which only the program's result shows.
+            policy = View(&self.tables.read()).denial(&Bytes::whole(&frame), inner);
+        }
         TestRunResult {
             tables: outcome,
             policy,
             audit,
             domain: None,
-            programs: self.try_program(site, kind, ifindex, &frame),
+            programs,
             program: site.program(kind),
         }
     }
@@ -154,12 +161,13 @@ impl Datapath {
         self.hooked.as_ref()?.get(&ifindex).copied()
     }
 
+    /// Runs a program. If that drops the frame, `frame` gets the changes that it has made before.
     fn try_program(
         &mut self,
         site: Site,
         kind: HookKind,
         ifindex: u32,
-        frame: &[u8],
+        frame: &mut Vec<u8>,
     ) -> Result<ProgramOutcome, String> {
         let tried = self.bpf.test_run(site, kind, ifindex, frame);
         let tried = tried.map_err(|error| format!("{error:#}"))?;
@@ -167,6 +175,7 @@ impl Datapath {
         Ok(match (tried.action, marker) {
             (Action::Pass, _) => ProgramOutcome::Passed,
             (Action::Drop, _) => {
+                *frame = tried.bytes;
                 ProgramOutcome::Dropped(tried.drops.iter().map(|r| r.name()).collect())
             }
             (Action::Redirect, Some(marker))

@@ -71,7 +71,7 @@ pub async fn sender(ctx: &Ctx, ask: &TraceRequest) -> Result<(Network, LocatedEn
     match found.as_slice() {
         [(network, place)] => Ok(((*network).clone(), place.clone())),
         [] => Err(anyhow!(
-            "no container '{}': see 'overlay-dp container ls'{}",
+            "no container '{}', and no running task of such a service: see 'overlay-dp container ls'{}",
             ask.from,
             withdrawn(ctx)
         )),
@@ -172,5 +172,12 @@ fn owned((host, endpoint): (HostId, &Endpoint)) -> LocatedEndpoint {
 fn is(endpoint: &Endpoint, text: &str) -> bool {
     let ip = text.parse::<IpAddr>();
     let mut names = endpoint.aliases.iter().chain([&endpoint.name]);
-    names.any(|name| is_same_name(name, text)) || ip.is_ok_and(|ip| endpoint.ips.contains(&ip))
+    // A task's long name has been shortened, but still ends with its id.
+    let is_shortened = text.len() > endpoint.name.len()
+        && text.split_once('.').is_some_and(|(service, rest)| {
+            endpoint.is_task_of(service) && endpoint.name.ends_with(&format!(".{rest}"))
+        });
+    is_shortened
+        || names.any(|name| is_same_name(name, text))
+        || ip.is_ok_and(|ip| endpoint.ips.contains(&ip))
 }
