@@ -3,6 +3,24 @@
 use super::*;
 
 #[test]
+fn a_trace_to_a_vip_names_the_policy_of_a_backend_on_the_same_host() {
+    test(BIN, spec(), |lab| {
+        let bed = Bed::start(lab, "tcx")?;
+        let host = lab.host(1);
+        host.overlay("service create web --network uber-net")?;
+        host.overlay(
+            "policy add no-ssh --network uber-net --to service:web --port 22/tcp --action deny",
+        )?;
+        wait_until("the VIP works", SOON, || {
+            host.overlay("trace c4 web --port 80")
+                .is_ok_and(|trace| trace.contains("backend"))
+        })?;
+        host.overlay_fails("trace c4 web --port 22", &["no-ssh"])?;
+        Ok(bed.agents)
+    });
+}
+
+#[test]
 fn audited_connections_become_policies() {
     test(BIN, spec(), |lab| {
         let mut bed = Bed::start(lab, "tcx")?;
@@ -30,6 +48,10 @@ fn audited_connections_become_policies() {
             flow["to"]["name"] == "c1" && flow["policy"] == "no policy allows it",
             "{flow}"
         );
+        let flow = host1.first_monitored("--reason policy-audit --container api", || {
+            drop(older.echo(1))
+        })?;
+        ensure!(flow["from"]["service"] == "api", "{flow}");
         let status = host1.overlay_json("status")?;
         ensure!(
             status["stats"]["policy-audit"].as_u64() > Some(0)

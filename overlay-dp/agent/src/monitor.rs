@@ -140,12 +140,14 @@ fn refused_query(
         network: None,
         from: FlowEnd {
             name: None,
+            service: None,
             mac: Some(endpoint.mac),
             ip: endpoint.ips.first().copied(),
             port: None,
         },
         to: FlowEnd {
             name: None,
+            service: None,
             mac: None,
             ip: Some(resolver::DOCKER.into()),
             port: Some(53),
@@ -222,6 +224,7 @@ fn summarize(
         let is_ip = packet.version != 0;
         let end = |mac_at, ip: Ip16, port| FlowEnd {
             name: None,
+            service: None,
             mac: frame.load(mac_at).filter(|_| inner.is_some()).map(MacAddr),
             ip: is_ip.then(|| Ipv6Addr::from_octets(ip).to_canonical()),
             port: (packet.has_header() && packet.has_ports()).then_some(port),

@@ -58,6 +58,9 @@ pub struct DroppedFlow {
 pub struct FlowEnd {
     /// The name of the container, if it is one.
     pub name: Option<String>,
+    /// The service that the container belongs to.
+    #[serde(default)]
+    pub service: Option<String>,
     /// The MAC address in the frame.
     pub mac: Option<MacAddr>,
     /// The IP address.

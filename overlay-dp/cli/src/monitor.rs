@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use hyper::Method;
-use overlay_api::Instance;
 use overlay_api::client::call;
 use overlay_api::monitor::{DroppedFlow, DroppedFlows, FlowEnd, MonitorRequest};
+use overlay_api::{ContainerInfo, Instance};
 use overlay_core::model::is_same_name;
 use serde::Serialize;
 use time::OffsetDateTime;
@@ -32,7 +32,7 @@ Examples:
   overlay-dp monitor --json --count 10"
 )]
 pub struct MonitorArgs {
-    /// Only flows from or to this container
+    /// Only flows from or to this container, or this service's tasks
     #[arg(long, value_name = "NAME")]
     container: Option<String>,
     /// Only drops for this reason, as 'overlay-dp status' names it
@@ -58,7 +58,9 @@ fn reasons() -> clap::builder::PossibleValuesParser {
 
 impl MonitorArgs {
     fn selects(&self, flow: &DroppedFlow) -> bool {
-        let mut names = [&flow.from, &flow.to].into_iter().flat_map(|end| &end.name);
+        let mut names = [&flow.from, &flow.to]
+            .into_iter()
+            .flat_map(|end| end.name.iter().chain(&end.service));
         let is_named = |wanted: &String| names.any(|name| is_same_name(name, wanted));
         self.container.as_ref().is_none_or(is_named)
             && self.reason.as_ref().is_none_or(|it| *it == flow.reason)
@@ -66,6 +68,19 @@ impl MonitorArgs {
 }
 
 pub(super) async fn monitor(instance: &Instance, json: bool, args: MonitorArgs) -> Result<()> {
+    if let Some(wanted) = &args.container {
+        let all: Vec<ContainerInfo> =
+            call::<(), _>(instance, Method::GET, "/v1/containers", None).await?;
+        let mut names = all
+            .iter()
+            .flat_map(|container| container.service.iter().chain([&container.name]));
+        if !names.any(|name| is_same_name(name, wanted)) {
+            eprintln!(
+                "warning: there is no container or service '{}' yet: see 'overlay-dp container ls'",
+                wanted.escape_debug()
+            );
+        }
+    }
     let (mut ask, mut printed) = (MonitorRequest::default(), 0);
     loop {
         let dropped: DroppedFlows = call(instance, Method::POST, "/v1/monitor", Some(&ask)).await?;

@@ -24,16 +24,19 @@ async fn monitor(State(ctx): State<Ctx>, Body(ask): Body<MonitorRequest>) -> Ans
         let all = endpoints
             .entry(vni)
             .or_insert_with(|| ctx.cluster.endpoints(vni));
-        flow.from.name = name(&flow.from, all);
-        flow.to.name = name(&flow.to, all);
+        for end in [&mut flow.from, &mut flow.to] {
+            if let Some(endpoint) = find(end, all) {
+                (end.name, end.service) = (Some(endpoint.name.clone()), endpoint.service.clone());
+            }
+        }
     }
     Ok(Json(dropped))
 }
 
 /// A container is known by its MAC, which it can't forge. Behind a router, only the address tells.
-fn name(end: &FlowEnd, endpoints: &[(HostId, Endpoint)]) -> Option<String> {
+fn find<'a>(end: &FlowEnd, endpoints: &'a [(HostId, Endpoint)]) -> Option<&'a Endpoint> {
     let all = || endpoints.iter().map(|(_, endpoint)| endpoint);
     let by_mac = all().find(|it| !it.router && Some(it.mac) == end.mac);
     let by_ip = || all().find(|it| end.ip.is_some_and(|ip| it.ips.contains(&ip)));
-    Some(by_mac.or_else(by_ip)?.name.clone())
+    by_mac.or_else(by_ip)
 }
