@@ -27,11 +27,16 @@ const VARIABLE: &str = "OVERLAY_DP_SWARM_CONTAINER";
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_MISSES: u32 = 3;
 
+/// Whether this process runs in the container of `swarm install`.
+pub fn is_agents_container() -> bool {
+    std::env::var_os(VARIABLE).is_some()
+}
+
 /// Gives the agent in this container the same protection from the OOM killer that dockerd has. Needs
 /// `CAP_SYS_RESOURCE`, which a node that is itself a container lacks. There, Docker's option for this
 /// would fail the start.
 pub fn protect_from_oom_killer() {
-    if std::env::var_os(VARIABLE).is_some() {
+    if is_agents_container() {
         let _ = std::fs::write("/proc/self/oom_score_adj", "-500");
     }
 }
@@ -42,7 +47,7 @@ pub fn protect_from_oom_killer() {
 /// # Errors
 /// Returns the agent's error.
 pub async fn supervise(instance: &Instance, agent: impl Future<Output = Result<()>>) -> Result<()> {
-    if std::env::var_os(VARIABLE).is_none() {
+    if !is_agents_container() {
         return agent.await;
     }
     let leaving = tokio::spawn(leave_with_node(instance.clone()));
@@ -91,7 +96,7 @@ async fn leave_with_node(instance: Instance) {
 /// Refuses a command that would end together with the agent's container.
 pub fn refuse_inside() -> Result<()> {
     anyhow::ensure!(
-        std::env::var_os(VARIABLE).is_none(),
+        !is_agents_container(),
         "this command would stop the container that it runs in: use 'docker run --rm -v {SOCKET}:{SOCKET} IMAGE swarm ...'"
     );
     Ok(())

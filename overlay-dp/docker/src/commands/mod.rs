@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 
+pub(crate) use container::is_agents_container;
 pub use container::{protect_from_oom_killer, supervise};
 pub use install::install;
 pub use migrate::{Migration, migrate};

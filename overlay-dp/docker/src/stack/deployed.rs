@@ -37,6 +37,10 @@ pub async fn compare(
         .context("can't list Docker's networks")?;
     let swarm = client.swarm().await?;
     let (is_manager, prefix) = (swarm.cluster.is_some(), stack.prefix().to_owned());
+    if is_manager {
+        let services = client.services().await?.into_iter();
+        stack.swarm_services = Some(services.map(|service| service.spec.name).collect());
+    }
     for (key, wanted) in &mut stack.networks {
         let name = wanted.full_name(&prefix, key);
         let Some(found) = all.iter().find(|network| network.name == name) else {

@@ -31,6 +31,8 @@ pub struct Stack {
     pub name: Option<String>,
     pub services: BTreeMap<String, Service>,
     pub networks: BTreeMap<String, Network>,
+    /// The names of all of Swarm's services, if the check runs on a manager.
+    pub swarm_services: Option<Vec<String>>,
 }
 
 #[derive(Default)]

@@ -58,13 +58,18 @@ pub fn parse<'a>(stack: &'a Stack, report: &mut Report) -> Vec<Member<'a>> {
     );
     for member in &members {
         for policy in member.policies.iter().filter(|policy| !policy.is_forced) {
-            let mistake = peer_mistake(stack, &members, member, policy);
-            report.mistakes.extend(mistake.map(|text| {
+            let about = |text| {
                 format!(
                     "service {}: label {PREFIX}{}: {text}",
                     member.key, policy.name
                 )
-            }));
+            };
+            report
+                .mistakes
+                .extend(peer_mistake(stack, &members, member, policy).map(about));
+            report
+                .warnings
+                .extend(unknown_foreign_peer(stack, &members, policy).map(about));
         }
     }
     members
@@ -255,6 +260,26 @@ fn resolve_network(
     }
     policy.network = Some((*key).clone());
     Ok(policy)
+}
+
+/// Describes a peer that is a service neither of this file nor of the swarm. It may be deployed later.
+fn unknown_foreign_peer(
+    stack: &Stack,
+    members: &[Member<'_>],
+    policy: &LabelPolicy,
+) -> Option<String> {
+    let peer @ Selector::Service(name) = policy.rule.peer() else {
+        return None;
+    };
+    let is_own = unqualified(Some(stack.prefix()), name).is_some()
+        || members.iter().any(|member| member.matches(peer));
+    let exists = stack
+        .swarm_services
+        .as_ref()?
+        .iter()
+        .any(|service| is_same_name(service, name));
+    (!is_own && !exists)
+        .then(|| format!("Swarm has no service '{name}': check the name with 'docker service ls'"))
 }
 
 /// Why a policy's peer matches nothing, if it is one of the file's services.

@@ -12,11 +12,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_api::Instance;
 use overlay_core::model::check_name;
 use serde::Serialize;
 
+use crate::commands::is_agents_container;
 use file::Stack;
 pub use reach::Reach;
 
@@ -41,8 +42,22 @@ pub async fn check(
     socket: &Path,
     instance: &Instance,
 ) -> Result<Report> {
+    let hint = |error: anyhow::Error| {
+        if is_agents_container() {
+            anyhow!(
+                "{error:#} (the agent's container can't see your files: use 'docker exec -i overlay-dp overlay-dp stack check -c - STACK < FILE')"
+            )
+        } else {
+            error
+        }
+    };
     let (mut report, mut files) = (Report::default(), Vec::new());
     for path in paths {
+        if path != Path::new("-") {
+            path.metadata()
+                .with_context(|| path.display().to_string())
+                .map_err(hint)?;
+        }
         let mut file = file::read(path).with_context(|| path.display().to_string())?;
         variables::substitute(
             &mut file,
@@ -55,7 +70,9 @@ pub async fn check(
     let mut stack = Stack::merge(files, name)?;
     ensure!(
         !stack.services.is_empty(),
-        "there are no services: give a stack or Compose file"
+        hint(anyhow!(
+            "there are no services: give a stack or Compose file"
+        ))
     );
     if let Err(error) = deployed::compare(&mut stack, socket, instance, &mut report).await {
         report.warnings.insert(format!(

@@ -185,6 +185,25 @@ fn a_blocked_dns_server_is_reported() {
 }
 
 #[test]
+fn a_manager_reports_a_peer_that_swarm_lacks() {
+    for (deployed, is_reported) in [("edge_proxy", false), ("edge_other", true)] {
+        let mut stack = load(
+            FILE.replace("service:proxy", "service:/edge_proxy")
+                .as_bytes(),
+        )
+        .unwrap();
+        stack.swarm_services = Some(vec![deployed.to_owned()]);
+        let mut report = Report::default();
+        check_file(&stack, &mut report);
+        assert_eq!(
+            report.to_string().contains("Swarm has no service"),
+            is_reported,
+            "{report}"
+        );
+    }
+}
+
+#[test]
 fn huge_files_are_refused() {
     let levels = (1..20).map(|level| {
         format!(

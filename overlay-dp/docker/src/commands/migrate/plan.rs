@@ -134,6 +134,9 @@ pub fn describe(migration: &Migration, services: &[Value], is_resumed: bool) -> 
         {
             lines.push(format!("warning: {name} is down for a moment in each update, because all its tasks stop first"));
         }
+        if spec["Labels"]["traefik.enable"] == "true" {
+            lines.push(format!("warning: if Traefik reaches {name} through {network}, it loses that route for half of the migration"));
+        }
         for port in
             items(&service["Endpoint"]["Ports"]).filter(|port| port["PublishMode"] != "host")
         {
