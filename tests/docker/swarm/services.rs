@@ -80,7 +80,7 @@ pub fn tutorial(bed: &Bed) -> Result<()> {
         trace
             .lines()
             .next()
-            .is_some_and(|packet| packet.starts_with("TCP") && packet.contains("test.1.")),
+            .is_some_and(|packet| packet.starts_with("TCP") && packet.contains("(test.")),
         "{trace}"
     );
     let trace = host1.overlay(&format!("trace {first} {}", outside.ip))?;
