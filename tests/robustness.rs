@@ -5,7 +5,9 @@
 //!   c1 ─ host1 eth0 172.31.1.5/24 ── router ── 192.168.1.5/24 eth0 host2 ─ c2
 //! ```
 
+use std::fs;
 use std::net::UdpSocket;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
@@ -52,6 +54,30 @@ fn a_second_instance_in_one_namespace_is_refused_and_harms_nothing() {
         host.overlay("container rm test.1")?;
         Container::add(lab, 1, lab.c(1), "test.1")?;
         Ok(overlay)
+    });
+}
+
+/// A child process of a killed agent may still hold the lock.
+#[test]
+fn a_lock_that_is_held_for_a_moment_fails_no_start() {
+    test(BIN, one_host(0), |lab| {
+        let dir = Path::new("/run/overlay-dp").join(&lab.host(1).instance);
+        fs::create_dir_all(&dir)?;
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o700))?;
+        let lock = fs::File::create(dir.join("lock"))?;
+        lock.lock()?;
+        let agent = lab.spawn_agent(1, "")?;
+        // The agent sets the directory's mode just before it tries the lock.
+        wait_until("the agent tries the lock", 6 * NOTICED, || {
+            dir.metadata()
+                .is_ok_and(|dir| dir.permissions().mode() & 0o777 == 0o711)
+        })?;
+        sleep(SECOND / 20);
+        drop(lock);
+        wait_until("the agent answers", 6 * NOTICED, || {
+            lab.host(1).overlay("status").is_ok()
+        })?;
+        Ok(agent)
     });
 }
 
@@ -207,14 +233,14 @@ fn another_uplink() {
         overlay.agents.remove(0).kill();
         let pins = Path::new(DIRS[0]).join(&host.instance);
         // Below a directory for the version of the maps' layout.
-        let layouts = std::fs::read_dir(&pins)?.collect::<std::io::Result<Vec<_>>>()?;
+        let layouts = fs::read_dir(&pins)?.collect::<std::io::Result<Vec<_>>>()?;
         ensure!(layouts.len() == 1, "{layouts:?}");
         let links = layouts[0].path().join("links");
         let on_uplink = |name: &str| -> Result<usize> {
             let shown = host.ns.run(&format!("ip -o link show {name}"))?;
             let index = shown.split(':').next().context("no index")?;
             let prefix = format!("uplink-{index}-");
-            let pins = std::fs::read_dir(&links)?
+            let pins = fs::read_dir(&links)?
                 .flatten()
                 .filter(|pin| pin.file_name().to_string_lossy().starts_with(&prefix));
             Ok(pins.count())
@@ -383,7 +409,7 @@ fn container_by_pid(lab: &Lab, host: &Host) -> Result<(Background, Container)> {
     let process = host.ns.start("unshare --net sleep 1000")?;
     let program = format!("/proc/{}/comm", process.pid());
     wait_until("its namespace is made", 20 * SECOND, || {
-        std::fs::read_to_string(&program).is_ok_and(|name| name == "sleep\n")
+        fs::read_to_string(&program).is_ok_and(|name| name == "sleep\n")
     })?;
     let added = host.overlay_json(&format!(
         "container add by-pid --network uber-net --pid {}",

@@ -55,11 +55,15 @@ impl Bench {
     pub fn start(&mut self, args: &str) -> Result<Duration> {
         let begin = Instant::now();
         let mut process = self.lab.spawn_agent(1, args)?;
-        while !self.runtime.block_on(agent_runs(&self.instance)) {
+        // A killed agent's socket may accept connections for another moment.
+        while !self.runtime.block_on(agent_runs(&self.instance))
+            || self
+                .ask::<(), Value>(Method::GET, "/v1/status", None)
+                .is_err()
+        {
             anyhow::ensure!(process.is_running(), "the agent ended:\n{}", process.log());
             std::thread::sleep(Duration::from_millis(1));
         }
-        let _: Value = self.ask(Method::GET, "/v1/status", None::<&()>)?;
         self.agent = Some(process);
         Ok(begin.elapsed())
     }

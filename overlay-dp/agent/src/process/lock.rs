@@ -6,10 +6,16 @@ use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::os::unix::net::{SocketAddr, UnixListener};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use overlay_api::Instance;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
+
+/// How long the locks may outlive a killed agent. A child process that it was just starting has copies
+/// of its descriptors until `exec`.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The locks that an agent holds while it runs. The kernel releases them when it dies.
 pub struct Lock {
@@ -21,7 +27,7 @@ pub struct Lock {
 /// Locks the instance and the network namespace.
 pub fn lock(instance: &Instance) -> Result<Lock> {
     let held = lock_instance(instance)?;
-    let namespace = lock_namespace().inspect_err(|_| {
+    let namespace = retry(lock_namespace).inspect_err(|_| {
         // No agent of this instance has been here, so its directory is new.
         if !instance.pin_dir().exists() {
             let _ = fs::remove_dir_all(instance.run_dir());
@@ -46,6 +52,21 @@ fn lock_namespace() -> Result<UnixListener> {
 
 /// Locks only the instance.
 pub fn lock_instance(instance: &Instance) -> Result<OwnedFd> {
+    retry(|| try_lock_instance(instance))
+}
+
+/// Blocks the thread, which has nothing else to do without the lock.
+fn retry<T>(try_lock: impl Fn() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    loop {
+        match try_lock() {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
+            result => return result,
+        }
+    }
+}
+
+fn try_lock_instance(instance: &Instance) -> Result<OwnedFd> {
     let dir = instance.run_dir();
     let mut builder = fs::DirBuilder::new();
     builder
