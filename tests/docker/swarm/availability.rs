@@ -52,6 +52,7 @@ fn on(bed: &Bed, number: usize) -> String {
 fn a_full_subnet_is_reported(bed: &Bed) -> Result<()> {
     balances(&bed.enter(2, "client")?, bed.vip(1, "web")?, 2)?;
     bed.lab.verify_clean(EVENTUALLY)?;
+    bed.lab.host(2).overlay("trace client www --port 80")?;
     bed.docker(1).docker("service scale -d web=3")?;
     reports(
         bed.lab.host(1),

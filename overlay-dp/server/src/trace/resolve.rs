@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use overlay_api::FdbRow;
 use overlay_api::trace::TraceRequest;
 use overlay_cluster::MemberState;
-use overlay_core::model::{Endpoint, HostId, Network, is_same_name};
+use overlay_core::model::{Endpoint, HostId, Network, Service, is_same_name};
 
 use crate::ctx::Ctx;
 
@@ -108,7 +108,16 @@ pub async fn receiver(
     if is_same_name(to, "gateway") {
         return Ok((network.gateway, None));
     }
-    let service = ctx.cluster.state(|state| state.find_service(to).cloned());
+    let has_alias = |service: &&Service| {
+        let mut aliases = service.swarm.iter().flat_map(|swarm| &swarm.aliases);
+        aliases.any(|(vni, alias)| *vni == network.vni && is_same_name(alias, to))
+    };
+    let service = ctx.cluster.state(|state| {
+        state
+            .find_service(to)
+            .or_else(|| state.services().find(has_alias))
+            .cloned()
+    });
     if let Some(offset) = service
         .as_ref()
         .filter(|s| s.vni == network.vni)
