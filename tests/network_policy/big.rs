@@ -1,4 +1,4 @@
-//! Measures the figures in docs/kubernetes.md.
+//! Measures the figures in docs/benchmarks.md.
 
 use std::fs;
 use std::time::{Duration, Instant};
