@@ -12,6 +12,7 @@ mod routes;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::fmt;
 
 use hyper::{Method, Uri};
@@ -166,7 +167,7 @@ pub(crate) struct Outgoing {
     pub body: Option<Value>,
     /// `None` for an unknown route, which the agent refuses.
     route: Option<&'static Route>,
-    /// The additions that the request uses.
+    /// The additions that the request uses. The newest come first, so that a refusal names a release that suffices.
     used: Vec<&'static Addition>,
 }
 
@@ -191,7 +192,8 @@ impl Outgoing {
             });
             is_used
         });
-        let used = used.collect();
+        let mut used = Vec::from_iter(used);
+        used.sort_by_key(|addition| Reverse(addition.since));
         Outgoing { body, route, used }
     }
 

@@ -341,6 +341,14 @@ fn serve_as_release(listener: &UnixListener, version: &str) -> Vec<String> {
 }
 
 #[test]
+fn a_refusal_names_the_newest_release_that_the_request_needs() {
+    let body = json!({"direction": "egress", "to": "dns:example.com"});
+    let mut request = Outgoing::new(&Method::POST, &Uri::from_static("/v1/policies"), Some(body));
+    let refusal = request.adapt_to(Release::FIRST).unwrap_err().to_string();
+    assert!(refusal.contains("needs 0.4.0"), "{refusal}");
+}
+
+#[test]
 fn the_client_sends_nothing_to_an_agent_that_is_too_old() {
     let dir = tempfile::tempdir().unwrap();
     let instance = Instance::new("old")
