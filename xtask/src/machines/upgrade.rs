@@ -54,11 +54,12 @@ fn set_up(guests: &[Guest; 2], old: &Path) -> Result<()> {
 }
 
 fn upgrade(guests: &mut [Guest; 2], new: &Path) -> Result<()> {
-    let pings = [
-        "ip netns exec c1 ping -c 3 -i 0.2 -W 60 $(cat /tmp/c2.ip)",
-        "nsenter -n -t $(cat /tmp/d1.pid) ping -c 3 -i 0.2 -W 60 $(cat /tmp/c2.ip)",
-    ];
-    let pings = pings.map(|ping| format!("{ping} | grep \" 0% packet loss\""));
+    // Once ping has had a reply, it ignores -W, and counts a late last reply as lost. So each sends one request.
+    let pings = ["ip netns exec c1", "nsenter -n -t $(cat /tmp/d1.pid)"].map(|enter| {
+        format!(
+            "{enter} sh -ec 'read ip < /tmp/c2.ip; for n in 1 2 3; do ping -nc 1 -W 60 $ip; done'"
+        )
+    });
     let host1 = &guests[0];
     host1.run("docker inspect -f '{{.State.Pid}}' d1 > /tmp/d1.pid")?;
     host1.run("ip netns exec c1 getent hosts test.2 | cut -d ' ' -f 1 > /tmp/c2.ip")?;
