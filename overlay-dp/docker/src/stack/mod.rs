@@ -53,12 +53,10 @@ pub async fn check(
     };
     let (mut report, mut files) = (Report::default(), Vec::new());
     for path in paths {
-        if path != Path::new("-") {
-            path.metadata()
-                .with_context(|| path.display().to_string())
-                .map_err(hint)?;
-        }
-        let mut file = file::read(path).with_context(|| path.display().to_string())?;
+        let mut file = match file::read(path).with_context(|| path.display().to_string()) {
+            Err(error) if path != Path::new("-") && !path.exists() => return Err(hint(error)),
+            read => read?,
+        };
         variables::substitute(
             &mut file,
             &|name| std::env::var(name).ok(),

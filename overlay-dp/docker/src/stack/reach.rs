@@ -266,13 +266,7 @@ fn outside_warnings(stack: &Stack, member: &Member<'_>, direction: PolicyDirecti
     }
     all.extend(bypass(stack, member, direction).map(|network| format!("labels with --network don't filter its traffic with the outside through network {network}: omit --network")));
     if direction == Egress {
-        let queries = Traffic::of_ports([(
-            Udp,
-            PortRange {
-                first: 53,
-                last: 53,
-            },
-        )]);
+        let queries = Traffic::of_ports([(Udp, PortRange::one(53))]);
         for server in &service.dns_servers {
             let allowed = with_outside(
                 stack,
