@@ -124,9 +124,7 @@ fn a_manager_without_an_agent_is_reported(bed: &mut Bed) -> Result<()> {
 }
 
 fn tasks_from_before_a_detach_are_reported(bed: &mut Bed) -> Result<()> {
-    let shown = bed.lab.host(1).overlay_json("token show")?;
-    let token = shown["token"].as_str().unwrap_or_default();
-    bed.start_agent(3, &format!("--join {} --token {token}", bed.lab.host(1).ip))?;
+    bed.start_agent(3, &overlay_lab::join_args(bed.lab.host(1), false)?)?;
     wait_slowly("the tasks are reported", || {
         Ok(bed
             .lab

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use overlay_lab::{Background, Debian, Dockerd, Ns, Registry, http};
 
 use super::bed::{Bed, RESOLVER, wait_slowly, with_prepared_hosts};
@@ -144,11 +144,12 @@ impl Reader<'_, '_> {
         let script = self.dir.join("command");
         let (ns, enter, session) = match machine {
             "client$" => (&self.bed.outside.ns, Vec::new(), ""),
-            _ => (
+            "node1#" => (
                 &self.bed.lab.host(1).ns,
                 self.debian.enter(),
                 &*self.session,
             ),
+            _ => bail!("the test has no shell for '{machine}'"),
         };
         fs::write(&script, format!("{session}{command}\n"))?;
         let shell = format!("{} sh {}", enter.join(" "), script.display());
