@@ -149,6 +149,13 @@ impl Client {
         }
     }
 
+    /// Waits until a container has exited. Unlike other requests, this has no time limit.
+    pub async fn wait_for_exit(&self, id: &str) -> Result<()> {
+        let path = format!("/containers/{id}/wait");
+        let (status, bytes) = self.exchange(Method::POST, &path, None).await?;
+        swarm::check(status, &bytes)
+    }
+
     /// Returns `None` if there is no such container.
     pub async fn container(&self, id: &str) -> Result<Option<Container>> {
         self.get(&format!("/containers/{id}/json")).await
@@ -201,9 +208,7 @@ impl Client {
 
     /// Reads an object. Returns `None` if it doesn't exist.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
-        let (status, bytes) = timeout(PATIENCE, self.exchange(Method::GET, path, None))
-            .await
-            .with_context(|| format!("Docker does not answer {path}"))??;
+        let (status, bytes) = self.change(Method::GET, path, None).await?;
         match status {
             404 => Ok(None),
             200 => Ok(Some(serde_json::from_slice(&bytes).with_context(|| {
@@ -220,7 +225,7 @@ impl Client {
         body: Option<&Value>,
     ) -> Result<(u16, Bytes)> {
         let asked = timeout(PATIENCE, self.exchange(method, path, body)).await;
-        asked.context("Docker does not answer")?
+        asked.with_context(|| format!("Docker does not answer {path}"))?
     }
 
     async fn exchange(

@@ -9,9 +9,10 @@ use overlay_agent::Expelled;
 use overlay_api::client::call;
 use overlay_api::{Detach, Instance};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::{START_TIMEOUT, last_line, wait};
-use crate::client::{Client, NodeState, text};
+use crate::client::{Client, NodeState, items, text};
 use crate::swarm::settings::NAME;
 
 /// Docker's socket on every node.
@@ -26,6 +27,9 @@ const VARIABLE: &str = "OVERLAY_DP_SWARM_CONTAINER";
 /// How often the agent checks that its node is in a swarm, and the limit of consecutive failed checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_MISSES: u32 = 3;
+/// How long a container may take to load the eBPF programs on a slow node. A job has time for two
+/// attempts.
+const RUN_TIMEOUT: Duration = Duration::from_secs(START_TIMEOUT.as_secs() / 3);
 
 /// Whether this process runs in the container of `swarm install`.
 pub fn is_agents_container() -> bool {
@@ -153,9 +157,14 @@ pub async fn run_once(client: &Client, spec: &Value) -> Result<String> {
     let id = text(&created["Id"]);
     let output = async {
         client.control(id, "start").await?;
-        client
-            .post(&format!("/containers/{id}/wait"), &json!({}))
-            .await?;
+        let Ok(exited) = timeout(RUN_TIMEOUT, client.wait_for_exit(id)).await else {
+            bail!(
+                "'overlay-dp {}' has not finished after {} s: check the node's load, and run the command again",
+                Vec::from_iter(items(&spec["Cmd"]).map(text)).join(" "),
+                RUN_TIMEOUT.as_secs()
+            );
+        };
+        exited?;
         client.output("containers", id).await
     }
     .await;
@@ -181,7 +190,7 @@ pub async fn start(client: &Client, instance: &Instance, mut spec: Value) -> Res
         .post(&format!("/containers/create?name={NAME}"), &spec)
         .await?;
     client.control(NAME, "start").await?;
-    wait(START_TIMEOUT / 3, async || {
+    wait(RUN_TIMEOUT, async || {
         let container = client.object("containers", NAME).await?.unwrap_or_default();
         if container["RestartCount"] != 0 {
             let [_, log] = client.output("containers", NAME).await?;
@@ -198,3 +207,6 @@ pub async fn start(client: &Client, instance: &Instance, mut spec: Value) -> Res
     })
     .await
 }
+
+#[cfg(test)]
+mod tests;
