@@ -29,7 +29,7 @@ pub use differences::Differences;
 pub use encryption::Encryption;
 pub use ids::{HostId, MacAddr, NetworkId, Vni};
 pub use mtu::MTU_LABEL;
-pub use name::{Name, check_name, check_new_name, is_same_name};
+pub use name::{Name, check_name, check_new_name, fit_task_name, is_same_name};
 pub use nat_traversal::{NatTraversal, is_path_addr};
 pub use service::{
     Balancing, EndpointMode, PortCount, PortSelector, Protocol, Service, ServicePort,

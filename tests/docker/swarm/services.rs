@@ -165,8 +165,9 @@ pub fn ipv6(bed: &Bed) -> Result<()> {
     let node = bed.lab.host(2).ns.name();
     let options =
         format!("--network dual --constraint node.hostname=={node} -p 8086:7000 -p 8086:7000/udp");
-    bed.service("published", &options, &[], SERVER)?;
-    Teller::serve(&bed.enter(2, "published")?, 7000, "published")?;
+    let service = "published-under-a-name-too-long-for-its-task";
+    bed.service(service, &options, &[], SERVER)?;
+    Teller::serve(&bed.enter(2, service)?, 7000, "published")?;
     for host in ["[2001:db8:0:1::5]:8086", "[2001:db8:0:2::5]:8086"] {
         let (outside, to) = (&bed.outside, host.parse::<SocketAddr>()?);
         wait_slowly("the task sees an IPv6 client", || {
@@ -176,5 +177,12 @@ pub fn ipv6(bed: &Bed) -> Result<()> {
             ] == [outside.ip6; 2])
         })?;
     }
-    docker.docker("service rm six published").map(drop)
+    let long_name = bed.task(2, service)?;
+    ensure!(long_name.len() > 63, "{long_name}");
+    bed.lab
+        .host(2)
+        .overlay(&format!("trace {long_name} {task}"))?;
+    docker
+        .docker(&format!("service rm six {service}"))
+        .map(drop)
 }

@@ -99,6 +99,16 @@ pub const fn is_same_name(one: &str, other: &str) -> bool {
     one.eq_ignore_ascii_case(other)
 }
 
+/// Shortens a task's name, `SERVICE.SLOT.ID`, to a valid one. Its unique end stays.
+pub fn fit_task_name(name: &str) -> String {
+    let shortened = || {
+        let (service, rest) = name.split_at(name.find('.')?);
+        service.parse::<Name>().ok()?.with_suffix(rest).ok()
+    };
+    let shortened = check_name(name).is_err().then(shortened).flatten();
+    shortened.map_or_else(|| name.to_owned(), String::from)
+}
+
 /// Same as [`check_name`], but also refuses names that DNS can't look up. Only for new names,
 /// because older clusters may have such names.
 ///
@@ -163,5 +173,16 @@ mod tests {
             assert_eq!(check_new_name(name), Ok(()));
             assert!(!names[..index].contains(name), "{name}");
         }
+    }
+
+    #[test]
+    fn the_longest_task_names_fit() {
+        let (service, id) = ("s".repeat(63), "x".repeat(25));
+        for end in [format!(".1000.{id}"), format!(".{id}.{id}")] {
+            let name = fit_task_name(&format!("{service}{end}"));
+            assert_eq!(check_name(&name), Ok(()));
+            assert!(name.starts_with('s') && name.ends_with(&end), "{name}");
+        }
+        assert_eq!(fit_task_name("web.1.abc"), "web.1.abc");
     }
 }

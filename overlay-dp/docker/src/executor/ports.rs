@@ -7,14 +7,13 @@ use anyhow::{Context as _, Result, bail};
 use overlay_agent::{AssignedAddresses, Attach, Bridge, DockerName, Placement, SwarmTask};
 use overlay_api::NetnsSpec;
 use overlay_core::cluster_state::MAX_ALIASES;
-use overlay_core::model::{Network, check_name, is_same_name};
+use overlay_core::model::{Network, check_name, fit_task_name, is_same_name};
 use tokio::time::timeout;
 
 use super::Executor;
 use crate::model::{Container, Input, Outcome, RestoredPort};
 use crate::network::short;
 use crate::observer::empty_bridge;
-use crate::swarm::fit_name;
 
 /// How long a starting container waits to hear whether another host has its name.
 const NAME_TIMEOUT: Duration = Duration::from_secs(1);
@@ -209,7 +208,7 @@ impl Executor {
         current: Option<&String>,
     ) -> Option<String> {
         let name = if network.is_swarm() {
-            fit_name(&container.name)
+            fit_task_name(&container.name)
         } else {
             container.name.clone()
         };

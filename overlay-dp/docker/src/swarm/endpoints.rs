@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use ipnetwork::IpNetwork;
 use overlay_cluster::Error;
 use overlay_core::cluster_state::Refusal;
-use overlay_core::model::{Name, Network, check_name};
+use overlay_core::model::Network;
 use tokio::time::{Instant, timeout_at};
 
 use super::networks::{find, spec_for, unusable};
@@ -101,31 +101,5 @@ impl Endpoints {
             records.networks.insert(id.to_owned(), record);
             Ok(network)
         })
-    }
-}
-
-/// Shortens a task's name, `SERVICE.SLOT.ID`, to a valid one. Its unique end stays.
-pub fn fit_name(name: &str) -> String {
-    let shortened = || {
-        let (service, rest) = name.split_at(name.find('.')?);
-        service.parse::<Name>().ok()?.with_suffix(rest).ok()
-    };
-    let shortened = check_name(name).is_err().then(shortened).flatten();
-    shortened.map_or_else(|| name.to_owned(), String::from)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_longest_task_names_fit() {
-        let (service, id) = ("s".repeat(63), "x".repeat(25));
-        for end in [format!(".1000.{id}"), format!(".{id}.{id}")] {
-            let name = fit_name(&format!("{service}{end}"));
-            assert_eq!(check_name(&name), Ok(()));
-            assert!(name.starts_with('s') && name.ends_with(&end), "{name}");
-        }
-        assert_eq!(fit_name("web.1.abc"), "web.1.abc");
     }
 }

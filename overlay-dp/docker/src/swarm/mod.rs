@@ -32,7 +32,6 @@ use overlay_agent::AgentHandle;
 use parking_lot::Mutex;
 
 use conflicts::Unallocated;
-pub use endpoints::fit_name;
 pub use install::uninstall;
 pub use membership::promote;
 pub use networks::find as find_network;

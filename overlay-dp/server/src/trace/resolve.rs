@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use overlay_api::FdbRow;
 use overlay_api::trace::TraceRequest;
 use overlay_cluster::MemberState;
-use overlay_core::model::{Endpoint, HostId, Network, Service, is_same_name};
+use overlay_core::model::{Endpoint, HostId, Network, Service, fit_task_name, is_same_name};
 
 use crate::ctx::Ctx;
 
@@ -181,12 +181,7 @@ fn owned((host, endpoint): (HostId, &Endpoint)) -> LocatedEndpoint {
 fn is(endpoint: &Endpoint, text: &str) -> bool {
     let ip = text.parse::<IpAddr>();
     let mut names = endpoint.aliases.iter().chain([&endpoint.name]);
-    // A task's long name has been shortened, but still ends with its id.
-    let is_shortened = text.len() > endpoint.name.len()
-        && text.split_once('.').is_some_and(|(service, rest)| {
-            endpoint.is_task_of(service) && endpoint.name.ends_with(&format!(".{rest}"))
-        });
-    is_shortened
-        || names.any(|name| is_same_name(name, text))
-        || ip.is_ok_and(|ip| endpoint.ips.contains(&ip))
+    // Docker shows the full name of a task.
+    let text = fit_task_name(text);
+    names.any(|name| is_same_name(name, &text)) || ip.is_ok_and(|ip| endpoint.ips.contains(&ip))
 }
