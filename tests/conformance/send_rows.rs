@@ -105,7 +105,7 @@ fn headers() -> Vec<Row> {
             .differs(
                 "computed",
                 "0",
-                "a program can't sum a super-packet; `udp6zerocsumtx` makes it the same",
+                "a program can't checksum a GSO packet; `udp6zerocsumtx` makes it the same",
             ),
             sum,
         ),

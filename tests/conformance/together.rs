@@ -72,7 +72,7 @@ pub fn section() -> Together {
             ),
             case(
                 "device with `proxy`",
-                "it answers ARP, and we don't miss the question",
+                "it answers ARP, and we don't need to see the request",
             ),
             case(
                 "ping; ping of the whole MTU with DF",
@@ -83,7 +83,7 @@ pub fn section() -> Together {
                 "fragments inside arrive",
             ),
             case(
-                "TCP, IPv4 and IPv6 (super-packets, checksums left to be computed)",
+                "TCP, IPv4 and IPv6 (GSO packets, checksums left to be computed)",
                 "GSO, GRO, CHECKSUM_PARTIAL",
             ),
             case(
