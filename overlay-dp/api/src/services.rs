@@ -52,6 +52,9 @@ pub struct SwarmInfo {
     pub ingress: Ingress,
     /// The hosts' addresses at which a port answers, by the port. Others answer at all of them.
     pub bind: Vec<(u16, Vec<IpNetwork>)>,
+    /// The names of the other networks in which it has a VIP, in the order of [`ServiceInfo::vips`].
+    #[serde(default)]
+    pub other_networks: Vec<String>,
 }
 
 /// A service with its tasks.

@@ -32,15 +32,16 @@ pub(super) fn info(ctx: &Ctx, service: Service) -> ServiceInfo {
     let mut vips = own.map_or_else(Vec::new, |(network, offset)| network.address_at(offset));
     let mut of_swarm = Vec::from_iter(service.swarm_vips());
     of_swarm.sort_by_key(|(vni, _)| *vni != service.vni);
+    let mut other_networks = Vec::new();
     ctx.cluster.state(|state| {
-        let addresses = |(vni, ip)| {
-            Some(
-                state
-                    .network(vni)?
-                    .address_at(state.network(vni)?.offset_of(ip)?),
-            )
-        };
-        vips.extend(of_swarm.into_iter().filter_map(addresses).flatten());
+        for (vni, ip) in of_swarm {
+            if let Some(network) = state.network(vni)
+                && let Some(offset) = network.offset_of(ip)
+            {
+                vips.extend(network.address_at(offset));
+                other_networks.extend((vni != service.vni).then(|| network.name.clone()));
+            }
+        }
     });
     let ingress = network.as_ref().and_then(|it| ctx.ingress_of(it));
     ServiceInfo {
@@ -58,6 +59,7 @@ pub(super) fn info(ctx: &Ctx, service: Service) -> ServiceInfo {
             .map(|(swarm, ingress)| SwarmInfo {
                 ingress,
                 bind: swarm.bind.into_iter().collect(),
+                other_networks,
             }),
     }
 }

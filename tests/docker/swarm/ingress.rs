@@ -355,7 +355,6 @@ fn labels(bed: &Bed) -> Result<()> {
     bed.lab.verify_clean(EVENTUALLY)
 }
 
-/// An update to another target port stops halfway, and is rolled back.
 /// The update that would move a service to another network never gets a task running.
 fn old_tasks_keep_their_network(bed: &Bed) -> Result<()> {
     let (docker, to) = (bed.docker(1), SocketAddr::from((bed.lab.host(1).ip, 8084)));
@@ -378,12 +377,27 @@ fn old_tasks_keep_their_network(bed: &Bed) -> Result<()> {
     open.echo(100_000)?;
     ensure!(connects(&bed.outside.ns, to) && ask_udp(&bed.outside.ns, to)?.0 == "old");
     ensure!(connects(&bed.enter(1, "guest")?, (vip, 7000).into()));
-    docker.docker("service rm leaving")?;
+    bed.service(
+        "both",
+        "--network net --network next --replicas 0",
+        &[],
+        SERVER,
+    )?;
+    wait_slowly("both networks are listed", || {
+        let shown = bed.lab.host(2).overlay("service inspect both")?;
+        ensure!(
+            shown.contains("net,next") || shown.contains("next,net"),
+            "{shown}"
+        );
+        Ok(true)
+    })?;
+    docker.docker("service rm leaving both")?;
     wait_slowly("the network is removed", || {
         docker.docker("network rm next").map(|_| true)
     })
 }
 
+/// An update to another target port stops halfway, and is rolled back.
 fn each_task_keeps_its_target(bed: &Bed) -> Result<()> {
     let (outside, to) = (
         &bed.outside.ns,

@@ -22,6 +22,13 @@ pub fn tasks(tasks: &[ContainerInfo]) -> String {
     )
 }
 
+fn networks(service: &ServiceInfo) -> String {
+    let others = service.swarm.iter().flat_map(|swarm| &swarm.other_networks);
+    list(&Vec::from_iter(
+        [&service.network].into_iter().chain(others),
+    ))
+}
+
 fn published(service: &ServiceInfo) -> String {
     let Some(swarm) = &service.swarm else {
         return or_none(list(&service.publish));
@@ -53,7 +60,7 @@ pub fn one(service: &ServiceInfo) -> String {
     format!(
         "{}\n  network    {}\n  mode       {}\n  VIP        {}\n  published  {}\n  check      {}\n  balanced   {}{}",
         service.name,
-        service.network,
+        networks(service),
         service.mode.name(),
         or_none(list(&service.vips)),
         published(service),
@@ -90,7 +97,7 @@ pub fn rows(services: &[ServiceDetail]) -> String {
         services.iter().map(|ServiceDetail { service, tasks }| {
             [
                 service.name.clone(),
-                service.network.clone(),
+                networks(service),
                 service.mode.name().to_owned(),
                 or_none(list(&service.vips)),
                 ready(tasks),

@@ -224,7 +224,8 @@ function showServices(o) {
     counts.set(key, [ready + (c.ready ? 1 : 0), all + 1]);
   }
   fill('services', ['Name', 'Network', 'VIP', 'Ready tasks', 'Published', 'Owner'], o.services.slice(0, MOST_ROWS).map((s) => row([
-    s.name, s.network, s.vips.join(' '), (counts.get(s.vni + '/' + s.name.toLowerCase()) ?? [0, 0]).join('/'),
+    s.name, [s.network, ...s.swarm?.other_networks ?? []].join(' '), s.vips.join(' '),
+    (counts.get(s.vni + '/' + s.name.toLowerCase()) ?? [0, 0]).join('/'),
     s.publish.map(port).join(' '), s.swarm ? 'Swarm, ingress ' + s.swarm.ingress : 'overlay-dp'])));
 }
 
