@@ -37,6 +37,11 @@ pub fn check(guests: &mut [Guest; 2], binary: &Path) -> Result<()> {
     step("overlay-dp swarm install", || {
         guests[0].run(&format!("{swarm} install --image {image}"))
     })?;
+    step("the agents are protected from the OOM killer", || {
+        both(guests, |guest| {
+            guest.run("grep -x -e -500 /proc/$(docker inspect -f '{{.State.Pid}}' overlay-dp)/oom_score_adj")
+        })
+    })?;
     step("a task runs", || {
         guests[0].run(&format!(
             "docker network create -d overlay-dp:swarm net && docker service create -d --no-resolve-image --name web --network net -p {OURS}:80 web"
