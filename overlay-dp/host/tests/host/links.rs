@@ -261,6 +261,21 @@ fn news_of_links_addresses_and_routes() {
 }
 
 #[test]
+fn a_name_without_its_mount_is_reported() {
+    if !require_root() {
+        return;
+    }
+    let ns = namespace("u");
+    let umount = std::process::Command::new("umount")
+        .arg("--lazy")
+        .arg(ns.path())
+        .status();
+    assert!(umount.unwrap().success());
+    let error = Netns::open(&NetnsRef::Name(ns.name().to_owned())).unwrap_err();
+    assert!(matches!(error, Error::NamespaceNotMounted(_)), "{error}");
+}
+
+#[test]
 fn namespaces_are_found_and_told_apart() {
     if !require_root() {
         return;
