@@ -27,24 +27,36 @@ fn a_backup_of_0_2_0_restores() {
 
 #[test]
 fn a_backup_of_0_3_0_restores() {
-    let numbered: Vec<String> = (1..=33).map(|number| format!("p{number}")).collect();
     restores(
         "0fd87a7e",
         &format!("{NETWORKS} late swarm-net"),
         &format!("{SERVICES} ftp"),
-        &format!("by-name web-only smtp {}", numbered.join(" ")),
+        &format!("by-name web-only smtp {}", numbered_policies()),
     );
 }
 
 #[test]
 fn a_backup_of_0_4_0_restores() {
-    let numbered: Vec<String> = (1..=33).map(|number| format!("p{number}")).collect();
     restores(
         "16816d0b",
         &format!("{NETWORKS} late swarm-net"),
         &format!("{SERVICES} ftp task"),
-        &format!("by-name web-only smtp try {}", numbered.join(" ")),
+        &format!("by-name web-only smtp try {}", numbered_policies()),
     );
+}
+
+#[test]
+fn a_backup_of_0_5_0_restores() {
+    restores(
+        "7095364b",
+        &format!("{NETWORKS} late swarm-net cloud"),
+        &format!("{SERVICES} ftp task updating wandering"),
+        &format!("by-name web-only smtp try list {}", numbered_policies()),
+    );
+}
+
+fn numbered_policies() -> String {
+    Vec::from_iter((1..=33).map(|number| format!("p{number}"))).join(" ")
 }
 
 /// None of the backup's hosts is left.

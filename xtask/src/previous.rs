@@ -31,6 +31,8 @@ pub enum Release {
     #[default]
     #[value(name = "0.4.0")]
     Fourth,
+    #[value(name = "0.5.0")]
+    Fifth,
 }
 
 impl Release {
@@ -41,6 +43,7 @@ impl Release {
             Release::Second => "3c76982d7b763ebfbf7b139348ec7f2134fb4030",
             Release::Third => "0fd87a7edba64be6dbe3e0b8faae13f02faeb6a9",
             Release::Fourth => "16816d0bdab2d5c2d154c83dba2492de98e8c81a",
+            Release::Fifth => "7095364b01ae22338c2afd07f08c922e2102d55a",
         }
     }
 
@@ -57,7 +60,7 @@ object = { version = "*", default-features = false, features = ["build"] }
 tokio = { version = "*", features = ["test-util"] }
 "#
             }
-            Release::Second | Release::Third | Release::Fourth => "",
+            Release::Second | Release::Third | Release::Fourth | Release::Fifth => "",
         }
     }
 

@@ -394,6 +394,8 @@ fn what_the_released_versions_stored_is_read() {
         ("0fd87a7e/h2", false, "198.51.100.1:2377"),
         ("16816d0b/h1", true, "172.31.1.5:2377"),
         ("16816d0b/h2", false, "172.31.1.5:2377"),
+        ("7095364b/h1", true, "172.31.1.5:2377"),
+        ("7095364b/h2", false, "172.31.1.5:2377"),
     ] {
         let dir = std::path::Path::new(released).join(host).join("cluster");
         let stored = stored(&dir).unwrap().unwrap();

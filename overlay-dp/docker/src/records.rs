@@ -310,4 +310,19 @@ mod tests {
             assert_eq!(records.endpoints.len(), 1);
         });
     }
+
+    /// All of this is only in the journal.
+    #[test]
+    fn what_release_0_5_0_wrote_is_read() {
+        let dir = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/released/7095364b/h1"
+        );
+        Store::open(dir.as_ref(), true).unwrap().read(|records| {
+            let endpoint = records.endpoints.values().next().unwrap();
+            assert!(endpoint.bridged && records.networks[&endpoint.network].spec.encrypted);
+            assert_eq!(endpoint.assigned, Some(1_798_636_916_018));
+            assert_eq!(records.held["swarm-net"].keys().collect::<Vec<_>>(), [&3]);
+        });
+    }
 }

@@ -191,4 +191,16 @@ mod tests {
             "cni:uber-net"
         );
     }
+
+    #[test]
+    fn what_release_0_5_0_wrote_is_read() {
+        let node: Containers = samples::load("7095364b", FILE);
+        assert_eq!(node.networks[0].name, "uber-net");
+        let pod = node
+            .ports
+            .iter()
+            .find(|it| it.endpoint.name == "web.shop")
+            .unwrap();
+        assert_eq!(pod.local.attachment.as_ref().unwrap().owner, "cni:uber-net");
+    }
 }

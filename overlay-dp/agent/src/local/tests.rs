@@ -315,6 +315,37 @@ fn what_release_0_4_0_wrote_is_there_again() {
     assert_eq!(names(&worker), ["h2.gw", "web.2", "h2.gw"]);
 }
 
+#[test]
+fn what_release_0_5_0_wrote_is_there_again() {
+    let state = JournalFile::open(samples::copy("7095364b/h1").path())
+        .unwrap()
+        .state;
+    check_common(&state);
+    check_leases("7095364b/recovered");
+    let task = state.ports().find(|it| it.docker.is_some()).unwrap();
+    assert_eq!(task.endpoint.assigned, Some(1_798_636_916_018));
+    assert_eq!(task.bridge_udp_ports[0].host_port, 5300);
+    let labels = &task.labels;
+    assert!(
+        labels
+            .of_image
+            .parse(None)
+            .map(|it| it.unwrap().name)
+            .eq(["built-in"])
+    );
+    assert_eq!(
+        labels.service_id.as_deref(),
+        Some("z3od6oojc6pd2dmqng4mpfaze")
+    );
+    assert_eq!(labels.networks[0].name, "swarm-net");
+    assert_eq!(labels.dns_servers[0].to_string(), "172.31.1.1");
+    let mut aliases = state.ports().flat_map(|it| &it.subnet_aliases);
+    assert!(aliases.any(|it| it.alias.to_string() == "0.31.1.0/24"));
+
+    let worker = LocalState::load(samples::copy("7095364b/h2").path()).unwrap();
+    assert_eq!(worker.ports().count(), 6);
+}
+
 /// The samples up to release 0.3.0 have these ports on their manager, and later ones have `more_ports`.
 fn check_manager(dir: &str, more_ports: &[&str]) {
     let state = JournalFile::open(samples::copy(dir).path()).unwrap().state;

@@ -186,10 +186,9 @@ mod tests {
     use crate::samples;
 
     #[test]
-    fn what_release_0_4_0_wrote_is_read() {
-        assert_eq!(
-            samples::load::<Record>("16816d0b/h1", FILE).chosen,
-            Some(4443)
-        );
+    fn what_releases_since_0_4_0_wrote_is_read() {
+        for dir in ["16816d0b/h1", "7095364b/h1"] {
+            assert_eq!(samples::load::<Record>(dir, FILE).chosen, Some(4443));
+        }
     }
 }

@@ -310,4 +310,20 @@ mod tests {
         let names: Vec<_> = worker.endpoints.iter().map(|it| &it.name[..]).collect();
         assert_eq!(names, ["h2.gw", "web.2", "h2.gw"]);
     }
+
+    #[test]
+    fn what_release_0_5_0_wrote_is_read() {
+        let copy = samples::copy("7095364b/endpoints");
+        let journal = Journal::open(copy.path().into(), Some(1_798_636_877_104_919), 1).unwrap();
+        let endpoints = &journal.read()[&HostId(0x9f1b_ee10_38ee_98b9)].endpoints;
+        let task = endpoints
+            .iter()
+            .find(|it| it.is_task_of("updating"))
+            .unwrap();
+        assert_eq!(endpoints.len(), 6);
+        assert_eq!(
+            (task.assigned, task.unready),
+            (Some(1_798_636_916_845), false)
+        );
+    }
 }

@@ -203,14 +203,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_release_0_4_0_wrote_is_read() {
-        let dir = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../tests/released/16816d0b/h1"
-        );
-        let file = JsonFile::new(dir.as_ref(), "lans.json").unwrap();
-        let hosts: Vec<(HostId, Vec<IpNetwork>)> = file.load().unwrap();
-        assert_eq!(hosts[1].0, HostId(0xa44a_010d_70b6_f75b));
-        assert_eq!(hosts[1].1[0].to_string(), "192.168.1.0/24");
+    fn what_releases_since_0_4_0_wrote_is_read() {
+        for (dir, index, worker) in [
+            ("16816d0b/h1", 1, 0xa44a_010d_70b6_f75b),
+            ("7095364b/h1", 0, 0x9f1b_ee10_38ee_98b9),
+        ] {
+            let hosts: Vec<(HostId, Vec<IpNetwork>)> = crate::samples::load(dir, "lans.json");
+            assert_eq!(hosts[index].0, HostId(worker));
+            assert_eq!(hosts[index].1[0].to_string(), "192.168.1.0/24");
+        }
     }
 }

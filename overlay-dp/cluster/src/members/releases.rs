@@ -236,4 +236,15 @@ mod tests {
         assert_eq!(record(1, u16::MAX, "9.0.0").format(), Format::LATEST);
         assert_eq!(record(1, 0, "0.0.0").format(), Format::FIRST);
     }
+
+    #[test]
+    fn what_release_0_5_0_wrote_is_read() {
+        let file = include_str!("../../../../tests/released/7095364b/h1/cluster/releases.json");
+        let records: Vec<HostRelease> = serde_json::from_str(file).unwrap();
+        let worker = HostRelease {
+            host: HostId(0x9f1b_ee10_38ee_98b9),
+            ..record(1_798_636_878_828_825, 10, "0.5.0")
+        };
+        assert_eq!(records, [worker]);
+    }
 }

@@ -323,7 +323,24 @@ fn the_files_and_journals_of_release_0_3_0_are_read() {
 
 #[test]
 fn the_files_and_journals_of_release_0_4_0_are_read() {
-    let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released/16816d0b");
+    check_format_9("16816d0b");
+}
+
+#[test]
+fn the_files_and_journals_of_release_0_5_0_are_read() {
+    for stored in check_format_9("7095364b") {
+        let ports = stored.state.policy("list").unwrap().rule.ports.as_ref();
+        assert_eq!(ports.unwrap().to_string(), "80,443,8000-8010");
+        let service = stored.state.service("updating").unwrap();
+        assert_eq!(service.swarm.as_ref().unwrap().former.len(), 1);
+    }
+}
+
+/// Checks what the samples have since release 0.4.0, and returns their hosts.
+fn check_format_9(commit: &str) -> [Stored; 3] {
+    let sample = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../../tests/released")
+        .join(commit);
     let open = |host: &str| load(&sample.join(host).join("cluster")).unwrap().unwrap();
     let (manager, worker, recovered) = (open("h1"), open("h2"), open("recovered"));
     assert_eq!(manager.state_id(), worker.state_id());
@@ -335,4 +352,5 @@ fn the_files_and_journals_of_release_0_4_0_are_read() {
     }
     assert_eq!(recovered.removed, [manager.id]);
     assert!(!recovered.identity.other_ca.is_empty());
+    [manager, worker, recovered]
 }

@@ -106,3 +106,21 @@ fn parse(config: &Value) -> Result<Settings> {
     let settings = serde_json::from_str(text(&config["Spec"]["Labels"][NAME])).ok();
     settings.with_context(|| format!("Swarm's config '{NAME}' was not created by overlay-dp, or is damaged: remove it with 'docker config rm {NAME}'"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_release_0_5_0_wrote_is_read() {
+        let config = include_str!("../../../../tests/released/7095364b/swarm-config.json");
+        let settings = parse(&serde_json::from_str(config).unwrap()).unwrap();
+        assert!(settings.follow && settings.proof.is_some() && settings.other.is_empty());
+        assert_eq!(settings.installed.unwrap().options, ["--small-maps"]);
+        assert_eq!(settings.secret.unwrap(), "overlay-dp-d5b4c830ea33");
+        assert_eq!(
+            settings.nodes["160699211ee36f3b"],
+            "izlheniloeyeu0sfo9ny52wb2"
+        );
+    }
+}

@@ -19,7 +19,7 @@ struct Sample {
     check: fn(&StateMachine, HostId),
 }
 
-const SAMPLES: [Sample; 4] = [
+const SAMPLES: [Sample; 5] = [
     Sample {
         commit: "bed39b3",
         manager: HostId(0x460a_2ab6_c9b4_4935),
@@ -39,6 +39,11 @@ const SAMPLES: [Sample; 4] = [
         commit: "16816d0b",
         manager: HostId(0x970c_6eda_c369_9805),
         check: check_0_4_0,
+    },
+    Sample {
+        commit: "7095364b",
+        manager: HostId(0xb1fc_787a_3b4a_5b17),
+        check: check_0_5_0,
     },
 ];
 
@@ -89,6 +94,19 @@ fn check_0_4_0(machine: &StateMachine, manager: HostId) {
             .owners(swarm, Network::SWARM_ROUTERS)
             .any(|it| it == manager)
     );
+}
+
+fn check_0_5_0(machine: &StateMachine, manager: HostId) {
+    let state = machine.state();
+    check_format_6(
+        state,
+        manager,
+        &[("late", 4099), ("swarm-net", 4100), ("cloud", 4101)],
+    );
+    check_format_7(state);
+    check_format_8(state);
+    check_format_9(state);
+    check_format_10(state);
 }
 
 /// What all samples have. Later ones have `more_networks`.
@@ -184,6 +202,21 @@ fn check_format_9(state: &ClusterState) {
     );
 }
 
+fn check_format_10(state: &ClusterState) {
+    let [swarm, cloud] = ["swarm-net", "cloud"].map(|it| state.network_named(it).unwrap());
+    // The first manager's address is in this subnet.
+    assert_eq!(cloud.subnet.to_string(), "172.31.1.0/24");
+    let ports = state.policy("list").unwrap().rule.ports.as_ref();
+    assert_eq!(ports.unwrap().to_string(), "80,443,8000-8010");
+    let [task, updating, wandering] = ["task", "updating", "wandering"]
+        .map(|it| state.service(it).unwrap().swarm.as_ref().unwrap());
+    assert_eq!(task.id.as_deref(), Some("z3od6oojc6pd2dmqng4mpfaze"));
+    assert_eq!(task.aliases, [(swarm.vni, "job".to_owned())]);
+    assert_eq!(updating.former[0].publish[0].to_string(), "8091:80/tcp");
+    assert_eq!(updating.former[0].tasks[&3], "lrw5j6jrhhporyrrbgttka6wz");
+    assert_eq!(wandering.former_network, Some(cloud.vni));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_managers_file_goes_on() {
     for sample in SAMPLES {
@@ -232,6 +265,7 @@ async fn a_recovered_managers_file_goes_on() {
     let has_epoch = |state: &ClusterState| assert_eq!(state.version().epoch, 1_798_430_881);
     recovered_file_goes_on(&SAMPLES[2], 0x04bc_2b09_3015_5e60, has_epoch).await;
     recovered_file_goes_on(&SAMPLES[3], 0xa44a_010d_70b6_f75b, check_format_9).await;
+    recovered_file_goes_on(&SAMPLES[4], 0x9f1b_ee10_38ee_98b9, check_format_10).await;
 }
 
 #[test]

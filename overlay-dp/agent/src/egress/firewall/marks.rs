@@ -132,6 +132,7 @@ mod tests {
             ("3c76982", &[], 3),
             ("0fd87a7e", &["iptables"], 5),
             ("16816d0b", &["iptables"], 5),
+            ("7095364b", &["iptables"], 5),
         ] {
             let root = env!("CARGO_MANIFEST_DIR");
             let dir = format!("{root}/../../tests/released/{release}/h1");

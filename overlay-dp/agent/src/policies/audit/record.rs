@@ -78,18 +78,22 @@ mod tests {
     }
 
     #[test]
-    fn what_release_0_4_0_wrote_is_read() {
-        let (_, record) =
-            &samples::load::<Records>("16816d0b/h1", FILE).0[&Vni::new(4096).unwrap()];
-        let seen = Connection {
-            subject: Selector::Service("web".to_owned()),
-            stack: None,
-            has_other_networks: false,
-            direction: PolicyDirection::Egress,
-            peer: "203.0.113.9".parse().unwrap(),
-            protocol: Some(PolicyProtocol::Tcp),
-            ports: Some(PortRange::one(7443)),
-        };
-        assert_eq!(record.connections, [seen].into());
+    fn what_releases_since_0_4_0_wrote_is_read() {
+        for (dir, peer, port) in [
+            ("16816d0b/h1", "203.0.113.9", 7443),
+            ("7095364b/h1", "192.168.1.1", 8000),
+        ] {
+            let (_, record) = &samples::load::<Records>(dir, FILE).0[&Vni::new(4096).unwrap()];
+            let seen = Connection {
+                subject: Selector::Service("web".to_owned()),
+                stack: None,
+                has_other_networks: false,
+                direction: PolicyDirection::Egress,
+                peer: peer.parse().unwrap(),
+                protocol: Some(PolicyProtocol::Tcp),
+                ports: Some(PortRange::one(port)),
+            };
+            assert_eq!(record.connections, [seen].into());
+        }
     }
 }

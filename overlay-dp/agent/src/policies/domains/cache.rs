@@ -262,4 +262,15 @@ mod tests {
         );
         assert_eq!(cache.next_expiry(), Some(51_630));
     }
+
+    #[test]
+    fn what_release_0_5_0_wrote_is_read() {
+        let cache: Cache = samples::load("7095364b/h1/resolved", "30");
+        assert!(
+            cache
+                .names_of([172, 31, 1, 1].into())
+                .eq(["outside.example"])
+        );
+        assert_eq!(cache.next_expiry(), Some(3300));
+    }
 }
