@@ -86,7 +86,8 @@ fn hosts_of_both_versions_are_one_cluster() {
             both_are_used(lab, &spare, number, *old.first().unwrap_or(&1))?;
             lab.verify_clean(NOTICED)?;
             versions_are_shown(lab.host(number), old, version)?;
-            ensure!(backup_before_upgrade(lab.host(number)).exists() == (number <= 3));
+            let is_upgraded_manager = number <= 3 && version != env!("CARGO_PKG_VERSION");
+            ensure!(backup_before_upgrade(lab.host(number)).exists() == is_upgraded_manager);
             if let (FIRST, Some(old)) = (version, old.first()) {
                 let words = ["upgrade", &format!("host{old}")];
                 lab.host(number).overlay_fails(LABELLED, &words)?;
