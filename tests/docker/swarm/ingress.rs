@@ -378,20 +378,20 @@ fn old_tasks_keep_their_network(bed: &Bed) -> Result<()> {
     ensure!(connects(&bed.outside.ns, to) && ask_udp(&bed.outside.ns, to)?.0 == "old");
     ensure!(connects(&bed.enter(1, "guest")?, (vip, 7000).into()));
     bed.service(
-        "both",
+        "twin",
         "--network net --network next --replicas 0",
         &[],
         SERVER,
     )?;
     wait_slowly("both networks are listed", || {
-        let shown = bed.lab.host(2).overlay("service inspect both")?;
+        let shown = bed.lab.host(2).overlay("service inspect twin")?;
         ensure!(
             shown.contains("net,next") || shown.contains("next,net"),
             "{shown}"
         );
         Ok(true)
     })?;
-    docker.docker("service rm leaving both")?;
+    docker.docker("service rm leaving twin")?;
     wait_slowly("the network is removed", || {
         docker.docker("network rm next").map(|_| true)
     })
