@@ -75,6 +75,42 @@ fn the_last_step_removes_the_job_containers_that_the_oldest_docker_keeps() {
     });
 }
 
+#[test]
+#[ignore = "it builds and pulls our image: see docs/testing.md"]
+fn all_nodes_pull_from_a_private_registry_with_the_login_of_one_manager() {
+    let Some(debian) = Debian::with_engines().expect("another Debian's programs") else {
+        return;
+    };
+    with_prepared_hosts(BIN, 3, Some(&debian), Dockerd::host_agent, |bed| {
+        bed.lab.ends_without_agents();
+        bed.init_swarm("")?;
+        join(bed, 2, "manager")?;
+        let (router, tree) = (bed.lab.router(), std::env::var("OVERLAY_DP_ENGINES")?);
+        let registry =
+            Registry::start(router, RESOLVER, BIN.as_ref(), tree.as_ref())?.into_private(router)?;
+        let login = format!("login {} {RESOLVER}:5000", Registry::LOGIN);
+        wait_slowly("the registry accepts the login", || {
+            bed.docker(2).docker(&login).map(|_| true)
+        })?;
+
+        let image = &registry.image;
+        let without_login = format!("install --image {image}");
+        swarm(bed, image, &without_login)?.fails_with(&[bed.lab.host(1).ns.name(), "image"])?;
+        let with_login = format!("{without_login} --with-registry-auth");
+        swarm(bed, image, &with_login)?.fails_with(&["config.json has no password"])?;
+        ensure!(agents(bed).is_empty());
+
+        let config = Dockerd::dir(bed.lab, 2).join("client");
+        let with_config = format!("-v {}:/root/.docker:ro {image}", config.display());
+        swarm(bed, &with_config, &with_login)?.ok()?;
+        has_hosts(bed, 2, 2)?;
+        join(bed, 3, "worker")?;
+        has_hosts(bed, 3, 2)?;
+        swarm(bed, image, "uninstall")?.ok()?;
+        nothing_is_left(bed)
+    });
+}
+
 fn all_steps(bed: &mut Bed) -> Result<()> {
     bed.init_swarm("--task-history-limit 1")?;
     [2, 3]
@@ -363,17 +399,13 @@ fn nothing_is_left(bed: &Bed) -> Result<()> {
         "run --rm --network none -v /run:/r -v /var/lib:/l -v /sys/fs/bpf:/b {IMAGE} /busybox ls /r /l /b"
     );
     wait_slowly("nothing is left", || {
+        for command in ["service ls", "secret ls", "config ls"] {
+            let listed = bed.docker(2).docker(command)?;
+            ensure!(!listed.contains("overlay-dp"), "{listed}");
+        }
         for docker in &bed.dockers[1..] {
-            let in_docker = [
-                "ps -a",
-                "plugin ls",
-                "service ls",
-                "secret ls",
-                "config ls",
-                "network ls",
-                &files,
-            ]
-            .map(|command| docker.docker(command));
+            let in_docker =
+                ["ps -a", "plugin ls", "network ls", &files].map(|command| docker.docker(command));
             let on_host = ["ip -d link", "nft list tables", "iptables -S"]
                 .map(|command| docker.host().ns.run(command));
             for listed in in_docker.into_iter().chain(on_host) {

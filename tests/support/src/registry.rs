@@ -1,6 +1,7 @@
 //! A registry with the agent's image, built from its Containerfile.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -30,16 +31,24 @@ podman push --tls-verify=false $5
 rm -r deb context root
 "#;
 
+const CONFIG: &str = "config.yml";
+/// The user and the password of [`Registry::LOGIN`], with the bcrypt hash that the registry requires.
+const HTPASSWD: &str = "ops:$2y$05$abcdefghijklmnopqrstuuLudb6m7OyMsLA3IrrbrS90f3FOxr5t.\n";
+
 /// Debian's `docker-registry`. It stops when this is dropped.
 #[derive(Debug)]
 pub struct Registry {
     /// The image's name.
     pub image: String,
-    _server: Background,
-    _dir: TempDir,
+    server: Background,
+    dir: TempDir,
 }
 
 impl Registry {
+    /// The options of `docker login` for a [private](Registry::into_private) registry. The password
+    /// contains a colon, which also separates it from the user in Docker's `config.json`.
+    pub const LOGIN: &str = "-u ops -p s3:cr?t>>";
+
     /// Serves an image with this program at an address of `ns`. `debian` is the tree of `cargo xtask build-engines`.
     ///
     /// # Errors
@@ -49,7 +58,7 @@ impl Registry {
             tempfile::tempdir_in("/var/tmp")?,
             format!("{ip}:5000/overlay-dp"),
         );
-        let (config, at) = (dir.path().join("config.yml"), dir.path().display());
+        let (config, at) = (dir.path().join(CONFIG), dir.path().display());
         let log = "{level: error, accesslog: {disabled: true}}";
         std::fs::write(
             &config,
@@ -57,8 +66,7 @@ impl Registry {
                 "{{version: '0.1', log: {log}, http: {{addr: '{ip}:5000'}}, storage: {{filesystem: {{rootdirectory: {at}}}}}}}"
             ),
         )?;
-        let server =
-            Background::start(ns.cmd("docker-registry", ["serve", &config.display().to_string()]))?;
+        let server = Background::start(serve(ns, dir.path()))?;
         let mut build = ns.cmd("unshare", ["--mount", "sh", "-exc", BUILD, "build"]);
         let file = concat!(
             env!("CARGO_MANIFEST_DIR"),
@@ -72,10 +80,29 @@ impl Registry {
             .finish(Duration::from_secs(600))?
             .ok()
             .context("can't build the image")?;
-        Ok(Registry {
-            image,
-            _server: server,
-            _dir: dir,
-        })
+        Ok(Registry { image, server, dir })
     }
+
+    /// Restarts the registry in `ns`, so that it requires a password. Doesn't wait until it listens.
+    ///
+    /// # Errors
+    /// Returns an error if it can't be started.
+    pub fn into_private(self, ns: &Ns) -> Result<Registry> {
+        let Registry { image, server, dir } = self;
+        drop(server);
+        let passwords = dir.path().join("htpasswd");
+        std::fs::write(&passwords, HTPASSWD)?;
+        let mut command = serve(ns, dir.path());
+        command
+            .env("REGISTRY_AUTH_HTPASSWD_REALM", "lab")
+            .env("REGISTRY_AUTH_HTPASSWD_PATH", passwords);
+        let server = Background::start(command)?;
+        Ok(Registry { image, server, dir })
+    }
+}
+
+fn serve(ns: &Ns, dir: &Path) -> Command {
+    let mut command = ns.cmd("docker-registry", ["serve"]);
+    command.arg(dir.join(CONFIG));
+    command
 }
