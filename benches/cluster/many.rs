@@ -12,7 +12,7 @@ use hyper::Method;
 use overlay_api::admin::HostInfo;
 use overlay_api::client::call;
 use overlay_api::{Instance, NetworkInfo};
-use overlay_bench::process::{cpu, memory};
+use overlay_bench::process::{cpu_clock, memory};
 use overlay_bench::test_mode;
 use overlay_lab::{Cluster, Host, Lab, LabSpec, check_signals, join_args, wait_until};
 use rustix::process::{Pid, Signal, kill_process, setpriority_pgrp};
@@ -150,7 +150,7 @@ impl Many<'_> {
             .collect();
         let used = || -> Result<Vec<(Instant, Duration, u64)>> {
             pids.iter()
-                .map(|(_, pid)| Ok((Instant::now(), cpu(pid)?, sent(pid)?)))
+                .map(|(_, pid)| Ok((Instant::now(), cpu_clock(pid.parse()?)?, sent(pid)?)))
                 .collect()
         };
         // What the last ones have caused by joining is over then.

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use hyper::{Method, Request};
 use overlay_api::client::{agent_runs, call};
 use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove, Instance, NetnsSpec, http};
-use overlay_bench::process::{cpu, memory};
+use overlay_bench::process::{cpu_clock, memory};
 use overlay_core::cluster_state::NetworkSpec;
 use overlay_lab::{AgentProc, Dockerd, Host, Lab, LabSpec, Ns};
 use serde::Serialize;
@@ -152,7 +152,7 @@ impl Bench {
 
     /// The agent's CPU time.
     pub fn cpu(&self) -> Result<Duration> {
-        cpu(&self.agent()?.pid().to_string())
+        cpu_clock(self.agent()?.pid())
     }
 
     /// What follows `took=` in the lines of the agent's log that contain `word`.

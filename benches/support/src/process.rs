@@ -14,18 +14,6 @@ pub fn memory(process: &str) -> Result<u64> {
     Ok(kib << 10)
 }
 
-/// CPU time of a process's threads, without those that have ended.
-pub fn cpu(process: &str) -> Result<Duration> {
-    let mut ns = 0;
-    for task in fs::read_dir(format!("/proc/{process}/task"))? {
-        // A thread may end meanwhile.
-        let text = fs::read_to_string(task?.path().join("schedstat")).unwrap_or_default();
-        let on_cpu = text.split_whitespace().next();
-        ns += on_cpu.and_then(|ns| ns.parse::<u64>().ok()).unwrap_or(0);
-    }
-    Ok(Duration::from_nanos(ns))
-}
-
 /// CPU time of a process and its descendants, including threads and children that have ended. The
 /// kernel reports the time of ended children only in clock ticks of 10 ms.
 pub fn cpu_with_children(pid: u32) -> Result<Duration> {
