@@ -25,6 +25,9 @@ const CHURN: f64 = 0.05 / 60.0;
 const LOSSES: [f64; 2] = [0.0, 0.05];
 /// Length of each measurement.
 const WINDOW: Duration = Duration::from_secs(4);
+/// Hosts that start together send their first digests in waves, after about 5, 15 and 35 s. A window
+/// before the last wave has ended would measure a peak or a trough instead of the steady rate.
+const WARM_UP: Duration = Duration::from_secs(48);
 
 struct Args {
     hosts: usize,
@@ -96,8 +99,8 @@ fn main() -> ExitCode {
         share(own.saturating_sub(empty + state)),
         state as f64 / 1e6
     );
-    // Wait until hosts without news have become quiet.
-    world.run(8 * SECOND);
+    // With changes, because each one causes digests long after it.
+    replace_endpoints(&mut world, &args, CHURN, WARM_UP);
 
     println!(
         "\n  loss   replaced/s  sent per host        most of a             known everywhere, ms   suspected   down"
@@ -105,8 +108,8 @@ fn main() -> ExitCode {
     println!(
         "                      packets/s  bytes/s     worker    manager     p50     p99     max   by mistake"
     );
-    for loss in LOSSES {
-        for churn in [0.0, CHURN] {
+    for churn in [CHURN, 0.0] {
+        for loss in LOSSES {
             run_for(&mut world, &args, loss, churn, &mut promises);
         }
     }
@@ -138,7 +141,7 @@ struct Promises {
 impl Promises {
     fn check(&mut self, what: &str, measured: f64, most: f64, unit: &str) {
         if measured > most {
-            let broken = format!("{what} {measured:.0} {unit}, not {most:.0}");
+            let broken = format!("{what} {measured:.2} {unit}, but the limit is {most}");
             self.broken.push(broken);
         }
     }
@@ -180,7 +183,31 @@ fn until_all_know(world: &mut World, args: &Args) -> Duration {
     })
 }
 
-/// Runs for a while with changes.
+/// Runs for `time`, and replaces the share `churn` of the endpoints each second. Returns their number.
+fn replace_endpoints(world: &mut World, args: &Args, churn: f64, time: Duration) -> u32 {
+    let (start, mut replaced) = (world.now, 0);
+    let rate = args.endpoints as f64 * churn;
+    let pause = time.div_f64(f64::max(rate * time.as_secs_f64(), 1.0));
+    while world.now - start < nanos(time) {
+        let n = world.rng.random_range(0..args.hosts);
+        let old = world.nodes[n].has.keys().choose(&mut world.rng).cloned();
+        if let Some((vni, old)) = old.filter(|_| rate > 0.0) {
+            replaced += 1;
+            // As long as the name of a pod.
+            let new = format!(
+                "checkout-7d9f8b6c5-{replaced:05}.shop{}",
+                start / nanos(SECOND)
+            );
+            world.measured.published.insert(new.clone(), world.now);
+            world.detach(n, vni, &old);
+            world.attach(n, vni, &new);
+        }
+        world.run(pause);
+    }
+    replaced
+}
+
+/// Measures one window, and prints its row.
 fn run_for(world: &mut World, args: &Args, loss: f64, churn: f64, promises: &mut Promises) {
     set_loss(world, loss);
     let (before, suspected) = (world.traffic(), accusations(world));
@@ -191,22 +218,8 @@ fn run_for(world: &mut World, args: &Args, loss: f64, churn: f64, promises: &mut
     let each_before = sent(world);
     let false_downs = world.measured.false_downs;
     world.measured.convergence.clear();
-    let (start, mut replaced) = (world.now, 0);
-    let rate = args.endpoints as f64 * churn;
-    let pause = WINDOW.div_f64(f64::max(rate * WINDOW.as_secs_f64(), 1.0));
-    while world.now - start < nanos(WINDOW) {
-        let n = world.rng.random_range(0..args.hosts);
-        let old = world.nodes[n].has.keys().choose(&mut world.rng).cloned();
-        if let Some((vni, old)) = old.filter(|_| rate > 0.0) {
-            replaced += 1;
-            // As long as the name of a pod.
-            let new = format!("checkout-7d9f8b6c5-{replaced:05}.shop{loss}");
-            world.measured.published.insert(new.clone(), world.now);
-            world.detach(n, vni, &old);
-            world.attach(n, vni, &new);
-        }
-        world.run(pause);
-    }
+    let start = world.now;
+    let replaced = replace_endpoints(world, args, churn, WINDOW);
     let time = (world.now - start) as f64 / 1e9;
     let (after, hosts) = (world.traffic(), args.hosts as f64);
     let packets = after.datagrams + after.frames - before.datagrams - before.frames;
