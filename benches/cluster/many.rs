@@ -145,12 +145,12 @@ impl Many<'_> {
     /// What each host needs while nothing happens for this time.
     fn usage(&self, cluster: &Cluster, idle: Duration) -> Result<Vec<Usage>> {
         let running = cluster.running().into_iter();
-        let pids: Vec<(usize, String)> = running
-            .filter_map(|number| Some((number, cluster.pid(number)?.to_string())))
+        let pids: Vec<(usize, u32)> = running
+            .filter_map(|number| Some((number, cluster.pid(number)?)))
             .collect();
         let used = || -> Result<Vec<(Instant, Duration, u64)>> {
             pids.iter()
-                .map(|(_, pid)| Ok((Instant::now(), cpu_clock(pid.parse()?)?, sent(pid)?)))
+                .map(|&(_, pid)| Ok((Instant::now(), cpu_clock(pid)?, sent(pid)?)))
                 .collect()
         };
         // What the last ones have caused by joining is over then.
@@ -167,7 +167,7 @@ impl Many<'_> {
                     let rows: Vec<HostInfo> = self.get(self.lab.host(*number), "/v1/hosts")?;
                     Ok(Usage {
                         manager: *number <= MANAGERS,
-                        memory: memory(pid)? as f64 / f64::from(1 << 20),
+                        memory: memory(&pid.to_string())? as f64 / f64::from(1 << 20),
                         cpu: 100.0 * busy / (ended - began).as_secs_f64(),
                         sent: (has_sent - had_sent) as f64 / 1e3 / (ended - began).as_secs_f64(),
                         peers: rows.iter().filter(|row| row.rtt_us.is_some()).count() as f64,
@@ -242,7 +242,7 @@ fn pid(number: u32) -> Result<Pid> {
 }
 
 /// The bytes that the uplink of a process's host has sent.
-fn sent(pid: &str) -> Result<u64> {
+fn sent(pid: u32) -> Result<u64> {
     let all = std::fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
     let mut counters = all
         .lines()
