@@ -28,9 +28,9 @@ pub enum Release {
     Second,
     #[value(name = "0.3.0")]
     Third,
-    #[default]
     #[value(name = "0.4.0")]
     Fourth,
+    #[default]
     #[value(name = "0.5.0")]
     Fifth,
 }
@@ -43,7 +43,7 @@ impl Release {
             Release::Second => "3c76982d7b763ebfbf7b139348ec7f2134fb4030",
             Release::Third => "0fd87a7edba64be6dbe3e0b8faae13f02faeb6a9",
             Release::Fourth => "16816d0bdab2d5c2d154c83dba2492de98e8c81a",
-            Release::Fifth => "7095364b01ae22338c2afd07f08c922e2102d55a",
+            Release::Fifth => "9a09346f32f66c73ad931e2babbb6a86d912d31f",
         }
     }
 

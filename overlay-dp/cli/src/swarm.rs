@@ -43,8 +43,8 @@ pub enum SwarmCommand {
         are. With another image or other options, replaces one agent at a time, and stops at the first failure.
 
 Examples:
-  overlay-dp swarm install --image registry.example.com/overlay-dp:0.5.0
-  overlay-dp swarm install --image registry.example.com/overlay-dp:0.5.0 -- --metrics"
+  overlay-dp swarm install --image registry.example.com/overlay-dp:0.6.0
+  overlay-dp swarm install --image registry.example.com/overlay-dp:0.6.0 -- --metrics"
     )]
     Install {
         /// Image of overlay-dp that all nodes can pull
@@ -100,7 +100,7 @@ Examples:
     #[command(
         hide = true,
         after_help = r#"Example:
-  overlay-dp swarm step '["Survey", {"image": "overlay-dp:0.5.0", "options": []}]'"#
+  overlay-dp swarm step '["Survey", {"image": "overlay-dp:0.6.0", "options": []}]'"#
     )]
     Step {
         /// The step, as JSON

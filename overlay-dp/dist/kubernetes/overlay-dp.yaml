@@ -315,4 +315,4 @@ spec:
         - name: config
           configMap:
             name: overlay-dp
-# Generated from ../helm by 'cargo xtask manifests': 3c6570c8dabce81f
+# Generated from ../helm by 'cargo xtask manifests': 04b2c068686fb7cd

@@ -84,4 +84,4 @@ spec:
         - name: bpffs
           hostPath:
             path: /sys/fs/bpf
-# Generated from ../helm by 'cargo xtask manifests': 7acab8f4258474b1
+# Generated from ../helm by 'cargo xtask manifests': e57838db80e4c6e8
