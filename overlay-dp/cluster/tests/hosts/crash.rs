@@ -5,18 +5,17 @@
 //!       └── reads the addresses that it prints, kills it, starts again from its state directory
 //! ```
 
-mod common;
-
 use std::env;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use common::*;
 use overlay_cluster::{Cluster, Config, Start, stored};
 use overlay_core::cluster_state::{LeaseRequest, NetworkSpec};
 use tempfile::TempDir;
+
+use crate::common::*;
 
 const DIR: &str = "OVERLAY_CLUSTER_CRASH_DIR";
 
@@ -24,8 +23,8 @@ fn settings(dir: &Path) -> Config {
     Config::new(dir, "crash", "127.38.0.1".parse().unwrap())
 }
 
-/// The victim; a test like any other when nobody asks for it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "run by a_killed_manager_keeps_its_promises"]
 async fn victim() {
     let Some(dir) = env::var_os(DIR) else { return };
     let dir = Path::new(&dir);
@@ -67,7 +66,7 @@ async fn a_killed_manager_keeps_its_promises() {
     let mut promised: Vec<u32> = Vec::new();
     for round in 0..8 {
         let child = Command::new(env::current_exe().unwrap())
-            .args(["--exact", "victim", "--nocapture"])
+            .args(["--exact", "crash::victim", "--ignored", "--nocapture"])
             .env(DIR, dir.path())
             .stdout(Stdio::piped())
             .spawn()

@@ -5,16 +5,15 @@
 //!     └── host3 127.T.0.3, joins afterwards
 //! ```
 
-mod common;
-
 use std::fs;
 
-use common::*;
 use overlay_cluster::{Error, Start};
 use overlay_core::cluster_state::NetworkSpec;
 use overlay_core::model::{HostId, Network};
 use overlay_core::policy::DefaultAction;
 use serde_json::{Value, json};
+
+use crate::common::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_manager_knows_the_release() {

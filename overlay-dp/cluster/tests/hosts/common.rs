@@ -1,5 +1,4 @@
 //! Hosts on loopback addresses of their own, with real sockets and real TLS.
-#![allow(dead_code)]
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};

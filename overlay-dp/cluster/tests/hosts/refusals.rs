@@ -1,17 +1,16 @@
 //! What must not work, and leaves nothing behind.
 
-mod common;
-
 use std::fs;
 use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use common::*;
 use overlay_cluster::{Cluster, Config, Counters, Error, Start, Token, TokenError, stored};
 use overlay_core::cluster_state::Refusal;
 use overlay_core::model::Vni;
 use tempfile::TempDir;
+
+use crate::common::*;
 
 async fn refused(config: Config, start: Start) -> Error {
     match Cluster::start(config.clone(), start).await {

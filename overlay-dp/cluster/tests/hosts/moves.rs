@@ -1,9 +1,8 @@
 //! Clusters whose hosts all get new addresses while they are off.
 
-mod common;
-
-use common::*;
 use overlay_cluster::Start;
+
+use crate::common::*;
 
 /// Stops all hosts, and starts host n at address 10 + n. All but the first are told where that is.
 async fn renumber(test: u8, hosts: Vec<TestHost>) -> Vec<TestHost> {

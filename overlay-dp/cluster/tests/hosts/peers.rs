@@ -1,12 +1,11 @@
 //! What agents ask each other.
 
-mod common;
-
 use std::time::Duration;
 
-use common::{SOON, first, join};
 use overlay_cluster::{Error, Event};
 use overlay_core::model::HostId;
+
+use crate::common::{SOON, first, join};
 
 fn member_up(id: HostId) -> impl Fn(&Event) -> bool {
     move |event| matches!(event, Event::MemberUp(host) if host.id == id)

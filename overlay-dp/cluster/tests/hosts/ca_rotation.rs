@@ -4,11 +4,10 @@
 //!   host1 127.T.0.1 (manager) ── host2 127.T.0.2 (worker)
 //! ```
 
-mod common;
-
-use common::*;
 use overlay_cluster::{Error, MemberState};
 use tokio::sync::Notify;
+
+use crate::common::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_rotation_is_followed_by_a_complete_one() {

@@ -1,12 +1,11 @@
 //! Two machines with one state directory, as a virtual machine and its clone have them.
 
-mod common;
-
 use std::fs;
 
-use common::*;
 use overlay_cluster::{Cluster, Error, Start};
 use tempfile::TempDir;
+
+use crate::common::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_does_not_start_while_the_original_runs() {

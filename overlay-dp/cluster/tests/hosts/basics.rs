@@ -5,15 +5,14 @@
 //!            └────── host3 127.T.0.3 ──────┘
 //! ```
 
-mod common;
-
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use common::*;
 use overlay_cluster::{Cluster, Config, Error, Event, MemberState, Start, stored};
 use overlay_core::cluster_state::{ClusterState, LeaseRequest, Refusal};
+
+use crate::common::*;
 
 /// An update that is pushed arrives sooner than one that waits for the next digest, which is due 5 s
 /// after the last update.

@@ -1,11 +1,8 @@
 //! Histories that differ, false claims, and recoveries, between hosts with real sockets.
 
-mod common;
-
 use std::fs;
 use std::path::Path;
 
-use common::{TestHost, config, first, join, join_manager, start, until};
 use data_encoding::HEXLOWER;
 use overlay_cluster::{Config, Error, Event, RecoverOptions, RecoveryReport, Start};
 use overlay_core::cluster_state::{
@@ -15,6 +12,8 @@ use overlay_core::format::{pack, unpack};
 use overlay_core::model::Vni;
 use serde_json::Value;
 use tempfile::TempDir;
+
+use crate::common::{TestHost, config, first, join, join_manager, start, until};
 
 /// A host whose agent doesn't run.
 struct Stopped {

@@ -1,10 +1,9 @@
 //! A network whose hosts hear of each other through a manager.
 
-mod common;
-
-use common::{TestHost, down, first, join, up};
 use overlay_cluster::{Event, MemberState};
 use overlay_core::cluster_state::{LeaseRequest, MAX_MESH};
+
+use crate::common::{TestHost, down, first, join, up};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_that_are_not_connected_hear_of_each_other() {

@@ -5,14 +5,13 @@
 //!            └──────────── host4 127.T.0.4 ──────┘            worker
 //! ```
 
-mod common;
-
 use std::time::{Duration, Instant};
 
-use common::*;
 use overlay_cluster::{Cluster, Error, Event, MemberState, Start, describe_backup, stored};
 use overlay_core::cluster_state::{LeaseRequest, NetworkSpec};
 use tempfile::TempDir;
+
+use crate::common::*;
 
 /// How long a request waits for a dead manager before it tries the next one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
