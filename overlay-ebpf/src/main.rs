@@ -237,10 +237,8 @@ fn uplink<P: Aside>(mut packet: P) -> i32 {
 #[inline(always)]
 fn agent<P: Aside>(mut packet: P) -> i32 {
     let mut slot = Slot::uninit();
-    let marker = packet.load::<ETH_LEN>(0).and_then(|eth| punt::decode(&eth));
-    let origin = match marker {
+    let origin = match marker(&packet) {
         Some(marker) if matches!(marker.kind, Kind::Opened) => Origin::Opened,
-        Some(marker) if marker.is_cut() => Origin::Port,
         _ => Origin::Agent,
     };
     let decided = if matches!(origin, Origin::Opened) {
@@ -252,6 +250,11 @@ fn agent<P: Aside>(mut packet: P) -> i32 {
     // SAFETY: both functions write it before they return Ok.
     let verdict = decided.map(|()| unsafe { slot.assume_init_ref() });
     finish::<P, false>(&mut packet, verdict, origin)
+}
+
+#[inline(always)]
+fn marker<P: Packet>(packet: &P) -> Option<punt::Marker> {
+    punt::decode(&packet.load::<ETH_LEN>(0)?)
 }
 
 // Decisions, actions and the larger parts of actions are separate BPF functions. They run one after
@@ -451,13 +454,17 @@ fn carry_out<P: Aside, const PORT: bool>(
             ref dst_mac,
             ref src_mac,
         } => {
+            // This is not an `Origin`: Linux 6.1's verifier takes two values from before the decision's
+            // call for one, and removes the other's branch. See `Call`.
+            let is_cut = marker(packet).is_some_and(|marker| marker.is_cut());
             packet.store(0, dst_mac)?;
             packet.store(6, src_mac)?;
             capture::goes(packet, Place::Left, ifindex);
             let sent = underlay::send(packet, ifindex);
-            match origin {
-                Origin::Agent => done(sent, Stat::AgentToVtep),
-                _ => sent, // counted when it was encapsulated
+            if is_cut {
+                sent // counted when it was encapsulated
+            } else {
+                done(sent, Stat::AgentToVtep)
             }
         }
         Verdict::Seal => Ok(packet.to_crypt(Kind::ToSeal)),
