@@ -14,7 +14,6 @@ use criterion::{BenchmarkGroup, BenchmarkId};
 use overlay_bench::*;
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::layout::names;
-use overlay_lab::require_root;
 
 /// One kind of frame.
 struct Case {

@@ -20,7 +20,6 @@ use overlay_common::wire::{ETH_P_IP, map_v4};
 use overlay_core::slowpath::{DnsClient, FloodLimit, Output, SlowPath};
 use overlay_core::tables::{MapUpdate, Tables};
 use overlay_frames::{BROADCAST, Ends};
-use overlay_lab::require_root;
 
 fn main() -> Result<()> {
     pin_to_cpu(0);

@@ -19,7 +19,8 @@ use overlay_lab::{
     Cluster, Container, Lab, LabSpec, Outside, Teller, Told, released, test, wait_until,
 };
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
+
 const SOON: Duration = Duration::from_secs(30);
 const PUBLISHED: u16 = 8080;
 /// The UDP port that no datagram may reach.
@@ -77,7 +78,7 @@ fn policies_services_and_names_outlive_both_agents() {
 /// Releases up to 0.3.0 leave only their maps, which have no names.
 #[test]
 fn an_upgrade_stays_closed_and_serves_while_the_other_agent_is_down() {
-    test(&released(BIN), spec(), |lab| {
+    test(&released(), spec(), |lab| {
         let (mut cluster, bed) = Bed::start(lab)?;
         let host = lab.host(1);
         bed.while_denied_traffic_is_sent(|| {
@@ -105,26 +106,23 @@ fn an_upgrade_stays_closed_and_serves_while_the_other_agent_is_down() {
 /// From 0.4.0 on, a release leaves the other hosts' endpoints, with their names.
 #[test]
 fn an_upgrade_keeps_the_names_while_the_other_agent_is_down() {
-    test(&released(BIN), spec(), |lab| {
+    test(&released(), spec(), |lab| {
         let (mut cluster, bed) = Bed::start(lab)?;
         let version = lab.host(1).overlay("--version")?;
-        if ["0.1.0", "0.2.0", "0.3.0"]
+        let is_older = ["0.1.0", "0.2.0", "0.3.0"]
             .iter()
-            .any(|old| version.contains(old))
-        {
-            eprintln!("SKIPPED: this test needs release 0.4.0 or later");
-        } else {
-            bed.while_denied_traffic_is_sent(|| {
-                cluster.kill(2);
-                cluster.kill(1);
-                lab.host(1).install(Path::new(BIN));
-                cluster.restart(1)?;
-                bed.check_service()?;
-                ensure!(bed.good.reaches(&bed.vault), "its name is forgotten");
-                cluster.restart(2)?;
-                bed.check_all()
-            })?;
-        }
+            .any(|old| version.contains(old));
+        ensure!(!is_older, "this test needs release 0.4.0 or later");
+        bed.while_denied_traffic_is_sent(|| {
+            cluster.kill(2);
+            cluster.kill(1);
+            lab.host(1).install(Path::new(BIN));
+            cluster.restart(1)?;
+            bed.check_service()?;
+            ensure!(bed.good.reaches(&bed.vault), "its name is forgotten");
+            cluster.restart(2)?;
+            bed.check_all()
+        })?;
         Ok([1, 2].map(|number| cluster.take(number)))
     });
 }

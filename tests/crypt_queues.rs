@@ -19,7 +19,8 @@ use nix::unistd::Pid;
 use overlay_lab::{Lab, LabSpec, Overlay, test, wait_until};
 use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
+
 const WORKERS: usize = 8;
 const SPARSE: &str = "crypt-sparse-";
 const BULK: &str = "crypt-";

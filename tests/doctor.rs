@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use overlay_lab::{Background, Host, Lab, LabSpec, Overlay, hide_af_xdp, test};
 use serde_json::Value;
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
 
 /// Runs `doctor`, and returns the texts of a subject's findings at a level.
 fn findings(host: &Host, options: &str, subject: &str, level: &str) -> Result<String> {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Background, Done, Host, LabSpec, Overlay, test};
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
 
 #[test]
 fn attach_that_can_not_work() {

@@ -19,7 +19,8 @@ use overlay_lab::{
 };
 use serde_json::Value;
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
+
 const SECOND: Duration = Duration::from_secs(1);
 const HANG: Duration = Duration::from_secs(30);
 /// How long each flood lasts.

@@ -16,10 +16,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{
     AgentProc, Background, Container, Lab, LabSpec, Load, Ns, all_reach_each_other,
-    checksum_errors, emulated, iperf3, least, ping, test, wait_checksums, wait_until,
+    check_broadcast, check_mtu, checksum_errors, emulated, iperf3, least, ping, test,
+    wait_checksums, wait_until,
 };
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
+
 const KERNEL_MAC: &str = "02:42:0a:00:00:c8";
 const KERNEL_IP: &str = "10.0.0.200";
 /// 1500 of the underlay less 70 of the outer headers.
@@ -160,8 +162,8 @@ fn carries_everything(datapaths: [&str; 2]) {
         let ways = if emulated() { &ways[..1] } else { &ways };
         for &(from, to) in ways {
             pings(from, to)?;
-            exact_mtu(from, to)?;
-            broadcast(from, to)?;
+            check_mtu(from, to, MTU)?;
+            check_broadcast(from, to)?;
             load(from, to)?;
             ipv6_load(from, to)?;
         }
@@ -183,36 +185,6 @@ fn pings(from: &Container, to: &Container) -> Result<()> {
             stats.output
         );
     }
-    Ok(())
-}
-
-/// 28 bytes are the ping's own headers.
-fn exact_mtu(from: &Container, to: &Container) -> Result<()> {
-    let fits = ping(&from.ns, to.ip, 5, MTU - 28, true)?;
-    ensure!(fits.lost() == 0, "{}", fits.output);
-    let local = ping(&from.ns, to.ip, 1, MTU - 27, true)?;
-    ensure!(local.output.contains("mtu=1430"), "{}", local.output);
-    for size in [MTU - 27, 1472] {
-        from.ns.run("ip link set eth0 mtu 1500")?;
-        let told = ping(&from.ns, to.ip, 1, size, true)?;
-        from.ns.run("ip link set eth0 mtu 1430")?;
-        from.ns.run("ip route flush cache")?;
-        let answer = "From 10.0.0.1 icmp_seq=1 Frag needed and DF set (mtu = 1430)";
-        ensure!(told.output.contains(answer), "{size}: {}", told.output);
-    }
-    Ok(())
-}
-
-/// Through the slow path, and over IPv6 from there.
-fn broadcast(from: &Container, to: &Container) -> Result<()> {
-    to.ns
-        .run("sysctl -qw net.ipv4.icmp_echo_ignore_broadcasts=0")?;
-    let text = from.ns.run("ping -b -n -c 5 -i 0.1 -W 1 10.0.0.255")?;
-    to.ns
-        .run("sysctl -qw net.ipv4.icmp_echo_ignore_broadcasts=1")?;
-    let from_to = format!("from {}:", to.ip);
-    let answers = text.lines().filter(|line| line.contains(&from_to)).count();
-    ensure!(answers == 5, "{answers} answers to 5 broadcasts:\n{text}");
     Ok(())
 }
 

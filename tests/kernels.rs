@@ -3,8 +3,6 @@
 use std::path::Path;
 use std::process::Command;
 
-use overlay_lab::skip;
-
 #[test]
 fn linux_6_1() {
     on("6.1");
@@ -16,15 +14,6 @@ fn linux_6_12() {
 }
 
 fn on(series: &str) {
-    let ready = rustix::process::geteuid().is_root()
-        && Command::new("qemu-system-x86_64")
-            .arg("--version")
-            .output()
-            .is_ok();
-    if !ready {
-        skip(format!("Linux {series} needs root and QEMU"));
-        return;
-    }
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let status = Command::new(cargo)
         .args(["xtask", "kernels", series])

@@ -13,7 +13,8 @@ use overlay_lab::{
     join_args, least, ping, test, wait_checksums, wait_until,
 };
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
+
 /// From the first contact on; a host whose agent was killed has to be found again first.
 const NOTICED: Duration = Duration::from_secs(10);
 /// The time between regular checksum probes. A new host is probed at once.

@@ -15,7 +15,8 @@ use overlay_lab::{
     AgentProc, Cluster, Container, Host, Lab, LabSpec, PacketSocket, test, wait_until,
 };
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
+
 const SOON: Duration = Duration::from_secs(30);
 const GROUP4: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 const GROUP6: Ipv6Addr = Ipv6Addr::new(0xff15, 0, 0, 0, 0, 0, 0x1234, 0x5678);

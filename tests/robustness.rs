@@ -18,7 +18,8 @@ use overlay_lab::{
     start_ping, test, wait_until,
 };
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
+
 const SECOND: Duration = Duration::from_secs(1);
 /// In which another host, or the agent itself, must have noticed.
 const NOTICED: Duration = Duration::from_secs(10);

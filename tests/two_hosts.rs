@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{
-    Container, Host, LabSpec, Load, Overlay, checksum_errors, emulated, iperf3, least, ping, test,
-    traceroute, wait_until,
+    Container, Host, LabSpec, Load, NO_REPLY, Overlay, Ping, check_broadcast, check_mtu,
+    checksum_errors, emulated, iperf3, least, ping, test, traceroute, wait_until,
 };
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
 
 #[test]
 fn xdp() {
@@ -89,7 +89,7 @@ fn carries_everything(datapath: &str, hook: &str) {
             pings(from, to)?;
             link_local_pings(from, to)?;
             one_hop(from, to)?;
-            exact_mtu(from, to)?;
+            check_mtu(from, to, 1450)?;
             arp_and_broadcast(from, to)?;
             load(from, to)?;
             ipv6_load(from, to)?;
@@ -146,12 +146,15 @@ fn link_local_pings(from: &Container, to: &Container) -> Result<()> {
         Duration::from_secs(5),
         || from.ns.run(&once).is_ok(),
     )?;
-    let text = from
-        .ns
-        .run(&format!("ping -6 -n -c 50 -i 0.02 -W 1 {address}"))?;
+    let pings = Ping {
+        interface: Some("eth0"),
+        ..Ping::new(address.trim_end_matches("%eth0").parse()?, 50)
+    };
+    let stats = pings.run(&from.ns)?;
     ensure!(
-        text.contains(" 50 received,") && !text.contains("duplicates"),
-        "{text}"
+        stats.received == 50 && stats.duplicates == 0,
+        "{}",
+        stats.output
     );
     Ok(())
 }
@@ -162,41 +165,11 @@ fn one_hop(from: &Container, to: &Container) -> Result<()> {
     Ok(())
 }
 
-/// 1500 of the underlay less 50 of the outer headers; 28 of them are the ping's own headers.
-fn exact_mtu(from: &Container, to: &Container) -> Result<()> {
-    let fits = ping(&from.ns, to.ip, 5, 1422, true)?;
-    ensure!(fits.lost() == 0, "{}", fits.output);
-    let local = ping(&from.ns, to.ip, 1, 1423, true)?;
-    ensure!(local.output.contains("mtu=1450"), "{}", local.output);
-
-    // A container that believes in a larger MTU hears from the gateway, and nothing is lost in
-    // silence: neither one byte too many nor a full Ethernet frame.
-    for size in [1423, 1472] {
-        from.ns.run("ip link set eth0 mtu 1500")?;
-        let told = ping(&from.ns, to.ip, 1, size, true)?;
-        from.ns.run("ip link set eth0 mtu 1450")?;
-        from.ns.run("ip route flush cache")?;
-        let answer = "From 10.0.0.1 icmp_seq=1 Frag needed and DF set (mtu = 1450)";
-        ensure!(told.output.contains(answer), "{size}: {}", told.output);
-    }
-    Ok(())
-}
-
 /// Head-end replication, and ARP from somebody who does not use the kernel's table.
 fn arp_and_broadcast(from: &Container, to: &Container) -> Result<()> {
     from.ns
         .run(&format!("/usr/bin/arping -c 3 -w 5 -I eth0 {}", to.ip))?;
-    to.ns
-        .run("sysctl -qw net.ipv4.icmp_echo_ignore_broadcasts=0")?;
-    let text = from.ns.run("ping -b -n -c 5 -i 0.1 -W 1 10.0.0.255")?;
-    to.ns
-        .run("sysctl -qw net.ipv4.icmp_echo_ignore_broadcasts=1")?;
-    let answers = text
-        .lines()
-        .filter(|line| line.contains(&format!("from {}:", to.ip)))
-        .count();
-    ensure!(answers == 5, "{answers} answers to 5 broadcasts:\n{text}");
-    Ok(())
+    check_broadcast(from, to)
 }
 
 /// Checksums and segment sizes: what ping does not show.
@@ -252,7 +225,7 @@ fn foreign_addresses_are_not_sent(host: &Host, from: &Container, to: &Container)
         .ns
         .run_any(&format!("ping -n -c 3 -i 0.1 -W 1 -I {foreign} {}", to.ip))?;
     from.ns.run(&format!("ip addr del {foreign}/32 dev eth0"))?;
-    ensure!(done.stdout.contains(" 0 received,"), "{}", done.stdout);
+    ensure!(done.status.code() == Some(NO_REPLY), "{done:?}");
     let counted = drops()? - before;
     ensure!(counted >= 3, "{counted} of 3 counted as spoofed-ip");
     Ok(())

@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{
-    Container, Host, LabSpec, Load, Ns, Overlay, iperf3, join_args, ping, start_ping, test,
+    Container, Host, LabSpec, Load, Ns, Overlay, TooBig, iperf3, join_args, ping, start_ping, test,
     wait_until,
 };
 use serde_json::Value;
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
+
 const SECOND: Duration = Duration::from_secs(1);
 /// In which another host, or the agent itself, must have noticed.
 const NOTICED: Duration = Duration::from_secs(10);
@@ -49,7 +50,11 @@ fn mtu_black_hole() {
         let fits = ping(&c1.ns, c2.ip, 3, 1350 - 28, true)?;
         ensure!(fits.lost() == 0, "{}", fits.output);
         let told = ping(&c1.ns, c2.ip, 1, 1351 - 28, true)?;
-        ensure!(told.output.contains("(mtu = 1350)"), "{}", told.output);
+        ensure!(
+            matches!(told.too_big, Some(TooBig::From(_, 1350))),
+            "{}",
+            told.output
+        );
         Ok(overlay)
     });
 }

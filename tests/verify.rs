@@ -14,7 +14,8 @@ use anyhow::{Context, Result, ensure};
 use overlay_lab::{Container, Host, LabSpec, Overlay, hex, test, wait_until};
 use serde_json::Value;
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
+
 /// In which a machine with much else to do is done with what it does at once.
 const SOON: Duration = Duration::from_secs(10);
 /// A MAC, an address and a VTEP is left over has.

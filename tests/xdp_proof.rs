@@ -15,7 +15,8 @@ use anyhow::{Context, Result, ensure};
 use overlay_lab::{Background, Done, Host, Lab, LabSpec, Overlay, test, wait_until};
 use serde_json::Value;
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+use crate::BIN;
+
 /// In which the self-test must have found out.
 const NOTICED: Duration = Duration::from_secs(40);
 

@@ -24,10 +24,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use overlay_bench::cargo::CargoArgs;
-use overlay_bench::test_mode;
+use overlay_bench::{require_root, test_mode};
 use overlay_lab::{
-    Cluster, Container, Lab, LabSpec, all_reach_each_other, check_signals, require_root,
-    stop_on_signals, wait_until,
+    Cluster, Container, Lab, LabSpec, all_reach_each_other, check_signals, stop_on_signals,
+    wait_until,
 };
 
 use echo::{Echo, until_answered};

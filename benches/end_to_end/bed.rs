@@ -192,9 +192,8 @@ impl Bed {
             ..LabSpec::default()
         };
         let lab = Lab::new(&spec, Path::new(BIN))?;
-        // Not by `Lab::new`, where `OVERLAY_DP_BIN` would replace it.
         if peer == Peer::Previous {
-            let previous = Path::new(&released(BIN)).canonicalize()?;
+            let previous = Path::new(&released()).canonicalize()?;
             lab.hosts().iter().for_each(|host| host.install(&previous));
         }
         let mut ends = [1, 2].map(|number| lab.c(number).clone());

@@ -49,8 +49,8 @@ use std::time::Instant;
 
 use anyhow::Result;
 use clap::Parser;
-use overlay_bench::{pin_to_cpu, test_mode};
-use overlay_lab::{require_root, stop_on_signals};
+use overlay_bench::{pin_to_cpu, require_root, test_mode};
+use overlay_lab::stop_on_signals;
 
 use args::Args;
 use bed::Bed;

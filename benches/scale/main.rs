@@ -30,8 +30,8 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Parser;
 use overlay_bench::cargo::CargoArgs;
-use overlay_bench::test_mode;
-use overlay_lab::{require_root, stop_on_signals};
+use overlay_bench::{require_root, test_mode};
+use overlay_lab::stop_on_signals;
 
 use table::Table;
 

@@ -13,8 +13,8 @@ mod pass;
 mod sink;
 
 use anyhow::Result;
-use overlay_bench::criterion;
-use overlay_lab::{require_root, stop_on_signals};
+use overlay_bench::{criterion, require_root};
+use overlay_lab::stop_on_signals;
 
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
 

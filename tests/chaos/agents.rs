@@ -9,8 +9,8 @@ use overlay_lab::Style;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
-use crate::sentry::{self, Sentry};
-use crate::{BIN, Chaos, HEALED, HOSTS};
+use crate::chaos::sentry::{self, Sentry};
+use crate::chaos::{BIN, Chaos, HEALED, HOSTS};
 
 impl Chaos<'_> {
     /// Posts the sentry, and replaces all agents with the current version, for at least `length`.

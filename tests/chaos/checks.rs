@@ -6,8 +6,8 @@ use anyhow::{Context, Result, ensure};
 use overlay_lab::{Container, wait_until};
 use serde_json::Value;
 
-use crate::ledger::{Exists, Use, addresses};
-use crate::{Chaos, HEALED, HOSTS, sentry};
+use crate::chaos::ledger::{Exists, Use, addresses};
+use crate::chaos::{Chaos, HEALED, HOSTS, sentry};
 
 /// How long two containers may need to reach each other, once their hosts know both.
 const REACH_TIMEOUT: Duration = Duration::from_secs(15);

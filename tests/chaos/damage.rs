@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::{Chaos, HOSTS, sentry};
+use crate::chaos::{Chaos, HOSTS, sentry};
 
 /// So many hosts may be without an agent at the same time.
 const MOST_DOWN: usize = 2;

@@ -7,11 +7,11 @@ use anyhow::{Context, Result, ensure};
 use overlay_lab::Snapshot;
 use rand::RngExt;
 
-use crate::checks::wait_ok;
-use crate::damage::Down;
-use crate::ledger::Exists;
-use crate::plan::{Disaster, Knows, Plan};
-use crate::{Chaos, HEALED, HOSTS};
+use crate::chaos::checks::wait_ok;
+use crate::chaos::damage::Down;
+use crate::chaos::ledger::Exists;
+use crate::chaos::plan::{Disaster, Knows, Plan};
+use crate::chaos::{Chaos, HEALED, HOSTS};
 
 /// The number of commands before a disaster, and after the recovery.
 const COMMANDS: usize = 4;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Container, wait_until};
 
-use crate::ledger::Use;
-use crate::{Chaos, HEALED};
+use crate::chaos::ledger::Use;
+use crate::chaos::{Chaos, HEALED};
 
 /// The port that the policy closes.
 const CLOSED_PORT: u16 = 7000;

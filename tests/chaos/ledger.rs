@@ -47,7 +47,7 @@ pub struct Ledger {
 impl Ledger {
     pub fn new(spaces: &[Ns], managers: usize) -> Ledger {
         let slots = spaces.iter().map(|ns| (ns.clone(), Use::Free));
-        let roles = (1..=crate::HOSTS).map(|host| (host, Some(host <= managers)));
+        let roles = (1..=crate::chaos::HOSTS).map(|host| (host, Some(host <= managers)));
         Ledger {
             slots: slots.collect(),
             networks: BTreeMap::new(),

@@ -4,8 +4,8 @@ use anyhow::{Context, Result, ensure};
 use overlay_lab::{join_args, wait_until};
 use serde_json::Value;
 
-use crate::checks::{rows_of, wait_ok};
-use crate::{Chaos, HEALED};
+use crate::chaos::checks::{rows_of, wait_ok};
+use crate::chaos::{Chaos, HEALED};
 
 impl Chaos<'_> {
     /// Promotes and demotes hosts until these are the managers.

@@ -4,8 +4,8 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-use crate::damage::Down;
-use crate::{HOSTS, MANAGERS};
+use crate::chaos::damage::Down;
+use crate::chaos::{HOSTS, MANAGERS};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disaster {

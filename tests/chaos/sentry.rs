@@ -15,8 +15,8 @@ use std::net::IpAddr;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Container, Counts, FlowSpec, Flows, Lab, Ns, Style};
 
-use crate::HEALED;
-use crate::checks::wait_ok;
+use crate::chaos::HEALED;
+use crate::chaos::checks::wait_ok;
 
 pub const NETWORK: &str = "watched";
 /// A manager with the containers that have policies, and a worker with their peers.

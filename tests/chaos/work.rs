@@ -8,9 +8,9 @@ use overlay_lab::{Background, Container};
 use rand::RngExt;
 use serde_json::Value;
 
-use crate::checks::rows_of;
-use crate::ledger::{Exists, Use, addresses};
-use crate::{Chaos, MANAGERS};
+use crate::chaos::checks::rows_of;
+use crate::chaos::ledger::{Exists, Use, addresses};
+use crate::chaos::{Chaos, MANAGERS};
 
 /// No command may keep its user longer, whatever is broken.
 const PATIENCE: Duration = Duration::from_secs(45);

@@ -10,7 +10,7 @@ use overlay_lab::{
     Cluster, Container, Host, Lab, Load, all_reach_each_other, iperf3, test, wait_until,
 };
 
-use crate::{BIN, HEALED, SOON, column, spec};
+use crate::cluster::{BIN, HEALED, SOON, column, spec};
 
 #[test]
 fn subnets_ranges_and_families() {

@@ -8,8 +8,8 @@ use std::process::Stdio;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Cluster, Host, Lab, test, wait_until};
 
-use crate::membership::wait_reported;
-use crate::{BIN, HEALED, SOON, column, spec};
+use crate::cluster::membership::wait_reported;
+use crate::cluster::{BIN, HEALED, SOON, column, spec};
 
 const MAGIC: &[u8] = b"OVDPBKUP";
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Background, Cluster, Container, Lab, Ns, test, wait_until};
 
-use crate::{BIN, HEALED, SOON, column, one_on_each, spec};
+use crate::cluster::{BIN, HEALED, SOON, column, one_on_each, spec};
 
 /// Commands take some 30 ms here, most of it in the agent.
 const POINTS: [u64; 9] = [4, 8, 12, 16, 20, 25, 30, 40, 60];

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use overlay_lab::{Cluster, all_reach_each_other, ping, test};
 
-use crate::{BIN, HEALED, column, one_on_each, spec};
+use crate::cluster::{BIN, HEALED, column, one_on_each, spec};
 
 #[test]
 fn managers_on_three_continents_agree_and_replace_their_leader() {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{AgentProc, Background, Container, Host, Lab, join_args, ping, test, wait_until};
 
-use crate::{BIN, HEALED, column, spec};
+use crate::cluster::{BIN, HEALED, column, spec};
 
 /// More steps than any operation takes.
 const MAX_STEPS: i32 = 100;

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Cluster, Container, Lab, join_args, released, test, wait_until};
 
-use crate::{BIN, HEALED, column, spec};
+use crate::cluster::{BIN, HEALED, column, spec};
 
 /// A network is large from 33 on.
 const HOSTS: usize = 35;
@@ -19,7 +19,7 @@ const NEW: usize = HOSTS;
 fn a_large_network_works_with_hosts_of_the_release_and_while_they_are_upgraded() {
     test(BIN, spec(HOSTS), |lab| {
         for number in OLD {
-            lab.host(number).install(Path::new(&released(BIN)));
+            lab.host(number).install(Path::new(&released()));
         }
         let mut cluster = Cluster::start_on(lab, MANAGERS, MANAGERS, "")?;
         cluster.join_all(MANAGERS + 1..=HOSTS, &join_args(lab.host(1), false)?)?;

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Cluster, Host, Lab, test, token, wait_until};
 
-use crate::{BIN, HEALED, SOON, column, spec};
+use crate::cluster::{BIN, HEALED, SOON, column, spec};
 
 #[test]
 fn no_command_costs_the_quorum() {

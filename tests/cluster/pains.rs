@@ -9,7 +9,7 @@ use overlay_lab::{
     Cluster, Container, Lab, all_reach_each_other, ping, start_ping, test, wait_until,
 };
 
-use crate::{BIN, HEALED, SECOND, SOON, column, one_on_each, spec};
+use crate::cluster::{BIN, HEALED, SECOND, SOON, column, one_on_each, spec};
 
 /// The goal is 2 s; a machine with other things to do may need more once, but not each time.
 const WITHDRAWN: Duration = Duration::from_secs(2);

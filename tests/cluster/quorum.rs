@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Cluster, Container, Lab, all_reach_each_other, test, wait_until};
 
-use crate::{BIN, HEALED, SOON, column, long_ping, nothing_lost, one_on_each, spec};
+use crate::cluster::{BIN, HEALED, SOON, column, long_ping, nothing_lost, one_on_each, spec};
 
 #[test]
 fn managers_fail() {

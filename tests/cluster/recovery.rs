@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Cluster, Container, Host, Lab, PingRun, start_ping, wait_until};
 
-use crate::{HEALED, SECOND, SOON, column};
+use crate::cluster::{HEALED, SECOND, SOON, column};
 
 /// The remedy that each report of a conflict must name.
 const REMEDY: &str = "overlay-dp cluster recover --force";
@@ -139,7 +139,7 @@ impl Blocked {
 
     /// Checks that no ping was answered until now.
     fn held(self) -> Result<()> {
-        let stats = self.run.stop(5 * SECOND)?;
+        let stats = self.run.stop()?;
         let is_closed = stats.received == 0 && stats.sent > 10;
         ensure!(is_closed, "it was open:\n{}", stats.output);
         Ok(())

@@ -6,7 +6,7 @@ use overlay_lab::{
     Cluster, Container, Lab, SteadyLoad, all_reach_each_other, join_args, test, token, wait_until,
 };
 
-use crate::{BIN, HEALED, SOON, spec};
+use crate::cluster::{BIN, HEALED, SOON, spec};
 
 /// Checks that a token doesn't admit host `number`, and isn't repeated.
 fn refuses(lab: &Lab, number: usize, token: &str, why: &str) -> Result<()> {

@@ -15,7 +15,7 @@ use overlay_lab::{
     AgentProc, Cluster, Container, Host, Lab, join_args, parse_mac, test, token, wait_until,
 };
 
-use crate::{BIN, HEALED, SECOND, SOON, one_on_each, spec};
+use crate::cluster::{BIN, HEALED, SECOND, SOON, one_on_each, spec};
 
 /// Where the containers of these tests take datagrams.
 const PORT: u16 = 9999;

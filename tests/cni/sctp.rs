@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use overlay_lab::Ns;
 use rustix::net::{AddressFamily, SocketType, ipproto, socket};
 
-use crate::SOON;
+use crate::cni::SOON;
 
 const CLIENT_PORT: u16 = 40_000;
 const INIT: u8 = 1;

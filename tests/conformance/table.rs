@@ -99,7 +99,7 @@ const HEAD: &str = "\
 # Conformance
 
 How overlay-dp behaves as a VXLAN tunnel endpoint, beside the Linux kernel's vxlan device. Every row
-is a test, of both VTEPs (`cargo test -p overlay-dp --test conformance`): with overlay-dp's XDP and tcx data
+is a test, of both VTEPs (`cargo test -p overlay-dp --test e2e conformance::`): with overlay-dp's XDP and tcx data
 paths, over IPv4 and over IPv6 unless a row says which, and mostly with IPv4 and IPv6 inside. Frames
 are made byte by byte and put on the wire, and what comes out at the other end is compared byte by
 byte. The kernel's device has its defaults (`ip link add type vxlan id … local … dstport 4789`).

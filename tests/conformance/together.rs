@@ -9,7 +9,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Container, Lab, LabSpec, Load, Ns, checksum_errors, iperf3, ping, wait_until};
+use overlay_lab::{
+    Container, Lab, LabSpec, Load, Ns, Ping, checksum_errors, iperf3, ping, wait_until,
+};
 
 use super::BIN;
 use super::bed::{KERNEL_IP, KERNEL_MAC};
@@ -256,17 +258,19 @@ fn multicast(c1: &Container, c2: &Ns) -> Result<()> {
         (c2, &c1.ns, c1.ip.to_string()),
     ] {
         to.run("sysctl -qw net.ipv4.icmp_echo_ignore_broadcasts=0")?;
-        let ip6 = format!("{}%eth0", link_local(to)?);
-        for (group, ip) in [("224.0.0.1", ip4), ("ff02::1%eth0", ip6)] {
-            // ping exits after the last answer of its own host, maybe before the other one's. So
+        for (group, ip) in [("224.0.0.1", ip4), ("ff02::1", link_local(to)?)] {
+            // The ping ends after the last answer of its own host, maybe before the other one's. So
             // the last request doesn't count.
-            let text = from.run(&format!("ping -n -c 6 -i 0.1 -W 1 -I eth0 {group}"))?;
-            let answer = format!("from {ip}:");
-            let answers: Vec<_> = text.lines().filter(|line| line.contains(&answer)).collect();
-            for number in 1..=5 {
-                let seq = format!("icmp_seq={number} ");
-                let times = answers.iter().filter(|line| line.contains(&seq)).count();
-                ensure!(times == 1, "{group}, {seq}: {times} answers:\n{text}");
+            let pings = Ping {
+                interface: Some("eth0"),
+                interval: Duration::from_millis(100),
+                ..Ping::new(group.parse()?, 6)
+            };
+            let stats = pings.run(from)?;
+            let replies = stats.replies_from(ip.parse()?);
+            for number in 0..5 {
+                let times = replies.iter().filter(|reply| **reply == number).count();
+                ensure!(times == 1, "{group}, {number}: {times} answers: {stats:?}");
             }
         }
     }

@@ -4,10 +4,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use overlay_lab::{
-    AgentProc, Debian, Dockerd, Host, Lab, LabSpec, join_args, skip, test, wait_until,
-};
+use anyhow::{Context, Result};
+use overlay_lab::{AgentProc, Debian, Dockerd, Host, Lab, LabSpec, join_args, test, wait_until};
 
 use super::BIN;
 
@@ -73,9 +71,10 @@ pub fn pings(docker: &Dockerd, from: &str, to: &str) -> Result<()> {
         done.map_err(|error| last = format!("{error:#}")).is_ok()
     })
     .with_context(|| last)?;
-    let text = docker.docker(&format!("exec {from} ping -c 3 -i 0.1 -W 1 {to}"))?;
-    ensure!(text.contains(" 0% packet loss"), "{text}");
-    Ok(())
+    // With several requests, ping succeeds even if some are lost.
+    let script = format!("for _ in 1 2 3; do /bin/ping -c 1 -W 1 {to}; done");
+    let pings = docker.start_docker(&format!("exec {from} /busybox sh -ec"), &[&script])?;
+    pings.finish(3 * SOON)?.ok().map(drop)
 }
 
 pub fn ip(docker: &Dockerd, container: &str, network: &str) -> Result<IpAddr> {
@@ -85,7 +84,7 @@ pub fn ip(docker: &Dockerd, container: &str, network: &str) -> Result<IpAddr> {
     Ok(ip.as_str().context("no address")?.parse()?)
 }
 
-/// Runs a test with both, unless Docker is missing, which is said, and fails in CI.
+/// Runs a test with both.
 pub fn with_dockers(resolvers: [&str; 2], body: impl FnOnce(&Lab, &mut Bed) -> Result<()>) {
     with_dockers_of(BIN, None, resolvers, body);
 }
@@ -93,9 +92,7 @@ pub fn with_dockers(resolvers: [&str; 2], body: impl FnOnce(&Lab, &mut Bed) -> R
 /// As [`with_dockers`], with today's Docker.
 pub fn with_todays_dockers(resolvers: [&str; 2], body: impl FnOnce(&Lab, &mut Bed) -> Result<()>) {
     let debian = Debian::with_engines().expect("another Debian's programs");
-    if let Some(debian) = debian {
-        with_dockers_of(BIN, Some(&debian), resolvers, body);
-    }
+    with_dockers_of(BIN, Some(&debian), resolvers, body);
 }
 
 /// As [`with_dockers`], with the agents of another binary.
@@ -105,10 +102,7 @@ pub fn with_dockers_of(
     resolvers: [&str; 2],
     body: impl FnOnce(&Lab, &mut Bed) -> Result<()>,
 ) {
-    if let Err(error) = Dockerd::check_installed() {
-        skip(error);
-        return;
-    }
+    Dockerd::check_installed().unwrap();
     let spec = LabSpec {
         containers: 0,
         ..LabSpec::default()

@@ -2,11 +2,11 @@
 //! policies, and labels that can't be enforced.
 
 use anyhow::{Result, ensure};
-use overlay_lab::{Dockerd, Host, IMAGE, Lab, NameServer, Outside, wait_until};
+use overlay_lab::{Dockerd, Host, IMAGE, Lab, NO_REPLY, NameServer, Outside, wait_until};
 
-use crate::bed::{SOON, with_todays_dockers};
-use crate::bridge::connects;
-use crate::shop::{self, Client, OTHER, PORT, World};
+use crate::docker::bed::{SOON, with_todays_dockers};
+use crate::docker::bridge::connects;
+use crate::docker::shop::{self, Client, OTHER, PORT, World};
 
 const RESOLVER: &str = "203.0.113.1";
 
@@ -139,7 +139,7 @@ fn labels_govern_the_projects_network(
             .chain(command.split_whitespace()),
     );
     let done = docker.start_docker(options, &more)?.finish(3 * SOON)?;
-    ensure!(done.stdout.contains(" 0 received"), "{done:?}");
+    ensure!(done.status.code() == Some(NO_REPLY), "{done:?}");
 
     run(
         docker,

@@ -1,7 +1,7 @@
 //! Policies in the labels of containers that `docker run` or Compose starts.
 
 use anyhow::{Result, ensure};
-use overlay_lab::{Dockerd, Done, IMAGE, wait_until};
+use overlay_lab::{Dockerd, Done, IMAGE, NO_REPLY, wait_until};
 
 use super::bed::{DRIVERS, SOON, ip, pings};
 
@@ -61,9 +61,9 @@ pub fn labels_apply_from_the_first_packet([one, two]: &[Dockerd; 2]) -> Result<(
         ("job", "--egress --to service:db", false),
     ] {
         let done = run(one, (service, "--rm"), policy, &ping)?;
-        let words = if passes { " 1 received" } else { " 0 received" };
+        let code = if passes { 0 } else { NO_REPLY };
         ensure!(
-            done.stdout.contains(words),
+            done.status.code() == Some(code),
             "{service} with {policy}: {done:?}"
         );
     }

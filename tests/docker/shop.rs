@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Background, Debian, Dockerd, Host, Lab, NameServer, Ns, Outside, wait_until};
 
-use crate::bed::SOON;
+use crate::docker::bed::SOON;
 
 /// The port of the outside server.
 pub const PORT: u16 = 7443;
@@ -50,7 +50,7 @@ impl World {
         resolver: &NameServer,
         dockers: &[Dockerd],
     ) -> Result<World> {
-        let debian = Debian::with_engines()?.context("nginx is missing")?;
+        let debian = Debian::with_engines()?;
         let (enter, dir) = (debian.enter(), lab.dir().display().to_string());
         let start = |script: String| {
             let mut command = outside.ns.cmd(&enter[0], &enter[1..]);

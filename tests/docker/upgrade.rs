@@ -11,7 +11,7 @@ use super::bed::{Bed, DRIVERS, SOON, args, ip, pings, with_dockers_of};
 #[test]
 fn containers_of_the_release_go_on() {
     let resolvers = ["172.31.1.1", "192.168.1.1"];
-    with_dockers_of(&released(BIN), None, resolvers, |lab, bed| {
+    with_dockers_of(&released(), None, resolvers, |lab, bed| {
         let Bed {
             dockers: [one, two],
             agents,

@@ -7,8 +7,8 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Background, Host, Lab, LabSpec, test, wait_until};
 
-use crate::site::{Site, is_closed};
-use crate::{BIN, SOON};
+use crate::egress::site::{Site, is_closed};
+use crate::egress::{BIN, SOON};
 
 const OUTSIDE: [&str; 2] = ["203.0.113.9", "2001:db8:0:9::9"];
 const BUS: &str = r#"<busconfig><listen>unix:path=SOCKET</listen><policy context="default">

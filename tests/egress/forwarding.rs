@@ -8,8 +8,8 @@
 use anyhow::{Result, ensure};
 use overlay_lab::{Host, Lab, LabSpec, Ns, Teller, test, wait_until};
 
-use crate::site::{HOST, PORT, Site, is_closed, is_open};
-use crate::{BIN, SOON};
+use crate::egress::site::{HOST, PORT, Site, is_closed, is_open};
+use crate::egress::{BIN, SOON};
 
 const DB: [&str; 2] = ["192.168.7.9", "2001:db8:7::9"];
 

@@ -13,8 +13,8 @@ use anyhow::{Result, bail, ensure};
 use etherparse::{Ipv4Header, SlicedPacket, TransportSlice};
 use overlay_lab::{Lab, LabSpec, Ns, PacketSocket, Teller, Told, ask_udp, test, wait_until};
 
-use crate::site::{HOST, INSIDE, PORT, Site, is_closed};
-use crate::{BIN, SOON};
+use crate::egress::site::{HOST, INSIDE, PORT, Site, is_closed};
+use crate::egress::{BIN, SOON};
 
 /// The aliases of [`INSIDE`].
 const ALIASES: [&str; 2] = ["0.0.0.2", "400:5::2"];

@@ -3,8 +3,8 @@
 use anyhow::{Result, ensure};
 use overlay_lab::{Container, Lab, LabSpec, Teller, test, wait_until};
 
-use crate::site::{HOST, INSIDE, PORT, Site, is_closed, is_open};
-use crate::{BIN, SOON};
+use crate::egress::site::{HOST, INSIDE, PORT, Site, is_closed, is_open};
+use crate::egress::{BIN, SOON};
 
 #[test]
 fn networks_stay_closed_without_the_table() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{AgentProc, Container, Host, Lab, Ns, Outside, Teller, wait_until};
 
-use crate::SOON;
+use crate::egress::SOON;
 
 /// The port of every [`Teller`] here.
 pub const PORT: u16 = 7000;

@@ -6,9 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
-use overlay_lab::{Container, all_reach_each_other, join_args, ping, test, wait_until};
+use overlay_lab::{
+    Container, all_reach_each_other, check_mtu, join_args, ping, start_ping, test, wait_until,
+};
 
-use super::{BIN, MARKER, Tap, datagrams, exact_mtu, spec, stream, wait_reaches};
+use super::{BIN, MARKER, MTU, Tap, datagrams, spec, stream, wait_reaches};
 
 const UPDATE: &str = "network update --encrypted live";
 
@@ -74,14 +76,14 @@ fn a_live_network_is_switched_without_loss() {
         lab.router().run("nft delete table inet closed")?;
 
         let is_done = AtomicBool::new(false);
+        let pings = start_ping(&c1.ns, c2.ip, 400, Duration::from_millis(5))?;
         std::thread::scope(|scope| {
             let connection = scope.spawn(|| exchange(c1, c2, &is_done));
-            let pings = scope.spawn(|| c1.ns.run(&format!("ping -q -c 400 -i 0.005 {}", c2.ip)));
             let switched = lab.host(2).overlay_json(UPDATE);
             is_done.store(true, Ordering::Relaxed);
             ensure!(switched?["encrypted"] == true);
-            let pings = pings.join().map_err(|_| anyhow!("panic"))??;
-            ensure!(pings.contains(" 400 received"), "{pings}");
+            let pings = pings.finish()?;
+            ensure!(pings.received == 400, "{}", pings.output);
             connection.join().map_err(|_| anyhow!("panic"))?
         })?;
 
@@ -92,7 +94,7 @@ fn a_live_network_is_switched_without_loss() {
         let tap = Tap::start(lab)?;
         for (from, to) in [(c1, c2), (c2, &c3)] {
             wait_reaches(from, to)?;
-            exact_mtu(from, to)?;
+            check_mtu(from, to, MTU)?;
             datagrams(from, to)?;
             stream(from, to)?;
             ensure!(ping(&to.ns, from.ip, 3, 56, false)?.lost() == 0);

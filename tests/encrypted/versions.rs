@@ -10,7 +10,7 @@ use super::{BIN, Secret, datagrams, datagrams_at_once, spec, stream, wait_reache
 
 #[test]
 fn the_release_and_this_one_understand_each_other() {
-    let released = released(BIN);
+    let released = released();
     test(&released, spec(), |lab| {
         let mut secret = Secret::start(lab, "tcx")?;
         let (c1, c2) = (secret.c(1).clone(), secret.c(2).clone());

@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use overlay_lab::http::get;
 use overlay_lab::{Background, Cluster, Host, LabSpec, test, wait_until};
 
-use crate::{BIN, SOON, unreachable};
+use crate::habits::{BIN, SOON, unreachable};
 
 /// How long recovery from a failure may take.
 const HEALED: Duration = Duration::from_secs(30);

@@ -15,7 +15,7 @@ use overlay_lab::{
     AgentProc, Container, Host, Lab, LabSpec, Teller, Told, ask_udp, test, wait_until,
 };
 
-use crate::{BIN, SOON};
+use crate::habits::{BIN, SOON};
 
 #[test]
 fn what_is_accepted_takes_effect() {

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use etherparse::{SlicedPacket, TcpOptionElement, TransportSlice};
 use overlay_lab::{Lab, Ns, Outside, PacketSocket, Told};
 
-use crate::SOON;
+use crate::habits::SOON;
 
 /// The network's MTU minus the IPv4 and TCP headers.
 const MSS: u16 = 1450 - 40;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Container, Host, Lab, Outside, Teller, Told, ask_udp, wait_until};
 
-use crate::SOON;
+use crate::habits::SOON;
 
 /// By itself, conntrack would send a client's packets to the first container for as long as they
 /// keep coming.

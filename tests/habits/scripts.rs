@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use overlay_lab::{Background, Host, Lab, LabSpec, test, wait_until};
 
-use crate::{BIN, SOON};
+use crate::habits::{BIN, SOON};
 
 #[test]
 fn a_script_can_run_twice() {

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use overlay_lab::{Container, Lab, Ns, Teller, ask_udp, wait_until};
 use rustix::net::{AddressFamily, SocketType, bind, connect, socket, sockopt};
 
-use crate::SOON;
+use crate::habits::SOON;
 
 const PORT: u16 = 80;
 

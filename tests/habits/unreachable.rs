@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use overlay_lab::{AgentProc, Lab, join_args, wait_until};
 
-use crate::SOON;
+use crate::habits::SOON;
 
 /// How long joining may take on a busy machine.
 const READY: Duration = Duration::from_secs(30);

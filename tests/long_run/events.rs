@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use overlay_lab::{Container, Ns, wait_until};
 use rand::RngExt;
 
-use crate::blame::{Fault, Kind};
-use crate::{HOSTS, LongRun, MANAGER_ALL_THE_TIME, SETTLED};
+use crate::long_run::blame::{Fault, Kind};
+use crate::long_run::{HOSTS, LongRun, MANAGER_ALL_THE_TIME, SETTLED};
 
 /// In which hosts have given another one up.
 const OUTAGE: Duration = Duration::from_secs(4);

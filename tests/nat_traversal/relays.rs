@@ -13,9 +13,7 @@ use super::{BIN, SOON, spec, wait_path};
 /// Host 2 may only call TCP port 443, which host 1's web server has.
 #[test]
 fn a_web_server_keeps_its_port_and_can_share_it() {
-    let Some(debian) = Debian::with_engines().unwrap() else {
-        return;
-    };
+    let debian = Debian::with_engines().unwrap();
     test(BIN, spec(2), |lab| {
         lab.put_behind_nat(2, Nat::OnlyHttps)?;
         let manager = lab.host(1);

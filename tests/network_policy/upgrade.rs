@@ -21,7 +21,7 @@ fn policies_hold_and_connections_go_on() {
     };
     test(BIN, spec, |lab| {
         let server = begin(lab)?;
-        let released = released(BIN);
+        let released = released();
         install_program(lab, lab.hosts(), &released, "")?;
         let mut agents = vec![lab.start_agent(1, ATTACH)?, lab.start_agent(2, ATTACH)?];
         server.apply("namespaces", json!({ "metadata": { "name": "shop" } }));

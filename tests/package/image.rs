@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use overlay_lab::skip;
+use overlay_lab::Debian;
 
 use super::root;
 
@@ -15,7 +15,7 @@ const BUILD: &str = r#"
 dir=$1
 podman() {
     command podman --root $dir/root --runroot $dir/run --tmpdir $dir/tmp \
-        --storage-driver vfs --cgroup-manager cgroupfs --runtime runc "$@"
+        --storage-driver overlay --cgroup-manager cgroupfs --runtime runc "$@"
 }
 mkdir $dir/context
 cp "$2" $dir/context
@@ -32,21 +32,12 @@ chroot "$(podman image mount overlay-dp)" sh -exc '
 
 /// Builds it with this package, and looks whether it has what the agent needs.
 pub fn is_built(deb: &Path) -> Result<()> {
-    let found = |program: &&str| overlay_lab::program(program).is_some();
-    if !["podman", "runc"].iter().all(found) {
-        skip("building an image needs podman and runc");
-        return Ok(());
-    }
-    let Some(debian) = std::env::var_os("OVERLAY_DP_ENGINES") else {
-        skip("no Debian for the image: 'cargo xtask build-engines' says how to get one");
-        return Ok(());
-    };
     let dir = tempfile::tempdir_in("/var/tmp")?;
     let built = Command::new("unshare")
         .args(["--mount", "sh", "-exc", BUILD, "build"])
         .arg(dir.path())
         .arg(deb)
-        .arg(debian)
+        .arg(Debian::tree()?)
         .arg(root().join("overlay-dp/dist/kubernetes/Containerfile"))
         .output()?;
     let said = String::from_utf8_lossy(&built.stderr);

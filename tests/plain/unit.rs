@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use overlay_lab::{
-    Background, Container, Host, LabSpec, join_args, program, skip, test, wait_until,
+    Background, Container, Host, LabSpec, join_args, require_program, test, wait_until,
 };
 use rustix::process::Signal;
 
@@ -192,10 +192,7 @@ fn an_agent_that_is_not_to_come_back_says_so() {
 
 #[test]
 fn the_unit_is_sound() -> Result<()> {
-    if program("systemd-analyze").is_none() {
-        skip("needs systemd-analyze");
-        return Ok(());
-    }
+    require_program("systemd-analyze");
     // With a program that is there, and a manual that is not asked for.
     let dir = std::env::temp_dir().join(format!("overlay-dp-unit-{}", std::process::id()));
     fs::create_dir_all(&dir)?;

@@ -7,32 +7,26 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Background, Debian, Done, Host, Lab, program, skip};
+use overlay_lab::{Background, Debian, Done, Host, Lab, program, require_program};
 
 use super::BIN;
-
-/// Programs, and Debian's packages that have them.
-const NEEDED: [(&str, &str); 4] = [
-    ("podman", "podman"),
-    ("runc", "runc"),
-    ("conmon", "conmon"),
-    ("busybox", "busybox-static"),
-];
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// No container outlives this, whatever becomes of the test.
 const AT_MOST_SECONDS: u32 = 600;
 const IMAGE: &str = "overlay-lab";
 
-/// Whether podman is installed. Its lack fails under `CI=true`.
-pub fn is_installed() -> bool {
-    let missing = NEEDED.iter().filter(|(name, _)| program(name).is_none());
-    let missing: Vec<&str> = missing.map(|(_, package)| *package).collect();
-    if missing.is_empty() {
-        return true;
-    }
-    skip(format!("needs {missing:?}"));
-    false
+/// Whether this machine's podman is older than version 5, which has dropped CNI.
+pub fn has_cni() -> bool {
+    let shown = Command::new(require_program("podman"))
+        .arg("--version")
+        .output()
+        .unwrap();
+    let shown = String::from_utf8_lossy(&shown.stdout);
+    let major = shown
+        .split([' ', '.'])
+        .find_map(|word| word.parse::<u32>().ok());
+    major.expect("podman has a version") < 5
 }
 
 /// Gone with all its containers when dropped.
@@ -44,11 +38,11 @@ pub struct Podman {
 }
 
 impl Podman {
-    /// This machine's, with CNI; or another Debian's, with netavark.
+    /// This machine's podman, or another Debian's. It uses CNI if it [can](has_cni), and netavark otherwise.
     pub fn new(lab: &Lab, number: usize, debian: Option<&Debian>) -> Result<Podman> {
         let backend = match debian {
-            Some(_) => "netavark",
-            None => "cni",
+            None if has_cni() => "cni",
+            _ => "netavark",
         };
         let dir = lab.dir().join(format!("podman{number}"));
         for part in ["root", "run", "tmp", "net", "plugins", "rootfs"] {

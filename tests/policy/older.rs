@@ -196,7 +196,7 @@ fn a_first_policy_stops_what_it_denies_and_nothing_else() {
 
 #[test]
 fn after_an_upgrade_only_the_allowed_older_flows_go_on() {
-    let released = released(BIN);
+    let released = released();
     test(&released, LabSpec::default(), |lab| {
         let mut bed = Bed::start(lab)?;
         let peer = bed.peer.clone();

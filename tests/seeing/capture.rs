@@ -7,7 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use aya::maps::{Array, Map, MapData};
 use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
+use overlay_common::capture::Control;
 use overlay_lab::{Background, Host, Lab, LabSpec, Overlay, ping, test, wait_until};
 use pcap_file::pcapng::Block;
 use pcap_file::pcapng::PcapNgReader;
@@ -140,12 +142,14 @@ fn while_capturing(
 fn start(host: &Host, path: &Path, options: &str) -> Result<Background> {
     let line = format!("capture -w {} {options}", path.display());
     // The programs copy packets once the map says so. It may still have the settings of a capture that was killed.
-    let dump = || host.bpf_map("dump", "OVL_CAPTURE", "");
+    let map = Map::Array(MapData::from_pin(host.pin("OVL_CAPTURE")?)?);
+    let control = Array::<_, Control>::try_from(map)?;
+    let dump = || control.get(&0, 0);
     let before = dump()?;
     let mut running = Background::start(host.overlay_cmd(&line))?;
     wait_until("it captures", Duration::from_secs(30), || {
         let now = dump();
-        !running.is_running() || now.is_ok_and(|now| now != before && places(&now) != 0)
+        !running.is_running() || now.is_ok_and(|now| now != before && now.places != 0)
     })?;
     ensure!(
         running.is_running(),
@@ -153,13 +157,6 @@ fn start(host: &Host, path: &Path, options: &str) -> Result<Background> {
         running.finish(Duration::from_secs(1))?
     );
     Ok(running)
-}
-
-/// The places where the control map has packets copied, as a bit mask.
-fn places(dump: &str) -> u8 {
-    let json: serde_json::Value = serde_json::from_str(dump).unwrap_or_default();
-    let byte = json[0]["value"][8].as_str().unwrap_or("0x0");
-    u8::from_str_radix(byte.trim_start_matches("0x"), 16).unwrap_or(0)
 }
 
 fn stop(mut running: Background) -> Result<String> {

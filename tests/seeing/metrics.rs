@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay_lab::http::{get, send};
-use overlay_lab::{Container, Host, Lab, LabSpec, Ns, Overlay, ping, test, wait_until};
+use overlay_lab::{
+    Container, Host, Lab, LabSpec, Ns, Overlay, ping, require_program, test, wait_until,
+};
 use serde_json::Value;
 
-use crate::{BIN, WEB, need};
+use crate::seeing::{BIN, WEB};
 
 #[test]
 fn metrics_tell_what_containers_do() {
@@ -34,9 +36,7 @@ fn metrics_tell_what_containers_do() {
 
 #[test]
 fn prometheus_reads_them_and_every_query_of_the_dashboard_finds_something() {
-    let Some(prometheus) = need("prometheus") else {
-        return;
-    };
+    let prometheus = require_program("prometheus");
     test(BIN, LabSpec::default(), |lab| {
         let overlay = Overlay::start(lab, &format!("--metrics {WEB}"))?;
         let host = lab.host(1);

@@ -1,17 +1,15 @@
 //! The status page in a real browser.
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Container, Lab, LabSpec, Load, Overlay, iperf3, test};
+use overlay_lab::{Container, Lab, LabSpec, Load, Overlay, iperf3, require_program, test};
 use serde_json::json;
 
-use crate::browser::Page;
-use crate::{BIN, WEB, need};
+use crate::seeing::browser::Page;
+use crate::seeing::{BIN, WEB};
 
 #[test]
 fn the_status_page_shows_the_cluster_and_follows_it() {
-    let Some(chromium) = need("chromium") else {
-        return;
-    };
+    let chromium = require_program("chromium");
     let spec = LabSpec {
         containers: 2,
         ..LabSpec::default()

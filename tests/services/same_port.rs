@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Lab, Outside, Told, wait_until};
 
-use crate::SOON;
+use crate::services::SOON;
 
 const PORT_RANGE: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 

@@ -37,7 +37,7 @@ const SINCE_FORMAT_9: [&str; 4] = [
 /// of one of them makes, one of the other can use and remove.
 #[test]
 fn hosts_of_both_versions_are_one_cluster() {
-    let released = released(BIN);
+    let released = released();
     let spec = LabSpec {
         hosts: 5,
         containers: 5,

@@ -15,7 +15,7 @@ const SOON: Duration = Duration::from_secs(40);
 
 #[test]
 fn connections_through_nat_survive() {
-    let released = released(BIN);
+    let released = released();
     let spec = LabSpec {
         hosts: 3,
         containers: 3,

@@ -95,10 +95,7 @@ fn restores(commit: &str, networks: &str, services: &str, policies: &str) {
 /// The manager comes back from a snapshot, and nothing that the worker knows is lost.
 #[test]
 fn a_released_worker_is_ahead_of_its_manager() {
-    let released = released(BIN);
-    if released == BIN {
-        return eprintln!("SKIPPED: this test needs the previous release");
-    }
+    let released = released();
     test(BIN, LabSpec::default(), |lab| {
         let (manager, worker) = (lab.host(1), lab.host(2));
         worker.install(Path::new(&released));

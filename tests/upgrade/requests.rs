@@ -41,7 +41,7 @@ const COMMANDS: [(&str, u32); 14] = [
 
 #[test]
 fn a_request_is_carried_out_in_full_or_refused() {
-    let released = released(BIN);
+    let released = released();
     let spec = LabSpec {
         hosts: 1,
         containers: 3,

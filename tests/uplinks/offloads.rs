@@ -13,8 +13,8 @@ use overlay_lab::{
     Container, Lab, LabSpec, Ns, Outside, Overlay, TapCable, Teller, Told, test, wait_until,
 };
 
-use crate::shape::run;
-use crate::{BIN, NOTICED};
+use crate::uplinks::shape::run;
+use crate::uplinks::{BIN, NOTICED};
 
 /// The settings of the router's port to host1, and of host1's uplink. Each adds to those before.
 const RECEIVING: [[&str; 2]; 5] = [

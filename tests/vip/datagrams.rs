@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use overlay_lab::{Lab, LabSpec, Ns, Teller, Told, test, wait_until};
 
-use crate::{BIN, SOON, at, attach, reaches, service, task};
+use crate::vip::{BIN, SOON, at, attach, reaches, service, task};
 
 const ECHO: u16 = 7;
 const CLOSED: u16 = 9;

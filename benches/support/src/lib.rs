@@ -49,6 +49,16 @@ pub fn test_mode() -> bool {
     has("--test") || !has("--bench")
 }
 
+/// Whether this process is root. If not, it prints that a benchmark is skipped.
+#[must_use]
+pub fn require_root() -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        eprintln!("SKIPPED: this benchmark needs root");
+    }
+    is_root
+}
+
 /// Criterion, set so that all benches together take a few minutes.
 pub fn criterion() -> Criterion {
     Criterion::default()

@@ -16,7 +16,7 @@ use super::{
     Blocked, add, addresses_are_unique, entries, lists, metric, show, wait_detached, wait_names,
     wait_whole,
 };
-use crate::{BIN, HEALED, SOON, long_ping, nothing_lost, spec};
+use crate::cluster::{BIN, HEALED, SOON, long_ping, nothing_lost, spec};
 
 /// Two networks have these, one before and one after the restore.
 const CONTESTED: &str = "--vni 6000 --subnet 10.60.0.0/24";

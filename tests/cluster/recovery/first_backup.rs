@@ -4,7 +4,7 @@ use anyhow::Result;
 use overlay_lab::{Cluster, Lab, all_reach_each_other, join_args, test};
 
 use super::{Blocked, add, addresses_are_unique, lists, show, wait_whole};
-use crate::{BIN, HEALED, SOON, long_ping, nothing_lost, spec};
+use crate::cluster::{BIN, HEALED, SOON, long_ping, nothing_lost, spec};
 
 #[test]
 fn workers_find_a_restored_manager_at_its_former_address() {

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use overlay_lab::{Cluster, Lab, all_reach_each_other, test, wait_until};
 
 use super::{add, addresses_are_unique, entries, lists, show, wait_names, wait_whole};
-use crate::{BIN, HEALED, SOON, long_ping, nothing_lost, one_on_each, spec};
+use crate::cluster::{BIN, HEALED, SOON, long_ping, nothing_lost, one_on_each, spec};
 
 #[test]
 fn a_majority_of_the_managers_is_lost() {

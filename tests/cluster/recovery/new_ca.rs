@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use overlay_lab::{Cluster, all_reach_each_other, join_args, test};
 
 use super::{Blocked, add, addresses_are_unique, entries, lists, show, wait_names, wait_whole};
-use crate::{BIN, HEALED, SOON, long_ping, nothing_lost, spec};
+use crate::cluster::{BIN, HEALED, SOON, long_ping, nothing_lost, spec};
 
 #[test]
 fn no_manager_and_no_backup_is_left() {

@@ -7,7 +7,7 @@ use super::{
     Blocked, REMEDY, add, addresses_are_unique, lists, metric, show, wait_conflicts, wait_names,
     wait_whole,
 };
-use crate::{BIN, HEALED, SOON, long_ping, nothing_lost, spec};
+use crate::cluster::{BIN, HEALED, SOON, long_ping, nothing_lost, spec};
 
 const METRIC: &str = "overlay_dp_cluster_history_conflicts";
 

@@ -8,7 +8,7 @@ use anyhow::ensure;
 use overlay_lab::{Cluster, all_reach_each_other, test, wait_until};
 
 use super::{Blocked, REMEDY, add, entries, lists, show, wait_detached, wait_names, wait_whole};
-use crate::{BIN, HEALED, SOON, column, long_ping, nothing_lost, spec};
+use crate::cluster::{BIN, HEALED, SOON, column, long_ping, nothing_lost, spec};
 
 #[test]
 fn both_sides_of_a_partition_are_recovered() {

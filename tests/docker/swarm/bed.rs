@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use overlay_lab::{
-    AgentProc, Debian, Dockerd, IMAGE, Lab, LabSpec, Ns, Outside, skip, test, wait_until,
+    AgentProc, Debian, Dockerd, IMAGE, Lab, LabSpec, Ns, Outside, Registry, test, wait_until,
 };
 
-use crate::bed::args;
+use crate::BIN;
+use crate::docker::bed::args;
 
 pub const DRIVER: &str = "overlay-dp:swarm";
 /// For what Swarm does. On a busy machine, Docker takes a minute to store a plugin without
@@ -48,10 +49,7 @@ pub fn with_prepared_hosts(
     prepare: fn(&Lab, usize) -> Result<()>,
     body: impl FnOnce(&mut Bed) -> Result<()>,
 ) {
-    if let Err(error) = Dockerd::check_installed() {
-        skip(error);
-        return;
-    }
+    Dockerd::check_installed().unwrap();
     let spec = LabSpec {
         hosts,
         containers: 0,
@@ -59,6 +57,7 @@ pub fn with_prepared_hosts(
         ..LabSpec::default()
     };
     test(bin, spec, |lab| {
+        lab.strip_binary()?;
         let mut bed = Bed {
             dockers: Vec::new(),
             agents: (0..hosts).map(|_| None).collect(),
@@ -95,6 +94,11 @@ impl Bed<'_> {
             Some(debian) => Dockerd::start_of(debian, self.lab, number),
             None => Dockerd::start(self.lab, number),
         }
+    }
+
+    /// Serves our image on the router.
+    pub fn start_registry(&self) -> Result<Registry> {
+        Registry::start(self.lab.router(), RESOLVER, BIN.as_ref(), &Debian::tree()?)
     }
 
     pub fn start_agent(&mut self, number: usize, more: &str) -> Result<()> {

@@ -11,14 +11,27 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Dockerd, IMAGE, Ns, Teller, Told, ask_udp};
 
-use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly};
-use crate::bed::ip;
-use crate::bridge::connects;
+use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly, with_hosts};
+use crate::BIN;
+use crate::docker::bed::ip;
+use crate::docker::bridge::connects;
 
+pub const README: &str = include_str!("../../../README.md");
 /// The published port of `web`.
 const PORT: u16 = 8080;
 
-pub fn readmes_stack(bed: &Bed) -> Result<()> {
+#[test]
+fn readmes_stack_runs() {
+    with_hosts(BIN, 2, None, |bed| {
+        bed.init_swarm("")?;
+        bed.join_swarm("worker")?;
+        bed.start_agents()?;
+        bed.wait_for_driver()?;
+        readmes_stack(bed)
+    });
+}
+
+fn readmes_stack(bed: &Bed) -> Result<()> {
     let routing = || -> Result<Vec<String>> {
         let hosts = bed.lab.hosts().iter();
         hosts
@@ -31,15 +44,10 @@ pub fn readmes_stack(bed: &Bed) -> Result<()> {
         host.ns.run("sysctl -qw net.ipv4.conf.all.rp_filter=1")?;
     }
     let before = routing()?;
-    let (web, db) = deploy(bed)?;
-    for host in bed.lab.hosts() {
-        wait_slowly("web sees the client's address", || {
-            Ok(Told::connect(&bed.outside.ns, (host.ip, PORT))?.client == bed.outside.ip)
-        })?;
-    }
+    let (_, db) = deploy(bed)?;
+    let networks = bed.lab.host(1).overlay("network ls")?;
+    ensure!(networks.contains("10.0.1.0/24"), "{networks}");
     ensure!(routing()? == before, "{:?}", routing()?);
-    let to_db = (bed.vip(1, "readme_db")?, 6379).into();
-    wait_slowly("web reaches db", || Ok(connects(&web, to_db)))?;
     clients_with_the_tasks_addresses(bed, &db)?;
     a_node_with_the_tasks_address(bed)?;
     a_dns_server(bed)?;
@@ -47,10 +55,10 @@ pub fn readmes_stack(bed: &Bed) -> Result<()> {
     bed.lab.verify_clean(EVENTUALLY)
 }
 
-/// Runs the stack with a [`Teller`] in place of each image. Returns the namespaces of `web` and `db`.
-fn deploy(bed: &Bed) -> Result<(Ns, Ns)> {
-    let readme = include_str!("../../../README.md");
-    let stack = readme
+/// Runs the stack with a [`Teller`] in place of each image, and waits until both work. Returns
+/// the namespaces of `web` and `db`.
+pub fn deploy(bed: &Bed) -> Result<(Ns, Ns)> {
+    let stack = README
         .split("```")
         .find_map(|block| block.strip_prefix("yaml"));
     let mut stack = stack.context("README has no stack")?.to_owned();
@@ -69,10 +77,15 @@ fn deploy(bed: &Bed) -> Result<(Ns, Ns)> {
         file.display()
     ))?;
     let (web, db) = (bed.enter(2, "readme_web")?, bed.enter(1, "readme_db")?);
-    let networks = bed.lab.host(1).overlay("network ls")?;
-    ensure!(networks.contains("10.0.1.0/24"), "{networks}");
     Teller::serve(&web, 80, "web")?;
     Teller::serve(&db, 6379, "db")?;
+    for host in bed.lab.hosts() {
+        wait_slowly("web sees the client's address", || {
+            Ok(Told::connect(&bed.outside.ns, (host.ip, PORT))?.client == bed.outside.ip)
+        })?;
+    }
+    let to_db = (bed.vip(1, "readme_db")?, 6379).into();
+    wait_slowly("web reaches db", || Ok(connects(&web, to_db)))?;
     Ok((web, db))
 }
 

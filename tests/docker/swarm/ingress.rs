@@ -18,15 +18,15 @@ use overlay_lab::{Ns, Teller, Told, ask_udp, released};
 use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly, with_hosts};
 use super::reports;
 use crate::BIN;
-use crate::bed::ip;
-use crate::bridge::connects;
+use crate::docker::bed::ip;
+use crate::docker::bridge::connects;
 
 /// The published port of `web`. Its task has a [`Teller`] at port 7000.
 const PORT: u16 = 8080;
 
 #[test]
 fn published_ports_show_the_client() {
-    let released = released(BIN);
+    let released = released();
     with_hosts(&released, 2, None, |bed| {
         bed.init_swarm("")?;
         bed.join_swarm("worker")?;
@@ -47,8 +47,7 @@ fn published_ports_show_the_client() {
         a_redeployed_service_has_its_new_vip(bed)?;
         old_tasks_keep_their_network(bed)?;
         the_switch_back_keeps_connections(bed)?;
-        nothing_is_left(bed)?;
-        super::cloud::readmes_stack(bed)
+        nothing_is_left(bed)
     });
 }
 

@@ -18,27 +18,15 @@ use serde_json::Value;
 
 use super::bed::{Bed, DRIVER, RESOLVER, SERVER, wait_slowly, with_prepared_hosts};
 use crate::BIN;
-use crate::bridge::connects;
+use crate::docker::bridge::connects;
 
-const TIMEOUT: Duration = Duration::from_secs(600);
+pub const TIMEOUT: Duration = Duration::from_secs(600);
 const MIGRATE: &str = "exec overlay-dp overlay-dp swarm migrate shop_default";
 
 #[test]
 #[ignore = "it takes a whole machine for ten minutes: see docs/testing.md"]
 fn one_command_installs_and_swarm_manages_the_rest() {
-    let Some(debian) = Debian::with_engines().expect("another Debian's programs") else {
-        return;
-    };
-    with_prepared_hosts(BIN, 4, Some(&debian), Dockerd::host_agent, |bed| {
-        bed.lab.ends_without_agents();
-        all_steps(bed).inspect_err(|_| {
-            let logs = bed
-                .dockers
-                .iter()
-                .filter_map(|docker| docker.docker_any("logs -n 60 overlay-dp").ok());
-            logs.for_each(|log| eprintln!("--- an agent\n{}", log.stderr));
-        })
-    });
+    with_nodes(4, all_steps);
 }
 
 #[test]
@@ -47,8 +35,7 @@ fn the_last_step_removes_the_job_containers_that_the_oldest_docker_keeps() {
     with_prepared_hosts(BIN, 1, None, Dockerd::host_agent, |bed| {
         bed.lab.ends_without_agents();
         bed.init_swarm("")?;
-        let tree = std::env::var("OVERLAY_DP_ENGINES")?;
-        let registry = Registry::start(bed.lab.router(), RESOLVER, BIN.as_ref(), tree.as_ref())?;
+        let registry = bed.start_registry()?;
         let (image, docker) = (&registry.image, &bed.dockers[0]);
         let sweep = format!(r#"swarm step ["Sweep",{{"image":"{image}","options":[]}}]"#);
         for (job, command, left) in [
@@ -78,16 +65,11 @@ fn the_last_step_removes_the_job_containers_that_the_oldest_docker_keeps() {
 #[test]
 #[ignore = "it builds and pulls our image: see docs/testing.md"]
 fn all_nodes_pull_from_a_private_registry_with_the_login_of_one_manager() {
-    let Some(debian) = Debian::with_engines().expect("another Debian's programs") else {
-        return;
-    };
-    with_prepared_hosts(BIN, 3, Some(&debian), Dockerd::host_agent, |bed| {
-        bed.lab.ends_without_agents();
+    with_nodes(3, |bed| {
         bed.init_swarm("")?;
         join(bed, 2, "manager")?;
-        let (router, tree) = (bed.lab.router(), std::env::var("OVERLAY_DP_ENGINES")?);
-        let registry =
-            Registry::start(router, RESOLVER, BIN.as_ref(), tree.as_ref())?.into_private(router)?;
+        let router = bed.lab.router();
+        let registry = bed.start_registry()?.into_private(router)?;
         let login = format!("login {} {RESOLVER}:5000", Registry::LOGIN);
         wait_slowly("the registry accepts the login", || {
             bed.docker(2).docker(&login).map(|_| true)
@@ -111,14 +93,28 @@ fn all_nodes_pull_from_a_private_registry_with_the_login_of_one_manager() {
     });
 }
 
+/// Runs a test with current Docker daemons that can run agents in containers. A failure shows their logs.
+pub fn with_nodes(nodes: usize, body: impl FnOnce(&mut Bed) -> Result<()>) {
+    let debian = Debian::with_engines().expect("another Debian's programs");
+    with_prepared_hosts(BIN, nodes, Some(&debian), Dockerd::host_agent, |bed| {
+        bed.lab.ends_without_agents();
+        body(bed).inspect_err(|_| {
+            let logs = bed
+                .dockers
+                .iter()
+                .filter_map(|docker| docker.docker_any("logs -n 60 overlay-dp").ok());
+            logs.for_each(|log| eprintln!("--- an agent\n{}", log.stderr));
+        })
+    });
+}
+
 fn all_steps(bed: &mut Bed) -> Result<()> {
     bed.init_swarm("--task-history-limit 1")?;
     [2, 3]
         .into_iter()
         .try_for_each(|number| join(bed, number, "manager"))?;
     let shared = tempfile::tempdir_in("/tmp")?;
-    let tree = std::env::var("OVERLAY_DP_ENGINES")?;
-    let registry = Registry::start(bed.lab.router(), RESOLVER, BIN.as_ref(), tree.as_ref())?;
+    let registry = bed.start_registry()?;
     deploy(bed, shared.path())?;
     let (image, log, started) = (
         &registry.image,
@@ -171,11 +167,11 @@ fn join(bed: &Bed, number: usize, role: &str) -> Result<()> {
 }
 
 /// Starts a command of Docker on host2, which stays a manager.
-fn run(bed: &Bed, command: &str) -> Result<Background> {
+pub fn run(bed: &Bed, command: &str) -> Result<Background> {
     bed.docker(2).start_docker(command, &[])
 }
 
-fn swarm(bed: &Bed, image: &str, command: &str) -> Result<Done> {
+pub fn swarm(bed: &Bed, image: &str, command: &str) -> Result<Done> {
     run(bed, &format!("run --rm -q --network none -v /run/docker.sock:/run/docker.sock {image} swarm {command}"))?.finish(TIMEOUT)
 }
 
@@ -249,7 +245,7 @@ fn settings(bed: &Bed) -> Result<Vec<Value>> {
 }
 
 /// Waits until the cluster has so many hosts and managers. This command only observes.
-fn has_hosts(bed: &Bed, hosts: usize, managers: usize) -> Result<()> {
+pub fn has_hosts(bed: &Bed, hosts: usize, managers: usize) -> Result<()> {
     wait_slowly("the hosts follow the nodes", || {
         let listed = bed.docker(2).docker("exec overlay-dp overlay-dp host ls")?;
         ensure!(
@@ -394,7 +390,7 @@ fn lose_the_first_manager(bed: &mut Bed) -> Result<()> {
     Ok(())
 }
 
-fn nothing_is_left(bed: &Bed) -> Result<()> {
+pub fn nothing_is_left(bed: &Bed) -> Result<()> {
     let files = format!(
         "run --rm --network none -v /run:/r -v /var/lib:/l -v /sys/fs/bpf:/b {IMAGE} /busybox ls /r /l /b"
     );

@@ -8,6 +8,7 @@ mod ingress;
 mod install;
 mod parity;
 mod production;
+mod quick_start;
 mod services;
 mod stack;
 
@@ -15,7 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Debian, Host, IMAGE};
 
 use crate::BIN;
-use crate::bed::pings;
+use crate::docker::bed::pings;
 use bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly, with_hosts};
 use services::{balances, balances_at, ipv6, policies, rolling_update, tutorial};
 
@@ -40,9 +41,7 @@ fn the_swarm_tutorial() {
 /// With today's Docker, and a swarm of three managers that was there first.
 #[test]
 fn the_swarm_tutorial_with_todays_docker() {
-    let Some(debian) = Debian::with_engines().expect("another Debian's programs") else {
-        return;
-    };
+    let debian = Debian::with_engines().expect("another Debian's programs");
     with_hosts(BIN, 3, Some(&debian), |bed| {
         bed.init_swarm("")?;
         bed.join_swarm("manager")?;

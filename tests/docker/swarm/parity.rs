@@ -6,7 +6,7 @@ use overlay_lab::IMAGE;
 use super::bed::{Bed, DRIVER, SERVER, wait_slowly};
 use super::networks;
 use super::services::balances;
-use crate::bed::pings;
+use crate::docker::bed::pings;
 
 /// The task of a daemon that doesn't respond gets no connections, although it runs.
 pub fn a_hung_daemon(bed: &mut Bed) -> Result<()> {

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_lab::{Background, Debian, Dockerd, Ns, Registry, http};
+use overlay_lab::{Background, Debian, Dockerd, Ns, http};
 
 use super::bed::{Bed, RESOLVER, wait_slowly, with_prepared_hosts};
 use crate::BIN;
@@ -29,16 +29,13 @@ const PROMISE: &str = "No request fails";
 #[test]
 #[ignore = "it takes ten minutes, and needs Traefik: see docs/testing.md"]
 fn the_tutorial_works_as_printed() {
-    let Some(debian) = Debian::with_engines().expect("another Debian's programs") else {
-        return;
-    };
+    let debian = Debian::with_engines().expect("another Debian's programs");
     with_prepared_hosts(BIN, 3, Some(&debian), Dockerd::host_agent, |bed| {
         bed.lab.ends_without_agents();
         bed.init_swarm("")?;
         bed.join_swarm("manager")?;
         let (lab, dir) = (bed.lab, tempfile::tempdir_in("/tmp")?);
-        let tree = std::env::var("OVERLAY_DP_ENGINES")?;
-        let _registry = Registry::start(lab.router(), RESOLVER, BIN.as_ref(), tree.as_ref())?;
+        let _registry = bed.start_registry()?;
         let socket = Dockerd::dir(lab, 1).join("docker.sock");
         let session = format!(
             "cd {}\nexport DOCKER_HOST=unix://{}\n",

@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Ns, Teller, Told, ask_udp};
 
 use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly};
-use crate::bed::pings;
-use crate::bridge::connects;
+use crate::docker::bed::pings;
+use crate::docker::bridge::connects;
 
 /// The id of the container that serves a request.
 fn served_by(from: &Ns, to: impl Into<SocketAddr>) -> Result<String> {
@@ -50,7 +50,7 @@ pub fn tutorial(bed: &Bed) -> Result<()> {
         SERVER,
     )?;
     let (first, second) = (bed.task(1, "test")?, bed.task(2, "test")?);
-    let ip = crate::bed::ip(two, &second, "uber-net")?;
+    let ip = crate::docker::bed::ip(two, &second, "uber-net")?;
     for to in [
         &ip.to_string(),
         &format!("{second}.uber-net"),
@@ -133,7 +133,7 @@ pub fn policies(bed: &Bed) -> Result<()> {
     ensure!(!connects(&bed.outside.ns, published));
     balances(&client, test, 2)?;
     let other = bed.enter(1, "test")?;
-    let peer = crate::bed::ip(bed.docker(2), &bed.task(2, "test")?, "uber-net")?;
+    let peer = crate::docker::bed::ip(bed.docker(2), &bed.task(2, "test")?, "uber-net")?;
     wait_slowly("a task of test is denied", || {
         Ok(!connects(&other, (peer, 80).into()))
     })?;

@@ -7,8 +7,8 @@ use overlay_lab::{Dockerd, NameServer};
 
 use super::bed::{Bed, DRIVER, RESOLVER, wait_slowly};
 use super::reports;
-use crate::bridge::connects;
-use crate::shop::{self, Client, OTHER, PORT, World};
+use crate::docker::bridge::connects;
+use crate::docker::shop::{self, Client, OTHER, PORT, World};
 
 /// Returns the options that name the stack's files.
 fn write_files(bed: &Bed, more: &str) -> Result<String> {

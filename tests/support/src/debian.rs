@@ -1,13 +1,12 @@
 //! Programs of a newer Debian release: current container engines.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::process::{Background, search_path, wait_until};
-use crate::skip::skip;
 
 /// Environment variable with the directory that `cargo xtask build-engines` creates.
 const VARIABLE: &str = "OVERLAY_DP_ENGINES";
@@ -37,25 +36,25 @@ pub struct Debian {
 }
 
 impl Debian {
-    /// Enters the tree with current engines. If there is none, prints that and returns `None`.
+    /// The directory tree with current engines.
     ///
     /// # Errors
-    /// Returns an error if it can't be entered.
+    /// Returns an error if the environment names none.
+    pub fn tree() -> Result<PathBuf> {
+        let tree = std::env::var_os(VARIABLE).map(PathBuf::from);
+        tree.context("this needs current engines: run '$(cargo xtask build-engines)' first")
+    }
+
+    /// Enters the [tree](Debian::tree).
     ///
-    /// # Panics
-    /// Panics if there is none and `CI=true`.
-    pub fn with_engines() -> Result<Option<Debian>> {
-        let Some(tree) = std::env::var_os(VARIABLE) else {
-            skip(format!(
-                "{VARIABLE} is not set: run 'cargo xtask build-engines'"
-            ));
-            return Ok(None);
-        };
+    /// # Errors
+    /// Returns an error if there is none, or if it can't be entered.
+    pub fn with_engines() -> Result<Debian> {
         let mut enter = Command::new("unshare");
         enter
             .args(["--mount", "--propagation", "unchanged"])
             .args(["sh", "-c", ENTER, "enter"])
-            .arg(tree)
+            .arg(Debian::tree()?)
             .arg(AT_MOST_SECONDS.to_string())
             .env("PATH", search_path());
         let mut debian = Debian {
@@ -68,7 +67,7 @@ impl Debian {
             name.is_ok_and(|name| name.trim() == "sleep") || !debian.holder.is_running()
         })?;
         ensure!(debian.holder.is_running(), "can't enter {VARIABLE}");
-        Ok(Some(debian))
+        Ok(debian)
     }
 
     /// Command prefix for running a program there.

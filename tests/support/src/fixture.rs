@@ -5,16 +5,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::agent::AgentProc;
 use crate::cluster::join_args;
-use crate::lab::{Host, Lab, LabSpec};
+use crate::lab::{Host, Lab, LabSpec, PREVIOUS_BIN};
 use crate::ns::Ns;
-use crate::probe::ping;
+use crate::ping::{Ping, TooBig, ping};
 use crate::process::wait_until;
-use crate::skip::require_root;
 
 /// How long a test's changes may take to reach all hosts.
 const VERIFY_WAIT: Duration = Duration::from_secs(30);
@@ -22,14 +21,11 @@ const VERIFY_WAIT: Duration = Duration::from_secs(30);
 /// Runs an end-to-end test in its own lab. What `body` returns, usually the agents, lives until `overlay-dp
 /// verify` has checked all hosts; a test without agents at its end calls [`Lab::ends_without_agents`]. It
 /// also fails if an agent or a command has panicked, or if an agent has exited unexpectedly: see
-/// [`AgentProc`]. A failure shows the agents' logs. Without root the test is skipped, or fails if `CI=true`.
+/// [`AgentProc`]. A failure shows the agents' logs.
 ///
 /// # Panics
-/// Panics if the test fails.
+/// Panics if the test fails, or if this process isn't root.
 pub fn test<T>(bin: &str, spec: LabSpec, body: impl FnOnce(&Lab) -> Result<T>) {
-    if !require_root() {
-        return;
-    }
     let lab = Lab::new(&spec, Path::new(bin)).unwrap_or_else(|error| panic!("{error:?}"));
     let lab = lab.with_small_maps();
     let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -52,13 +48,13 @@ pub fn test<T>(bin: &str, spec: LabSpec, body: impl FnOnce(&Lab) -> Result<T>) {
     }
 }
 
-/// The released binary, which `cargo xtask test` builds and names in `OVERLAY_DP_PREVIOUS_BIN`.
-/// Without that variable it is `bin`, and a message says so.
-pub fn released(bin: &str) -> String {
-    std::env::var("OVERLAY_DP_PREVIOUS_BIN").unwrap_or_else(|_| {
-        println!("OVERLAY_DP_PREVIOUS_BIN names no other binary: from this one to itself");
-        bin.to_owned()
-    })
+/// The path of the released binary that upgrades start from.
+///
+/// # Panics
+/// Panics if `OVERLAY_DP_PREVIOUS_BIN` is not set.
+pub fn released() -> String {
+    std::env::var(PREVIOUS_BIN)
+        .expect("this needs an earlier release: run '$(cargo xtask build-previous)' first")
 }
 
 /// The value of an environment variable, such as a seed.
@@ -189,6 +185,53 @@ pub fn all_reach_each_other<'a>(
         for to in others.filter(|to| to.name != from.name) {
             from.wait_reaches(to, within)?;
         }
+    }
+    Ok(())
+}
+
+/// Checks that `to` replies exactly once to each of five broadcasts on 10.0.0.0/24.
+///
+/// # Errors
+/// Returns an error if it doesn't.
+pub fn check_broadcast(from: &Container, to: &Container) -> Result<()> {
+    let ignore = "sysctl -qw net.ipv4.icmp_echo_ignore_broadcasts";
+    to.ns.run(&format!("{ignore}=0"))?;
+    let interval = Duration::from_millis(100);
+    let stats = Ping {
+        interval,
+        ..Ping::new([10, 0, 0, 255].into(), 5)
+    }
+    .run(&from.ns)?;
+    to.ns.run(&format!("{ignore}=1"))?;
+    ensure!(
+        stats.replies_from(to.ip).len() == 5 && stats.lost() == 0,
+        "{stats:?}"
+    );
+    Ok(())
+}
+
+/// Checks that packets of `mtu` bytes pass on 10.0.0.0/24, and that the sender of larger ones learns this MTU.
+///
+/// # Errors
+/// Returns an error if not.
+pub fn check_mtu(from: &Container, to: &Container, mtu: u16) -> Result<()> {
+    const HEADERS: u16 = 28;
+    let send = |count, len: u16| ping(&from.ns, to.ip, count, len - HEADERS, true);
+    let fits = send(5, mtu)?;
+    ensure!(fits.lost() == 0, "{}", fits.output);
+    let local = send(1, mtu + 1)?;
+    ensure!(
+        local.too_big == Some(TooBig::Local(mtu.into())),
+        "{local:?}"
+    );
+    // A container that has raised its own MTU gets an ICMP error from the gateway.
+    for len in [mtu + 1, 1500] {
+        from.ns.run("ip link set eth0 mtu 1500")?;
+        let refused = send(1, len)?;
+        from.ns.run(&format!("ip link set eth0 mtu {mtu}"))?;
+        from.ns.run("ip route flush cache")?;
+        let expected = TooBig::From([10, 0, 0, 1].into(), mtu.into());
+        ensure!(refused.too_big == Some(expected), "{len}: {refused:?}");
     }
     Ok(())
 }

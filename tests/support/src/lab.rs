@@ -10,11 +10,16 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::mount::{MountFlags, mount};
 
 use crate::agent::AgentProc;
 use crate::ns::Ns;
-use crate::process::Done;
+use crate::process::{Background, Done};
 use crate::remove::{LABS, LabId};
+
+/// The environment variable with the path of the released binary.
+pub(crate) const PREVIOUS_BIN: &str = "OVERLAY_DP_PREVIOUS_BIN";
 
 /// What to build.
 #[derive(Clone, Debug)]
@@ -189,7 +194,10 @@ impl Lab {
     /// Returns an error if this process isn't root, or if a command fails. Nothing is left behind then.
     pub fn new(spec: &LabSpec, bin: &Path) -> Result<Lab> {
         let id = LabId::claim()?;
-        let bin = std::env::var_os("OVERLAY_DP_BIN").map_or_else(|| bin.to_owned(), PathBuf::from);
+        // An upgrade must start from the release, whatever binary is tested.
+        let is_released = std::env::var_os(PREVIOUS_BIN).is_some_and(|released| released == bin);
+        let other = std::env::var_os("OVERLAY_DP_BIN").filter(|_| !is_released);
+        let bin = other.map_or_else(|| bin.to_owned(), PathBuf::from);
         let bin = bin
             .canonicalize()
             .with_context(|| format!("no binary {}", bin.display()))?;
@@ -200,6 +208,16 @@ impl Lab {
         let id = lab_id.as_str();
         let dir = Path::new(LABS).join(id);
         fs::create_dir_all(&dir)?;
+        // Containers' files will be here, but most distributions have a small /run in which nothing may be executed.
+        if statvfs(&dir)?.f_flag.contains(StatVfsMountFlags::NOEXEC) {
+            mount(
+                "overlay-lab",
+                &dir,
+                "tmpfs",
+                MountFlags::empty(),
+                c"mode=755",
+            )?;
+        }
         let router = Ns::create(id, "router")?;
         router.run("sysctl -qw net.ipv4.ip_forward=1")?;
         let hosts = (1..=spec.hosts)
@@ -237,6 +255,22 @@ impl Lab {
             host.small_maps = true;
         }
         self
+    }
+
+    /// Gives all hosts the first one's binary without its symbols. On each node of a swarm, Docker compresses
+    /// and copies the whole file for the plugin.
+    ///
+    /// # Errors
+    /// Returns an error if `strip` fails.
+    pub fn strip_binary(&self) -> Result<()> {
+        let stripped = self.dir().join("overlay-dp");
+        let mut strip = Command::new("strip");
+        strip.arg("-o").arg(&stripped).arg(self.host(1).bin());
+        Background::start(strip)?
+            .finish(Duration::from_secs(60))?
+            .ok()?;
+        self.hosts.iter().for_each(|host| host.install(&stripped));
+        Ok(())
     }
 
     /// The prefix of all names in this lab.

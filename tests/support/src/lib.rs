@@ -26,6 +26,7 @@ mod faults;
 mod fixture;
 mod flows;
 pub mod http;
+mod icmp;
 mod iperf;
 mod lab;
 mod leftovers;
@@ -37,6 +38,7 @@ mod observe;
 mod outside;
 mod packet;
 mod partition;
+mod ping;
 mod pins;
 mod power;
 mod probe;
@@ -46,7 +48,6 @@ mod remove;
 mod seccomp;
 mod service_manager;
 mod site;
-mod skip;
 mod snapshot;
 mod steady_load;
 #[cfg(feature = "quic")]
@@ -64,7 +65,8 @@ pub use debian::Debian;
 pub use distance::Distance;
 pub use docker::{Dockerd, IMAGE};
 pub use fixture::{
-    Container, Overlay, all_reach_each_other, released, setting, test, wait_checksums,
+    Container, Overlay, all_reach_each_other, check_broadcast, check_mtu, released, setting, test,
+    wait_checksums,
 };
 pub use flows::{Counts, FlowSpec, Flows, Style};
 pub use iperf::{Load, Traffic, iperf3, least};
@@ -75,17 +77,18 @@ pub use name_server::NameServer;
 pub use ns::Ns;
 pub use outside::{Outside, Teller, Told, ask_udp};
 pub use packet::PacketSocket;
+pub use ping::{NO_REPLY, Ping, PingRun, PingStats, TooBig, ping, start_ping};
 pub use pins::hex;
-pub use probe::{Hop, PingRun, PingStats, checksum_errors, nstat, ping, start_ping, traceroute};
+pub use probe::{Hop, checksum_errors, nstat, traceroute};
 pub use process::{
-    Background, Done, check_signals, emulated, program, stop_on_signals, wait_until,
+    Background, Done, check_signals, emulated, program, require_program, stop_on_signals,
+    wait_until,
 };
 pub use registry::Registry;
 pub use remove::{kept_labs, remove_kept, remove_stale};
 pub use seccomp::hide_af_xdp;
 pub use service_manager::ServiceManager;
 pub use site::{Nat, Site};
-pub use skip::{require_root, skip};
 pub use snapshot::Snapshot;
 pub use steady_load::{LoadReport, SteadyLoad};
 pub use stream::stream_bytes;

@@ -291,6 +291,14 @@ pub fn program(name: &str) -> Option<PathBuf> {
         .find(|path| path.is_file())
 }
 
+/// The path of a program that a test needs.
+///
+/// # Panics
+/// Panics if it is not installed.
+pub fn require_program(name: &str) -> PathBuf {
+    program(name).unwrap_or_else(|| panic!("this test needs {name}: 'cargo xtask ci' installs it"))
+}
+
 /// The command line as typed, without the nsenter in front.
 fn shown(command: &Command) -> String {
     let mut words = vec![command.get_program().to_string_lossy().into_owned()];

@@ -10,25 +10,28 @@ use tempfile::TempDir;
 use crate::ns::Ns;
 use crate::process::Background;
 
-/// Runs in a mount namespace of its own, with a directory, the program, a Debian for the base image, the
-/// Containerfile and the image's name. The package only has the program, so that nothing is compiled again.
+/// Runs in a mount namespace of its own, with a directory, the program, a Debian for the base images, the
+/// project's root and the image's name. Cargo's stand-in only copies the program, so that nothing is compiled again.
 const BUILD: &str = r#"
 cd $1
 podman() {
-    command podman --root $PWD/root --runroot $PWD/run --tmpdir $PWD/tmp --storage-driver vfs \
+    command podman --root $PWD/root --runroot $PWD/run --tmpdir $PWD/tmp --storage-driver overlay \
         --cgroup-manager cgroupfs --runtime runc "$@"
 }
-arch=$(dpkg --print-architecture)
-mkdir -p context deb/DEBIAN deb/usr/bin
-strip -o deb/usr/bin/overlay-dp "$2"
-printf '%s\n' 'Package: overlay-dp' 'Version: 0' "Architecture: $arch" > deb/DEBIAN/control
-dpkg-deb -Znone --build deb context/overlay-dp_0_$arch.deb
-tar -C "$3" -c --exclude=./old --exclude='./etc/apt/sources.list*' --exclude='./var/lib/apt/lists/*' \
-    --exclude='./var/cache/apt/*.bin' --exclude=./usr/libexec --exclude='./usr/*/podman' --exclude='*docker*' \
-    --exclude='./usr/bin/containerd*' --exclude=./usr/bin/ctr . | podman import - base
-podman build --layers=false --network=none --build-arg=BASE=localhost/base --tag=$5 --file "$4" context
+if [ -n "$OVERLAY_DP_IMAGE" ]; then
+    podman tag "$(podman pull -q "docker-archive:$OVERLAY_DP_IMAGE")" $5
+else
+    mkdir bin
+    strip -o bin/program "$2"
+    printf '#!/bin/sh\ninstall -D /usr/local/bin/program target/release/overlay-dp' > bin/cargo
+    chmod +x bin/cargo
+    tar -C "$3" -c --exclude=./old --exclude='./etc/apt/sources.list*' --exclude='./var/lib/apt/lists/*' \
+        --exclude='./var/cache/apt/*.bin' --exclude=./usr/libexec --exclude='./usr/*/podman' --exclude='*docker*' \
+        --exclude='./usr/bin/containerd*' --exclude=./usr/bin/ctr . | podman import - base
+    podman build --layers=false --network=none --volume $PWD/bin:/usr/local/bin:ro --tag=$5 \
+        --build-arg=BASE=localhost/base --build-arg=RUST=localhost/base --file "$4/overlay-dp/dist/Containerfile" "$4"
+fi
 podman push --tls-verify=false $5
-rm -r deb context root
 "#;
 
 const CONFIG: &str = "config.yml";
@@ -50,6 +53,7 @@ impl Registry {
     pub const LOGIN: &str = "-u ops -p s3:cr?t>>";
 
     /// Serves an image with this program at an address of `ns`. `debian` is the tree of `cargo xtask build-engines`.
+    /// If `OVERLAY_DP_IMAGE` names the archive of an image, it serves that instead.
     ///
     /// # Errors
     /// Returns the output of the step that has failed.
@@ -68,13 +72,10 @@ impl Registry {
         )?;
         let server = Background::start(serve(ns, dir.path()))?;
         let mut build = ns.cmd("unshare", ["--mount", "sh", "-exc", BUILD, "build"]);
-        let file = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../overlay-dp/dist/kubernetes/Containerfile"
-        );
+        let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
         build
             .args([dir.path(), program, debian])
-            .args([file, &image])
+            .args([root, &image])
             .env("NO_PROXY", ip);
         Background::start(build)?
             .finish(Duration::from_secs(600))?

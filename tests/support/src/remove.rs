@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, ensure};
+use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::ns::is_own;
@@ -136,6 +137,7 @@ fn remove_lab(id: &str) {
             remove_cgroup(&root.join(group));
         }
     }
+    let _ = unmount(Path::new(LABS).join(id), UnmountFlags::DETACH);
     let _ = fs::remove_dir_all(Path::new(LABS).join(id));
     let _ = fs::remove_file(Path::new(LABS).join(format!("{id}.lock")));
 }

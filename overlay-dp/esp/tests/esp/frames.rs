@@ -1,98 +1,14 @@
 //! Whole frames, sealed and opened.
 
-use std::process::Command;
-use std::sync::Arc;
-use std::time::Duration;
-
 use overlay_common::counters::DropReason;
 use overlay_common::esp;
-use overlay_common::outer::{OuterV4, OuterV6};
 use overlay_common::punt::{self, Kind};
-use overlay_common::wire::{Family, Ip16, map_v4};
-use overlay_esp::frame::{Ports, open, seal};
-use overlay_esp::sa::{Inbound, Outbound, Sas, Sealed};
-use overlay_esp::secret::Secret;
-use overlay_frames::Ends;
-use pcap_file::DataLink;
-use pcap_file::pcap::{PcapHeader, PcapPacket, PcapWriter};
+use overlay_common::wire::{Family, map_v4};
+use overlay_esp::frame::{open, seal};
+use overlay_esp::sa::{Sas, Sealed};
 use proptest::prelude::*;
 
-const PORTS: Ports = Ports {
-    data: 4789,
-    esp: 4500,
-};
-const SPI: u32 = 0x1234_5678;
-const A: [u8; 4] = [172, 31, 1, 5];
-const B: [u8; 4] = [192, 168, 1, 5];
-const A6: Ip16 = [0xfd; 16];
-const B6: Ip16 = [0xfe; 16];
-
-fn secret() -> Secret {
-    Secret::new(SPI, [0x42; 32], *b"salt").unwrap()
-}
-
-/// What A sends to B with, and what B receives with.
-fn sas(family: Family) -> (Sas, Sas) {
-    let (from, to) = match family {
-        Family::V4 => (map_v4(A), map_v4(B)),
-        Family::V6 => (A6, B6),
-    };
-    let (mut out, mut inward) = (Sas::default(), Sas::default());
-    out.outbound
-        .insert(to, Arc::new(Outbound::new(&secret(), true).unwrap()));
-    inward
-        .inbound
-        .insert(SPI, Arc::new(Inbound::new(&secret(), from).unwrap()));
-    (out, inward)
-}
-
-/// A frame from A to B, as the eBPF programs hand it over.
-fn vxlan(family: Family, inner: &[u8]) -> Vec<u8> {
-    let ethertype = match family {
-        Family::V4 => 0x0800,
-        Family::V6 => 0x86dd,
-    };
-    let marker = punt::encode(Kind::ToSeal, None, 9, ethertype);
-    let (dst_mac, src_mac) = marker[..12].split_at(6);
-    let (dst_mac, src_mac) = (dst_mac.try_into().unwrap(), src_mac.try_into().unwrap());
-    let (tos, src_port, dst_port, vni) = (0xb9, 0xc123, 4789, 4096);
-    let len = inner.len() as u32;
-    let headers = match family {
-        Family::V4 => OuterV4 {
-            dst_mac,
-            src_mac,
-            src: A,
-            dst: B,
-            tos,
-            src_port,
-            dst_port,
-            vni,
-        }
-        .to_bytes(len)
-        .to_vec(),
-        Family::V6 => OuterV6 {
-            dst_mac,
-            src_mac,
-            src: &A6,
-            dst: &B6,
-            tos,
-            flow_label: 0x12345,
-            src_port,
-            dst_port,
-            vni,
-        }
-        .to_bytes(len)
-        .to_vec(),
-    };
-    [&headers[..], inner].concat()
-}
-
-fn sealed(sas: &Sas, frame: &[u8]) -> Vec<u8> {
-    let mut out = vec![0; 4096];
-    let len = seal(sas, PORTS, frame, &mut out).unwrap();
-    out.truncate(len);
-    out
-}
+use crate::support::*;
 
 fn opened(sas: &Sas, frame: &[u8]) -> Result<Vec<u8>, DropReason> {
     let mut out = vec![0; 4096];
@@ -269,74 +185,5 @@ proptest! {
         let mut room = [0; 300];
         let _ = seal(&out, PORTS, &frame, &mut room);
         let _ = open(&inward, PORTS, &frame, &mut room);
-    }
-}
-
-/// With the key, Wireshark sees what was sent.
-#[test]
-fn tshark_decrypts_it() {
-    if Command::new("tshark").arg("--version").output().is_err() {
-        let ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
-        assert!(
-            !ci,
-            "tshark is not there, and CI=true forbids to skip its test"
-        );
-        eprintln!("SKIPPED: tshark is not there");
-        return;
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let marker = b"a line in the clear that nobody but the two hosts may see";
-    for family in [Family::V4, Family::V6] {
-        let (out, _) = sas(family);
-        let ends = Ends::new(
-            ([2, 0, 0, 0, 0, 2], [10, 0, 0, 2]),
-            ([2, 0, 0, 0, 0, 3], [10, 0, 0, 3]),
-        );
-        let inner = ends.udp_frame((12345, 40_000), marker);
-        let esp = sealed(&out, &vxlan(family, &inner));
-        assert!(!esp.windows(16).any(|part| part == &marker[..16]));
-
-        let path = dir.path().join("esp.pcap");
-        let header = PcapHeader {
-            datalink: DataLink::ETHERNET,
-            ..PcapHeader::default()
-        };
-        let file = std::fs::File::create(&path).unwrap();
-        let mut writer = PcapWriter::with_header(file, header).unwrap();
-        let packet = PcapPacket::new(Duration::from_secs(1), esp.len() as u32, &esp);
-        writer.write_packet(&packet).unwrap();
-        drop(writer);
-        let version = match family {
-            Family::V4 => "IPv4",
-            Family::V6 => "IPv6",
-        };
-        let key = format!("0x{}{}", "42".repeat(32), "73616c74");
-        let sa = format!(
-            "uat:esp_sa:\"{version}\",\"*\",\"*\",\"0x12345678\",\"AES-GCM with 16 octet ICV [RFC4106]\",\"{key}\",\
-             \"NULL\",\"\""
-        );
-        let done = Command::new("tshark")
-            .env("HOME", dir.path())
-            .args(["-r", path.to_str().unwrap(), "-o", &sa])
-            .args(["-o", "esp.enable_encryption_decode:TRUE", "-T", "fields"])
-            .args([
-                "-e",
-                "esp.spi",
-                "-e",
-                "vxlan.vni",
-                "-e",
-                "udp.dstport",
-                "-e",
-                "data.data",
-            ])
-            .output()
-            .unwrap();
-        let text = String::from_utf8_lossy(&done.stdout).into_owned();
-        let said = String::from_utf8_lossy(&done.stderr).into_owned();
-        let hex: String = marker.iter().map(|byte| format!("{byte:02x}")).collect();
-        for part in ["0x12345678", "4096", "4500,4789,40000"] {
-            assert!(text.contains(part), "{family:?}, no {part}: {text}{said}");
-        }
-        assert!(text.contains(&hex), "{family:?}: {text}{said}");
     }
 }

@@ -3,5 +3,6 @@
 mod agreement;
 mod frames;
 mod probes;
+mod support;
 mod vectors;
 mod window;

@@ -2,7 +2,6 @@
 
 use overlay_core::model::MacAddr;
 use overlay_host::{Error, Netlink, PortSpec};
-use overlay_lab::require_root;
 
 use crate::support::{NsExt, OWNER, namespace};
 
@@ -10,9 +9,6 @@ const UDP_PORT: u16 = 4789;
 
 #[test]
 fn ports_join_the_bridge_which_forwards_nothing() {
-    if !require_root() {
-        return;
-    }
     let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     let members = || -> Vec<String> {

@@ -11,15 +11,11 @@ use overlay_host::offload::{self, Offload};
 use overlay_host::{
     Error, HostEvent, Monitor, Netlink, Netns, NetnsRef, XdpFeatures, xdp_features,
 };
-use overlay_lab::require_root;
 
 use crate::support::{BIRTH_MARK, NsExt, OWNER, await_event, drain, ip, namespace};
 
 #[test]
 fn the_punt_pair_is_made_once() {
-    if !require_root() {
-        return;
-    }
     let h = namespace("h");
     h.block_on(async || {
         let host = Netlink::new().unwrap();
@@ -84,9 +80,6 @@ fn the_punt_pair_is_made_once() {
 
 #[test]
 fn the_punt_pair_of_another_is_left_alone() {
-    if !require_root() {
-        return;
-    }
     let h = namespace("h");
     h.block_on(async || {
         let host = Netlink::new().unwrap();
@@ -124,9 +117,6 @@ fn the_punt_pair_of_another_is_left_alone() {
 
 #[test]
 fn offloads_are_set_and_read_back() {
-    if !require_root() {
-        return;
-    }
     let h = namespace("h");
     h.ip("link add v0 type veth peer name v1");
     let shown = |feature: &str| {
@@ -175,9 +165,6 @@ fn offloads_are_set_and_read_back() {
 
 #[test]
 fn what_a_driver_can_do_with_xdp() {
-    if !require_root() {
-        return;
-    }
     let h = namespace("h");
     h.ip("link add v0 type veth peer name v1");
     h.ip("link set v0 up");
@@ -203,9 +190,6 @@ fn what_a_driver_can_do_with_xdp() {
 
 #[test]
 fn news_of_links_addresses_and_routes() {
-    if !require_root() {
-        return;
-    }
     let h = namespace("h");
     h.block_on(async || {
         let (task, mut events) = Monitor::new().unwrap();
@@ -262,9 +246,6 @@ fn news_of_links_addresses_and_routes() {
 
 #[test]
 fn a_name_without_its_mount_is_reported() {
-    if !require_root() {
-        return;
-    }
     let ns = namespace("u");
     let umount = std::process::Command::new("umount")
         .arg("--lazy")
@@ -277,9 +258,6 @@ fn a_name_without_its_mount_is_reported() {
 
 #[test]
 fn namespaces_are_found_and_told_apart() {
-    if !require_root() {
-        return;
-    }
     let (a, b) = (namespace("a"), namespace("b"));
     let by_path = NetnsRef::Path(a.path());
     assert!(a.netns().is_same(&Netns::open(&by_path).unwrap()));

@@ -1,5 +1,4 @@
-//! Tests in network namespaces; each file draws its topology. They need root, and say so when they
-//! are skipped.
+//! Tests in network namespaces; each file draws its topology. They need root.
 
 mod headroom;
 mod links;

@@ -3,7 +3,6 @@
 use std::net::UdpSocket;
 
 use overlay_host::{Error, Netlink, outer_gro};
-use overlay_lab::require_root;
 
 use crate::support::{NsExt, OWNER, namespace};
 
@@ -11,9 +10,6 @@ const PORT: u16 = 4789;
 
 #[test]
 fn it_is_made_once_and_follows_the_port() {
-    if !require_root() {
-        return;
-    }
     let h = namespace("h");
     h.block_on(async || {
         let host = Netlink::new().unwrap();
@@ -39,9 +35,6 @@ fn it_is_made_once_and_follows_the_port() {
 
 #[test]
 fn a_port_that_is_taken() {
-    if !require_root() {
-        return;
-    }
     let h = namespace("h");
     h.block_on(async || {
         let host = Netlink::new().unwrap();
@@ -59,9 +52,6 @@ fn a_port_that_is_taken() {
 /// Packets that reach the port where our programs are not must not get into the host's own stack.
 #[test]
 fn what_reaches_it_goes_no_further() {
-    if !require_root() {
-        return;
-    }
     let h = namespace("h");
     h.ip("link set lo up");
     h.block_on(async || {

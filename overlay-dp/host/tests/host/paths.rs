@@ -9,7 +9,7 @@
 use crate::support::{NsExt, ip, namespace};
 use overlay_core::model::MacAddr;
 use overlay_host::{Error, Neighbour, Netlink};
-use overlay_lab::{TempNs, require_root};
+use overlay_lab::TempNs;
 
 fn lab() -> (TempNs, TempNs) {
     let (h, r) = (namespace("h"), namespace("r"));
@@ -27,9 +27,6 @@ fn lab() -> (TempNs, TempNs) {
 
 #[test]
 fn a_route_with_several_next_hops_has_several_paths() {
-    if !require_root() {
-        return;
-    }
     let (h, _r) = lab();
     h.ip("route add 198.51.100.0/24 mtu 1400 nexthop via 172.31.1.1 dev up0 weight 3 nexthop via 172.31.2.1 dev up1");
     h.block_on(async || {
@@ -80,9 +77,6 @@ fn a_route_with_several_next_hops_has_several_paths() {
 
 #[test]
 fn paths_of_ipv6_and_of_next_hop_objects() {
-    if !require_root() {
-        return;
-    }
     let (h, _r) = lab();
     h.ip("address add fd31:1::5/64 dev up0 nodad");
     h.ip("address add fd31:2::5/64 dev up1 nodad");
@@ -108,9 +102,6 @@ fn paths_of_ipv6_and_of_next_hop_objects() {
 
 #[test]
 fn a_neighbour_is_looked_for_again() {
-    if !require_root() {
-        return;
-    }
     let (h, r) = lab();
     let gateway = ip("172.31.1.1");
     h.block_on(async || {

@@ -9,7 +9,6 @@ use std::net::{IpAddr, UdpSocket};
 
 use overlay_core::model::MacAddr;
 use overlay_host::{Error, HostEvent, Monitor, Netlink, Netns, PortSpec, Published};
-use overlay_lab::require_root;
 
 use crate::support::{BIRTH_MARK, NsExt, OWNER, await_event, ip, namespace};
 
@@ -33,9 +32,6 @@ fn spec<'a>(netns: &'a Netns, host_ifname: &'a str, addrs: &'a [(IpAddr, u8)]) -
 
 #[test]
 fn a_port_has_all_that_was_asked_for() {
-    if !require_root() {
-        return;
-    }
     let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     c.ip("link set lo down");
@@ -113,9 +109,6 @@ fn a_port_has_all_that_was_asked_for() {
 
 #[test]
 fn a_port_keeps_the_default_route_that_is_there() {
-    if !require_root() {
-        return;
-    }
     let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
@@ -139,9 +132,6 @@ fn a_port_keeps_the_default_route_that_is_there() {
 /// A socket that is bound to any address gets that of the network where its port is published.
 #[test]
 fn answers_come_from_the_address_that_was_asked() {
-    if !require_root() {
-        return;
-    }
     let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
@@ -202,9 +192,6 @@ fn answers_come_from_the_address_that_was_asked() {
 
 #[test]
 fn a_container_without_ipv6_stays_so() {
-    if !require_root() {
-        return;
-    }
     let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     c.exec(&["sysctl", "-qw", "net.ipv6.conf.default.disable_ipv6=1"]);
@@ -228,9 +215,6 @@ fn a_container_without_ipv6_stays_so() {
 
 #[test]
 fn an_mtu_below_1280_is_without_ipv6() {
-    if !require_root() {
-        return;
-    }
     let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
@@ -273,9 +257,6 @@ fn an_mtu_below_1280_is_without_ipv6() {
 /// The kernel accepts the mark only in a second request.
 #[test]
 fn a_port_whose_maker_was_killed_before_its_mark_is_ours() {
-    if !require_root() {
-        return;
-    }
     let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
@@ -300,9 +281,6 @@ fn a_port_whose_maker_was_killed_before_its_mark_is_ours() {
 
 #[test]
 fn only_marked_interfaces_are_ours() {
-    if !require_root() {
-        return;
-    }
     let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.ip("link add ovp-tap0 type veth peer name ovp-tap1");
@@ -339,9 +317,6 @@ fn only_marked_interfaces_are_ours() {
 
 #[test]
 fn a_failed_port_leaves_nothing_behind() {
-    if !require_root() {
-        return;
-    }
     let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
@@ -419,9 +394,6 @@ fn a_failed_port_leaves_nothing_behind() {
 
 #[test]
 fn a_dead_container_takes_its_port_along() {
-    if !require_root() {
-        return;
-    }
     let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {
@@ -473,9 +445,6 @@ fn futures_can_be_spawned() {
 
 #[test]
 fn many_go_at_once_and_others_stay() {
-    if !require_root() {
-        return;
-    }
     let (h, c) = (namespace("h"), namespace("c"));
     let netns = c.netns();
     h.block_on(async || {

@@ -13,7 +13,7 @@ use overlay_core::model::MacAddr;
 use overlay_host::{
     Error, HostEvent, Monitor, Netlink, PreviousUplink, Uplink, UplinkSpec, bpffs, caps, kernel,
 };
-use overlay_lab::{TempNs, require_root, wait_until};
+use overlay_lab::{TempNs, wait_until};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 const ROUTER_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0xfe]);
@@ -42,9 +42,6 @@ fn lab() -> (TempNs, TempNs) {
 
 #[test]
 fn the_next_hop_is_the_router() {
-    if !require_root() {
-        return;
-    }
     let (h, r) = lab();
     h.block_on(async || {
         let host = Netlink::new().unwrap();
@@ -119,9 +116,6 @@ fn the_next_hop_is_the_router() {
 
 #[test]
 fn the_next_hop_over_ipv6() {
-    if !require_root() {
-        return;
-    }
     let (h, r) = lab();
     h.ip("address add fd31::5/64 dev up0 nodad");
     r.ip("address add fd31::1/64 dev r0 nodad");
@@ -148,9 +142,6 @@ fn the_next_hop_over_ipv6() {
 
 #[test]
 fn an_uplink_is_checked() {
-    if !require_root() {
-        return;
-    }
     let (h, _r) = lab();
     h.ip("address add 172.31.1.6/24 dev up0");
     h.ip("link add ovl-near type veth peer name ovl-far");
@@ -227,9 +218,6 @@ fn an_uplink_is_checked() {
 
 #[test]
 fn temporary_addresses_and_the_routes_of_vpns_are_recognized() {
-    if !require_root() {
-        return;
-    }
     let (h, _r) = lab();
     h.ip("tuntap add tun0 mode tun");
     h.ip("link set tun0 up");
@@ -279,9 +267,6 @@ fn temporary_addresses_and_the_routes_of_vpns_are_recognized() {
 
 #[test]
 fn routes_of_all_tables_and_rules_are_found() {
-    if !require_root() {
-        return;
-    }
     let (h, _r) = lab();
     h.ip("route add default via 172.31.1.1");
     h.ip("route add 10.1.0.0/16 nexthop via 172.31.1.1 nexthop via 172.31.1.2");
@@ -319,9 +304,6 @@ fn routes_of_all_tables_and_rules_are_found() {
 
 #[test]
 fn this_machine_will_do() {
-    if !require_root() {
-        return;
-    }
     kernel::kernel_release().unwrap();
     caps::check_privileges().unwrap();
     // Capabilities are per thread, so dropping one here affects no other test.
@@ -341,9 +323,6 @@ fn this_machine_will_do() {
 
 #[test]
 fn bpffs_is_mounted_where_it_is_not() {
-    if !require_root() {
-        return;
-    }
     struct Dir(std::path::PathBuf);
     impl Drop for Dir {
         fn drop(&mut self) {

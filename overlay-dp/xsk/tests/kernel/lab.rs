@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use overlay_lab::{PacketSocket, TempNs, require_root};
+use overlay_lab::{PacketSocket, TempNs};
 use overlay_xsk::{Xsk, XskConfig};
 use rustix::event::{PollFd, PollFlags, poll};
 
@@ -34,9 +34,6 @@ pub fn ifindex(name: &str) -> u32 {
 
 /// Runs a test on a thread inside a new namespace which has the veth, both ends up.
 pub fn in_lab(test: impl FnOnce() + Send) {
-    if !require_root() {
-        return;
-    }
     let ns = TempNs::new("xsk").unwrap();
     ns.within(|| {
         // Without IPv6 and without addresses, only the test sends frames.

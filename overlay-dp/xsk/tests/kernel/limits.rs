@@ -5,7 +5,6 @@
 use std::io::{self, Write as _};
 use std::thread;
 
-use overlay_lab::require_root;
 use overlay_xsk::{Xsk, XskConfig, XskError};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
@@ -41,9 +40,6 @@ fn without_net_raw_it_is_not_permitted() {
 
 #[test]
 fn memlock_is_raised_as_far_as_it_goes_and_then_named() {
-    if !require_root() {
-        return;
-    }
     let set = |current| {
         let limit = Rlimit {
             current: Some(current),

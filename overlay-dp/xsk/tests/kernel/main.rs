@@ -8,7 +8,7 @@
 //!    AF_XDP, queue 0                                    AF_PACKET
 //! ```
 //!
-//! Needs root. Without it, each test says that it was skipped, or fails if `CI=true`.
+//! Needs root.
 
 mod errors;
 mod lab;

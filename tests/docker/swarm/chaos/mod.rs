@@ -22,7 +22,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::bed::{Bed, DRIVER, EVENTUALLY, RESOLVER, wait_slowly, with_hosts};
 use crate::BIN;
-use crate::bed::DRIVERS;
+use crate::docker::bed::DRIVERS;
 use sentry::Sentry;
 use stack::Stack;
 
@@ -48,9 +48,7 @@ struct Chaos<'a, 'lab> {
 #[test]
 fn services_answer_and_policies_hold_through_redeployments() {
     let seed = setting("OVERLAY_DP_CHAOS_SEED").unwrap_or(1);
-    let Some(debian) = Debian::with_engines().expect("another Debian's programs") else {
-        return;
-    };
+    let debian = Debian::with_engines().expect("another Debian's programs");
     with_hosts(BIN, 2, (seed % 2 == 1).then_some(&debian), |bed| {
         let resolver = NameServer::start(bed.lab.router(), RESOLVER)?;
         let result = Chaos::start(bed, seed).and_then(Chaos::run);

@@ -11,8 +11,8 @@ use overlay_lab::Ns;
 use tempfile::TempDir;
 
 use super::stack::Stack;
-use crate::bridge::connects;
-use crate::swarm::bed::Bed;
+use crate::docker::bridge::connects;
+use crate::docker::swarm::bed::Bed;
 
 /// The kinds of containers. Each may reach another outside address, and `open` has no policies.
 const KINDS: [&str; 4] = ["open", "plain", "web", "db"];
@@ -27,7 +27,7 @@ log=/probes/logs/$1.$name
 for to in 203.0.113.9 10.0.0.2 10.0.0.3 tasks.open; do
     ping -4 -n -i 0.5 -w 3600 -s $size $to >> $log.denied 2>&1 &
 done
-ping -n -c 1 -W 10 $allowed > $log.first 2>&1 &
+(ping -n -c 1 -W 10 $allowed; echo exit $?) > $log.first 2>&1 &
 echo $3 > /etc/index.html
 /busybox httpd -p 99 -h /etc
 exec /busybox httpd -f -p $2 -h /etc
@@ -101,7 +101,7 @@ impl Sentry {
                 );
             } else {
                 ensure!(
-                    name.starts_with("plain.") || !text.contains(" 0 received"),
+                    name.starts_with("plain.") || !text.ends_with("exit 1\n"),
                     "{name}: {text}"
                 );
             }
@@ -123,7 +123,8 @@ impl Sentry {
         let logs = self.logs()?;
         for from in ["from 203.0.113.9", "from 10.0.0.", "from 10.0.1."] {
             ensure!(
-                logs.iter().any(|(_, text)| text.contains(from)),
+                logs.iter()
+                    .any(|(_, text)| text.contains(&format!("bytes {from}"))),
                 "no reply {from}"
             );
         }

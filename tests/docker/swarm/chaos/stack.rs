@@ -6,8 +6,8 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::sentry::Sentry;
-use crate::bridge::connects;
-use crate::swarm::bed::{Bed, DRIVER, wait_slowly};
+use crate::docker::bridge::connects;
+use crate::docker::swarm::bed::{Bed, DRIVER, wait_slowly};
 
 /// A stack of two services. `web` has its policies in `deploy.labels`, and `db` on its containers.
 pub struct Stack {

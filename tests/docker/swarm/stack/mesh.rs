@@ -8,11 +8,11 @@ use std::io::Write as _;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Debian, NameServer};
+use overlay_lab::{Debian, NO_REPLY, NameServer};
 
 use crate::BIN;
-use crate::bed::ip;
-use crate::swarm::bed::{Bed, DRIVER, RESOLVER, SERVER, wait_slowly, with_hosts};
+use crate::docker::bed::ip;
+use crate::docker::swarm::bed::{Bed, DRIVER, RESOLVER, SERVER, wait_slowly, with_hosts};
 
 #[test]
 fn policies_hold_in_the_ingress_network() {
@@ -21,9 +21,8 @@ fn policies_hold_in_the_ingress_network() {
 
 #[test]
 fn policies_hold_in_the_ingress_network_of_todays_docker() {
-    if let Some(debian) = Debian::with_engines().expect("another Debian's programs") {
-        with_hosts(BIN, 1, Some(&debian), all_steps);
-    }
+    let debian = Debian::with_engines().expect("another Debian's programs");
+    with_hosts(BIN, 1, Some(&debian), all_steps);
 }
 
 fn all_steps(bed: &mut Bed) -> Result<()> {
@@ -56,19 +55,21 @@ fn the_first_packets_are_filtered(bed: &Bed, ping: &str) -> Result<()> {
         "client",
         &format!("--network net -p 8081:80 --replicas {TASKS}"),
         &["--container-label", &label],
-        &format!("{ping} >/denied & ping -n -c 1 -W 2 {outside} >/allowed; {SERVER}"),
+        &format!(
+            "({ping}; echo $? >/denied) & ping -n -c 1 -W 2 {outside}; echo $? >/allowed; {SERVER}"
+        ),
     )?;
     wait_slowly("the clients run", || {
         Ok(bed.tasks(1, "client")?.len() == TASKS)
     })?;
     for task in bed.tasks(1, "client")? {
-        for (file, result) in [("denied", " 0 received"), ("allowed", " 1 received")] {
+        for (file, result) in [("denied", NO_REPLY), ("allowed", 0)] {
             let read = || {
                 bed.docker(1)
                     .docker(&format!("exec {task} /busybox cat /{file}"))
             };
-            wait_slowly("ping has ended", || Ok(read()?.contains("received")))?;
-            ensure!(read()?.contains(result), "{task}: {}", read()?);
+            wait_slowly("ping has ended", || Ok(!read()?.is_empty()))?;
+            ensure!(read()?.parse() == Ok(result), "{task}: {}", read()?);
         }
     }
     ensure!(bed.lab.host(1).drops("policy")? >= TASKS as u64);

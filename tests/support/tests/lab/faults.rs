@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use anyhow::Result;
-use overlay_lab::{AgentProc, Lab, LabSpec, require_root, test, wait_until};
+use overlay_lab::{AgentProc, Lab, LabSpec, test, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -69,9 +69,6 @@ fn exit(agent: &mut AgentProc, signal: Signal) -> Result<()> {
 
 #[test]
 fn a_panic_or_an_unexpected_exit_fails_the_test() {
-    if !require_root() {
-        return;
-    }
     let fails = |failure: String, words: &str| assert!(failure.contains(words), "'{failure}'");
     assert_eq!(failure("0", |_, agent| Ok(agent)), "");
     fails(failure("1", |_, agent| Ok(agent)), "when it was stopped");

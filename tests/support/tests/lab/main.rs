@@ -12,8 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay_lab::{
-    Lab, LabSpec, Load, Wire, checksum_errors, iperf3, nstat, ping, require_root, start_ping, test,
-    traceroute,
+    Lab, LabSpec, Load, Wire, checksum_errors, iperf3, nstat, ping, start_ping, test, traceroute,
 };
 
 #[test]
@@ -172,9 +171,6 @@ fn leftovers_are_seen() {
 
 #[test]
 fn nothing_is_left_of_a_lab() {
-    if !require_root() {
-        return;
-    }
     let lab = Lab::new(&LabSpec::default(), Path::new("/bin/true")).unwrap();
     let id = lab.id().to_owned();
     let there = || {

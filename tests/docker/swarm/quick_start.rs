@@ -1,0 +1,98 @@
+//! README's installation and stack, then a migration, the removal of a node, and the uninstallation.
+//!
+//! ```text
+//!   outside ── router, with the registry ─┬─ host1: a manager that leaves, with db
+//!                                         └─ host2: a manager, with web
+//! ```
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_lab::{IMAGE, Teller};
+
+use super::bed::{Bed, DRIVER, RESOLVER, SERVER, wait_slowly};
+use super::cloud::{self, README};
+use super::install::{TIMEOUT, has_hosts, nothing_is_left, run, swarm, with_nodes};
+use crate::docker::bed::{ip, pings};
+use crate::docker::bridge::connects;
+
+#[test]
+fn from_the_installation_to_the_uninstallation() {
+    with_nodes(2, |bed| {
+        bed.init_swarm("")?;
+        bed.join_swarm("manager")?;
+        let registry = bed.start_registry()?;
+        let mirrored = format!("{RESOLVER}:5000/library/{IMAGE}");
+        bed.docker(1).docker(&format!("tag {IMAGE} {mirrored}"))?;
+        bed.docker(1).docker(&format!("push {mirrored}"))?;
+
+        install(bed, &registry.image)?;
+        run_the_stack(bed)?;
+        migrate(bed)?;
+        for docker in &bed.dockers {
+            wait_slowly("verify finds nothing", || {
+                docker
+                    .docker("exec overlay-dp overlay-dp verify")
+                    .map(|_| true)
+            })?;
+        }
+        remove_the_first_node(bed)?;
+
+        bed.docker(2)
+            .docker("service rm old readme_web readme_db")?;
+        wait_slowly("the networks are removed", || {
+            bed.docker(2).docker_any("network rm old readme_default")?;
+            Ok(!bed.docker(2).docker("network ls")?.contains(DRIVER))
+        })?;
+        swarm(bed, &registry.image, "uninstall")?.ok()?;
+        nothing_is_left(bed)
+    });
+}
+
+fn install(bed: &Bed, image: &str) -> Result<()> {
+    let mut commands = README
+        .lines()
+        .filter_map(|line| line.strip_prefix("    manager# docker "));
+    let command = commands
+        .find(|command| command.contains("swarm install"))
+        .context("README doesn't install")?;
+    run(bed, &command.replace("$IMAGE", image))?
+        .finish(TIMEOUT)?
+        .ok()?;
+    has_hosts(bed, 2, 2)
+}
+
+fn run_the_stack(bed: &Bed) -> Result<()> {
+    let (web, db) = cloud::deploy(bed)?;
+    Teller::serve(&db, 6380, "db")?;
+    let closed = (bed.vip(1, "readme_db")?, 6380).into();
+    ensure!(!connects(&web, closed), "the policy has no effect");
+    Ok(())
+}
+
+/// Docker's VIPs need IPVS, so the service has none.
+fn migrate(bed: &Bed) -> Result<()> {
+    bed.docker(1).docker("network create -d overlay old")?;
+    let options = "--network old --mode global --endpoint-mode dnsrr --update-parallelism 0 --update-monitor 1s";
+    bed.service("old", options, &[], SERVER)?;
+    for number in [1, 2] {
+        bed.task(number, "old")?;
+    }
+    run(bed, "exec overlay-dp overlay-dp swarm migrate old")?
+        .finish(TIMEOUT)?
+        .ok()?;
+    ensure!(bed.docker(2).docker("network inspect -f {{.Driver}} old")? == DRIVER);
+    let peer = ip(bed.docker(2), &bed.task(2, "old")?, "old")?;
+    pings(bed.docker(1), &bed.task(1, "old")?, &peer.to_string())
+}
+
+fn remove_the_first_node(bed: &Bed) -> Result<()> {
+    let node = bed.lab.host(1).ns.name();
+    // Swarm refuses commands while it elects a leader.
+    let repeat = |number, command: &str| {
+        wait_slowly(command, || bed.docker(number).docker(command).map(|_| true))
+    };
+    repeat(2, &format!("node demote {node}"))?;
+    has_hosts(bed, 2, 1)?;
+    repeat(1, "swarm leave")?;
+    repeat(2, &format!("node rm --force {node}"))?;
+    has_hosts(bed, 1, 1)
+}

@@ -1,0 +1,19 @@
+//! What can be seen of the overlay: metrics, as Prometheus itself reads them, and the status page,
+//! as Chromium shows it.
+//!
+//! ```text
+//!   c1 ─ host1 ── router ── host2 ─ c2          --metrics on both hosts, on loopback
+//!          └ prometheus, chromium
+//! ```
+
+mod browser;
+mod capture;
+mod metrics;
+mod page;
+mod top;
+mod trace;
+
+use crate::BIN;
+
+/// Where the agents of these tests listen.
+const WEB: &str = "127.0.0.1:9478";
