@@ -1,16 +1,16 @@
 //! `demo`: two hosts behind a router, and an overlay network between them, all on this machine.
 
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use comfy_table::{Table, presets};
 use overlay_lab::{
-    AgentProc, Background, Container, Lab, LabSpec, Load, check_signals, checksum_errors, iperf3,
-    ping, traceroute,
+    AgentProc, Background, Container, Lab, LabSpec, Load, TooBig, check_signals, checksum_errors,
+    iperf3, ping, traceroute,
 };
 
-use crate::process::{cargo, is_root, root, step};
+use crate::process::{cargo, find_program, is_root, root, step};
 use crate::{ebpf, packages};
 
 const PICTURE: &str = "
@@ -18,11 +18,11 @@ const PICTURE: &str = "
          └──────────── uber-net 10.0.0.0/24, VXLAN by overlay-dp ────────────┘
 ";
 
-/// Runs the demo. The exit code says whether all checks have passed.
+/// Runs the demo. Returns whether all checks have passed.
 ///
 /// # Errors
 /// Returns an error if the build or a command of the demo fails. The lab is removed then as well.
-pub fn run(datapath: Option<&str>, keep: bool) -> Result<ExitCode> {
+pub fn run(datapath: Option<&str>, keep: bool) -> Result<bool> {
     if !is_root() {
         bail!("the demo makes network namespaces and loads BPF programs: run it as root");
     }
@@ -161,30 +161,26 @@ impl Demo {
         let what = format!("name {} → {name}", ns.label());
         show(ns.label(), &format!("ping -c 3 {name}"));
         self.check(what, || {
-            let mut command = Command::new("ip");
-            command.args([
-                "netns",
-                "exec",
-                ns.name(),
-                "ping",
-                "-c",
-                "3",
-                "-i",
-                "0.1",
-                name,
-            ]);
-            let said = Background::start(command)?
-                .finish(Duration::from_secs(20))?
-                .ok()?;
-            print_indented(&last_lines(&said, 2));
-            let answer = said.lines().find(|line| line.contains("bytes from"));
-            let shown = answer
-                .unwrap_or_default()
-                .split(':')
-                .next()
-                .unwrap_or_default();
-            let full = format!("{name}.{}", to.network);
-            Ok((shown.to_owned(), shown.contains(&full)))
+            let inside = |line: String| {
+                let mut command = Command::new(find_program("ip").context("ip is missing")?);
+                command
+                    .args(["netns", "exec", ns.name()])
+                    .args(line.split(' '));
+                Background::start(command)?
+                    .finish(Duration::from_secs(20))?
+                    .ok()
+            };
+            print_indented(&last_lines(&inside(format!("ping -c 3 -i 0.1 {name}"))?, 2));
+            // getent prints entries in the format of /etc/hosts.
+            let (ip, full) = (to.ip.to_string(), format!("{name}.{}", to.network));
+            let address = inside(format!("getent hosts {name}"))?;
+            let reverse = inside(format!("getent hosts {ip}"))?;
+            let address = address.split_whitespace().next().unwrap_or_default();
+            let reverse = reverse.split_whitespace().nth(1).unwrap_or_default();
+            Ok((
+                format!("{reverse} ({address})"),
+                address == ip && reverse == full,
+            ))
         })
     }
 
@@ -212,28 +208,25 @@ impl Demo {
     fn reach(&mut self, from: &Container, to: &Container) -> Result<()> {
         let (ns, label, ip) = (&from.ns, from.ns.label(), to.ip);
         let way = format!("{label} → {}", to.ns.label());
-        show(label, &format!("ping -c 50 {ip}"));
+        println!("{label} sends 50 echo requests to {ip}");
         self.check(format!("ping {way}"), || {
             let stats = ping(ns, ip, 50, 56, false)?;
-            print_indented(&last_lines(&stats.output, 2));
+            print_indented(&stats.output);
             let value = format!(
-                "{} of {} lost, {} ms",
+                "{} of {} lost, {:.3} ms",
                 stats.lost(),
                 stats.sent,
                 stats.avg_ms
             );
             Ok((value, stats.lost() == 0 && stats.duplicates == 0))
         })?;
-        show(
-            label,
-            &format!("ping -M do -s 1422 {ip}; ping -M do -s 1423 {ip}"),
-        );
+        println!("{label} sends some with 1422 and 1423 bytes, which may not be fragmented");
         self.check(format!("MTU 1450 {way}"), || {
             let fits = ping(ns, ip, 3, 1422, true)?;
             let large = ping(ns, ip, 1, 1423, true)?;
-            print_indented(&last_lines(&fits.output, 2));
-            print_indented(&last_lines(&large.output, 2));
-            let said = large.output.contains("mtu=1450") || large.output.contains("mtu = 1450");
+            print_indented(&fits.output);
+            print_indented(&large.output);
+            let said = large.too_big == Some(TooBig::Local(1450));
             let value = format!(
                 "1422 bytes: {} lost; 1423 bytes: {}",
                 fits.lost(),
@@ -288,7 +281,7 @@ impl Demo {
 
     /// Prints the result and removes everything. With `keep`, says instead how to use and remove
     /// it.
-    fn conclude(mut self, lab: Lab, keep: bool) -> Result<ExitCode> {
+    fn conclude(mut self, lab: Lab, keep: bool) -> Result<bool> {
         if !keep {
             self.detach(&lab)?;
         }
@@ -304,11 +297,7 @@ impl Demo {
             drop(lab);
             step("all namespaces, programs and files of the demo are removed");
         }
-        Ok(if passed {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
-        })
+        Ok(passed)
     }
 
     fn detach(&mut self, lab: &Lab) -> Result<()> {

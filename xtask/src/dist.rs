@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 
@@ -29,8 +29,8 @@ pub fn man() -> Result<()> {
     Ok(())
 }
 
-/// Builds target/debian/overlay-dp_*.deb. With `debug`, the binary isn't optimized. `architecture`
-/// is this machine's by default.
+/// Builds target/debian/overlay-dp_*.deb. With `debug`, the binary isn't optimized, and the package goes to
+/// target/debian-debug, where no image is built from. `architecture` is this machine's by default.
 ///
 /// # Errors
 /// Returns an error if a tool is missing and can't be installed, or if the build fails.
@@ -53,15 +53,17 @@ pub fn deb(debug: bool, architecture: Option<Architecture>) -> Result<PathBuf> {
             .join(packed.strip_prefix(&target)?);
     }
     assets(&native, &packed.with_file_name("deb-assets"))?;
-    glibc::check(&packed)?;
-    if debug {
-        // Compressing well takes longer than building.
-        packaging.arg("--fast");
-    }
     step("packaging");
-    let dir = root().join("target/debian");
+    let scratch = tempfile::tempdir_in(root().join("target"))?;
+    // cargo-deb deletes the packages in its target directory, so it gets one with only the build.
+    let build = foreign.map_or_else(|| profile_dir(profile).to_owned(), Architecture::target);
+    std::os::unix::fs::symlink(
+        root().join("target").join(&build),
+        scratch.path().join(build),
+    )?;
     run(packaging
         .current_dir(root())
+        .env("CARGO_TARGET_DIR", scratch.path())
         .args([
             "--package",
             "overlay-dp",
@@ -69,11 +71,61 @@ pub fn deb(debug: bool, architecture: Option<Architecture>) -> Result<PathBuf> {
             "--no-dbgsym",
             "--strip",
         ])
+        // The package is compressed again below.
+        .args(["--fast", "--compress-system", "--compress-type", "gzip"])
         .args(["--profile", profile, "--output"])
-        .arg(format!("{}/", dir.display())))?;
-    let made = newest(&dir)?;
+        .arg(scratch.path().join(""))
+        .stdout(Stdio::null()))?;
+    let draft = package_in(scratch.path())?;
+    let tree = scratch.path().join("tree");
+    run(Command::new("dpkg-deb")
+        .arg("--raw-extract")
+        .args([&draft, &tree]))?;
+    depend_on_glibc(&tree)?;
+    let (dir, compression) = if debug {
+        ("target/debian-debug", "-Znone")
+    } else {
+        ("target/debian", "-Zxz")
+    };
+    run(Command::new("dpkg-deb")
+        .args([compression, "--root-owner-group", "--build"])
+        .args([&tree, &draft])
+        .stdout(Stdio::null()))?;
+    let made = replace_package(&draft, &root().join(dir))?;
     step(format!("{} written", made.display()));
     Ok(made)
+}
+
+/// Adds the dependency to an unpacked package. cargo-deb's own detection only works on Debian, and
+/// leaves the dependency out when it fails.
+fn depend_on_glibc(tree: &Path) -> Result<()> {
+    let [major, minor] = glibc::needed(&tree.join("usr/bin/overlay-dp"))?;
+    let path = tree.join("DEBIAN/control");
+    let control = fs::read_to_string(&path)?;
+    let (before, after) = control
+        .split_once("\nDepends: ")
+        .context("the package has no dependencies")?;
+    Ok(fs::write(
+        path,
+        format!("{before}\nDepends: libc6 (>= {major}.{minor}), {after}"),
+    )?)
+}
+
+/// Moves a package to `dir`. Removes other versions for its architecture, which the wildcards in the manual
+/// and the Containerfile would match too.
+fn replace_package(package: &Path, dir: &Path) -> Result<PathBuf> {
+    let name = package.file_name().unwrap_or_default().to_string_lossy();
+    let (_, suffix) = name.rsplit_once('_').context("no architecture")?;
+    fs::create_dir_all(dir)?;
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.to_string_lossy().ends_with(suffix) {
+            fs::remove_file(path)?;
+        }
+    }
+    let moved = dir.join(&*name);
+    fs::rename(package, &moved)?;
+    Ok(moved)
 }
 
 /// Builds the binary.
@@ -81,15 +133,20 @@ pub fn binary(profile: &str) -> Result<PathBuf> {
     step(format!("building overlay-dp ({profile})"));
     let mut build = cargo();
     build.arg("build");
-    let dir = if profile == "dev" {
+    if profile == "dev" {
         build.args(AGENT_AS_TESTED);
-        "debug"
     } else {
         build.args(["--locked", "--package", "overlay-dp", "--profile", profile]);
-        profile
-    };
+    }
     run(&mut build)?;
-    Ok(root().join("target").join(dir).join("overlay-dp"))
+    Ok(root()
+        .join("target")
+        .join(profile_dir(profile))
+        .join("overlay-dp"))
+}
+
+fn profile_dir(profile: &str) -> &str {
+    if profile == "dev" { "debug" } else { profile }
 }
 
 fn write_man(binary: &Path, dir: &Path) -> Result<()> {
@@ -117,9 +174,12 @@ fn count(dir: &Path) -> Result<usize> {
     Ok(fs::read_dir(dir)?.count())
 }
 
-fn newest(dir: &Path) -> Result<PathBuf> {
-    let files = fs::read_dir(dir)?.flatten().map(|file| file.path());
-    let debs = files.filter(|file| file.extension().is_some_and(|ext| ext == "deb"));
-    let newest = debs.max_by_key(|file| fs::metadata(file).and_then(|m| m.modified()).ok());
-    newest.with_context(|| format!("no package in {}", dir.display()))
+/// Finds the Debian package in a directory.
+///
+/// # Errors
+/// Returns an error if there is none.
+pub fn package_in(dir: &Path) -> Result<PathBuf> {
+    let mut files = fs::read_dir(dir)?.flatten().map(|file| file.path());
+    let package = files.find(|file| file.extension().is_some_and(|ext| ext == "deb"));
+    package.with_context(|| format!("no package in {}", dir.display()))
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use object::build::elf::{Builder, SectionData};
 use object::{Object as _, ObjectSection as _, elf};
 
-use crate::process::{root, run, step};
+use crate::process::{cargo_home, root, run, step};
 use crate::sources::hash;
 
 mod toolchain;
@@ -30,6 +30,35 @@ pub fn build() -> Result<()> {
     if are_of(&sources).is_ok_and(|are| are) {
         return Ok(());
     }
+    for (name, object) in compile(&sources)? {
+        let path = path(name);
+        fs::write(&path, &object).with_context(|| format!("can't write {}", path.display()))?;
+        step(format!(
+            "{DIR}/{name}.o: {} KiB",
+            object.len().div_ceil(1024)
+        ));
+    }
+    Ok(())
+}
+
+/// Compiles the programs, and compares the result with the repository's objects, byte for byte.
+///
+/// # Errors
+/// Returns an error if one differs, and those of [`build`].
+pub fn reproduce() -> Result<()> {
+    check()?;
+    for (name, object) in compile(&hash(&root().join(DIR))?)? {
+        ensure!(
+            fs::read(path(name))? == object,
+            "{DIR}/{name}.o differs from what its sources compile to: if the compiler has \
+             changed, delete it and run 'cargo xtask build-ebpf'"
+        );
+    }
+    Ok(())
+}
+
+/// Returns each object's name and contents.
+fn compile(sources: &[u8; 32]) -> Result<Vec<(&'static str, Vec<u8>)>> {
     let toolchain = toolchain::toolchain()?;
     let linker = toolchain::linker(&toolchain)?;
     step(format!("building {DIR} with {}", toolchain.name));
@@ -47,18 +76,13 @@ pub fn build() -> Result<()> {
         .arg(&target_dir)
         .env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", linker)
         .env("CARGO_ENCODED_RUSTFLAGS", flags()?.join("\x1f")))?;
-    for name in OBJECTS {
-        let linked = fs::read(target_dir.join(TARGET).join("release").join(name))?;
-        let object = finish(&linked, &sources).context("the linked object makes no sense")?;
-        let path = path(name);
-        fs::write(&path, &object).with_context(|| format!("can't write {}", path.display()))?;
-        step(format!(
-            "{DIR}/{name}.o: {} KiB",
-            object.len().div_ceil(1024)
-        ));
-    }
     step(format!("done in {:.1} s", started.elapsed().as_secs_f32()));
-    Ok(())
+    let read = |name| {
+        let linked = fs::read(target_dir.join(TARGET).join("release").join(name))?;
+        let object = finish(&linked, sources).context("the linked object makes no sense")?;
+        Ok((name, object))
+    };
+    OBJECTS.into_iter().map(read).collect()
 }
 
 /// Checks that the objects were built from the current sources.
@@ -86,10 +110,8 @@ fn flags() -> Result<Vec<String>> {
         flags.push(format!("--remap-path-prefix={}={name}", path.display()));
     };
     hide(root(), ".");
-    let home = std::env::var_os("HOME").context("no HOME")?;
-    let cargo = std::env::var_os("CARGO_HOME").map_or(Path::new(&home).join(".cargo"), Into::into);
     // There is one directory for each registry.
-    for registry in fs::read_dir(cargo.join("registry/src"))? {
+    for registry in fs::read_dir(cargo_home()?.join("registry/src"))? {
         hide(&registry?.path(), "crates");
     }
     Ok(flags)

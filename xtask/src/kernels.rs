@@ -7,14 +7,14 @@ mod image;
 mod minimal;
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::Value;
 
-use crate::process::{cargo, is_root, root, step};
+use crate::process::{cargo, is_root, output, root, step};
 use crate::{ebpf, packages};
 pub use debian::Kernel;
 use guest::Report;
@@ -26,7 +26,7 @@ pub const SERIES: [&str; 2] = ["6.1", "6.12"];
 
 /// Tests that a guest runs.
 struct Tests {
-    /// The name of a test target.
+    /// A module of the end-to-end tests, or [`AF_XDP`].
     target: &'static str,
     /// Arguments that select tests of it.
     chosen: &'static [&'static str],
@@ -37,6 +37,9 @@ struct Tests {
     /// asks for it.
     only_on: Option<&'static str>,
 }
+
+/// The test program of overlay-xsk.
+const AF_XDP: &str = "kernel";
 
 /// [`Tests::only_on`] for no kernel.
 const ASKED: Option<&str> = Some("");
@@ -52,25 +55,26 @@ const TESTS: [Tests; 11] = [
             "icmp_errors",
             "agree_about_policies",
             "only_marked",
+            "only_segmented",
         ],
         only_on: None,
     },
     Tests {
-        target: "kernel",
+        target: AF_XDP,
         chosen: &[],
         emulated: &["errors", "limits", "echoes", "native", "longest"],
         only_on: None,
     },
     Tests {
         target: "two_hosts",
-        chosen: &["xdp", "tcx", "--exact"],
-        emulated: &["tcx", "--exact"],
+        chosen: &["::xdp", "::tcx"],
+        emulated: &["::tcx"],
         only_on: Some("6.12"),
     },
     Tests {
         target: "ipv6_underlay",
-        chosen: &["tcx", "--exact"],
-        emulated: &["tcx", "--exact"],
+        chosen: &["ipv6_underlay::tcx", "--exact"],
+        emulated: &["ipv6_underlay::tcx", "--exact"],
         only_on: Some("6.1"),
     },
     Tests {
@@ -120,7 +124,7 @@ const TESTS: [Tests; 11] = [
 /// What the [minimal] kernel runs instead.
 const ON_MINIMAL: [Tests; 3] = [
     always("doctor", &["the_kernel"]),
-    always("two_hosts", &["tcx", "--exact"]),
+    always("two_hosts", &["::tcx"]),
     always("uplinks", &["offloads"]),
 ];
 
@@ -173,12 +177,12 @@ pub fn run(series: Option<&str>, job: Option<&str>) -> Result<bool> {
         is_root(),
         "packages of kernels can only be unpacked by root"
     );
-    packages::ensure(&[&packages::LAB, &packages::TESTS, &packages::KERNELS])?;
+    packages::ensure(&[&packages::LAB, &packages::BASIC_TESTS, &packages::KERNELS])?;
     ebpf::build()?;
 
     step("building the tests for the guests");
     let mut ours = executables(&tests)?;
-    let jobs = |series: &str| -> Vec<Job> {
+    let jobs = |series: &str| -> Result<Vec<Job>> {
         let here = |tests: &Tests| {
             accel == Accel::Kvm || job.is_some() || tests.only_on.is_none_or(|only| only == series)
         };
@@ -186,7 +190,12 @@ pub fn run(series: Option<&str>, job: Option<&str>) -> Result<bool> {
         let jobs = chosen.map(|(tests, program)| tests.job(program, accel));
         jobs.collect()
     };
-    let jobs: Vec<Vec<Job>> = series.iter().map(|series| jobs(series)).collect();
+    let jobs: Vec<Vec<Job>> = series
+        .iter()
+        .map(|series| jobs(series))
+        .collect::<Result<_>>()?;
+    ours.sort();
+    ours.dedup();
     ours.push(root().join("target/debug/overlay-dp"));
     if accel == Accel::Tcg {
         step(
@@ -267,21 +276,53 @@ fn summary(release: &str, jobs: &[Job], report: &Report) -> bool {
 }
 
 impl Tests {
-    fn job(&self, program: &Path, accel: Accel) -> Job {
+    fn program(&self) -> &'static str {
+        if self.target == AF_XDP { AF_XDP } else { "e2e" }
+    }
+
+    /// The names of this target's tests that `chosen` selects.
+    fn names(&self, program: &Path, chosen: &[&str]) -> Result<Vec<String>> {
+        let listed = output(Command::new(program).arg("--list").args(chosen))
+            .context("can't list the tests")?;
+        let names: Vec<String> = listed
+            .lines()
+            .filter_map(|line| line.strip_suffix(": test"))
+            .filter(|name| self.target == AF_XDP || name.split("::").next() == Some(self.target))
+            .map(str::to_owned)
+            .collect();
+        ensure!(
+            !names.is_empty(),
+            "{chosen:?} selects no test of {}",
+            self.target
+        );
+        Ok(names)
+    }
+
+    fn job(&self, program: &Path, accel: Accel) -> Result<Job> {
         let emulated = accel == Accel::Tcg;
-        let mut env = vec!["CI=true".to_owned()];
+        let seed = std::env::var("PROPTEST_RNG_SEED");
+        let mut env = Vec::from_iter(seed.map(|seed| format!("PROPTEST_RNG_SEED={seed}")));
         if emulated {
             env.extend(["OVERLAY_LAB_EMULATED=1", "OVERLAY_DP_FRAMES=50"].map(str::to_owned));
         }
         let chosen = if emulated { self.emulated } else { self.chosen };
         // Print failures immediately, because the guest may not live to the end.
-        let arguments = ["--test-threads=1", "--nocapture"].iter().chain(chosen);
-        Job {
+        let options = [
+            "--test-threads=1",
+            "--nocapture",
+            "--include-ignored",
+            "--exact",
+        ];
+        Ok(Job {
             name: self.target.to_owned(),
             env,
             program: program.to_owned(),
-            arguments: arguments.map(|&argument| argument.to_owned()).collect(),
-        }
+            arguments: [
+                options.map(String::from).into(),
+                self.names(program, chosen)?,
+            ]
+            .concat(),
+        })
     }
 }
 
@@ -292,8 +333,8 @@ fn executables(tests: &[&Tests]) -> Result<Vec<PathBuf>> {
     // builds.
     build.args(["test", "--no-run", "--workspace"]);
     build.args(["--message-format", "json-render-diagnostics"]);
-    for Tests { target, .. } in tests {
-        build.args(["--test", target]);
+    for tests in tests {
+        build.args(["--test", tests.program()]);
     }
     let built = build
         .stdin(Stdio::null())
@@ -313,5 +354,8 @@ fn executables(tests: &[&Tests]) -> Result<Vec<PathBuf>> {
             .map(PathBuf::from)
             .with_context(|| format!("cargo has not built {name}"))
     };
-    tests.iter().map(|tests| executable(tests.target)).collect()
+    tests
+        .iter()
+        .map(|tests| executable(tests.program()))
+        .collect()
 }

@@ -76,7 +76,7 @@ fn start_command(options: &Options) -> Result<Command> {
         .env("DUAL", if options.dual { "1" } else { "" });
     if options.upgrade {
         let release = options.from;
-        let binary = previous::build(release)?.context("the release can't be built")?;
+        let binary = previous::build(release)?;
         up.env("PREVIOUS", binary).env("RELEASE", release.commit());
     }
     Ok(up)

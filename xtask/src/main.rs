@@ -11,6 +11,7 @@ mod fuzz;
 mod glibc;
 mod kernels;
 mod kubernetes;
+mod lint;
 mod machines;
 mod manifests;
 mod packages;
@@ -19,6 +20,7 @@ mod process;
 mod release;
 mod sources;
 mod test;
+mod tiers;
 
 use std::process::ExitCode;
 
@@ -40,8 +42,14 @@ enum Task {
     BuildEngines,
     /// Build all, run two hosts with an overlay network on this machine, check it, remove it
     Demo(DemoArgs),
-    /// All that a change must pass: format, lints, docs, tests; end-to-end tests when root
+    /// The basic tests: all of the libraries, and as root the eBPF programs and each feature end to end
     Test(TestArgs),
+    /// Check formatting, clippy's lints and rustdoc
+    Lint,
+    /// All that a change must pass: 'test', 'lint' and 'test --extended'
+    Ci,
+    /// All that a release must pass; resumes with the tiers that have not passed for this commit
+    Tiers(tiers::Options),
     /// Feed everything that reads foreign input with what a fuzzer makes up
     Fuzz(FuzzArgs),
     /// The data path's tests on Linux 6.1 and 6.12, booted by QEMU
@@ -59,8 +67,8 @@ enum Task {
     },
     /// An earlier release's package on two whole machines with systemd and Docker, upgraded under traffic
     Upgrade {
-        /// That package
-        old: std::path::PathBuf,
+        /// That package [default: the last release's, built from its commit]
+        old: Option<std::path::PathBuf>,
         /// With a build that is not optimized
         #[arg(long)]
         debug: bool,
@@ -76,13 +84,9 @@ enum Task {
     /// Make a Debian package in target/debian
     Deb(DebArgs),
     /// Make a release in target/dist: packages, tarballs, images, the Helm chart, checksums; needs helm
-    Dist {
-        /// For one kind of CPU only
-        #[arg(long, value_name = "ARCH")]
-        arch: Option<cross::Architecture>,
-    },
-    /// As `test`, with a failure when something would be skipped (as CI=true does)
-    Ci,
+    Dist(release::Options),
+    /// Upload target/dist to a registry, and to a release on GitHub
+    Publish(release::publish::Options),
 }
 
 #[derive(Args)]
@@ -127,7 +131,7 @@ struct MachinesArgs {
 
 #[derive(Args)]
 struct DebArgs {
-    /// Of a build that is not optimized: for looking at the package
+    /// Of a build that is not optimized, in target/debian-debug
     #[arg(long)]
     debug: bool,
     /// For which kind of CPU [default: this machine's]
@@ -137,54 +141,63 @@ struct DebArgs {
 
 #[derive(Args)]
 struct TestArgs {
-    /// Unit tests alone: no lints, docs or end-to-end tests
+    /// Unit tests alone
     #[arg(long)]
     quick: bool,
+    /// The tests that are otherwise left out: more scenarios, upgrades, other kernels; needs Debian 12
+    #[arg(long, conflicts_with = "quick")]
+    extended: bool,
 }
 
 fn main() -> ExitCode {
-    let outcome = match Task::parse() {
-        Task::BuildEbpf => ebpf::build().map(|_| ExitCode::SUCCESS),
-        Task::BuildPrevious { release } => previous::build(release).map(|binary| {
-            if let Some(binary) = binary {
-                println!("export {}={}", previous::VARIABLE, binary.display());
-            }
-            ExitCode::SUCCESS
-        }),
-        Task::BuildEngines => engines::build().map(|tree| {
-            println!("export {}={}", engines::VARIABLE, tree.display());
-            ExitCode::SUCCESS
-        }),
-        Task::Demo(args) if args.remove => {
-            demo::remove();
-            Ok(ExitCode::SUCCESS)
+    match run(Task::parse()) {
+        Ok(has_passed) => ExitCode::from(u8::from(!has_passed)),
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
         }
-        Task::Demo(args) => demo::run(args.datapath.as_deref(), args.keep),
-        Task::Test(args) if args.quick => test::quick(),
-        Task::Test(_) => test::all(std::env::var("CI").is_ok_and(|ci| ci == "true")),
-        Task::Fuzz(args) => fuzz::fuzz(args.target.as_deref(), args.seconds),
-        Task::Kernels(args) => kernels::run(args.kernel.as_deref(), args.only.as_deref())
-            .map(|passed| ExitCode::from(u8::from(!passed))),
-        Task::Machines(args) => machines::run(args.pair.as_deref(), args.debug)
-            .map(|passed| ExitCode::from(u8::from(!passed))),
-        Task::Swarm { debug, install } => {
-            machines::swarm::run(debug, install).map(|passed| ExitCode::from(u8::from(!passed)))
+    }
+}
+
+/// Returns false if the task has printed a failed check.
+fn run(task: Task) -> anyhow::Result<bool> {
+    match task {
+        Task::BuildEbpf => ebpf::build()?,
+        Task::BuildPrevious { release } => println!(
+            "export {}={}",
+            previous::VARIABLE,
+            previous::build(release)?.display()
+        ),
+        Task::BuildEngines => println!(
+            "export {}={}",
+            engines::VARIABLE,
+            engines::build()?.display()
+        ),
+        Task::Demo(args) if args.remove => demo::remove(),
+        Task::Demo(args) => return demo::run(args.datapath.as_deref(), args.keep),
+        Task::Test(args) if args.quick => return test::unit(),
+        Task::Test(args) if args.extended => return test::extended(),
+        Task::Test(_) => return test::basic(),
+        Task::Lint => lint::check()?,
+        Task::Ci => return Ok(test::basic()? && lint::check().and_then(|()| test::extended())?),
+        Task::Tiers(options) => return tiers::resume(&options),
+        Task::Fuzz(args) => {
+            return Ok(fuzz::fuzz(args.target.as_deref(), args.seconds)? == ExitCode::SUCCESS);
         }
+        Task::Kernels(args) => return kernels::run(args.kernel.as_deref(), args.only.as_deref()),
+        Task::Machines(args) => return machines::run(args.pair.as_deref(), args.debug),
+        Task::Swarm { debug, install } => return machines::swarm::run(debug, install),
         Task::Upgrade { old, debug } => {
-            machines::upgrade::run(&old, debug).map(|passed| ExitCode::from(u8::from(!passed)))
+            let old = old.map_or_else(|| previous::deb(previous::Release::default()), Ok)?;
+            return machines::upgrade::run(&old, debug);
         }
-        Task::Kubernetes(options) => {
-            kubernetes::check(&options).map(|passed| ExitCode::from(u8::from(!passed)))
-        }
-        Task::Arm64 => arm64::check().map(|passed| ExitCode::from(u8::from(!passed))),
-        Task::Man => dist::man().map(|()| ExitCode::SUCCESS),
-        Task::Manifests => manifests::write().map(|()| ExitCode::SUCCESS),
-        Task::Deb(args) => dist::deb(args.debug, args.arch).map(|_| ExitCode::SUCCESS),
-        Task::Dist { arch } => release::make(arch).map(|()| ExitCode::SUCCESS),
-        Task::Ci => test::all(true),
-    };
-    outcome.unwrap_or_else(|error| {
-        eprintln!("error: {error:#}");
-        ExitCode::FAILURE
-    })
+        Task::Kubernetes(options) => return kubernetes::check(&options),
+        Task::Arm64 => return arm64::check(),
+        Task::Man => dist::man()?,
+        Task::Manifests => manifests::write()?,
+        Task::Deb(args) => drop(dist::deb(args.debug, args.arch)?),
+        Task::Dist(options) => release::make(&options)?,
+        Task::Publish(options) => release::publish::publish(&options)?,
+    }
+    Ok(true)
 }

@@ -1,18 +1,18 @@
-//! The Debian packages that tasks need, and how to install them.
+//! The programs that tasks need, and their packages in Debian and Ubuntu.
+
+mod apt;
 
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Result, bail};
+use object::Object as _;
 
-use crate::process::{find_program, is_root, run, step};
-
-/// A link to /dev/null here keeps systemd from starting firewalld.
-const FIREWALLD_MASK: &str = "/etc/systemd/system/firewalld.service";
+use crate::process::{find_program, is_root, step};
 
 /// A Debian package, and how to check that it provides what we need.
 #[derive(Clone, Copy)]
 pub struct Package {
+    /// Alternatives are separated by `|`. The first one that apt knows is installed.
     name: &'static str,
     why: &'static str,
     /// A program's name, or an absolute path.
@@ -46,7 +46,9 @@ pub const EBPF_LINKER: [Package; 2] = [
 ];
 
 /// Programs that the lab and the demo's checks run.
-pub const LAB: [Package; 8] = [
+pub const LAB: [Package; 10] = [
+    package("util-linux", "nsenter", "enters namespaces"),
+    package("hostname", "hostname", "names the lab's hosts"),
     package("iproute2", "nstat", "namespaces, links, kernel counters"),
     package("iputils-ping", "ping", "checks round trips and MTU"),
     package("iperf3", "iperf3", "TCP and UDP load"),
@@ -67,8 +69,32 @@ pub const KUBERNETES: [Package; 2] = [
     package("python3", "python3", "packs the pods' images"),
 ];
 
-/// Programs that the tests need in addition to [`LAB`].
-pub const TESTS: [Package; 21] = [
+/// It must be linked statically, because containers don't have the libraries.
+const BUSYBOX: Package = package(
+    "busybox-static",
+    "busybox",
+    "runs in containers and guests; must be linked statically",
+);
+
+/// Programs that the basic tests need in addition to [`LAB`]. Debian 12 and 13 and Ubuntu 24.04 have them all.
+pub const BASIC_TESTS: [Package; 13] = [
+    package("iputils-arping", "/usr/bin/arping", "checks ARP"),
+    package("bind9-dnsutils", "dig", "sends DNS queries"),
+    package("binutils", "strip", "shrinks the program for Docker"),
+    package("iptables", "iptables", "Docker's firewall"),
+    package("tcpdump", "tcpdump", "captures packets"),
+    package("podman", "podman", "containers by CNI and netavark"),
+    package("runc", "runc", "runs podman's and Docker's containers"),
+    BUSYBOX,
+    package("docker.io", "dockerd", "Docker's containers, and Swarm"),
+    package("docker-cli|docker.io", "docker", "Docker's client"),
+    package("containerd", "containerd", "watches Docker's containers"),
+    package("util-linux", "setpriv", "runs the agent as systemd does"),
+    package("mount", "mount", "gives daemons their own files"),
+];
+
+/// Programs that the extended tests need in addition to [`BASIC_TESTS`].
+pub const EXTENDED_TESTS: [Package; 10] = [
     package("faketime", "faketime", "sets an agent's clock ahead"),
     package(
         "firewalld",
@@ -77,8 +103,6 @@ pub const TESTS: [Package; 21] = [
     ),
     package("dbus-daemon", "dbus-daemon", "the bus of that firewalld"),
     package("ufw", "ufw", "a host's firewall, enabled only in labs"),
-    package("iputils-arping", "/usr/bin/arping", "checks ARP"),
-    package("bind9-dnsutils", "dig", "asks for names"),
     package(
         "chromium",
         "chromium",
@@ -89,36 +113,21 @@ pub const TESTS: [Package; 21] = [
         "prometheus",
         "reads the metrics, and runs the dashboard's queries",
     ),
-    package(
-        "iptables",
-        "iptables",
-        "Docker does not start without; stands for it, dropping what is forwarded",
-    ),
     package("tshark", "tshark", "decrypts what encrypted networks send"),
-    package("tcpdump", "tcpdump", "for looking at frames in a kept lab"),
-    package(
-        "bpftool",
-        "bpftool",
-        "for looking at programs and maps in a kept lab",
-    ),
-    package("podman", "podman", "containers by CNI and netavark"),
-    package("runc", "runc", "runs podman's and Docker's containers"),
-    package("conmon", "conmon", "watches podman's containers"),
-    // It must be linked statically, because containers don't have the libraries.
-    package(
-        "busybox-static",
-        "/usr/share/doc/busybox-static/copyright",
-        "what is in containers",
-    ),
-    package("docker.io", "dockerd", "containers of Docker's"),
+    package("bpftool", "bpftool", "damages an agent's maps and links"),
     package(
         "docker-registry",
         "docker-registry",
         "serves our image to a swarm",
     ),
-    package("containerd", "containerd", "watches Docker's containers"),
-    package("util-linux", "setpriv", "runs the agent as systemd does"),
     package("systemd", "systemd-analyze", "checks the unit"),
+];
+
+/// The tutorial's applications, except for Traefik, which Debian lacks.
+pub const TUTORIAL: [Package; 3] = [
+    package("nginx", "nginx", "the tutorial's web server"),
+    package("redis-server", "redis-server", "the tutorial's database"),
+    package("curl", "curl", "the tutorial's client"),
 ];
 
 /// Programs that boot other kernels. The guests also get those of [`LAB`].
@@ -144,7 +153,7 @@ pub const MACHINES: [Package; 7] = [
     package("mmdebstrap", "mmdebstrap", "makes the machines' Debian"),
     package("e2fsprogs", "mke2fs", "makes their disk of it"),
     package("openssh-client", "ssh", "types commands there"),
-    package("busybox-static", "busybox", "gives them their addresses"),
+    BUSYBOX,
     package("iproute2", "ip", "the router between them"),
     package("procps", "sysctl", "turns the router on"),
     package("iperf3", "iperf3", "TCP load from and to them"),
@@ -164,27 +173,36 @@ pub const ENGINES: [Package; 1] = [package(
 pub const FUZZ: [Package; 1] = [package("g++", "c++", "compiles libFuzzer")];
 
 /// Programs that build a Debian package.
-pub const DEB: [Package; 1] = [package(
-    "binutils",
-    "readelf",
-    "checks what the binary needs, and strips it",
-)];
+pub const DEB: [Package; 2] = [
+    package("dpkg", "dpkg-deb", "writes the package"),
+    package(
+        "binutils",
+        "readelf",
+        "checks what the binary needs, and strips it",
+    ),
+];
 
 impl Package {
     fn is_missing(&self) -> bool {
         if self.proof.starts_with('/') {
             !Path::new(self.proof).exists()
+        } else if self.name == BUSYBOX.name {
+            !find_program(self.proof).is_some_and(|program| is_static(&program))
         } else {
             find_program(self.proof).is_none()
         }
     }
 }
 
+fn is_static(program: &Path) -> bool {
+    let bytes = std::fs::read(program).unwrap_or_default();
+    object::File::parse(bytes.as_slice()).is_ok_and(|elf| elf.section_by_name(".interp").is_none())
+}
+
 /// Installs missing packages. Prints first which ones, and why.
 ///
 /// # Errors
-/// Returns an error if they can't be installed. The commands to do it by hand have been
-/// printed then.
+/// Returns an error that names the missing programs if they can't be installed.
 pub fn ensure(packages: &[&[Package]]) -> Result<()> {
     let missing: Vec<Package> = packages
         .concat()
@@ -203,60 +221,25 @@ pub fn ensure(packages: &[&[Package]]) -> Result<()> {
 /// # Errors
 /// Returns the same errors as [`ensure`].
 pub fn install(packages: &[Package]) -> Result<()> {
-    let names: Vec<&str> = packages.iter().map(|package| package.name).collect();
-    let debian = find_program("apt-get").is_some();
-    if !debian || !is_root() {
-        eprintln!("These are needed:");
-        list(packages);
-        if debian {
-            eprintln!("Install them with:");
-            eprintln!(
-                "    sudo apt-get update && sudo apt-get install -y {}",
-                names.join(" ")
-            );
-            bail!("packages are missing and only root can install them");
-        }
-        eprintln!("These are Debian's names; install what your distribution calls them.");
-        bail!("packages are missing and this is no Debian, so they can't be installed for you");
+    let list: String = packages
+        .iter()
+        .map(|Package { name, why, proof }| format!("\n    {proof}, of Debian's {name}: {why}"))
+        .collect();
+    if find_program("apt-get").is_none() {
+        bail!("install these with your package manager, and run the command again:{list}");
     }
-    step("installing Debian packages with apt-get:");
-    list(packages);
-    if names.contains(&"firewalld") {
-        // The package would start it, and so change this machine's firewall.
-        step(format!(
-            "masking firewalld.service: remove {FIREWALLD_MASK} to undo that"
-        ));
-        let mask = Path::new(FIREWALLD_MASK);
-        std::fs::create_dir_all(mask.parent().unwrap_or(mask))?;
-        if !mask.is_symlink() {
-            std::os::unix::fs::symlink("/dev/null", mask)?;
-        }
+    if !is_root() {
+        bail!("install these, or run the command as root:{list}");
     }
-    run(apt_get().arg("update").arg("-qq"))?;
-    run(apt_get()
-        .args(["install", "-y", "-qq", "--no-install-recommends"])
-        .args(&names))?;
-    if let Some(package) = packages.iter().find(|package| package.is_missing()) {
+    step(format!(
+        "installing with apt-get, without starting or enabling a service:{list}"
+    ));
+    apt::install(packages.iter().map(|package| package.name))?;
+    if let Some(Package { name, proof, why }) = packages.iter().find(|package| package.is_missing())
+    {
         bail!(
-            "apt-get installed {} but there is no {}: is it another release than Debian 12?",
-            package.name,
-            package.proof
+            "apt-get has installed {name}, but a usable {proof} is still missing ({why}): install it by hand, and check the PATH"
         );
     }
     Ok(())
-}
-
-fn apt_get() -> Command {
-    let mut command = Command::new("apt-get");
-    command
-        .env("DEBIAN_FRONTEND", "noninteractive")
-        // Unattended upgrades may hold the lock.
-        .args(["-o", "DPkg::Lock::Timeout=300"]);
-    command
-}
-
-fn list(packages: &[Package]) {
-    for package in packages {
-        eprintln!("    {:<14} {}", package.name, package.why);
-    }
 }

@@ -1,4 +1,4 @@
-//! The released agents, from which upgrades are tested. `cargo xtask test` builds only the one before this version.
+//! The released agents, from which upgrades are tested. `cargo xtask ci` builds only the one before this version.
 //!
 //! Most dependencies have been compiled already, so an agent is built in the same target
 //! directory, and always from the same path. Only the workspace's own crates take time.
@@ -7,13 +7,13 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 
-use crate::process::{AGENT_AS_TESTED, cargo, output, root, run, step};
+use crate::process::{AGENT_AS_TESTED, cargo, git, output, root, run, step};
 
 /// The environment variable that tells tests the path of the binary.
 pub const VARIABLE: &str = "OVERLAY_DP_PREVIOUS_BIN";
@@ -70,23 +70,16 @@ tokio = { version = "*", features = ["test-util"] }
     }
 }
 
-/// Builds a released agent, unless it is there. Returns `None`, and says so, if git doesn't
-/// have its commit.
+/// Builds a released agent, unless it is there.
 ///
 /// # Errors
-/// Returns an error if it can't be built.
-pub fn build(release: Release) -> Result<Option<PathBuf>> {
+/// Returns an error if git doesn't have its commit, or if it can't be built.
+pub fn build(release: Release) -> Result<PathBuf> {
     let commit = release.commit();
-    if output(git(&["cat-file", "-e", commit]).stderr(Stdio::null())).is_none() {
-        step(format!(
-            "NO COMMIT {commit} HERE: upgrades are tested from this binary to itself"
-        ));
-        return Ok(None);
-    }
     let dir = root().join("target/previous");
     let binary = dir.join(&commit[..7]).join("overlay-dp");
     if binary.exists() {
-        return Ok(Some(binary));
+        return Ok(binary);
     }
     step(format!("building the agent of commit {commit}"));
     let started = Instant::now();
@@ -126,10 +119,24 @@ pub fn build(release: Release) -> Result<Option<PathBuf>> {
         binary.display(),
         started.elapsed().as_secs_f32()
     ));
-    Ok(Some(binary))
+    Ok(binary)
+}
+
+/// Builds a release's Debian package, with that release's own xtask.
+///
+/// # Errors
+/// Same as [`build`].
+pub fn deb(release: Release) -> Result<PathBuf> {
+    let source = root().join("target/previous/package");
+    unpack(release.commit(), &source)?;
+    run(cargo().current_dir(&source).args(["xtask", "deb"]))?;
+    crate::dist::package_in(&source.join("target/debian"))
 }
 
 fn unpack(commit: &str, source: &Path) -> Result<()> {
+    output(&mut git(&["cat-file", "-e", commit])).with_context(|| {
+        format!("upgrades start from commit {commit}, which is missing: clone the whole history")
+    })?;
     if source.exists() {
         fs::remove_dir_all(source)?;
     }
@@ -147,12 +154,4 @@ fn unpack(commit: &str, source: &Path) -> Result<()> {
         .arg("--directory")
         .arg(source))?;
     Ok(fs::remove_file(archive)?)
-}
-
-fn git(words: &[&str]) -> Command {
-    let mut git = Command::new("git");
-    // Accept files of any owner, because in CI the checkout may belong to another user.
-    git.args(["-c", "safe.directory=*"]);
-    git.current_dir(root()).args(words);
-    git
 }

@@ -6,6 +6,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 
@@ -39,6 +40,18 @@ pub fn tools() -> Result<PathBuf> {
     Ok(tools)
 }
 
+/// The directory with cargo's downloads.
+///
+/// # Errors
+/// Returns an error if the environment names none.
+pub fn cargo_home() -> Result<PathBuf> {
+    let default = || Some(env::home_dir()?.join(".cargo"));
+    env::var_os("CARGO_HOME")
+        .map(PathBuf::from)
+        .or_else(default)
+        .context("neither HOME nor CARGO_HOME is set")
+}
+
 /// The repository's root directory.
 pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -51,6 +64,24 @@ pub fn step(text: impl AsRef<str>) {
     eprintln!("==> {}", text.as_ref());
 }
 
+/// Runs a step, and prints how long it took.
+pub fn timed<T>(name: &str, work: impl FnOnce() -> T) -> T {
+    step(name);
+    let started = Instant::now();
+    let result = work();
+    step(format!("{name}: {} s", started.elapsed().as_secs()));
+    result
+}
+
+/// A git command for this repository.
+pub fn git(words: &[&str]) -> Command {
+    let mut git = Command::new("git");
+    // Accept files of any owner, because in CI the checkout may belong to another user.
+    git.args(["-c", "safe.directory=*"]);
+    git.current_dir(root()).args(words);
+    git
+}
+
 /// Whether this process runs as root.
 pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
@@ -58,7 +89,12 @@ pub fn is_root() -> bool {
 
 /// The cargo that runs this task, for builds with the workspace's own toolchain.
 pub fn cargo() -> Command {
-    let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    in_workspace(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+}
+
+/// A program that runs in the repository's root, without the variables of xtask's own package.
+pub fn in_workspace(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
     command.current_dir(root());
     for (name, _) in env::vars_os() {
         if names_xtask_package(&name) {

@@ -1,64 +1,111 @@
 //! `dist`: makes all files of a release in target/dist. The Debian package comes first, and the
 //! other packages are made from its files.
 
-mod image;
+pub mod image;
+mod podman;
+pub mod publish;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use clap::ValueEnum as _;
+use clap::{Args, ValueEnum as _};
 
 use crate::cross::Architecture;
 use crate::process::{find_program, output, root, run, step};
-use crate::{cargo_tools, dist};
+use crate::{cargo_tools, dist, glibc};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// What to release, and under which name.
+#[derive(Args)]
+pub struct Options {
+    /// For one kind of CPU only
+    #[arg(long, value_name = "ARCH")]
+    arch: Option<Architecture>,
+    /// Where the image will be published, without a tag; the chart refers to it
+    #[arg(long, value_name = "NAME", default_value = "overlay-dp")]
+    image: String,
+    /// The repository's URL, for the image's labels
+    #[arg(long, value_name = "URL")]
+    source: Option<String>,
+}
 
 /// Makes the release, for one architecture or for all.
 ///
 /// # Errors
-/// Returns an error if a dependency's license or source is not allowed, if a tool is missing, or if
+/// Returns an error if this machine's glibc is too new, if a dependency's license or source is not allowed, if a tool is missing, or if
 /// a build fails.
-pub fn make(only: Option<Architecture>) -> Result<()> {
+pub fn make(options: &Options) -> Result<()> {
+    glibc::check_builder()?;
     find_program("helm").context("helm packs the chart: install it")?;
-    check_dependencies()?;
+    let architectures = options
+        .arch
+        .map_or(Architecture::value_variants().to_vec(), |only| vec![only]);
+    architectures
+        .iter()
+        .copied()
+        .try_for_each(image::check_emulator)?;
+    check_dependencies(&["licenses", "sources"])?;
     let out = root().join("target/dist");
     let _ = fs::remove_dir_all(&out);
     fs::create_dir_all(&out)?;
-    let all = Architecture::value_variants().iter().copied();
-    for architecture in all.filter(|it| only.is_none_or(|only| only == *it)) {
+    for architecture in architectures {
         let built = dist::deb(false, Some(architecture))?;
         let deb = out.join(built.file_name().context("no package")?);
         fs::copy(&built, &deb)?;
         let tree = unpack(&deb)?;
-        let name =
-            |kind: &str| out.join(format!("overlay-dp-{VERSION}-{kind}-{architecture}.tar.gz"));
-        tarball(&tree, &name("linux"))?;
+        glibc::check(&tree.join("usr/bin/overlay-dp"))?;
+        tarball(&tree, &archive("linux", architecture))?;
         rpm(architecture, &out)?;
-        image::make(
-            architecture,
-            &deb,
-            &format!("overlay-dp:{VERSION}"),
-            &name("image"),
-        )?;
+        image::from_package(architecture, &deb, options.source.as_deref())?;
     }
-    let chart = root().join("overlay-dp/dist/helm/overlay-dp");
-    run(Command::new("helm")
-        .arg("package")
-        .arg(chart)
-        .arg("--destination")
-        .arg(&out))?;
+    chart(&options.image, &out)?;
     checksums(&out)?;
     step(format!("{} written", out.display()));
     Ok(())
 }
 
-/// Checks the licenses and sources of all that goes into the program and its eBPF objects.
-fn check_dependencies() -> Result<()> {
+/// The image's name with this version's tag. Unlike forges, registries only accept lower case.
+fn tagged(image: &str) -> String {
+    format!("{}:{VERSION}", image.to_lowercase())
+}
+
+/// The path of a release's archive, whose kind is `linux` or `image`.
+fn archive(kind: &str, architecture: Architecture) -> PathBuf {
+    root().join(format!(
+        "target/dist/overlay-dp-{VERSION}-{kind}-{architecture}.tar.gz"
+    ))
+}
+
+/// Packs the Helm chart, with the release's image as its default.
+fn chart(image: &str, out: &Path) -> Result<()> {
+    let copy = tempfile::tempdir()?;
+    run(Command::new("cp")
+        .arg("-rT")
+        .arg(root().join("overlay-dp/dist/helm/overlay-dp"))
+        .arg(copy.path()))?;
+    let path = copy.path().join("values.yaml");
+    let values = fs::read_to_string(&path)?;
+    let (before, after) = values
+        .split_once("image: overlay-dp:latest")
+        .context("the chart has another default image")?;
+    fs::write(path, format!("{before}image: {}{after}", tagged(image)))?;
+    run(Command::new("helm")
+        .arg("package")
+        .arg(copy.path())
+        .arg("--destination")
+        .arg(out))
+}
+
+/// Runs these checks of cargo-deny on all that goes into the program and its eBPF objects.
+///
+/// # Errors
+/// Returns an error if one fails.
+pub fn check_dependencies(checks: &[&str]) -> Result<()> {
     let deny = cargo_tools::CARGO_DENY.ensure()?;
-    step("checking licenses and sources");
+    step(format!("checking {}", checks.join(" and ")));
     for manifest in ["overlay-dp/Cargo.toml", "overlay-ebpf/Cargo.toml"] {
         run(Command::new(&deny)
             .current_dir(root())
@@ -75,7 +122,7 @@ fn check_dependencies() -> Result<()> {
                 "--config",
                 "overlay-dp/dist/deny.toml",
             ])
-            .args(["licenses", "sources"]))?;
+            .args(checks))?;
     }
     Ok(())
 }

@@ -1,179 +1,199 @@
-//! `test` and `ci`: everything that a change must pass.
+//! `test`: the basic tests, which run on any current Linux, and the extended ones, which CI adds.
 
-use std::env;
+mod nextest;
+
+use std::ffi::OsString;
 use std::panic::resume_unwind;
-use std::path::PathBuf;
-use std::process::{Command, ExitCode};
 use std::thread;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, ensure};
 
-use crate::process::{cargo, find_program, is_root, output, root, run, step};
-use crate::{cargo_tools, ebpf, engines, packages, previous};
+use crate::previous::{self, Release};
+use crate::process::{cargo, find_program, is_root, run, step, timed};
+use crate::{cargo_tools, ebpf, engines, packages};
+use nextest::{Nextest, Selection, Test};
 
-/// Labs can outnumber the CPUs, because they mostly wait.
-const LABS_FOR_EACH_CORE: usize = 4;
+/// Cargo's arguments for all test programs, including those that plain `cargo test` omits.
+const ALL_PROGRAMS: [&str; 3] = ["--lib", "--bins", "--test=*"];
+/// Modules of the end-to-end tests that are about no single feature.
+const ONLY_EXTENDED: [&str; 3] = ["chaos", "kernels", "long_run"];
 
-/// Checks format, lints and docs, and runs all tests. With `strict`, it fails if something
-/// would be skipped.
+/// Runs the unit tests. Returns whether they have passed.
 ///
 /// # Errors
-/// Returns an error for the first check that fails. Failed tests only set the exit code, so
-/// that the test runner's summary is the last output.
-pub fn all(strict: bool) -> Result<ExitCode> {
-    if !is_root() {
-        if strict {
-            bail!("end-to-end tests need root, and CI=true forbids to skip them");
-        }
-        step("NOT ROOT: all end-to-end tests and those that load BPF programs ARE SKIPPED");
-    }
-    ensure_component("rustfmt", "fmt")?;
-    ensure_component("clippy", "clippy")?;
-    if strict {
-        ebpf::check()?;
-    } else {
-        ebpf::build()?;
-    }
-    // Installing mostly waits, for downloads and for the disk, so the compiler works meanwhile.
-    let (previous, engines) = thread::scope(|scope| {
-        let installing = scope.spawn(|| if is_root() { install(strict) } else { Ok(None) });
-        let previous = lint().and_then(|()| {
-            if is_root() {
-                previous::build(previous::Release::default())
-            } else {
-                Ok(None)
-            }
-        });
-        (
-            previous,
-            installing
-                .join()
-                .unwrap_or_else(|panic| resume_unwind(panic)),
-        )
-    });
-    let (previous, engines) = (previous?, engines?);
-    if strict && previous.is_none() {
-        bail!("CI=true forbids to skip the upgrades from the release: clone the whole history");
-    }
-    step("building and running the tests");
-    let variables = [(previous::VARIABLE, previous), (engines::VARIABLE, engines)];
-    tests(
-        &["--workspace", "--lib", "--bins", "--tests"],
-        strict,
-        &variables,
+/// Returns an error if they don't compile.
+pub fn unit() -> Result<bool> {
+    ebpf::build()?;
+    let runner = Nextest::new(&["--lib", "--bins"])?;
+    runner.run(
+        &runner.build()?,
+        "only unit tests have run: see 'cargo xtask test'",
     )
 }
 
-/// Runs the unit tests.
+/// Runs the tests that `.ci/nextest.toml` selects by default. Returns whether they have passed.
 ///
 /// # Errors
-/// Returns an error if the eBPF programs, which the agent includes, have changed and don't
-/// compile.
-pub fn quick() -> Result<ExitCode> {
-    ebpf::build()?;
-    step("building and running the unit tests");
-    tests(&["--workspace", "--lib", "--bins"], false, &[])
-}
-
-/// Checks format, lints and docs.
-fn lint() -> Result<()> {
-    step("checking the format");
-    run(cargo().args(["fmt", "--all", "--check"]))?;
-    run(cargo()
-        .args(["fmt", "--check", "--manifest-path"])
-        .arg(root().join("overlay-ebpf/Cargo.toml")))?;
-    step("clippy");
-    run(cargo().args([
-        "clippy",
-        "--workspace",
-        "--all-targets",
-        "--",
-        "-D",
-        "warnings",
-    ]))?;
-    step("building the docs");
-    // With examples, dependencies have the features that they had for clippy, and are not checked again.
-    run(cargo()
-        .args(["doc", "--workspace", "--no-deps"])
-        .args(["--lib", "--bins", "--examples"])
-        .env("RUSTDOCFLAGS", "-D warnings"))?;
-    step("doc tests");
-    run(cargo().args(["test", "--quiet", "--workspace", "--doc"]))
-}
-
-/// Installs what the tests that need root run. Returns the tree with today's container engines.
-fn install(strict: bool) -> Result<Option<PathBuf>> {
-    // One test builds a package, and installs it in a copy of this system.
-    packages::ensure(&[&packages::LAB, &packages::TESTS, &packages::DEB])?;
-    cargo_tools::CARGO_DEB.ensure()?;
-    match packages::ensure(&[&packages::KERNELS]) {
-        Err(error) if !strict => step(format!(
-            "NO QEMU ({error:#}): LINUX 6.1 AND 6.12 ARE NOT TRIED"
-        )),
-        installed => installed?,
-    }
-    match engines::build() {
-        Err(error) if !strict => {
-            step(format!("TODAY'S ENGINES ({error:#}) ARE NOT TRIED"));
-            Ok(None)
-        }
-        tree => tree.map(Some),
-    }
-}
-
-fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
-}
-
-fn tests(which: &[&str], strict: bool, variables: &[(&str, Option<PathBuf>)]) -> Result<ExitCode> {
-    let mut command = cargo();
-    // `cargo test` can't be told which tests disturb each other, so it would have to run them one
-    // at a time.
-    if find_program("cargo-nextest").is_none() {
-        let mut dir = cargo_tools::CARGO_NEXTEST.ensure()?;
-        dir.pop();
-        let path = env::var_os("PATH").unwrap_or_default();
-        command.env(
-            "PATH",
-            env::join_paths(env::split_paths(&path).chain([dir]))?,
+/// Returns an error if a program is missing, or if the tests don't compile.
+pub fn basic() -> Result<bool> {
+    if std::env::var("CI").is_ok_and(|ci| ci == "true") {
+        ensure!(
+            is_root(),
+            "end-to-end tests need root, and CI=true forbids to skip them"
         );
+        ebpf::check()?;
     }
-    command
-        .args(["nextest", "run", "--no-fail-fast", "--config-file"])
-        .arg(root().join(".ci/nextest.toml"))
-        .arg("--test-threads")
-        .arg((LABS_FOR_EACH_CORE * cores()).to_string())
-        .args(which);
-    // The tests must use the binary that is built with them.
-    command.env_remove("OVERLAY_DP_BIN");
-    for (name, path) in variables {
-        if let Some(path) = path {
-            command.env(name, path);
-        }
+    ebpf::build()?;
+    if !is_root() {
+        let runner = Nextest::new(&["--tests"])?;
+        let left_out = "NOT ROOT: all end-to-end and eBPF tests are LEFT OUT, and not counted. \
+                        Run 'cargo xtask test' as root for them";
+        step(left_out);
+        return runner.run(&runner.build()?, left_out);
     }
-    if strict {
-        command.env("CI", "true");
+    let ((), (tests, runner)) = install_during(
+        || packages::ensure(&[&packages::LAB, &packages::BASIC_TESTS]),
+        || Nextest::new(&ALL_PROGRAMS).and_then(|runner| Ok((runner.build()?, runner))),
+    )?;
+    let uncovered = uncovered_feature(&tests);
+    ensure!(
+        uncovered.is_none(),
+        "add a test of '{}' to the default-filter in .ci/nextest.toml",
+        uncovered.unwrap_or_default()
+    );
+    let count = |selection| {
+        tests
+            .iter()
+            .filter(|test| test.selection == selection)
+            .count()
+    };
+    runner.run(
+        &tests,
+        &format!(
+            "left out:
+    cargo xtask lint               formatting, clippy and rustdoc
+    cargo xtask test --extended    doc tests, and {} tests: more scenarios, upgrades, other kernels
+    cargo xtask tiers              the long tiers of a release",
+            count(Selection::FilteredOut)
+        ),
+    )
+}
+
+/// Runs the tests that [`basic`] leaves out. Returns whether they have passed.
+///
+/// # Errors
+/// Returns an error if something that they need is missing, or doesn't compile.
+pub fn extended() -> Result<bool> {
+    let mut runner = Nextest::new(&ALL_PROGRAMS)?.filter("not default()");
+    runner.env = prepare(Some(Release::default()))?;
+    let tests = runner.build()?;
+    timed("doc tests", || {
+        run(cargo().args(["test", "--quiet", "--workspace", "--doc"]))
+    })?;
+    runner.run(
+        &tests,
+        "left out: the tests of 'cargo xtask test', and the long tiers of 'cargo xtask tiers'",
+    )
+}
+
+/// Runs the end-to-end tests whose names begin with `prefix`, including ignored ones, one at a time.
+/// Upgrades start from `release`. Returns whether they have passed.
+///
+/// # Errors
+/// Same as [`extended`].
+pub fn on_demand(
+    prefix: &str,
+    release: Option<Release>,
+    env: &[(&'static str, String)],
+) -> Result<bool> {
+    let mut runner = Nextest::new(&["--test=e2e"])?
+        .filter(&format!("test(/^{prefix}/)"))
+        .on_demand();
+    runner.env = prepare(release)?;
+    runner
+        .env
+        .extend(env.iter().map(|(name, value)| (*name, value.into())));
+    runner.run(&runner.build()?, &format!("only {prefix}* has run"))
+}
+
+/// Installs and builds what the extended tests need. Returns the environment in which they find it.
+fn prepare(release: Option<Release>) -> Result<Vec<(&'static str, OsString)>> {
+    ensure!(is_root(), "these tests need root");
+    ebpf::build()?;
+    let install = || {
+        packages::ensure(&[
+            &packages::LAB,
+            &packages::BASIC_TESTS,
+            &packages::EXTENDED_TESTS,
+            &packages::DEB,
+            &packages::KERNELS,
+            &packages::ENGINES,
+        ])?;
+        cargo_tools::CARGO_DEB.ensure()?;
+        engines::build()
+    };
+    let (engines, previous) = install_during(install, || release.map(previous::build).transpose())?;
+    let mut env = vec![(engines::VARIABLE, engines.into())];
+    env.extend(previous.map(|binary| (previous::VARIABLE, binary.into())));
+    Ok(env)
+}
+
+/// Installing mostly waits, for downloads and for the disk, so the compiler works meanwhile.
+fn install_during<I: Send, B>(
+    install: impl FnOnce() -> Result<I> + Send,
+    build: impl FnOnce() -> Result<B>,
+) -> Result<(I, B)> {
+    // Nothing is installed then, and the user shouldn't wait for the list of missing programs.
+    if find_program("apt-get").is_none() {
+        return Ok((install()?, build()?));
     }
-    let status = command.status().context("can't start cargo")?;
-    overlay_lab::remove_stale();
-    Ok(if status.success() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
+    thread::scope(|scope| {
+        let installing = scope.spawn(|| timed("installing what is missing", install));
+        let built = build();
+        let installed = installing
+            .join()
+            .unwrap_or_else(|panic| resume_unwind(panic));
+        Ok((installed?, built?))
     })
 }
 
-/// Installs a component that rustup's minimal profile lacks. `name` is the component, which
-/// provides cargo's `subcommand`.
-fn ensure_component(name: &str, subcommand: &str) -> Result<()> {
-    if output(cargo().args([subcommand, "--version"])).is_some() {
-        return Ok(());
+/// Returns a module of the end-to-end tests of which no test is selected.
+fn uncovered_feature(tests: &[Test]) -> Option<&str> {
+    let end_to_end = || {
+        tests
+            .iter()
+            .filter(|test| test.program == "overlay-dp::e2e")
+    };
+    let is_covered = |module: &str| {
+        let prefix = format!("{module}::");
+        end_to_end()
+            .any(|test| test.selection == Selection::Selected && test.name.starts_with(&prefix))
+    };
+    end_to_end()
+        .filter_map(|test| test.name.split("::").next())
+        .chain(["docker::swarm"])
+        .find(|module| !ONLY_EXTENDED.contains(module) && !is_covered(module))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_feature_needs_a_basic_test() {
+        let tests = [
+            ("chaos::a", Selection::FilteredOut),
+            ("docker::swarm::a", Selection::Selected),
+            ("vip::a", Selection::FilteredOut),
+            ("vip::b", Selection::Selected),
+        ]
+        .map(|(name, selection)| Test {
+            program: "overlay-dp::e2e".into(),
+            name: name.into(),
+            selection,
+        });
+        assert_eq!(uncovered_feature(&tests), None);
+        assert_eq!(uncovered_feature(&tests[..3]), Some("vip"));
+        assert_eq!(uncovered_feature(&tests[2..]), Some("docker::swarm"));
     }
-    if find_program("rustup").is_none() {
-        bail!("cargo {subcommand} is missing: install {name} as your Rust was installed");
-    }
-    step(format!(
-        "installing rustup's component {name}, for cargo {subcommand}"
-    ));
-    run(Command::new("rustup").args(["component", "add", name]))
 }

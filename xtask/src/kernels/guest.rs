@@ -51,7 +51,8 @@ impl Accel {
                 "-accel",
                 "tcg,thread=single,tb-size=512",
                 "-cpu",
-                "max,la57=off",
+                // With ERMS, Linux and glibc copy memory by an instruction that QEMU repeats for each byte.
+                "max,la57=off,erms=off,fsrm=off",
             ],
         }
     }
@@ -121,7 +122,8 @@ impl Report {
 /// # Errors
 /// Returns an error if QEMU can't be started. Everything else is in the report.
 pub fn boot(kernel: &Kernel, initramfs: &Path, accel: Accel, limit: Duration) -> Result<Report> {
-    let arguments = "console=ttyS0 panic=-1 quiet";
+    // Zeroing each allocation and the ciphers' self-tests are slow in an emulator.
+    let arguments = "console=ttyS0 panic=-1 quiet init_on_alloc=0 cryptomgr.notests";
     let mut words = qemu(kernel, accel, arguments);
     if accel == Accel::Tcg {
         // The guest's clock counts instructions, and skips the time in which the guest would sleep.

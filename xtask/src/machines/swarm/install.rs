@@ -13,7 +13,7 @@ use crate::{engines, packages};
 
 /// Runs the steps on a swarm without agents.
 pub fn check(guests: &mut [Guest; 2], binary: &Path) -> Result<()> {
-    packages::ensure(&[&packages::TESTS])?;
+    packages::ensure(&[&packages::BASIC_TESTS, &packages::EXTENDED_TESTS])?;
     let registry = Registry::start(
         guests[0].router(),
         CLIENT,

@@ -1,0 +1,70 @@
+//! Installs packages without starting or enabling their services. Tests run their own daemons, in labs.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+
+use anyhow::Result;
+
+use super::BUSYBOX;
+use crate::process::{output, root, run};
+
+/// Replaces the helpers through which packages' scripts manage services. Unlike a `policy-rc.d` or a mask,
+/// it only affects one run of apt, so an interruption leaves nothing to undo.
+const WRAPPER: &str = include_str!("no-services.sh");
+const HELPERS: [&str; 4] = [
+    "deb-systemd-helper",
+    "deb-systemd-invoke",
+    "invoke-rc.d",
+    "update-rc.d",
+];
+
+/// Installs packages by name. Of alternatives such as `a|b`, it takes the first one that apt knows.
+pub fn install<'a>(names: impl Iterator<Item = &'a str>) -> Result<()> {
+    let wrappers = root().join("target/no-services");
+    fs::create_dir_all(&wrappers)?;
+    for helper in HELPERS.map(|name| wrappers.join(name)) {
+        fs::write(&helper, WRAPPER)?;
+        fs::set_permissions(&helper, fs::Permissions::from_mode(0o755))?;
+    }
+    run(apt_get().arg("update"))?;
+    let install = || {
+        let mut command = apt_get();
+        let path = format!(
+            "DPkg::Path={}:/usr/sbin:/usr/bin:/sbin:/bin",
+            wrappers.display()
+        );
+        command.args(["-o", &path, "install", "--yes", "--no-install-recommends"]);
+        command
+    };
+    let names: Vec<&str> = names.map(choose).collect();
+    if names.contains(&BUSYBOX.name) {
+        // It replaces the package busybox, which most Debian systems have, and provides the same.
+        run(install().arg(BUSYBOX.name))?;
+    }
+    // Debian's Docker would otherwise replace the packages of Docker's own repository.
+    run(install().arg("--no-remove").args(names))
+}
+
+fn choose(alternatives: &str) -> &str {
+    let is_known = |name| {
+        output(Command::new("apt-cache").args(["show", name]))
+            .is_some_and(|shown| !shown.is_empty())
+    };
+    match alternatives.split_once('|') {
+        Some((first, _)) if is_known(first) => first,
+        Some((_, others)) => choose(others),
+        None => alternatives,
+    }
+}
+
+fn apt_get() -> Command {
+    let mut command = Command::new("apt-get");
+    command
+        .env("DEBIAN_FRONTEND", "noninteractive")
+        // Ubuntu would restart the services that use an updated library.
+        .env("NEEDRESTART_SUSPEND", "1")
+        // Unattended upgrades may hold the lock.
+        .args(["-qq", "-o", "DPkg::Lock::Timeout=300"]);
+    command
+}
