@@ -195,7 +195,8 @@ fn nothing_is_readable(lab: &Lab, from: &Container, to: &Container) -> Result<()
             "a ping to {} is readable",
             to.name
         );
-        large += usize::from(frame.len() > 1000);
+        // A worker that has fallen behind sends several pings in one GSO packet.
+        large += frame.len() / 1001;
     }
     ensure!(large >= 5, "only {large} pings were seen");
     Ok(())
