@@ -303,7 +303,8 @@ fn filters_and_ends(lab: &Lab, overlay: &Overlay) -> Result<()> {
     ensure!(none.is_empty(), "{none:?}");
     host.overlay("network rm other")?;
     // A capture ends after exactly `--count` packets, and tcpdump can read it.
-    let path = lab.dir().join("five.pcapng");
+    // Debian 12's AppArmor profile doesn't let tcpdump read files that end with .pcapng.
+    let path = lab.dir().join("five.pcap");
     let counting = start(host, &path, "--outer --count 5 icmp")?;
     ping(&from.ns, to.ip, 10, 56, false)?;
     let done = counting.finish(Duration::from_secs(10))?;
