@@ -69,6 +69,11 @@ fn policies_services_and_names_outlive_both_agents() {
             })?;
             cluster.restart(2)?;
             bed.good.wait_reaches(&bed.vault, SOON)?;
+            // That ping doesn't depend on host1's agent, which has yet to restore the withdrawn task.
+            wait_until("host2 is back", SOON, || {
+                bed.resolve("task").is_ok_and(|ips| !ips.is_empty())
+            })?;
+            lab.verify_clean(SOON)?;
             bed.check_all().context("with both agents back")
         })?;
         Ok([1, 2].map(|number| cluster.take(number)))
