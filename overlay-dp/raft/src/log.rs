@@ -7,16 +7,40 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader, StorageIOError};
+use openraft::{
+    EntryPayload, LogState, OptionalSend, RaftLogReader, StorageHelper, StorageIOError,
+};
 use overlay_core::format::{EncodeError, pack, unpack};
 
 use crate::file::{FileError, RaftFile, Row};
+use crate::machine::Machine;
 use crate::types::{Entry, LogId, StorageError, Types, Vote};
 use crate::wire::MAX_BATCH;
 
 /// Also serves as the log's reader, on the same file.
 #[derive(Clone)]
-pub(crate) struct Log(pub Arc<RaftFile>);
+pub(crate) struct Log {
+    file: Arc<RaftFile>,
+    /// This manager's id, if it must not resume its leadership.
+    resigned: Option<u64>,
+}
+
+impl Log {
+    pub fn new(file: Arc<RaftFile>) -> Log {
+        Log {
+            file,
+            resigned: None,
+        }
+    }
+
+    /// Makes a restarted leader stand for election again, unless it is the only voter. Its file may be an
+    /// old copy, and in its former term it would then write other entries under the ids of committed ones.
+    pub async fn resign(&mut self, me: u64, machine: &mut Machine) {
+        let stored = StorageHelper::new(self, machine).get_membership().await;
+        let is_alone = stored.is_ok_and(|stored| stored.effective().voter_ids().eq([me]));
+        self.resigned = (!is_alone).then_some(me);
+    }
+}
 
 impl RaftLogReader<Types> for Log {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
@@ -40,8 +64,8 @@ impl RaftLogStorage<Types> for Log {
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
         let state = || {
-            let purged = self.0.purged()?;
-            let last = self.0.last()?.map(|body| decode(&body)).transpose()?;
+            let purged = self.file.purged()?;
+            let last = self.file.last()?.map(|body| decode(&body)).transpose()?;
             Ok((purged, last.map(|entry| entry.log_id)))
         };
         let (purged, last) = state().map_err(unreadable)?;
@@ -62,17 +86,21 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let vote = self.0.vote();
-        Ok(vote.map_err(|error| StorageIOError::read_vote(&wrap(error)))?)
+        let vote = self.file.vote();
+        let vote = vote.map_err(|error| StorageIOError::read_vote(&wrap(error)))?;
+        Ok(vote.map(|vote| Vote {
+            committed: vote.committed && self.resigned != Some(vote.leader_id.node_id),
+            ..vote
+        }))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        let saved = committed.map_or(Ok(()), |last| self.0.set_committed(&last));
+        let saved = committed.map_or(Ok(()), |last| self.file.set_committed(&last));
         Ok(saved.map_err(|error| StorageIOError::write(&wrap(error)))?)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        let committed = self.0.committed();
+        let committed = self.file.committed();
         Ok(committed.map_err(|error| StorageIOError::read(&wrap(error)))?)
     }
 
@@ -84,7 +112,7 @@ impl RaftLogStorage<Types> for Log {
         let mut rows = Vec::new();
         for entry in entries {
             rows.push(row(&entry).map_err(|error| StorageIOError::write_logs(&error))?);
-            self.0.audit.keep(&entry);
+            self.file.audit.keep(&entry);
             if let EntryPayload::Normal(proposal) = &entry.payload {
                 // Set before the write, because a crash in between leaves the outcome open.
                 proposal.logged.set();
@@ -107,7 +135,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn purge(&mut self, last: LogId) -> Result<(), StorageError> {
-        self.0.audit.purge(last.index);
+        self.file.audit.purge(last.index);
         let done = self.blocking(move |file| file.purge(&last)).await;
         Ok(done.map_err(|error| StorageIOError::write_logs(&error))?)
     }
@@ -125,9 +153,9 @@ impl Log {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
-        let bodies = self.0.entries(start..end.max(start), limit)?;
+        let bodies = self.file.entries(start..end.max(start), limit)?;
         let entries = bodies.iter().map(|body| decode(body));
-        entries.map(|it| Ok(self.0.audit.attach(it?))).collect()
+        entries.map(|it| Ok(self.file.audit.attach(it?))).collect()
     }
 
     /// An fsync may take long, so it can't run on the runtime's threads.
@@ -135,7 +163,7 @@ impl Log {
         &self,
         write: impl FnOnce(&RaftFile) -> Result<(), FileError> + Send + 'static,
     ) -> Result<(), io::Error> {
-        let file = self.0.clone();
+        let file = self.file.clone();
         let done = tokio::task::spawn_blocking(move || write(&file)).await;
         done.map_err(io::Error::other)?.map_err(wrap)
     }

@@ -129,7 +129,7 @@ impl Raft {
     ) -> Result<Raft, OpenError> {
         let config = timings.config()?;
         let file = Arc::new(file);
-        let machine = Machine::load(file.clone()).map_err(|problem| OpenError::Damaged {
+        let mut machine = Machine::load(file.clone()).map_err(|problem| OpenError::Damaged {
             path: file.path.clone(),
             problem,
         })?;
@@ -142,7 +142,8 @@ impl Raft {
             timings,
         };
         let peers = sender.peers.clone();
-        let log = Log(file.clone());
+        let mut log = Log::new(file.clone());
+        log.resign(me.0, &mut machine).await;
         let raft = openraft::Raft::new(me.0, config, sender.clone(), log, machine).await;
         let raft = raft.map_err(|error| OpenError::Stopped(error.to_string()))?;
         let core = Arc::new(Core {

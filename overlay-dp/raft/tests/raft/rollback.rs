@@ -76,3 +76,25 @@ async fn the_untouched_manager_has_an_earlier_term() {
 async fn the_untouched_manager_has_a_later_term() {
     histories_stay_apart(4).await;
 }
+
+/// In its former term, it would write other entries under the ids of committed ones.
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_is_put_back_before_an_election_follows_the_others() {
+    let mut cluster = Cluster::of(3).await;
+    let leader = cluster.await_leader().await;
+    let path = file(&cluster.path(leader));
+    let copy = fs::read(&path).unwrap();
+    for name in ["a", "b"] {
+        cluster.propose(network(name)).await;
+    }
+    cluster.await_equal(&ALL).await;
+
+    cluster.kill(leader);
+    fs::remove_file(&path).unwrap();
+    fs::write(&path, copy).unwrap();
+    cluster.open(leader).await;
+    cluster.propose(network("c")).await;
+    cluster.await_equal(&ALL).await;
+    let expected = BTreeSet::from(["a", "b", "c"].map(String::from));
+    assert_eq!(cluster.networks(leader), expected);
+}
