@@ -139,6 +139,7 @@ fn labels_govern_the_projects_network(
             .chain(command.split_whitespace()),
     );
     let done = docker.start_docker(options, &more)?.finish(3 * SOON)?;
+    ensure!(!done.stdout.is_empty(), "ping has not run: {done:?}");
     ensure!(done.status.code() == Some(NO_REPLY), "{done:?}");
 
     run(

@@ -61,6 +61,7 @@ pub fn labels_apply_from_the_first_packet([one, two]: &[Dockerd; 2]) -> Result<(
         ("job", "--egress --to service:db", false),
     ] {
         let done = run(one, (service, "--rm"), policy, &ping)?;
+        ensure!(!done.stdout.is_empty(), "ping has not run: {done:?}");
         let code = if passes { 0 } else { NO_REPLY };
         ensure!(
             done.status.code() == Some(code),

@@ -47,7 +47,7 @@ fn names_as_docker_shows_them() {
                 ensure!(text.starts_with(&to.ip.to_string()), "{name}: {text}");
             }
             // Both programs show the name that they have found for the address.
-            for command in ["ping -c 2 -i 0.1 -w 10", "traceroute -m 1"] {
+            for command in ["ping -c 1 -W 1", "traceroute -m 1"] {
                 let text = inside(&from.ns, &format!("{command} {}", to.name))?;
                 ensure!(shows_peer(&text, &full, &to.ip.to_string()), "{text}");
             }
