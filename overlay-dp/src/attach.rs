@@ -19,7 +19,7 @@ use crate::log;
 pub fn reduce_privileges(args: &AttachArgs) -> Result<Option<u32>> {
     token_arg::hide();
     let group = privileges::group(args.group.as_deref()).context("--group")?;
-    overlay_docker::commands::protect_from_oom_killer();
+    overlay_swarm::protect_from_oom_killer();
     privileges::reduce(group)?;
     Ok(group)
 }
@@ -32,9 +32,7 @@ pub async fn attach(
     group: Option<u32>,
 ) -> ExitCode {
     log::to_stderr(args.bpf_log);
-    let Err(error) =
-        overlay_docker::commands::supervise(instance, run(instance, &args, group)).await
-    else {
+    let Err(error) = overlay_swarm::supervise(instance, run(instance, &args, group)).await else {
         return ExitCode::SUCCESS;
     };
     overlay_cli::complain(json, &error);

@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use overlay_api::Instance;
 use overlay_cli::stack::{StackCommand, print_report};
 use overlay_cli::swarm::{SwarmArgs, SwarmCommand, check_options, print_result};
-use overlay_docker::commands::{self, Migration};
+use overlay_swarm::Migration;
 
 /// Runs a command, and prints its result.
 pub async fn run(instance: &Instance, json: bool, args: SwarmArgs) -> Result<()> {
@@ -18,11 +18,11 @@ pub async fn run(instance: &Instance, json: bool, args: SwarmArgs) -> Result<()>
         } => {
             check_options(&options)?;
             let options = (reset_options || !options.is_empty()).then_some(options);
-            commands::install(socket, image, options, with_registry_auth).await
+            overlay_swarm::install(socket, image, options, with_registry_auth).await
         }
-        SwarmCommand::Uninstall => commands::uninstall(socket).await,
+        SwarmCommand::Uninstall => overlay_swarm::uninstall(socket).await,
         SwarmCommand::Follow { setting } => {
-            commands::follow(socket, setting.map(|setting| setting == "on")).await
+            overlay_swarm::follow(socket, setting.map(|setting| setting == "on")).await
         }
         SwarmCommand::Migrate {
             network,
@@ -36,9 +36,9 @@ pub async fn run(instance: &Instance, json: bool, args: SwarmArgs) -> Result<()>
                 is_dry_run: dry_run,
                 is_forced: force,
             };
-            commands::migrate(socket, instance, &migration).await
+            overlay_swarm::migrate(socket, instance, &migration).await
         }
-        SwarmCommand::Step { request } => commands::run_step(instance, &request).await,
+        SwarmCommand::Step { request } => overlay_swarm::run_step(instance, &request).await,
     };
     print_result(json, &result?)
 }
@@ -51,7 +51,7 @@ pub async fn check_stack(instance: &Instance, json: bool, command: StackCommand)
         docker_socket,
     } = command;
     let report =
-        overlay_docker::stack::check(&compose_files, stack, &docker_socket, instance).await?;
+        overlay_swarm::stack::check(&compose_files, stack, &docker_socket, instance).await?;
     print_report(json, &report)?;
     match report.mistakes.len() {
         0 => Ok(()),

@@ -11,6 +11,8 @@ mod fuzz;
 mod glibc;
 mod kernels;
 mod kubernetes;
+#[cfg(test)]
+mod layer_tests;
 mod lint;
 mod machines;
 mod manifests;

@@ -69,5 +69,3 @@ pub use transport::resolve::{literal, resolve};
 
 #[cfg(test)]
 mod hostile_tests;
-#[cfg(test)]
-mod layer_tests;

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use overlay_core::policy::labels::LabelSet;
 
-use super::plugin::parse;
-use super::wire::{EndpointRequest, NetworkRequest, PoolRequest, RequestPool};
-use super::{floating, options, publish};
+use crate::endpoints::{floating, publish};
+use crate::options;
+use crate::wire::http::parse;
+use crate::wire::{EndpointRequest, NetworkRequest, PoolRequest, RequestPool};
 
 /// Parses a body as every kind of request and as labels, as far as possible without the agent.
 pub fn request(body: &[u8]) {

@@ -7,7 +7,7 @@ use std::path::Path;
 use overlay_core::model::INGRESS_LABEL;
 use overlay_core::policy::labels::PREFIX;
 
-use crate::swarm::settings::PLAN_LABEL;
+use crate::installation::PLAN_LABEL;
 
 /// The values of the string constants in the files below `path`.
 fn constants(path: &Path) -> Vec<String> {

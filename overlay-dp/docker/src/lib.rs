@@ -7,31 +7,24 @@
 //!
 //! Swarm only accepts managed plugins, so there is a second driver, of global scope (`swarm`).
 
-mod addresses;
-mod adopt;
-mod client;
-pub mod commands;
-mod create;
-mod endpoint;
-mod everywhere;
+#[expect(missing_docs, reason = "most fields are those of Docker's API")]
+pub mod client;
+mod endpoints;
 mod executor;
-mod floating;
-mod forget;
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod installation;
+mod ipam;
 #[cfg(test)]
 mod labels_page;
+mod lifecycle;
 mod model;
-mod network;
+mod networks;
 mod observer;
-mod options;
+pub mod options;
 mod plugin;
-mod pools;
-mod publish;
 mod records;
 pub mod relay;
-mod revive;
-pub mod stack;
 mod swarm;
 mod wire;
 
@@ -46,23 +39,27 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use client::{Client, NodeState};
-pub use create::NetworkCreator;
-use endpoint::Endpoints;
-use executor::{Executor, Lifecycle};
-use network::Ipam;
+use endpoints::Endpoints;
+use executor::Executor;
+use ipam::Ipam;
+use lifecycle::Lifecycle;
+pub use model::SwarmProblem;
+pub use networks::NetworkCreator;
 use observer::Observer;
+pub use observer::{SERVICE_LABEL, unenforced_policies, unknown_label};
 use records::Store;
 use swarm::Swarm;
-pub use swarm::{SwarmProblem, promote, uninstall};
+pub use swarm::{promote, service_label_mistakes, uninstall};
+pub use wire::GENERIC;
 
 /// The name of both drivers in Docker.
-const DRIVER: &str = "overlay-dp";
+pub const DRIVER: &str = "overlay-dp";
 /// The name of the driver for Swarm. As `overlay-dp:latest`, it would hide the other ones.
-const SWARM_DRIVER: &str = "overlay-dp:swarm";
+pub const SWARM_DRIVER: &str = "overlay-dp:swarm";
 /// The name of Docker's own overlay driver.
-const DOCKERS_DRIVER: &str = "overlay";
+pub const DOCKERS_DRIVER: &str = "overlay";
 /// Names the cluster's network, in `-o` and `--ipam-opt`.
-const NETWORK_OPTION: &str = "overlay-dp.network";
+pub const NETWORK_OPTION: &str = "overlay-dp.network";
 /// Also creates the network in the Docker of every other host.
 const EVERYWHERE_OPTION: &str = "overlay-dp.everywhere";
 /// Value of [`EVERYWHERE_OPTION`] in networks that an agent has created in Docker.
@@ -70,14 +67,14 @@ const FOLLOWS: &str = "follows";
 /// The VNI of the network, if the cluster doesn't have it yet.
 const VNI_OPTION: &str = "overlay-dp.vni";
 /// Encrypts the network. If the cluster already has it, it must be encrypted.
-const ENCRYPTED_OPTION: &str = "encrypted";
+pub const ENCRYPTED_OPTION: &str = "encrypted";
 /// How the network handles broadcast and multicast, if the cluster doesn't have it yet.
 const MULTICAST_OPTION: &str = "overlay-dp.multicast";
 /// The network's default for traffic that no policy matches.
-const DEFAULT_OPTION: &str = "overlay-dp.policy-default";
+pub const DEFAULT_OPTION: &str = "overlay-dp.policy-default";
 
 /// How long `verify` waits for one of Docker's lists.
-const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+pub const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping agent waits for requests in progress.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
@@ -127,7 +124,7 @@ pub fn start(
         records.socket = Some(socket.to_owned());
         Ok(())
     })?;
-    let listener = plugin::listen(socket)?;
+    let listener = wire::http::listen(socket)?;
     let executor = Arc::new(assemble(agent, store, socket, &options.daemon));
     let plugin = Arc::new(Plugin(Arc::clone(&executor)));
     let (stop, stopped) = oneshot::channel::<()>();
@@ -189,7 +186,8 @@ fn assemble(agent: AgentHandle, store: Store, socket: &Path, daemon: &Path) -> E
     }
 }
 
-fn is_our_driver(driver: &str) -> bool {
+/// Whether this is the name of one of our network drivers.
+pub fn is_our_driver(driver: &str) -> bool {
     [DRIVER, SWARM_DRIVER].contains(&driver)
 }
 

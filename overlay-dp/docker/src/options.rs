@@ -7,8 +7,8 @@ use overlay_core::model::{INGRESS_LABEL, Ingress, MTU_LABEL, Multicast, Network,
 use overlay_core::policy::DefaultAction;
 use serde_json::Value;
 
-use super::wire::{GENERIC, INTERNAL, NetworkRequest};
-use super::{
+use crate::wire::{GENERIC, INTERNAL, NetworkRequest};
+use crate::{
     DEFAULT_OPTION, ENCRYPTED_OPTION, EVERYWHERE_OPTION, FOLLOWS, MULTICAST_OPTION, NETWORK_OPTION,
     VNI_OPTION,
 };
@@ -25,25 +25,32 @@ const AUTOMATIC: [&str; 2] = [
 ];
 
 /// Swarm adds this option to the networks of Docker's driver.
-pub(super) const DOCKERS_VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+pub const DOCKERS_VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
 /// Whether a network may have an option that its user hasn't given.
-pub(super) fn is_automatic(key: &str) -> bool {
+pub fn is_automatic(key: &str) -> bool {
     key == DOCKERS_VNI_OPTION || AUTOMATIC.contains(&key)
 }
 
 /// The options of a new network.
-pub(super) struct Wanted {
+pub struct Wanted {
+    /// The network's name in the cluster.
     pub name: Option<String>,
+    /// Its VNI, if the user has chosen one.
     pub vni: Option<Vni>,
+    /// Whether every host's Docker gets it.
     pub everywhere: bool,
     /// An agent has created it in Docker, because every host has it.
     pub follows: bool,
+    /// Whether it has no egress.
     pub internal: bool,
+    /// Whether its traffic is encrypted.
     pub encrypted: bool,
+    /// How it handles broadcast and multicast.
     pub multicast: Option<Multicast>,
     /// Who serves the published ports. Only Swarm's networks have any.
     pub ingress: Option<Ingress>,
+    /// What happens to traffic that no policy matches.
     pub policy_default: DefaultAction,
     /// The labels that carry options to all hosts.
     pub labels: BTreeMap<String, String>,
@@ -52,13 +59,17 @@ pub(super) struct Wanted {
 }
 
 /// Parses a request as far as possible without the agent.
-pub(super) fn understand(ask: &NetworkRequest) {
+pub fn understand(ask: &NetworkRequest) {
     if let Some(options) = &ask.options {
         let _ = Wanted::parse(options);
     }
 }
 
 impl Wanted {
+    /// Parses the options of a request from Docker.
+    ///
+    /// # Errors
+    /// Names the first option that is invalid.
     pub fn parse(options: &BTreeMap<String, Value>) -> Result<Wanted> {
         let internal = options.get(INTERNAL).map(|value| flag(INTERNAL, value));
         let mut wanted = Wanted {
@@ -162,7 +173,7 @@ fn flag(key: &str, value: &Value) -> Result<bool> {
 }
 
 /// Parses the value of a boolean option or label.
-pub(super) fn parse_bool(text: &str) -> Option<bool> {
+pub fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "" | "true" | "t" | "1" | "yes" | "on" => Some(true),
         "false" | "f" | "0" | "no" | "off" | "null" => Some(false),

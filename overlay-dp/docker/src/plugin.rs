@@ -3,48 +3,23 @@
 //! Docker sends an empty Host header, its own media type or none, and often no body. So there are
 //! no extractors for these: the handler gets the raw body and parses it.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::net::UnixListener;
 
-use super::executor::Executor;
-use super::relay::RELAYED;
-use super::wire::{CONTENT_TYPE, EndpointRequest, NetworkRequest, PoolRequest, RequestPool};
+use crate::executor::Executor;
+use crate::relay::RELAYED;
+use crate::wire::http::{parse, reply};
+use crate::wire::{EndpointRequest, NetworkRequest, PoolRequest, RequestPool};
 
-/// Binds the plugin's socket, and replaces the one of an agent that has crashed.
-///
-/// # Errors
-/// Fails if the socket can't be created.
-pub(super) fn listen(path: &Path) -> Result<UnixListener> {
-    let at = || format!("can't serve Docker on {} (--docker-plugin)", path.display());
-    if let Some(dir) = path.parent() {
-        fs::create_dir_all(dir).with_context(at)?;
-    }
-    // The instance's lock excludes another running agent, so a socket here is a stale one.
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(error).with_context(at);
-        }
-        _ => {}
-    }
-    let listener = UnixListener::bind(path).with_context(at)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).with_context(at)?;
-    Ok(listener)
-}
-
-pub(super) fn router(executor: Arc<Executor>) -> Router {
+pub(crate) fn router(executor: Arc<Executor>) -> Router {
     Router::new().fallback(call).with_state(executor)
 }
 
@@ -153,7 +128,7 @@ async fn network_driver(executor: &Executor, method: &str, body: &[u8]) -> Optio
     Some(done)
 }
 
-/// The calls that the [relay](super::relay) passes on. Returns `None` if there is no such method.
+/// The calls that the [relay](crate::relay) passes on. Returns `None` if there is no such method.
 async fn swarm_driver(executor: &Executor, method: &str, body: &[u8]) -> Option<Result<Value>> {
     let done = match (method, parse::<EndpointRequest>(body)) {
         ("CreateEndpoint", Ok(ask)) => {
@@ -208,16 +183,6 @@ async fn ipam_driver(executor: &Executor, method: &str, body: &[u8]) -> Option<R
     Some(done)
 }
 
-pub(super) fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T> {
-    if body.is_empty() {
-        return Ok(T::default());
-    }
-    let what = "the request does not follow Docker's plugin protocol";
-    // Serde would also accept an array, as the fields in their order.
-    let object: serde_json::Map<String, Value> = serde_json::from_slice(body).context(what)?;
-    serde_json::from_value(Value::Object(object)).context(what)
-}
-
 fn nothing((): ()) -> Value {
     json!({})
 }
@@ -229,9 +194,4 @@ fn to_value(value: impl Serialize) -> Result<Value> {
 fn not_found(path: &str) -> Response {
     let error = format!("the plugin does not support {path}");
     reply(StatusCode::NOT_FOUND, &json!({"Err": error}))
-}
-
-pub(super) fn reply(status: StatusCode, answer: &Value) -> Response {
-    let headers = [(header::CONTENT_TYPE, CONTENT_TYPE)];
-    (status, headers, answer.to_string()).into_response()
 }

@@ -22,16 +22,16 @@ use serde_json::{Value, json};
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::client::request;
-use super::plugin::{listen, parse, reply};
-use super::wire::NetworkRequest;
+use crate::client::request;
+use crate::wire::NetworkRequest;
+use crate::wire::http::{listen, parse, reply};
 
 /// The path of the program in the plugin's container.
-pub(super) const PROGRAM: &str = "/overlay-dp-relay";
+pub(crate) const PROGRAM: &str = "/overlay-dp-relay";
 /// The name of the socket on which Docker calls the plugin.
-pub(super) const SOCKET: &str = "relay.sock";
+pub(crate) const SOCKET: &str = "relay.sock";
 /// Takes the place of `NetworkDriver` in the paths of calls to the agent.
-pub(super) const RELAYED: &str = "SwarmDriver";
+pub(crate) const RELAYED: &str = "SwarmDriver";
 
 /// How long a starting container waits for the agent, which may be restarting.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,6 +1,5 @@
 //! Carries out the [model](crate::model)'s work, each job in a task of its own.
 
-mod lifecycle;
 mod ports;
 
 use std::sync::Arc;
@@ -10,17 +9,17 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_agent::AgentHandle;
 use tokio::task::{JoinSet, spawn_blocking};
 
-pub use lifecycle::Lifecycle;
-
 use crate::client::Client;
-use crate::create::NetworkCreator;
-use crate::endpoint::Endpoints;
+use crate::endpoints::Endpoints;
+use crate::endpoints::revive;
+use crate::ipam::Ipam;
+use crate::lifecycle::Lifecycle;
 use crate::model::{Input, Outcome, Work};
-use crate::network::{Ipam, short};
+use crate::networks::NetworkCreator;
 use crate::observer::{self, Observer};
 use crate::records::Store;
-use crate::revive;
 use crate::swarm::Swarm;
+use crate::wire::short;
 
 /// How long a Docker that may be starting has to respond.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(1);

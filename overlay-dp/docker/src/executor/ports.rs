@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 use super::Executor;
 use crate::model::{Container, Input, Outcome, RestoredPort};
-use crate::network::short;
 use crate::observer::empty_bridge;
+use crate::wire::short;
 
 /// How long a starting container waits to hear whether another host has its name.
 const NAME_TIMEOUT: Duration = Duration::from_secs(1);

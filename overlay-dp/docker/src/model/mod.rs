@@ -15,6 +15,7 @@ mod bridge;
 mod endpoints;
 mod jobs;
 mod leftovers;
+mod problem;
 #[cfg(test)]
 mod simulation;
 mod swarm;
@@ -31,7 +32,7 @@ use swarm::SwarmSchedule;
 use tasks::TaskWatch;
 pub use types::*;
 
-use crate::SwarmProblem;
+pub use problem::SwarmProblem;
 
 /// How often everything is compared with Docker's lists.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(20);

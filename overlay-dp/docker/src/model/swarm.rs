@@ -7,7 +7,7 @@ use overlay_core::backoff::Backoff;
 
 use super::jobs::Jobs;
 use super::{ClusterView, Job, Work};
-use crate::SwarmProblem;
+use crate::model::SwarmProblem;
 
 /// The delays between reconciliations, starting over with each event. Docker reports some changes
 /// before they are complete.

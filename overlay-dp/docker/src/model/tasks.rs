@@ -12,7 +12,7 @@ use overlay_agent::SwarmTask;
 
 use super::endpoints::{Endpoint, State};
 use super::{ClusterView, Job, Model, REPORT_AFTER, Work};
-use crate::SwarmProblem;
+use crate::model::SwarmProblem;
 
 /// How often a service is polled after a sign of a change, and for how long.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);

@@ -9,7 +9,7 @@ use overlay_api::Publish;
 use overlay_core::model::{Ingress, SwarmService, Vni};
 
 use super::GatewayBridge;
-use crate::SwarmProblem;
+use crate::model::SwarmProblem;
 
 /// Something that has happened. Strings are Docker's ids, unless they are called names.
 #[derive(Debug)]

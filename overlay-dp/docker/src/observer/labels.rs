@@ -7,7 +7,20 @@ use super::Observer;
 use super::identity::SERVICE_LABEL;
 use crate::client::Listed;
 use crate::is_our_driver;
-use crate::swarm::is_service_label;
+
+/// The hosts' addresses at which a service's ports answer. `.PORT` limits it to one published port.
+pub const BIND: &str = "overlay-dp.bind";
+/// Keeps each client with one task of a service.
+pub const STICKY: &str = "overlay-dp.sticky";
+/// Prefers the tasks on the client's host.
+pub const PREFER_LOCAL: &str = "overlay-dp.prefer-local";
+
+/// Whether a label only has an effect on a service, and not on its containers.
+pub fn is_service_label(key: &str) -> bool {
+    [BIND, STICKY, PREFER_LOCAL]
+        .iter()
+        .any(|ours| key.starts_with(ours))
+}
 
 /// Why a container's label is ignored, if it seems to be meant for overlay-dp.
 pub fn unknown_label(key: &str, value: &str) -> Option<String> {

@@ -13,13 +13,15 @@ use anyhow::Result;
 use parking_lot::Mutex;
 
 pub use identity::{SERVICE_LABEL, STACK_LABEL};
-pub use labels::{unenforced_policies, unknown_label};
+pub use labels::{
+    BIND, PREFER_LOCAL, STICKY, is_service_label, unenforced_policies, unknown_label,
+};
 pub use resolver::ready_tasks;
 pub use watch::{cluster_view, follow_docker};
 
 use crate::client::{Client, Network, text};
 use crate::model::{Attachment, Container, GatewayBridge, Outcome, Running};
-use crate::network::short;
+use crate::wire::short;
 
 /// The name of Docker's network for the gateway bridge, and by default of the bridge.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";

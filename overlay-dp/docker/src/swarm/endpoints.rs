@@ -12,7 +12,7 @@ use overlay_core::model::Network;
 use tokio::time::{Instant, timeout_at};
 
 use super::networks::{find, spec_for, unusable};
-use crate::endpoint::{Endpoints, address};
+use crate::endpoints::{Endpoints, address};
 use crate::records::DockerNetwork;
 use crate::wire::{EndpointRequest, Interface};
 

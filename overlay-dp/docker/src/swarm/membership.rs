@@ -16,8 +16,8 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
 use super::nodes::host_of;
-use super::settings::{Invitation, NAME, Settings, secret_references};
 use crate::client::{Client, Node, text};
+use crate::installation::{Invitation, NAME, Settings, secret_references};
 
 /// Access to both Swarm and the cluster, on a manager of Swarm.
 pub struct Membership<'a> {

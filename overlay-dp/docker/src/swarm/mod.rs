@@ -2,7 +2,7 @@
 //!
 //! | part | runs on | job |
 //! |---|---|---|
-//! | `install` | every node | keeps the managed plugin, which is the [relay](crate::relay), installed |
+//! | `managed_plugin` | every node | keeps the managed plugin, which is the [relay](crate::relay), installed |
 //! | `networks` | Swarm's managers | keeps a network of the cluster for each of Swarm's |
 //! | `services` | Swarm's managers | keeps a copy of each service in the cluster state, as `service_copy` derives it |
 //! | `nodes` | Swarm's managers | reports what makes the cluster less available than Swarm |
@@ -14,14 +14,13 @@
 mod archive;
 mod conflicts;
 mod endpoints;
-mod install;
+mod managed_plugin;
 mod membership;
 mod networks;
 mod nodes;
 mod removals;
 mod service_copy;
 mod services;
-pub mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -32,16 +31,16 @@ use overlay_agent::AgentHandle;
 use parking_lot::Mutex;
 
 use conflicts::Unallocated;
-pub use install::uninstall;
+pub use managed_plugin::uninstall;
 pub use membership::promote;
 pub use networks::find as find_network;
 pub use nodes::nearly_full_subnets;
 use removals::Removals;
-pub use service_copy::{is_service_label, service_label_mistakes};
+pub use service_copy::service_label_mistakes;
 
-use super::client::{Client, NodeState};
-use super::model::Outcome;
-use super::records::Store;
+use crate::client::{Client, NodeState};
+use crate::model::{Outcome, SwarmProblem};
+use crate::records::Store;
 
 /// Reconciles the plugin, networks and services when the [model](crate::model) says so.
 pub struct Swarm {
@@ -67,37 +66,12 @@ struct Rounds {
     logged: Vec<SwarmProblem>,
 }
 
-/// Something that keeps Swarm and the cluster from working together.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SwarmProblem {
-    /// The cause and the remedy.
-    pub text: String,
-    /// Whether something is broken already. Otherwise it is a warning.
-    pub is_fault: bool,
-}
-
 /// Replaces a list of problems, and logs the new ones.
 fn replace_problems(known: &mut Vec<SwarmProblem>, problems: Vec<SwarmProblem>) {
     for problem in problems.iter().filter(|it| !known.contains(it)) {
         tracing::warn!("Docker Swarm: {}", problem.text);
     }
     *known = problems;
-}
-
-impl SwarmProblem {
-    pub(crate) fn fault(text: String) -> SwarmProblem {
-        SwarmProblem {
-            text,
-            is_fault: true,
-        }
-    }
-
-    pub(crate) fn warning(text: String) -> SwarmProblem {
-        SwarmProblem {
-            text,
-            is_fault: false,
-        }
-    }
 }
 
 impl Swarm {

@@ -6,9 +6,9 @@ use overlay_core::model::{Host, is_same_name};
 use serde_json::json;
 
 use super::membership::Membership;
-use super::settings::PLAN_LABEL;
 use super::{Swarm, SwarmProblem};
 use crate::client::{Node, items};
+use crate::installation::PLAN_LABEL;
 
 impl Swarm {
     /// Has the hosts follow the nodes if that is switched on, and returns what is wrong.

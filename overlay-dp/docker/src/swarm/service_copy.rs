@@ -16,14 +16,9 @@ use overlay_core::policy::labels::{LabelSet, is_policy, looks_like_ours};
 use super::SwarmProblem;
 use super::networks::find;
 use crate::client::{PublishedPort, ServiceTask, SwarmService};
-use crate::observer::STACK_LABEL;
+use crate::observer::{BIND, PREFER_LOCAL, STACK_LABEL, STICKY, is_service_label};
 use crate::options::parse_bool;
 pub use verify::differences;
-
-/// The hosts' addresses at which the ports answer. `.PORT` limits it to one published port.
-const BIND: &str = "overlay-dp.bind";
-const STICKY: &str = "overlay-dp.sticky";
-const PREFER_LOCAL: &str = "overlay-dp.prefer-local";
 
 /// The result for one service.
 #[derive(Debug, Default)]
@@ -166,13 +161,6 @@ former, former_network,
         problems: problems.collect(),
         is_unsettled,
     }
-}
-
-/// Whether a label only has an effect on a service, and not on its containers.
-pub fn is_service_label(key: &str) -> bool {
-    [BIND, STICKY, PREFER_LOCAL]
-        .iter()
-        .any(|ours| key.starts_with(ours))
 }
 
 /// Describes the mistakes in those labels of a service that aren't policies.

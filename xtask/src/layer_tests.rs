@@ -1,0 +1,58 @@
+//! Checks the crates' imports against the drawings in CONTRIBUTING.md.
+
+use std::fs;
+use std::path::Path;
+
+use crate::process::root;
+
+/// The parts in each row of the drawing under a heading, from top to bottom.
+fn layers(heading: &str) -> Vec<Vec<&'static str>> {
+    let guide = include_str!("../../overlay-dp/CONTRIBUTING.md");
+    let (_, section) = guide.split_once(&format!("## {heading}\n\n")).unwrap();
+    let rows = section.lines().map_while(|line| line.strip_prefix("    "));
+    let parts = rows.filter_map(|row| row.split("  ").next());
+    parts.map(|row| row.split(" | ").collect()).collect()
+}
+
+/// The source of a module and its submodules, without tests and comments. `depth` is 1 for a part.
+fn source(module: &Path, depth: usize) -> String {
+    let text = fs::read_to_string(module.with_extension("rs"))
+        .or_else(|_| fs::read_to_string(module.join("mod.rs")))
+        .unwrap();
+    let lines = text.lines().take_while(|line| *line != "mod tests {");
+    let code = String::from_iter(lines.filter(|line| !line.trim_start().starts_with("//")));
+    let mut all = code.replace(&"super::".repeat(depth), "crate::");
+    for entry in fs::read_dir(module).into_iter().flatten() {
+        let child = entry.unwrap().path().with_extension("");
+        if !child.ends_with("tests") && !child.ends_with("mod") {
+            all += &source(&child, depth + 1);
+        }
+    }
+    all
+}
+
+#[test]
+fn parts_import_only_from_lower_layers() {
+    for (heading, dir) in [("The cluster", "cluster"), ("Docker's driver", "docker")] {
+        let (layers, src) = (
+            layers(heading),
+            root().join(format!("overlay-dp/{dir}/src")),
+        );
+        assert!(layers.len() > 3, "{heading}");
+        for (depth, parts) in layers.iter().enumerate() {
+            let forbidden = layers[..=depth].concat();
+            for part in parts {
+                for path in source(&src.join(part), 1).split("crate::").skip(1) {
+                    let names = match path.strip_prefix('{') {
+                        Some(list) => list.split('}').next(),
+                        None => path.split([':', ';']).next(),
+                    };
+                    let names = names.unwrap().split(',').map(str::trim);
+                    for name in names.filter(|name| name != part) {
+                        assert!(!forbidden.contains(&name), "{dir}: {part} imports {name}");
+                    }
+                }
+            }
+        }
+    }
+}
