@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{RData, RecordType};
+use ipnetwork::IpNetwork;
 use overlay_core::model::{HostId, Vni};
 
 use crate::{Names, Question, addresses_in, encode, find};
@@ -28,7 +29,11 @@ pub struct SwarmNames {
 
 /// The IPv4 addresses of a service's name, or of `tasks.NAME`.
 #[derive(Debug)]
-pub struct SwarmAnswer(BTreeSet<IpAddr>);
+pub struct SwarmAnswer {
+    ips: BTreeSet<IpAddr>,
+    /// The network's subnet, if all of these are VIPs.
+    vip_subnet: Option<IpNetwork>,
+}
 
 /// Keeps Docker's resolver from passing a query on to the host's. It ignores a signature for the names
 /// that it knows, and has no key to sign the query again.
@@ -97,37 +102,54 @@ impl SwarmAnswer {
                 let tasks = keys
                     .filter(|(host, _)| !names.swarm.silent_hosts.contains(host))
                     .filter_map(|key| zone.endpoint(key));
+                let mut vip_subnet = zone
+                    .network
+                    .as_ref()
+                    .map(|network| network.subnet)
+                    .filter(|_| wants_vip);
                 let ips = tasks.filter(|task| !task.unready).filter_map(|task| {
+                    vip_subnet = task.swarm_vip.and(vip_subnet);
                     task.swarm_vip
                         .filter(|_| wants_vip)
                         .or(task.ips.first().copied())
                 });
-                Some(SwarmAnswer(ips.filter(IpAddr::is_ipv4).collect()))
-                    .filter(|answer| !answer.0.is_empty())
+                Some(SwarmAnswer {
+                    ips: ips.filter(IpAddr::is_ipv4).collect(),
+                    vip_subnet,
+                })
+                .filter(|answer| !answer.ips.is_empty())
             })
     }
 
-    /// Returns Docker's response, unless it is a failure, or has only some of these addresses. `seed` is
+    /// Returns Docker's response, unless it is a failure, or has only some of these addresses, or a former VIP. `seed` is
     /// random, and selects the first address.
     pub fn complete(mut self, question: &Question, dockers: Option<Vec<u8>>, seed: u16) -> Vec<u8> {
-        self.0
+        self.ips
             .retain(|_| question.query.query_type() == RecordType::A);
         let is_complete = |response: &Vec<u8>| {
             let listed: BTreeSet<IpAddr> = addresses_in(question, response)
                 .into_iter()
                 .map(|(ip, _)| ip)
                 .collect();
+            // A leader that has started without our plugin assigns new VIPs, which running tasks never learn.
+            let is_former_vip = |ip: &IpAddr| {
+                self.vip_subnet.is_some_and(|subnet| subnet.contains(*ip)) && !self.ips.contains(ip)
+            };
             Message::from_vec(response)
                 .is_ok_and(|message| message.metadata.response_code == ResponseCode::NoError)
-                && (listed == self.0 || !listed.is_subset(&self.0))
+                && (listed == self.ips
+                    || !listed.is_subset(&self.ips) && !listed.iter().all(is_former_vip))
         };
         dockers.filter(is_complete).unwrap_or_else(|| {
             let ips = self
-                .0
+                .ips
                 .iter()
                 .cycle()
-                .skip(usize::from(seed) % self.0.len().max(1));
-            let records: Vec<RData> = ips.take(self.0.len()).map(|ip| RData::from(*ip)).collect();
+                .skip(usize::from(seed) % self.ips.len().max(1));
+            let records: Vec<RData> = ips
+                .take(self.ips.len())
+                .map(|ip| RData::from(*ip))
+                .collect();
             let message = question.response(ResponseCode::NoError);
             encode::with_answers(&message, &records, &[], question.limit())
                 .unwrap_or_else(|| question.failure())

@@ -806,11 +806,11 @@ fn dockers_response_for_a_service_is_only_completed() {
     names
         .swarm
         .set_aliases("web", &[], &[(vni(1), "WWW".into())]);
-    let query = question("tasks.www.", RecordType::A, None);
-    let Outcome::Forward(asked) = answer(&names, &[], &query, 0) else {
-        panic!("it is not forwarded")
-    };
-    let addresses = |names: &Names, dockers: Option<[u8; 4]>| {
+    let resolve = |name: &str, names: &Names, dockers: Option<[u8; 4]>| {
+        let query = question(name, RecordType::A, None);
+        let Outcome::Forward(asked) = answer(names, &[], &query, 0) else {
+            panic!("it is not forwarded")
+        };
         let dockers = dockers.map(|ip| {
             let mut message = Message::from_vec(&query).unwrap();
             let name = message.queries[0].name().clone();
@@ -832,6 +832,7 @@ fn dockers_response_for_a_service_is_only_completed() {
             .join(" "),
         )
     };
+    let addresses = |names: &Names, dockers| resolve("tasks.www.", names, dockers);
     let all = "10.0.0.11 10.0.0.12 10.0.0.13";
     assert_eq!(addresses(&names, None).unwrap(), all);
     assert_eq!(addresses(&names, Some([10, 0, 0, 11])).unwrap(), all);
@@ -842,6 +843,27 @@ fn dockers_response_for_a_service_is_only_completed() {
     );
     names.swarm.silent_hosts.insert(B);
     assert_eq!(addresses(&names, None).unwrap(), "10.0.0.11");
+    assert_eq!(
+        resolve("www.", &names, Some([10, 0, 0, 7])).unwrap(),
+        "10.0.0.7"
+    );
+    let swarm_vip = Some([10, 0, 0, 8].into());
+    names.endpoint_up(
+        A,
+        &Endpoint {
+            swarm_vip,
+            ..task("web.1", "10.0.0.11")
+        },
+    );
+    assert_eq!(
+        resolve("www.", &names, Some([10, 0, 0, 7])).unwrap(),
+        "10.0.0.8",
+        "a former VIP"
+    );
+    assert_eq!(
+        resolve("www.", &names, Some([10, 9, 0, 2])).unwrap(),
+        "10.9.0.2"
+    );
     names
         .swarm
         .set_aliases("web", &[(vni(1), "WWW".into())], &[]);
