@@ -278,6 +278,7 @@ impl Egress {
                 ifname: router_ifname(*key),
                 subnets: network.subnets().map(|family| family.subnet).collect(),
                 aliases: router.ready_port()?.subnet_aliases.clone(),
+                has_egress: !network.is_swarm(),
             })
         };
         let rules = Rules {

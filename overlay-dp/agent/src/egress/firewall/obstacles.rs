@@ -79,7 +79,14 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
             if backends.any(|backend| subnet.contains(backend.ip)) {
                 packets.push(inbound(Status::Dnat));
             }
-            packets.extend([inbound(Status::Established), egress]);
+            packets.push(inbound(Status::Established));
+            // Without egress, containers only send replies here.
+            let status = if interface.has_egress {
+                Status::New
+            } else {
+                Status::Established
+            };
+            packets.push(Packet { status, ..egress });
         }
     }
     let mut reported = Vec::new();

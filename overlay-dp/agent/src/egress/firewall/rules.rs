@@ -65,6 +65,8 @@ pub struct EgressInterface {
     pub subnets: Vec<IpNetwork>,
     /// Those of them that the host reaches under aliases.
     pub aliases: Vec<SubnetAlias>,
+    /// Whether containers open connections through it. Swarm's tasks use Docker's bridge instead.
+    pub has_egress: bool,
 }
 
 impl Rules {
