@@ -76,11 +76,14 @@ fn a_service_managers_agent_waits_for_its_uplink() {
         manager.is_told("STATUS=waiting for the uplink: interface eth0 is down")?;
         ensure!(manager.told()?.contains("EXTEND_TIMEOUT_USEC="));
         ensure!(!manager.told()?.contains("READY=1"), "{}", manager.told);
+        ensure!(!manager.told.contains("WATCHDOG"), "{}", manager.told);
         host.ns.run("ip link set eth0 up")?;
         let address = format!("ip addr add {}/24 dev eth0", host.ip);
         host.ns.run(&address)?;
         manager.is_told("READY=1")?;
         manager.is_told("STATUS=attached as")?;
+        manager.is_told("WATCHDOG_USEC=60000000")?;
+        manager.is_told("WATCHDOG=1")?;
         host.overlay("detach")?;
         agent.finish(SOON)?.ok()?;
         let left = host.leftovers()?;

@@ -128,6 +128,7 @@ pub(super) async fn start(
         keep_joined(&agent);
         steps.done("contact");
         announce(&agent, begins && is_alone, &steps).await;
+        tokio::spawn(agent.handle.clone().feed_watchdog());
         anyhow::Ok(agent)
     };
     let started = finish.await;

@@ -17,6 +17,9 @@ const STEP: Duration = Duration::from_secs(300);
 /// How long a failed start waits before it ends, if the previous one failed for the same reason.
 const REST: Duration = Duration::from_secs(10);
 
+/// How long the event loop may be unresponsive before the service manager restarts the agent.
+const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The name of the descriptors in the service manager's store.
 const STORED: &str = "resolver";
 
@@ -48,6 +51,18 @@ pub fn ready(status: &str) {
 pub fn attached(instance: &Instance, name: &str) {
     let _ = fs::remove_file(instance.failure_file());
     ready(&format!("attached as {name}"));
+}
+
+/// Starts the service manager's watchdog, and resets it each time that `ping` returns. The unit can't
+/// start it, because an agent that still waits for its uplink may have reported that it is ready.
+pub async fn feed_watchdog<F: Future>(ping: impl Fn() -> F) {
+    let timeout = u32::try_from(WATCHDOG_TIMEOUT.as_micros()).unwrap_or(u32::MAX);
+    tell(&[NotifyState::WatchdogUsec(timeout)]);
+    while is_there() {
+        ping().await;
+        tell(&[NotifyState::Watchdog]);
+        tokio::time::sleep(WATCHDOG_TIMEOUT / 6).await;
+    }
 }
 
 /// Sets the text that `systemctl status` shows, even after the agent has ended.

@@ -129,6 +129,11 @@ impl AgentHandle {
         detached.await.ok().with_context(stopping)
     }
 
+    /// Tells the service manager regularly that the event loop responds.
+    pub(super) async fn feed_watchdog(self) {
+        crate::process::service_manager::feed_watchdog(|| self.call(|_| ())).await;
+    }
+
     /// Ends the agent, unless it already ends for another reason.
     pub(super) async fn end(&self, exit: Exit) -> Result<()> {
         self.call(|agent| {
