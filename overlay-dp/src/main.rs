@@ -1,7 +1,7 @@
 //! overlay-dp: agent and command line in one binary.
 //!
 //! `attach` runs the agent. `doctor` uses its code, and so does `detach` when no agent is running. `swarm`
-//! uses that of Docker's front end. All other commands ask the running agent, and are in `overlay_cli`.
+//! and `stack` are in `overlay_swarm`. All other commands ask the running agent, and are in `overlay_cli`.
 
 mod attach;
 mod doctor;
@@ -63,9 +63,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
             Command::Stack(command) => swarm::check_stack(&instance, cli.json, command)
                 .await
                 .map(|()| ExitCode::SUCCESS),
-            Command::Swarm(args) => swarm::run(&instance, cli.json, args)
-                .await
-                .map(|()| ExitCode::SUCCESS),
+            Command::Swarm(args) => swarm::run(&instance, cli.json, args).await,
             Command::Detach(args) if !agent_runs(&instance).await => {
                 let plugins = Box::pin(front_ends::uninstall(&instance));
                 let detached =

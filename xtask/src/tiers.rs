@@ -52,7 +52,7 @@ const TIERS: [Tier; 23] = [
     ("image", Call(image)),
     (
         "install",
-        Call(|| test::on_demand("docker::swarm::install::", None, &[])),
+        Call(|| test::on_demand("docker::swarm::install::", Some(Release::default()), &[])),
     ),
     ("tutorial", Call(tutorial)),
     ("from-0.1.0", UpgradeFrom(Release::First)),

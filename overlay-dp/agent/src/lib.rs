@@ -56,7 +56,7 @@ pub use join::{join_address, join_command};
 pub use json_file::JsonFile;
 #[doc(hidden)]
 pub use local::fuzzing;
-pub use local::{Bridge, BridgeIps, ContainerPort, Labels};
+pub use local::{Bridge, BridgeIps, ContainerPort, Labels, LocalState};
 pub use nat_traversal::configure_nat_traversal;
 pub use options::Options;
 pub use overlay_cluster::Token;

@@ -42,13 +42,18 @@ pub(crate) async fn test_uplink(cluster: &Cluster, echoes: watch::Receiver<u64>)
             return TestResult::Inconclusive;
         }
     }
-    let requests = peers.iter().map(|host| request_probe(cluster, host.id));
-    let responses: Vec<bool> = join_all(requests).await.into_iter().flatten().collect();
+    let responses = request_probes(cluster, &peers).await;
     // Agents of older versions don't support this request: that says nothing about the uplink.
     match responses.is_empty() || responses.contains(&true) {
         true => TestResult::Passed,
         false => TestResult::Failed(XdpLoss::Sent),
     }
+}
+
+/// Returns for each of the hosts that responds whether it reaches this one.
+pub async fn request_probes(cluster: &Cluster, hosts: &[Host]) -> Vec<bool> {
+    let requests = hosts.iter().map(|host| request_probe(cluster, host.id));
+    join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// Has another host probe this one's data path. Returns true if that responds, and `None` if the

@@ -25,6 +25,7 @@
 pub mod admin;
 pub mod attachments;
 pub mod client;
+pub mod container;
 pub mod datapath;
 pub mod docker;
 pub mod doctor;

@@ -13,6 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::client::{agent_runs, fetch};
+use overlay_api::container::is_agents_container;
 use overlay_cluster::BACKUP_MAGIC;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::io::Errno;
@@ -46,9 +47,26 @@ pub(super) async fn backup(instance: &Instance, json: bool, path: &Path) -> Resu
     if is_stdout {
         return Ok(());
     }
+    if is_agents_container() && is_disposable(path) {
+        eprintln!(
+            "warning: {} is inside the agent's container, and is lost at its next upgrade: use 'docker exec \
+             overlay-dp overlay-dp cluster backup - > FILE'",
+            path.display()
+        );
+    }
     let size = bytes.len();
     print(json, &serde_json::json!({ "bytes": size }), || {
         format!("{}: {size} bytes", path.display())
+    })
+}
+
+/// Whether a file in the agent's container is outside the directories that it shares with its node.
+fn is_disposable(path: &Path) -> bool {
+    fs::canonicalize(path).is_ok_and(|file| {
+        file.is_file()
+            && !["/var/lib/overlay-dp", "/run"]
+                .iter()
+                .any(|dir| file.starts_with(dir))
     })
 }
 

@@ -348,7 +348,8 @@ fn lines<T>(all: &[T], line: impl Fn(&T) -> String) -> String {
 /// Prints an error, in one line on standard error.
 pub fn complain(json: bool, error: &anyhow::Error) {
     // A token may have been pasted in the place of any argument.
-    let error = overlay_cluster::redact(&format!("{error:#}"));
+    let mut error = overlay_cluster::redact(&format!("{error:#}"));
+    overlay_api::container::adapt_remedies(&mut error);
     match json {
         true => {
             let json = serde_json::json!({ "error": error }).to_string();

@@ -1,4 +1,4 @@
-//! The options of `stack`. Docker's front end carries the command out.
+//! The options of `stack`. The crate `overlay-swarm` carries the command out.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -31,9 +31,9 @@ Examples:
         compose_files: Vec<PathBuf>,
         /// Name of the stack or Compose project
         stack: Option<String>,
-        /// Docker's API socket
-        #[arg(long, default_value = "/run/docker.sock", value_name = "PATH")]
-        docker_socket: PathBuf,
+        /// Docker's API socket [default: that of DOCKER_HOST or Docker's context, else /run/docker.sock]
+        #[arg(long, value_name = "PATH")]
+        docker_socket: Option<PathBuf>,
     },
 }
 

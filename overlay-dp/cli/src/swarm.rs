@@ -1,4 +1,4 @@
-//! The options of `swarm`. Docker's front end carries the commands out.
+//! The options of `swarm`. The crate `overlay-swarm` carries the commands out.
 
 use std::path::PathBuf;
 
@@ -21,14 +21,10 @@ const RESERVED: [&str; 7] = [
 /// `swarm`
 #[derive(Debug, Args)]
 pub struct SwarmArgs {
-    /// Docker's API socket on this manager of the swarm
-    #[arg(
-        long,
-        global = true,
-        default_value = "/run/docker.sock",
-        value_name = "PATH"
-    )]
-    pub docker_socket: PathBuf,
+    /// Docker's API socket on this manager of the swarm [default: that of DOCKER_HOST or Docker's context, else
+    /// /run/docker.sock]
+    #[arg(long, global = true, value_name = "PATH")]
+    pub docker_socket: Option<PathBuf>,
     /// What to do
     #[command(subcommand)]
     pub command: SwarmCommand,
@@ -37,7 +33,7 @@ pub struct SwarmArgs {
 /// The commands of `swarm`.
 #[derive(Debug, Subcommand)]
 pub enum SwarmCommand {
-    /// Install or upgrade the agent on all Linux nodes, and on those that join later
+    /// Install, upgrade or repair the agent on all Linux nodes, and have Swarm keep it running
     #[command(
         after_help = "Checks each node's kernel and the UDP ports between the nodes first. Agents from a package stay as they \
         are. With another image or other options, replaces one agent at a time, and stops at the first failure.
@@ -53,6 +49,10 @@ Examples:
         /// Send the registry credentials from 'docker login' to the nodes
         #[arg(long)]
         with_registry_auth: bool,
+        /// Send the containers' traffic between the nodes' addresses in this subnet [default: as before; at first
+        /// Swarm's --data-path-addr, else its --advertise-addr]
+        #[arg(long, value_name = "CIDR")]
+        data_path_subnet: Option<ipnetwork::IpNetwork>,
         /// Don't keep the options of the last installation
         #[arg(long)]
         reset_options: bool,
@@ -64,6 +64,15 @@ Examples:
     #[command(after_help = "Examples:
   overlay-dp swarm uninstall")]
     Uninstall,
+    /// Delete the agent that 'swarm install' has installed on this node, with its state
+    #[command(
+        after_help = "Works on any node, also if its agent doesn't start. The node's containers lose the cluster's \
+        networks. An active node then joins again by itself, and Swarm replaces its tasks.
+
+Examples:
+  overlay-dp swarm reset"
+    )]
+    Reset,
     /// Show or set whether hosts are promoted, demoted and removed with their nodes
     #[command(after_help = "Examples:
   overlay-dp swarm follow
@@ -100,7 +109,7 @@ Examples:
     #[command(
         hide = true,
         after_help = r#"Example:
-  overlay-dp swarm step '["Survey", {"image": "overlay-dp:0.6.0", "options": []}]'"#
+  overlay-dp swarm step '"Health"'"#
     )]
     Step {
         /// The step, as JSON

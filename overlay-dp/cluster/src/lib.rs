@@ -63,7 +63,7 @@ pub use recovery::foreign::Mismatch;
 pub use state::file::replace as replace_file;
 pub use state::journal::Journal;
 pub use state::leaving::check_may_delete;
-pub use state::summary::{StoredSummary, forget_if_expired, stored};
+pub use state::summary::{StoredSummary, forget_if_expired, is_member_of, stored};
 pub use transport::paths::{EspReceiver, PathCounter, PathCounters, PathEvent, PathLayer};
 pub use transport::resolve::{literal, resolve};
 

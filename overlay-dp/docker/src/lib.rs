@@ -73,6 +73,9 @@ const MULTICAST_OPTION: &str = "overlay-dp.multicast";
 /// The network's default for traffic that no policy matches.
 pub const DEFAULT_OPTION: &str = "overlay-dp.policy-default";
 
+/// Begins the problem that `status` shows while this node can't offer [`SWARM_DRIVER`].
+pub const DRIVER_FAILURE: &str = "can't offer the driver to Swarm";
+
 /// How long `verify` waits for one of Docker's lists.
 pub const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping agent waits for requests in progress.
@@ -120,8 +123,10 @@ pub fn start(
     let Some(socket) = &options.plugin else {
         return Ok(None);
     };
+    let has_joined = !resume && agent.cluster.control().managers != [agent.cluster.me().id];
     store.change(|records| {
         records.socket = Some(socket.to_owned());
+        records.is_unreached |= has_joined;
         Ok(())
     })?;
     let listener = wire::http::listen(socket)?;
@@ -275,16 +280,31 @@ impl Plugin {
         })
     }
 
-    /// On a manager of Swarm, describes the VIPs and ports that differ from Swarm's current ones.
-    pub async fn verify_services(&self) -> Vec<String> {
+    /// The id of this host's node. It is empty if Docker is in no swarm.
+    ///
+    /// # Errors
+    /// Fails if Docker doesn't answer.
+    pub async fn swarm_node(&self) -> Result<String> {
+        Ok(self.0.client.swarm().await?.node_id)
+    }
+
+    /// On a manager of Swarm, describes the VIPs and ports that differ from Swarm's current ones, and updates
+    /// the nodes in [`Plugin::swarm_problems`].
+    pub async fn verify_swarm(&self) -> Vec<String> {
         if !self.0.lifecycle.read(|model| model.is_swarm_manager()) {
             return Vec::new();
         }
-        let found = self.0.swarm.verify_services().await;
+        let swarm = &self.0.swarm;
+        let found = async {
+            let mut differences = swarm.verify_services().await?;
+            for name in installation::services_with_duplicates(&self.0.client).await? {
+                differences.push(format!("Swarm has assigned the address of a task of '{name}' twice: run 'docker service update --force {name}'"));
+            }
+            swarm.check_agents().await.map(|()| differences)
+        }
+        .await;
         found.unwrap_or_else(|error| {
-            vec![format!(
-                "can't compare Swarm's services with those on this host: {error:#}"
-            )]
+            vec![format!("can't compare Swarm with the cluster: {error:#}")]
         })
     }
 
@@ -299,7 +319,7 @@ impl Plugin {
         let mut all = lifecycle.read(|model| {
             let mut all = model.problems(Instant::now());
             if model.is_connected() {
-                all.extend(swarm.service_problems());
+                all.extend(swarm.problems(model.is_swarm_manager()));
             }
             all.extend(model.vips().filter_map(|(network, service, vip)| {
                 let host = agent.cluster.state(|state| {

@@ -3,14 +3,14 @@
 //! It passes the calls about endpoints on to the agent, and answers all others itself. So Docker
 //! finds the driver, and a new Swarm leader restores its allocations, even while no agent runs.
 //!
-//! An installed copy outlives upgrades, so the agent must keep serving what this sends.
+//! An installed copy outlives upgrades while it is in use, so the agent must keep serving what this sends.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -21,11 +21,14 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
 
 use crate::client::request;
 use crate::wire::NetworkRequest;
 use crate::wire::http::{listen, parse, reply};
 
+/// The last release that has changed the relay. The agent replaces a plugin with any other value.
+pub(crate) const RELEASE: &str = "0.6.0";
 /// The path of the program in the plugin's container.
 pub(crate) const PROGRAM: &str = "/overlay-dp-relay";
 /// The name of the socket on which Docker calls the plugin.
@@ -35,6 +38,10 @@ pub(crate) const RELAYED: &str = "SwarmDriver";
 
 /// How long a starting container waits for the agent, which may be restarting.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the agent may take to create or join an endpoint. Its own waits are shorter.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a stopping container waits for each response of the agent.
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to try to connect meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum size of the agent's reply, in bytes.
@@ -106,12 +113,14 @@ async fn answer(agent: &Path, method: &str, body: Bytes) -> Option<Result<Value>
         }
         "EndpointOperInfo" => Ok(json!({"Value": {}})),
         "CreateEndpoint" | "Join" => match connect(agent).await {
-            Ok(stream) => forward(stream, method, body).await,
+            Ok(stream) => timeout(SETUP_TIMEOUT, forward(stream, method, body)).await.unwrap_or_else(|_| {
+                Err(anyhow!("the overlay-dp agent on this node does not respond: restart it if this persists"))
+            }),
             Err(error) => Err(error),
         },
-        // The next agent finds out by itself what Docker no longer has.
+        // The agent finds out later what Docker no longer has.
         "Leave" | "DeleteEndpoint" | "DeleteNetwork" => match UnixStream::connect(agent).await {
-            Ok(stream) => forward(stream, method, body).await,
+            Ok(stream) => timeout(TEARDOWN_TIMEOUT, forward(stream, method, body)).await.unwrap_or(Ok(json!({}))),
             Err(_) => Ok(json!({})),
         },
         // Docker only tells a network's name later, and publishes ports through its own bridge.
@@ -146,6 +155,17 @@ async fn forward(agent: UnixStream, method: &str, body: Bytes) -> Result<Value> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hung_agent_fails_starts_and_lets_containers_stop() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("agent.sock");
+        let _listener = listen(&socket).unwrap();
+        for (method, succeeds) in [("CreateEndpoint", false), ("Join", false), ("Leave", true)] {
+            let response = timeout(2 * SETUP_TIMEOUT, answer(&socket, method, Bytes::new())).await;
+            assert_eq!(response.unwrap().unwrap().is_ok(), succeeds, "{method}");
+        }
+    }
 
     #[tokio::test]
     async fn swarm_allocates_and_frees_without_an_agent() {

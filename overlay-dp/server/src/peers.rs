@@ -45,6 +45,8 @@ pub(super) enum Question {
     Audited(String, bool),
     /// Promotes the sender, which proves that it is a manager of Docker Swarm. Answer: nothing.
     SwarmPromotion(String),
+    /// Returns the id of the peer's node in Docker Swarm, which is empty if it is in no swarm.
+    SwarmNode,
 }
 
 /// Answers requests until the agent stops.
@@ -90,6 +92,10 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
         Question::SwarmPromotion(proof) => {
             response(overlay_docker::promote(&ctx.cluster, from, &proof).await)
         }
+        Question::SwarmNode => response(match &ctx.docker {
+            Some(docker) => docker.swarm_node().await,
+            None => Ok(String::new()),
+        }),
         Question::Clock => response(Ok(seen_by_others::seconds())),
         Question::Docker(network) => response(docker::follow(ctx, &network).await),
     }

@@ -200,6 +200,15 @@ async fn status(State(ctx): State<Ctx>) -> Answer<Status> {
     status.cluster_problems = mismatches.map(|it| it.problem).collect();
     let swarm = ctx.docker.iter().flat_map(|it| it.swarm_problems());
     status.swarm_problems = swarm.map(|problem| problem.text).collect();
+    let conflicts = status
+        .conflicts
+        .iter_mut()
+        .map(|conflict| &mut conflict.problem);
+    conflicts
+        .chain(&mut status.cluster_problems)
+        .chain(&mut status.swarm_problems)
+        .chain(&mut status.policy_problems)
+        .for_each(overlay_api::container::adapt_remedies);
     Ok(Json(status))
 }
 

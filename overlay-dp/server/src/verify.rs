@@ -69,12 +69,15 @@ async fn verify(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
                 problem,
             ));
         }
-        let differences = docker.verify_services().await.into_iter();
+        let differences = docker.verify_swarm().await.into_iter();
         found.extend(differences.map(|problem| finding("docker", "Swarm", problem)));
     }
     let swarm = ctx.docker.iter().flat_map(|it| it.swarm_problems());
     let swarm = swarm.filter(|it| it.is_fault);
     found.extend(swarm.map(|problem| finding("docker", "Swarm", problem.text)));
+    for finding in &mut found {
+        overlay_api::container::adapt_remedies(&mut finding.problem);
+    }
     let left = found.iter().filter(|it| !it.repaired).count();
     *ctx.last_verify.differences.lock() = Some(left);
     Ok(found)

@@ -1,36 +1,45 @@
-//! `overlay-dp swarm`: commands for a manager of Swarm, which work through Docker's API.
+//! `overlay-dp swarm` and `overlay-dp stack`: the operator's commands, which work through Docker's API.
 //!
 //! ```text
-//!   install, uninstall ── jobs ──▶ node, on each node ──▶ container, which runs the agent
+//!   install, uninstall ── dispatch ─┬─ directly, on the own node ───┐
+//!                                   ├─ a job, on an active node ────┼─▶ a step's container ──▶ the agent's
+//!                                   └─ an order, to a manager ──────┤   (node)                 container
+//!   the global service's task (keeper) ─────────────────────────────┘                          (supervisor)
 //! ```
 //!
 //! The agent can't be a service itself, because Swarm has neither `--privileged` nor `--pid`. The commands
 //! print their progress on standard error, and return their result as one line.
 
-mod container;
+mod dispatch;
+mod docker_config;
 mod install;
-mod jobs;
+mod keeper;
 mod migrate;
 mod node;
-mod probe;
 pub mod stack;
+mod step;
+mod supervisor;
+mod task;
 mod uninstall;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
-
-pub(crate) use container::is_agents_container;
-pub use container::{protect_from_oom_killer, supervise};
-pub use install::install;
-pub use migrate::{Migration, migrate};
-pub use node::run_step;
-pub use uninstall::uninstall;
-
+use anyhow::{Context as _, Result, bail, ensure};
+use overlay_api::Instance;
 use overlay_docker::client::{Client, Node};
 use overlay_docker::installation::Settings;
 
+pub use dispatch::cancel;
+pub use docker_config::docker_socket;
+pub use install::{Installation, install};
+pub use migrate::{Migration, migrate};
+use step::Call;
+pub use supervisor::{protect_from_oom_killer, supervise};
+pub use uninstall::{reset, uninstall};
+
+/// Docker's socket on every node.
+const SOCKET: &str = "/run/docker.sock";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long an agent or Swarm may take to react.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,6 +66,23 @@ pub async fn follow(socket: &Path, wanted: Option<bool>) -> Result<String> {
     Ok(if is_on { "on" } else { "off" }.to_owned())
 }
 
+/// Runs `swarm step`, the entry point of the containers that the commands create. Returns the exit status.
+///
+/// # Errors
+/// Returns the cause and the remedy.
+pub async fn run_step(instance: &Instance, call: &str) -> Result<u8> {
+    let call = serde_json::from_str(call).context(
+        "the command and the image are of different releases: run the command from the image",
+    )?;
+    let client = Client::new(SOCKET.into());
+    match call {
+        Call::Step => node::serve(&client, instance).await.map(|()| 0),
+        Call::Job(request) => dispatch::job::serve(&client, &request).await,
+        Call::Keeper(request) => Err(keeper::run(&client, instance, request).await),
+        Call::Health => Ok(u8::from(!keeper::is_ready())),
+    }
+}
+
 async fn connect(socket: &Path) -> Result<Client> {
     let mut client = Client::new(socket.to_owned());
     client.is_unversioned = true;
@@ -72,7 +98,7 @@ async fn wait_for_agent(
     client: &Client,
     setting: fn(Settings) -> Option<String>,
 ) -> Result<String> {
-    let what = "an agent of release 0.5.0 or later on a host that is a manager of both the swarm and the cluster \
+    let what = "an agent of this release on a host that is a manager of both the swarm and the cluster \
                 (see 'overlay-dp status' and 'overlay-dp host promote')";
     wait(REACTION_TIMEOUT, async || {
         Ok(setting(Settings::read(client).await?).ok_or_else(|| what.to_owned()))
@@ -111,6 +137,12 @@ fn names<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> String {
     Vec::from_iter(nodes.into_iter().map(|node| node.name.as_str())).join(", ")
 }
 
+/// The value of an option in a command line.
+fn option_value<'a>(arguments: &'a [String], option: &str) -> Option<&'a str> {
+    let words = arguments.iter().flat_map(|word| word.splitn(2, '='));
+    words.skip_while(|word| *word != option).nth(1)
+}
+
 /// Prints each obstacle, and fails if there is any.
 fn refuse(obstacles: &[String]) -> Result<()> {
     if let [only] = obstacles {
@@ -127,11 +159,12 @@ fn refuse(obstacles: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// The error of one of our processes, from its standard error.
-fn last_line(output: &str) -> &str {
-    output
-        .lines()
-        .last()
-        .unwrap_or("no output")
-        .trim_start_matches("overlay-dp: ")
+/// Refuses a command that would end together with the agent's container.
+fn refuse_inside(arguments: &str) -> Result<()> {
+    ensure!(
+        !overlay_api::container::is_agents_container(),
+        "this command would stop the container that it runs in: use '{}'",
+        supervisor::swarm_command(arguments)
+    );
+    Ok(())
 }

@@ -1,28 +1,66 @@
-//! `swarm uninstall`: removes what `swarm install` has added.
+//! `swarm uninstall` and `swarm reset`: remove what `swarm install` has added.
 
 use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
+use overlay_docker::SWARM_DRIVER;
+use overlay_docker::client::{Client, Node, text};
+use overlay_docker::installation::{NAME, Release, Settings, Underlay, service};
 use serde_json::json;
 
-use super::jobs::Jobs;
-use super::node::{Agent, Step, Survey};
-use super::{connect, names, refuse};
-use overlay_docker::SWARM_DRIVER;
-use overlay_docker::client::{Node, text};
-use overlay_docker::installation::{NAME, Settings};
+use crate::dispatch::{Dispatcher, Reports};
+use crate::step::{Agent, Request, Step};
+use crate::{
+    REACTION_TIMEOUT, connect, keeper, names, none_left, refuse, refuse_inside, task, wait,
+};
+
+/// Deletes the agent of Docker's own node with its state. In a swarm with our service, the node then joins anew.
+///
+/// # Errors
+/// Fails if the node has no agent from `swarm install`.
+pub async fn reset(socket: &Path) -> Result<String> {
+    refuse_inside("reset")?;
+    let client = Client::new(socket.to_owned());
+    let agent = client
+        .object("containers", NAME)
+        .await?
+        .filter(|agent| agent["Config"]["Labels"][NAME].is_string());
+    let agent = agent.context("this node has no agent from 'swarm install'")?;
+    let image = text(&agent["Image"]);
+    let request = Request {
+        step: Step::Remove,
+        release: Release {
+            image: image.to_owned(),
+            options: Vec::new(),
+        },
+        underlay: Underlay::default(),
+        swarm: String::new(),
+        service: None,
+        reply_to: None,
+    };
+    request.run(&client, image).await?;
+    Ok("removed this node's agent and its state".to_owned())
+}
 
 /// Removes the agents' containers, Swarm's unused networks with our driver, and our objects in Swarm.
 ///
 /// # Errors
-/// Fails before it changes anything if a network is in use, or if a node with an agent takes no jobs.
+/// Fails before it changes anything if a network is in use, or if a node with an agent can't be reached.
 pub async fn uninstall(socket: &Path) -> Result<String> {
-    super::container::refuse_inside()?;
+    refuse_inside("uninstall")?;
     let client = connect(socket).await?;
     let settings = Settings::read(&client).await?;
-    let Some(release) = &settings.installed else {
+    let service = service::read(&client).await?;
+    let in_service = service
+        .as_ref()
+        .and_then(keeper::request_of)
+        .map(|request| request.release);
+    let Some(mut release) = settings.installed.clone().or(in_service) else {
         return Ok("'swarm install' has installed nothing in this swarm".to_owned());
     };
+    if let Some(service) = &service {
+        release.image = service::image(service).to_owned();
+    }
     let (mut networks, services, all) = (
         client.swarm_networks().await?,
         client.services().await?,
@@ -38,86 +76,136 @@ pub async fn uninstall(socket: &Path) -> Result<String> {
                 .any(|attachment| attachment.target == network.id)
         });
         obstacles.extend(user.map(|user| format!(
-            "service '{}' uses network '{1}': run 'overlay-dp swarm migrate --to overlay {1}', or remove its services", user.spec.name, network.name
+            "service '{}' uses network '{1}': run 'docker exec {NAME} overlay-dp swarm migrate --to overlay {1}', or remove its services", user.spec.name, network.name
         )));
-    }
-    let (nodes, others): (Vec<&Node>, Vec<_>) = all
-        .iter()
-        .partition(|node| node.is_linux && node.is_ready && node.is_active);
-    for Node { name, .. } in others
-        .into_iter()
-        .filter(|node| settings.nodes.values().any(|id| *id == node.id))
-    {
-        obstacles.push(format!("{name} is down, drained or paused, so its agent can't be removed: make it active, or remove it from the swarm"));
     }
     refuse(&obstacles)?;
 
-    eprintln!("checking {}", names(nodes.iter().copied()));
-    let jobs = Jobs {
-        client: &client,
-        release,
-    };
-    let mut ours: Vec<(&Node, Survey)> = nodes
-        .iter()
-        .copied()
-        .zip(jobs.run(&Step::Survey, &nodes).await?)
-        .collect();
+    let dispatcher = Dispatcher::new(&client, release, settings.underlay).await?;
+    eprintln!(
+        "checking {}",
+        names(all.iter().filter(|node| dispatcher.has_route(node)))
+    );
+    let mut ours = dispatcher.run(Step::CheckUnused, &all).await?;
+    check_reached(&all, &ours, &settings)?;
+    let reached = Vec::from_iter(ours.iter().map(|(node, _)| *node));
     // Agents from a package go on serving the networks.
-    if ours
-        .iter()
-        .all(|(node, survey)| !node.is_manager || survey.agent == Agent::Foreign)
-    {
+    ours.retain(|(_, report)| report.agent != Agent::Foreign);
+    if ours.iter().all(|(node, _)| !node.is_manager) {
         networks.clear();
     }
-    ours.retain(|(_, survey)| matches!(survey.agent, Agent::Outdated | Agent::Current));
-    refuse(&obstacles_on(&ours))?;
+    check_remaining_hosts(&ours)?;
 
     // A manager without the plugin would stall Swarm for each of these networks.
     for network in networks {
         eprintln!("removing the unused network {}", network.name);
         client.remove("networks", &network.id).await?;
     }
-    client.remove("services", NAME).await?;
-    Settings::change(&client, |settings| settings.follow = false).await?;
-    let (managers, workers): (Vec<_>, Vec<_>) = ours
-        .iter()
-        .partition(|(_, survey)| survey.host.iter().any(|host| host.manager));
-    // Managers go one by one, so that the others keep their quorum.
-    for group in [&workers[..]].into_iter().chain(managers.chunks(1)) {
-        let group: Vec<&Node> = group.iter().map(|(node, _)| *node).collect();
-        group
-            .iter()
-            .for_each(|node| eprintln!("{}: removing its agent", node.name));
-        jobs.run::<String>(&Step::Remove, &group).await?;
+    Settings::change(&client, |settings| {
+        (settings.follow, settings.installed) = (false, Some(dispatcher.request.release.clone()));
+    })
+    .await?;
+    if let Some(service) = &service {
+        stop_service(&client, text(&service["ID"]), &reached).await?;
     }
-    jobs.run::<()>(&Step::Sweep, &nodes).await?;
-    Settings::change(&client, |settings| settings.installed = None).await?;
-    for secret in client.list("secrets", json!({"label": [NAME]})).await? {
-        client.remove("secrets", text(&secret["ID"])).await?;
-    }
+    remove_agents(&dispatcher, &ours).await?;
+    dispatcher
+        .run(
+            Step::Sweep,
+            reached.into_iter().filter(|node| node.takes_our_tasks()),
+        )
+        .await?;
+    remove_objects(&client).await?;
     Ok(format!(
         "removed what 'swarm install' has installed, except for the image {}",
-        release.image
+        dispatcher.request.release.image
     ))
 }
 
-fn obstacles_on(ours: &[(&Node, Survey)]) -> Vec<String> {
-    let in_use = ours.iter().filter(|(_, survey)| survey.ports > 0);
-    let mut all: Vec<_> = in_use.map(|(node, _)| format!(
-        "{} has containers on the cluster's networks: remove those that 'docker exec {NAME} overlay-dp container ls' lists", node.name
-    )).collect();
-    let is_ours = |ip| {
-        ours.iter()
-            .any(|(_, survey)| survey.host.iter().any(|host| host.vtep == ip))
-    };
-    if ours.iter().any(|(_, survey)| {
-        survey.hosts > ours.len() && survey.managers.iter().copied().all(is_ours)
-    }) {
-        all.push(
-            "the cluster's remaining hosts would have no manager: detach them, or run 'overlay-dp \
-         swarm follow off' and promote one"
-                .to_owned(),
-        );
+/// Fails if an agent would stay on a node that no step reaches.
+fn check_reached(all: &[Node], reached: &Reports, settings: &Settings) -> Result<()> {
+    let mut obstacles = Vec::new();
+    for node @ Node { name, id, .. } in all {
+        let has_agent = node.has_driver && settings.roster.nodes.values().any(|known| known == id);
+        if !has_agent || reached.iter().any(|(other, _)| other.id == *id) {
+            continue;
+        }
+        if node.is_unmanaged {
+            eprintln!("warning: {name} is labelled as unmanaged, so its agent stays");
+        } else {
+            obstacles.push(format!("{name} is down, drained or paused, so its agent can't be removed: make it active, or remove it from the swarm"));
+        }
     }
-    all
+    refuse(&obstacles)
+}
+
+fn check_remaining_hosts(ours: &Reports) -> Result<()> {
+    let members = Vec::from_iter(
+        ours.iter()
+            .filter(|(_, report)| report.agent != Agent::Missing)
+            .map(|(_, report)| &report.details),
+    );
+    let is_ours = |ip| {
+        members
+            .iter()
+            .any(|member| member.host.iter().any(|host| host.vtep == ip))
+    };
+    ensure!(
+        !members.iter().any(|member| member.hosts > ours.len() && member.managers.iter().copied().all(is_ours)),
+        "the cluster's remaining hosts would have no manager: detach them, remove lost ones with 'docker exec {NAME} overlay-dp \
+         host rm HOST', or run 'docker exec {NAME} overlay-dp swarm follow off' and promote one"
+    );
+    Ok(())
+}
+
+/// Removes the global service, and waits until its tasks can no longer bring an agent back.
+async fn stop_service(client: &Client, id: &str, nodes: &[&Node]) -> Result<()> {
+    task::remove_service(client, NAME).await?;
+    wait(REACTION_TIMEOUT, async || {
+        let mut tasks = client.list("tasks", json!({})).await?;
+        tasks.retain(|task| {
+            task["ServiceID"] == id
+                && ["starting", "running"].contains(&text(&task["Status"]["State"]))
+        });
+        let left = nodes
+            .iter()
+            .copied()
+            .filter(|node| tasks.iter().any(|task| task["NodeID"] == node.id));
+        Ok(none_left("our service to stop on", &names(left)))
+    })
+    .await
+}
+
+async fn remove_agents(dispatcher: &Dispatcher<'_>, ours: &Reports<'_>) -> Result<()> {
+    let (managers, workers): (Vec<_>, Vec<_>) = ours.iter().partition(|(node, report)| {
+        node.is_manager || report.details.host.iter().any(|host| host.manager)
+    });
+    let announce = |node: &&Node| eprintln!("{}: removing its agent", node.name);
+    dispatcher
+        .run(
+            Step::Remove,
+            workers.iter().map(|(node, _)| *node).inspect(announce),
+        )
+        .await?;
+    // Managers go one by one, so that the others keep their quorum.
+    for node in managers.iter().map(|(node, _)| *node).inspect(announce) {
+        dispatcher.run_on(Step::Remove, node).await?;
+    }
+    Ok(())
+}
+
+/// Removes our secrets and configs. The settings go in between: an interrupted command needs them to resume,
+/// and until then, agents from a package store the others again.
+async fn remove_objects(client: &Client) -> Result<()> {
+    for _ in 0..2 {
+        for kind in ["secrets", "configs"] {
+            for object in client.list(kind, json!({"label": [NAME]})).await? {
+                if object["Spec"]["Name"] != NAME {
+                    client.remove(kind, text(&object["ID"])).await?;
+                }
+            }
+        }
+        client.remove("configs", NAME).await?;
+    }
+    Ok(())
 }

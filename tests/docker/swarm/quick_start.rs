@@ -1,4 +1,4 @@
-//! README's installation and stack, then a migration, the removal of a node, and the uninstallation.
+//! README's installation and stack, then a removed agent, a migration, the removal of a node, and the uninstallation.
 //!
 //! ```text
 //!   outside ── router, with the registry ─┬─ host1: a manager that leaves, with db
@@ -6,11 +6,11 @@
 //! ```
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{IMAGE, Teller};
+use overlay_lab::Teller;
 
-use super::bed::{Bed, DRIVER, RESOLVER, SERVER, wait_slowly};
+use super::bed::{Bed, DRIVER, SERVER, wait_slowly};
 use super::cloud::{self, README};
-use super::install::{TIMEOUT, has_hosts, nothing_is_left, run, swarm, with_nodes};
+use super::install::{TIMEOUT, has_hosts, mirror_image, nothing_is_left, run, swarm, with_nodes};
 use crate::docker::bed::{ip, pings};
 use crate::docker::bridge::connects;
 
@@ -20,12 +20,11 @@ fn from_the_installation_to_the_uninstallation() {
         bed.init_swarm("")?;
         bed.join_swarm("manager")?;
         let registry = bed.start_registry()?;
-        let mirrored = format!("{RESOLVER}:5000/library/{IMAGE}");
-        bed.docker(1).docker(&format!("tag {IMAGE} {mirrored}"))?;
-        bed.docker(1).docker(&format!("push {mirrored}"))?;
+        mirror_image(bed)?;
 
         install(bed, &registry.image)?;
         run_the_stack(bed)?;
+        lose_an_agent(bed)?;
         migrate(bed)?;
         for docker in &bed.dockers {
             wait_slowly("verify finds nothing", || {
@@ -43,7 +42,7 @@ fn from_the_installation_to_the_uninstallation() {
             Ok(!bed.docker(2).docker("network ls")?.contains(DRIVER))
         })?;
         swarm(bed, &registry.image, "uninstall")?.ok()?;
-        nothing_is_left(bed)
+        nothing_is_left(bed, 2)
     });
 }
 
@@ -66,6 +65,21 @@ fn run_the_stack(bed: &Bed) -> Result<()> {
     let closed = (bed.vip(1, "readme_db")?, 6380).into();
     ensure!(!connects(&web, closed), "the policy has no effect");
     Ok(())
+}
+
+fn lose_an_agent(bed: &Bed) -> Result<()> {
+    let docker = bed.docker(2);
+    let backup = docker.docker_any("exec overlay-dp overlay-dp cluster backup /cluster.backup")?;
+    ensure!(
+        backup.stderr.contains("is inside the agent's container"),
+        "{backup:?}"
+    );
+    docker.docker(&format!("rm -f overlay-dp {}", bed.task(2, "overlay-dp")?))?;
+    wait_slowly("the agent is back", || {
+        docker
+            .docker("exec overlay-dp overlay-dp verify")
+            .map(|_| true)
+    })
 }
 
 /// Docker's VIPs need IPVS, so the service has none.

@@ -53,7 +53,8 @@ hostname $2
 shift 2
 if [ -e $dir/hosts-agent ]; then
     mount -t bpf overlay-lab /sys/fs/bpf
-    rm -rf /var/lib/overlay-dp
+    mkdir -p $dir/var-lib
+    mount --bind $dir/var-lib /var/lib
     exec dockerd "$@" -H unix:///run/docker.sock --storage-driver overlay2 \
         --insecure-registry 203.0.113.0/24 --registry-mirror http://203.0.113.1:5000
 fi
@@ -112,7 +113,7 @@ impl Dockerd {
     }
 
     /// Prepares host `number`'s next daemon for an agent in a container: it gets Docker's usual socket, a BPF
-    /// file system of its own, storage for a large image, and access to a registry outside.
+    /// file system of its own, a /var/lib that outlives it in `var-lib`, storage for a large image, and access to a registry outside.
     ///
     /// # Errors
     /// Returns an error if its directory doesn't exist.

@@ -3,13 +3,11 @@
 
 use std::time::Instant;
 
-use futures_util::future::join_all;
 use overlay_cluster::Cluster;
-use overlay_core::model::Host;
 use tokio::time::timeout;
 
 use crate::reachability::Inbound;
-use crate::self_test::{request_probe, sample_neighbours};
+use crate::self_test::{request_probes, sample_neighbours};
 
 /// Has other hosts probe this one, until the agent stops.
 pub async fn detect_nat(cluster: Cluster) {
@@ -69,12 +67,6 @@ async fn move_behind_nat(cluster: &Cluster) -> bool {
         Err(error) => tracing::debug!(%error, "can't switch to NAT traversal"),
     }
     moved.is_ok()
-}
-
-/// Returns for each of the hosts that responds whether it reaches this one.
-async fn request_probes(cluster: &Cluster, hosts: &[Host]) -> Vec<bool> {
-    let requests = hosts.iter().map(|host| request_probe(cluster, host.id));
-    join_all(requests).await.into_iter().flatten().collect()
 }
 
 fn is_enabled(cluster: &Cluster) -> bool {

@@ -1,5 +1,6 @@
 //! Reads the state directory of a host that isn't running.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
@@ -7,6 +8,7 @@ use overlay_core::model::{Host, HostId};
 
 use super::Stored;
 use crate::error::Error;
+use crate::identity::token::Token;
 use crate::state;
 
 /// The cluster that [`stored`] found.
@@ -24,6 +26,8 @@ pub struct StoredSummary {
     pub peers: Vec<IpAddr>,
     /// This host with its ports, as last known.
     pub host: Option<Host>,
+    /// The ids of the swarms that own the cluster's networks, with `None` for networks of no swarm.
+    pub swarms: BTreeSet<Option<String>>,
 }
 
 /// Returns the cluster that this host could resume, if there is one.
@@ -42,9 +46,23 @@ pub fn stored(state_dir: &Path) -> Result<Option<StoredSummary>, Error> {
             .collect(),
         hosts: stored.state.hosts().count(),
         peers: peers(&stored),
+        swarms: stored
+            .state
+            .networks()
+            .map(|network| network.swarm_ids().map(|(swarm, _)| swarm.to_owned()))
+            .collect(),
         host: stored.state.host(stored.id).cloned(),
     };
     Ok(state::load(state_dir)?.map(summary))
+}
+
+/// Same as [`Cluster::is_of`](crate::Cluster::is_of), for the cluster in a state directory.
+///
+/// # Errors
+/// Returns an error if there is a state file that can't be used.
+pub fn is_member_of(state_dir: &Path, token: &Token) -> Result<bool, Error> {
+    let identity = state::load(state_dir)?.map(|stored| stored.identity);
+    Ok(identity.is_some_and(|identity| identity.has_ca(&token.ca) || identity.had_ca(&token.ca)))
 }
 
 /// Removes a worker's membership if its certificate has expired, so that the host can join anew.

@@ -67,6 +67,16 @@ pub struct Activation {
 }
 
 impl Activation {
+    /// The dockerd that the last check has found to hold the socket.
+    pub fn holder(&self) -> Option<Daemon> {
+        let (link, _) = self
+            .held
+            .as_ref()
+            .filter(|(link, target)| leads_to(link, target))?;
+        let pid = link.strip_prefix("/proc").ok()?.iter().next()?;
+        Some(Daemon(Some(pid.to_str()?.parse().ok()?)))
+    }
+
     /// Whether systemd listens at `socket`, and dockerd doesn't.
     pub fn would_start_docker(&mut self, socket: &Path) -> bool {
         if self
@@ -152,6 +162,10 @@ mod tests {
         });
         let mut activation = Activation::default();
         assert!(!activation.would_start_docker(&socket));
+        assert_eq!(
+            activation.holder().unwrap().0,
+            Some(holders[0].id().cast_signed())
+        );
         for (mut holder, expected) in holders.into_iter().zip([true, false]) {
             holder.kill().unwrap();
             holder.wait().unwrap();

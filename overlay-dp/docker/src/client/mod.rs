@@ -1,5 +1,6 @@
 //! A client for Docker's API.
 
+mod containers;
 mod daemon;
 mod events;
 mod nodes;
@@ -8,6 +9,7 @@ mod services;
 mod swarm;
 mod untyped;
 
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -24,10 +26,11 @@ use serde_json::{Value, json};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
+pub use containers::Output;
 use daemon::Activation;
 pub use daemon::Daemon;
 pub use events::{Event, take_events};
-pub use nodes::Node;
+pub use nodes::{Node, UNMANAGED};
 pub use objects::{Attached, Config, Container, Listed, Network, NetworkSettings};
 pub use services::{PublishedPort, ServiceTask, SwarmService};
 pub use swarm::{NodeState, SwarmInfo};
@@ -76,9 +79,11 @@ impl Client {
         }
     }
 
-    /// The process that listens on the socket. This works before the API is served.
+    /// The process that serves the socket. This works before the API is served.
     pub async fn daemon(&self) -> Result<Daemon> {
-        Ok(Daemon::of(&self.connect().await?))
+        let peer = Daemon::of(&self.connect().await?);
+        // With socket activation, the kernel names systemd as the peer.
+        Ok(self.activation.lock().holder().unwrap_or(peer))
     }
 
     /// Docker's data directory, as the daemon sees it.
@@ -149,13 +154,6 @@ impl Client {
         }
     }
 
-    /// Waits until a container has exited. Unlike other requests, this has no time limit.
-    pub async fn wait_for_exit(&self, id: &str) -> Result<()> {
-        let path = format!("/containers/{id}/wait");
-        let (status, bytes) = self.exchange(Method::POST, &path, None).await?;
-        swarm::check(status, &bytes)
-    }
-
     /// Returns `None` if there is no such container.
     pub async fn container(&self, id: &str) -> Result<Option<Container>> {
         self.get(&format!("/containers/{id}/json")).await
@@ -214,7 +212,7 @@ impl Client {
             200 => Ok(Some(serde_json::from_slice(&bytes).with_context(|| {
                 format!("unexpected answer from Docker to {path}")
             })?)),
-            _ => bail!("Docker returned status {status} for {path}"),
+            _ => Err(refusal(status, &bytes).context(format!("can't read {path} from Docker"))),
         }
     }
 
@@ -298,6 +296,12 @@ impl Client {
             bail!("Docker is stopped: start it with 'systemctl start docker'");
         }
         let stream = UnixStream::connect(&self.socket).await;
+        let stream = stream.map_err(|error| match error.kind() {
+            ErrorKind::PermissionDenied => anyhow!(
+                "{error}: run as root, or give 'docker run' the options '--security-opt label=disable --userns host'"
+            ),
+            _ => error.into(),
+        });
         stream.with_context(|| format!("can't connect to Docker at {}", self.socket.display()))
     }
 }

@@ -8,6 +8,9 @@ use serde_json::{Value, json};
 use super::{Client, items, text};
 use crate::SWARM_DRIVER;
 
+/// The key and value of the label with which an operator keeps `swarm install` off a node.
+pub const UNMANAGED: (&str, &str) = ("overlay-dp", "unmanaged");
+
 /// A node, as in `docker node ls`.
 #[derive(Clone, Debug, Default)]
 pub struct Node {
@@ -19,10 +22,29 @@ pub struct Node {
     pub is_linux: bool,
     /// Whether it is connected.
     pub is_ready: bool,
+    /// Whether a new leader has yet to find out if it is connected.
+    pub is_unknown: bool,
     /// Whether it is neither drained nor paused.
     pub is_active: bool,
     /// Whether it has reported our plugin.
     pub has_driver: bool,
+    /// Whether it has the label [`UNMANAGED`].
+    pub is_unmanaged: bool,
+    /// Its CPU's architecture, as `uname -m` prints it.
+    pub architecture: String,
+}
+
+impl Node {
+    /// Whether Swarm starts the tasks of `swarm install` on this node.
+    pub fn takes_our_tasks(&self) -> bool {
+        self.is_linux && self.is_ready && self.is_active && !self.is_unmanaged
+    }
+
+    /// The command that keeps `swarm install` off this node.
+    pub fn exclusion_command(&self) -> String {
+        let (key, value) = UNMANAGED;
+        format!("docker node update --label-add {key}={value} {}", self.id)
+    }
 }
 
 impl Client {
@@ -54,7 +76,13 @@ fn parse(node: &Value) -> Node {
         is_manager: node["Spec"]["Role"] == "manager",
         is_linux: description["Platform"]["OS"] == "linux",
         is_ready: node["Status"]["State"] == "ready",
+        is_unknown: node["Status"]["State"] == "unknown",
         is_active: node["Spec"]["Availability"] == "active",
+        // Swarm's constraints ignore the case.
+        is_unmanaged: text(&node["Spec"]["Labels"][UNMANAGED.0]).eq_ignore_ascii_case(UNMANAGED.1),
+        architecture: text(&description["Platform"]["Architecture"])
+            .escape_debug()
+            .to_string(),
         has_driver: items(&description["Engine"]["Plugins"])
             .any(|plugin| plugin["Name"] == SWARM_DRIVER),
     }

@@ -22,6 +22,8 @@ pub struct SwarmInfo {
     pub node_id: String,
     /// The address that this node advertises.
     pub node_addr: String,
+    /// Whether this node is a manager.
+    pub control_available: bool,
     /// The number of managers. Only managers know it.
     pub managers: u32,
     /// Only present on a manager that reaches the leader.
@@ -113,6 +115,13 @@ impl Client {
     /// Starts a plugin.
     pub async fn enable_plugin(&self, name: &str) -> Result<()> {
         let path = format!("/plugins/{name}/enable?timeout=0");
+        let (status, body) = self.change(Method::POST, &path, None).await?;
+        check(status, &body)
+    }
+
+    /// Stops a plugin. Docker refuses while a network on this node uses it.
+    pub async fn disable_plugin(&self, name: &str) -> Result<()> {
+        let path = format!("/plugins/{name}/disable");
         let (status, body) = self.change(Method::POST, &path, None).await?;
         check(status, &body)
     }

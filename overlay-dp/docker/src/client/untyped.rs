@@ -73,24 +73,4 @@ impl Client {
             (status, response) => check(status, &response),
         }
     }
-
-    /// The standard output and error of a container or task that has no terminal.
-    pub async fn output(&self, kind: &str, id: &str) -> Result<[String; 2]> {
-        let (status, body) = self
-            .change(
-                Method::GET,
-                &format!("/{kind}/{id}/logs?stdout=1&stderr=1"),
-                None,
-            )
-            .await?;
-        check(status, &body)?;
-        let (mut rest, mut streams) = (&body[..], [Vec::new(), Vec::new()]);
-        // Each frame begins with the number of its stream and its length.
-        while let Some((&[stream, _, _, _, len @ ..], tail)) = rest.split_first_chunk::<8>() {
-            let (frame, tail) = tail.split_at(tail.len().min(u32::from_be_bytes(len) as usize));
-            streams[usize::from(stream != 1)].extend(frame);
-            rest = tail;
-        }
-        Ok(streams.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
-    }
 }

@@ -158,7 +158,11 @@ impl Executor {
                 revive::kill_if_stranded(&self.client, &container).await?
             }
             Work::Everywhere => self.creator.follow_state().await?,
-            Work::Plugin { is_wanted: true } => self.swarm.install_plugin().await?,
+            Work::Plugin { is_wanted: true } => self
+                .swarm
+                .offer_driver()
+                .await
+                .context(crate::DRIVER_FAILURE)?,
             Work::Plugin { is_wanted: false } => self.swarm.remove_plugin().await?,
             Work::Services(names) => {
                 let copied = self.swarm.copy_services(names).await;

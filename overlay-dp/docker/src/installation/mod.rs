@@ -1,20 +1,32 @@
 //! What the commands and the agents keep in Swarm. Only Swarm's managers can read or change it.
 
-use std::collections::BTreeMap;
+mod backup;
+mod duplicates;
+mod seal;
+pub mod service;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
 use data_encoding::BASE64;
+use ipnetwork::IpNetwork;
+use overlay_api::container::swarm_command;
+use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+pub use backup::Backup;
+pub use duplicates::services_with_duplicates;
+pub use seal::Seal;
+
 use crate::client::{Client, text};
 
-/// The name of the config with the settings, of the job that installs agents on new nodes, and of the
+/// The name of the config with the settings, of the service that keeps the agents running, and of the
 /// agents' containers. It is also the key of the label that marks our objects.
 pub const NAME: &str = "overlay-dp";
 /// The label of a migration's temporary network, with the request that creates the final one.
 pub const PLAN_LABEL: &str = "overlay-dp.migration";
-/// Where a job finds the [`Invitation`].
+/// Where the service's tasks find the [`Invitation`].
 pub const INVITATION_FILE: &str = "/overlay-dp-invitation";
 /// How often a change is tried while others change the settings too.
 const ATTEMPTS: usize = 5;
@@ -31,11 +43,55 @@ pub struct Settings {
     pub proof: Option<String>,
     /// The name of the secret with the current [`Invitation`].
     pub secret: Option<String>,
-    /// The id of each host's node, by the host's id. Hosts that aren't listed are never removed.
-    pub nodes: BTreeMap<String, String>,
+    /// The same invitation, [sealed](Seal), for a manager that runs no tasks. The API never returns a secret.
+    pub invitation: Option<String>,
+    /// The cluster's backup.
+    pub backup: Option<Backup>,
+    /// The network that carries the containers' traffic. It is not part of [`Release`], where release 0.5.0
+    /// would drop it.
+    pub underlay: Underlay,
+    /// The hosts and nodes that the agents have seen.
+    #[serde(flatten)]
+    pub roster: Roster,
     /// The fields of later releases.
     #[serde(flatten)]
     other: Map<String, Value>,
+}
+
+/// What the agents must remember of hosts and nodes, to act once these are gone or demoted.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Roster {
+    /// The id of each host's node. Hosts that aren't listed are never removed.
+    pub nodes: BTreeMap<HostId, String>,
+    /// The cluster's managers.
+    pub managers: BTreeSet<HostId>,
+    /// The highest role whose current credentials each node may know, by the node's id. An entry only drops
+    /// after the rotation, so that an interrupted one is repeated.
+    pub token_holders: BTreeMap<String, Role>,
+}
+
+/// The role of a node, or of a join token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// It only runs containers.
+    Worker,
+    /// It also votes, and holds the secrets.
+    Manager,
+}
+
+/// Which of its addresses a node uses as its VTEP.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Underlay {
+    /// The one that it advertises in Swarm, as in all installations by release 0.5.0.
+    #[default]
+    Advertised,
+    /// Its `--data-path-addr`, or else the advertised one, as with Docker's driver.
+    DataPath,
+    /// The one in this subnet.
+    Subnet(IpNetwork),
 }
 
 /// What the agents' containers run.
@@ -48,7 +104,7 @@ pub struct Release {
 }
 
 /// What a node needs to join the cluster as a worker.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Invitation {
     /// The workers' join token.
     pub token: String,
@@ -66,16 +122,16 @@ impl Settings {
             .map_or(Ok(Settings::default()), parse)
     }
 
-    /// Changes the settings. They are removed once nothing is followed or installed.
-    pub async fn change(client: &Client, change: impl Fn(&mut Settings)) -> Result<()> {
-        let mut result = Ok(());
-        for _ in 0..ATTEMPTS {
+    /// Changes the settings, and returns them. They are removed once nothing is followed or installed.
+    pub async fn change(client: &Client, change: impl Fn(&mut Settings)) -> Result<Settings> {
+        let mut attempts = 1..ATTEMPTS;
+        loop {
             let config = client.object("configs", NAME).await?;
             let mut settings = config.as_ref().map_or(Ok(Settings::default()), parse)?;
             let before = settings.clone();
             change(&mut settings);
             let label = serde_json::to_string(&settings)?;
-            result = match config {
+            let result = match config {
                 _ if settings == before => Ok(()),
                 _ if !settings.follow && settings.installed.is_none() => {
                     client.remove("configs", NAME).await
@@ -89,15 +145,19 @@ impl Settings {
                     client.post("/configs/create", &spec).await.map(drop)
                 }
             };
-            if result.is_ok() {
-                break;
+            if result.is_ok() || attempts.next().is_none() {
+                return result.map(|()| settings);
             }
         }
-        result
     }
 }
 
-/// The `Secrets` of a job that gets the secret with this name.
+/// The command line that installs an image, or repairs its installation.
+pub fn install_command(image: &str) -> String {
+    swarm_command(image, &format!("install --image {image}"))
+}
+
+/// The `Secrets` of a service that gets the secret with this name.
 pub async fn secret_references(client: &Client, name: &str) -> Result<Value> {
     let secret = client.object("secrets", name).await?;
     let secret = secret.context("the secret for joining has just been replaced: try again")?;
@@ -120,9 +180,10 @@ mod tests {
         let settings = parse(&serde_json::from_str(config).unwrap()).unwrap();
         assert!(settings.follow && settings.proof.is_some() && settings.other.is_empty());
         assert_eq!(settings.installed.unwrap().options, ["--small-maps"]);
+        assert_eq!(settings.underlay, Underlay::Advertised);
         assert_eq!(settings.secret.unwrap(), "overlay-dp-d5b4c830ea33");
         assert_eq!(
-            settings.nodes["160699211ee36f3b"],
+            settings.roster.nodes[&HostId(0x1606_9921_1ee3_6f3b)],
             "izlheniloeyeu0sfo9ny52wb2"
         );
     }

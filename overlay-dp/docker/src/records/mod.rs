@@ -30,6 +30,8 @@ pub struct Records {
     pub installed_in: Option<PathBuf>,
     /// The id of the swarm of which this host is the only manager. That swarm ends when it leaves.
     pub only_manager_of: Option<String>,
+    /// Whether this host has joined a cluster, and has yet to confirm that other hosts reach it.
+    pub is_unreached: bool,
     /// By pool id.
     pub pools: BTreeMap<String, Pool>,
     /// By Docker's network id.

@@ -12,6 +12,7 @@ use overlay_core::model::Network;
 use tokio::time::{Instant, timeout_at};
 
 use super::networks::{find, spec_for, unusable};
+use super::reached::check_reached;
 use crate::endpoints::{Endpoints, address};
 use crate::records::DockerNetwork;
 use crate::wire::{EndpointRequest, Interface};
@@ -24,6 +25,7 @@ impl Endpoints {
         &self,
         mut ask: EndpointRequest,
     ) -> Result<Interface> {
+        check_reached(&self.agent.cluster, &self.store).await?;
         let network = self.swarm_network(&ask.network_id).await?;
         let interface = ask.interface.get_or_insert_default();
         let ip = address(&interface.address)?;

@@ -1,14 +1,15 @@
 //! Installs, enables and removes the managed plugin.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{Swarm, archive};
+use super::reached::check_reached;
+use super::{Swarm, SwarmProblem, archive};
 use crate::client::Client;
 use crate::records::{self, Store};
 use crate::{SWARM_DRIVER, relay};
@@ -19,10 +20,55 @@ const DESCRIPTION: &str = "overlay-dp's network driver for Swarm";
 const MOUNT_POINT: &str = "/agent";
 /// How long `detach` waits for Docker.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a node must be without tasks before its plugin is replaced. A task that starts during the
+/// replacement fails, and an update leaves a shorter gap between a task and its successor.
+const IDLE_DELAY: Duration = Duration::from_secs(5);
+
+/// A plugin of another release that is yet to be replaced.
+#[derive(Default)]
+pub(super) struct Outdated {
+    idle_since: Option<Instant>,
+}
 
 impl Swarm {
-    /// Makes sure that Docker has the plugin, and runs it.
-    pub async fn install_plugin(&self) -> Result<()> {
+    /// Makes sure that Docker runs the plugin, once this host can serve tasks.
+    pub async fn offer_driver(&self) -> Result<()> {
+        let reached = check_reached(&self.agent.cluster, &self.store).await;
+        // A leader without the plugin would start no task on any node.
+        if reached.is_ok() || self.client.swarm().await?.control_available {
+            self.install_plugin().await?;
+        }
+        reached
+    }
+
+    /// Describes an outdated plugin.
+    pub(super) fn plugin_problem(&self) -> Option<SwarmProblem> {
+        self.outdated.lock().as_ref().map(|_| SwarmProblem::warning(format!(
+            "Docker's plugin is older than this agent, and is replaced once no task on this node uses it: to do that \
+             now, run 'docker node update --availability drain {}' on a manager, and activate the node after a minute",
+            self.agent.cluster.me().name
+        )))
+    }
+
+    /// Stops an outdated plugin if it is unused. Returns true if it has.
+    async fn stop_outdated_plugin(&self) -> bool {
+        let is_used = self.store.read(|records| {
+            let mut networks = records
+                .endpoints
+                .values()
+                .filter_map(|endpoint| records.networks.get(&endpoint.network));
+            networks.any(|network| network.swarm)
+        });
+        let is_due = {
+            let mut outdated = self.outdated.lock();
+            let since = &mut outdated.get_or_insert_default().idle_since;
+            *since = since.or(Some(Instant::now())).filter(|_| !is_used);
+            since.is_some_and(|since| since.elapsed() >= IDLE_DELAY)
+        };
+        is_due && self.client.disable_plugin(SWARM_DRIVER).await.is_ok()
+    }
+
+    async fn install_plugin(&self) -> Result<()> {
         let wanted = config(&self.socket)?;
         let found = self.client.plugin(SWARM_DRIVER).await?;
         ensure!(
@@ -35,8 +81,18 @@ impl Swarm {
             Ok(())
         })?;
         let installed = async {
+            let is_outdated = found
+                .as_ref()
+                .is_some_and(|found| found.config["Documentation"] != wanted["Documentation"]);
+            if !is_outdated {
+                *self.outdated.lock() = None;
+            }
             match found {
-                Some(found) if !has_same_socket(&found.config, &wanted) => {
+                Some(found)
+                    if !has_same_socket(&found.config, &wanted)
+                        || is_outdated && (!found.enabled || self.stop_outdated_plugin().await) =>
+                {
+                    *self.outdated.lock() = None;
                     self.client.remove_plugin(SWARM_DRIVER).await?;
                     self.create_plugin(wanted).await?;
                 }
@@ -57,6 +113,7 @@ impl Swarm {
         if self.store.read(|records| records.installed_in.is_none()) {
             return Ok(());
         }
+        *self.outdated.lock() = None;
         if remove(&self.client).await? {
             tracing::info!("removed the plugin {SWARM_DRIVER}, as Docker has left the swarm");
         }
@@ -109,6 +166,7 @@ fn config(socket: &Path) -> Result<Value> {
     let inside = Path::new(MOUNT_POINT).join(name);
     Ok(json!({
         "Description": DESCRIPTION,
+        "Documentation": format!("relay of overlay-dp {}", relay::RELEASE),
         "Interface": {"Types": ["docker.networkdriver/1.0"], "Socket": relay::SOCKET},
         "Entrypoint": [relay::PROGRAM, inside.to_string_lossy()],
         "Mounts": [{

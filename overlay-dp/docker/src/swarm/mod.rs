@@ -5,12 +5,13 @@
 //! | `managed_plugin` | every node | keeps the managed plugin, which is the [relay](crate::relay), installed |
 //! | `networks` | Swarm's managers | keeps a network of the cluster for each of Swarm's |
 //! | `services` | Swarm's managers | keeps a copy of each service in the cluster state, as `service_copy` derives it |
-//! | `nodes` | Swarm's managers | reports what makes the cluster less available than Swarm |
-//! | `membership` | Swarm's managers | has the hosts follow Swarm's nodes, if the `settings` say so |
-//! | `removals` | Swarm's managers | gives the tasks of a removed network time to stop |
+//! | `nodes`, `agents` | Swarm's managers | reports what makes the cluster less available than Swarm |
+//! | `membership` | Swarm's managers | has the hosts follow Swarm's nodes, if the settings say so |
+//! | `reached` | every node | keeps tasks off a new node whose ports are closed |
 //! | `endpoints` | every node | takes the addresses that Swarm has assigned |
 //! | `conflicts` | every node | reports ports and subnets that both want |
 
+mod agents;
 mod archive;
 mod conflicts;
 mod endpoints;
@@ -18,11 +19,13 @@ mod managed_plugin;
 mod membership;
 mod networks;
 mod nodes;
-mod removals;
+mod reached;
 mod service_copy;
 mod services;
+#[cfg(test)]
+mod simulation;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -33,9 +36,10 @@ use parking_lot::Mutex;
 use conflicts::Unallocated;
 pub use managed_plugin::uninstall;
 pub use membership::promote;
+use networks::Removals;
 pub use networks::find as find_network;
+use networks::plan::Observed;
 pub use nodes::nearly_full_subnets;
-use removals::Removals;
 pub use service_copy::service_label_mistakes;
 
 use crate::client::{Client, NodeState};
@@ -52,8 +56,9 @@ pub struct Swarm {
     /// The socket of Docker's API.
     daemon: PathBuf,
     rounds: tokio::sync::Mutex<Rounds>,
-    /// The ids of the nodes that have had a host. Swarm goes on listing their plugin for a while.
-    had_host: Mutex<BTreeSet<String>>,
+    outdated: Mutex<Option<managed_plugin::Outdated>>,
+    /// The result of [`Swarm::check_agents`].
+    agent_problems: Mutex<Vec<SwarmProblem>>,
     /// What is wrong with each of Swarm's services, by name.
     service_problems: Mutex<BTreeMap<String, Vec<SwarmProblem>>>,
 }
@@ -90,19 +95,20 @@ impl Swarm {
             socket: socket.to_owned(),
             daemon: daemon.to_owned(),
             rounds: tokio::sync::Mutex::default(),
-            had_host: Mutex::default(),
+            outdated: Mutex::default(),
+            agent_problems: Mutex::default(),
             service_problems: Mutex::default(),
         }
     }
 
-    /// What is wrong with Swarm's services.
-    pub fn service_problems(&self) -> Vec<SwarmProblem> {
-        self.service_problems
-            .lock()
-            .values()
-            .flatten()
-            .cloned()
-            .collect()
+    /// What is wrong with the plugin and with Swarm's services, and on a manager with the nodes' agents.
+    pub fn problems(&self, is_manager: bool) -> Vec<SwarmProblem> {
+        let mut all = Vec::from_iter(self.plugin_problem());
+        all.extend(self.service_problems.lock().values().flatten().cloned());
+        if is_manager {
+            all.extend_from_slice(&self.agent_problems.lock());
+        }
+        all
     }
 
     /// Reads this node's role, and on a manager keeps a network of the cluster for each of Swarm's.
@@ -118,39 +124,21 @@ impl Swarm {
             info.cluster.is_some(),
         );
         self.agent.set_swarm_node(is_member).await?;
-        if !is_member {
-            self.agent.reserve_subnets(Vec::new());
-            self.remove_networks_of_ended_swarm(None).await?;
-            return Ok(Outcome::Swarm {
-                is_member,
-                is_manager,
-                problems: Vec::new(),
-            });
+        let observed = self.observe_networks(&info).await?;
+        let Observed { ours, theirs, .. } = &observed;
+        self.agent.reserve_subnets(conflicts::reserved(theirs));
+        let mut faults = self.reconcile_networks(&observed, removals).await?;
+        if is_member {
+            faults.extend(conflicts::of_ports(&self.agent.cluster.me(), &info));
         }
-        let mut faults = Vec::from_iter(conflicts::of_ports(&self.agent.cluster.me(), &info));
-        // A network that is created meanwhile must not look like a leftover.
-        let ours = self.agent.cluster.networks();
-        let theirs = self.client.swarm_networks().await?;
-        self.agent.reserve_subnets(conflicts::reserved(&theirs));
-        if let Some(swarm) = &info.cluster {
-            self.remove_networks_of_ended_swarm(Some((&swarm.id, &theirs)))
-                .await?;
-            self.store.change(|records| {
-                // An ended swarm stays recorded until its networks are gone.
-                if records.only_manager_of.iter().all(|id| *id == swarm.id) {
-                    records.only_manager_of = (info.managers == 1).then(|| swarm.id.clone());
-                }
-                Ok(())
-            })?;
-            let failed = self.reconcile_networks(&swarm.id, &ours, &theirs, removals);
-            faults.extend(failed.await?);
-            faults.extend(unallocated.report(&theirs));
+        if is_manager {
+            faults.extend(unallocated.report(theirs));
         }
         let options = self
             .agent
             .cluster
-            .state(|state| networks::option_warnings(state, &theirs));
-        let warnings = conflicts::of_subnets(&ours, &theirs)
+            .state(|state| networks::option_warnings(state, theirs));
+        let warnings = conflicts::of_subnets(ours, theirs)
             .chain(options)
             .map(SwarmProblem::warning);
         replace_problems(

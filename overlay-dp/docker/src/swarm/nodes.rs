@@ -2,52 +2,23 @@
 
 use anyhow::Result;
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{Host, is_same_name};
 use serde_json::json;
 
-use super::membership::Membership;
+use super::membership::{self, Live};
 use super::{Swarm, SwarmProblem};
-use crate::client::{Node, items};
+use crate::client::items;
 use crate::installation::PLAN_LABEL;
 
 impl Swarm {
     /// Has the hosts follow the nodes if that is switched on, and returns what is wrong.
     pub async fn compare_nodes(&self) -> Result<Vec<SwarmProblem>> {
-        let (cluster, nodes) = (&self.agent.cluster, self.client.nodes().await?);
-        let followed = Membership {
-            client: &self.client,
-            cluster,
-        }
-        .follow(&nodes)
-        .await;
+        let (client, cluster) = (&*self.client, &self.agent.cluster);
+        let followed = membership::follow(&Live { client, cluster }).await;
+        self.check_agents().await?;
         let mut problems = Vec::from_iter(followed.err().map(|error| {
             SwarmProblem::warning(format!(
                 "can't update the cluster's hosts to match Swarm's nodes yet: {error:#}"
             ))
-        }));
-        let (hosts, is_used) = cluster.state(|state| {
-            (
-                Vec::from_iter(state.hosts().cloned()),
-                state.networks().any(|network| network.is_swarm()),
-            )
-        });
-        let mut found = Vec::from_iter(weaker_quorum(&hosts, &nodes));
-        for node in &nodes {
-            let mut had_host = self.had_host.lock();
-            if host_of(node, &hosts).is_some() {
-                had_host.insert(node.id.clone());
-            } else if node.is_manager && (!node.has_driver || had_host.contains(&node.id)) {
-                found.push(format!(
-                    "manager '{}' has no agent, so no task would start anywhere while it is \
-                     Swarm's leader: install overlay-dp there, or run 'docker node demote {}'",
-                    node.name, node.id
-                ));
-            }
-        }
-        // Without a network of ours, Swarm doesn't depend on the cluster.
-        problems.extend(found.into_iter().map(|text| SwarmProblem {
-            text,
-            is_fault: is_used,
         }));
         problems.extend(
             self.waiting_for_addresses()
@@ -93,19 +64,6 @@ impl Swarm {
     }
 }
 
-/// A node's host: the one with its address, or else the only one with its name.
-pub fn host_of<'a>(node: &Node, hosts: &'a [Host]) -> Option<&'a Host> {
-    hosts
-        .iter()
-        .find(|host| Some(host.vtep) == node.address)
-        .or_else(|| {
-            let mut named = hosts
-                .iter()
-                .filter(|host| is_same_name(&host.name, &node.name));
-            named.next().filter(|_| named.next().is_none())
-        })
-}
-
 /// Describes Swarm's networks that have at most a tenth of their addresses left, each with Docker's id.
 pub fn nearly_full_subnets(state: &ClusterState) -> Vec<(String, String)> {
     let described = state.networks().filter_map(|network| {
@@ -122,19 +80,4 @@ pub fn nearly_full_subnets(state: &ClusterState) -> Vec<(String, String)> {
         (10 * used >= 9 * size).then(|| (id.to_owned(), text))
     });
     described.collect()
-}
-
-fn weaker_quorum(hosts: &[Host], nodes: &[Node]) -> Option<String> {
-    let managers = [
-        hosts.iter().filter(|host| host.manager).count(),
-        nodes.iter().filter(|node| node.is_manager).count(),
-    ];
-    let [ours, swarms] = managers.map(|count| count.saturating_sub(1) / 2);
-    (ours < swarms).then(|| {
-        format!(
-            "Swarm tolerates the loss of {swarms} of its managers, but the overlay-dp cluster only \
-         {ours}, and new networks and services need a quorum in both: run 'overlay-dp swarm \
-         follow on', or promote more hosts"
-        )
-    })
 }

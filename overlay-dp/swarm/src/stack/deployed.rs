@@ -1,7 +1,7 @@
 //! Compares a file's networks with those that exist. `docker stack deploy` never changes an existing one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use hyper::Method;
@@ -23,11 +23,11 @@ use overlay_docker::{
 /// nothing without Docker.
 pub async fn compare(
     stack: &mut Stack,
-    socket: &Path,
+    socket: Option<PathBuf>,
     instance: &Instance,
     report: &mut Report,
 ) -> Result<()> {
-    let client = Client::new(socket.to_owned());
+    let client = Client::new(crate::docker_socket(socket)?);
     if !client.responds(LIST_TIMEOUT).await {
         return Ok(());
     }

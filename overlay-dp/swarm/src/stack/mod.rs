@@ -17,8 +17,8 @@ use overlay_api::Instance;
 use overlay_core::model::check_name;
 use serde::Serialize;
 
-use crate::is_agents_container;
 use file::Stack;
+use overlay_api::container::is_agents_container;
 pub use reach::Reach;
 
 /// The result of a check.
@@ -39,7 +39,7 @@ pub struct Report {
 pub async fn check(
     paths: &[PathBuf],
     name: Option<String>,
-    socket: &Path,
+    socket: Option<PathBuf>,
     instance: &Instance,
 ) -> Result<Report> {
     let hint = |error: anyhow::Error| {

@@ -9,6 +9,7 @@
 //! `OVERLAY_DP_CHAOS_SEED` chooses other steps, and `OVERLAY_DP_CHAOS_SECONDS` adds more. Odd seeds run
 //! today's Docker, and even ones this machine's.
 
+mod installed;
 mod sentry;
 mod stack;
 

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
+use crate::step::Details;
+
 /// How long to try. Nodes start their jobs at different times.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -16,18 +18,22 @@ const REQUEST: &[u8] = b"overlay-dp?";
 const REPLY: &[u8] = b"overlay-dp!";
 
 /// The nodes and ports that take part in a probe.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Probe {
     /// The number of nodes that send requests.
     pub senders: usize,
     /// The nodes that listen, because they have no agent.
     pub listeners: Vec<IpAddr>,
+    /// The ports to check.
     pub ports: Vec<u16>,
+    /// The one of them that is for ESP. An IPsec server may have it.
+    pub esp_port: u16,
 }
 
 impl Probe {
     /// Returns the addresses that don't reply to the node with the address `own`. Blocks the thread.
-    pub fn run(&self, own: IpAddr) -> Result<BTreeSet<SocketAddr>> {
+    pub fn run(&self, own: Option<IpAddr>) -> Result<Details> {
+        let own = own.context("the node has lost its address")?;
         let any: IpAddr = if own.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
@@ -37,14 +43,16 @@ impl Probe {
             let socket = UdpSocket::bind((any, *port))
                 .with_context(|| format!("can't listen on UDP port {port}"))?;
             socket.set_nonblocking(true)?;
-            Ok(socket)
+            anyhow::Ok(socket)
         };
         // Requests leave from another port, or they would open the listeners' in a stateful firewall.
         let sender = bind(&0)?;
+        let listens = self.listeners.contains(&own);
+        let is_esp_port_taken = listens && bind(&self.esp_port).is_err();
         let listeners: Vec<_> = self
             .ports
             .iter()
-            .filter(|_| self.listeners.contains(&own))
+            .filter(|port| listens && !(is_esp_port_taken && **port == self.esp_port))
             .map(bind)
             .collect::<Result<_>>()?;
         let others = self.listeners.iter().filter(|ip| **ip != own);
@@ -77,6 +85,10 @@ impl Probe {
                 }
             }
         }
-        Ok(silent)
+        Ok(Details {
+            silent,
+            is_esp_port_taken,
+            ..Details::default()
+        })
     }
 }

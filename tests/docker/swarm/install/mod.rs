@@ -8,6 +8,8 @@
 //! Docker's VIPs and ingress need IPVS, so `web` finds `db` by DNS round robin, and its published port is
 //! only checked with our driver.
 
+mod released;
+
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -37,7 +39,9 @@ fn the_last_step_removes_the_job_containers_that_the_oldest_docker_keeps() {
         bed.init_swarm("")?;
         let registry = bed.start_registry()?;
         let (image, docker) = (&registry.image, &bed.dockers[0]);
-        let sweep = format!(r#"swarm step ["Sweep",{{"image":"{image}","options":[]}}]"#);
+        let sweep = format!(
+            r#"swarm step {{"Job":{{"step":"Sweep","release":{{"image":"{image}","options":[]}},"underlay":"data-path","swarm":""}}}}"#
+        );
         for (job, command, left) in [
             ("overlay-dp", "--version", 1),
             ("overlay-dp-step", "--version", 2),
@@ -89,7 +93,7 @@ fn all_nodes_pull_from_a_private_registry_with_the_login_of_one_manager() {
         join(bed, 3, "worker")?;
         has_hosts(bed, 3, 2)?;
         swarm(bed, image, "uninstall")?.ok()?;
-        nothing_is_left(bed)
+        nothing_is_left(bed, 2)
     });
 }
 
@@ -151,19 +155,49 @@ fn all_steps(bed: &mut Bed) -> Result<()> {
     ensure!(settings(bed)? == before);
     swarm(bed, image, "uninstall")?.ok()?;
     no_request_has_failed("way back")?;
-    nothing_is_left(bed)
+    nothing_is_left(bed, 2)
 }
 
-fn join(bed: &Bed, number: usize, role: &str) -> Result<()> {
+/// `role` may be followed by options of `swarm join`.
+pub fn join(bed: &Bed, number: usize, role: &str) -> Result<()> {
+    let (role, options) = role.split_once(' ').unwrap_or((role, ""));
     let token = bed
         .docker(1)
         .docker(&format!("swarm join-token -q {role}"))?;
     bed.docker(number)
         .docker(&format!(
-            "swarm join --token {token} {}",
+            "swarm join --token {token} {options} {}",
             bed.lab.host(1).ip
         ))
         .map(drop)
+}
+
+/// Pushes the tasks' image to the registry, which the daemons have as their mirror.
+pub fn mirror_image(bed: &Bed) -> Result<()> {
+    let mirrored = format!("{RESOLVER}:5000/library/{IMAGE}");
+    bed.docker(1).docker(&format!("tag {IMAGE} {mirrored}"))?;
+    bed.docker(1).docker(&format!("push {mirrored}")).map(drop)
+}
+
+/// Pushes a copy of our image with the label `version=2`, and possibly with another program. Returns its name.
+pub fn next_image(bed: &Bed, image: &str, program: Option<&str>) -> Result<String> {
+    let docker = bed.docker(2);
+    docker.docker(&format!("create --name next -l version=2 {image}"))?;
+    if let Some(program) = program {
+        let copy = Dockerd::dir(bed.lab, 2)
+            .join("program")
+            .display()
+            .to_string();
+        docker
+            .host()
+            .ns
+            .run(&format!("strip -o {copy} {program}"))?;
+        docker.docker(&format!("cp {copy} next:/usr/bin/overlay-dp"))?;
+    }
+    docker.docker(&format!("commit next {image}:2"))?;
+    docker.docker("rm next")?;
+    docker.docker(&format!("push {image}:2"))?;
+    Ok(format!("{image}:2"))
 }
 
 /// Starts a command of Docker on host2, which stays a manager.
@@ -346,12 +380,8 @@ fn upgrade(bed: &Bed, image: &str) -> Result<()> {
         failed.stderr.contains("the previous agent runs again") && agents(bed)[1..] == before[1..],
         "{failed:?}"
     );
-    let docker = bed.docker(2);
-    docker.docker(&format!("create --name next -l version=2 {image}"))?;
-    docker.docker(&format!("commit next {image}:2"))?;
-    docker.docker("rm next")?;
-    docker.docker(&format!("push {image}:2"))?;
-    swarm(bed, image, &format!("install --image {image}:2"))?.ok()?;
+    let next = next_image(bed, image, None)?;
+    swarm(bed, image, &format!("install --image {next}"))?.ok()?;
     for docker in &bed.dockers {
         ensure!(docker.inspect("overlay-dp", ".Config.Labels.version")? == "2");
     }
@@ -390,16 +420,17 @@ fn lose_the_first_manager(bed: &mut Bed) -> Result<()> {
     Ok(())
 }
 
-pub fn nothing_is_left(bed: &Bed) -> Result<()> {
+/// Checks a manager, and the hosts after it.
+pub fn nothing_is_left(bed: &Bed, manager: usize) -> Result<()> {
     let files = format!(
         "run --rm --network none -v /run:/r -v /var/lib:/l -v /sys/fs/bpf:/b {IMAGE} /busybox ls /r /l /b"
     );
     wait_slowly("nothing is left", || {
         for command in ["service ls", "secret ls", "config ls"] {
-            let listed = bed.docker(2).docker(command)?;
+            let listed = bed.docker(manager).docker(command)?;
             ensure!(!listed.contains("overlay-dp"), "{listed}");
         }
-        for docker in &bed.dockers[1..] {
+        for docker in &bed.dockers[manager - 1..] {
             let in_docker =
                 ["ps -a", "plugin ls", "network ls", &files].map(|command| docker.docker(command));
             let on_host = ["ip -d link", "nft list tables", "iptables -S"]

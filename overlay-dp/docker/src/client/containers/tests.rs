@@ -6,6 +6,8 @@ use tokio::time;
 
 use super::*;
 
+const RUN_TIMEOUT: Duration = Duration::from_secs(200);
+
 /// Serves a container that prints `done` after `duration`, until it is removed.
 async fn serve(listener: UnixListener, duration: Duration) {
     let mut buffer = [0; 4096];
@@ -15,14 +17,13 @@ async fn serve(listener: UnixListener, duration: Duration) {
         let request = String::from_utf8_lossy(&buffer[..length]);
         let (status, body) = match request.split([' ', '?']).nth(1).unwrap() {
             "/containers/create" => (201, r#"{"Id": "c"}"#),
-            "/containers/c/wait" => {
+            "/containers/c/attach" => {
                 // Only here, because a paused clock also skips ahead while a socket is awaited.
                 time::pause();
                 time::sleep(duration).await;
                 time::resume();
-                (200, "{}")
+                (200, "\x01\0\0\0\0\0\0\x04done")
             }
-            "/containers/c/logs" => (200, "\x01\0\0\0\0\0\0\x04done"),
             _ => (204, ""),
         };
         let response = format!(
@@ -31,7 +32,7 @@ async fn serve(listener: UnixListener, duration: Duration) {
         );
         // The client may have given up.
         let _ = stream.write_all(response.as_bytes()).await;
-        let _ = stream.read_to_end(&mut Vec::new()).await;
+        tokio::spawn(async move { stream.read_to_end(&mut Vec::new()).await });
         if request.starts_with("DELETE") {
             return;
         }
@@ -44,9 +45,9 @@ async fn run_for(duration: Duration) -> Result<String> {
     let docker = tokio::spawn(serve(UnixListener::bind(&socket)?, duration));
     let mut client = Client::new(socket);
     client.is_unversioned = true;
-    let output = run_once(&client, &spec("image", &["doctor".to_owned()])).await;
+    let output = client.run_container(Value::Null, RUN_TIMEOUT).await;
     timeout(RUN_TIMEOUT, docker).await??;
-    output
+    Ok(output?.stdout)
 }
 
 #[tokio::test]
@@ -55,11 +56,8 @@ async fn a_container_may_take_longer_than_a_request() {
 }
 
 #[tokio::test]
-async fn a_container_that_hangs_is_named_and_removed() {
+async fn a_container_that_hangs_is_removed() {
     let error = run_for(RUN_TIMEOUT + Duration::from_secs(1)).await;
     let error = error.unwrap_err().to_string();
-    assert!(
-        error.starts_with("'overlay-dp doctor' has not finished"),
-        "{error}"
-    );
+    assert!(error.starts_with("a container has not finished"), "{error}");
 }

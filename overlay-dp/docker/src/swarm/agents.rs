@@ -1,0 +1,223 @@
+//! Reports the nodes that have no working agent, and an installation that can't repair them.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use futures_util::future::join_all;
+use overlay_core::model::Host;
+
+use super::membership::{self, Hosts, host_of};
+use super::{Swarm, SwarmProblem};
+use crate::client::{Node, UNMANAGED};
+use crate::installation::{NAME, Roster, Settings, install_command, service};
+
+/// The number of nodes whose task's log is fetched in one round.
+const MAX_LOGS: usize = 5;
+
+/// Why a node can't run tasks on our networks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Lack {
+    Host,
+    Response,
+    Driver,
+}
+
+/// What the remedies depend on.
+struct Installation<'a> {
+    /// The image, if `swarm install` has run.
+    image: Option<&'a str>,
+    has_service: bool,
+    /// Without a network of ours, Swarm doesn't depend on the cluster.
+    is_used: bool,
+}
+
+impl Swarm {
+    /// On a manager of Swarm, updates the problems with the nodes' agents.
+    pub async fn check_agents(&self) -> Result<()> {
+        let (client, cluster) = (&*self.client, &self.agent.cluster);
+        // The round of `membership` reports damaged settings.
+        let settings = Settings::read(client).await.ok();
+        let (nodes, service, hosts) = (
+            client.nodes().await?,
+            service::read(client).await?,
+            membership::hosts(cluster),
+        );
+        let installed = settings
+            .as_ref()
+            .and_then(|settings| settings.installed.as_ref());
+        let installation = Installation {
+            image: service
+                .as_ref()
+                .map(service::image)
+                .or(installed.map(|release| release.image.as_str())),
+            has_service: service.is_some(),
+            is_used: cluster.state(|state| state.networks().any(|network| network.is_swarm())),
+        };
+        let roster = settings
+            .as_ref()
+            .map(|settings| settings.roster.clone())
+            .unwrap_or_default();
+        let described = lacking(&nodes, &hosts, &roster)
+            .into_iter()
+            .enumerate()
+            .map(|(index, (node, lack))| {
+                let installation = &installation;
+                async move {
+                    let mut failure = None;
+                    if index < MAX_LOGS && installation.has_service && node.takes_our_tasks() {
+                        failure = service::last_failure(client, node).await;
+                    }
+                    installation.describe(node, lack, failure)
+                }
+            });
+        let mut problems = join_all(Vec::from_iter(described)).await;
+        problems.extend(
+            weaker_quorum(
+                &hosts.all,
+                &nodes,
+                settings.as_ref().is_some_and(|settings| settings.follow),
+            )
+            .map(|text| SwarmProblem {
+                text,
+                is_fault: installation.is_used,
+            }),
+        );
+        let loss = match (&service, &settings, installed) {
+            (None, ..) => Some(("service", "nothing installs or repairs agents")),
+            (_, Some(_), None) => Some(("config", "hosts don't follow nodes")),
+            _ => None,
+        };
+        problems.extend(loss.zip(installation.image).map(|((kind, effect), image)| {
+            SwarmProblem::fault(format!(
+                "Swarm's {kind} '{NAME}' is gone, so {effect}: run '{}'",
+                install_command(image)
+            ))
+        }));
+        *self.agent_problems.lock() = problems;
+        Ok(())
+    }
+}
+
+/// The ready nodes without a working agent. Workers that don't run Linux can't have one.
+fn lacking<'a>(nodes: &'a [Node], hosts: &Hosts, roster: &Roster) -> Vec<(&'a Node, Lack)> {
+    let (mut responds, mut unmatched) = (BTreeMap::new(), Vec::new());
+    for host in &hosts.all {
+        match roster.nodes.get(&host.id) {
+            Some(node) => *responds.entry(node).or_default() |= hosts.alive.contains(&host.id),
+            None => unmatched.push(host.clone()),
+        }
+    }
+    let ready = nodes
+        .iter()
+        .filter(|node| node.is_ready && (node.is_linux || node.is_manager));
+    let lacks = ready.filter_map(|node| {
+        let guessed = host_of(node, &unmatched).map(|host| hosts.alive.contains(&host.id));
+        match responds.get(&node.id).copied().max(guessed) {
+            None => Some((node, Lack::Host)),
+            Some(false) => Some((node, Lack::Response)),
+            Some(true) => (!node.has_driver).then_some((node, Lack::Driver)),
+        }
+    });
+    lacks.collect()
+}
+
+impl Installation<'_> {
+    /// `failure` is the error of our service's task on the node.
+    fn describe(&self, node: &Node, lack: Lack, failure: Option<String>) -> SwarmProblem {
+        let Node { id, name, .. } = node;
+        let role = if node.is_manager { "manager" } else { "node" };
+        let state = match lack {
+            Lack::Host => "has no agent",
+            Lack::Response => "has an agent that does not answer",
+            Lack::Driver => "does not offer the driver yet",
+        };
+        let effect = if node.is_manager && (lack == Lack::Host || !node.has_driver) {
+            "no task would start anywhere while it is Swarm's leader"
+        } else {
+            "no task starts there on our networks"
+        };
+        let remedy = failure.unwrap_or_else(|| match (self.image, lack) {
+            _ if !node.is_linux => format!("run 'docker node demote {id}'"),
+            (_, Lack::Driver) => "if that takes more than a minute, run 'overlay-dp status' there".to_owned(),
+            (None, Lack::Response) => "run 'systemctl restart overlay-dp' there".to_owned(),
+            (None, _) => "install overlay-dp there".to_owned(),
+            _ if node.is_unmanaged => format!("start its agent, or run 'docker node update --label-rm {} {id}'", UNMANAGED.0),
+            (Some(image), _) if !node.is_active && node.is_manager => format!("it takes no tasks, so run '{}' on that node", install_command(image)),
+            _ if !node.is_active => format!("it gets an agent after 'docker node update --availability active {id}'"),
+            (Some(image), _) if !self.has_service => format!("run '{}'", install_command(image)),
+            _ => format!(
+                "if Swarm doesn't repair that within a minute, run 'docker ps -aqf name=^{NAME} | xargs -n 1 docker logs -n 3' there"
+            ),
+        });
+        // With packages, workers may be without an agent on purpose.
+        let is_expected = self.image.is_some() && !node.is_unmanaged;
+        let is_needed = self.is_used && (node.is_manager || node.has_driver && node.is_active);
+        SwarmProblem {
+            text: format!("{role} '{name}' {state}, so {effect}: {remedy}"),
+            is_fault: is_expected || is_needed,
+        }
+    }
+}
+
+fn weaker_quorum(hosts: &[Host], nodes: &[Node], follows: bool) -> Option<String> {
+    let managers = [
+        hosts.iter().filter(|host| host.manager).count(),
+        nodes.iter().filter(|node| node.is_manager).count(),
+    ];
+    let [ours, swarms] = managers.map(|count| count.saturating_sub(1) / 2);
+    let remedy = if follows {
+        "give each of Swarm's managers a working agent"
+    } else {
+        "run 'overlay-dp swarm follow on', or promote more hosts"
+    };
+    (ours < swarms).then(|| {
+        format!(
+            "Swarm tolerates the loss of {swarms} of its managers, but the overlay-dp cluster only \
+         {ours}, and new networks and services need a quorum in both: {remedy}"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_remedy_is_one_that_reaches_the_node() {
+        let installed = Installation {
+            image: Some("image"),
+            has_service: true,
+            is_used: true,
+        };
+        let drained = Node {
+            id: "id".to_owned(),
+            is_linux: true,
+            ..Node::default()
+        };
+        for (node, is_fault, remedy) in [
+            (
+                Node {
+                    is_manager: true,
+                    ..drained.clone()
+                },
+                true,
+                "install --image image' on that node",
+            ),
+            (
+                Node {
+                    is_unmanaged: true,
+                    ..drained.clone()
+                },
+                false,
+                "--label-rm overlay-dp id'",
+            ),
+            (drained, true, "--availability active id'"),
+        ] {
+            let problem = installed.describe(&node, Lack::Host, None);
+            assert!(
+                problem.is_fault == is_fault && problem.text.ends_with(remedy),
+                "{problem:?}"
+            );
+        }
+    }
+}

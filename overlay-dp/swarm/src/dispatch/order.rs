@@ -1,0 +1,127 @@
+//! Takes a step on a drained or paused manager, where Swarm starts no task.
+//!
+//! The command leaves a sealed order in a config, which only managers can write. The node's agent starts the
+//! step's container. That stores the result in the config's label, because the step may replace the agent.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context as _, Result, anyhow};
+use overlay_docker::client::{Client, Node, text};
+use overlay_docker::installation::{NAME, Seal};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::step::{Report, Request, Response, STEP, image_id, run_container};
+use crate::{SOCKET, START_TIMEOUT, wait};
+
+/// How long an agent may take to accept an order. Those from packages or of release 0.5.0 never do.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The label with the [`Response`]. It is empty while the step runs.
+const RESULT: &str = "result";
+
+#[derive(Serialize, Deserialize)]
+struct Order {
+    /// A [`Request`], possibly of a later release than the agent.
+    request: Value,
+    image: String,
+    pulls: bool,
+    registry_auth: Option<String>,
+    /// Keeps an agent that returns much later from the order of a killed command.
+    expiry: SystemTime,
+}
+
+/// Has a node's agent take a step. Returns `None` if no agent accepts it.
+pub async fn run(client: &Client, request: &Request, node: &Node) -> Result<Option<Report>> {
+    let name = config_name(&node.id);
+    let order = Order {
+        request: json!(request),
+        image: request.release.image.clone(),
+        pulls: request.pulls(),
+        registry_auth: client.registry_auth.clone(),
+        expiry: SystemTime::now() + START_TIMEOUT,
+    };
+    let data = Seal::read(client)
+        .await?
+        .encrypt(&serde_json::to_vec(&order)?)?;
+    client.remove("configs", &name).await?;
+    let created = client
+        .post(
+            "/configs/create",
+            &json!({"Name": name, "Labels": {NAME: "order"}, "Data": data}),
+        )
+        .await?;
+    let (id, started) = (text(&created["ID"]), Instant::now());
+    let response = wait(START_TIMEOUT, async || {
+        let config = client
+            .object("configs", id)
+            .await?
+            .context("another command has withdrawn this step")?;
+        Ok(match config["Spec"]["Labels"][RESULT].as_str() {
+            None if started.elapsed() > ACCEPT_TIMEOUT => Ok(None),
+            None | Some("") => Err(format!("the agent on {}", node.name)),
+            Some(response) => Ok(Some(serde_json::from_str::<Response>(response)?)),
+        })
+    })
+    .await;
+    client.remove("configs", id).await?;
+    response?.transpose().map_err(|error| anyhow!(error))
+}
+
+/// In the agent's container on a manager, carries out the order for this node, if there is one.
+pub async fn serve(client: &Client, node: &str) -> Result<()> {
+    let config = client.object("configs", &config_name(node)).await?;
+    let Some(mut config) = config.filter(|config| config["Spec"]["Labels"][RESULT].is_null())
+    else {
+        return Ok(());
+    };
+    let id = text(&config["ID"]).to_owned();
+    let mut order: Order = serde_json::from_slice(
+        &Seal::read(client)
+            .await?
+            .decrypt(text(&config["Spec"]["Data"]))?,
+    )?;
+    if order.expiry < SystemTime::now() {
+        return Ok(());
+    }
+    config["Spec"]["Labels"][RESULT] = "".into();
+    client.update("configs", &config).await?;
+    order.request["reply_to"] = id.clone().into();
+    let mut puller = Client::new(SOCKET.into());
+    puller.registry_auth = order.registry_auth;
+    let run = async {
+        run_container(
+            client,
+            &order.request,
+            &image_id(&puller, &order.image, order.pulls).await?,
+        )
+        .await
+    };
+    match run.await {
+        Ok(_) => Ok(()),
+        Err(error) => reply(client, &id, &Err(format!("{error:#}"))).await,
+    }
+}
+
+/// Stores the result of an order, unless that was withdrawn.
+pub async fn reply(client: &Client, id: &str, response: &Response) -> Result<()> {
+    let Some(mut config) = client.object("configs", id).await? else {
+        return Ok(());
+    };
+    config["Spec"]["Labels"][RESULT] = serde_json::to_string(response)?.into();
+    client.update("configs", &config).await
+}
+
+/// Withdraws all orders.
+pub async fn remove_all(client: &Client) -> Result<()> {
+    for config in client
+        .list("configs", json!({"label": [format!("{NAME}=order")]}))
+        .await?
+    {
+        client.remove("configs", text(&config["ID"])).await?;
+    }
+    Ok(())
+}
+
+fn config_name(node: &str) -> String {
+    format!("{STEP}-{node}")
+}

@@ -1,0 +1,133 @@
+//! The checks that concern several nodes, before anything changes.
+
+use anyhow::{Result, ensure};
+use overlay_agent::UdpPorts;
+use overlay_cluster::CONTROL_PORT;
+use overlay_docker::installation::Underlay;
+
+use crate::dispatch::{Dispatcher, Reports};
+use crate::node::probe::Probe;
+use crate::step::{Agent, Step};
+use crate::{names, option_value, refuse};
+
+/// Checks that the nodes with an agent are in one cluster.
+pub fn check_one_cluster(reports: &Reports) -> Result<()> {
+    // A stopped agent may have missed changes of the managers. Our own agents follow a recovered cluster later.
+    let mut members = reports
+        .iter()
+        .filter(|(_, report)| report.details.host.is_some() && report.agent != Agent::Stopped);
+    let Some((first, known)) = members.next() else {
+        return Ok(());
+    };
+    let others = members.filter(|(_, report)| {
+        [report.agent, known.agent].contains(&Agent::Foreign)
+            && !report
+                .details
+                .managers
+                .iter()
+                .any(|ip| known.details.managers.contains(ip))
+    });
+    refuse(&Vec::from_iter(others.map(|(node, _)| {
+        format!(
+            "{} and {} are in different clusters: run 'overlay-dp detach' on one of them",
+            node.name, first.name
+        )
+    })))
+}
+
+/// Says which addresses carry the containers' traffic.
+pub fn show_addresses(reports: &Reports, underlay: Underlay) {
+    for (node, report) in reports {
+        let (name, details) = (&node.name, &report.details);
+        let Some(address) = details.address.filter(|_| report.agent != Agent::Foreign) else {
+            continue;
+        };
+        match details.data_path {
+            Some(swarms) if swarms != address && !matches!(underlay, Underlay::Subnet(_)) => {
+                eprintln!(
+                    "warning: {name}: container traffic uses {address}, and not Swarm's data path address {swarms}: to move it, add --data-path-subnet"
+                )
+            }
+            _ if details
+                .host
+                .as_ref()
+                .is_some_and(|host| host.vtep == address) => {}
+            _ => eprintln!("{name}: container traffic will use {address}"),
+        }
+    }
+}
+
+/// Checks that all nodes reach the UDP ports of the new ones. A node whose address is unknown is left out.
+pub async fn check_ports(dispatcher: &Dispatcher<'_>, reports: &Reports<'_>) -> Result<()> {
+    let member = reports
+        .iter()
+        .find_map(|(_, report)| report.details.host.as_ref());
+    let UdpPorts { data, gossip, esp } = UdpPorts::ALTERNATIVE;
+    let (data, esp) = member.map_or((data, esp), |host| (host.data_port, host.esp_port));
+    let ports = [
+        ("--control-port", CONTROL_PORT),
+        ("--data-port", data),
+        ("--gossip-port", gossip),
+        ("--esp-port", esp),
+    ];
+    let ports = ports.map(|(option, default)| {
+        option_value(&dispatcher.request.release.options, option)
+            .and_then(|port| port.parse().ok())
+            .unwrap_or(default)
+    });
+    let [_, data_port, _, esp_port] = ports;
+    ensure!(
+        member.is_none() || (data_port, esp_port) == (data, esp),
+        "the cluster uses data port {data} and ESP port {esp}, which can't change: omit --data-port and --esp-port"
+    );
+    let senders = Vec::from_iter(
+        reports
+            .iter()
+            .filter(|(_, report)| report.details.address.is_some())
+            .map(|(node, _)| *node),
+    );
+    let new = reports
+        .iter()
+        .filter(|(_, report)| report.details.has_free_ports);
+    let listeners = Vec::from_iter(new.filter_map(|(_, report)| report.details.address));
+    if listeners.is_empty() || senders.len() == 1 {
+        return Ok(());
+    }
+    eprintln!(
+        "checking the UDP ports {}",
+        ports.map(|port| port.to_string()).join(", ")
+    );
+    let probe = Probe {
+        senders: senders.len(),
+        listeners,
+        ports: ports.into(),
+        esp_port,
+    };
+    let (probed, mut obstacles) = (
+        dispatcher.run(Step::Probe(probe), senders).await?,
+        Vec::new(),
+    );
+    for ((node, report), port) in probed
+        .iter()
+        .flat_map(|listener| ports.map(|port| (listener, port)))
+    {
+        let (name, Some(address)) = (&node.name, report.details.address) else {
+            continue;
+        };
+        let senders = probed
+            .iter()
+            .filter(|(_, sender)| sender.details.silent.contains(&(address, port).into()));
+        let senders = names(senders.map(|(node, _)| *node));
+        let text = format!(
+            "{name}: UDP port {port} at {address} is not reachable from {senders}: open it between the nodes"
+        );
+        if port != esp_port {
+            obstacles.extend((!senders.is_empty()).then_some(text));
+        } else if report.details.is_esp_port_taken {
+            eprintln!("{name}: another program has UDP port {port}, so that port is not checked");
+        } else if !senders.is_empty() {
+            eprintln!("warning: {text}, if you use encrypted networks");
+        }
+    }
+    refuse(&obstacles)
+}

@@ -1,0 +1,141 @@
+//! The global service, whose task keeps its node's agent running.
+//!
+//! The task only watches the agent's socket, and leaves each repair to a [step](crate::step). It becomes healthy
+//! once the node offers the driver, and exits if a repair fails. So Swarm shows the agents' state, retries, and
+//! limits the history.
+
+use std::convert::Infallible;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Result, bail};
+use hyper::Method;
+use overlay_api::client::call;
+use overlay_api::{Instance, Status};
+use overlay_docker::SWARM_DRIVER;
+use overlay_docker::client::{Client, text};
+use overlay_docker::installation::{INVITATION_FILE, NAME, secret_references};
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use crate::node::container::responds;
+use crate::step::{Call, Entry, Request, Step};
+use crate::{REACTION_TIMEOUT, task, wait_for_agent};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// How long a task that has never been healthy stays after an error. That spaces the retries, and keeps its log
+/// readable in a swarm without a task history.
+const FAILURE_DELAY: Duration = Duration::from_secs(15);
+/// How long the plugin may be missing before the agent is asked why.
+const PLUGIN_TIMEOUT: Duration = Duration::from_secs(25);
+/// Exists once the task is healthy.
+const READY_FILE: &str = "/dev/shm/ready";
+/// In the unit of Docker's API.
+const SECOND: u64 = 1_000_000_000;
+
+/// Creates the service anew, and returns its id. Unlike an update, that reaches all nodes at once.
+pub async fn create_service(client: &Client, request: &Request) -> Result<String> {
+    let mut spec = task::service_spec(
+        NAME,
+        &request.release.image,
+        &Call::Keeper(request.clone()),
+        Vec::new(),
+    );
+    spec["Mode"] = json!({"Global": {}});
+    spec["UpdateConfig"] = json!({"Parallelism": 1, "Delay": SECOND, "FailureAction": "pause"});
+    spec["TaskTemplate"]["RestartPolicy"] = json!({"Condition": "any", "Delay": 2 * SECOND});
+    let container = &mut spec["TaskTemplate"]["ContainerSpec"];
+    let [swarm, step, health] = Call::Health.arguments();
+    // Only the first success matters, but Docker before 25 has no separate interval for the start.
+    container["Healthcheck"] = json!({
+        "Test": ["CMD", "overlay-dp", swarm, step, health],
+        "Interval": 30 * SECOND,
+        "StartInterval": 2 * SECOND,
+        "StartPeriod": 600 * SECOND,
+    });
+    let secret = wait_for_agent(client, |settings| settings.secret).await?;
+    container["Secrets"] = secret_references(client, &secret).await?;
+    task::replace_service(client, &spec).await
+}
+
+/// The request that a service was created with.
+pub fn request_of(service: &Value) -> Option<Request> {
+    match serde_json::from_str(text(
+        &service["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"][2],
+    )) {
+        Ok(Call::Keeper(request)) => Some(request),
+        _ => None,
+    }
+}
+
+/// Whether the task in this container is healthy.
+pub fn is_ready() -> bool {
+    Path::new(READY_FILE).exists()
+}
+
+/// Runs the task until it fails.
+pub async fn run(client: &Client, instance: &Instance, request: Request) -> anyhow::Error {
+    let Err(error) = watch(client, instance, request).await;
+    if !is_ready() {
+        eprintln!("overlay-dp: {error:#}");
+        sleep(FAILURE_DELAY).await;
+    }
+    error
+}
+
+async fn watch(client: &Client, instance: &Instance, mut request: Request) -> Result<Infallible> {
+    let own = task::own_container(client).await?;
+    request.step = Step::Keep(Entry::Join(serde_json::from_slice(&fs::read(
+        INVITATION_FILE,
+    )?)?));
+    request.service =
+        Some(text(&own["Config"]["Labels"]["com.docker.swarm.service.id"]).to_owned());
+    // So `docker service update --image` takes effect too.
+    request.release.image = text(&own["Config"]["Image"]).to_owned();
+    loop {
+        request.run(client, text(&own["Image"])).await?;
+        println!("the agent runs");
+        let (checked, since) = (start_time(instance), Instant::now());
+        while responds(instance).await && start_time(instance) == checked {
+            if !is_ready() {
+                check_plugin(client, instance, since).await?;
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        println!("the agent has stopped responding, or was restarted");
+        // Whoever is recreating the container gets time to finish.
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Identifies the running agent, which creates its socket anew.
+fn start_time(instance: &Instance) -> Option<SystemTime> {
+    fs::metadata(instance.socket()).ok()?.modified().ok()
+}
+
+/// Makes the task healthy if Docker runs the plugin. Fails if the agent can't install it.
+async fn check_plugin(client: &Client, instance: &Instance, since: Instant) -> Result<()> {
+    if client
+        .plugin(SWARM_DRIVER)
+        .await?
+        .is_some_and(|plugin| plugin.enabled)
+    {
+        return Ok(fs::write(READY_FILE, "")?);
+    }
+    if since.elapsed() > PLUGIN_TIMEOUT {
+        let status = timeout(
+            REACTION_TIMEOUT,
+            call::<(), Status>(instance, Method::GET, "/v1/status", None),
+        )
+        .await??;
+        if let Some(problem) = status
+            .swarm_problems
+            .iter()
+            .find_map(|problem| problem.strip_prefix(overlay_docker::DRIVER_FAILURE))
+        {
+            bail!("{}", problem.trim_start_matches(": "));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,204 @@
+//! Takes the actions that the [plan](super::plan) derives.
+
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use overlay_docker::SWARM_DRIVER;
+use overlay_docker::client::text;
+use overlay_docker::installation::{NAME, Settings};
+use serde_json::{Value, json};
+
+use super::plan::{Action, Attempt};
+use super::record::{Failure, Record};
+use super::{Local, container, is_member, run_command};
+use crate::step::{Agent, Entry, Step};
+
+/// How long the service's task leaves a working agent alone after it has failed to replace it.
+const RETRY_DELAY: Duration = Duration::from_secs(600);
+/// Where the backup is handed to `cluster restore`, in the step's own container.
+const BACKUP_FILE: &str = "/dev/shm/cluster.backup";
+
+impl Local<'_> {
+    /// See [`Step::Keep`].
+    pub(super) async fn keep(&mut self, entry: &Entry) -> Result<()> {
+        let (record, request) = (Record::load().unwrap_or_default(), self.request);
+        if record.service == request.service
+            && record
+                .service_image
+                .is_none_or(|image| image == request.release.image)
+            && let Some(installed) = record.installed
+            && self
+                .client
+                .object("images", &installed.image_id)
+                .await?
+                .is_some()
+        {
+            self.wanted = installed;
+        }
+        if let Some(Failure {
+            attempt,
+            time,
+            error,
+        }) = record.failure
+            && attempt == self.wanted
+            && time.elapsed().is_ok_and(|elapsed| elapsed < RETRY_DELAY)
+            && self.observe().await?.agent() == Agent::Outdated
+        {
+            bail!(error);
+        }
+        self.install(entry).await
+    }
+
+    /// See [`Step::Install`]. After a failure, the node has its previous agent, or none if it had none.
+    pub(super) async fn install(&self, entry: &Entry) -> Result<()> {
+        let mut state = self.observe().await?;
+        let previous = self.client.object("containers", NAME).await?;
+        let mut attempt = Attempt {
+            can_enter: !matches!(entry, Entry::None),
+            can_revert: previous.is_some() && (state.responds || !state.has_wanted_container),
+            taken: Vec::new(),
+        };
+        let mut error = anyhow!("the node has changed during the step: run the command again");
+        while let Some(action) = state.next_action(&attempt) {
+            match (action, self.take(action, entry, previous.as_ref()).await) {
+                (Action::Revert, Ok(())) => {
+                    error = anyhow!("{error:#}; the previous agent runs again");
+                    let failure = Failure {
+                        attempt: self.wanted.clone(),
+                        time: SystemTime::now(),
+                        error: error.to_string(),
+                    };
+                    Record::change(|record| record.failure = Some(failure))?;
+                }
+                (Action::Revert, Err(_)) => {
+                    error = anyhow!("{error:#}; the previous agent does not start either")
+                }
+                (_, Err(next)) => error = next,
+                (_, Ok(())) => {}
+            }
+            attempt.taken.push(action);
+            state = self.observe().await?;
+        }
+        match state.agent() {
+            Agent::Current => self.record_success(),
+            Agent::Foreign => {
+                ensure!(
+                    state.responds,
+                    "the agent does not respond, and is not from 'swarm install': run 'systemctl restart overlay-dp' on that node"
+                );
+                Record::remove(self.instance);
+                Ok(())
+            }
+            _ => Err(error),
+        }
+    }
+
+    /// See [`Step::Remove`].
+    pub(super) async fn remove(&self) -> Result<()> {
+        let state = self.observe().await?;
+        if state.is_foreign {
+            return Ok(());
+        }
+        if state.responds {
+            run_command(&["detach", "--force"]).await?;
+        }
+        self.forget().await
+    }
+
+    fn record_success(&self) -> Result<()> {
+        let request = self.request;
+        Record::change(|record| {
+            *record = Record {
+                node: Some(self.node_id().to_owned()),
+                docker_dir: Some(text(&self.info["DockerRootDir"]).into()),
+                installed: Some(self.wanted.clone()),
+                service: request.service.clone(),
+                service_image: matches!(request.step, Step::Keep(_))
+                    .then(|| request.release.image.clone()),
+                ..Record::default()
+            }
+        })
+    }
+
+    async fn take(&self, action: Action, entry: &Entry, previous: Option<&Value>) -> Result<()> {
+        let Local {
+            client, instance, ..
+        } = self;
+        let spec = match action {
+            Action::Forget => return self.forget().await,
+            Action::Restart => {
+                client.control(NAME, "restart").await?;
+                return container::wait_for_start(client, instance).await;
+            }
+            Action::Enter => self.prepare_entry(entry).await?,
+            Action::Replace => container::spec(&self.wanted, self.choose_address()?.options, None),
+            Action::Revert => {
+                let previous = previous.context("there was no container")?;
+                let mut spec = previous["Config"].clone();
+                spec["HostConfig"] = previous["HostConfig"].clone();
+                spec
+            }
+        };
+        container::replace(client, instance, &spec).await?;
+        if action == Action::Revert {
+            return Ok(());
+        }
+        self.record_success()
+    }
+
+    /// Returns the container of an agent that gets into the cluster.
+    async fn prepare_entry(&self, entry: &Entry) -> Result<Value> {
+        let (mut options, mut token) = (self.choose_address()?.options, None);
+        if !is_member(self.instance) {
+            self.forget().await?;
+            self.stop_detached_tasks().await?;
+            Record::change(|record| {
+                record.node = Some(self.node_id().to_owned());
+                record.may_create = matches!(entry, Entry::Create | Entry::Restore);
+            })?;
+        }
+        match entry {
+            Entry::Join(invitation) => {
+                options.push(format!("--join={}", invitation.managers.join(",")));
+                token = Some(invitation.token.as_str());
+            }
+            Entry::Restore => {
+                let backup = Settings::read(self.client)
+                    .await?
+                    .backup
+                    .context("Swarm has no backup of the cluster")?;
+                std::fs::write(BACKUP_FILE, backup.load(self.client).await?)?;
+                run_command(&["cluster", "restore", BACKUP_FILE]).await?;
+                options.extend([
+                    format!("--data-port={}", backup.data_port),
+                    format!("--esp-port={}", backup.esp_port),
+                ]);
+            }
+            Entry::None | Entry::Create => {}
+        }
+        Ok(container::spec(&self.wanted, options, token))
+    }
+
+    async fn forget(&self) -> Result<()> {
+        container::remove(self.client).await?;
+        run_command(&["detach", "--force"]).await?;
+        Record::remove(self.instance);
+        Ok(())
+    }
+
+    /// Has Swarm replace the tasks that have lost their interfaces with an earlier agent's state.
+    async fn stop_detached_tasks(&self) -> Result<()> {
+        let networks = self.client.swarm_networks().await?;
+        for network in networks
+            .iter()
+            .filter(|network| network.driver == SWARM_DRIVER)
+        {
+            let filters = json!({"network": [network.id], "is-task": ["true"]});
+            for task in self.client.list("containers/json", filters).await? {
+                // It may have ended meanwhile.
+                let _ = self.client.control(text(&task["Id"]), "stop").await;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,156 @@
+//! The container that runs a node's agent.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use hyper::Method;
+use overlay_api::client::{agent_runs, fetch};
+use overlay_api::{Instance, container};
+use overlay_docker::client::Client;
+use overlay_docker::installation::NAME;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::record::{Installed, STATE_DIR};
+use crate::{REACTION_TIMEOUT, START_TIMEOUT, wait};
+
+/// Has the name of the image, for remedies.
+pub const IMAGE_VARIABLE: &str = "OVERLAY_DP_SWARM_IMAGE";
+/// Has the join token.
+pub const TOKEN_VARIABLE: &str = "OVERLAY_DP_TOKEN";
+/// The node's own file. The container's is a copy from its start.
+const RESOLV_CONF: &str = "/node/etc/resolv.conf";
+/// How long an agent may take to load the eBPF programs on a slow node. A step has time for two attempts.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(START_TIMEOUT.as_secs() / 3);
+/// How long its event loop may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Mounts the node's /run. Other containers' mounts below it stay out, or they could never be released.
+pub fn run_directory(target: &str) -> Value {
+    json!({"Type": "bind", "Source": "/run", "Target": target, "BindOptions": {"NonRecursive": true}})
+}
+
+/// A container that runs our program as if it were on the node, and shares `dir` with it. Docker's default
+/// profiles would keep it from /proc/sys and from other containers' namespaces.
+pub fn privileged(image: &str, arguments: &[String], dir: &str) -> Value {
+    let shared = |path| json!({"Type": "bind", "Source": path, "Target": path});
+    json!({
+        "Image": image,
+        "Cmd": arguments,
+        "HostConfig": {
+            "Privileged": true,
+            "NetworkMode": "host",
+            "PidMode": "host",
+            "UsernsMode": "host",
+            "Mounts": [
+                run_directory("/run"),
+                shared(Instance::BPFFS),
+                shared(dir),
+                // Programs replace resolv.conf, or make it a link to ../run.
+                {"Type": "bind", "Source": "/etc", "Target": "/node/etc", "ReadOnly": true},
+                run_directory("/node/run"),
+            ],
+        },
+    })
+}
+
+/// The agent's container, with this node's own `options` of `attach`. The agent drops the capabilities that it doesn't need.
+pub fn spec(wanted: &Installed, mut options: Vec<String>, token: Option<&str>) -> Value {
+    let given = &wanted.release.options;
+    options.extend(
+        Path::new(RESOLV_CONF)
+            .exists()
+            .then(|| format!("--resolv-conf={RESOLV_CONF}")),
+    );
+    options.retain(|option| {
+        given
+            .iter()
+            .all(|word| word.split('=').next() != option.split('=').next())
+    });
+    let arguments = [
+        &["attach", "--on-exit=keep"].map(str::to_owned)[..],
+        &options,
+        given,
+    ]
+    .concat();
+    let mut variables = vec![
+        format!("{}=1", container::VARIABLE),
+        format!("{IMAGE_VARIABLE}={}", wanted.release.image),
+    ];
+    variables.extend(token.map(|token| format!("{TOKEN_VARIABLE}={token}")));
+    let mut spec = privileged(&wanted.image_id, &arguments, STATE_DIR);
+    spec["Env"] = variables.into();
+    spec["Labels"] = json!({NAME: label(wanted)});
+    spec["HostConfig"]["LogConfig"] = json!({"Type": "local"});
+    spec["HostConfig"]["RestartPolicy"] = json!({"Name": "always"});
+    spec
+}
+
+/// Whether an inspected container has the wanted image and options.
+pub fn matches(container: &Value, wanted: &Installed) -> bool {
+    container["Image"] == wanted.image_id && container["Config"]["Labels"][NAME] == label(wanted)
+}
+
+fn label(wanted: &Installed) -> String {
+    json!((&wanted.release.options, wanted.underlay)).to_string()
+}
+
+/// Whether the agent's event loop responds. This route is the cheapest one that passes through the loop.
+pub async fn responds(instance: &Instance) -> bool {
+    let request = fetch::<()>(instance, Method::GET, "/v1/attachments", None);
+    matches!(timeout(RESPONSE_TIMEOUT, request).await, Ok(Ok(_)))
+}
+
+/// Stops and removes the agent's container, if there is one. The data path goes on.
+pub async fn remove(client: &Client) -> Result<()> {
+    // If this fails, the removal kills it.
+    let _ = client.control(NAME, "stop").await;
+    // Docker refuses while the container removes itself.
+    let removed = async || {
+        Ok(client
+            .remove("containers", NAME)
+            .await
+            .map_err(|error| format!("the removal of the agent's container: {error}")))
+    };
+    wait(REACTION_TIMEOUT, removed).await
+}
+
+/// Starts the agent's container in place of the current one, and waits until the agent responds.
+pub async fn replace(client: &Client, instance: &Instance, spec: &Value) -> Result<()> {
+    remove(client).await?;
+    client
+        .post(&format!("/containers/create?name={NAME}"), spec)
+        .await?;
+    client.control(NAME, "start").await?;
+    wait_for_start(client, instance).await
+}
+
+/// Waits while the agent in the container is starting. Fails with its error if it ends, or if it hangs.
+pub async fn wait_for_start(client: &Client, instance: &Instance) -> Result<()> {
+    let mut restarts = None;
+    wait(LOAD_TIMEOUT, async || {
+        let container = client
+            .object("containers", NAME)
+            .await?
+            .context("the agent's container was removed")?;
+        let count = &container["RestartCount"];
+        if container["State"]["Status"] != "running"
+            || restarts.get_or_insert(count.clone()) != count
+        {
+            let log = client.container_log(NAME).await?;
+            bail!(
+                "the agent does not start: {}",
+                log.error().unwrap_or("it has ended without output")
+            );
+        }
+        if !agent_runs(instance).await {
+            return Ok(Err("the agent to start".to_owned()));
+        }
+        if !responds(instance).await {
+            bail!("the agent does not respond: see 'docker logs {NAME}' on that node");
+        }
+        Ok(Ok(()))
+    })
+    .await
+}

@@ -1,0 +1,173 @@
+//! Runs beside the agent in the container of `swarm install`, and ties the host's membership to its node's.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, ensure};
+use hyper::Method;
+use overlay_agent::Expelled;
+use overlay_api::client::call;
+use overlay_api::container::is_agents_container;
+use overlay_api::{Detach, Instance};
+use overlay_docker::DRIVER;
+use overlay_docker::client::{Client, NodeState, text};
+use overlay_docker::installation::NAME;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use crate::SOCKET;
+use crate::dispatch::order;
+use crate::node::address::SWARM_STATE_FILE;
+use crate::node::container::{IMAGE_VARIABLE, TOKEN_VARIABLE};
+use crate::node::record::Record;
+use crate::node::{has_attached, is_member, run_command};
+
+/// How often the node's role is read.
+const ROLE_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a manager looks for an order.
+const ORDER_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of consecutive checks for which the node may be in no swarm.
+const MAX_MISSES: u32 = 3;
+
+/// Gives the agent in this container the same protection from the OOM killer that dockerd has. Needs
+/// `CAP_SYS_RESOURCE`, which a node that is itself a container lacks. There, Docker's option for this
+/// would fail the start.
+pub fn protect_from_oom_killer() {
+    if is_agents_container() {
+        let _ = std::fs::write("/proc/self/oom_score_adj", "-500");
+    }
+}
+
+/// Runs the agent. In the container of `swarm install`, the host leaves the cluster when the node leaves
+/// the swarm. Without its membership the container removes itself, or Docker would start it again.
+///
+/// # Errors
+/// Returns the agent's error.
+pub async fn supervise(instance: &Instance, agent: impl Future<Output = Result<()>>) -> Result<()> {
+    if !is_agents_container() {
+        return agent.await;
+    }
+    let (client, record) = (
+        Client::new(SOCKET.into()),
+        Record::load().unwrap_or_default(),
+    );
+    ensure!(
+        is_member(instance) || record.may_create || std::env::var_os(TOKEN_VARIABLE).is_some(),
+        "this node has lost its state, and waits for Swarm's service '{NAME}' to let it join again"
+    );
+    if is_orphaned(&client, instance, &record).await {
+        return remove_installation(&client, instance).await;
+    }
+    let follower = tokio::spawn(follow_node(instance.clone()));
+    let result = agent.await;
+    follower.abort();
+    let is_over = match &result {
+        // The original has answered, so nothing is lost.
+        Err(error)
+            if matches!(
+                error.downcast_ref(),
+                Some(overlay_cluster::Error::Copy { .. })
+            ) =>
+        {
+            true
+        }
+        Err(error) => error.is::<Expelled>(),
+        Ok(()) => !is_member(instance),
+    };
+    if is_over {
+        remove_installation(&client, instance).await?;
+    }
+    result.map_err(|error| anyhow!(without_exec(&format!("{error:#}"))))
+}
+
+/// The command line that runs `overlay-dp swarm ARGUMENTS` from this container's image.
+pub fn swarm_command(arguments: &str) -> String {
+    let image = std::env::var(IMAGE_VARIABLE).unwrap_or_else(|_| "IMAGE".to_owned());
+    overlay_api::container::swarm_command(&image, arguments)
+}
+
+/// Rewrites the remedies of an agent that doesn't start, whose container `docker exec` can't enter.
+fn without_exec(error: &str) -> String {
+    let reset = swarm_command("reset");
+    error
+        .replace("overlay-dp detach --force", &reset)
+        .replace("overlay-dp detach", &reset)
+        .replace(" (on a manager with --force), or omit --join to resume", "")
+        .replace(
+            "`overlay-dp cluster restore` with a backup",
+            "`swarm install`, which restores the backup in Swarm",
+        )
+}
+
+/// Whether this is an unused worker whose node has lost its Swarm state, as a clone does. If the original is
+/// switched off, this agent would take its place in the cluster.
+async fn is_orphaned(client: &Client, instance: &Instance, record: &Record) -> bool {
+    let (Some(dir), Ok(daemon)) = (&record.docker_dir, client.daemon().await) else {
+        return false;
+    };
+    let dir = daemon.path(dir);
+    record.node.as_ref().is_some_and(|node| !node.is_empty())
+        && dir.exists()
+        && matches!(dir.join(SWARM_STATE_FILE).try_exists(), Ok(false))
+        && matches!(overlay_cluster::stored(&instance.cluster_dir()), Ok(Some(stored)) if !stored.manager)
+        && !has_attached(instance, false)
+}
+
+/// Removes what is left of the agent, and this container.
+async fn remove_installation(client: &Client, instance: &Instance) -> Result<()> {
+    run_command(&["detach", "--force"]).await?;
+    Record::remove(instance);
+    client.remove("containers", NAME).await
+}
+
+/// Carries out orders while the node is a manager, and leaves the cluster once it is in no swarm.
+async fn follow_node(instance: Instance) {
+    let (client, mut misses) = (Client::new(SOCKET.into()), 0_u32);
+    loop {
+        let (info, read) = (client.swarm().await.ok(), Instant::now());
+        let has_left = info
+            .as_ref()
+            .is_some_and(|info| info.local_node_state == NodeState::Inactive);
+        misses = if has_left {
+            misses.saturating_add(1)
+        } else {
+            0
+        };
+        if misses > MAX_MISSES
+            && let Err(error) = leave(&client, &instance).await
+            && misses.is_power_of_two()
+        {
+            tracing::warn!(
+                "Docker has left the swarm, but this host stays in the cluster: {error:#}"
+            );
+        }
+        while read.elapsed() < ROLE_INTERVAL {
+            if let Some(manager) = info.as_ref().filter(|info| info.control_available)
+                && let Err(error) = order::serve(&client, &manager.node_id).await
+            {
+                tracing::debug!("can't serve an order of 'swarm install': {error:#}");
+            }
+            sleep(ORDER_INTERVAL).await;
+        }
+    }
+}
+
+async fn leave(client: &Client, instance: &Instance) -> Result<()> {
+    Record::change(|record| record.node = Some(String::new()))?;
+    let mut is_used = has_attached(instance, false);
+    // Stopped containers count too: they could not start again.
+    for network in client.list("networks", json!({"driver": [DRIVER]})).await? {
+        is_used |= !client
+            .containers_on(text(&network["Name"]), &[])
+            .await?
+            .is_empty();
+    }
+    ensure!(!is_used, "containers still use its networks");
+    call::<_, Value>(
+        instance,
+        Method::POST,
+        "/v1/detach",
+        Some(&Detach { force: false }),
+    )
+    .await
+    .map(drop)
+}
