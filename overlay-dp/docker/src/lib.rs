@@ -49,7 +49,7 @@ use observer::Observer;
 pub use observer::{SERVICE_LABEL, unenforced_policies, unknown_label};
 use records::Store;
 use swarm::Swarm;
-pub use swarm::{promote, service_label_mistakes, uninstall};
+pub use swarm::{promote, release_plugin, service_label_mistakes, uninstall};
 pub use wire::GENERIC;
 
 /// The name of both drivers in Docker.

@@ -58,8 +58,8 @@ pub async fn uninstall(socket: &Path) -> Result<String> {
     let Some(mut release) = settings.installed.clone().or(in_service) else {
         return Ok("'swarm install' has installed nothing in this swarm".to_owned());
     };
-    if let Some(service) = &service {
-        release.image = service::image(service).to_owned();
+    if let Some(image) = service::image(service.as_ref(), settings.installed.as_ref()) {
+        release.image = image.to_owned();
     }
     let (mut networks, services, all) = (
         client.swarm_networks().await?,

@@ -1,9 +1,11 @@
 //! Reads the global service that keeps the agents running, and explains why a task of ours has failed.
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::NAME;
+use super::{NAME, Release};
 use crate::client::{Client, Node, text};
 
 /// Our service, unless it is missing or the name is taken by another.
@@ -15,9 +17,15 @@ pub async fn read(client: &Client) -> Result<Option<Value>> {
     Ok(service.filter(|service| service["Spec"]["Labels"][NAME].is_string()))
 }
 
-/// The image of a service.
-pub fn image(service: &Value) -> &str {
-    text(&service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"])
+/// The image that the agents should run. `docker service update --image` counts once it is complete.
+pub fn image<'a>(service: Option<&'a Value>, installed: Option<&'a Release>) -> Option<&'a str> {
+    let is_settled = |service: &&Value| {
+        installed.is_none() || text(&service["UpdateStatus"]["State"]).ends_with("completed")
+    };
+    let updated = service
+        .filter(is_settled)
+        .map(|service| text(&service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]));
+    updated.or(installed.map(|release| release.image.as_str()))
 }
 
 /// Whether a task has ended with an error.
@@ -25,22 +33,33 @@ pub fn has_failed(task: &Value) -> bool {
     matches!(text(&task["Status"]["State"]), "failed" | "rejected")
 }
 
-/// Why the service's task on a node keeps failing, if it does.
-pub(crate) async fn last_failure(client: &Client, node: &Node) -> Option<String> {
-    let mut tasks = client
-        .list("tasks", json!({"service": [NAME], "node": [node.id]}))
-        .await
-        .ok()?;
+/// The service's tasks on the nodes where none runs, by the node's id, the newest first.
+pub(crate) async fn pending_tasks(client: &Client) -> Result<BTreeMap<String, Vec<Value>>> {
+    let mut tasks = client.list("tasks", json!({"service": [NAME]})).await?;
     tasks.sort_by(|one, other| text(&other["CreatedAt"]).cmp(text(&one["CreatedAt"])));
-    let current = tasks
-        .first()
-        .filter(|task| task["Status"]["State"] != "running")?;
+    let mut by_node = BTreeMap::<_, Vec<_>>::new();
+    for task in tasks {
+        by_node
+            .entry(text(&task["NodeID"]).to_owned())
+            .or_default()
+            .push(task);
+    }
+    by_node.retain(|_, tasks| {
+        tasks
+            .iter()
+            .all(|task| task["Status"]["State"] != "running")
+    });
+    Ok(by_node)
+}
+
+/// Why a node's [`pending_tasks`] keep failing, if they do.
+pub(crate) async fn last_failure(client: &Client, node: &Node, tasks: &[Value]) -> Option<String> {
     // With a history limit of 1, Swarm only keeps the current task.
     let task = tasks
         .iter()
         .take(2)
         .find(|task| has_failed(task))
-        .unwrap_or(current);
+        .or(tasks.first())?;
     let log = client.task_log(text(&task["ID"])).await;
     explain(node, task, log.error())
 }
@@ -54,7 +73,9 @@ pub fn explain(node: &Node, task: &Value, logged: Option<&str>) -> Option<String
     let image = text(&task["Spec"]["ContainerSpec"]["Image"]);
     Some(if cause.contains("user namespaces are enabled") {
         userns_remedy(node)
-    } else if error.is_some() || cause.contains("exec format error") {
+    } else if error.is_some_and(|error| error.contains("image"))
+        || cause.contains("exec format error")
+    {
         format!(
             "{cause}: check that the node can pull {image}, and that this is overlay-dp's image for {}",
             node.architecture

@@ -36,65 +36,57 @@ impl Swarm {
     pub async fn check_agents(&self) -> Result<()> {
         let (client, cluster) = (&*self.client, &self.agent.cluster);
         // The round of `membership` reports damaged settings.
-        let settings = Settings::read(client).await.ok();
+        let settings = Settings::read(client).await.unwrap_or_default();
         let (nodes, service, hosts) = (
             client.nodes().await?,
             service::read(client).await?,
             membership::hosts(cluster),
         );
-        let installed = settings
-            .as_ref()
-            .and_then(|settings| settings.installed.as_ref());
         let installation = Installation {
-            image: service
-                .as_ref()
-                .map(service::image)
-                .or(installed.map(|release| release.image.as_str())),
+            image: service::image(service.as_ref(), settings.installed.as_ref()),
             has_service: service.is_some(),
             is_used: cluster.state(|state| state.networks().any(|network| network.is_swarm())),
         };
-        let roster = settings
-            .as_ref()
-            .map(|settings| settings.roster.clone())
-            .unwrap_or_default();
-        let described = lacking(&nodes, &hosts, &roster)
-            .into_iter()
-            .enumerate()
-            .map(|(index, (node, lack))| {
-                let installation = &installation;
-                async move {
-                    let mut failure = None;
-                    if index < MAX_LOGS && installation.has_service && node.takes_our_tasks() {
-                        failure = service::last_failure(client, node).await;
-                    }
-                    installation.describe(node, lack, failure)
-                }
-            });
-        let mut problems = join_all(Vec::from_iter(described)).await;
+        let mut failures = BTreeMap::new();
+        if installation.has_service {
+            failures = self.task_failures(&nodes).await?;
+        }
+        let mut problems = Vec::new();
+        for (node, lack) in lacking(&nodes, &hosts, &settings.roster) {
+            problems.push(installation.describe(node, lack, failures.remove(&node.id)));
+        }
+        problems.extend(nodes.iter().filter_map(|node| {
+            let failure = failures.get(&node.id)?;
+            Some(SwarmProblem::fault(format!(
+                "the service '{NAME}' fails on node '{}', whose agent works: {failure}",
+                node.name
+            )))
+        }));
         problems.extend(
-            weaker_quorum(
-                &hosts.all,
-                &nodes,
-                settings.as_ref().is_some_and(|settings| settings.follow),
-            )
-            .map(|text| SwarmProblem {
+            weaker_quorum(&hosts.all, &nodes, settings.follow).map(|text| SwarmProblem {
                 text,
                 is_fault: installation.is_used,
             }),
         );
-        let loss = match (&service, &settings, installed) {
-            (None, ..) => Some(("service", "nothing installs or repairs agents")),
-            (_, Some(_), None) => Some(("config", "hosts don't follow nodes")),
-            _ => None,
-        };
-        problems.extend(loss.zip(installation.image).map(|((kind, effect), image)| {
-            SwarmProblem::fault(format!(
-                "Swarm's {kind} '{NAME}' is gone, so {effect}: run '{}'",
-                install_command(image)
-            ))
-        }));
+        problems.extend(installation.damage(&settings, &nodes));
         *self.agent_problems.lock() = problems;
         Ok(())
+    }
+
+    /// The errors of our service's tasks, by the node's id.
+    async fn task_failures(&self, nodes: &[Node]) -> Result<BTreeMap<String, String>> {
+        let (pending, mut requests) = (service::pending_tasks(&self.client).await?, Vec::new());
+        for node in nodes.iter().filter(|node| node.takes_our_tasks()) {
+            if let Some(tasks) = pending.get(&node.id).filter(|_| requests.len() < MAX_LOGS) {
+                requests.push(async move {
+                    Some((
+                        node.id.clone(),
+                        service::last_failure(&self.client, node, tasks).await?,
+                    ))
+                });
+            }
+        }
+        Ok(join_all(requests).await.into_iter().flatten().collect())
     }
 }
 
@@ -122,6 +114,32 @@ fn lacking<'a>(nodes: &'a [Node], hosts: &Hosts, roster: &Roster) -> Vec<(&'a No
 }
 
 impl Installation<'_> {
+    /// Describes what only another `swarm install` repairs.
+    fn damage(&self, settings: &Settings, nodes: &[Node]) -> Option<SwarmProblem> {
+        let image = self.image?;
+        let has_drained_manager = nodes.iter().any(|node| node.is_manager && !node.is_active);
+        let (text, is_fault) = match &settings.installed {
+            _ if !self.has_service => (
+                format!("Swarm's service '{NAME}' is gone, so nothing installs or repairs agents"),
+                true,
+            ),
+            None => (
+                format!("Swarm's config '{NAME}' is gone, so hosts don't follow nodes"),
+                true,
+            ),
+            Some(release) if release.image != image && has_drained_manager => (
+                "the image of 'docker service update' has not reached the drained managers"
+                    .to_owned(),
+                false,
+            ),
+            Some(_) => return None,
+        };
+        Some(SwarmProblem {
+            text: format!("{text}: run '{}'", install_command(image)),
+            is_fault,
+        })
+    }
+
     /// `failure` is the error of our service's task on the node.
     fn describe(&self, node: &Node, lack: Lack, failure: Option<String>) -> SwarmProblem {
         let Node { id, name, .. } = node;

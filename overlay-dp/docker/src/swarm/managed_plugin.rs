@@ -4,13 +4,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use futures_util::future::join_all;
+use overlay_api::container::is_agents_container;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::reached::check_reached;
 use super::{Swarm, SwarmProblem, archive};
-use crate::client::Client;
+use crate::client::{Client, text};
 use crate::records::{self, Store};
 use crate::{SWARM_DRIVER, relay};
 
@@ -138,6 +140,10 @@ pub async fn uninstall(state_dir: &Path) -> Option<String> {
     }
     let store = Store::open(state_dir, true).ok()?;
     let client = Client::new(store.read(|records| records.installed_in.clone())?);
+    if is_agents_container() {
+        // The removal below reports a Docker that doesn't answer.
+        let _ = release_plugin(&client).await;
+    }
     match timeout(REMOVE_TIMEOUT, remove(&client)).await {
         Ok(Ok(false)) => None,
         Ok(Ok(true)) => Some(format!("removed Docker's plugin {SWARM_DRIVER}")),
@@ -145,6 +151,42 @@ pub async fn uninstall(state_dir: &Path) -> Option<String> {
             "could not remove Docker's plugin: run 'docker plugin rm -f {SWARM_DRIVER}' when Docker runs"
         )),
     }
+}
+
+/// Stops this node's tasks on our networks, so that Swarm replaces them, and then the plugin. Without the plugin,
+/// Docker would take minutes to stop a task.
+///
+/// # Errors
+/// Fails if Docker doesn't answer.
+pub async fn release_plugin(client: &Client) -> Result<()> {
+    let mut tasks = Vec::new();
+    for network in client.swarm_networks().await? {
+        if network.driver == SWARM_DRIVER {
+            tasks.extend(
+                client
+                    .list(
+                        "containers/json",
+                        json!({"network": [network.id], "is-task": ["true"]}),
+                    )
+                    .await?,
+            );
+        }
+    }
+    // A task may have ended meanwhile.
+    join_all(Vec::from_iter(
+        tasks
+            .iter()
+            .map(|task| client.control(text(&task["Id"]), "stop")),
+    ))
+    .await;
+    let started = Instant::now();
+    while !tasks.is_empty()
+        && started.elapsed() < IDLE_DELAY
+        && client.disable_plugin(SWARM_DRIVER).await.is_err()
+    {
+        sleep(IDLE_DELAY / 20).await;
+    }
+    Ok(())
 }
 
 /// Returns whether there was a plugin of ours.

@@ -34,7 +34,7 @@ use overlay_agent::AgentHandle;
 use parking_lot::Mutex;
 
 use conflicts::Unallocated;
-pub use managed_plugin::uninstall;
+pub use managed_plugin::{release_plugin, uninstall};
 pub use membership::promote;
 use networks::Removals;
 pub use networks::find as find_network;

@@ -45,7 +45,7 @@ pub async fn repair_own_node(
             );
         }
         (Agent::Missing, Some(invitation)) => join(dispatcher, own, invitation).await.map_err(|error| {
-            anyhow!("{error:#}; if the other managers are lost, remove them with 'docker node demote' and 'docker node rm', and run this command again")
+            anyhow!("{error:#}; if the other managers are lost, remove them with 'docker node rm', and run this command again")
         })?,
         _ => {}
     }

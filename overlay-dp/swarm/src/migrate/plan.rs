@@ -251,7 +251,7 @@ pub async fn obstacles(
             && (node.is_manager || here.next().is_some())
         {
             all.push(format!(
-                "{} lacks the driver {SWARM_DRIVER}: run 'overlay-dp swarm install'",
+                "{} lacks the driver {SWARM_DRIVER}: see 'overlay-dp status'",
                 node.name
             ));
         }
@@ -292,9 +292,10 @@ async fn in_cluster(
         );
         let hosts: Vec<HostInfo> = call::<(), _>(instance, Method::GET, "/v1/hosts", None).await?;
         let is_needed = |host: &&HostInfo| {
-            nodes
-                .iter()
-                .any(|node| node.is_ready && node.address == Some(host.vtep))
+            nodes.iter().any(|node| {
+                node.is_ready
+                    && (node.address == Some(host.vtep) || is_same_name(&node.name, &host.name))
+            })
         };
         all.extend(
             hosts

@@ -3,10 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use overlay_docker::SWARM_DRIVER;
 use overlay_docker::client::text;
 use overlay_docker::installation::{NAME, Settings};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::plan::{Action, Attempt};
 use super::record::{Failure, Record};
@@ -22,6 +21,10 @@ impl Local<'_> {
     /// See [`Step::Keep`].
     pub(super) async fn keep(&mut self, entry: &Entry) -> Result<()> {
         let (record, request) = (Record::load().unwrap_or_default(), self.request);
+        ensure!(
+            record.former_service != request.service,
+            "this task's service has been replaced"
+        );
         if record.service == request.service
             && record
                 .service_image
@@ -108,7 +111,13 @@ impl Local<'_> {
     fn record_success(&self) -> Result<()> {
         let request = self.request;
         Record::change(|record| {
+            let former_service = if record.service == request.service {
+                &record.former_service
+            } else {
+                &record.service
+            };
             *record = Record {
+                former_service: former_service.clone(),
                 node: Some(self.node_id().to_owned()),
                 docker_dir: Some(text(&self.info["DockerRootDir"]).into()),
                 installed: Some(self.wanted.clone()),
@@ -151,7 +160,6 @@ impl Local<'_> {
         let (mut options, mut token) = (self.choose_address()?.options, None);
         if !is_member(self.instance) {
             self.forget().await?;
-            self.stop_detached_tasks().await?;
             Record::change(|record| {
                 record.node = Some(self.node_id().to_owned());
                 record.may_create = matches!(entry, Entry::Create | Entry::Restore);
@@ -181,24 +189,9 @@ impl Local<'_> {
 
     async fn forget(&self) -> Result<()> {
         container::remove(self.client).await?;
+        overlay_docker::release_plugin(self.client).await?;
         run_command(&["detach", "--force"]).await?;
         Record::remove(self.instance);
-        Ok(())
-    }
-
-    /// Has Swarm replace the tasks that have lost their interfaces with an earlier agent's state.
-    async fn stop_detached_tasks(&self) -> Result<()> {
-        let networks = self.client.swarm_networks().await?;
-        for network in networks
-            .iter()
-            .filter(|network| network.driver == SWARM_DRIVER)
-        {
-            let filters = json!({"network": [network.id], "is-task": ["true"]});
-            for task in self.client.list("containers/json", filters).await? {
-                // It may have ended meanwhile.
-                let _ = self.client.control(text(&task["Id"]), "stop").await;
-            }
-        }
         Ok(())
     }
 }

@@ -28,7 +28,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Mounts the node's /run. Other containers' mounts below it stay out, or they could never be released.
 pub fn run_directory(target: &str) -> Value {
-    json!({"Type": "bind", "Source": "/run", "Target": target, "BindOptions": {"NonRecursive": true}})
+    // Swarm refuses these options for a source that is spelled like a parent of Docker's data directory.
+    json!({"Type": "bind", "Source": "/var/run", "Target": target, "BindOptions": {"NonRecursive": true}})
 }
 
 /// A container that runs our program as if it were on the node, and shares `dir` with it. Docker's default

@@ -29,7 +29,9 @@ pub struct Record {
     pub installed: Option<Installed>,
     /// The global service at that time. Its task doesn't undo an upgrade that is under way.
     pub service: Option<String>,
-    /// That service's image, if its task has installed the agent. So a tag that moves starts no upgrade.
+    /// The service before that one. Its task may still run for some seconds beside its successor.
+    pub former_service: Option<String>,
+    /// The current service's image, if its task has installed the agent. So a tag that moves starts no upgrade.
     pub service_image: Option<String>,
     /// The last replacement that the service's task has had to undo.
     pub failure: Option<Failure>,

@@ -58,7 +58,6 @@ impl Chaos<'_, '_> {
 
     /// Removes the node of a host that is off, and that host's state of Swarm.
     pub fn remove_node(&self, host: usize) -> Result<()> {
-        self.manage(&format!("node demote {}", self.name(host)))?;
         self.manage(&format!("node rm -f {}", self.name(host)))?;
         self.delete(host, &["root/swarm"])
     }
