@@ -88,7 +88,7 @@ async fn connect(socket: &Path) -> Result<Client> {
     client.is_unversioned = true;
     ensure!(
         client.swarm().await?.cluster.is_some(),
-        "this Docker is not a manager of a working swarm: run the command on a manager node (see 'docker node ls')"
+        "this Docker is not a manager of a working swarm: run the command on a manager node, and restart its Docker if 'docker node ls' fails there"
     );
     Ok(client)
 }

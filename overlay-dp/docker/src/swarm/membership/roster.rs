@@ -125,9 +125,10 @@ fn nodes_of_hosts(observed: &Observed) -> BTreeMap<HostId, String> {
         };
         // A host outside the swarm may have the name of a node without an agent.
         let is_plausible = node.has_driver || node.is_ready && Some(host.vtep) == node.address;
-        // DHCP may have given a new node the address of a host that is down.
+        // A new machine may have the name or the address of a lost host.
         let is_free = all.get(&host.id).is_none_or(|former| {
             node.is_ready
+                && hosts.alive.contains(&host.id)
                 && is_same_name(&host.name, &node.name)
                 && listed.get(former).is_none_or(|former| !former.is_ready)
         });
@@ -198,7 +199,7 @@ mod tests {
                 hosts: Hosts {
                     me: HostId(2),
                     all: hosts.to_vec(),
-                    alive: BTreeSet::new(),
+                    alive: [HostId(1)].into(),
                 },
                 has_quorum: true,
                 claims: BTreeMap::new(),
@@ -211,6 +212,9 @@ mod tests {
                 .extend(known.map(|id| (HostId(1), id.to_owned())));
             let found = nodes_of_hosts(&observed).remove(&HostId(1));
             assert_eq!(found.as_deref(), expected, "{observed:?}");
+            observed.hosts.alive.clear();
+            let when_lost = nodes_of_hosts(&observed).remove(&HostId(1));
+            assert_eq!(when_lost.as_deref(), known.or(expected), "{observed:?}");
         }
     }
 }
