@@ -76,7 +76,7 @@ async fn run_command(
             .await
         }
         SwarmCommand::Uninstall => overlay_swarm::uninstall(socket).await,
-        SwarmCommand::Reset => overlay_swarm::reset(socket).await,
+        SwarmCommand::Reset { node } => overlay_swarm::reset(socket, &node).await,
         SwarmCommand::Follow { setting } => {
             overlay_swarm::follow(socket, setting.map(|setting| setting == "on")).await
         }

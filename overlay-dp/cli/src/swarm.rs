@@ -70,9 +70,12 @@ Examples:
         networks. An active node then joins again by itself, and Swarm replaces its tasks.
 
 Examples:
-  overlay-dp swarm reset"
+  overlay-dp swarm reset node2"
     )]
-    Reset,
+    Reset {
+        /// Hostname of this node, as a confirmation
+        node: String,
+    },
     /// Show or set whether hosts are promoted, demoted and removed with their nodes
     #[command(after_help = "Examples:
   overlay-dp swarm follow

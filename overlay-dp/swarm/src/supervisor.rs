@@ -87,7 +87,8 @@ pub fn swarm_command(arguments: &str) -> String {
 
 /// Rewrites the remedies of an agent that doesn't start, whose container `docker exec` can't enter.
 fn without_exec(error: &str) -> String {
-    let reset = swarm_command("reset");
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let reset = swarm_command(&format!("reset {}", name.trim()));
     error
         .replace("overlay-dp detach --force", &reset)
         .replace("overlay-dp detach", &reset)

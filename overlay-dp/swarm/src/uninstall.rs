@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_docker::SWARM_DRIVER;
 use overlay_docker::client::{Client, Node, text};
 use overlay_docker::installation::{NAME, Release, Settings, Underlay, service};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::dispatch::{Dispatcher, Reports};
 use crate::step::{Agent, Request, Step};
@@ -17,15 +17,22 @@ use crate::{
 /// Deletes the agent of Docker's own node with its state. In a swarm with our service, the node then joins anew.
 ///
 /// # Errors
-/// Fails if the node has no agent from `swarm install`.
-pub async fn reset(socket: &Path) -> Result<String> {
-    refuse_inside("reset")?;
+/// Fails if the node has another name, or no agent from `swarm install`.
+pub async fn reset(socket: &Path, node: &str) -> Result<String> {
+    refuse_inside(&format!("reset {node}"))?;
     let client = Client::new(socket.to_owned());
     let agent = client
         .object("containers", NAME)
         .await?
         .filter(|agent| agent["Config"]["Labels"][NAME].is_string());
     let agent = agent.context("this node has no agent from 'swarm install'")?;
+    // A manager's `status` prints this command for other nodes.
+    let info: Value = client.get("/info").await?.unwrap_or_default();
+    ensure!(
+        info["Name"] == node || agent["Config"]["Hostname"] == node,
+        "this node is {}: run the command on {node}",
+        text(&info["Name"])
+    );
     let image = text(&agent["Image"]);
     let request = Request {
         step: Step::Remove,

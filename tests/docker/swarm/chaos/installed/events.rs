@@ -175,7 +175,12 @@ fn join_unfit(chaos: &mut Chaos) -> Result<()> {
 fn damage_state(chaos: &mut Chaos) -> Result<()> {
     std::fs::write(chaos.path(2, "var-lib/overlay-dp/default/uplink.json"), "{")?;
     chaos.bed.docker(2).docker("restart overlay-dp")?;
-    chaos.apply_remedy(2, &chaos.finding(&[&chaos.name(2), "is damaged"])?)
+    let finding = chaos.finding(&[&chaos.name(2), "is damaged"])?;
+    ensure!(
+        chaos.apply_remedy(1, &finding).is_err(),
+        "the remedy has reset another node"
+    );
+    chaos.apply_remedy(2, &finding)
 }
 
 fn lose_quorum(chaos: &mut Chaos) -> Result<()> {
