@@ -124,7 +124,9 @@ impl Installation<'_> {
                 true,
             ),
             None => (
-                format!("Swarm's config '{NAME}' is gone, so hosts don't follow nodes"),
+                format!(
+                    "Swarm's config '{NAME}' is gone, so hosts don't follow nodes, and Swarm has no backup of the cluster"
+                ),
                 true,
             ),
             Some(release) if release.image != image && has_drained_manager => (

@@ -6,7 +6,7 @@ mod entry;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use ipnetwork::IpNetwork;
 use overlay_docker::SWARM_DRIVER;
 use overlay_docker::client::{Client, Node};
@@ -46,6 +46,10 @@ pub async fn install(socket: &Path, wanted: Installation) -> Result<String> {
         .with_registry_auth
         .then(|| credentials(&wanted.image))
         .transpose()?;
+    client
+        .nodes()
+        .await
+        .context("Swarm does not answer: if that stays so, restart Docker on this node")?;
     task::check_name(&client, NAME).await?;
     cancel(socket).await?;
     let settings = Settings::read(&client).await?;

@@ -55,7 +55,7 @@ impl Local<'_> {
     /// See [`Step::Install`]. After a failure, the node has its previous agent, or none if it had none.
     pub(super) async fn install(&self, entry: &Entry) -> Result<()> {
         let mut state = self.observe().await?;
-        let previous = self.client.object("containers", NAME).await?;
+        let previous = self.previous_container().await?;
         let mut attempt = Attempt {
             can_enter: !matches!(entry, Entry::None),
             can_revert: previous.is_some() && (state.responds || !state.has_wanted_container),
@@ -108,6 +108,25 @@ impl Local<'_> {
         self.forget().await
     }
 
+    /// The agent's container, or if that was removed, the last one that has worked.
+    async fn previous_container(&self) -> Result<Option<Value>> {
+        if let Some(mut found) = self.client.object("containers", NAME).await? {
+            let mut spec = found["Config"].take();
+            spec["HostConfig"] = found["HostConfig"].take();
+            return Ok(Some(spec));
+        }
+        let last = Record::load()
+            .and_then(|record| record.installed)
+            .filter(|last| *last != self.wanted);
+        Ok(last.and_then(|last| {
+            Some(container::spec(
+                &last,
+                self.choose_address_for(&last).ok()?.options,
+                None,
+            ))
+        }))
+    }
+
     fn record_success(&self) -> Result<()> {
         let request = self.request;
         Record::change(|record| {
@@ -141,12 +160,7 @@ impl Local<'_> {
             }
             Action::Enter => self.prepare_entry(entry).await?,
             Action::Replace => container::spec(&self.wanted, self.choose_address()?.options, None),
-            Action::Revert => {
-                let previous = previous.context("there was no container")?;
-                let mut spec = previous["Config"].clone();
-                spec["HostConfig"] = previous["HostConfig"].clone();
-                spec
-            }
+            Action::Revert => previous.context("there was no container")?.clone(),
         };
         container::replace(client, instance, &spec).await?;
         if action == Action::Revert {

@@ -202,12 +202,16 @@ impl Local<'_> {
     }
 
     fn choose_address(&self) -> Result<Choice> {
+        self.choose_address_for(&self.wanted)
+    }
+
+    fn choose_address_for(&self, agent: &Installed) -> Result<Choice> {
         let stored = self
             .stored()
             .filter(|_| !self.membership().is_some_and(Membership::is_obsolete));
         let current = stored.and_then(|stored| Some(stored.host?.vtep));
         self.addresses
-            .choose(self.wanted.underlay, current, &self.wanted.release.options)
+            .choose(agent.underlay, current, &agent.release.options)
     }
 
     async fn check(&self) -> Result<()> {

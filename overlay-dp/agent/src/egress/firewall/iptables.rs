@@ -30,12 +30,25 @@ pub fn programs() -> Vec<&'static str> {
     all
 }
 
-/// Where our rules have to go in a program's FORWARD chain, counted from 1 and without them. `None`
-/// if they are in place or not needed.
-pub fn missing(instance: &Instance, program: &str) -> Option<usize> {
+/// The state of our rules in a program's FORWARD chain.
+pub struct Found {
+    /// Whether it has any of them.
+    pub has_ours: bool,
+    /// Where they have to go, counted from 1 and without them. `None` if they are in place or not needed.
+    pub missing: Option<usize>,
+}
+
+/// Lists a program's rules, and looks for ours.
+pub fn find(instance: &Instance, program: &str) -> Found {
     // A program that can't list rules is not the one that manages them.
-    let listing = run(program, &["-S"]).ok().flatten()?;
-    position(&listing, &instance.owner())
+    let (listing, owner) = (
+        run(program, &["-S"]).ok().flatten().unwrap_or_default(),
+        instance.owner(),
+    );
+    Found {
+        has_ours: listing.contains(&owner),
+        missing: position(&listing, &owner),
+    }
 }
 
 /// Inserts our rules, or moves them.
@@ -72,7 +85,7 @@ fn run(program: &str, arguments: &[&str]) -> Result<Option<String>> {
     command::run(program, &[&["-w", "2"], arguments].concat())
 }
 
-/// Same as [`missing`], for the output of `iptables -S`.
+/// Same as [`Found::missing`], for the output of `iptables -S`.
 fn position(listing: &str, owner: &str) -> Option<usize> {
     let mut others = Vec::new();
     // Our rules, each with the number of others' rules before it.

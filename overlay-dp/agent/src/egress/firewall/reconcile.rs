@@ -243,9 +243,13 @@ impl Reconciler {
             }
         }
         for program in iptables::programs() {
-            if let Some(position) = iptables::missing(&self.instance, program) {
+            let iptables::Found { has_ours, missing } = iptables::find(&self.instance, program);
+            // An agent whose state was lost may have left its rules.
+            if missing.is_some() || has_ours && !self.marks.made.iptables.contains(program) {
                 self.marks.made.iptables.insert(program.to_owned());
                 self.marks.save()?;
+            }
+            if let Some(position) = missing {
                 iptables::insert(&self.instance, program, position)?;
             }
         }
@@ -272,7 +276,7 @@ impl Snapshot {
         }
         for program in iptables::programs() {
             if !self.rules.routers.is_empty()
-                && iptables::missing(&self.instance, program).is_some()
+                && iptables::find(&self.instance, program).missing.is_some()
             {
                 all.push(format!("{program} drops packets of {ROUTER_PREFIX}*"));
             }
