@@ -160,6 +160,11 @@ impl Ns {
         })
     }
 
+    /// Kills the processes in the namespace, and their descendants.
+    pub fn end_processes(&self) {
+        crate::remove::end_processes(self.name());
+    }
+
     /// Deletes its name. The namespace itself is gone once nothing uses it any more.
     ///
     /// # Errors

@@ -142,17 +142,27 @@ fn remove_lab(id: &str) {
     let _ = fs::remove_file(Path::new(LABS).join(format!("{id}.lock")));
 }
 
-/// Kills every process in one of a lab's namespaces.
+/// Kills every process in one of a lab's namespaces, and their descendants, such as containers.
 pub(crate) fn end_processes(space: &str) {
     if is_own(&Path::new("/run/netns").join(space)) {
         return;
     }
-    for pid in tidy("ip", &["netns", "pids", space]).split_whitespace() {
-        // Only what the lab started can be inside its namespaces.
-        if let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) {
-            let _ = kill_process(pid, Signal::KILL);
-        }
+    // Only what the lab started can be inside its namespaces.
+    tidy("ip", &["netns", "pids", space])
+        .split_whitespace()
+        .for_each(kill_tree);
+}
+
+fn kill_tree(pid: &str) {
+    let threads = Path::new("/proc").join(pid).join("task");
+    let children = String::from_iter(
+        names_in(&threads)
+            .filter_map(|thread| fs::read_to_string(threads.join(thread).join("children")).ok()),
+    );
+    if let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) {
+        let _ = kill_process(pid, Signal::KILL);
     }
+    children.split_whitespace().for_each(kill_tree);
 }
 
 /// Removes a control group and its subgroups, if all are empty.

@@ -13,6 +13,8 @@ impl Chaos<'_, '_> {
         let ns = &self.bed.lab.host(host).ns;
         ns.run("ip link set eth0 down")?;
         self.bed.dockers[host - 1].stop();
+        // A manager without a quorum may not stop in time. Its containers would keep the BPF file system mounted.
+        ns.end_processes();
         for line in ns.run("ip -brief link")?.lines() {
             if let Some(name) = line
                 .split([' ', '@'])
