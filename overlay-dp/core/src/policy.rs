@@ -1,6 +1,7 @@
 //! Policies, which control what the endpoints of a network may receive and send, and rate limits. All hosts
 //! agree on the policies. A container's rate limit is known only to its own host.
 
+mod applicable;
 mod default_action;
 mod domain;
 pub mod labels;
@@ -23,6 +24,7 @@ use crate::format::{self, Since};
 use crate::model::{Vni, check_name, is_same_name, placeholder};
 use crate::rules::{Effect, Peer, Ports, Rule};
 
+pub use applicable::Applicable;
 pub use default_action::DefaultAction;
 pub use domain::{DomainPattern, Resolved};
 pub use ports::{PortList, PortOption, PortRange};
@@ -258,11 +260,7 @@ impl Policy {
             .as_ref()
             .map_or(&[PortRange::ALL][..], PortList::ranges);
         let ports = self.rule.protocol.map(|protocol| {
-            let protocol = match protocol {
-                PolicyProtocol::Tcp => PROTO_TCP,
-                PolicyProtocol::Udp => PROTO_UDP,
-                PolicyProtocol::Icmp => ICMP,
-            };
+            let protocol = protocol.number();
             ranges
                 .iter()
                 .map(|&range| Ports { protocol, range })
@@ -278,6 +276,17 @@ impl Policy {
                 (PolicyAction::Allow, true) => Effect::AuditAllow,
                 (PolicyAction::Deny, true) => Effect::AuditDeny,
             },
+        }
+    }
+}
+
+impl PolicyProtocol {
+    /// Its number in rules.
+    pub const fn number(self) -> u8 {
+        match self {
+            PolicyProtocol::Tcp => PROTO_TCP,
+            PolicyProtocol::Udp => PROTO_UDP,
+            PolicyProtocol::Icmp => ICMP,
         }
     }
 }

@@ -1,9 +1,13 @@
 //! What a port's egress policies mean for its container's DNS queries.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
-use overlay_core::model::{Network, covers};
-use overlay_core::policy::{DomainPattern, PolicyAction, PolicyDirection, PolicyRule, Selector};
+use ipnetwork::IpNetwork;
+use overlay_core::model::Network;
+use overlay_core::policy::PolicyDirection::Egress;
+use overlay_core::policy::{Applicable, DomainPattern, Policy, PolicyAction};
+use overlay_core::rules::{Peer, Rule, Traffic, query_for, sample_addresses, unnamed_address};
 
 use crate::dns::DNS_PORT;
 
@@ -19,34 +23,39 @@ pub struct DnsRules {
 }
 
 impl DnsRules {
-    /// Returns `None` without egress rules. `is_from_image` identifies the rules that may open nothing.
-    pub(super) fn derive<'a>(
+    /// Returns `None` without egress policies. Those `of_image` may open nothing.
+    pub(super) fn derive(
         network: &Network,
-        rules: impl Iterator<Item = &'a PolicyRule>,
-        is_from_image: impl Fn(&PolicyRule) -> bool,
+        policies: &Applicable,
+        of_image: &[Policy],
     ) -> Option<DnsRules> {
-        let rules = Vec::from_iter(rules.filter(|rule| rule.direction == PolicyDirection::Egress));
-        let enforced = |action| {
-            rules
-                .iter()
-                .copied()
-                .filter(move |rule| !rule.audit && rule.action == action)
-        };
-        let denies_outside = enforced(PolicyAction::Deny).any(|rule| {
-            rule.protocol.is_none()
-                && (matches!(rule.to, Selector::Any | Selector::Outside)
-                    || rule
-                        .to
-                        .addresses()
-                        .is_some_and(|range| range.is_ipv4() && range.prefix() == 0))
-        });
-        let allows = || enforced(PolicyAction::Allow);
-        let has_way_out = !denies_outside
-            && (allows().next().is_none()
-                || allows().any(|rule| includes_outside(&rule.to, network)));
-        let allows_dns = allows()
-            .filter(|rule| !(denies_outside && is_from_image(rule)))
-            .any(|rule| match &rule.ports {
+        let mut rules = policies.compile(Egress, Policy::compiled)?;
+        let allows = policies
+            .of(Egress)
+            .filter(|policy| !policy.rule.audit && policy.rule.action == PolicyAction::Allow);
+        let internet = IpNetwork::new(Ipv4Addr::UNSPECIFIED.into(), 0).ok()?;
+        let ranges = allows
+            .clone()
+            .filter_map(|policy| policy.rule.to.addresses())
+            .chain([internet]);
+        let has_way_out = ranges
+            .flat_map(|range| {
+                sample_addresses(&rules, range)
+                    .into_iter()
+                    .chain([range.broadcast()])
+            })
+            .any(|ip| {
+                network.subnets().all(|family| !family.subnet.contains(ip))
+                    && !Traffic::admitted(&rules, &query_for(ip, None)).is_empty()
+            });
+        // A name's address is unknown, so only the denials of the whole outside count.
+        rules.push(Rule::allow(vec![Peer::Any]));
+        let not_denied =
+            Traffic::admitted(&rules, &query_for(unnamed_address(&rules, internet), None));
+        let allows_dns = allows
+            .clone()
+            .filter(|policy| !(not_denied.is_empty() && of_image.contains(policy)))
+            .any(|Policy { rule, .. }| match &rule.ports {
                 Some(ports) => ports.contains(DNS_PORT),
                 None => {
                     rule.protocol.is_none()
@@ -55,15 +64,19 @@ impl DnsRules {
                             .any(|ip| rule.to.addresses() == Some(ip.into()))
                 }
             });
-        (!rules.is_empty()).then(|| DnsRules {
-            patterns: rules
-                .iter()
-                .filter_map(|rule| rule.domain())
+        let usable = allows.filter(|policy| {
+            !Traffic::of_rule(&policy.compiled())
+                .and(&not_denied)
+                .is_empty()
+        });
+        Some(DnsRules {
+            patterns: policies
+                .of(Egress)
+                .filter_map(|policy| policy.rule.domain())
                 .cloned()
                 .collect(),
-            allowed: allows()
-                .filter(|_| !denies_outside)
-                .filter_map(PolicyRule::domain)
+            allowed: usable
+                .filter_map(|policy| policy.rule.domain())
                 .cloned()
                 .collect(),
             refuses_others: !has_way_out && !allows_dns,
@@ -78,12 +91,5 @@ impl DnsRules {
     /// Whether any policy has a name.
     pub fn names(&self, name: &str) -> bool {
         self.patterns.iter().any(|pattern| pattern.matches(name))
-    }
-}
-
-fn includes_outside(peer: &Selector, network: &Network) -> bool {
-    match peer.addresses() {
-        Some(range) => !network.subnets().any(|family| covers(family.subnet, range)),
-        None => matches!(peer, Selector::Any | Selector::Outside),
     }
 }

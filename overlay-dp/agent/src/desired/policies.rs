@@ -6,7 +6,7 @@ use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::{Endpoint, covers};
 use overlay_core::policy::labels::{LabelPolicy, PREFIX};
 use overlay_core::policy::{
-    DefaultAction, Policy, PolicyAction, PolicyDirection, PolicyRule, Selector,
+    Applicable, DefaultAction, Policy, PolicyAction, PolicyDirection, PolicyRule, Selector,
 };
 use overlay_core::tables::OwnPolicies;
 
@@ -41,15 +41,20 @@ impl PortPolicies {
     pub(super) fn derive(state: &ClusterState, port: &ContainerPort) -> PortPolicies {
         let (mut this, endpoint) = (PortPolicies::default(), &port.endpoint);
         let own = this.parse_labels(state, port);
-        let applies = |Policy { vni, rule, .. }: &&Policy| {
-            let (service, ips) = (endpoint.service.as_deref(), endpoint.ips.iter().copied());
-            let mut names = port.container_name.iter().chain([&endpoint.name]);
-            *vni == endpoint.vni && names.any(|name| rule.is_about(name, service, ips.clone()))
-        };
-        let (mut all, default) = (
-            Vec::from_iter(state.policies().filter(applies)),
-            state.default_action(endpoint.vni),
+        let names = Vec::from_iter(
+            port.container_name
+                .iter()
+                .chain([&endpoint.name])
+                .map(String::as_str),
         );
+        let of_network = state.policies().filter(|policy| policy.vni == endpoint.vni);
+        let all = Vec::from_iter(Applicable::select(
+            of_network,
+            &names,
+            endpoint.service.as_deref(),
+            &endpoint.ips,
+        ));
+        let default = state.default_action(endpoint.vni);
         // `--network` says that other networks' containers are not meant, but there is only one outside.
         let is_for_outside =
             |policy: &&Policy| matches!(policy.rule.peer(), Selector::Outside | Selector::Dns(_));
@@ -66,7 +71,9 @@ impl PortPolicies {
         this.warnings
             .extend(port.labels.image_claim(state, endpoint.vni));
 
-        own.add_to(&mut all, default);
+        let applicable =
+            Applicable::new(default, all.into_iter().chain(&own.policies), &own.of_image);
+        let all = applicable.all();
         this.names = all.iter().map(|policy| policy.name.clone()).collect();
         for ignored in own.of_image.iter().filter(|policy| !all.contains(policy)) {
             this.warnings.push(format!(
@@ -74,16 +81,13 @@ impl PortPolicies {
                  that traffic, give the container a label with another name", ignored.name
             ));
         }
-        let rules = || all.iter().map(|policy| &policy.rule);
         this.audited = DIRECTIONS
             .into_iter()
-            .filter(|direction| default.with_rules(*direction, rules()) == DefaultAction::Audit)
+            .filter(|direction| applicable.default_action(*direction) == DefaultAction::Audit)
             .collect();
-        let is_from_image =
-            |rule: &PolicyRule| own.of_image.iter().any(|policy| policy.rule == *rule);
         this.dns = state
             .network(endpoint.vni)
-            .and_then(|network| DnsRules::derive(network, rules(), is_from_image));
+            .and_then(|network| DnsRules::derive(network, &applicable, &own.of_image));
         if own.is_closed {
             this.container_wide.extend(DIRECTIONS);
         }

@@ -64,24 +64,44 @@ impl SubnetAlias {
     /// The aliases that a policy for clients in `range` must also match, on a network with `subnet`.
     ///
     /// A range within the subnet means containers, but a wider one includes outside clients. Clients from
-    /// other networks' subnets have aliases too. Those are ambiguous, so only a denial covers them, and only
-    /// that of a private range: a list of blocked public ranges must not lock a load balancer out.
+    /// other networks' subnets have aliases too. Those are ambiguous, so only a denial covers them. That of a public
+    /// range only does within the networks' `public_subnets`: a list of blocked ranges must not lock a load balancer out.
     pub(crate) fn of_clients(
         range: IpNetwork,
         subnet: IpNetwork,
         denies: bool,
-    ) -> Option<IpNetwork> {
-        let is_private = match range.ip() {
+        public_subnets: &[IpNetwork],
+    ) -> Vec<IpNetwork> {
+        let covered = if overlap(range, subnet) {
+            Vec::from_iter((range.prefix() < subnet.prefix()).then_some(if denies {
+                range
+            } else {
+                subnet
+            }))
+        } else if !denies {
+            Vec::new()
+        } else if SubnetAlias::is_private(range) {
+            vec![range]
+        } else {
+            let others = public_subnets
+                .iter()
+                .filter(|other| overlap(range, **other));
+            others
+                .map(|other| std::cmp::max_by_key(range, *other, IpNetwork::prefix))
+                .collect()
+        };
+        covered
+            .into_iter()
+            .map(|range| SubnetAlias::preferred(range).alias)
+            .collect()
+    }
+
+    pub(crate) fn is_private(range: IpNetwork) -> bool {
+        match range.ip() {
             // Clouds also number their networks from the shared address space (RFC 6598).
             IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..128, ..]),
             IpAddr::V6(ip) => ip.is_unique_local(),
-        };
-        let covered = if overlap(range, subnet) {
-            (range.prefix() < subnet.prefix()).then_some(if denies { range } else { subnet })
-        } else {
-            (denies && is_private).then_some(range)
-        };
-        covered.map(|range| SubnetAlias::preferred(range).alias)
+        }
     }
 
     fn with_first_byte(subnet: IpNetwork, byte: u8) -> SubnetAlias {
@@ -146,9 +166,19 @@ mod tests {
             ("10.0.0.0/16", Some("0.0.1.0/24"), Some("0.0.0.0/16")),
             ("10.16.0.0/24", None, Some("0.16.0.0/24")),
             ("100.64.1.0/24", None, Some("0.64.1.0/24")),
+            ("172.80.0.0/16", None, Some("0.80.0.0/24")),
+            ("172.80.0.7/32", None, Some("0.80.0.7/32")),
             ("5.0.0.0/8", None, None),
         ] {
-            let covered = |denies| SubnetAlias::of_clients(net(range), net("10.0.1.0/24"), denies);
+            let covered = |denies| {
+                SubnetAlias::of_clients(
+                    net(range),
+                    net("10.0.1.0/24"),
+                    denies,
+                    &[net("172.80.0.0/24")],
+                )
+                .pop()
+            };
             assert_eq!(covered(false), allowed.map(net), "{range}");
             assert_eq!(covered(true), denied.map(net), "{range}");
         }

@@ -4,6 +4,7 @@
 mod compile;
 #[cfg(test)]
 mod tests;
+mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
@@ -14,6 +15,8 @@ use ipnetwork::IpNetwork;
 use overlay_common::conntrack::Scratch;
 use overlay_common::policy::{self, ALLOW, DENY, Direction, Query, RuleKey, Rules, Subject, audit};
 use sha2::{Digest as _, Sha256};
+
+pub use traffic::{Traffic, query_for, sample_addresses, unnamed_address};
 
 use crate::model::covers;
 use crate::policy::PortRange;
@@ -118,6 +121,13 @@ impl Rule {
     /// Whether it applies to a packet. Hidden ports may be the denied ones, but don't count as
     /// allowed.
     fn matches(&self, query: &Query) -> bool {
+        let is_port = |it: &Ports| it.protocol == query.protocol && it.range.contains(query.port);
+        let may_hide = query.protocol == policy::HIDDEN && self.action.denies();
+        let mut ports = self.ports.iter();
+        (may_hide || ports.all(|all| all.iter().any(is_port))) && self.matches_peer(query)
+    }
+
+    fn matches_peer(&self, query: &Query) -> bool {
         let ip = match query.family {
             Subject::IPV4 => Some(Ipv6Addr::from(query.ip).to_canonical()),
             Subject::IPV6 => Some(IpAddr::from(query.ip)),
@@ -132,10 +142,7 @@ impl Rule {
             Peer::OwnHost => query.role == Subject::OWN_HOST,
             Peer::Container => query.role == Subject::CONTAINER,
         };
-        let is_port = |it: &Ports| it.protocol == query.protocol && it.range.contains(query.port);
-        let may_hide = query.protocol == policy::HIDDEN && self.action.denies();
-        let mut ports = self.ports.iter();
-        (may_hide || ports.all(|all| all.iter().any(is_port))) && self.peers.iter().any(is_peer)
+        self.peers.iter().any(is_peer)
     }
 }
 

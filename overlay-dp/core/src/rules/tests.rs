@@ -96,6 +96,9 @@ proptest! {
             let denial = first(Effect::Deny).map(|rule| rule.policy.as_str());
             let passes = first(Effect::Allow).is_some() && denial.is_none();
             prop_assert_eq!((set.admits(&query), set.denied_by(&query, Effect::Deny)), (passes, denial));
+            if query.protocol != policy::HIDDEN {
+                prop_assert_eq!(Traffic::admitted(&rules, &query).contains(query.protocol, query.port), passes);
+            }
 
             // The host's nftables table takes the first range and the first ports that match.
             if (query.group, query.role) == (Subject::OUTSIDE, Subject::NONE) {

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use overlay_common::policy::{Direction, Filter, Query, RuleKey, Sets, Subject};
+use ipnetwork::IpNetwork;
+use overlay_common::policy::{Direction, Filter, Query, RuleKey, Sets};
 use overlay_common::rate::burst_ns;
-use overlay_common::wire::ip16;
 
 use super::names::Names;
 use super::net::Net;
@@ -16,8 +16,9 @@ use super::policies::PortRules;
 use super::port::Port;
 use super::updates::Updates;
 use super::{MapUpdate, OwnPolicies, Tables};
+use crate::model::SubnetAlias;
 use crate::policy::Resolved;
-use crate::rules::{Effect, RuleSet, RuleSets, digest};
+use crate::rules::{Effect, RuleSet, RuleSets, digest, query_for};
 
 #[derive(Debug, Default)]
 pub(super) struct Filters {
@@ -29,6 +30,8 @@ pub(super) struct Filters {
     naming: BTreeSet<u32>,
     /// The addresses that the containers have resolved.
     resolved: HashMap<u32, Resolved>,
+    /// The subnets of all networks that aren't private. See [`SubnetAlias::of_clients`].
+    public_subnets: Vec<IpNetwork>,
     /// What is in the map of filters.
     pub ports: HashMap<u32, Filter>,
     /// What is in the map of rules.
@@ -51,6 +54,23 @@ impl Tables {
         let changed = changed.filter(|it| before.get(it) != now.get(it));
         for ifindex in changed.copied().collect::<Vec<_>>() {
             self.refilter(ifindex);
+        }
+    }
+
+    /// Updates the rules after a network was added or removed.
+    pub(super) fn update_public_subnets(&mut self) {
+        let subnets = self
+            .networks()
+            .flat_map(|network| network.subnets())
+            .map(|family| family.subnet);
+        let mut subnets =
+            Vec::from_iter(subnets.filter(|subnet| !SubnetAlias::is_private(*subnet)));
+        subnets.sort();
+        if subnets != self.filters.public_subnets {
+            self.filters.public_subnets = subnets;
+            for ifindex in Vec::from_iter(self.filters.ports.keys().copied()) {
+                self.refilter(ifindex);
+            }
         }
     }
 
@@ -142,16 +162,9 @@ impl Tables {
     /// Says why the policies of a port deny a new connection to a server outside its network, if they do.
     pub fn outside_denial(&self, ifindex: u32, server: SocketAddr, protocol: u8) -> Option<String> {
         let query = Query {
-            ip: ip16(server.ip()),
-            family: if server.is_ipv4() {
-                Subject::IPV4
-            } else {
-                Subject::IPV6
-            },
-            group: Subject::OUTSIDE,
             port: server.port(),
             protocol,
-            ..Query::default()
+            ..query_for(server.ip(), None)
         };
         self.denial(ifindex, Direction::Egress, &query)
     }
@@ -229,8 +242,12 @@ impl Filters {
                 (port, self.own.get(&ifindex)),
                 (names, self.resolved.get(&ifindex)),
             );
-            let PortRules { fixed, resolved } =
-                policies.rules(port, direction, peers, net.network.as_ref())?;
+            let PortRules { fixed, resolved } = policies.rules(
+                port,
+                direction,
+                peers,
+                (net.network.as_ref(), &self.public_subnets),
+            )?;
             let compile = |id, rules| Arc::new(RuleSet::compile(id, rules, Vec::new()));
             // Resolved addresses belong to one container, and change its rule set in place.
             if let Some(rules) = resolved {

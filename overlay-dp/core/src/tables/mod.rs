@@ -168,6 +168,7 @@ impl Tables {
         net.set_router(net.router, &mut self.updates);
         net.activate(&self.ports, &mut self.updates);
         self.update_prefixes();
+        self.update_public_subnets();
     }
 
     /// Removes a network. Its endpoints are kept, but not in the maps, until they are removed.
@@ -183,6 +184,7 @@ impl Tables {
         net.groups.clear();
         self.forget_net_if_empty(vni);
         self.update_prefixes();
+        self.update_public_subnets();
     }
 
     /// Adds the VTEP of a host in the cluster.

@@ -2,13 +2,14 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use ipnetwork::IpNetwork;
 use overlay_common::policy::Direction;
 
 use super::names::Names;
 use super::port::Port;
 use crate::model::placeholder::is_placeholder;
 use crate::model::{Network, Subnet, SubnetAlias, is_same_name};
-use crate::policy::{DefaultAction, Policy, PolicyAction, PolicyDirection, Resolved, Selector};
+use crate::policy::{Applicable, DefaultAction, Policy, PolicyDirection, Resolved, Selector};
 use crate::rules::{Effect, Peer, Rule};
 
 /// The policies of one network: who may reach whom.
@@ -25,7 +26,7 @@ pub struct NetPolicies {
 pub struct OwnPolicies {
     /// The policies.
     pub policies: Vec<Policy>,
-    /// Those that the container's image has brought along. See [`OwnPolicies::add_to`].
+    /// Those that the container's image has brought along. See [`Applicable::new`].
     pub of_image: Vec<Policy>,
     /// The names of those that admit containers of another of the container's networks by address. Here
     /// they admit nobody, because only an outside client could have such an address.
@@ -43,19 +44,6 @@ pub(super) struct PortRules {
 }
 
 impl OwnPolicies {
-    /// Adds the labels to the operator's policies for the container. An image may only restrict it, so
-    /// its allow policies don't count in a direction in which the container is isolated already.
-    pub fn add_to<'a>(&'a self, all: &mut Vec<&'a Policy>, default: DefaultAction) {
-        all.extend(&self.policies);
-        let restricts = |Policy { rule, .. }: &&Policy| {
-            rule.action == PolicyAction::Deny
-                || default.with_rules(rule.direction, all.iter().map(|policy| &policy.rule))
-                    != DefaultAction::Deny
-        };
-        let of_image = Vec::from_iter(self.of_image.iter().filter(restricts));
-        all.extend(of_image);
-    }
-
     /// Whether rules may have the addresses of the container with this name.
     pub(super) fn depend_on(&self, name: &str) -> bool {
         depend_on(&self.policies, name) || depend_on(&self.of_image, name)
@@ -87,13 +75,13 @@ impl NetPolicies {
     }
 
     /// The rules for one direction of a port; `None` if it is open. If a policy allows something,
-    /// everything else is denied.
+    /// everything else is denied. `subnets` has those of all networks that aren't private.
     pub(super) fn rules(
         &self,
         (port, own): (&Port, Option<&OwnPolicies>),
         direction: Direction,
         (names, resolved): (&Names, Option<&Resolved>),
-        network: Option<&Network>,
+        (network, subnets): (Option<&Network>, &[IpNetwork]),
     ) -> Option<PortRules> {
         let (record, direction) = (&port.record, direction.into());
         if record.router {
@@ -107,50 +95,39 @@ impl NetPolicies {
                 resolved: None,
             });
         }
-        let ips = || record.ips.iter().map(|(ip, _)| address(ip));
-        let applies = |policy: &&Policy| {
-            let is_about =
-                |name: &str| policy.rule.is_about(name, record.service.as_deref(), ips());
-            is_about(&port.name) || port.container_name.as_deref().is_some_and(is_about)
-        };
-        let compile = |policy: &&Policy| {
-            let mut rule = resolve(policy, names, network);
-            if own.is_some_and(|own| own.for_other_networks.contains(&policy.name)) {
-                rule.peers.clear();
-            }
-            rule
-        };
-        let mut policies: Vec<&Policy> = self.policies.iter().filter(applies).collect();
-        if let Some(own) = own {
-            own.add_to(&mut policies, self.default);
-        }
-        policies.retain(|policy| policy.rule.direction == direction);
-        let mut fixed: Vec<Rule> = policies.iter().map(compile).collect();
-        let all = |action| Rule {
-            action,
-            ..Rule::allow(vec![Peer::Any])
-        };
-        match self
-            .default
-            .with_rules(direction, policies.iter().map(|it| &it.rule))
-        {
-            DefaultAction::Deny => {}
-            DefaultAction::Audit => fixed.extend([Effect::Allow, Effect::AuditIsolate].map(all)),
-            DefaultAction::Allow if fixed.is_empty() => return None,
-            DefaultAction::Allow => fixed.push(all(Effect::Allow)),
-        }
-        let resolved = policies
-            .iter()
-            .any(|it| it.rule.domain().is_some())
-            .then(|| {
-                let mut rules = fixed.clone();
-                for (rule, policy) in rules.iter_mut().zip(policies) {
-                    let ips = policy.rule.domain().and_then(|it| resolved?.get(it));
-                    rule.peers
-                        .extend(ips.into_iter().flatten().map(|ip| Peer::from(*ip)));
+        let own_names = Vec::from_iter(
+            port.container_name
+                .as_deref()
+                .into_iter()
+                .chain([&*port.name]),
+        );
+        let ips = Vec::from_iter(record.ips.iter().map(|(ip, _)| address(ip)));
+        let of_network =
+            Applicable::select(&self.policies, &own_names, record.service.as_deref(), &ips);
+        let (labels, of_image) = own.map_or_else(Default::default, |own| {
+            (&own.policies[..], &own.of_image[..])
+        });
+        let applicable = Applicable::new(self.default, of_network.chain(labels), of_image);
+        let compile = |resolved: Option<&Resolved>| {
+            applicable.compile(direction, |policy| {
+                let mut rule = resolve(policy, names, network, subnets);
+                if own.is_some_and(|own| own.for_other_networks.contains(&policy.name)) {
+                    rule.peers.clear();
                 }
-                rules
-            });
+                let ips = policy
+                    .rule
+                    .domain()
+                    .and_then(|pattern| resolved?.get(pattern));
+                rule.peers
+                    .extend(ips.into_iter().flatten().map(|ip| Peer::from(*ip)));
+                rule
+            })
+        };
+        let fixed = compile(None)?;
+        let has_domains = applicable
+            .of(direction)
+            .any(|policy| policy.rule.domain().is_some());
+        let resolved = has_domains.then(|| compile(resolved)).flatten();
         Some(PortRules { fixed, resolved })
     }
 }
@@ -169,7 +146,12 @@ fn depend_on(policies: &[Policy], name: &str) -> bool {
 
 /// A policy's rule, with the addresses of the container that it names. A container whose name is
 /// unknown may be that one: no policy allows it by name, and each that denies by name denies it.
-fn resolve(policy: &Policy, names: &Names, network: Option<&Network>) -> Rule {
+fn resolve(
+    policy: &Policy,
+    names: &Names,
+    network: Option<&Network>,
+    subnets: &[IpNetwork],
+) -> Rule {
     let mut rule = policy.compiled();
     if let Selector::Container(name) = policy.rule.peer() {
         let mut ips = names.addresses(policy.vni, name);
@@ -183,8 +165,8 @@ fn resolve(policy: &Policy, names: &Names, network: Option<&Network>) -> Rule {
         && let Some(Subnet { subnet, .. }) =
             network.and_then(|network| network.subnet_of(range.ip()))
     {
-        let aliases = SubnetAlias::of_clients(*range, subnet, rule.action.denies());
-        rule.peers.extend(aliases.map(Peer::from));
+        let aliases = SubnetAlias::of_clients(*range, subnet, rule.action.denies(), subnets);
+        rule.peers.extend(aliases.into_iter().map(Peer::from));
     }
     rule
 }
