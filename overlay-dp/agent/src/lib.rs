@@ -51,6 +51,7 @@ mod verify;
 pub use addresses::{AddressRequest, Addresses, AssignedAddresses, refuse_swarm};
 pub use agent::{AgentHandle, FrontEnds, clean_up_after_dead_agent, run};
 pub use datapath::{Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult};
+pub use egress::ingress;
 pub use encryption::KeyBook;
 pub use join::{join_address, join_command};
 pub use json_file::JsonFile;

@@ -36,6 +36,14 @@ impl Routes {
         Ok(Routes { main, all })
     }
 
+    /// The IPv4 destinations of the main table, without the default route.
+    pub fn destinations(&self) -> impl Iterator<Item = IpNetwork> {
+        self.main
+            .iter()
+            .map(|(route, _)| *route)
+            .filter(|route| route.is_ipv4() && route.prefix() > 1)
+    }
+
     /// Checks a subnet that the user has given.
     pub fn check(&self, subnet: IpNetwork) -> Result<()> {
         let mut main = self.main.iter();

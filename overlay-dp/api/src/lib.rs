@@ -31,6 +31,7 @@ pub mod docker;
 pub mod doctor;
 mod errors;
 pub mod http;
+pub mod ingress;
 pub mod instance;
 pub mod keys;
 pub mod mdb;
@@ -120,6 +121,9 @@ pub struct NetworkInfo {
     /// Who serves its services' published ports, if it belongs to Docker Swarm.
     #[serde(default)]
     pub ingress: Option<Ingress>,
+    /// After a switch of `ingress`: what it may have changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The settings that a network should have.
@@ -132,6 +136,9 @@ pub struct NetworkUpdate {
     /// Who is to serve the published ports of a network of Docker Swarm.
     #[serde(default)]
     pub ingress: Option<Ingress>,
+    /// Whether to switch `ingress` even if a host's firewall then treats a port differently.
+    #[serde(default)]
+    pub force: bool,
 }
 
 /// What a network's containers have as resolv.conf.

@@ -227,6 +227,9 @@ pub enum NetworkCommand {
         /// Who serves the published ports of a network of Docker Swarm; connections stay open
         #[arg(long, value_name = "overlay-dp|docker", value_parser = parse_ingress)]
         ingress: Option<Ingress>,
+        /// Switch even if a host's firewall then opens or closes a port
+        #[arg(long, requires = "ingress")]
+        force: bool,
     },
     /// Connect a container of this host to a further network
     Connect(super::connect::ConnectArgs),

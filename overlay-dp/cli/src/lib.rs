@@ -200,10 +200,18 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
             name,
             encrypted,
             ingress,
+            force,
         } => {
             let path = format!("/v1/networks/{}/update", path_part(&name));
-            let update = overlay_api::NetworkUpdate { encrypted, ingress };
+            let update = overlay_api::NetworkUpdate {
+                encrypted,
+                ingress,
+                force,
+            };
             let network: NetworkInfo = call(instance, Method::POST, &path, Some(&update)).await?;
+            for warning in &network.warnings {
+                eprintln!("warning: {}", visible(warning, &[]));
+            }
             let changes = encrypted.then(|| "encrypted".to_owned()).into_iter();
             let changes: Vec<_> = changes
                 .chain(ingress.map(|it| format!("ingress {}", it.name())))

@@ -191,7 +191,8 @@ pub(crate) fn candidates(links: Vec<LinkInfo>) -> Vec<String> {
         .collect()
 }
 
-pub(crate) fn is_for_containers(name: &str) -> bool {
+/// Whether an interface's name is one that container engines or their drivers give.
+pub fn is_for_containers(name: &str) -> bool {
     // Docker names its bridges `br-` and the network's ID. A user's own may be `br-lan`.
     let id = name.strip_prefix("br-").unwrap_or_default();
     let is_docker = id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());

@@ -124,6 +124,7 @@ impl Ctx {
         let me = self.cluster.me().id;
         let attached = endpoints.iter().any(|(host, _)| *host == me);
         NetworkInfo {
+            warnings: Vec::new(),
             attached,
             multicast: network.multicast_mode(),
             multicast_by_size: network.multicast.is_none(),

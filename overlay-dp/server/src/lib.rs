@@ -11,6 +11,7 @@ mod docker;
 mod existing;
 mod far_hosts;
 mod fdb;
+mod ingress;
 mod keys;
 mod mdb;
 mod metrics;

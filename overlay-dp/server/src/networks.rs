@@ -81,7 +81,9 @@ async fn update(
 ) -> Answer<NetworkInfo> {
     ctx.cluster.refresh().await?;
     let network = ctx.network(&name).await?;
+    let mut warnings = Vec::new();
     if let Some(ingress) = update.ingress {
+        warnings = super::ingress::check_switch(&ctx, &network, ingress, update.force).await?;
         ctx.cluster.network_ingress(&network.name, ingress).await?;
     }
     if update.encrypted {
@@ -89,7 +91,10 @@ async fn update(
     } else if network.encryption().is_prepared() && update.ingress.is_none() {
         return Err(anyhow!("encryption can't be turned off: create another network").into());
     }
-    Ok(Json(ctx.network_info(ctx.network(&name).await?)))
+    Ok(Json(NetworkInfo {
+        warnings,
+        ..ctx.network_info(ctx.network(&name).await?)
+    }))
 }
 
 async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<NetworkInfo> {

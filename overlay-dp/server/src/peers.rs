@@ -47,6 +47,8 @@ pub(super) enum Question {
     SwarmPromotion(String),
     /// Returns the id of the peer's node in Docker Swarm, which is empty if it is in no swarm.
     SwarmNode,
+    /// Returns the peer's own [`overlay_api::ingress::IngressReport`].
+    Ingress(overlay_api::ingress::IngressCheck),
 }
 
 /// Answers requests until the agent stops.
@@ -96,6 +98,7 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
             Some(docker) => docker.swarm_node().await,
             None => Ok(String::new()),
         }),
+        Question::Ingress(check) => response(super::ingress::check_here(ctx, check).await),
         Question::Clock => response(Ok(seen_by_others::seconds())),
         Question::Docker(network) => response(docker::follow(ctx, &network).await),
     }

@@ -93,6 +93,7 @@ pub fn start(
         .route("/v1/detach", post(detach))
         .merge(super::networks::router())
         .merge(super::containers::router())
+        .merge(super::ingress::router())
         .merge(super::fdb::router())
         .merge(super::admin::router())
         .merge(super::verify::router())
@@ -200,6 +201,9 @@ async fn status(State(ctx): State<Ctx>) -> Answer<Status> {
     status.cluster_problems = mismatches.map(|it| it.problem).collect();
     let swarm = ctx.docker.iter().flat_map(|it| it.swarm_problems());
     status.swarm_problems = swarm.map(|problem| problem.text).collect();
+    status
+        .swarm_problems
+        .extend(super::ingress::opened_ports(&ctx).await);
     let conflicts = status
         .conflicts
         .iter_mut()

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep_until};
 
 use bound::BoundPorts;
 pub use conflicts::{check_new_ports, is_tcp_published};
-pub use firewall::{Departure, Entry, has_changed_host, outlook, restore_host};
+pub use firewall::{Departure, Entry, has_changed_host, ingress, outlook, restore_host};
 use firewall::{EgressInterface, Firewall, Owner, PortOptions, Rules, SandboxTables};
 use reply_routes::ReplyRoutes;
 pub use routers::CreateRouter;

@@ -15,6 +15,7 @@ const V0_1: Release = Release(0, 1, 0);
 const V0_2: Release = Release(0, 2, 0);
 const V0_3: Release = Release(0, 3, 0);
 const V0_4: Release = Release(0, 4, 0);
+const V0_6: Release = Release(0, 6, 0);
 
 /// See [`CreateQuery`](crate::CreateQuery).
 const IF_NOT_EXISTS: Addition = choice(V0_4, "?if_not_exists");
@@ -59,11 +60,16 @@ pub(super) const ROUTES: &[Route] = &[
     ]),
     route(V0_1, "GET /v1/networks/{name}", ""),
     route(V0_1, "DELETE /v1/networks/{name}", ""),
-    route(V0_3, "POST /v1/networks/{name}/update", "encrypted").with(&[field(
-        V0_4,
-        "ingress ingress=docker ingress=overlay-dp",
-        "null",
-    )]),
+    route(V0_3, "POST /v1/networks/{name}/update", "encrypted").with(&[
+        field(V0_4, "ingress ingress=docker ingress=overlay-dp", "null"),
+        hint(V0_6, "force", "false"),
+    ]),
+    route(
+        V0_6,
+        "POST /v1/ingress/check",
+        "to to=docker to=overlay-dp subnet ports ports.host_port ports.port ports.count
+         ports.protocol ports.protocol=tcp ports.protocol=udp",
+    ),
     route(V0_1, "POST /v1/docker/networks", "name everywhere"),
     route(V0_1, "GET /v1/fdb", ""),
     route(V0_1, "POST /v1/fdb", "network mac vtep ips").with(&[IF_NOT_EXISTS]),

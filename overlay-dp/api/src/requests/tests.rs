@@ -98,6 +98,10 @@ fn every_field_and_value_of_a_request_is_listed() {
         ("POST /v1/datapath/end", names::<TrialEnd>()),
         ("POST /v1/networks", names::<NetworkSpec>()),
         ("POST /v1/networks/{name}/update", names::<NetworkUpdate>()),
+        (
+            "POST /v1/ingress/check",
+            names::<crate::ingress::IngressCheck>(),
+        ),
         ("POST /v1/docker/networks", names::<DockerCreate>()),
         ("POST /v1/fdb", names::<FdbAdd>()),
         ("DELETE /v1/fdb", names::<FdbRemove>()),

@@ -9,6 +9,7 @@ use super::*;
 
 fn network(internal: bool) -> NetworkInfo {
     NetworkInfo {
+        warnings: Vec::new(),
         ingress: None,
         search: Vec::new(),
         name: "backend".to_owned(),

@@ -278,7 +278,11 @@ impl Nftables {
         Ok(all)
     }
 
-    fn list_rules(&mut self, family: Family, of: RuleMessage) -> io::Result<Vec<(String, Rule)>> {
+    pub(super) fn list_rules(
+        &mut self,
+        family: Family,
+        of: RuleMessage,
+    ) -> io::Result<Vec<(String, Rule)>> {
         let mut all = Vec::new();
         self.0.dump(family, NfTablesMessage::GetRule(of), |reply| {
             if let Some(NfTablesMessage::NewRule(rule)) = contents(reply)? {

@@ -46,6 +46,32 @@ pub struct Prediction {
     pub dropped_in: String,
     /// Whether it is dropped whatever the unknown parts of the packet and of the rules are.
     pub is_certain: bool,
+    /// The rule that drops it, unless a policy does.
+    pub rule: Option<RuleName>,
+    /// The chains that lead from the base chain to that rule, its own first.
+    pub path: Vec<String>,
+    /// The first rule that may or may not apply to the packet.
+    pub doubt: Option<RuleName>,
+}
+
+/// Identifies a rule in a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RuleName {
+    /// Its chain.
+    pub chain: String,
+    /// Its position there, counted from 1.
+    pub number: usize,
+    /// Its options, if it is a rule of iptables.
+    pub text: Option<String>,
+}
+
+impl fmt::Display for RuleName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.text {
+            Some(text) => write!(f, "the rule '-A {} {text}'", self.chain),
+            None => write!(f, "rule {} of the chain '{}'", self.number, self.chain),
+        }
+    }
 }
 
 /// The ways in which a packet may leave a chain.
@@ -53,8 +79,10 @@ pub struct Prediction {
 struct Exits {
     accepts: bool,
     returns: bool,
-    /// The last chain that may drop it.
-    drops: Option<String>,
+    /// The last rule that may drop it.
+    drops: Option<RuleName>,
+    path: Vec<String>,
+    doubt: Option<RuleName>,
 }
 
 impl Nftables {
@@ -122,6 +150,10 @@ pub(super) trait Chains {
     fn rules(&mut self, chain: &str) -> io::Result<Rc<[Self::Rule]>>;
     /// Everything that a rule may do with a packet.
     fn actions(&mut self, rule: &Self::Rule, packet: &Packet) -> Vec<Action>;
+    /// A rule as its user has written it, if that is known.
+    fn text(_: &Self::Rule) -> Option<String> {
+        None
+    }
 }
 
 /// Follows a packet from a base chain. Returns `None` if nothing can drop it.
@@ -134,14 +166,21 @@ pub(super) fn follow(
     let visited = HashMap::new();
     let mut exits = Walk { table, visited }.chain(&base.chain, packet)?;
     match (exits.returns, drops_by_policy) {
-        (true, true) => exits.drops = Some(base.chain.clone()),
-        (true, false) => exits.accepts = true,
-        (false, _) => {}
+        (true, true) => (exits.drops, exits.path) = (None, Vec::new()),
+        _ if exits.drops.is_none() => return Ok(None),
+        (returns, _) => exits.accepts |= returns,
     }
-    Ok(exits.drops.map(|dropped_in| Prediction {
+    Ok(Some(Prediction {
         base: base.clone(),
-        dropped_in,
+        dropped_in: exits
+            .drops
+            .as_ref()
+            .map_or(&base.chain, |rule| &rule.chain)
+            .clone(),
         is_certain: !exits.accepts,
+        rule: exits.drops,
+        path: exits.path,
+        doubt: exits.doubt,
     }))
 }
 
@@ -161,18 +200,30 @@ impl<T: Chains> Walk<'_, T> {
         let rules = self.table.rules(name)?;
         let mut exits = Exits::default();
         let mut goes_on = true;
-        for rule in rules.iter() {
+        for (number, rule) in (1..).zip(rules.iter()) {
             goes_on = false;
-            for action in self.table.actions(rule, packet) {
+            let (actions, named) = (self.table.actions(rule, packet), || RuleName {
+                chain: name.to_owned(),
+                number,
+                text: T::text(rule),
+            });
+            if actions.iter().any(|action| *action != actions[0]) {
+                exits.doubt.get_or_insert_with(named);
+            }
+            for action in actions {
                 match &action {
                     Action::Continue => goes_on = true,
                     Action::Accept => exits.accepts = true,
-                    Action::Drop => exits.drops = Some(name.to_owned()),
+                    Action::Drop => (exits.drops, exits.path) = (Some(named()), Vec::new()),
                     Action::Return => exits.returns = true,
                     Action::Jump(other) | Action::Goto(other) => {
                         let inner = self.chain(other, packet)?;
+                        exits.doubt = exits.doubt.or(inner.doubt);
                         exits.accepts |= inner.accepts;
-                        exits.drops = inner.drops.or(exits.drops);
+                        if inner.drops.is_some() {
+                            (exits.drops, exits.path) =
+                                (inner.drops, [inner.path, vec![other.clone()]].concat());
+                        }
                         match action {
                             Action::Jump(_) => goes_on |= inner.returns,
                             _ => exits.returns |= inner.returns,

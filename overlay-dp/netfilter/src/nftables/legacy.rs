@@ -1,27 +1,16 @@
-//! Predicts what a table of iptables-legacy does with a packet, from the output of
-//! `iptables-legacy-save`. A match that is not modelled here may or may not apply. No I/O.
+//! Predicts what a table of iptables does with a packet, from the output of `iptables-legacy-save` or
+//! `iptables-nft-save`. A match that is not modelled here may or may not apply. No I/O.
 
 use std::collections::HashMap;
 use std::io;
-use std::net::IpAddr;
 use std::rc::Rc;
 
-use ipnetwork::IpNetwork;
+use ipnetwork::Ipv4Network;
 
 use super::evaluate::{Chains, follow};
 use super::machine::Action;
-use super::{ChainName, Family, Hook, Interface, Packet, Prediction, Status};
-
-/// The match extensions that do nothing beyond their options.
-const PLAIN_MATCHES: [&str; 7] = [
-    "comment",
-    "conntrack",
-    "iprange",
-    "multiport",
-    "state",
-    "tcp",
-    "udp",
-];
+use super::matches::matches;
+use super::{AddressGroup, ChainName, Family, Hook, Packet, Prediction};
 
 /// A table of iptables-legacy or ip6tables-legacy.
 pub struct LegacyTable {
@@ -90,6 +79,45 @@ impl LegacyTable {
         follow(self, &base, is_closed, packet).ok()?
     }
 
+    /// Whether the table has a chain.
+    pub fn has_chain(&self, name: &str) -> bool {
+        self.chains.contains_key(name)
+    }
+
+    /// The IPv4 ranges in the rules. Consecutive rules that only differ in one address, as in a list of bans, make one group.
+    pub fn address_groups(&self) -> Vec<AddressGroup> {
+        let range = |word: &String| {
+            let (first, last) = word.split_once('-').unwrap_or((word, word));
+            let parse = |text: &str| {
+                text.parse::<Ipv4Network>()
+                    .ok()
+                    .filter(|_| text.contains('.'))
+            };
+            Some(parse(first)?.network().to_bits()..=parse(last)?.broadcast().to_bits())
+        };
+        let is_listed = |rule: &Vec<String>| {
+            rule.iter().filter_map(range).count() == 1 && rule.iter().all(|word| word != "!")
+        };
+        let is_alike = |one: &Vec<String>, other: &Vec<String>| {
+            let is_rest = |word: &&String| range(word).is_none();
+            is_listed(one)
+                && is_listed(other)
+                && one.iter().filter(is_rest).eq(other.iter().filter(is_rest))
+        };
+        let mut groups = Vec::new();
+        for run in self
+            .chains
+            .values()
+            .flat_map(|rules| rules.chunk_by(is_alike))
+        {
+            match run {
+                [rule] => groups.extend(rule.iter().filter_map(range).map(|range| vec![range])),
+                _ => groups.push(run.iter().flatten().filter_map(range).collect()),
+            }
+        }
+        groups
+    }
+
     fn target(&self, name: &str) -> Vec<Action> {
         match name {
             "ACCEPT" => vec![Action::Accept],
@@ -110,6 +138,10 @@ impl Chains for LegacyTable {
         Ok(self.chains.get(chain).cloned().unwrap_or_default())
     }
 
+    fn text(rule: &Vec<String>) -> Option<String> {
+        Some(rule.join(" "))
+    }
+
     fn actions(&mut self, rule: &Vec<String>, packet: &Packet) -> Vec<Action> {
         let (mut is_certain, mut is_inverted) = (true, false);
         let mut words = rule.iter().map(String::as_str).peekable();
@@ -118,9 +150,9 @@ impl Chains for LegacyTable {
                 is_inverted = true;
                 continue;
             }
-            // Some options have no value.
+            // Some options have no value, and some have two.
             let is_value = |word: &&str| *word != "!" && !word.starts_with('-');
-            let value = words.next_if(is_value).unwrap_or_default();
+            let value = &*Vec::from_iter(std::iter::from_fn(|| words.next_if(is_value))).join(" ");
             let mut actions = match option {
                 "-j" => self.target(value),
                 "-g" => vec![Action::Goto(value.to_owned())],
@@ -141,77 +173,6 @@ impl Chains for LegacyTable {
     }
 }
 
-/// Whether a packet matches an option. `None` if that is not known.
-fn matches(option: &str, value: &str, packet: &Packet) -> Option<bool> {
-    let is_named = |interface: &Interface| match value.strip_suffix('+') {
-        Some(prefix) => interface.name.starts_with(prefix),
-        None => interface.name == value,
-    };
-    match option {
-        "-m" => PLAIN_MATCHES.contains(&value).then_some(true),
-        "--comment" => Some(true),
-        "-i" => packet.input.as_ref().map(is_named),
-        "-o" => packet.output.as_ref().map(is_named),
-        "-s" => is_in_subnet(packet.source?, value),
-        "-d" => is_in_subnet(packet.destination?, value),
-        "--src-range" => is_in_range(packet.source?, value, '-'),
-        "--dst-range" => is_in_range(packet.destination?, value, '-'),
-        "-p" => Some(protocol(value)? == packet.protocol),
-        "--dport" | "--dports" => {
-            let port = packet.port?;
-            any_of(value, |range| is_in_range(port, range, ':'))
-        }
-        "--ctstate" | "--state" => any_of(value, |state| has_state(packet.status, state)),
-        _ => None,
-    }
-}
-
-/// Whether an item of a comma-separated list matches.
-fn any_of(list: &str, matches: impl Fn(&str) -> Option<bool>) -> Option<bool> {
-    let all: Vec<_> = list.split(',').map(matches).collect();
-    match all.contains(&Some(true)) {
-        true => Some(true),
-        false => (!all.contains(&None)).then_some(false),
-    }
-}
-
-fn has_state(status: Status, state: &str) -> Option<bool> {
-    Some(match (state, status) {
-        ("NEW", Status::New | Status::Dnat)
-        | ("DNAT", Status::Dnat)
-        | ("ESTABLISHED", Status::Established)
-        | ("INVALID", Status::Invalid) => true,
-        ("DNAT" | "SNAT", Status::Established) => return None,
-        _ => false,
-    })
-}
-
-fn is_in_range<T: std::str::FromStr + Ord>(value: T, range: &str, separator: char) -> Option<bool> {
-    let (first, last) = range.split_once(separator).unwrap_or((range, range));
-    Some((first.parse().ok()?..=last.parse().ok()?).contains(&value))
-}
-
-fn is_in_subnet(ip: IpAddr, subnet: &str) -> Option<bool> {
-    Some(subnet.parse::<IpNetwork>().ok()?.contains(ip))
-}
-
-fn protocol(name: &str) -> Option<u8> {
-    let number = match name {
-        "icmp" => libc::IPPROTO_ICMP,
-        "igmp" => libc::IPPROTO_IGMP,
-        "tcp" => libc::IPPROTO_TCP,
-        "udp" => libc::IPPROTO_UDP,
-        "gre" => libc::IPPROTO_GRE,
-        "esp" => libc::IPPROTO_ESP,
-        "ah" => libc::IPPROTO_AH,
-        "ipv6-icmp" | "icmpv6" => libc::IPPROTO_ICMPV6,
-        "vrrp" => 112,
-        "sctp" => libc::IPPROTO_SCTP,
-        _ => name.parse().ok()?,
-    };
-    number.try_into().ok()
-}
-
 /// Splits a line at spaces outside quotes. A word keeps its quotes, so that the text of a comment
 /// never passes for an option.
 fn words(line: &str) -> Vec<String> {
@@ -230,6 +191,7 @@ fn words(line: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::nftables::{Interface, Status};
 
     /// What an INPUT chain with the policy DROP does with a new connection from 192.0.2.7 to UDP
     /// port 7946 on eth0.
@@ -246,6 +208,7 @@ mod tests {
             destination: None,
             port: Some(7946),
             status: Status::New,
+            published: None,
         };
         let saved = format!("*filter\n:INPUT DROP [0:0]\n:site - [0:0]\n{rules}\nCOMMIT\n");
         match LegacyTable::parse(Family::Ipv4, "filter", &saved).predict(Hook::Input, &packet) {

@@ -10,13 +10,15 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::rule::{
-    CT_DIRECTION, CT_STATE, CT_STATUS, NETWORK_HEADER, NF_ACCEPT, NF_DROP, TRANSPORT_HEADER,
+    CT_DIRECTION, CT_DST_IP, CT_DST_IP6, CT_SRC_IP, CT_SRC_IP6, CT_STATE, CT_STATUS,
+    NETWORK_HEADER, NF_ACCEPT, NF_DROP, TRANSPORT_HEADER,
 };
 use super::{Family, Field, Rule, Status, Value};
 use crate::socket::attributes;
 
 /// The verdict register, and four data registers of 16 bytes.
 const REGISTER_BYTES: usize = 80;
+const CT_PROTO_DST: u32 = 12;
 const NFT_LOOKUP_F_INV: u32 = 1;
 
 /// A network interface.
@@ -47,6 +49,36 @@ pub struct Packet {
     pub port: Option<u16>,
     /// Its connection. [`Status::Dnat`] stands for a new one whose destination was translated.
     pub status: Status,
+    /// Its connection, if that leads through a published port.
+    pub published: Option<Published>,
+}
+
+/// A connection whose destination was translated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Published {
+    /// The client's address.
+    pub client: Option<IpAddr>,
+    /// The host's address that the client has connected to.
+    pub address: Option<IpAddr>,
+    /// The host's port.
+    pub port: u16,
+    /// The port after the translation.
+    pub target: u16,
+    /// Whether the packet goes to the client.
+    pub is_reply: bool,
+}
+
+impl Published {
+    /// The port that a client is assumed to have. It is an ephemeral one on all systems.
+    pub const CLIENT_PORT: u16 = 54_321;
+
+    pub(super) fn source_port(self) -> u16 {
+        if self.is_reply {
+            self.target
+        } else {
+            Published::CLIENT_PORT
+        }
+    }
 }
 
 /// What a rule does with a packet that it matches.
@@ -89,6 +121,8 @@ macro_rules! find {
         })
     };
 }
+
+pub(super) use find;
 
 /// Everything that a rule may do with a packet.
 pub(super) fn actions(rule: &Rule, packet: &Packet, sets: &mut impl Sets) -> Vec<Action> {
@@ -225,8 +259,12 @@ impl Machine<'_> {
             "reject" => Some(Step::Ends(vec![Action::Drop])),
             "queue" => Some(Step::Ends(vec![Action::Accept, Action::Drop])),
             "ct" => {
-                let value = self.conntrack(number(2)?)?;
-                self.store(number(1)?.into(), &value.to_ne_bytes())
+                let value = match bytes(3).as_deref() {
+                    None => self.conntrack(number(2)?)?.to_ne_bytes().to_vec(),
+                    Some([0]) => self.original(number(2)?)?.0,
+                    Some(_) => return None,
+                };
+                self.store(number(1)?.into(), &value)
             }
             "range" => {
                 let (first, last) = (data(3)?, data(4)?);
@@ -271,9 +309,23 @@ impl Machine<'_> {
             NETWORK_HEADER if is(Field::Source(packet.family)) => packet.source?.into(),
             NETWORK_HEADER if is(Field::Destination(packet.family)) => packet.destination?.into(),
             TRANSPORT_HEADER if is(Field::DestinationPort) => Value::port(packet.port?),
+            TRANSPORT_HEADER if is(Field::SourcePort) => {
+                Value::port(packet.published?.source_port())
+            }
             _ => return None,
         };
         Some(value.0)
+    }
+
+    /// A field of the connection's original direction.
+    fn original(&self, key: u32) -> Option<Value> {
+        let published = self.packet.published?;
+        match key {
+            CT_PROTO_DST => Some(Value::port(published.port)),
+            CT_SRC_IP | CT_SRC_IP6 => published.client.map(Value::from),
+            CT_DST_IP | CT_DST_IP6 => published.address.map(Value::from),
+            _ => None,
+        }
     }
 
     fn conntrack(&self, key: u32) -> Option<u32> {
@@ -283,6 +335,15 @@ impl Machine<'_> {
             (CT_STATE, Status::New | Status::Dnat) => Some(8),
             (CT_DIRECTION, Status::New | Status::Dnat) | (CT_STATUS, Status::New) => Some(0),
             (CT_STATUS, Status::Dnat) => Some(0x20),
+            (CT_DIRECTION, _) => Some(u32::from_ne_bytes([
+                self.packet.published?.is_reply.into(),
+                0,
+                0,
+                0,
+            ])),
+            (CT_STATUS, Status::Established) if self.packet.published.is_some() => {
+                Some(0x02 | 0x08 | 0x20)
+            }
             // A reply to a masqueraded connection: seen-reply, confirmed, snat.
             (CT_STATUS, Status::Established) => Some(0x02 | 0x08 | 0x10),
             _ => None,

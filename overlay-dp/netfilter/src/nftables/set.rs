@@ -53,8 +53,8 @@ pub struct Set {
 /// What an element matches.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    first: Value,
-    last: Option<Value>,
+    pub(super) first: Value,
+    pub(super) last: Option<Value>,
 }
 
 impl Key {

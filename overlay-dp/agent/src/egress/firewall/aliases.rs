@@ -31,6 +31,10 @@ pub enum Stage {
     Received,
     /// The first packet of a connection from the network, after DNAT.
     Opened,
+    /// From the network, before other programs' forward chains, so that they see the container's address.
+    Shown,
+    /// From the network, after those chains.
+    Hidden,
     /// Into the network, before other programs' forward chains, so that they see the container's address.
     Routed,
     /// Into the network, after SNAT.
@@ -51,6 +55,8 @@ impl Stage {
         match self {
             Stage::Received => "alias-received",
             Stage::Opened => "alias-opened",
+            Stage::Shown => "alias-shown",
+            Stage::Hidden => "alias-hidden",
             Stage::Routed => "alias-routed",
             Stage::Sent => "alias-sent",
         }
@@ -58,7 +64,9 @@ impl Stage {
 
     fn key(self) -> [Field; 2] {
         match self {
-            Stage::Received | Stage::Opened => [Field::Family, InputName],
+            Stage::Received | Stage::Opened | Stage::Shown | Stage::Hidden => {
+                [Field::Family, InputName]
+            }
             Stage::Routed | Stage::Sent => [Field::Family, OutputName],
         }
     }
@@ -77,6 +85,8 @@ impl Stage {
             .concat(),
             // The clients' aliases are only for replies. Otherwise they would lead around egress policies.
             Stage::Opened => vec![within(any, Destination(family), subnet).discard()],
+            Stage::Shown => vec![map(any, Source(family), alias, subnet)],
+            Stage::Hidden => vec![map(any, Source(family), subnet, alias)],
             Stage::Routed => vec![map(any, Destination(family), alias, subnet)],
             Stage::Sent => [
                 map_destination(&any, alias, subnet),
@@ -89,7 +99,14 @@ impl Stage {
 
 /// Adds the maps and chains of all stages.
 pub fn add_to(table: &mut Table, rules: &Rules) {
-    for stage in [Stage::Received, Stage::Opened, Stage::Routed, Stage::Sent] {
+    for stage in [
+        Stage::Received,
+        Stage::Opened,
+        Stage::Shown,
+        Stage::Hidden,
+        Stage::Routed,
+        Stage::Sent,
+    ] {
         let mut jumps = Vec::new();
         for router in &rules.routers {
             for alias in &router.aliases {

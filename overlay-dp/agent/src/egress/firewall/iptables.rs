@@ -16,6 +16,8 @@ use crate::ifnames::ROUTER_PREFIX;
 pub const TABLE: &str = "filter";
 /// The chain that Docker leaves to its users.
 pub const USERS: &str = "DOCKER-USER";
+/// Begins the comment of our rules.
+const OWNER_PREFIX: &str = "overlay-dp:";
 const DIRECTIONS: [&str; 2] = ["-i", "-o"];
 /// The kernel nests chains no deeper than this.
 const MAX_DEPTH: usize = 16;
@@ -72,6 +74,39 @@ pub fn remove(instance: &Instance, program: &str) {
             }
         }
     }
+}
+
+/// Adds the rules that we and Docker would add for a published port to a saved filter table. `bridge` is Docker's.
+pub fn with_accepts(saved: &str, bridge: &str) -> String {
+    let accepts = |name: &str| DIRECTIONS.map(|direction| format!("{direction} {name} -j ACCEPT"));
+    let others = rules_of(saved, "FORWARD")
+        .filter(|rule| !rule.contains(OWNER_PREFIX))
+        .count();
+    let mut rules = Vec::from_iter(rules_of(saved, "FORWARD").map(str::to_owned));
+    if let Some(at) = position(
+        &saved.replace(":FORWARD DROP", "-P FORWARD DROP\n"),
+        OWNER_PREFIX,
+    )
+    .filter(|_| others == rules.len())
+    {
+        rules.splice(at - 1..at - 1, accepts(&format!("{ROUTER_PREFIX}+")));
+    }
+    let is_dockers = |rule: &String| {
+        target_of_all(rule).is_some_and(|chain| chain.starts_with("DOCKER-") && chain != USERS)
+    };
+    let users = rules
+        .iter()
+        .position(|rule| target_of_all(rule) == Some(USERS))
+        .unwrap_or(0);
+    if let Some(at) = rules.iter().skip(users).position(is_dockers) {
+        rules.splice(users + at..users + at, accepts(bridge));
+    }
+    let rest = saved
+        .lines()
+        .filter(|line| !line.starts_with("-A FORWARD "))
+        .map(|line| format!("{line}\n"));
+    rest.chain(rules.iter().map(|rule| format!("-A FORWARD {rule}\n")))
+        .collect()
 }
 
 fn change(instance: &Instance, program: &str, what: &[&str], direction: &str) -> Result<()> {

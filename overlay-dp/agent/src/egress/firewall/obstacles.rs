@@ -1,20 +1,24 @@
 //! Finds routes and firewall rules of other programs that stop containers' traffic. Their
 //! tables, of nftables and iptables-legacy, are only read.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use ipnetwork::IpNetwork;
 use nix::net::if_::if_nametoindex;
 use overlay_common::wire::PROTO_TCP;
 use overlay_core::model::SubnetAlias;
 use overlay_host::{Netlink, Routed};
 use overlay_netfilter::nftables::{
-    ChainName, Family, Hook, Interface, Nftables, Packet, Prediction, Status,
+    ChainName, Family, Hook, Interface, Packet, Prediction, Published, Status,
 };
+use tokio::task::spawn_blocking;
 
-use super::rules::Rules;
-use super::{firewalld, iptables, legacy, verdicts};
+use super::path::{Clients, Path};
+use super::rules::{Rules, number_of};
+use super::rulesets::Rulesets;
+use super::{firewalld, iptables};
 use crate::ifnames::{ROUTER_PREFIX, name_of};
 
 /// Documentation addresses, whose route is the default route. Nothing is sent to them.
@@ -70,6 +74,7 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
                 destination: None,
                 port: None,
                 status: Status::New,
+                published: None,
             };
             let mut backends = rules.published.iter().flat_map(|(_, backends)| backends);
             let inbound = |status| Packet {
@@ -93,12 +98,16 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
     let drops = predict(Hook::Forward, packets).await?.drops;
     for (packet, prediction) in drops.iter().rev() {
         // What users drop in Docker's chain for that purpose is no fault.
-        let is_fault = prediction.is_certain && prediction.dropped_in != iptables::USERS;
+        let is_fault =
+            prediction.is_certain && !prediction.path.iter().any(|chain| chain == iptables::USERS);
         if is_fault && !reported.contains(&prediction.base) {
             reported.push(prediction.base.clone());
             let Obstacle { cause, remedy } = obstacle(Hook::Forward, packet, prediction);
             problems.push(format!("{cause}: {remedy}"));
         }
+    }
+    if reported.is_empty() {
+        problems.extend(dropped_replies(rules).await?);
     }
     Ok(problems)
 }
@@ -117,33 +126,68 @@ pub async fn predict(hook: Hook, packets: Vec<Packet>) -> Result<Predictions> {
     if packets.is_empty() {
         return Ok(Predictions::default());
     }
-    let predicted = tokio::task::spawn_blocking(move || {
-        let mut all = Nftables::open()?.predict(hook, &packets)?;
-        let is_asked = |family: &Family| packets.iter().any(|it| it.family == *family);
-        let families = Family::ALL.into_iter().filter(is_asked);
-        let mut legacy_error = None;
-        for table in families.flat_map(legacy::tables) {
-            match table {
-                Ok(mut table) => {
-                    for (packet, found) in packets.iter().zip(&mut all) {
-                        found.extend(table.predict(hook, packet));
-                    }
-                }
-                Err(error) => legacy_error = legacy_error.or(Some(error)),
-            }
-        }
-        let all = packets.iter().zip(all);
-        let all = all.flat_map(|(packet, found)| found.into_iter().map(|it| (packet.clone(), it)));
-        // What policies deny is no obstacle.
-        let drops = all.filter(|(_, it)| it.dropped_in != verdicts::DENIED);
-        std::io::Result::Ok(Predictions {
+    spawn_blocking(move || {
+        let mut rulesets = Rulesets::open()?;
+        let all = packets.iter().zip(rulesets.predict(hook, &packets)?);
+        let drops = all.flat_map(|(packet, found)| {
+            found
+                .into_iter()
+                .map(|prediction| (packet.clone(), prediction))
+        });
+        Ok(Predictions {
             drops: drops.collect(),
-            legacy_error,
+            legacy_error: rulesets.legacy_error,
+        })
+    })
+    .await?
+}
+
+/// Describes the rules that let clients reach a published port, but drop the replies to all of them.
+async fn dropped_replies(rules: &Rules) -> Result<BTreeSet<String>> {
+    let paths = rules.published.iter().filter_map(|(publish, backends)| {
+        let backend = backends.iter().find(|backend| backend.ip.is_ipv4())?;
+        let router = rules
+            .routers
+            .iter()
+            .find(|router| router.routes().any(|route| route.contains(backend.ip)))?;
+        Some(Path {
+            protocol: number_of(publish.protocol),
+            port: publish.host_port,
+            output: named(&router.ifname)?,
+            server: (
+                SubnetAlias::resolve(&router.aliases, backend.ip),
+                backend.port,
+            )
+                .into(),
+            routed_as: backend.ip,
         })
     });
-    predicted
-        .await?
-        .context("can't read the host's nftables rules")
+    let (paths, mut found) = (Vec::from_iter(paths), BTreeSet::new());
+    if paths.is_empty() {
+        return Ok(found);
+    }
+    spawn_blocking(move || {
+        let mut rulesets = Rulesets::open()?;
+        let clients = Clients::all(&mut rulesets, &paths)?;
+        for path in paths.iter().filter(|_| !clients.is_empty()) {
+            let drops = path.drops(&mut rulesets, &clients)?.into_iter().map(|drop| drop.filter(|drop| drop.prediction.is_certain));
+            let replies = Option::<Vec<_>>::from_iter(drops).into_iter().flatten().filter(|drop| drop.is_reply);
+            found.extend(replies.map(|drop| {
+                format!("{} drops the replies of published ports: before it, accept those that come in on {ROUTER_PREFIX}*", culprit(&drop.prediction))
+            }));
+        }
+        Ok(found)
+    })
+    .await?
+}
+
+/// The rule or policy that drops a packet, in a message.
+pub fn culprit(Prediction { base, rule, .. }: &Prediction) -> String {
+    match rule {
+        Some(rule) if rule.text.is_some() && base.table == iptables::TABLE => rule.to_string(),
+        Some(rule) => format!("{rule} in the table '{} {}'", base.family, base.table),
+        None => format!("the policy of {}", describe(base)),
+    }
 }
 
 /// A chain's name in a message.
@@ -171,6 +215,9 @@ pub fn obstacle(hook: Hook, packet: &Packet, prediction: &Prediction) -> Obstacl
     } = prediction;
     let what = match packet.status {
         _ if hook == Hook::Input => "containers' connections to the host",
+        _ if packet.published.is_some_and(|published| published.is_reply) => {
+            "the replies of published ports"
+        }
         Status::Established => "the replies to containers",
         Status::Dnat => "connections to published ports",
         Status::New | Status::Invalid => "containers' connections to the outside",
@@ -179,6 +226,11 @@ pub fn obstacle(hook: Hook, packet: &Packet, prediction: &Prediction) -> Obstacl
         true => String::new(),
         false => format!(", in its chain '{dropped_in}'"),
     };
+    let by = prediction
+        .rule
+        .as_ref()
+        .map(|rule| format!(", by {rule}"))
+        .unwrap_or_default();
     let rule = |side| match base.is_legacy() {
         true => legacy_accept(base, &format!("-{side} {ROUTER_PREFIX}+")),
         false => format!("nft 'insert rule {base} {side}ifname \"{ROUTER_PREFIX}*\" accept'"),
@@ -199,7 +251,7 @@ pub fn obstacle(hook: Hook, packet: &Packet, prediction: &Prediction) -> Obstacl
         _ => format!("to allow them, run: {}; {}", rule("i"), rule("o")),
     };
     Obstacle {
-        cause: format!("{} drops {what}{inner}", describe(base)),
+        cause: format!("{} drops {what}{inner}{by}", describe(base)),
         remedy,
     }
 }
@@ -216,7 +268,11 @@ pub fn reversed(packet: &Packet, status: Status) -> Packet {
         output: packet.input.clone(),
         source: packet.destination,
         destination: packet.source,
-        port: None,
+        port: packet.published.map(|_| Published::CLIENT_PORT),
+        published: packet.published.map(|published| Published {
+            is_reply: true,
+            ..published
+        }),
         status,
         ..*packet
     }

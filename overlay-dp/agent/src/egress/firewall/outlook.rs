@@ -118,6 +118,7 @@ fn new_connection(uplink: &Uplink) -> Packet {
         destination: None,
         port: None,
         status: Status::New,
+        published: None,
     }
 }
 

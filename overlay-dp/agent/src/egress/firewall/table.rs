@@ -134,6 +134,7 @@ fn filter(table: &mut Table, rules: &Rules) {
         Rule::new().clamp_mss(),
         // An invalid packet belongs to no connection, so its source wouldn't be translated.
         Rule::new().conntrack(Status::Invalid).discard(),
+        Stage::Shown.dispatch(),
     ];
     add(table, "from-network", None, from_network);
     let passing = [
@@ -145,7 +146,13 @@ fn filter(table: &mut Table, rules: &Rules) {
         Rule::new().conntrack(Status::Dnat).accept(),
         Rule::new().discard(),
     ];
-    // Before the mangle and filter chains, which must see real destinations.
+    add(
+        table,
+        "passed",
+        BaseChain::filter(Hook::Forward, i32::MAX - 1),
+        [from_elsewhere().accept(), Stage::Hidden.dispatch()],
+    );
+    // Before the mangle and filter chains, which must see real addresses.
     add(
         table,
         "passing",

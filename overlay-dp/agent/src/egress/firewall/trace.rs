@@ -8,9 +8,9 @@ use overlay_api::trace::{Protocol, Step, TraceRequest};
 use overlay_common::wire::{PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
 use overlay_core::model::SubnetAlias;
 use overlay_host::{Netlink, Routed};
-use overlay_netfilter::nftables::{Family, Hook, Packet, Status};
+use overlay_netfilter::nftables::{Family, Hook, Packet, Published, Status};
 
-use super::obstacles::{Obstacle, describe, indexed, named, obstacle, predict, reversed};
+use super::obstacles::{Obstacle, culprit, describe, indexed, named, obstacle, predict, reversed};
 use super::rules::{Backend, Rules, is_addressed, number_of};
 use crate::ifnames::ROUTER_PREFIX;
 
@@ -106,10 +106,15 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
         protocol: departure.protocol,
         input: Some(router),
         output,
-        source: Some(source),
+        source: Some(if hook == Hook::Forward {
+            departure.source
+        } else {
+            source
+        }),
         destination: Some(destination),
         port: departure.port,
         status: Status::New,
+        published: None,
     };
     check_firewall(hook, packet, passes).await
 }
@@ -206,6 +211,13 @@ pub async fn enter(
         destination: Some(real),
         port: Some(backend.port()),
         status: Status::Dnat,
+        published: Some(Published {
+            client: Some(client),
+            address: Some(to.ip()),
+            port: to.port(),
+            target: backend.port(),
+            is_reply: false,
+        }),
     };
     if !packet
         .output
@@ -215,7 +227,26 @@ pub async fn enter(
         let says = format!("the host doesn't route {ip} into its network");
         return stops(says, "'overlay-dp verify' on this host says why");
     }
-    let step = check_firewall(Hook::Forward, packet, passes).await?;
+    let unrouted = Packet {
+        source: Some(*ip),
+        output: None,
+        ..reversed(&packet, Status::Established)
+    };
+    let mut step = check_firewall(Hook::Forward, packet, passes).await?;
+    let mut drops = predict(Hook::Prerouting, vec![unrouted])
+        .await?
+        .drops
+        .into_iter();
+    if let Some((_, prediction)) = drops.find(|(_, prediction)| step.good && prediction.is_certain)
+    {
+        let says = format!(
+            "{} drops the reply, which comes from {ip} before routing",
+            culprit(&prediction)
+        );
+        step = Step::new(here, "host", false, says).advice(format!(
+            "before it, accept what comes in on {ROUTER_PREFIX}*"
+        ));
+    }
     let backend = step.good.then_some(backend);
     Ok(Entry {
         step,

@@ -80,6 +80,7 @@ fn packet(source: &str, destination: &str) -> Packet {
         index: 2,
     });
     Packet {
+        published: None,
         family: Family::of(source.parse().unwrap()),
         protocol: PROTO_TCP,
         input: interface.clone(),
@@ -152,7 +153,7 @@ proptest! {
             scratch.policy.query = query;
             let (actions, passes) = (matching_actions(&set, &mut scratch, 1), set.admits(&query));
 
-            let mut packet = Packet { protocol, port: Some(port), ..packet(peer, peer) };
+            let mut packet = Packet { published: None, protocol, port: Some(port), ..packet(peer, peer) };
             if protocol == ICMP && ip.is_ipv6() {
                 packet.protocol = PROTO_ICMPV6;
             }

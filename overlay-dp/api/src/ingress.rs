@@ -1,0 +1,34 @@
+//! What the hosts' firewalls would do differently if the other ingress served some of Swarm's published ports.
+
+use ipnetwork::IpNetwork;
+use overlay_core::model::{Ingress, ServicePort};
+use serde::{Deserialize, Serialize};
+
+/// `POST /v1/ingress/check`
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct IngressCheck {
+    /// Who would serve the ports.
+    pub to: Ingress,
+    /// The subnet of the tasks on our network.
+    pub subnet: IpNetwork,
+    /// The ports.
+    pub ports: Vec<ServicePort>,
+}
+
+/// The findings of one host, or of all.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct IngressReport {
+    /// The ports that would open for some clients, each with its remedy.
+    pub opened: Vec<String>,
+    /// Those that would close.
+    pub closed: Vec<String>,
+    /// What could not be checked, and clients that would get aliases.
+    pub warnings: Vec<String>,
+    /// The IPv4 ranges that the hosts route other than by default, or have connections with in [`SPARE_RANGES`].
+    pub used: Vec<IpNetwork>,
+}
+
+/// The first two bytes of the ranges from which a migration takes its temporary subnet. The private ones come first,
+/// because applications may only admit such clients. The last one is reserved for benchmarks (RFC 2544).
+pub const SPARE_RANGES: [[u8; 2]; 3] = [[10, 255], [172, 30], [198, 19]];
