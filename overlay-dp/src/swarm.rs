@@ -8,6 +8,7 @@ use anyhow::{Result, anyhow, bail};
 use overlay_api::Instance;
 use overlay_cli::stack::{StackCommand, print_report};
 use overlay_cli::swarm::{SwarmArgs, SwarmCommand, check_options, print_result};
+use overlay_swarm::stack::Deployer;
 use overlay_swarm::{Installation, Migration};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
@@ -83,12 +84,16 @@ async fn run_command(
         SwarmCommand::Migrate {
             network,
             to,
+            pause,
+            subnet,
             dry_run,
             force,
         } => {
             let migration = Migration {
                 network,
                 driver: to,
+                subnet,
+                pauses: pause,
                 is_dry_run: dry_run,
                 is_forced: force,
             };
@@ -114,11 +119,18 @@ pub async fn check_stack(instance: &Instance, json: bool, command: StackCommand)
     });
     let StackCommand::Check {
         compose_files,
+        compose,
         stack,
         docker_socket,
     } = command;
+    let deployer = if compose {
+        Deployer::Compose
+    } else {
+        Deployer::Swarm
+    };
     let report =
-        overlay_swarm::stack::check(&compose_files, stack, docker_socket, instance).await?;
+        overlay_swarm::stack::check(&compose_files, deployer, stack, docker_socket, instance)
+            .await?;
     print_report(json, &report)?;
     match report.mistakes.len() {
         0 => Ok(()),

@@ -17,6 +17,7 @@ mod made_again;
 mod protocol;
 mod reinstall;
 mod shop;
+mod stack_files;
 mod swarm;
 mod today;
 mod tutorial;

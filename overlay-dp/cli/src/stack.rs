@@ -1,11 +1,14 @@
 //! The options of `stack`. The crate `overlay-swarm` carries the command out.
 
 use std::fmt::Display;
+use std::io::{self, BufWriter, ErrorKind, Write};
 use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Subcommand;
 use serde::Serialize;
+
+use super::visible::{visible, visible_json};
 
 /// The commands of `stack`.
 #[derive(Debug, Subcommand)]
@@ -29,6 +32,9 @@ Examples:
             required = true
         )]
         compose_files: Vec<PathBuf>,
+        /// Merge the files as Compose does, also if none of their networks names its driver
+        #[arg(long)]
+        compose: bool,
         /// Name of the stack or Compose project
         stack: Option<String>,
         /// Docker's API socket [default: that of DOCKER_HOST or Docker's context, else /run/docker.sock]
@@ -37,10 +43,47 @@ Examples:
     },
 }
 
-/// Prints the result of a check.
+/// Prints the result of a check. It may be too large to hold in memory.
 ///
 /// # Errors
 /// Fails if standard output can't be written.
 pub fn print_report(json: bool, report: &(impl Serialize + Display)) -> Result<()> {
-    super::print(json, report, || report.to_string().trim_end().to_owned())
+    let mut out = Escaping {
+        out: BufWriter::new(io::stdout().lock()),
+        json,
+    };
+    let written = if json {
+        serde_json::to_writer_pretty(&mut out, report)
+            .map_err(io::Error::from)
+            .and_then(|()| writeln!(out))
+    } else {
+        write!(out, "{report}")
+    };
+    match written.and_then(|()| out.flush()) {
+        // The reader has seen enough.
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        result => Ok(result?),
+    }
+}
+
+/// Makes hidden characters visible. Each write must consist of whole characters.
+struct Escaping<W> {
+    out: W,
+    json: bool,
+}
+
+impl<W: Write> Write for Escaping<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(bytes);
+        let text = if self.json {
+            visible_json(&text)
+        } else {
+            visible(&text, &['\n'])
+        };
+        self.out.write_all(text.as_bytes()).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
 }

@@ -85,7 +85,7 @@ Examples:
         #[arg(value_parser = ["on", "off"])]
         setting: Option<String>,
     },
-    /// Change a network's driver, using rolling updates of its services
+    /// Change a network's driver, using rolling updates of its services or one pause
     #[command(
         after_help = "The network keeps its name, subnet, labels and options, and services keep their aliases. After an \
         interruption, the same command resumes.
@@ -93,6 +93,7 @@ Examples:
 Examples:
   overlay-dp swarm migrate --dry-run shop_default
   overlay-dp swarm migrate shop_default
+  overlay-dp swarm migrate --pause --subnet 172.28.0.0/24 shop_default
   overlay-dp swarm migrate --to overlay shop_default"
     )]
     Migrate {
@@ -101,10 +102,16 @@ Examples:
         /// New driver
         #[arg(long, default_value = "overlay-dp:swarm", value_name = "DRIVER", value_parser = ["overlay-dp:swarm", "overlay"])]
         to: String,
+        /// Stop all services, and start them again: one restart instead of four
+        #[arg(long)]
+        pause: bool,
+        /// New subnet of the network [default: its present one]
+        #[arg(long, value_name = "CIDR")]
+        subnet: Option<ipnetwork::Ipv4Network>,
         /// Only show the plan, and any problems that would prevent the migration
         #[arg(long)]
         dry_run: bool,
-        /// Migrate to Docker's driver even if the network loses its policies or encryption
+        /// Migrate even if a firewall's verdict changes, or policies, encryption or anonymous volumes are lost
         #[arg(long)]
         force: bool,
     },

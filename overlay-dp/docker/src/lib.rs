@@ -28,12 +28,14 @@ pub mod relay;
 mod swarm;
 mod wire;
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use overlay_agent::AgentHandle;
+use overlay_agent::ingress::Sandbox;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -46,10 +48,12 @@ use lifecycle::Lifecycle;
 pub use model::SwarmProblem;
 pub use networks::NetworkCreator;
 use observer::Observer;
-pub use observer::{SERVICE_LABEL, unenforced_policies, unknown_label};
+pub use observer::{BIND, SERVICE_LABEL, unenforced_policies, unknown_label};
 use records::Store;
 use swarm::Swarm;
-pub use swarm::{promote, release_plugin, service_label_mistakes, uninstall};
+pub use swarm::{
+    ingress_ports, network_refusals, promote, release_plugin, service_label_mistakes, uninstall,
+};
 pub use wire::GENERIC;
 
 /// The name of both drivers in Docker.
@@ -278,6 +282,25 @@ impl Plugin {
                 format!("can't read the containers' labels from Docker: {error:#}"),
             )]
         })
+    }
+
+    /// Where Docker's ingress takes the published ports to. `None` if this node has no ingress.
+    ///
+    /// # Errors
+    /// Fails if Docker doesn't answer.
+    pub async fn ingress_sandbox(&self) -> Result<Option<Sandbox>> {
+        if !self.0.lifecycle.read(|model| model.is_swarm_member()) {
+            return Ok(None);
+        }
+        let found = self.0.observer.gateway_bridge().await?;
+        let address = found
+            .addresses
+            .get("ingress-sbox")
+            .and_then(|all| all.iter().copied().find(IpAddr::is_ipv4));
+        Ok(address.map(|address| Sandbox {
+            bridge: found.ifname,
+            address,
+        }))
     }
 
     /// The id of this host's node. It is empty if Docker is in no swarm.

@@ -120,3 +120,17 @@ pub fn filter_seeds() -> Vec<Vec<u8>> {
     }
     seeds
 }
+
+pub fn stack_seeds() -> Vec<Vec<u8>> {
+    let files = "services:
+  web:
+    ports: ['127.0.0.1:8080-8082:80-82/tcp', {target: 53, published: 53, mode: host}]
+    labels: &all {overlay-dp.policy.a: '--egress --to 10.0.0.0/9 --action deny', overlay-dp.policy.b: '--from service:db --port ${P:-80}/tcp'}
+    deploy: {labels: [overlay-dp.bind.8080=127.0.0.1]}
+  db: {labels: *all, dns: 192.0.2.53, networks: {default: }}
+networks:
+  default: {driver: 'overlay-dp:swarm', ipam: {config: [{subnet: 10.1.0.0/24}]}}
+---
+\0services: {web: {ports: ['8081:90'], labels: ['overlay-dp.policy.c=--egress --to dns:*.example.com']}}";
+    vec![files.into(), files.replace("127.0.0.1:", "").into()]
+}

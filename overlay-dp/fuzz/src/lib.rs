@@ -83,6 +83,12 @@ pub const TARGETS: &[Target] = &[
         seeds: control::raft_seeds,
     },
     Target {
+        name: "stack",
+        about: "stack and Compose files",
+        run: overlay_swarm::stack::fuzz,
+        seeds: agent::stack_seeds,
+    },
+    Target {
         name: "token",
         about: "join tokens",
         run: control::token,

@@ -6,6 +6,7 @@ mod chaos;
 mod cloud;
 mod ingress;
 mod install;
+mod migration;
 mod parity;
 mod production;
 mod quick_start;

@@ -6,6 +6,7 @@
 
 mod http;
 mod install;
+mod migrate;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -55,6 +56,7 @@ pub fn run(debug: bool, installs: bool) -> Result<bool> {
             return install::check(guests, &binary);
         }
         set_up(guests, &binary)?;
+        migrate::check(guests)?;
         check(guests)
     })
 }

@@ -37,10 +37,10 @@ use conflicts::Unallocated;
 pub use managed_plugin::{release_plugin, uninstall};
 pub use membership::promote;
 use networks::Removals;
-pub use networks::find as find_network;
 use networks::plan::Observed;
+pub use networks::{find as find_network, network_refusals};
 pub use nodes::nearly_full_subnets;
-pub use service_copy::service_label_mistakes;
+pub use service_copy::{ingress_ports, service_label_mistakes};
 
 use crate::client::{Client, NodeState};
 use crate::model::{Outcome, SwarmProblem};

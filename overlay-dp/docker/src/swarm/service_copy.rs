@@ -335,7 +335,7 @@ fn parse_addresses(text: &str) -> Option<Vec<IpNetwork>> {
 }
 
 /// The single ports that a service publishes in ingress mode, in order.
-fn ingress_ports(theirs: &SwarmService, warnings: &mut Vec<String>) -> Vec<ServicePort> {
+pub fn ingress_ports(theirs: &SwarmService, warnings: &mut Vec<String>) -> Vec<ServicePort> {
     let all = theirs.endpoint.ports.iter().flatten();
     let all = all.filter(|it| it.publish_mode != "host" && it.published_port != 0);
     let convert = |it: &PublishedPort| {

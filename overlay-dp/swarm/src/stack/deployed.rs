@@ -51,6 +51,11 @@ pub async fn compare(
             options: found.options.clone().unwrap_or_default(),
             is_internal: found.internal,
             is_external: true,
+            subnets: found
+                .subnets()
+                .filter(|subnet| subnet.is_ipv4())
+                .map(|subnet| subnet.to_string())
+                .collect(),
             name: Some(name.clone()),
             ..Network::default()
         };
@@ -67,6 +72,9 @@ pub async fn compare(
                     .into_iter()
                     .flatten(),
             );
+        }
+        if wanted.subnets.is_empty() {
+            wanted.subnets.clone_from(&existing.subnets);
         }
         if wanted.is_external {
             *wanted = existing;

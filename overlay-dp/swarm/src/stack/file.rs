@@ -1,34 +1,55 @@
 //! Reads the parts of stack and Compose files that concern overlay-dp.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, Read};
 use std::net::IpAddr;
-use std::path::Path;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use ipnetwork::IpNetwork;
 use overlay_core::policy::labels::{PREFIX, qualified};
-use overlay_core::policy::{PolicyProtocol, PortRange};
 use serde_json::{Value, json};
 
-use overlay_docker::GENERIC;
+use super::ports::{self, Port};
+use super::yaml::USE_COMPOSE;
 use overlay_docker::client::items;
 use overlay_docker::options::{Wanted, parse_bool};
+use overlay_docker::{DRIVER, GENERIC, SWARM_DRIVER};
 
-/// The maximum size of a file in bytes, also with its anchors expanded.
-const MAX_SIZE: usize = 4 << 20;
-/// Real files have fewer than ten levels.
-const MAX_DEPTH: usize = 32;
 /// The report has a line for each pair of services.
 const MAX_SERVICES: usize = 500;
 
-/// The remedy for what only Compose resolves.
-const USE_COMPOSE: &str = "run 'docker compose config | overlay-dp stack check -c -'";
+/// The program that deploys the files. The two merge them differently.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Deployer {
+    /// `docker stack deploy`
+    #[default]
+    Swarm,
+    /// `docker compose`
+    Compose,
+}
+
+impl Deployer {
+    /// The one that the last of our drivers in these files is for.
+    pub(super) fn of(files: &[Value]) -> Option<Deployer> {
+        let networks = files
+            .iter()
+            .rev()
+            .filter_map(|file| file["networks"].as_object())
+            .flatten();
+        networks
+            .into_iter()
+            .find_map(|(_, network)| match network["driver"].as_str()? {
+                SWARM_DRIVER => Some(Deployer::Swarm),
+                DRIVER => Some(Deployer::Compose),
+                _ => None,
+            })
+    }
+}
 
 /// The merged files.
 #[derive(Default)]
 pub struct Stack {
     pub name: Option<String>,
+    pub deployer: Deployer,
     pub services: BTreeMap<String, Service>,
     pub networks: BTreeMap<String, Network>,
     /// The names of all of Swarm's services, if the check runs on a manager.
@@ -46,7 +67,7 @@ pub struct Service {
     pub fixed_names: Vec<String>,
     pub dns_servers: BTreeSet<IpAddr>,
     /// The container's ports that are published.
-    pub ports: Vec<(PolicyProtocol, PortRange)>,
+    pub ports: Vec<Port>,
 }
 
 #[derive(Default)]
@@ -58,48 +79,19 @@ pub struct Network {
     pub labels: BTreeMap<String, String>,
     pub is_external: bool,
     pub is_internal: bool,
-}
-
-/// Reads a file, or standard input for `-`.
-pub fn read(path: &Path) -> Result<Value> {
-    if path == Path::new("-") {
-        parse(io::stdin())
-    } else {
-        parse(File::open(path)?)
-    }
-}
-
-/// Parses YAML in UTF-8 or UTF-16.
-pub fn parse(input: impl Read) -> Result<Value> {
-    let mut bytes = Vec::new();
-    input.take(MAX_SIZE as u64 + 1).read_to_end(&mut bytes)?;
-    ensure!(
-        bytes.len() <= MAX_SIZE,
-        "the file has more than {} MiB, which is too large for a stack file",
-        MAX_SIZE >> 20
-    );
-    let options = serde_saphyr::options! {
-        budget: serde_saphyr::budget! { max_depth: MAX_DEPTH, max_total_scalar_bytes: MAX_SIZE, max_nodes: 100_000, enforce_alias_anchor_ratio: false },
-        strict_booleans: true,
-        with_snippet: false,
-        reject_unsupported_tags: true,
-        non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::AsString,
-    };
-    serde_saphyr::from_reader_with_options(&bytes[..], options).map_err(|error| match error {
-        serde_saphyr::Error::UnsupportedTag { .. } => {
-            anyhow!("tags such as !reset and !override are not supported: {USE_COMPOSE}")
-        }
-        _ => anyhow!(
-            "the YAML is invalid, too large or too deeply nested: {}",
-            error.render_with_formatter(&serde_saphyr::UserMessageFormatter)
-        ),
-    })
+    /// Its subnets, as they are written.
+    pub subnets: Vec<String>,
+    /// Our settings that a later file has dropped by mentioning the network again.
+    pub dropped: BTreeSet<String>,
 }
 
 impl Stack {
-    /// Later files add to earlier ones, as with Docker.
-    pub fn merge(files: Vec<Value>, name: Option<String>) -> Result<Stack> {
-        let mut stack = Stack::default();
+    /// Merges files as `deployer` does.
+    pub fn merge(files: Vec<Value>, name: Option<String>, deployer: Deployer) -> Result<Stack> {
+        let mut stack = Stack {
+            deployer,
+            ..Stack::default()
+        };
         for file in files {
             let services = mapping(&file["services"]).context("services")?;
             ensure!(
@@ -116,7 +108,7 @@ impl Stack {
                     .services
                     .entry(key.clone())
                     .or_default()
-                    .merge(value)
+                    .merge(value, deployer)
                     .with_context(|| format!("service {key}"))?;
             }
             for (key, value) in mapping(&file["networks"]).context("networks")? {
@@ -124,7 +116,7 @@ impl Stack {
                     .networks
                     .entry(key.clone())
                     .or_default()
-                    .merge(value)
+                    .merge(value, deployer)
                     .with_context(|| format!("network {key}"))?;
             }
         }
@@ -151,7 +143,7 @@ impl Stack {
 }
 
 impl Service {
-    fn merge(&mut self, value: &Value) -> Result<()> {
+    fn merge(&mut self, value: &Value, deployer: Deployer) -> Result<()> {
         mapping(value)?;
         self.labels
             .extend(pairs(&value["labels"]).context("labels")?);
@@ -174,8 +166,11 @@ impl Service {
         let servers = items(&value["dns"]).chain([&value["dns"]]);
         self.dns_servers
             .extend(servers.filter_map(|server| server.as_str()?.parse::<IpAddr>().ok()));
-        self.ports
-            .extend(items(&value["ports"]).filter_map(published_port));
+        ports::merge(
+            &mut self.ports,
+            items(&value["ports"]).filter_map(Port::parse).collect(),
+            deployer,
+        );
         Ok(())
     }
 }
@@ -199,13 +194,38 @@ impl Network {
             .map_or(self.is_external, overlay_docker::is_our_driver)
     }
 
+    /// Its IPv4 subnet, if that is known.
+    pub fn subnet(&self) -> Option<IpNetwork> {
+        self.subnets
+            .iter()
+            .filter_map(|subnet| subnet.parse().ok())
+            .find(IpNetwork::is_ipv4)
+    }
+
+    /// The keys of the settings that protect a network of our driver.
+    fn our_settings(&self) -> impl Iterator<Item = String> {
+        let keys = self
+            .options
+            .keys()
+            .map(String::as_str)
+            .chain(["driver"])
+            .chain(self.is_internal.then_some("internal"));
+        keys.filter(|_| self.driver.as_deref() == Some(SWARM_DRIVER))
+            .map(str::to_owned)
+    }
+
     /// Parses its options as the plugin does.
     pub(super) fn wanted(&self) -> Result<Wanted> {
         Wanted::parse(&[(GENERIC.to_owned(), json!(self.options))].into())
     }
 
-    fn merge(&mut self, value: &Value) -> Result<()> {
+    fn merge(&mut self, value: &Value, deployer: Deployer) -> Result<()> {
         mapping(value)?;
+        if deployer == Deployer::Swarm {
+            let earlier = std::mem::take(self);
+            self.dropped
+                .extend(earlier.our_settings().chain(earlier.dropped.clone()));
+        }
         let flag = |key| scalar(&value[key]).and_then(|text| parse_bool(&text));
         update(&mut self.name, &value["external"]["name"]);
         update(&mut self.name, &value["name"]);
@@ -218,6 +238,12 @@ impl Network {
         self.is_external =
             flag("external").unwrap_or(self.is_external || value["external"].is_object());
         self.is_internal = flag("internal").unwrap_or(self.is_internal);
+        for subnet in items(&value["ipam"]["config"]).filter_map(|pool| scalar(&pool["subnet"])) {
+            self.subnets
+                .extend((!self.subnets.contains(&subnet)).then_some(subnet));
+        }
+        self.dropped
+            .retain(|key| value[key].is_null() && !self.options.contains_key(key));
         Ok(())
     }
 }
@@ -226,7 +252,8 @@ fn update(field: &mut Option<String>, value: &Value) {
     *field = scalar(value).or(field.take());
 }
 
-fn scalar(value: &Value) -> Option<String> {
+/// A string, number or boolean as text.
+pub fn scalar(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
@@ -270,16 +297,4 @@ fn pairs(value: &Value) -> Result<BTreeMap<String, String>> {
         ),
         _ => mapping(value)?.into_iter().map(of_mapping).collect(),
     }
-}
-
-/// Reads the short or the long form of an entry in `ports`.
-fn published_port(value: &Value) -> Option<(PolicyProtocol, PortRange)> {
-    let text = scalar(value).or_else(|| scalar(&value["target"]))?;
-    let (ports, protocol) = text
-        .split_once('/')
-        .unwrap_or((&text, value["protocol"].as_str().unwrap_or("tcp")));
-    Some((
-        protocol.parse().ok()?,
-        ports.rsplit(':').next()?.parse().ok()?,
-    ))
 }

@@ -1,16 +1,16 @@
-//! Parses the labels and options in a file as the agent will, and reports their mistakes.
+//! Parses the labels in a file as the agent will, and reports their mistakes.
 
 use overlay_core::model::{check_name, is_same_name};
 use overlay_core::policy::Selector;
 use overlay_core::policy::labels::{
     DockerNetwork, LabelPolicy, LabelSet, NamedNetwork, PREFIX, find_network, is_similar,
-    looks_like_ours, peer_text, qualified, unqualified,
+    peer_text, qualified, unqualified,
 };
 
 use super::Report;
 use super::file::{Network, Service, Stack};
 use overlay_docker::service_label_mistakes;
-use overlay_docker::{DEFAULT_OPTION, DRIVER, SWARM_DRIVER};
+use overlay_docker::{DRIVER, SWARM_DRIVER};
 use overlay_docker::{SERVICE_LABEL, unenforced_policies, unknown_label};
 
 /// A service with its policies.
@@ -41,15 +41,6 @@ impl Member<'_> {
 
 /// Returns the services with their valid policies.
 pub fn parse<'a>(stack: &'a Stack, report: &mut Report) -> Vec<Member<'a>> {
-    for (key, network) in stack
-        .networks
-        .iter()
-        .filter(|(_, network)| !network.is_external)
-    {
-        report
-            .mistakes
-            .extend(network_mistake(network).map(|text| format!("network {key}: {text}")));
-    }
     let members = Vec::from_iter(
         stack
             .services
@@ -75,38 +66,6 @@ pub fn parse<'a>(stack: &'a Stack, report: &mut Report) -> Vec<Member<'a>> {
     members
 }
 
-fn network_mistake(network: &Network) -> Option<String> {
-    let driver = network.driver.as_deref().unwrap_or_default();
-    let mut ours = network
-        .options
-        .keys()
-        .filter(|key| looks_like_ours(key, "") || key.ends_with("policy-default"));
-    if network.labels.contains_key(DEFAULT_OPTION) {
-        Some(format!(
-            "label {DEFAULT_OPTION} has no effect: move it to driver_opts"
-        ))
-    } else if driver == DRIVER && network.ipam_driver.as_deref() != Some(DRIVER) {
-        Some(format!(
-            "in a stack, use the driver {SWARM_DRIVER}; with Compose, add 'ipam: {{driver: {DRIVER}}}'"
-        ))
-    } else if network.is_ours() {
-        let misspelt = ours.find(|key| !key.starts_with("overlay-dp.")).map(|key| {
-            format!("option {key} has no effect: this driver's options begin with 'overlay-dp.'")
-        });
-        misspelt.or(network.wanted().err().map(|error| format!("{error:#}")))
-    } else if driver.starts_with(DRIVER)
-        || is_similar(driver, DRIVER)
-        || is_similar(driver, SWARM_DRIVER)
-    {
-        Some(format!(
-            "there is no driver '{driver}': use {SWARM_DRIVER}, or {DRIVER} with Compose"
-        ))
-    } else {
-        ours.next()
-            .map(|key| format!("option {key} has no effect: set 'driver: {SWARM_DRIVER}'"))
-    }
-}
-
 fn parse_service<'a>(
     stack: &Stack,
     key: &'a str,
@@ -125,6 +84,7 @@ fn parse_service<'a>(
             .iter()
             .map(|text| format!("it {text}")),
     );
+    mistakes.extend(super::ports::mistakes(stack, service));
     let undefined = service
         .networks
         .iter()

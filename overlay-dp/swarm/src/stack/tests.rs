@@ -24,13 +24,14 @@ networks:
 "#;
 
 fn load(bytes: &[u8]) -> Result<Stack> {
-    let mut file = file::parse(bytes)?;
-    variables::substitute(
-        &mut file,
-        &|name| (name == "TLS").then(|| "443".to_owned()),
-        &mut BTreeSet::new(),
-    );
-    Stack::merge(vec![file], Some("shop".to_owned()))
+    let environment = |name: &str| (name == "TLS").then(|| "443".to_owned());
+    merge(
+        vec![yaml::parse(bytes)?],
+        Some("shop".to_owned()),
+        Deployer::Swarm,
+        &environment,
+        &mut Report::default(),
+    )
 }
 
 fn checked(bytes: &[u8]) -> String {
@@ -48,10 +49,17 @@ api -> dns:pay.example.com: tcp 443
 proxy -> api on default: tcp 80
 outside -> proxy: tcp 80
 proxy -> outside: anything but tcp 25
-no mistakes";
+warning: service proxy: it publishes tcp 9000, which the policies close to all clients: add a label with '--from outside', or remove the port
+no mistakes
+";
     let windows = format!("\u{feff}{}", FILE.trim_start().replace('\n', "\r\n"));
     let utf16 = Vec::from_iter(windows.encode_utf16().flat_map(u16::to_le_bytes));
-    for bytes in [FILE.as_bytes(), windows.as_bytes(), &utf16] {
+    for bytes in [
+        FILE.as_bytes(),
+        windows.as_bytes(),
+        &utf16,
+        format!("---{FILE}---\n").as_bytes(),
+    ] {
         assert_eq!(checked(bytes), expected);
     }
 }
@@ -90,6 +98,41 @@ fn each_mistake_has_its_remedy() {
             "networks: [back]",
             "label_file: db.env",
             "docker compose config",
+        ),
+        (
+            "\"8080:80",
+            "\"127.0.0.1:8080:80",
+            "add 'overlay-dp.bind.8080: 127.0.0.1'",
+        ),
+        (
+            "9000}]",
+            "9000}]\n    deploy: {labels: {overlay-dp.bind.80: 127.0.0.1}}",
+            "limits nothing",
+        ),
+        (
+            "9000}]",
+            "9000, mode: host}]\n    deploy: {labels: {overlay-dp.bind: 127.0.0.1}}",
+            "such a port is public",
+        ),
+        (
+            "internal: true",
+            "ipam: {config: [{subnet: 10.1.0.0/24}, {subnet: 10.2.0.0/24}]}",
+            "exactly one IPv4 subnet",
+        ),
+        (
+            "internal: true",
+            "ipam: {config: [{subnet: 'fd00::/64'}]}",
+            "IPv6 subnet",
+        ),
+        (
+            "{driver:",
+            "{ipam: {config: [{subnet: 10.1.0.0/24}]}, driver:",
+            "overlaps",
+        ),
+        (
+            "\nnetworks:",
+            "\n---\nnetworks:",
+            "move that to another file",
         ),
         ("policy.db=", "policy.in=", "appears twice"),
         ("driver_opts", "labels", "move it to driver_opts"),
@@ -149,6 +192,52 @@ fn the_outside_is_shown_as_open_or_closed_as_it_is() {
         );
         assert!(report.contains(line), "{label}: {report}");
     }
+}
+
+#[test]
+fn a_range_applies_to_the_containers_in_it() {
+    for (range, subnet, is_listed, warning) in [
+        ("10.0.0.0/8", "{subnet: 10.44.1.0/24}", false, None),
+        ("10.0.0.0/8", "{subnet: 172.28.0.0/24}", true, None),
+        (
+            "10.44.1.128/25",
+            "{subnet: 10.44.1.0/24}",
+            true,
+            Some("depending on the addresses"),
+        ),
+        ("10.0.0.0/8", "", false, Some("isn't chosen yet")),
+        ("10.7.0.0/16", "", true, Some("isn't chosen yet")),
+        ("192.0.2.0/24", "", true, None),
+        ("0.0.0.0/0", "", false, None),
+    ] {
+        let report = checked(format!(
+            "services: {{db: {{}}, web: {{labels: [overlay-dp.policy.a=--egress --to {range} --action deny]}}}}\n\
+             networks: {{default: {{driver: 'overlay-dp:swarm', ipam: {{config: [{subnet}]}}}}}}"
+        ).as_bytes());
+        assert_eq!(report.contains("web -> db"), is_listed, "{report}");
+        assert!(
+            warning.map_or(!report.contains("warning"), |words| report.contains(words)),
+            "{report}"
+        );
+    }
+}
+
+#[test]
+fn a_later_file_that_replaces_a_network_is_a_mistake() {
+    let files = [FILE, "networks: {default: {driver: 'overlay-dp:swarm'}}"]
+        .map(|text| yaml::parse(text.as_bytes()).unwrap());
+    let stack = merge(
+        files.into(),
+        None,
+        Deployer::Compose,
+        &|_| None,
+        &mut Report::default(),
+    )
+    .unwrap();
+    assert!(
+        String::from_iter(networks::replaced(&stack))
+            .ends_with("repeat there overlay-dp.policy-default")
+    );
 }
 
 #[test]
@@ -220,7 +309,7 @@ fn huge_files_are_refused() {
     for text in [bomb, long, "[".repeat(100_000), "- ".repeat(100_000)] {
         assert!(checked(text.as_bytes()).contains("too large"), "{text:.20}");
     }
-    assert!(file::parse(std::io::repeat(b' ')).is_err());
+    assert!(yaml::parse(std::io::repeat(b' ')).is_err());
 }
 
 #[test]

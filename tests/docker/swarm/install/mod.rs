@@ -346,10 +346,18 @@ fn migrate(bed: &Bed) -> Result<()> {
         .host()
         .ns
         .run("iptables -I DOCKER-USER -s 192.0.2.1 -p tcp --dport 8080 -j DROP")?;
+    let dry_run = format!("{MIGRATE} --dry-run");
+    let refused = docker.docker_any(&dry_run)?;
+    let remedy = refused
+        .stderr
+        .lines()
+        .find_map(|line| line.split_once("add to the firewall: "));
+    docker
+        .host()
+        .ns
+        .run(remedy.with_context(|| format!("{refused:?}"))?.1)?;
     wait_slowly("nothing is in the way", || {
-        let plan = docker.docker_any(&format!("{MIGRATE} --dry-run"))?;
-        ensure!(plan.stderr.contains("--ctorigdstport 8080"), "{plan:?}");
-        plan.ok().map(|_| true)
+        docker.docker(&dry_run).map(|_| true)
     })?;
     let is_under_way = || anyhow::Ok(docker.docker("network ls")?.contains("migration"));
     ensure!(!is_under_way()?);

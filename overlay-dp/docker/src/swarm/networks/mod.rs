@@ -15,7 +15,7 @@ use tokio::time::timeout_at;
 
 use plan::{Observed, Step, has_all_hosts};
 pub use removals::Removals;
-pub use spec::{find, option_warnings, spec_for, unusable};
+pub use spec::{find, network_refusals, option_warnings, spec_for, unusable};
 
 use super::{Swarm, membership};
 use crate::client::{self, NodeState, SwarmInfo};

@@ -1,8 +1,10 @@
 //! Translates one of Swarm's networks into one of the cluster. No I/O.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_core::cluster_state::{ClusterState, NetworkSpec};
-use overlay_core::model::{INGRESS_LABEL, Ingress, Network, check_name, is_same_name, overlap};
+use overlay_core::cluster_state::{ClusterState, Command, NetworkSpec, Secrets, StateMachine};
+use overlay_core::model::{
+    Host, HostId, INGRESS_LABEL, Ingress, Network, SWARM_LABEL, check_name, is_same_name, overlap,
+};
 use serde_json::json;
 
 use crate::options::Wanted;
@@ -89,6 +91,44 @@ pub fn spec_for(state: &ClusterState, theirs: &client::Network) -> Result<Networ
         labels,
         ..NetworkSpec::default()
     })
+}
+
+/// For each of these networks of Swarm, why an empty cluster would refuse it after those before it.
+pub fn network_refusals(networks: &[client::Network]) -> Vec<Option<String>> {
+    let host = Host {
+        id: HostId(1),
+        name: "host".to_owned(),
+        vtep: [192, 0, 2, 1].into(),
+        data_port: 1,
+        esp_port: 2,
+        control_port: 3,
+        gossip_port: 4,
+        manager: true,
+    };
+    let mut managers = StateMachine::new(host, Secrets::default(), [0xfd; 6], 1);
+    let mut create = |index: u64, network| {
+        let mut spec = spec_for(managers.state(), network)?;
+        spec.labels
+            .insert(SWARM_LABEL.to_owned(), format!("swarm/{index}"));
+        anyhow::Ok(managers.apply(
+            index,
+            &Command::NetworkCreate {
+                spec,
+                avoid: Vec::new(),
+            },
+        )?)
+    };
+    // The remedies are for networks that exist.
+    let cause = |error: String| {
+        error
+            .split(": run 'docker network rm")
+            .next()
+            .map(str::to_owned)
+    };
+    (1..)
+        .zip(networks)
+        .map(|(index, network)| cause(format!("{:#}", create(index, network).err()?)))
+        .collect()
 }
 
 #[cfg(test)]

@@ -1,0 +1,228 @@
+//! A migration keeps the verdicts of the real ufw, and each task's data.
+//!
+//! ```text
+//!   outside ── router ─┬─ host1: the manager, with `db` and `web`
+//!                      └─ host2: a worker, with ufw
+//! ```
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_lab::{Background, Dockerd, Done};
+use serde_json::Value;
+
+use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly, with_hosts};
+use crate::BIN;
+use crate::docker::bridge::connects;
+
+/// The usual way to put containers behind ufw: only private clients pass without a rule of `ufw route`.
+const DOCKER_USER: &str = "private=10.0.0.0/8,172.16.0.0/12,192.168.0.0/16
+iptables -I DOCKER-USER -d $private -m conntrack --ctstate NEW -j DROP
+iptables -I DOCKER-USER -s $private -j RETURN
+iptables -I DOCKER-USER -j ufw-user-forward";
+
+#[test]
+fn only_the_driver_changes() {
+    with_hosts(BIN, 2, None, |bed| {
+        bed.init_swarm("")?;
+        bed.join_swarm("worker")?;
+        bed.start_agents()?;
+        bed.wait_for_driver()?;
+        deploy(bed)?;
+        let before = specs(bed, ".Spec")?;
+        let is_unchanged = |driver| {
+            ensure!(bed.docker(1).inspect("shop", ".Driver")? == driver);
+            for part in [".Spec", ".PreviousSpec"] {
+                ensure!(
+                    specs(bed, part)? == before,
+                    "{before:?}\n{:?}",
+                    specs(bed, part)
+                );
+            }
+            bed.docker(1).docker(&format!(
+                "exec {} /busybox ls /data/orders",
+                bed.task(1, "db")?
+            ))
+        };
+        let remedy = ufw_would_open_a_port(bed)?;
+        an_interrupted_pause_resumes(bed)?;
+        is_unchanged(DRIVER)?;
+        the_prediction_was_right(bed, &remedy)?;
+        replies_come_from_the_task(bed)?;
+        migrate(bed, "--to overlay")?.ok()?;
+        is_unchanged("overlay").map(drop)
+    });
+}
+
+/// `web` exits if it starts without `db`. Swarm would put the next task of `db` on the empty host2.
+fn deploy(bed: &Bed) -> Result<()> {
+    let (docker, options) = (bed.docker(1), "--network shop --update-monitor 1s");
+    docker.docker("network create -d overlay shop")?;
+    let on_manager = format!("{options} --constraint node.role==manager");
+    bed.service(
+        "db",
+        &format!("{on_manager} --endpoint-mode dnsrr --mount src=data,dst=/data"),
+        &[],
+        SERVER,
+    )?;
+    docker.docker(&format!(
+        "exec {} /busybox touch /data/orders",
+        bed.task(1, "db")?
+    ))?;
+    docker.docker("service update -d --no-resolve-image --constraint-rm node.role==manager db")?;
+    bed.service(
+        "web",
+        &format!("{on_manager} --mode global -p 80:80 -p 8081:80"),
+        &[],
+        &format!("ping -c1 -W1 db && {SERVER}"),
+    )?;
+    wait_slowly("nothing is in the way", || {
+        migrate(bed, "--dry-run")?.ok().map(|_| true)
+    })?;
+    let plan = migrate(bed, "--dry-run")?.stderr;
+    for words in [
+        "db stays on",
+        "recommended: --pause",
+        "swarm migrate --subnet",
+        "subnet 10.255.255.0/24",
+    ] {
+        ensure!(plan.contains(words), "{words}: {plan}");
+    }
+    Ok(())
+}
+
+/// Returns the printed rule, which it has applied.
+fn ufw_would_open_a_port(bed: &Bed) -> Result<String> {
+    let (copy, manager) = (
+        bed.lab.dir().join("ufw").display().to_string(),
+        bed.lab.host(1).ip,
+    );
+    // It gets a copy of its configuration, so that nothing is enabled on this machine.
+    on_worker(bed, &format!(
+        "cp -a /etc/ufw {copy}; unshare --mount sh -ec 'mount --bind {copy} /etc/ufw; mount -t tmpfs run /run
+         ufw allow from {manager}; ufw route allow proto tcp to any port 80; ufw --force enable'\n{DOCKER_USER}"
+    ))?;
+    let refused = migrate(bed, "--pause")?;
+    let line = refused.stderr.lines().last().unwrap_or_default();
+    ensure!(
+        ["only with --force", "host2", "DOCKER-USER", "port 8081/tcp"]
+            .iter()
+            .all(|words| line.contains(words)),
+        "{refused:?}"
+    );
+    ensure!(!bed.docker(1).docker("network ls")?.contains("migration"));
+    let (_, remedy) = line
+        .split_once("add to the firewall: ")
+        .context("no rule")?;
+    on_worker(bed, remedy).map(|_| remedy.to_owned())
+}
+
+fn an_interrupted_pause_resumes(bed: &Bed) -> Result<()> {
+    let first = start_migration(bed, "--pause --subnet 172.28.0.0/24")?;
+    wait_slowly("the services stop", || Ok(bed.tasks(1, "db")?.is_empty()))?;
+    drop(first);
+    let resumed = migrate(bed, "")?;
+    ensure!(
+        resumed.stderr.contains("starting the services"),
+        "{resumed:?}"
+    );
+    resumed.ok()?;
+    ensure!(
+        bed.docker(1)
+            .docker("network inspect shop")?
+            .contains("172.28.0.0/24")
+    );
+    Ok(())
+}
+
+fn the_prediction_was_right(bed: &Bed, remedy: &str) -> Result<()> {
+    let has_warning = || {
+        bed.lab
+            .host(2)
+            .overlay("status")
+            .map(|shown| shown.contains("port 8081/tcp"))
+    };
+    wait_slowly("the site answers", || Ok(is_open(bed, 80)))?;
+    ensure!(!is_open(bed, 8081) && !has_warning()?);
+    on_worker(bed, &remedy.replace(" -I ", " -D "))?;
+    wait_slowly("the admin page opens without the rule", || {
+        Ok(is_open(bed, 8081) && has_warning()?)
+    })?;
+    bed.lab
+        .host(1)
+        .overlay_any("network update shop --ingress docker")?
+        .fails_with(&["port 8081/tcp", "--force"])?;
+    let refused = migrate(bed, "--to overlay")?;
+    ensure!(refused.stderr.contains("to keep it open") && refused.ok().is_err());
+    on_worker(bed, "iptables -F DOCKER-USER").map(drop)
+}
+
+fn replies_come_from_the_task(bed: &Bed) -> Result<()> {
+    let (worker, client) = (bed.lab.host(2), bed.outside.ip);
+    on_worker(
+        bed,
+        &format!(
+            "iptables -A DOCKER-USER -s 172.28.0.0/24,{client} -j RETURN; iptables -A DOCKER-USER -j DROP"
+        ),
+    )?;
+    wait_slowly("the site answers", || Ok(is_open(bed, 80)))?;
+    on_worker(bed, "iptables -D DOCKER-USER 1")?;
+    ensure!(!is_open(bed, 80));
+    for command in [
+        "verify",
+        &format!("trace {client} {} --proto tcp --port 80", worker.ip),
+    ] {
+        let shown = worker.overlay_any(command)?.stdout;
+        ensure!(
+            shown.contains("repl") && shown.contains("DOCKER-USER"),
+            "{shown}"
+        );
+    }
+    on_worker(bed, "iptables -F DOCKER-USER").map(drop)
+}
+
+/// A part of both services, without the network's id.
+fn specs(bed: &Bed, part: &str) -> Result<Vec<Value>> {
+    let shown = bed
+        .docker(1)
+        .docker(&format!("service inspect -f {{{{{part}|json}}}} db web"))?;
+    let shown = shown.replace(&bed.docker(1).inspect("shop", ".Id")?, "shop");
+    // Docker only fills in the defaults of the current spec.
+    let kept = [
+        "/Labels",
+        "/Mode",
+        "/TaskTemplate/Networks",
+        "/TaskTemplate/Placement",
+        "/UpdateConfig",
+    ];
+    shown
+        .lines()
+        .map(|line| {
+            let spec: Value = serde_json::from_str(line)?;
+            Ok(kept
+                .iter()
+                .map(|path| spec.pointer(path).cloned())
+                .collect())
+        })
+        .collect()
+}
+
+fn is_open(bed: &Bed, port: u16) -> bool {
+    connects(&bed.outside.ns, (bed.lab.host(2).ip, port).into())
+}
+
+fn on_worker(bed: &Bed, script: &str) -> Result<String> {
+    Background::start(bed.lab.host(2).ns.cmd("sh", ["-ec", script]))?
+        .finish(EVENTUALLY)?
+        .ok()
+}
+
+fn start_migration(bed: &Bed, options: &str) -> Result<Background> {
+    let socket = Dockerd::dir(bed.lab, 1).join("docker.sock");
+    Background::start(bed.lab.host(1).overlay_cmd(&format!(
+        "swarm --docker-socket {} migrate {options} shop",
+        socket.display()
+    )))
+}
+
+fn migrate(bed: &Bed, options: &str) -> Result<Done> {
+    start_migration(bed, options)?.finish(EVENTUALLY)
+}
