@@ -6,7 +6,7 @@
 //! ```
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Background, Dockerd, Done};
+use overlay_lab::{Background, Debian, Dockerd, Done};
 use serde_json::Value;
 
 use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly, with_hosts};
@@ -21,7 +21,8 @@ iptables -I DOCKER-USER -j ufw-user-forward";
 
 #[test]
 fn only_the_driver_changes() {
-    with_hosts(BIN, 2, None, |bed| {
+    let debian = Debian::with_engines().expect("another Debian's programs");
+    with_hosts(BIN, 2, Some(&debian), |bed| {
         bed.init_swarm("")?;
         bed.join_swarm("worker")?;
         bed.start_agents()?;
@@ -42,6 +43,7 @@ fn only_the_driver_changes() {
                 bed.task(1, "db")?
             ))
         };
+        other_rules_are_compared(bed)?;
         let remedy = ufw_would_open_a_port(bed)?;
         an_interrupted_pause_resumes(bed)?;
         is_unchanged(DRIVER)?;
@@ -85,6 +87,52 @@ fn deploy(bed: &Bed) -> Result<()> {
         "subnet 10.255.255.0/24",
     ] {
         ensure!(plan.contains(words), "{words}: {plan}");
+    }
+    Ok(())
+}
+
+/// Each set of rules treats port 8081 differently on the two paths. A printed rule ends that.
+fn other_rules_are_compared(bed: &Bed) -> Result<()> {
+    let (unknown, port) = ("-m mark --mark 7", "-p tcp --dport 8081");
+    on_worker(bed, "iptables -N f2b-web")?;
+    for (rules, has_remedy) in [
+        (
+            format!("iptables -I FORWARD {port} ! -s 192.0.2.1 -j DROP"),
+            true,
+        ),
+        (format!("iptables-legacy -I FORWARD {port} -j DROP"), true),
+        (
+            format!("iptables -t nat -I PREROUTING {port} -j RETURN"),
+            true,
+        ),
+        (
+            format!(
+                "iptables -I DOCKER-USER {port} -j DROP; iptables -I DOCKER-USER {unknown} -j DROP"
+            ),
+            true,
+        ),
+        (
+            format!("iptables -I DOCKER-USER {port} {unknown} -j DROP"),
+            false,
+        ),
+        (format!("iptables -I DOCKER-USER {port} -j f2b-web"), false),
+    ] {
+        on_worker(bed, &rules)?;
+        let plan = migrate(bed, "--dry-run")?.stderr;
+        let line = plan.lines().last().unwrap_or_default();
+        ensure!(
+            line.contains("only with --force") && line.contains("--ctorigdstport 8081"),
+            "{rules}: {plan}"
+        );
+        let remedy = line
+            .split_once("add to the firewall: ")
+            .map_or("", |(_, rule)| rule);
+        on_worker(bed, remedy)?;
+        ensure!(
+            migrate(bed, "--dry-run")?.ok().is_ok() == has_remedy,
+            "{rules}: {plan}"
+        );
+        on_worker(bed, &format!("{rules}; {remedy}").replace(" -I ", " -D "))?;
     }
     Ok(())
 }

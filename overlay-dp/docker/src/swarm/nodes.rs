@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::membership::{self, Live};
 use super::{Swarm, SwarmProblem};
-use crate::client::items;
+use crate::client::{items, text};
 use crate::installation::PLAN_LABEL;
 
 impl Swarm {
@@ -34,10 +34,14 @@ impl Swarm {
             )
             .await?
         {
+            let plan: serde_json::Value =
+                serde_json::from_str(text(&network["Labels"][PLAN_LABEL])).unwrap_or_default();
             problems.push(SwarmProblem::fault(format!(
                 "a migration is not complete, because the network {} still exists: run \
-                 'overlay-dp swarm migrate' again, unless it is still running",
-                network["Name"]
+                 'overlay-dp swarm migrate --to {} {}', unless it is still running",
+                network["Name"],
+                text(&plan["Driver"]),
+                text(&plan["Name"])
             )));
         }
         Ok(problems)

@@ -57,7 +57,8 @@ impl LegacyTable {
         }
     }
 
-    /// Returns the hook's chain if it drops the packet, or may do so.
+    /// Returns the hook's chain if it drops the packet, or may do so. In the table `nat`, a packet
+    /// counts as dropped if it leaves that chain before Docker's rules.
     pub fn predict(&mut self, hook: Hook, packet: &Packet) -> Option<Prediction> {
         if packet.family != self.family {
             return None;
@@ -119,6 +120,13 @@ impl LegacyTable {
     }
 
     fn target(&self, name: &str) -> Vec<Action> {
+        if self.name == "nat" {
+            return vec![match name {
+                "DOCKER" | "DOCKER-INGRESS" => Action::Accept,
+                "ACCEPT" | "RETURN" => Action::Drop,
+                _ => Action::Continue,
+            }];
+        }
         match name {
             "ACCEPT" => vec![Action::Accept],
             "DROP" | "REJECT" | "TARPIT" => vec![Action::Drop],

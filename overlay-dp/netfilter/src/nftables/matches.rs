@@ -7,7 +7,8 @@ use ipnetwork::IpNetwork;
 use super::{Interface, Packet, Status};
 
 /// The match extensions that do nothing beyond their options.
-const PLAIN_MATCHES: [&str; 7] = [
+const PLAIN_MATCHES: [&str; 8] = [
+    "addrtype",
     "comment",
     "conntrack",
     "iprange",
@@ -37,6 +38,14 @@ pub fn matches(option: &str, value: &str, packet: &Packet) -> Option<bool> {
         "--dport" | "--dports" => has_port(packet.port?),
         "--sport" | "--sports" => has_port(packet.published?.source_port()),
         "--ports" => Some(has_port(packet.port?)? || has_port(packet.published?.source_port())?),
+        "--dst-type" if packet.published.is_some() => Some(
+            value
+                == if packet.status == Status::New {
+                    "LOCAL"
+                } else {
+                    "UNICAST"
+                },
+        ),
         "--ctorigsrc" => is_in_subnet(packet.published?.client?, value),
         "--ctorigdst" => is_in_subnet(packet.published?.address?, value),
         "--ctorigdstport" => has_port(packet.published?.port),

@@ -80,6 +80,9 @@ impl<'a> Plan<'a> {
             );
             wanted["IPAM"]["Config"] = json!([{"Subnet": subnet}]);
         }
+        if let (None, Some(current)) = (old, current) {
+            wanted["IPAM"] = current["IPAM"].clone();
+        }
         if old.or(temporary).is_none() {
             return Ok(None);
         }

@@ -14,6 +14,8 @@ use crate::{START_TIMEOUT, none_left, wait};
 const STAGE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// How long the proxies wait for the other services after a pause. Traefik would poll again by then.
 const FRONT_DELAY: Duration = Duration::from_secs(15);
+/// How long a service may lack a task that is at least planned. The proxies have started by then.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a service is updated in one stage. An update also fails if a task exits for another reason.
 const MAX_ATTEMPTS: usize = 3;
 
@@ -71,6 +73,9 @@ pub async fn run(client: &Client, leg: Leg<'_>, stage: Stage) -> Result<()> {
         }
         if stage == Stage::Stop || !batch.is_empty() || all.iter().any(Service::is_updating) {
             last_progress = Instant::now();
+        }
+        if let Some(cause) = busy.iter().find_map(|service| service.given_up()) {
+            ensure!(last_progress.elapsed() < REPLACEMENT_TIMEOUT, "{cause}");
         }
         let left = names(if batch.is_empty() { busy } else { batch });
         ensure!(

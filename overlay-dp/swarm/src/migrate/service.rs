@@ -167,6 +167,14 @@ impl Service {
         self.running_tasks().count() >= self.desired_tasks() && self.tasks.iter().all(is_settled)
     }
 
+    /// Says so if Swarm has stopped replacing its failed tasks.
+    pub fn given_up(&self) -> Option<String> {
+        (self.current_tasks().count() < self.desired_tasks() && !self.is_updating()).then(|| format!(
+            "Swarm no longer restarts the tasks of service '{0}': see 'docker service ps --no-trunc {0}', \
+             repair it, and run 'docker service update --force {0}'", self.name()
+        ))
+    }
+
     /// Refuses a service whose tasks must run only once.
     pub fn would_run_again(&self) -> Option<String> {
         let (name, mode) = (self.name(), &self.spec()["Mode"]);

@@ -231,6 +231,7 @@ fn a_service_may_only_lack_tasks_during_an_update() {
     ] {
         let mut service = service("web", &["a", "b"], &[("UpdateStatus/State", json!(state))]);
         service.tasks.truncate(running);
+        assert_eq!(service.given_up().is_some(), is_refused);
         assert_eq!(service.unhealthy().is_some(), is_refused, "{service:?}");
     }
 }

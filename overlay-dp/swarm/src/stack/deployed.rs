@@ -8,7 +8,7 @@ use hyper::Method;
 use overlay_api::client::call;
 use overlay_api::policies::PolicyDefault;
 use overlay_api::{Instance, NetworkInfo};
-use overlay_core::model::{INGRESS_LABEL, Ingress};
+use overlay_core::model::{INGRESS_LABEL, Ingress, overlap};
 use overlay_core::policy::DefaultAction;
 
 use super::Report;
@@ -44,6 +44,18 @@ pub async fn compare(
     for (key, wanted) in &mut stack.networks {
         let name = wanted.full_name(&prefix, key);
         let Some(found) = all.iter().find(|network| network.name == name) else {
+            let subnet = wanted
+                .subnet()
+                .filter(|_| stack.name.is_some() && wanted.driver.as_deref() == Some(SWARM_DRIVER));
+            let taken = all.iter().filter(|other| {
+                subnet.is_some_and(|own| other.subnets().any(|other| overlap(own, other)))
+            });
+            report.mistakes.extend(taken.map(|other| {
+                format!(
+                    "network {key}: its subnet overlaps the network {}: choose another one",
+                    other.name
+                )
+            }));
             continue;
         };
         let mut existing = Network {
@@ -88,7 +100,7 @@ pub async fn compare(
                     || format!("give the network another name in the file, or run 'docker stack rm {prefix}' first"),
                     |command| format!("run 'overlay-dp {command}'"),
                 );
-                report.mistakes.insert(format!("network {key}: 'docker stack deploy' ignores the change of {change}, because {name} exists: {remedy}"));
+                report.mistakes.insert(format!("network {key}: 'docker stack deploy' ignores the change of {change}, because {name} exists: {remedy}, or adapt the file"));
             }
         }
     }

@@ -16,10 +16,11 @@ use overlay_netfilter::nftables::{Interface, Prediction};
 use rangemap::RangeInclusiveSet;
 use tokio::task::spawn_blocking;
 
+use super::iptables::{TABLE, USERS};
 use super::obstacles::{culprit, describe, named};
 use super::path::{Clients, Drop, Path};
 use super::rules::number_of;
-use super::rulesets::Rulesets;
+use super::rulesets::{ANY_BAN, NAT, Rulesets};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// The number of findings of each kind after which a host stops.
@@ -153,34 +154,51 @@ fn paths(sandbox: &Sandbox, check: &IngressCheck) -> Vec<(PortProtocol, Ingress,
     paths.collect()
 }
 
+/// Orders verdicts: open, closed to some clients that are not known, and closed.
+fn closure(verdict: &Option<Drop>) -> Option<bool> {
+    verdict.as_ref().map(|drop| drop.prediction.is_certain)
+}
+
 impl Comparison<'_> {
     fn add_to(&self, report: &mut IngressReport) {
         let (name, mut doubts) = (
             format!("port {}/{}", self.port, self.protocol.name()),
             BTreeSet::new(),
         );
-        // By whether the port opens and the deciding rule: the rules that prevent it.
-        let mut changes = BTreeMap::<_, BTreeSet<String>>::new();
-        for (clients, verdicts) in self.clients.iter().zip(self.before.iter().zip(&self.after)) {
-            match verdicts {
-                (Some(drop), None) | (None, Some(drop)) if drop.prediction.is_certain => {
-                    let opens = verdicts.1.is_none();
-                    changes
-                        .entry((opens, culprit(&drop.prediction)))
-                        .or_default()
-                        .insert(self.remedy(clients, drop, opens));
-                }
-                (before, after) => {
-                    let unknown = before
+        // By whether the port opens and the deciding rule: the rules that prevent it, where one is known.
+        let mut changes = BTreeMap::<_, BTreeSet<Option<String>>>::new();
+        for (clients, (before, after)) in
+            self.clients.iter().zip(self.before.iter().zip(&self.after))
+        {
+            let opens = closure(before) >= closure(after);
+            let (Some(drop), other) = (if opens {
+                (before, after)
+            } else {
+                (after, before)
+            }) else {
+                continue;
+            };
+            let Prediction {
+                base,
+                doubt,
+                is_certain,
+                ..
+            } = &drop.prediction;
+            let mut culprit_text = culprit(&drop.prediction);
+            if let Some(other) = other.as_ref().filter(|_| closure(before) == closure(after)) {
+                if *is_certain || culprit(&other.prediction) == culprit_text {
+                    let doubt = doubt
                         .iter()
-                        .chain(after)
-                        .map(|drop| &drop.prediction)
-                        .filter(|prediction| !prediction.is_certain);
-                    doubts.extend(unknown.filter_map(|Prediction { base, doubt, .. }| {
-                        Some(format!("{} below {}", doubt.as_ref()?, describe(base)))
-                    }));
+                        .filter(|rule| !is_certain && rule.text.as_deref() != Some(ANY_BAN));
+                    doubts.extend(doubt.map(|rule| format!("{rule} below {}", describe(base))));
+                    continue;
                 }
+                culprit_text = format!("{culprit_text} or {}", culprit(&other.prediction));
             }
+            changes
+                .entry((opens, culprit_text))
+                .or_default()
+                .insert(self.remedy(clients, before, drop, opens));
         }
         for ((opens, culprit), rules) in changes {
             let [closed, open] = if opens == (self.to == Ingress::Overlay) {
@@ -193,10 +211,19 @@ impl Comparison<'_> {
             } else {
                 (&mut report.closed, "open")
             };
-            findings.push(format!(
-                "{culprit} closes {name} behind {closed} ingress, but not behind {open} ingress: to keep it {state} with both, add to the firewall: {}",
-                Vec::from_iter(rules).join("; ")
-            ));
+            findings.push(match Option::<Vec<_>>::from_iter(rules) {
+                Some(rules) => format!(
+                    "{culprit} closes {name} behind {closed} ingress, but not behind {open} ingress: \
+                     to keep it {state} with both, add to the firewall: {}",
+                    rules.join("; ")
+                ),
+                None => format!(
+                    "{culprit} keeps other clients from {name} behind Docker's ingress than behind ours: \
+                     filter in a forward chain, and in the rules and jumps for this port, replace ports and \
+                     containers' addresses by '-m conntrack --ctorigdstport {} --ctdir ORIGINAL'",
+                    self.port
+                ),
+            });
         }
         report.warnings.extend(doubts.into_iter().map(|rule| {
             format!(
@@ -205,14 +232,36 @@ impl Comparison<'_> {
         }));
     }
 
-    /// A rule that gives the clients at one of the host's addresses their present verdict on both paths.
-    fn remedy(&self, changed: &Clients, drop: &Drop, opens: bool) -> String {
+    /// A rule that gives the clients at one of the host's addresses their `present` verdict on both paths.
+    /// `None` if no single rule does.
+    fn remedy(
+        &self,
+        changed: &Clients,
+        present: &Option<Drop>,
+        drop: &Drop,
+        opens: bool,
+    ) -> Option<String> {
         let Prediction {
             base,
             dropped_in,
             rule,
-            ..
+            path,
+            doubt,
+            is_certain,
         } = &drop.prediction;
+        let is_iptables = base.chain == base.chain.to_uppercase();
+        // An exception must not override a list that can't be evaluated.
+        let is_earlier_ban = |present: &Drop| {
+            is_iptables
+                && *dropped_in != base.chain
+                && doubt.is_some()
+                && present.prediction.rule == *doubt
+        };
+        if !is_certain
+            || !opens && (base.table == NAT || !present.as_ref().is_none_or(is_earlier_ban))
+        {
+            return None;
+        }
         let (protocol, port, input) = (self.protocol.name(), self.port, &changed.input.name);
         let here = self
             .clients
@@ -222,7 +271,11 @@ impl Comparison<'_> {
                 clients.address == changed.address && clients.input == changed.input
             });
         let others = here.filter(|(_, before)| {
-            before.as_ref().map(|drop| drop.prediction.is_certain) != opens.then_some(true)
+            if opens {
+                closure(before) != Some(true)
+            } else {
+                before.is_some() && *before != present
+            }
         });
         let exceptions =
             RangeInclusiveSet::from_iter(others.flat_map(|(clients, _)| clients.ranges.clone()));
@@ -234,9 +287,7 @@ impl Comparison<'_> {
             )
         }));
         if exceptions.len() > MAX_EXCEPTIONS {
-            return format!(
-                "rules with '-p {protocol} -m conntrack --ctorigdstport {port}' instead of those with a port or an address of a container"
-            );
+            return None;
         }
         let has_more = self
             .clients
@@ -244,7 +295,7 @@ impl Comparison<'_> {
             .any(|clients| clients.input == changed.input && clients.address != changed.address);
         let address = has_more.then_some(changed.address);
         let verdict = if opens { "drop" } else { "accept" };
-        if base.chain != base.chain.to_uppercase() {
+        if !is_iptables {
             let (side, end) = if drop.is_reply {
                 ("oifname", "daddr")
             } else {
@@ -254,10 +305,10 @@ impl Comparison<'_> {
                 .iter()
                 .map(|range| format!(" ip {end} != {range}"))
                 .chain(address.map(|ip| format!(" ct original ip daddr {ip}")));
-            return format!(
+            return Some(format!(
                 "nft 'insert rule {base} {side} \"{input}\" meta l4proto {protocol}{} ct status dnat ct original proto-dst {port} {verdict}'",
                 String::from_iter(matches)
-            );
+            ));
         }
         let program = if base.is_legacy() {
             base.family
@@ -265,17 +316,17 @@ impl Comparison<'_> {
             "iptables"
         };
         if base.chain == "PREROUTING" && !opens {
-            return format!(
+            return Some(format!(
                 "{program} -t {} -I PREROUTING -i {ROUTER_PREFIX}+ -j ACCEPT",
                 base.table
-            );
+            ));
         }
         // An exception goes right before the rule that drops, so that earlier bans still apply.
         let place = match rule {
             Some(rule) if !opens && *dropped_in != base.chain => {
                 format!("{dropped_in} {}", rule.number)
             }
-            _ if base.table == super::iptables::TABLE && opens => super::iptables::USERS.to_owned(),
+            _ if base.table == NAT || path.iter().any(|chain| chain == USERS) => USERS.to_owned(),
             _ => base.chain.clone(),
         };
         let (side, end, direction) = if drop.is_reply && !opens {
@@ -283,9 +334,13 @@ impl Comparison<'_> {
         } else {
             ("-i", "src", "ORIGINAL")
         };
-        format!(
+        Some(format!(
             "{program} -t {} -I {place} {side} {input} -p {protocol}{} -m conntrack --ctstate DNAT{} --ctorigdstport {port} --ctdir {direction} -j {}",
-            base.table,
+            if base.table == NAT {
+                TABLE
+            } else {
+                &base.table
+            },
             String::from_iter(
                 exceptions
                     .iter()
@@ -295,6 +350,6 @@ impl Comparison<'_> {
                 .map(|ip| format!(" --ctorigdst {ip}"))
                 .unwrap_or_default(),
             verdict.to_uppercase()
-        )
+        ))
     }
 }

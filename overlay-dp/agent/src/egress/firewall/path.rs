@@ -11,9 +11,12 @@ use overlay_netfilter::nftables::{
 use super::obstacles::{named, reversed};
 use super::rulesets::{Rulesets, is_ours};
 
-/// The addresses that clients can have.
-const UNICAST: [std::ops::RangeInclusive<u32>; 2] =
-    [0x0100_0000..=0x7eff_ffff, 0x8000_0000..=0xdfff_ffff];
+/// The addresses that no client has.
+const NO_UNICAST: [std::ops::RangeInclusive<u32>; 3] = [
+    0..=0x00ff_ffff,
+    0x7f00_0000..=0x7fff_ffff,
+    0xe000_0000..=u32::MAX,
+];
 
 /// Where the host forwards a published port to.
 pub struct Path {
@@ -58,37 +61,37 @@ impl Clients {
         if drops(rulesets, &of_anybody)?.iter().all(Option::is_none) {
             return Ok(Vec::new());
         }
-        let mut classes =
-            address_classes(&[rulesets.address_groups()?, vec![UNICAST.into()]].concat());
-        classes.retain(|class| {
-            class.iter().any(|range| {
-                UNICAST
-                    .iter()
-                    .any(|unicast| unicast.contains(range.start()))
-            })
-        });
-        let mut all = Vec::new();
+        // Containers don't come from outside, and Docker has rules for their addresses.
+        let (mut entrances, mut excluded) = (Vec::new(), Vec::from(NO_UNICAST));
         for entry in nix::ifaddrs::getifaddrs()? {
+            let [Some(address), Some(mask)] =
+                [entry.address, entry.netmask].map(|address| Some(address?.as_sockaddr_in()?.ip()))
+            else {
+                continue;
+            };
             // An address may have a label, as in eth0:1.
-            let name = entry
-                .interface_name
-                .split(':')
-                .next()
-                .filter(|name| *name != "lo" && !is_for_containers(name));
-            let address = entry
-                .address
-                .and_then(|address| Some(address.as_sockaddr_in()?.ip()));
-            if let Some((address, input)) =
-                address.and_then(|address| Some((address.into(), named(name?)?)))
-            {
-                all.extend(classes.iter().map(|ranges| Clients {
-                    input: input.clone(),
-                    address,
-                    ranges: ranges.clone(),
-                }));
+            let name = entry.interface_name.split(':').next().unwrap_or_default();
+            if is_for_containers(name) || rulesets.dockers_bridge.as_deref() == Some(name) {
+                excluded.push((address & mask).to_bits()..=(address | !mask).to_bits());
+            } else if name != "lo" {
+                entrances.extend(named(name).map(|input| (input, IpAddr::from(address))));
             }
         }
-        Ok(all)
+        let mut classes =
+            address_classes(&[rulesets.address_groups()?, vec![excluded.clone()]].concat());
+        classes.retain(|class| {
+            !excluded
+                .iter()
+                .any(|range| range.contains(class[0].start()))
+        });
+        let all = entrances.iter().flat_map(|(input, address)| {
+            classes.iter().map(|ranges| Clients {
+                input: input.clone(),
+                address: *address,
+                ranges: ranges.clone(),
+            })
+        });
+        Ok(all.collect())
     }
 }
 
@@ -151,13 +154,25 @@ fn drops(
         rulesets.predict(Hook::Prerouting, &unrouted)?,
     );
     let found = forwarded.chunks(3).zip(unrouted).zip(connections).map(
-        |((forwarded, mut unrouted), (_, clients))| {
+        |((forwarded, mut unrouted), (path, clients))| {
+            let received = Packet {
+                destination: clients.map(|clients| clients.address),
+                output: None,
+                status: Status::New,
+                ..path.first_packet(*clients)
+            };
+            let is_dockers = rulesets.dockers_bridge.as_ref() == Some(&path.output.name);
+            let skipped = Vec::from_iter(
+                is_dockers
+                    .then(|| rulesets.skips_dockers_nat(&received))
+                    .flatten(),
+            );
             // Checks of the reverse path are common there, and can't be evaluated.
             unrouted.retain(|prediction| prediction.is_certain || clients.is_none());
             let packets = forwarded
                 .iter()
-                .chain([&unrouted])
-                .zip([false, false, true, true]);
+                .chain([&unrouted, &skipped])
+                .zip([false, false, true, true, false]);
             let all = packets.flat_map(|(all, is_reply)| {
                 all.iter().map(move |prediction| Drop {
                     prediction: prediction.clone(),

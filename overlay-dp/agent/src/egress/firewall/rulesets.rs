@@ -11,6 +11,10 @@ use super::{command, iptables, legacy, verdicts};
 
 /// The tables of iptables that can drop packets.
 const FILTERING: [&str; 4] = ["raw", "mangle", "filter", "security"];
+/// The table of iptables that has Docker's DNAT.
+pub const NAT: &str = "nat";
+/// The rule that stands for all bans in a jail of fail2ban.
+pub const ANY_BAN: &str = "-s BANNED -j DROP";
 
 /// The host's rules. Those of iptables are read once, when they are first needed. All methods block the thread.
 pub struct Rulesets {
@@ -70,6 +74,23 @@ impl Rulesets {
             found.retain(|prediction| prediction.dropped_in != verdicts::DENIED);
         }
         Ok(all)
+    }
+
+    /// The rule that keeps a new connection from Docker's DNAT, or may do so. Ours comes earlier.
+    pub fn skips_dockers_nat(&mut self, packet: &Packet) -> Option<Prediction> {
+        let mut backends = [false]
+            .into_iter()
+            .chain(legacy::is_loaded(packet.family, NAT).then_some(true));
+        backends.find_map(|is_legacy| {
+            let table = self
+                .table(packet.family, is_legacy, NAT)
+                .filter(|table| table.has_chain("DOCKER"))?;
+            let mut prediction = table.predict(Hook::Prerouting, packet)?;
+            if !is_legacy {
+                prediction.base.family = "ip";
+            }
+            Some(prediction)
+        })
     }
 
     /// The IPv4 ranges in the tables that earlier predictions have needed, and in other programs' nftables tables.
@@ -132,7 +153,7 @@ impl Rulesets {
                 .as_ref()
                 .filter(|_| name == iptables::TABLE)
             {
-                saved = iptables::with_accepts(&saved, bridge);
+                saved = with_unknown_bans(&iptables::with_accepts(&saved, bridge));
             }
             Some(LegacyTable::parse(family, name, &saved))
         };
@@ -141,6 +162,19 @@ impl Rulesets {
             .or_insert_with(read)
             .as_mut()
     }
+}
+
+/// Replaces the present bans of fail2ban by one that may apply to anybody, because an empty jail matters too.
+fn with_unknown_bans(saved: &str) -> String {
+    let jails = saved
+        .lines()
+        .filter_map(|line| line.strip_prefix(":f2b-")?.split(' ').next());
+    let kept = saved
+        .lines()
+        .filter(|line| !line.starts_with("-A f2b-"))
+        .map(|line| format!("{line}\n"));
+    kept.chain(jails.map(|jail| format!("-A f2b-{jail} {ANY_BAN}\n")))
+        .collect()
 }
 
 /// Whether an nftables table is an agent's.
