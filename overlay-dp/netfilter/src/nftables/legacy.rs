@@ -123,7 +123,7 @@ impl LegacyTable {
         if self.name == "nat" {
             return vec![match name {
                 "DOCKER" | "DOCKER-INGRESS" => Action::Accept,
-                "ACCEPT" | "RETURN" => Action::Drop,
+                "ACCEPT" | "RETURN" | "REDIRECT" => Action::Drop,
                 _ => Action::Continue,
             }];
         }

@@ -92,10 +92,7 @@ impl<'a> Plan<'a> {
             &nodes,
         )
         .await?;
-        let has_stopped = services
-            .iter()
-            .filter_map(|service| Saved::of(service.spec()))
-            .any(|saved| saved.stopped.is_some());
+        let has_stopped = services.iter().any(Saved::is_stopped);
         wanted[PAUSES] = json!(migration.pauses || has_stopped || wanted[PAUSES] == true);
         wanted["Driver"] = json!(driver);
         Ok(Some(Self {

@@ -7,7 +7,7 @@ use anyhow::{Result, bail, ensure};
 use overlay_docker::client::{Client, text};
 
 use super::service::{self, Service, names};
-use super::stage::{Leg, Stage};
+use super::stage::{Leg, Saved, Stage};
 use crate::{START_TIMEOUT, none_left, wait};
 
 /// How long the updates of one stage may take.
@@ -45,8 +45,11 @@ pub async fn run(client: &Client, leg: Leg<'_>, stage: Stage) -> Result<()> {
         let is_traefiks_turn =
             !pending.is_empty() && pending.iter().all(|service| service.is_traefik());
         let busy = Vec::from_iter(all.iter().filter(|service| match stage {
-            // Those that have not stopped may fail without the others.
-            Stage::Stop => service.desired_tasks() == 0 && !service.is_settled(both),
+            // One that a rolling migration has already moved keeps running, and may fail without the others.
+            Stage::Stop => {
+                Saved::is_stopped(service)
+                    && (service.desired_tasks() > 0 || !service.is_settled(both))
+            }
             _ => {
                 stage.replaces_tasks()
                     && (!service.is_settled(both) || service.is_updating() && !is_traefiks_turn)
@@ -71,7 +74,7 @@ pub async fn run(client: &Client, leg: Leg<'_>, stage: Stage) -> Result<()> {
                 result => *attempts += result.map(|()| 1)?,
             }
         }
-        if stage == Stage::Stop || !batch.is_empty() || all.iter().any(Service::is_updating) {
+        if !batch.is_empty() || all.iter().any(Service::is_updating) {
             last_progress = Instant::now();
         }
         if let Some(cause) = busy.iter().find_map(|service| service.given_up()) {
@@ -80,7 +83,7 @@ pub async fn run(client: &Client, leg: Leg<'_>, stage: Stage) -> Result<()> {
         let left = names(if batch.is_empty() { busy } else { batch });
         ensure!(
             left.is_empty() || last_progress.elapsed() < START_TIMEOUT,
-            "the tasks of {left} don't run: see 'docker service ps --no-trunc'"
+            "the tasks of {left} don't start or stop: see 'docker service ps --no-trunc'"
         );
         Ok(none_left("the tasks of", &left))
     })

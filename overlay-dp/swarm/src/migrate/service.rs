@@ -115,9 +115,21 @@ impl Service {
     pub fn is_down_in_updates(&self) -> bool {
         let config = &self.spec()["UpdateConfig"];
         let at_once = config["Parallelism"].as_u64().unwrap_or(1) as usize;
-        config["Order"] != "start-first"
+        (config["Order"] != "start-first" || self.needs_its_place())
             && self.desired_tasks() > 0
             && (at_once == 0 || at_once >= self.desired_tasks())
+    }
+
+    /// Whether a node may have no room for a second task, so that `start-first` would wait forever.
+    pub fn needs_its_place(&self) -> bool {
+        let is_fixed = |port: &Value| {
+            port["PublishMode"] == "host" && port["PublishedPort"].as_u64() > Some(0)
+        };
+        let limit = self.spec()["TaskTemplate"]["Placement"]["MaxReplicas"]
+            .as_u64()
+            .unwrap_or(0) as usize;
+        items(&self.spec()["EndpointSpec"]["Ports"]).any(is_fixed)
+            || limit > 0 && limit * self.nodes().len() <= self.desired_tasks()
     }
 
     /// The ids of the nodes that have its tasks.

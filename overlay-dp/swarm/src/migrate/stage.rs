@@ -47,7 +47,7 @@ pub struct Saved {
     /// Traefik's label, if it is changed, and its value if there was one.
     traefik: Option<(String, Option<String>)>,
     /// While the service is stopped: its replicas, or 0 if it is global.
-    pub stopped: Option<u64>,
+    stopped: Option<u64>,
 }
 
 /// One half of a migration: to the temporary network, or from it.
@@ -62,6 +62,10 @@ pub struct Leg<'a> {
 impl Saved {
     pub fn of(spec: &Value) -> Option<Self> {
         serde_json::from_str(text(&spec["Labels"][SAVED_LABEL])).ok()
+    }
+
+    pub fn is_stopped(service: &Service) -> bool {
+        Self::of(service.spec()).is_some_and(|saved| saved.stopped.is_some())
     }
 
     fn restore(self, spec: &mut Value) {
@@ -179,6 +183,15 @@ impl Leg<'_> {
             traefik: self.traefik_label(service, all),
             ..Saved::default()
         };
+        let stops_first =
+            service.needs_its_place() || service.needs_pinning() && service.nodes().len() > 1;
+        if let Some(config) = spec
+            .get_mut("UpdateConfig")
+            .filter(|config| stops_first && config.is_object())
+        {
+            saved.update_config = Some(config.clone());
+            (config["Order"], config["Parallelism"]) = (json!("stop-first"), json!(1));
+        }
         if !service.needs_pinning() {
             return saved;
         }
@@ -193,13 +206,6 @@ impl Leg<'_> {
                     .filter(|node| !own.contains(&&*node.id))
                     .map(|node| format!("node.id!={}", node.id)),
             );
-            if let Some(config) = spec
-                .get_mut("UpdateConfig")
-                .filter(|config| config.is_object())
-            {
-                saved.update_config = Some(config.clone());
-                (config["Order"], config["Parallelism"]) = (json!("stop-first"), json!(1));
-            }
         }
         saved.constraints.retain(|new| {
             !items(&spec["TaskTemplate"]["Placement"]["Constraints"]).any(|old| old == new)

@@ -158,6 +158,32 @@ fn tasks_stay_with_their_volumes() {
 }
 
 #[test]
+fn a_task_stops_first_if_the_next_one_needs_its_place() {
+    let port = (
+        "Spec/EndpointSpec/Ports",
+        json!([{"PublishMode": "host", "PublishedPort": 80}]),
+    );
+    for (change, order) in [
+        (port, "stop-first"),
+        (
+            ("Spec/TaskTemplate/Placement/MaxReplicas", json!(1)),
+            "stop-first",
+        ),
+        (volume("data"), "start-first"),
+    ] {
+        let mut service = service(
+            "web",
+            &["a"],
+            &[change, ("Spec/UpdateConfig/Order", json!("start-first"))],
+        );
+        assert_eq!(
+            migrate(&mut service, false)[0]["UpdateConfig"]["Order"],
+            order
+        );
+    }
+}
+
+#[test]
 fn traefik_is_told_the_network_that_old_and_new_tasks_share() {
     for (index, label) in [(4, "traefik.swarm.network"), (5, "traefik.docker.network")] {
         let specs = migrate(&mut stack()[index], false);

@@ -257,7 +257,12 @@ impl Comparison<'_> {
                 && doubt.is_some()
                 && present.prediction.rule == *doubt
         };
+        let redirects = rule
+            .iter()
+            .filter_map(|rule| rule.text.as_ref())
+            .any(|text| text.contains("-j REDIRECT"));
         if !is_certain
+            || redirects
             || !opens && (base.table == NAT || !present.as_ref().is_none_or(is_earlier_ban))
         {
             return None;
