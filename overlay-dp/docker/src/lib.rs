@@ -320,7 +320,7 @@ impl Plugin {
         let swarm = &self.0.swarm;
         let found = async {
             let mut differences = swarm.verify_services().await?;
-            for name in installation::services_with_duplicates(&self.0.client).await? {
+            for name in installation::duplicate_tasks(&self.0.client).await?.keys() {
                 differences.push(format!("Swarm has assigned the address of a task of '{name}' twice: run 'docker service update --force {name}'"));
             }
             swarm.check_agents().await.map(|()| differences)

@@ -36,6 +36,11 @@ impl Cluster {
         })
     }
 
+    /// Whether the address of one of Swarm's tasks is also another task's, or a VIP.
+    pub fn has_contested_address(&self) -> bool {
+        self.parts.replica.view(|view| view.has_contested_address())
+    }
+
     /// The [`Endpoint::assigned`] for an address that Swarm has just assigned. It is later than that of any
     /// known endpoint with this address, even if another host's clock is ahead.
     pub fn assignment_time(&self, vni: Vni, ip: std::net::IpAddr) -> u64 {

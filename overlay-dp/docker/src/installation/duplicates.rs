@@ -1,5 +1,5 @@
-//! Finds the tasks whose address Swarm has assigned again. A leader that starts without our plugin forgets the
-//! addresses on our networks, and gives the services new VIPs once it has the plugin.
+//! Replaces the tasks whose address Swarm has assigned again. A leader that starts without our plugin forgets the
+//! addresses on our networks. Once it has the plugin, it gives them to VIPs and to any later tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 use crate::SWARM_DRIVER;
 use crate::client::{Client, SwarmService, items, text};
 
-/// The names of the services with a running task whose address is also a VIP, or another task's.
+/// For each address that is in use twice, one running task, by the name of its service.
 ///
 /// # Errors
 /// Fails unless this node is a manager.
-pub async fn services_with_duplicates(client: &Client) -> Result<BTreeSet<String>> {
+pub async fn duplicate_tasks(client: &Client) -> Result<BTreeMap<String, Value>> {
     let services = client.services().await?;
     Ok(find(
         &services,
@@ -23,41 +23,65 @@ pub async fn services_with_duplicates(client: &Client) -> Result<BTreeSet<String
     ))
 }
 
-fn find(services: &[SwarmService], tasks: &[Value]) -> BTreeSet<String> {
+/// Updates those tasks' services, and returns a message for each. `client` must be unversioned, and without credentials.
+///
+/// # Errors
+/// Fails unless this node is a manager, or if another one has just done the same.
+pub async fn replace_duplicate_tasks(client: &Client) -> Result<Vec<String>> {
+    let mut messages = Vec::new();
+    for (name, task) in duplicate_tasks(client).await? {
+        let Some(mut service) = client.object("services", &name).await? else {
+            continue;
+        };
+        let count = &mut service["Spec"]["TaskTemplate"]["ForceUpdate"];
+        // With another count, the task's replacement is under way.
+        if *count == task["Spec"]["ForceUpdate"] && !runs_once(&task) {
+            *count = (count.as_u64().unwrap_or(0) + 1).into();
+            client.update("services", &service).await?;
+            messages.push(format!("replacing the tasks of {name}, because Swarm has assigned an address of theirs twice: \
+                its leader has started without an agent"));
+        }
+    }
+    Ok(messages)
+}
+
+fn runs_once(task: &Value) -> bool {
+    task["Spec"]["RestartPolicy"]["Condition"] == "none"
+}
+
+fn find(services: &[SwarmService], tasks: &[Value]) -> BTreeMap<String, Value> {
     let vips = services
         .iter()
         .flat_map(|service| service.endpoint.vips.iter().flatten());
-    let mut users = BTreeMap::from_iter(
-        vips.map(|vip| ((vip.network_id.as_str(), vip.addr.as_str()), vec![""])),
+    let mut taken =
+        BTreeSet::from_iter(vips.map(|vip| (vip.network_id.as_str(), vip.addr.as_str())));
+    let mut running = Vec::from_iter(
+        tasks
+            .iter()
+            .filter(|task| task["Status"]["State"] == "running"),
     );
-    for task in tasks
-        .iter()
-        .filter(|task| task["Status"]["State"] == "running")
-    {
-        for attachment in items(&task["NetworksAttachments"])
-            .filter(|attachment| attachment["Network"]["DriverState"]["Name"] == SWARM_DRIVER)
+    // The task that has more to lose stays, or else the later one, whose address Swarm knows.
+    running.sort_by_key(|task| {
+        (
+            runs_once(task),
+            items(&task["Spec"]["ContainerSpec"]["Mounts"]).len() > 0,
+            text(&task["CreatedAt"]),
+        )
+    });
+    let mut found = BTreeMap::new();
+    for task in running.into_iter().rev() {
+        for own in items(&task["NetworksAttachments"])
+            .filter(|own| own["Network"]["DriverState"]["Name"] == SWARM_DRIVER)
         {
-            let address = (
-                text(&attachment["Network"]["ID"]),
-                text(&attachment["Addresses"][0]),
-            );
-            users
-                .entry(address)
-                .or_default()
-                .push(text(&task["ServiceID"]));
+            if !taken.insert((text(&own["Network"]["ID"]), text(&own["Addresses"][0]))) {
+                let service = services
+                    .iter()
+                    .find(|service| task["ServiceID"] == service.id);
+                found.extend(service.map(|service| (service.spec.name.clone(), task.clone())));
+            }
         }
     }
-    let affected = BTreeSet::from_iter(
-        users
-            .into_values()
-            .filter(|users| users.len() > 1)
-            .flatten(),
-    );
-    services
-        .iter()
-        .filter(|service| affected.contains(service.id.as_str()))
-        .map(|service| service.spec.name.clone())
-        .collect()
+    found
 }
 
 #[cfg(test)]
@@ -65,15 +89,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_task_under_a_vip_is_affected() {
+    fn one_task_gives_way_to_a_vip_or_another_task() {
         let services = [("web", "10.0.1.2/24"), ("db", "10.0.1.3/24")].map(|(name, vip)| {
             let service = json!({"ID": name, "Spec": {"Name": name}, "Endpoint": {"VirtualIPs": [{"NetworkID": "net", "Addr": vip}]}});
             serde_json::from_value(service).unwrap()
         });
-        let tasks = [("web", "running", "10.0.1.3/24"), ("db", "running", "10.0.1.5/24"), ("db", "failed", "10.0.1.2/24")].map(|(service, state, address)| {
+        let mut tasks = [("web", "running", "10.0.1.3/24"), ("db", "running", "10.0.1.5/24"), ("db", "failed", "10.0.1.2/24")].map(|(service, state, address)| {
             let network = json!({"ID": "net", "DriverState": {"Name": SWARM_DRIVER}});
             json!({"ServiceID": service, "Status": {"State": state}, "NetworksAttachments": [{"Network": network, "Addresses": [address]}]})
         });
-        assert_eq!(Vec::from_iter(find(&services, &tasks)), ["web"]);
+        let names = |tasks: &[Value]| Vec::from_iter(find(&services, tasks).into_keys());
+        assert_eq!(names(&tasks), ["web"]);
+        tasks[0]["NetworksAttachments"] = tasks[1]["NetworksAttachments"].clone();
+        tasks[0]["CreatedAt"] = json!("2026");
+        assert_eq!(names(&tasks), ["db"]);
+        tasks[1]["Spec"] = json!({"ContainerSpec": {"Mounts": [{}]}});
+        assert_eq!(names(&tasks), ["web"]);
     }
 }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 pub use backup::Backup;
-pub use duplicates::services_with_duplicates;
+pub use duplicates::{duplicate_tasks, replace_duplicate_tasks};
 pub use seal::Seal;
 
 use crate::client::{Client, text};

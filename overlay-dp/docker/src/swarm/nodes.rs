@@ -6,8 +6,8 @@ use serde_json::json;
 
 use super::membership::{self, Live};
 use super::{Swarm, SwarmProblem};
-use crate::client::{items, text};
-use crate::installation::PLAN_LABEL;
+use crate::client::{Client, items, text};
+use crate::installation::{PLAN_LABEL, replace_duplicate_tasks};
 
 impl Swarm {
     /// Has the hosts follow the nodes if that is switched on, and returns what is wrong.
@@ -15,6 +15,18 @@ impl Swarm {
         let (client, cluster) = (&*self.client, &self.agent.cluster);
         let followed = membership::follow(&Live { client, cluster }).await;
         self.check_agents().await?;
+        if cluster.has_contested_address() {
+            let mut client = Client::new(self.daemon.clone());
+            client.is_unversioned = true;
+            let messages = replace_duplicate_tasks(&client).await;
+            for message in messages.unwrap_or_else(|error| {
+                vec![format!(
+                    "can't replace tasks with duplicate addresses yet: {error:#}"
+                )]
+            }) {
+                tracing::warn!("{message}");
+            }
+        }
         let mut problems = Vec::from_iter(followed.err().map(|error| {
             SwarmProblem::warning(format!(
                 "can't update the cluster's hosts to match Swarm's nodes yet: {error:#}"

@@ -51,6 +51,18 @@ impl ClusterView {
         self.assignments.0.get(&(vni, ip))?.last()?.1.assigned
     }
 
+    /// Whether a task's address is also another task's, or a VIP.
+    pub fn has_contested_address(&self) -> bool {
+        let all = &self.assignments.0;
+        let is_taken = |endpoint: &Endpoint| {
+            endpoint
+                .swarm_vip
+                .is_some_and(|vip| all.contains_key(&(endpoint.vni, vip)))
+        };
+        all.values()
+            .any(|claims| claims.len() > 1 || claims.iter().any(|(_, endpoint)| is_taken(endpoint)))
+    }
+
     /// Queues an event about another host's endpoint, or what it means for the latest one at that address.
     pub(super) fn report(&mut self, event: Event) {
         let is_handled = match &event {

@@ -11,7 +11,7 @@ use ipnetwork::IpNetwork;
 use overlay_docker::SWARM_DRIVER;
 use overlay_docker::client::{Client, Node};
 use overlay_docker::installation::{
-    NAME, Release, Settings, Underlay, install_command, service, services_with_duplicates,
+    NAME, Release, Settings, Underlay, install_command, replace_duplicate_tasks, service,
 };
 use serde_json::json;
 
@@ -85,7 +85,13 @@ pub async fn install(socket: &Path, wanted: Installation) -> Result<String> {
     let service = keeper::create_service(&client, request).await?;
     entry::join_new_nodes(&dispatcher, &reports).await?;
     wait_for_nodes(&client, &service, &reports).await?;
-    replace_duplicate_tasks(socket).await?;
+    // This client has no credentials, which would replace those of the services. After an error, the agents try again.
+    for message in replace_duplicate_tasks(&connect(socket).await?)
+        .await
+        .unwrap_or_default()
+    {
+        eprintln!("warning: {message}");
+    }
     report_unreached(&all, &reports, &request.release.image)?;
     Ok(format!(
         "the driver {SWARM_DRIVER} is ready on {}",
@@ -200,23 +206,6 @@ async fn wait_for_nodes(client: &Client, service: &str, reports: &Reports<'_>) -
         Ok(none_left("Swarm to list the driver on", &names(pending)))
     })
     .await
-}
-
-/// See [`services_with_duplicates`].
-async fn replace_duplicate_tasks(socket: &Path) -> Result<()> {
-    // This client has no credentials, which would replace those of the services.
-    let client = connect(socket).await?;
-    for name in services_with_duplicates(&client).await? {
-        if let Some(mut service) = client.object("services", &name).await? {
-            eprintln!(
-                "warning: replacing the tasks of {name}, because Swarm has assigned an address of theirs twice while its leader had no agent"
-            );
-            let count = &mut service["Spec"]["TaskTemplate"]["ForceUpdate"];
-            *count = (count.as_u64().unwrap_or(0) + 1).into();
-            client.update("services", &service).await?;
-        }
-    }
-    Ok(())
 }
 
 /// Says what happens to the other nodes. Fails for managers that need the operator.

@@ -211,5 +211,10 @@ fn restore(chaos: &mut Chaos) -> Result<()> {
     HOSTS
         .into_iter()
         .try_for_each(|host| chaos.wait_for_node(host, "ready"))?;
-    chaos.install()
+    chaos.install()?;
+    // This leader doesn't know the addresses of the tasks that have survived, and assigns some of them again.
+    chaos.check()?;
+    chaos
+        .manage("service update -q --no-resolve-image --force db")
+        .map(drop)
 }
