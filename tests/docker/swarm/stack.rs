@@ -115,13 +115,14 @@ fn a_mistake_is_rolled_back(bed: &Bed) -> Result<()> {
 fn ignored_changes_are_reported(bed: &Bed) -> Result<()> {
     let socket = Dockerd::dir(bed.lab, 1).join("docker.sock");
     for (network, code, words) in [
+        ("attachable: true", 1, "replaces its definition"),
         (
-            "driver_opts: {overlay-dp.policy-default: deny}",
+            "driver: 'overlay-dp:swarm', driver_opts: {overlay-dp.policy-default: deny}",
             0,
             "no mistakes",
         ),
         (
-            "driver_opts: {encrypted: ''}",
+            "driver: 'overlay-dp:swarm', driver_opts: {encrypted: ''}",
             1,
             "run 'overlay-dp network update --encrypted shop_net'",
         ),
