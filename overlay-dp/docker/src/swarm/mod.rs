@@ -126,7 +126,8 @@ impl Swarm {
         self.agent.set_swarm_node(is_member).await?;
         let observed = self.observe_networks(&info).await?;
         let Observed { ours, theirs, .. } = &observed;
-        self.agent.reserve_subnets(conflicts::reserved(theirs));
+        let reserved = is_member.then(|| conflicts::reserved(theirs));
+        self.agent.reserve_subnets(reserved.unwrap_or_default());
         let mut faults = self.reconcile_networks(&observed, removals).await?;
         if is_member {
             faults.extend(conflicts::of_ports(&self.agent.cluster.me(), &info));
