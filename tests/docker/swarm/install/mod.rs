@@ -348,6 +348,10 @@ fn migrate(bed: &Bed) -> Result<()> {
         .run("iptables -I DOCKER-USER -s 192.0.2.1 -p tcp --dport 8080 -j DROP")?;
     let dry_run = format!("{MIGRATE} --dry-run");
     let refused = docker.docker_any(&dry_run)?;
+    ensure!(
+        refused.stderr.contains("--ctorigdstport 8080"),
+        "{refused:?}"
+    );
     let remedy = refused
         .stderr
         .lines()
