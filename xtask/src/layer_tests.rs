@@ -33,12 +33,16 @@ fn source(module: &Path, depth: usize) -> String {
 
 #[test]
 fn parts_import_only_from_lower_layers() {
-    for (heading, dir) in [("The cluster", "cluster"), ("Docker's driver", "docker")] {
+    for (heading, dir, lowest) in [
+        ("The cluster", "cluster", "identity"),
+        ("Docker's driver", "docker", "client | wire"),
+    ] {
         let (layers, src) = (
             layers(heading),
             root().join(format!("overlay-dp/{dir}/src")),
         );
         assert!(layers.len() > 3, "{heading}");
+        assert_eq!(layers.last().unwrap().join(" | "), lowest);
         for (depth, parts) in layers.iter().enumerate() {
             let forbidden = layers[..=depth].concat();
             for part in parts {
