@@ -5,6 +5,7 @@ use overlay_common::capture::Place;
 use overlay_common::conntrack::{self, Scratch};
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::echo;
+use overlay_common::ingress::Entrance;
 use overlay_common::layout::Config;
 use overlay_common::outer::OuterV4;
 use overlay_common::policy::{self, Direction, Passage};
@@ -24,6 +25,7 @@ use crate::encap::{Encap, Kept};
 use crate::maps::{Maps, lent};
 use crate::nat::{self, End, Rewrite};
 use crate::packet::{Buffer, Packet, global_functions};
+use crate::time_wait::{self, Refusal};
 use crate::underlay::{self, Underlaid};
 use crate::{done, drop_frame, ended, ingress, log, monitor, service, sockets};
 
@@ -33,8 +35,8 @@ use crate::{done, drop_frame, ended, ingress, log, monitor, service, sockets};
 static OVL_SINGLE_UDP: u8 = 0;
 
 /// Everything that hooks can do with a frame.
-pub trait Hook: Encap + Decap + Rewrite + Mirror + Crypt + Underlaid {}
-impl<P: Encap + Decap + Rewrite + Mirror + Crypt + Underlaid> Hook for P {}
+pub trait Hook: Encap + Decap + Rewrite + Mirror + Crypt + Underlaid + Refusal {}
+impl<P: Encap + Decap + Rewrite + Mirror + Crypt + Underlaid + Refusal> Hook for P {}
 
 /// What has become of a frame to a VIP.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -192,11 +194,24 @@ global_functions! {
         Admission::of(ingress::enter(packet, vni, port, local))
     }
 
-    /// See [`verdict::entrance`]. Returns the router's MAC as a [`number`], or 0. [`ALIASED`] may be
-    /// set in it.
+    /// See [`verdict::entrance`]. Returns the router's MAC as a [`number`], or 0. [`ALIASED`] and
+    /// [`REFUSED`] may be set in it.
     fn find_entrance(packet: &mut P, vni: u32, port: u32) -> u64 {
         let entrance = verdict::entrance(packet, &Maps, vni, port);
-        entrance.map_or(0, |it| number(it.mac) | (u64::from(it.aliased) * ALIASED))
+        entrance.map_or(0, |Entrance { mac, aliased, refused }| {
+            number(mac) | (u64::from(aliased) * ALIASED) | (u64::from(refused) * REFUSED)
+        })
+    }
+
+    /// See [`time_wait::save_syn`]. Returns whether the SYN was saved.
+    fn save_syn(packet: &mut P, scratch: *mut Scratch, port: u32) -> bool {
+        lent(scratch).is_some_and(|scratch| time_wait::save_syn(packet, scratch, port).is_some())
+    }
+
+    /// See [`Refusal::repeat_syn`].
+    fn reopen(packet: &mut P, port: u32) -> i32 {
+        let sent = packet.repeat_syn(port);
+        ended(packet, sent)
     }
 
     /// See [`ingress::restore_port`]. Returns false if that fails.
@@ -246,9 +261,10 @@ global_functions! {
     }
 }
 
-/// A bit that no MAC's [`number`] has. It stands for
-/// [`Entrance::aliased`](overlay_common::ingress::Entrance::aliased).
+/// A bit that no MAC's [`number`] has. It stands for [`Entrance::aliased`].
 pub const ALIASED: u64 = u64::from_ne_bytes([0, 0, 0, 0, 0, 0, 1, 0]);
+/// Another such bit, for [`Entrance::refused`].
+pub const REFUSED: u64 = ALIASED << 1;
 
 /// A MAC as a number, to be an argument of a global function.
 #[inline(always)]
@@ -266,7 +282,7 @@ pub fn mac_of(number: u64) -> Mac {
 #[inline(always)]
 fn punt<P: Aside>(packet: &mut P, kind: Kind, reason: Reason, vni: u32) -> Result<i32, DropReason> {
     if matches!(reason, Reason::TooBig) && packet.total_len() > punt::TOO_BIG_KEEP {
-        packet.cut(punt::TOO_BIG_KEEP)?;
+        packet.resize(punt::TOO_BIG_KEEP)?;
     }
     let has_outer = !matches!(kind, Kind::FromPort);
     if matches!(kind, Kind::FromOpened) && packet.gso_size() != 0 {

@@ -8,7 +8,7 @@
 
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, PerCpuArray};
-use overlay_common::layout::{FdbEntry, FdbKey, PortEntry, VtepEntry};
+use overlay_common::layout::{FdbEntry, FdbKey, NetworkEntry, PortEntry, VtepEntry};
 use overlay_common::wire::{Ip16, ip_eq, word};
 
 use crate::atomic::exchange;
@@ -19,6 +19,8 @@ static OVL_GENERATION: Array<u64> = Array::pinned(1, 0);
 
 #[map]
 pub static OVL_CPU_PORTS: CpuCache<u32, PortEntry> = CpuCache::with_max_entries(SLOTS, 0);
+#[map]
+pub static OVL_CPU_NETS: CpuCache<u32, NetworkEntry> = CpuCache::with_max_entries(SLOTS, 0);
 #[map]
 pub static OVL_CPU_FDB: CpuCache<FdbKey, FdbEntry> = CpuCache::with_max_entries(SLOTS, 0);
 /// FDB entries of senders. They have a cache of their own, because a frame's sender is still in use

@@ -2,9 +2,9 @@
 //! [`overlay_common::ingress`].
 
 use overlay_common::counters::DropReason;
-use overlay_common::ingress;
+use overlay_common::ingress::{self, Tracked};
 use overlay_common::verdict::Tables;
-use overlay_common::wire::copy_ip;
+use overlay_common::wire::{copy_ip, half, put_half};
 
 use crate::aside::Aside;
 use crate::maps::Maps;
@@ -17,9 +17,21 @@ use crate::service::{translate, with_parsed};
 pub fn enter<P: Aside>(packet: &mut P, vni: u32, port: u32, local: bool) -> Result<(), DropReason> {
     let entered = with_parsed(packet, vni, |packet, scratch| {
         match ingress::track(&Maps, scratch, port, local)? {
-            true => translate(packet, scratch, End::Destination),
-            false => Ok(()),
+            Tracked::Unchanged => return Ok(()),
+            Tracked::Opened => {}
+            Tracked::Aliased => {
+                translate(packet, scratch, End::Destination)?;
+                put_half(
+                    &mut scratch.flow.ports,
+                    0,
+                    half(&scratch.entry.peer.port, 0),
+                );
+            }
         }
+        if scratch.packet.is_syn() {
+            packet.save_syn(scratch, port);
+        }
+        Ok(())
     });
     entered.unwrap_or(Ok(()))
 }

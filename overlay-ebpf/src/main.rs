@@ -23,6 +23,7 @@ mod packet;
 mod policy;
 mod service;
 mod sockets;
+mod time_wait;
 mod underlay;
 
 use core::hint::black_box;
@@ -117,6 +118,7 @@ pub fn ovl_punt_xdp(ctx: XdpContext) -> u32 {
             let returned = give_back(&mut frame);
             return ended(&frame, returned) as u32;
         }
+        Some(Kind::ToReopen) => return ended(&frame, frame.redirect(frame.ifindex())) as u32,
         Some(Kind::FromPort | Kind::FromUplink | Kind::FromOpened) => {}
         _ => {
             count_drop(DropReason::NotPunted);
@@ -418,6 +420,7 @@ fn carry_out<P: Aside, const PORT: bool>(
         }
         // `port` has already replaced this verdict with another one.
         Verdict::Leave(_) => Err(DropReason::Helper),
+        Verdict::Reopen { ifindex } => Ok(packet.reopen(ifindex)),
         // No backend was found.
         Verdict::Balance { vni } => hand_over(packet, origin, Reason::NoBackend, vni),
         Verdict::ArpReply { mac } => Ok(packet.answer_arp(number(mac))),

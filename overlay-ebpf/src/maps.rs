@@ -28,7 +28,9 @@ use overlay_common::verdict::Tables;
 use overlay_common::wire::{Ip16, words};
 
 use crate::atomic::compare_exchange;
-use crate::cache::{self, OVL_CPU_FDB, OVL_CPU_PORTS, OVL_CPU_SENDERS, OVL_CPU_VTEPS};
+use crate::cache::{
+    self, OVL_CPU_FDB, OVL_CPU_NETS, OVL_CPU_PORTS, OVL_CPU_SENDERS, OVL_CPU_VTEPS,
+};
 use crate::policy;
 
 #[map]
@@ -176,6 +178,12 @@ impl Tables for Maps {
     fn network(&self, vni: u32) -> Option<&NetworkEntry> {
         // SAFETY: as above.
         unsafe { OVL_NETWORKS.get(vni) }
+    }
+
+    #[inline(always)]
+    fn cached_network(&self, vni: u32) -> Option<&NetworkEntry> {
+        // SAFETY: as above.
+        cache::find(&OVL_CPU_NETS, &vni, || unsafe { OVL_NETWORKS.get(vni) })
     }
 
     #[inline(always)]

@@ -24,7 +24,7 @@ use overlay_common::policy::Direction;
 use overlay_common::verdict::{Frame, Tables};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, PROTO_TCP, VLAN_ID_MASK, be16};
 
-use crate::aside::{ALIASED, Aside as _, mac_of};
+use crate::aside::{ALIASED, Aside as _, REFUSED, mac_of};
 use crate::maps::{BULK_SLOTS, OVL_BULK};
 
 /// A frame in a hook, which can also be changed and sent. Errors are always [`DropReason::Helper`].
@@ -61,8 +61,8 @@ pub trait Packet: Frame {
         self.store(offset, bytes)
     }
 
-    /// Shortens the frame to `len` bytes, which must be fewer than it has.
-    fn cut(&mut self, len: u32) -> Result<(), DropReason>;
+    /// Shortens the frame to `len` bytes, or pads it with zeros.
+    fn resize(&mut self, len: u32) -> Result<(), DropReason>;
 
     /// Sets [`MARK_UNFILTERED`]. Frames in XDP have no marks.
     #[inline(always)]
@@ -336,6 +336,7 @@ macro_rules! conntrack_hooks {
                 number => Some(Entrance {
                     mac: mac_of(number),
                     aliased: number & ALIASED != 0,
+                    refused: number & REFUSED != 0,
                 }),
             }
         }
@@ -465,7 +466,7 @@ impl Packet for Xdp {
     }
 
     #[inline(always)]
-    fn cut(&mut self, len: u32) -> Result<(), DropReason> {
+    fn resize(&mut self, len: u32) -> Result<(), DropReason> {
         let delta = len as i32 - self.len as i32;
         // SAFETY: `ctx` is the program's own context; no packet pointer is held.
         if unsafe { bpf_xdp_adjust_tail(self.ctx, delta) } != 0 {
@@ -525,6 +526,20 @@ impl Skb {
     pub fn enter(&self, ifindex: u32) -> Result<i32, DropReason> {
         // SAFETY: the helper takes numbers only, and any number.
         redirected(unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) })
+    }
+
+    /// Gives the frame to the container behind a port, ahead of those in the port's queue.
+    #[inline(always)]
+    pub fn deliver_at_once(&self, port: u32) -> Result<i32, DropReason> {
+        // On a port, the packet type says that the frame is for another host.
+        const PACKET_HOST: u32 = 0;
+        // SAFETY: `ctx` is the program's own context, here and below.
+        let is_host = unsafe { (*self.ctx).pkt_type } == PACKET_HOST;
+        if !is_host && unsafe { bpf_skb_change_type(self.ctx, PACKET_HOST) } != 0 {
+            return Err(DropReason::Helper);
+        }
+        // SAFETY: the helper takes numbers only, and any number.
+        redirected(unsafe { bpf_redirect_peer(port, 0) })
     }
 
     /// Overwrites the frame's first bytes.
@@ -677,7 +692,7 @@ impl Packet for Skb {
     }
 
     #[inline(always)]
-    fn cut(&mut self, len: u32) -> Result<(), DropReason> {
+    fn resize(&mut self, len: u32) -> Result<(), DropReason> {
         // SAFETY: `ctx` is the program's own context; no packet pointer is held.
         match unsafe { bpf_skb_change_tail(self.ctx, len, 0) } {
             0 => Ok(()),
@@ -704,10 +719,8 @@ impl Packet for Skb {
 
     #[inline(always)]
     fn deliver(&self, port: u32) -> Result<i32, DropReason> {
-        const PACKET_HOST: u32 = 0;
-        // `redirect_peer` skips the port's own receive path. So the packet type must be right
-        // already, but on a port it says that the frame is for another host. The protocol must be
-        // right, too, and after decapsulation it may still be the outer one.
+        // `redirect_peer` skips the port's own receive path. So the protocol must be right
+        // already, but after decapsulation it may still be the outer one.
         let Some(h) = self.load::<12>(ETH_LEN - 2) else {
             return self.redirect(port);
         };
@@ -720,13 +733,7 @@ impl Packet for Skb {
         if ethertype != self.protocol() || (protocol == PROTO_TCP && self.is_bulk(port)) {
             return self.redirect(port);
         }
-        // SAFETY: `ctx` is the program's own context, here and below.
-        let is_host = unsafe { (*self.ctx).pkt_type } == PACKET_HOST;
-        if !is_host && unsafe { bpf_skb_change_type(self.ctx, PACKET_HOST) } != 0 {
-            return Err(DropReason::Helper);
-        }
-        // SAFETY: the helper takes numbers only, and any number.
-        redirected(unsafe { bpf_redirect_peer(port, 0) })
+        self.deliver_at_once(port)
     }
 }
 

@@ -4,7 +4,9 @@ use core::arch::asm;
 use core::ffi::c_void;
 use core::mem::offset_of;
 
-use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_TCP_CLOSE, BPF_TCP_LISTEN, bpf_sock};
+use aya_ebpf::bindings::{
+    BPF_F_NO_PREALLOC, BPF_TCP_CLOSE, BPF_TCP_LISTEN, BPF_TCP_TIME_WAIT, bpf_sock,
+};
 use aya_ebpf::helpers::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::HashMap;
@@ -90,6 +92,7 @@ unsafe fn release<const UNCONNECTED: u32>(socket: *mut bpf_sock) -> Socket {
     }
     match difference {
         0 => Socket::Unconnected,
+        _ if difference as u32 == BPF_TCP_TIME_WAIT.wrapping_sub(UNCONNECTED) => Socket::TimeWait,
         _ => Socket::Connected,
     }
 }

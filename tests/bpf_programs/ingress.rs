@@ -149,7 +149,12 @@ fn a_closed_connection_frees_its_port() {
         host.client(ROUTERS[1], CLIENT_PORT, FIN | ACK);
         assert_ne!(host.open(ROUTERS[2], CLIENT_PORT), CLIENT_PORT);
         host.server(CLIENT_PORT, FIN | ACK, (ROUTERS[1], CLIENT_PORT));
+        host.client(ROUTERS[1], CLIENT_PORT, ACK);
         assert_eq!(host.open(ROUTERS[0], CLIENT_PORT), CLIENT_PORT);
+        // The task's socket lives until the last ACK, and would refuse the SYN.
+        host.client(ROUTERS[0], CLIENT_PORT, FIN | ACK);
+        host.server(CLIENT_PORT, FIN | ACK, (ROUTERS[0], CLIENT_PORT));
+        assert_ne!(host.open(ROUTERS[1], CLIENT_PORT), CLIENT_PORT);
     }
 }
 

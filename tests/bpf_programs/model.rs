@@ -123,6 +123,7 @@ impl Run<'_> {
                 enter(bytes, self.tables, vni, ifindex, true)?;
                 Stat::Switched
             }
+            Verdict::Reopen { .. } => panic!("no SYN is saved without sockets"),
             Verdict::Leave(_) => panic!("it was decided about"),
             Verdict::Route { mac, .. } => {
                 bytes[..6].copy_from_slice(&mac);
@@ -303,7 +304,8 @@ fn enter(
 ) -> Result<(), DropReason> {
     let mut scratch = Scratch::default();
     parse(&Slice::new(frame), tables, &mut scratch, 0, vni);
-    ingress::track(tables, &mut scratch, port, local).map(|aliased| assert!(!aliased))
+    ingress::track(tables, &mut scratch, port, local)
+        .map(|tracked| assert_ne!(tracked, ingress::Tracked::Aliased))
 }
 
 /// Whether the frame is marked as decrypted by a crypt worker.

@@ -6,6 +6,7 @@
 //!   c2 ── host2 eth0 192.168.1.5 ──┘
 //! ```
 
+mod balancer;
 mod firewalls;
 mod forwarding;
 mod overlap;

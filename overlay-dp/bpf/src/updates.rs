@@ -158,9 +158,12 @@ impl Maps {
         patiently(|| self.tables.write(update))?;
         // The programs cache the entries of these maps: see `names::GENERATION`.
         match target(update).0 {
-            names::PORTS | names::FDB | names::VTEPS | names::FILTERS | names::RULES => {
-                self.forget()
-            }
+            names::PORTS
+            | names::NETWORKS
+            | names::FDB
+            | names::VTEPS
+            | names::FILTERS
+            | names::RULES => self.forget(),
             _ => Ok(()),
         }
     }

@@ -11,6 +11,14 @@
 //! port and the entrance, so it is found again without a second entry.
 //!
 //! UDP gets no aliases: without a SYN, a new flow can't be told from one that has moved.
+//!
+//! # TIME-WAIT
+//!
+//! A task may still have the client's port in TIME-WAIT from a connection through another host. The
+//! client's sequence numbers and timestamps for the two hosts are unrelated, so the task refuses
+//! every second such SYN with an ACK. The client would answer with a RST and repeat its SYN
+//! (RFC 9293, section 3.5.1). The programs save the SYN, and do both in the client's place.
+//! Aliases can't solve this: a busy load balancer keeps all of its ports in TIME-WAIT.
 
 use crate::conntrack::{Conntrack, Direction, Kind, Part, Scratch};
 use crate::counters::DropReason;
@@ -32,13 +40,24 @@ pub struct Entrance {
     pub mac: Mac,
     /// Whether the container sees an alias in place of the client's port.
     pub aliased: bool,
+    /// Whether the container has refused the flow's SYN, which was saved.
+    pub refused: bool,
+}
+
+/// What a tracked frame needs before the container gets it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tracked {
+    /// Nothing.
+    Unchanged,
+    /// It is a SYN, whose port may have been used through another entrance: see [TIME-WAIT](self#time-wait).
+    Opened,
+    /// The client's port must be replaced with that of `scratch.entry.peer`. A SYN is also `Opened`.
+    Aliased,
 }
 
 /// Tracks the parsed frame, which a router has sent to `port`, if it is from outside. `local` says
 /// that this is the host's own router. Its flows need no entry for their replies, so only new TCP
 /// connections to tasks get one, which reserves their port.
-///
-/// Returns true if the client's port must be replaced with that of `scratch.entry.peer`.
 ///
 /// # Errors
 /// Refuses a new connection for which there is no alias, or no room in conntrack.
@@ -48,9 +67,9 @@ pub fn track<T: Tables>(
     scratch: &mut Scratch,
     port: u32,
     local: bool,
-) -> Result<bool, DropReason> {
+) -> Result<Tracked, DropReason> {
     if !is_from_outside(tables, scratch) {
-        return Ok(false);
+        return Ok(Tracked::Unchanged);
     }
     let table = tables.conntrack();
     let client = half(&scratch.flow.ports, 0);
@@ -58,9 +77,16 @@ pub fn track<T: Tables>(
     let found = table.find(scratch);
     if found && is_own(scratch, 0) && !scratch.packet.is_syn() {
         scratch.update(table, Direction::Original);
-        return Ok(false);
+        return Ok(Tracked::Unchanged);
     }
-    let is_taken = found && !is_own(scratch, 0) && scratch.entry.state.is_open();
+    if found && is_own(scratch, 0) && scratch.entry.state.has_ended() {
+        // Busy clients reuse their ports, and an entry is cheaper to overwrite than to replace.
+        return match scratch.create(table) {
+            Err(reason) if !local => Err(reason),
+            _ => Ok(Tracked::Unchanged),
+        };
+    }
+    let is_taken = found && !is_own(scratch, 0) && !scratch.entry.state.has_ended();
     // A connection that moves here must not displace another one's alias.
     let is_reserved = is_taken && is_aliased(scratch);
     let may_collide = scratch.flow.is_tcp() && client != 0 && is_for_task(tables, scratch);
@@ -82,16 +108,17 @@ pub fn track<T: Tables>(
     }
     let creates = matches!(scratch.packet.part, Part::Header | Part::Hidden);
     if !creates || is_reserved || (local && !found && !is_new) {
-        return Ok(false);
+        return Ok(Tracked::Unchanged);
     }
     put_half(&mut scratch.key.flow.ports, 2, client);
     if local && !may_collide {
         table.remove(scratch);
-        return Ok(false);
+        return Ok(Tracked::Unchanged);
     }
     match create(table, scratch, 0) {
         Err(reason) if !local => Err(reason),
-        _ => Ok(false),
+        _ if is_new => Ok(Tracked::Opened),
+        _ => Ok(Tracked::Unchanged),
     }
 }
 
@@ -109,10 +136,14 @@ pub fn find_entrance<C: Conntrack>(
     if !table.find(scratch) {
         return None;
     }
-    scratch.update(table, Direction::Reply);
+    let refused = scratch.entry.state.is_syn_sent() && table.refuses_saved_syn(scratch);
+    if !refused {
+        scratch.update(table, Direction::Reply);
+    }
     Some(Entrance {
         mac: scratch.entry.peer.mac,
         aliased: is_aliased(scratch),
+        refused,
     })
 }
 
@@ -122,7 +153,7 @@ fn is_from_outside<T: Tables>(tables: &T, scratch: &Scratch) -> bool {
     if !packet.has_flow() && packet.part != Part::Hidden {
         return false;
     }
-    let network = tables.network(flow.vni);
+    let network = tables.cached_network(flow.vni);
     network.is_some_and(|network| match packet.is_v4() {
         true => is_outside4(network, unmap_v4(&flow.src)),
         false => is_outside6(network, &flow.src),
@@ -175,7 +206,7 @@ fn find_alias<C: Conntrack>(table: &C, scratch: &mut Scratch) -> bool {
 fn select_free_alias<C: Conntrack>(table: &C, scratch: &mut Scratch) -> Result<(), DropReason> {
     for candidate in 0..ALIAS_CANDIDATES {
         select_alias(scratch, candidate);
-        if !table.find(scratch) || !scratch.entry.state.is_open() {
+        if !table.find(scratch) || scratch.entry.state.has_ended() {
             return Ok(());
         }
     }
@@ -193,11 +224,10 @@ fn create<C: Conntrack>(table: &C, scratch: &mut Scratch, replaced: u16) -> Resu
     scratch.create(table)
 }
 
-/// Makes the peer the translation to the selected alias, which keeps the task's address. Returns
-/// true, as the result of [`track`].
+/// Makes the peer the translation to the selected alias, which keeps the task's address.
 #[inline(always)]
-fn use_alias(Scratch { key, entry, .. }: &mut Scratch) -> bool {
+fn use_alias(Scratch { key, entry, .. }: &mut Scratch) -> Tracked {
     copy_ip(&mut entry.peer.ip, &key.flow.src);
     put_half(&mut entry.peer.port, 0, half(&key.flow.ports, 2));
-    true
+    Tracked::Aliased
 }

@@ -23,7 +23,7 @@ pub(crate) use pod;
 /// change, too.
 pub mod names {
     /// `Array<u64>` with one entry: a counter that the agent increments after it has written to
-    /// `PORTS`, `FDB`, `VTEPS`, `FILTERS` or `RULES`. Programs may cache what these maps say until
+    /// `PORTS`, `NETWORKS`, `FDB`, `VTEPS`, `FILTERS` or `RULES`. Programs may cache what these maps say until
     /// it changes. While it is 0, they don't.
     pub const GENERATION: &str = "OVL_GENERATION";
     /// `Array<Config>` with one entry.

@@ -43,6 +43,9 @@ pub enum Kind {
     /// To the agent: a decrypted frame from the uplink. Its outer IP and UDP headers are the
     /// sender's.
     FromOpened = 8,
+    /// From a port's XDP program, and back to a tcx program, which can send the two frames of
+    /// [`Verdict::Reopen`](crate::verdict::Verdict::Reopen). The frame has no outer headers.
+    ToReopen = 9,
 }
 
 impl Kind {
@@ -56,6 +59,7 @@ impl Kind {
         Kind::ToOpen,
         Kind::Opened,
         Kind::FromOpened,
+        Kind::ToReopen,
     ];
 }
 
@@ -195,6 +199,7 @@ pub const fn decode(eth: &[u8; ETH_LEN]) -> Option<Marker> {
         6 => Kind::ToOpen,
         7 => Kind::Opened,
         8 => Kind::FromOpened,
+        9 => Kind::ToReopen,
         _ => return None,
     };
     let reason = match eth[5] {

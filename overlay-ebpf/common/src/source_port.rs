@@ -32,8 +32,10 @@ pub enum Socket {
     None,
     /// A TCP listener, or a UDP socket without a peer.
     Unconnected,
-    /// One with the packet's source as its peer, also in TIME-WAIT.
+    /// One with the packet's source as its peer.
     Connected,
+    /// What remains of such a socket after its owner has closed it first.
+    TimeWait,
 }
 
 /// The sockets in containers' network namespaces.
@@ -67,7 +69,7 @@ pub fn allocate<C: Conntrack, S: Sockets>(
             Socket::None => false,
             // At the client's own port, this is the sender.
             Socket::Unconnected => is_moved(scratch),
-            Socket::Connected => true,
+            Socket::Connected | Socket::TimeWait => true,
         };
         if !has_socket && !table.find(scratch) {
             return Ok(());

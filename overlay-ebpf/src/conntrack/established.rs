@@ -78,7 +78,9 @@ pub fn update(key: &Key, entry: &Entry) -> bool {
     // SAFETY: the entry is in a map.
     unsafe { refresh(known, entry) };
     // The queue also moves while no connections are opened.
-    sweep(1);
+    if !entry.state.is_closing() {
+        sweep(1);
+    }
     true
 }
 

@@ -146,6 +146,11 @@ impl Conntrack for Maps {
     }
 
     #[inline(always)]
+    fn refuses_saved_syn(&self, scratch: &Scratch) -> bool {
+        crate::time_wait::refuses_saved_syn(scratch)
+    }
+
+    #[inline(always)]
     fn fragment_ports(&self, key: &FragmentKey) -> Option<[u8; 4]> {
         // SAFETY: as in `read`.
         unsafe { OVL_CT_FRAGMENTS.get(key) }.copied()

@@ -160,6 +160,16 @@ impl Ns {
         })
     }
 
+    /// The number of SYNs that TCP has sent again in this namespace.
+    ///
+    /// # Errors
+    /// Returns an error if `nstat` fails.
+    pub fn repeated_syns(&self) -> Result<u64> {
+        let shown = self.run("nstat -asz TcpExtTCPSynRetrans")?;
+        let count = shown.split_whitespace().nth(2);
+        Ok(count.context("nstat shows no counter")?.parse()?)
+    }
+
     /// Kills the processes in the namespace, and their descendants.
     pub fn end_processes(&self) {
         crate::remove::end_processes(self.name());

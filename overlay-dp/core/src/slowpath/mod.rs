@@ -240,9 +240,12 @@ impl SlowPath {
                 }
                 decided
             }
-            Kind::ToPort | Kind::ToVtep | Kind::ToSeal | Kind::ToOpen | Kind::Opened => {
-                Err(DropReason::NotPunted)
-            }
+            Kind::ToPort
+            | Kind::ToVtep
+            | Kind::ToSeal
+            | Kind::ToOpen
+            | Kind::ToReopen
+            | Kind::Opened => Err(DropReason::NotPunted),
         }
     }
 }

@@ -153,6 +153,7 @@ impl<'a> FromPort<'a> {
             | Verdict::Drop(_)
             | Verdict::Decap { .. }
             | Verdict::Leave(_)
+            | Verdict::Reopen { .. }
             | Verdict::Return { .. }
             | Verdict::EchoReply { .. }
             | Verdict::Forward { .. }

@@ -396,6 +396,19 @@ impl State {
         self.0 & (State::SYN | State::ACTIVE) != 0 && self.0 & State::FIN != State::FIN
     }
 
+    /// Whether a TCP connection has no more segments to come: it was reset, or the second FIN was acknowledged.
+    #[inline(always)]
+    pub const fn has_ended(self) -> bool {
+        const CLOSED: u16 = State::ACTIVE | State::FIN;
+        self.0 & (State::SYN | State::ACTIVE) == 0 || self.0 & CLOSED == CLOSED
+    }
+
+    /// Whether nothing but a SYN was seen.
+    #[inline(always)]
+    pub const fn is_syn_sent(self) -> bool {
+        self.0 & (State::SYN | State::ACTIVE) == State::SYN
+    }
+
     /// Whether both directions are active, and at least one is open.
     #[inline(always)]
     pub const fn is_established(self) -> bool {

@@ -83,6 +83,12 @@ pub trait Conntrack {
     /// Makes [`Conntrack::tracks_direct`] true for as long as the port exists.
     fn set_tracks_direct(&self, _port: u32) {}
 
+    /// Whether the parsed frame, the first reply for `scratch.key`, refuses a
+    /// [saved](crate::ingress#time-wait) SYN. Any other reply discards that SYN.
+    fn refuses_saved_syn(&self, _: &Scratch) -> bool {
+        false
+    }
+
     /// The ports of a fragmented datagram, if its first fragment has passed.
     fn fragment_ports(&self, _: &FragmentKey) -> Option<[u8; 4]> {
         None

@@ -183,8 +183,13 @@ impl Headers {
     /// Whether it is a TCP segment with data. A GSO packet above 64 KiB has the length 0.
     #[inline(always)]
     pub const fn has_tcp_data(&self) -> bool {
-        let header_len = (self.transport[12] >> 4) as u32 * 4;
-        self.flow.is_tcp() && self.end != self.transport_at + header_len
+        self.flow.is_tcp() && self.end != self.transport_at + self.tcp_header_len()
+    }
+
+    /// The length of a TCP segment's header, with its options.
+    #[inline(always)]
+    pub const fn tcp_header_len(&self) -> u32 {
+        (self.transport[12] >> 4) as u32 * 4
     }
 
     /// Whether it opens an SCTP association.

@@ -72,6 +72,9 @@ where
         // These frames were only sent here to be segmented.
         Kind::ToSeal => Ok(act(Verdict::Seal)),
         Kind::ToOpen => Ok(act(Verdict::Open)),
+        Kind::ToReopen => Ok(act(Verdict::Reopen {
+            ifindex: marker.ifindex,
+        })),
         _ => Err(DropReason::NotPunted),
     }
 }

@@ -145,6 +145,11 @@ pub trait Tables: Rules {
     fn port(&self, ifindex: u32) -> Option<&PortEntry>;
     /// The network with this VNI, if this host has an endpoint in it.
     fn network(&self, vni: u32) -> Option<&NetworkEntry>;
+
+    /// The same for lookups on every packet. In the programs it is faster, but takes more of the stack.
+    fn cached_network(&self, vni: u32) -> Option<&NetworkEntry> {
+        self.network(vni)
+    }
     /// Where a MAC is.
     fn fdb(&self, key: &FdbKey) -> Option<&FdbEntry>;
     /// The same, for a frame's sender. A result of one of these functions must not be used any more
@@ -289,6 +294,12 @@ pub enum Verdict<'t> {
         seal: bool,
         /// As with [`Verdict::Route`].
         aliased: bool,
+    },
+    /// It is the ACK with which a socket in [TIME-WAIT](crate::ingress#time-wait) refuses a SYN. Reset
+    /// that socket, and repeat the SYN.
+    Reopen {
+        /// The container's port.
+        ifindex: u32,
     },
     /// Turn the ARP request into its reply ([`neighbour::arp_reply`]) and send it back.
     ArpReply {

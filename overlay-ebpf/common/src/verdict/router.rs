@@ -111,13 +111,16 @@ where
     let vni = entry.vni;
     let eth = frame.read(0, Eth::new).ok_or(DropReason::Truncated)?;
     let reason = Reason::UnknownDestination;
-    let Some(network) = tables.network(vni) else {
+    let Some(network) = tables.cached_network(vni) else {
         return Ok(act(Verdict::Punt { reason, vni }));
     };
     if !leaves(frame, network, eth.ethertype) {
         return Ok(act(Verdict::Punt { reason, vni }));
     }
     let entrance = frame.entrance(tables, vni, port);
+    if entrance.is_some_and(|entrance| entrance.refused) {
+        return Ok(act(Verdict::Reopen { ifindex: port }));
+    }
     let aliased = entrance.is_some_and(|entrance| entrance.aliased);
     if let Some(Entrance { mac, .. }) = entrance
         && let Some(place) = tables.fdb(&FdbKey::new(vni, mac))
