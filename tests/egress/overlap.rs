@@ -11,7 +11,9 @@ use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
 use etherparse::{Ipv4Header, SlicedPacket, TransportSlice};
-use overlay_lab::{Lab, LabSpec, Ns, PacketSocket, Teller, Told, ask_udp, test, wait_until};
+use overlay_lab::{
+    Container, Lab, LabSpec, Ns, PacketSocket, Teller, Told, ask_udp, test, wait_until,
+};
 
 use crate::egress::site::{HOST, INSIDE, PORT, Site, is_closed};
 use crate::egress::{BIN, SOON};
@@ -92,6 +94,7 @@ fn in_a_lan(lab: &Lab, site: &Site<'_>) -> Result<()> {
         is_refused(host, at(ALIASES[family], 9)?)?;
     }
     is_closed(container, &ALIASES)?;
+    reaches_another_network(lab, site)?;
 
     site.nft(lab, &format!("flush ruleset\n{}", list()?))?;
     host.run("ip link set ovr-4096 down")?;
@@ -115,6 +118,24 @@ fn in_a_lan(lab: &Lab, site: &Site<'_>) -> Result<()> {
     );
     Told::connect(host, at(INSIDE[0], PORT)?)?;
     site.works("without the LAN")
+}
+
+/// Nothing is masqueraded on this path, so the replies only find their way back to an alias.
+fn reaches_another_network(lab: &Lab, site: &Site<'_>) -> Result<()> {
+    let server = lab.add_container("server")?;
+    site.host
+        .overlay("network create other --subnet 10.9.0.0/24")?;
+    let added = Container::attach(
+        site.host,
+        &server,
+        "server",
+        "--network other --publish 8090:80",
+    )?;
+    Teller::serve(&server, 80, "server")?;
+    let mut told = Told::connect(lab.c(1), at(HOST[0], 8090)?)?;
+    ensure!(told.client.to_string() == ALIASES[0], "{told:?}");
+    told.echo(300_000)?;
+    added.detach(site.host).map(drop)
 }
 
 /// Linux doesn't check the header that an ICMP error quotes, but other systems' NATs do.

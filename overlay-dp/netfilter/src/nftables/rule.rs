@@ -103,13 +103,28 @@ impl Rule {
         self.other("ct", &[(1, 1), (2, key)]).has_any(bits)
     }
 
+    /// `ct status ! snat`: the connection's server sees its client's own address and port.
+    pub fn keeps_source(self) -> Rule {
+        const IPS_SRC_NAT: u32 = 0x10;
+        // NFTA_CT_DREG, NFTA_CT_KEY
+        self.other("ct", &[(1, 1), (2, CT_STATUS)])
+            .bitwise(&IPS_SRC_NAT.to_ne_bytes(), &[0; 4])
+            .compare(Operator::Equal, vec![0; 4])
+    }
+
+    /// `ct direction original`
+    pub fn is_original(self) -> Rule {
+        // NFTA_CT_DREG, NFTA_CT_KEY
+        self.other("ct", &[(1, 1), (2, CT_DIRECTION)])
+            .compare(Operator::Equal, vec![0])
+    }
+
     /// `ct state new,established ct direction original`: a packet from the client of a connection.
     pub fn is_from_client(self) -> Rule {
         // NFTA_CT_DREG, NFTA_CT_KEY
         self.other("ct", &[(1, 1), (2, CT_STATE)])
             .has_any(8 | 2)
-            .other("ct", &[(1, 1), (2, CT_DIRECTION)])
-            .compare(Operator::Equal, vec![0])
+            .is_original()
     }
 
     /// `ct direction reply`

@@ -11,9 +11,12 @@
 //!
 //! The rules keep no state. They run before conntrack and after NAT, so the kernel's routing, NAT and
 //! reverse path filters see an ordinary subnet, and it doesn't matter who has masqueraded a client.
+//!
+//! Most rules are for ICMP errors, UDP, or clients that need an alias. So the longer chains begin with a
+//! rule that lets all other TCP segments skip them.
 
 use ipnetwork::IpNetwork;
-use overlay_common::wire::PROTO_UDP;
+use overlay_common::wire::{PROTO_TCP, PROTO_UDP};
 use overlay_core::model::SubnetAlias;
 use overlay_netfilter::nftables::Field::{
     self, Destination, InputName, OutputName, Protocol, QuotedDestination, QuotedProtocol,
@@ -22,7 +25,8 @@ use overlay_netfilter::nftables::Field::{
 use overlay_netfilter::nftables::{BaseChain, Family, Hook, Rule, Set, Status, Table, Value};
 
 use super::rules::Rules;
-use super::table::{add, label, of};
+use super::shadowed;
+use super::table::{add, from_router, label, of};
 
 /// A point on a packet's path through the host. Each has a map with a chain for every aliased subnet.
 #[derive(Clone, Copy)]
@@ -33,7 +37,7 @@ pub enum Stage {
     Opened,
     /// From the network, before other programs' forward chains, so that they see the container's address.
     Shown,
-    /// From the network, after those chains.
+    /// From the network into another one, after SNAT. Everywhere else, NAT replaces what [`Stage::Shown`] has written.
     Hidden,
     /// Into the network, before other programs' forward chains, so that they see the container's address.
     Routed,
@@ -46,6 +50,7 @@ impl Stage {
     pub fn dispatch(self) -> Rule {
         let rule = match self {
             Stage::Opened => Rule::new().conntrack(Status::New),
+            Stage::Hidden => from_router().keeps_source().is_original(),
             _ => Rule::new(),
         };
         rule.dispatch(&self.key(), self.map())
@@ -79,8 +84,15 @@ impl Stage {
         let any = of(family, Rule::new());
         match self {
             Stage::Received => [
-                map_source(&any, subnet, alias),
-                map_destination(&any, clients, subnet),
+                &[map(
+                    outside(tcp(family), Destination(family), clients),
+                    Source(family),
+                    subnet,
+                    alias,
+                )
+                .accept()][..],
+                &map_source(&any, subnet, alias),
+                &map_destination(&any, clients, subnet),
             ]
             .concat(),
             // The clients' aliases are only for replies. Otherwise they would lead around egress policies.
@@ -89,8 +101,14 @@ impl Stage {
             Stage::Hidden => vec![map(any, Source(family), subnet, alias)],
             Stage::Routed => vec![map(any, Destination(family), alias, subnet)],
             Stage::Sent => [
-                map_destination(&any, alias, subnet),
-                map_source(&any, subnet, clients),
+                &[within(
+                    outside(tcp(family), Source(family), subnet),
+                    Destination(family),
+                    subnet,
+                )
+                .accept()][..],
+                &map_destination(&any, alias, subnet),
+                &map_source(&any, subnet, clients),
             ]
             .concat(),
         }
@@ -138,9 +156,13 @@ pub fn add_for_task(table: &mut Table, ifname: &str, own: IpNetwork, others: &[I
         Destination(family),
         SubnetAlias::preferred(own).alias,
     );
+    let from_ordinary = others.iter().fold(tcp(family), |rule, other| {
+        rule.is_not(Source(family), other.ip().into())
+    });
+    let to_ordinary = outside(tcp(family), Destination(family), shadowed::aliases(family));
     let (mut received, mut sent) = (
-        vec![skip(InputName)],
-        vec![skip(OutputName), of_host.accept()],
+        vec![from_ordinary.accept(), skip(InputName)],
+        vec![to_ordinary.accept(), skip(OutputName), of_host.accept()],
     );
     for other in others {
         let alias = SubnetAlias::preferred(*other).alias;
@@ -198,6 +220,14 @@ fn map_destination(rule: &Rule, from: IpNetwork, to: IpNetwork) -> [Rule; 2] {
 
 fn map(rule: Rule, field: Field, from: IpNetwork, to: IpNetwork) -> Rule {
     within(rule, field, from).set_first_byte(field, to.ip())
+}
+
+fn tcp(family: Family) -> Rule {
+    of(family, Rule::new()).is(Protocol, Value::protocol(PROTO_TCP))
+}
+
+fn outside(rule: Rule, field: Field, subnet: IpNetwork) -> Rule {
+    rule.is_not_within(field, subnet.network(), subnet.mask())
 }
 
 /// Requires an address to be in a subnet.

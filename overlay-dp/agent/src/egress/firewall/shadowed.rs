@@ -75,7 +75,7 @@ pub fn after_routing(family: Family) -> Rule {
 }
 
 /// The range of all clients' aliases.
-fn aliases(family: Family) -> IpNetwork {
+pub fn aliases(family: Family) -> IpNetwork {
     SubnetAlias::preferred(everything(family)).alias
 }
 

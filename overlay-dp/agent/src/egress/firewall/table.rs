@@ -57,8 +57,10 @@ pub fn build(rules: &Rules, transit: &Transit) -> Table {
     }
     aliases::add_to(&mut table, rules);
     if let Some(admit) = table.chains.get_mut(ADMIT) {
-        // The rules before this one need the client's real address.
-        admit.rules.push(Stage::Sent.dispatch());
+        // The rules before these need the client's real address.
+        admit
+            .rules
+            .extend([Stage::Hidden.dispatch(), Stage::Sent.dispatch()]);
     }
     table
 }
@@ -117,6 +119,7 @@ fn filter(table: &mut Table, rules: &Rules) {
     let before_routing = [
         from_elsewhere().accept(),
         Stage::Opened.dispatch(),
+        Rule::new().keeps_source().accept(),
         shadowed::before_routing(Family::Ipv4),
         shadowed::before_routing(Family::Ipv6),
     ];
@@ -135,6 +138,7 @@ fn filter(table: &mut Table, rules: &Rules) {
         // An invalid packet belongs to no connection, so its source wouldn't be translated.
         Rule::new().conntrack(Status::Invalid).discard(),
         Stage::Shown.dispatch(),
+        Rule::new().is_not(OutputName, routers()).accept(),
     ];
     add(table, "from-network", None, from_network);
     let passing = [
@@ -146,12 +150,6 @@ fn filter(table: &mut Table, rules: &Rules) {
         Rule::new().conntrack(Status::Dnat).accept(),
         Rule::new().discard(),
     ];
-    add(
-        table,
-        "passed",
-        BaseChain::filter(Hook::Forward, i32::MAX - 1),
-        [from_elsewhere().accept(), Stage::Hidden.dispatch()],
-    );
     // Before the mangle and filter chains, which must see real addresses.
     add(
         table,
@@ -173,10 +171,7 @@ fn block_transit(table: &mut Table, transit: &Transit) {
     table.sets.insert("same-link".into(), pairs(names));
     // With br_netfilter, frames that a bridge switches pass this hook too.
     let bridged = Rule::new().is(InputKind, Value::name("bridge"));
-    let mut rules = vec![
-        from_router().accept(),
-        bridged.in_set(&IN_AND_OUT, "same-link").accept(),
-    ];
+    let mut rules = vec![bridged.in_set(&IN_AND_OUT, "same-link").accept()];
     for family in Family::ALL {
         let mut rule = of(family, Rule::new()).in_set(&input, "no-transit");
         if family == Family::Ipv6 && transit.is_ipv6_global {
