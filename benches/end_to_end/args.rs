@@ -30,6 +30,9 @@ pub struct Args {
     /// not
     #[arg(long)]
     docker: bool,
+    /// Swarm's services, too: the peers swarm, mesh and host-mode. Needs Docker as well
+    #[arg(long)]
+    swarm: bool,
     /// How often it is everyone's turn
     #[arg(long, default_value = "20", value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
@@ -63,7 +66,10 @@ impl Args {
 
     pub fn takes_part(&self, peer: Peer) -> bool {
         let is_default = self.peers.is_empty() && Peer::UNASKED.contains(&peer);
-        is_default || self.peers.contains(&peer) || (self.docker && peer == Peer::Docker)
+        is_default
+            || self.peers.contains(&peer)
+            || (self.docker && peer == Peer::Docker)
+            || (self.swarm && Peer::IN_ONE_SWARM.contains(&peer))
     }
 
     pub fn rounds(&self) -> u32 {

@@ -4,14 +4,16 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
+use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use overlay_lab::{Container, Lab, LabSpec, Ns, Outside, Overlay, released};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::args::Args;
 use crate::docker::{self, Docker};
+use crate::swarm::{Swarm, Tasks};
 use crate::through_nat::ThroughNat;
 use crate::wireguard::Wireguard;
 use crate::{http, kernel_vxlan, published, routed};
@@ -45,10 +47,18 @@ pub enum Peer {
     Relayed,
     Nebula,
     NebulaRelayed,
+    /// Swarm's services on our network.
+    Swarm,
+    /// Services on Docker's overlay network, on the same nodes.
+    Mesh,
+    /// The same, with a port in host mode.
+    HostMode,
+    /// `Swarm` on other nodes, with the binary in `OVERLAY_DP_PREVIOUS_BIN`.
+    SwarmPrevious,
 }
 
 impl Peer {
-    pub const ALL: [Peer; 16] = [
+    pub const ALL: [Peer; 20] = [
         Peer::Bare,
         Peer::Kernel,
         Peer::Docker,
@@ -65,9 +75,13 @@ impl Peer {
         Peer::Relayed,
         Peer::Nebula,
         Peer::NebulaRelayed,
+        Peer::Swarm,
+        Peer::Mesh,
+        Peer::HostMode,
+        Peer::SwarmPrevious,
     ];
     /// Names on the command line.
-    const NAMES: [&'static str; 16] = [
+    const NAMES: [&'static str; 20] = [
         "bare",
         "kernel",
         "docker",
@@ -84,6 +98,10 @@ impl Peer {
         "relayed",
         "nebula",
         "nebula-relayed",
+        "swarm",
+        "mesh",
+        "host-mode",
+        "swarm-previous",
     ];
     /// The default peers: those that need no other software.
     pub const UNASKED: [Peer; 9] = [
@@ -97,6 +115,13 @@ impl Peer {
         Peer::Vip,
         Peer::Aliased,
     ];
+    /// The peers that share their nodes.
+    pub const IN_ONE_SWARM: [Peer; 3] = [Peer::Swarm, Peer::Mesh, Peer::HostMode];
+
+    /// Whether its containers are Swarm's tasks.
+    pub fn has_tasks(self) -> bool {
+        Peer::IN_ONE_SWARM.contains(&self) || self == Peer::SwarmPrevious
+    }
 
     /// Whether its hosts are behind NAT.
     pub fn is_through_nat(self) -> bool {
@@ -111,6 +136,7 @@ impl Peer {
         match self {
             Peer::Bare | Peer::Kernel | Peer::Docker | Peer::Wireguard => None,
             Peer::Nat | Peer::Relayed | Peer::Nebula | Peer::NebulaRelayed => None,
+            Peer::Mesh | Peer::HostMode => None,
             Peer::Xdp => Some("xdp"),
             Peer::Tcx => Some("tcx"),
             Peer::Auto
@@ -118,7 +144,9 @@ impl Peer {
             | Peer::Policies
             | Peer::Vip
             | Peer::Aliased
-            | Peer::Previous => Some("auto"),
+            | Peer::Previous
+            | Peer::Swarm
+            | Peer::SwarmPrevious => Some("auto"),
         }
     }
 }
@@ -142,6 +170,10 @@ impl fmt::Display for Peer {
             Peer::Relayed => "overlay-dp relayed",
             Peer::Nebula => "Nebula",
             Peer::NebulaRelayed => "Nebula relayed",
+            Peer::Swarm => "overlay-dp swarm",
+            Peer::Mesh => "Docker's mesh",
+            Peer::HostMode => "host mode",
+            Peer::SwarmPrevious => "previous swarm",
         })
     }
 }
@@ -164,14 +196,15 @@ pub struct Bed {
     /// `c2`'s.
     pub to: IpAddr,
     /// The client of published ports.
-    pub outside: Outside,
+    pub outside: Ns,
     ends: [Ns; 2],
     /// Declared before the lab, so that agents and daemons end first.
     overlay: Option<Overlay>,
     _docker: Option<Docker>,
     _wireguard: Option<Wireguard>,
     _through_nat: Option<ThroughNat>,
-    pub lab: Lab,
+    _swarm: Option<Arc<Swarm>>,
+    pub lab: Arc<Lab>,
 }
 
 impl Bed {
@@ -181,24 +214,52 @@ impl Bed {
             docker::check_installed()?;
         }
         let wanted = Peer::ALL.into_iter().filter(|peer| args.takes_part(*peer));
-        wanted
-            .map(|peer| Bed::make(peer).with_context(|| peer.to_string()))
-            .collect()
+        let (tasks, others): (Vec<_>, Vec<_>) = wanted.partition(|peer| peer.has_tasks());
+        let mut beds = Vec::new();
+        for peer in others {
+            beds.push(Bed::make(peer).with_context(|| peer.to_string())?);
+        }
+        for peers in tasks.chunk_by(|_, next| Peer::IN_ONE_SWARM.contains(next)) {
+            beds.extend(Bed::in_one_swarm(peers)?);
+        }
+        Ok(beds)
+    }
+
+    fn in_one_swarm(peers: &[Peer]) -> Result<Vec<Bed>> {
+        docker::check_installed()?;
+        let lab = build_lab(peers[0])?;
+        let outside = Outside::connect(&lab)?.ns;
+        let swarm = Arc::new(Swarm::start(&lab).with_context(|| lab.logs())?);
+        let deploy = |&peer: &Peer| {
+            let Tasks {
+                ends,
+                ips: [from, to],
+            } = swarm.deploy(&lab, peer).with_context(|| peer.to_string())?;
+            Ok(Bed {
+                peer,
+                from,
+                to,
+                outside: outside.clone(),
+                ends,
+                overlay: None,
+                _docker: None,
+                _wireguard: None,
+                _through_nat: None,
+                _swarm: Some(Arc::clone(&swarm)),
+                lab: Arc::clone(&lab),
+            })
+        };
+        peers.iter().map(deploy).collect()
     }
 
     fn make(peer: Peer) -> Result<Bed> {
-        let spec = LabSpec {
-            hosts: if peer.is_through_nat() { 3 } else { 2 },
-            ..LabSpec::default()
-        };
-        let lab = Lab::new(&spec, Path::new(BIN))?;
-        if peer == Peer::Previous {
-            let previous = Path::new(&released()).canonicalize()?;
-            lab.hosts().iter().for_each(|host| host.install(&previous));
-        }
+        let lab = build_lab(peer)?;
         let mut ends = [1, 2].map(|number| lab.c(number).clone());
         let (mut overlay, mut docker, mut wireguard, mut through_nat) = (None, None, None, None);
         let [from, to] = match peer {
+            Peer::Swarm | Peer::Mesh | Peer::HostMode | Peer::SwarmPrevious => {
+                bail!("needs a swarm")
+            }
             Peer::Bare => routed::build(&lab)?,
             Peer::Kernel => kernel_vxlan::build(&lab)?,
             Peer::Wireguard => wireguard.insert(Wireguard::start(&lab)?).ips,
@@ -243,7 +304,7 @@ impl Bed {
             published::alias_subnet(&lab)?;
         }
         Ok(Bed {
-            outside: Outside::connect(&lab)?,
+            outside: Outside::connect(&lab)?.ns,
             peer,
             from,
             to,
@@ -252,6 +313,7 @@ impl Bed {
             _docker: docker,
             _wireguard: wireguard,
             _through_nat: through_nat,
+            _swarm: None,
             lab,
         })
     }
@@ -278,7 +340,7 @@ impl Bed {
 
     /// What overlay-dp's programs have counted between c1 and c2; `None` for other peers.
     pub fn counted(&self) -> Result<Option<Counted>> {
-        if self.overlay.is_none() {
+        if self.peer.datapath().is_none() {
             return Ok(None);
         }
         let [first, second] = [1, 2].map(|host| self.lab.host(host).overlay_json("status"));
@@ -295,13 +357,27 @@ impl Bed {
     }
 }
 
+/// Builds the hosts for a peer, with the binary that it runs.
+fn build_lab(peer: Peer) -> Result<Arc<Lab>> {
+    let spec = LabSpec {
+        hosts: if peer.is_through_nat() { 3 } else { 2 },
+        ..LabSpec::default()
+    };
+    let lab = Lab::new(&spec, Path::new(BIN))?;
+    if matches!(peer, Peer::Previous | Peer::SwarmPrevious) {
+        let previous = Path::new(&released()).canonicalize()?;
+        lab.hosts().iter().for_each(|host| host.install(&previous));
+    }
+    Ok(Arc::new(lab))
+}
+
 /// Makes a container of host2 the only task of a service, and returns the service's VIP.
 fn make_task(lab: &Lab, container: &Container) -> Result<IpAddr> {
     let host = lab.host(2);
     container.detach(host)?;
     let service = host.overlay_json(&format!(
         "service create web --network uber-net --publish {}:{}",
-        published::PUBLISHED,
+        published::port_of(Peer::Vip),
         http::PORT
     ))?;
     Container::attach(

@@ -15,7 +15,7 @@ use crate::run::{Carried, Probe};
 
 /// The server's port.
 pub const PORT: u16 = 8080;
-const CONNECTIONS: u32 = 32;
+const CONNECTIONS: usize = 32;
 /// One process, which is all that must be killed afterwards.
 const CONFIG: &str = "daemon off; master_process off; pid nginx.pid; error_log stderr;
 events {}
@@ -39,7 +39,7 @@ pub enum Requests {
 /// A running server, and the client's command.
 pub struct Http {
     client: Ns,
-    address: SocketAddr,
+    addresses: Vec<SocketAddr>,
     header: &'static str,
     requests: u64,
     task: Option<Task>,
@@ -68,38 +68,43 @@ impl Http {
         let nginx = format!("nginx -e stderr -c nginx.conf -p {}", root.path().display());
         let server = on_any_cpu(|| bed.c2().start(&nginx))?;
         let port = task.map(|task| Published::open(task, bed)).transpose()?;
-        let (client, address) = match &port {
-            Some(port) => (&bed.outside.ns, port.address),
-            None => (bed.c1(), SocketAddr::new(bed.to, PORT)),
+        let (client, addresses) = match &port {
+            Some(port) => (&bed.outside, port.addresses.clone()),
+            None => (bed.c1(), vec![SocketAddr::new(bed.to, PORT)]),
         };
-        wait_until("nginx listens", Duration::from_secs(10), || {
-            client.within(|| Ok(TcpStream::connect(address)?)).is_ok()
-        })?;
+        for address in &addresses {
+            wait_until("nginx listens", Duration::from_secs(10), || {
+                client.within(|| Ok(TcpStream::connect(address)?)).is_ok()
+            })?;
+        }
         Ok(Http {
             client: client.clone(),
             task,
             _port: port,
-            address,
+            addresses,
             header,
             requests: 0,
             _server: server,
             _root: root,
         })
     }
-}
 
-impl Probe for Http {
-    fn slice(&mut self, length: Duration) -> Result<Vec<f64>> {
+    fn start_client(&self, address: SocketAddr, length: Duration) -> Result<Background> {
         // wrk's own duration is in whole seconds. It also reports when it is interrupted.
         let wrk = format!(
-            "--preserve-status -s INT {} wrk -t1 -c{CONNECTIONS} -d10s http://{}/page -H",
+            "--preserve-status -s INT {} wrk -t1 -c{} -d10s http://{address}/page -H",
             length.as_secs_f64(),
-            self.address
+            CONNECTIONS / self.addresses.len(),
         );
         let command = self
             .client
             .cmd("timeout", wrk.split(' ').chain([self.header]));
-        let done = on_any_cpu(|| Background::start(command))?.finish(Duration::from_secs(20))?;
+        on_any_cpu(|| Background::start(command))
+    }
+
+    /// Waits for a client, and returns its rate in thousands of requests a second.
+    fn finish_client(&mut self, client: Background) -> Result<f64> {
+        let done = client.finish(Duration::from_secs(20))?;
         let report = done.ok()?;
         ensure!(
             !report.contains("Socket errors") && !report.contains("Non-2xx"),
@@ -110,14 +115,28 @@ impl Probe for Http {
         let rate = words.windows(2).find(|pair| pair[0] == "Requests/sec:");
         let (requests, rate) = requests.zip(rate).with_context(|| report.clone())?;
         self.requests += requests[0].parse::<u64>()?;
-        Ok(vec![rate[1].parse::<f64>()? / 1e3])
+        Ok(rate[1].parse::<f64>()? / 1e3)
+    }
+}
+
+impl Probe for Http {
+    fn slice(&mut self, length: Duration) -> Result<Vec<f64>> {
+        let repeated = self.client.repeated_syns()?;
+        let clients = self
+            .addresses
+            .iter()
+            .map(|address| self.start_client(*address, length));
+        let mut rate = 0.0;
+        for client in clients.collect::<Result<Vec<_>>>()? {
+            rate += self.finish_client(client)?;
+        }
+        Ok(vec![rate, (self.client.repeated_syns()? - repeated) as f64])
     }
 
     fn carried(&self) -> Carried {
-        Carried::Encapsulated(if self.task == Some(Task::Local) {
-            0
-        } else {
-            self.requests
+        Carried::Encapsulated(match self.task {
+            Some(Task::Local | Task::Alternating) => 0,
+            Some(Task::Remote) | None => self.requests,
         })
     }
 }

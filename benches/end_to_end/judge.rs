@@ -66,7 +66,7 @@ pub fn outcomes(line: &Line) -> Vec<Outcome> {
                        to,
                        ratio: goal,
                    }| {
-        let ratio = line.of(of)?.ratio_to(to)?.median;
+        let ratio = line.ratio(of, to)?.median;
         let met = if line.metric.more_is_better() {
             ratio >= goal
         } else {
@@ -108,7 +108,22 @@ pub fn goals(report: &Report) -> Result<()> {
             )
         })
     });
-    let missed: Vec<String> = all.collect();
+    let mut missed: Vec<String> = all.collect();
+    for line in report
+        .lines
+        .iter()
+        .filter(|line| line.metric == Metric::RepeatedSyns)
+    {
+        for series in [Peer::Vip, Peer::Aliased, Peer::Swarm]
+            .into_iter()
+            .filter_map(|peer| line.of(peer))
+        {
+            let repeated: f64 = series.values.iter().sum();
+            if repeated > 0.0 {
+                missed.push(format!("{}: {} has {repeated}", line.name(), series.peer));
+            }
+        }
+    }
     if !missed.is_empty() {
         bail!("goals MISSED:\n{}", missed.join("\n"));
     }

@@ -6,6 +6,7 @@
 //! ```
 //!
 //! With `--docker`, Docker itself takes part, too: its overlay network between its own containers.
+//! With `--swarm`, so does a [swarm] with services of both drivers.
 //!
 //! Each peer has its own lab, all with the same namespaces and links. The peers take turns in short
 //! slices, and what counts is the ratio of two peers within one round, as other load on the machine
@@ -39,6 +40,7 @@ mod routed;
 mod run;
 mod stats;
 mod stream;
+mod swarm;
 mod table;
 mod through_nat;
 mod udp_rate;

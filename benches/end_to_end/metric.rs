@@ -34,7 +34,7 @@ impl Case {
     ];
 
     /// Cases that take long, and are only measured on the first wire.
-    pub const ON_ONE_WIRE: [Case; 10] = [
+    pub const ON_ONE_WIRE: [Case; 11] = [
         Case::Loaded,
         Case::Http(Requests::KeepAlive),
         Case::Http(Requests::Close),
@@ -45,6 +45,7 @@ impl Case {
         Case::Published(Task::Remote, Requests::KeepAlive),
         Case::Published(Task::Remote, Requests::Close),
         Case::Published(Task::Remote, Requests::Large),
+        Case::Published(Task::Alternating, Requests::Close),
     ];
 
     /// Cases with live frames, for which the kind of wire doesn't matter.
@@ -53,6 +54,8 @@ impl Case {
     /// Whether this can be measured with a peer.
     pub fn is_for(self, peer: Peer) -> bool {
         match self {
+            _ if peer == Peer::HostMode => matches!(self, Case::Published(Task::Local, _)),
+            _ if peer.has_tasks() => matches!(self, Case::Published(..) | Case::Http(_)),
             Case::ToSocket | Case::Encap if peer.is_through_nat() => false,
             Case::Published(..) => matches!(peer, Peer::Kernel | Peer::Vip | Peer::Aliased),
             _ if peer == Peer::Aliased => false,
@@ -82,6 +85,9 @@ impl Case {
             Case::Http(Requests::KeepAlive) => vec![Metric::HttpKeepAlive],
             Case::Http(Requests::Close) => vec![Metric::HttpClose],
             Case::Http(Requests::Large) => vec![Metric::HttpLarge],
+            Case::Published(task @ Task::Alternating, requests) => {
+                vec![Metric::Published(task, requests), Metric::RepeatedSyns]
+            }
             Case::Published(task, requests) => vec![Metric::Published(task, requests)],
             Case::ToSocket => vec![Metric::ToSocket],
             Case::Encap => vec![Metric::Encap],
@@ -106,6 +112,7 @@ pub enum Metric {
     HttpKeepAlive,
     HttpClose,
     HttpLarge,
+    RepeatedSyns,
     Published(Task, Requests),
     ToSocket,
     Encap,
@@ -123,6 +130,7 @@ impl Metric {
             | Metric::HttpLarge
             | Metric::Published(..) => "k/s",
             Metric::UdpLoss => "%",
+            Metric::RepeatedSyns => "per turn",
             Metric::Stream => "Gbit/s",
             Metric::StreamCpu => "CPU s/GB",
         }
@@ -132,7 +140,7 @@ impl Metric {
         match self {
             Metric::UdpP50 | Metric::UdpP99 | Metric::TcpP50 | Metric::TcpP99 => false,
             Metric::LoadedP50 | Metric::LoadedP99 => false,
-            Metric::UdpLoss | Metric::StreamCpu => false,
+            Metric::UdpLoss | Metric::StreamCpu | Metric::RepeatedSyns => false,
             Metric::HttpKeepAlive
             | Metric::HttpClose
             | Metric::HttpLarge
@@ -166,6 +174,8 @@ impl Metric {
             (Metric::Published(Task::Remote, Requests::KeepAlive), _) => (Some(1.00), None),
             (Metric::Published(Task::Remote, Requests::Close), _) => (Some(0.88), None),
             (Metric::Published(Task::Remote, Requests::Large), _) => (Some(1.02), None),
+            (Metric::Published(Task::Alternating, _), _) => (Some(0.85), None),
+            (Metric::RepeatedSyns, _) => (None, None),
             (Metric::ToSocket, _) => (Some(1.5), None),
             (Metric::Encap, _) => (Some(6.8), None),
             (Metric::Decap, _) => (Some(6.6), None),
@@ -200,7 +210,26 @@ impl Metric {
                 }),
             );
         }
+        let swarm = self.swarm_goals().iter();
+        all.extend(swarm.map(|&(to, ratio)| Goal {
+            of: Peer::Swarm,
+            to,
+            ratio,
+        }));
         all
+    }
+
+    /// The ratios of Swarm's services on our network to those on Docker's. Unlike the other
+    /// ratios, these are targets, and not derived from the usual results.
+    fn swarm_goals(self) -> &'static [(Peer, f64)] {
+        match self {
+            Metric::Published(Task::Local, _) => &[(Peer::HostMode, 1.0), (Peer::Mesh, 1.25)],
+            Metric::Published(Task::Remote, Requests::Large) => &[(Peer::Mesh, 1.35)],
+            Metric::Published(Task::Remote, _) => &[(Peer::Mesh, 1.5)],
+            Metric::HttpKeepAlive | Metric::HttpClose => &[(Peer::Mesh, 1.43)],
+            Metric::HttpLarge => &[(Peer::Mesh, 1.3)],
+            _ => &[],
+        }
     }
 }
 
@@ -221,16 +250,17 @@ impl fmt::Display for Metric {
             Metric::HttpClose => "HTTP connections",
             Metric::HttpLarge => "HTTP 100 kB",
             Metric::Published(task, requests) => {
-                let place = if *task == Task::Local {
-                    "local"
-                } else {
-                    "remote"
+                let place = match task {
+                    Task::Local => "local",
+                    Task::Remote => "remote",
+                    Task::Alternating => "alternating",
                 };
                 return f.pad(&format!(
                     "published {place} {}",
                     Case::Http(*requests).metrics()[0]
                 ));
             }
+            Metric::RepeatedSyns => "published alternating HTTP, repeated SYNs",
             Metric::ToSocket => "live frames to a socket",
             Metric::Encap => "live frames encap",
             Metric::Decap => "live frames decap",

@@ -37,6 +37,10 @@ fn color(peer: Peer) -> RGBColor {
         Peer::Relayed => RGBColor(120, 200, 150),
         Peer::Nebula => RGBColor(70, 70, 160),
         Peer::NebulaRelayed => RGBColor(160, 160, 220),
+        Peer::Swarm => RGBColor(90, 180, 40),
+        Peer::Mesh => RGBColor(170, 60, 170),
+        Peer::HostMode => RGBColor(200, 170, 110),
+        Peer::SwarmPrevious => RGBColor(190, 220, 150),
     }
 }
 

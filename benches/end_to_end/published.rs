@@ -4,14 +4,20 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Result;
-use overlay_lab::{Lab, Ns, wait_until};
+use overlay_lab::{Host, Lab, Ns, wait_until};
 use serde::{Deserialize, Serialize};
 
 use crate::bed::{Bed, Peer};
 use crate::http::PORT;
 
-/// The port on all hosts.
-pub const PUBLISHED: u16 = 9090;
+/// A peer's port on all hosts. Peers that share their hosts have different ones.
+pub fn port_of(peer: Peer) -> u16 {
+    match peer {
+        Peer::Mesh => 9091,
+        Peer::HostMode => 9092,
+        _ => 9090,
+    }
+}
 
 /// Where the task is, as seen from the host that the client connects to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,43 +26,55 @@ pub enum Task {
     Local,
     /// On the other one.
     Remote,
+    /// The client uses both hosts, as a load balancer does.
+    Alternating,
 }
 
 /// An open port. Dropping it removes the baseline's rules, which would slow down its other cases.
 pub struct Published {
     /// Where the client connects to.
-    pub address: SocketAddr,
-    baseline: Option<Ns>,
+    pub addresses: Vec<SocketAddr>,
+    baseline: Vec<Ns>,
 }
 
 impl Published {
     /// For kernel vxlan, adds DNAT and masquerading onto the bridge. Our peers have their port already.
     pub fn open(task: Task, bed: &Bed) -> Result<Published> {
-        let number = if task == Task::Local { 2 } else { 1 };
-        let host = bed.lab.host(number);
-        let baseline = (bed.peer == Peer::Kernel).then(|| host.ns.clone());
-        if let Some(ns) = &baseline {
+        let numbers = match task {
+            Task::Local => 2..=2,
+            Task::Remote => 1..=1,
+            Task::Alternating => 1..=2,
+        };
+        let port = port_of(bed.peer);
+        let mut published = Published {
+            addresses: Vec::new(),
+            baseline: Vec::new(),
+        };
+        for number in numbers {
+            let Host { ip, ns, .. } = bed.lab.host(number);
+            published.addresses.push((*ip, port).into());
+            if bed.peer != Peer::Kernel {
+                continue;
+            }
+            published.baseline.push(ns.clone());
             ns.run("sysctl -qw net.ipv4.ip_forward=1")?;
             ns.run(&format!("ip addr replace 10.0.0.25{number}/24 dev br0"))?;
             ns.run(&format!(
                 "nft add table ip ports; \
                  add chain ip ports pre {{ type nat hook prerouting priority dstnat; }}; \
                  add chain ip ports post {{ type nat hook postrouting priority srcnat; }}; \
-                 add rule ip ports pre tcp dport {PUBLISHED} dnat to {}:{PORT}; \
+                 add rule ip ports pre tcp dport {port} dnat to {}:{PORT}; \
                  add rule ip ports post oifname br0 masquerade",
                 bed.to
             ))?;
         }
-        Ok(Published {
-            address: SocketAddr::new(host.ip.into(), PUBLISHED),
-            baseline,
-        })
+        Ok(published)
     }
 }
 
 impl Drop for Published {
     fn drop(&mut self) {
-        if let Some(ns) = &self.baseline {
+        for ns in &self.baseline {
             let _ = ns.run("nft delete table ip ports");
         }
     }

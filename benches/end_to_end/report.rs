@@ -44,17 +44,6 @@ pub struct Series {
     /// Ratios within the rounds.
     pub of_kernel: Option<Summary>,
     pub of_bare: Option<Summary>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub of_docker: Option<Summary>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub of_auto: Option<Summary>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub of_wireguard: Option<Summary>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub of_previous: Option<Summary>,
-    /// To Nebula: through its relay for a relayed peer, and direct for others.
-    #[serde(default)]
-    pub of_nebula: Option<Summary>,
     /// One value per round.
     pub values: Vec<f64>,
     /// Histogram of all round trips of this metric and the next: each bucket's upper limit in
@@ -100,22 +89,9 @@ impl Line {
             of.map(|series| series.values.clone())
         };
         let (kernel, bare) = (values_of(Peer::Kernel), values_of(Peer::Bare));
-        let (docker, previous) = (values_of(Peer::Docker), values_of(Peer::Previous));
-        let (auto, wireguard) = (values_of(Peer::Auto), values_of(Peer::Wireguard));
-        let (nebula, nebula_relayed) = (values_of(Peer::Nebula), values_of(Peer::NebulaRelayed));
         for series in &mut series {
-            let same_way = if series.peer == Peer::Relayed {
-                &nebula_relayed
-            } else {
-                &nebula
-            };
-            series.of_nebula = ratios(&series.values, same_way.as_deref());
             series.of_kernel = ratios(&series.values, kernel.as_deref());
             series.of_bare = ratios(&series.values, bare.as_deref());
-            series.of_docker = ratios(&series.values, docker.as_deref());
-            series.of_auto = ratios(&series.values, auto.as_deref());
-            series.of_wireguard = ratios(&series.values, wireguard.as_deref());
-            series.of_previous = ratios(&series.values, previous.as_deref());
         }
         Line {
             metric,
@@ -140,6 +116,11 @@ impl Line {
     pub fn of(&self, peer: Peer) -> Option<&Series> {
         self.series.iter().find(|series| series.peer == peer)
     }
+
+    /// The ratios of one peer to another within the rounds, if both took part.
+    pub fn ratio(&self, of: Peer, to: Peer) -> Option<Summary> {
+        ratios(&self.of(of)?.values, Some(&self.of(to)?.values))
+    }
 }
 
 impl Series {
@@ -157,33 +138,8 @@ impl Series {
             summary: Summary::of(&values),
             of_kernel: None,
             of_bare: None,
-            of_docker: None,
-            of_auto: None,
-            of_wireguard: None,
-            of_previous: None,
-            of_nebula: None,
             values,
             histogram: buckets.unwrap_or_default(),
-        }
-    }
-
-    /// Ratios to another peer.
-    pub fn ratio_to(&self, peer: Peer) -> Option<&Summary> {
-        match peer {
-            Peer::Bare => self.of_bare.as_ref(),
-            Peer::Kernel => self.of_kernel.as_ref(),
-            Peer::Docker => self.of_docker.as_ref(),
-            Peer::Auto => self.of_auto.as_ref(),
-            Peer::Wireguard => self.of_wireguard.as_ref(),
-            Peer::Previous => self.of_previous.as_ref(),
-            Peer::Nebula | Peer::NebulaRelayed => self.of_nebula.as_ref(),
-            Peer::Nat | Peer::Relayed => None,
-            Peer::Xdp
-            | Peer::Tcx
-            | Peer::Encrypted
-            | Peer::Policies
-            | Peer::Vip
-            | Peer::Aliased => None,
         }
     }
 }

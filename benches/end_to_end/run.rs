@@ -93,6 +93,9 @@ fn measure_all(
         bed.lab.set_wire(wire.unwrap_or(Wire::Gso))?;
     }
     for case in cases {
+        if !beds.iter().any(|bed| case.is_for(bed.peer)) {
+            continue;
+        }
         if matches!(case, Case::Http(_) | Case::Published(..)) && !Http::is_installed() {
             eprintln!(
                 "{} IS NOT MEASURED: 'apt-get install nginx-light wrk'",

@@ -96,6 +96,10 @@ fn ratios(report: &Report) -> Table {
         ("relayed", Peer::Relayed, Peer::NebulaRelayed),
         ("policies", Peer::Policies, Peer::Auto),
         ("VIP", Peer::Vip, Peer::Auto),
+        ("swarm", Peer::Swarm, Peer::HostMode),
+        ("swarm", Peer::Swarm, Peer::Mesh),
+        ("previous", Peer::SwarmPrevious, Peer::HostMode),
+        ("previous", Peer::SwarmPrevious, Peer::Mesh),
     ];
     costs.retain(|(_, peer, other)| report.takes_part(*peer) && report.takes_part(*other));
     header.extend(
@@ -112,7 +116,7 @@ fn ratios(report: &Report) -> Table {
             cells.push(to_docker(line, &ours));
         }
         for (_, peer, other) in &costs {
-            cells.push(one(line.of(*peer).and_then(|of| of.ratio_to(*other))));
+            cells.push(one(line.ratio(*peer, *other).as_ref()));
         }
         if cells.iter().all(|cell| cell == "-") {
             continue;
@@ -141,7 +145,7 @@ fn to_docker(line: &Line, peers: &[Peer]) -> String {
     if line.of(Peer::Docker).is_none() {
         return "-".to_owned();
     }
-    let ratio = |peer: &Peer| one(line.of(*peer).and_then(|of| of.of_docker.as_ref()));
+    let ratio = |peer: &Peer| one(line.ratio(*peer, Peer::Docker).as_ref());
     joined(peers.iter().map(ratio))
 }
 
@@ -167,6 +171,8 @@ fn verdict(line: &Line) -> String {
             Peer::Bare => "bare",
             Peer::Docker => "docker",
             Peer::Auto => "auto",
+            Peer::Mesh => "mesh",
+            Peer::HostMode => "host mode",
             _ => "kernel",
         };
         format!("{to} {sign} {:.2} {word}", outcome.goal)

@@ -15,7 +15,8 @@ use serde_json::Value;
 use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
-const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
+/// The program to measure, unless `OVERLAY_DP_BIN` names another.
+pub const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
 /// Number of ports in one namespace.
 pub const PORTS_PER_NS: usize = 25;
 

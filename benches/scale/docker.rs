@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use overlay_bench::process::cpu_clock;
+use overlay_bench::process::{anonymous_mib, cpu_clock};
 use overlay_lab::{Dockerd, IMAGE, check_signals, wait_until};
 use serde_json::json;
 
@@ -124,6 +124,14 @@ fn idle_percent(table: &mut Table, driver: &str, count: usize, window: Duration)
             "% of a core",
         );
         sum += percent;
+    }
+    if let Some(agent) = &bench.agent {
+        table.add(
+            "idle",
+            "the agent's anonymous memory",
+            anonymous_mib(agent.pid())?,
+            "MiB",
+        );
     }
     ensure!(
         docker.docker("ps -q")? == tasks,

@@ -9,6 +9,7 @@
 //!   small host and on one of ten times the size.
 //! - `start`: starts of agents, with and without saved state.
 //! - `join`: Docker's CreateEndpoint and Join beside 100 and 1,000 endpoints.
+//! - `footprint`: the CPU time and memory of an idle agent with one peer.
 //! - `idle`: the CPU time of the agent and dockerd with 100 idle services of Swarm, against Docker's driver.
 //!
 //! `--only ports,start` selects parts, `--ports 300` sets the number of ports and VTEPs, and `OVERLAY_DP_BIN`
@@ -18,6 +19,7 @@
 mod agent;
 mod docker;
 mod fdb;
+mod footprint;
 mod growth;
 mod maps;
 mod ports;
@@ -48,7 +50,7 @@ struct Args {
     /// For 'idle': the number of services
     #[arg(long, default_value = "100", value_parser = clap::value_parser!(u16).range(1..=500))]
     services: u16,
-    /// For 'idle': the duration of each measurement, and of the pause before it
+    /// For 'footprint' and 'idle': the duration of each measurement, and of the pause before it
     #[arg(long, default_value = "60", value_parser = clap::value_parser!(u64).range(1..=600))]
     idle_seconds: u64,
     #[command(flatten)]
@@ -61,8 +63,16 @@ struct Args {
     cargo: CargoArgs,
 }
 
-const PARTS: [&str; 8] = [
-    "maps", "ports", "vteps", "networks", "growth", "start", "join", "idle",
+const PARTS: [&str; 9] = [
+    "maps",
+    "ports",
+    "vteps",
+    "networks",
+    "growth",
+    "start",
+    "join",
+    "footprint",
+    "idle",
 ];
 
 fn main() -> Result<()> {
@@ -86,6 +96,10 @@ fn main() -> Result<()> {
             "networks" => ports::measure_networks(&mut table, if small { 5 } else { 100 })?,
             "growth" => growth::measure(&mut table, &args.growth, small)?,
             "join" => docker::measure_join(&mut table, count, if small { 2 } else { 20 })?,
+            "footprint" => footprint::measure(
+                &mut table,
+                Duration::from_secs(if small { 1 } else { args.idle_seconds }),
+            )?,
             "idle" if small => {
                 eprintln!("skipped 'idle': setting up two swarms takes too long for a test")
             }

@@ -7,10 +7,19 @@ use anyhow::{Context, Result, ensure};
 
 /// Resident memory of a process, in bytes.
 pub fn memory(process: &str) -> Result<u64> {
+    status_bytes(process, "VmRSS:")
+}
+
+/// The resident memory of a process that no file backs, in MiB.
+pub fn anonymous_mib(pid: u32) -> Result<f64> {
+    Ok(status_bytes(&pid.to_string(), "RssAnon:")? as f64 / f64::from(1 << 20))
+}
+
+fn status_bytes(process: &str, field: &str) -> Result<u64> {
     let text = fs::read_to_string(format!("/proc/{process}/status"))?;
-    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let line = text.lines().find_map(|line| line.strip_prefix(field));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB"));
-    let kib: u64 = kib.context("no VmRSS")?.parse()?;
+    let kib: u64 = kib.with_context(|| format!("no {field}"))?.parse()?;
     Ok(kib << 10)
 }
 
