@@ -253,12 +253,9 @@ fn settle(bed: &Bed, log: &Path) -> Result<()> {
             bed.docker(2).docker("stack ps --no-trunc shop")?
         );
         let requests = fs::read_to_string(log)?;
-        Ok(requests
-            .lines()
-            .rev()
-            .take_while(|line| *line == "ok")
-            .count()
-            > 100)
+        let failure = requests.lines().rev().take(101).find(|line| *line != "ok");
+        ensure!(failure.is_none(), "{failure:?}");
+        Ok(requests.lines().count() > 100)
     })?;
     Ok(fs::write(log, "")?)
 }
