@@ -118,7 +118,10 @@ pub fn ovl_punt_xdp(ctx: XdpContext) -> u32 {
             let returned = give_back(&mut frame);
             return ended(&frame, returned) as u32;
         }
-        Some(Kind::ToReopen) => return ended(&frame, frame.redirect(frame.ifindex())) as u32,
+        Some(Kind::ToReopen) => {
+            let returned = frame.redirect(frame.ifindex());
+            return returned.map_or(XDP_DROP, |action| action as u32);
+        }
         Some(Kind::FromPort | Kind::FromUplink | Kind::FromOpened) => {}
         _ => {
             count_drop(DropReason::NotPunted);
