@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
+use std::sync::{LazyLock, Mutex, PoisonError};
 
 use anyhow::{Context, Result};
 use aya::maps::{Map, MapData, SockMap};
@@ -23,6 +24,14 @@ const LINK: &str = "link";
 /// Built by `cargo xtask build-ebpf`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../overlay-ebpf/overlay-resolver.o");
 
+/// Each new loader parses all of the kernel's BTF, which is slow, and which this program doesn't need.
+static LOADER: LazyLock<Mutex<EbpfLoader<'static>>> = LazyLock::new(|| {
+    let mut loader = EbpfLoader::new();
+    loader.btf(None);
+    overlay_host::memory::give_back();
+    Mutex::new(loader)
+});
+
 /// The program for one container: loaded, but not attached yet.
 pub struct ResolverProgram(Ebpf);
 
@@ -31,13 +40,15 @@ pub struct ResolverProgram(Ebpf);
 pub struct ResolverHook(PathBuf);
 
 impl ResolverProgram {
-    /// Loads the program. This is slow, because Aya parses all of the kernel's BTF first.
+    /// Loads the program. Blocks the thread.
     ///
     /// # Errors
     /// Fails if the kernel refuses the program.
     pub fn load() -> Result<ResolverProgram> {
-        // `Ebpf::load` would parse it twice.
-        let mut ebpf = EbpfLoader::new().load(OBJECT)?;
+        let mut ebpf = LOADER
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .load(OBJECT)?;
         let program = ebpf.program_mut(PROGRAM).context("it has no program")?;
         let program: &mut SkLookup = program.try_into()?;
         program.load()?;

@@ -14,7 +14,7 @@ use quinn::Connection;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, sleep_until};
+use tokio::time::sleep_until;
 
 use crate::api::{Incarnations, Member, MemberState};
 use crate::refusals::Refusals;
@@ -29,6 +29,8 @@ pub mod subscription;
 
 /// How long a restarted host has to publish its endpoints again.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// The longest time between two checks for endpoints that have expired.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The failure detector, and the members' releases. `swim` is locked before any other lock.
 pub struct Members {
@@ -214,31 +216,30 @@ impl Members {
         self.replica.changed.send_replace(());
     }
 
-    /// Drives SWIM's timers.
+    /// Drives SWIM's timers. Also settles this host's endpoints when that is due, and expires those of
+    /// hosts that are down.
     pub async fn run_timers(self: Arc<Self>) {
+        let started = Instant::now();
+        let mut last_expiry = started;
         loop {
             let deadline = self.swim.lock().deadline();
-            let idle = Instant::now() + Duration::from_secs(60);
+            let next_expiry = last_expiry + EXPIRY_INTERVAL;
             tokio::select! {
-                () = sleep_until(deadline.unwrap_or(idle).into()) => {
+                () = sleep_until(deadline.unwrap_or(next_expiry).min(next_expiry).into()) => {
                     let round_trip = |host| self.links.round_trip(host);
                     let neighbours = |host| self.replica.state(|state| state.neighbours(host));
                     self.swim(|swim, now| swim.tick(now, round_trip, neighbours));
                 }
                 () = self.timer.notified() => {}
             }
-        }
-    }
-
-    /// Settles this host's endpoints when that is due, and expires those of hosts that are down.
-    pub async fn run_clock(self: Arc<Self>) {
-        let started = Instant::now();
-        loop {
-            sleep(Duration::from_millis(250)).await;
-            if started.elapsed() >= SETTLE_TIME {
-                self.replica.publish_if(|view| view.own.settle());
+            // Running early spares an idle host a wake-up of its own.
+            if last_expiry.elapsed() >= EXPIRY_INTERVAL / 2 {
+                last_expiry = Instant::now();
+                if started.elapsed() >= SETTLE_TIME {
+                    self.replica.publish_if(|view| view.own.settle());
+                }
+                self.replica.view(|view| view.expire(last_expiry));
             }
-            self.replica.view(|view| view.expire(Instant::now()));
         }
     }
 

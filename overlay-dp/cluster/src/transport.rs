@@ -17,8 +17,9 @@ use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{
-    ClientConfig, Connecting, Connection, ConnectionError, Endpoint, EndpointConfig, IdleTimeout,
-    Incoming, ServerConfig, TransportConfig, TransportErrorCode, VarInt,
+    AckFrequencyConfig, ClientConfig, Connecting, Connection, ConnectionError, Endpoint,
+    EndpointConfig, IdleTimeout, Incoming, ServerConfig, TransportConfig, TransportErrorCode,
+    VarInt,
 };
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -146,6 +147,10 @@ fn control_transport() -> TransportConfig {
 fn gossip_transport() -> TransportConfig {
     let mut transport = transport(3);
     transport.keep_alive_interval(Some(KEEP_ALIVE));
+    // A delayed acknowledgement of SWIM's ping would wake both idle hosts once more.
+    let mut at_once = AckFrequencyConfig::default();
+    at_once.ack_eliciting_threshold(VarInt::from_u32(0));
+    transport.ack_frequency_config(Some(at_once));
     transport.datagram_receive_buffer_size(Some(128 << 10));
     transport.datagram_send_buffer_size(128 << 10);
     transport

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use crate::raft::Core;
-use crate::types::Vote;
+use crate::types::{Metrics, Vote};
 
 /// Round trips without a word from the leader, until the first manager may stand for election. Two
 /// lost messages in a row take no longer.
@@ -41,11 +41,29 @@ impl Core {
             if metrics.running_state.is_err() {
                 return;
             }
+            if is_sole_leader(&metrics) {
+                let mut changes = self.raft.metrics();
+                if changes
+                    .wait_for(|metrics| !is_sole_leader(metrics))
+                    .await
+                    .is_err()
+                {
+                    return;
+                }
+                continue;
+            }
             let due = Instant::now() + self.timings.heartbeat / 4;
             sleep_until(due).await;
             self.peers.lag.record(due.elapsed(), Instant::now());
         }
     }
+}
+
+/// Whether this manager leads without any other member. It then has nobody to wait for, and needs no timer.
+fn is_sole_leader(metrics: &Metrics) -> bool {
+    metrics.running_state.is_ok()
+        && metrics.state.is_leader()
+        && metrics.membership_config.nodes().count() == 1
 }
 
 /// Holds elections back.

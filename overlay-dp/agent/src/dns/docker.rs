@@ -8,7 +8,6 @@
 
 mod containers;
 mod inherited;
-mod programs;
 mod sockets;
 mod upstream;
 
@@ -17,23 +16,23 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Result;
+use overlay_bpf::ResolverProgram;
 use overlay_core::model::Vni;
 use overlay_host::{Netns, NetnsRef};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::resolver::Resolver;
 use crate::local::Sandbox;
 use containers::Containers;
 pub use inherited::InheritedSockets;
-use programs::Programs;
 pub use upstream::DockerResolver;
 
 /// Redirects the queries of Docker's containers to the agent.
 pub struct DockerDns {
     containers: Arc<Mutex<Containers>>,
-    programs: Programs,
 }
 
 impl DockerDns {
@@ -41,7 +40,6 @@ impl DockerDns {
     pub fn new(pin_dir: PathBuf, inherited: InheritedSockets) -> DockerDns {
         DockerDns {
             containers: Arc::new(Mutex::new(Containers::new(pin_dir, inherited))),
-            programs: Programs::default(),
         }
     }
 
@@ -67,7 +65,7 @@ impl DockerDns {
                 .add(netns, port, vni, resolver, &mut program)
         };
         if !add(None)? {
-            add(Some(self.programs.take().await?))?;
+            add(Some(load_program().await?))?;
         }
         Ok(())
     }
@@ -85,12 +83,12 @@ impl DockerDns {
         resolver: &Arc<Resolver>,
     ) -> impl Future<Output = Result<()>> + Send + use<> {
         self.containers().expected.insert(port);
-        let (containers, programs) = (Arc::downgrade(&self.containers), self.programs.clone());
+        let containers = Arc::downgrade(&self.containers);
         let (path, resolver) = (NetnsRef::Path(path), Arc::clone(resolver));
         let (loaded, is_loaded) = oneshot::channel();
         tokio::spawn(async move {
             let mut program = None;
-            let _ = loaded.send(programs.take().await.map(|taken| program = Some(taken)));
+            let _ = loaded.send(load_program().await.map(|taken| program = Some(taken)));
             let deadline = Instant::now() + Sandbox::TIMEOUT;
             while program.is_some() && Instant::now() < deadline {
                 sleep(Sandbox::POLL_INTERVAL).await;
@@ -113,4 +111,8 @@ impl DockerDns {
         });
         async { is_loaded.await? }
     }
+}
+
+async fn load_program() -> Result<ResolverProgram> {
+    spawn_blocking(ResolverProgram::load).await?
 }

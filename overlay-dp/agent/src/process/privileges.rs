@@ -106,6 +106,7 @@ pub fn reduce(group: Option<u32>) -> Result<()> {
         join(group)?;
     }
     raise_open_files();
+    overlay_host::memory::limit_retention();
     let before = capabilities(None).context("can't read this process's capabilities")?;
     // If the limit for locked memory can't be raised, AF_XDP's rings need the capability to ignore
     // it.

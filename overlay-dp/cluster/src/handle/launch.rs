@@ -101,7 +101,6 @@ pub(super) async fn launch(
     tasks.spawn(connections.clone().maintain_neighbours());
     tasks.spawn(connections.clone().maintain_private());
     tasks.spawn(parts.members.clone().run_timers());
-    tasks.spawn(parts.members.clone().run_clock());
     tasks.spawn(roles.run());
     tasks.spawn(parts.announcer(&client).run());
     tasks.spawn(parts.saver.clone().run());

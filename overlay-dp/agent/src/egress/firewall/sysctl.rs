@@ -18,7 +18,7 @@ use overlay_netfilter::nftables::Family;
 use serde::{Deserialize, Serialize};
 
 use super::rules::{EgressInterface, Rules};
-use crate::ifnames::{PORT_PREFIX, ROUTER_PREFIX, name_of};
+use crate::ifnames::{DOCKER_PREFIX, PORT_PREFIX, ROUTER_PREFIX, name_of};
 
 /// The directory of the host's settings.
 pub const ROOT: &str = "/proc/sys/net";
@@ -101,7 +101,9 @@ pub type Plan = Vec<(PathBuf, &'static str)>;
 
 /// Whether an interface is one of ours that never forwards.
 pub fn is_internal(name: &str) -> bool {
-    name.starts_with(PORT_PREFIX) || name.starts_with("ovl-")
+    [PORT_PREFIX, DOCKER_PREFIX, "ovl-"]
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
 }
 
 impl Changes {
