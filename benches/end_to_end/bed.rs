@@ -230,6 +230,13 @@ impl Bed {
         let lab = build_lab(peers[0])?;
         let outside = Outside::connect(&lab)?.ns;
         let swarm = Arc::new(Swarm::start(&lab).with_context(|| lab.logs())?);
+        // Each task adds rules to its node, so all swarms get the same ones.
+        for unmeasured in [Peer::Mesh, Peer::HostMode]
+            .into_iter()
+            .filter(|peer| !peers.contains(peer))
+        {
+            swarm.deploy(&lab, unmeasured)?;
+        }
         let deploy = |&peer: &Peer| {
             let Tasks {
                 ends,
