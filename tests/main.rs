@@ -27,6 +27,7 @@ mod multicast;
 mod names;
 mod nat_traversal;
 mod network_policy;
+mod options;
 mod package;
 mod plain;
 mod podman;

@@ -175,14 +175,14 @@ fn a_failed_restart_stops_no_traffic() {
         overlay.agents.remove(0).kill();
         let address = (host.ip, 7946);
         let socket = host.ns.within(|| Ok(UdpSocket::bind(address)?))?;
-        for changed in [
-            "--datapath tcx",
-            "--datapath xdp",
-            "--datapath tcx --mtu 1000",
-            "--datapath tcx --data-port 5000",
+        for (changed, cause) in [
+            ("--datapath tcx", "7946"),
+            ("--datapath xdp", "7946"),
+            ("--datapath tcx --mtu 1000", "7946"),
+            ("--datapath tcx --data-port 5000", "4789"),
         ] {
             let done = host.overlay_any(&format!("attach --iface eth0 {changed}"))?;
-            done.fails_with(&["7946"])
+            done.fails_with(&[cause])
                 .with_context(|| changed.to_owned())?;
         }
         drop(socket);
@@ -366,14 +366,12 @@ fn different_data_and_esp_ports_are_refused() {
         nothing_left(host)?;
         // It has not become a member by that.
         lab.start_agent(2, &join)?.stop()?;
-        let second = lab.start_agent(2, "--data-port 4790 --esp-port 4501")?;
+        let done = host.overlay_any("attach --iface eth0 --data-port 4790")?;
+        done.fails_with(&["4789", "omit the option"])?;
+        // A member keeps the cluster's ESP port, so `verify` has no other one to report.
+        let second = lab.start_agent(2, "--esp-port 4501")?;
         let found = host.differences()?.join("\n");
-        ensure!(
-            found.contains("the cluster uses 4789") && found.contains("the cluster uses 4500"),
-            "{found}"
-        );
-        second.stop()?;
-        let second = lab.start_agent(2, "")?;
+        ensure!(!found.contains("4500"), "{found}");
         Ok((first, second))
     });
 }

@@ -80,7 +80,7 @@ pub async fn choose_ports(
     // Kubernetes nodes can't tell each other about their choice.
     let is_flexible = args.join_secret.is_none() && !instance.restore_file().exists();
     let is_in_swarm = overlay_docker::is_in_swarm(&docker);
-    Ok(UdpPorts::choose(instance, given, is_flexible, is_in_swarm).await)
+    UdpPorts::choose(instance, given, is_flexible, is_in_swarm).await
 }
 
 /// The agent's options.

@@ -5,6 +5,7 @@
 //!         uber-net: made by the first ADD that needs it
 //! ```
 
+mod chained;
 mod input;
 mod nomad;
 mod sctp;

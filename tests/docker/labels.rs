@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use overlay_lab::{Dockerd, Done, IMAGE, NO_REPLY, wait_until};
 
-use super::bed::{DRIVERS, SOON, ip, pings};
+use super::bed::{DRIVERS, SOON, ip, pings, with_todays_dockers};
 
 /// Runs a container of the Compose project `shop` on the network `guarded`, with a policy in its labels.
 fn run(
@@ -102,4 +102,33 @@ pub fn labels_apply_from_the_first_packet([one, two]: &[Dockerd; 2]) -> Result<(
     ensure!(!host.overlay("policy ls")?.contains("shop_"));
     two.docker("network rm guarded")?;
     one.docker("network rm guarded").map(drop)
+}
+
+#[test]
+fn the_machines_of_a_macvlan_network_are_outside() {
+    with_todays_dockers(["172.31.1.1"; 2], |lab, bed| {
+        let (docker, lan) = (&bed.dockers[0], lab.router());
+        let machines = [("172.31.1.50", true), ("172.31.1.51", false)];
+        for (machine, _) in machines {
+            lan.run(&format!("ip addr add {machine}/32 dev lo"))?;
+        }
+        docker.docker("network create -d macvlan -o parent=eth0 --subnet 172.31.1.0/24 lan")?;
+        docker.docker(&format!(
+            "network create {DRIVERS} --subnet 10.66.0.0/24 -o overlay-dp.network=guarded guarded"
+        ))?;
+        let options = "-d --name app --network name=lan,ip=172.31.1.80";
+        for policy in ["--from 172.31.1.50", "--egress --to 172.31.1.50"] {
+            run(docker, ("app", options), policy, "/busybox sleep 600")?.ok()?;
+            for (machine, is_allowed) in machines {
+                let done = if policy.starts_with("--egress") {
+                    docker.docker_any(&format!("exec app ping -c 1 -W 2 {machine}"))?
+                } else {
+                    lan.run_any(&format!("ping -c 1 -W 2 -I {machine} 172.31.1.80"))?
+                };
+                ensure!(done.status.success() == is_allowed, "{policy}: {done:?}");
+            }
+            docker.docker("rm -f app")?;
+        }
+        docker.docker("network rm lan guarded").map(drop)
+    });
 }

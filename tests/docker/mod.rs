@@ -8,7 +8,7 @@
 //!                              203.0.113.9 outside
 //! ```
 
-mod bed;
+pub mod bed;
 mod bridge;
 mod compose;
 mod dns;

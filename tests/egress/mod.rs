@@ -12,6 +12,7 @@ mod forwarding;
 mod overlap;
 mod reload;
 mod site;
+mod sources;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -143,6 +144,8 @@ fn nothing_comes_in(lab: &Lab, overlay: &Overlay, outside: &Outside) -> Result<(
     }
     // The host's own loopback is nobody else's.
     Teller::serve(&host.ns, 7002, "host")?;
+    let trace = host.overlay_any(&format!("trace {} host1 --port 7002/tcp", outside.ip))?;
+    ensure!(trace.stdout.contains("another program serves"), "{trace:?}");
     let c = overlay.c(1);
     c.ns.run("ip route add 127.9.9.9/32 via 10.0.0.1")?;
     c.ns.run("sysctl -qw net.ipv4.conf.eth0.route_localnet=1")?;

@@ -12,21 +12,24 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{AgentProc, Debian, Lab, LabSpec, Teller, Told, join_args, test, wait_until};
-use pod::{Podman, has_cni};
+pub use pod::Podman;
+use pod::has_cni;
 use serde_json::Value;
 
 use crate::BIN;
 
 const SOON: Duration = Duration::from_secs(10);
 
-fn two() -> LabSpec {
+/// Two hosts without containers.
+pub fn two() -> LabSpec {
     LabSpec {
         containers: 0,
         ..LabSpec::default()
     }
 }
 
-fn agents(lab: &Lab) -> Result<[AgentProc; 2]> {
+/// Starts a cluster on both.
+pub fn agents(lab: &Lab) -> Result<[AgentProc; 2]> {
     let first = lab.start_agent(1, "")?;
     let join = join_args(lab.host(1), false)?;
     Ok([first, lab.start_agent(2, &join)?])

@@ -135,7 +135,15 @@ network_config_dir="{at}/net"
 
     /// As [`Podman::run`], whatever its exit code.
     pub fn run_any(&self, line: &str) -> Result<Done> {
-        let words = line.split_whitespace().map(str::to_owned);
+        self.run_with(line, &[])
+    }
+
+    /// As [`Podman::run_any`], followed by the arguments in `more` as they are.
+    pub fn run_with(&self, line: &str, more: &[&str]) -> Result<Done> {
+        let words = line
+            .split_whitespace()
+            .chain(more.iter().copied())
+            .map(str::to_owned);
         Background::start(self.command(words))?.finish(PATIENCE)
     }
 

@@ -147,6 +147,31 @@ fn names_allow_what_the_container_has_resolved() {
     });
 }
 
+#[test]
+fn a_new_wildcard_allows_what_was_resolved_before_a_restart() {
+    test(BIN, LabSpec::default(), |lab| {
+        let (host, outside) = (lab.host(1), Outside::connect(lab)?);
+        Teller::serve(&outside.ns, PORT, "outside")?;
+        let resolver = NameServer::start(&host.ns, "127.0.0.1")?;
+        resolver.set("api.example.test", [outside.ip]);
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&file, "nameserver 127.0.0.1\n")?;
+        let args = format!("--resolv-conf {}", file.path().display());
+        let agent = lab.start_agent(1, &format!("{args} --on-exit keep"))?;
+        host.overlay("network create net")?;
+        let c1 = Container::attach(host, lab.c(1), "c1", "--network net --resolv-conf")?;
+        let c2 = Container::attach(host, lab.c(2), "c2", "--network net --resolv-conf")?;
+        ensure!(resolve(&c1, "api.example.test")? == [outside.ip]);
+        agent.stop()?;
+        let agent = lab.start_agent(1, &args)?;
+        host.overlay("policy add all --network net --egress --to dns:*.example.test")?;
+        connects_at_once(host, &c1, outside.ip)?;
+        is_silent(&c2.ns, (outside.ip, PORT).into())?;
+        host.overlay("policy rm all")?;
+        Ok(agent)
+    });
+}
+
 /// One address is what the container has resolved, and the other is what the name has now.
 fn a_new_policy_keeps_connections(
     host: &Host,

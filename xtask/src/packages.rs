@@ -94,7 +94,12 @@ pub const BASIC_TESTS: [Package; 13] = [
 ];
 
 /// Programs that the extended tests need in addition to [`BASIC_TESTS`].
-pub const EXTENDED_TESTS: [Package; 10] = [
+pub const EXTENDED_TESTS: [Package; 11] = [
+    package(
+        "containernetworking-plugins",
+        "/usr/lib/cni/bandwidth",
+        "a chained CNI plugin",
+    ),
     package("faketime", "faketime", "sets an agent's clock ahead"),
     package(
         "firewalld",

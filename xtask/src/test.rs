@@ -16,7 +16,7 @@ use nextest::{Nextest, Selection, Test};
 /// Cargo's arguments for all test programs, including those that plain `cargo test` omits.
 const ALL_PROGRAMS: [&str; 3] = ["--lib", "--bins", "--test=*"];
 /// Modules of the end-to-end tests that are about no single feature.
-const ONLY_EXTENDED: [&str; 3] = ["chaos", "kernels", "long_run"];
+const ONLY_EXTENDED: [&str; 4] = ["chaos", "kernels", "long_run", "options"];
 
 /// Runs the unit tests. Returns whether they have passed.
 ///

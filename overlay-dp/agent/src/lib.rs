@@ -21,6 +21,7 @@ pub mod doctor;
 mod egress;
 mod encryption;
 mod fdb;
+mod filters;
 mod ifnames;
 mod join;
 mod json_file;
@@ -49,7 +50,7 @@ mod underlay;
 mod verify;
 
 pub use addresses::{AddressRequest, Addresses, AssignedAddresses, refuse_swarm};
-pub use agent::{AgentHandle, FrontEnds, clean_up_after_dead_agent, run};
+pub use agent::{AgentHandle, ContainerPolicies, FrontEnds, clean_up_after_dead_agent, run};
 pub use datapath::{Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult};
 pub use egress::ingress;
 pub use encryption::KeyBook;

@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
+use anyhow::{Result, bail};
 use overlay_api::Instance;
 use overlay_cluster::Error;
 use overlay_core::cluster_state::Refusal;
@@ -36,14 +37,36 @@ impl UdpPorts {
     /// Completes the `given` ports with those that this host has stored, or else with a pair that is
     /// free. `is_flexible` says whether a host that is no member may start with another data port: it
     /// creates a new cluster, or [learns](UdpPorts::learn) the right one.
+    ///
+    /// # Errors
+    /// Refuses another data port than that of the other hosts, which would cut this one's containers off.
     pub async fn choose(
         instance: &Instance,
-        given: UdpPorts<Option<u16>>,
+        mut given: UdpPorts<Option<u16>>,
         is_flexible: bool,
         is_in_swarm: impl Future<Output = bool>,
-    ) -> UdpPorts {
+    ) -> Result<UdpPorts> {
         // If the state can't be read, the agent says so when it starts.
         let stored = overlay_cluster::stored(&instance.cluster_dir()).unwrap_or(None);
+        let shared = stored
+            .as_ref()
+            .filter(|stored| stored.hosts > 1 && !instance.restore_file().exists());
+        if let Some(host) = shared.and_then(|stored| stored.host.as_ref()) {
+            if let Some(port) = given.data.filter(|port| *port != host.data_port) {
+                bail!(
+                    "--data-port {port}: all hosts of this cluster use port {}, which can't be \
+                     changed: omit the option, or create a new cluster",
+                    host.data_port
+                );
+            }
+            // This is no error, because a host without encrypted networks works with any port.
+            if let Some(port) = given.esp.take_if(|port| *port != host.esp_port) {
+                tracing::warn!(
+                    "--esp-port {port} has no effect, because all hosts of this cluster use port {}",
+                    host.esp_port
+                );
+            }
+        }
         let may_move = UdpPorts {
             data: given.data.is_none() && is_flexible,
             esp: false,
@@ -71,11 +94,11 @@ impl UdpPorts {
             }
             None => UdpPorts::DEFAULT,
         };
-        UdpPorts {
+        Ok(UdpPorts {
             data: given.data.unwrap_or(chosen.data),
             gossip: given.gossip.unwrap_or(chosen.gossip),
             esp: given.esp.unwrap_or(chosen.esp),
-        }
+        })
     }
 }
 

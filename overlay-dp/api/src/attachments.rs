@@ -6,12 +6,19 @@
 //! | `DELETE /v1/attachments` | [`AttachmentRef`] | list of [`ContainerInfo`]; empty when there was none |
 //! | `POST /v1/attachments/check` | [`AttachmentRef`] | [`AttachmentCheck`] |
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 
-use crate::ContainerInfo;
+use crate::{ContainerInfo, Instance};
 
 /// Prefix of the owner of podman's attachments. The network's name follows.
 pub const NETAVARK: &str = "netavark:";
+
+/// The nftables table in a podman container that redirects DNS queries to the gateway behind `ifname`.
+pub fn redirect_table(ifname: &str) -> String {
+    format!("overlay-dp_dns_{ifname}")
+}
 
 /// A runtime's name for a container's attachment. Together with the interface in the container, it
 /// is unique on this host.
@@ -21,6 +28,18 @@ pub struct Attachment {
     pub owner: String,
     /// The runtime's ID for the container.
     pub id: String,
+}
+
+impl Attachment {
+    /// The file with the resolvers that podman was given for this attachment. The first line has the
+    /// network's, and the second the container's, separated by commas. It is locked until it is complete.
+    ///
+    /// Returns `None` unless the attachment is netavark's.
+    pub fn resolvers_file(&self, instance: &Instance, ifname: &str) -> Option<PathBuf> {
+        let name = format!("{}-{ifname}", self.id);
+        let is_valid = self.owner.starts_with(NETAVARK) && !name.contains('/');
+        is_valid.then(|| instance.run_dir().join("podman").join(name))
+    }
 }
 
 /// Selects attachments of one container.

@@ -82,6 +82,25 @@ pub fn answer(
     }
 }
 
+/// Answers a message whose name `target_of` knows as another name for something on these networks.
+pub fn answer_link(
+    names: &Names,
+    networks: &[Vni],
+    (message, transport): (&[u8], Transport),
+    target_of: impl FnOnce(&str) -> Option<String>,
+    seed: u64,
+) -> Option<Vec<u8>> {
+    let question = &Question::parse(message, transport).ok()?;
+    let (zone, found) = find_in_all(names, networks, &to_dns(&target_of(&question.name())?)?)?;
+    let answering = Answering {
+        names,
+        zone,
+        question,
+        seed,
+    };
+    found.exists().then(|| answering.encode(&found))
+}
+
 /// Whether no real domain can be called like this network. Top-level domains consist of letters, or
 /// begin with `xn--` (RFC 1123 section 2.1, RFC 5890).
 ///
@@ -271,7 +290,7 @@ impl Answering<'_> {
 
 /// A name in lower case. The labels are passed as bytes, because hickory-proto's rules for text forbid
 /// `_`, which containers' names may have.
-fn to_dns(name: &str) -> Option<Name> {
+pub(crate) fn to_dns(name: &str) -> Option<Name> {
     let name = name.to_ascii_lowercase();
     Name::from_labels(name.split('.').map(str::as_bytes)).ok()
 }

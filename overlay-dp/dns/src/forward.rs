@@ -64,6 +64,14 @@ impl Forwarder {
         }
     }
 
+    /// Whether an address is one of the host's resolvers.
+    pub fn has_server(&self, ip: IpAddr) -> bool {
+        self.conf
+            .settings()
+            .addresses(self.port)
+            .any(|server| server.ip() == ip)
+    }
+
     /// Asks the resolvers. Skips addresses for which `is_ours` is true: they would ask us.
     pub async fn ask(
         &self,

@@ -25,6 +25,7 @@
 //! others' aliases. All our answers have a TTL of 0.
 #![forbid(unsafe_code)]
 
+pub mod aardvark;
 mod addresses;
 mod answer;
 mod encode;
@@ -43,7 +44,7 @@ mod upstream;
 mod wire;
 
 pub use addresses::{addresses_in, completed_name, is_answer};
-pub use answer::{Outcome, answer, confirms_absence, is_private_domain};
+pub use answer::{Outcome, answer, answer_link, confirms_absence, is_private_domain};
 pub use forward::{ForwardOptions, ForwardResult, Forwarder};
 pub use names::Names;
 pub use question::{Question, Transport};

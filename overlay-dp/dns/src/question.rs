@@ -123,6 +123,12 @@ impl Question {
         printable_name(self.query.name())
     }
 
+    /// Whether programs ask this on their way to a connection to the name, or only for their logs.
+    pub fn is_about_addresses(&self) -> bool {
+        use RecordType::{A, AAAA, HTTPS, PTR};
+        matches!(self.query.query_type(), A | AAAA | HTTPS | PTR)
+    }
+
     /// Encodes the question again, without anything else that the client has put into its message.
     pub fn to_vec(&self) -> Vec<u8> {
         self.upstream(self.id)

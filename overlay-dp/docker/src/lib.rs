@@ -284,6 +284,38 @@ impl Plugin {
         })
     }
 
+    /// Describes the options of this Docker's own networks that have no effect.
+    pub async fn verify_networks(&self) -> Vec<String> {
+        if !self.0.lifecycle.read(|model| model.is_connected()) {
+            return Vec::new();
+        }
+        let networks = self.0.store.read(|records| {
+            let local = records
+                .networks
+                .iter()
+                .filter(|(_, network)| !network.swarm);
+            Vec::from_iter(local.map(|(id, network)| (id.clone(), network.name.clone())))
+        });
+        let mut all = Vec::new();
+        let list = async {
+            for (id, name) in networks {
+                if let Ok(Some(theirs)) = self.0.observer.network(&id).await
+                    && let Ok(wanted) = options::Wanted::of(&theirs)
+                    && let Some(ours) = self
+                        .0
+                        .agent
+                        .cluster
+                        .state(|state| state.find_network(&name).cloned())
+                {
+                    all.extend(wanted.warnings(&ours));
+                }
+            }
+        };
+        // `verify_containers` reports a Docker that doesn't answer.
+        let _ = tokio::time::timeout(LIST_TIMEOUT, list).await;
+        all
+    }
+
     /// Where Docker's ingress takes the published ports to. `None` if this node has no ingress.
     ///
     /// # Errors

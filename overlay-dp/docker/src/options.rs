@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, bail};
 use overlay_core::model::{INGRESS_LABEL, Ingress, MTU_LABEL, Multicast, Network, Vni};
 use overlay_core::policy::DefaultAction;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::wire::{GENERIC, INTERNAL, NetworkRequest};
 use crate::{
     DEFAULT_OPTION, ENCRYPTED_OPTION, EVERYWHERE_OPTION, FOLLOWS, MULTICAST_OPTION, NETWORK_OPTION,
-    VNI_OPTION,
+    VNI_OPTION, client,
 };
 
 /// The prefix of Docker's own options.
@@ -66,6 +66,14 @@ pub fn understand(ask: &NetworkRequest) {
 }
 
 impl Wanted {
+    /// Parses the options of a network that Docker has.
+    ///
+    /// # Errors
+    /// Names the first option that is invalid.
+    pub fn of(network: &client::Network) -> Result<Wanted> {
+        Wanted::parse(&[(GENERIC.to_owned(), json!(network.options))].into())
+    }
+
     /// Parses the options of a request from Docker.
     ///
     /// # Errors

@@ -59,6 +59,34 @@ impl Netlink {
         Ok(main.filter_map(destination).collect())
     }
 
+    /// Routes a subnet through a gateway in a container, in place of any route with that metric.
+    ///
+    /// # Errors
+    /// Returns an error if the container is gone, or if the kernel refuses.
+    pub async fn set_container_route(
+        &self,
+        netns: &Netns,
+        to: IpNetwork,
+        gateway: IpAddr,
+        metric: u32,
+    ) -> Result<()> {
+        let action = format!("add the route to {to} through {gateway}");
+        let route = RouteMessageBuilder::<IpAddr>::new()
+            .destination_prefix(to.network(), to.prefix())
+            .and_then(|route| route.gateway(gateway))
+            .map_err(|error| Error::kernel(&action, std::io::Error::other(error)))?;
+        let (inside, connection) = Netlink::inside(netns)?;
+        let request = inside.handle.route().add(route.priority(metric).build());
+        drive(connection, async {
+            request
+                .replace()
+                .execute()
+                .await
+                .map_err(|error| Error::netlink(action, error))
+        })
+        .await
+    }
+
     /// Deletes a veth pair, and thus the port, by its end in a container. Returns false if there
     /// was none.
     ///

@@ -1,7 +1,7 @@
 //! The tc filters that others have on an interface.
 
 use futures_util::TryStreamExt;
-use rtnetlink::packet_route::tc::TcAttribute;
+use rtnetlink::packet_route::tc::{TcAttribute, TcMessage};
 
 use crate::{Error, Netlink, Result};
 
@@ -11,14 +11,14 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel can't be queried.
     pub async fn has_ingress_filters(&self, ifindex: u32) -> Result<bool> {
-        let request = self.handle.traffic_filter(ifindex.cast_signed()).get();
-        let filters: Vec<_> = request
-            .ingress()
-            .execute()
-            .try_collect()
-            .await
-            .map_err(|e| Error::netlink("list the tc filters", e))?;
+        let filters = self.ingress_filters(ifindex).await?;
         let mut attributes = filters.iter().flat_map(|filter| &filter.attributes);
         Ok(attributes.any(|it| matches!(it, TcAttribute::Kind(kind) if kind != "bpf")))
+    }
+
+    pub(crate) async fn ingress_filters(&self, ifindex: u32) -> Result<Vec<TcMessage>> {
+        let request = self.handle.traffic_filter(ifindex.cast_signed()).get();
+        let filters = request.ingress().execute().try_collect().await;
+        filters.map_err(|error| Error::netlink("list the tc filters", error))
     }
 }

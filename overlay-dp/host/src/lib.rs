@@ -41,6 +41,7 @@ mod route_lookup;
 pub mod routes;
 mod routing_rules;
 pub mod sched;
+mod shapers;
 pub mod sockets;
 pub mod stats;
 mod sysctl;

@@ -17,6 +17,7 @@ use tokio::sync::mpsc::{self, Receiver, Sender, error::TrySendError};
 use crate::addresses::address;
 use crate::nexthop::usable_mac;
 use crate::routes::ip;
+use crate::shapers::is_shaper;
 use crate::{Error, LinkInfo, Result};
 
 /// Events queued for the receiver. When there are more, it gets [`HostEvent::Overrun`] instead.
@@ -25,7 +26,8 @@ const QUEUE: usize = 1024;
 /// messages when a routing daemon starts.
 const KERNEL_QUEUE: usize = 4 << 20;
 
-const GROUPS: [MulticastGroup; 6] = [
+const GROUPS: [MulticastGroup; 7] = [
+    MulticastGroup::Tc,
     MulticastGroup::Link,
     MulticastGroup::Neigh,
     MulticastGroup::Ipv4Route,
@@ -82,6 +84,8 @@ pub enum HostEvent {
         /// False if it was deleted.
         added: bool,
     },
+    /// An interface has got a [shaper](crate::Netlink::shapers).
+    Shaper,
     /// Notifications were lost: read everything again.
     Overrun,
 }
@@ -171,6 +175,7 @@ fn event(message: NetlinkMessage<RouteNetlinkMessage>) -> Option<HostEvent> {
                 name: link.name,
             })
         }
+        RouteNetlinkMessage::NewQueueDiscipline(m) => is_shaper(&m).then_some(HostEvent::Shaper),
         RouteNetlinkMessage::NewNeighbour(m) => neighbour(&m, usable_mac(&m)),
         RouteNetlinkMessage::DelNeighbour(m) => neighbour(&m, None),
         RouteNetlinkMessage::NewRoute(m) | RouteNetlinkMessage::DelRoute(m) => route(&m),

@@ -52,7 +52,10 @@ pub(super) async fn gather(ctx: &Ctx, all: bool) -> Result<Overview> {
         cluster_info(ctx),
     );
     let (networks, containers) = networks?;
-    let services = services::known(ctx).into_iter();
+    let services = services::known(ctx)
+        .into_iter()
+        .map(|service| services::with_task_networks(services::info(ctx, service), &containers))
+        .collect();
     let mut latency = vec![own];
     latency.extend(others);
     latency.sort_by(|a, b| compare_str(&a.host_name, &b.host_name).then(a.host.cmp(&b.host)));
@@ -62,7 +65,7 @@ pub(super) async fn gather(ctx: &Ctx, all: bool) -> Result<Overview> {
         cluster,
         networks,
         containers,
-        services: services.map(|it| services::info(ctx, it)).collect(),
+        services,
         traffic: traffic(ctx).await?,
         latency,
         status,

@@ -38,8 +38,8 @@ pub(super) enum Question {
     Quorum,
     /// The policies in the labels of the containers there. Answer: a list of [`overlay_api::policies::PolicyInfo`].
     LabelPolicies,
-    /// The other drivers' networks of the containers there. Answer: pairs of a policy's and a network's name.
-    UnfilteredNetworks,
+    /// The same, with their other drivers' networks. Answer: [`overlay_agent::ContainerPolicies`].
+    ContainerPolicies,
     /// What the host has seen in audit mode in the network with this name, and whether to forget that.
     /// Answer: an [`overlay_agent::AuditRecord`].
     Audited(String, bool),
@@ -85,8 +85,8 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
         Question::Hosts => response(Ok(far_hosts::seen(ctx))),
         Question::Conflicts => response(Ok(recovery::own_conflicts(ctx))),
         Question::Cas(cas) => response(ctx.cluster.check_cas(&cas).map_err(Into::into)),
-        Question::LabelPolicies => response(ctx.label_policies().await),
-        Question::UnfilteredNetworks => response(ctx.unfiltered_networks().await),
+        Question::LabelPolicies => response(ctx.container_policies().await.map(|all| all.labels)),
+        Question::ContainerPolicies => response(ctx.container_policies().await),
         Question::Audited(network, reset) => {
             let record = async { ctx.audit_record(ctx.network(&network).await?, reset).await };
             response(record.await)

@@ -45,7 +45,7 @@ fn info(ctx: &Ctx, policy: Policy) -> PolicyInfo {
 async fn find(ctx: &Ctx, name: &str) -> Result<PolicyInfo> {
     let known = || ctx.cluster.state(|state| state.policy(name).cloned());
     if known().is_none() {
-        let mut of_labels = others::label_policies(ctx).await?.into_iter();
+        let mut of_labels = others::container_policies(ctx).await?.labels.into_iter();
         if let Some(policy) = of_labels.find(|it| it.name == name) {
             return Ok(policy);
         }
@@ -61,13 +61,11 @@ async fn policies(State(ctx): State<Ctx>) -> Answer<Vec<PolicyInfo>> {
         .cluster
         .state(|state| state.policies().cloned().collect());
     let all = all.into_iter().map(|p| info(&ctx, p));
-    let (labels, unfiltered) = tokio::try_join!(
-        others::label_policies(&ctx),
-        others::unfiltered_networks(&ctx)
-    )?;
-    let mut all = Vec::from_iter(all.chain(labels));
+    let of_containers = others::container_policies(&ctx).await?;
+    let mut all = Vec::from_iter(all.chain(of_containers.labels));
     for policy in &mut all {
-        let networks = unfiltered
+        let networks = of_containers
+            .unfiltered_networks
             .range((policy.name.clone(), String::new())..)
             .take_while(|(name, _)| *name == policy.name);
         policy.unfiltered_networks = networks.map(|(_, network)| network.clone()).collect();

@@ -1,6 +1,6 @@
 //! Serves [`overlay_api::services`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, anyhow, bail, ensure};
 use axum::extract::{Path, State};
@@ -10,7 +10,7 @@ use overlay_api::ContainerInfo;
 use overlay_api::services::{ServiceDetail, ServiceInfo, SwarmInfo};
 use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
 use overlay_core::model::{
-    Balancing, Endpoint, HostId, Network, Service, Vni, check_new_name, is_same_name,
+    Balancing, Endpoint, EndpointMode, HostId, Network, Service, Vni, check_new_name, is_same_name,
 };
 
 use super::ctx::Ctx;
@@ -62,6 +62,21 @@ pub(super) fn info(ctx: &Ctx, service: Service) -> ServiceInfo {
                 other_networks,
             }),
     }
+}
+
+/// Adds the other networks of a Swarm service without VIPs, which only its tasks show.
+pub(super) fn with_task_networks<'a>(
+    mut info: ServiceInfo,
+    containers: impl IntoIterator<Item = &'a ContainerInfo>,
+) -> ServiceInfo {
+    if let (Some(swarm), EndpointMode::Dnsrr) = (&mut info.swarm, info.mode) {
+        let tasks = containers
+            .into_iter()
+            .filter(|task| task.network != info.network && is_task(task, &info.name));
+        let names: BTreeSet<&String> = tasks.map(|task| &task.network).collect();
+        swarm.other_networks = names.into_iter().cloned().collect();
+    }
+    info
 }
 
 /// All services by name, as far as this host knows them without asking.
@@ -142,7 +157,14 @@ async fn details(ctx: &Ctx, services: Vec<Service>) -> Result<Vec<ServiceDetail>
     let networks = services
         .iter()
         .filter_map(|service| network_of(ctx, service));
-    let networks: BTreeMap<Vni, Network> = networks.map(|n| (n.vni, n)).collect();
+    let mut networks: BTreeMap<Vni, Network> = networks.map(|n| (n.vni, n)).collect();
+    if services
+        .iter()
+        .any(|service| service.swarm.is_some() && service.mode() == EndpointMode::Dnsrr)
+    {
+        let of_swarm = ctx.cluster.networks().into_iter().filter(Network::is_swarm);
+        networks.extend(of_swarm.map(|network| (network.vni, network)));
+    }
     let looked = join_all(networks.values().map(|network| ctx.containers_of(network))).await;
     let mut containers = BTreeMap::new();
     for (vni, found) in networks.keys().zip(looked) {
@@ -154,7 +176,7 @@ async fn details(ctx: &Ctx, services: Vec<Service>) -> Result<Vec<ServiceDetail>
         let tasks = tasks.filter(|task| is_task(task, &service.name));
         ServiceDetail {
             tasks: tasks.cloned().collect(),
-            service: info(ctx, service),
+            service: with_task_networks(info(ctx, service), containers.values().flatten()),
         }
     };
     Ok(services.into_iter().map(detail).collect())

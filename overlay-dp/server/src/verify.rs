@@ -69,6 +69,8 @@ async fn verify(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
                 problem,
             ));
         }
+        let options = docker.verify_networks().await.into_iter();
+        found.extend(options.map(|problem| finding("config", "Docker", problem)));
         let differences = docker.verify_swarm().await.into_iter();
         found.extend(differences.map(|problem| finding("docker", "Swarm", problem)));
     }

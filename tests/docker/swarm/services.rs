@@ -182,7 +182,20 @@ pub fn ipv6(bed: &Bed) -> Result<()> {
     bed.lab
         .host(2)
         .overlay(&format!("trace {long_name} {task}"))?;
+    docker.docker(&format!("network create -d {DRIVER} aside"))?;
+    bed.service(
+        "rr",
+        "--network dual --network aside --endpoint-mode dnsrr",
+        &[],
+        SERVER,
+    )?;
+    wait_slowly("a dnsrr service shows both networks", || {
+        let listed = bed.lab.host(1).overlay("service ls")?;
+        Ok(listed
+            .lines()
+            .any(|line| line.contains("dual") && line.contains("aside")))
+    })?;
     docker
-        .docker(&format!("service rm six {service}"))
+        .docker(&format!("service rm rr six {service}"))
         .map(drop)
 }

@@ -86,6 +86,18 @@ impl<'a> Runtime<'a> {
         serde_json::from_str(&text).with_context(|| format!("no result: {text}"))
     }
 
+    /// Calls a reference plugin for the `eth0` of `ns`, which must succeed.
+    pub fn chain(&self, verb: &str, plugin: &str, ns: &Ns, conf: &Value) -> Result<()> {
+        let mut command = self.host.ns.cmd(format!("/usr/lib/cni/{plugin}"), [""; 0]);
+        command
+            .env("CNI_COMMAND", verb)
+            .env("CNI_PATH", "/usr/lib/cni")
+            .env("CNI_CONTAINERID", ns.name())
+            .env("CNI_IFNAME", "eth0")
+            .env("CNI_NETNS", ns.path());
+        finish(command, conf)?.ok().map(drop)
+    }
+
     /// Calls CHECK with the result of an ADD.
     pub fn check(&self, ns: &Ns, id: &str, conf: &Value, previous: &Value) -> Result<Done> {
         let mut conf = conf.clone();

@@ -69,6 +69,7 @@ impl Agent {
             .await;
         parts.egress.retry().await;
         parts.remote.retry();
+        parts.domains.save_seen();
         let running = parts
             .datapath
             .on_tick(parts.underlay.uplink(), parts.ports.state());

@@ -20,7 +20,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use cleanup::Before;
 pub use cleanup::clean_up_after_dead_agent;
-pub use handle::AgentHandle;
+pub use handle::{AgentHandle, ContainerPolicies};
 use stop::Exit;
 
 use crate::datapath::TAKEOVER_POLL_INTERVAL;

@@ -133,6 +133,9 @@ impl Agent {
 
     /// Leaves the data path running for the next agent.
     async fn keep_datapath(self) {
+        if let Some(saved) = self.parts.domains.save_seen() {
+            let _ = saved.await;
+        }
         self.cluster.clone().shutdown().await;
         let _ = fs::remove_file(self.options.instance.socket());
     }

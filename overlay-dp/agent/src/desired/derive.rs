@@ -79,6 +79,8 @@ pub struct Service {
     pub gateways: Vec<IpAddr>,
     /// Whether a client's address alone chooses the backend of these ports.
     pub is_sticky: bool,
+    /// See [`model::Service::port_networks`].
+    pub port_networks: Vec<Vni>,
     /// Set if it belongs to Docker Swarm.
     pub swarm: Option<SwarmService>,
 }
@@ -128,13 +130,6 @@ impl Port {
         } else {
             self.port.bridge.is_some()
         }
-    }
-}
-
-impl Service {
-    /// See [`model::Service::port_networks`].
-    pub(super) fn port_networks(&self) -> impl Iterator<Item = Vni> {
-        std::iter::once(self.vni).chain(self.swarm.as_ref().and_then(|swarm| swarm.former_network))
     }
 }
 
@@ -265,6 +260,7 @@ impl Inputs<'_> {
             ports,
             backends,
             gateways: network.into_iter().flat_map(Network::gateways).collect(),
+            port_networks: service.port_networks().collect(),
             is_sticky: service.balancing.sticky,
             swarm,
         })

@@ -192,7 +192,7 @@ impl Desired {
                         .services
                         .get(name)
                         .into_iter()
-                        .flat_map(Service::port_networks);
+                        .flat_map(|service| service.port_networks.iter().copied());
                     let now = state
                         .service(name)
                         .into_iter()
@@ -249,8 +249,9 @@ impl Desired {
         if !backends.is_empty() {
             let published = self.services.iter().filter(|(_, it)| !it.ports.is_empty());
             let changed = published.filter(|(name, it)| {
-                it.port_networks()
-                    .any(|vni| backends.contains(&(vni, name.to_ascii_lowercase())))
+                it.port_networks
+                    .iter()
+                    .any(|vni| backends.contains(&(*vni, name.to_ascii_lowercase())))
             });
             stale.services.extend(changed.map(|(name, _)| name.clone()));
         }

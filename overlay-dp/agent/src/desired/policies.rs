@@ -183,7 +183,7 @@ impl PortPolicies {
         {
             let peers = match (
                 enforced.is_subset(&self.container_wide),
-                network.isolates_peers,
+                !network.reaches_containers(),
             ) {
                 (true, true) => continue,
                 (true, false) => "other containers",

@@ -6,6 +6,7 @@ mod counters;
 mod docker;
 mod gateway;
 mod listener;
+mod podman;
 mod resolver;
 mod restored;
 mod seen;
@@ -19,11 +20,13 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use overlay_api::Instance;
 use overlay_cluster::{Cluster, Event};
 use overlay_core::model::{HostId, Vni};
 use overlay_dns::Names;
 use overlay_host::{Netns, NetnsRef};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 use client::Scope;
 use docker::DockerDns;
@@ -44,6 +47,10 @@ pub struct Dns {
     resolver: Arc<Resolver>,
     gateway: Gateway,
     docker: DockerDns,
+    cluster: Cluster,
+    instance: Instance,
+    /// Follows podman's bridges, until this is dropped.
+    _podman: JoinSet<()>,
 }
 
 impl Dns {
@@ -68,6 +75,9 @@ impl Dns {
         }
         Dns {
             me: cluster.me().id,
+            cluster: cluster.clone(),
+            instance: options.instance.clone(),
+            _podman: JoinSet::from_iter([Arc::clone(&resolver.podman).run()]),
             gateway: Gateway::start(Arc::clone(&resolver), queue),
             resolver,
             docker: DockerDns::new(options.instance.pin_dir(), inherited),
@@ -109,6 +119,18 @@ impl Dns {
             is_isolated: port.is_isolated,
         });
         self.resolver.watch.set(*key, after.as_ref());
+        match (before, after) {
+            (None, Some(Port { port, .. })) => {
+                let gateways = self
+                    .cluster
+                    .state(|state| Some(state.network(port.endpoint.vni)?.gateways().collect()));
+                self.resolver
+                    .podman
+                    .add(&self.instance, port, gateways.unwrap_or_default());
+            }
+            (_, None) => self.resolver.podman.remove(*key),
+            (Some(_), Some(_)) => {}
+        }
         self.gateway.set_port(*key, scope);
         self.replace_local([before, after].map(|it| Some(&it.as_ref()?.port)));
         if let (Some(Port { port, .. }), None) = (before, after)

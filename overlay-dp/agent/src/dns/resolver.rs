@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::model::Vni;
-use overlay_dns::{Forwarder, Names, Outcome, Pool, Slot, Transport, answer, serve_stream};
+use overlay_dns::{
+    Forwarder, Names, Outcome, Pool, Slot, Transport, aardvark, answer, answer_link, serve_stream,
+};
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpStream;
@@ -20,6 +22,7 @@ use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use super::client::{Client, Scope};
 use super::counters::Counters;
 use super::docker::DockerResolver;
+use super::podman::Podman;
 use super::restored::Restored;
 use super::watch::{Verdict, Watch};
 use crate::datapath::{DnsQueue, count};
@@ -50,6 +53,8 @@ pub struct Resolver {
     pub routed_gateways: RwLock<BTreeMap<Vni, Vec<IpAddr>>>,
     /// The containers' policies and lookups.
     pub watch: Watch,
+    /// The bridges and resolvers of podman's containers.
+    pub podman: Arc<Podman>,
     queue: Arc<DnsQueue>,
     forwarder: Forwarder,
     pool: Arc<Pool>,
@@ -110,6 +115,7 @@ impl Resolver {
             restored: Mutex::default(),
             routed_gateways: RwLock::default(),
             watch,
+            podman: Arc::default(),
             queue,
             forwarder: Forwarder::new(resolv_conf, PORT),
             pool: Pool::new((files / 4).min(MAX_SLOTS) as usize),
@@ -219,6 +225,10 @@ impl Resolver {
         if !is_learning {
             self.release_restored();
         }
+        if let Some(response) = self.answer_link(query) {
+            count(&self.counters.answered);
+            return Step::Respond(response);
+        }
         let Scope {
             networks,
             is_isolated,
@@ -238,6 +248,13 @@ impl Resolver {
         let Counters {
             answered, unfit, ..
         } = &self.counters;
+        let bridges = self.podman.bridges_of(ports);
+        if let Outcome::Forward(question) | Outcome::Unknown { question, .. } = &outcome
+            && let Some(response) = aardvark::answer(&bridges, question)
+        {
+            return respond(answered, response);
+        }
+        let is_isolated = *is_isolated && bridges.iter().all(|bridge| bridge.is_internal);
         match outcome {
             Outcome::Ignore => {
                 count(&self.counters.ignored);
@@ -254,10 +271,8 @@ impl Resolver {
             // Docker's resolver has names of its own in the network.
             Outcome::Unknown {
                 bytes, is_private, ..
-            } if *is_isolated || (is_private && !is_docker) => respond(answered, bytes),
-            Outcome::Forward(question) if *is_isolated => {
-                respond(answered, question.no_such_name())
-            }
+            } if is_isolated || (is_private && !is_docker) => respond(answered, bytes),
+            Outcome::Forward(question) if is_isolated => respond(answered, question.no_such_name()),
             outcome => match (self.slot(&query.client), outcome) {
                 (Some(slot), outcome) => Step::Forward(slot, outcome),
                 (None, Outcome::Forward(question) | Outcome::Unknown { question, .. })
@@ -269,6 +284,29 @@ impl Resolver {
                 (None, _) => Step::Drop,
             },
         }
+    }
+
+    /// Answers a query for an alias of Docker's `--link`. On Swarm's networks, Docker's resolver does that.
+    fn answer_link(&self, query: &Query) -> Option<Vec<u8>> {
+        let Upstream::Docker(_) = query.upstream else {
+            return None;
+        };
+        let (scope, names) = (query.client.scope.read(), self.names.read());
+        let networks = Vec::from_iter(
+            scope
+                .networks
+                .iter()
+                .copied()
+                .filter(|vni| !names.is_swarm(*vni)),
+        );
+        let target_of = |alias: &str| self.watch.linked(&scope.ports, alias);
+        answer_link(
+            &names,
+            &networks,
+            (&query.message, query.transport),
+            target_of,
+            rand::random(),
+        )
     }
 
     fn release_restored(&self) {

@@ -1,7 +1,7 @@
 //! Applies the containers' egress policies to their queries, and passes the responses on to
 //! [`Domains`](crate::policies::Domains).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::seen::SeenNames;
+use super::seen::{Pairs, SeenNames};
 use crate::desired::{DnsRules, Port};
 use crate::local::ContainerPort;
 
@@ -59,6 +59,10 @@ pub struct Watch {
     /// By ifindex.
     ports: RwLock<HashMap<u32, Watched>>,
     changed: Notify,
+    /// The lookups that an earlier agent has saved, until their port is set.
+    restored: Mutex<HashMap<u32, Pairs>>,
+    /// The ports whose lookups have changed since [`Watch::take_unsaved`].
+    unsaved: Mutex<BTreeSet<u32>>,
     /// The number of refused queries, by port and name.
     refused: Mutex<BTreeMap<(u32, String), u64>>,
     resolutions: mpsc::Sender<Resolution>,
@@ -71,6 +75,7 @@ struct Watched {
     is_internal: bool,
     has_foreign_networks: bool,
     servers: Servers,
+    links: BTreeMap<String, String>,
     seen: Mutex<SeenNames>,
 }
 
@@ -103,6 +108,8 @@ impl Watch {
         Watch {
             ports: RwLock::default(),
             changed: Notify::new(),
+            restored: Mutex::default(),
+            unsaved: Mutex::default(),
             refused: Mutex::default(),
             resolutions,
         }
@@ -116,21 +123,54 @@ impl Watch {
             .map(|before| before.seen)
             .unwrap_or_else(|| {
                 Mutex::new(SeenNames {
+                    pairs: self.restored.lock().remove(&ifindex).unwrap_or_default(),
                     is_complete: true,
                     ..SeenNames::default()
                 })
             });
-        let Some(port) = port else { return };
+        let Some(port) = port else {
+            self.unsaved.lock().insert(ifindex);
+            return;
+        };
         let watched = Watched {
             rules: port.policies.dns.clone().unwrap_or_default(),
             governs_outside: port.governs_outside(),
             is_internal: port.is_internal,
             has_foreign_networks: port.port.labels.foreign_networks().next().is_some(),
             servers: Servers::of(&port.port),
+            links: port.port.labels.links.clone(),
             seen,
         };
         ports.insert(ifindex, watched);
         self.changed.notify_waiters();
+    }
+
+    /// Takes the lookups that an earlier agent has saved. Call this before any port is set.
+    pub fn restore(&self, saved: HashMap<u32, Pairs>) {
+        *self.restored.lock() = saved;
+    }
+
+    /// The lookups of the ports that have new ones, and `None` for those that are gone.
+    pub fn take_unsaved(&self) -> Vec<(u32, Option<Pairs>)> {
+        let unsaved = std::mem::take(&mut *self.unsaved.lock());
+        let copy = |ifindex| (ifindex, self.seen(ifindex, |seen| Some(seen.pairs.clone())));
+        unsaved.into_iter().map(copy).collect()
+    }
+
+    /// Sets [`SeenNames::has_other_types`] for the container with these ports.
+    pub fn on_other_type(&self, ports: &[u32]) {
+        let all = self.ports.read();
+        for port in ports.iter().filter_map(|ifindex| all.get(ifindex)) {
+            port.seen.lock().has_other_types = true;
+        }
+    }
+
+    /// The container that `--link` has given this alias, for the container with these ports.
+    pub fn linked(&self, ports: &[u32], alias: &str) -> Option<String> {
+        let all = self.ports.read();
+        ports
+            .iter()
+            .find_map(|ifindex| all.get(ifindex)?.links.get(alias).cloned())
     }
 
     /// Records that the current containers may have made lookups before this agent's start.
@@ -227,9 +267,13 @@ impl Watch {
         let (mut is_named, mut is_enforced) = (false, false);
         for ifindex in &ports {
             if let Some(port) = self.ports.read().get(ifindex) {
-                port.seen
+                if port
+                    .seen
                     .lock()
-                    .insert(&name, addresses.iter().map(|(ip, _)| *ip));
+                    .insert(&name, addresses.iter().map(|(ip, _)| *ip))
+                {
+                    self.unsaved.lock().insert(*ifindex);
+                }
                 is_named |= port.rules.names(&name);
                 is_enforced |= port.rules.allows(&name);
             }

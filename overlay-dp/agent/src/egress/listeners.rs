@@ -35,6 +35,18 @@ impl Listeners<'_> {
     }
 }
 
+/// Whether another program of this host has a socket for this address and port.
+pub fn has_listener(protocol: PortProtocol, to: SocketAddr) -> bool {
+    let serves = |socket: SocketAddr| {
+        socket.port() == to.port() && (socket.ip().is_unspecified() || socket.ip() == to.ip())
+    };
+    match protocol {
+        PortProtocol::Tcp => sockets::tcp_listeners().any(serves),
+        PortProtocol::Udp => sockets::other_udp_listeners().into_iter().any(serves),
+        PortProtocol::Sctp => false,
+    }
+}
+
 fn read(protocol: PortProtocol, me: &Host) -> Vec<SocketAddr> {
     match protocol {
         PortProtocol::Tcp => sockets::tcp_listeners().collect(),

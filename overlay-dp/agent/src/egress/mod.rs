@@ -37,10 +37,10 @@ use routers::{RouterState, Routers};
 
 use crate::datapath::SharedTables;
 use crate::desired::{Backend, Delta, Port, Router, Service};
+use crate::filters::bridge::BridgeFilters;
+use crate::filters::sandbox::SandboxFilter;
 use crate::ifnames::router_ifname;
 use crate::local::{ContainerPort, LocalState};
-use crate::policies::nftables::bridge::BridgeFilters;
-use crate::policies::nftables::sandbox::SandboxFilter;
 use crate::report::Report;
 
 /// How long after a restart to wait for other hosts to announce their tasks.
@@ -87,7 +87,10 @@ impl Egress {
         host: &Netlink,
         create_router: CreateRouter,
     ) -> Result<Egress> {
-        let (firewall, now) = (Firewall::start(instance)?, Instant::now());
+        let (firewall, now) = (
+            Firewall::start(instance, cluster.me().data_port)?,
+            Instant::now(),
+        );
         Ok(Egress {
             cluster: cluster.clone(),
             routers: Routers::new(create_router),

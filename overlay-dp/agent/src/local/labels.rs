@@ -1,5 +1,6 @@
 //! A Docker container's labels, and what else Docker knows that its policies depend on.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
@@ -39,6 +40,12 @@ pub struct Labels {
     /// The servers that Docker's resolver asks for it, if they aren't the host's. Known once it runs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dns_servers: Vec<IpAddr>,
+    /// The containers that `--link` names, by their aliases in lower case. Known once it runs.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<String, String>,
+    /// Describes its network options that have no effect, each with a remedy. Known once it runs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ignored_options: Vec<String>,
     /// Whether Docker has yet to return the labels.
     pub is_pending: bool,
 }

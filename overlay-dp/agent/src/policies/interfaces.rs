@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_core::model::Network;
 
-use super::nftables::Filter;
-use super::nftables::sandbox::SandboxFilter;
 use crate::datapath::Datapath;
 use crate::desired::{Delta, Desired, Port};
 use crate::egress::Egress;
+use crate::filters::Filter;
+use crate::filters::sandbox::SandboxFilter;
 use crate::local::{Bridge, BridgeIps};
 
 /// Follows the rule sets in the tables, and passes them on to the firewall.

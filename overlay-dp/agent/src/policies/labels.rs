@@ -58,7 +58,7 @@ pub fn unfiltered_networks(desired: &Desired) -> BTreeSet<(String, String)> {
         for network in port
             .labels
             .foreign_networks()
-            .filter(|network| !network.isolates_peers)
+            .filter(|network| network.reaches_containers())
         {
             all.extend(
                 policies
@@ -169,7 +169,12 @@ pub fn label_problems(desired: &Desired, cluster: &Cluster) -> Vec<(String, Stri
         for mistake in &policies.mistakes {
             add(format!("its traffic is blocked because of {mistake}"));
         }
-        policies.warnings.iter().cloned().for_each(&mut add);
+        policies
+            .warnings
+            .iter()
+            .chain(&port.labels.ignored_options)
+            .cloned()
+            .for_each(&mut add);
         if port.labels.is_pending {
             add(
                 "all traffic is blocked until Docker returns its labels: see whether 'docker ps' answers"

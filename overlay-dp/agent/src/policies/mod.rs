@@ -8,7 +8,6 @@ mod connections;
 mod domains;
 mod interfaces;
 mod labels;
-pub mod nftables;
 mod pods;
 pub mod takeover;
 

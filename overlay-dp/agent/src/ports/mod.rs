@@ -11,6 +11,7 @@ mod names;
 mod pods;
 mod prefixes;
 mod resolv_conf;
+mod shapers;
 mod spec;
 mod takeover;
 mod verify;
@@ -316,7 +317,9 @@ impl Ports {
             } if self.store.port_at(*ifindex).is_some() => {
                 return datapath.set_namespace(*ifindex, *link_netnsid);
             }
+            HostEvent::Shaper => return self.adopt_shapers(datapath).await,
             HostEvent::Overrun => {
+                self.adopt_shapers(datapath).await;
                 for port in self.store.ports().filter(|port| port.docker.is_some()) {
                     self.record_namespace(port, datapath).await;
                 }

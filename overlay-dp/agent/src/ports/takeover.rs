@@ -43,6 +43,7 @@ impl Ports {
         for port in alive {
             self.take_over_port(port, datapath).await;
         }
+        self.adopt_shapers(datapath).await;
         self.follow_networks();
         self.settle_if_announced();
         self.attacher.remove_orphans().await

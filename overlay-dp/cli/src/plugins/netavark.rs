@@ -1,6 +1,9 @@
 //! The plugin protocol of netavark, podman's network stack, version 1.0.0:
 //! <https://github.com/containers/netavark/blob/main/plugin-API.md>.
 
+mod resolvers;
+mod routes;
+
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::net::IpAddr;
@@ -10,12 +13,14 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, anyhow, bail};
 use hyper::Method;
 use ipnetwork::IpNetwork;
-use overlay_api::attachments::NETAVARK;
+use overlay_api::attachments::{NETAVARK, redirect_table};
 use overlay_api::client::{agent_runs, call};
 use overlay_api::{
     Attachment, AttachmentRef, ContainerAdd, ContainerInfo, Instance, NetnsSpec, NetworkInfo,
 };
-use overlay_core::model::{MacAddr, Name, is_same_name};
+use overlay_core::model::{AllowedIp, MacAddr, Name, is_same_name};
+use overlay_host::{Netns, NetnsRef};
+use overlay_netfilter::nftables::Nftables;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -23,12 +28,17 @@ use serde_json::{Value, json};
 use super::network::{Make, find_or_make, gateways, on_link};
 use super::ports::{PortMapping, attach, published};
 use super::{block_on, offline};
+use routes::Route;
 
 const API_VERSION: &str = "1.0.0";
 /// The maximum size of a request, in bytes.
 const INPUT_LIMIT: u64 = 16 << 20;
 /// The options of `podman network create --opt`.
 const OPTIONS: [&str; 3] = ["network", "instance", "socket"];
+/// The option of `podman run --network NAME:…` with floating addresses and prefixes, separated by spaces.
+const ALLOW_IP_OPTION: &str = "allow-ip";
+/// Where a network's `ipam_options` keep an `--ipam-driver` that was replaced.
+const IGNORED_IPAM: &str = "ignored_driver";
 
 /// What netavark asks for.
 #[derive(Debug, PartialEq, Eq)]
@@ -115,6 +125,10 @@ struct Network {
     internal: bool,
     #[serde(default)]
     options: Option<BTreeMap<String, String>>,
+    ipam_options: Option<BTreeMap<String, String>>,
+    network_interface: Option<String>,
+    network_dns_servers: Option<Vec<IpAddr>>,
+    routes: Option<Vec<Route>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -127,6 +141,10 @@ struct Subnet {
 impl Network {
     fn option(&self, name: &str) -> Option<&str> {
         self.options.as_ref()?.get(name).map(String::as_str)
+    }
+
+    fn ipam_option(&self, name: &str) -> Option<&str> {
+        self.ipam_options.as_ref()?.get(name).map(String::as_str)
     }
 
     /// The name of the cluster's network.
@@ -214,6 +232,12 @@ async fn create(mut described: Value) -> Result<Value> {
     // The agent assigns the addresses. It also answers DNS queries: podman starts no DNS server for
     // a plugin's network.
     described["ipam_options"] = json!({ "driver": "none" });
+    if let Some(driver) = network
+        .ipam_option("driver")
+        .filter(|driver| !["", "host-local", "none"].contains(driver))
+    {
+        described["ipam_options"][IGNORED_IPAM] = driver.into();
+    }
     Ok(described)
 }
 
@@ -246,9 +270,71 @@ struct NetworkOptions {
     static_ips: Option<Vec<IpAddr>>,
     #[serde(default)]
     static_mac: Option<MacAddr>,
+    options: Option<BTreeMap<String, String>>,
 }
 
 impl Exec {
+    /// Describes the options that have no effect. They don't stop a container.
+    fn ignored_options(&self, ours: &NetworkInfo) -> Vec<String> {
+        let network = &self.network;
+        // podman passes `dns_enabled: false` to every plugin, so `--disable-dns` is invisible.
+        let of_network = [
+            (
+                network
+                    .network_interface
+                    .iter()
+                    .any(|name| !name.is_empty()),
+                "--interface-name",
+            ),
+            (network.ipam_option(IGNORED_IPAM).is_some(), "--ipam-driver"),
+        ];
+        let given = of_network
+            .into_iter()
+            .filter_map(|(is_given, name)| is_given.then_some(name));
+        let of_container = self.network_options.options.iter().flat_map(BTreeMap::keys);
+        given
+            .chain(
+                of_container
+                    .map(String::as_str)
+                    .filter(|name| *name != ALLOW_IP_OPTION),
+            )
+            .map(|name| {
+                format!(
+                    "has the option {}, which has no effect",
+                    name.escape_debug()
+                )
+            })
+            .chain(
+                network
+                    .routes
+                    .iter()
+                    .flatten()
+                    .filter_map(|route| route.problem(ours)),
+            )
+            .collect()
+    }
+
+    fn allowed_ips(&self) -> Result<Vec<AllowedIp>> {
+        let list = self
+            .network_options
+            .options
+            .iter()
+            .filter_map(|options| options.get(ALLOW_IP_OPTION));
+        let parse = |ip: &str| {
+            ip.parse()
+                .map_err(|error| anyhow!("{ALLOW_IP_OPTION}: {error}"))
+        };
+        list.flat_map(|list| list.split_whitespace())
+            .map(parse)
+            .collect()
+    }
+
+    fn resolvers_file(&self, instance: &Instance) -> Option<PathBuf> {
+        self.reference()
+            .attachment
+            .resolvers_file(instance, &self.network_options.interface_name)
+    }
+
     fn reference(&self) -> AttachmentRef {
         AttachmentRef {
             attachment: Attachment {
@@ -267,10 +353,11 @@ async fn setup(netns: PathBuf, exec: Exec) -> Result<Value> {
     let mut aliases = options.aliases.clone().unwrap_or_default();
     aliases.retain(|alias| !is_same_name(alias, &exec.container_name));
     let ips = options.static_ips.clone().unwrap_or_default();
+    let (allow_ips, allow_prefixes) = AllowedIp::split(&exec.allowed_ips()?);
     let request = ContainerAdd {
         name: Some(exec.container_name.clone()),
         network: network.name.clone(),
-        netns: NetnsSpec::Path(netns),
+        netns: NetnsSpec::Path(netns.clone()),
         aliases,
         service: None,
         resolv_conf: false,
@@ -282,16 +369,34 @@ async fn setup(netns: PathBuf, exec: Exec) -> Result<Value> {
             .map_err(|error| anyhow!("{error}"))?,
         limit: None,
         ingress_limit: None,
-        allow_ips: Vec::new(),
-        allow_prefixes: Vec::new(),
+        allow_ips,
+        allow_prefixes,
         pod: None,
-        config_differences: Vec::new(),
+        config_differences: exec.ignored_options(&network),
         runtime_binds_ports: true,
     };
     let added = attach(&instance, request).await?;
-    if let Some(ip) = ips.iter().find(|ip| !added.ips.contains(ip)) {
+    let configure = async {
+        if let Some(ip) = ips.iter().find(|ip| !added.ips.contains(ip)) {
+            bail!("{ip} can't be given together with {}", ips[0]);
+        }
+        for route in exec.network.routes.iter().flatten() {
+            route.add(&network, &netns, &added.ips).await?;
+        }
+        if let Some(path) = exec.resolvers_file(&instance) {
+            let servers = exec
+                .network
+                .network_dns_servers
+                .as_deref()
+                .unwrap_or_default();
+            resolvers::record(&path, &exec.container_id, servers)
+                .with_context(|| format!("can't write {}", path.display()))?;
+        }
+        Ok(())
+    };
+    if let Err(error) = configure.await {
         remove(&instance, &exec.reference()).await?;
-        bail!("{ip} can't be given together with {}", ips[0]);
+        return Err(error);
     }
     let on_link = added.ips.iter().filter_map(|ip| on_link(&network, *ip));
     let subnets: Vec<Value> = on_link
@@ -310,10 +415,17 @@ async fn setup(netns: PathBuf, exec: Exec) -> Result<Value> {
 
 async fn teardown(netns: PathBuf, exec: Exec) -> Result<()> {
     let instance = exec.network.instance()?;
+    if let Some(path) = exec.resolvers_file(&instance) {
+        let _ = std::fs::remove_file(path);
+    }
     if agent_runs(&instance).await {
         return remove(&instance, &exec.reference()).await;
     }
     let ifname = &exec.network_options.interface_name;
+    if let Ok(inside) = Netns::open(&NetnsRef::Path(netns.clone())) {
+        // Only a container that is also on a bridge has this table.
+        let _ = inside.run(|| Nftables::open()?.remove(&redirect_table(ifname)));
+    }
     Ok(offline::detach(&instance, &netns, ifname).await?)
 }
 

@@ -126,6 +126,7 @@ mod tests {
             subject: "service:shop_api".parse().unwrap(),
             stack: Some("shop".to_owned()),
             has_other_networks,
+            is_for_lookups: false,
             direction,
             peer: peer.parse().unwrap(),
             protocol: Some(PolicyProtocol::Tcp),

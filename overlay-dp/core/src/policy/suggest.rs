@@ -23,6 +23,9 @@ pub struct Connection {
     pub protocol: Option<PolicyProtocol>,
     /// The server's ports.
     pub ports: Option<PortRange>,
+    /// Whether it only carries DNS queries that the agent would send itself for `dns:` policies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_for_lookups: bool,
 }
 
 impl Connection {
@@ -56,6 +59,22 @@ impl Connection {
 /// The fewest policies that allow these connections and no others, ordered by their subjects.
 pub fn suggest(seen: impl IntoIterator<Item = Connection>) -> Vec<Connection> {
     let mut all: Vec<Connection> = seen.into_iter().collect();
+    // A policy for port 53 would let data leave in queries for any other name.
+    let by_name = all
+        .iter()
+        .filter(|connection| matches!(connection.peer, Selector::Dns(_)));
+    let mut by_name: BTreeSet<Selector> = by_name
+        .map(|connection| connection.subject.clone())
+        .collect();
+    for connection in &all {
+        if connection.direction == PolicyDirection::Egress
+            && !connection.is_for_lookups
+            && matches!(connection.peer, Selector::Addresses(_))
+        {
+            by_name.remove(&connection.subject);
+        }
+    }
+    all.retain(|connection| !connection.is_for_lookups || !by_name.contains(&connection.subject));
     // Hosts may have seen a service before and after it got another network.
     let shared = all.iter().filter(|it| it.has_other_networks);
     let shared: BTreeSet<Selector> = shared.map(|it| it.subject.clone()).collect();
@@ -81,7 +100,38 @@ mod tests {
             peer: peer.parse().unwrap(),
             protocol,
             ports: ports.parse().ok(),
+            is_for_lookups: false,
         }
+    }
+
+    #[test]
+    fn a_container_that_only_needs_its_names_gets_no_policy_for_port_53() {
+        let to = |peer, port, is_for_lookups| Connection {
+            direction: PolicyDirection::Egress,
+            is_for_lookups,
+            ..to_db(peer, Some(Tcp), port)
+        };
+        let (name, resolver) = (
+            to("dns:api.example.com", "443", false),
+            to("192.0.2.53", "53", true),
+        );
+        let has_resolver = |seen: &[&Connection]| {
+            suggest(seen.iter().copied().cloned())
+                .iter()
+                .any(|policy| policy.peer == resolver.peer)
+        };
+        assert!(!has_resolver(&[&name, &resolver]));
+        assert!(has_resolver(&[&resolver]));
+        assert!(has_resolver(&[
+            &name,
+            &resolver,
+            &to("192.0.2.9", "443", false)
+        ]));
+        assert!(has_resolver(&[
+            &name,
+            &resolver,
+            &to("192.0.2.53", "53", false)
+        ]));
     }
 
     #[test]

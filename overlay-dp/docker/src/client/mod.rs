@@ -31,7 +31,7 @@ use daemon::Activation;
 pub use daemon::Daemon;
 pub use events::{Event, take_events};
 pub use nodes::{Node, UNMANAGED};
-pub use objects::{Attached, Config, Container, Listed, Network, NetworkSettings};
+pub use objects::{Attached, Config, Container, InNetwork, Listed, Network, NetworkSettings};
 pub use services::{PublishedPort, ServiceTask, SwarmService};
 pub use swarm::{NodeState, SwarmInfo};
 pub use untyped::{escape, items, text};

@@ -149,6 +149,12 @@ pub struct HostPort {
 #[serde(rename_all = "PascalCase", default)]
 pub struct InNetwork {
     pub aliases: Option<Vec<String>>,
+    /// From Docker 25 on: its name, aliases, short id and hostname.
+    #[serde(rename = "DNSNames")]
+    pub dns_names: Option<Vec<String>>,
+    /// `--link`, each as `NAME` or `NAME:ALIAS`.
+    pub links: Option<Vec<String>>,
+    pub driver_opts: Option<BTreeMap<String, String>>,
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
     #[serde(rename = "NetworkID")]

@@ -10,15 +10,18 @@ use crate::records::DockerEndpoint;
 use crate::wire::EndpointRequest;
 
 /// The floating addresses and prefixes that a container may use, separated by commas or spaces.
-const OPTION: &str = "overlay-dp.allow-ip";
+pub const ALLOW_IP_OPTION: &str = "overlay-dp.allow-ip";
 
 /// Parses the option of a new endpoint.
 pub(crate) fn allowed(ask: &EndpointRequest) -> Result<Vec<AllowedIp>> {
     let options = ask.options.as_ref();
-    let text = options.and_then(|options| options.get(OPTION)?.as_str());
+    let text = options.and_then(|options| options.get(ALLOW_IP_OPTION)?.as_str());
     let ips = text.unwrap_or_default().split([',', ' ']);
     let ips = ips.filter(|ip| !ip.is_empty());
-    let parse = |ip: &str| ip.parse().map_err(|error| anyhow!("{OPTION}: {error}"));
+    let parse = |ip: &str| {
+        ip.parse()
+            .map_err(|error| anyhow!("{ALLOW_IP_OPTION}: {error}"))
+    };
     ips.map(parse).collect()
 }
 
@@ -43,7 +46,7 @@ mod tests {
     #[test]
     fn one_or_several_are_allowed() {
         let of = |option: Value| {
-            let ask = serde_json::json!({"Options": {OPTION: option}});
+            let ask = serde_json::json!({"Options": {ALLOW_IP_OPTION: option}});
             allowed(&serde_json::from_value(ask).unwrap())
         };
         let ips =

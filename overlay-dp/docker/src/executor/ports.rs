@@ -1,5 +1,6 @@
 //! Creates and updates the agent's ports for Docker's endpoints.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -168,6 +169,14 @@ impl Executor {
                  more than {MAX_ALIASES} aliases"
             );
         }
+        for option in container
+            .labels
+            .ignored_options
+            .iter()
+            .filter(|_| is_first_run)
+        {
+            tracing::warn!(container = %container.name, "{option}");
+        }
         let has_name = name.is_some();
         if is_first_run && !has_name {
             tracing::warn!(
@@ -240,13 +249,14 @@ impl Executor {
     }
 }
 
-/// Splits a container's aliases into those that its endpoint can have, and the others.
+/// Splits a container's aliases into those that its endpoint can have, and the others. Earlier ones are preferred.
 fn aliases_of(name: &str, mut all: Vec<String>) -> (Vec<String>, Vec<String>) {
     all.retain(|alias| !is_same_name(alias, name));
-    all.sort_unstable();
-    all.dedup();
+    let mut seen = BTreeSet::new();
+    all.retain(|alias| seen.insert(alias.to_ascii_lowercase()));
     let (mut valid, mut ignored): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|alias| check_name(alias).is_ok());
     ignored.extend(valid.drain(valid.len().min(MAX_ALIASES)..));
+    valid.sort_unstable();
     (valid, ignored)
 }

@@ -1,5 +1,6 @@
 //! Reads what the [model](crate::model) needs to know from Docker and from the cluster state.
 
+mod endpoint_options;
 mod identity;
 mod labels;
 mod networks;
@@ -120,11 +121,11 @@ impl Observer {
             pid: state.pid,
             network: network.clone(),
             // Docker's resolver serves the aliases of Swarm's networks.
-            aliases: here
-                .aliases
-                .clone()
-                .filter(|_| !is_swarm)
-                .unwrap_or_default(),
+            aliases: if is_swarm {
+                Vec::new()
+            } else {
+                endpoint_options::aliases(here)
+            },
             udp_ports: settings.udp_ports().collect(),
             is_starting: state
                 .health
@@ -139,6 +140,8 @@ impl Observer {
             ..identity
         };
         self.add_networks(&mut container, settings).await?;
+        container.labels.links = endpoint_options::links(here);
+        container.labels.ignored_options = endpoint_options::ignored(here);
         let mut servers = found.host_config.dns.unwrap_or_default();
         if servers.is_empty() {
             servers = self.client.daemon().await?.dns_servers();

@@ -83,7 +83,7 @@ impl Observer {
     }
 
     /// A network, without its containers. One with the same id never changes.
-    pub(super) async fn network(&self, id: &str) -> Result<Option<Arc<Network>>> {
+    pub async fn network(&self, id: &str) -> Result<Option<Arc<Network>>> {
         if let Some(known) = self.networks.lock().get(id) {
             return Ok(Some(Arc::clone(known)));
         }
@@ -124,6 +124,7 @@ fn describe(network: &Network, stack: Option<&str>) -> DockerNetwork {
             .iter()
             .filter_map(|all| all.get(ICC_OPTION))
             .any(|value| value == "false"),
+        is_lan: ["macvlan", "ipvlan"].contains(&network.driver.as_str()),
         subnets: network.subnets().collect(),
         gateways: gateways.collect(),
         ips: Vec::new(),

@@ -285,6 +285,14 @@ impl Rule {
         self.other("masq", &[])
     }
 
+    /// `masquerade to :PORTS`
+    pub fn masquerade_to(self, ports: RangeInclusive<u16>) -> Rule {
+        self.constant(Register::Reg1, Value::port(*ports.start()))
+            .constant(Register::Reg2, Value::port(*ports.end()))
+            // NFTA_MASQ_FLAGS with NF_NAT_RANGE_PROTO_SPECIFIED, NFTA_MASQ_REG_PROTO_MIN, _MAX
+            .other("masq", &[(1, 2), (2, 1), (3, 2)])
+    }
+
     /// `dnat to ADDRESS:PORT`
     pub fn dnat(self, ip: IpAddr, port: DnatPort<'_>) -> Rule {
         self.constant(Register::Reg1, ip.into())

@@ -1,15 +1,15 @@
 //! What only each host knows: the policies in its containers' labels, and what it has seen in audit mode.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use futures_util::{StreamExt as _, stream};
-use overlay_agent::{AuditRecord, peer};
+use overlay_agent::{AuditRecord, ContainerPolicies, peer};
 use overlay_api::policies::{PolicyInfo, Suggestions};
 use overlay_cluster::{Member, MemberState};
 use overlay_core::model::Network;
 use overlay_core::policy::suggest;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::ctx::Ctx;
@@ -20,11 +20,30 @@ const CONCURRENCY: usize = 64;
 /// How long a list of policies waits for a host.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The policies in the labels of the containers on all hosts that answer, by name.
-pub async fn label_policies(ctx: &Ctx) -> Result<Vec<PolicyInfo>> {
-    let mut all = ctx.label_policies().await?;
-    let others = ask_all::<Vec<PolicyInfo>>(ctx, Question::LabelPolicies, LIST_TIMEOUT).await;
-    all.extend(others.into_iter().filter_map(|(_, it)| it.ok()).flatten());
+/// A host's response about its containers' policies.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Response {
+    /// To [`Question::LabelPolicies`], from releases up to 0.5.0.
+    Labels(Vec<PolicyInfo>),
+    All(ContainerPolicies),
+}
+
+/// Merges what all hosts that answer know of their containers. Sorts the labels by name.
+pub async fn container_policies(ctx: &Ctx) -> Result<ContainerPolicies> {
+    let mut merged = ctx.container_policies().await?;
+    let questions = [Question::ContainerPolicies, Question::LabelPolicies];
+    for (_, response) in ask_all(ctx, &questions, LIST_TIMEOUT).await {
+        match response {
+            Ok(Response::Labels(labels)) => merged.labels.extend(labels),
+            Ok(Response::All(other)) => {
+                merged.labels.extend(other.labels);
+                merged.unfiltered_networks.extend(other.unfiltered_networks);
+            }
+            Err(_) => {}
+        }
+    }
+    let all = &mut merged.labels;
     // During an update, the tasks of a service may have different labels.
     all.sort_by_cached_key(|it| {
         (
@@ -34,23 +53,14 @@ pub async fn label_policies(ctx: &Ctx) -> Result<Vec<PolicyInfo>> {
         )
     });
     all.dedup_by(|a, b| (&a.name, a.vni, &a.rule) == (&b.name, b.vni, &b.rule));
-    Ok(all)
-}
-
-/// The names of policies, each with a network of another driver that one of its containers is on.
-pub async fn unfiltered_networks(ctx: &Ctx) -> Result<BTreeSet<(String, String)>> {
-    let mut all = ctx.unfiltered_networks().await?;
-    for (_, response) in ask_all(ctx, Question::UnfilteredNetworks, LIST_TIMEOUT).await {
-        all.append(&mut response.unwrap_or_default());
-    }
-    Ok(all)
+    Ok(merged)
 }
 
 /// Merges the records of all hosts. With `reset`, they forget them.
 pub async fn suggestions(ctx: &Ctx, network: Network, reset: bool) -> Result<Suggestions> {
     let question = Question::Audited(network.name.clone(), reset);
     let own = ctx.audit_record(network.clone(), reset).await?;
-    let mut records = ask_all::<AuditRecord>(ctx, question, peer::TIMEOUT).await;
+    let mut records = ask_all::<AuditRecord>(ctx, &[question], peer::TIMEOUT).await;
     records.push((ctx.cluster.me().name, Ok(own)));
     let (mut seen, mut incomplete) = (Vec::new(), Vec::new());
     for (host, record) in records {
@@ -67,20 +77,25 @@ pub async fn suggestions(ctx: &Ctx, network: Network, reset: bool) -> Result<Sug
     })
 }
 
-/// The responses of all other hosts, with their names.
+/// The responses of all other hosts, with their names. A host that refuses a question gets the next one.
 async fn ask_all<T: DeserializeOwned>(
     ctx: &Ctx,
-    question: Question,
+    questions: &[Question],
     timeout: Duration,
 ) -> Vec<(String, Result<T>)> {
-    let question = &question;
     let ask = |member: Member| async move {
         let asking = async {
             ensure!(
                 matches!(member.state, MemberState::Alive | MemberState::Suspect),
                 "it is down"
             );
-            peer::request(&ctx.cluster, member.host.id, question, timeout).await
+            let (started, mut response) = (Instant::now(), Err(anyhow!("nothing was asked")));
+            for question in questions {
+                if response.is_err() && started.elapsed() < timeout {
+                    response = peer::request(&ctx.cluster, member.host.id, question, timeout).await;
+                }
+            }
+            response
         };
         (member.host.name.clone(), asking.await)
     };

@@ -213,7 +213,7 @@ impl Walk<'_> {
             .port
             .labels
             .foreign_networks()
-            .filter(|network| !network.isolates_peers)
+            .filter(|network| network.reaches_containers())
         {
             step.details.push(format!("it is also on network '{}' of another driver, where no policy filters traffic between containers", network.name));
         }

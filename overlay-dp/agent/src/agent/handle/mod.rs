@@ -12,6 +12,8 @@ mod status;
 mod uplink;
 mod verify;
 
+pub use policies::ContainerPolicies;
+
 use std::path::Path;
 use std::sync::Arc;
 

@@ -31,6 +31,15 @@ pub struct DockerExit {
     pub denial: Option<String>,
 }
 
+/// What `policy ls` needs to know about containers.
+#[derive(serde::Serialize, serde::Deserialize)]
+pub struct ContainerPolicies {
+    /// The policies in their labels.
+    pub labels: Vec<PolicyInfo>,
+    /// The names of policies, each with a network of another driver that one of its containers is on.
+    pub unfiltered_networks: BTreeSet<(String, String)>,
+}
+
 impl AgentHandle {
     /// Returns once a network's policies hold on all interfaces of its containers here.
     ///
@@ -69,16 +78,13 @@ impl AgentHandle {
         }
     }
 
-    /// The policies in the labels of this host's containers.
-    pub async fn label_policies(&self) -> Result<Vec<PolicyInfo>> {
-        self.call(|it| label_policies(it.reconciler.desired(), &it.cluster))
-            .await
-    }
-
-    /// The names of policies, each with a network of another driver that one of its containers here is on.
-    pub async fn unfiltered_networks(&self) -> Result<BTreeSet<(String, String)>> {
-        self.call(|agent| unfiltered_networks(agent.reconciler.desired()))
-            .await
+    /// What only this host knows about its containers' policies.
+    pub async fn container_policies(&self) -> Result<ContainerPolicies> {
+        self.call(|agent| ContainerPolicies {
+            labels: label_policies(agent.reconciler.desired(), &agent.cluster),
+            unfiltered_networks: unfiltered_networks(agent.reconciler.desired()),
+        })
+        .await
     }
 
     /// Finds out what happens to a new connection from a port's container to a server outside its network.
@@ -127,7 +133,8 @@ impl AgentHandle {
                     ports.get(sibling).is_some_and(|port| match &foreign {
                         Some(network) => {
                             port.governs_outside()
-                                && (!network.contains(server.ip())
+                                && (network.is_lan
+                                    || !network.contains(server.ip())
                                     || network.gateways.contains(&server.ip()))
                         }
                         None => port.port.bridge.is_some(),

@@ -39,6 +39,11 @@ impl Resolver {
         (!addresses.is_empty() || answers.iter().all(Option::is_some)).then_some(addresses)
     }
 
+    /// Whether an address is one of the host's resolvers.
+    pub fn is_host_server(&self, ip: IpAddr) -> bool {
+        self.forwarder.has_server(ip)
+    }
+
     pub(super) async fn forward(&self, query: &Query, outcome: Outcome) -> Option<Vec<u8>> {
         count(&self.counters.forwarded);
         // `own` is the response if nobody else knows the name either.
@@ -60,11 +65,20 @@ impl Resolver {
         let ports = query.client.scope.read().ports.clone();
         let response = match &query.upstream {
             Upstream::Docker(docker) => {
-                self.forward_for_docker(query, &question, docker, ports)
-                    .await
+                let response = self
+                    .forward_for_docker(query, &question, docker, ports.clone())
+                    .await;
+                if confirms_absence(response.as_deref(), true) && self.may_have_links(query) {
+                    // Docker shows a container's links together with its servers, once it runs.
+                    let _ = timeout(DOCKER_TIMEOUT, self.watch.servers(&ports)).await;
+                    self.answer_link(query).or(response)
+                } else {
+                    response
+                }
             }
             Upstream::Host { search } => {
-                let response = self.ask_host(&question, &[], *search).await;
+                let servers = self.podman.resolvers_of(&ports).await;
+                let response = self.ask_host(&question, &servers, *search).await;
                 let name = completed_name(&question, &response).unwrap_or_else(|| question.name());
                 self.watch
                     .on_response(ports, name, addresses_in(&question, &response))
@@ -78,6 +92,11 @@ impl Resolver {
             }
             _ => response.or_else(|| Some(question.failure())),
         }
+    }
+
+    fn may_have_links(&self, query: &Query) -> bool {
+        let (scope, names) = (query.client.scope.read(), self.names.read());
+        scope.networks.iter().any(|vni| !names.is_swarm(*vni))
     }
 
     async fn forward_for_docker(
@@ -102,6 +121,9 @@ impl Resolver {
                 ask_locally(DOCKER_TIMEOUT).await,
                 rand::random(),
             ));
+        }
+        if !question.is_about_addresses() {
+            self.watch.on_other_type(&ports);
         }
         let response = match self.watch.verdict(&ports, &name) {
             Verdict::Unrestricted => docker.ask(&query.message, *transport).await.ok()?,

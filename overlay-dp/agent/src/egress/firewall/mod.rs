@@ -53,8 +53,8 @@ pub use rules::{EgressInterface, PortOptions, Rules};
 pub use sandboxes::SandboxTables;
 pub use trace::{Departure, Entry};
 
-use crate::policies::nftables::audit::BridgeFlows;
-use crate::policies::nftables::verdicts;
+use crate::filters::audit::BridgeFlows;
+use crate::filters::verdicts;
 
 /// How often to check what the kernel sends no notification for.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -93,8 +93,8 @@ impl Firewall {
     ///
     /// # Errors
     /// Returns an error if the file with the recorded changes can't be read.
-    pub fn start(instance: &Instance) -> Result<Firewall> {
-        let reconciler = Reconciler::new(instance)?;
+    pub fn start(instance: &Instance, data_port: u16) -> Result<Firewall> {
+        let reconciler = Reconciler::new(instance, data_port)?;
         let events = Events::subscribe(table::name(instance), reconciler.port())
             .context("can't subscribe to changes of the firewall")?;
         let took_over = reconciler.took_over();

@@ -11,7 +11,7 @@ use overlay_netfilter::nftables::{BaseChain, Family, Hook, Rule, Set, Table, Val
 
 use super::rules::Rules;
 use super::table::{ADMIT, add, from_router, label, of, to_router};
-use crate::policies::nftables::Renderer;
+use crate::filters::Renderer;
 
 /// Adds the chains and sets.
 pub fn add_to(table: &mut Table, rules: &Rules) {

@@ -13,12 +13,13 @@ use super::rules::{EgressInterface, Rules};
 use super::sysctl::Transit;
 use super::upgrade::OldRoutes;
 use super::{conntrack, firewalld, iptables, sysctl, table};
+use crate::filters::audit::{self, BridgeFlows};
 use crate::ifnames::ROUTER_PREFIX;
-use crate::policies::nftables::audit::{self, BridgeFlows};
 
 /// Owns our changes to the host's network stack.
 pub struct Reconciler {
     instance: Instance,
+    data_port: u16,
     host: Netlink,
     /// The connection, or why there is none. Networks work without nftables, but have no egress.
     nftables: Result<Nftables, String>,
@@ -35,6 +36,7 @@ pub struct Snapshot {
     /// All rules.
     pub rules: Rules,
     instance: Instance,
+    data_port: u16,
     transit: Option<Transit>,
     sysctls: sysctl::Changes,
 }
@@ -44,7 +46,7 @@ impl Reconciler {
     ///
     /// # Errors
     /// Returns an error if that can't be read.
-    pub fn new(instance: &Instance) -> Result<Reconciler> {
+    pub fn new(instance: &Instance, data_port: u16) -> Result<Reconciler> {
         let mut nftables = Nftables::open();
         let marks = Marks::load(instance)?;
         if let (Ok(nftables), true) = (&mut nftables, marks.made.table) {
@@ -59,6 +61,7 @@ impl Reconciler {
         }
         Ok(Reconciler {
             instance: instance.clone(),
+            data_port,
             host: Netlink::new()?,
             nftables: nftables.map_err(|error| error.to_string()),
             marks,
@@ -152,6 +155,7 @@ impl Reconciler {
     pub fn snapshot(&self) -> Snapshot {
         Snapshot {
             instance: self.instance.clone(),
+            data_port: self.data_port,
             rules: self.parts.all(),
             transit: self.loaded.clone(),
             sysctls: self.marks.made.sysctls.clone(),
@@ -190,13 +194,16 @@ impl Reconciler {
         let name = table::name(&self.instance);
         let known = self.loaded.take();
         if let Some(known) = &known {
-            let (before, after) = (table::build(before, known), table::build(after, &transit));
+            let (before, after) = (
+                table::build(before, known, self.data_port),
+                table::build(after, &transit, self.data_port),
+            );
             if self.nftables()?.update(&name, &before, &after).is_ok() && !must_check {
                 self.loaded = Some(transit);
                 return Ok(false);
             }
         }
-        let wanted = table::build(&self.parts.all(), &transit);
+        let wanted = table::build(&self.parts.all(), &transit, self.data_port);
         let difference = table_difference(self.nftables()?, &name, &wanted);
         if let Some(difference) = &difference {
             self.nftables()?.replace(&name, &wanted).with_context(|| {
@@ -265,7 +272,7 @@ impl Snapshot {
         };
         let (name, wanted) = (
             table::name(&self.instance),
-            table::build(&self.rules, transit),
+            table::build(&self.rules, transit, self.data_port),
         );
         let mut all = Vec::from_iter(match Nftables::open() {
             Ok(mut nftables) => table_difference(&mut nftables, &name, &wanted),

@@ -10,7 +10,7 @@ use overlay_core::model::SubnetAlias;
 use overlay_core::rules::RuleSet;
 
 pub use crate::desired::Backend;
-use crate::policies::nftables::bridge::BridgeFilters;
+use crate::filters::bridge::BridgeFilters;
 
 /// The input from which the nftables table, sysctls and routing rules follow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -22,9 +22,9 @@ use tokio::time::sleep;
 
 use crate::desired::Port;
 use crate::egress::Readiness;
+use crate::filters::audit::BridgeFlows;
+use crate::filters::sandbox::SandboxFilter;
 use crate::local::{ContainerPort, Sandbox};
-use crate::policies::nftables::audit::BridgeFlows;
-use crate::policies::nftables::sandbox::SandboxFilter;
 use crate::report::Report;
 use loader::Loader;
 

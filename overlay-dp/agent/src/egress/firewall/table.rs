@@ -20,9 +20,9 @@ use super::aliases::{self, Stage};
 use super::rules::Rules;
 use super::sysctl::Transit;
 use super::{pods, published, shadowed};
+use crate::filters::{bridge, verdicts};
 use crate::ifnames::ROUTER_PREFIX;
 pub(super) use crate::nft::{add, label, of};
-use crate::policies::nftables::{bridge, verdicts};
 
 /// Marks the first packet of a connection that must be masqueraded, unless it has another program's
 /// mark. CNI's `portmap` and Podman use this value for the same purpose.
@@ -44,11 +44,12 @@ pub fn name(instance: &Instance) -> String {
 }
 
 /// The table for these rules, on a host that must not forward `transit`.
-pub fn build(rules: &Rules, transit: &Transit) -> Table {
+pub fn build(rules: &Rules, transit: &Transit, data_port: u16) -> Table {
     let mut table = admission();
     filter(&mut table, rules);
     block_transit(&mut table, transit);
     masquerade(&mut table, rules);
+    masquerade_egress(&mut table, data_port);
     published::add_to(&mut table, rules);
     verdicts::add_to(&mut table, rules.is_watched);
     bridge::add_to(&mut table, &rules.bridge_filters);
@@ -187,10 +188,7 @@ fn masquerade(table: &mut Table, rules: &Rules) {
     table.sets.insert("hairpin".into(), pairs(names));
     let from_loopback = of(Family::Ipv4, to_router());
     let from_loopback = from_loopback.is(Source(Family::Ipv4), Value::prefix(LOOPBACK));
-    let mut leaving = vec![
-        from_loopback.masquerade(),
-        from_router().is_not(OutputName, routers()).masquerade(),
-    ];
+    let mut leaving = vec![from_loopback.masquerade()];
     leaving.extend(Family::ALL.map(|family| shadowed::masquerade(table, rules, family)));
     // Traffic that leaves a network and comes back into it is for a published port or a Kubernetes
     // service. Without masquerading, the reply would go directly to the client, which doesn't know
@@ -205,6 +203,30 @@ fn masquerade(table: &mut Table, rules: &Rules) {
         "leaving",
         BaseChain::nat(Hook::Postrouting, 100),
         leaving,
+    );
+}
+
+/// The first chain that translates a source wins, so this one comes after the operator's SNAT rules.
+fn masquerade_egress(table: &mut Table, data_port: u16) {
+    // The uplink's program would take replies to the data port for VXLAN.
+    let from_data_port = from_router()
+        .is(Protocol, Value::protocol(PROTO_UDP))
+        .is(SourcePort, Value::port(data_port));
+    let other_ports = if data_port < EPHEMERAL {
+        EPHEMERAL..=u16::MAX
+    } else {
+        1024..=EPHEMERAL - 1
+    };
+    let rules = [
+        to_router().accept(),
+        from_data_port.masquerade_to(other_ports),
+        from_router().masquerade(),
+    ];
+    add(
+        table,
+        "to-outside",
+        BaseChain::nat(Hook::Postrouting, 1000),
+        rules,
     );
 }
 

@@ -12,6 +12,7 @@ use overlay_netfilter::nftables::{Family, Hook, Packet, Published, Status};
 
 use super::obstacles::{Obstacle, culprit, describe, indexed, named, obstacle, predict, reversed};
 use super::rules::{Backend, Rules, is_addressed, number_of};
+use crate::egress::listeners::has_listener;
 use crate::ifnames::ROUTER_PREFIX;
 
 /// The first packet of a connection from a container, which reaches the host through a router.
@@ -152,11 +153,20 @@ pub async fn enter(
     );
     let mut published = rules.published.iter();
     let Some((publish, backends)) = published.find(|(it, _)| is_addressed(it, number, to)) else {
+        // Docker and podman bind the ports that they publish themselves.
+        if has_listener(protocol, to) {
+            let says = format!("another program serves port {name}, as Docker does with mode=host");
+            let step = Step::new(here, "host", true, says).unchecked("the path to that program");
+            return Ok(Entry {
+                step,
+                backend: None,
+                source: client,
+            });
+        }
         let says = format!("overlay-dp doesn't publish port {name} at {}", to.ip());
         return stops(
             says,
-            "'overlay-dp service ls' and 'container ls' list the published ports; those that Docker \
-             publishes itself, such as with mode=host, can't be traced and may work",
+            "'overlay-dp service ls' and 'container ls' list the published ports",
         );
     };
     let options = rules.port_options.get(publish);

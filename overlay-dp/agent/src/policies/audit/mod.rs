@@ -25,11 +25,11 @@ use tokio::task::JoinHandle;
 pub use record::{AuditRecord, Records};
 
 use super::domains::Domains;
-use super::nftables::audit::{BridgeFlow, BridgeFlows};
 use crate::datapath::Datapath;
 use crate::desired::{Delta, Port};
 use crate::dns::DNS_PORT;
 use crate::dns::SeenNames;
+use crate::filters::audit::{BridgeFlow, BridgeFlows};
 use crate::json_file::JsonFile;
 
 const FILE: &str = "audited.json";
@@ -225,7 +225,12 @@ impl Audit {
                 Some(ip) => self.servers_at(ifindex, (ip, flow.port).into(), domains),
                 None => vec![Selector::Outside],
             };
-            self.add(ifindex, (direction, peers), (flow.protocol, flow.port));
+            self.add(
+                ifindex,
+                (direction, peers),
+                (flow.protocol, flow.port),
+                domains,
+            );
         }
     }
 
@@ -267,7 +272,12 @@ impl Audit {
             }
         };
         match peer {
-            Some(peers) => self.add(key.ifindex, (direction, peers), (key.protocol, key.port)),
+            Some(peers) => self.add(
+                key.ifindex,
+                (direction, peers),
+                (key.protocol, key.port),
+                domains,
+            ),
             None => {
                 let gap = "a service was removed before the agent learned its name".to_owned();
                 self.is_unsaved |= self.records.of(vni, network).gaps.insert(gap);
@@ -347,10 +357,16 @@ impl Audit {
         ifindex: u32,
         (direction, peers): (PolicyDirection, Vec<Selector>),
         (protocol, port): (u8, u16),
+        domains: &Domains,
     ) {
         // A DNS client repeats its query over TCP when a response is large, which an audit rarely sees.
         if (protocol, port) == (PROTO_UDP, DNS_PORT) {
-            self.add(ifindex, (direction, peers.clone()), (PROTO_TCP, port));
+            self.add(
+                ifindex,
+                (direction, peers.clone()),
+                (PROTO_TCP, port),
+                domains,
+            );
         }
         let Some(Audited {
             port: it, network, ..
@@ -367,7 +383,12 @@ impl Audit {
         };
         let record = self.records.of(it.port.endpoint.vni, *network);
         for peer in peers {
+            let resolver = peer
+                .addresses()
+                .filter(|_| port == DNS_PORT && direction == PolicyDirection::Egress);
             self.is_unsaved |= record.insert(Connection {
+                is_for_lookups: resolver
+                    .is_some_and(|server| domains.replaces_resolver(&it.port, server.ip())),
                 subject: it.port.selector(),
                 stack: it.port.labels.stack.clone(),
                 has_other_networks: it.networks.len() > 1,

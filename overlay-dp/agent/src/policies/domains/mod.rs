@@ -8,15 +8,13 @@ mod check;
 mod store;
 mod survey;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, OptionFuture};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
+use futures_util::future::OptionFuture;
 use overlay_api::Instance;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot};
@@ -32,7 +30,7 @@ use crate::datapath::Datapath;
 use crate::desired::{Delta, DnsRules, Port};
 use crate::dns::{Resolution, Resolver, Servers, Watch};
 use crate::egress::Egress;
-use crate::local::LocalState;
+use crate::local::{ContainerPort, LocalState};
 
 /// The shortest time between two sweeps for expired addresses. Each reads all of conntrack.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
@@ -42,11 +40,13 @@ const URGENT_SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 /// The addresses of all containers with egress policies.
 pub struct Domains {
     store: Store,
+    /// Has all lookups of the containers, because a wildcard that is added later can't be looked up.
+    seen_store: Store,
     resolver: Arc<Resolver>,
     /// The names that running containers' policies have gained, and the ports of these containers.
-    new_names: (Names, Vec<u32>),
-    /// The lookups of such names.
-    lookups: FuturesUnordered<BoxFuture<'static, (Answers, Vec<u32>)>>,
+    new_names: (Names, BTreeSet<u32>),
+    /// The lookups of such names, oldest first, each with the ports that wait for it.
+    lookups: VecDeque<(JoinHandle<Answers>, BTreeSet<u32>)>,
     resolutions: mpsc::Receiver<Resolution>,
     /// By the ifindex of their ports.
     containers: HashMap<u32, Container>,
@@ -74,8 +74,6 @@ struct Container {
     /// Whether nftables filters one of its interfaces.
     is_bridged: bool,
     cache: Cache,
-    /// How many of [`Domains::lookups`] its policies wait for.
-    lookups: usize,
     /// Whether its last response was refused.
     is_full: bool,
 }
@@ -91,12 +89,15 @@ impl Domains {
         resolver: &Arc<Resolver>,
         resolutions: mpsc::Receiver<Resolution>,
     ) -> Domains {
-        let (store, loaded) = Store::open(instance, local);
+        let (store, loaded) = Store::open(instance.state_dir().join("resolved"), local);
+        let (seen_store, seen) = Store::open(instance.run_dir().join("lookups"), local);
+        resolver.watch.restore(seen);
         Domains {
             resolver: Arc::clone(resolver),
             new_names: Default::default(),
-            lookups: FuturesUnordered::new(),
+            lookups: VecDeque::new(),
             store,
+            seen_store,
             resolutions,
             containers: HashMap::new(),
             loaded,
@@ -149,21 +150,19 @@ impl Domains {
                 self.new_names
                     .0
                     .insert((container.servers.clone(), name.to_owned()));
-                self.new_names.1.push(*key);
-                container.lookups += 1;
+                self.new_names.1.insert(*key);
             }
         }
     }
 
     /// Whether new policies are waiting for DNS lookups, on the given port or, with `None`, on any port.
     pub fn is_resolving(&self, ifindex: Option<u32>) -> bool {
-        match ifindex {
-            Some(ifindex) => self
-                .containers
-                .get(&ifindex)
-                .is_some_and(|container| container.lookups > 0),
-            None => !self.lookups.is_empty(),
-        }
+        let mut waiting = self
+            .lookups
+            .iter()
+            .map(|(_, ports)| ports)
+            .chain([&self.new_names.1]);
+        waiting.any(|ports| ifindex.map_or(!ports.is_empty(), |ifindex| ports.contains(&ifindex)))
     }
 
     /// Waits for responses, and does the work in the background. Cancel safe.
@@ -177,7 +176,9 @@ impl Domains {
                     self.on_resolution(next);
                 }
             }
-            Some((answers, ports)) = self.lookups.next() => self.on_lookup(&answers, ports),
+            Some(answers) = OptionFuture::from(self.lookups.front_mut().map(|(lookup, _)| lookup)) => {
+                self.on_lookup(&answers.unwrap_or_default());
+            }
             Some(_) = OptionFuture::from(self.saving.as_mut()) => self.saving = None,
             Some(()) = OptionFuture::from(next_sweep.map(sleep_until)) => self.start_sweep(),
             Some(done) = OptionFuture::from(self.sweeping.as_mut()) => {
@@ -192,11 +193,7 @@ impl Domains {
         let (names, ports) = std::mem::take(&mut self.new_names);
         if !ports.is_empty() {
             let lookup = tokio::spawn(survey::look_up(Arc::clone(&self.resolver), names));
-            self.lookups.push(
-                lookup
-                    .map(|answers| (answers.unwrap_or_default(), ports))
-                    .boxed(),
-            );
+            self.lookups.push_back((lookup, ports));
         }
         for ifindex in std::mem::take(&mut self.stale) {
             let container = self.containers.get(&ifindex);
@@ -255,6 +252,35 @@ impl Domains {
         }));
     }
 
+    /// Starts to save the containers' lookups, as far as they have changed.
+    pub fn save_seen(&self) -> Option<JoinHandle<()>> {
+        let (store, unsaved) = (self.seen_store.clone(), self.watch().take_unsaved());
+        (!unsaved.is_empty()).then(|| {
+            spawn_blocking(move || {
+                for (ifindex, pairs) in unsaved {
+                    if let Err(error) = store.save(ifindex, pairs.as_ref()) {
+                        tracing::warn!(%error, "can't save a container's DNS lookups");
+                    }
+                }
+            })
+        })
+    }
+
+    /// Whether Docker's resolver asks this server for a container, and only for addresses. With
+    /// `dns:` policies, the agent asks it instead.
+    pub fn replaces_resolver(&self, port: &ContainerPort, server: IpAddr) -> bool {
+        let is_its_server = match Servers::of(port) {
+            Servers::Outside(own) if own.is_empty() => self.resolver.is_host_server(server),
+            Servers::Outside(own) => own.contains(&server),
+            Servers::Inside | Servers::Unknown => false,
+        };
+        is_its_server
+            && port.docker.is_some()
+            && self.watch().seen(port.ifindex(), |seen| {
+                seen.is_complete && !seen.has_other_types
+            })
+    }
+
     /// The names from which the container behind a port has got an address, the latest first.
     pub fn names_of(&self, ifindex: u32, ip: IpAddr) -> impl Iterator<Item = String> {
         let seen: Vec<String> = self
@@ -295,12 +321,16 @@ impl Domains {
         }
     }
 
-    fn on_lookup(&mut self, answers: &Answers, ports: Vec<u32>) {
-        for ifindex in ports {
-            let Some(container) = self.containers.get_mut(&ifindex) else {
+    fn on_lookup(&mut self, answers: &Answers) {
+        for ifindex in self
+            .lookups
+            .pop_front()
+            .into_iter()
+            .flat_map(|(_, ports)| ports)
+        {
+            let Some(container) = self.containers.get(&ifindex) else {
                 continue;
             };
-            container.lookups = container.lookups.saturating_sub(1);
             let own = container.servers.clone();
             for ((_, name), addresses) in answers.iter().filter(|((servers, _), _)| *servers == own)
             {

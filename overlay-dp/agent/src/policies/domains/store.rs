@@ -3,12 +3,13 @@
 //! The files are not synced: after a crash of the host, the containers are gone too.
 
 use std::collections::HashMap;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use overlay_api::Instance;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use super::cache::Cache;
 use crate::local::LocalState;
 
 /// The directory, with a file for each port, named after its ifindex.
@@ -17,8 +18,8 @@ pub struct Store(PathBuf);
 
 impl Store {
     /// Reads the files of the ports that exist, and removes all others.
-    pub fn open(instance: &Instance, local: &LocalState) -> (Store, HashMap<u32, Cache>) {
-        let (dir, mut all) = (instance.state_dir().join("resolved"), HashMap::new());
+    pub fn open<T: DeserializeOwned>(dir: PathBuf, local: &LocalState) -> (Store, HashMap<u32, T>) {
+        let mut all = HashMap::new();
         let read = |path: &Path| {
             let ifindex = path.file_name()?.to_str()?.parse().ok()?;
             local.port_at(ifindex)?;
@@ -34,17 +35,21 @@ impl Store {
     }
 
     /// Replaces or removes a port's file. Blocks the thread.
-    pub fn save(&self, ifindex: u32, cache: Option<&Cache>) -> io::Result<()> {
+    pub fn save(&self, ifindex: u32, contents: Option<&impl Serialize>) -> io::Result<()> {
         let path = self.0.join(ifindex.to_string());
-        let Some(cache) = cache else {
+        let Some(contents) = contents else {
             return fs::remove_file(path).or_else(|error| match error.kind() {
                 io::ErrorKind::NotFound => Ok(()),
                 _ => Err(error),
             });
         };
-        fs::create_dir_all(&self.0)?;
+        // The names that containers look up are not for other users.
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.0)?;
         let new = path.with_extension("new");
-        fs::write(&new, serde_json::to_vec(cache)?)?;
+        fs::write(&new, serde_json::to_vec(contents)?)?;
         fs::rename(new, path)
     }
 }

@@ -104,7 +104,7 @@ fn request(
         allow_ips: Vec::new(),
         allow_prefixes: Vec::new(),
         pod: container.pod(),
-        config_differences: config.make.differences(network),
+        config_differences: [config.make.differences(network), config.ignored.clone()].concat(),
         runtime_binds_ports: container.is_podmans(),
     })
 }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use super::error::{CONFIG, DECODE, ENVIRONMENT, Error, Result, UNSUPPORTED, VERSION};
+use super::ignored;
 use super::nomad::Allocation;
 use crate::limit::enforceable;
 use crate::plugins::network::Make;
@@ -24,7 +25,7 @@ use crate::plugins::ports::PortMapping;
 pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// The names of all fields that are read. Go ignores case when it reads names, so runtimes written
 /// in Go may spell them as in their structs, such as containerd's `HostPort`.
-const FIELDS: [&str; 37] = [
+pub const FIELDS: [&str; 41] = [
     "cniVersion",
     "name",
     "network",
@@ -54,6 +55,10 @@ const FIELDS: [&str; 37] = [
     "protocol",
     "hostIP",
     "dns",
+    "args",
+    "nameservers",
+    "search",
+    "domain",
     "servers",
     "searches",
     "options",
@@ -94,7 +99,15 @@ pub struct Config {
     /// Parsed from the same JSON object.
     #[serde(skip)]
     pub make: Make,
+    /// See [`ignored::fields`].
+    #[serde(skip)]
+    pub ignored: Vec<String>,
     ipam: Option<Value>,
+    /// Both are read leniently, because releases up to 0.5.0 accept anything there.
+    #[serde(default)]
+    dns: Value,
+    #[serde(default)]
+    args: Value,
     #[serde(default, deserialize_with = "object")]
     pub runtime_config: RuntimeConfig,
     pub prev_result: Option<Value>,
@@ -107,7 +120,7 @@ pub struct Config {
 #[serde(rename_all = "camelCase", default)]
 pub struct RuntimeConfig {
     aliases: Aliases,
-    ips: Vec<String>,
+    pub ips: Vec<String>,
     mac: Option<String>,
     pub port_mappings: Vec<PortMapping>,
     #[serde(deserialize_with = "object")]
@@ -219,6 +232,8 @@ impl Config {
         }
         let mut config: Config = read(&input)?;
         config.make = read(&input)?;
+        config.ignored = ignored::fields(&input);
+        config.add_conventions();
         if config.name.is_empty() {
             return Err(Error::new(CONFIG, "the configuration has no name"));
         }
@@ -230,6 +245,28 @@ impl Config {
             ));
         }
         Ok(config)
+    }
+
+    /// Fills in what the runtime hasn't given from `dns` and `args.cni`, as in CNI's CONVENTIONS.md.
+    fn add_conventions(&mut self) {
+        let (runtime, args) = (&mut self.runtime_config, &self.args["cni"]);
+        for (list, given) in [
+            (&mut runtime.ips, &args["ips"]),
+            (&mut runtime.dns.servers, &self.dns["nameservers"]),
+            (&mut runtime.dns.searches, &self.dns["search"]),
+            (&mut runtime.dns.options, &self.dns["options"]),
+        ] {
+            if list.is_empty() {
+                *list = Vec::deserialize(given).unwrap_or_default();
+            }
+        }
+        runtime
+            .dns
+            .searches
+            .extend(self.dns["domain"].as_str().map(str::to_owned));
+        if runtime.mac.is_none() {
+            runtime.mac = args["mac"].as_str().map(str::to_owned);
+        }
     }
 
     /// The name of the cluster's network. The configuration's own name may be any text if it isn't

@@ -3,6 +3,7 @@
 mod add;
 mod config;
 mod error;
+mod ignored;
 mod nomad;
 #[cfg(test)]
 mod tests;

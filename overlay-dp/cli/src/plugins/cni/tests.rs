@@ -215,3 +215,38 @@ fn what_can_not_be_done_has_its_code() {
             .is_err()
     );
 }
+
+#[test]
+fn conventional_fields_apply_unless_the_runtime_gives_others() {
+    let config = config(json!({
+        "dns": { "nameservers": ["192.0.2.53"], "search": ["configured"] },
+        "args": { "cni": { "ips": ["10.0.0.9"] } },
+        "runtimeConfig": { "dns": { "searches": ["given"] } },
+    }))
+    .unwrap();
+    assert_eq!(config.runtime_config.ips, ["10.0.0.9"]);
+    assert_eq!(config.runtime_config.dns.servers, ["192.0.2.53"]);
+    assert_eq!(config.runtime_config.dns.searches, ["given"]);
+    assert!(config.ignored.is_empty());
+}
+
+#[test]
+fn fields_without_effect_are_named() {
+    for (extra, count) in [
+        (
+            json!({ "ipMasq": true, "cni.dev/valid-attachments": [] }),
+            0,
+        ),
+        (json!({ "ipMasq": false }), 1),
+        (
+            json!({ "vlan": 7, "runtimeConfig": { "deviceID": "0" } }),
+            2,
+        ),
+    ] {
+        assert_eq!(
+            config(extra.clone()).unwrap().ignored.len(),
+            count,
+            "{extra}"
+        );
+    }
+}

@@ -23,6 +23,8 @@ pub struct DockerNetwork {
     pub is_foreign: bool,
     /// Whether it keeps its containers from reaching each other.
     pub isolates_peers: bool,
+    /// Whether it is a LAN, as with macvlan and ipvlan. All its peers are outside then.
+    pub is_lan: bool,
     /// Its subnets.
     pub subnets: Vec<IpNetwork>,
     /// Its gateways. On a bridge, they are the host's addresses.
@@ -43,6 +45,11 @@ pub enum NamedNetwork<'a> {
 }
 
 impl DockerNetwork {
+    /// Whether it leads to containers, which policies only filter on our own networks.
+    pub fn reaches_containers(&self) -> bool {
+        !self.isolates_peers && !self.is_lan
+    }
+
     /// Whether an address is in one of its subnets.
     pub fn contains(&self, ip: IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(ip))

@@ -5,10 +5,8 @@ use overlay_core::cluster_state::{ClusterState, Command, NetworkSpec, Secrets, S
 use overlay_core::model::{
     Host, HostId, INGRESS_LABEL, Ingress, Network, SWARM_LABEL, check_name, is_same_name, overlap,
 };
-use serde_json::json;
 
 use crate::options::Wanted;
-use crate::wire::GENERIC;
 use crate::{NETWORK_OPTION, SWARM_DRIVER, client};
 
 /// The cluster's network for the one with Swarm's `id`.
@@ -19,7 +17,7 @@ pub fn find<'a>(state: &'a ClusterState, id: &str) -> Option<&'a Network> {
 
 /// Describes the options of Swarm's networks that have no effect.
 pub fn option_warnings(state: &ClusterState, theirs: &[client::Network]) -> Vec<String> {
-    let of = |it: &client::Network| Some(options_of(it).ok()?.warnings(find(state, &it.id)?));
+    let of = |it: &client::Network| Some(Wanted::of(it).ok()?.warnings(find(state, &it.id)?));
     theirs.iter().filter_map(of).flatten().collect()
 }
 
@@ -27,15 +25,11 @@ pub fn option_warnings(state: &ClusterState, theirs: &[client::Network]) -> Vec<
 pub fn blocks(ours: &Network, theirs: &client::Network) -> bool {
     let overlaps = theirs.subnets().any(|subnet| overlap(subnet, ours.subnet));
     theirs.driver == SWARM_DRIVER
-        && options_of(theirs).is_ok_and(|wanted| {
+        && Wanted::of(theirs).is_ok_and(|wanted| {
             overlaps
                 || wanted.vni == Some(ours.vni)
                 || is_same_name(wanted.name.as_ref().unwrap_or(&theirs.name), &ours.name)
         })
-}
-
-fn options_of(theirs: &client::Network) -> Result<Wanted> {
-    Wanted::parse(&[(GENERIC.to_owned(), json!(theirs.options))].into())
 }
 
 /// The beginning of the error for a network that the cluster can't have.
@@ -53,7 +47,7 @@ pub fn spec_for(state: &ClusterState, theirs: &client::Network) -> Result<Networ
         !theirs.ingress,
         "--ingress needs Docker's own driver: {again} with -d overlay"
     );
-    let wanted = options_of(theirs)?;
+    let wanted = Wanted::of(theirs)?;
     let name = wanted.name.unwrap_or_else(|| theirs.name.clone());
     check_name(&name)?;
     if state.find_network(&name).is_some() {
@@ -134,6 +128,8 @@ pub fn network_refusals(networks: &[client::Network]) -> Vec<Option<String>> {
 #[cfg(test)]
 mod tests {
     use serde_json::Value;
+
+    use serde_json::json;
 
     use super::*;
 

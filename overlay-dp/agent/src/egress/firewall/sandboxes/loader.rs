@@ -20,10 +20,10 @@ use super::Wanted;
 use crate::egress::firewall::aliases;
 use crate::egress::firewall::conntrack::address_of;
 use crate::egress::firewall::reconcile::table_difference;
+use crate::filters::audit::{self, BridgeFlows};
+use crate::filters::sandbox::Mesh;
+use crate::filters::verdicts;
 use crate::local::{Sandbox, open_sandbox};
-use crate::policies::nftables::audit::{self, BridgeFlows};
-use crate::policies::nftables::sandbox::Mesh;
-use crate::policies::nftables::verdicts;
 
 /// Changes and reads one table. Its methods block the thread.
 pub struct Loader {

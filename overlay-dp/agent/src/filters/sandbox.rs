@@ -146,9 +146,10 @@ impl SandboxFilter {
         };
         let gateways = self.foreign.iter().flat_map(|network| &network.gateways);
         let hosts = gateways.map(|ip| within(peer, (*ip).into()).goto(chain));
-        let containers = self
-            .foreign_subnets()
-            .map(|subnet| within(peer, subnet).accept());
+        let of_containers = self.foreign.iter().filter(|network| !network.is_lan);
+        let containers = of_containers
+            .flat_map(|network| &network.subnets)
+            .map(|subnet| within(peer, *subnet).accept());
         hosts
             .chain(containers)
             .chain([Rule::new().goto(chain)])

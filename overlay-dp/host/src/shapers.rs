@@ -1,0 +1,105 @@
+//! Reads the token bucket filters (tc-tbf(8)) that other programs have put on interfaces.
+
+use std::collections::BTreeMap;
+
+use futures_util::TryStreamExt as _;
+use overlay_core::policy::RateLimit;
+use rtnetlink::packet_core::{Nla as _, NlasIterator};
+use rtnetlink::packet_route::tc::{
+    TcActionAttribute, TcActionMirrorOption, TcActionOption, TcAttribute, TcFilterU32Option,
+    TcHandle, TcMessage, TcOption,
+};
+
+use crate::{Error, Netlink, Result};
+
+const TCA_TBF_PARMS: u16 = 1;
+const TCA_TBF_RATE64: u16 = 4;
+/// Offsets in `struct tc_tbf_qopt`.
+const RATE_AT: usize = 8;
+const BUFFER_AT: usize = 28;
+/// The kernel gives the bucket's size as a time, in ticks of 64 ns.
+const TICKS_PER_SECOND: u128 = 1_000_000_000 / 64;
+
+impl Netlink {
+    /// The limits of the interfaces whose root qdisc is a tbf, by their indexes.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel can't be queried.
+    pub async fn shapers(&self) -> Result<BTreeMap<u32, RateLimit>> {
+        let qdiscs = self.handle.qdisc().get().execute().try_collect::<Vec<_>>();
+        let qdiscs = qdiscs
+            .await
+            .map_err(|error| Error::netlink("list the qdiscs", error))?;
+        let shapers = qdiscs.iter().filter(|qdisc| is_shaper(qdisc));
+        Ok(shapers
+            .filter_map(|qdisc| Some((qdisc.header.index.cast_unsigned(), limit_of(qdisc)?)))
+            .collect())
+    }
+
+    /// The interface to which a u32 filter redirects what this one receives, as for shaping on an ifb.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel can't be queried.
+    pub async fn ingress_redirect(&self, ifindex: u32) -> Result<Option<u32>> {
+        for option in self
+            .ingress_filters(ifindex)
+            .await?
+            .iter()
+            .flat_map(options)
+        {
+            let TcOption::U32(TcFilterU32Option::Action(actions)) = option else {
+                continue;
+            };
+            for attribute in actions.iter().flat_map(|action| &action.attributes) {
+                if let TcActionAttribute::Options(options) = attribute
+                    && let Some(TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror))) =
+                        options.first()
+                {
+                    return Ok(Some(mirror.ifindex));
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+pub(crate) fn is_shaper(qdisc: &TcMessage) -> bool {
+    qdisc.header.parent == TcHandle::ROOT
+        && qdisc
+            .attributes
+            .contains(&TcAttribute::Kind("tbf".to_owned()))
+}
+
+fn options(message: &TcMessage) -> impl Iterator<Item = &TcOption> {
+    message
+        .attributes
+        .iter()
+        .flat_map(|attribute| match attribute {
+            TcAttribute::Options(options) => &options[..],
+            _ => &[],
+        })
+}
+
+/// The netlink crate doesn't know this qdisc, and returns all its options as one.
+fn limit_of(qdisc: &TcMessage) -> Option<RateLimit> {
+    let all = options(qdisc).next()?;
+    let mut bytes = vec![0; all.value_len()];
+    all.emit_value(&mut bytes);
+    let find = |kind| {
+        NlasIterator::new(&bytes[..])
+            .map_while(|option| option.ok())
+            .find(|option| option.kind() == kind)
+    };
+    let parameters = find(TCA_TBF_PARMS)?;
+    let word = |at| {
+        Some(u32::from_ne_bytes(
+            *parameters.value().get(at..)?.first_chunk()?,
+        ))
+    };
+    let rate = match find(TCA_TBF_RATE64) {
+        Some(wide) => u64::from_ne_bytes(*wide.value().first_chunk()?),
+        None => word(RATE_AT)?.into(),
+    };
+    let burst = u128::from(rate) * u128::from(word(BUFFER_AT)?) / TICKS_PER_SECOND;
+    RateLimit::new(rate, burst.try_into().ok())
+}
