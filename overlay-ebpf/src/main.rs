@@ -115,8 +115,8 @@ pub fn ovl_punt_xdp(ctx: XdpContext) -> u32 {
     let kind = marker.map(|marker| marker.kind);
     match kind {
         Some(Kind::ToVtep | Kind::ToSeal | Kind::ToOpen) => {
-            let returned = give_back(&mut frame);
-            return ended(&frame, returned) as u32;
+            let returned = give_back(&mut frame).map_err(count_drop);
+            return returned.map_or(XDP_DROP, |action| action as u32);
         }
         Some(Kind::ToReopen) => {
             let returned = frame.redirect(frame.ifindex());
