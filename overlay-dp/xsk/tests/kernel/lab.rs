@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use overlay_lab::{PacketSocket, TempNs};
+use overlay_lab::{PacketSocket, TempNs, wait_until};
 use overlay_xsk::{Xsk, XskConfig};
 use rustix::event::{PollFd, PollFlags, poll};
 
@@ -21,6 +21,20 @@ pub const TIMEOUT: Duration = Duration::from_secs(5);
 pub fn ip(args: &str) {
     let status = Command::new("ip").args(args.split(' ')).status().unwrap();
     assert!(status.success(), "ip {args}");
+}
+
+/// Sets both ends of the veth up, and waits until they can send. The end that only gains its carrier
+/// discards frames without an error until the kernel's linkwatch worker has run.
+pub fn bring_up() {
+    ip(&format!("link set {XSK} up"));
+    ip(&format!("link set {PEER} up"));
+    for name in [XSK, PEER] {
+        let is_operational = || {
+            let shown = Command::new("ip").args(["-j", "link", "show", name]).output().unwrap();
+            String::from_utf8_lossy(&shown.stdout).contains(r#""operstate":"UP""#)
+        };
+        wait_until("the link is operational", TIMEOUT, is_operational).unwrap();
+    }
 }
 
 pub fn ifindex(name: &str) -> u32 {
@@ -39,8 +53,7 @@ pub fn in_lab(test: impl FnOnce() + Send) {
         // Without IPv6 and without addresses, only the test sends frames.
         fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1")?;
         ns.add_veth_with_mtu(XSK, &ns, PEER, MTU as u32)?;
-        ip(&format!("link set {XSK} up"));
-        ip(&format!("link set {PEER} up"));
+        bring_up();
         test();
         Ok(())
     })

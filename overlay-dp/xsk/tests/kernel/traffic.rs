@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use overlay_xsk::{Statistics, XskConfig, XskError};
 
-use crate::lab::{Bound, MTU, PEER, Peer, XSK, frame, frame_of, ifindex, in_lab, ip, small};
+use crate::lab::{Bound, MTU, PEER, Peer, XSK, bring_up, frame, frame_of, ifindex, in_lab, ip, small};
 use crate::sys::XdpMode;
 
 fn receives(config: &XskConfig, mode: XdpMode, count: u32, burst: usize) {
@@ -201,7 +201,7 @@ fn frames_wait_while_the_link_is_down() {
         let error = bound.xsk.tx().flush().unwrap_err();
         assert!(matches!(error, XskError::LinkDown { .. }), "{error}");
 
-        ip(&format!("link set {XSK} up"));
+        bring_up();
         let peer = Peer::open();
         bound.flush();
         for seq in 0..64 {
