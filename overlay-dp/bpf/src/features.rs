@@ -40,11 +40,23 @@ pub fn require_features() -> Result<()> {
     }
     ensure!(
         missing.is_empty(),
-        "kernel {} lacks the eBPF helpers {}: use Linux 6.1 or newer",
+        "kernel {} lacks the eBPF helpers {}: {}",
         overlay_host::kernel::release(),
-        missing.join(", ")
+        missing.join(", "),
+        upgrade_advice(&std::fs::read_to_string("/proc/version").unwrap_or_default())
     );
     Ok(())
+}
+
+/// How to replace the kernel that /proc/version describes. In a container, /etc/os-release would
+/// name the image's distribution.
+fn upgrade_advice(version: &str) -> &'static str {
+    if version.starts_with("Linux version 5.15.") && version.contains("-Ubuntu ") {
+        "use Linux 6.1 or newer; on Ubuntu 22.04, install the HWE kernel with \
+         'apt install linux-generic-hwe-22.04', and reboot"
+    } else {
+        "use Linux 6.1 or newer"
+    }
 }
 
 /// Whether the kernel has tcx links.
@@ -52,4 +64,22 @@ pub(super) fn has_tcx() -> bool {
     static HAS_TCX: LazyLock<bool> =
         LazyLock::new(|| SchedClassifier::query_tcx("lo", TcAttachType::Ingress).is_ok());
     *HAS_TCX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ubuntus_linux_5_15_is_pointed_to_the_hwe_kernel() {
+        for (kernel, has_hwe) in [
+            ("5.15.0-91-generic (gcc 11.4.0) #101-Ubuntu SMP", true),
+            ("5.4.0-169-generic (gcc 9.4.0) #187-Ubuntu SMP", false),
+            ("5.15.60 (gcc (Ubuntu 11.4.0-1ubuntu1~22.04)) #1 SMP", false),
+            ("5.10.0-28-amd64 (gcc-10) #1 SMP Debian 5.10.209-2", false),
+        ] {
+            let advice = upgrade_advice(&format!("Linux version {kernel}"));
+            assert_eq!(advice.contains("hwe-22.04"), has_hwe, "{kernel}");
+        }
+    }
 }
