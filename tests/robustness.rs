@@ -368,10 +368,9 @@ fn different_data_and_esp_ports_are_refused() {
         lab.start_agent(2, &join)?.stop()?;
         let done = host.overlay_any("attach --iface eth0 --data-port 4790")?;
         done.fails_with(&["4789", "omit the option"])?;
-        // A member keeps the cluster's ESP port, so `verify` has no other one to report.
+        // A member keeps the cluster's ESP port.
         let second = lab.start_agent(2, "--esp-port 4501")?;
-        let found = host.differences()?.join("\n");
-        ensure!(!found.contains("4500"), "{found}");
+        ensure!(second.log().contains("--esp-port 4501 has no effect"));
         Ok((first, second))
     });
 }

@@ -62,7 +62,6 @@ impl Snapshot {
         let mut report = Report::default();
         reconciler.check(parts, &mut report);
         parts.underlay.check(parts.sends_in_clear(), &mut report);
-        parts.underlay.check_udp_ports(&mut report);
         for (host, problem) in parts.encryption.faults(cluster, parts.datapath.tables()) {
             report.add("underlay", host.name, problem);
         }

@@ -14,26 +14,8 @@ use overlay_core::tables::{NextHop, VtepRow};
 use super::Underlay;
 use crate::ifnames::name_of;
 use crate::reachability::{NO_MAC, PeerStatus, Usage};
-use crate::report::Report;
 
 impl Underlay {
-    /// Reports the ports of a member that was restarted with other ones than the cluster has.
-    pub fn check_udp_ports(&self, report: &mut Report) {
-        let me = self.cluster.me().id;
-        let other = self
-            .cluster
-            .state(|state| state.hosts().find(|host| host.id != me).cloned());
-        let Some(other) = other else { return };
-        for (option, own, agreed) in [
-            ("--data-port", self.options.data_port, other.data_port),
-            ("--esp-port", self.options.esp_port, other.esp_port),
-        ] {
-            if own != agreed {
-                report.add("config", option, format!("this agent uses port {own}, but the cluster uses {agreed}: restart it without this option"));
-            }
-        }
-    }
-
     /// The uplink, for `status`. See [`Underlay::on_tick`] for `sends_in_clear`.
     pub fn uplink_status(&self, sends_in_clear: bool) -> UplinkStatus {
         let problem = self.watch.problem.clone();
