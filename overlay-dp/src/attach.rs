@@ -78,7 +78,7 @@ pub async fn choose_ports(
 ) -> Result<UdpPorts> {
     let docker = docker_options(instance, args)?;
     // Kubernetes nodes can't tell each other about their choice.
-    let is_flexible = args.join_secret.is_none() && !instance.restore_file().exists();
+    let is_flexible = args.join_secret.is_none();
     let is_in_swarm = overlay_docker::is_in_swarm(&docker);
     UdpPorts::choose(instance, given, is_flexible, is_in_swarm).await
 }

@@ -34,8 +34,8 @@ impl UdpPorts {
         ..UdpPorts::DEFAULT
     };
 
-    /// Completes the `given` ports with those that this host has stored, or else with a pair that is
-    /// free. `is_flexible` says whether a host that is no member may start with another data port: it
+    /// Completes the `given` ports with those that this host has stored or is restoring, or else with a
+    /// free pair. `is_flexible` says whether a host that is no member may start with another data port: it
     /// creates a new cluster, or [learns](UdpPorts::learn) the right one.
     ///
     /// # Errors
@@ -48,9 +48,14 @@ impl UdpPorts {
     ) -> Result<UdpPorts> {
         // If the state can't be read, the agent says so when it starts.
         let stored = overlay_cluster::stored(&instance.cluster_dir()).unwrap_or(None);
-        let shared = stored
-            .as_ref()
-            .filter(|stored| stored.hosts > 1 && !instance.restore_file().exists());
+        if stored.is_none()
+            && let Ok(backup) = std::fs::read(instance.restore_file())
+            && let Some(manager) = overlay_cluster::manager_in_backup(&backup)
+        {
+            given.data.get_or_insert(manager.data_port);
+            given.esp.get_or_insert(manager.esp_port);
+        }
+        let shared = stored.as_ref().filter(|stored| stored.hosts > 1);
         if let Some(host) = shared.and_then(|stored| stored.host.as_ref()) {
             if let Some(port) = given.data.filter(|port| *port != host.data_port) {
                 bail!(

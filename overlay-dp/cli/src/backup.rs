@@ -181,7 +181,7 @@ pub(super) async fn restore(
     stored.with_context(|| format!("can't write {}", target.display()))?;
     print(json, &serde_json::json!({ "backup": what }), || {
         format!(
-            "{what}\nThe next 'overlay-dp attach' on this host starts the cluster from this backup."
+            "{what}\nThe next 'overlay-dp attach' or 'swarm install' on this host starts the cluster from this backup."
         )
     })
 }

@@ -58,7 +58,7 @@ pub use members::subscription::NetworkSubscription;
 pub use overlay_raft::{BACKUP_MAGIC, Quorum};
 pub use peer_addresses::offer::Lan;
 pub use recovery::RecoverOptions;
-pub use recovery::backup_check::{check_backup_is_current, describe_backup};
+pub use recovery::backup_check::{check_backup_is_current, describe_backup, manager_in_backup};
 pub use recovery::foreign::Mismatch;
 pub use state::file::replace as replace_file;
 pub use state::journal::Journal;

@@ -90,9 +90,9 @@ pub enum Entry {
     None,
     /// It joins.
     Join(Invitation),
-    /// It creates one.
+    /// It creates one, from the backup that `cluster restore` has stored on the node if there is one.
     Create,
-    /// It restores the backup in Swarm's store.
+    /// It restores such a backup, or else the one in Swarm's store.
     Restore,
 }
 

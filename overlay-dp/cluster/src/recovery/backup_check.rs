@@ -29,6 +29,11 @@ pub fn describe_backup(backup: &[u8]) -> Result<String, Error> {
     ))
 }
 
+/// Returns one of a backup's managers, or `None` if the backup is damaged.
+pub fn manager_in_backup(backup: &[u8]) -> Option<Host> {
+    read_backup(backup).ok()?.state().managers().next().cloned()
+}
+
 /// Checks that the backup's hosts still have its CA, as far as they answer within two seconds.
 ///
 /// # Errors

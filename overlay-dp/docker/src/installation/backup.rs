@@ -19,10 +19,6 @@ pub struct Backup {
     fingerprint: String,
     /// The names of the configs with its parts.
     parts: Vec<String>,
-    /// The cluster's port for VXLAN.
-    pub data_port: u16,
-    /// The cluster's port for ESP.
-    pub esp_port: u16,
 }
 
 impl Backup {
@@ -59,12 +55,9 @@ impl Backup {
         if let Some(current) = current {
             others.retain(|name| !current.parts.contains(name));
         } else {
-            let me = cluster.me();
             let mut backup = Backup {
                 fingerprint,
                 parts: Vec::new(),
-                data_port: me.data_port,
-                esp_port: me.esp_port,
             };
             for part in cluster.backup().await?.chunks(PART_SIZE) {
                 let name = format!("{NAME}-backup-{:08x}", rand::random::<u32>());

@@ -172,6 +172,8 @@ impl Local<'_> {
     /// Returns the container of an agent that gets into the cluster.
     async fn prepare_entry(&self, entry: &Entry) -> Result<Value> {
         let (mut options, mut token) = (self.choose_address()?.options, None);
+        // An operator's `cluster restore` has left this in the state that is about to be deleted.
+        let given_backup = std::fs::read(self.instance.restore_file()).ok();
         if !is_member(self.instance) {
             self.forget().await?;
             Record::change(|record| {
@@ -179,24 +181,20 @@ impl Local<'_> {
                 record.may_create = matches!(entry, Entry::Create | Entry::Restore);
             })?;
         }
-        match entry {
-            Entry::Join(invitation) => {
+        match (entry, given_backup) {
+            (Entry::Join(invitation), _) => {
                 options.push(format!("--join={}", invitation.managers.join(",")));
                 token = Some(invitation.token.as_str());
             }
-            Entry::Restore => {
+            (Entry::Create | Entry::Restore, Some(backup)) => restore(&backup).await?,
+            (Entry::Restore, None) => {
                 let backup = Settings::read(self.client)
                     .await?
                     .backup
                     .context("Swarm has no backup of the cluster")?;
-                std::fs::write(BACKUP_FILE, backup.load(self.client).await?)?;
-                run_command(&["cluster", "restore", BACKUP_FILE]).await?;
-                options.extend([
-                    format!("--data-port={}", backup.data_port),
-                    format!("--esp-port={}", backup.esp_port),
-                ]);
+                restore(&backup.load(self.client).await?).await?;
             }
-            Entry::None | Entry::Create => {}
+            (Entry::None | Entry::Create, _) => {}
         }
         Ok(container::spec(&self.wanted, options, token))
     }
@@ -208,4 +206,10 @@ impl Local<'_> {
         Record::remove(self.instance);
         Ok(())
     }
+}
+
+/// Has the next agent start its cluster from this backup.
+async fn restore(backup: &[u8]) -> Result<()> {
+    std::fs::write(BACKUP_FILE, backup)?;
+    run_command(&["cluster", "restore", BACKUP_FILE]).await
 }
