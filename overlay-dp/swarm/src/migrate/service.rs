@@ -30,16 +30,19 @@ pub async fn on_networks(
     }));
     all.retain(|service| networks.iter().any(|network| service.is_on(network)));
     all.sort_by(|a, b| a.name().cmp(b.name()));
-    for service in &mut all {
-        service.tasks = client
-            .list("tasks", json!({"service": [service.object["ID"]]}))
-            .await?;
-        service.tasks.retain(|task| {
-            text(&task["NodeID"]).is_empty()
-                || nodes
-                    .iter()
-                    .any(|node| task["NodeID"] == node.id && node.is_ready)
-        });
+    if all.is_empty() {
+        return Ok(all);
+    }
+    let ids = Vec::from_iter(all.iter().map(|service| &service.object["ID"]));
+    let mut tasks = client.list("tasks", json!({"service": ids})).await?;
+    tasks.retain(|task| {
+        text(&task["NodeID"]).is_empty()
+            || nodes
+                .iter()
+                .any(|node| task["NodeID"] == node.id && node.is_ready)
+    });
+    for Service { object, tasks: own } in &mut all {
+        own.extend(tasks.extract_if(.., |task| task["ServiceID"] == object["ID"]));
     }
     Ok(all)
 }
