@@ -239,6 +239,11 @@ pub fn obstacle(hook: Hook, packet: &Packet, prediction: &Prediction) -> Obstacl
         _ if base.table == firewalld::TABLE => {
             format!("run: firewall-cmd --zone=trusted --change-interface={ROUTER_PREFIX}+")
         }
+        // Accepting all of our traffic there would also lift the operator's other bans.
+        _ if prediction.path.iter().any(|chain| chain == iptables::USERS) => format!(
+            "unless that is intended, add an exception for this connection to {}",
+            iptables::USERS
+        ),
         // iptables can't handle rules that nft has added to its tables.
         _ if is_of_iptables(prediction) => {
             let whose = match base.is_legacy() {
