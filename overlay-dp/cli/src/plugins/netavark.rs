@@ -234,7 +234,7 @@ async fn create(mut described: Value) -> Result<Value> {
     described["ipam_options"] = json!({ "driver": "none" });
     if let Some(driver) = network
         .ipam_option("driver")
-        .filter(|driver| !["", "host-local", "none"].contains(driver))
+        .filter(|driver| !["", "host-local"].contains(driver))
     {
         described["ipam_options"][IGNORED_IPAM] = driver.into();
     }
@@ -292,18 +292,16 @@ impl Exec {
             .into_iter()
             .filter_map(|(is_given, name)| is_given.then_some(name));
         let of_container = self.network_options.options.iter().flat_map(BTreeMap::keys);
-        given
-            .chain(
-                of_container
-                    .map(String::as_str)
-                    .filter(|name| *name != ALLOW_IP_OPTION),
+        let of_container = of_container.filter(|name| *name != ALLOW_IP_OPTION).map(|name| {
+            format!(
+                "got the option {}, which has no effect, from the container {}",
+                name.escape_debug(),
+                self.container_name.escape_debug()
             )
-            .map(|name| {
-                format!(
-                    "has the option {}, which has no effect",
-                    name.escape_debug()
-                )
-            })
+        });
+        given
+            .map(|name| format!("has the option {name}, which has no effect"))
+            .chain(of_container)
             .chain(
                 network
                     .routes
