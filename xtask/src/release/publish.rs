@@ -37,6 +37,11 @@ pub fn publish(options: &Options) -> Result<()> {
         tag == format!("v{VERSION}"),
         "the tag is {tag}, but Cargo.toml has version {VERSION}: correct one of them"
     );
+    let changelog = fs::read_to_string(root().join("overlay-dp/dist/debian/changelog"))?;
+    ensure!(
+        !changelog.contains(") UNRELEASED;"),
+        "the changelog's entry is UNRELEASED: date it, and move the tag to that commit"
+    );
     for &architecture in Architecture::value_variants() {
         let image = archive("image", architecture);
         ensure!(
@@ -59,7 +64,6 @@ pub fn publish(options: &Options) -> Result<()> {
         gh
     };
     if output(&mut release("view")).is_none() {
-        let changelog = fs::read_to_string(root().join("overlay-dp/dist/debian/changelog"))?;
         let changes = changelog
             .lines()
             .skip(1)
