@@ -241,7 +241,7 @@ pub fn obstacle(hook: Hook, packet: &Packet, prediction: &Prediction) -> Obstacl
         }
         // Accepting all of our traffic there would also lift the operator's other bans.
         _ if prediction.path.iter().any(|chain| chain == iptables::USERS) => format!(
-            "unless that is intended, add an exception for this connection to {}",
+            "unless that is intended, add an exception for these packets to {}",
             iptables::USERS
         ),
         // iptables can't handle rules that nft has added to its tables.
