@@ -55,7 +55,12 @@ fn the_tutorial_works_as_printed() {
         let (client, shop) = (bed.outside.ns.clone(), lab.host(2).ip);
         fs::write(
             dir.path().join(".curlrc"),
-            format!("connect-to = shop.example.com::{shop}:\nnoproxy = *\nmax-time = 5\n"),
+            format!(
+                "connect-to = shop.example.com::{shop}:\nconnect-to = {}::{}:\n\
+                 noproxy = *\nmax-time = 5\n",
+                lab.host(1).ns.name(),
+                lab.host(1).ip
+            ),
         )?;
 
         let mut reader = Reader {
@@ -110,14 +115,18 @@ impl Reader<'_, '_> {
         println!("{line}");
         let (machine, command) = prompt(line).context("no prompt")?;
         let command = self.in_lab(command);
-        if line == "node3# poweroff -f" {
-            self.bed.lab.host(3).ns.run("ip link set eth0 down")?;
-            self.bed.dockers[2].stop();
+        if command == "poweroff -f" {
+            let number: usize = machine.trim_matches(|c: char| !c.is_ascii_digit()).parse()?;
+            self.bed.lab.host(number).ns.run("ip link set eth0 down")?;
+            self.bed.dockers[number - 1].stop();
             return Ok(());
         }
         if expected.is_empty() {
-            ensure!(command.contains('='), "the page shows no output");
-            self.session += &(command + "\n");
+            let output = self.run(machine, &format!("{command} || echo failed"))?;
+            ensure!(output.trim().is_empty(), "the page doesn't show:\n{output}");
+            if command.contains('=') {
+                self.session += &(command + "\n");
+            }
             return Ok(());
         }
         let check = || {

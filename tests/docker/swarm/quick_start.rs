@@ -1,18 +1,21 @@
-//! README's installation and stack, then a removed agent, a migration, the removal of a node, and the uninstallation.
+//! README's installation without a registry and its stack, then a removed agent, a migration, the removal of a
+//! node, the uninstallation, and an installation from a backup.
 //!
 //! ```text
-//!   outside ── router, with the registry ─┬─ host1: a manager that leaves, with db
+//!   outside ── router, with a mirror ─────┬─ host1: a manager that leaves, with db
 //!                                         └─ host2: a manager, with web
 //! ```
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::Teller;
+use overlay_lab::{Dockerd, Teller};
 
 use super::bed::{Bed, DRIVER, SERVER, wait_slowly};
 use super::cloud::{self, README};
 use super::install::{TIMEOUT, has_hosts, mirror_image, nothing_is_left, run, swarm, with_nodes};
 use crate::docker::bed::{ip, pings};
 use crate::docker::bridge::connects;
+
+const CLUSTER_PAGE: &str = include_str!("../../../overlay-dp/docs/cluster.md");
 
 #[test]
 fn from_the_installation_to_the_uninstallation() {
@@ -22,7 +25,9 @@ fn from_the_installation_to_the_uninstallation() {
         let registry = bed.start_registry()?;
         mirror_image(bed)?;
 
-        install(bed, &registry.image)?;
+        let image = copy_image(bed, &registry.image)?;
+        install(bed, image)?;
+        has_hosts(bed, 2, 2)?;
         run_the_stack(bed)?;
         lose_an_agent(bed)?;
         migrate(bed)?;
@@ -41,22 +46,60 @@ fn from_the_installation_to_the_uninstallation() {
             bed.docker(2).docker_any("network rm old readme_default")?;
             Ok(!bed.docker(2).docker("network ls")?.contains(DRIVER))
         })?;
-        swarm(bed, &registry.image, "uninstall")?.ok()?;
-        nothing_is_left(bed, 2)
+        back_up(bed)?;
+        swarm(bed, image, "uninstall")?.ok()?;
+        nothing_is_left(bed, 2)?;
+        restore(bed, image)
     });
 }
 
+/// Gives both nodes our image under README's name, which no registry has.
+fn copy_image(bed: &Bed, built: &str) -> Result<&'static str> {
+    let image = README.lines().find_map(|line| line.strip_prefix("    IMAGE="));
+    let image = image.context("README names no image")?;
+    let archive = tempfile::NamedTempFile::new_in("/tmp")?;
+    let archive = archive.path().display();
+    for (number, command) in [
+        (1, format!("pull {built}")),
+        (1, format!("tag {built} {image}")),
+        (1, format!("save -o {archive} {image}")),
+        (2, format!("load -i {archive}")),
+    ] {
+        bed.docker(number).start_docker(&command, &[])?.finish(TIMEOUT)?.ok()?;
+    }
+    Ok(image)
+}
+
+fn back_up(bed: &Bed) -> Result<()> {
+    let (docker, dir) = (bed.docker(2), Dockerd::dir(bed.lab, 2));
+    docker.docker("exec overlay-dp overlay-dp network create kept")?;
+    docker.docker("exec overlay-dp overlay-dp cluster backup /overlay-dp.backup")?;
+    docker.docker(&format!("cp overlay-dp:/overlay-dp.backup {}", dir.display())).map(drop)
+}
+
+fn restore(bed: &Bed, image: &str) -> Result<()> {
+    let dir = Dockerd::dir(bed.lab, 2).display().to_string();
+    let command = printed(CLUSTER_PAGE, "cluster restore", image)?.replace("$PWD", &dir);
+    run(bed, &command)?.finish(TIMEOUT)?.ok()?;
+    install(bed, image)?;
+    let docker = bed.docker(2);
+    docker.docker("exec overlay-dp overlay-dp network inspect kept")?;
+    wait_slowly("verify finds nothing", || {
+        docker.docker("exec overlay-dp overlay-dp verify").map(|_| true)
+    })
+}
+
+/// The arguments of the page's `docker` command that has these words.
+fn printed(page: &str, words: &str, image: &str) -> Result<String> {
+    page.lines()
+        .filter_map(|line| line.strip_prefix("    manager# docker "))
+        .find(|command| command.contains(words))
+        .map(|command| command.replace("$IMAGE", image))
+        .with_context(|| format!("the page has no '{words}'"))
+}
+
 fn install(bed: &Bed, image: &str) -> Result<()> {
-    let mut commands = README
-        .lines()
-        .filter_map(|line| line.strip_prefix("    manager# docker "));
-    let command = commands
-        .find(|command| command.contains("swarm install"))
-        .context("README doesn't install")?;
-    run(bed, &command.replace("$IMAGE", image))?
-        .finish(TIMEOUT)?
-        .ok()?;
-    has_hosts(bed, 2, 2)
+    run(bed, &printed(README, "swarm install", image)?)?.finish(TIMEOUT)?.ok().map(drop)
 }
 
 fn run_the_stack(bed: &Bed) -> Result<()> {
