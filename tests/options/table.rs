@@ -171,7 +171,8 @@ pub fn podman() -> Vec<Row> {
     vec![
         run("--network NET --network project").shows(EACH_RESOLVER, "found"),
         run("--network NET:interface_name=lan").shows("ip link", "lan@"),
-        run("--network NET:host_interface_name=veth-web").reported("host_interface_name, which has no effect, from the container"),
+        run("--network NET:host_interface_name=veth-web")
+            .reported("host_interface_name, which has no effect, from the container"),
         run("--network NET:allow-ip=V4.201 --cap-add net_admin")
             .pings("ip addr add V4.201/24 dev eth0; ping -c1 -I V4.201 peer"),
         run("").pings("ping -c1 host.containers.internal"),

@@ -188,11 +188,18 @@ fn netavark_calls() {
             first["driver"] == "overlay-dp" && first["name"] == "uber-net",
             "{first:#}"
         );
-        for (driver, ignored) in [("host-local", None), ("dhcp", Some("dhcp")), ("none", Some("none"))] {
+        for (driver, ignored) in [
+            ("host-local", None),
+            ("dhcp", Some("dhcp")),
+            ("none", Some("none")),
+        ] {
             let mut asked = first.clone();
             asked["ipam_options"] = serde_json::json!({ "driver": driver });
             let created = netavark(lab, 1, &["create"], &asked)?;
-            ensure!(created["ipam_options"]["ignored_driver"].as_str() == ignored, "{created:#}");
+            ensure!(
+                created["ipam_options"]["ignored_driver"].as_str() == ignored,
+                "{created:#}"
+            );
         }
         let exec = |name: &str, network: &Value| {
             serde_json::json!({

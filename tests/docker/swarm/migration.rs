@@ -220,7 +220,9 @@ fn replies_come_from_the_task(bed: &Bed) -> Result<()> {
     ] {
         let shown = worker.overlay_any(command)?.stdout;
         ensure!(
-            shown.contains("repl") && shown.contains("DOCKER-USER") && !shown.contains("accept ovr-+"),
+            shown.contains("repl")
+                && shown.contains("DOCKER-USER")
+                && !shown.contains("accept ovr-+"),
             "{shown}"
         );
     }

@@ -116,7 +116,9 @@ impl Reader<'_, '_> {
         let (machine, command) = prompt(line).context("no prompt")?;
         let command = self.in_lab(command);
         if command == "poweroff -f" {
-            let number: usize = machine.trim_matches(|c: char| !c.is_ascii_digit()).parse()?;
+            let number: usize = machine
+                .trim_matches(|c: char| !c.is_ascii_digit())
+                .parse()?;
             self.bed.lab.host(number).ns.run("ip link set eth0 down")?;
             self.bed.dockers[number - 1].stop();
             return Ok(());

@@ -55,7 +55,9 @@ fn from_the_installation_to_the_uninstallation() {
 
 /// Gives both nodes our image under README's name, which no registry has.
 fn copy_image(bed: &Bed, built: &str) -> Result<&'static str> {
-    let image = README.lines().find_map(|line| line.strip_prefix("    IMAGE="));
+    let image = README
+        .lines()
+        .find_map(|line| line.strip_prefix("    IMAGE="));
     let image = image.context("README names no image")?;
     let archive = tempfile::NamedTempFile::new_in("/tmp")?;
     let archive = archive.path().display();
@@ -65,7 +67,10 @@ fn copy_image(bed: &Bed, built: &str) -> Result<&'static str> {
         (1, format!("save -o {archive} {image}")),
         (2, format!("load -i {archive}")),
     ] {
-        bed.docker(number).start_docker(&command, &[])?.finish(TIMEOUT)?.ok()?;
+        bed.docker(number)
+            .start_docker(&command, &[])?
+            .finish(TIMEOUT)?
+            .ok()?;
     }
     Ok(image)
 }
@@ -74,7 +79,12 @@ fn back_up(bed: &Bed) -> Result<()> {
     let (docker, dir) = (bed.docker(2), Dockerd::dir(bed.lab, 2));
     docker.docker("exec overlay-dp overlay-dp network create kept")?;
     docker.docker("exec overlay-dp overlay-dp cluster backup /overlay-dp.backup")?;
-    docker.docker(&format!("cp overlay-dp:/overlay-dp.backup {}", dir.display())).map(drop)
+    docker
+        .docker(&format!(
+            "cp overlay-dp:/overlay-dp.backup {}",
+            dir.display()
+        ))
+        .map(drop)
 }
 
 fn restore(bed: &Bed, image: &str) -> Result<()> {
@@ -85,7 +95,9 @@ fn restore(bed: &Bed, image: &str) -> Result<()> {
     let docker = bed.docker(2);
     docker.docker("exec overlay-dp overlay-dp network inspect kept")?;
     wait_slowly("verify finds nothing", || {
-        docker.docker("exec overlay-dp overlay-dp verify").map(|_| true)
+        docker
+            .docker("exec overlay-dp overlay-dp verify")
+            .map(|_| true)
     })
 }
 
@@ -99,7 +111,10 @@ fn printed(page: &str, words: &str, image: &str) -> Result<String> {
 }
 
 fn install(bed: &Bed, image: &str) -> Result<()> {
-    run(bed, &printed(README, "swarm install", image)?)?.finish(TIMEOUT)?.ok().map(drop)
+    run(bed, &printed(README, "swarm install", image)?)?
+        .finish(TIMEOUT)?
+        .ok()
+        .map(drop)
 }
 
 fn run_the_stack(bed: &Bed) -> Result<()> {

@@ -292,13 +292,15 @@ impl Exec {
             .into_iter()
             .filter_map(|(is_given, name)| is_given.then_some(name));
         let of_container = self.network_options.options.iter().flat_map(BTreeMap::keys);
-        let of_container = of_container.filter(|name| *name != ALLOW_IP_OPTION).map(|name| {
-            format!(
-                "got the option {}, which has no effect, from the container {}",
-                name.escape_debug(),
-                self.container_name.escape_debug()
-            )
-        });
+        let of_container = of_container
+            .filter(|name| *name != ALLOW_IP_OPTION)
+            .map(|name| {
+                format!(
+                    "got the option {}, which has no effect, from the container {}",
+                    name.escape_debug(),
+                    self.container_name.escape_debug()
+                )
+            });
         given
             .map(|name| format!("has the option {name}, which has no effect"))
             .chain(of_container)

@@ -30,7 +30,10 @@ pub fn bring_up() {
     ip(&format!("link set {PEER} up"));
     for name in [XSK, PEER] {
         let is_operational = || {
-            let shown = Command::new("ip").args(["-j", "link", "show", name]).output().unwrap();
+            let shown = Command::new("ip")
+                .args(["-j", "link", "show", name])
+                .output()
+                .unwrap();
             String::from_utf8_lossy(&shown.stdout).contains(r#""operstate":"UP""#)
         };
         wait_until("the link is operational", TIMEOUT, is_operational).unwrap();

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use overlay_xsk::{Statistics, XskConfig, XskError};
 
-use crate::lab::{Bound, MTU, PEER, Peer, XSK, bring_up, frame, frame_of, ifindex, in_lab, ip, small};
+use crate::lab::{
+    Bound, MTU, PEER, Peer, XSK, bring_up, frame, frame_of, ifindex, in_lab, ip, small,
+};
 use crate::sys::XdpMode;
 
 fn receives(config: &XskConfig, mode: XdpMode, count: u32, burst: usize) {
