@@ -41,7 +41,8 @@ fn a_container_that_forwards_needs_no_agent() {
         let overlay = Overlay::start_each(lab, &["--datapath tcx"; 2])?;
         let (c1, c2, c3) = (overlay.c(1), overlay.c(2), overlay.c(3));
         for line in [
-            "sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0",
+            "sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.send_redirects=0 \
+             net.ipv4.conf.eth0.send_redirects=0",
             "nft add table ip nat",
             "nft add chain ip nat in { type nat hook prerouting priority -100 ; }",
             "nft add chain ip nat out { type nat hook postrouting priority 100 ; }",

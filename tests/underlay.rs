@@ -233,7 +233,8 @@ fn ecmp_stable() {
         router.run("ip link set to-host1b up")?;
         ns.run("ip addr add 172.31.9.5/24 dev eth1")?;
         ns.run("ip link set eth1 up")?;
-        let both = "ip route replace 192.168.0.0/16 nexthop via 172.31.1.1 dev eth0 nexthop via 172.31.9.1 dev eth1";
+        let both = "ip route replace 192.168.0.0/16 nexthop via 172.31.1.1 dev eth0 nexthop via \
+                    172.31.9.1 dev eth1";
         ns.run(both)?;
         let host = lab.host(1);
         let agent = lab.start_agent(1, "")?;
@@ -370,7 +371,10 @@ fn uplink_readdressed() {
             let agent = lab.start_agent(1, args)?;
             host.overlay("network create uber-net")?;
             let c1 = Container::add(lab, 1, lab.c(1), "test.1")?;
-            router.run("ip link add vx0 address 02:42:0a:00:00:c8 mtu 1450 type vxlan id 4096 local 172.31.1.1 dstport 4789")?;
+            router.run(
+                "ip link add vx0 address 02:42:0a:00:00:c8 mtu 1450 type vxlan id 4096 local \
+                 172.31.1.1 dstport 4789",
+            )?;
             router.run("ip addr add 10.0.0.200/24 dev vx0")?;
             router.run("ip link set vx0 up")?;
             host.overlay(

@@ -35,7 +35,8 @@ fn a_card_proves_itself_and_loses_its_proof() {
         let c1 = overlay.c(1).ns.name().to_owned();
         let work = |xdp, tcx| {
             format!(
-                "ip netns exec {c1} {pings} && if ip link show eth0 | grep -q xdp; then sleep {xdp}; else sleep {tcx}; fi"
+                "ip netns exec {c1} {pings} && if ip link show eth0 | grep -q xdp; then sleep \
+                 {xdp}; else sleep {tcx}; fi"
             )
         };
         let slower = try_xdp(host, &work(1.0, 0.1), "sleep 0.5")?.ok()?;

@@ -158,7 +158,8 @@ pub fn regressions(report: &Report, baseline: &Report) -> Result<()> {
             };
             if change > slack {
                 worse.push(format!(
-                    "{} of {}: {:.2} of kernel vxlan, was {:.2} (worse by {:.0} %, {:.0} % may be chance)",
+                    "{} of {}: {:.2} of kernel vxlan, was {:.2} (worse by {:.0} %, {:.0} % may be \
+                     chance)",
                     line.name(),
                     now.peer,
                     after.median,

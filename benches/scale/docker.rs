@@ -98,7 +98,10 @@ fn idle_percent(table: &mut Table, driver: &str, count: usize, window: Duration)
         "network create -d {driver} --subnet 10.64.0.0/16 idle"
     ))?;
     for number in 0..count {
-        docker.docker(&format!("service create -d --no-resolve-image --init --name s{number} --network idle {IMAGE} /busybox sleep 3600"))?;
+        docker.docker(&format!(
+            "service create -d --no-resolve-image --init --name s{number} --network idle {IMAGE} \
+             /busybox sleep 3600"
+        ))?;
     }
     wait_for("all tasks run", "service ls", &|list| {
         list.matches(" 1/1 ").count() == count

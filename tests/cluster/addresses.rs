@@ -28,7 +28,8 @@ fn subnets_ranges_and_families() {
 /// `--subnet`, `--gateway`, `--ip-range` and `--ip`.
 fn what_is_asked_for_is_given(lab: &Lab) -> Result<()> {
     lab.host(2).overlay(
-        "network create asked --subnet 10.20.0.0/16 --gateway 10.20.0.254 --ip-range 10.20.128.0/20",
+        "network create asked --subnet 10.20.0.0/16 --gateway 10.20.0.254 --ip-range \
+         10.20.128.0/20",
     )?;
     let (first, last) = (
         Ipv4Addr::new(10, 20, 128, 0),

@@ -55,9 +55,9 @@ pub fn section() -> Together {
     let case = |what, requires| Works { what, requires };
     Together {
         title: "Together",
-        about: "A container on a host with overlay-dp and one on a host with a Linux vxlan device and \
-            a bridge, in one network, with XDP and with tcx. What is listed works both ways, without \
-            a loss or a checksum error.",
+        about: "A container on a host with overlay-dp and one on a host with a Linux vxlan device \
+                and a bridge, in one network, with XDP and with tcx. What is listed works both \
+                ways, without a loss or a checksum error.",
         cases: vec![
             case("VNI 1, VNI 16777215", "both ends of the range"),
             case(

@@ -53,7 +53,8 @@ fn walk_through(lab: &Lab, docker: &Dockerd, outside: &Outside) -> Result<()> {
     let services = shop::services(|name| match name {
         "db" => "    networks: [net]\n".to_owned(),
         _ => format!(
-            "    networks: [default, net]\n    depends_on: {{{}: {{condition: service_healthy}}}}\n",
+            "    networks: [default, net]\n    depends_on: {{{}: {{condition: \
+             service_healthy}}}}\n",
             if name == "api" { "db" } else { "api" }
         ),
     });
@@ -119,7 +120,8 @@ fn labels_govern_the_projects_network(
         lab.host(2),
         "policy ls",
         &[
-            "shop_api.from-proxy-tcp-80 does not filter peers on other drivers' networks: shop_default",
+            "shop_api.from-proxy-tcp-80 does not filter peers on other drivers' networks: \
+             shop_default",
         ],
     )?;
     host.overlay(
@@ -190,7 +192,10 @@ fn other_queries_stay_on_the_host(
     for name in ["later", "+tcp later", "db", "pay.example.test"] {
         ensure!(dig(name).contains("ANSWER SECTION"), "{name}");
     }
-    host.overlay(&format!("policy add dns --network shop_net --egress --from container:confined --to {RESOLVER} --port 53/udp"))?;
+    host.overlay(&format!(
+        "policy add dns --network shop_net --egress --from container:confined --to {RESOLVER} \
+         --port 53/udp"
+    ))?;
     ensure!(dig("secret.example.test").contains("ANSWER SECTION"));
     host.overlay("policy rm dns")?;
     docker.docker("rm -f confined").map(drop)

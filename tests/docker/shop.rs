@@ -58,7 +58,12 @@ impl World {
             Background::start(command)
         };
         let programs = "/usr/sbin/nginx /bin/sh /bin/sleep";
-        start(format!("tar -chf {dir}/shop.tar /etc/passwd /etc/group /var/lib/nginx {programs} $(ldd {programs} | grep -o '/[^ ]* ' | sort -u)"))?.finish(SOON)?.ok()?;
+        start(format!(
+            "tar -chf {dir}/shop.tar /etc/passwd /etc/group /var/lib/nginx {programs} $(ldd \
+             {programs} | grep -o '/[^ ]* ' | sort -u)"
+        ))?
+        .finish(SOON)?
+        .ok()?;
         for docker in dockers {
             docker.docker(&format!("import {dir}/shop.tar shop"))?;
         }

@@ -192,7 +192,8 @@ fn start_firewalld(host: &Host, dir: &str, bus: &str) -> Result<[Background; 2]>
     })?;
     shell(host, &format!("cp -a /etc/firewalld {dir}/firewalld"))?;
     let firewalld = host.ns.start(&format!(
-        "env {bus} firewalld --nofork --nopid --system-config {dir}/firewalld --log-file {dir}/firewalld.txt"
+        "env {bus} firewalld --nofork --nopid --system-config {dir}/firewalld --log-file \
+         {dir}/firewalld.txt"
     ))?;
     Ok([firewalld, daemon])
 }

@@ -67,7 +67,8 @@ fn a_live_network_is_switched_without_loss() {
         wait_for_host2(false)?;
 
         // The step that can't be undone waits for proof that ESP gets through.
-        let firewall = "add table inet closed { chain drops { type filter hook forward priority 0; udp dport 4500 drop; }; }";
+        let firewall = "add table inet closed { chain drops { type filter hook forward priority \
+                        0; udp dport 4500 drop; }; }";
         lab.router().run(&format!("nft {firewall}"))?;
         lab.host(1)
             .overlay_fails(UPDATE, &["halfway", "open UDP port 4500"])?;

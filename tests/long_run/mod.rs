@@ -263,9 +263,10 @@ impl<'a> LongRun<'a> {
             ..
         } = self.blame;
         println!(
-            "{} rounds, {} guests; {sent} datagrams, {by_links} lost by links without carrier, the last {after_link:.0?} \
-             after it was back; {by_agents} on the encrypted network without an agent, the last {after_agent:.0?} \
-             after it was back; none otherwise; {bytes} bytes of the stream",
+            "{} rounds, {} guests; {sent} datagrams, {by_links} lost by links without carrier, \
+             the last {after_link:.0?} after it was back; {by_agents} on the encrypted network \
+             without an agent, the last {after_agent:.0?} after it was back; none otherwise; \
+             {bytes} bytes of the stream",
             self.samples.len(),
             self.guests_ever
         );

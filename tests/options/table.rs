@@ -134,32 +134,54 @@ const FINDS_PEER: &str = "exec tested /busybox ping -c1 peer";
 pub fn docker() -> Vec<Row> {
     vec![
         run("--link peer:database").pings("ping -c1 database"),
-        run("--network project").then(&["network connect --link peer:db NET tested", "exec tested /busybox ping -c1 db"]),
+        run("--network project").then(&[
+            "network connect --link peer:db NET tested",
+            "exec tested /busybox ping -c1 db",
+        ]),
         run("--hostname web --domainname shop").shows("cat /etc/hosts", "web.shop"),
         run("--add-host outer:host-gateway").pings("ping -c1 outer"),
-        run("--network project --network name=NET,gw-priority=1").shows("ip route", "default via V4.1"),
-        run("--network name=project,gw-priority=1 --network NET").shows("ip route", "default via 10.69.0.1"),
-        run("--network name=NET,driver-opt=com.docker.network.endpoint.sysctls=net.ipv4.conf.IFNAME.tag=7").shows("sysctl net.ipv4.conf.eth0.tag", "= 7"),
-        run("--network name=NET,driver-opt=com.docker.network.endpoint.ifname=lan").shows("ip link", "lan@").reported("interface_name"),
+        run("--network project --network name=NET,gw-priority=1")
+            .shows("ip route", "default via V4.1"),
+        run("--network name=project,gw-priority=1 --network NET")
+            .shows("ip route", "default via 10.69.0.1"),
+        run(
+            "--network name=NET,driver-opt=com.docker.network.endpoint.sysctls=net.ipv4.conf.\
+             IFNAME.tag=7",
+        )
+        .shows("sysctl net.ipv4.conf.eth0.tag", "= 7"),
+        run("--network name=NET,driver-opt=com.docker.network.endpoint.ifname=lan")
+            .shows("ip link", "lan@")
+            .reported("interface_name"),
         run("--network name=NET,driver-opt=overlay-dp.alow-ip=V4.9").reported("alow-ip"),
-        run("--link-local-ip 169.254.7.7").shows("ip addr", "169.254.7.7").reported("--link-local-ip"),
+        run("--link-local-ip 169.254.7.7")
+            .shows("ip addr", "169.254.7.7")
+            .reported("--link-local-ip"),
         network("--ip-range V4.64/30").shows("ip addr", "inet V4.6"),
         network("--aux-address printer=V4.2").shows("ip addr", "inet V4.3/"),
         network("--ipv6 --subnet V6::/64").shows("ip addr", "inet6 V6::"),
-        network("--ipv6 --subnet V6::/64").run("--ip V4.9 --ip6 V6::9").shows("ip addr", "V6::9/"),
-        network("--ipv6 --subnet V6::/64").run("--ip6 V6::9").shows("ip addr", "V6::9/").refused("--ip6"),
+        network("--ipv6 --subnet V6::/64")
+            .run("--ip V4.9 --ip6 V6::9")
+            .shows("ip addr", "V6::9/"),
+        network("--ipv6 --subnet V6::/64")
+            .run("--ip6 V6::9")
+            .shows("ip addr", "V6::9/")
+            .refused("--ip6"),
         network("--attachable --ipam-opt any=thing").pings("ping -c1 203.0.113.9"),
         // As with Docker's overlay driver, VXLAN takes 50 bytes of it.
         network("-o com.docker.network.driver.mtu=1399").shows("ip link", "mtu 13"),
-        network("-o com.docker.network.container_iface_prefix=lan").shows("ip link", "lan0").reported("container_iface_prefix"),
+        network("-o com.docker.network.container_iface_prefix=lan")
+            .shows("ip link", "lan0")
+            .reported("container_iface_prefix"),
         network("-o com.docker.network.host_ipv4=172.31.1.5").reported("host_ipv4"),
         network("-o com.docker.network.bridge.name=custom").reported("bridge.name"),
         network("-o com.docker.network.bridge.enable_icc=false").reported("enable_icc"),
         network("-o com.docker.network.bridge.enable_ip_masquerade=false").reported("masquerade"),
-        network("-o com.docker.network.bridge.host_binding_ipv4=127.0.0.1").reported("host_binding"),
+        network("-o com.docker.network.bridge.host_binding_ipv4=127.0.0.1")
+            .reported("host_binding"),
         network("-o com.docker.network.bridge.gateway_mode_ipv4=routed").reported("gateway_mode"),
         network("-o com.docker.network.bridge.inhibit_ipv4=true").reported("inhibit_ipv4"),
-        network("-o com.docker.network.bridge.trusted_host_interfaces=eth0").reported("trusted_host"),
+        network("-o com.docker.network.bridge.trusted_host_interfaces=eth0")
+            .reported("trusted_host"),
     ]
 }
 

@@ -44,8 +44,8 @@ fn a_command_is_on_the_network_while_it_runs() {
         let overlay = Overlay::start(lab, "")?;
         let host = lab.host(1);
         let before = fs::read("/etc/resolv.conf")?;
-        let script = "ping -q -c 3 -W 2 test.2 && ping -q -c 1 127.0.0.1 && \
-                      cat /etc/resolv.conf && ip -o addr show eth0 && echo PATH=$PATH && sleep 2 && exit 7";
+        let script = "ping -q -c 3 -W 2 test.2 && ping -q -c 1 127.0.0.1 && cat /etc/resolv.conf \
+                      && ip -o addr show eth0 && echo PATH=$PATH && sleep 2 && exit 7";
         let options = "--name web --ip 10.0.0.80 --alias www --service shop";
         let mut command = run(host, options, script);
         command.env("PATH", "/usr/bin:/bin");

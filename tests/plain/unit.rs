@@ -41,7 +41,8 @@ fn privileges(without: Option<&str>) -> Result<String> {
         false => ("", kept + ",+ipc_lock"),
     };
     Ok(format!(
-        "{limit} setpriv --no-new-privs --inh-caps=-all --ambient-caps=-all --bounding-set=-all{kept}"
+        "{limit} setpriv --no-new-privs --inh-caps=-all --ambient-caps=-all \
+         --bounding-set=-all{kept}"
     ))
 }
 

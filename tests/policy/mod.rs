@@ -203,14 +203,16 @@ fn policies_are_enforced() {
         // Hosts, and who comes through them, are nobody's service.
         is_silent(&host1.ns, bed.at(80))?;
         bed.asked().overlay(
-            "policy add from-outside --network uber-net --to service:web --from outside --proto tcp --port 80",
+            "policy add from-outside --network uber-net --to service:web --from outside --proto \
+             tcp --port 80",
         )?;
         passes(&host1.ns, bed.at(80))?;
         passes(&host2.ns, bed.at(80))?;
         is_silent(&bed.other.ns, bed.at(80))?;
         // Deny wins.
         bed.asked().overlay(
-            "policy add no-api --network uber-net --to service:web --from service:api --action deny",
+            "policy add no-api --network uber-net --to service:web --from service:api --action \
+             deny",
         )?;
         wait_until("deny wins", SOON, || {
             is_silent(&bed.api.ns, bed.at(80)).is_ok()
@@ -337,7 +339,8 @@ fn by_name(bed: &Bed<'_>) -> Result<()> {
         host.overlay_fails(&typo, &["container ls", "--force"])?;
     }
     host.overlay(
-        "policy add c3-too --network uber-net --to container:C1 --from container:c3 --proto tcp --port 80",
+        "policy add c3-too --network uber-net --to container:C1 --from container:c3 --proto tcp \
+         --port 80",
     )?;
     passes(&bed.other.ns, bed.at(80))?;
     is_silent(&bed.near.ns, bed.at(80))?;

@@ -44,12 +44,13 @@ fn prometheus_reads_them_and_every_query_of_the_dashboard_finds_something() {
         fs::write(
             &config,
             format!(
-                "global: {{scrape_interval: 1s, scrape_timeout: 1s}}\nscrape_configs:\n- job_name: overlay-dp\n  \
-                 static_configs: [{{targets: ['{WEB}']}}]\n"
+                "global: {{scrape_interval: 1s, scrape_timeout: 1s}}\nscrape_configs:\n- \
+                 job_name: overlay-dp\n  static_configs: [{{targets: ['{WEB}']}}]\n"
             ),
         )?;
         let _prometheus = host.ns.start(&format!(
-            "{} --config.file={} --storage.tsdb.path={} --web.listen-address={SERVER} --log.level=warn",
+            "{} --config.file={} --storage.tsdb.path={} --web.listen-address={SERVER} \
+             --log.level=warn",
             prometheus.display(),
             config.display(),
             lab.dir().join("tsdb").display(),
@@ -236,7 +237,8 @@ fn a_taken_port_is_said_before_anything_is_changed(host: &Host) -> Result<()> {
 fn refuses_what_is_not_meant(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let status = |request: &str| Ok::<_, anyhow::Error>(send(&host.ns, WEB, request)?.status);
-    let post = "POST /metrics HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+    let post = "POST /metrics HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\nConnection: \
+                close\r\n\r\n";
     ensure!(status(post)? == 405);
     ensure!(get(&host.ns, WEB, "/v1/status")?.status == 404);
     ensure!(get(&host.ns, WEB, "/../../etc/passwd")?.status == 404);

@@ -34,7 +34,8 @@ fn the_status_page_shows_the_cluster_and_follows_it() {
 /// JavaScript that tells whether a table has a row with all these words.
 fn has_row(table: &str, words: &[&str]) -> String {
     format!(
-        "[...document.querySelectorAll('#{table} tr')].some(r => {}.every(w => r.innerText.includes(w)))",
+        "[...document.querySelectorAll('#{table} tr')].some(r => {}.every(w => \
+         r.innerText.includes(w)))",
         json!(words)
     )
 }
@@ -49,7 +50,8 @@ fn shows_endpoints_and_hosts(page: &mut Page, overlay: &Overlay) -> Result<()> {
         "the network is shown",
         &has_row("networks", &["uber-net", "10.0.0.0/24", "4096"]),
     )?;
-    let boxes = "[...document.querySelectorAll('#topology text.title')].map(t => t.textContent.replace(' ★', '')).join()";
+    let boxes = "[...document.querySelectorAll('#topology text.title')].map(t => \
+                 t.textContent.replace(' ★', '')).join()";
     page.wait(
         "the topology is shown",
         &format!("{boxes} === 'host1,host2'"),
@@ -99,12 +101,14 @@ fn shows_rates(page: &mut Page, overlay: &Overlay) -> Result<()> {
 
 /// Text from the agent is never treated as HTML.
 fn text_stays_text(page: &mut Page) -> Result<()> {
-    let hostile = "now.containers[0].name = '<img src=x onerror=\"window.broken=1\">'; showEndpoints(now); showTopology(now); \
-                   document.querySelectorAll('main img').length === 0 && window.broken === undefined";
+    let hostile = "now.containers[0].name = '<img src=x onerror=\"window.broken=1\">'; \
+                   showEndpoints(now); showTopology(now); document.querySelectorAll('main \
+                   img').length === 0 && window.broken === undefined";
     ensure!(page.value(hostile)? == true);
     // The page's policy doesn't let inline scripts run, either.
-    let inline = "(() => { const s = document.createElement('script'); s.textContent = 'window.broken = 2'; \
-                  document.body.append(s); s.remove(); return window.broken === undefined; })()";
+    let inline = "(() => { const s = document.createElement('script'); s.textContent = \
+                  'window.broken = 2'; document.body.append(s); s.remove(); return window.broken \
+                  === undefined; })()";
     ensure!(page.value(inline)? == true);
     ensure!(!page.complaints.is_empty(), "the policy forbade nothing");
     page.complaints.clear();
@@ -127,7 +131,8 @@ fn fits_a_phone(page: &mut Page) -> Result<()> {
             "Emulation.setEmulatedMedia",
             json!({ "features": features }),
         )?;
-        let brightness = "getComputedStyle(document.body).backgroundColor.match(/\\d+/g).slice(0, 3).reduce((a, b) => a + +b, 0)";
+        let brightness = "getComputedStyle(document.body).backgroundColor.match(/\\d+/g).slice(0, \
+                          3).reduce((a, b) => a + +b, 0)";
         let brightness = page.value(brightness)?.as_f64().context("no colour")?;
         ensure!(
             (brightness > 380.0) == (scheme == "light"),

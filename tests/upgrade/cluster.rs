@@ -21,7 +21,8 @@ const FIRST: &str = Format::FIRST.release();
 const LABELLED: &str = "network create shop --label team=red";
 /// What needs release 0.3.0 on all hosts.
 const SINCE_FORMAT_8: [&str; 3] = [
-    "policy add smtp --network uber-net --egress --from service:web --proto tcp --port 25 --action deny",
+    "policy add smtp --network uber-net --egress --from service:web --proto tcp --port 25 \
+     --action deny",
     "service create ftp --network uber-net --publish 21000-21099:21000-21099",
     "service update web --publish-add 8443:443",
 ];

@@ -92,7 +92,8 @@ fn compile(sources: &[u8; 32]) -> Result<Vec<(&'static str, Vec<u8>)>> {
 pub fn check() -> Result<()> {
     ensure!(
         are_of(&hash(&root().join(DIR))?)?,
-        "the objects in {DIR} were made of other sources: run `cargo xtask build-ebpf`, and commit them"
+        "the objects in {DIR} were made of other sources: run `cargo xtask build-ebpf`, and \
+         commit them"
     );
     Ok(())
 }

@@ -13,7 +13,9 @@ use crate::process::{output, root, run, step};
 /// The environment variable that tells tests where the tree is.
 pub const VARIABLE: &str = "OVERLAY_DP_ENGINES";
 const RELEASE: &str = "forky";
-const PACKAGES: &str = "docker.io,docker-cli,docker-compose,podman,netavark,aardvark-dns,catatonit,runc,iptables,nftables,iproute2,iputils-ping,nginx,libnginx-mod-stream";
+const PACKAGES: &str = "docker.io,docker-cli,docker-compose,podman,netavark,aardvark-dns,\
+                        catatonit,runc,iptables,nftables,iproute2,iputils-ping,nginx,\
+                        libnginx-mod-stream";
 const KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// Files that aren't needed there.
 const LEFT_OUT: [&str; 3] = [

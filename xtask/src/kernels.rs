@@ -199,7 +199,8 @@ pub fn run(series: Option<&str>, job: Option<&str>) -> Result<bool> {
     ours.push(root().join("target/debug/overlay-dp"));
     if accel == Accel::Tcg {
         step(
-            "NO KVM HERE: the guests' CPUs are emulated. LOADS ARE SMALL, AND ONLY THESE TESTS RUN:",
+            "NO KVM HERE: the guests' CPUs are emulated. LOADS ARE SMALL, AND ONLY THESE TESTS \
+             RUN:",
         );
         for tests in known {
             let chosen = match tests.emulated {

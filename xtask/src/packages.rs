@@ -243,7 +243,8 @@ pub fn install(packages: &[Package]) -> Result<()> {
     if let Some(Package { name, proof, why }) = packages.iter().find(|package| package.is_missing())
     {
         bail!(
-            "apt-get has installed {name}, but a usable {proof} is still missing ({why}): install it by hand, and check the PATH"
+            "apt-get has installed {name}, but a usable {proof} is still missing ({why}): install \
+             it by hand, and check the PATH"
         );
     }
     Ok(())

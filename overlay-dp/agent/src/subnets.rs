@@ -49,7 +49,8 @@ impl Routes {
         let mut main = self.main.iter();
         if let Some((route, interface)) = main.find(|(route, _)| overlap(*route, subnet)) {
             bail!(
-                "{subnet} overlaps this host's route {route} (dev {interface}): choose another --subnet"
+                "{subnet} overlaps this host's route {route} (dev {interface}): choose another \
+                 --subnet"
             );
         }
         Ok(())
@@ -66,7 +67,8 @@ impl Routes {
         }
         let Some(subnet) = free(self.main.iter().map(|(route, _)| *route).collect()) else {
             bail!(
-                "no /24 of 10.0.0.0/8, 172.16.0.0/12 or 192.168.0.0/16 is free here: give a --subnet"
+                "no /24 of 10.0.0.0/8, 172.16.0.0/12 or 192.168.0.0/16 is free here: give a \
+                 --subnet"
             );
         };
         tracing::warn!(%subnet, "all private ranges are routed: the subnet hides a part of them");

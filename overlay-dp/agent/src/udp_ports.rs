@@ -67,7 +67,8 @@ impl UdpPorts {
             // This is no error, because a host without encrypted networks works with any port.
             if let Some(port) = given.esp.take_if(|port| *port != host.esp_port) {
                 tracing::warn!(
-                    "--esp-port {port} has no effect, because all hosts of this cluster use port {}",
+                    "--esp-port {port} has no effect, because all hosts of this cluster use port \
+                     {}",
                     host.esp_port
                 );
             }

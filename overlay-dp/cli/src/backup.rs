@@ -49,8 +49,8 @@ pub(super) async fn backup(instance: &Instance, json: bool, path: &Path) -> Resu
     }
     if is_agents_container() && is_disposable(path) {
         eprintln!(
-            "warning: {} is inside the agent's container, and is lost at its next upgrade: use 'docker exec \
-             overlay-dp overlay-dp cluster backup - > FILE'",
+            "warning: {} is inside the agent's container, and is lost at its next upgrade: use \
+             'docker exec overlay-dp overlay-dp cluster backup - > FILE'",
             path.display()
         );
     }
@@ -181,7 +181,8 @@ pub(super) async fn restore(
     stored.with_context(|| format!("can't write {}", target.display()))?;
     print(json, &serde_json::json!({ "backup": what }), || {
         format!(
-            "{what}\nThe next 'overlay-dp attach' or 'swarm install' on this host starts the cluster from this backup."
+            "{what}\nThe next 'overlay-dp attach' or 'swarm install' on this host starts the \
+             cluster from this backup."
         )
     })
 }
@@ -200,7 +201,8 @@ async fn check_no_member(instance: &Instance, path: &Path) -> Result<()> {
     }
     ensure!(
         overlay_cluster::stored(&instance.cluster_dir())?.is_none(),
-        "this host is a member of a cluster: leave it first with 'overlay-dp detach --force'{caution}"
+        "this host is a member of a cluster: leave it first with 'overlay-dp detach \
+         --force'{caution}"
     );
     Ok(())
 }

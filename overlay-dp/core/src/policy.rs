@@ -193,8 +193,8 @@ impl FromStr for PolicyProtocol {
 pub enum PolicyError {
     /// Not a selector.
     #[error(
-        "'{0}' is neither a source nor a destination: use any, service:NAME, container:NAME, dns:NAME, outside, or an address such as \
-         10.0.0.0/24"
+        "'{0}' is neither a source nor a destination: use any, service:NAME, container:NAME, \
+         dns:NAME, outside, or an address such as 10.0.0.0/24"
     )]
     Selector(String),
     /// Not a port or a range of ports.
@@ -226,7 +226,8 @@ pub enum PolicyError {
     DomainNeedsEgress,
     /// A DNS name in a deny policy.
     #[error(
-        "dns:NAME can't be denied, because the agent can't know all addresses of a name: allow the other names instead"
+        "dns:NAME can't be denied, because the agent can't know all addresses of a name: allow \
+         the other names instead"
     )]
     DomainDenied,
     /// Not a [`PolicyProtocol`].

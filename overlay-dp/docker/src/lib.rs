@@ -246,7 +246,10 @@ fn remove_socket(socket: &Path) {
     if let Err(error) = std::fs::remove_file(socket)
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::error!(socket = %socket.display(), %error, "can't remove the Docker plugin's socket");
+        tracing::error!(
+            socket = %socket.display(), %error,
+            "can't remove the Docker plugin's socket"
+        );
     }
     let dirs = socket.ancestors().skip(1).take(2);
     let plugins = |dir: &&Path| dir.ends_with("docker/plugins") || dir.ends_with("run/docker");
@@ -353,7 +356,10 @@ impl Plugin {
         let found = async {
             let mut differences = swarm.verify_services().await?;
             for name in installation::duplicate_tasks(&self.0.client).await?.keys() {
-                differences.push(format!("Swarm has assigned the address of a task of '{name}' twice: run 'docker service update --force {name}'"));
+                differences.push(format!(
+                    "Swarm has assigned the address of a task of '{name}' twice: run 'docker \
+                     service update --force {name}'"
+                ));
             }
             swarm.check_agents().await.map(|()| differences)
         }
@@ -378,12 +384,18 @@ impl Plugin {
             }
             all.extend(model.vips().filter_map(|(network, service, vip)| {
                 let host = agent.cluster.state(|state| {
-                    let network = swarm::find_network(state, network).filter(|_| state.service(service).is_none())?;
-                    Some(state.host(state.owner(network.vni, network.offset_of(vip)?)?)?.name.clone())
+                    let network = swarm::find_network(state, network)
+                        .filter(|_| state.service(service).is_none())?;
+                    Some(
+                        state
+                            .host(state.owner(network.vni, network.offset_of(vip)?)?)?
+                            .name
+                            .clone(),
+                    )
                 })?;
                 Some(SwarmProblem::fault(format!(
-                    "the VIP of '{service}' is not served, because host '{host}' has not returned {vip}: \
-                     start its agent, or run 'overlay-dp host rm {host}' if it is gone"
+                    "the VIP of '{service}' is not served, because host '{host}' has not returned \
+                     {vip}: start its agent, or run 'overlay-dp host rm {host}' if it is gone"
                 )))
             }));
             all

@@ -122,8 +122,9 @@ impl Wanted {
                     wanted.ingress = Some(Ingress::named(text).with_context(expected)?);
                 }
                 _ if key.starts_with("overlay-dp.") => bail!(
-                    "unknown option -o {key}: use {NETWORK_OPTION}, {EVERYWHERE_OPTION}, {VNI_OPTION}, \
-                     {MULTICAST_OPTION}, {INGRESS_LABEL}, {DEFAULT_OPTION} or {ENCRYPTED_OPTION}"
+                    "unknown option -o {key}: use {NETWORK_OPTION}, {EVERYWHERE_OPTION}, \
+                     {VNI_OPTION}, {MULTICAST_OPTION}, {INGRESS_LABEL}, {DEFAULT_OPTION} or \
+                     {ENCRYPTED_OPTION}"
                 ),
                 MTU_OPTION => match text.parse::<u32>() {
                     Ok(0) => {}
@@ -152,7 +153,8 @@ impl Wanted {
             .is_some_and(|it| network.labels.get(MTU_LABEL) != Some(it));
         let mtu = lacks_mtu.then_some((
             MTU_OPTION,
-            "the cluster's network was created without this option; recreate the network to apply it",
+            "the cluster's network was created without this option; recreate the network to apply \
+             it",
         ));
         let describe = |(option, remedy): (&str, _)| {
             format!(

@@ -113,14 +113,21 @@ async fn answer(agent: &Path, method: &str, body: Bytes) -> Option<Result<Value>
         }
         "EndpointOperInfo" => Ok(json!({"Value": {}})),
         "CreateEndpoint" | "Join" => match connect(agent).await {
-            Ok(stream) => timeout(SETUP_TIMEOUT, forward(stream, method, body)).await.unwrap_or_else(|_| {
-                Err(anyhow!("the overlay-dp agent on this node does not respond: restart it if this persists"))
-            }),
+            Ok(stream) => timeout(SETUP_TIMEOUT, forward(stream, method, body))
+                .await
+                .unwrap_or_else(|_| {
+                    Err(anyhow!(
+                        "the overlay-dp agent on this node does not respond: restart it if this \
+                         persists"
+                    ))
+                }),
             Err(error) => Err(error),
         },
         // The agent finds out later what Docker no longer has.
         "Leave" | "DeleteEndpoint" | "DeleteNetwork" => match UnixStream::connect(agent).await {
-            Ok(stream) => timeout(TEARDOWN_TIMEOUT, forward(stream, method, body)).await.unwrap_or(Ok(json!({}))),
+            Ok(stream) => timeout(TEARDOWN_TIMEOUT, forward(stream, method, body))
+                .await
+                .unwrap_or(Ok(json!({}))),
             Err(_) => Ok(json!({})),
         },
         // Docker only tells a network's name later, and publishes ports through its own bridge.

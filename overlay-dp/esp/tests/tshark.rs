@@ -44,8 +44,8 @@ fn tshark_decrypts_it() {
         };
         let key = format!("0x{}{}", "42".repeat(32), "73616c74");
         let sa = format!(
-            "uat:esp_sa:\"{version}\",\"*\",\"*\",\"0x12345678\",\"AES-GCM with 16 octet ICV [RFC4106]\",\"{key}\",\
-             \"NULL\",\"\""
+            "uat:esp_sa:\"{version}\",\"*\",\"*\",\"0x12345678\",\"AES-GCM with 16 octet ICV \
+             [RFC4106]\",\"{key}\",\"NULL\",\"\""
         );
         let done = Command::new("tshark")
             .env("HOME", dir.path())

@@ -102,12 +102,12 @@ pub(super) async fn check_here(ctx: &Ctx, check: IngressCheck) -> Result<Ingress
         .destinations()
         .find(|route| check.to == Ingress::Overlay && overlap(*route, check.subnet));
     report.warnings.extend(hidden.map(|route| {
-            format!(
-                "it routes {route}, so clients in the network's subnet {} will appear with 0 as their first byte, which \
-                 allow lists may refuse: 'swarm migrate --subnet' avoids that",
-                check.subnet
-            )
-        }));
+        format!(
+            "it routes {route}, so clients in the network's subnet {} will appear with 0 as their \
+             first byte, which allow lists may refuse: 'swarm migrate --subnet' avoids that",
+            check.subnet
+        )
+    }));
     report.used = routes
         .destinations()
         .chain(ingress::spare_ranges_in_use().await?)

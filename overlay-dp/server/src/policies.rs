@@ -94,7 +94,8 @@ async fn check_names(ctx: &Ctx, network: &Network, rule: &PolicyRule) -> Result<
         };
         ensure!(
             found,
-            "there is no {who} on '{}': see 'overlay-dp container ls', or use --force if it will be created later",
+            "there is no {who} on '{}': see 'overlay-dp container ls', or use --force if it will \
+             be created later",
             network.name
         );
     }
@@ -114,7 +115,8 @@ async fn add(
 
 /// Waits until a change of a network's policies holds for this host's containers.
 async fn enforce(ctx: &Ctx, vni: Vni) -> Result<()> {
-    let failure = "the change is saved in the cluster, but this host does not enforce it yet (the agent keeps trying)";
+    let failure = "the change is saved in the cluster, but this host does not enforce it yet (the \
+                   agent keeps trying)";
     ctx.enforce_policies(vni).await.context(failure)
 }
 

@@ -207,7 +207,8 @@ async fn create_new(ctx: &Ctx, mut spec: ServiceSpec) -> Result<Service> {
     if let Some(other) = other.filter(|it| it.name != spec.name) {
         let name = other.name;
         bail!(
-            "service '{name}' already exists, and DNS does not tell the two apart: choose another name"
+            "service '{name}' already exists, and DNS does not tell the two apart: choose another \
+             name"
         );
     }
     let network = ctx.network(&spec.network).await?;
@@ -221,7 +222,8 @@ async fn create_new(ctx: &Ctx, mut spec: ServiceSpec) -> Result<Service> {
         |it: &&ContainerInfo| is_same_name(&it.name, &spec.name) && !is_task(it, &spec.name);
     if let Some(other) = others.iter().find(is_other) {
         bail!(
-            "container '{}' on host '{}' has that name, which would lead to the service then: choose another one",
+            "container '{}' on host '{}' has that name, which would lead to the service then: \
+             choose another one",
             other.name,
             other.host_name
         );

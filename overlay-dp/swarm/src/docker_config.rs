@@ -53,12 +53,15 @@ fn resolve(host: Option<String>, context: Option<String>, dir: &Path) -> Result<
         }
         (Some(host), _) => ("DOCKER_HOST".to_owned(), host),
     };
-    host.strip_prefix("unix://").map(PathBuf::from).with_context(|| {
-        format!(
-            "{source} names no Unix socket: start this command with 'docker run' or 'docker exec', which follow it, or \
-             give --docker-socket {SOCKET} for this machine's Docker"
-        )
-    })
+    host.strip_prefix("unix://")
+        .map(PathBuf::from)
+        .with_context(|| {
+            format!(
+                "{source} names no Unix socket: start this command with 'docker run' or 'docker \
+                 exec', which follow it, or give --docker-socket {SOCKET} for this machine's \
+                 Docker"
+            )
+        })
 }
 
 /// What `docker login` has stored for an image's registry, encoded for Docker's API.
@@ -80,7 +83,8 @@ pub fn credentials(image: &str) -> Result<String> {
     let (user, password) = login.split_once(':').unwrap_or_default();
     ensure!(
         !user.is_empty(),
-        "{} has no password for {registry}: run 'docker login {registry}' without a credential helper",
+        "{} has no password for {registry}: run 'docker login {registry}' without a credential \
+         helper",
         file.display()
     );
     Ok(BASE64URL.encode(

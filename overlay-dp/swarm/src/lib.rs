@@ -88,7 +88,8 @@ async fn connect(socket: &Path) -> Result<Client> {
     client.is_unversioned = true;
     ensure!(
         client.swarm().await?.cluster.is_some(),
-        "this Docker is not a manager of a working swarm: run the command on a manager node, and restart its Docker if 'docker node ls' fails there"
+        "this Docker is not a manager of a working swarm: run the command on a manager node, and \
+         restart its Docker if 'docker node ls' fails there"
     );
     Ok(client)
 }
@@ -98,8 +99,8 @@ async fn wait_for_agent(
     client: &Client,
     setting: fn(Settings) -> Option<String>,
 ) -> Result<String> {
-    let what = "an agent of this release on a host that is a manager of both the swarm and the cluster \
-                (see 'overlay-dp status' and 'overlay-dp host promote')";
+    let what = "an agent of this release on a host that is a manager of both the swarm and the \
+                cluster (see 'overlay-dp status' and 'overlay-dp host promote')";
     wait(REACTION_TIMEOUT, async || {
         Ok(setting(Settings::read(client).await?).ok_or_else(|| what.to_owned()))
     })

@@ -108,7 +108,8 @@ pub async fn migrate(socket: &Path, instance: &Instance, migration: &Migration) 
         format!("the migration of {name} has stopped (the same command resumes it)")
     })?;
     Ok(format!(
-        "{name} has the driver {driver}; also set that driver in any stack files that create the network"
+        "{name} has the driver {driver}; also set that driver in any stack files that create the \
+         network"
     ))
 }
 

@@ -82,9 +82,13 @@ pub async fn uninstall(socket: &Path) -> Result<String> {
                 .attachments()
                 .any(|attachment| attachment.target == network.id)
         });
-        obstacles.extend(user.map(|user| format!(
-            "service '{}' uses network '{1}': run 'docker exec {NAME} overlay-dp swarm migrate --to overlay {1}', or remove its services", user.spec.name, network.name
-        )));
+        obstacles.extend(user.map(|user| {
+            format!(
+                "service '{}' uses network '{1}': run 'docker exec {NAME} overlay-dp swarm \
+                 migrate --to overlay {1}', or remove its services",
+                user.spec.name, network.name
+            )
+        }));
     }
     refuse(&obstacles)?;
 
@@ -140,7 +144,10 @@ fn check_reached(all: &[Node], reached: &Reports, settings: &Settings) -> Result
         if node.is_unmanaged {
             eprintln!("warning: {name} is labelled as unmanaged, so its agent stays");
         } else {
-            obstacles.push(format!("{name} is down, drained or paused, so its agent can't be removed: make it active, or remove it from the swarm"));
+            obstacles.push(format!(
+                "{name} is down, drained or paused, so its agent can't be removed: make it \
+                 active, or remove it from the swarm"
+            ));
         }
     }
     refuse(&obstacles)
@@ -157,10 +164,14 @@ fn check_remaining_hosts(ours: &Reports) -> Result<()> {
             .iter()
             .any(|member| member.host.iter().any(|host| host.vtep == ip))
     };
+    let leaves_orphans = members
+        .iter()
+        .any(|member| member.hosts > ours.len() && member.managers.iter().copied().all(is_ours));
     ensure!(
-        !members.iter().any(|member| member.hosts > ours.len() && member.managers.iter().copied().all(is_ours)),
-        "the cluster's remaining hosts would have no manager: detach them, remove lost ones with 'docker exec {NAME} overlay-dp \
-         host rm HOST', or run 'docker exec {NAME} overlay-dp swarm follow off' and promote one"
+        !leaves_orphans,
+        "the cluster's remaining hosts would have no manager: detach them, remove lost ones with \
+         'docker exec {NAME} overlay-dp host rm HOST', or run 'docker exec {NAME} overlay-dp \
+         swarm follow off' and promote one"
     );
     Ok(())
 }

@@ -192,7 +192,8 @@ fn a_client_in_another_network_of_the_task(bed: &Bed) -> Result<()> {
         "network create -d {DRIVER} --internal --subnet 10.79.0.0/24 back"
     ))?;
     let options = format!(
-        "--network readme_default --network back -p 8099:80 -p 8099:80/udp --constraint node.hostname=={}",
+        "--network readme_default --network back -p 8099:80 -p 8099:80/udp --constraint \
+         node.hostname=={}",
         bed.lab.host(2).ns.name()
     );
     bed.service("both", &options, &[], SERVER)?;

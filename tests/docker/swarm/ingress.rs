@@ -174,7 +174,8 @@ fn the_switch_keeps_connections(bed: &Bed, task: &Ns) -> Result<()> {
     Teller::serve(task, 7001, "mesh")?;
     for rule in [
         format!(
-            "PREROUTING -t nat -p tcp -i eth0 --dport {PORT} -j DNAT --to-destination {bridged}:7001"
+            "PREROUTING -t nat -p tcp -i eth0 --dport {PORT} -j DNAT --to-destination \
+             {bridged}:7001"
         ),
         "DOCKER-USER -p tcp --dport 7001 -j ACCEPT".to_owned(),
     ] {
@@ -361,14 +362,18 @@ fn old_tasks_keep_their_network(bed: &Bed) -> Result<()> {
         "network create -d {DRIVER} --subnet 10.0.7.0/24 next"
     ))?;
     let options = format!(
-        "--network net -p 8084:7000 -p 8084:7000/udp --update-order start-first --constraint node.hostname=={}",
+        "--network net -p 8084:7000 -p 8084:7000/udp --update-order start-first --constraint \
+         node.hostname=={}",
         bed.lab.host(2).ns.name()
     );
     bed.service("leaving", &options, &[], SERVER)?;
     Teller::serve(&bed.enter(2, "leaving")?, 7000, "old")?;
     wait_for(bed, to, "old")?;
     let (mut open, vip) = (Told::connect(&bed.outside.ns, to)?, bed.vip(1, "leaving")?);
-    docker.docker("service update -d --no-resolve-image --network-rm net --network-add next --constraint-add node.labels.none==1 leaving")?;
+    docker.docker(
+        "service update -d --no-resolve-image --network-rm net --network-add next \
+         --constraint-add node.labels.none==1 leaving",
+    )?;
     wait_slowly("the copy has the new network", || {
         Ok(bed.lab.host(2).overlay("service ls")?.contains("next"))
     })?;
@@ -406,7 +411,8 @@ fn each_task_keeps_its_target(bed: &Bed) -> Result<()> {
         bed.docker(1)
             .docker(&format!("service update -d {options} moved"))
     };
-    let options = "--network net --mode global -p 8082:7000 -p 8082:7000/udp --update-delay 1h --stop-grace-period 8s";
+    let options = "--network net --mode global -p 8082:7000 -p 8082:7000/udp --update-delay 1h \
+                   --stop-grace-period 8s";
     bed.service("moved", options, &[], &format!("trap '' TERM; {SERVER}"))?;
     let (mut names, mut open) = (Vec::new(), Vec::new());
     let connect_to = |server: &str| {
@@ -424,7 +430,8 @@ fn each_task_keeps_its_target(bed: &Bed) -> Result<()> {
         names.push(name);
     }
     update(
-        "--no-resolve-image --publish-rm 7000/tcp --publish-rm 7000/udp --publish-add 8082:7002 --publish-add 8082:7002/udp",
+        "--no-resolve-image --publish-rm 7000/tcp --publish-rm 7000/udp --publish-add 8082:7002 \
+         --publish-add 8082:7002/udp",
     )?;
     let mut replaced = 0;
     wait_slowly("one task is replaced", || {

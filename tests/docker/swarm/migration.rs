@@ -144,10 +144,13 @@ fn ufw_would_open_a_port(bed: &Bed) -> Result<String> {
         bed.lab.host(1).ip,
     );
     // It gets a copy of its configuration, so that nothing is enabled on this machine.
-    on_worker(bed, &format!(
-        "cp -a /etc/ufw {copy}; unshare --mount sh -ec 'mount --bind {copy} /etc/ufw; mount -t tmpfs run /run
+    on_worker(
+        bed,
+        &format!(
+            "cp -a /etc/ufw {copy}; unshare --mount sh -ec 'mount --bind {copy} /etc/ufw; mount -t tmpfs run /run
          ufw allow from {manager}; ufw route allow proto tcp to any port 80; ufw --force enable'\n{DOCKER_USER}"
-    ))?;
+        ),
+    )?;
     let refused = migrate(bed, "--pause")?;
     let line = refused.stderr.lines().last().unwrap_or_default();
     ensure!(
@@ -208,7 +211,8 @@ fn replies_come_from_the_task(bed: &Bed) -> Result<()> {
     on_worker(
         bed,
         &format!(
-            "iptables -A DOCKER-USER -s 172.28.0.0/24,{client} -j RETURN; iptables -A DOCKER-USER -j DROP"
+            "iptables -A DOCKER-USER -s 172.28.0.0/24,{client} -j RETURN; iptables -A DOCKER-USER \
+             -j DROP"
         ),
     )?;
     wait_slowly("the site answers", || Ok(is_open(bed, 80)))?;

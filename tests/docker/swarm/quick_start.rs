@@ -143,7 +143,8 @@ fn lose_an_agent(bed: &Bed) -> Result<()> {
 /// Docker's VIPs need IPVS, so the service has none.
 fn migrate(bed: &Bed) -> Result<()> {
     bed.docker(1).docker("network create -d overlay old")?;
-    let options = "--network old --mode global --endpoint-mode dnsrr --update-parallelism 0 --update-monitor 1s";
+    let options = "--network old --mode global --endpoint-mode dnsrr --update-parallelism 0 \
+                   --update-monitor 1s";
     bed.service("old", options, &[], SERVER)?;
     for number in [1, 2] {
         bed.task(number, "old")?;

@@ -90,8 +90,8 @@ pub fn tutorial(bed: &Bed) -> Result<()> {
 
 /// Leaves the service `web`, with two tasks. Each listens only a second after its start.
 pub fn rolling_update(bed: &Bed) -> Result<()> {
-    let options = "--network uber-net --replicas 2 --publish 8082:80 --health-interval 300ms --health-start-period 60s \
-                   --update-monitor 1s --health-cmd";
+    let options = "--network uber-net --replicas 2 --publish 8082:80 --health-interval 300ms \
+                   --health-start-period 60s --update-monitor 1s --health-cmd";
     let check = "/busybox wget -qO- 127.0.0.1/hostname";
     bed.service(
         "web",

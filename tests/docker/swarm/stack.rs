@@ -100,7 +100,10 @@ fn audit_and_enforce(bed: &Bed) -> Result<()> {
 
 fn a_mistake_is_rolled_back(bed: &Bed) -> Result<()> {
     let docker = bed.docker(1);
-    docker.docker("service update -d --no-resolve-image --container-label-add overlay-dp.policy.typo=--form=any shop_db")?;
+    docker.docker(
+        "service update -d --no-resolve-image --container-label-add \
+         overlay-dp.policy.typo=--form=any shop_db",
+    )?;
     wait_slowly("Swarm has rolled back", || {
         Ok(docker.inspect("shop_db", ".UpdateStatus.State")? == "rollback_completed")
     })?;
@@ -153,7 +156,10 @@ fn labels_of_a_service(bed: &Bed) -> Result<()> {
     );
     ensure!(!connects(&proxy, db));
     let update = |value| {
-        bed.docker(1).docker(&format!("service update -d --no-resolve-image --label-add overlay-dp.policy.more={value} shop_db"))
+        bed.docker(1).docker(&format!(
+            "service update -d --no-resolve-image --label-add overlay-dp.policy.more={value} \
+             shop_db"
+        ))
     };
     update("--from=service:proxy")?;
     wait_slowly("the label applies", || Ok(connects(&proxy, db)))?;

@@ -67,7 +67,8 @@ impl Registry {
         std::fs::write(
             &config,
             format!(
-                "{{version: '0.1', log: {log}, http: {{addr: '{ip}:5000'}}, storage: {{filesystem: {{rootdirectory: {at}}}}}}}"
+                "{{version: '0.1', log: {log}, http: {{addr: '{ip}:5000'}}, storage: \
+                 {{filesystem: {{rootdirectory: {at}}}}}}}"
             ),
         )?;
         let server = Background::start(serve(ns, dir.path()))?;

@@ -244,7 +244,8 @@ fn switch(guests: &[Guest; 2], ingress: &str) -> Result<String> {
 fn policies(guests: &[Guest; 2]) -> Result<String> {
     let [manager, worker] = guests;
     let task = worker.run(
-        "docker inspect -f '{{.NetworkSettings.Networks.ingress.IPAddress}}' $(docker ps -qf name=web)",
+        "docker inspect -f '{{.NetworkSettings.Networks.ingress.IPAddress}}' $(docker ps -qf \
+         name=web)",
     )?;
     let in_mesh = format!(
         "nsenter --net=/run/docker/netns/ingress_sbox {}",

@@ -34,7 +34,8 @@ pub fn check_emulator(architecture: Architecture) -> Result<()> {
         packages::ensure(&[&EMULATOR])?;
         ensure!(
             output(Command::new("arch-test").arg(architecture.to_string())).is_some(),
-            "programs for {architecture} don't run here: register QEMU with 'systemctl restart systemd-binfmt'"
+            "programs for {architecture} don't run here: register QEMU with 'systemctl restart \
+             systemd-binfmt'"
         );
     }
     Ok(())

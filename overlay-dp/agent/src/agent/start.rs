@@ -352,7 +352,10 @@ async fn announce(agent: &Agent, is_new: bool, steps: &Steps) {
         mtu = agent.parts.datapath.tables().read().local().mtu, took = %steps, "attached"
     );
     for hook in agent.parts.datapath.hooks() {
-        tracing::info!(interface = %hook.interface, site = %hook.site, attached = %hook.attached, why = %hook.why, "hook");
+        tracing::info!(
+            interface = %hook.interface, site = %hook.site, attached = %hook.attached, why = %hook.why,
+            "hook"
+        );
     }
     if let Some(address) = agent.metrics {
         tracing::info!("status page: http://{address}/, metrics: http://{address}/metrics");

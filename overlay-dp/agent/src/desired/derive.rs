@@ -339,9 +339,10 @@ impl Inputs<'_> {
         network.routed_subnets().find_map(|subnet| {
             let (lan, interface) = self.lan_in(subnet)?;
             Some(format!(
-                "network '{}' has {subnet}, which overlaps this host's network {lan} (dev {interface}): its \
-                 containers can't reach that LAN, and the host can't reach them at their own addresses; if \
-                 you need either, create the network with another --subnet",
+                "network '{}' has {subnet}, which overlaps this host's network {lan} (dev \
+                 {interface}): its containers can't reach that LAN, and the host can't reach them \
+                 at their own addresses; if you need either, create the network with another \
+                 --subnet",
                 network.name
             ))
         })

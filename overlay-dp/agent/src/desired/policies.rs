@@ -77,8 +77,10 @@ impl PortPolicies {
         this.names = all.iter().map(|policy| policy.name.clone()).collect();
         for ignored in own.of_image.iter().filter(|policy| !all.contains(policy)) {
             this.warnings.push(format!(
-                "policy '{}' is ignored, because it is a label of the image, which may only restrict a container: to allow \
-                 that traffic, give the container a label with another name", ignored.name
+                "policy '{}' is ignored, because it is a label of the image, which may only \
+                 restrict a container: to allow that traffic, give the container a label with \
+                 another name",
+                ignored.name
             ));
         }
         this.audited = DIRECTIONS
@@ -196,8 +198,9 @@ impl PortPolicies {
                 ", or filter the outside by a label without --network"
             };
             self.warnings.push(format!(
-                "its policies don't filter its traffic with {peers} on network '{}', which has another driver: use only \
-                 networks of overlay-dp for it{remedy}", network.name
+                "its policies don't filter its traffic with {peers} on network '{}', which has \
+                 another driver: use only networks of overlay-dp for it{remedy}",
+                network.name
             ));
         }
     }

@@ -230,7 +230,8 @@ impl Dns {
         {
             tracing::warn!(
                 container = %port.endpoint.name,
-                "can't intercept its DNS queries, so it can neither look up containers on other hosts, nor use policies by DNS name: {error:#}"
+                "can't intercept its DNS queries, so it can neither look up containers on other \
+                 hosts, nor use policies by DNS name: {error:#}"
             );
         }
     }

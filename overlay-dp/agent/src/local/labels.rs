@@ -91,8 +91,8 @@ impl Labels {
             .filter(|policy| policy.vni == vni)
             .find(opens)?;
         Some(format!(
-            "its image has the label overlay-dp.service={service}, which gives it the rights of policy '{}': remove the \
-             label from the image, and set it on the container",
+            "its image has the label overlay-dp.service={service}, which gives it the rights of \
+             policy '{}': remove the label from the image, and set it on the container",
             policy.name
         ))
     }
@@ -108,20 +108,34 @@ impl Labels {
             let policy = parsed?;
             let about = |text| format!("label {PREFIX}{}: {text}", policy.name);
             let subnet_of = |name: &str| Some(state.find_network(name)?.subnet);
-            let named = policy.network.as_ref().map(|name| find_network(name, stack, &self.networks, subnet_of));
+            let named = policy
+                .network
+                .as_ref()
+                .map(|name| find_network(name, stack, &self.networks, subnet_of));
             let (subnets, warning) = match named.transpose().map_err(about)? {
                 None => (None, None),
                 Some(NamedNetwork::Attached(network)) => (Some(network.subnets.clone()), None),
                 Some(NamedNetwork::Presumed(DockerNetwork { name, subnets, .. })) => {
-                    let text = format!("Swarm doesn't record the file's names of networks, so it is presumed to mean '{name}': use that name in --network");
+                    let text = format!(
+                        "Swarm doesn't record the file's names of networks, so it is presumed to \
+                         mean '{name}': use that name in --network"
+                    );
                     (Some(subnets.clone()), Some(about(text)))
                 }
                 Some(NamedNetwork::Other(subnet)) => {
-                    let text = "it has no effect, because the container is not on its --network: correct or remove it";
-                    (Some(vec![subnet]), (!self.networks.is_empty()).then(|| about(text.to_owned())))
+                    let text = "it has no effect, because the container is not on its --network: \
+                                correct or remove it";
+                    (
+                        Some(vec![subnet]),
+                        (!self.networks.is_empty()).then(|| about(text.to_owned())),
+                    )
                 }
             };
-            Ok(ScopedLabel { policy, subnets, warning })
+            Ok(ScopedLabel {
+                policy,
+                subnets,
+                warning,
+            })
         })
     }
 

@@ -37,9 +37,10 @@ pub async fn detect_nat(cluster: Cluster) {
         } else if inbound.is_newly_unreachable() {
             let names: Vec<&str> = peers.iter().map(|host| host.name.as_str()).collect();
             tracing::warn!(
-                "other hosts ({}) can't reach this one at {} (port {}/udp), so its containers don't reach \
-                 theirs: open the port in firewalls between them; behind a 1:1 NAT, give the public address to \
-                 --advertise-addr; behind other NAT, run 'overlay-dp cluster nat-traversal on' on a manager",
+                "other hosts ({}) can't reach this one at {} (port {}/udp), so its containers \
+                 don't reach theirs: open the port in firewalls between them; behind a 1:1 NAT, \
+                 give the public address to --advertise-addr; behind other NAT, run 'overlay-dp \
+                 cluster nat-traversal on' on a manager",
                 names.join(", "),
                 me.vtep,
                 me.data_port

@@ -35,7 +35,10 @@ impl LabelUpdates {
                 .iter()
                 .filter(|mistake| !known.contains(mistake))
             {
-                tracing::warn!(container = %port.endpoint.name, "the container's traffic is blocked because of {mistake}");
+                tracing::warn!(
+                    container = %port.endpoint.name,
+                    "the container's traffic is blocked because of {mistake}"
+                );
             }
         }
     }
@@ -88,7 +91,8 @@ pub(super) fn check_peers(desired: &Desired, cluster: &Cluster, report: &mut Rep
     for ((owner, label, peer, stack), _) in labels.into_iter().filter(|(_, is_found)| !is_found) {
         let remedy = match (peer, stack) {
             (Selector::Service(_), Some(_)) => {
-                "use its name in the file, or service:/NAME for a service outside this stack or project"
+                "use its name in the file, or service:/NAME for a service outside this stack or \
+                 project"
             }
             _ => "see 'overlay-dp container ls'",
         };
@@ -177,7 +181,8 @@ pub fn label_problems(desired: &Desired, cluster: &Cluster) -> Vec<(String, Stri
             .for_each(&mut add);
         if port.labels.is_pending {
             add(
-                "all traffic is blocked until Docker returns its labels: see whether 'docker ps' answers"
+                "all traffic is blocked until Docker returns its labels: see whether 'docker ps' \
+                 answers"
                     .to_owned(),
             );
         }

@@ -132,7 +132,8 @@ impl Policies {
         for vni in desired.policies.keys() {
             if self.tables.read().has_unnamed_peers(*vni) {
                 let problem = "some containers' names are unknown here, so policies by name don't \
-                               admit them: start the agents that 'overlay-dp host ls' shows as down";
+                               admit them: start the agents that 'overlay-dp host ls' shows as \
+                               down";
                 report.add("tables", network_name(&self.cluster, *vni), problem);
             }
         }

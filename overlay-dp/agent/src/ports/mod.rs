@@ -329,7 +329,10 @@ impl Ports {
             _ => return,
         };
         for port in gone {
-            tracing::info!(container = %port.endpoint.name, netns = %port.local.netns, "the container is gone");
+            tracing::info!(
+                container = %port.endpoint.name, netns = %port.local.netns,
+                "the container is gone"
+            );
             self.remove(&[port], datapath).await;
         }
     }

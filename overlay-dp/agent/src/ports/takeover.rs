@@ -37,7 +37,10 @@ impl Ports {
         let gone = gone.iter().filter(|port| !port.endpoint.router);
         let gone: Vec<&str> = gone.map(|port| port.endpoint.name.as_str()).collect();
         if !gone.is_empty() {
-            tracing::info!(containers = %gone.join(", "), "earlier containers are gone, as after a reboot");
+            tracing::info!(
+                containers = %gone.join(", "),
+                "earlier containers are gone, as after a reboot"
+            );
         }
         datapath.take_over_maps();
         for port in alive {

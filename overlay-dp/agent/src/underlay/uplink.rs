@@ -183,10 +183,16 @@ impl Underlay {
         self.next_hops.mark_all();
         self.next_hops.look_soon();
         if found.name == self.uplink.name {
-            tracing::info!(interface = %found.name, ifindex = found.ifindex, "the uplink was recreated: programs attached again");
+            tracing::info!(
+                interface = %found.name, ifindex = found.ifindex,
+                "the uplink was recreated: programs attached again"
+            );
             return Ok(());
         }
-        tracing::warn!(old = %self.uplink.name, new = %found.name, "another interface is the uplink now");
+        tracing::warn!(
+            old = %self.uplink.name, new = %found.name,
+            "another interface is the uplink now"
+        );
         Ok(())
     }
 
@@ -221,7 +227,10 @@ impl Underlay {
         self.data_port = DataPort::hold(&self.host, &self.options, addr).await?;
         datapath.set_vtep(addr)?;
         self.prober.set_socket(socket)?;
-        tracing::warn!(old = %self.uplink.addr, new = %addr, "the uplink's address has changed, and the VTEP with it");
+        tracing::warn!(
+            old = %self.uplink.addr, new = %addr,
+            "the uplink's address has changed, and the VTEP with it"
+        );
         (self.uplink.addr, self.uplink.public) = (addr, found.public);
         self.next_hops.mark_all();
         self.announce_vtep();
@@ -234,8 +243,11 @@ impl Underlay {
         let (addr, local) = (self.uplink.advertised(), self.uplink.addr);
         tokio::spawn(async move {
             if let Err(error) = cluster.set_vtep(addr, local).await {
-                tracing::error!(%addr, %error, "can't announce the new address to the other hosts \
-                                                yet");
+                tracing::error!(
+                    %addr, %error,
+                    "can't announce the new address to the other hosts \
+                                                yet"
+                );
             }
         });
     }

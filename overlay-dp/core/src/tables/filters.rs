@@ -149,7 +149,11 @@ impl Tables {
                 .get(&ifindex)
                 .is_some_and(|it| it.is_closed)
             {
-                return Some("the container's labels are unknown or wrong: see 'overlay-dp status' on its host".to_owned());
+                return Some(
+                    "the container's labels are unknown or wrong: see 'overlay-dp status' on its \
+                     host"
+                        .to_owned(),
+                );
             }
             return Some(describe(set.denied_by(query, Effect::Deny), direction));
         }

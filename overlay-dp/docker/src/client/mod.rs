@@ -298,7 +298,8 @@ impl Client {
         let stream = UnixStream::connect(&self.socket).await;
         let stream = stream.map_err(|error| match error.kind() {
             ErrorKind::PermissionDenied => anyhow!(
-                "{error}: run as root, or give 'docker run' the options '--security-opt label=disable --userns host'"
+                "{error}: run as root, or give 'docker run' the options '--security-opt \
+                 label=disable --userns host'"
             ),
             _ => error.into(),
         });

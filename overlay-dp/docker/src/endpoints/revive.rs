@@ -51,7 +51,8 @@ pub async fn kill_if_stranded(client: &Client, id: &str) -> Result<()> {
     {
         tracing::warn!(
             container = task.name.trim_start_matches('/'),
-            "Docker has removed the networks of a running task: killing it, so that Swarm starts another"
+            "Docker has removed the networks of a running task: killing it, so that Swarm starts \
+             another"
         );
         client.control(id, "kill").await?;
     }

@@ -38,8 +38,10 @@ pub async fn replace_duplicate_tasks(client: &Client) -> Result<Vec<String>> {
         if *count == task["Spec"]["ForceUpdate"] && !runs_once(&task) {
             *count = (count.as_u64().unwrap_or(0) + 1).into();
             client.update("services", &service).await?;
-            messages.push(format!("replacing the tasks of {name}, because Swarm has assigned an address of theirs twice: \
-                its leader has started without an agent"));
+            messages.push(format!(
+                "replacing the tasks of {name}, because Swarm has assigned an address of theirs \
+                 twice: its leader has started without an agent"
+            ));
         }
     }
     Ok(messages)
@@ -91,12 +93,25 @@ mod tests {
     #[test]
     fn one_task_gives_way_to_a_vip_or_another_task() {
         let services = [("web", "10.0.1.2/24"), ("db", "10.0.1.3/24")].map(|(name, vip)| {
-            let service = json!({"ID": name, "Spec": {"Name": name}, "Endpoint": {"VirtualIPs": [{"NetworkID": "net", "Addr": vip}]}});
+            let service = json!({
+                "ID": name,
+                "Spec": {"Name": name},
+                "Endpoint": {"VirtualIPs": [{"NetworkID": "net", "Addr": vip}]},
+            });
             serde_json::from_value(service).unwrap()
         });
-        let mut tasks = [("web", "running", "10.0.1.3/24"), ("db", "running", "10.0.1.5/24"), ("db", "failed", "10.0.1.2/24")].map(|(service, state, address)| {
+        let mut tasks = [
+            ("web", "running", "10.0.1.3/24"),
+            ("db", "running", "10.0.1.5/24"),
+            ("db", "failed", "10.0.1.2/24"),
+        ]
+        .map(|(service, state, address)| {
             let network = json!({"ID": "net", "DriverState": {"Name": SWARM_DRIVER}});
-            json!({"ServiceID": service, "Status": {"State": state}, "NetworksAttachments": [{"Network": network, "Addresses": [address]}]})
+            json!({
+                "ServiceID": service,
+                "Status": {"State": state},
+                "NetworksAttachments": [{"Network": network, "Addresses": [address]}],
+            })
         });
         let names = |tasks: &[Value]| Vec::from_iter(find(&services, tasks).into_keys());
         assert_eq!(names(&tasks), ["web"]);

@@ -167,7 +167,12 @@ pub async fn secret_references(client: &Client, name: &str) -> Result<Value> {
 
 fn parse(config: &Value) -> Result<Settings> {
     let settings = serde_json::from_str(text(&config["Spec"]["Labels"][NAME])).ok();
-    settings.with_context(|| format!("Swarm's config '{NAME}' was not created by overlay-dp, or is damaged: remove it with 'docker config rm {NAME}'"))
+    settings.with_context(|| {
+        format!(
+            "Swarm's config '{NAME}' was not created by overlay-dp, or is damaged: remove it with \
+             'docker config rm {NAME}'"
+        )
+    })
 }
 
 #[cfg(test)]

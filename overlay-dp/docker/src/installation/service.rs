@@ -77,7 +77,8 @@ pub fn explain(node: &Node, task: &Value, logged: Option<&str>) -> Option<String
         || cause.contains("exec format error")
     {
         format!(
-            "{cause}: check that the node can pull {image}, and that this is overlay-dp's image for {}",
+            "{cause}: check that the node can pull {image}, and that this is overlay-dp's image \
+             for {}",
             node.architecture
         )
     } else {
@@ -88,7 +89,8 @@ pub fn explain(node: &Node, task: &Value, logged: Option<&str>) -> Option<String
 /// The refusal of a node whose Docker remaps user ids.
 pub fn userns_remedy(node: &Node) -> String {
     format!(
-        "its Docker has userns-remap, with which no task can reach Docker's socket: run '{}', and install overlay-dp's package there",
+        "its Docker has userns-remap, with which no task can reach Docker's socket: run '{}', and \
+         install overlay-dp's package there",
         node.exclusion_command()
     )
 }

@@ -49,7 +49,10 @@ impl Ipam {
                         // has it, perhaps because it has reserved it as well, no container here can
                         // get it anyway.
                         if let Err(error) = self.reserve(&network, ip).await {
-                            tracing::info!(network = %network.name, "can't reserve an --aux-address on this host: {error:#}");
+                            tracing::info!(
+                                network = %network.name,
+                                "can't reserve an --aux-address on this host: {error:#}"
+                            );
                         }
                         ip
                     }

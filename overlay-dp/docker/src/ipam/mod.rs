@@ -71,11 +71,12 @@ impl Ipam {
             let remedy = format!("add --ipam-driver overlay-dp ({COMPOSE})");
             match is_in_swarm {
                 true => format!(
-                    "Swarm needs the driver's full name: docker network create -d {SWARM_DRIVER} NAME; for a \
-                     network without Swarm, {remedy}"
+                    "Swarm needs the driver's full name: docker network create -d {SWARM_DRIVER} \
+                     NAME; for a network without Swarm, {remedy}"
                 ),
                 false => format!(
-                    "the network's addresses come from another IPAM driver, which does not coordinate with other hosts: {remedy}"
+                    "the network's addresses come from another IPAM driver, which does not \
+                     coordinate with other hosts: {remedy}"
                 ),
             }
         })?;
@@ -91,8 +92,8 @@ impl Ipam {
             })
             .with_context(|| {
                 format!(
-                    "Docker does not pass on the network's name: add -o overlay-dp.network=NAME ({COMPOSE}); the \
-                     cluster's network is created if it does not exist"
+                    "Docker does not pass on the network's name: add -o overlay-dp.network=NAME \
+                     ({COMPOSE}); the cluster's network is created if it does not exist"
                 )
             })?;
         let name: Name = name.parse()?;
@@ -136,7 +137,10 @@ impl Ipam {
         for pool in &pools {
             for ip in &pool.reserved {
                 if let Err(error) = self.reserve(&network, *ip).await {
-                    tracing::info!(network = %network.name, "can't reserve an --aux-address on this host: {error:#}");
+                    tracing::info!(
+                        network = %network.name,
+                        "can't reserve an --aux-address on this host: {error:#}"
+                    );
                 }
             }
         }
@@ -166,7 +170,10 @@ impl Ipam {
         if wanted.everywhere {
             self.agent.cluster.network_everywhere(&name).await?;
         }
-        tracing::info!(network = %network.name, docker = %short(&id), made, "network created in Docker");
+        tracing::info!(
+            network = %network.name, docker = %short(&id), made,
+            "network created in Docker"
+        );
         Ok(())
     }
 
@@ -180,7 +187,10 @@ impl Ipam {
         let Some(gone) = gone else {
             return Ok(());
         };
-        tracing::info!(network = %gone.name, docker = %short(&ask.network_id), "network removed from Docker");
+        tracing::info!(
+            network = %gone.name, docker = %short(&ask.network_id),
+            "network removed from Docker"
+        );
         if let Some(network) = self
             .agent
             .cluster
@@ -223,7 +233,8 @@ impl Ipam {
         );
         ensure!(
             network.encrypted || !wanted.encrypted,
-            "network '{}' of the cluster is not encrypted: run 'overlay-dp network update --encrypted {0}', or omit -o {ENCRYPTED_OPTION}",
+            "network '{}' of the cluster is not encrypted: run 'overlay-dp network update \
+             --encrypted {0}', or omit -o {ENCRYPTED_OPTION}",
             network.name
         );
         Ok(())
@@ -265,7 +276,11 @@ impl Ipam {
         match self.agent.remove_network(name, GIVE_BACK).await {
             Ok(()) | Err(Error::Refused(Refusal::NoNetwork(_))) => {}
             Err(error) => {
-                tracing::warn!(network = name, %error, "the network was removed from Docker, but not from the cluster: see 'overlay-dp network rm'");
+                tracing::warn!(
+                    network = name, %error,
+                    "the network was removed from Docker, but not from the cluster: see \
+                     'overlay-dp network rm'"
+                );
             }
         }
     }
@@ -326,7 +341,10 @@ impl Ipam {
             );
             return Ok(network);
         }
-        tracing::info!(network = %spec.name, "recreating the network in the cluster, because Docker still has it");
+        tracing::info!(
+            network = %spec.name,
+            "recreating the network in the cluster, because Docker still has it"
+        );
         self.make(spec).await
     }
 

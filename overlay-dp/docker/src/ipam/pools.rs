@@ -180,8 +180,8 @@ impl Ipam {
         for network in self.agent.cluster.networks() {
             if let Some(family) = network.subnets().find(|f| overlap(f.subnet, subnet)) {
                 bail!(
-                    "{subnet} overlaps {} of network '{}' of the cluster: choose another --subnet, or join that \
-                     network with --ipam-opt {NETWORK_OPTION}={1}",
+                    "{subnet} overlaps {} of network '{}' of the cluster: choose another \
+                     --subnet, or join that network with --ipam-opt {NETWORK_OPTION}={1}",
                     family.subnet,
                     network.name,
                 );

@@ -355,11 +355,12 @@ impl Model {
             let text = match endpoint.state {
                 _ if now < task.inspected? + REPORT_AFTER => return None,
                 State::Joined => format!(
-                    "a task of '{service}' is blocked until its service's labels reach this node: start overlay-dp on a manager of the swarm"
+                    "a task of '{service}' is blocked until its service's labels reach this node: \
+                     start overlay-dp on a manager of the swarm"
                 ),
                 _ if task.is_listed.is_none() => format!(
-                    "Docker's resolver does not answer in a task of '{service}', which therefore gets no \
-                     connections through its VIP: see Docker's log"
+                    "Docker's resolver does not answer in a task of '{service}', which therefore \
+                     gets no connections through its VIP: see Docker's log"
                 ),
                 _ => return None,
             };

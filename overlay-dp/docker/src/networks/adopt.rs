@@ -59,8 +59,11 @@ impl NetworkCreator {
                 users.join(", ")
             );
             self.client.remove_network(&found.id).await?;
-            tracing::info!(network = %name, "removed Docker's earlier network, which had other \
-                                             subnets or options");
+            tracing::info!(
+                network = %name,
+                "removed Docker's earlier network, which had other \
+                                             subnets or options"
+            );
             return Ok(None);
         }
         self.enter(network, &found, follows)?;
@@ -68,7 +71,10 @@ impl NetworkCreator {
         for (container, attached) in found.containers.unwrap_or_default() {
             let taken = self.adopt_endpoint(network, &found.id, &container, &attached);
             if let Err(error) = taken.await {
-                tracing::warn!(container = %attached.name, "can't reconnect a container, so restart it: {error:#}");
+                tracing::warn!(
+                    container = %attached.name,
+                    "can't reconnect a container, so restart it: {error:#}"
+                );
             }
         }
         Ok(Some(found.id))

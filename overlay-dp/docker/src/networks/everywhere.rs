@@ -23,7 +23,8 @@ impl NetworkCreator {
         });
         ensure!(
             !declined,
-            "it was removed there with 'docker network rm': run 'overlay-dp docker create {name}' there"
+            "it was removed there with 'docker network rm': run 'overlay-dp docker create {name}' \
+             there"
         );
         if !has {
             self.create(&network, true).await?;
@@ -57,7 +58,8 @@ impl NetworkCreator {
         for id in gone {
             match self.client.remove_network(&id).await {
                 Ok(()) => tracing::info!(
-                    docker = %short(&id), "removed a network from Docker, because the cluster no longer has it"
+                    docker = %short(&id), "removed a network from Docker, because the cluster no \
+                                           longer has it"
                 ),
                 Err(error) => problem = Some(error),
             }
@@ -66,7 +68,10 @@ impl NetworkCreator {
             // One that Docker refuses must not keep the others away.
             match self.create(&network, true).await {
                 Ok(_) => {
-                    tracing::info!(network = %network.name, "created a network in Docker, because it is configured for every host");
+                    tracing::info!(
+                        network = %network.name,
+                        "created a network in Docker, because it is configured for every host"
+                    );
                 }
                 Err(error) => problem = Some(error),
             }

@@ -64,7 +64,10 @@ impl Observer {
             let ours = self.our_endpoints(container).await?;
             for (network, id) in &ours {
                 if !id.is_empty() && !is_known(id) && self.runs_with(&container.id, id).await? {
-                    problems.push(format!("it has lost its interface on network '{network}', as happens with 'detach --force': restart it"));
+                    problems.push(format!(
+                        "it has lost its interface on network '{network}', as happens with \
+                         'detach --force': restart it"
+                    ));
                 }
             }
             if labels.any(|(key, _)| is_policy(key)) && ours.is_empty() {

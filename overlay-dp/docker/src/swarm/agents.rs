@@ -125,7 +125,8 @@ impl Installation<'_> {
             ),
             None => (
                 format!(
-                    "Swarm's config '{NAME}' is gone, so hosts don't follow nodes, and Swarm has no backup of the cluster"
+                    "Swarm's config '{NAME}' is gone, so hosts don't follow nodes, and Swarm has \
+                     no backup of the cluster"
                 ),
                 true,
             ),
@@ -158,15 +159,26 @@ impl Installation<'_> {
         };
         let remedy = failure.unwrap_or_else(|| match (self.image, lack) {
             _ if !node.is_linux => format!("run 'docker node demote {id}'"),
-            (_, Lack::Driver) => "if that takes more than a minute, run 'overlay-dp status' there".to_owned(),
+            (_, Lack::Driver) => {
+                "if that takes more than a minute, run 'overlay-dp status' there".to_owned()
+            }
             (None, Lack::Response) => "run 'systemctl restart overlay-dp' there".to_owned(),
             (None, _) => "install overlay-dp there".to_owned(),
-            _ if node.is_unmanaged => format!("start its agent, or run 'docker node update --label-rm {} {id}'", UNMANAGED.0),
-            (Some(image), _) if !node.is_active && node.is_manager => format!("it takes no tasks, so run '{}' on that node", install_command(image)),
-            _ if !node.is_active => format!("it gets an agent after 'docker node update --availability active {id}'"),
+            _ if node.is_unmanaged => format!(
+                "start its agent, or run 'docker node update --label-rm {} {id}'",
+                UNMANAGED.0
+            ),
+            (Some(image), _) if !node.is_active && node.is_manager => format!(
+                "it takes no tasks, so run '{}' on that node",
+                install_command(image)
+            ),
+            _ if !node.is_active => {
+                format!("it gets an agent after 'docker node update --availability active {id}'")
+            }
             (Some(image), _) if !self.has_service => format!("run '{}'", install_command(image)),
             _ => format!(
-                "if Swarm doesn't repair that within a minute, run 'docker ps -aqf name=^{NAME} | xargs -n 1 docker logs -n 3' there"
+                "if Swarm doesn't repair that within a minute, run 'docker ps -aqf name=^{NAME} | \
+                 xargs -n 1 docker logs -n 3' there"
             ),
         });
         // With packages, workers may be without an agent on purpose.

@@ -62,8 +62,8 @@ impl Endpoints {
         };
         match error.downcast_ref() {
             Some(Error::Refused(Refusal::Taken { name, .. })) => bail!(
-                "Swarm has assigned {ip}, which host '{name}' has not returned: start its agent, or \
-                 run 'overlay-dp host rm {name}' if it is gone"
+                "Swarm has assigned {ip}, which host '{name}' has not returned: start its agent, \
+                 or run 'overlay-dp host rm {name}' if it is gone"
             ),
             _ => Err(error),
         }
@@ -86,7 +86,8 @@ impl Endpoints {
                 let spec = cluster.state(|state| spec_for(state, &theirs));
                 spec.with_context(|| unusable(&theirs))?;
                 bail!(
-                    "the cluster has no network '{}' yet: see 'overlay-dp status' on a manager of the swarm",
+                    "the cluster has no network '{}' yet: see 'overlay-dp status' on a manager of \
+                     the swarm",
                     theirs.name
                 );
             }

@@ -45,11 +45,14 @@ impl Swarm {
 
     /// Describes an outdated plugin.
     pub(super) fn plugin_problem(&self) -> Option<SwarmProblem> {
-        self.outdated.lock().as_ref().map(|_| SwarmProblem::warning(format!(
-            "Docker's plugin is older than this agent, and is replaced once no task on this node uses it: to do that \
-             now, run 'docker node update --availability drain {}' on a manager, and activate the node after a minute",
-            self.agent.cluster.me().name
-        )))
+        self.outdated.lock().as_ref().map(|_| {
+            SwarmProblem::warning(format!(
+                "Docker's plugin is older than this agent, and is replaced once no task on this \
+                 node uses it: to do that now, run 'docker node update --availability drain {}' \
+                 on a manager, and activate the node after a minute",
+                self.agent.cluster.me().name
+            ))
+        })
     }
 
     /// Stops an outdated plugin if it is unused. Returns true if it has.
@@ -148,7 +151,8 @@ pub async fn uninstall(state_dir: &Path) -> Option<String> {
         Ok(Ok(false)) => None,
         Ok(Ok(true)) => Some(format!("removed Docker's plugin {SWARM_DRIVER}")),
         Ok(Err(_)) | Err(_) => Some(format!(
-            "could not remove Docker's plugin: run 'docker plugin rm -f {SWARM_DRIVER}' when Docker runs"
+            "could not remove Docker's plugin: run 'docker plugin rm -f {SWARM_DRIVER}' when \
+             Docker runs"
         )),
     }
 }

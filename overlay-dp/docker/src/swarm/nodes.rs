@@ -86,12 +86,23 @@ pub fn nearly_full_subnets(state: &ClusterState) -> Vec<(String, String)> {
         let (vni, (_, id)) = (network.vni, network.swarm_ids()?);
         // The gateway takes one address.
         let size = state.chosen_from(vni)?.count() - 1;
-        let leases = state.participants(vni).into_iter().flat_map(|host| state.granted(host, vni));
-        let tasks: u64 = leases.filter(|range| !network.is_swarm_router(range.first)).map(|range| range.count()).sum();
-        let vips = state.services().flat_map(|service| &service.swarm).filter(|copy| copy.vips.contains_key(&vni));
+        let leases = state
+            .participants(vni)
+            .into_iter()
+            .flat_map(|host| state.granted(host, vni));
+        let tasks: u64 = leases
+            .filter(|range| !network.is_swarm_router(range.first))
+            .map(|range| range.count())
+            .sum();
+        let vips = state
+            .services()
+            .flat_map(|service| &service.swarm)
+            .filter(|copy| copy.vips.contains_key(&vni));
         let used = size.min(tasks + vips.count() as u64);
         let text = format!(
-            "network '{}' uses {used} of its {size} addresses: move services to a network with a larger --subnet", network.name
+            "network '{}' uses {used} of its {size} addresses: move services to a network with a \
+             larger --subnet",
+            network.name
         );
         (10 * used >= 9 * size).then(|| (id.to_owned(), text))
     });

@@ -34,7 +34,8 @@ pub async fn check_reached(cluster: &Cluster, store: &Store) -> Result<()> {
             || reports
                 .iter()
                 .any(|is_reached| *is_reached || is_all_encrypted),
-        "no other host reaches {}, so this node takes no tasks on our networks: open the UDP ports {}, {} and {} between the nodes",
+        "no other host reaches {}, so this node takes no tasks on our networks: open the UDP \
+         ports {}, {} and {} between the nodes",
         me.vtep,
         me.control_port,
         me.data_port,

@@ -63,7 +63,8 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
     );
     for (key, _) in of_containers.filter(|(key, _)| is_service_label(key)) {
         faults.push(format!(
-            "has the label {} on its containers, where it has no effect: move it to deploy.labels, or use --label",
+            "has the label {} on its containers, where it has no effect: move it to \
+             deploy.labels, or use --label",
             key.escape_debug()
         ));
     }
@@ -101,33 +102,57 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
         if network.internal && !std::mem::take(&mut ports).is_empty() && is_ours {
             warnings.push(
                 "is only on internal networks, so Docker's ingress serves its ports, and hides \
-                 the clients' addresses: add a network that isn't internal".to_owned(),
+                 the clients' addresses: add a network that isn't internal"
+                    .to_owned(),
             );
         }
         for port in bind.keys() {
             let label = port.map_or(BIND.to_owned(), |port| format!("{BIND}.{port}"));
-            if !ports.iter().any(|it| port.is_none_or(|port| port == it.host_port)) {
-                faults.push(format!("has the label {label}, but overlay-dp publishes no such port for the service: remove the label"));
+            if !ports
+                .iter()
+                .any(|it| port.is_none_or(|port| port == it.host_port))
+            {
+                faults.push(format!(
+                    "has the label {label}, but overlay-dp publishes no such port for the \
+                     service: remove the label"
+                ));
             } else if !is_ours {
-                faults.push(format!("has the label {label}, which Docker's ingress ignores: {}", switch(network)));
+                faults.push(format!(
+                    "has the label {label}, which Docker's ingress ignores: {}",
+                    switch(network)
+                ));
             }
         }
         // Docker's ingress keeps the ports until an update has brought all tasks to our network.
-        if lacks_tasks(network) && bind.is_empty() && stored.is_none_or(|stored| stored.publish.is_empty()) {
+        if lacks_tasks(network)
+            && bind.is_empty()
+            && stored.is_none_or(|stored| stored.publish.is_empty())
+        {
             ports.clear();
         }
-        let former = stored.map_or(Vec::new(), |stored| former::versions(stored, theirs, tasks, network, &ports));
-        let bind_of = |port: &ServicePort| bind.get(&Some(port.host_port)).or(bind.get(&None)).cloned();
+        let former = stored.map_or(Vec::new(), |stored| {
+            former::versions(stored, theirs, tasks, network, &ports)
+        });
+        let bind_of =
+            |port: &ServicePort| bind.get(&Some(port.host_port)).or(bind.get(&None)).cloned();
         let mut publish = join_ranges(&ports, &former, bind_of);
         let has_conflict = drop_refused_ports(state, &spec.name, &mut publish, &mut faults);
-let former_network = stored.and_then(|stored| former::network(state, stored, &networks, tasks));
-        is_unsettled = former_network.is_some() || has_conflict || !former.is_empty() || networks.iter().any(|network| lacks_tasks(network));
+        let former_network =
+            stored.and_then(|stored| former::network(state, stored, &networks, tasks));
+        is_unsettled = former_network.is_some()
+            || has_conflict
+            || !former.is_empty()
+            || networks.iter().any(|network| lacks_tasks(network));
         let swarm = model::SwarmService {
             vips: vips(state, theirs),
-            bind: publish.iter().filter_map(|port| Some((port.host_port, bind_of(port)?))).collect(),
+            bind: publish
+                .iter()
+                .filter_map(|port| Some((port.host_port, bind_of(port)?)))
+                .collect(),
             policies,
             id: Some(theirs.id.clone()),
-former, former_network,
+            former,
+            former_network,
             aliases: aliases(state, theirs),
         };
         Service {
@@ -151,7 +176,11 @@ former, former_network,
         ));
     }
     if networks.is_empty() && !container_policies.is_empty() {
-        faults.push("has policies in its containers' labels, which have no effect: add a network with the driver overlay-dp:swarm".to_owned());
+        faults.push(
+            "has policies in its containers' labels, which have no effect: add a network with the \
+             driver overlay-dp:swarm"
+                .to_owned(),
+        );
     }
     let about = |text| format!("service '{}' {text}", spec.name);
     let faults = faults.into_iter().map(about).map(SwarmProblem::fault);
@@ -251,9 +280,18 @@ fn drop_refused_ports(
     let count = ranges.len();
     ranges.retain(|range| {
         let mut others = state.services().filter(|other| other.name != name);
-        let owner = others.find(|other| other.publish.iter().any(|port| port.conflict(range).is_some()));
+        let owner = others.find(|other| {
+            other
+                .publish
+                .iter()
+                .any(|port| port.conflict(range).is_some())
+        });
         faults.extend(owner.map(|owner| {
-            format!("can't publish {range}, which conflicts with service '{}': give one of them another port", owner.name)
+            format!(
+                "can't publish {range}, which conflicts with service '{}': give one of them \
+                 another port",
+                owner.name
+            )
         }));
         owner.is_none()
     });
@@ -301,13 +339,17 @@ fn parse_labels(labels: &[(&String, &String)], faults: &mut Vec<String>) -> Labe
             (STICKY | PREFER_LOCAL, None, _) => refuse("use true or false"),
             (.., Some(port)) => {
                 let addresses = parse_addresses(value).unwrap_or_else(|| {
-                    refuse("the port stays closed until the value is a list of addresses or prefixes, such as 127.0.0.1,10.1.0.0/16");
+                    refuse(
+                        "the port stays closed until the value is a list of addresses or \
+                         prefixes, such as 127.0.0.1,10.1.0.0/16",
+                    );
                     Vec::new()
                 });
                 parsed.bind.insert(port, addresses);
             }
             _ => refuse(&format!(
-                "the key is unknown; use {BIND}, {BIND}.PORT, {STICKY}, {PREFER_LOCAL} or overlay-dp.policy.NAME"
+                "the key is unknown; use {BIND}, {BIND}.PORT, {STICKY}, {PREFER_LOCAL} or \
+                 overlay-dp.policy.NAME"
             )),
         }
     }
@@ -351,7 +393,8 @@ pub fn ingress_ports(theirs: &SwarmService, warnings: &mut Vec<String>) -> Vec<S
     };
     if let Some(other) = all.clone().find(|it| convert(it).is_none()) {
         warnings.push(format!(
-            "publishes {}/{}, which stays with Docker's ingress: overlay-dp only preserves the client's address for TCP and UDP",
+            "publishes {}/{}, which stays with Docker's ingress: overlay-dp only preserves the \
+             client's address for TCP and UDP",
             other.published_port,
             other.protocol.escape_debug()
         ));

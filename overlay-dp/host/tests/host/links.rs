@@ -196,10 +196,14 @@ fn news_of_links_addresses_and_routes() {
         let task = tokio::spawn(task);
         h.ip("link add v0 mtu 1400 address 02:00:00:00:00:01 type veth peer name v1");
         h.ip("link set v0 up");
-        let up = await_event(&mut events, |event| {
-            matches!(event, HostEvent::LinkChanged { name, up: true, .. } if name == "v0")
-        });
-        let HostEvent::LinkChanged { ifindex, mtu, mac, .. } = up.await else {
+        let up = await_event(
+            &mut events,
+            |event| matches!(event, HostEvent::LinkChanged { name, up: true, .. } if name == "v0"),
+        );
+        let HostEvent::LinkChanged {
+            ifindex, mtu, mac, ..
+        } = up.await
+        else {
             unreachable!()
         };
         assert_eq!(mtu, 1400);
@@ -225,11 +229,21 @@ fn news_of_links_addresses_and_routes() {
         await_event(&mut events, |event| *event == address).await;
 
         // A flood that nobody reads causes an overrun, and later events still arrive.
-        for flood in ["route add $ip dev v0", "neigh add $ip lladdr 2:0:0:0:0:1 dev v0"] {
-            let lines = format!("for i in $(seq 9000); do ip=10.$((i/250)).$((i%250)).1; echo {flood}; done | ip -batch -");
+        for flood in [
+            "route add $ip dev v0",
+            "neigh add $ip lladdr 2:0:0:0:0:1 dev v0",
+        ] {
+            let lines = format!(
+                "for i in $(seq 9000); do ip=10.$((i/250)).$((i%250)).1; echo {flood}; done | ip \
+                 -batch -"
+            );
             h.exec(&["sh", "-c", &lines]);
             let told = drain(&mut events).await;
-            assert!(told.contains(&HostEvent::Overrun), "{flood}: {}", told.len());
+            assert!(
+                told.contains(&HostEvent::Overrun),
+                "{flood}: {}",
+                told.len()
+            );
         }
         h.ip("address add 192.0.2.9/24 dev v0");
         let later = HostEvent::Address {

@@ -28,7 +28,10 @@ fn lab() -> (TempNs, TempNs) {
 #[test]
 fn a_route_with_several_next_hops_has_several_paths() {
     let (h, _r) = lab();
-    h.ip("route add 198.51.100.0/24 mtu 1400 nexthop via 172.31.1.1 dev up0 weight 3 nexthop via 172.31.2.1 dev up1");
+    h.ip(
+        "route add 198.51.100.0/24 mtu 1400 nexthop via 172.31.1.1 dev up0 weight 3 nexthop via \
+         172.31.2.1 dev up1",
+    );
     h.block_on(async || {
         let host = Netlink::new().unwrap();
         let (src, dst) = (ip("172.31.1.5"), ip("198.51.100.7"));

@@ -215,7 +215,11 @@ impl Walk<'_> {
             .foreign_networks()
             .filter(|network| network.reaches_containers())
         {
-            step.details.push(format!("it is also on network '{}' of another driver, where no policy filters traffic between containers", network.name));
+            step.details.push(format!(
+                "it is also on network '{}' of another driver, where no policy filters traffic \
+                 between containers",
+                network.name
+            ));
         }
         let problem = match link {
             None => Some(("its port is gone", "add the container again")),
@@ -366,8 +370,9 @@ impl Walk<'_> {
                     "{len} bytes are too large: the container gets an ICMP error, and sends \
                      smaller packets"
                 );
-                let advice = "the MTU inside is larger than what fits on the way: 'overlay-dp vtep ls' shows the path's, and \
-                              something in the container may drop ICMP";
+                let advice = "the MTU inside is larger than what fits on the way: 'overlay-dp \
+                              vtep ls' shows the path's, and something in the container may drop \
+                              ICMP";
                 self.steps.push(step.advice(advice));
                 Ok(())
             }

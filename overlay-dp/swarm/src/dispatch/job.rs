@@ -93,16 +93,31 @@ pub async fn sweep(client: &Client) -> Result<()> {
 async fn ended_tasks(client: &Client, job: &str, nodes: &[&Node]) -> Result<Vec<Value>> {
     wait(START_TIMEOUT, async || {
         if client.object("services", job).await?.is_none() {
-            bail!("our job was removed: check that no other 'swarm install' runs, and run the command again");
+            bail!(
+                "our job was removed: check that no other 'swarm install' runs, and run the \
+                 command again"
+            );
         }
         let mut tasks = client.list("tasks", json!({"service": [job]})).await?;
-        tasks.retain(|task| ["complete", "failed", "rejected", "shutdown"].contains(&text(&task["Status"]["State"])));
+        tasks.retain(|task| {
+            ["complete", "failed", "rejected", "shutdown"].contains(&text(&task["Status"]["State"]))
+        });
         let task_of = |node: &&Node| tasks.iter().find(|task| task["NodeID"] == node.id).cloned();
-        let (left, now) = (nodes.iter().copied().filter(|node| task_of(node).is_none()), client.nodes().await?);
-        if let Some(lost) = left.clone().find(|node| !now.iter().any(|other| other.id == node.id && other.takes_our_tasks())) {
-            bail!("{} has gone down or was drained: run the command again", lost.name);
+        let (left, now) = (
+            nodes.iter().copied().filter(|node| task_of(node).is_none()),
+            client.nodes().await?,
+        );
+        if let Some(lost) = left.clone().find(|node| {
+            !now.iter()
+                .any(|other| other.id == node.id && other.takes_our_tasks())
+        }) {
+            bail!(
+                "{} has gone down or was drained: run the command again",
+                lost.name
+            );
         }
-        Ok(none_left("the job on", &names(left)).map(|()| Vec::from_iter(nodes.iter().filter_map(task_of))))
+        Ok(none_left("the job on", &names(left))
+            .map(|()| Vec::from_iter(nodes.iter().filter_map(task_of))))
     })
     .await
 }
@@ -127,6 +142,8 @@ async fn result(client: &Client, node: &Node, task: &Value) -> Result<Report> {
 pub async fn failure(client: &Client, node: &Node, task: &Value) -> String {
     let log = client.task_log(text(&task["ID"])).await;
     service::explain(node, task, log.error()).unwrap_or_else(|| {
-        "our task has failed, and Swarm can't fetch its log: restart Docker on that node, and run the command again to see the cause".to_owned()
+        "our task has failed, and Swarm can't fetch its log: restart Docker on that node, and run \
+         the command again to see the cause"
+            .to_owned()
     })
 }

@@ -45,7 +45,8 @@ pub fn show_addresses(reports: &Reports, underlay: Underlay) {
         match details.data_path {
             Some(swarms) if swarms != address && !matches!(underlay, Underlay::Subnet(_)) => {
                 eprintln!(
-                    "warning: {name}: container traffic uses {address}, and not Swarm's data path address {swarms}: to move it, add --data-path-subnet"
+                    "warning: {name}: container traffic uses {address}, and not Swarm's data path \
+                     address {swarms}: to move it, add --data-path-subnet"
                 )
             }
             _ if details
@@ -78,7 +79,8 @@ pub async fn check_ports(dispatcher: &Dispatcher<'_>, reports: &Reports<'_>) -> 
     let [_, data_port, _, esp_port] = ports;
     ensure!(
         member.is_none() || (data_port, esp_port) == (data, esp),
-        "the cluster uses data port {data} and ESP port {esp}, which can't change: omit --data-port and --esp-port"
+        "the cluster uses data port {data} and ESP port {esp}, which can't change: omit \
+         --data-port and --esp-port"
     );
     let senders = Vec::from_iter(
         reports
@@ -119,7 +121,8 @@ pub async fn check_ports(dispatcher: &Dispatcher<'_>, reports: &Reports<'_>) -> 
             .filter(|(_, sender)| sender.details.silent.contains(&(address, port).into()));
         let senders = names(senders.map(|(node, _)| *node));
         let text = format!(
-            "{name}: UDP port {port} at {address} is not reachable from {senders}: open it between the nodes"
+            "{name}: UDP port {port} at {address} is not reachable from {senders}: open it \
+             between the nodes"
         );
         if port != esp_port {
             obstacles.extend((!senders.is_empty()).then_some(text));

@@ -32,21 +32,36 @@ pub async fn repair_own_node(
             dispatcher.run_on(Step::Install(Entry::None), own).await?;
         }
         (Agent::Missing, _) if are_managers_lost(client, &settings.roster, own).await? => {
-            let backup = async { settings.backup.as_ref().context("there is none")?.load(client).await };
+            let backup = async {
+                settings
+                    .backup
+                    .as_ref()
+                    .context("there is none")?
+                    .load(client)
+                    .await
+            };
             if let Err(error) = backup.await {
                 eprintln!("warning: can't read the cluster's backup in Swarm: {error:#}");
                 return Ok(());
             }
             eprintln!("{name}: restoring the cluster from its backup in Swarm");
-            dispatcher.run_on(Step::Install(Entry::Restore), own).await?;
+            dispatcher
+                .run_on(Step::Install(Entry::Restore), own)
+                .await?;
             eprintln!(
-                "warning: policies that are newer than Swarm's backup are lost unless another node still has them, and \
-                 deleted ones come back: check 'docker exec overlay-dp overlay-dp policy ls'"
+                "warning: policies that are newer than Swarm's backup are lost unless another \
+                 node still has them, and deleted ones come back: check 'docker exec overlay-dp \
+                 overlay-dp policy ls'"
             );
         }
-        (Agent::Missing, Some(invitation)) => join(dispatcher, own, invitation).await.map_err(|error| {
-            anyhow!("{error:#}; if the other managers are lost, remove them with 'docker node rm', and run this command again")
-        })?,
+        (Agent::Missing, Some(invitation)) => {
+            join(dispatcher, own, invitation).await.map_err(|error| {
+                anyhow!(
+                    "{error:#}; if the other managers are lost, remove them with 'docker node \
+                     rm', and run this command again"
+                )
+            })?
+        }
         _ => {}
     }
     Ok(())
@@ -96,8 +111,9 @@ pub async fn ensure_cluster(
     {
         ensure!(
             member.is_manager,
-            "no manager of the swarm has an agent, but {0} is in a cluster: run 'docker node promote {1}'; if that cluster's \
-             managers are lost, also run 'docker exec overlay-dp overlay-dp cluster recover --force' on {0}; then run this command again",
+            "no manager of the swarm has an agent, but {0} is in a cluster: run 'docker node \
+             promote {1}'; if that cluster's managers are lost, also run 'docker exec overlay-dp \
+             overlay-dp cluster recover --force' on {0}; then run this command again",
             member.name,
             member.id
         );
@@ -113,7 +129,8 @@ pub async fn ensure_cluster(
         };
         if before.secret.is_some() {
             eprintln!(
-                "warning: no node has the former cluster's state, so the policies that are not in labels are lost"
+                "warning: no node has the former cluster's state, so the policies that are not in \
+                 labels are lost"
             );
         }
         Settings::change(client, |settings| {

@@ -120,7 +120,8 @@ async fn prepare<'a>(
     };
     ensure!(
         wanted.subnet.is_none() || option_value(&release.options, "--iface").is_none(),
-        "--data-path-subnet and the agents' option --iface exclude each other: omit one, or add --reset-options"
+        "--data-path-subnet and the agents' option --iface exclude each other: omit one, or add \
+         --reset-options"
     );
     Dispatcher::new(
         client,

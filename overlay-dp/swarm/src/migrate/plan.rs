@@ -76,7 +76,8 @@ impl<'a> Plan<'a> {
             ensure!(
                 old.is_some()
                     || current.is_none_or(|current| subnets(current).eq([IpNetwork::V4(subnet)])),
-                "{name} already has the driver {driver}, and its subnet can only change with the driver: omit --subnet"
+                "{name} already has the driver {driver}, and its subnet can only change with the \
+                 driver: omit --subnet"
             );
             wanted["IPAM"]["Config"] = json!([{"Subnet": subnet}]);
         }

@@ -164,8 +164,11 @@ impl Review {
                 .clone()
                 .filter_map(|task| task["Spec"]["NetworkAttachmentSpec"]["ContainerID"].as_str())
             {
-                self.obstacles.push(format!("container {container:.12} on {} is not a Swarm task: run 'docker network disconnect \
-             {name} {container:.12}' there, and connect it afterwards", node.name));
+                self.obstacles.push(format!(
+                    "container {container:.12} on {} is not a Swarm task: run 'docker network \
+                     disconnect {name} {container:.12}' there, and connect it afterwards",
+                    node.name
+                ));
             }
             if migration.driver == SWARM_DRIVER
                 && !node.has_driver

@@ -184,10 +184,13 @@ impl Service {
 
     /// Says so if Swarm has stopped replacing its failed tasks.
     pub fn given_up(&self) -> Option<String> {
-        (self.current_tasks().count() < self.desired_tasks() && !self.is_updating()).then(|| format!(
-            "Swarm no longer restarts the tasks of service '{0}': see 'docker service ps --no-trunc {0}', \
-             repair it, and run 'docker service update --force {0}'", self.name()
-        ))
+        (self.current_tasks().count() < self.desired_tasks() && !self.is_updating()).then(|| {
+            format!(
+                "Swarm no longer restarts the tasks of service '{0}': see 'docker service ps \
+                 --no-trunc {0}', repair it, and run 'docker service update --force {0}'",
+                self.name()
+            )
+        })
     }
 
     /// Refuses a service whose tasks must run only once.
@@ -212,8 +215,12 @@ impl Service {
             "on-failure" => self.replicas().is_none() && self.tasks.iter().any(is_finished),
             _ => false,
         };
-        runs_once.then(|| format!("service '{name}' has the restart condition '{condition}', but an update would run it again: \
-            when it has finished, remove it or scale it to 0"))
+        runs_once.then(|| {
+            format!(
+                "service '{name}' has the restart condition '{condition}', but an update would \
+                 run it again: when it has finished, remove it or scale it to 0"
+            )
+        })
     }
 
     /// An update would run a finished service again, and take the last tasks from a failing one.
@@ -232,9 +239,12 @@ impl Service {
                 "the last update of service '{name}' has failed: repair it or roll it back first"
             ));
         }
-        (running < desired && !self.is_updating()).then(|| format!(
-            "service '{name}' runs {running} of {desired} tasks: repair it, scale it down, or remove it first"
-        ))
+        (running < desired && !self.is_updating()).then(|| {
+            format!(
+                "service '{name}' runs {running} of {desired} tasks: repair it, scale it down, or \
+                 remove it first"
+            )
+        })
     }
 
     /// Describes data that the next task may not find, even on the same nodes.

@@ -74,7 +74,10 @@ impl Addresses {
             Underlay::Subnet(subnet) => {
                 let mut all = kept.into_iter().chain(self.local.iter().map(|(ip, _)| *ip));
                 Some(all.find(|ip| subnet.contains(*ip)).with_context(|| {
-                    format!("this node has no address in {subnet}: add one, or choose another --data-path-subnet")
+                    format!(
+                        "this node has no address in {subnet}: add one, or choose another \
+                         --data-path-subnet"
+                    )
                 })?)
             }
             Underlay::DataPath => kept.or(self.data_path).or(self.advertised),

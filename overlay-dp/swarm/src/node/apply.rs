@@ -87,7 +87,8 @@ impl Local<'_> {
             Agent::Foreign => {
                 ensure!(
                     state.responds,
-                    "the agent does not respond, and is not from 'swarm install': run 'systemctl restart overlay-dp' on that node"
+                    "the agent does not respond, and is not from 'swarm install': run 'systemctl \
+                     restart overlay-dp' on that node"
                 );
                 Record::remove(self.instance);
                 Ok(())

@@ -255,7 +255,8 @@ impl Local<'_> {
             .is_some_and(|membership| membership.has_tasks || membership.has_containers);
         ensure!(
             state.is_foreign || !state.responds || !is_used,
-            "it has containers on the cluster's networks: remove those that 'docker exec {NAME} overlay-dp container ls' lists"
+            "it has containers on the cluster's networks: remove those that 'docker exec {NAME} \
+             overlay-dp container ls' lists"
         );
         Ok(())
     }

@@ -97,10 +97,18 @@ pub async fn compare(
             });
             for (change, remedy) in changes(wanted, &existing, &name, &in_cluster) {
                 let remedy = remedy.map_or_else(
-                    || format!("give the network another name in the file, or run 'docker stack rm {prefix}' first"),
+                    || {
+                        format!(
+                            "give the network another name in the file, or run 'docker stack rm \
+                             {prefix}' first"
+                        )
+                    },
                     |command| format!("run 'overlay-dp {command}'"),
                 );
-                report.mistakes.insert(format!("network {key}: 'docker stack deploy' ignores the change of {change}, because {name} exists: {remedy}, or adapt the file"));
+                report.mistakes.insert(format!(
+                    "network {key}: 'docker stack deploy' ignores the change of {change}, because \
+                     {name} exists: {remedy}, or adapt the file"
+                ));
             }
         }
     }
@@ -186,7 +194,8 @@ pub(super) fn changes(
                 Some(match (old.policy_default, new.policy_default) {
                     // Audit mode is refused while the default denies.
                     (DefaultAction::Deny, DefaultAction::Audit) => format!(
-                        "policy default {in_cluster} allow && overlay-dp policy default {in_cluster} audit"
+                        "policy default {in_cluster} allow && overlay-dp policy default \
+                         {in_cluster} audit"
                     ),
                     (_, action) => format!("policy default {in_cluster} {}", action.name()),
                 }),

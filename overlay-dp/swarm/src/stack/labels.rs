@@ -138,10 +138,14 @@ fn parse_service<'a>(
         .filter(|_| policies.iter().any(|policy| policy.network.is_none()))
     {
         if !network.is_ours() {
-            warnings.push(format!("its policies don't filter the containers on network {name}, which has another driver"));
+            warnings.push(format!(
+                "its policies don't filter the containers on network {name}, which has another \
+                 driver"
+            ));
         } else if network.driver.is_none() {
             report.warnings.insert(format!(
-                "network {name}: it is external, so this check assumes that it uses an overlay-dp driver"
+                "network {name}: it is external, so this check assumes that it uses an overlay-dp \
+                 driver"
             ));
         }
     }
@@ -152,7 +156,13 @@ fn parse_service<'a>(
                 .domain()
                 .is_some_and(|pattern| pattern.matches(name))
         });
-        mistakes.extend(fixed.map(|name| format!("label {PREFIX}{}: {name} is in extra_hosts, so it is never looked up: use its address", policy.name)));
+        mistakes.extend(fixed.map(|name| {
+            format!(
+                "label {PREFIX}{}: {name} is in extra_hosts, so it is never looked up: use its \
+                 address",
+                policy.name
+            )
+        }));
     }
     let about = |text| format!("service {key}: {text}");
     report.mistakes.extend(mistakes.into_iter().map(about));
@@ -260,7 +270,12 @@ fn peer_mistake(
             policy.network.iter().all(|own| own == key)
                 && stack.networks.get(key).is_some_and(Network::is_ours)
         });
-        return (!is_reachable).then(|| format!("service {name} is on none of the overlay-dp networks that the label applies to: connect it to one"));
+        return (!is_reachable).then(|| {
+            format!(
+                "service {name} is on none of the overlay-dp networks that the label applies to: \
+                 connect it to one"
+            )
+        });
     }
     let similar = members.iter().find(|member| {
         is_similar(member.key, name)
@@ -274,6 +289,7 @@ fn peer_mistake(
         )
     });
     Some(format!(
-        "service:{name} matches nothing in this file: use {hint}, or service:/NAME for a service defined elsewhere"
+        "service:{name} matches nothing in this file: use {hint}, or service:/NAME for a service \
+         defined elsewhere"
     ))
 }

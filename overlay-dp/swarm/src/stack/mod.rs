@@ -55,7 +55,8 @@ pub async fn check(
     let hint = |error: anyhow::Error| {
         if is_agents_container() {
             anyhow!(
-                "{error:#} (the agent's container can't see your files: use 'docker exec -i overlay-dp overlay-dp stack check -c - STACK < FILE')"
+                "{error:#} (the agent's container can't see your files: use 'docker exec -i \
+                 overlay-dp overlay-dp stack check -c - STACK < FILE')"
             )
         } else {
             error

@@ -49,7 +49,8 @@ pub fn replaced(stack: &Stack) -> impl Iterator<Item = String> {
         .filter(|(_, network)| !network.is_external && !network.dropped.is_empty());
     replaced.map(|(key, network)| {
         format!(
-            "network {key}: 'docker stack deploy' replaces its definition by that of the last file: repeat there {}",
+            "network {key}: 'docker stack deploy' replaces its definition by that of the last \
+             file: repeat there {}",
             Vec::from_iter(network.dropped.iter().cloned()).join(", ")
         )
     })
@@ -67,7 +68,8 @@ fn network_mistake(network: &Network) -> Option<String> {
         ))
     } else if driver == DRIVER && network.ipam_driver.as_deref() != Some(DRIVER) {
         Some(format!(
-            "in a stack, use the driver {SWARM_DRIVER}; with Compose, add 'ipam: {{driver: {DRIVER}}}'"
+            "in a stack, use the driver {SWARM_DRIVER}; with Compose, add 'ipam: {{driver: \
+             {DRIVER}}}'"
         ))
     } else if driver == SWARM_DRIVER && network.subnets.iter().any(|subnet| subnet.contains(':')) {
         Some("Swarm can't allocate an IPv6 subnet: remove it".to_owned())

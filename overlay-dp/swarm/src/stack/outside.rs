@@ -108,7 +108,12 @@ pub fn outside_warnings(
     if enforced.peek().is_none() || (direction == Ingress && service.ports.is_empty()) {
         return all;
     }
-    all.extend(bypass(stack, member, direction).map(|network| format!("labels with --network don't filter its traffic with the outside through network {network}: omit --network")));
+    all.extend(bypass(stack, member, direction).map(|network| {
+        format!(
+            "labels with --network don't filter its traffic with the outside through network \
+             {network}: omit --network"
+        )
+    }));
     if direction == Egress {
         for server in &service.dns_servers {
             let allowed = with_outside(
@@ -118,14 +123,19 @@ pub fn outside_warnings(
                 &Selector::Addresses((*server).into()),
             );
             if !allowed.contains(PolicyProtocol::Udp.number(), 53) {
-                all.push(format!("its policies block its DNS server {server}: if it needs other names than those \
-                     of services and dns: policies, allow port 53 there"));
+                all.push(format!(
+                    "its policies block its DNS server {server}: if it needs other names than \
+                     those of services and dns: policies, allow port 53 there"
+                ));
             }
         }
         return all;
     }
     if has_dockers_ingress(stack, member) {
-        all.push(format!("its policies don't apply to ports that Docker's ingress serves: remove the option {INGRESS_LABEL}"));
+        all.push(format!(
+            "its policies don't apply to ports that Docker's ingress serves: remove the option \
+             {INGRESS_LABEL}"
+        ));
     }
     let published = published_ports(member);
     if enforced.any(|policy| {
@@ -135,7 +145,10 @@ pub fn outside_warnings(
                 .and(&published)
                 .is_empty()
     }) {
-        all.push(format!("a label with '--from outside' matches no published port: use the container's port ({published}), not the host's"));
+        all.push(format!(
+            "a label with '--from outside' matches no published port: use the container's port \
+             ({published}), not the host's"
+        ));
     }
     all
 }
@@ -163,5 +176,10 @@ fn closed_ports(stack: &Stack, member: &Member<'_>) -> Option<String> {
         .fold(published_ports(member), |closed, peer| {
             closed.and(&with_outside(stack, member, Ingress, peer).complement())
         });
-    (!closed.is_empty()).then(|| format!("it publishes {closed}, which the policies close to all clients: add a label with '--from outside', or remove the port"))
+    (!closed.is_empty()).then(|| {
+        format!(
+            "it publishes {closed}, which the policies close to all clients: add a label with \
+             '--from outside', or remove the port"
+        )
+    })
 }

@@ -127,7 +127,14 @@ pub fn mistakes(stack: &Stack, service: &Service) -> Vec<String> {
             suffix => Some((key, Some(suffix.strip_prefix('.')?.parse::<u16>().ok()?))),
         });
     if stack.deployer == Deployer::Compose {
-        return labels.map(|(key, _)| format!("Compose ignores the label {key}: put the address before the port, as in 127.0.0.1:8080:80")).collect();
+        return labels
+            .map(|(key, _)| {
+                format!(
+                    "Compose ignores the label {key}: put the address before the port, as in \
+                     127.0.0.1:8080:80"
+                )
+            })
+            .collect();
     }
     let mut all = Vec::new();
     for (key, number) in labels.clone() {
@@ -136,11 +143,20 @@ pub fn mistakes(stack: &Stack, service: &Service) -> Vec<String> {
         };
         let covered = Vec::from_iter(service.ports.iter().filter(is_covered));
         all.push(if covered.is_empty() {
-            format!("the label {key} limits nothing: name a port that it publishes on the hosts, not the container's")
+            format!(
+                "the label {key} limits nothing: name a port that it publishes on the hosts, not \
+                 the container's"
+            )
         } else if covered.iter().any(|port| port.is_host_mode) {
-            format!("the label {key} doesn't apply with 'mode: host', so such a port is public: remove the mode, or name another port in the label")
+            format!(
+                "the label {key} doesn't apply with 'mode: host', so such a port is public: \
+                 remove the mode, or name another port in the label"
+            )
         } else if !has_our_ingress(stack, service) {
-            format!("Docker's ingress serves its ports, and ignores the label {key}: add one of our networks that isn't internal")
+            format!(
+                "Docker's ingress serves its ports, and ignores the label {key}: add one of our \
+                 networks that isn't internal"
+            )
         } else {
             continue;
         });
@@ -158,7 +174,10 @@ pub fn mistakes(stack: &Stack, service: &Service) -> Vec<String> {
             None => (!is_bound(None)).then(String::new),
         };
         all.extend(port.address.zip(open).map(|(address, suffix)| {
-            format!("Swarm ignores the address {address} in 'ports', so that port is public: add '{BIND}{suffix}: {address}' to deploy.labels")
+            format!(
+                "Swarm ignores the address {address} in 'ports', so that port is public: add \
+                 '{BIND}{suffix}: {address}' to deploy.labels"
+            )
         }));
     }
     all

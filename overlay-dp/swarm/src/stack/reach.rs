@@ -131,7 +131,9 @@ impl Connections {
                     .map(|server| (own, *server))
                     .chain(ingress.invited.iter().map(|client| (*client, own)));
                 all.extend(pairs.filter_map(|(client, server)| {
-                    let [sent, _] = self.between(client, server, network).filter(|[sent, received]| sent.and(received).is_empty())?;
+                    let [sent, _] = self
+                        .between(client, server, network)
+                        .filter(|[sent, received]| sent.and(received).is_empty())?;
                     let (client, server) = (&self.0[client].key, &self.0[server].key);
                     let (closed, label) = if sent.is_empty() {
                         (client, format!("--egress --to service:{server}"))
@@ -139,7 +141,9 @@ impl Connections {
                         (server, format!("--from service:{client}"))
                     };
                     Some(format!(
-                        "{client} can't reach {server} on {network}, because the policies of {closed} don't allow it: give {closed} a label with '{label}', and check its deny policies"
+                        "{client} can't reach {server} on {network}, because the policies of \
+                         {closed} don't allow it: give {closed} a label with '{label}', and check \
+                         its deny policies"
                     ))
                 }));
             }
@@ -191,13 +195,23 @@ impl Side {
                     .filter_map(|policy| Some(policy.rule.peer().addresses()?.to_string())),
             )
             .join(", ");
-            warnings.push(match stack.networks.get(network).and_then(|network| network.subnet()) {
-                Some(subnet) => format!("its policies for {ranges} apply to some containers in {subnet} on network {network}, depending on the addresses that they get"),
-                None => format!(
-                    "its policies for {ranges} may also apply to the containers on network {network}, whose subnet isn't chosen yet: this check assumes \
-                     one in 10.0.0.0/8, so set ipam.config to be sure"
-                ),
-            });
+            warnings.push(
+                match stack
+                    .networks
+                    .get(network)
+                    .and_then(|network| network.subnet())
+                {
+                    Some(subnet) => format!(
+                        "its policies for {ranges} apply to some containers in {subnet} on \
+                         network {network}, depending on the addresses that they get"
+                    ),
+                    None => format!(
+                        "its policies for {ranges} may also apply to the containers on network \
+                         {network}, whose subnet isn't chosen yet: this check assumes one in \
+                         10.0.0.0/8, so set ipam.config to be sure"
+                    ),
+                },
+            );
         }
         side
     }

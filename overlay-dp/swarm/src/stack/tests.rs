@@ -210,10 +210,14 @@ fn a_range_applies_to_the_containers_in_it() {
         ("192.0.2.0/24", "", true, None),
         ("0.0.0.0/0", "", false, None),
     ] {
-        let report = checked(format!(
-            "services: {{db: {{}}, web: {{labels: [overlay-dp.policy.a=--egress --to {range} --action deny]}}}}\n\
-             networks: {{default: {{driver: 'overlay-dp:swarm', ipam: {{config: [{subnet}]}}}}}}"
-        ).as_bytes());
+        let report = checked(
+            format!(
+                "services: {{db: {{}}, web: {{labels: [overlay-dp.policy.a=--egress --to {range} \
+                 --action deny]}}}}\nnetworks: {{default: {{driver: 'overlay-dp:swarm', ipam: \
+                 {{config: [{subnet}]}}}}}}"
+            )
+            .as_bytes(),
+        );
         assert_eq!(report.contains("web -> db"), is_listed, "{report}");
         assert!(
             warning.map_or(!report.contains("warning"), |words| report.contains(words)),
@@ -335,7 +339,8 @@ fn a_changed_network_gets_the_command_that_applies_the_change() {
     );
     assert_eq!(
         commands(
-            "{driver: 'overlay-dp:swarm', driver_opts: {overlay-dp.policy-default: deny, encrypted: ''}}"
+            "{driver: 'overlay-dp:swarm', driver_opts: {overlay-dp.policy-default: deny, \
+             encrypted: ''}}"
         ),
         ["option encrypted"]
     );

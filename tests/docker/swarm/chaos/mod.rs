@@ -232,7 +232,8 @@ fn start_plain_containers(bed: &Bed, sentry: &Sentry) -> Result<()> {
             "network create {DRIVERS} --subnet 10.66.0.0/24 -o overlay-dp.network=own own"
         ))?;
         docker.docker(&format!(
-            "run -d --init --restart always --name plain --network own {} {IMAGE} /bin/sh /probes/run plain 80 plain",
+            "run -d --init --restart always --name plain --network own {} {IMAGE} /bin/sh \
+             /probes/run plain 80 plain",
             sentry.mount()
         ))?;
     }

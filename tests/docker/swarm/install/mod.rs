@@ -47,8 +47,10 @@ fn the_last_step_removes_the_job_containers_that_the_oldest_docker_keeps() {
             ("overlay-dp-step", "--version", 2),
             ("overlay-dp-step", &sweep, 0),
         ] {
-            docker.docker(&format!("service create -d --no-resolve-image --mode global-job --restart-condition none --name {job} --network host \
-                 --mount type=bind,src=/run,dst=/run {image} {command}"))?;
+            docker.docker(&format!(
+                "service create -d --no-resolve-image --mode global-job --restart-condition none \
+                 --name {job} --network host --mount type=bind,src=/run,dst=/run {image} {command}"
+            ))?;
             wait_slowly("the job has ended", || {
                 let state =
                     docker.docker(&format!("service ps --format {{{{.CurrentState}}}} {job}"))?;
@@ -206,14 +208,22 @@ pub fn run(bed: &Bed, command: &str) -> Result<Background> {
 }
 
 pub fn swarm(bed: &Bed, image: &str, command: &str) -> Result<Done> {
-    run(bed, &format!("run --rm -q --network none -v /run/docker.sock:/run/docker.sock {image} swarm {command}"))?.finish(TIMEOUT)
+    run(
+        bed,
+        &format!(
+            "run --rm -q --network none -v /run/docker.sock:/run/docker.sock {image} swarm \
+             {command}"
+        ),
+    )?
+    .finish(TIMEOUT)
 }
 
 fn deploy(bed: &Bed, shared: &Path) -> Result<()> {
     let image = format!("{RESOLVER}:5000/{IMAGE}");
     bed.docker(1).docker(&format!("tag {IMAGE} {image}"))?;
     bed.docker(1).docker(&format!("push {image}"))?;
-    let request = "/busybox timeout 20 /busybox wget -qO /dev/null http://db/passwd && echo ok || /busybox date";
+    let request = "/busybox timeout 20 /busybox wget -qO /dev/null http://db/passwd && echo ok || \
+                   /busybox date";
     let stack = format!(
         "x-task: &task
   image: {image}
@@ -232,7 +242,9 @@ services:
     deploy: {{replicas: 2, endpoint_mode: dnsrr, update_config: *update}}
 networks:
   default: {{attachable: true, labels: {{team: red}}, driver_opts: {{com.docker.network.driver.mtu: '1400'}}}}
-", shared.display());
+",
+        shared.display()
+    );
     let file = Dockerd::dir(bed.lab, 1).join("shop.yml");
     fs::write(&file, stack)?;
     bed.docker(1)
@@ -432,7 +444,8 @@ fn lose_the_first_manager(bed: &mut Bed) -> Result<()> {
 /// Checks a manager, and the hosts after it.
 pub fn nothing_is_left(bed: &Bed, manager: usize) -> Result<()> {
     let files = format!(
-        "run --rm --network none -v /run:/r -v /var/lib:/l -v /sys/fs/bpf:/b {IMAGE} /busybox ls /r /l /b"
+        "run --rm --network none -v /run:/r -v /var/lib:/l -v /sys/fs/bpf:/b {IMAGE} /busybox ls \
+         /r /l /b"
     );
     wait_slowly("nothing is left", || {
         for command in ["service ls", "secret ls", "config ls"] {

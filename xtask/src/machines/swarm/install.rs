@@ -25,8 +25,9 @@ pub fn check(guests: &mut [Guest; 2], binary: &Path) -> Result<()> {
     step("the daemons have AppArmor, and accept the registry", || {
         both(guests, |guest| {
             guest.run(&format!(
-            "docker info | grep -w apparmor && echo '{{\"insecure-registries\": [\"{CLIENT}:5000\"]}}' > /etc/docker/daemon.json && systemctl reload docker"
-        ))
+                "docker info | grep -w apparmor && echo '{{\"insecure-registries\": \
+                 [\"{CLIENT}:5000\"]}}' > /etc/docker/daemon.json && systemctl reload docker"
+            ))
         })
     })?;
     step("the nodes pull the image", || {
@@ -39,12 +40,16 @@ pub fn check(guests: &mut [Guest; 2], binary: &Path) -> Result<()> {
     })?;
     step("the agents are protected from the OOM killer", || {
         both(guests, |guest| {
-            guest.run("grep -x -e -500 /proc/$(docker inspect -f '{{.State.Pid}}' overlay-dp)/oom_score_adj")
+            guest.run(
+                "grep -x -e -500 /proc/$(docker inspect -f '{{.State.Pid}}' \
+                 overlay-dp)/oom_score_adj",
+            )
         })
     })?;
     step("a task runs", || {
         guests[0].run(&format!(
-            "docker network create -d overlay-dp:swarm net && docker service create -d --no-resolve-image --name web --network net -p {OURS}:80 web"
+            "docker network create -d overlay-dp:swarm net && docker service create -d \
+             --no-resolve-image --name web --network net -p {OURS}:80 web"
         ))?;
         wait_for_client(guests, OURS, true)
     })?;
@@ -67,7 +72,8 @@ pub fn check(guests: &mut [Guest; 2], binary: &Path) -> Result<()> {
             wait(
                 guest,
                 "all is gone",
-                "! (ip -d link; nft list tables; docker ps -a; docker plugin ls; ls /run /var/lib /sys/fs/bpf) | grep overlay-dp",
+                "! (ip -d link; nft list tables; docker ps -a; docker plugin ls; ls /run /var/lib \
+                 /sys/fs/bpf) | grep overlay-dp",
             )
         })
     })?;

@@ -37,8 +37,8 @@ pub fn check(guests: &[Guest; 2]) -> Result<()> {
     };
     step("a migration that would open a port is refused", || {
         manager.run(&format!(
-            "iptables -I DOCKER-USER -p tcp --dport {CLOSED} -j DROP && \
-             docker service update -q --no-resolve-image --update-monitor 1s --publish-add {CLOSED}:80 mesh"
+            "iptables -I DOCKER-USER -p tcp --dport {CLOSED} -j DROP && docker service update -q \
+             --no-resolve-image --update-monitor 1s --publish-add {CLOSED}:80 mesh"
         ))?;
         works(false)?;
         let remedy =

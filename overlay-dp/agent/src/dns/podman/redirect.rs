@@ -51,7 +51,10 @@ impl Redirects {
             }
             match redirect.load() {
                 Err(error) if !redirect.from.is_empty() => {
-                    tracing::warn!(netns = ?redirect.netns, "a podman container may miss our names: {error:#}");
+                    tracing::warn!(
+                        netns = ?redirect.netns,
+                        "a podman container may miss our names: {error:#}"
+                    );
                 }
                 _ => drop(self.0.insert(ifindex, redirect)),
             }

@@ -213,14 +213,15 @@ impl Comparison<'_> {
             };
             findings.push(match Option::<Vec<_>>::from_iter(rules) {
                 Some(rules) => format!(
-                    "{culprit} closes {name} behind {closed} ingress, but not behind {open} ingress: \
-                     to keep it {state} with both, add to the firewall: {}",
+                    "{culprit} closes {name} behind {closed} ingress, but not behind {open} \
+                     ingress: to keep it {state} with both, add to the firewall: {}",
                     rules.join("; ")
                 ),
                 None => format!(
-                    "{culprit} keeps other clients from {name} behind Docker's ingress than behind ours: \
-                     filter in a forward chain, and in the rules and jumps for this port, replace ports and \
-                     containers' addresses by '-m conntrack --ctorigdstport {} --ctdir ORIGINAL'",
+                    "{culprit} keeps other clients from {name} behind Docker's ingress than \
+                     behind ours: filter in a forward chain, and in the rules and jumps for this \
+                     port, replace ports and containers' addresses by '-m conntrack \
+                     --ctorigdstport {} --ctdir ORIGINAL'",
                     self.port
                 ),
             });
@@ -311,7 +312,8 @@ impl Comparison<'_> {
                 .map(|range| format!(" ip {end} != {range}"))
                 .chain(address.map(|ip| format!(" ct original ip daddr {ip}")));
             return Some(format!(
-                "nft 'insert rule {base} {side} \"{input}\" meta l4proto {protocol}{} ct status dnat ct original proto-dst {port} {verdict}'",
+                "nft 'insert rule {base} {side} \"{input}\" meta l4proto {protocol}{} ct status \
+                 dnat ct original proto-dst {port} {verdict}'",
                 String::from_iter(matches)
             ));
         }
@@ -340,7 +342,8 @@ impl Comparison<'_> {
             ("-i", "src", "ORIGINAL")
         };
         Some(format!(
-            "{program} -t {} -I {place} {side} {input} -p {protocol}{} -m conntrack --ctstate DNAT{} --ctorigdstport {port} --ctdir {direction} -j {}",
+            "{program} -t {} -I {place} {side} {input} -p {protocol}{} -m conntrack --ctstate \
+             DNAT{} --ctorigdstport {port} --ctdir {direction} -j {}",
             if base.table == NAT {
                 TABLE
             } else {

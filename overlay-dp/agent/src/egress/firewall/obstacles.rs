@@ -53,7 +53,8 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
             let source = an_address(rules, subnet);
             if host.look_up_route(source, None).await? != Routed::Through(router.index) {
                 problems.push(format!(
-                    "the host does not route {subnet} to {}: see 'ip route get {source}' and 'ip rule'",
+                    "the host does not route {subnet} to {}: see 'ip route get {source}' and 'ip \
+                     rule'",
                     interface.ifname
                 ));
             }
@@ -170,10 +171,20 @@ async fn dropped_replies(rules: &Rules) -> Result<BTreeSet<String>> {
         let mut rulesets = Rulesets::open()?;
         let clients = Clients::all(&mut rulesets, &paths)?;
         for path in paths.iter().filter(|_| !clients.is_empty()) {
-            let drops = path.drops(&mut rulesets, &clients)?.into_iter().map(|drop| drop.filter(|drop| drop.prediction.is_certain));
-            let replies = Option::<Vec<_>>::from_iter(drops).into_iter().flatten().filter(|drop| drop.is_reply);
+            let drops = path
+                .drops(&mut rulesets, &clients)?
+                .into_iter()
+                .map(|drop| drop.filter(|drop| drop.prediction.is_certain));
+            let replies = Option::<Vec<_>>::from_iter(drops)
+                .into_iter()
+                .flatten()
+                .filter(|drop| drop.is_reply);
             found.extend(replies.map(|drop| {
-                format!("{} drops the replies of published ports: before it, accept those that come in on {ROUTER_PREFIX}*", culprit(&drop.prediction))
+                format!(
+                    "{} drops the replies of published ports: before it, accept those that come \
+                     in on {ROUTER_PREFIX}*",
+                    culprit(&drop.prediction)
+                )
             }));
         }
         Ok(found)

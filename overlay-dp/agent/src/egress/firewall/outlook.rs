@@ -77,7 +77,8 @@ pub async fn closed_egress(uplink: &Uplink) -> Result<Vec<String>> {
     };
     let unreadable = found.legacy_error.map(|error| {
         format!(
-            "this host uses iptables-legacy, whose rules can't be read ({error:#}): install the package iptables"
+            "this host uses iptables-legacy, whose rules can't be read ({error:#}): install the \
+             package iptables"
         )
     });
     Ok(found.drops.iter().map(line).chain(unreadable).collect())
@@ -88,7 +89,8 @@ fn closed_port(listener: Listener, prediction: &Prediction) -> String {
     let remedy = match () {
         () if base.table == firewalld::TABLE => {
             format!(
-                "run: firewall-cmd --permanent --add-port={port}/{protocol} && firewall-cmd --reload"
+                "run: firewall-cmd --permanent --add-port={port}/{protocol} && firewall-cmd \
+                 --reload"
             )
         }
         () if base.is_legacy() => {

@@ -86,9 +86,10 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
     };
     if let Some(denial) = departure.denial.as_ref().filter(|_| hook == Hook::Forward) {
         let step = step(false, &format!("dropped: policy ({denial})"));
-        return Ok(
-            step.advice("a policy of the sender must allow it: see 'overlay-dp policy ls', or on Kubernetes 'kubectl get networkpolicy'")
-        );
+        return Ok(step.advice(
+            "a policy of the sender must allow it: see 'overlay-dp policy ls', or on Kubernetes \
+             'kubectl get networkpolicy'",
+        ));
     }
     let passes = match &output {
         Some(output) if output.name.starts_with(ROUTER_PREFIX) => {

@@ -239,7 +239,11 @@ impl Domains {
         let save = move || {
             for (ifindex, cache) in caches {
                 if let Err(error) = store.save(ifindex, cache.as_ref()) {
-                    tracing::warn!(%error, "can't save resolved addresses: after a restart, containers must resolve them again");
+                    tracing::warn!(
+                        %error,
+                        "can't save resolved addresses: after a restart, containers must resolve \
+                         them again"
+                    );
                 }
             }
         };
@@ -404,7 +408,10 @@ impl Domains {
         let survey = match survey {
             Ok(survey) => survey,
             Err(error) => {
-                tracing::warn!(%error, "can't read the host's conntrack, so resolved addresses stay allowed");
+                tracing::warn!(
+                    %error,
+                    "can't read the host's conntrack, so resolved addresses stay allowed"
+                );
                 return self.sweep_after(SWEEP_INTERVAL, Duration::ZERO);
             }
         };
@@ -433,8 +440,11 @@ impl Container {
     fn allow(&mut self, name: &str, addresses: &[(IpAddr, u32)]) -> Result<bool, Full> {
         let inserted = self.cache.insert(name, addresses, now());
         if !std::mem::replace(&mut self.is_full, inserted.is_err()) && self.is_full {
-            tracing::warn!(container = %self.name, %name, "the container has reached the limit of {MAX_ENTRIES} resolved addresses, so DNS \
-             queries for more fail: allow an address range instead");
+            tracing::warn!(
+                container = %self.name, %name,
+                "the container has reached the limit of {MAX_ENTRIES} resolved addresses, so DNS \
+             queries for more fail: allow an address range instead"
+            );
         }
         inserted
     }

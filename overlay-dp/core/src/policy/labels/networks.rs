@@ -94,7 +94,8 @@ pub fn find_network<'a>(
             if network.is_foreign =>
         {
             Err(format!(
-                "network '{name}' has another driver, so policies don't apply to it: use an overlay-dp driver for that network"
+                "network '{name}' has another driver, so policies don't apply to it: use an \
+                 overlay-dp driver for that network"
             ))
         }
         Some(found) => Ok(found),

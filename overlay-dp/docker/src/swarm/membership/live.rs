@@ -93,7 +93,10 @@ impl Access for Live<'_> {
                     .set_role(*id, false, false)
                     .await
                     .with_context(|| format!("host '{host}'"))?;
-                tracing::info!(%host, "demoted a host, because its node is no longer a manager of Swarm");
+                tracing::info!(
+                    %host,
+                    "demoted a host, because its node is no longer a manager of Swarm"
+                );
             }
             Step::Rotate(role) => {
                 cluster.token_rotate(*role == Role::Manager).await?;
@@ -116,8 +119,9 @@ impl Access for Live<'_> {
                 };
                 if cluster.recover(options).await?.needed {
                     tracing::warn!(
-                        "recovered the cluster, because Swarm has removed the nodes of its lost managers; policies that \
-                         only they had received are lost, so check 'overlay-dp policy ls'"
+                        "recovered the cluster, because Swarm has removed the nodes of its lost \
+                         managers; policies that only they had received are lost, so check \
+                         'overlay-dp policy ls'"
                     );
                 }
             }

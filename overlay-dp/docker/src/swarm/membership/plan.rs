@@ -207,7 +207,8 @@ fn is_recoverer(observed: &Observed, roster: &Roster) -> Result<bool> {
     // Without any manager, a recovery replaces the CA, and only our service moves the hosts over.
     ensure!(
         removed.len() >= remaining.len() && (!remaining.is_empty() || settings.installed.is_some()),
-        "the cluster's managers have no quorum: start their agents, or remove the nodes that are lost with 'docker node rm'"
+        "the cluster's managers have no quorum: start their agents, or remove the nodes that are \
+         lost with 'docker node rm'"
     );
     // A silent host may have a newer state, in which other managers have a quorum.
     let candidates = on_swarms_managers(observed, roster);
@@ -222,7 +223,8 @@ fn is_recoverer(observed: &Observed, roster: &Roster) -> Result<bool> {
         .find(|host| !hosts.alive.contains(&host.id))
     {
         bail!(
-            "the recovery waits for host '{}': start its agent, or remove its node with 'docker node rm'",
+            "the recovery waits for host '{}': start its agent, or remove its node with 'docker \
+             node rm'",
             silent.name
         );
     }

@@ -81,11 +81,19 @@ impl Swarm {
         for step in observed.plan() {
             problems.extend(match step {
                 Step::Create(theirs) => {
-                    let created = self.create_swarm_network(observed.swarm.as_deref().unwrap_or_default(), theirs).await;
-                    created.err().map(|error| format!("{:#}", error.context(unusable(theirs))))
+                    let created = self
+                        .create_swarm_network(observed.swarm.as_deref().unwrap_or_default(), theirs)
+                        .await;
+                    created
+                        .err()
+                        .map(|error| format!("{:#}", error.context(unusable(theirs))))
                 }
                 Step::Evict(network) => self.evict(network, deadline).await.err().map(|error| {
-                    format!("can't remove the old network '{}', whose name or subnet a new network needs: {error}", network.name)
+                    format!(
+                        "can't remove the old network '{}', whose name or subnet a new network \
+                         needs: {error}",
+                        network.name
+                    )
                 }),
                 Step::Remove(network) => {
                     let removed = self.remove_swarm_network(network).await;
@@ -96,7 +104,11 @@ impl Swarm {
                         }
                     }
                     removed.err().map(|error| {
-                        format!("network '{}' is gone from Swarm, but can't be removed from the cluster: {error}", network.name)
+                        format!(
+                            "network '{}' is gone from Swarm, but can't be removed from the \
+                             cluster: {error}",
+                            network.name
+                        )
                     })
                 }
             });
@@ -134,7 +146,10 @@ impl Swarm {
         }
         match self.agent.cluster.network_remove(&network.name).await {
             Ok(()) => {
-                tracing::info!(network = %network.name, "removed a network, because it was removed from Swarm")
+                tracing::info!(
+                    network = %network.name,
+                    "removed a network, because it was removed from Swarm"
+                )
             }
             Err(Error::Refused(Refusal::NoNetwork(_))) => {}
             Err(error) => return Err(error),
@@ -151,7 +166,11 @@ impl Swarm {
                 return self.remove_swarm_network(network).await;
             }
             if timeout_at(deadline.into(), changed).await.is_err() {
-                tracing::warn!(network = %network.name, "detaching the last tasks of a removed network, because a new network needs its name or subnet");
+                tracing::warn!(
+                    network = %network.name,
+                    "detaching the last tasks of a removed network, because a new network needs \
+                     its name or subnet"
+                );
                 return cluster.network_evict(network).await;
             }
         }

@@ -66,7 +66,8 @@ pub fn spec_for(state: &ClusterState, theirs: &client::Network) -> Result<Networ
     let overlaps = |other: &&Network| other.subnets().any(|it| overlap(it.subnet, subnet));
     if let Some(other) = state.networks().find(overlaps) {
         bail!(
-            "its subnet {subnet} overlaps the cluster's network '{}': {again} with another --subnet",
+            "its subnet {subnet} overlaps the cluster's network '{}': {again} with another \
+             --subnet",
             other.name
         );
     }

@@ -129,7 +129,8 @@ impl Chaos<'_, '_> {
         self.check_ports(&HOSTS)?;
         for host in HOSTS {
             wait_slowly("a task reaches all of the other service's by name", || {
-                let requests = "for i in $(/busybox seq 30); do /busybox timeout 3 /busybox wget -qO- http://db/hostname || exit; done";
+                let requests = "for i in $(/busybox seq 30); do /busybox timeout 3 /busybox wget \
+                                -qO- http://db/hostname || exit; done";
                 let shell = format!("exec {} /bin/sh -c", self.bed.task(host, "web")?);
                 let names = self
                     .bed
