@@ -6,6 +6,7 @@
 //!       `peer` on the bridge ──┘
 //! ```
 
+mod bridge_names;
 mod table;
 
 use anyhow::{Result, ensure};
@@ -39,7 +40,7 @@ fn of_podman() {
             &engines,
             table::common().into_iter().chain(table::podman()),
         )?;
-        Ok(agents)
+        bridge_names::survive(lab, &engines[0], agents)
     });
 }
 

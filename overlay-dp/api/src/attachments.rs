@@ -31,13 +31,18 @@ pub struct Attachment {
 }
 
 impl Attachment {
+    /// Whether podman's netavark has made it.
+    pub fn is_netavarks(&self) -> bool {
+        self.owner.starts_with(NETAVARK)
+    }
+
     /// The file with the resolvers that podman was given for this attachment. The first line has the
     /// network's, and the second the container's, separated by commas. It is locked until it is complete.
     ///
     /// Returns `None` unless the attachment is netavark's.
     pub fn resolvers_file(&self, instance: &Instance, ifname: &str) -> Option<PathBuf> {
         let name = format!("{}-{ifname}", self.id);
-        let is_valid = self.owner.starts_with(NETAVARK) && !name.contains('/');
+        let is_valid = self.is_netavarks() && !name.contains('/');
         is_valid.then(|| instance.run_dir().join("podman").join(name))
     }
 }

@@ -34,6 +34,8 @@ struct Container {
     ips: Vec<IpAddr>,
     /// In lower case.
     names: Vec<String>,
+    /// The resolvers of `podman run --dns` or containers.conf.
+    servers: Vec<IpAddr>,
 }
 
 impl Bridge {
@@ -49,7 +51,15 @@ impl Bridge {
                 .split(',')
                 .map(str::to_ascii_lowercase)
                 .collect();
-            Some((id, Container { ips, names }))
+            let servers = addresses(fields.next().unwrap_or_default());
+            Some((
+                id,
+                Container {
+                    ips,
+                    names,
+                    servers,
+                },
+            ))
         });
         let bridge = Bridge {
             gateways: addresses(header.next()?),
@@ -58,6 +68,13 @@ impl Bridge {
             containers: containers.collect(),
         };
         (!bridge.gateways.is_empty()).then_some(bridge)
+    }
+
+    /// The own resolvers of the container with this id.
+    pub fn servers_of(&self, id: &str) -> &[IpAddr] {
+        self.containers
+            .get(id)
+            .map_or(&[], |container| &container.servers)
     }
 
     /// Whether the container with this id is on it.
@@ -73,7 +90,8 @@ pub fn answer(bridges: &[Arc<Bridge>], question: &Question) -> Option<Vec<u8>> {
     let short = full.strip_suffix(DOMAIN);
     let address = question.query.name().parse_arpa_name().ok();
     let mut records = Vec::new();
-    for Container { ips, names } in bridges.iter().flat_map(|bridge| bridge.containers.values()) {
+    for Container { ips, names, .. } in bridges.iter().flat_map(|bridge| bridge.containers.values())
+    {
         if address.is_some_and(|address| ips.contains(&address.addr())) {
             records.extend(
                 names
@@ -108,6 +126,8 @@ mod tests {
             "10.89.0.1 192.0.2.53\n7b 10.89.0.2  Web,www\nbroken\n8c  fd00::3 db 192.0.2.54\n";
         let bridges = [Arc::new(Bridge::parse("shop", text).unwrap())];
         assert_eq!(bridges[0].servers, addresses("192.0.2.53"));
+        assert_eq!(bridges[0].servers_of("8c"), addresses("192.0.2.54"));
+        assert!(bridges[0].servers_of("7b").is_empty());
         assert!(bridges[0].has("8c") && !bridges[0].has("broken"));
         for (name, expected) in [
             ("web", Some("10.89.0.2")),

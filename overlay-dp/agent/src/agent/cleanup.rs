@@ -17,7 +17,7 @@ use crate::local::copy;
 use crate::local::{Store, open_netns};
 use crate::policies::takeover;
 use crate::process::lock_instance;
-use crate::{egress, ports};
+use crate::{dns, egress, ports};
 
 /// What was on the host before the agent started.
 pub struct Before {
@@ -108,7 +108,7 @@ pub async fn remove(host: &Netlink, leftovers: &Leftovers<'_>) -> Vec<String> {
         }
     }
     if leftovers.with_state {
-        remove_resolv_confs(instance);
+        undo_dns_settings(instance);
     }
     if leftovers.with_state && remove_dir(&instance.state_dir()) {
         undone.push(format!("removed {}", instance.state_dir().display()));
@@ -222,13 +222,14 @@ fn detach_filters(instance: &Instance) {
     }
 }
 
-/// Removes resolv.conf files, which nobody could find without the state.
-fn remove_resolv_confs(instance: &Instance) {
+/// Removes containers' resolv.conf files and redirects, which nobody could find without the state.
+fn undo_dns_settings(instance: &Instance) {
     let dir = instance.state_dir();
     if !dir.exists() {
         return;
     }
     if let Ok(state) = LocalState::load(&dir) {
         state.ports().for_each(ports::remove_resolv_conf);
+        state.ports().for_each(dns::remove_redirect);
     }
 }

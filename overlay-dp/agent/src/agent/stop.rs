@@ -146,8 +146,10 @@ impl Agent {
             ports,
             underlay,
             egress,
+            dns,
             ..
         } = self.parts;
+        dns.resolver().podman.clear();
         datapath.detach_uplink(underlay.uplink());
         egress.stop().await;
         // This waits for the journal, which must not be written once it has been removed.

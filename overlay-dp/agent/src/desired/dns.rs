@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use ipnetwork::IpNetwork;
+use overlay_common::wire::PROTO_UDP;
 use overlay_core::model::Network;
 use overlay_core::policy::PolicyDirection::Egress;
 use overlay_core::policy::{Applicable, DomainPattern, Policy, PolicyAction};
@@ -20,6 +21,8 @@ pub struct DnsRules {
     pub allowed: BTreeSet<DomainPattern>,
     /// Whether queries for other outside names are refused, because data could leave in the names.
     pub refuses_others: bool,
+    /// Whether queries to the network's gateways are dropped.
+    pub denies_gateway: bool,
 }
 
 impl DnsRules {
@@ -48,6 +51,9 @@ impl DnsRules {
                 network.subnets().all(|family| !family.subnet.contains(ip))
                     && !Traffic::admitted(&rules, &query_for(ip, None)).is_empty()
             });
+        let denies_gateway = network.gateways().all(|ip| {
+            !Traffic::admitted(&rules, &query_for(ip, None)).contains(PROTO_UDP, DNS_PORT)
+        });
         // A name's address is unknown, so only the denials of the whole outside count.
         rules.push(Rule::allow(vec![Peer::Any]));
         let not_denied =
@@ -80,6 +86,7 @@ impl DnsRules {
                 .cloned()
                 .collect(),
             refuses_others: !has_way_out && !allows_dns,
+            denies_gateway,
         })
     }
 

@@ -32,6 +32,7 @@ use client::Scope;
 use docker::DockerDns;
 pub use docker::InheritedSockets;
 use gateway::Gateway;
+pub use podman::remove_redirect;
 pub use resolver::{PORT as DNS_PORT, Resolver};
 pub use seen::SeenNames;
 pub use watch::{Resolution, Servers, Watch};
@@ -119,17 +120,17 @@ impl Dns {
             is_isolated: port.is_isolated,
         });
         self.resolver.watch.set(*key, after.as_ref());
-        match (before, after) {
-            (None, Some(Port { port, .. })) => {
+        match after {
+            Some(after) => {
+                let vni = after.port.endpoint.vni;
                 let gateways = self
                     .cluster
-                    .state(|state| Some(state.network(port.endpoint.vni)?.gateways().collect()));
+                    .state(|state| Some(state.network(vni)?.gateways().collect()));
                 self.resolver
                     .podman
-                    .add(&self.instance, port, gateways.unwrap_or_default());
+                    .set(&self.instance, after, gateways.unwrap_or_default());
             }
-            (_, None) => self.resolver.podman.remove(*key),
-            (Some(_), Some(_)) => {}
+            None => self.resolver.podman.remove(*key),
         }
         self.gateway.set_port(*key, scope);
         self.replace_local([before, after].map(|it| Some(&it.as_ref()?.port)));

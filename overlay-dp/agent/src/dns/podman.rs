@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use overlay_api::{Instance, NetnsSpec};
 use overlay_dns::aardvark::{Bridge, addresses};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
@@ -24,7 +24,8 @@ use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::local::ContainerPort;
+use crate::desired::Port;
+pub use redirect::remove_redirect;
 use redirect::{Redirect, Redirects};
 
 /// netavark's state. It exists before netavark calls a plugin.
@@ -43,6 +44,7 @@ pub struct Podman {
     /// By the ifindex of their ports.
     attached: RwLock<BTreeMap<u32, Attached>>,
     bridges: RwLock<Vec<Arc<Bridge>>>,
+    redirects: Mutex<Redirects>,
     changed: Notify,
 }
 
@@ -54,11 +56,18 @@ struct Attached {
     /// Those of our network.
     gateways: Vec<IpAddr>,
     resolvers_file: PathBuf,
+    /// Whether its policies drop queries to the gateways. It then keeps aardvark-dns.
+    is_denied: bool,
 }
 
 impl Podman {
-    /// Adds a port, if netavark has attached it. `gateways` are those of its network.
-    pub fn add(&self, instance: &Instance, port: &ContainerPort, gateways: Vec<IpAddr>) {
+    /// Adds or updates a port, if netavark has attached it. `gateways` are those of its network.
+    pub fn set(
+        &self,
+        instance: &Instance,
+        Port { port, policies, .. }: &Port,
+        gateways: Vec<IpAddr>,
+    ) {
         if let Some(attachment) = &port.local.attachment
             && let Some(resolvers_file) = attachment.resolvers_file(instance, &port.local.ifname)
         {
@@ -68,6 +77,10 @@ impl Podman {
                 ifname: port.local.ifname.clone(),
                 gateways,
                 resolvers_file,
+                is_denied: policies
+                    .dns
+                    .as_ref()
+                    .is_some_and(|rules| rules.denies_gateway),
             };
             self.attached.write().insert(port.ifindex(), attached);
             self.changed.notify_one();
@@ -79,6 +92,12 @@ impl Podman {
         if self.attached.write().remove(&ifindex).is_some() {
             self.changed.notify_one();
         }
+    }
+
+    /// Removes all ports, and returns their containers' queries to aardvark-dns. Blocks the thread.
+    pub fn clear(&self) {
+        self.attached.write().clear();
+        self.reconcile_redirects();
     }
 
     /// The bridges of the container with these ports.
@@ -109,6 +128,11 @@ impl Podman {
             let mut lines = text.lines().map(addresses);
             of_networks.extend(lines.next().unwrap_or_default());
             own = lines.next().unwrap_or(own);
+            if own.is_empty()
+                && let Some(bridge) = self.bridges_of(ports).first()
+            {
+                own = bridge.servers_of(&attached.id).to_vec();
+            }
             gateways.extend(attached.gateways);
         }
         of_networks.extend(
@@ -128,7 +152,6 @@ impl Podman {
         let mut events = subscribe().inspect_err(|error| {
             tracing::warn!(%error, "can't watch podman's bridges, so their names appear late");
         });
-        let mut redirects = Redirects::default();
         loop {
             if let Ok(events) = &events {
                 // Either directory may not exist yet.
@@ -139,10 +162,9 @@ impl Podman {
             let this = Arc::clone(&self);
             let reconciled = spawn_blocking(move || {
                 *this.bridges.write() = read_bridges();
-                redirects.reconcile(this.wanted_redirects());
-                redirects
+                this.reconcile_redirects();
             });
-            redirects = reconciled.await.unwrap_or_default();
+            let _ = reconciled.await;
             tokio::select! {
                 Some(()) = next_events(events.as_mut().ok()) => {}
                 () = self.changed.notified() => {}
@@ -151,7 +173,8 @@ impl Podman {
         }
     }
 
-    fn wanted_redirects(&self) -> BTreeMap<u32, Redirect> {
+    fn reconcile_redirects(&self) {
+        let mut redirects = self.redirects.lock();
         let attached = self.attached.read().clone();
         let redirect = |(ifindex, attached): (u32, Attached)| {
             let bridges = self.bridges_of(&[ifindex]);
@@ -160,6 +183,7 @@ impl Podman {
                 ifname: attached.ifname,
                 from: bridges
                     .iter()
+                    .filter(|_| !attached.is_denied)
                     .flat_map(|bridge| &bridge.gateways)
                     .copied()
                     .collect(),
@@ -167,7 +191,7 @@ impl Podman {
             };
             (ifindex, redirect)
         };
-        attached.into_iter().map(redirect).collect()
+        redirects.reconcile(attached.into_iter().map(redirect).collect());
     }
 }
 

@@ -41,6 +41,8 @@ pub enum Servers {
     Outside(Vec<IpAddr>),
     /// One is in the container or on its networks, so only Docker's resolver can ask it.
     Inside,
+    /// Those of the podman container with this port, which podman names after the attach.
+    OfPodman(u32),
 }
 
 /// What a Docker container's enforced policies say about an outside name.
@@ -82,7 +84,7 @@ struct Watched {
 impl Servers {
     /// Those of a port's container.
     pub fn of(
-        ContainerPort {
+        port @ ContainerPort {
             docker,
             netns,
             labels,
@@ -92,7 +94,9 @@ impl Servers {
         let is_inside = |ip: &IpAddr| {
             ip.is_loopback() || labels.networks.iter().any(|network| network.contains(*ip))
         };
-        if docker.is_some() && !matches!(netns, NetnsSpec::Pid(_)) {
+        if port.is_netavarks() {
+            Servers::OfPodman(port.ifindex())
+        } else if docker.is_some() && !matches!(netns, NetnsSpec::Pid(_)) {
             Servers::Unknown
         } else if labels.dns_servers.iter().any(is_inside) {
             Servers::Inside
@@ -185,7 +189,7 @@ impl Watch {
         self.ports
             .read()
             .get(&ifindex)
-            .is_some_and(|port| port.rules != DnsRules::default())
+            .is_some_and(|port| port.rules.refuses_others || !port.rules.patterns.is_empty())
     }
 
     /// Reads the lookups of a port's container.

@@ -104,6 +104,14 @@ impl Sandbox {
 }
 
 impl ContainerPort {
+    /// Whether podman's netavark has attached it.
+    pub fn is_netavarks(&self) -> bool {
+        self.local
+            .attachment
+            .as_ref()
+            .is_some_and(|attachment| attachment.is_netavarks())
+    }
+
     /// The settings in the port's map entry that don't come from the endpoint.
     pub fn options(&self) -> PortOptions {
         PortOptions {

@@ -13,7 +13,7 @@ use overlay_netfilter::nftables::{
 };
 
 use crate::dns::DNS_PORT;
-use crate::local::open_netns;
+use crate::local::{ContainerPort, open_netns};
 use crate::nft::{add, of};
 
 /// What one port's table does.
@@ -59,6 +59,16 @@ impl Redirects {
                 _ => drop(self.0.insert(ifindex, redirect)),
             }
         }
+    }
+}
+
+/// Removes the table that a dead agent has left in a port's container.
+pub fn remove_redirect(port: &ContainerPort) {
+    if port.is_netavarks()
+        && let Ok(inside) = open_netns(&port.netns)
+    {
+        // Only a container that is also on a bridge has one.
+        let _ = inside.run(|| Nftables::open()?.remove(&redirect_table(&port.local.ifname)));
     }
 }
 

@@ -25,8 +25,10 @@ const ALIAS_TIMEOUT: Duration = Duration::from_millis(250);
 impl Resolver {
     /// Looks up a name for a policy. Returns `None` if its addresses can't be determined.
     pub async fn look_up(&self, servers: &Servers, name: &str) -> Option<Vec<(IpAddr, u32)>> {
-        let Servers::Outside(servers) = servers else {
-            return None;
+        let servers = match servers {
+            Servers::Outside(servers) => servers,
+            Servers::OfPodman(port) => &self.podman.resolvers_of(&[*port]).await,
+            Servers::Inside | Servers::Unknown => return None,
         };
         let all = Question::for_addresses(name)
             .into_iter()
@@ -146,7 +148,7 @@ impl Resolver {
                 match self.watch.servers(&ports).await {
                     Servers::Outside(servers) => self.ask_host(question, &servers, false).await,
                     Servers::Inside => docker.ask(&question.to_vec(), *transport).await.ok()?,
-                    Servers::Unknown => return None,
+                    Servers::Unknown | Servers::OfPodman(_) => return None,
                 }
             }
         };

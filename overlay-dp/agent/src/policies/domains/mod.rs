@@ -276,7 +276,7 @@ impl Domains {
         let is_its_server = match Servers::of(port) {
             Servers::Outside(own) if own.is_empty() => self.resolver.is_host_server(server),
             Servers::Outside(own) => own.contains(&server),
-            Servers::Inside | Servers::Unknown => false,
+            Servers::Inside | Servers::Unknown | Servers::OfPodman(_) => false,
         };
         is_its_server
             && port.docker.is_some()
