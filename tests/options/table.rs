@@ -203,6 +203,7 @@ pub fn podman() -> Vec<Row> {
             .refused("DNS is not enabled"),
         network("--route 10.99.0.0/24,V4.9").shows("ip route get 10.99.0.1", "via V4.9"),
         network("--route 0.0.0.0/0,V4.9,50").shows("ip route get 10.99.0.1", "via V4.9"),
+        network("--route 0.0.0.0/0,V4.9").shows("ip route get 10.99.0.1", "via V4.9"),
         network("--ipv6").shows("ip addr", "inet6 fd"),
         network("--subnet V6::/64")
             .shows("ip addr", "inet6 V6::")

@@ -45,7 +45,7 @@ impl Route {
         };
         // Our default route has the kernel's metric, so a preferred one must replace it.
         let metric = self.metric.unwrap_or(DEFAULT_METRIC);
-        let metric = if self.destination.prefix() == 0 && metric < DEFAULT_METRIC {
+        let metric = if self.destination.prefix() == 0 && metric <= DEFAULT_METRIC {
             0
         } else {
             metric
