@@ -18,7 +18,7 @@ fn the_operators_snat_wins_and_the_clusters_ports_get_replies() {
             let (ns, ip) = (&lab.host(number).ns, second[number - 1]);
             ns.run(&format!("ip addr add {ip}/24 dev eth0"))?;
             ns.run(&format!(
-                "iptables -t nat -I POSTROUTING -s 10.0.0.0/24 -p tcp -j SNAT --to {ip}"
+                "iptables -t nat -I POSTROUTING -s 10.0.0.0/24 -j SNAT --to {ip}"
             ))
         };
         // The order of chains with equal priorities would depend on which was loaded first.

@@ -206,9 +206,10 @@ fn masquerade(table: &mut Table, rules: &Rules) {
     );
 }
 
-/// The first chain that translates a source wins, so this one comes after the operator's SNAT rules.
+/// The first chain that translates a source wins, so masquerading comes after the operator's SNAT rules.
 fn masquerade_egress(table: &mut Table, data_port: u16) {
-    // The uplink's program would take replies to the data port for VXLAN.
+    // The uplink's program would take replies to the data port for VXLAN. The operator's rules
+    // would keep that source port, so this exception comes before them.
     let from_data_port = from_router()
         .is(Protocol, Value::protocol(PROTO_UDP))
         .is(SourcePort, Value::port(data_port));
@@ -217,11 +218,16 @@ fn masquerade_egress(table: &mut Table, data_port: u16) {
     } else {
         1024..=EPHEMERAL - 1
     };
-    let rules = [
-        to_router().accept(),
-        from_data_port.masquerade_to(other_ports),
-        from_router().masquerade(),
-    ];
+    add(
+        table,
+        "from-data-port",
+        BaseChain::nat(Hook::Postrouting, 90),
+        [
+            to_router().accept(),
+            from_data_port.masquerade_to(other_ports),
+        ],
+    );
+    let rules = [to_router().accept(), from_router().masquerade()];
     add(
         table,
         "to-outside",
