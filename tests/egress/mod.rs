@@ -146,6 +146,13 @@ fn nothing_comes_in(lab: &Lab, overlay: &Overlay, outside: &Outside) -> Result<(
     Teller::serve(&host.ns, 7002, "host")?;
     let trace = host.overlay_any(&format!("trace {} host1 --port 7002/tcp", outside.ip))?;
     ensure!(trace.stdout.contains("another program serves"), "{trace:?}");
+    lab.host(2)
+        .overlay("service create taken --network uber-net --publish 7002:80")?;
+    wait_until("trace says that the service's port is taken", SOON, || {
+        let trace = host.overlay_any(&format!("trace {} host1 --port 7002/tcp", outside.ip));
+        trace.is_ok_and(|trace| trace.stdout.contains("It does not arrive"))
+    })?;
+    host.overlay("service rm taken")?;
     let c = overlay.c(1);
     c.ns.run("ip route add 127.9.9.9/32 via 10.0.0.1")?;
     c.ns.run("sysctl -qw net.ipv4.conf.eth0.route_localnet=1")?;

@@ -38,7 +38,8 @@ impl Listeners<'_> {
 /// Whether another program of this host has a socket for this address and port.
 pub fn has_listener(protocol: PortProtocol, to: SocketAddr) -> bool {
     let serves = |socket: SocketAddr| {
-        socket.port() == to.port() && (socket.ip().is_unspecified() || socket.ip() == to.ip())
+        let is_wildcard = socket.ip().is_unspecified() && (socket.is_ipv6() || to.is_ipv4());
+        socket.port() == to.port() && (is_wildcard || socket.ip() == to.ip())
     };
     match protocol {
         PortProtocol::Tcp => sockets::tcp_listeners().any(serves),

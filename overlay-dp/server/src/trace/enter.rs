@@ -161,6 +161,16 @@ async fn steps(
     packet: (IpAddr, SocketAddr, PortProtocol),
 ) -> Result<Vec<Step>> {
     let entry = ctx.trace_entry(packet).await?;
+    let is_services = ctx
+        .cluster
+        .state(|state| state.services().any(|service| has_port(service, ask)));
+    if is_services && entry.step.good && entry.backend.is_none() {
+        let says = "a service publishes this port, but here another program gets its packets";
+        let step = Step::new(&entry.step.host, "host", false, says);
+        return Ok(vec![
+            step.advice("'overlay-dp verify' on this host says why"),
+        ]);
+    }
     let mut steps = vec![entry.step];
     let Some(backend) = entry.backend else {
         return Ok(steps);
