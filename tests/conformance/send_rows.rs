@@ -313,7 +313,7 @@ fn sizes() -> Vec<Row> {
     };
     let too_big = |what: &'static str, df: bool| {
         const RULE: &str = "RFC 7348 §4.3: VTEPs MUST NOT fragment";
-        const WHY: &str = "in front of Linux's device there is a bridge, which drops it";
+        const WHY: &str = "behind a bridge, Linux's device doesn't tell the sender";
         let families = [(Family::V4, "sent in fragments"), (Family::V6, "dropped")];
         families.map(|(family, linux)| {
             let claim = claim(what, RULE).over(family);

@@ -132,7 +132,7 @@ pub struct AttachArgs {
     /// Log packets that the eBPF programs drop or pass to the agent (slow)
     #[arg(long)]
     pub bpf_log: bool,
-    /// Save 80 MB of kernel memory, with room for an eighth of the endpoints, VIPs and connections
+    /// Save most of the kernel's memory for maps, with room for an eighth of the endpoints, VIPs and connections
     #[arg(long, env = "OVERLAY_DP_SMALL_MAPS", value_parser = clap::builder::BoolishValueParser::new())]
     pub small_maps: bool,
     /// Threads for the control plane: 1 saves CPU time, and managers of thousands of hosts need more

@@ -44,7 +44,7 @@ impl All {
         to.counters("relayed_packets", help, None, [([], info.relayed_packets)])?;
         to.counters(
             "relayed",
-            help,
+            "Bytes forwarded between two other hosts",
             Some(Unit::Bytes),
             [([], info.relayed_bytes)],
         )?;
