@@ -49,7 +49,7 @@ pub fn survive(lab: &Lab, podman: &Podman, [first, second]: [AgentProc; 2]) -> R
             .any(|name| name.starts_with("erp.example"))
     })?;
     finds("sibling")?;
-    host.overlay(&ours.fill("policy rm erp --network NET"))?;
+    host.overlay("policy rm erp")?;
     finds("peer")?;
     lab.verify_clean(SOON)?;
 
