@@ -7,7 +7,7 @@
 //! ```
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Dockerd, Teller};
+use overlay_lab::{Dockerd, IMAGE, Teller};
 
 use super::bed::{Bed, DRIVER, SERVER, wait_slowly};
 use super::cloud::{self, README};
@@ -28,6 +28,7 @@ fn from_the_installation_to_the_uninstallation() {
         let image = copy_image(bed, &registry.image)?;
         install(bed, image)?;
         has_hosts(bed, 2, 2)?;
+        the_first_query_reaches_the_agent(bed)?;
         run_the_stack(bed)?;
         lose_an_agent(bed)?;
         migrate(bed)?;
@@ -115,6 +116,37 @@ fn install(bed: &Bed, image: &str) -> Result<()> {
         .finish(TIMEOUT)?
         .ok()
         .map(drop)
+}
+
+/// The agent must enter a container's namespace before the container starts, although its own mounts
+/// lack that namespace. Only the agent knows the name of another host's container.
+fn the_first_query_reaches_the_agent(bed: &Bed) -> Result<()> {
+    let (first, second) = (bed.docker(1), bed.docker(2));
+    first.docker("exec overlay-dp overlay-dp network create plain")?;
+    for docker in [first, second] {
+        wait_slowly("Docker has the network", || {
+            docker
+                .docker("exec overlay-dp overlay-dp docker create plain")
+                .map(|_| true)
+        })?;
+    }
+    for (docker, name) in [(first, "far"), (second, "near")] {
+        docker.docker(&format!(
+            "run -d --name {name} --network plain {IMAGE} /busybox sleep 900"
+        ))?;
+    }
+    let query = "/busybox nslookup -type=a far.";
+    wait_slowly("the name is known", || {
+        second.docker(&format!("exec near {query}")).map(|_| true)
+    })?;
+    for _ in 0..3 {
+        second.docker(&format!("run --rm --network plain {IMAGE} {query}"))?;
+    }
+    for (docker, name) in [(first, "far"), (second, "near")] {
+        docker.docker(&format!("rm -f {name}"))?;
+        docker.docker("network rm plain")?;
+    }
+    Ok(())
 }
 
 fn run_the_stack(bed: &Bed) -> Result<()> {

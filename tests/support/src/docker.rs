@@ -55,7 +55,8 @@ if [ -e $dir/hosts-agent ]; then
     mount -t bpf overlay-lab /sys/fs/bpf
     mkdir -p $dir/var-lib
     mount --bind $dir/var-lib /var/lib
-    exec dockerd "$@" -H unix:///run/docker.sock --storage-driver overlay2 \
+    # As by default, the containers' namespaces are behind the link /var/run.
+    exec dockerd "$@" -H unix:///run/docker.sock --storage-driver overlay2 --exec-root /var$dir/exec \
         --insecure-registry 203.0.113.0/24 --registry-mirror http://203.0.113.1:5000
 fi
 # Compiling the default filter of system calls is a third of what runc does for each container and command.

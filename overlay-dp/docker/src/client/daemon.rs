@@ -8,6 +8,9 @@ use tokio::net::UnixStream;
 
 use super::{items, text};
 
+/// Maximum number of symbolic links in a path, as in Linux.
+const MAX_LINKS: usize = 40;
+
 /// The process at the other end of a connection. It may be in another mount namespace.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Daemon(Option<i32>);
@@ -51,11 +54,32 @@ impl Daemon {
 
     /// Where this process finds a file that the daemon names.
     pub fn path(self, path: &Path) -> PathBuf {
-        let inside = path.strip_prefix("/").unwrap_or(path);
         self.0.map_or(path.to_owned(), |pid| {
-            Path::new(&format!("/proc/{pid}/root")).join(inside)
+            resolve_in_root(format!("/proc/{pid}/root").as_ref(), path)
         })
     }
+}
+
+/// Resolves a path as a process with this root directory would. The kernel would follow an absolute
+/// link, such as /var/run, into our own mounts. `openat2` can't do this for a file that is yet to be created.
+fn resolve_in_root(root: &Path, path: &Path) -> PathBuf {
+    let reversed = |path: &Path| Vec::from_iter(path.iter().rev().map(ToOwned::to_owned));
+    let (mut resolved, mut pending, mut links) = (PathBuf::new(), reversed(path), 0);
+    while let Some(name) = pending.pop() {
+        if name == "/" {
+            resolved.clear();
+        } else if name == ".." {
+            resolved.pop();
+        } else if links < MAX_LINKS
+            && let Ok(target) = fs::read_link(root.join(&resolved).join(&name))
+        {
+            links += 1;
+            pending.extend(reversed(&target));
+        } else {
+            resolved.push(name);
+        }
+    }
+    root.join(resolved)
 }
 
 /// Detects socket activation. After `systemctl stop docker`, systemd still listens, and any connection
@@ -136,6 +160,23 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn links_stay_in_the_daemons_root() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        fs::create_dir(root.join("var")).unwrap();
+        for (link, target, expected) in [
+            ("var/run", "/run", "run/docker"),
+            ("var/relative", "../../run", "run/docker"),
+            ("chained", "var/run", "run/docker"),
+            ("loop", "/loop", "loop/docker"),
+        ] {
+            std::os::unix::fs::symlink(target, root.join(link)).unwrap();
+            let path = format!("/{link}/docker");
+            assert_eq!(resolve_in_root(root, path.as_ref()), root.join(expected));
+        }
+    }
 
     #[test]
     fn a_socket_that_only_systemd_holds_would_start_docker() {
