@@ -143,6 +143,9 @@ pub struct Details {
     pub data_path: Option<IpAddr>,
     /// Whether no agent holds the UDP ports.
     pub has_free_ports: bool,
+    /// Whether `cluster restore` has stored a backup on the node.
+    #[serde(default)]
+    pub has_backup: bool,
     /// The node's host, if it is a member.
     pub host: Option<Host>,
     /// The addresses of its cluster's managers.

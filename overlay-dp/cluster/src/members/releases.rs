@@ -181,7 +181,10 @@ impl Members {
             let others = others.filter_map(|host| match table.records.get(&host.id) {
                 Some(record) if record.format() >= format => None,
                 Some(record) => Some(format!("{} ({})", host.name, record.release)),
-                None => Some(format!("{} (not heard of)", host.name)),
+                None => Some(format!(
+                    "{} (not heard of: start it, or use 'host rm')",
+                    host.name
+                )),
             });
             let others: Vec<String> = others.collect();
             // This encodes the whole state, so it comes last.

@@ -55,14 +55,22 @@ async fn a_manager_that_was_rolled_back_discards_its_records() {
     let manager = restart_with_edit(manager, "state.json", |state| {
         state["release"] = json!("0.4.0")
     });
-    assert_blocked_by(&manager.await, "host2 (not heard of)").await;
+    assert_blocked_by(
+        &manager.await,
+        "host2 (not heard of: start it, or use 'host rm')",
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_file_is_ignored() {
     let (manager, _) = with_stopped_worker(136).await;
     let manager = restart_with_edit(manager, "releases.json", |records| *records = json!(7));
-    assert_blocked_by(&manager.await, "host2 (not heard of)").await;
+    assert_blocked_by(
+        &manager.await,
+        "host2 (not heard of: start it, or use 'host rm')",
+    )
+    .await;
 }
 
 /// Returns the manager, and the worker's id.

@@ -77,8 +77,8 @@ pub fn explain(node: &Node, task: &Value, logged: Option<&str>) -> Option<String
         || cause.contains("exec format error")
     {
         format!(
-            "{cause}: check that the node can pull {image}, and that this is overlay-dp's image \
-             for {}",
+            "{cause}: check that the node can pull {image} or has it from 'docker load', and \
+             that this is overlay-dp's image for {}",
             node.architecture
         )
     } else {

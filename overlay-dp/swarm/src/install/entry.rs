@@ -98,6 +98,9 @@ pub async fn ensure_cluster(
     let members = Vec::from_iter(all.iter().filter(|node| {
         report_of(node).map_or(node.has_driver, |report| report.agent != Agent::Missing)
     }));
+    let restores = reports
+        .iter()
+        .any(|(node, report)| node.id == *own && report.details.has_backup);
     let before = Settings::read(client).await?;
     let follow = |settings: &mut Settings| {
         if settings.installed.is_none() {
@@ -107,6 +110,8 @@ pub async fn ensure_cluster(
     };
     let first = if let Some(member) = members
         .iter()
+        // Surviving workers follow a restored manager by themselves.
+        .filter(|node| node.is_manager || !restores)
         .max_by_key(|node| (node.is_manager, node.id == *own))
     {
         ensure!(
@@ -127,7 +132,7 @@ pub async fn ensure_cluster(
         let Some(founder) = managers.max_by_key(|node| node.id == *own) else {
             bail!("no manager of the swarm can run the agent");
         };
-        if before.secret.is_some() {
+        if before.secret.is_some() && !restores {
             eprintln!(
                 "warning: no node has the former cluster's state, so the policies that are not in \
                  labels are lost"
@@ -142,7 +147,18 @@ pub async fn ensure_cluster(
             follow(settings);
         })
         .await?;
-        eprintln!("{}: creating the cluster", founder.name);
+        if restores {
+            eprintln!(
+                "{}: restoring the cluster from the given backup",
+                founder.name
+            );
+            eprintln!(
+                "warning: new services wait for the backup's other hosts: remove those that are \
+                 lost with 'docker exec overlay-dp overlay-dp host rm HOST'"
+            );
+        } else {
+            eprintln!("{}: creating the cluster", founder.name);
+        }
         let report = dispatcher
             .run_on(Step::Install(Entry::Create), founder)
             .await?;

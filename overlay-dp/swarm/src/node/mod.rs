@@ -133,6 +133,7 @@ async fn take_step(
         .ok()
         .and_then(|choice| choice.address);
     details.data_path = local.addresses.data_path;
+    details.has_backup = instance.restore_file().exists();
     details.has_free_ports = agent == Agent::Missing && !is_member(instance);
     Ok(Report { agent, details })
 }
