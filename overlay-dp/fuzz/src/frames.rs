@@ -117,6 +117,12 @@ fn agent(frame: &Slice<'_>, tables: &Memory) {
             assert!(frame.bytes.len() >= family.outer_len() + ETH_LEN);
         }
         Verdict::Forward { ifindex, .. } => assert!(ifindex != 0),
+        // A port's SYN comes back over the punt link, and only with this marker.
+        Verdict::Reopen { ifindex } => {
+            let marker = frame.bytes.first_chunk().and_then(punt::decode);
+            let marker = marker.expect("a marker");
+            assert!(matches!(marker.kind, Kind::ToReopen) && marker.ifindex == ifindex);
+        }
         Verdict::Drop(_) | Verdict::Seal | Verdict::Open => {}
         other => panic!("{other:?} is nothing for the agent"),
     }
