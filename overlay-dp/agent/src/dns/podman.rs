@@ -48,7 +48,7 @@ pub struct Podman {
     changed: Notify,
 }
 
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 struct Attached {
     id: String,
     netns: NetnsSpec,
@@ -82,8 +82,13 @@ impl Podman {
                     .as_ref()
                     .is_some_and(|rules| rules.denies_gateway),
             };
-            self.attached.write().insert(port.ifindex(), attached);
-            self.changed.notify_one();
+            let before = self
+                .attached
+                .write()
+                .insert(port.ifindex(), attached.clone());
+            if before != Some(attached) {
+                self.changed.notify_one();
+            }
         }
     }
 
@@ -117,6 +122,7 @@ impl Podman {
     /// That container's resolvers for other names: its own, or else those of its networks.
     pub async fn resolvers_of(&self, ports: &[u32]) -> Vec<IpAddr> {
         let (mut own, mut of_networks, mut gateways) = (Vec::new(), Vec::new(), Vec::new());
+        let mut id = String::new();
         for ifindex in ports {
             let Some(attached) = self.attached.read().get(ifindex).cloned() else {
                 continue;
@@ -128,18 +134,16 @@ impl Podman {
             let mut lines = text.lines().map(addresses);
             of_networks.extend(lines.next().unwrap_or_default());
             own = lines.next().unwrap_or(own);
-            if own.is_empty()
-                && let Some(bridge) = self.bridges_of(ports).first()
-            {
-                own = bridge.servers_of(&attached.id).to_vec();
-            }
             gateways.extend(attached.gateways);
+            id = attached.id;
         }
-        of_networks.extend(
-            self.bridges_of(ports)
-                .iter()
-                .flat_map(|bridge| &bridge.servers),
-        );
+        let bridges = self.bridges_of(ports);
+        if own.is_empty()
+            && let Some(bridge) = bridges.first()
+        {
+            own = bridge.servers_of(&id).to_vec();
+        }
+        of_networks.extend(bridges.iter().flat_map(|bridge| &bridge.servers));
         for servers in [&mut own, &mut of_networks] {
             servers.retain(|server| !gateways.contains(server));
         }

@@ -36,13 +36,13 @@ pub struct Redirects(BTreeMap<u32, Redirect>);
 impl Redirects {
     /// Changes the tables that differ. The next call repeats what fails. Blocks the thread.
     pub fn reconcile(&mut self, wanted: BTreeMap<u32, Redirect>) {
-        for (_, mut gone) in self
+        for (_, gone) in self
             .0
             .extract_if(.., |ifindex, _| !wanted.contains_key(ifindex))
         {
-            if !std::mem::take(&mut gone.from).is_empty() {
+            if !gone.from.is_empty() {
                 // Usually the namespace is gone too.
-                let _ = gone.load();
+                let _ = remove_table(&gone.netns, &gone.ifname);
             }
         }
         for (ifindex, redirect) in wanted {
@@ -64,26 +64,31 @@ impl Redirects {
 
 /// Removes the table that a dead agent has left in a port's container.
 pub fn remove_redirect(port: &ContainerPort) {
-    if port.is_netavarks()
-        && let Ok(inside) = open_netns(&port.netns)
-    {
-        // Only a container that is also on a bridge has one.
-        let _ = inside.run(|| Nftables::open()?.remove(&redirect_table(&port.local.ifname)));
+    if port.is_netavarks() {
+        // The container may be gone.
+        let _ = remove_table(&port.netns, &port.local.ifname);
     }
+}
+
+fn remove_table(netns: &NetnsSpec, ifname: &str) -> Result<()> {
+    let name = redirect_table(ifname);
+    open_netns(netns)?.run(|| {
+        let mut nftables = Nftables::open()?;
+        if nftables.has_table(&name)? {
+            nftables.remove(&name)?;
+        }
+        Ok(())
+    })?
 }
 
 impl Redirect {
     fn load(&self) -> Result<()> {
+        if self.from.is_empty() {
+            return remove_table(&self.netns, &self.ifname);
+        }
         let name = redirect_table(&self.ifname);
-        open_netns(&self.netns)?.run(|| {
-            let mut nftables = Nftables::open()?;
-            if !self.from.is_empty() {
-                nftables.replace(&name, &self.table())?;
-            } else if nftables.has_table(&name)? {
-                nftables.remove(&name)?;
-            }
-            Ok(())
-        })?
+        open_netns(&self.netns)?.run(|| Nftables::open()?.replace(&name, &self.table()))??;
+        Ok(())
     }
 
     fn table(&self) -> Table {
