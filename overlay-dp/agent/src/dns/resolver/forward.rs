@@ -23,13 +23,18 @@ const DOCKER_TIMEOUT: Duration = Duration::from_secs(1);
 const ALIAS_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Resolver {
+    /// The addresses of these servers, which are the host's if there are none. Returns `None` if the
+    /// host can't ask them.
+    pub async fn locate(&self, servers: Servers) -> Option<Vec<IpAddr>> {
+        match servers {
+            Servers::Outside(servers) => Some(servers),
+            Servers::OfPodman(port) => Some(self.podman.resolvers_of(&[port]).await),
+            Servers::Inside | Servers::Unknown => None,
+        }
+    }
+
     /// Looks up a name for a policy. Returns `None` if its addresses can't be determined.
-    pub async fn look_up(&self, servers: &Servers, name: &str) -> Option<Vec<(IpAddr, u32)>> {
-        let servers = match servers {
-            Servers::Outside(servers) => servers,
-            Servers::OfPodman(port) => &self.podman.resolvers_of(&[*port]).await,
-            Servers::Inside | Servers::Unknown => return None,
-        };
+    pub async fn look_up(&self, servers: &[IpAddr], name: &str) -> Option<Vec<(IpAddr, u32)>> {
         let all = Question::for_addresses(name)
             .into_iter()
             .map(|question| async move {

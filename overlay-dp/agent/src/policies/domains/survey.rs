@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use overlay_netfilter::conntrack::{self, Filter};
+use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -38,9 +39,34 @@ pub struct Survey {
 /// Looks up names.
 pub async fn look_up(resolver: Arc<Resolver>, names: Names) -> Answers {
     let resolver = &resolver;
+    look_up_once(
+        names,
+        |servers| resolver.locate(servers),
+        |(servers, name)| async move { resolver.look_up(&servers, &name).await },
+    )
+    .await
+}
+
+/// Asks once for each name and list of servers. podman's containers all have different [`Servers`],
+/// which usually turn out to have the same addresses.
+async fn look_up_once<L, A>(
+    names: Names,
+    locate: impl Fn(Servers) -> L,
+    ask: impl Fn((Vec<IpAddr>, String)) -> A,
+) -> Answers
+where
+    L: Future<Output = Option<Vec<IpAddr>>>,
+    A: Future<Output = Option<Vec<(IpAddr, u32)>>>,
+{
+    let (locate, ask, asked) = (&locate, &ask, &Mutex::new(HashMap::new()));
     let lookups = stream::iter(names).map(|(servers, name)| async move {
-        let addresses = resolver.look_up(&servers, &name).await?;
-        Some(((servers, name), addresses))
+        let query = (locate(servers.clone()).await?, name.clone());
+        let answer = asked
+            .lock()
+            .entry(query.clone())
+            .or_insert_with(|| ask(query).shared())
+            .clone();
+        Some(((servers, name), answer.await?))
     });
     lookups
         .buffer_unordered(CONCURRENCY)
@@ -113,6 +139,29 @@ impl Survey {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn containers_with_the_same_servers_share_a_lookup() {
+        let server_of = |servers: &Servers| {
+            IpAddr::from([192, 0, 2, u8::from(*servers == Servers::OfPodman(0))])
+        };
+        let names = (0..100).map(|port| (Servers::OfPodman(port), "api.example".to_owned()));
+        let queries = &Mutex::new(0);
+        let answers = look_up_once(
+            names.collect(),
+            |servers| async move { Some(vec![server_of(&servers)]) },
+            |(servers, _)| async move {
+                *queries.lock() += 1;
+                tokio::task::yield_now().await;
+                Some(vec![(servers[0], 60)])
+            },
+        )
+        .await;
+        assert_eq!((*queries.lock(), answers.len()), (2, 100));
+        for ((servers, _), addresses) in answers {
+            assert_eq!(addresses, [(server_of(&servers), 60)]);
+        }
+    }
 
     #[test]
     fn an_address_stays_while_its_name_has_it_or_it_is_used() {
