@@ -54,6 +54,13 @@ pub struct Prediction {
     pub doubt: Option<RuleName>,
 }
 
+impl Prediction {
+    /// Whether this chain is on the [path](Prediction::path).
+    pub fn passes_through(&self, chain: &str) -> bool {
+        self.path.iter().any(|name| name == chain)
+    }
+}
+
 /// Identifies a rule in a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RuleName {

@@ -246,9 +246,9 @@ impl Comparison<'_> {
             base,
             dropped_in,
             rule,
-            path,
             doubt,
             is_certain,
+            ..
         } = &drop.prediction;
         let is_iptables = base.chain == base.chain.to_uppercase();
         // An exception must not override a list that can't be evaluated.
@@ -333,7 +333,7 @@ impl Comparison<'_> {
             Some(rule) if !opens && *dropped_in != base.chain => {
                 format!("{dropped_in} {}", rule.number)
             }
-            _ if base.table == NAT || path.iter().any(|chain| chain == USERS) => USERS.to_owned(),
+            _ if base.table == NAT || drop.prediction.passes_through(USERS) => USERS.to_owned(),
             _ => base.chain.clone(),
         };
         let (side, end, direction) = if drop.is_reply && !opens {

@@ -99,8 +99,7 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
     let drops = predict(Hook::Forward, packets).await?.drops;
     for (packet, prediction) in drops.iter().rev() {
         // What users drop in Docker's chain for that purpose is no fault.
-        let is_fault =
-            prediction.is_certain && !prediction.path.iter().any(|chain| chain == iptables::USERS);
+        let is_fault = prediction.is_certain && !prediction.passes_through(iptables::USERS);
         if is_fault && !reported.contains(&prediction.base) {
             reported.push(prediction.base.clone());
             let Obstacle { cause, remedy } = obstacle(Hook::Forward, packet, prediction);
@@ -251,7 +250,7 @@ pub fn obstacle(hook: Hook, packet: &Packet, prediction: &Prediction) -> Obstacl
             format!("run: firewall-cmd --zone=trusted --change-interface={ROUTER_PREFIX}+")
         }
         // Accepting all of our traffic there would also lift the operator's other bans.
-        _ if prediction.path.iter().any(|chain| chain == iptables::USERS) => format!(
+        _ if prediction.passes_through(iptables::USERS) => format!(
             "unless that is intended, add an exception for these packets to {}",
             iptables::USERS
         ),
