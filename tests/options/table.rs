@@ -194,6 +194,10 @@ pub fn podman() -> Vec<Row> {
         run("--network NET --network project").shows(EACH_RESOLVER, "found"),
         run("--network NET:interface_name=lan").shows("ip link", "lan@"),
         run("--network NET:host_interface_name=veth-web")
+            .then(&[
+                "network connect NET sibling",
+                "network disconnect NET sibling",
+            ])
             .reported("host_interface_name, which has no effect, from the container"),
         run("--network NET:allow-ip=V4.201 --cap-add net_admin")
             .pings("ip addr add V4.201/24 dev eth0; ping -c1 -I V4.201 peer"),

@@ -283,7 +283,7 @@ pub struct ContainerAdd {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Pod>,
     /// Where the runtime's configuration differs from the network, one line each. `verify` reports
-    /// those of the last request with the same [`Attachment::owner`].
+    /// those of the last request with the same [`Attachment::owner`], and for podman those of each container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub config_differences: Vec<String>,
     /// Whether its runtime binds the published ports on the host, so that the agent must not.

@@ -71,7 +71,7 @@ async fn add_container(ctx: &Ctx, ask: ContainerAdd) -> Result<ContainerInfo> {
         netns: ask.netns,
         ifname: Some(ask.ifname),
     };
-    let spec = Attach {
+    let mut spec = Attach {
         aliases: ask.aliases,
         service: ask.service,
         ip: ask.ip,
@@ -89,6 +89,16 @@ async fn add_container(ctx: &Ctx, ask: ContainerAdd) -> Result<ContainerInfo> {
         steps,
         ..Attach::new(network.clone(), name, placement)
     };
+    // podman's options belong to one container, so the next container's don't replace them.
+    if let Some(attachment) = spec.attachment.as_ref().filter(|it| it.is_netavarks()) {
+        for difference in std::mem::take(&mut spec.config_differences) {
+            let problem = format!("the configuration {} {difference}", attachment.owner);
+            tracing::warn!("{problem}");
+            spec.labels
+                .ignored_options
+                .push(format!("{problem}: remove that option"));
+        }
+    }
     let (port, warning) = ctx.attach(spec).await?;
     let me = ctx.cluster.me();
     let endpoint = port.endpoint.clone();

@@ -44,6 +44,7 @@ pub struct Labels {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub links: BTreeMap<String, String>,
     /// Describes its network options that have no effect, each with a remedy. Known once it runs.
+    /// podman's containers have these too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ignored_options: Vec<String>,
     /// Whether Docker has yet to return the labels.
