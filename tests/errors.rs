@@ -63,6 +63,26 @@ fn attach_that_can_not_work() {
     );
 }
 
+#[test]
+fn verify_reports_a_state_that_disappears_under_the_agent() {
+    let spec = LabSpec {
+        hosts: 1,
+        containers: 0,
+        ..LabSpec::default()
+    };
+    test(BIN, spec, |lab| {
+        let (host, agent) = (lab.host(1), lab.start_agent(1, "")?);
+        let [dir, moved] = ["cluster", "moved"].map(|name| host.state_dir().join(name));
+        std::fs::rename(&dir, &moved)?;
+        let found = host.differences()?.concat();
+        ensure!(found.contains("membership has been deleted"), "{found}");
+        // The advice must work in this state.
+        host.overlay(&format!("cluster backup {}/backup", lab.dir().display()))?;
+        std::fs::rename(&moved, &dir)?;
+        Ok(agent)
+    });
+}
+
 /// From a later version, half a copy, or mixed from two hosts: `tests/released` has a manager's and a worker's.
 #[test]
 fn a_state_directory_that_can_not_be_used_is_left_alone() {

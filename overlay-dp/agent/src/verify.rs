@@ -4,10 +4,12 @@
 //! The event loop only takes a [`Snapshot`]. Another thread compares it with the kernel.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
 use futures_util::future::BoxFuture;
+use overlay_api::Instance;
 use overlay_cluster::Cluster;
 use overlay_core::slowpath::MdbEntry;
 use overlay_host::{HostEvent, LinkInfo, Netlink};
@@ -25,6 +27,7 @@ pub struct Snapshot {
     /// What the event loop has found by itself.
     report: Report,
     cluster: Cluster,
+    cluster_dir: PathBuf,
     tables: SharedTables,
     datapath: datapath::Inspector,
     ports: ports::Inspector,
@@ -55,6 +58,7 @@ impl Snapshot {
     /// # Errors
     /// Returns an error if the BPF maps can't be opened.
     pub fn take(
+        instance: &Instance,
         cluster: &Cluster,
         reconciler: &Reconciler,
         parts: &Components,
@@ -69,6 +73,7 @@ impl Snapshot {
             datapath: parts.datapath.inspector(&mut report)?,
             report,
             cluster: cluster.clone(),
+            cluster_dir: instance.cluster_dir(),
             tables: Arc::clone(parts.datapath.tables()),
             ports: parts.ports.inspector(),
             groups: parts.datapath.slow().members(),
@@ -88,6 +93,11 @@ impl Snapshot {
 
     async fn check_here(self) -> Result<Checked> {
         let (cluster, mut report) = (&self.cluster, self.report);
+        if !self.cluster_dir.exists() {
+            let problem = "this host's membership has been deleted, and ends with the agent: on a \
+                           manager, run 'overlay-dp cluster backup' now; then join the host again";
+            report.add("cluster", self.cluster_dir.display(), problem);
+        }
         underlay::check_cluster(cluster, &self.tables, &mut report);
         multicast::check(cluster, &self.tables, self.groups.as_deref(), &mut report);
         let host = Netlink::new()?;

@@ -94,7 +94,9 @@ impl AgentHandle {
     async fn check_once(&self) -> Result<Checked> {
         self.attacher.settle().await;
         self.sync().await?;
-        let snapshot = self.call(|it| Snapshot::take(&it.cluster, &it.reconciler, &it.parts));
+        let snapshot = self.call(|it| {
+            Snapshot::take(&it.options.instance, &it.cluster, &it.reconciler, &it.parts)
+        });
         snapshot.await??.check().await
     }
 
