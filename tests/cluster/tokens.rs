@@ -47,6 +47,10 @@ fn limited_tokens_end() {
         refuses(lab, 3, &once, "used up")?;
         refuses(lab, 3, &brief, "expired")?;
         refuses(lab, 3, &removed, "not valid")?;
+        let refusal = format!("a join was refused from={}", lab.host(3).ip);
+        wait_until("the log names the host", SOON, || {
+            manager.log().contains(&refusal)
+        })?;
         // A member's configuration may keep its token.
         cluster.restart_with(2, &join(&once))?;
         lab.host(2).overlay_fails("token create", &["manager"])?;

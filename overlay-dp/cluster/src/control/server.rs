@@ -219,7 +219,7 @@ impl ControlServer {
         };
         let RequestError::Raft(ProposeError::NotLeader(leader)) = error else {
             self.refusals.joins.increment();
-            tracing::warn!("a join was refused");
+            tracing::warn!(from = %from.ip(), "a join was refused");
             return refusal(&raft, format, error);
         };
         let has_paths = self.replica.state(|state| state.nat_traversal().is_some());
