@@ -187,13 +187,16 @@ impl Local<'_> {
                 options.push(format!("--join={}", invitation.managers.join(",")));
                 token = Some(invitation.token.as_str());
             }
-            (Entry::Create | Entry::Restore, Some(backup)) => restore(&backup).await?,
+            // The operator's command has checked it, or was told not to.
+            (Entry::Create | Entry::Restore, Some(backup)) => {
+                restore(&backup, &["--force"]).await?
+            }
             (Entry::Restore, None) => {
                 let backup = Settings::read(self.client)
                     .await?
                     .backup
                     .context("Swarm has no backup of the cluster")?;
-                restore(&backup.load(self.client).await?).await?;
+                restore(&backup.load(self.client).await?, &[]).await?;
             }
             (Entry::None | Entry::Create, _) => {}
         }
@@ -210,7 +213,7 @@ impl Local<'_> {
 }
 
 /// Has the next agent start its cluster from this backup.
-async fn restore(backup: &[u8]) -> Result<()> {
+async fn restore(backup: &[u8], options: &[&str]) -> Result<()> {
     std::fs::write(BACKUP_FILE, backup)?;
-    run_command(&["cluster", "restore", BACKUP_FILE]).await
+    run_command(&[&["cluster", "restore", BACKUP_FILE], options].concat()).await
 }
