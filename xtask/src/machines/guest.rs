@@ -136,11 +136,14 @@ impl<'a> Guest<'a> {
                 self.name
             ),
             "-device".to_owned(),
+            // QEMU's single-threaded emulation omits the guest's memory barriers, so it can lose a
+            // queue's notification. With event indexes there is no further one, and the queue hangs.
             format!(
-                "virtio-net-pci,netdev=net,addr=3,mq={},vectors={},mrg_rxbuf={}",
+                "virtio-net-pci,netdev=net,addr=3,mq={},vectors={},mrg_rxbuf={},event_idx={}",
                 on(queues > 1),
                 2 * queues + 2,
-                on(mrg_rxbuf)
+                on(mrg_rxbuf),
+                on(self.accel == Accel::Kvm)
             ),
         ];
         words.extend(more.map(Into::into));
