@@ -55,6 +55,11 @@ fn a_backup_of_0_5_0_restores() {
     );
 }
 
+#[test]
+fn a_backup_of_0_6_0_restores() {
+    restores("8dbaa35b", "lan shop_default", "shop_db shop_web", "out");
+}
+
 fn numbered_policies() -> String {
     Vec::from_iter((1..=33).map(|number| format!("p{number}"))).join(" ")
 }

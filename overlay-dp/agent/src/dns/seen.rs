@@ -45,3 +45,17 @@ impl SeenNames {
         pairs.map(|(_, name)| name.clone())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_release_0_6_0_wrote_is_read() {
+        let pairs: Pairs = crate::samples::load("8dbaa35b/lookups", "36");
+        assert_eq!(
+            pairs,
+            [(IpAddr::from([203, 0, 113, 9]), "outside.example".to_owned())]
+        );
+    }
+}

@@ -346,6 +346,14 @@ fn what_release_0_5_0_wrote_is_there_again() {
     assert_eq!(worker.ports().count(), 6);
 }
 
+#[test]
+fn what_release_0_6_0_wrote_is_read() {
+    let state = LocalState::load(samples::copy("8dbaa35b/h1").path()).unwrap();
+    let labels = &state.port_at(36).unwrap().labels;
+    assert_eq!(labels.links["peer"], "server");
+    assert!(labels.ignored_options[0].contains("overlay-dp.typo"));
+}
+
 /// The samples up to release 0.3.0 have these ports on their manager, and later ones have `more_ports`.
 fn check_manager(dir: &str, more_ports: &[&str]) {
     let state = JournalFile::open(samples::copy(dir).path()).unwrap().state;
@@ -355,7 +363,7 @@ fn check_manager(dir: &str, more_ports: &[&str]) {
     check_leases(dir);
 }
 
-/// The samples of all releases have this on their manager.
+/// The samples up to release 0.5.0 have this on their manager.
 fn check_common(state: &LocalState) {
     let web = state
         .ports()

@@ -192,4 +192,19 @@ mod tests {
             "izlheniloeyeu0sfo9ny52wb2"
         );
     }
+
+    #[test]
+    fn what_release_0_6_0_wrote_is_read() {
+        let config = include_str!("../../../../tests/released/8dbaa35b/swarm-config.json");
+        let settings = parse(&serde_json::from_str(config).unwrap()).unwrap();
+        assert!(settings.other.is_empty());
+        assert!(settings.invitation.is_some() && settings.backup.is_some());
+        assert_eq!(
+            settings.underlay,
+            Underlay::Subnet("192.168.50.0/24".parse().unwrap())
+        );
+        let (roster, manager) = (settings.roster, HostId(0x76f6_cacc_3af1_6e7c));
+        assert_eq!(roster.managers, [manager].into());
+        assert_eq!(roster.token_holders[&roster.nodes[&manager]], Role::Manager);
+    }
 }

@@ -78,4 +78,19 @@ mod tests {
         assert_eq!(same.decrypt(&sealed).unwrap(), b"secret");
         assert!(other.decrypt(&sealed).is_err());
     }
+
+    #[test]
+    fn a_backup_that_release_0_6_0_sealed_opens() {
+        let token = include_str!("../../../../tests/released/8dbaa35b/swarm-token");
+        let config = include_str!("../../../../tests/released/8dbaa35b/swarm-backup.json");
+        let config: Value = serde_json::from_str(config).unwrap();
+        let seal = Seal::from_token(token.trim()).unwrap();
+        let backup = seal
+            .decrypt(config["Spec"]["Data"].as_str().unwrap())
+            .unwrap();
+        assert_eq!(
+            overlay_cluster::describe_backup(&backup).unwrap(),
+            "2 hosts, 2 networks; its managers were h1"
+        );
+    }
 }

@@ -327,4 +327,19 @@ mod tests {
             assert_eq!(records.held["swarm-net"].keys().collect::<Vec<_>>(), [&3]);
         });
     }
+
+    #[test]
+    fn what_release_0_6_0_wrote_is_read() {
+        let dir = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/released/8dbaa35b/h1"
+        );
+        Store::open(dir.as_ref(), true).unwrap().read(|records| {
+            assert_eq!(
+                records.only_manager_of.as_deref(),
+                Some("zdg9sr0jb4ybizvpnysmfskpo")
+            );
+            assert_eq!(records.endpoints.len(), 4);
+        });
+    }
 }

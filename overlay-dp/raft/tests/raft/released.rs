@@ -19,7 +19,7 @@ struct Sample {
     check: fn(&StateMachine, HostId),
 }
 
-const SAMPLES: [Sample; 5] = [
+const SAMPLES: [Sample; 6] = [
     Sample {
         commit: "bed39b3",
         manager: HostId(0x460a_2ab6_c9b4_4935),
@@ -44,6 +44,11 @@ const SAMPLES: [Sample; 5] = [
         commit: "7095364b",
         manager: HostId(0xb1fc_787a_3b4a_5b17),
         check: check_0_5_0,
+    },
+    Sample {
+        commit: "8dbaa35b",
+        manager: HostId(0x76f6_cacc_3af1_6e7c),
+        check: check_0_6_0,
     },
 ];
 
@@ -109,7 +114,21 @@ fn check_0_5_0(machine: &StateMachine, manager: HostId) {
     check_format_10(state);
 }
 
-/// What all samples have. Later ones have `more_networks`.
+/// It has the format of release 0.5.0, whose sample has all kinds of records.
+fn check_0_6_0(machine: &StateMachine, manager: HostId) {
+    let state = machine.state();
+    assert_eq!(state.host(manager).unwrap().name, "h1");
+    assert!(state.network_named("shop_default").unwrap().is_swarm());
+    assert_eq!(
+        state.service("shop_web").unwrap().publish[0].to_string(),
+        "8080:80/tcp"
+    );
+    let rule = &state.policy("out").unwrap().rule;
+    assert_eq!(rule.to.to_string(), "dns:outside.example");
+    assert_eq!(rule.ports.as_ref().unwrap().to_string(), "80,443");
+}
+
+/// What the samples up to release 0.5.0 have. Later ones have `more_networks`.
 fn check_format_6(state: &ClusterState, manager: HostId, more_networks: &[(&str, u32)]) {
     let hosts: Vec<_> = state.hosts().map(|h| (&h.name[..], h.manager)).collect();
     assert_eq!(hosts.len(), 2);

@@ -97,3 +97,23 @@ impl Record {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_release_0_6_0_wrote_is_read() {
+        let file = include_str!("../../../../tests/released/8dbaa35b/swarm-install");
+        let record: Record = serde_json::from_str(file).unwrap();
+        assert_eq!(record.node.unwrap(), "hdebzpo1qi0t0vvrh9n4cwziw");
+        assert_eq!(record.service.unwrap(), "6ltuyn4kqjtwtac3fobxab1mw");
+        assert_eq!(record.docker_dir.unwrap(), Path::new("/var/lib/docker"));
+        let installed = record.installed.unwrap();
+        assert_eq!(record.service_image, Some(installed.release.image));
+        assert_eq!(
+            installed.underlay,
+            Underlay::Subnet("192.168.50.0/24".parse().unwrap())
+        );
+    }
+}

@@ -133,6 +133,7 @@ mod tests {
             ("0fd87a7e", &["iptables"], 5),
             ("16816d0b", &["iptables"], 5),
             ("7095364b", &["iptables"], 5),
+            ("8dbaa35b", &["iptables"], 0),
         ] {
             let root = env!("CARGO_MANIFEST_DIR");
             let dir = format!("{root}/../../tests/released/{release}/h1");
