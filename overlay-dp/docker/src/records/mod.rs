@@ -265,12 +265,17 @@ pub const FILE: &str = "docker.json";
 mod tests {
     use super::*;
 
+    /// Opens the manager's records that this commit wrote.
+    fn sample(commit: &str) -> Store {
+        let root = env!("CARGO_MANIFEST_DIR");
+        let dir = format!("{root}/../../tests/released/{commit}/h1");
+        Store::open(dir.as_ref(), true).unwrap()
+    }
+
     #[test]
     fn what_the_releases_wrote_is_read() {
         for release in ["bed39b3", "3c76982"] {
-            let root = env!("CARGO_MANIFEST_DIR");
-            let dir = format!("{root}/../../tests/released/{release}/h1");
-            Store::open(dir.as_ref(), true).unwrap().read(|book| {
+            sample(release).read(|book| {
                 assert!(book.has_network("uber-net") && book.has_network("secret"));
                 assert_eq!((book.pools.len(), book.endpoints.len()), (2, 2));
                 assert_eq!(book.held["uber-net"].keys().collect::<Vec<_>>(), [&5]);
@@ -280,11 +285,7 @@ mod tests {
 
     #[test]
     fn what_release_0_3_0_wrote_on_a_swarm_node_is_read() {
-        let dir = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../tests/released/0fd87a7e/h1"
-        );
-        Store::open(dir.as_ref(), true).unwrap().read(|records| {
+        sample("0fd87a7e").read(|records| {
             assert!(records.installed_in.is_some() && records.only_manager_of.is_some());
             assert_eq!((records.pools.len(), records.endpoints.len()), (1, 2));
             for endpoint in records.endpoints.values() {
@@ -301,11 +302,7 @@ mod tests {
 
     #[test]
     fn what_release_0_4_0_wrote_is_read() {
-        let dir = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../tests/released/16816d0b/h1"
-        );
-        Store::open(dir.as_ref(), true).unwrap().read(|records| {
+        sample("16816d0b").read(|records| {
             let network = records.networks.values().next().unwrap();
             assert!(records.has_policy_labels && network.swarm && network.spec.encrypted);
             assert_eq!(network.spec.policy_default.name(), "audit");
@@ -316,11 +313,7 @@ mod tests {
     /// All of this is only in the journal.
     #[test]
     fn what_release_0_5_0_wrote_is_read() {
-        let dir = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../tests/released/7095364b/h1"
-        );
-        Store::open(dir.as_ref(), true).unwrap().read(|records| {
+        sample("7095364b").read(|records| {
             let endpoint = records.endpoints.values().next().unwrap();
             assert!(endpoint.bridged && records.networks[&endpoint.network].spec.encrypted);
             assert_eq!(endpoint.assigned, Some(1_798_636_916_018));
@@ -330,11 +323,7 @@ mod tests {
 
     #[test]
     fn what_release_0_6_0_wrote_is_read() {
-        let dir = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../tests/released/8dbaa35b/h1"
-        );
-        Store::open(dir.as_ref(), true).unwrap().read(|records| {
+        sample("8dbaa35b").read(|records| {
             assert_eq!(
                 records.only_manager_of.as_deref(),
                 Some("zdg9sr0jb4ybizvpnysmfskpo")
