@@ -30,9 +30,11 @@ pub enum Release {
     Third,
     #[value(name = "0.4.0")]
     Fourth,
-    #[default]
     #[value(name = "0.5.0")]
     Fifth,
+    #[default]
+    #[value(name = "0.6.0")]
+    Sixth,
 }
 
 impl Release {
@@ -44,6 +46,7 @@ impl Release {
             Release::Third => "0fd87a7edba64be6dbe3e0b8faae13f02faeb6a9",
             Release::Fourth => "16816d0bdab2d5c2d154c83dba2492de98e8c81a",
             Release::Fifth => "9a09346f32f66c73ad931e2babbb6a86d912d31f",
+            Release::Sixth => "4cb717dc712f7bd4800ef4409cfd7b017f38a06c",
         }
     }
 
@@ -60,7 +63,11 @@ object = { version = "*", default-features = false, features = ["build"] }
 tokio = { version = "*", features = ["test-util"] }
 "#
             }
-            Release::Second | Release::Third | Release::Fourth | Release::Fifth => "",
+            Release::Second
+            | Release::Third
+            | Release::Fourth
+            | Release::Fifth
+            | Release::Sixth => "",
         }
     }
 

@@ -315,4 +315,4 @@ spec:
         - name: config
           configMap:
             name: overlay-dp
-# Generated from ../helm by 'cargo xtask manifests': 04b2c068686fb7cd
+# Generated from ../helm by 'cargo xtask manifests': a68cb60a3136211f
