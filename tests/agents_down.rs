@@ -7,6 +7,7 @@
 //!
 //! `db` denies `bad` and `near` by name, and may not send to `bad`. `vault` allows only `good`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
@@ -76,6 +77,57 @@ fn policies_services_and_names_outlive_both_agents() {
             lab.verify_clean(SOON)?;
             bed.check_all().context("with both agents back")
         })?;
+        Ok([1, 2].map(|number| cluster.take(number)))
+    });
+}
+
+#[test]
+fn a_silent_hosts_task_drains_unless_it_is_the_only_one() {
+    test(BIN, spec(), |lab| {
+        let (mut cluster, bed) = Bed::start(lab)?;
+        let spare = Container::attach(
+            lab.host(1),
+            lab.c(7),
+            "spare",
+            "--network net --service web",
+        )?;
+        Teller::serve(&spare.ns, 80, "spare")?;
+        let paths = [
+            (&bed.near.ns, (bed.vip, 80).into()),
+            (&bed.outside.ns, bed.published),
+        ];
+        let leads_to = |tasks: &[&Container]| {
+            let wanted = BTreeSet::from_iter(tasks.iter().map(|task| task.name.clone()));
+            wait_until(&format!("connections go to {wanted:?}"), SOON, || {
+                let is_balanced = paths.iter().all(|(client, to)| {
+                    let servers = (0..30).map(|_| Ok(Told::connect(client, *to)?.server));
+                    servers
+                        .collect::<Result<BTreeSet<_>>>()
+                        .is_ok_and(|found| found == wanted)
+                });
+                is_balanced
+                    && bed
+                        .resolve("tasks.web")
+                        .is_ok_and(|ips| ips.len() == tasks.len())
+            })
+        };
+        leads_to(&[&bed.task, &spare])?;
+        let mut connections = (0..100).map_while(|_| Told::connect(paths[0].0, paths[0].1).ok());
+        let mut open = connections
+            .find(|told| told.server == "task")
+            .context("no connection")?;
+        cluster.kill(2);
+        leads_to(&[&spare])?;
+        open.echo(1000)
+            .context("a connection to the drained task")?;
+        cluster.restart(2)?;
+        leads_to(&[&bed.task, &spare])?;
+
+        cluster.kill(2);
+        leads_to(&[&spare])?;
+        lab.host(1).overlay("container rm spare")?;
+        leads_to(&[&bed.task]).context("the only task")?;
+        cluster.restart(2)?;
         Ok([1, 2].map(|number| cluster.take(number)))
     });
 }

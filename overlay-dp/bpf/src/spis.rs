@@ -38,6 +38,11 @@ impl Spis {
         Spis::as_left(pin_dir).is_ok_and(|spis| !spis.known.is_empty())
     }
 
+    /// Whether [`Spis::open`] works before the programs are loaded.
+    pub fn is_pinned(pin_dir: &Path) -> bool {
+        Spis::as_left(pin_dir).is_ok()
+    }
+
     fn as_left(pin_dir: &Path) -> Result<Spis> {
         let pin = maps_dir(pin_dir).join(names::SPIS);
         let open = || -> Result<Spis> {

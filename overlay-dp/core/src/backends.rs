@@ -8,6 +8,8 @@ use crate::model::{Endpoint, Protocol};
 pub enum Health {
     /// It passes its health check, or has none.
     Passing,
+    /// It was passing, but its host's agent is silent, so it may have ended since.
+    Unconfirmed,
     /// It fails its health check, or hasn't passed it yet.
     Failing,
     /// Its host doesn't answer.
@@ -20,6 +22,15 @@ impl Health {
         match endpoint.unready {
             true => Health::Failing,
             false => Health::Passing,
+        }
+    }
+
+    /// The health of the same task while its host's agent is silent, or while it is not.
+    pub fn with_silence(self, is_silent: bool) -> Health {
+        match self {
+            Health::Passing if is_silent => Health::Unconfirmed,
+            Health::Unconfirmed if !is_silent => Health::Passing,
+            other => other,
         }
     }
 }
@@ -39,14 +50,15 @@ pub enum State {
 #[derive(Clone, Debug)]
 pub struct BackendSet<T> {
     tasks: Vec<(T, Health)>,
-    any_passing: bool,
+    /// The best health of any task.
+    best: Option<Health>,
 }
 
 impl<T> FromIterator<(T, Health)> for BackendSet<T> {
     fn from_iter<I: IntoIterator<Item = (T, Health)>>(tasks: I) -> Self {
         let tasks: Vec<(T, Health)> = tasks.into_iter().collect();
-        let any_passing = tasks.iter().any(|(_, health)| *health == Health::Passing);
-        BackendSet { tasks, any_passing }
+        let best = tasks.iter().map(|(_, health)| *health).min();
+        BackendSet { tasks, best }
     }
 }
 
@@ -70,13 +82,12 @@ impl<T> BackendSet<T> {
     pub fn states(&self, protocol: Protocol) -> impl Iterator<Item = (&T, State)> {
         self.tasks.iter().map(move |(task, health)| {
             let state = match (health, protocol) {
-                (Health::Passing, _) => State::Ready,
-                (Health::Failing, _) if self.any_passing => State::Draining,
-                // A check that all tasks fail may itself be wrong.
-                (Health::Failing, _) => State::Ready,
                 (Health::Unreachable, Protocol::Tcp) => State::Draining,
                 // A UDP client never reconnects, so it would send to a dead task for ever.
                 (Health::Unreachable, Protocol::Udp) => State::Gone,
+                // Even failing tasks are ready if none is better: their check may itself be wrong.
+                _ if self.best == Some(*health) => State::Ready,
+                _ => State::Draining,
             };
             (task, state)
         })
@@ -91,7 +102,7 @@ impl<T> BackendSet<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::Health::{Failing, Passing, Unreachable};
+    use super::Health::{Failing, Passing, Unconfirmed, Unreachable};
     use super::State::{Draining, Gone, Ready};
     use super::*;
 
@@ -105,6 +116,15 @@ mod tests {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             assert_eq!(states(&[Passing, Failing], protocol), [Ready, Draining]);
             assert_eq!(states(&[Failing, Failing], protocol), [Ready, Ready]);
+        }
+    }
+
+    #[test]
+    fn unconfirmed_tasks_only_give_way_to_passing_ones() {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            assert_eq!(states(&[Unconfirmed], protocol), [Ready]);
+            assert_eq!(states(&[Unconfirmed, Passing], protocol), [Draining, Ready]);
+            assert_eq!(states(&[Unconfirmed, Failing], protocol), [Ready, Draining]);
         }
     }
 

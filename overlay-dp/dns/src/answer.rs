@@ -253,7 +253,13 @@ impl Answering<'_> {
     /// The endpoints in random order. Draining tasks are left out.
     fn shuffled<'a>(&'a self, keys: &'a [Key]) -> impl Iterator<Item = &'a Endpoint> {
         let mut random = Random(self.seed);
-        let health = |key: &'a Key| Some((key, Health::of(self.zone.endpoint(key)?)));
+        let health = |key: &'a Key| {
+            let is_silent = self.names.silent_hosts.contains(&key.0);
+            Some((
+                key,
+                Health::of(self.zone.endpoint(key)?).with_silence(is_silent),
+            ))
+        };
         let all: BackendSet<&Key> = keys.iter().filter_map(health).collect();
         let mut chosen: Vec<&Key> = all.ready().copied().collect();
         for last in (1..chosen.len()).rev() {

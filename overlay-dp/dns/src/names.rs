@@ -1,6 +1,6 @@
 //! Which names the endpoints of each network have.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -19,6 +19,8 @@ pub struct Names {
     published: BTreeMap<(Vni, String), Vec<ServicePort>>,
     /// What else is needed to stand in for Docker's resolver.
     pub swarm: crate::SwarmNames,
+    /// The hosts whose tasks are [unconfirmed](overlay_core::backends::Health::Unconfirmed).
+    pub silent_hosts: BTreeSet<HostId>,
     /// The SOA's serial number, which counts changes.
     serial: u32,
 }
@@ -100,7 +102,8 @@ impl Names {
     /// Removes a host with all its endpoints.
     pub fn host_gone(&mut self, host: HostId) {
         self.changed();
-        self.swarm.silent_hosts.remove(&host);
+        self.swarm.down_hosts.remove(&host);
+        self.silent_hosts.remove(&host);
         let mut vnis = Vec::new();
         for (vni, zone) in &mut self.zones {
             let its = |key: &&Key| key.0 == host;

@@ -24,7 +24,7 @@ pub struct SwarmNames {
     /// The services by network and alias, all in lower case.
     aliases: BTreeMap<(Vni, String), BTreeSet<String>>,
     /// The hosts whose agents are down. Docker knows better which of their tasks still run.
-    pub silent_hosts: BTreeSet<HostId>,
+    pub down_hosts: BTreeSet<HostId>,
 }
 
 /// The IPv4 addresses of a service's name, or of `tasks.NAME`.
@@ -100,7 +100,7 @@ impl SwarmAnswer {
                     .filter_map(|service| zone.tasks(service))
                     .flatten();
                 let tasks = keys
-                    .filter(|(host, _)| !names.swarm.silent_hosts.contains(host))
+                    .filter(|(host, _)| !names.swarm.down_hosts.contains(host))
                     .filter_map(|key| zone.endpoint(key));
                 let mut vip_subnet = zone
                     .network

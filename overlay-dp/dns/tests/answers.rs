@@ -841,7 +841,7 @@ fn dockers_response_for_a_service_is_only_completed() {
         "10.9.0.2",
         "on another driver's network"
     );
-    names.swarm.silent_hosts.insert(B);
+    names.swarm.down_hosts.insert(B);
     assert_eq!(addresses(&names, None).unwrap(), "10.0.0.11");
     assert_eq!(
         resolve("www.", &names, Some([10, 0, 0, 7])).unwrap(),

@@ -45,7 +45,11 @@ impl Agent {
 
     pub(super) async fn on_underlay(&mut self, due: Due) {
         let parts = &mut self.parts;
-        parts.underlay.work(due, &mut parts.datapath).await;
+        let set_silent = |host, is_silent| parts.dns.set_silent(host, is_silent);
+        parts
+            .underlay
+            .work(due, &mut parts.datapath, set_silent)
+            .await;
         match due {
             Due::Renewal => {}
             Due::Lookup => {

@@ -53,7 +53,7 @@ struct Checked {
     inherited: InheritedSockets,
     /// Whether this host was a member before.
     is_member: bool,
-    /// `None` while the programs have to wait for the keys.
+    /// `None` while the programs have to wait for the cluster.
     prepared: Option<Prepared>,
 }
 
@@ -77,11 +77,15 @@ pub(super) async fn start(
     overlay_host::bpffs::ensure_mounted(Instance::BPFFS.as_ref())?;
     let has_maps = Bpf::is_pinned(&options.instance.pin_dir());
     steps.done("checks");
-    // Until there are new keys, encrypted networks carry nothing. So if the last agent had any, they
-    // come first, and are negotiated while the kernel checks the programs.
-    let prepared = match is_member && Spis::are_left(&options.instance.pin_dir()) {
-        true => None,
-        false => Some(prepare(&options, &host, &uplink, inner_mtu, &mut steps).await?),
+    // The kernel may take seconds to check the programs. Until there are new keys, encrypted networks
+    // carry nothing, and other hosts drain the tasks of a silent agent. So with either, the cluster comes first.
+    let has_tasks = store.ports().any(|port| port.endpoint.service.is_some());
+    let pin_dir = options.instance.pin_dir();
+    let is_urgent = Spis::are_left(&pin_dir) || has_tasks && Spis::is_pinned(&pin_dir);
+    let prepared = if is_member && is_urgent {
+        None
+    } else {
+        Some(prepare(&options, &host, &uplink, inner_mtu, &mut steps).await?)
     };
 
     service_manager::begins("starting as a member of the cluster");

@@ -74,6 +74,11 @@ impl Datapath {
         tables.next_hop(vtep, next_hop);
     }
 
+    /// See [`Tables::set_silent`].
+    pub fn set_silent(&self, vtep: IpAddr, is_silent: bool) {
+        self.tables.write().set_silent(vtep, is_silent);
+    }
+
     /// Starts to drain the tasks and routers behind a VTEP. See [`Tables::host_unreachable`].
     pub fn mark_unreachable(&self, vtep: IpAddr, now: Duration) {
         self.tables.write().host_unreachable(vtep, now);

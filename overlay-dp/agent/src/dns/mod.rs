@@ -100,8 +100,8 @@ impl Dns {
         self.resolver.restored.lock().supersede(event);
         self.change(|names| match event {
             Event::MemberLeft(host) => names.host_gone(*host),
-            Event::MemberDown(host) => drop(names.swarm.silent_hosts.insert(*host)),
-            Event::MemberUp(host) => drop(names.swarm.silent_hosts.remove(&host.id)),
+            Event::MemberDown(host) => drop(names.swarm.down_hosts.insert(*host)),
+            Event::MemberUp(host) => drop(names.swarm.down_hosts.remove(&host.id)),
             Event::NetworkAdded(network) => names.network_set(network.clone()),
             Event::NetworkRemoved(network) => names.network_gone(network.vni),
             Event::EndpointUp { host, endpoint } | Event::EndpointChanged { host, endpoint } => {
@@ -109,6 +109,17 @@ impl Dns {
             }
             Event::EndpointDown { host, endpoint } => names.endpoint_down(*host, endpoint),
             _ => {}
+        });
+    }
+
+    /// Sets whether a host's agent is silent, so that names prefer other hosts' tasks.
+    pub fn set_silent(&self, host: HostId, is_silent: bool) {
+        self.change(|names| {
+            if is_silent {
+                names.silent_hosts.insert(host);
+            } else {
+                names.silent_hosts.remove(&host);
+            }
         });
     }
 

@@ -89,8 +89,8 @@ impl Encryption {
         })
     }
 
-    /// Takes over from an agent that had containers on encrypted networks. Its programs still run,
-    /// and there need not be others yet.
+    /// Takes over from an agent whose programs still run, before there are others. If that agent had
+    /// keys, new ones are negotiated at once.
     ///
     /// # Errors
     /// Returns an error if the crypt link or the BPF map of SPIs can't be used.
@@ -101,10 +101,11 @@ impl Encryption {
         peers: &Arc<Reachability>,
     ) -> Result<Encryption> {
         let link = datapath::crypt_link(host, &options.instance.owner()).await?;
+        let had_keys = Spis::are_left(&options.instance.pin_dir());
         let mut encryption = Encryption::new(link, options, cluster, peers)?;
         // The programs of older releases have no such map.
         let _ = encryption.open_flows(options);
-        encryption.set_needed(true);
+        encryption.set_needed(had_keys);
         Ok(encryption)
     }
 

@@ -15,6 +15,7 @@ mod path_mtus;
 mod peer;
 pub mod probes;
 mod route;
+mod silence;
 mod status;
 mod table;
 #[cfg(test)]

@@ -17,6 +17,7 @@ use overlay_core::model::{Host, MacAddr, is_path_addr, is_public};
 use overlay_esp::keys::Reachability as EspVerdict;
 
 use super::route::Route;
+use super::silence::Silence;
 
 /// How long a private address may be silent while the host's agent is up. A fallback lasts until
 /// the link changes, so a host that is back from an outage must have time to answer a probe.
@@ -64,6 +65,7 @@ pub struct Peer {
     /// The MAC with which it has proven its private address in this host's LAN.
     pub(super) proven_mac: Option<MacAddr>,
     state: State,
+    pub(super) silence: Silence,
     /// Whether it reassembles fragments on its NAT path.
     pub(super) reassembles: bool,
     /// Whether ESP packets pass.
@@ -78,6 +80,7 @@ impl Peer {
             proven_mac: None,
             reassembles: false,
             state: State::Up,
+            silence: Silence::default(),
             esp: EspVerdict::default(),
         }
     }
@@ -116,12 +119,13 @@ impl Peer {
         matches!(self.state, State::Down { .. })
     }
 
-    /// When [`Peer::on_timeout`] is due.
+    /// When [`Peer::on_timeout`] or [`Silence::on_timeout`] is due.
     pub(super) fn deadline(&self) -> Option<Duration> {
-        match self.state {
+        let fallback = match self.state {
             State::Failing { deadline } => Some(deadline),
             State::Up | State::Down { .. } => None,
-        }
+        };
+        fallback.into_iter().chain(self.silence.deadline()).min()
     }
 
     /// Replaces the candidates. Returns the address that was chosen before, if it is another one.
@@ -166,10 +170,12 @@ impl Peer {
     /// Handles the deadline. Returns true if the peer must fall back to its NAT path. The deadline
     /// recurs until the address has changed.
     pub(super) fn on_timeout(&mut self, is_alive: bool, now: Duration) -> bool {
-        let State::Failing { deadline } = &mut self.state else {
-            return false;
-        };
-        *deadline = now + FALLBACK_DELAY;
-        is_alive
+        match &mut self.state {
+            State::Failing { deadline } if *deadline <= now => {
+                *deadline = now + FALLBACK_DELAY;
+                is_alive
+            }
+            _ => false,
+        }
     }
 }

@@ -36,6 +36,8 @@ pub enum Action {
     ResolveNeighbour(IpAddr, u32),
     /// Give up a host's private address for its NAT path.
     FallBack(HostId),
+    /// Drain the tasks of a host whose agent has become silent, or stop draining them.
+    SetSilent(HostId, bool),
 }
 
 /// Whether and how each peer is reachable.
@@ -181,6 +183,12 @@ impl PeerTable {
             if self.update(id, now, |peer| peer.on_timeout(is_alive, now)) == Some(true) {
                 actions.push(Action::FallBack(id));
             }
+            let changed = self.update(id, now, |peer| peer.silence.on_timeout(now));
+            actions.extend(
+                changed
+                    .flatten()
+                    .map(|is_silent| Action::SetSilent(id, is_silent)),
+            );
         }
         actions
     }
@@ -201,6 +209,11 @@ impl PeerTable {
         self.by_vtep
             .range(range)
             .filter_map(|(_, id)| self.peer(*id))
+    }
+
+    /// Whether the agents of all hosts at a VTEP are silent.
+    pub fn is_silent(&self, vtep: IpAddr) -> bool {
+        self.peers_at(vtep).all(|peer| peer.silence.is_silent())
     }
 
     /// A peer's chosen address.
@@ -304,6 +317,7 @@ impl PeerTable {
         let result = change(&mut peer);
         let vtep = peer.host().vtep;
         peer.on_data_path(self.probes.report(vtep).map(|it| it.path), now);
+        peer.silence.on_swim(peer.is_down(), now);
         self.by_vtep.insert((vtep, id));
         self.deadlines.extend(peer.deadline().map(|at| (at, id)));
         self.peers.insert(id, peer);

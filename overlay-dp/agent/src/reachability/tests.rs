@@ -61,6 +61,33 @@ fn only_a_peer_that_reassembles_gets_more_than_its_nat_path_carries() {
 }
 
 #[test]
+fn tasks_drain_after_a_lasting_silence_but_not_during_a_restart() {
+    let mut world = World::new(PRIVATE);
+    // Each step has the agent's state, its duration, and whether the tasks drain afterwards.
+    for (step, (is_up, millis, drains)) in [
+        (false, 2_900, false),
+        (true, 10_000, false),
+        (false, 3_100, true),
+        // An agent that fails at each start doesn't bring its tasks back.
+        (true, 1_900, true),
+        (false, 10_000, true),
+        (true, 2_100, false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        if is_up {
+            world.agent_up();
+        } else {
+            world.agent_down();
+        }
+        assert_eq!(world.run(millis), []);
+        assert_eq!(world.is_silent, drains, "step {step}");
+        assert_eq!(world.table.is_silent(PRIVATE), drains);
+    }
+}
+
+#[test]
 fn endpoints_stay_until_neither_agent_nor_data_path_answers() {
     let mut world = World::new(PRIVATE);
     assert_eq!(world.table.forwarding_without_agent(), []);

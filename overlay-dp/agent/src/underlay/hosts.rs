@@ -210,7 +210,22 @@ impl Underlay {
         if let Err(error) = &taken {
             tracing::warn!(%vtep, %error, "VTEP rejected");
         }
+        self.reconcile_silence(vtep, datapath);
         taken.is_ok()
+    }
+
+    /// Drains the tasks of a host whose agent has become silent, or stops draining them.
+    pub(super) fn on_silence(&self, id: HostId, is_silent: bool, datapath: &Datapath) {
+        if is_silent {
+            tracing::info!(host = %self.name_of(id), "host stays down: new connections prefer other hosts' tasks");
+        }
+        if let Some(vtep) = self.vtep_of(id) {
+            self.reconcile_silence(vtep, datapath);
+        }
+    }
+
+    fn reconcile_silence(&self, vtep: IpAddr, datapath: &Datapath) {
+        datapath.set_silent(vtep, self.peers.read(|table| table.is_silent(vtep)));
     }
 
     fn remove_vtep(&mut self, vtep: IpAddr, datapath: &Datapath) {

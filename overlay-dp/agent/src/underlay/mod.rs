@@ -23,6 +23,7 @@ use ipnetwork::IpNetwork;
 use overlay_cluster::Cluster;
 use overlay_common::underlay::PathKey;
 use overlay_common::wire::ip16;
+use overlay_core::model::HostId;
 use overlay_core::tables::NextHop;
 use overlay_host::{HostEvent, Netlink, Uplink};
 
@@ -163,8 +164,14 @@ impl Underlay {
         }
     }
 
-    /// Does the work that is due.
-    pub async fn work(&mut self, due: Due, datapath: &mut Datapath) {
+    /// Does the work that is due. Calls `set_silent` for each host whose agent has become silent, or
+    /// no longer is.
+    pub async fn work(
+        &mut self,
+        due: Due,
+        datapath: &mut Datapath,
+        set_silent: impl Fn(HostId, bool),
+    ) {
         match due {
             Due::Lookup => {
                 let marked = self.next_hops.take_marked();
@@ -178,7 +185,7 @@ impl Underlay {
             }
             Due::Probes => {
                 for action in self.peers.take_actions() {
-                    self.apply(action, datapath).await;
+                    self.apply(action, datapath, &set_silent).await;
                 }
             }
         }
@@ -271,11 +278,15 @@ impl Underlay {
         self.hook_problem = problem;
     }
 
-    async fn apply(&self, action: Action, datapath: &Datapath) {
+    async fn apply(&self, action: Action, datapath: &Datapath, set_silent: impl Fn(HostId, bool)) {
         match action {
             Action::SetNextHop(vtep, next_hop) => self.set_next_hop(vtep, next_hop, datapath),
             Action::Withdraw(host) => self.withdraw_host(host),
             Action::FallBack(host) => self.fall_back_to_nat_path(host),
+            Action::SetSilent(host, is_silent) => {
+                self.on_silence(host, is_silent, datapath);
+                set_silent(host, is_silent);
+            }
             Action::ResolveNeighbour(vtep, ifindex) => {
                 if let Err(error) = self.host.look_again(vtep, ifindex).await {
                     tracing::debug!(%vtep, %error, "can't look up the VTEP again");

@@ -272,7 +272,8 @@ impl Tables {
         if old.as_ref().is_some_and(|old| old.is_of(endpoint)) {
             return Ok(());
         }
-        let new = Record::of_endpoint(endpoint, old.as_ref(), &mut self.seq);
+        let mut new = Record::of_endpoint(endpoint, old.as_ref(), &mut self.seq);
+        new.health = new.health.with_silence(vtep.is_silent);
         let is_known = vtep.host;
         vtep.endpoints.insert(name, new.clone());
         self.add_name(endpoint.vni, &endpoint.name, &new);

@@ -78,7 +78,7 @@ impl Record {
         self.is(endpoint.mac, &endpoint.ips)
             && self.service.as_deref() == endpoint.service.as_deref()
             && self.router == endpoint.router
-            && self.health == Health::of(endpoint)
+            && self.health.with_silence(false) == Health::of(endpoint)
             && self.swarm_vip == endpoint.swarm_vip.map(ip16)
     }
 

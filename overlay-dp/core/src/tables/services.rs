@@ -54,7 +54,7 @@ impl Service {
     ) -> impl Iterator<Item = (&(MacAddr, Ip16, u64), &Backend)> {
         let all = self.backends.iter();
         all.filter(move |(_, it)| {
-            !is_swarm || it.health == Health::Passing || it.swarm_vip.is_some()
+            !is_swarm || it.health < Health::Failing || it.swarm_vip.is_some()
         })
     }
 }

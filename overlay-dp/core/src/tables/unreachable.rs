@@ -63,6 +63,30 @@ impl Unreachable {
 }
 
 impl Tables {
+    /// Sets whether the agent of the host with this VTEP is silent. Nobody reports the end of that
+    /// host's tasks meanwhile, so they are [unconfirmed](Health::Unconfirmed).
+    pub fn set_silent(&mut self, vtep: IpAddr, is_silent: bool) {
+        let Ok(key) = vtep_key(vtep) else { return };
+        let Some(vtep) = self.vteps.get_mut(&key).filter(|vtep| vtep.host) else {
+            return;
+        };
+        if std::mem::replace(&mut vtep.is_silent, is_silent) == is_silent {
+            return;
+        }
+        for ((vni, _), record) in &mut vtep.endpoints {
+            let old = record.clone();
+            record.health = old.health.with_silence(is_silent);
+            if let Some(net) = self.nets.get_mut(&vni.get()) {
+                net.replace(
+                    Owner::Host(key),
+                    Some(&old),
+                    Some(record),
+                    &mut self.updates,
+                );
+            }
+        }
+    }
+
     /// Starts the [`GRACE_PERIOD`] for the tasks and routers of the host with this VTEP.
     /// [`Tables::endpoint_down`] no longer affects them, and [`Tables::endpoint_up`] restores them.
     /// `now` is on the same clock as for [`Tables::expire_unreachable`].

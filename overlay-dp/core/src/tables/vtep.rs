@@ -14,6 +14,8 @@ use crate::model::Vni;
 pub(super) struct Vtep {
     /// Whether it belongs to a host of the cluster.
     pub host: bool,
+    /// Whether its host's agent is silent: see [`Tables::set_silent`](super::Tables::set_silent).
+    pub is_silent: bool,
     /// Number of static entries behind it.
     pub statics: usize,
     pub entry: VtepEntry,
@@ -28,6 +30,7 @@ impl Vtep {
     pub fn new(src_ip: Ip16) -> Vtep {
         Vtep {
             host: false,
+            is_silent: false,
             statics: 0,
             entry: unresolved(src_ip),
             paths: Vec::new(),

@@ -70,6 +70,30 @@ fn tasks_and_routers_stay_but_get_no_new_connections() {
 }
 
 #[test]
+fn a_silent_hosts_tasks_drain_unless_they_are_the_only_ones() {
+    let (mut tables, mut maps) = outage();
+    let mut backends = |tables: &mut Tables| {
+        drain(tables, &mut maps);
+        assert!(!entry(&maps, 3).unwrap().is_unreachable());
+        let macs = maps.slots.values().map(|peer| peer.mac);
+        Vec::from_iter(std::collections::BTreeSet::from_iter(macs))
+    };
+    tables.endpoint_up(ip(FAR), &task(3)).unwrap();
+    tables.set_silent(ip(FAR), true);
+    assert_eq!(backends(&mut tables), [mac(2).0]);
+    assert_eq!(state(&tables, Protocol::Udp), Some(State::Draining));
+    tables.set_silent(ip(FAR), false);
+    assert_eq!(backends(&mut tables), [mac(2).0, mac(3).0]);
+
+    tables.set_silent(ip(FAR), true);
+    tables.endpoint_up(ip(FAR), &task(6)).unwrap();
+    assert_eq!(backends(&mut tables), [mac(2).0]);
+    tables.port_up(8, &endpoint("client", 1, 8)).unwrap();
+    tables.port_down(7);
+    assert_eq!(backends(&mut tables), [mac(3).0, mac(6).0]);
+}
+
+#[test]
 fn a_task_that_returns_never_leaves_the_maps() {
     let (mut tables, mut maps) = outage();
     tables.endpoint_up(ip(FAR), &task(3)).unwrap();

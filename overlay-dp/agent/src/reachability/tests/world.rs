@@ -49,6 +49,8 @@ pub struct World {
     pub mtu: u32,
     /// The inner MTU that was last written to the maps.
     pub map_mtu: Option<u32>,
+    /// Whether the peer's tasks are being drained.
+    pub is_silent: bool,
     nonce: u64,
 }
 
@@ -62,6 +64,7 @@ impl World {
             swim: MemberState::Alive,
             mtu: 1500,
             map_mtu: None,
+            is_silent: false,
             nonce: 0,
         };
         world
@@ -108,6 +111,7 @@ impl World {
             for action in self.table.poll(&|_| Some(self.swim), self.now) {
                 match action {
                     Action::SetNextHop(_, hop) => self.map_mtu = hop.map(|hop| hop.mtu),
+                    Action::SetSilent(_, is_silent) => self.is_silent = is_silent,
                     action => actions.push(action),
                 }
             }
