@@ -6,9 +6,11 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, anyhow};
 use overlay_agent::{DataPortTaken, Expelled, Options, UdpPorts, privileges};
 use overlay_api::Instance;
+use overlay_api::client::agent_runs;
 use overlay_cli::attach::{AttachArgs, default_host_name};
 use overlay_cli::token_arg;
 use overlay_core::slowpath::FloodLimit;
+use overlay_docker::client::Client;
 use overlay_kubernetes::join_secret::{JoinSecret, host_name_of};
 
 use crate::front_ends::{Servers, docker_options};
@@ -36,10 +38,22 @@ pub async fn attach(
         return ExitCode::SUCCESS;
     };
     overlay_cli::complain(json, &error);
+    withdraw_driver(instance, &args).await;
     overlay_agent::rest_after_failure(instance, &error).await;
     match error.is::<Expelled>() {
         true => ExitCode::from(Expelled::EXIT_STATUS),
         false => ExitCode::FAILURE,
+    }
+}
+
+/// Keeps Swarm's tasks off this node after a failure, unless another agent serves them.
+async fn withdraw_driver(instance: &Instance, args: &AttachArgs) {
+    if let Ok(docker) = docker_options(instance, args)
+        && docker.plugin.is_some()
+        && !agent_runs(instance).await
+        && !instance.is_starting()
+    {
+        overlay_docker::withdraw_driver(&Client::new(docker.daemon)).await;
     }
 }
 

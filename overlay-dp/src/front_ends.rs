@@ -69,6 +69,14 @@ impl FrontEnds for Servers {
         Ok(())
     }
 
+    fn drain_tasks(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Some(docker) = &self.docker {
+                docker.drain_if_stopping().await;
+            }
+        })
+    }
+
     fn stop_plugins(&mut self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
             if let Some(docker) = self.docker.take() {

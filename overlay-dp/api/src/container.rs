@@ -3,6 +3,9 @@
 /// Tells a process that it runs in the agent's container.
 pub const VARIABLE: &str = "OVERLAY_DP_SWARM_CONTAINER";
 
+/// What an agent in that container logs while it waits for its predecessor to end.
+pub const STANDBY_MESSAGE: &str = "waiting for the running agent to end";
+
 /// Whether this process runs in the container of `swarm install`.
 pub fn is_agents_container() -> bool {
     std::env::var_os(VARIABLE).is_some()

@@ -46,6 +46,7 @@ use executor::Executor;
 use ipam::Ipam;
 use lifecycle::Lifecycle;
 pub use model::SwarmProblem;
+use model::{Input, Model};
 pub use networks::NetworkCreator;
 use observer::Observer;
 pub use observer::{BIND, SERVICE_LABEL, unenforced_policies, unknown_label};
@@ -53,6 +54,7 @@ use records::Store;
 use swarm::Swarm;
 pub use swarm::{
     ingress_ports, network_refusals, promote, release_plugin, service_label_mistakes, uninstall,
+    withdraw_driver,
 };
 pub use wire::GENERIC;
 
@@ -84,6 +86,9 @@ pub const DRIVER_FAILURE: &str = "can't offer the driver to Swarm";
 pub const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping agent waits for requests in progress.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
+
+/// How long a stopping agent waits for Docker's response, and then for its tasks to drain.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long Docker may take to say whether it is in a swarm. At boot, it may be waiting for this
 /// agent.
@@ -219,6 +224,24 @@ impl Docker {
     /// The plugin, for callers that create networks in Docker.
     pub fn plugin(&self) -> &Arc<Plugin> {
         &self.plugin
+    }
+
+    /// Drains Swarm's tasks if Docker is shutting down, which also stops an agent in a container. The agent must
+    /// still take requests.
+    pub async fn drain_if_stopping(&self) {
+        let Executor {
+            client, lifecycle, ..
+        } = &*self.plugin.0;
+        let has_ready_tasks = || lifecycle.read(Model::has_ready_tasks);
+        if !has_ready_tasks() || client.responds(DRAIN_TIMEOUT).await {
+            return;
+        }
+        lifecycle.submit(Input::ApiClosed);
+        let started = Instant::now();
+        while has_ready_tasks() && started.elapsed() < DRAIN_TIMEOUT {
+            // The last pause lets the announcement reach the other hosts.
+            tokio::time::sleep(DRAIN_TIMEOUT / 10).await;
+        }
     }
 
     /// Finishes requests in progress, and removes the socket.

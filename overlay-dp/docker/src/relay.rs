@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use axum::Router;
@@ -21,14 +21,14 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::client::request;
 use crate::wire::NetworkRequest;
 use crate::wire::http::{listen, parse, reply};
 
 /// The last release that has changed the relay. The agent replaces a plugin with any other value.
-pub(crate) const RELEASE: &str = "0.6.0";
+pub(crate) const RELEASE: &str = "0.7.0";
 /// The path of the program in the plugin's container.
 pub(crate) const PROGRAM: &str = "/overlay-dp-relay";
 /// The name of the socket on which Docker calls the plugin.
@@ -38,6 +38,8 @@ pub(crate) const RELAYED: &str = "SwarmDriver";
 
 /// How long a starting container waits for the agent, which may be restarting.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
+/// For how long after such a wait has failed further starts don't wait.
+const ABSENCE_WINDOW: Duration = Duration::from_secs(60);
 /// How long the agent may take to create or join an endpoint. Its own waits are shorter.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a stopping container waits for each response of the agent.
@@ -53,6 +55,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(1500);
 const RETRY_WINDOW: Duration = Duration::from_secs(10);
 
 static LAST_DELETION: Mutex<Option<Instant>> = Mutex::new(None);
+static LAST_ABSENCE: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// Runs the relay if that is what the program was started as. Its argument is the agent's socket.
 pub fn called() -> Option<ExitCode> {
@@ -141,12 +144,25 @@ async fn answer(agent: &Path, method: &str, body: Bytes) -> Option<Result<Value>
     })
 }
 
+/// Waits for an agent that is restarting, but not for one that has just failed to come. Swarm avoids a node after
+/// five failed starts of a service, so these should be quick.
 async fn connect(agent: &Path) -> Result<UnixStream> {
-    let deadline = Instant::now() + AGENT_TIMEOUT;
+    let is_absent = LAST_ABSENCE
+        .lock()
+        .is_some_and(|at| at.elapsed() < ABSENCE_WINDOW);
+    let deadline = Instant::now()
+        + if is_absent {
+            Duration::ZERO
+        } else {
+            AGENT_TIMEOUT
+        };
     loop {
         match UnixStream::connect(agent).await {
             Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
-            done => return done.context("no overlay-dp agent runs on this node: start it"),
+            done => {
+                *LAST_ABSENCE.lock() = done.is_err().then(Instant::now);
+                return done.context("no overlay-dp agent runs on this node: start it");
+            }
         }
     }
 }
@@ -164,9 +180,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_hung_agent_fails_starts_and_lets_containers_stop() {
+    async fn a_missing_or_hung_agent_fails_starts_and_lets_containers_stop() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("agent.sock");
+        for expected in [AGENT_TIMEOUT, Duration::ZERO] {
+            let started = Instant::now();
+            assert!(connect(&socket).await.is_err());
+            assert_eq!(started.elapsed().as_secs(), expected.as_secs());
+        }
         let _listener = listen(&socket).unwrap();
         for (method, succeeds) in [("CreateEndpoint", false), ("Join", false), ("Leave", true)] {
             let response = timeout(2 * SETUP_TIMEOUT, answer(&socket, method, Bytes::new())).await;

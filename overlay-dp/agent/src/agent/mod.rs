@@ -48,6 +48,9 @@ pub trait FrontEnds {
     /// unused address is returned to the managers before this returns.
     fn start(&mut self, agent: AgentHandle, is_resumed: bool) -> Result<()>;
 
+    /// Reports the tasks that stop together with the agent. The agent still takes requests meanwhile.
+    fn drain_tasks(&self) -> LocalBoxFuture<'_, ()>;
+
     /// Stops the plugins of container engines. The agent no longer takes requests by then.
     fn stop_plugins(&mut self) -> LocalBoxFuture<'_, ()>;
 
@@ -95,7 +98,10 @@ pub fn run(options: Options, front_ends: &mut dyn FrontEnds) -> LocalBoxFuture<'
         overlay_bpf::require_features()?;
         let mut signals = Signals::new()?;
         let instance = options.instance.clone();
-        let lock = process::lock(&instance)?;
+        let lock = tokio::select! {
+            lock = process::lock(&instance) => lock?,
+            () = signals.received() => return Ok(()),
+        };
         let before = Before::read(&instance);
         let started = tokio::select! {
             started = start::start(options, lock, front_ends) => Some(started),
@@ -111,7 +117,10 @@ pub fn run(options: Options, front_ends: &mut dyn FrontEnds) -> LocalBoxFuture<'
         };
         let mut exit = agent.serve(signals.received().boxed_local()).await;
         if matches!(exit, Exit::Signal) && agent.options.on_exit == OnExit::Keep {
-            exit = agent.finish_queries().await;
+            exit = agent.serve(front_ends.drain_tasks()).await;
+            if matches!(exit, Exit::Signal) {
+                exit = agent.finish_queries().await;
+            }
         }
         agent.stop(exit, front_ends, signals).await
     })

@@ -8,14 +8,15 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use overlay_api::Instance;
+use overlay_api::container::{STANDBY_MESSAGE, is_agents_container};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
 
 /// How long the locks may outlive a killed agent. A child process that it was just starting has copies
 /// of its descriptors until `exec`.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The locks that an agent holds while it runs. The kernel releases them when it dies.
 pub struct Lock {
@@ -24,9 +25,14 @@ pub struct Lock {
     _namespace: UnixListener,
 }
 
-/// Locks the instance and the network namespace.
-pub fn lock(instance: &Instance) -> Result<Lock> {
-    let held = lock_instance(instance)?;
+/// Locks the instance and the network namespace. In the container of `swarm install`, this waits for as long as
+/// another agent runs: an upgrade starts the new container first, to shorten the time without an agent.
+pub async fn lock(instance: &Instance) -> Result<Lock> {
+    let held = if is_agents_container() {
+        wait_for_instance(instance).await?
+    } else {
+        lock_instance(instance)?
+    };
     let namespace = retry(lock_namespace).inspect_err(|_| {
         // No agent of this instance has been here, so its directory is new.
         if !instance.pin_dir().exists() {
@@ -37,6 +43,19 @@ pub fn lock(instance: &Instance) -> Result<Lock> {
         _instance: held,
         _namespace: namespace,
     })
+}
+
+async fn wait_for_instance(instance: &Instance) -> Result<OwnedFd> {
+    let mut is_first = true;
+    loop {
+        if let Some(held) = try_lock_instance(instance)? {
+            return Ok(held);
+        }
+        if std::mem::take(&mut is_first) {
+            tracing::info!("{STANDBY_MESSAGE}");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 fn lock_namespace() -> Result<UnixListener> {
@@ -52,7 +71,14 @@ fn lock_namespace() -> Result<UnixListener> {
 
 /// Locks only the instance.
 pub fn lock_instance(instance: &Instance) -> Result<OwnedFd> {
-    retry(|| try_lock_instance(instance))
+    retry(|| {
+        try_lock_instance(instance)?.with_context(|| {
+            format!(
+                "an agent is already running here (instance '{}'): see 'overlay-dp status'",
+                instance.name()
+            )
+        })
+    })
 }
 
 /// Blocks the thread, which has nothing else to do without the lock.
@@ -66,7 +92,8 @@ fn retry<T>(try_lock: impl Fn() -> Result<T>) -> Result<T> {
     }
 }
 
-fn try_lock_instance(instance: &Instance) -> Result<OwnedFd> {
+/// Returns `None` if another process has the lock.
+fn try_lock_instance(instance: &Instance) -> Result<Option<OwnedFd>> {
     let dir = instance.run_dir();
     let mut builder = fs::DirBuilder::new();
     builder
@@ -85,11 +112,8 @@ fn try_lock_instance(instance: &Instance) -> Result<OwnedFd> {
     let file = open(&path, flags, Mode::from_raw_mode(0o600))
         .with_context(|| format!("can't open {}", path.display()))?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(file),
-        Err(rustix::io::Errno::WOULDBLOCK) => bail!(
-            "an agent is already running here (instance '{}'): see 'overlay-dp status'",
-            instance.name()
-        ),
+        Ok(()) => Ok(Some(file)),
+        Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
         Err(error) => Err(error).with_context(|| format!("can't lock {}", path.display())),
     }
 }

@@ -23,6 +23,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -101,6 +102,22 @@ impl Client {
             timeout(limit, self.call(Method::GET, "/_ping", None)).await,
             Ok(Ok(_))
         )
+    }
+
+    /// Keeps an idle connection, and returns when Docker closes it. That is the first thing that Docker does at a
+    /// shutdown, while the event stream lasts until its containers have stopped.
+    ///
+    /// # Errors
+    /// Fails if it can't connect.
+    pub async fn wait_for_close(&self) -> Result<()> {
+        let mut stream = self.connect().await?;
+        // Docker limits the time until a connection's first request, but not until the next one.
+        stream
+            .write_all(b"GET /_ping HTTP/1.1\r\nHost: docker\r\n\r\n")
+            .await?;
+        // A reset means the same as the end of the stream.
+        let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+        Ok(())
     }
 
     /// Returns `None` if there is no such network.

@@ -28,6 +28,18 @@ pub struct SwarmInfo {
     pub managers: u32,
     /// Only present on a manager that reaches the leader.
     pub cluster: Option<SwarmCluster>,
+    /// The managers that this node knows.
+    remote_managers: Option<Vec<Value>>,
+}
+
+impl SwarmInfo {
+    /// Whether this node is certain to be a worker. A manager that is starting has no control API yet.
+    pub fn is_worker(&self) -> bool {
+        let mut managers = self.remote_managers.iter().flatten();
+        self.local_node_state == NodeState::Active
+            && !self.control_available
+            && managers.all(|manager| manager["NodeID"] != self.node_id)
+    }
 }
 
 /// Whether a node is in a swarm.

@@ -1,6 +1,7 @@
 //! What the commands and the agents keep in Swarm. Only Swarm's managers can read or change it.
 
 mod backup;
+mod copy;
 mod duplicates;
 mod seal;
 pub mod service;
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 pub use backup::Backup;
+pub(crate) use copy::SettingsCopy;
 pub use duplicates::{duplicate_tasks, replace_duplicate_tasks};
 pub use seal::Seal;
 
@@ -24,6 +26,8 @@ use crate::client::{Client, text};
 /// The name of the config with the settings, of the service that keeps the agents running, and of the
 /// agents' containers. It is also the key of the label that marks our objects.
 pub const NAME: &str = "overlay-dp";
+/// Begins the names of images that can't be pulled, because no server can listen on port 0.
+pub const NO_REGISTRY: &str = "localhost:0/";
 /// The label of a migration's temporary network, with the request that creates the final one.
 pub const PLAN_LABEL: &str = "overlay-dp.migration";
 /// Where the service's tasks find the [`Invitation`].
@@ -122,7 +126,8 @@ impl Settings {
             .map_or(Ok(Settings::default()), parse)
     }
 
-    /// Changes the settings, and returns them. They are removed once nothing is followed or installed.
+    /// Changes the settings, and returns them. They are emptied once nothing is followed or installed: the
+    /// agents would bring back a removed config.
     pub async fn change(client: &Client, change: impl Fn(&mut Settings)) -> Result<Settings> {
         let mut attempts = 1..ATTEMPTS;
         loop {
@@ -130,25 +135,31 @@ impl Settings {
             let mut settings = config.as_ref().map_or(Ok(Settings::default()), parse)?;
             let before = settings.clone();
             change(&mut settings);
-            let label = serde_json::to_string(&settings)?;
+            if !settings.follow && settings.installed.is_none() {
+                settings = Settings::default();
+            }
             let result = match config {
                 _ if settings == before => Ok(()),
-                _ if !settings.follow && settings.installed.is_none() => {
-                    client.remove("configs", NAME).await
-                }
                 Some(mut config) => {
-                    config["Spec"]["Labels"][NAME] = label.into();
+                    config["Spec"]["Labels"][NAME] = serde_json::to_string(&settings)?.into();
                     client.update("configs", &config).await
                 }
-                None => {
-                    let spec = json!({"Name": NAME, "Labels": {NAME: label}, "Data": BASE64.encode(b"See the labels.")});
-                    client.post("/configs/create", &spec).await.map(drop)
-                }
+                None => settings.create(client).await,
             };
             if result.is_ok() || attempts.next().is_none() {
                 return result.map(|()| settings);
             }
         }
+    }
+
+    /// Creates the config. Fails if it exists.
+    async fn create(&self, client: &Client) -> Result<()> {
+        let (label, data) = (
+            serde_json::to_string(self)?,
+            BASE64.encode(b"See the labels."),
+        );
+        let spec = json!({"Name": NAME, "Labels": {NAME: label}, "Data": data});
+        client.post("/configs/create", &spec).await.map(drop)
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::{NAME, Release};
+use super::{NAME, NO_REGISTRY, Release};
 use crate::client::{Client, Node, text};
 
 /// Our service, unless it is missing or the name is taken by another.
@@ -24,7 +24,9 @@ pub fn image<'a>(service: Option<&'a Value>, installed: Option<&'a Release>) -> 
     };
     let updated = service
         .filter(is_settled)
-        .map(|service| text(&service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]));
+        .map(|service| text(&service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]))
+        // The service has the id of a loaded image.
+        .filter(|image| installed.is_none() || !image.starts_with("sha256:"));
     updated.or(installed.map(|release| release.image.as_str()))
 }
 
@@ -73,6 +75,12 @@ pub fn explain(node: &Node, task: &Value, logged: Option<&str>) -> Option<String
     let image = text(&task["Spec"]["ContainerSpec"]["Image"]);
     Some(if cause.contains("user namespaces are enabled") {
         userns_remedy(node)
+    } else if error.is_some_and(|error| error.contains("image")) && image.starts_with("sha256:") {
+        format!(
+            "{cause}: copy the image there with 'docker load'; if its id differs there, as with \
+             another image store or architecture, tag it as {NO_REGISTRY}{NAME}:VERSION on all \
+             nodes, and install that name"
+        )
     } else if error.is_some_and(|error| error.contains("image"))
         || cause.contains("exec format error")
     {

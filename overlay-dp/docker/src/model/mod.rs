@@ -78,6 +78,7 @@ impl Model {
                 self.missing.remove(&Leftover::Endpoint(id));
             }
             Input::Connected(is_connected) => self.on_connected(is_connected, now),
+            Input::ApiClosed => self.on_api_closed(now),
             Input::ContainerChanged(id) => self.on_container_changed(&id, now),
             Input::ServiceChanged(name) => self.swarm.on_service_changed(name, &mut self.jobs, now),
             Input::SwarmChanged => self.swarm.on_changed(&mut self.jobs, now),
@@ -224,7 +225,7 @@ impl Model {
             (Job::Resolve(network, service), Outcome::Resolved(ready)) => {
                 self.on_resolved(&network, &service, &ready, started, now)
             }
-            (Job::Ping, _) => self.on_response(now),
+            (Job::Ping, _) => self.on_response(started, now),
             (_, Outcome::Bridge(bridge)) => self.on_bridge(&bridge, started, now),
             (_, Outcome::Unsettled(names)) => self.swarm.on_unsettled(names, &mut self.jobs, now),
             (_, Outcome::Nodes(problems)) => self.swarm.node_problems = problems,

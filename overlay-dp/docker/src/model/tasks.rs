@@ -45,6 +45,8 @@ pub struct TaskWatch {
     changed: Option<Instant>,
     /// Whether Docker has stopped responding.
     is_silent: bool,
+    /// When Docker has last closed its API.
+    closed: Option<Instant>,
 }
 
 /// Decides whether an endpoint is ready. Returns its state, and what to announce for it.
@@ -112,6 +114,12 @@ impl Model {
                 }
                 SwarmTask::Draining => None,
             })
+    }
+
+    /// Whether other hosts have last been told that one of this node's tasks is ready.
+    pub fn has_ready_tasks(&self) -> bool {
+        let mut tasks = self.endpoints.values().map(|endpoint| &endpoint.task);
+        tasks.any(|task| matches!(task.announced, Some(SwarmTask::Ready { .. })))
     }
 
     /// Applies [`readiness`]. A missing VIP is asked for at `soon`.
@@ -324,8 +332,9 @@ impl Model {
             .schedule(Job::SilenceTimeout, now + SILENCE_TIMEOUT);
     }
 
-    pub(super) fn on_response(&mut self, now: Instant) {
-        if !self.is_connected {
+    pub(super) fn on_response(&mut self, started: Instant, now: Instant) {
+        // A daemon that shuts down still completes the requests that it has begun.
+        if !self.is_connected || self.tasks.closed.is_some_and(|closed| started < closed) {
             return;
         }
         self.jobs.cancel(&Job::SilenceTimeout);
@@ -339,6 +348,13 @@ impl Model {
         {
             self.jobs.schedule(Job::Ping, now + PING_INTERVAL);
         }
+    }
+
+    /// Drains all tasks at once. They come back if Docker responds after all.
+    pub(super) fn on_api_closed(&mut self, now: Instant) {
+        self.tasks.closed = Some(now);
+        self.on_silence(now);
+        self.jobs.schedule(Job::Ping, now);
     }
 
     pub(super) fn on_silence(&mut self, now: Instant) {

@@ -30,6 +30,8 @@ pub enum Input {
     Deleted(String),
     /// Docker's event stream has opened or closed.
     Connected(bool),
+    /// Docker has stopped serving its API. At a shutdown, it stops all containers right after that.
+    ApiClosed,
     /// A container has changed.
     ContainerChanged(String),
     /// The Swarm service with this name has changed.

@@ -1,7 +1,7 @@
 //! Turns changes in Docker and in the cluster state into the model's inputs.
 
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use http_body_util::BodyExt as _;
@@ -63,7 +63,9 @@ pub async fn follow_docker(client: &Client, submit: impl Fn(Input)) {
             tokio::select! {
                 () = read_events(events, &submit) => {}
                 () = tasks => {}
+                () = watch_api(client, &submit) => {}
             }
+            submit(Input::ApiClosed);
             submit(Input::Connected(false));
         }
         sleep(RETRY_INTERVAL).await;
@@ -111,6 +113,18 @@ async fn read_events(mut events: Incoming, submit: impl Fn(Input)) {
             .into_iter()
             .filter_map(input_for)
             .for_each(&submit);
+    }
+}
+
+/// Reports each time that Docker closes its idle connections. Never returns.
+async fn watch_api(client: &Client, submit: impl Fn(Input)) {
+    loop {
+        let started = Instant::now();
+        // A proxy may close each connection after one request.
+        if client.wait_for_close().await.is_ok() && started.elapsed() > RETRY_INTERVAL {
+            submit(Input::ApiClosed);
+        }
+        sleep(RETRY_INTERVAL).await;
     }
 }
 

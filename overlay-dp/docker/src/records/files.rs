@@ -150,6 +150,7 @@ impl Records {
             socket: self.socket.clone(),
             installed_in: self.installed_in.clone(),
             only_manager_of: self.only_manager_of.clone(),
+            swarm_settings: self.swarm_settings.clone(),
             is_unreached: self.is_unreached,
             pools: self.pools.clone(),
             networks: self.networks.clone(),

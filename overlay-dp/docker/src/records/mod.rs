@@ -17,6 +17,7 @@ use overlay_core::model::{MacAddr, Network, NetworkId, Vni};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::installation::SettingsCopy;
 use files::Files;
 use tracked::TrackedMap;
 
@@ -30,6 +31,9 @@ pub struct Records {
     pub installed_in: Option<PathBuf>,
     /// The id of the swarm of which this host is the only manager. That swarm ends when it leaves.
     pub only_manager_of: Option<String>,
+    /// On a manager of Swarm, what is needed to bring our config back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub swarm_settings: Option<SettingsCopy>,
     /// Whether this host has joined a cluster, and has yet to confirm that other hosts reach it.
     pub is_unreached: bool,
     /// By pool id.

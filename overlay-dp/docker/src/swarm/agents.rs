@@ -184,8 +184,17 @@ impl Installation<'_> {
         // With packages, workers may be without an agent on purpose.
         let is_expected = self.image.is_some() && !node.is_unmanaged;
         let is_needed = self.is_used && (node.is_manager || node.has_driver && node.is_active);
+        // Only an idle worker can withdraw the driver.
+        let meanwhile = if lack == Lack::Response && node.has_driver && node.is_active {
+            format!(
+                "; Swarm still assigns such tasks to it, which 'docker node update --availability \
+                 pause {id}' prevents"
+            )
+        } else {
+            String::new()
+        };
         SwarmProblem {
-            text: format!("{role} '{name}' {state}, so {effect}: {remedy}"),
+            text: format!("{role} '{name}' {state}, so {effect}: {remedy}{meanwhile}"),
             is_fault: is_expected || is_needed,
         }
     }

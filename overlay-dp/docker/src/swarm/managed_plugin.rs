@@ -22,6 +22,8 @@ const DESCRIPTION: &str = "overlay-dp's network driver for Swarm";
 const MOUNT_POINT: &str = "/agent";
 /// How long `detach` waits for Docker.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long an agent that has failed waits for Docker. At boot, Docker may be waiting for that agent.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node must be without tasks before its plugin is replaced. A task that starts during the
 /// replacement fails, and an update leaves a shorter gap between a task and its successor.
 const IDLE_DELAY: Duration = Duration::from_secs(5);
@@ -191,6 +193,27 @@ pub async fn release_plugin(client: &Client) -> Result<()> {
         sleep(IDLE_DELAY / 20).await;
     }
     Ok(())
+}
+
+/// Keeps Swarm from assigning tasks on our networks to a node whose agent can't start, by disabling the plugin. The
+/// next agent enables it again. Docker refuses while tasks use it, so call this after each failure.
+pub async fn withdraw_driver(client: &Client) {
+    let reconcile = async {
+        let plugin = client.plugin(SWARM_DRIVER).await?;
+        let Some(plugin) = plugin.filter(|plugin| is_ours(&plugin.config)) else {
+            return Ok(());
+        };
+        let info = client.swarm().await?;
+        // A leader without the plugin would start no task on any node.
+        match (info.control_available, plugin.enabled) {
+            (true, false) => client.enable_plugin(SWARM_DRIVER).await,
+            (false, true) if info.is_worker() => client.disable_plugin(SWARM_DRIVER).await,
+            _ => Ok(()),
+        }
+    };
+    if let Ok(Err(error)) = timeout(WITHDRAW_TIMEOUT, reconcile).await {
+        tracing::debug!("can't withdraw the driver from Swarm: {error:#}");
+    }
 }
 
 /// Returns whether there was a plugin of ours.

@@ -34,7 +34,7 @@ use overlay_agent::AgentHandle;
 use parking_lot::Mutex;
 
 use conflicts::Unallocated;
-pub use managed_plugin::{release_plugin, uninstall};
+pub use managed_plugin::{release_plugin, uninstall, withdraw_driver};
 pub use membership::promote;
 use networks::Removals;
 use networks::plan::Observed;
@@ -124,6 +124,10 @@ impl Swarm {
             info.cluster.is_some(),
         );
         self.agent.set_swarm_node(is_member).await?;
+        // A worker misses changes of the settings.
+        if info.is_worker() {
+            self.set_settings_copy(None)?;
+        }
         let observed = self.observe_networks(&info).await?;
         let Observed { ours, theirs, .. } = &observed;
         let reserved = is_member.then(|| conflicts::reserved(theirs));

@@ -7,13 +7,18 @@ use serde_json::json;
 use super::membership::{self, Live};
 use super::{Swarm, SwarmProblem};
 use crate::client::{Client, items, text};
-use crate::installation::{PLAN_LABEL, replace_duplicate_tasks};
+use crate::installation::{PLAN_LABEL, SettingsCopy, replace_duplicate_tasks};
 
 impl Swarm {
     /// Has the hosts follow the nodes if that is switched on, and returns what is wrong.
     pub async fn compare_nodes(&self) -> Result<Vec<SwarmProblem>> {
         let (client, cluster) = (&*self.client, &self.agent.cluster);
-        let followed = membership::follow(&Live { client, cluster }).await;
+        let followed = async {
+            self.keep_settings().await?;
+            membership::follow(&Live { client, cluster }).await?;
+            self.keep_settings().await
+        }
+        .await;
         self.check_agents().await?;
         if cluster.has_contested_address() {
             let mut client = Client::new(self.daemon.clone());
@@ -57,6 +62,19 @@ impl Swarm {
             )));
         }
         Ok(problems)
+    }
+
+    /// Updates the copy of the settings, or restores them from it.
+    async fn keep_settings(&self) -> Result<()> {
+        let last = self.store.read(|records| records.swarm_settings.clone());
+        self.set_settings_copy(SettingsCopy::reconcile(&self.client, last).await?)
+    }
+
+    pub(super) fn set_settings_copy(&self, copy: Option<SettingsCopy>) -> Result<()> {
+        self.store.change(|records| {
+            records.swarm_settings = copy;
+            Ok(())
+        })
     }
 
     /// Swarm leaves a task in the state New, without an error, if it has no address for it.

@@ -41,9 +41,44 @@ fn without_faults_tasks_drain_in_time_and_idle_ones_are_left_alone() {
     simulate(false);
 }
 
+#[test]
+fn tasks_drain_as_soon_as_docker_closes_its_api() {
+    let ready = |world: &World| {
+        let ports = world.agent.ports.values();
+        ports.filter(|port| port.is_ready()).count()
+    };
+    for seed in 0..10 {
+        let mut world = World::busy(seed, false);
+        world.run(100);
+        let before = ready(&world);
+        assert!(before > 0 && world.model.has_ready_tasks());
+        world.docker.hangs_until = Some(world.now + Duration::from_secs(3));
+        world.submit(Input::ApiClosed);
+        world.run(1);
+        assert!(ready(&world) == 0 && !world.model.has_ready_tasks());
+        // This daemon has not shut down after all.
+        world.run(10);
+        assert_eq!(ready(&world), before);
+    }
+}
+
 fn simulate(has_faults: bool) {
     for seed in 0..std::env::var("OVERLAY_DP_SEEDS").map_or(25, |seeds| seeds.parse().unwrap()) {
         println!("seed {seed}");
+        let mut world = World::busy(seed, has_faults);
+        world.run(65);
+        world.has_faults = false;
+        world.run(150);
+        world.check_settled();
+        world.agent.queries = 0;
+        world.run(60);
+        assert!(world.agent.queries <= 3 * world.docker.endpoints().count());
+    }
+}
+
+impl World {
+    /// A node whose operator is busy for the next minute.
+    fn busy(seed: u64, has_faults: bool) -> World {
         let mut world = World {
             rng: StdRng::seed_from_u64(seed),
             now: Instant::now(),
@@ -60,17 +95,9 @@ fn simulate(has_faults: bool) {
         for _ in 0..40 {
             world.after(60_000, World::operate);
         }
-        world.run(65);
-        world.has_faults = false;
-        world.run(150);
-        world.check_settled();
-        world.agent.queries = 0;
-        world.run(60);
-        assert!(world.agent.queries <= 3 * world.docker.endpoints().count());
+        world
     }
-}
 
-impl World {
     fn next_serial(&mut self) -> u32 {
         self.serial += 1;
         self.serial
