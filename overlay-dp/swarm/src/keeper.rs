@@ -38,7 +38,7 @@ const SECOND: u64 = 1_000_000_000;
 pub async fn create_service(client: &Client, request: &Request) -> Result<String> {
     let mut spec = task::service_spec(
         NAME,
-        &request.release.image,
+        request.image(),
         &Call::Keeper(request.clone()),
         Vec::new(),
     );
@@ -77,6 +77,9 @@ pub fn is_ready() -> bool {
 /// Runs the task until it fails.
 pub async fn run(client: &Client, instance: &Instance, request: Request) -> anyhow::Error {
     let Err(error) = watch(client, instance, request).await;
+    if !responds(instance).await {
+        overlay_docker::withdraw_driver(client).await;
+    }
     if !is_ready() {
         eprintln!("overlay-dp: {error:#}");
         sleep(FAILURE_DELAY).await;
@@ -92,7 +95,9 @@ async fn watch(client: &Client, instance: &Instance, mut request: Request) -> Re
     request.service =
         Some(text(&own["Config"]["Labels"]["com.docker.swarm.service.id"]).to_owned());
     // So `docker service update --image` takes effect too.
-    request.release.image = text(&own["Config"]["Image"]).to_owned();
+    if own["Config"]["Image"] != request.image() {
+        request.release.image = text(&own["Config"]["Image"]).to_owned();
+    }
     loop {
         request.run(client, text(&own["Image"])).await?;
         println!("the agent runs");

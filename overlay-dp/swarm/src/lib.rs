@@ -12,6 +12,7 @@
 
 mod dispatch;
 mod docker_config;
+mod image;
 mod install;
 mod keeper;
 mod migrate;

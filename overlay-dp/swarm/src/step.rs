@@ -8,15 +8,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result, anyhow};
 use overlay_core::model::Host;
-use overlay_docker::client::{Client, text};
+use overlay_docker::client::Client;
 use overlay_docker::installation::{Invitation, Release, Underlay};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
-use crate::START_TIMEOUT;
 use crate::node::container;
 use crate::node::probe::Probe;
+use crate::{START_TIMEOUT, image};
 
 /// The name of a job that is removed when it has run, and the label of the steps' containers.
 pub const STEP: &str = "overlay-dp-step";
@@ -54,6 +53,9 @@ pub struct Request {
     pub step: Step,
     /// What the agent is to run.
     pub release: Release,
+    /// The reference of the release's image if it is not from a registry: see [`image`].
+    #[serde(default)]
+    pub loaded: Option<String>,
     /// Which address it is to use.
     pub underlay: Underlay,
     /// The swarm's id, which workers can't read.
@@ -162,18 +164,23 @@ pub struct Details {
 pub type Response = Result<Report, String>;
 
 impl Request {
-    /// Takes the step on Docker's own node. A check pulls the release's image.
+    /// Takes the step on Docker's own node. A check pulls the release's image, unless that was loaded.
     pub async fn pull_and_run(&self, client: &Client) -> Result<Report> {
         self.run(
             client,
-            &image_id(client, &self.release.image, self.pulls()).await?,
+            &image::id(client, self.image(), self.pulls()).await?,
         )
         .await
     }
 
     /// Whether the step looks for a newer image under the same name.
     pub fn pulls(&self) -> bool {
-        matches!(self.step, Step::Check)
+        matches!(self.step, Step::Check) && self.loaded.is_none()
+    }
+
+    /// The reference by which nodes find the release's image.
+    pub fn image(&self) -> &str {
+        self.loaded.as_ref().unwrap_or(&self.release.image)
     }
 
     /// Takes the step on Docker's own node, with the image that has this id.
@@ -183,21 +190,6 @@ impl Request {
             response.with_context(|| format!("can't run the image {}", self.release.image))?;
         serde_json::from_value::<Response>(response)?.map_err(|error| anyhow!(error))
     }
-}
-
-/// The id of an image. It is pulled if it is missing, or if `pulls` is set. As in Swarm, a local one will do if that fails.
-pub async fn image_id(client: &Client, name: &str, pulls: bool) -> Result<String> {
-    let mut pulled = Ok(());
-    if pulls || client.object("images", name).await?.is_none() {
-        pulled = async { timeout(START_TIMEOUT, client.pull(name)).await? }.await;
-    }
-    let Some(image) = client.object("images", name).await? else {
-        let error = pulled
-            .err()
-            .unwrap_or_else(|| anyhow!("it was removed again"));
-        return Err(error.context(format!("can't pull the image {name}")));
-    };
-    Ok(text(&image["Id"]).to_owned())
 }
 
 /// Runs a step's container, and returns its response. An agent also does this for later releases, so they must

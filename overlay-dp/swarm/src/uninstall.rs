@@ -40,6 +40,7 @@ pub async fn reset(socket: &Path, node: &str) -> Result<String> {
             image: image.to_owned(),
             options: Vec::new(),
         },
+        loaded: None,
         underlay: Underlay::default(),
         swarm: String::new(),
         service: None,
@@ -58,11 +59,9 @@ pub async fn uninstall(socket: &Path) -> Result<String> {
     let client = connect(socket).await?;
     let settings = Settings::read(&client).await?;
     let service = service::read(&client).await?;
-    let in_service = service
-        .as_ref()
-        .and_then(keeper::request_of)
-        .map(|request| request.release);
-    let Some(mut release) = settings.installed.clone().or(in_service) else {
+    let in_service = service.as_ref().and_then(keeper::request_of);
+    let of_service = || Some(in_service.clone()?.release);
+    let Some(mut release) = settings.installed.clone().or_else(of_service) else {
         return Ok("'swarm install' has installed nothing in this swarm".to_owned());
     };
     if let Some(image) = service::image(service.as_ref(), settings.installed.as_ref()) {
@@ -92,7 +91,13 @@ pub async fn uninstall(socket: &Path) -> Result<String> {
     }
     refuse(&obstacles)?;
 
-    let dispatcher = Dispatcher::new(&client, release, settings.underlay).await?;
+    let mut dispatcher = Dispatcher::new(&client, release, settings.underlay).await?;
+    let request = &mut dispatcher.request;
+    // By now, the name may belong to an image that only this node has.
+    if let Some(installed) = in_service.filter(|other| other.release.image == request.release.image)
+    {
+        request.loaded = installed.loaded.or(request.loaded.take());
+    }
     eprintln!(
         "checking {}",
         names(all.iter().filter(|node| dispatcher.has_route(node)))

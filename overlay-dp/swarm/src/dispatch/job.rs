@@ -32,7 +32,7 @@ pub async fn run(
     };
     let mut spec = task::service_spec(
         STEP,
-        &request.release.image,
+        request.image(),
         &Call::Job(request.clone()),
         constraints,
     );

@@ -12,7 +12,7 @@ use overlay_docker::client::{Client, Node, text};
 use overlay_docker::installation::{Release, Underlay, service};
 
 use crate::step::{Report, Request, STEP, Step};
-use crate::{connect, refuse, task};
+use crate::{connect, image, refuse, task};
 
 /// Nodes with the results of a step.
 pub type Reports<'a> = Vec<(&'a Node, Report)>;
@@ -54,6 +54,7 @@ impl<'a> Dispatcher<'a> {
             .map(|service| text(&service["ID"]).to_owned());
         let request = Request {
             step: Step::Check,
+            loaded: image::loaded_reference(client, &release.image).await?,
             release,
             underlay,
             swarm,

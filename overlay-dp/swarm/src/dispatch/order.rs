@@ -11,8 +11,8 @@ use overlay_docker::installation::{NAME, Seal};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::step::{Report, Request, Response, STEP, image_id, run_container};
-use crate::{SOCKET, START_TIMEOUT, wait};
+use crate::step::{Report, Request, Response, STEP, run_container};
+use crate::{SOCKET, START_TIMEOUT, image, wait};
 
 /// How long an agent may take to accept an order. Those from packages or of release 0.5.0 never do.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,7 +35,7 @@ pub async fn run(client: &Client, request: &Request, node: &Node) -> Result<Opti
     let name = config_name(&node.id);
     let order = Order {
         request: json!(request),
-        image: request.release.image.clone(),
+        image: request.image().to_owned(),
         pulls: request.pulls(),
         registry_auth: client.registry_auth.clone(),
         expiry: SystemTime::now() + START_TIMEOUT,
@@ -92,7 +92,7 @@ pub async fn serve(client: &Client, node: &str) -> Result<()> {
         run_container(
             client,
             &order.request,
-            &image_id(&puller, &order.image, order.pulls).await?,
+            &image::id(&puller, &order.image, order.pulls).await?,
         )
         .await
     };

@@ -54,6 +54,9 @@ pub async fn install(socket: &Path, wanted: Installation) -> Result<String> {
     cancel(socket).await?;
     let settings = Settings::read(&client).await?;
     let mut dispatcher = prepare(&client, &settings, wanted).await?;
+    if let Some(id) = &dispatcher.request.loaded {
+        eprintln!("the image is not from a registry, so each node must have {id}");
+    }
     // While a leader without the plugin stalls Swarm, no job runs.
     entry::repair_own_node(&dispatcher, &settings, &client.nodes().await?).await?;
     let all = known_nodes(&client).await?;

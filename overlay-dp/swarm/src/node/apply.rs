@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::plan::{Action, Attempt};
 use super::record::{Failure, Record};
 use super::{Local, container, is_member, run_command};
+use crate::image;
 use crate::step::{Agent, Entry, Step};
 
 /// How long the service's task leaves a working agent alone after it has failed to replace it.
@@ -55,15 +56,17 @@ impl Local<'_> {
     /// See [`Step::Install`]. After a failure, the node has its previous agent, or none if it had none.
     pub(super) async fn install(&self, entry: &Entry) -> Result<()> {
         let mut state = self.observe().await?;
-        let previous = self.previous_container().await?;
+        let last = self.last_container();
+        let has_previous =
+            last.is_some() || self.client.object("containers", NAME).await?.is_some();
         let mut attempt = Attempt {
             can_enter: !matches!(entry, Entry::None),
-            can_revert: previous.is_some() && (state.responds || !state.has_wanted_container),
+            can_revert: has_previous && (state.responds || !state.has_wanted_container),
             taken: Vec::new(),
         };
         let mut error = anyhow!("the node has changed during the step: run the command again");
         while let Some(action) = state.next_action(&attempt) {
-            match (action, self.take(action, entry, previous.as_ref()).await) {
+            match (action, self.take(action, entry, last.as_ref()).await) {
                 (Action::Revert, Ok(())) => {
                     error = anyhow!("{error:#}; the previous agent runs again");
                     let failure = Failure {
@@ -82,8 +85,12 @@ impl Local<'_> {
             attempt.taken.push(action);
             state = self.observe().await?;
         }
+        container::remove_previous(self.client).await?;
         match state.agent() {
-            Agent::Current => self.record_success(),
+            Agent::Current => {
+                image::retain(self.client, &self.wanted.image_id).await?;
+                self.record_success()
+            }
             Agent::Foreign => {
                 ensure!(
                     state.responds,
@@ -106,26 +113,18 @@ impl Local<'_> {
         if state.responds {
             run_command(&["detach", "--force"]).await?;
         }
-        self.forget().await
+        self.forget().await?;
+        image::release(self.client).await;
+        Ok(())
     }
 
-    /// The agent's container, or if that was removed, the last one that has worked.
-    async fn previous_container(&self) -> Result<Option<Value>> {
-        if let Some(mut found) = self.client.object("containers", NAME).await? {
-            let mut spec = found["Config"].take();
-            spec["HostConfig"] = found["HostConfig"].take();
-            return Ok(Some(spec));
-        }
-        let last = Record::load()
-            .and_then(|record| record.installed)
-            .filter(|last| *last != self.wanted);
-        Ok(last.and_then(|last| {
-            Some(container::spec(
-                &last,
-                self.choose_address_for(&last).ok()?.options,
-                None,
-            ))
-        }))
+    /// The last container that has worked, for when Docker no longer has it.
+    fn last_container(&self) -> Option<Value> {
+        let last = Record::load()?
+            .installed
+            .filter(|last| *last != self.wanted)?;
+        let options = self.choose_address_for(&last).ok()?.options;
+        Some(container::spec(&last, options, None))
     }
 
     fn record_success(&self) -> Result<()> {
@@ -149,7 +148,7 @@ impl Local<'_> {
         })
     }
 
-    async fn take(&self, action: Action, entry: &Entry, previous: Option<&Value>) -> Result<()> {
+    async fn take(&self, action: Action, entry: &Entry, last: Option<&Value>) -> Result<()> {
         let Local {
             client, instance, ..
         } = self;
@@ -161,7 +160,13 @@ impl Local<'_> {
             }
             Action::Enter => self.prepare_entry(entry).await?,
             Action::Replace => container::spec(&self.wanted, self.choose_address()?.options, None),
-            Action::Revert => previous.context("there was no container")?.clone(),
+            Action::Revert => {
+                // A replacement that Docker has refused leaves the old agent running.
+                if container::revert(client).await? || container::responds(instance).await {
+                    return container::wait_for_start(client, instance).await;
+                }
+                last.context("there was no container")?.clone()
+            }
         };
         container::replace(client, instance, &spec).await?;
         if action == Action::Revert {

@@ -19,6 +19,10 @@ use crate::{REACTION_TIMEOUT, START_TIMEOUT, wait};
 pub const IMAGE_VARIABLE: &str = "OVERLAY_DP_SWARM_IMAGE";
 /// Has the join token.
 pub const TOKEN_VARIABLE: &str = "OVERLAY_DP_TOKEN";
+/// The name of the agent's container while it is being replaced.
+const PREVIOUS: &str = "overlay-dp-previous";
+/// How long a new agent may take until it waits for the previous one.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The node's own file. The container's is a copy from its start.
 const RESOLV_CONF: &str = "/node/etc/resolv.conf";
 /// How long an agent may take to load the eBPF programs on a slow node. A step has time for two attempts.
@@ -103,14 +107,25 @@ pub async fn responds(instance: &Instance) -> bool {
     matches!(timeout(RESPONSE_TIMEOUT, request).await, Ok(Ok(_)))
 }
 
-/// Stops and removes the agent's container, if there is one. The data path goes on.
+/// Stops and removes the agent's containers. The data path goes on.
 pub async fn remove(client: &Client) -> Result<()> {
+    // A successor that is on standby must not take over.
+    remove_one(client, NAME).await?;
+    remove_previous(client).await
+}
+
+/// Removes the container that [`replace`] has kept.
+pub async fn remove_previous(client: &Client) -> Result<()> {
+    remove_one(client, PREVIOUS).await
+}
+
+async fn remove_one(client: &Client, name: &str) -> Result<()> {
     // If this fails, the removal kills it.
-    let _ = client.control(NAME, "stop").await;
+    let _ = client.control(name, "stop").await;
     // Docker refuses while the container removes itself.
     let removed = async || {
         Ok(client
-            .remove("containers", NAME)
+            .remove("containers", name)
             .await
             .map_err(|error| format!("the removal of the agent's container: {error}")))
     };
@@ -118,13 +133,68 @@ pub async fn remove(client: &Client) -> Result<()> {
 }
 
 /// Starts the agent's container in place of the current one, and waits until the agent responds.
+///
+/// Encrypted networks pause while no agent runs, so the old agent only stops when the new one is on standby. Its
+/// container stays for [`revert`]: Docker may no longer have its image.
 pub async fn replace(client: &Client, instance: &Instance, spec: &Value) -> Result<()> {
-    remove(client).await?;
-    client
-        .post(&format!("/containers/create?name={NAME}"), spec)
-        .await?;
-    client.control(NAME, "start").await?;
+    if client.object("containers", PREVIOUS).await?.is_some() {
+        remove_one(client, NAME).await?;
+    } else if client.object("containers", NAME).await?.is_some() {
+        rename(client, NAME, PREVIOUS).await?;
+    }
+    let has_agent = agent_runs(instance).await;
+    let started = async {
+        client
+            .post(&format!("/containers/create?name={NAME}"), spec)
+            .await?;
+        client.control(NAME, "start").await
+    };
+    if let Err(error) = started.await {
+        revert(client).await?;
+        return Err(error);
+    }
+    if has_agent {
+        // An agent that doesn't get that far shows its error below.
+        let _ = wait(STANDBY_TIMEOUT, async || {
+            let log = client.container_log(NAME).await?;
+            let is_ready = log.stderr.contains(container::STANDBY_MESSAGE);
+            Ok(is_ready
+                .then_some(())
+                .ok_or_else(|| "the new agent".to_owned()))
+        })
+        .await;
+    }
+    if client.object("containers", PREVIOUS).await?.is_some() {
+        client.control(PREVIOUS, "stop").await?;
+    }
     wait_for_start(client, instance).await
+}
+
+/// Starts the container that [`replace`] has kept in place of the current one. Returns false if there is none.
+pub async fn revert(client: &Client) -> Result<bool> {
+    if client.object("containers", PREVIOUS).await?.is_none() {
+        return Ok(false);
+    }
+    remove_one(client, NAME).await?;
+    rename(client, PREVIOUS, NAME).await?;
+    client.control(NAME, "start").await.map(|()| true)
+}
+
+/// Leaves only one container after an interrupted [`replace`]: the new one if it has taken over.
+pub async fn recover(client: &Client, instance: &Instance) -> Result<()> {
+    match client.object("containers", PREVIOUS).await? {
+        Some(previous)
+            if previous["State"]["Running"] == false
+                && wait_for_start(client, instance).await.is_ok() =>
+        {
+            remove_previous(client).await
+        }
+        _ => revert(client).await.map(drop),
+    }
+}
+
+async fn rename(client: &Client, from: &str, to: &str) -> Result<()> {
+    client.control(from, &format!("rename?name={to}")).await
 }
 
 /// Waits while the agent in the container is starting. Fails with its error if it ends, or if it hangs.

@@ -100,6 +100,10 @@ async fn take_step(
     // The service's task and a command may both start steps. Locking a directory leaves no file behind.
     let lock = File::open("/run")?;
     lock.lock()?;
+    // The step itself deals with an agent that doesn't start.
+    if let Err(error) = container::recover(client, instance).await {
+        eprintln!("warning: can't undo an interrupted upgrade: {error:#}");
+    }
     let info: Value = client.get("/info").await?.unwrap_or_default();
     let mut local = Local {
         client,
