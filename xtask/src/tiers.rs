@@ -38,9 +38,12 @@ enum Action {
     Call(fn() -> Result<bool>),
 }
 
+/// The test that counts what clients lose beside Docker's driver.
+const LOSSES: &str = "docker::swarm::chaos::installed::losses::beside";
+
 type Tier = (&'static str, Action);
 
-const TIERS: [Tier; 23] = [
+const TIERS: [Tier; 25] = [
     ("basic", Task("test")),
     ("lint", Task("lint")),
     ("extended", Task("test --extended")),
@@ -59,11 +62,13 @@ const TIERS: [Tier; 23] = [
     ("from-0.2.0", UpgradeFrom(Release::Second)),
     ("from-0.3.0", UpgradeFrom(Release::Third)),
     ("from-0.4.0", UpgradeFrom(Release::Fourth)),
+    ("from-0.5.0", UpgradeFrom(Release::Fifth)),
     ("chaos", Call(|| chaos("chaos::", Some(Release::default())))),
     (
         "swarm-chaos",
-        Call(|| chaos("docker::swarm::chaos::", None)),
+        Call(|| chaos("docker::swarm::chaos::(installed::)?[a-z_]+$", None)),
     ),
+    ("losses", Call(|| test::on_demand(LOSSES, None, &[]))),
     ("fuzz", Task("fuzz")),
     ("kubernetes", Call(kubernetes)),
     ("minimal-kernel", Task("kernels minimal")),

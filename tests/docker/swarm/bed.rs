@@ -2,11 +2,13 @@
 
 use std::cell::Cell;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use overlay_lab::{
-    AgentProc, Debian, Dockerd, IMAGE, Lab, LabSpec, Ns, Outside, Registry, test, wait_until,
+    AgentProc, Debian, Dockerd, IMAGE, Lab, LabSpec, Ns, Outside, Registry, setting, test,
+    wait_until,
 };
 
 use crate::BIN;
@@ -98,7 +100,8 @@ impl Bed<'_> {
 
     /// Serves our image on the router.
     pub fn start_registry(&self) -> Result<Registry> {
-        Registry::start(self.lab.router(), RESOLVER, BIN.as_ref(), &Debian::tree()?)
+        let program = setting("OVERLAY_DP_BIN").unwrap_or_else(|| PathBuf::from(BIN));
+        Registry::start(self.lab.router(), RESOLVER, &program, &Debian::tree()?)
     }
 
     pub fn start_agent(&mut self, number: usize, more: &str) -> Result<()> {

@@ -6,12 +6,16 @@
 //!                                         └─ host2: a manager, with web
 //! ```
 
+use std::net::TcpListener;
+
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Dockerd, IMAGE, Teller};
 
 use super::bed::{Bed, DRIVER, SERVER, wait_slowly};
 use super::cloud::{self, README};
-use super::install::{TIMEOUT, has_hosts, mirror_image, nothing_is_left, run, swarm, with_nodes};
+use super::install::{
+    TIMEOUT, has_hosts, mirror_image, nothing_is_left, run, swarm, with_prepared_nodes,
+};
 use crate::docker::bed::{ip, pings};
 use crate::docker::bridge::connects;
 
@@ -19,7 +23,7 @@ const CLUSTER_PAGE: &str = include_str!("../../../overlay-dp/docs/cluster.md");
 
 #[test]
 fn from_the_installation_to_the_uninstallation() {
-    with_nodes(2, |bed| {
+    with_prepared_nodes(2, Dockerd::host_agent_with_containerd, |bed| {
         bed.init_swarm("")?;
         bed.join_swarm("manager")?;
         let registry = bed.start_registry()?;
@@ -28,6 +32,9 @@ fn from_the_installation_to_the_uninstallation() {
         let image = copy_image(bed, &registry.image)?;
         install(bed, image)?;
         has_hosts(bed, 2, 2)?;
+        a_loaded_image_is_never_pulled(bed, image)?;
+        a_failed_upgrade_needs_no_image(bed, image)?;
+        removed_configs_come_back(bed)?;
         the_first_query_reaches_the_agent(bed)?;
         run_the_stack(bed)?;
         lose_an_agent(bed)?;
@@ -116,6 +123,66 @@ fn install(bed: &Bed, image: &str) -> Result<()> {
         .finish(TIMEOUT)?
         .ok()
         .map(drop)
+}
+
+/// To Docker, this name is that of a registry at the node's own port 443.
+fn a_loaded_image_is_never_pulled(bed: &Bed, image: &str) -> Result<()> {
+    let (name, mut sites) = ("localhost/overlay-dp:1", Vec::new());
+    for docker in &bed.dockers {
+        docker.docker(&format!("tag {image} {name}"))?;
+        sites.push(
+            docker
+                .host()
+                .ns
+                .within(|| Ok(TcpListener::bind("[::]:443")?))?,
+        );
+    }
+    install(bed, name)?;
+    for site in sites {
+        site.set_nonblocking(true)?;
+        ensure!(
+            site.accept().is_err(),
+            "Docker has asked a web site for the image"
+        );
+    }
+    Ok(())
+}
+
+/// The containerd store deletes an image whose tag is built again, so the previous container itself must return.
+fn a_failed_upgrade_needs_no_image(bed: &Bed, image: &str) -> Result<()> {
+    let agent = || {
+        bed.docker(1)
+            .docker("container inspect -f {{.Id}} overlay-dp")
+    };
+    let before = agent()?;
+    // No interface has this address.
+    let command = format!("install --image {image} -- --metrics=192.0.2.77:9100");
+    swarm(bed, image, &command)?.fails_with(&["the previous agent runs again"])?;
+    ensure!(agent()? == before);
+    Ok(())
+}
+
+fn removed_configs_come_back(bed: &Bed) -> Result<()> {
+    let docker = bed.docker(2);
+    for kind in ["config", "secret"] {
+        // Docker refuses those that are in use.
+        docker.docker_any(&format!(
+            "{kind} rm {}",
+            docker.docker(&format!("{kind} ls -q"))?
+        ))?;
+    }
+    wait_slowly("the settings and the backup are back", || {
+        let settings = docker.docker("config inspect -f {{.Spec.Labels}} overlay-dp")?;
+        let names = docker.docker("config ls --format {{.Name}}")?;
+        let has_backup = names
+            .lines()
+            .any(|name| name.contains("backup") && settings.contains(name));
+        Ok(
+            has_backup
+                && settings.contains(r#""follow":true"#)
+                && settings.contains(r#""proof":""#),
+        )
+    })
 }
 
 /// The agent must enter a container's namespace before the container starts, although its own mounts

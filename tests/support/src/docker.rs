@@ -55,8 +55,10 @@ if [ -e $dir/hosts-agent ]; then
     mount -t bpf overlay-lab /sys/fs/bpf
     mkdir -p $dir/var-lib
     mount --bind $dir/var-lib /var/lib
+    driver=overlay2
+    grep -q containerd-snapshotter $dir/daemon.json && driver=overlayfs
     # As by default, the containers' namespaces are behind the link /var/run.
-    exec dockerd "$@" -H unix:///run/docker.sock --storage-driver overlay2 --exec-root /var$dir/exec \
+    exec dockerd "$@" -H unix:///run/docker.sock --storage-driver $driver --exec-root /var$dir/exec \
         --insecure-registry 203.0.113.0/24 --registry-mirror http://203.0.113.1:5000
 fi
 # Compiling the default filter of system calls is a third of what runc does for each container and command.
@@ -80,6 +82,8 @@ pub struct Dockerd {
     /// Command prefix for running programs where dockerd's are.
     enter: Vec<String>,
     running: Option<Background>,
+    /// After [`Dockerd::end`]: a process that keeps the daemon's mounts, and the daemon's command line.
+    kept: Option<(Background, Vec<String>)>,
 }
 
 impl Dockerd {
@@ -125,6 +129,16 @@ impl Dockerd {
         )?)
     }
 
+    /// Same as [`Dockerd::host_agent`], with the containerd image store, which is the default from Docker 29 on.
+    ///
+    /// # Errors
+    /// Same as [`Dockerd::host_agent`].
+    pub fn host_agent_with_containerd(lab: &Lab, number: usize) -> Result<()> {
+        let config = r#"{"features": {"containerd-snapshotter": true}}"#;
+        fs::write(Dockerd::dir(lab, number).join("daemon.json"), config)?;
+        Dockerd::host_agent(lab, number)
+    }
+
     /// Starts or restarts this machine's dockerd on host `number`. [`Dockerd::wait`] waits until it is ready.
     ///
     /// # Errors
@@ -146,7 +160,9 @@ impl Dockerd {
         let dir = Dockerd::dir(lab, number);
         fs::create_dir_all(&dir)?;
         // Used instead of this machine's configuration.
-        fs::write(dir.join("daemon.json"), "{}")?;
+        if !dir.join("daemon.json").exists() {
+            fs::write(dir.join("daemon.json"), "{}")?;
+        }
         let name = host.ns.name();
         let at = dir.display();
         let line = format!(
@@ -164,6 +180,7 @@ impl Dockerd {
             dir,
             enter,
             running: Some(running),
+            kept: None,
         })
     }
 
@@ -304,16 +321,64 @@ impl Dockerd {
         let _ = command.stdin(Stdio::null()).output();
     }
 
-    /// Stops it and its containers, as a restart of its service does.
+    /// Stops it and its containers. Its /run and its BPF file system end with it, as at a reboot.
     pub fn stop(&mut self) {
-        if let Some(daemon) = &mut self.running {
-            daemon.signal(Signal::TERM);
+        self.signal_and_wait(Signal::TERM);
+        self.kept = None;
+    }
+
+    /// Ends only the daemon, whose mounts stay for [`Dockerd::resume`].
+    ///
+    /// # Errors
+    /// Returns an error if it isn't running.
+    pub fn end(&mut self, signal: Signal) -> Result<()> {
+        let pid = self
+            .running
+            .as_ref()
+            .context("dockerd is not running")?
+            .pid();
+        if self.kept.is_none() {
+            let line = fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
+            let holder = self.start_beside(pid, &["sleep".into(), AT_MOST_SECONDS.to_string()])?;
+            let command = format!("/proc/{}/comm", holder.pid());
+            wait_until("the daemon's mounts are held", STARTING, || {
+                fs::read_to_string(&command).is_ok_and(|name| name.trim() == "sleep")
+            })?;
+            self.kept = Some((
+                holder,
+                line.split_terminator('\0').map(String::from).collect(),
+            ));
+        }
+        self.signal_and_wait(signal);
+        Ok(())
+    }
+
+    /// Starts the daemon again after [`Dockerd::end`], and waits until it answers.
+    ///
+    /// # Errors
+    /// Same as [`Dockerd::wait`].
+    pub fn resume(&mut self) -> Result<()> {
+        let (holder, line) = self.kept.as_ref().context("dockerd was not ended")?;
+        self.running = Some(self.start_beside(holder.pid(), line)?);
+        self.wait()
+    }
+
+    /// Starts a command with the mounts and the host name of a process.
+    fn start_beside(&self, pid: u32, words: &[String]) -> Result<Background> {
+        let target = format!("--target={pid}");
+        let mut command = self.host.ns.cmd("nsenter", [&target, "--mount", "--uts"]);
+        command.args(words);
+        Background::start(command)
+    }
+
+    fn signal_and_wait(&mut self, signal: Signal) {
+        if let Some(mut daemon) = self.running.take() {
+            daemon.signal(signal);
             let began = Instant::now();
             while daemon.is_running() && began.elapsed() < ENDING {
                 thread::sleep(Duration::from_millis(20));
             }
         }
-        self.running = None;
     }
 
     /// Makes the daemon hang, or lets it go on. Its containers are not affected.

@@ -17,6 +17,7 @@
 //! Tests of single crates use a [`TempNs`] in place of a whole [`Lab`]. The crate `overlay-frames` builds frames.
 
 mod agent;
+mod clients;
 mod cluster;
 pub mod cni;
 mod debian;
@@ -60,6 +61,7 @@ mod verify;
 mod wire;
 
 pub use agent::AgentProc;
+pub use clients::{Connections, Losses, Requests, Target};
 pub use cluster::{Cluster, join_args, token};
 pub use debian::Debian;
 pub use distance::Distance;

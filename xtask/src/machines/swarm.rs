@@ -6,6 +6,7 @@
 
 mod http;
 mod install;
+mod losses;
 mod migrate;
 
 use std::net::SocketAddr;

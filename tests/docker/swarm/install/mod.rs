@@ -15,7 +15,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Background, Debian, Dockerd, Done, IMAGE, Registry};
+use overlay_lab::{Background, Debian, Dockerd, Done, IMAGE, Lab, Registry};
 use serde_json::Value;
 
 use super::bed::{Bed, DRIVER, RESOLVER, SERVER, wait_slowly, with_prepared_hosts};
@@ -101,8 +101,17 @@ fn all_nodes_pull_from_a_private_registry_with_the_login_of_one_manager() {
 
 /// Runs a test with current Docker daemons that can run agents in containers. A failure shows their logs.
 pub fn with_nodes(nodes: usize, body: impl FnOnce(&mut Bed) -> Result<()>) {
+    with_prepared_nodes(nodes, Dockerd::host_agent, body);
+}
+
+/// Same as [`with_nodes`], and calls `prepare` before each daemon starts.
+pub fn with_prepared_nodes(
+    nodes: usize,
+    prepare: fn(&Lab, usize) -> Result<()>,
+    body: impl FnOnce(&mut Bed) -> Result<()>,
+) {
     let debian = Debian::with_engines().expect("another Debian's programs");
-    with_prepared_hosts(BIN, nodes, Some(&debian), Dockerd::host_agent, |bed| {
+    with_prepared_hosts(BIN, nodes, Some(&debian), prepare, |bed| {
         bed.lab.ends_without_agents();
         body(bed).inspect_err(|_| {
             let logs = bed

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Result;
 use overlay_lab::Registry;
 
-use super::{CLIENT, OURS, get, wait_for_client};
+use super::{CLIENT, OURS, get, losses, wait_for_client};
 use crate::machines::guest::Guest;
 use crate::machines::steps::{boot, both, no_warnings, step, wait};
 use crate::{engines, packages};
@@ -54,6 +54,7 @@ pub fn check(guests: &mut [Guest; 2], binary: &Path) -> Result<()> {
         wait_for_client(guests, OURS, true)
     })?;
     step("the service works with our driver", || works(guests))?;
+    losses::check(guests)?;
     both(guests, |guest| guest.run("sync"))?;
     guests.iter_mut().for_each(Guest::cut_power);
     boot(guests)?;

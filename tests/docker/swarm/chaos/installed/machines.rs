@@ -73,7 +73,9 @@ impl Chaos<'_, '_> {
 
     pub fn wait_for_node(&self, host: usize, state: &str) -> Result<()> {
         let inspect = format!("node inspect -f {{{{.Status.State}}}} {}", self.name(host));
-        wait_slowly(state, || Ok(self.bed.docker(1).docker(&inspect)? == state))
+        wait_slowly(state, || {
+            Ok(self.bed.docker(self.manager).docker(&inspect)? == state)
+        })
     }
 
     /// A path in the directory of a host's daemon.

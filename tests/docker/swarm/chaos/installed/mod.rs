@@ -9,6 +9,7 @@
 //! `verify` is clean. While a node can't serve, `verify` on the manager names it.
 
 mod events;
+mod losses;
 mod machines;
 
 use std::collections::BTreeSet;
@@ -35,7 +36,9 @@ struct Chaos<'a, 'lab> {
     rng: StdRng,
     /// The installed image, and another one.
     images: [String; 2],
-    addresses: [Ipv4Addr; 3],
+    addresses: Vec<Ipv4Addr>,
+    /// The host on which commands for a manager run.
+    manager: usize,
 }
 
 #[test]
@@ -47,15 +50,11 @@ fn the_installation_survives_what_swarm_survives() {
         bed.join_swarm("worker")?;
         let registry = bed.start_registry()?;
         mirror_image(bed)?;
-        let mut chaos = Chaos {
-            rng: StdRng::seed_from_u64(seed),
-            images: [
-                registry.image.clone(),
-                next_image(bed, &registry.image, None)?,
-            ],
-            addresses: HOSTS.map(|host| bed.lab.host(host).ip),
-            bed,
-        };
+        let images = [
+            registry.image.clone(),
+            next_image(bed, &registry.image, None)?,
+        ];
+        let mut chaos = Chaos::new(bed, images, seed);
         chaos.run().with_context(|| {
             let tasks = chaos
                 .bed
@@ -69,7 +68,17 @@ fn the_installation_survives_what_swarm_survives() {
     });
 }
 
-impl Chaos<'_, '_> {
+impl<'a, 'lab> Chaos<'a, 'lab> {
+    fn new(bed: &'a mut Bed<'lab>, images: [String; 2], seed: u64) -> Self {
+        Chaos {
+            rng: StdRng::seed_from_u64(seed),
+            images,
+            addresses: bed.lab.hosts().iter().map(|host| host.ip).collect(),
+            manager: 1,
+            bed,
+        }
+    }
+
     /// Lets each event happen once, and more until the time is up.
     fn run(&mut self) -> Result<()> {
         self.install()?;
@@ -232,7 +241,7 @@ impl Chaos<'_, '_> {
             "run --rm -q -v /run/docker.sock:/run/docker.sock {} swarm {command}",
             self.images[0]
         );
-        self.bed.docker(1).start_docker(&line, &[])
+        self.bed.docker(self.manager).start_docker(&line, &[])
     }
 
     fn overlay(&self, host: usize, command: &str) -> Result<String> {
@@ -245,7 +254,7 @@ impl Chaos<'_, '_> {
     fn manage(&self, command: &str) -> Result<String> {
         let mut output = String::new();
         wait_slowly(command, || {
-            output = self.bed.docker(1).docker(command)?;
+            output = self.bed.docker(self.manager).docker(command)?;
             Ok(true)
         })?;
         Ok(output)

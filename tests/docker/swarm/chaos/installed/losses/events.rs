@@ -1,0 +1,230 @@
+//! The ordinary events. Each returns when the operator has nothing more to do.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::Result;
+use rustix::process::Signal;
+
+use super::super::TIMEOUT;
+use super::swarm::Swarm;
+use crate::docker::swarm::bed::wait_slowly;
+use crate::docker::swarm::install::join;
+
+/// How long Docker or a machine stays off. Swarm notices that after about 15 seconds.
+const DOWNTIME: Duration = Duration::from_secs(20);
+
+/// What our clients may lose.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Goal {
+    /// No request: the event is planned.
+    NoLoss,
+    /// No more than with Docker's driver.
+    AsDocker,
+    /// The same on plain networks. Encrypted ones need the agent, so they fail until its tasks drain.
+    AsDockerUnlessEncrypted,
+    /// Only requests within five seconds: no agent reports the end of the task.
+    FiveSeconds,
+}
+
+/// An event on one host.
+#[derive(Clone, Copy)]
+pub struct Event {
+    pub name: &'static str,
+    pub goal: Goal,
+    pub run: fn(&mut Swarm, usize) -> Result<()>,
+}
+
+const fn event(name: &'static str, goal: Goal, run: fn(&mut Swarm, usize) -> Result<()>) -> Event {
+    Event { name, goal, run }
+}
+
+/// The host is not a node yet.
+pub const JOIN: Event = event("a node joins", Goal::NoLoss, |swarm, host| {
+    swarm.servers.push(host);
+    join(swarm.chaos.bed, host, "worker")
+});
+
+/// These concern all nodes.
+pub const EVERYWHERE: [Event; 2] = [
+    event("a rolling update", Goal::NoLoss, |swarm, _| {
+        let docker = swarm.chaos.bed.docker(swarm.chaos.manager);
+        let update = "service update -q --no-resolve-image --force web";
+        docker
+            .start_docker(update, &[])?
+            .finish(TIMEOUT)?
+            .ok()
+            .map(drop)
+    }),
+    event("the agents are upgraded", Goal::NoLoss, |swarm, host| {
+        upgrade(swarm, host, false)
+    }),
+];
+
+/// These happen to a worker, and to the leader.
+pub const ON_A_NODE: [Event; 17] = [
+    event("Docker stops", Goal::NoLoss, |swarm, host| {
+        restart_docker(swarm, host, Signal::TERM, DOWNTIME)
+    }),
+    event("Docker restarts", Goal::NoLoss, |swarm, host| {
+        restart_docker(swarm, host, Signal::TERM, Duration::ZERO)
+    }),
+    // The delay is that of Docker's systemd unit.
+    event("Docker is killed", Goal::AsDocker, |swarm, host| {
+        restart_docker(swarm, host, Signal::KILL, Duration::from_secs(2))
+    }),
+    event("a reboot without a drain", Goal::NoLoss, |swarm, host| {
+        swarm.chaos.bed.dockers[host - 1].end(Signal::TERM)?;
+        cut_power(swarm, host, DOWNTIME / 2)
+    }),
+    event("a drain", Goal::NoLoss, drain),
+    event("a power cut", Goal::AsDocker, |swarm, host| {
+        cut_power(swarm, host, DOWNTIME)
+    }),
+    event("a link is down for 3 s", Goal::AsDocker, |swarm, host| {
+        cut_link(swarm, host, 3)
+    }),
+    event("a link is down for 30 s", Goal::AsDocker, |swarm, host| {
+        cut_link(swarm, host, 30)
+    }),
+    event("a promotion and a demotion", Goal::NoLoss, change_role),
+    event("a task crashes", Goal::AsDocker, |swarm, host| {
+        swarm.signal(&task_pid(swarm, host)?, Signal::KILL)
+    }),
+    event(
+        "the agent is upgraded, and a task ends",
+        Goal::FiveSeconds,
+        |swarm, host| upgrade(swarm, host, true),
+    ),
+    event(
+        "the agent is killed",
+        Goal::AsDockerUnlessEncrypted,
+        |swarm, host| lose_agent(swarm, host, Some(Signal::KILL), false),
+    ),
+    event(
+        "the agent is killed, and a task ends",
+        Goal::FiveSeconds,
+        |swarm, host| lose_agent(swarm, host, Some(Signal::KILL), true),
+    ),
+    event(
+        "the agent is removed",
+        Goal::AsDockerUnlessEncrypted,
+        |swarm, host| lose_agent(swarm, host, None, false),
+    ),
+    event(
+        "the agent is removed, and a task ends",
+        Goal::FiveSeconds,
+        |swarm, host| lose_agent(swarm, host, None, true),
+    ),
+    event(
+        "the agent is frozen",
+        Goal::AsDockerUnlessEncrypted,
+        |swarm, host| lose_agent(swarm, host, Some(Signal::STOP), false),
+    ),
+    event(
+        "the agent is frozen, and a task ends",
+        Goal::FiveSeconds,
+        |swarm, host| lose_agent(swarm, host, Some(Signal::STOP), true),
+    ),
+];
+
+fn task_pid(swarm: &Swarm, host: usize) -> Result<String> {
+    swarm.pid(host, &swarm.chaos.bed.task(host, "web")?)
+}
+
+fn restart_docker(swarm: &mut Swarm, host: usize, signal: Signal, pause: Duration) -> Result<()> {
+    let docker = &mut swarm.chaos.bed.dockers[host - 1];
+    docker.end(signal)?;
+    sleep(pause);
+    docker.resume()
+}
+
+fn cut_power(swarm: &mut Swarm, host: usize, pause: Duration) -> Result<()> {
+    swarm.chaos.power_off(host)?;
+    sleep(pause);
+    swarm.chaos.boot(host)
+}
+
+fn cut_link(swarm: &Swarm, host: usize, seconds: u64) -> Result<()> {
+    swarm.chaos.bed.lab.unplug(host)?;
+    sleep(Duration::from_secs(seconds));
+    swarm.chaos.bed.lab.plug(host)
+}
+
+fn drain(swarm: &mut Swarm, host: usize) -> Result<()> {
+    let (chaos, name) = (&swarm.chaos, swarm.chaos.name(host));
+    chaos.manage(&format!("node update --availability drain {name}"))?;
+    wait_slowly("the task has stopped", || {
+        Ok(chaos.bed.tasks(host, "web")?.is_empty())
+    })?;
+    chaos
+        .manage(&format!("node update --availability active {name}"))
+        .map(drop)
+}
+
+/// Gives a node the other role, and then its own again.
+fn change_role(swarm: &mut Swarm, host: usize) -> Result<()> {
+    let (chaos, name) = (&swarm.chaos, swarm.chaos.name(host));
+    let is_manager = || {
+        anyhow::Ok(
+            chaos
+                .bed
+                .docker(host)
+                .docker("info -f {{.Swarm.ControlAvailable}}")?
+                == "true",
+        )
+    };
+    let was_manager = is_manager()?;
+    for wanted in [!was_manager, was_manager] {
+        let command = if wanted { "promote" } else { "demote" };
+        chaos.manage(&format!("node {command} {name}"))?;
+        wait_slowly(command, || {
+            let has_followed = !swarm.is_ours || {
+                let listed = chaos.overlay(chaos.manager, "host ls")?;
+                let line = listed.lines().find(|line| line.contains(&name));
+                line.is_some_and(|line| line.contains(" manager") == wanted)
+            };
+            Ok(has_followed && is_manager()? == wanted)
+        })?;
+    }
+    Ok(())
+}
+
+/// The task ends when its host's agent is being replaced.
+fn upgrade(swarm: &mut Swarm, host: usize, ends_task: bool) -> Result<()> {
+    let task = task_pid(swarm, host)?;
+    let mut command = None;
+    if swarm.is_ours {
+        let agent = format!("/proc/{}", swarm.pid(host, "overlay-dp")?);
+        swarm.chaos.images.reverse();
+        let install = format!("install --image {}", swarm.chaos.images[0]);
+        command = Some(swarm.chaos.start_command(&install)?);
+        overlay_lab::wait_until("the old agent has ended", TIMEOUT, || {
+            !std::path::Path::new(&agent).exists()
+        })?;
+    }
+    if ends_task {
+        swarm.signal(&task, Signal::KILL)?;
+    }
+    command.map_or(Ok(()), |command| command.finish(TIMEOUT)?.ok().map(drop))
+}
+
+/// Sends the agent a signal, or without one removes its container.
+fn lose_agent(swarm: &Swarm, host: usize, signal: Option<Signal>, ends_task: bool) -> Result<()> {
+    let task = task_pid(swarm, host)?;
+    let agent = swarm
+        .is_ours
+        .then(|| swarm.pid(host, "overlay-dp"))
+        .transpose()?;
+    match (&agent, signal) {
+        (Some(agent), Some(signal)) => swarm.signal(agent, signal)?,
+        (Some(_), None) => drop(swarm.chaos.bed.docker(host).docker("rm -f overlay-dp")?),
+        (None, _) => {}
+    }
+    if ends_task {
+        swarm.signal(&task, Signal::KILL)?;
+    }
+    wait_slowly("another agent runs", || {
+        Ok(agent.is_none() || Some(swarm.pid(host, "overlay-dp")?) != agent)
+    })
+}

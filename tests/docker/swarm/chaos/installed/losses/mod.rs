@@ -1,0 +1,157 @@
+//! Counts what clients lose in ordinary events, in a swarm with our agents and in one with only Docker.
+//!
+//! ```text
+//!   outside ── router, with the registry ─┬─ host1, host2, host3: managers ─┬─ a task of each service
+//!                                         ├─ host4: a worker ───────────────┘
+//!                                         └─ host5: a worker with the clients
+//! ```
+//!
+//! `OVERLAY_DP_EVENTS` selects the rows that contain one of its texts, separated by `|`.
+
+mod events;
+mod outcomes;
+mod swarm;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_lab::{Losses, setting};
+
+use super::Chaos;
+use crate::docker::swarm::bed::Bed;
+use crate::docker::swarm::install::{join, next_image, with_nodes};
+use events::{Event, Goal};
+use swarm::{Outcome, Swarm, has_ipvs};
+
+const WORKER: usize = 4;
+const CLIENT: usize = 5;
+/// For how long a task that has ended may get connections while its agent is silent.
+const SILENCE_LIMIT: Duration = Duration::from_secs(5);
+
+#[test]
+#[ignore = "it takes a whole machine for 40 minutes: see docs/testing.md"]
+fn beside_dockers_driver() {
+    with_nodes(5, |ours| {
+        with_nodes(5, |dockers| {
+            let registry = ours.start_registry()?;
+            let images = [
+                registry.image.clone(),
+                next_image(ours, &registry.image, None)?,
+            ];
+            compare(
+                &mut deploy(ours, Some(images))?,
+                &mut deploy(dockers, None)?,
+            )
+        });
+        Ok(())
+    });
+}
+
+/// A swarm without images gets no agents.
+fn deploy<'a, 'lab>(
+    bed: &'a mut Bed<'lab>,
+    images: Option<[String; 2]>,
+) -> Result<Swarm<'a, 'lab>> {
+    bed.init_swarm("--task-history-limit 1")?;
+    for (host, role) in [(2, "manager"), (3, "manager"), (CLIENT, "worker")] {
+        join(bed, host, role)?;
+    }
+    let is_ours = images.is_some();
+    let chaos = Chaos::new(bed, images.unwrap_or_default(), 0);
+    Swarm::deploy(chaos, is_ours, vec![1, 2, 3], CLIENT)
+}
+
+fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
+    let once = [events::JOIN].into_iter().chain(events::EVERYWHERE);
+    let twice = events::ON_A_NODE.into_iter();
+    let twice = twice.flat_map(|event| [(event, ", worker"), (event, ", leader")]);
+    let selection: String = setting("OVERLAY_DP_EVENTS").unwrap_or_default();
+    let mut missed = Vec::new();
+    print_head();
+    for (event, place) in once.map(|event| (event, "")).chain(twice) {
+        let name = format!("{}{place}", event.name);
+        // The other events need the node that joins.
+        if event.name != events::JOIN.name && !selection.split('|').any(|text| name.contains(text))
+        {
+            continue;
+        }
+        let count = |swarm: &mut Swarm| {
+            let leader = swarm.leader()?;
+            let host = if place == ", leader" { leader } else { WORKER };
+            swarm.count(|swarm| (event.run)(swarm, host))
+        };
+        let (ours, dockers) = (
+            count(ours).with_context(|| format!("{name}, in our swarm"))?,
+            count(dockers).with_context(|| format!("{name}, in Docker's swarm"))?,
+        );
+        let is_met = meets_goal(event, &ours, &dockers);
+        let verdict = if is_met { "" } else { "MISSED" };
+        println!(
+            "| {name} | {} | {} | {verdict} |",
+            cells(&ours),
+            cells(&dockers)
+        );
+        missed.extend((!is_met).then_some(name));
+    }
+    ensure!(
+        missed.is_empty(),
+        "we lose too much in: {}",
+        missed.join("; ")
+    );
+    Ok(())
+}
+
+fn print_head() {
+    println!(
+        "Each client sends 20 requests a second to four tasks. Failed requests are those by VIP, \
+         by published port, and on our encrypted network. The span is from the first to the last."
+    );
+    if !has_ipvs() {
+        println!(
+            "This kernel has no IPVS. In its place, both clients of Docker's driver take turns \
+             among the addresses that Docker's resolver has for tasks.web at that moment."
+        );
+    }
+    println!(
+        "| event | ours: failed | span, s | longest gap, s | broken | Docker's: failed | span, s | longest gap, s | broken | |"
+    );
+    println!("{}|", "|---".repeat(10));
+}
+
+fn cells(outcome: &Outcome) -> String {
+    let failed = Vec::from_iter(
+        outcome
+            .requests
+            .iter()
+            .map(|losses| losses.failed.to_string()),
+    );
+    let longest = |time: fn(&Losses) -> Duration| {
+        let longest = outcome.requests.iter().map(time).max();
+        longest.unwrap_or_default().as_secs_f32()
+    };
+    format!(
+        "{} | {:.1} | {:.1} | {}",
+        failed.join(", "),
+        longest(|losses| losses.span),
+        longest(|losses| losses.longest_gap),
+        outcome.broken
+    )
+}
+
+fn meets_goal(event: Event, ours: &Outcome, dockers: &Outcome) -> bool {
+    let is_as_docker = |losses: &Losses| {
+        dockers
+            .requests
+            .iter()
+            .any(|other| losses.is_at_most(other))
+    };
+    let is_brief = |losses: &Losses| losses.span <= SILENCE_LIMIT;
+    let all = &ours.requests;
+    ours.broken <= dockers.broken
+        && match event.goal {
+            Goal::NoLoss => all.iter().all(|losses| losses.failed == 0),
+            Goal::AsDocker => all.iter().all(is_as_docker),
+            Goal::AsDockerUnlessEncrypted => all[..2].iter().all(is_as_docker) && is_brief(&all[2]),
+            Goal::FiveSeconds => all.iter().all(is_brief),
+        }
+}

@@ -1,0 +1,201 @@
+//! A swarm with services, and the clients that count their losses in it.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_lab::{Connections, IMAGE, Losses, Ns, Requests, Target};
+
+use super::super::Chaos;
+use crate::docker::swarm::bed::{DRIVER, wait_slowly};
+
+/// How long a request may take.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the clients send before an event, and after the swarm has recovered.
+const MARGIN: Duration = Duration::from_secs(2);
+/// The tasks' image, under a name that Swarm can't pull.
+const TASK_IMAGE: &str = "localhost:0/lab";
+/// Serves HTTP at port 80, and at port 7 the container's name and an echo.
+const SERVER: &str = "/busybox nc -ll -p 7 -e /bin/sh -c '/busybox hostname; exec /busybox cat' & \
+                      exec /busybox httpd -f -p 80 -h /etc";
+
+/// One of the swarms. The clients' node runs no servers, and no event touches it.
+pub struct Swarm<'a, 'lab> {
+    pub chaos: Chaos<'a, 'lab>,
+    /// Whether it has our agents, or only Docker.
+    pub is_ours: bool,
+    /// The hosts that run servers.
+    pub servers: Vec<usize>,
+    client_host: usize,
+    client: Ns,
+}
+
+/// What the clients have lost in one event.
+#[derive(Debug)]
+pub struct Outcome {
+    /// By name to the VIP, to the published port, and in our swarm on the encrypted network.
+    pub requests: Vec<Losses>,
+    /// The number of long-lived connections that have broken. Each task has one by each of the first two paths.
+    pub broken: usize,
+}
+
+impl<'a, 'lab> Swarm<'a, 'lab> {
+    /// Installs the agents if the swarm is ours, and deploys the services.
+    pub fn deploy(
+        chaos: Chaos<'a, 'lab>,
+        is_ours: bool,
+        servers: Vec<usize>,
+        client_host: usize,
+    ) -> Result<Self> {
+        for docker in &chaos.bed.dockers {
+            docker.docker(&format!("tag {IMAGE} {TASK_IMAGE}"))?;
+        }
+        let create = |name: &str, options: &str| {
+            let line =
+                format!("service create -d --no-resolve-image --init --name {name} {options}");
+            let command = [TASK_IMAGE, "/bin/sh", "-c", SERVER];
+            let started = chaos.bed.docker(1).start_docker(&line, &command)?;
+            started.finish(super::super::TIMEOUT)?.ok()
+        };
+        let node = chaos.name(client_host);
+        let global =
+            format!("--mode global --constraint node.hostname!={node} --update-monitor 1s");
+        let mut client = format!("--constraint node.hostname=={node} --network net");
+        if is_ours {
+            chaos.install()?;
+            chaos.manage(&format!("network create -d {DRIVER} net"))?;
+            chaos.manage(&format!(
+                "network create -d {DRIVER} -o encrypted encrypted"
+            ))?;
+            create("safe", &format!("{global} --network encrypted"))?;
+            client += " --network encrypted";
+        } else {
+            chaos.manage("network create -d overlay net")?;
+        }
+        create(
+            "web",
+            &format!("{global} --network net -p 8080:80 -p 8007:7"),
+        )?;
+        create("client", &client)?;
+        let swarm = Swarm {
+            client: chaos.bed.enter(client_host, "client")?,
+            chaos,
+            is_ours,
+            servers,
+            client_host,
+        };
+        swarm.wait_until_whole().map(|()| swarm)
+    }
+
+    /// Counts the losses from the start of an event until the swarm has recovered.
+    pub fn count(&mut self, event: impl FnOnce(&mut Self) -> Result<()>) -> Result<Outcome> {
+        let (mut connections, mut requests) = (Vec::new(), Vec::new());
+        for (ns, target) in self.paths(7).iter().take(2) {
+            connections.push(Connections::open(ns, target, self.servers.len())?);
+        }
+        for (ns, target) in self.paths(80) {
+            requests.push(Requests::start(ns, target, REQUEST_TIMEOUT)?);
+        }
+        sleep(MARGIN);
+        event(self)?;
+        self.wait_until_whole()?;
+        sleep(MARGIN);
+        let requests = requests
+            .into_iter()
+            .map(Requests::finish)
+            .collect::<Result<_>>()?;
+        let broken = std::thread::scope(|scope| {
+            let finish = |each: Connections| scope.spawn(|| each.finish());
+            let threads = Vec::from_iter(connections.into_iter().map(finish));
+            threads
+                .into_iter()
+                .map(|thread| thread.join().unwrap())
+                .sum()
+        });
+        Ok(Outcome { requests, broken })
+    }
+
+    /// The host of Swarm's leader. Commands for managers go to another host from now on, if there is one.
+    pub fn leader(&mut self) -> Result<usize> {
+        let listed = self
+            .chaos
+            .manage("node ls --format {{.Hostname}}={{.ManagerStatus}}")?;
+        let with_status = |status| {
+            let mut hosts = 1..=self.chaos.addresses.len();
+            hosts.find(|host| listed.contains(&format!("{}={status}", self.chaos.name(*host))))
+        };
+        let leader = with_status("Leader").with_context(|| listed.clone())?;
+        self.chaos.manager = with_status("Reachable").unwrap_or(leader);
+        Ok(leader)
+    }
+
+    /// The id of the first process of a container.
+    pub fn pid(&self, host: usize, container: &str) -> Result<String> {
+        let pid = self
+            .chaos
+            .bed
+            .docker(host)
+            .inspect(container, ".State.Pid")?;
+        ensure!(pid != "0", "{container} is not running");
+        Ok(pid)
+    }
+
+    /// Sends a signal to a process, without Docker's knowledge.
+    pub fn signal(&self, pid: &str, signal: rustix::process::Signal) -> Result<()> {
+        let pid = rustix::process::Pid::from_raw(pid.parse()?).context("no process")?;
+        Ok(rustix::process::kill_process(pid, signal)?)
+    }
+
+    /// Waits until each path leads to all tasks and nothing else, and all nodes and agents work.
+    pub fn wait_until_whole(&self) -> Result<()> {
+        let nodes = self.servers.len() + 1;
+        wait_slowly("the swarm has recovered", || {
+            let listed = self.chaos.manage("node ls")?;
+            ensure!(listed.matches(" Ready ").count() == nodes, "{listed}");
+            ensure!(!listed.contains("Unreachable"), "{listed}");
+            let listed = self
+                .chaos
+                .manage("service ls --format {{.Name}}={{.Replicas}}")?;
+            let tasks = self.servers.len();
+            ensure!(listed.contains(&format!("web={tasks}/{tasks}")), "{listed}");
+            if self.is_ours {
+                ensure!(
+                    listed.contains(&format!("overlay-dp={nodes}/{nodes}")),
+                    "{listed}"
+                );
+                let listed = self.chaos.overlay(self.client_host, "host ls")?;
+                ensure!(listed.matches(" alive").count() == nodes, "{listed}");
+            }
+            for (ns, target) in self.paths(80) {
+                let names = (0..10 * tasks).map(|turn| target.get(turn, REQUEST_TIMEOUT));
+                let names = ns.within(|| names.collect::<Result<BTreeSet<_>>>())?;
+                ensure!(names.len() == tasks, "{target:?} leads to {names:?}");
+            }
+            Ok(true)
+        })
+    }
+
+    /// The clients of a port of the tasks, in the order of [`Outcome::requests`].
+    fn paths(&self, port: u16) -> Vec<(&Ns, Target)> {
+        let by_name = |name: &str| (&self.client, Target::Name(name.to_owned(), port));
+        if !self.is_ours && !has_ipvs() {
+            // Docker changes this name's addresses together with the backends of its balancers.
+            return vec![by_name("tasks.web"); 2];
+        }
+        let node = self.chaos.addresses[self.client_host - 1];
+        let published = (
+            &self.chaos.bed.outside.ns,
+            Target::Address((node, 8000 + port).into()),
+        );
+        let mut paths = vec![by_name("web"), published];
+        paths.extend(self.is_ours.then(|| by_name("safe")));
+        paths
+    }
+}
+
+/// Whether Docker's VIPs and published ports work on this kernel.
+pub fn has_ipvs() -> bool {
+    Path::new("/proc/net/ip_vs").exists()
+}
