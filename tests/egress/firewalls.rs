@@ -35,11 +35,53 @@ fn handwritten_rules_and_ufw() {
         );
         site.host.ns.run("nft flush ruleset")?;
         site.host.ns.run("iptables-legacy -F FORWARD")?;
+        native_rules_in_the_filter_table(lab, &site)?;
         a_legacy_table(&site)?;
         a_table_of_the_operator(lab, &site)?;
         ufw(lab, &site)?;
         Ok(site.agent)
     });
+}
+
+/// iptables can't list a table with native rules, such as Tailscale's, or delete a rule behind one.
+fn native_rules_in_the_filter_table(lab: &Lab, site: &Site<'_>) -> Result<()> {
+    let ns = &site.host.ns;
+    let mark = "iifname vpn0 meta mark set meta mark and 0xff00ffff xor 0x40000";
+    site.nft(
+        lab,
+        &format!(
+            "table ip filter {{
+                chain vpn {{ {mark}; }}
+                chain DOCKER-USER {{ }}
+                chain FORWARD {{ type filter hook forward priority 0; policy drop; jump vpn; }}
+            }}
+            table ip6 filter {{
+                chain rest {{ reject; }}
+                chain FORWARD {{ type filter hook forward priority 0; {mark}; jump rest; }}
+            }}"
+        ),
+    )?;
+    ensure!(ns.run("iptables -S").is_err() && ns.run("ip6tables -S").is_err());
+    site.works("with native rules")?;
+
+    // Our rules move behind the jump, and leave no copies.
+    site.nft(
+        lab,
+        &format!(
+            "insert rule ip filter FORWARD {mark}
+             add rule ip filter FORWARD jump DOCKER-USER"
+        ),
+    )?;
+    wait_until("our rules follow the users' chain", SOON, || {
+        ns.run("nft list chain ip filter FORWARD")
+            .is_ok_and(|rules| {
+                let ours = |part: &str| part.matches("ovr-").count();
+                rules.split("DOCKER-USER").map(ours).eq([0, 2])
+            })
+    })?;
+    site.works("with a native rule in FORWARD")?;
+    ns.run("nft delete table ip filter")?;
+    ns.run("nft delete table ip6 filter").map(drop)
 }
 
 /// The agent only adds rules to iptables' filter table. `verify` and `trace` name the others.

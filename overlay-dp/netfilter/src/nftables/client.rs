@@ -25,7 +25,7 @@ const NFTA_CHAIN_TABLE: u16 = 1;
 const NFTA_CHAIN_HOOK: u16 = 4;
 
 /// A connection to nftables. Tables are of the `inet` family unless one is given.
-pub struct Nftables(Socket);
+pub struct Nftables(pub(super) Socket);
 
 /// A chain as the kernel lists it.
 pub(super) struct ListedChain {
@@ -242,6 +242,11 @@ impl Nftables {
     }
 
     fn commit(&mut self, commands: Vec<Command>) -> io::Result<()> {
+        self.commit_in(Family::Inet, commands)
+    }
+
+    /// Applies commands atomically to tables of a family.
+    pub(super) fn commit_in(&mut self, family: Family, commands: Vec<Command>) -> io::Result<()> {
         if commands.is_empty() {
             return Ok(());
         }
@@ -252,7 +257,7 @@ impl Nftables {
         let last = commands.len() - 1;
         for (index, (flags, command)) in commands.into_iter().enumerate() {
             let ack = if index == last { NLM_F_ACK } else { 0 };
-            batch.push((flags | ack, message(Family::Inet, command)));
+            batch.push((flags | ack, message(family, command)));
         }
         batch.push(control(ControlMessage::BatchEnd));
         self.0.exchange(batch, |_| Ok(()))
@@ -319,7 +324,7 @@ fn deletion(table: &str) -> Vec<Command> {
     ]
 }
 
-fn contents(reply: &Message<'_>) -> io::Result<Option<NfTablesMessage>> {
+pub(super) fn contents(reply: &Message<'_>) -> io::Result<Option<NfTablesMessage>> {
     Ok(match parse(reply)?.inner {
         NetfilterMessageInner::NfTables(contents) => Some(contents),
         _ => None,
@@ -362,7 +367,7 @@ fn listed_chain(family: Family, message: ChainMessage) -> ListedChain {
 }
 
 /// A rule with the name of its chain.
-fn listed_rule(message: RuleMessage) -> (String, Rule) {
+pub(super) fn listed_rule(message: RuleMessage) -> (String, Rule) {
     let (mut chain, mut rule) = (String::new(), Rule::new());
     for attribute in message.attributes {
         match attribute {

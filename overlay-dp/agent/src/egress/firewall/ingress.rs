@@ -80,6 +80,9 @@ pub async fn compare(sandbox: Sandbox, checks: Vec<IngressCheck>) -> Result<Ingr
                 .legacy_error
                 .map(|error| format!("the rules of iptables-legacy were not checked: {error:#}")),
         );
+        report.warnings.extend(rulesets.unlisted.map(|chain| {
+            format!("iptables can't list the chain '{chain}', so its rules were only checked in part: review them with 'nft list table {} {}'", chain.family, chain.table)
+        }));
         Ok(report)
     })
     .await?

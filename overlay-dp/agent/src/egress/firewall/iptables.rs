@@ -4,10 +4,15 @@
 //!
 //! Traffic between containers doesn't get here: their ports are only on a bridge that is never up,
 //! so bridge-nf never sees their frames.
+//!
+//! iptables-nft can't list a table in which another program has a native nftables rule, as Tailscale
+//! does, but it still inserts rules there. Such a table is read over netlink instead.
 
-use anyhow::Result;
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result};
 use overlay_api::Instance;
-use overlay_netfilter::nftables::{Family, LegacyTable};
+use overlay_netfilter::nftables::{Family, LegacyTable, Nftables, RuleOutline};
 
 use super::{command, legacy};
 use crate::ifnames::ROUTER_PREFIX;
@@ -16,6 +21,8 @@ use crate::ifnames::ROUTER_PREFIX;
 pub const TABLE: &str = "filter";
 /// The chain that Docker leaves to its users.
 pub const USERS: &str = "DOCKER-USER";
+/// The table and the chain of our rules.
+const FORWARD: (&str, &str) = (TABLE, "FORWARD");
 /// Begins the comment of our rules.
 const OWNER_PREFIX: &str = "overlay-dp:";
 const DIRECTIONS: [&str; 2] = ["-i", "-o"];
@@ -40,22 +47,29 @@ pub struct Found {
     pub missing: Option<usize>,
 }
 
+/// A program's filter table.
+struct Listing {
+    /// The rules, in the format of `iptables -S`.
+    text: String,
+    /// Whether the program has failed to list them, so that `text` is only an [`outline`].
+    is_outline: bool,
+}
+
 /// Lists a program's rules, and looks for ours.
-pub fn find(instance: &Instance, program: &str) -> Found {
-    // A program that can't list rules is not the one that manages them.
-    let (listing, owner) = (
-        run(program, &["-S"]).ok().flatten().unwrap_or_default(),
-        instance.owner(),
-    );
-    Found {
+///
+/// # Errors
+/// Fails if the program may have rules that can't be read.
+pub fn find(instance: &Instance, program: &str) -> Result<Found> {
+    let (listing, owner) = (list(instance, program)?.text, instance.owner());
+    Ok(Found {
         has_ours: listing.contains(&owner),
         missing: position(&listing, &owner),
-    }
+    })
 }
 
 /// Inserts our rules, or moves them.
 pub fn insert(instance: &Instance, program: &str, position: usize) -> Result<()> {
-    remove(instance, program);
+    remove(instance, program)?;
     for direction in DIRECTIONS {
         let insert = ["-I", "FORWARD", &position.to_string()];
         change(instance, program, &insert, direction)?;
@@ -64,16 +78,33 @@ pub fn insert(instance: &Instance, program: &str, position: usize) -> Result<()>
     Ok(())
 }
 
-/// Removes our rules.
-pub fn remove(instance: &Instance, program: &str) {
-    for direction in DIRECTIONS {
-        // Removes duplicates too, should there be any.
-        for _ in 0..8 {
-            if change(instance, program, &["-D", "FORWARD"], direction).is_err() {
-                break;
-            }
+/// Removes our rules, including duplicates.
+///
+/// # Errors
+/// Fails if some may be left.
+pub fn remove(instance: &Instance, program: &str) -> Result<()> {
+    let (listing, owner) = (list(instance, program)?, instance.owner());
+    if listing.is_outline {
+        // `iptables -D` gives up at the first rule that it can't parse.
+        let (mut nftables, family) = (Nftables::open()?, family_of(program));
+        let rules = nftables.outline(family, FORWARD, &owner)?;
+        for rule in rules.iter().filter(|rule| rule.has_comment) {
+            let deleted = nftables.delete_rule(family, FORWARD, rule.handle);
+            deleted.with_context(|| format!("can't remove our rules from {program}"))?;
+        }
+        return Ok(());
+    }
+    let comment = format!("\"{owner}\"");
+    for rule in rules_of(&listing.text, "FORWARD").filter(|rule| rule.contains(&comment)) {
+        if let Some(direction) = DIRECTIONS
+            .iter()
+            .find(|direction| rule.starts_with(**direction))
+        {
+            let deleted = change(instance, program, &["-D", "FORWARD"], direction);
+            deleted.context("can't remove our rules")?;
         }
     }
+    Ok(())
 }
 
 /// Adds the rules that we and Docker would add for a published port to a saved filter table. `bridge` is Docker's.
@@ -107,6 +138,70 @@ pub fn with_accepts(saved: &str, bridge: &str) -> String {
         .map(|line| format!("{line}\n"));
     rest.chain(rules.iter().map(|rule| format!("-A FORWARD {rule}\n")))
         .collect()
+}
+
+fn list(instance: &Instance, program: &str) -> Result<Listing> {
+    let listed = |text| Listing {
+        text,
+        is_outline: false,
+    };
+    let error = match run(program, &["-S"]) {
+        Ok(text) => return Ok(listed(text.unwrap_or_default())),
+        Err(error) => error,
+    };
+    let family = family_of(program);
+    let listing = match command::run(program, &["--version"]) {
+        Ok(Some(version)) if version.contains("nf_tables") => outline(family, &instance.owner())
+            .map(|text| Listing {
+                text,
+                is_outline: true,
+            }),
+        // The kernel lacks this backend, so the program manages no rules.
+        Ok(_) if !legacy::is_loaded(family, TABLE) => Ok(listed(String::new())),
+        _ => Err(error),
+    };
+    listing.with_context(|| {
+        format!("can't check whether {program} drops packets of {ROUTER_PREFIX}*: make '{program} -S' work")
+    })
+}
+
+/// Reads from the kernel as much of iptables-nft's table as [`position`] needs: FORWARD, and the
+/// chains that all of its packets reach.
+fn outline(family: Family, owner: &str) -> Result<String> {
+    let mut nftables = Nftables::open()?;
+    let mut text = String::new();
+    if nftables.drops_by_policy(family, TABLE, "FORWARD")? {
+        text.push_str("-P FORWARD DROP\n");
+    }
+    let mut seen = BTreeSet::from(["FORWARD", "ACCEPT", "DROP", "RETURN"].map(str::to_owned));
+    let mut pending = vec!["FORWARD".to_owned()];
+    while let Some(chain) = pending.pop() {
+        for rule in nftables.outline(family, (TABLE, &chain), owner)? {
+            text.push_str(&format!("-A {chain} {}\n", options_of(&rule, owner)));
+            pending.extend(rule.target.filter(|target| seen.insert(target.clone())));
+        }
+    }
+    Ok(text)
+}
+
+/// Options that [`position`] treats like those of the real rule.
+fn options_of(rule: &RuleOutline, owner: &str) -> String {
+    match &rule.target {
+        _ if rule.has_comment => {
+            let direction = if rule.matches_input { "-i" } else { "-o" };
+            format!("{direction} {ROUTER_PREFIX}+ -m comment --comment \"{owner}\" -j ACCEPT")
+        }
+        Some(target) => format!("-j {target}"),
+        None => "conditional".to_owned(),
+    }
+}
+
+fn family_of(program: &str) -> Family {
+    if program.starts_with("ip6") {
+        Family::Ipv6
+    } else {
+        Family::Ipv4
+    }
 }
 
 fn change(instance: &Instance, program: &str, what: &[&str], direction: &str) -> Result<()> {

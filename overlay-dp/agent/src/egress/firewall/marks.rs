@@ -92,10 +92,12 @@ impl Marks {
         if made.firewalld {
             lines.push(firewalld::remove().inspect(|_| made.firewalld = false));
         }
-        for program in std::mem::take(&mut made.iptables) {
-            iptables::remove(instance, &program);
-            lines.push(Ok(format!("removed our rules from {program}")));
-        }
+        made.iptables.retain(|program| {
+            let removed = iptables::remove(instance, program);
+            let is_left = removed.is_err();
+            lines.push(removed.map(|()| format!("removed our rules from {program}")));
+            is_left
+        });
         lines.extend(made.sysctls.restore(sysctl::ROOT.as_ref(), false));
         // Without the table, forwarding that is still on would be open.
         if made.table && made.sysctls.is_empty() {

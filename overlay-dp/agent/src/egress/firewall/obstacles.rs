@@ -96,7 +96,11 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
         }
     }
     let mut reported = Vec::new();
-    let drops = predict(Hook::Forward, packets).await?.drops;
+    let Predictions {
+        drops,
+        legacy_error,
+    } = predict(Hook::Forward, packets).await?;
+    problems.extend(legacy_error.as_ref().map(unreadable_legacy));
     for (packet, prediction) in drops.iter().rev() {
         // What users drop in Docker's chain for that purpose is no fault.
         let is_fault = prediction.is_certain && !prediction.passes_through(iptables::USERS);
@@ -189,6 +193,14 @@ async fn dropped_replies(rules: &Rules) -> Result<BTreeSet<String>> {
         Ok(found)
     })
     .await?
+}
+
+/// Describes a [`Predictions::legacy_error`], with the remedy.
+pub fn unreadable_legacy(error: &anyhow::Error) -> String {
+    format!(
+        "this host uses iptables-legacy, whose rules can't be read ({error:#}): install the \
+         package iptables"
+    )
 }
 
 /// The rule or policy that drops a packet, in a message.

@@ -6,7 +6,9 @@ use overlay_host::Uplink;
 use overlay_netfilter::nftables::{Family, Hook, Interface, Packet, Prediction, Status};
 
 use super::firewalld;
-use super::obstacles::{Obstacle, describe, is_of_iptables, legacy_accept, obstacle, predict};
+use super::obstacles::{
+    Obstacle, describe, is_of_iptables, legacy_accept, obstacle, predict, unreadable_legacy,
+};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// A port on which the agent listens.
@@ -75,12 +77,7 @@ pub async fn closed_egress(uplink: &Uplink) -> Result<Vec<String>> {
         let Obstacle { cause, remedy } = obstacle(Hook::Forward, packet, prediction);
         format!("{cause}: {remedy}")
     };
-    let unreadable = found.legacy_error.map(|error| {
-        format!(
-            "this host uses iptables-legacy, whose rules can't be read ({error:#}): install the \
-             package iptables"
-        )
-    });
+    let unreadable = found.legacy_error.as_ref().map(unreadable_legacy);
     Ok(found.drops.iter().map(line).chain(unreadable).collect())
 }
 

@@ -1,5 +1,7 @@
 //! Makes the host match the rules, and compares it with them. Everything here blocks the thread.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, Result, anyhow};
 use overlay_api::Instance;
 use overlay_host::Netlink;
@@ -29,6 +31,8 @@ pub struct Reconciler {
     parts: Parts,
     /// What the sets of audit mode had when the filters changed, which may remove the sets.
     audited: BridgeFlows,
+    /// The iptables programs whose rules couldn't be read the last time.
+    unreadable: BTreeSet<&'static str>,
 }
 
 /// What the host should have, for a check that doesn't hold up changes.
@@ -68,6 +72,7 @@ impl Reconciler {
             loaded: None,
             parts: Parts::default(),
             audited: BridgeFlows::default(),
+            unreadable: BTreeSet::new(),
         })
     }
 
@@ -250,7 +255,19 @@ impl Reconciler {
             }
         }
         for program in iptables::programs() {
-            let iptables::Found { has_ours, missing } = iptables::find(&self.instance, program);
+            let iptables::Found { has_ours, missing } =
+                match iptables::find(&self.instance, program) {
+                    Ok(found) => found,
+                    // Our rules stay as they are until the next poll, and `verify` reports the error.
+                    // Returning it would also hold up containers, whose filters don't depend on this.
+                    Err(error) => {
+                        if self.unreadable.insert(program) {
+                            tracing::warn!("{error:#}");
+                        }
+                        continue;
+                    }
+                };
+            self.unreadable.remove(program);
             // An agent whose state was lost may have left its rules.
             if missing.is_some() || has_ours && !self.marks.made.iptables.contains(program) {
                 self.marks.made.iptables.insert(program.to_owned());
@@ -281,11 +298,13 @@ impl Snapshot {
         for (path, value) in self.sysctls.plan(sysctl::ROOT.as_ref(), &self.rules) {
             all.push(format!("{} is not {value}", path.display()));
         }
-        for program in iptables::programs() {
-            if !self.rules.routers.is_empty()
-                && iptables::find(&self.instance, program).missing.is_some()
-            {
-                all.push(format!("{program} drops packets of {ROUTER_PREFIX}*"));
+        if !self.rules.routers.is_empty() {
+            for program in iptables::programs() {
+                match iptables::find(&self.instance, program) {
+                    Ok(iptables::Found { missing: None, .. }) => {}
+                    Ok(_) => all.push(format!("{program} drops packets of {ROUTER_PREFIX}*")),
+                    Err(error) => all.push(format!("{error:#}")),
+                }
             }
         }
         all

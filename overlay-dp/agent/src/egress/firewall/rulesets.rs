@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use anyhow::{Context as _, Result};
 use overlay_netfilter::nftables::{
-    AddressGroup, Family, Hook, LegacyTable, Nftables, Packet, Prediction,
+    AddressGroup, ChainName, Family, Hook, LegacyTable, Nftables, Packet, Prediction,
 };
 
 use super::{command, iptables, legacy, verdicts};
@@ -25,6 +25,8 @@ pub struct Rulesets {
     pub dockers_bridge: Option<String>,
     /// The first error from reading a table of iptables-legacy. Such tables are left out.
     pub legacy_error: Option<anyhow::Error>,
+    /// The first chain of iptables-nft that iptables can't list. Its extensions were not evaluated.
+    pub unlisted: Option<ChainName>,
 }
 
 impl Rulesets {
@@ -36,6 +38,7 @@ impl Rulesets {
             saved: HashMap::new(),
             dockers_bridge: None,
             legacy_error: None,
+            unlisted: None,
         })
     }
 
@@ -129,7 +132,10 @@ impl Rulesets {
                 base: prediction.base,
                 ..table.predict(hook, packet)?
             }),
-            None => Some(prediction),
+            None => {
+                self.unlisted.get_or_insert_with(|| prediction.base.clone());
+                Some(prediction)
+            }
         }
     }
 
