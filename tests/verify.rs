@@ -114,6 +114,7 @@ fn damage_is_found_and_mended(datapath: &str) {
             bed.interfaces()?;
         } else {
             bed.network_service_restarts()?;
+            bed.dhcp_client_adopts_the_interfaces()?;
         }
         Ok(overlay)
     });
@@ -293,6 +294,51 @@ impl Bed<'_> {
             ns.run(&format!("ping -c1 -w10 {}", self.c2.ip))?;
         }
         Ok(())
+    }
+
+    /// A DHCP client gives each interface a link-local address and routes. The agent removes them
+    /// without `--repair`, and leaves the operator's own alone.
+    fn dhcp_client_adopts_the_interfaces(&self) -> Result<()> {
+        let ns = &self.host.ns;
+        ns.run("ip link add ovp-vpn up type veth peer name vpn")?;
+        ns.run("ip addr add 198.18.0.1/24 dev ovp-vpn")?;
+        ns.run(&format!("ip route add 198.19.0.0/24 via {}", self.c2.ip))?;
+        let config = || anyhow::Ok(ns.run("ip -4 -o addr")? + &ns.run("ip route")?);
+        let before = config()?;
+        let is_restored = || config().is_ok_and(|now| now == before);
+        let links = ns.run("ip -br link show up")?;
+        let names = links
+            .lines()
+            .filter_map(|line| line.split([' ', '@']).next());
+        for (number, name) in
+            (1..).zip(names.filter(|name| name.starts_with("ov") && *name != "ovp-vpn"))
+        {
+            ns.run(&format!("ip addr add 169.254.7.{number}/16 dev {name}"))?;
+            wait_until(&format!("{name} loses the address"), SOON, is_restored)?;
+            ns.run(&format!(
+                "ip route add default dev {name} metric 1000 proto dhcp"
+            ))?;
+            wait_until(&format!("{name} loses the route"), SOON, is_restored)?;
+        }
+        // The agent waits twice as long each time, until `verify` gets there first.
+        let mut found = Vec::new();
+        for _ in 0..12 {
+            ns.run("ip addr add 169.254.7.7/16 dev ovr-4096")?;
+            found = self.host.differences()?;
+            wait_until("the address is gone", 2 * SOON, is_restored)?;
+            if !found.is_empty() {
+                break;
+            }
+        }
+        let is_reported =
+            |line: &String| line.contains("169.254.7.7") && line.contains("ov[clpr]-*");
+        ensure!(found.iter().any(is_reported), "{found:?}");
+        ensure!(
+            before.contains("198.18.0.1") && before.contains("198.19.0.0/24"),
+            "{before}"
+        );
+        ns.run(&format!("ping -c1 -w10 {}", self.c2.ip))?;
+        ns.run("ip link del ovp-vpn").map(drop)
     }
 
     /// Damages something: `verify` finds it at that place, in these words; `--repair` mends it and

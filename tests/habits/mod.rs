@@ -72,6 +72,12 @@ fn keeps_its_lan(lab: &Lab) -> Result<()> {
         .run(&format!("ping -c 1 -w 10 {}", host.gateway()))?;
     let route = host.ns.run("ip route get 10.0.7.9")?;
     ensure!(route.contains("dev lan0"), "{route}");
+    // The kernel removes the route to the aliases together with the interface's only IPv4 address.
+    host.ns.run("ip addr add 169.254.7.7/16 dev ovr-4097")?;
+    wait_until("the foreign address is gone", SOON, || {
+        let routes = host.ns.run("ip -4 route show table all dev ovr-4097");
+        routes.is_ok_and(|routes| routes.contains("0.0.7.0/24") && !routes.contains("169.254"))
+    })?;
     // Once the LAN is gone, the host routes the network.
     host.ns.run("ip link del lan0")?;
     wait_until("the host's own address in the network", SOON, || {

@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 
 use crate::datapath::{self, SharedTables};
 use crate::local::ContainerPort;
-use crate::reconciler::{Components, Reconciler};
+use crate::reconciler::{Components, ExpectedConfig, Reconciler};
 use crate::report::Report;
 use crate::{multicast, ports, underlay};
 
@@ -31,6 +31,7 @@ pub struct Snapshot {
     tables: SharedTables,
     datapath: datapath::Inspector,
     ports: ports::Inspector,
+    config: ExpectedConfig,
     groups: Option<Arc<[MdbEntry]>>,
     data_port: Option<String>,
     firewall: BoxFuture<'static, Vec<String>>,
@@ -76,6 +77,7 @@ impl Snapshot {
             cluster_dir: instance.cluster_dir(),
             tables: Arc::clone(parts.datapath.tables()),
             ports: parts.ports.inspector(),
+            config: ExpectedConfig::new(instance, cluster, parts.ports.state()),
             groups: parts.datapath.slow().members(),
             data_port: parts.underlay.data_port_ifname(),
             firewall: Box::pin(parts.egress.firewall().differences()),
@@ -106,6 +108,7 @@ impl Snapshot {
             datapath: self.datapath.check(&links, &mut report)?,
             ports: self.ports.check(&host, &links, &mut report).await?,
         };
+        self.config.check(&host, &mut report).await?;
         if let Some(name) = self.data_port
             && !links.values().any(|link| link.name == name && link.up)
         {

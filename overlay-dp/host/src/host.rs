@@ -31,6 +31,20 @@ impl Netlink {
         Ok(Netlink { handle })
     }
 
+    /// Same as [`Netlink::new`], but the kernel applies the filters in requests for dumps.
+    pub(crate) fn filtering() -> Result<Netlink> {
+        use rtnetlink::proto::sys::AsyncSocket as _;
+        let runtime = runtime()?;
+        let (mut connection, handle) = connect()?;
+        let set = connection
+            .socket_mut()
+            .socket_ref()
+            .set_netlink_get_strict_chk(true);
+        set.map_err(|e| Error::kernel("configure a netlink socket", e))?;
+        runtime.spawn(connection);
+        Ok(Netlink { handle })
+    }
+
     /// Opens a netlink socket in `netns`. Its connection is not spawned: pass it to [`drive`].
     pub(crate) fn inside(netns: &Netns) -> Result<(Netlink, Connection<RouteNetlinkMessage>)> {
         let runtime = runtime()?;

@@ -37,12 +37,21 @@ impl InterfaceNames {
     pub fn get(&mut self, index: u32) -> Result<Option<&str>> {
         let name = match self.known.entry(index) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => match netdevice::index_to_name(&self.socket, index) {
-                Err(Errno::NODEV) => entry.insert(None),
-                Err(error) => return Err(Error::kernel("look up an interface's name", error)),
-                Ok(name) => entry.insert(Some(name)),
-            },
+            Entry::Vacant(entry) => entry.insert(look_up(&self.socket, index)?),
         };
         Ok(name.as_deref())
+    }
+
+    /// Same as [`InterfaceNames::get`], but asks the kernel each time and remembers nothing.
+    pub(crate) fn current(&self, index: u32) -> Result<Option<String>> {
+        look_up(&self.socket, index)
+    }
+}
+
+fn look_up(socket: &OwnedFd, index: u32) -> Result<Option<String>> {
+    match netdevice::index_to_name(socket, index) {
+        Ok(name) => Ok(Some(name)),
+        Err(Errno::NODEV) => Ok(None),
+        Err(error) => Err(Error::kernel("look up an interface's name", error)),
     }
 }

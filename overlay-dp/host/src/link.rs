@@ -146,7 +146,8 @@ impl LinkInfo {
         self.framing == Framing::Tunnel || self.kind == "tun"
     }
 
-    pub(crate) fn is_owned_by(&self, owner: &str) -> bool {
+    /// Whether the interface has the mark of the agent `owner`.
+    pub fn is_owned_by(&self, owner: &str) -> bool {
         match &self.alias {
             Some(alias) => alias == owner,
             None => self.group == birth_mark(owner),

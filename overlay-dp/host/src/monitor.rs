@@ -1,9 +1,9 @@
 //! Netlink notifications about links, addresses, routes and neighbours.
 
-use std::future::{Future, ready};
+use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use ipnetwork::IpNetwork;
 use overlay_core::model::MacAddr;
 use rtnetlink::MulticastGroup;
@@ -15,10 +15,11 @@ use rtnetlink::proto::sys::AsyncSocket;
 use tokio::sync::mpsc::{self, Receiver, Sender, error::TrySendError};
 
 use crate::addresses::address;
+use crate::interface_config::{is_named_like_ours, route_config};
 use crate::nexthop::usable_mac;
 use crate::routes::ip;
 use crate::shapers::is_shaper;
-use crate::{Error, LinkInfo, Result};
+use crate::{Error, InterfaceNames, LinkInfo, Result};
 
 /// Events queued for the receiver. When there are more, it gets [`HostEvent::Overrun`] instead.
 const QUEUE: usize = 1024;
@@ -84,6 +85,12 @@ pub enum HostEvent {
         /// False if it was deleted.
         added: bool,
     },
+    /// An interface that is named like ours has got an [`IpConfig`](crate::IpConfig). This follows
+    /// the event for the address or route itself.
+    Configured {
+        /// Interface index.
+        ifindex: u32,
+    },
     /// An interface has got a [shaper](crate::Netlink::shapers).
     Shaper,
     /// Notifications were lost: read everything again.
@@ -115,7 +122,11 @@ impl Monitor {
             tracing::debug!("can't enlarge the receive buffer for netlink events");
         }
         let (tx, rx) = mpsc::channel(QUEUE);
-        let events = messages.filter_map(|(message, _)| ready(event(message)));
+        let names = InterfaceNames::new()?;
+        let events = messages.flat_map(move |(message, _)| {
+            let configured = configured(&message, &names);
+            stream::iter(event(message).into_iter().chain(configured))
+        });
         let task = async move {
             // Dropping the handle would end the connection.
             let _handle = handle;
@@ -193,6 +204,23 @@ fn event(message: NetlinkMessage<RouteNetlinkMessage>) -> Option<HostEvent> {
     }
 }
 
+/// The [`HostEvent::Configured`] for a message, if it has one.
+fn configured(
+    message: &NetlinkMessage<RouteNetlinkMessage>,
+    names: &InterfaceNames,
+) -> Option<HostEvent> {
+    let ifindex = match &message.payload {
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewAddress(m)) => m.header.index,
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(m)) => route_config(m)?.0,
+        _ => return None,
+    };
+    let may_be_ours = match names.current(ifindex) {
+        Ok(name) => name.is_some_and(|name| is_named_like_ours(&name)),
+        Err(_) => true,
+    };
+    may_be_ours.then_some(HostEvent::Configured { ifindex })
+}
+
 fn changed(link: LinkInfo) -> HostEvent {
     HostEvent::LinkChanged {
         ifindex: link.index,
@@ -242,7 +270,6 @@ fn route(message: &RouteMessage) -> Option<HostEvent> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures_util::stream;
 
     fn neighbour(last: u8) -> HostEvent {
         HostEvent::Neighbour {

@@ -5,6 +5,7 @@
 //! to the components that it concerns, after the cluster's events for the same change: see [`order`].
 
 mod drift;
+mod foreign;
 mod order;
 mod restore;
 
@@ -16,7 +17,8 @@ use overlay_core::cluster_state::{ClusterState, Version};
 use overlay_core::model::Network;
 use overlay_host::Netlink;
 
-use drift::Drift;
+use drift::{Additions, Drift};
+pub use foreign::ExpectedConfig;
 use order::EventBarrier;
 
 use crate::datapath::Datapath;
@@ -72,6 +74,7 @@ pub struct Reconciler {
     revision: u64,
     barrier: EventBarrier,
     drift: Drift,
+    additions: Additions,
 }
 
 /// The cluster state is ahead of the events that the components have had. More are on their way.
@@ -119,6 +122,7 @@ impl Reconciler {
             revision: 0,
             barrier: EventBarrier::default(),
             drift: Drift::default(),
+            additions: Additions::default(),
         };
         let mut desired = Desired::default();
         let mut deltas = cluster.state(|state| {
@@ -137,6 +141,7 @@ impl Reconciler {
         this.desired = desired;
         // Another program may have changed the interfaces while no agent ran.
         this.suspect_all(parts);
+        this.additions.suspect_all(tokio::time::Instant::now());
         this
     }
 

@@ -1,12 +1,14 @@
-//! Restores our links, addresses and routes on the host after another program has changed them.
+//! Restores our links, addresses and routes on the host after another program has changed them,
+//! and removes the addresses and routes that it has added.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use overlay_host::HostEvent;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Components, Reconciler};
+use super::foreign::REMEDY;
+use super::{Components, ExpectedConfig, Reconciler};
 use crate::datapath::LINKS;
 use crate::ifnames::{name_of, router_ifname, router_vni};
 
@@ -47,7 +49,11 @@ impl Reconciler {
                     }
                 }
             }
-            HostEvent::Overrun => self.suspect_all(parts),
+            HostEvent::Configured { ifindex } => self.additions.suspect(*ifindex, now),
+            HostEvent::Overrun => {
+                self.suspect_all(parts);
+                self.additions.suspect_all_later(now);
+            }
             _ => {}
         }
     }
@@ -60,7 +66,13 @@ impl Reconciler {
 
     /// Waits until [`Reconciler::restore_drifted`] is due. Cancel safe.
     pub async fn wait(&self) {
-        match self.drift.due() {
+        match self
+            .drift
+            .due()
+            .into_iter()
+            .chain(self.additions.due())
+            .min()
+        {
             Some(due) => sleep_until(due).await,
             None => std::future::pending().await,
         }
@@ -68,15 +80,59 @@ impl Reconciler {
 
     /// Restores the interfaces that have changed.
     pub async fn restore_drifted(&mut self, parts: &mut Components) {
-        let names = self.drift.take();
-        self.restore(names, parts).await;
+        let now = Instant::now();
+        for only in self.additions.take(now) {
+            self.remove_foreign(only, parts).await;
+        }
+        if self.drift.due().is_some_and(|due| due <= now) {
+            let names = self.drift.take();
+            self.restore(names, parts).await;
+        }
     }
 
     /// Restores all interfaces except the ports of containers, which `verify` checks one by one.
     pub(super) async fn restore_all(&mut self, parts: &mut Components) {
+        self.remove_foreign(None, parts).await;
         let mut names = all_interfaces(parts);
         names.retain(|name| parts.ports.state().port(name).is_none());
         self.restore(names, parts).await;
+    }
+
+    /// Removes foreign addresses and routes from all our interfaces, or `only` from the one with this index.
+    async fn remove_foreign(&mut self, only: Option<u32>, parts: &mut Components) {
+        let expected = ExpectedConfig::new(&self.instance, &self.cluster, parts.ports.state());
+        let foreign = match expected.find_foreign(&self.host, only).await {
+            Ok(foreign) => foreign,
+            Err(error) => {
+                tracing::warn!("can't check the addresses and routes of our interfaces: {error:#}");
+                return self.additions.suspect_all_later(Instant::now());
+            }
+        };
+        let mut changed = BTreeMap::new();
+        for entry in foreign {
+            match self.host.remove_ip_config(&entry).await {
+                Ok(()) => {
+                    changed
+                        .entry((entry.ifindex, entry.ifname))
+                        .or_insert(entry.config);
+                }
+                Err(error) => {
+                    tracing::warn!("{error}");
+                    self.additions.suspect_all_later(Instant::now());
+                }
+            }
+        }
+        for ((ifindex, name), config) in changed {
+            // The kernel may have removed a router's own routes together with the address.
+            if router_vni(&name).is_some() && self.restore_one(&name, parts).await.is_err() {
+                self.drift.suspect(name.clone(), Instant::now());
+            }
+            if self.additions.removed(ifindex, Instant::now()) {
+                tracing::warn!(interface = %name, "removed {config}, which another program had added: {REMEDY}");
+            } else {
+                tracing::debug!(interface = %name, "removed {config}");
+            }
+        }
     }
 
     async fn restore(&mut self, names: BTreeSet<String>, parts: &mut Components) {

@@ -167,7 +167,7 @@ impl NextHops {
             // A VTEP can only be affected if its address is in the route's destination.
             HostEvent::Route(to) => self.mark_in(to.network()..=last(*to), |_| true),
             HostEvent::Address { .. } | HostEvent::Overrun => self.mark_all(),
-            HostEvent::Shaper => {}
+            HostEvent::Configured { .. } | HostEvent::Shaper => {}
         }
     }
 

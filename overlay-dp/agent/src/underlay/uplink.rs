@@ -70,7 +70,7 @@ impl Underlay {
             // This includes interfaces that may become the uplink.
             HostEvent::Address { .. } | HostEvent::Overrun => true,
             HostEvent::Route(to) => to.prefix() == 0 && self.watch.problem.is_some(),
-            HostEvent::Neighbour { .. } | HostEvent::Shaper => false,
+            HostEvent::Neighbour { .. } | HostEvent::Configured { .. } | HostEvent::Shaper => false,
         };
         if ours {
             self.next_hops.look_soon();
