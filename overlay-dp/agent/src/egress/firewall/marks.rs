@@ -48,15 +48,24 @@ struct Stored {
     made: Made,
 }
 
+impl Stored {
+    /// The changes that are still in effect during a boot. An unknown boot is no proof of a reboot.
+    fn during(self, boot: Option<&str>) -> Stored {
+        if self.boot.is_empty() || boot.is_none_or(|boot| boot == self.boot) {
+            self
+        } else {
+            Stored::default()
+        }
+    }
+}
+
 impl Marks {
     /// Reads the recorded changes. There are none without a file, or after a reboot.
     pub fn load(instance: &Instance) -> Result<Marks> {
         let file: JsonFile<Stored> = JsonFile::new(&instance.state_dir(), FILE)?;
-        let mut saved = file.load()?;
         let boot = boot();
-        if !saved.boot.is_empty() && saved.boot != boot {
-            saved = Stored::default();
-        }
+        let saved = file.load()?.during(boot.as_deref());
+        let boot = boot.unwrap_or_else(|| saved.boot.clone());
         Ok(Marks {
             made: saved.made.clone(),
             boot,
@@ -116,10 +125,10 @@ fn remove_table(instance: &Instance, host: &Netlink) -> Result<String> {
     Ok(format!("removed nftables table {name}"))
 }
 
-/// The id of the current boot.
-fn boot() -> String {
+/// The id of the current boot, if it can be read.
+fn boot() -> Option<String> {
     let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    id.map_or_else(|_| String::new(), |id| id.trim().to_owned())
+    Some(id.ok()?.trim().to_owned())
 }
 
 #[cfg(test)]
@@ -145,5 +154,19 @@ mod tests {
             let written = serde_json::to_value(&made).unwrap();
             assert_eq!(written["sysctls"].as_array().unwrap().len(), sysctls);
         }
+    }
+
+    #[test]
+    fn changes_are_forgotten_only_after_a_known_reboot() {
+        let mut stored = Stored {
+            boot: "a".to_owned(),
+            ..Stored::default()
+        };
+        stored.made.table = true;
+        let is_kept = |boot| stored.clone().during(boot).made.table;
+        assert_eq!(
+            [Some("a"), None, Some("b")].map(is_kept),
+            [true, true, false]
+        );
     }
 }

@@ -121,12 +121,12 @@ impl Reconciler {
             if !has_ipv6 {
                 log(sysctls.restore(root, true))?;
             }
-            sysctls.plan(root, &with_routers(routers))
+            sysctls.plan(root, &with_routers(routers))?
         } else {
             let routers = routers.filter(|interface| due.routers.contains(&interface.ifname));
-            sysctl::plan_routers(root, &with_routers(routers.chain(&after.routers)).routers)
+            sysctl::plan_routers(root, &with_routers(routers.chain(&after.routers)).routers)?
         };
-        let transit = sysctls.transit(root);
+        let transit = sysctls.transit(root)?;
         self.marks.made.table = true;
         self.marks.save()?;
         let routed = if due.routing { self.route() } else { Ok(()) };
@@ -295,8 +295,12 @@ impl Snapshot {
             Ok(mut nftables) => table_difference(&mut nftables, &name, &wanted),
             Err(error) => Some(format!("nftables table {name} can't be read ({error})")),
         });
-        for (path, value) in self.sysctls.plan(sysctl::ROOT.as_ref(), &self.rules) {
-            all.push(format!("{} is not {value}", path.display()));
+        match self.sysctls.plan(sysctl::ROOT.as_ref(), &self.rules) {
+            Ok(plan) => all.extend(
+                plan.iter()
+                    .map(|(path, value)| format!("{} is not {value}", path.display())),
+            ),
+            Err(error) => all.push(format!("{error:#}")),
         }
         if !self.rules.routers.is_empty() {
             for program in iptables::programs() {

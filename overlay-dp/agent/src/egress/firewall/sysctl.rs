@@ -113,39 +113,45 @@ impl Changes {
     }
 
     /// The settings below `root` that aren't as they must be. Records them as changed.
-    pub fn plan(&mut self, root: &Path, rules: &Rules) -> Plan {
+    ///
+    /// # Errors
+    /// Fails if a setting can't be read.
+    pub fn plan(&mut self, root: &Path, rules: &Rules) -> Result<Plan> {
         self.sysctls.retain_mut(Setting::follow_rename);
         self.before_ipv6.iter_mut().for_each(Link::refresh);
         let mut plan = Plan::new();
-        if is(&root.join(IPV4_SWITCH), "0") {
-            plan.extend(replacing(root, "ipv4", "forwarding", ("0", "1")));
+        if is(&root.join(IPV4_SWITCH), "0")? {
+            plan.extend(replacing(root, "ipv4", "forwarding", ("0", "1"))?);
         }
-        plan.extend(plan_neighbours(&root.join("ipv4")));
+        plan.extend(plan_neighbours(&root.join("ipv4"))?);
         if rules.routers.iter().any(EgressInterface::has_ipv6) {
-            plan.extend(self.plan_ipv6(root));
-            plan.extend(plan_neighbours(&root.join("ipv6")));
+            plan.extend(self.plan_ipv6(root)?);
+            plan.extend(plan_neighbours(&root.join("ipv6"))?);
         }
         for (path, after) in &plan {
-            self.record(path, after);
+            self.record(path, after)?;
         }
-        plan.extend(plan_routers(root, &rules.routers));
-        plan
+        plan.extend(plan_routers(root, &rules.routers)?);
+        Ok(plan)
     }
 
-    fn plan_ipv6(&mut self, root: &Path) -> Plan {
+    fn plan_ipv6(&mut self, root: &Path) -> Result<Plan> {
         let (switch, default) = (root.join(IPV6_SWITCH), root.join(IPV6_DEFAULT));
-        if is(&switch, "0") {
+        if is(&switch, "0")? {
             self.sysctls
                 .retain(|setting| setting.path != switch && setting.path != default);
             self.before_ipv6.clear();
             if root.join("ipv6/conf/all/force_forwarding").exists() {
                 return replacing(root, "ipv6", "force_forwarding", ("0", "1"));
             }
-            self.before_ipv6 = interfaces(root, "ipv6").map(Link::named).collect();
+            self.before_ipv6 = interfaces(root, "ipv6")?
+                .into_iter()
+                .map(Link::named)
+                .collect();
             // Turning the switch on removes the routes of interfaces that have 1 here.
-            let mut plan = replacing(root, "ipv6", "accept_ra", ("1", "2"));
+            let mut plan = replacing(root, "ipv6", "accept_ra", ("1", "2"))?;
             plan.extend([(switch, "1"), (default, "0")]);
-            return plan;
+            return Ok(plan);
         }
         if self.has(&switch) && !self.has(&default) {
             // Release 0.2.0 has turned the switch on, and recorded only these interfaces.
@@ -155,26 +161,29 @@ impl Changes {
                 .filter(|it| it.path.ends_with("accept_ra"));
             let names = of_ipv6.filter_map(|it| interface_of(&it.path));
             self.before_ipv6 = names.map(Link::named).collect();
-            return vec![(default, "0")];
+            return Ok(vec![(default, "0")]);
         }
-        if self.has(&switch) && is(&default, "1") {
+        if self.has(&switch) && is(&default, "1")? {
             // Another program wants forwarding, so it has to stay on, with what it requires.
             let ipv6 = root.join("ipv6");
             self.sysctls
                 .retain(|setting| !setting.path.starts_with(&ipv6));
             self.before_ipv6.clear();
         }
-        Plan::new()
+        Ok(Plan::new())
     }
 
     /// What must not be forwarded once the recorded changes are made.
-    pub fn transit(&self, root: &Path) -> Transit {
+    ///
+    /// # Errors
+    /// Fails if a setting can't be read.
+    pub fn transit(&self, root: &Path) -> Result<Transit> {
         let mut transit = Transit::default();
         for (family, switch, dir, key) in [
             (Family::Ipv4, IPV4_SWITCH, "ipv4", "forwarding"),
             (Family::Ipv6, IPV6_SWITCH, "ipv6", "force_forwarding"),
         ] {
-            if is(&root.join(switch), "0") {
+            if is(&root.join(switch), "0")? {
                 let paths = self.sysctls.iter().map(|setting| &setting.path);
                 let paths = paths.filter(|it| it.starts_with(root.join(dir)) && it.ends_with(key));
                 let names = paths.filter_map(|path| interface_of(path));
@@ -186,7 +195,7 @@ impl Changes {
         transit
             .interfaces
             .extend(names.map(|name| (Family::Ipv6, name)));
-        transit
+        Ok(transit)
     }
 
     /// Restores the settings below `root`, or only those of IPv6. Returns a line or an error for
@@ -194,9 +203,14 @@ impl Changes {
     pub fn restore(&mut self, root: &Path, only_ipv6: bool) -> Vec<Result<String>> {
         let (mut lines, ipv6) = (Vec::new(), root.join("ipv6"));
         // Another program may have taken over IPv6 forwarding while no agent ran.
-        if self.has(&root.join(IPV6_DEFAULT)) && is(&root.join(IPV6_DEFAULT), "1") {
-            self.sysctls
-                .retain(|setting| !setting.path.starts_with(&ipv6));
+        if self.has(&root.join(IPV6_DEFAULT)) {
+            match is(&root.join(IPV6_DEFAULT), "1") {
+                Ok(true) => self
+                    .sysctls
+                    .retain(|setting| !setting.path.starts_with(&ipv6)),
+                Ok(false) => {}
+                Err(error) => return vec![Err(error)],
+            }
         }
         // In reverse, so that interfaces accept router advertisements at all times.
         for setting in std::mem::take(&mut self.sysctls).into_iter().rev() {
@@ -217,13 +231,13 @@ impl Changes {
         self.sysctls.iter().any(|setting| setting.path == path)
     }
 
-    fn record(&mut self, path: &Path, after: &str) {
+    fn record(&mut self, path: &Path, after: &str) -> Result<()> {
         let before = match path.ends_with(IPV6_DEFAULT) {
             // It was 0 together with the switch.
             true => Some("0".to_owned()),
-            false => read(path),
+            false => read(path)?,
         };
-        let Some(before) = before else { return };
+        let Some(before) = before else { return Ok(()) };
         self.sysctls.retain(|setting| setting.path != path);
         self.sysctls.push(Setting {
             path: path.to_owned(),
@@ -231,6 +245,7 @@ impl Changes {
             after: after.to_owned(),
             ifindex: interface_of(path).and_then(|name| if_nametoindex(name.as_str()).ok()),
         });
+        Ok(())
     }
 }
 
@@ -250,14 +265,14 @@ impl Setting {
     fn restore(&self, root: &Path) -> Result<String> {
         let Setting { path, before, .. } = self;
         let shown = path.display();
-        if !is(path, &self.after) {
+        if !is(path, &self.after)? {
             return Ok(format!(
                 "left {shown} alone: another program has changed it"
             ));
         }
         let ipv4 = root.join("ipv4");
         let is_ipv4_forwarding = path.starts_with(&ipv4) && !path.starts_with(ipv4.join("neigh"));
-        if is_ipv4_forwarding && is(&root.join(IPV4_SWITCH), "1") {
+        if is_ipv4_forwarding && is(&root.join(IPV4_SWITCH), "1")? {
             return Ok(format!(
                 "left {shown} alone: forwarding is on for the whole host"
             ));
@@ -268,15 +283,20 @@ impl Setting {
 }
 
 /// Raises the limits of a family's neighbour table, unless somebody has chosen others.
-fn plan_neighbours(family: &Path) -> impl Iterator<Item = (PathBuf, &'static str)> {
-    NEIGHBOUR_LIMITS.into_iter().filter_map(|(key, old, new)| {
+fn plan_neighbours(family: &Path) -> Result<Plan> {
+    let mut plan = Plan::new();
+    for (key, old, new) in NEIGHBOUR_LIMITS {
         let path = family.join(key);
-        is(&path, old).then_some((path, new))
-    })
+        plan.extend(is(&path, old)?.then_some((path, new)));
+    }
+    Ok(plan)
 }
 
 /// The settings of routers' interfaces that aren't as they must be.
-pub fn plan_routers(root: &Path, routers: &[EgressInterface]) -> Plan {
+///
+/// # Errors
+/// Fails if a setting can't be read.
+pub fn plan_routers(root: &Path, routers: &[EgressInterface]) -> Result<Plan> {
     let mut plan = Plan::new();
     for interface in routers {
         let forced = interface
@@ -290,12 +310,12 @@ pub fn plan_routers(root: &Path, routers: &[EgressInterface]) -> Plan {
                 .join("conf")
                 .join(&interface.ifname)
                 .join(key);
-            if read(&path).is_some_and(|now| now != value) {
+            if read(&path)?.is_some_and(|now| now != value) {
                 plan.push((path, value));
             }
         }
     }
-    plan
+    Ok(plan)
 }
 
 /// Writes settings. Those of interfaces that are gone are skipped.
@@ -314,35 +334,48 @@ pub fn write(plan: &Plan) -> Result<()> {
 }
 
 /// Plans to replace a value of a setting on all interfaces of others.
-fn replacing(root: &Path, family: &str, key: &str, (old, new): (&str, &'static str)) -> Plan {
-    let conf = root.join(family).join("conf");
-    let paths = interfaces(root, family).map(|name| conf.join(name).join(key));
-    paths
-        .filter(|path| is(path, old))
-        .map(|path| (path, new))
-        .collect()
+fn replacing(
+    root: &Path,
+    family: &str,
+    key: &str,
+    (old, new): (&str, &'static str),
+) -> Result<Plan> {
+    let mut plan = Plan::new();
+    for name in interfaces(root, family)? {
+        let path = root.join(family).join("conf").join(name).join(key);
+        plan.extend(is(&path, old)?.then_some((path, new)));
+    }
+    Ok(plan)
 }
 
 /// All interfaces except ours and the loopback.
-fn interfaces(root: &Path, family: &str) -> impl Iterator<Item = String> + use<> {
-    let entries = fs::read_dir(root.join(family).join("conf"));
-    let entries = entries.into_iter().flatten().flatten();
-    entries
+fn interfaces(root: &Path, family: &str) -> Result<Vec<String>> {
+    let conf = root.join(family).join("conf");
+    let entries = fs::read_dir(&conf).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let entries = entries.with_context(|| format!("can't read {}", conf.display()))?;
+    let names = entries
+        .into_iter()
         .filter_map(|entry| entry.file_name().into_string().ok())
         .filter(|name| !["all", "default", "lo"].contains(&name.as_str()))
-        .filter(|name| !name.starts_with(ROUTER_PREFIX) && !is_internal(name))
+        .filter(|name| !name.starts_with(ROUTER_PREFIX) && !is_internal(name));
+    Ok(names.collect())
 }
 
 fn interface_of(path: &Path) -> Option<String> {
     Some(path.parent()?.file_name()?.to_str()?.to_owned())
 }
 
-fn read(path: &Path) -> Option<String> {
-    Some(fs::read_to_string(path).ok()?.trim().to_owned())
+/// Returns `None` if this kernel lacks the setting, or its interface is gone.
+fn read(path: &Path) -> Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Ok(value) => Ok(Some(value.trim().to_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("can't read {}", path.display())),
+    }
 }
 
-fn is(path: &Path, value: &str) -> bool {
-    read(path).as_deref() == Some(value)
+fn is(path: &Path, value: &str) -> Result<bool> {
+    Ok(read(path)?.as_deref() == Some(value))
 }
 
 #[cfg(test)]

@@ -50,8 +50,8 @@ impl Host {
             routers: vec![interface],
             ..Rules::default()
         };
-        write(&self.changes.plan(self.root.path(), &rules)).unwrap();
-        let transit = self.changes.transit(self.root.path());
+        write(&self.changes.plan(self.root.path(), &rules).unwrap()).unwrap();
+        let transit = self.changes.transit(self.root.path()).unwrap();
         assert_eq!(transit.is_ipv6_global, !transit.interfaces.is_empty());
         transit
             .interfaces
@@ -63,7 +63,7 @@ impl Host {
     /// The switch, its default, and whether nic0 accepts router advertisements.
     fn values(&self) -> [String; 3] {
         ["all/forwarding", "default/forwarding", "nic0/accept_ra"]
-            .map(|setting| read(&self.path(setting)).unwrap())
+            .map(|setting| read(&self.path(setting)).unwrap().unwrap())
     }
 
     fn restore(&mut self) {
@@ -109,8 +109,12 @@ fn a_host_that_forwards_already_is_left_alone() {
 #[test]
 fn forwarding_that_an_earlier_release_turned_on_is_restricted() {
     let mut host = Host::new();
-    host.changes.record(&host.path("nic0/accept_ra"), "2");
-    host.changes.record(&host.path("all/forwarding"), "1");
+    host.changes
+        .record(&host.path("nic0/accept_ra"), "2")
+        .unwrap();
+    host.changes
+        .record(&host.path("all/forwarding"), "1")
+        .unwrap();
     fs::write(host.path("nic0/accept_ra"), "2").unwrap();
     host.turn_on();
     assert_eq!(host.apply(), ["nic0"]);
@@ -127,9 +131,27 @@ fn default_limits_of_the_neighbour_table_are_raised_and_restored() {
     fs::write(root.join(IPV4_SWITCH), "1").unwrap();
     fs::write(&limits[0], "600\n").unwrap();
     fs::write(&limits[1], "1024\n").unwrap();
-    let values = || limits.each_ref().map(|path| read(path).unwrap());
+    let values = || limits.each_ref().map(|path| read(path).unwrap().unwrap());
     host.apply();
     assert_eq!(values(), ["600", "65536"]);
     host.changes.restore(&root, false);
     assert_eq!(values(), ["600", "1024"]);
+}
+
+#[test]
+fn a_setting_that_cant_be_read_neither_lifts_the_block_nor_is_forgotten() {
+    let mut host = Host::new();
+    host.apply();
+    let (root, switch) = (host.root.path().to_owned(), host.path("all/forwarding"));
+    // Reading a directory fails even for root.
+    fs::remove_file(&switch).unwrap();
+    fs::create_dir(&switch).unwrap();
+    assert!(host.changes.transit(&root).is_err());
+    assert!(
+        host.changes
+            .restore(&root, false)
+            .iter()
+            .any(Result::is_err)
+    );
+    assert!(host.changes.has(&switch));
 }
