@@ -202,15 +202,18 @@ impl Bpf {
             .try_for_each(|xsks| xsks.unset(0))?)
     }
 
-    /// Whether an earlier agent has left pinned links below `pin_dir`.
+    /// Whether an earlier agent has left pinned links below `pin_dir`. Also true if that can't be
+    /// read, so that no caller removes a running data path.
     pub fn is_pinned(pin_dir: &Path) -> bool {
+        use std::io::ErrorKind::{NotADirectory, NotFound};
+        let may_exist = |error: std::io::Error| !matches!(error.kind(), NotFound | NotADirectory);
         let has_links = |version: fs::DirEntry| {
             let links = version.path().join(LINKS).read_dir();
-            links.is_ok_and(|mut links| links.next().is_some())
+            links.map_or_else(may_exist, |mut links| links.next().is_some())
         };
-        pin_dir
-            .read_dir()
-            .is_ok_and(|versions| versions.flatten().any(has_links))
+        pin_dir.read_dir().map_or_else(may_exist, |mut versions| {
+            versions.any(|version| version.map_or(true, has_links))
+        })
     }
 
     /// Removes every pin below `pin_dir`. This detaches the links, and frees the maps once nothing
@@ -300,5 +303,17 @@ fn absent_is_fine(result: Result<(), MapError>) -> Result<(), MapError> {
             Ok(())
         }
         other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pins_that_cant_be_read_may_exist() {
+        assert!(!Bpf::is_pinned("/dev/null/pins".as_ref()));
+        let too_long = "x".repeat(5000);
+        assert!(Bpf::is_pinned(too_long.as_ref()));
     }
 }

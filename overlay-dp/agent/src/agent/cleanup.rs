@@ -27,11 +27,11 @@ pub struct Before {
 }
 
 impl Before {
-    /// Finds out what is there now.
+    /// Finds out what is there now. What can't be read counts as present, so that it isn't removed.
     pub fn read(instance: &Instance) -> Before {
         Before {
             datapath: Bpf::is_pinned(&instance.pin_dir()),
-            state: instance.state_dir().exists(),
+            state: instance.state_dir().try_exists().unwrap_or(true),
             firewall: egress::has_changed_host(instance),
         }
     }

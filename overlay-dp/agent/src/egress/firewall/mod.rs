@@ -319,9 +319,10 @@ async fn run(
     }
 }
 
-/// Whether an agent of this instance has recorded changes that weren't undone.
+/// Whether an agent of this instance has recorded changes that weren't undone, or may have.
 pub fn has_changed_host(instance: &Instance) -> bool {
-    instance.state_dir().exists() && Marks::load(instance).is_ok_and(|marks| !marks.is_empty())
+    let is_new = matches!(instance.state_dir().try_exists(), Ok(false));
+    !is_new && !Marks::load(instance).is_ok_and(|marks| marks.is_empty())
 }
 
 /// Undoes the changes that an agent of this instance made. Returns a line for each.
