@@ -1,5 +1,6 @@
 //! Changes and reads the table in one container's namespace.
 
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -139,8 +140,8 @@ impl Loader {
     /// Describes how the kernel's table differs from the one that was loaded.
     pub fn difference(&self) -> Option<String> {
         let (inside, table) = self.loaded.as_ref()?;
-        let compare = || table_difference(&mut Nftables::open().ok()?, &self.name, table);
-        Some(format!("its {}", inside.run(compare).ok()??))
+        let compare = || Ok(table_difference(&mut Nftables::open()?, &self.name, table));
+        describe(inside.run(compare))
     }
 
     /// Adds to the totals what the table has counted since the last call.
@@ -157,6 +158,17 @@ impl Loader {
             self.counted = counts;
         }
     }
+}
+
+/// Describes the result of a comparison in a container. A container that is gone has no difference.
+fn describe(compared: overlay_host::Result<io::Result<Option<String>>>) -> Option<String> {
+    let error = match compared {
+        Ok(Ok(difference)) => return Some(format!("its {}", difference?)),
+        Ok(Err(error)) => error.to_string(),
+        Err(error) if error.errno().is_some() => error.to_string(),
+        Err(_) => return None,
+    };
+    Some(format!("its nftables table can't be read ({error})"))
 }
 
 /// Adds the chains for a container that has all its interfaces. The thread must be in its namespace.
@@ -194,4 +206,27 @@ fn ipv4_addresses() -> Result<Vec<(String, IpNetwork)>> {
         ))
     });
     Ok(entries.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_host::Error;
+
+    use super::*;
+
+    #[test]
+    fn a_table_that_cant_be_read_is_a_difference_unless_its_container_is_gone() {
+        let cause = || io::Error::from(rustix::io::Errno::MFILE);
+        let name = "c1".to_owned();
+        assert!(describe(Ok(Err(cause()))).is_some());
+        assert!(
+            describe(Err(Error::Enter {
+                name,
+                cause: cause()
+            }))
+            .is_some()
+        );
+        assert_eq!(describe(Err(Error::NoProcess(7))), None);
+        assert_eq!(describe(Ok(Ok(None))), None);
+    }
 }
