@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader};
+use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// `TCP_ESTABLISHED`, which is also the state of UDP sockets with a peer.
@@ -49,14 +49,21 @@ impl Socket {
 }
 
 /// All UDP sockets that have a port.
-pub fn udp() -> impl Iterator<Item = Socket> {
-    ["udp", "udp6"].into_iter().flat_map(read)
+///
+/// # Errors
+/// Fails if the list can't be read.
+pub fn udp() -> io::Result<Vec<Socket>> {
+    list("udp", |_| true)
 }
 
 /// The TCP sockets that have a connection.
-pub fn tcp_connections() -> impl Iterator<Item = Socket> {
-    let all = ["tcp", "tcp6"].into_iter().flat_map(read);
-    all.filter(|it| ![SYN_SENT, TIME_WAIT, CLOSE, LISTEN].contains(&it.state))
+///
+/// # Errors
+/// Fails if the list can't be read.
+pub fn tcp_connections() -> io::Result<Vec<Socket>> {
+    let mut all = list("tcp", |_| true)?;
+    all.retain(|socket| ![SYN_SENT, TIME_WAIT, CLOSE, LISTEN].contains(&socket.state));
+    Ok(all)
 }
 
 /// How many TCP connections the namespace has opened and accepted since it was created.
@@ -69,18 +76,23 @@ pub fn tcp_opens() -> Option<u64> {
 }
 
 /// The addresses at which TCP sockets listen.
-pub fn tcp_listeners() -> impl Iterator<Item = SocketAddr> {
+///
+/// # Errors
+/// Fails if the list can't be read.
+pub fn tcp_listeners() -> io::Result<Vec<SocketAddr>> {
     // The kernel lists these first, and a busy host has far more of the others.
-    let listening = |file| read(file).take_while(|it| it.state == LISTEN);
-    let all = ["tcp", "tcp6"].into_iter().flat_map(listening);
-    all.map(|it| it.local)
+    let all = list("tcp", |socket| socket.state == LISTEN)?;
+    Ok(all.iter().map(|socket| socket.local).collect())
 }
 
 /// The addresses at which UDP sockets receive from anybody, except for the sockets of this process.
-pub fn other_udp_listeners() -> impl Iterator<Item = SocketAddr> {
-    let (all, own) = (udp().filter(|it| it.state == CLOSE), own_inodes());
-    all.filter(move |it| !own.contains(&it.inode))
-        .map(|it| it.local)
+///
+/// # Errors
+/// Fails if the list can't be read.
+pub fn other_udp_listeners() -> io::Result<Vec<SocketAddr>> {
+    let (mut all, own) = (udp()?, own_inodes());
+    all.retain(|socket| socket.state == CLOSE && !own.contains(&socket.inode));
+    Ok(all.iter().map(|socket| socket.local).collect())
 }
 
 fn own_inodes() -> HashSet<u64> {
@@ -96,11 +108,25 @@ fn own_inodes() -> HashSet<u64> {
     descriptors.flatten().filter_map(inode).collect()
 }
 
-/// A kernel without IPv6 lacks its files, and has no such sockets.
-fn read(file: &str) -> impl Iterator<Item = Socket> + use<> {
-    let file = File::open(format!("/proc/thread-self/net/{file}")).into_iter();
-    let lines = file.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
-    lines.filter_map(|line| parse(&line))
+/// The sockets of a protocol in both families, each up to the first one that isn't wanted.
+fn list(protocol: &str, is_wanted: fn(&Socket) -> bool) -> io::Result<Vec<Socket>> {
+    let path = format!("/proc/thread-self/net/{protocol}");
+    let mut all = read(&path, is_wanted)?;
+    all.extend(read(&format!("{path}6"), is_wanted)?);
+    Ok(all)
+}
+
+fn read(path: &str, is_wanted: fn(&Socket) -> bool) -> io::Result<Vec<Socket>> {
+    let file = match File::open(path) {
+        // A kernel without IPv6 lacks its files, and has no such sockets.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        opened => opened?,
+    };
+    let lines = BufReader::new(file).lines();
+    lines
+        .filter_map(|line| line.map(|line| parse(&line)).transpose())
+        .take_while(|socket| socket.as_ref().map_or(true, is_wanted))
+        .collect()
 }
 
 fn parse(line: &str) -> Option<Socket> {
@@ -151,10 +177,20 @@ mod tests {
         let server = listener.local_addr().unwrap();
         let stream = TcpStream::connect(server).unwrap();
         let client = stream.local_addr().unwrap();
-        assert!(tcp_listeners().any(|it| it == server));
-        assert!(tcp_listeners().all(|it| it != client));
-        assert!(tcp_connections().any(|it| (it.local, it.peer) == (client, server)));
-        assert!(tcp_connections().all(|it| it.peer.port() != 0));
+        assert!(tcp_listeners().unwrap().into_iter().any(|it| it == server));
+        assert!(tcp_listeners().unwrap().into_iter().all(|it| it != client));
+        assert!(
+            tcp_connections()
+                .unwrap()
+                .into_iter()
+                .any(|it| (it.local, it.peer) == (client, server))
+        );
+        assert!(
+            tcp_connections()
+                .unwrap()
+                .into_iter()
+                .all(|it| it.peer.port() != 0)
+        );
     }
 
     #[test]
@@ -162,7 +198,14 @@ mod tests {
         let [open, connected] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         let addresses = [&open, &connected].map(|it| it.local_addr().unwrap());
         connected.connect(addresses[0]).unwrap();
-        let listed = || addresses.map(|own| other_udp_listeners().any(|it| it == own));
+        let listed = || {
+            addresses.map(|own| {
+                other_udp_listeners()
+                    .unwrap()
+                    .into_iter()
+                    .any(|it| it == own)
+            })
+        };
         assert_eq!(listed(), [false, false]);
         let mut other = Command::new("sleep")
             .arg("60")
@@ -184,5 +227,11 @@ mod tests {
         assert_eq!(socket.local.to_string(), "10.244.0.2:81");
         assert_eq!(socket.peer.to_string(), "10.244.0.3:40001");
         assert_eq!(parse("  sl  local_address rem_address   st"), None);
+    }
+
+    #[test]
+    fn a_list_that_cant_be_read_is_not_empty() {
+        assert_eq!(read("/proc/no-such-list", |_| true).unwrap(), []);
+        assert!(read("/proc", |_| true).is_err());
     }
 }

@@ -93,7 +93,10 @@ impl Connections {
             let mut peers: HashMap<_, HashSet<_>> = HashMap::new();
             let mut add = |local, peer| peers.entry(local).or_default().insert(peer);
             // One pass may miss a socket while others come and go.
-            for socket in sockets::tcp_connections().chain(sockets::tcp_connections()) {
+            for socket in sockets::tcp_connections()?
+                .into_iter()
+                .chain(sockets::tcp_connections()?)
+            {
                 add(socket.local, socket.peer);
             }
             // With NAT in the container, as for a sidecar, the sockets have other addresses.

@@ -87,13 +87,16 @@ impl BoundPorts {
     }
 
     /// The listeners that have appeared within a range since it was published.
-    pub fn hidden_listeners(&self) -> Vec<(&Publish, SocketAddr)> {
+    ///
+    /// # Errors
+    /// Fails if the host's sockets can't be listed.
+    pub fn hidden_listeners(&self) -> Result<Vec<(&Publish, SocketAddr)>> {
         let (mut listeners, mut hidden) = (Listeners::new(&self.me), Vec::new());
         for (publish, bound) in self.owners.values().flatten() {
-            let within = listeners.within(publish, &bound.watched);
+            let within = listeners.within(publish, &bound.watched)?;
             hidden.extend(within.into_iter().map(|listener| (publish, listener)));
         }
-        hidden
+        Ok(hidden)
     }
 }
 
@@ -119,7 +122,7 @@ fn addresses(publish: &Publish, ips: &[IpAddr]) -> Vec<IpAddr> {
 }
 
 fn refuse_listeners(publish: &Publish, addresses: &[IpAddr], me: &Host) -> Result<()> {
-    match Listeners::new(me).within(publish, addresses).first() {
+    match Listeners::new(me).within(publish, addresses)?.first() {
         Some(listener) => Err(in_use(listener.port(), publish.protocol)),
         None => Ok(()),
     }

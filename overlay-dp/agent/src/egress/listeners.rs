@@ -1,8 +1,10 @@
 //! The host's own servers whose traffic a published range would take.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use anyhow::{Context as _, Result};
 use overlay_api::{PortProtocol, Publish};
 use overlay_core::model::Host;
 use overlay_host::sockets;
@@ -22,48 +24,55 @@ impl Listeners<'_> {
 
     /// The listeners within a range that is published at these addresses. A single port has none,
     /// because it is bound.
-    pub fn within(&mut self, publish: &Publish, addresses: &[IpAddr]) -> Vec<SocketAddr> {
+    ///
+    /// # Errors
+    /// Fails if the host's sockets can't be listed.
+    pub fn within(&mut self, publish: &Publish, addresses: &[IpAddr]) -> Result<Vec<SocketAddr>> {
         if !publish.is_range() {
-            return Vec::new();
+            return Ok(Vec::new());
         }
-        let all = self.known.entry(publish.protocol);
-        let all = all
-            .or_insert_with(|| read(publish.protocol, self.me))
-            .iter()
-            .copied();
-        all.filter(|it| hides(publish, addresses, *it)).collect()
+        let all = match self.known.entry(publish.protocol) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(read(publish.protocol, self.me)?),
+        };
+        let all = all.iter().copied();
+        Ok(all
+            .filter(|listener| hides(publish, addresses, *listener))
+            .collect())
     }
 }
 
 /// Whether another program of this host has a socket for this address and port.
-pub fn has_listener(protocol: PortProtocol, to: SocketAddr) -> bool {
+///
+/// # Errors
+/// Fails if the host's sockets can't be listed.
+pub fn has_listener(protocol: PortProtocol, to: SocketAddr) -> Result<bool> {
     let serves = |socket: SocketAddr| {
         let is_wildcard = socket.ip().is_unspecified() && (socket.is_ipv6() || to.is_ipv4());
         socket.port() == to.port() && (is_wildcard || socket.ip() == to.ip())
     };
-    match protocol {
-        PortProtocol::Tcp => sockets::tcp_listeners().any(serves),
-        PortProtocol::Udp => sockets::other_udp_listeners().into_iter().any(serves),
-        PortProtocol::Sctp => false,
-    }
+    Ok(list(protocol)?.into_iter().any(serves))
 }
 
-fn read(protocol: PortProtocol, me: &Host) -> Vec<SocketAddr> {
-    match protocol {
-        PortProtocol::Tcp => sockets::tcp_listeners().collect(),
-        PortProtocol::Udp => read_udp(me),
-        PortProtocol::Sctp => Vec::new(),
-    }
+fn list(protocol: PortProtocol) -> Result<Vec<SocketAddr>> {
+    let listed = match protocol {
+        PortProtocol::Tcp => sockets::tcp_listeners(),
+        PortProtocol::Udp => sockets::other_udp_listeners(),
+        PortProtocol::Sctp => Ok(Vec::new()),
+    };
+    listed.context("can't list the ports that are in use on this host")
 }
 
-fn read_udp(me: &Host) -> Vec<SocketAddr> {
-    // The agent may need these at any time and address. Its other sockets have random ports, and only receive
-    // replies, which are not translated.
-    let own = [me.data_port, me.esp_port, me.control_port, me.gossip_port];
-    let own = own
-        .into_iter()
-        .map(|port| (Ipv6Addr::UNSPECIFIED, port).into());
-    own.chain(sockets::other_udp_listeners()).collect()
+fn read(protocol: PortProtocol, me: &Host) -> Result<Vec<SocketAddr>> {
+    let mut all = Vec::new();
+    if protocol == PortProtocol::Udp {
+        // The agent may need these at any time and address. Its other sockets have random ports, and only receive
+        // replies, which are not translated.
+        let own = [me.data_port, me.esp_port, me.control_port, me.gossip_port];
+        all.extend(own.map(|port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))));
+    }
+    all.extend(list(protocol)?);
+    Ok(all)
 }
 
 fn hides(publish: &Publish, addresses: &[IpAddr], listener: SocketAddr) -> bool {

@@ -375,7 +375,11 @@ impl Egress {
     /// Reports the missing routers, the services that this host can't publish, and programs that
     /// listen within a published range.
     pub fn check(&self, report: &mut Report) {
-        for (publish, listener) in self.bound.hidden_listeners() {
+        let hidden = self.bound.hidden_listeners().unwrap_or_else(|error| {
+            report.add("kernel", "published ports", format!("{error:#}"));
+            Vec::new()
+        });
+        for (publish, listener) in hidden {
             let problem = format!(
                 "a program of this host listens at {listener}, but containers get that traffic: \
                  move it to a port outside the range"

@@ -84,10 +84,10 @@ type UdpSockets = HashMap<SocketAddr, (u32, u32)>;
 fn track_udp(port: &ContainerPort, tracker: &mut Tracker, found: &mut UdpSockets) -> Result<()> {
     let place = (port.endpoint.vni.get(), port.ifindex());
     let mut add_sockets = || {
-        let list = || (sockets::udp().collect::<Vec<_>>(), ephemeral_ports());
+        let list = || (sockets::udp(), ephemeral_ports());
         let (sockets, ephemeral) = open_netns(&port.netns)?.run(list)?;
         let mut all_connected = HashMap::new();
-        for socket in sockets.iter().filter(|it| !it.local.ip().is_loopback()) {
+        for socket in sockets?.iter().filter(|it| !it.local.ip().is_loopback()) {
             *all_connected.entry(socket.local.port()).or_insert(true) &= socket.is_established();
         }
         all_connected
@@ -145,7 +145,7 @@ fn udp_direction(is_connected: bool, is_ephemeral: bool) -> Option<Direction> {
 
 fn track_tcp(port: &ContainerPort, restricted: &Restricted, tracker: &mut Tracker) -> Result<()> {
     let place = (port.endpoint.vni.get(), port.ifindex());
-    for (socket, opened) in open_netns(&port.netns)?.run(tcp_origins)? {
+    for (socket, opened) in open_netns(&port.netns)?.run(tcp_origins)?? {
         if restricted.filter.sets(opened.reversed()).restrict() {
             tracker.add_connection(place, &socket, opened)?;
         }
@@ -154,10 +154,13 @@ fn track_tcp(port: &ContainerPort, restricted: &Restricted, tracker: &mut Tracke
 }
 
 /// The TCP connections in the thread's namespace whose direction can be found out.
-fn tcp_origins() -> Vec<(Socket, Direction)> {
-    let listening: HashSet<u16> = sockets::tcp_listeners().map(|it| it.port()).collect();
-    let connections = sockets::tcp_connections().filter(|it| !it.local.ip().is_loopback());
-    let connections: Vec<_> = connections.collect();
+fn tcp_origins() -> Result<Vec<(Socket, Direction)>> {
+    let listening: HashSet<u16> = sockets::tcp_listeners()?
+        .iter()
+        .map(SocketAddr::port)
+        .collect();
+    let mut connections = sockets::tcp_connections()?;
+    connections.retain(|socket| !socket.local.ip().is_loopback());
     let mut opens = HashMap::new();
     for attempt in 0..DIAG_ATTEMPTS {
         let is_missing = |it: &Socket| !opens.contains_key(&(it.local, it.peer));
@@ -182,7 +185,7 @@ fn tcp_origins() -> Vec<(Socket, Direction)> {
         let listens = listening.contains(&socket.local.port());
         Some((socket, tcp_origin(open, listens)?))
     };
-    connections.into_iter().filter_map(origin).collect()
+    Ok(connections.into_iter().filter_map(origin).collect())
 }
 
 /// The direction of a TCP connection's SYN, by its counters and by whether its local port has a

@@ -155,7 +155,7 @@ pub async fn enter(
     let mut published = rules.published.iter();
     let Some((publish, backends)) = published.find(|(it, _)| is_addressed(it, number, to)) else {
         // Docker and podman bind the ports that they publish themselves.
-        if has_listener(protocol, to) {
+        if has_listener(protocol, to)? {
             let says = format!("another program serves port {name}, as Docker does with mode=host");
             let step = Step::new(here, "host", true, says).unchecked("the path to that program");
             return Ok(Entry {
