@@ -183,9 +183,10 @@ pub fn check_no_raft(dir: &Path) -> Result<(), Error> {
     })
 }
 
-/// Whether this host was a manager, or was about to become one, when it stopped.
+/// Whether this host was a manager, or was about to become one, when it stopped. Also true if that
+/// can't be read, so that no caller deletes a manager's state or backups.
 pub fn has_raft(dir: &Path) -> bool {
-    raft_dir(dir).exists()
+    raft_dir(dir).try_exists().unwrap_or(true)
 }
 
 /// Removes Raft's store, which contains the CA's key.

@@ -354,3 +354,13 @@ fn check_format_9(commit: &str) -> [Stored; 3] {
     assert!(!recovered.identity.other_ca.is_empty());
     [manager, worker, recovered]
 }
+
+#[test]
+fn a_store_that_cant_be_read_is_not_taken_for_a_workers() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(crate::check_may_delete(dir.path()).is_ok());
+    // A link to itself can't be read even by root.
+    let store = raft_dir(dir.path());
+    std::os::unix::fs::symlink(&store, &store).unwrap();
+    assert!(crate::check_may_delete(dir.path()).is_err());
+}
