@@ -106,7 +106,7 @@ impl ApiServer {
         let response = self.open(method, path, wanted, body).await?;
         let status = response.status();
         let bytes = http::read(response, ANSWER_LIMIT, "its").await?;
-        let answer: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        let answer = parse_body(status, &bytes)?;
         match status {
             StatusCode::NOT_FOUND | StatusCode::CONFLICT => Ok((status, answer)),
             status if status.is_success() => Ok((status, answer)),
@@ -169,5 +169,29 @@ impl ApiServer {
                 path.display()
             )
         })
+    }
+}
+
+/// Parses a response's body. A proxy's error page need not be JSON, but a success that isn't must not
+/// pass for an empty object or list.
+fn parse_body(status: StatusCode, bytes: &[u8]) -> Result<Value> {
+    match serde_json::from_slice(bytes) {
+        Err(_) if !status.is_success() => Ok(Value::Null),
+        parsed => parsed.context("its response is not JSON"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_error_may_have_a_body_that_is_not_json() {
+        assert!(parse_body(StatusCode::OK, b"<html>").is_err());
+        assert!(
+            parse_body(StatusCode::BAD_GATEWAY, b"<html>")
+                .unwrap()
+                .is_null()
+        );
     }
 }

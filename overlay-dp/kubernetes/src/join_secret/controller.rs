@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use overlay_cluster::{Cluster, Member, MemberState};
 use overlay_core::model::HostId;
 use tokio::time::sleep;
@@ -76,8 +76,11 @@ impl Controller {
     }
 
     pub(super) async fn look(&mut self) -> Result<Option<MembershipLoss>> {
-        if !self.files.iter().all(|file| file.exists()) {
-            return Ok(Some(MembershipLoss::StateLost));
+        for file in &self.files {
+            let exists = file.try_exists();
+            if !exists.with_context(|| format!("can't read {}", file.display()))? {
+                return Ok(Some(MembershipLoss::StateLost));
+            }
         }
         let control = self.cluster.control();
         let me = self.cluster.me();

@@ -184,8 +184,12 @@ async fn a_cluster_that_has_lost_its_only_manager_begins_anew() {
     let mut two = host(&kubernetes, 2, 2).await;
     let before: Token = field(&kubernetes, "token").parse().unwrap();
     assert!(two.cluster.is_of(&before));
-    std::fs::remove_file(one.dir.path().join("state.json")).unwrap();
-    let mut keeper = one.keeper;
+    let (state, mut keeper) = (one.dir.path().join("state.json"), one.keeper);
+    // A file that can't be read, such as a link to itself, is not lost.
+    std::fs::remove_file(&state).unwrap();
+    std::os::unix::fs::symlink(&state, &state).unwrap();
+    assert!(keeper.look().await.is_err());
+    std::fs::remove_file(&state).unwrap();
     assert_eq!(
         keeper.look().await.unwrap(),
         Some(MembershipLoss::StateLost)
