@@ -12,8 +12,9 @@ use overlay_host::{Error, Netlink, Netns, NetnsRef};
 /// # Errors
 /// Fails if the kernel refuses.
 pub async fn detach(instance: &Instance, netns: &Path, ifname: &str) -> Result<(), Error> {
-    let Ok(inside) = Netns::open(&NetnsRef::Path(netns.to_owned())) else {
-        return Ok(());
+    let inside = match Netns::open(&NetnsRef::Path(netns.to_owned())) {
+        Err(Error::NoNamespacePath(_) | Error::NotANamespace(_)) => return Ok(()),
+        opened => opened?,
     };
     let host = Netlink::new()?;
     let link = host.container_link(&inside, ifname).await?;
@@ -25,4 +26,18 @@ pub async fn detach(instance: &Instance, netns: &Path, ifname: &str) -> Result<(
         host.delete_container_link(&inside, ifname).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_namespace_that_cant_be_opened_is_not_gone() {
+        let (instance, dir) = (Instance::new("test").unwrap(), tempfile::tempdir().unwrap());
+        let netns = dir.path().join("netns");
+        assert!(detach(&instance, &netns, "eth0").await.is_ok());
+        std::os::unix::fs::symlink(&netns, &netns).unwrap();
+        assert!(detach(&instance, &netns, "eth0").await.is_err());
+    }
 }
