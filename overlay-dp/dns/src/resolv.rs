@@ -1,6 +1,7 @@
 //! The host's resolv.conf, read as the C library reads it (resolv.conf(5)).
 
 use std::fs::Metadata;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ const MAX_SERVERS: usize = 3;
 
 /// The search domains in a resolv.conf. The last line with any counts.
 pub fn search_domains(path: &Path) -> Vec<String> {
-    Settings::read(path).search
+    Settings::read(path).unwrap_or_default().search
 }
 
 /// The resolvers in the text of a resolv.conf.
@@ -51,12 +52,16 @@ impl ResolvConf {
         }
     }
 
-    /// The current settings. A file that can't be read counts as empty.
+    /// The current settings. A missing file counts as empty. After another error, the last ones stay.
     pub fn settings(&self) -> Arc<Settings> {
         let stamp = std::fs::metadata(&self.path).ok().map(stamp);
         let mut read = self.read.lock();
         if stamp.is_none() || read.0 != stamp {
-            *read = (stamp, Arc::new(Settings::read(&self.path)));
+            match Settings::read(&self.path) {
+                Ok(settings) => *read = (stamp, Arc::new(settings)),
+                Err(_) if read.1.servers.is_empty() => read.1 = Arc::new(Settings::parse("")),
+                Err(_) => {}
+            }
         }
         Arc::clone(&read.1)
     }
@@ -75,9 +80,12 @@ impl Settings {
         })
     }
 
-    fn read(path: &Path) -> Settings {
-        let bytes = std::fs::read(path).unwrap_or_default();
-        Settings::parse(&String::from_utf8_lossy(&bytes))
+    fn read(path: &Path) -> io::Result<Settings> {
+        let bytes = match std::fs::read(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            read => read?,
+        };
+        Ok(Settings::parse(&String::from_utf8_lossy(&bytes)))
     }
 
     fn parse(text: &str) -> Settings {
@@ -125,6 +133,20 @@ mod tests {
 
     fn addresses(settings: &Settings) -> Vec<String> {
         settings.addresses(53).map(|it| it.to_string()).collect()
+    }
+
+    #[test]
+    fn a_failed_read_keeps_the_last_settings() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("resolv.conf");
+        let conf = ResolvConf::new(path.clone());
+        std::fs::write(&path, "search example.com").unwrap();
+        assert_eq!(conf.settings().search, ["example.com"]);
+        std::fs::remove_file(&path).unwrap();
+        std::fs::create_dir(&path).unwrap();
+        assert_eq!(conf.settings().search, ["example.com"]);
+        std::fs::remove_dir(&path).unwrap();
+        assert!(conf.settings().search.is_empty());
     }
 
     #[test]

@@ -48,7 +48,7 @@ pub async fn supervise(instance: &Instance, agent: impl Future<Output = Result<(
     }
     let (client, record) = (
         Client::new(SOCKET.into()),
-        Record::load().unwrap_or_default(),
+        Record::load()?.unwrap_or_default(),
     );
     ensure!(
         is_member(instance) || record.may_create || std::env::var_os(TOKEN_VARIABLE).is_some(),

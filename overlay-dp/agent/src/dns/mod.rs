@@ -24,7 +24,6 @@ use overlay_api::Instance;
 use overlay_cluster::{Cluster, Event};
 use overlay_core::model::{HostId, Vni};
 use overlay_dns::Names;
-use overlay_host::{Netns, NetnsRef};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -231,15 +230,13 @@ impl Dns {
 
     /// Intercepts the queries of a running Docker container, unless it has ended meanwhile.
     pub async fn intercept(&mut self, port: &ContainerPort, netns: &Path) {
-        let Ok(inside) = Netns::open(&NetnsRef::Path(netns.to_owned())) else {
-            return;
+        let (ifindex, vni) = (port.ifindex(), port.endpoint.vni);
+        let added = match open_sandbox(netns) {
+            Ok(Some(inside)) => self.docker.add(&inside, ifindex, vni, &self.resolver).await,
+            Ok(None) => return,
+            Err(error) => Err(error.into()),
         };
-        let (vni, resolver) = (port.endpoint.vni, &self.resolver);
-        if let Err(error) = self
-            .docker
-            .add(&inside, port.ifindex(), vni, resolver)
-            .await
-        {
+        if let Err(error) = added {
             tracing::warn!(
                 container = %port.endpoint.name,
                 "can't intercept its DNS queries, so it can neither look up containers on other \

@@ -143,7 +143,12 @@ pub async fn uninstall(state_dir: &Path) -> Option<String> {
     if !state_dir.join(records::FILE).exists() {
         return None;
     }
-    let store = Store::open(state_dir, true).ok()?;
+    let Ok(store) = Store::open(state_dir, true) else {
+        return Some(format!(
+            "could not read whether Docker has our plugin: if so, run 'docker plugin rm -f \
+             {SWARM_DRIVER}'"
+        ));
+    };
     let client = Client::new(store.read(|records| records.installed_in.clone())?);
     if is_agents_container() {
         // The removal below reports a Docker that doesn't answer.

@@ -44,7 +44,7 @@ impl Addresses {
         });
         let local = local.collect();
         let file = Path::new(text(&info["DockerRootDir"])).join(SWARM_STATE_FILE);
-        let state = std::fs::read(client.daemon().await?.path(&file)).unwrap_or_default();
+        let state = super::read_if_exists(&client.daemon().await?.path(&file))?.unwrap_or_default();
         let state: Value = serde_json::from_slice(&state).unwrap_or_default();
         Ok(Addresses {
             local,

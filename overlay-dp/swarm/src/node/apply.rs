@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::plan::{Action, Attempt};
 use super::record::{Failure, Record};
-use super::{Local, container, is_member, run_command};
+use super::{Local, container, is_member, read_if_exists, run_command};
 use crate::image;
 use crate::step::{Agent, Entry, Step};
 
@@ -21,7 +21,7 @@ const BACKUP_FILE: &str = "/dev/shm/cluster.backup";
 impl Local<'_> {
     /// See [`Step::Keep`].
     pub(super) async fn keep(&mut self, entry: &Entry) -> Result<()> {
-        let (record, request) = (Record::load().unwrap_or_default(), self.request);
+        let (record, request) = (Record::load()?.unwrap_or_default(), self.request);
         ensure!(
             record.former_service != request.service,
             "this task's service has been replaced"
@@ -120,7 +120,8 @@ impl Local<'_> {
 
     /// The last container that has worked, for when Docker no longer has it.
     fn last_container(&self) -> Option<Value> {
-        let last = Record::load()?
+        let last = Record::load()
+            .ok()??
             .installed
             .filter(|last| *last != self.wanted)?;
         let options = self.choose_address_for(&last).ok()?.options;
@@ -179,7 +180,7 @@ impl Local<'_> {
     async fn prepare_entry(&self, entry: &Entry) -> Result<Value> {
         let (mut options, mut token) = (self.choose_address()?.options, None);
         // An operator's `cluster restore` has left this in the state that is about to be deleted.
-        let given_backup = std::fs::read(self.instance.restore_file()).ok();
+        let given_backup = read_if_exists(&self.instance.restore_file())?;
         if !is_member(self.instance) {
             self.forget().await?;
             Record::change(|record| {

@@ -8,6 +8,8 @@ pub mod probe;
 pub mod record;
 
 use std::fs::File;
+use std::io::ErrorKind;
+use std::path::Path;
 use std::process::Output;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -58,14 +60,24 @@ pub fn is_member(instance: &Instance) -> bool {
 }
 
 /// Whether containers are attached by the agent's journal: tasks if `is_task`, and otherwise other ones.
+/// A journal that can't be read may have some.
 pub fn has_attached(instance: &Instance, is_task: bool) -> bool {
     let dir = instance.state_dir();
-    dir.exists()
-        && LocalState::load(&dir).is_ok_and(|local| {
-            local
-                .containers()
-                .any(|port| port.labels.service_id.is_some() == is_task)
-        })
+    let has_some = |local: LocalState| {
+        let mut ports = local.containers();
+        ports.any(|port| port.labels.service_id.is_some() == is_task)
+    };
+    !matches!(dir.try_exists(), Ok(false)) && LocalState::load(&dir).map_or(true, has_some)
+}
+
+/// Reads a file. Returns `None` only if it doesn't exist.
+fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>> {
+    match std::fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        read => read
+            .map(Some)
+            .with_context(|| format!("can't read {}", path.display())),
+    }
 }
 
 /// Runs another command of this program, and fails with its error.
@@ -162,7 +174,7 @@ impl Local<'_> {
             None => {
                 agent_runs(instance).await
                     || instance.is_starting()
-                    || is_member(instance) && Record::load().is_none()
+                    || is_member(instance) && Record::load()?.is_none()
             }
         };
         Ok(State {
@@ -194,7 +206,7 @@ impl Local<'_> {
             is_invited: token.and_then(|token| {
                 overlay_cluster::is_member_of(&self.instance.cluster_dir(), &token).ok()
             }),
-            is_inherited: match Record::load()?.node {
+            is_inherited: match Record::load().ok()??.node {
                 Some(node) => node != self.node_id(),
                 // Release 0.5.0 has not recorded its node.
                 None => !stored.swarms.is_empty() && !has_networks,

@@ -61,13 +61,14 @@ pub struct Failure {
 
 impl Record {
     /// Returns `None` if there is no file. An empty or damaged one has the defaults.
-    pub fn load() -> Option<Record> {
-        Some(serde_json::from_slice(&fs::read(FILE).ok()?).unwrap_or_default())
+    pub fn load() -> Result<Option<Record>> {
+        let bytes = super::read_if_exists(Path::new(FILE))?;
+        Ok(bytes.map(|bytes| serde_json::from_slice(&bytes).unwrap_or_default()))
     }
 
     /// Changes the file, and creates it if it is missing.
     pub fn change(change: impl FnOnce(&mut Record)) -> Result<()> {
-        let before = Record::load();
+        let before = Record::load()?;
         let mut record = before.clone().unwrap_or_default();
         change(&mut record);
         if before.as_ref() == Some(&record) {
