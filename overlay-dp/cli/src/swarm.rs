@@ -43,7 +43,7 @@ Examples:
   overlay-dp swarm install --image registry.example.com/overlay-dp:0.7.0 -- --metrics"
     )]
     Install {
-        /// Image of overlay-dp that all nodes can pull
+        /// Image of overlay-dp that all nodes can pull, or have loaded
         #[arg(long, value_name = "REF")]
         image: String,
         /// Send the registry credentials from 'docker login' to the nodes

@@ -21,10 +21,14 @@ use super::Chaos;
 use crate::docker::swarm::bed::Bed;
 use crate::docker::swarm::install::{join, next_image, with_nodes};
 use events::{Event, Goal};
-use swarm::{Outcome, Swarm, has_ipvs};
+use swarm::{Outcome, Setup, Swarm, has_ipvs};
 
 const WORKER: usize = 4;
-const CLIENT: usize = 5;
+const SETUP: Setup = Setup {
+    client_host: 5,
+    timeout: Duration::from_secs(2),
+    grace: 0,
+};
 /// For how long a task that has ended may get connections while its agent is silent.
 const SILENCE_LIMIT: Duration = Duration::from_secs(5);
 
@@ -53,12 +57,16 @@ fn deploy<'a, 'lab>(
     images: Option<[String; 2]>,
 ) -> Result<Swarm<'a, 'lab>> {
     bed.init_swarm("--task-history-limit 1")?;
-    for (host, role) in [(2, "manager"), (3, "manager"), (CLIENT, "worker")] {
+    for (host, role) in [
+        (2, "manager"),
+        (3, "manager"),
+        (SETUP.client_host, "worker"),
+    ] {
         join(bed, host, role)?;
     }
     let is_ours = images.is_some();
     let chaos = Chaos::new(bed, images.unwrap_or_default(), 0);
-    Swarm::deploy(chaos, is_ours, vec![1, 2, 3], CLIENT)
+    Swarm::deploy(chaos, is_ours, vec![1, 2, 3], SETUP)
 }
 
 fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {

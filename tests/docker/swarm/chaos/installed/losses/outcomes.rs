@@ -1,13 +1,22 @@
 //! The most important outcomes, in a small swarm: host1 is the manager with the clients, and host2 and host3 serve.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::Dockerd;
 
 use super::super::Chaos;
 use super::events::{EVERYWHERE, ON_A_NODE};
-use super::swarm::Swarm;
+use super::swarm::{Setup, Swarm};
 use crate::docker::swarm::bed::{DRIVER, wait_slowly};
 use crate::docker::swarm::install::{next_image, with_nodes};
+
+/// This test shares the machine, so its results must not depend on speed. The full comparison has strict timing.
+const SETUP: Setup = Setup {
+    client_host: 1,
+    timeout: Duration::from_secs(20),
+    grace: 3,
+};
 
 #[test]
 fn planned_events_lose_nothing_and_a_broken_node_gets_no_tasks() {
@@ -19,7 +28,7 @@ fn planned_events_lose_nothing_and_a_broken_node_gets_no_tasks() {
             registry.image.clone(),
             next_image(bed, &registry.image, None)?,
         ];
-        let mut swarm = Swarm::deploy(Chaos::new(bed, images, 0), true, vec![2, 3], 1)?;
+        let mut swarm = Swarm::deploy(Chaos::new(bed, images, 0), true, vec![2, 3], SETUP)?;
         docker_stops(&mut swarm)?;
         agents_overlap(&mut swarm)?;
         a_node_without_an_agent_gets_no_tasks(&swarm)
@@ -43,11 +52,8 @@ fn docker_stops(swarm: &mut Swarm) -> Result<()> {
 fn agents_overlap(swarm: &mut Swarm) -> Result<()> {
     let [_, upgrade] = EVERYWHERE;
     let outcome = swarm.count(|swarm| (upgrade.run)(swarm, 3))?;
-    let plain = &outcome.requests[..2];
-    ensure!(
-        outcome.broken == 0 && plain.iter().all(|losses| losses.failed == 0),
-        "{outcome:?}"
-    );
+    let has_failed = outcome.requests.iter().any(|losses| losses.failed > 0);
+    ensure!(outcome.broken == 0 && !has_failed, "{outcome:?}");
     for docker in &swarm.chaos.bed.dockers {
         let log = docker.docker_any("logs overlay-dp")?.stderr;
         ensure!(

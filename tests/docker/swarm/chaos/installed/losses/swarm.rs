@@ -11,15 +11,13 @@ use overlay_lab::{Connections, IMAGE, Losses, Ns, Requests, Target};
 use super::super::Chaos;
 use crate::docker::swarm::bed::{DRIVER, wait_slowly};
 
-/// How long a request may take.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the clients send before an event, and after the swarm has recovered.
 const MARGIN: Duration = Duration::from_secs(2);
 /// The tasks' image, under a name that Swarm can't pull.
 const TASK_IMAGE: &str = "localhost:0/lab";
 /// Serves HTTP at port 80, and at port 7 the container's name and an echo.
 const SERVER: &str = "/busybox nc -ll -p 7 -e /bin/sh -c '/busybox hostname; exec /busybox cat' & \
-                      exec /busybox httpd -f -p 80 -h /etc";
+                      /busybox httpd -f -p 80 -h /etc & wait";
 
 /// One of the swarms. The clients' node runs no servers, and no event touches it.
 pub struct Swarm<'a, 'lab> {
@@ -28,8 +26,19 @@ pub struct Swarm<'a, 'lab> {
     pub is_ours: bool,
     /// The hosts that run servers.
     pub servers: Vec<usize>,
-    client_host: usize,
+    setup: Setup,
     client: Ns,
+}
+
+/// The clients' place and the programs' timing.
+#[derive(Clone, Copy)]
+pub struct Setup {
+    /// The host with the clients.
+    pub client_host: usize,
+    /// How long a request may take.
+    pub timeout: Duration,
+    /// For how many seconds a server goes on after SIGTERM.
+    pub grace: u32,
 }
 
 /// What the clients have lost in one event.
@@ -47,19 +56,23 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
         chaos: Chaos<'a, 'lab>,
         is_ours: bool,
         servers: Vec<usize>,
-        client_host: usize,
+        setup: Setup,
     ) -> Result<Self> {
         for docker in &chaos.bed.dockers {
             docker.docker(&format!("tag {IMAGE} {TASK_IMAGE}"))?;
         }
+        let server = match setup.grace {
+            0 => SERVER.to_owned(),
+            seconds => format!("trap '/busybox sleep {seconds}' TERM; {SERVER}"),
+        };
         let create = |name: &str, options: &str| {
             let line =
                 format!("service create -d --no-resolve-image --init --name {name} {options}");
-            let command = [TASK_IMAGE, "/bin/sh", "-c", SERVER];
+            let command = [TASK_IMAGE, "/bin/sh", "-c", &server];
             let started = chaos.bed.docker(1).start_docker(&line, &command)?;
             started.finish(super::super::TIMEOUT)?.ok()
         };
-        let node = chaos.name(client_host);
+        let node = chaos.name(setup.client_host);
         let global =
             format!("--mode global --constraint node.hostname!={node} --update-monitor 1s");
         let mut client = format!("--constraint node.hostname=={node} --network net");
@@ -80,11 +93,11 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
         )?;
         create("client", &client)?;
         let swarm = Swarm {
-            client: chaos.bed.enter(client_host, "client")?,
+            client: chaos.bed.enter(setup.client_host, "client")?,
             chaos,
             is_ours,
             servers,
-            client_host,
+            setup,
         };
         swarm.wait_until_whole().map(|()| swarm)
     }
@@ -96,7 +109,7 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
             connections.push(Connections::open(ns, target, self.servers.len())?);
         }
         for (ns, target) in self.paths(80) {
-            requests.push(Requests::start(ns, target, REQUEST_TIMEOUT)?);
+            requests.push(Requests::start(ns, target, self.setup.timeout)?);
         }
         sleep(MARGIN);
         event(self)?;
@@ -165,11 +178,11 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
                     listed.contains(&format!("overlay-dp={nodes}/{nodes}")),
                     "{listed}"
                 );
-                let listed = self.chaos.overlay(self.client_host, "host ls")?;
+                let listed = self.chaos.overlay(self.setup.client_host, "host ls")?;
                 ensure!(listed.matches(" alive").count() == nodes, "{listed}");
             }
             for (ns, target) in self.paths(80) {
-                let names = (0..10 * tasks).map(|turn| target.get(turn, REQUEST_TIMEOUT));
+                let names = (0..10 * tasks).map(|turn| target.get(turn, self.setup.timeout));
                 let names = ns.within(|| names.collect::<Result<BTreeSet<_>>>())?;
                 ensure!(names.len() == tasks, "{target:?} leads to {names:?}");
             }
@@ -184,7 +197,7 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
             // Docker changes this name's addresses together with the backends of its balancers.
             return vec![by_name("tasks.web"); 2];
         }
-        let node = self.chaos.addresses[self.client_host - 1];
+        let node = self.chaos.addresses[self.setup.client_host - 1];
         let published = (
             &self.chaos.bed.outside.ns,
             Target::Address((node, 8000 + port).into()),
