@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Connections, IMAGE, Losses, Ns, Requests, Target};
@@ -13,6 +13,8 @@ use crate::docker::swarm::bed::{DRIVER, wait_slowly};
 
 /// How long the clients send before an event, and after the swarm has recovered.
 const MARGIN: Duration = Duration::from_secs(2);
+/// How long Swarm may take to recover by itself.
+const NUDGE_INTERVAL: Duration = Duration::from_secs(45);
 /// The tasks' image, under a name that Swarm can't pull.
 const TASK_IMAGE: &str = "localhost:0/lab";
 /// Serves HTTP at port 80, and at port 7 the container's name and an echo.
@@ -106,7 +108,16 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
     pub fn count(&mut self, event: impl FnOnce(&mut Self) -> Result<()>) -> Result<Outcome> {
         let (mut connections, mut requests) = (Vec::new(), Vec::new());
         for (ns, target) in self.paths(7).iter().take(2) {
-            connections.push(Connections::open(ns, target, self.servers.len())?);
+            let mut open = || {
+                connections.push(Connections::open(ns, target, self.servers.len())?);
+                Ok(true)
+            };
+            if self.is_ours {
+                open()?;
+            } else {
+                // After a partition, Docker's driver may lose tasks again although it had recovered.
+                wait_slowly("Docker's driver reaches all tasks", open)?;
+            }
         }
         for (ns, target) in self.paths(80) {
             requests.push(Requests::start(ns, target, self.setup.timeout)?);
@@ -163,8 +174,13 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
 
     /// Waits until each path leads to all tasks and nothing else, and all nodes and agents work.
     pub fn wait_until_whole(&self) -> Result<()> {
-        let nodes = self.servers.len() + 1;
+        let (nodes, timeout) = (self.servers.len() + 1, self.setup.timeout);
+        let mut nudged = Instant::now();
         wait_slowly("the swarm has recovered", || {
+            if nudged.elapsed() > NUDGE_INTERVAL {
+                nudged = Instant::now();
+                self.nudge_nodes()?;
+            }
             let listed = self.chaos.manage("node ls")?;
             ensure!(listed.matches(" Ready ").count() == nodes, "{listed}");
             ensure!(!listed.contains("Unreachable"), "{listed}");
@@ -182,12 +198,23 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
                 ensure!(listed.matches(" alive").count() == nodes, "{listed}");
             }
             for (ns, target) in self.paths(80) {
-                let names = (0..10 * tasks).map(|turn| target.get(turn, self.setup.timeout));
+                let names = (0..10 * tasks).map(|turn| target.get(turn, timeout));
                 let names = ns.within(|| names.collect::<Result<BTreeSet<_>>>())?;
                 ensure!(names.len() == tasks, "{target:?} leads to {names:?}");
             }
             Ok(true)
         })
+    }
+
+    /// A new leader sometimes gives a returned node no task of a global service, until that node changes.
+    fn nudge_nodes(&self) -> Result<()> {
+        for name in self.servers.iter().map(|host| self.chaos.name(*host)) {
+            for option in ["--label-add", "--label-rm"] {
+                self.chaos
+                    .manage(&format!("node update {option} nudge {name}"))?;
+            }
+        }
+        Ok(())
     }
 
     /// The clients of a port of the tasks, in the order of [`Outcome::requests`].
