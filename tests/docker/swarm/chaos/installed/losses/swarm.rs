@@ -50,6 +50,8 @@ pub struct Outcome {
     pub requests: Vec<Losses>,
     /// The number of long-lived connections that have broken. Each task has one by each of the first two paths.
     pub broken: usize,
+    /// The number of those tasks that have ended.
+    pub ended: usize,
 }
 
 impl<'a, 'lab> Swarm<'a, 'lab> {
@@ -122,6 +124,7 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
         for (ns, target) in self.paths(80) {
             requests.push(Requests::start(ns, target, self.setup.timeout)?);
         }
+        let tasks = self.running_tasks()?;
         sleep(MARGIN);
         event(self)?;
         self.wait_until_whole()?;
@@ -138,7 +141,19 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
                 .map(|thread| thread.join().unwrap())
                 .sum()
         });
-        Ok(Outcome { requests, broken })
+        let ended = tasks.difference(&self.running_tasks()?).count();
+        Ok(Outcome {
+            requests,
+            broken,
+            ended,
+        })
+    }
+
+    fn running_tasks(&self) -> Result<BTreeSet<String>> {
+        let listed = self
+            .chaos
+            .manage("service ps -q -f desired-state=running web")?;
+        Ok(listed.lines().map(str::to_owned).collect())
     }
 
     /// The host of Swarm's leader. Commands for managers go to another host from now on, if there is one.
