@@ -12,7 +12,9 @@ use overlay_core::model::{Balancing, Endpoint, MacAddr, Network, Vni};
 use overlay_core::multicast::Group;
 use overlay_core::policy::Resolved;
 use overlay_core::rules::RuleSets;
-use overlay_core::tables::{Error, NetPolicies, NextHop, OwnPolicies, StaticEntry, Tables};
+use overlay_core::tables::{
+    AgentState, Error, NetPolicies, NextHop, OwnPolicies, StaticEntry, Tables,
+};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Datapath;
@@ -74,9 +76,9 @@ impl Datapath {
         tables.next_hop(vtep, next_hop);
     }
 
-    /// See [`Tables::set_silent`].
-    pub fn set_silent(&self, vtep: IpAddr, is_silent: bool) {
-        self.tables.write().set_silent(vtep, is_silent);
+    /// See [`Tables::set_agent_state`].
+    pub fn set_agent_state(&self, vtep: IpAddr, state: AgentState) {
+        self.tables.write().set_agent_state(vtep, state);
     }
 
     /// Starts to drain the tasks and routers behind a VTEP. See [`Tables::host_unreachable`].

@@ -14,6 +14,7 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use overlay_api::DataPath;
 use overlay_core::model::{Host, MacAddr, is_path_addr, is_public};
+use overlay_core::tables::AgentState;
 use overlay_esp::keys::Reachability as EspVerdict;
 
 use super::route::Route;
@@ -117,6 +118,16 @@ impl Peer {
 
     pub(super) fn is_down(&self) -> bool {
         matches!(self.state, State::Down { .. })
+    }
+
+    pub(super) fn agent_state(&self) -> AgentState {
+        if self.silence.is_silent() {
+            AgentState::Silent
+        } else if self.is_down() {
+            AgentState::Down
+        } else {
+            AgentState::Up
+        }
     }
 
     /// When [`Peer::on_timeout`] or [`Silence::on_timeout`] is due.

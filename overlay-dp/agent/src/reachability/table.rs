@@ -10,7 +10,7 @@ use std::time::Duration;
 use overlay_api::DataPath;
 use overlay_cluster::MemberState;
 use overlay_core::model::{Host, HostId, MacAddr, is_path_addr};
-use overlay_core::tables::NextHop;
+use overlay_core::tables::{AgentState, NextHop};
 use overlay_esp::keys::Reachability as EspVerdict;
 
 use super::peer::Peer;
@@ -211,9 +211,10 @@ impl PeerTable {
             .filter_map(|(_, id)| self.peer(*id))
     }
 
-    /// Whether the agents of all hosts at a VTEP are silent.
-    pub fn is_silent(&self, vtep: IpAddr) -> bool {
-        self.peers_at(vtep).all(|peer| peer.silence.is_silent())
+    /// The best state of the agents at a VTEP.
+    pub fn agent_state(&self, vtep: IpAddr) -> AgentState {
+        let states = self.peers_at(vtep).map(Peer::agent_state);
+        states.min().unwrap_or_default()
     }
 
     /// A peer's chosen address.

@@ -3,6 +3,7 @@
 mod world;
 
 use overlay_api::DataPath;
+use overlay_core::tables::AgentState;
 
 use super::Action::{FallBack, ResolveNeighbour, Withdraw};
 use super::*;
@@ -83,7 +84,9 @@ fn tasks_drain_after_a_lasting_silence_but_not_during_a_restart() {
         }
         assert_eq!(world.run(millis), []);
         assert_eq!(world.is_silent, drains, "step {step}");
-        assert_eq!(world.table.is_silent(PRIVATE), drains);
+        let state = world.table.agent_state(PRIVATE);
+        assert_eq!(state == AgentState::Silent, drains);
+        assert_eq!(state == AgentState::Up, is_up && !drains);
     }
 }
 

@@ -39,6 +39,9 @@ impl Underlay {
                 tracing::warn!(host = %self.name_of(*id), "host down: its endpoints stay while its data path answers");
                 self.peers
                     .update(|table, now| table.on_agent_down(*id, now));
+                if let Some(vtep) = self.vtep_of(*id) {
+                    self.reconcile_agent_state(vtep, datapath);
+                }
             }
             Event::MemberUnreachable(id) => {
                 if let Some(vtep) = self.vtep_of(*id) {
@@ -182,6 +185,7 @@ impl Underlay {
             .update(|table, now| table.on_agent_up(host.id, now))
         {
             datapath.slow().host_returned(downtime + DETECTION_TIME);
+            self.reconcile_agent_state(host.vtep, datapath);
         }
         if let Some(old) = moved_from {
             self.remove_vtep(old, datapath);
@@ -210,7 +214,7 @@ impl Underlay {
         if let Err(error) = &taken {
             tracing::warn!(%vtep, %error, "VTEP rejected");
         }
-        self.reconcile_silence(vtep, datapath);
+        self.reconcile_agent_state(vtep, datapath);
         taken.is_ok()
     }
 
@@ -220,12 +224,12 @@ impl Underlay {
             tracing::info!(host = %self.name_of(id), "host stays down: new connections prefer other hosts' tasks");
         }
         if let Some(vtep) = self.vtep_of(id) {
-            self.reconcile_silence(vtep, datapath);
+            self.reconcile_agent_state(vtep, datapath);
         }
     }
 
-    fn reconcile_silence(&self, vtep: IpAddr, datapath: &Datapath) {
-        datapath.set_silent(vtep, self.peers.read(|table| table.is_silent(vtep)));
+    fn reconcile_agent_state(&self, vtep: IpAddr, datapath: &Datapath) {
+        datapath.set_agent_state(vtep, self.peers.read(|table| table.agent_state(vtep)));
     }
 
     fn remove_vtep(&mut self, vtep: IpAddr, datapath: &Datapath) {

@@ -57,7 +57,7 @@ pub use policies::{NetPolicies, OwnPolicies};
 pub use port::PortOptions;
 pub use read::{FdbRow, Origin, VipRow, VtepRow};
 pub use record::MAX_IPS;
-pub use unreachable::GRACE_PERIOD;
+pub use unreachable::{AgentState, GRACE_PERIOD};
 pub use updates::{MapContents, MapUpdate};
 
 use crate::model::{Balancing, Endpoint, MacAddr, Network, Vni};
@@ -273,7 +273,8 @@ impl Tables {
             return Ok(());
         }
         let mut new = Record::of_endpoint(endpoint, old.as_ref(), &mut self.seq);
-        new.health = new.health.with_silence(vtep.is_silent);
+        let is_doubted = vtep.agent.doubts_tasks(self.nets.get(&endpoint.vni.get()));
+        new.health = new.health.with_silence(is_doubted);
         let is_known = vtep.host;
         vtep.endpoints.insert(name, new.clone());
         self.add_name(endpoint.vni, &endpoint.name, &new);

@@ -14,6 +14,7 @@ use overlay_common::wire::{Ip16, ip16};
 
 use super::Tables;
 use super::claims::Owner;
+use super::net::Net;
 use super::record::Record;
 use super::vtep::vtep_key;
 use crate::backends::Health;
@@ -62,21 +63,47 @@ impl Unreachable {
     }
 }
 
+/// The state of another host's agent, as far as it matters for that host's tasks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AgentState {
+    /// It is up.
+    #[default]
+    Up,
+    /// It is down, perhaps only for a restart. Encrypted networks carry nothing meanwhile.
+    Down,
+    /// It has been down for longer than a restart takes. Nobody reports the end of its tasks.
+    Silent,
+}
+
+impl AgentState {
+    /// Whether the host's tasks in a network are [unconfirmed](Health::Unconfirmed).
+    pub(super) fn doubts_tasks(self, net: Option<&Net>) -> bool {
+        match self {
+            AgentState::Up => false,
+            AgentState::Down => net.is_some_and(|net| net.encryption.seals()),
+            AgentState::Silent => true,
+        }
+    }
+}
+
 impl Tables {
-    /// Sets whether the agent of the host with this VTEP is silent. Nobody reports the end of that
-    /// host's tasks meanwhile, so they are [unconfirmed](Health::Unconfirmed).
-    pub fn set_silent(&mut self, vtep: IpAddr, is_silent: bool) {
+    /// Sets the state of the agent of the host with this VTEP, which decides whether its tasks drain.
+    pub fn set_agent_state(&mut self, vtep: IpAddr, state: AgentState) {
         let Ok(key) = vtep_key(vtep) else { return };
         let Some(vtep) = self.vteps.get_mut(&key).filter(|vtep| vtep.host) else {
             return;
         };
-        if std::mem::replace(&mut vtep.is_silent, is_silent) == is_silent {
+        if std::mem::replace(&mut vtep.agent, state) == state {
             return;
         }
         for ((vni, _), record) in &mut vtep.endpoints {
-            let old = record.clone();
-            record.health = old.health.with_silence(is_silent);
-            if let Some(net) = self.nets.get_mut(&vni.get()) {
+            let Some(net) = self.nets.get_mut(&vni.get()) else {
+                continue;
+            };
+            let health = record.health.with_silence(state.doubts_tasks(Some(net)));
+            if health != record.health {
+                let old = record.clone();
+                record.health = health;
                 net.replace(
                     Owner::Host(key),
                     Some(&old),

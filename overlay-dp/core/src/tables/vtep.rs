@@ -6,16 +6,16 @@ use std::net::IpAddr;
 use overlay_common::layout::VtepEntry;
 use overlay_common::wire::{Family, Ip16, is_path_addr, map_v4};
 
-use super::Error;
 use super::record::{Record, is_one_hosts};
+use super::{AgentState, Error};
 use crate::model::Vni;
 
 #[derive(Debug)]
 pub(super) struct Vtep {
     /// Whether it belongs to a host of the cluster.
     pub host: bool,
-    /// Whether its host's agent is silent: see [`Tables::set_silent`](super::Tables::set_silent).
-    pub is_silent: bool,
+    /// The state of its host's agent.
+    pub agent: AgentState,
     /// Number of static entries behind it.
     pub statics: usize,
     pub entry: VtepEntry,
@@ -30,7 +30,7 @@ impl Vtep {
     pub fn new(src_ip: Ip16) -> Vtep {
         Vtep {
             host: false,
-            is_silent: false,
+            agent: AgentState::Up,
             statics: 0,
             entry: unresolved(src_ip),
             paths: Vec::new(),

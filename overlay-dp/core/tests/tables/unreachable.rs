@@ -5,7 +5,7 @@ use std::time::Duration;
 use overlay_common::layout::{FdbEntry, FdbKey};
 use overlay_core::backends::State;
 use overlay_core::model::Protocol;
-use overlay_core::tables::{GRACE_PERIOD, MapContents, MapUpdate};
+use overlay_core::tables::{AgentState, GRACE_PERIOD, MapContents, MapUpdate};
 
 use super::maps::drain;
 use super::*;
@@ -79,18 +79,36 @@ fn a_silent_hosts_tasks_drain_unless_they_are_the_only_ones() {
         Vec::from_iter(std::collections::BTreeSet::from_iter(macs))
     };
     tables.endpoint_up(ip(FAR), &task(3)).unwrap();
-    tables.set_silent(ip(FAR), true);
+    tables.set_agent_state(ip(FAR), AgentState::Silent);
     assert_eq!(backends(&mut tables), [mac(2).0]);
     assert_eq!(state(&tables, Protocol::Udp), Some(State::Draining));
-    tables.set_silent(ip(FAR), false);
+    tables.set_agent_state(ip(FAR), AgentState::Up);
     assert_eq!(backends(&mut tables), [mac(2).0, mac(3).0]);
 
-    tables.set_silent(ip(FAR), true);
+    tables.set_agent_state(ip(FAR), AgentState::Silent);
     tables.endpoint_up(ip(FAR), &task(6)).unwrap();
     assert_eq!(backends(&mut tables), [mac(2).0]);
     tables.port_up(8, &endpoint("client", 1, 8)).unwrap();
     tables.port_down(7);
     assert_eq!(backends(&mut tables), [mac(3).0, mac(6).0]);
+}
+
+#[test]
+fn only_encrypted_tasks_drain_as_soon_as_their_agent_is_down() {
+    for (encrypted, expected) in [(false, State::Ready), (true, State::Draining)] {
+        let mut tables = tables();
+        tables.network_add(Network {
+            encrypted,
+            ..network(1)
+        });
+        tables.port_up(7, &task(2)).unwrap();
+        tables.vtep_add(ip(FAR)).unwrap();
+        tables.endpoint_up(ip(FAR), &task(3)).unwrap();
+        tables.set_agent_state(ip(FAR), AgentState::Down);
+        assert_eq!(state(&tables, Protocol::Tcp), Some(expected));
+        tables.set_agent_state(ip(FAR), AgentState::Up);
+        assert_eq!(state(&tables, Protocol::Tcp), Some(State::Ready));
+    }
 }
 
 #[test]

@@ -15,8 +15,7 @@ impl Swarm {
         let (client, cluster) = (&*self.client, &self.agent.cluster);
         let followed = async {
             self.keep_settings().await?;
-            membership::follow(&Live { client, cluster }).await?;
-            self.keep_settings().await
+            membership::follow(&Live { client, cluster }).await
         }
         .await;
         self.check_agents().await?;

@@ -91,7 +91,7 @@ impl World {
             agent: Agent::default(),
         };
         // Hosts of older releases keep services from being copied.
-        world.start_agent(seed % 4 != 0);
+        world.start_agent(!seed.is_multiple_of(4));
         for _ in 0..40 {
             world.after(60_000, World::operate);
         }
