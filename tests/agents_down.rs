@@ -118,6 +118,8 @@ fn a_silent_hosts_task_drains_unless_it_is_the_only_one() {
             .context("no connection")?;
         cluster.kill(2);
         leads_to(&[&spare])?;
+        let listed = lab.host(1).overlay("service ls")?;
+        ensure!(listed.contains("1/2"), "{listed}");
         open.echo(1000)
             .context("a connection to the drained task")?;
         cluster.restart(2)?;

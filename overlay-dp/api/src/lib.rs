@@ -179,7 +179,7 @@ pub struct ContainerInfo {
     pub service: Option<String>,
     /// Its Ethernet address.
     pub mac: MacAddr,
-    /// Whether it passes its service's check; without one it does.
+    /// Whether it passes its service's check; without one it does. A task whose host's agent is silent doesn't.
     pub ready: bool,
     /// The host it is on.
     pub host: HostId,

@@ -83,7 +83,9 @@ impl Ctx {
                 let name = hosts
                     .get(&host)
                     .map_or_else(|| host.to_string(), |h| h.name.clone());
-                info(&endpoint, &network.name, host, name, local)
+                let mut info = info(&endpoint, &network.name, host, name, local);
+                info.ready &= endpoint.service.is_none() || !self.reachability.is_silent(host);
+                info
             })
             .collect();
         list.sort_by(|a, b| compare_str(&a.name, &b.name));

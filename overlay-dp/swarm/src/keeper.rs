@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, bail};
 use hyper::Method;
-use overlay_api::client::call;
+use overlay_api::client::{agent_runs, call};
 use overlay_api::{Instance, Status};
 use overlay_docker::SWARM_DRIVER;
 use overlay_docker::client::{Client, text};
@@ -19,7 +19,7 @@ use overlay_docker::installation::{INVITATION_FILE, NAME, secret_references};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::node::container::responds;
+use crate::node::container::{has_previous, responds};
 use crate::step::{Call, Entry, Request, Step};
 use crate::{REACTION_TIMEOUT, task, wait_for_agent};
 
@@ -27,6 +27,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a task that has never been healthy stays after an error. That spaces the retries, and keeps its log
 /// readable in a swarm without a task history.
 const FAILURE_DELAY: Duration = Duration::from_secs(15);
+/// How often the task tries to withdraw the driver meanwhile.
+const WITHDRAW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the plugin may be missing before the agent is asked why.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(25);
 /// Exists once the task is healthy.
@@ -77,12 +79,21 @@ pub fn is_ready() -> bool {
 /// Runs the task until it fails.
 pub async fn run(client: &Client, instance: &Instance, request: Request) -> anyhow::Error {
     let Err(error) = watch(client, instance, request).await;
-    if !responds(instance).await {
-        overlay_docker::withdraw_driver(client).await;
-    }
+    let mut delay = Duration::ZERO;
     if !is_ready() {
         eprintln!("overlay-dp: {error:#}");
-        sleep(FAILURE_DELAY).await;
+        delay = FAILURE_DELAY;
+    }
+    let failed = Instant::now();
+    loop {
+        // Docker refuses while a task uses the plugin, even one that is failing to start.
+        if !agent_runs(instance).await {
+            overlay_docker::withdraw_driver(client).await;
+        }
+        if failed.elapsed() >= delay {
+            break;
+        }
+        sleep(WITHDRAW_INTERVAL).await;
     }
     error
 }
@@ -103,12 +114,16 @@ async fn watch(client: &Client, instance: &Instance, mut request: Request) -> Re
         println!("the agent runs");
         let (checked, since) = (start_time(instance), Instant::now());
         while responds(instance).await && start_time(instance) == checked {
+            // The next step waits for an upgrade that is under way, and undoes an interrupted one.
+            if matches!(has_previous(client).await, Ok(true)) {
+                break;
+            }
             if !is_ready() {
                 check_plugin(client, instance, since).await?;
             }
             sleep(CHECK_INTERVAL).await;
         }
-        println!("the agent has stopped responding, or was restarted");
+        println!("the agent has stopped responding, or is being replaced");
         // Whoever is recreating the container gets time to finish.
         sleep(CHECK_INTERVAL).await;
     }

@@ -141,6 +141,9 @@ pub struct Report {
 pub struct Details {
     /// The address for the containers' traffic.
     pub address: Option<IpAddr>,
+    /// The release of the node's image. Those up to 0.6.0 don't report it.
+    #[serde(default)]
+    pub version: Option<String>,
     /// The node's `--data-path-addr` in Swarm.
     pub data_path: Option<IpAddr>,
     /// Whether no agent holds the UDP ports.
@@ -200,8 +203,8 @@ pub async fn run_container(client: &Client, request: &Value, image: &str) -> Res
     spec["Labels"] = json!({STEP: ""});
     spec["HostConfig"]["LogConfig"] = json!({"Type": "none"});
     let output = client.run_container(spec, START_TIMEOUT).await?;
-    let error = output
-        .error()
-        .unwrap_or("its container was stopped, or it is not overlay-dp's");
+    let error = output.error().unwrap_or(
+        "its container was stopped, so run the command again, or it is not overlay-dp's image",
+    );
     serde_json::from_str(&output.stdout).map_err(|_| anyhow!("{error}"))
 }

@@ -79,6 +79,15 @@ impl Reachability {
             .unwrap_or_default()
     }
 
+    /// Whether a host's agent has been down for so long that its tasks drain.
+    pub fn is_silent(&self, host: HostId) -> bool {
+        self.read(|table| {
+            table
+                .peer(host)
+                .is_some_and(|peer| peer.silence.is_silent())
+        })
+    }
+
     /// The status of all other hosts, by id.
     pub(crate) fn statuses(&self) -> Vec<PeerStatus> {
         let others = self.cluster.members().into_iter().filter(|it| !it.me);

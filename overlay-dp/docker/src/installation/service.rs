@@ -73,17 +73,18 @@ pub fn explain(node: &Node, task: &Value, logged: Option<&str>) -> Option<String
         .filter(|error| !error.is_empty() && !error.contains("non-zero exit"));
     let cause = error.or(logged)?;
     let image = text(&task["Spec"]["ContainerSpec"]["Image"]);
+    let lacks_image = error.is_some_and(|error| error.contains("image"));
     Some(if cause.contains("user namespaces are enabled") {
         userns_remedy(node)
-    } else if error.is_some_and(|error| error.contains("image")) && image.starts_with("sha256:") {
+    } else if lacks_image && image.starts_with(NO_REGISTRY) {
+        format!("{cause}: copy the image there with 'docker load'")
+    } else if lacks_image && image.starts_with("sha256:") {
         format!(
             "{cause}: copy the image there with 'docker load'; if its id differs there, as with \
              another image store or architecture, tag it as {NO_REGISTRY}{NAME}:VERSION on all \
              nodes, and install that name"
         )
-    } else if error.is_some_and(|error| error.contains("image"))
-        || cause.contains("exec format error")
-    {
+    } else if lacks_image || cause.contains("exec format error") {
         format!(
             "{cause}: check that the node can pull {image} or has it from 'docker load', and \
              that this is overlay-dp's image for {}",

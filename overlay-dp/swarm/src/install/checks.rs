@@ -7,8 +7,33 @@ use overlay_docker::installation::Underlay;
 
 use crate::dispatch::{Dispatcher, Reports};
 use crate::node::probe::Probe;
-use crate::step::{Agent, Step};
+use crate::step::{Agent, Report, Step};
 use crate::{names, option_value, refuse};
+
+/// Checks that the image's name stands for the same release on all nodes. One of them may have missed a `docker load`.
+pub fn check_one_release(reports: &Reports) -> Result<()> {
+    // A report without an address may lack its details altogether.
+    let mut known = reports
+        .iter()
+        .filter(|(_, report)| report.details.address.is_some());
+    let Some((first, expected)) = known.next() else {
+        return Ok(());
+    };
+    let release = |report: &Report| {
+        let version = report.details.version.as_deref();
+        version.unwrap_or("0.6.0 or earlier").to_owned()
+    };
+    let others = known.filter(|(_, report)| release(report) != release(expected));
+    refuse(&Vec::from_iter(others.map(|(node, report)| {
+        format!(
+            "the image is release {} on {}, but {} on {}: load the same one on all nodes",
+            release(report),
+            node.name,
+            release(expected),
+            first.name
+        )
+    })))
+}
 
 /// Checks that the nodes with an agent are in one cluster.
 pub fn check_one_cluster(reports: &Reports) -> Result<()> {
@@ -133,4 +158,44 @@ pub async fn check_ports(dispatcher: &Dispatcher<'_>, reports: &Reports<'_>) -> 
         }
     }
     refuse(&obstacles)
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_docker::client::Node;
+
+    use super::*;
+    use crate::step::Details;
+
+    #[test]
+    fn a_node_with_a_stale_image_is_refused() {
+        let node = Node::default();
+        let report = |version: Option<&str>, address: &str| {
+            let details = Details {
+                version: version.map(str::to_owned),
+                address: address.parse().ok(),
+                ..Details::default()
+            };
+            (
+                &node,
+                Report {
+                    agent: Agent::Outdated,
+                    details,
+                },
+            )
+        };
+        for (version, address, is_accepted) in [
+            (Some("0.7.0"), "192.0.2.2", true),
+            (Some("0.7.1"), "192.0.2.2", false),
+            (None, "192.0.2.2", false),
+            (None, "", true),
+        ] {
+            let reports = vec![report(Some("0.7.0"), "192.0.2.1"), report(version, address)];
+            assert_eq!(
+                check_one_release(&reports).is_ok(),
+                is_accepted,
+                "{version:?}"
+            );
+        }
+    }
 }

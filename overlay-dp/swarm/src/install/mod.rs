@@ -171,6 +171,7 @@ async fn check<'n>(
         dispatcher.request.underlay = Underlay::Advertised;
         reports = dispatcher.run(Step::Check, all).await?;
     }
+    checks::check_one_release(&reports)?;
     checks::check_one_cluster(&reports)?;
     checks::show_addresses(&reports, dispatcher.request.underlay);
     checks::check_ports(dispatcher, &reports).await?;

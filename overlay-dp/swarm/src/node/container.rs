@@ -114,6 +114,11 @@ pub async fn remove(client: &Client) -> Result<()> {
     remove_previous(client).await
 }
 
+/// Whether the container that [`replace`] keeps exists: an upgrade is under way, or was interrupted.
+pub async fn has_previous(client: &Client) -> Result<bool> {
+    Ok(client.object("containers", PREVIOUS).await?.is_some())
+}
+
 /// Removes the container that [`replace`] has kept.
 pub async fn remove_previous(client: &Client) -> Result<()> {
     remove_one(client, PREVIOUS).await
@@ -137,7 +142,7 @@ async fn remove_one(client: &Client, name: &str) -> Result<()> {
 /// Encrypted networks pause while no agent runs, so the old agent only stops when the new one is on standby. Its
 /// container stays for [`revert`]: Docker may no longer have its image.
 pub async fn replace(client: &Client, instance: &Instance, spec: &Value) -> Result<()> {
-    if client.object("containers", PREVIOUS).await?.is_some() {
+    if has_previous(client).await? {
         remove_one(client, NAME).await?;
     } else if client.object("containers", NAME).await?.is_some() {
         rename(client, NAME, PREVIOUS).await?;
@@ -164,7 +169,7 @@ pub async fn replace(client: &Client, instance: &Instance, spec: &Value) -> Resu
         })
         .await;
     }
-    if client.object("containers", PREVIOUS).await?.is_some() {
+    if has_previous(client).await? {
         client.control(PREVIOUS, "stop").await?;
     }
     wait_for_start(client, instance).await
@@ -172,7 +177,7 @@ pub async fn replace(client: &Client, instance: &Instance, spec: &Value) -> Resu
 
 /// Starts the container that [`replace`] has kept in place of the current one. Returns false if there is none.
 pub async fn revert(client: &Client) -> Result<bool> {
-    if client.object("containers", PREVIOUS).await?.is_none() {
+    if !has_previous(client).await? {
         return Ok(false);
     }
     remove_one(client, NAME).await?;

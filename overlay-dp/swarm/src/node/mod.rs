@@ -148,6 +148,7 @@ async fn take_step(
         .choose_address()
         .ok()
         .and_then(|choice| choice.address);
+    details.version = Some(env!("CARGO_PKG_VERSION").to_owned());
     details.data_path = local.addresses.data_path;
     details.has_backup = instance.restore_file().exists();
     details.has_free_ports = agent == Agent::Missing && !is_member(instance);
