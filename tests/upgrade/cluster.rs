@@ -181,7 +181,9 @@ fn backup_before_upgrade(host: &Host) -> PathBuf {
 
 /// An upgraded host shows that the hosts `old` run `release`, and whether that holds back features.
 fn versions_are_shown(host: &Host, old: &[usize], release: &str) -> Result<()> {
-    let is_outdated = ![Format::LATEST.release(), env!("CARGO_PKG_VERSION")].contains(&release);
+    // All releases since the one that has added the latest format have it.
+    let numbers = |version: &str| Vec::from_iter(version.split('.').flat_map(str::parse::<u32>));
+    let is_outdated = numbers(release) < numbers(Format::LATEST.release());
     let is_right = |row: &serde_json::Value| {
         let is_old = old.iter().any(|n| row["name"] == *format!("host{n}"));
         let version = if is_old {
