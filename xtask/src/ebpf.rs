@@ -41,7 +41,7 @@ pub fn build() -> Result<()> {
 pub fn build_verbosely(is_forced: bool) -> Result<()> {
     if is_forced {
         // Cargo doesn't notice that the linker has changed.
-        let cache = target_dir().join(TARGET);
+        let cache = build_dir().join(TARGET);
         if cache.exists() {
             fs::remove_dir_all(&cache)
                 .with_context(|| format!("can't remove {}", cache.display()))?;
@@ -139,7 +139,7 @@ fn compile(sources: &[u8; 32]) -> Result<Vec<(&'static str, Vec<u8>)>> {
         .env("CARGO_ENCODED_RUSTFLAGS", flags()?.join("\x1f")))?;
     step(format!("done in {:.1} s", started.elapsed().as_secs_f32()));
     let read = |name| {
-        let linked = fs::read(target_dir().join(TARGET).join("release").join(name))?;
+        let linked = fs::read(build_dir().join(TARGET).join("release").join(name))?;
         let object =
             finish(&linked, sources, &versions).context("the linked object makes no sense")?;
         Ok((name, object))
@@ -166,10 +166,10 @@ fn for_bpf(cargo: &mut Command) -> &mut Command {
         .current_dir(root().join(DIR))
         .args(["--release", "-Zbuild-std=core", "--target", TARGET])
         .arg("--target-dir")
-        .arg(target_dir())
+        .arg(build_dir())
 }
 
-fn target_dir() -> PathBuf {
+fn build_dir() -> PathBuf {
     root().join("target/ebpf")
 }
 
