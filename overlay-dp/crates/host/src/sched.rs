@@ -9,11 +9,15 @@ const SHORT_SLICE: Duration = Duration::from_micros(100);
 
 /// Asks for short time slices for the calling thread, or for the default. With short ones, it
 /// preempts other threads when it wakes, but gets no larger share of the CPU. Kernels before 6.12
-/// ignore this.
-///
-/// # Errors
-/// Returns an error if the kernel refuses.
-pub fn set_short_slices(is_short: bool) -> io::Result<()> {
+/// ignore this. A refusal is only logged, because it merely costs latency.
+pub fn set_short_slices(is_short: bool) {
+    if let Err(error) = set_slice(is_short) {
+        let thread = std::thread::current();
+        tracing::debug!(thread = thread.name(), %error, "can't set the time slice");
+    }
+}
+
+fn set_slice(is_short: bool) -> io::Result<()> {
     // SAFETY: it consists of numbers, for which zeros are valid.
     let mut attr: libc::sched_attr = unsafe { std::mem::zeroed() };
     // SAFETY: the kernel writes at most the given size to `attr`, for which any bytes are valid.

@@ -59,9 +59,7 @@ impl SocketThread {
         let stopped = Arc::clone(&stop);
         let thread = name.to_owned();
         let run = move || {
-            if let Err(error) = overlay_host::sched::set_short_slices(true) {
-                tracing::debug!(thread, %error, "can't set the time slice");
-            }
+            overlay_host::sched::set_short_slices(true);
             // This is checked after every batch, so that a flood can't delay the stop.
             while !stopped.load(Ordering::Acquire) {
                 worker.batch(&mut socket);

@@ -26,9 +26,7 @@ impl DnsThread {
         std::thread::Builder::new()
             .name("dns".to_owned())
             .spawn(move || {
-                if let Err(error) = set_short_slices(true) {
-                    tracing::debug!(%error, "can't set the time slice of the DNS thread");
-                }
+                set_short_slices(true);
                 match Builder::new_current_thread().enable_all().build() {
                     Ok(runtime) => {
                         let _ = started.send(Ok(runtime.handle().clone()));

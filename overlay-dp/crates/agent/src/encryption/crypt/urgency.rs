@@ -71,10 +71,8 @@ impl TimeSlice {
 
     /// Sets the calling thread's slice.
     pub fn set_short(&mut self, is_short: bool) {
-        if std::mem::replace(&mut self.is_short, is_short) != is_short
-            && let Err(error) = set_short_slices(is_short)
-        {
-            tracing::debug!(%error, "can't set the time slice of a crypt worker");
+        if std::mem::replace(&mut self.is_short, is_short) != is_short {
+            set_short_slices(is_short);
         }
     }
 }
