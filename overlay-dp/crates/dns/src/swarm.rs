@@ -154,9 +154,11 @@ impl SwarmAnswer {
 
     /// Returns Docker's response, unless it is a failure, or has only some of these addresses, or a former VIP. `seed` is
     /// random, and selects the first address.
-    pub fn complete(mut self, question: &Question, dockers: Option<Vec<u8>>, seed: u16) -> Vec<u8> {
-        self.ips
-            .retain(|_| question.query.query_type() == RecordType::A);
+    pub fn complete(&self, question: &Question, dockers: Option<Vec<u8>>, seed: u16) -> Vec<u8> {
+        let ours = match question.query.query_type() {
+            RecordType::A => &self.ips,
+            _ => &BTreeSet::new(),
+        };
         let is_complete = |response: &Vec<u8>| {
             let listed: BTreeSet<IpAddr> = addresses_in(question, response)
                 .into_iter()
@@ -164,23 +166,18 @@ impl SwarmAnswer {
                 .collect();
             // A leader that has started without our plugin assigns new VIPs, which running tasks never learn.
             let is_former_vip = |ip: &IpAddr| {
-                self.vip_subnet.is_some_and(|subnet| subnet.contains(*ip)) && !self.ips.contains(ip)
+                self.vip_subnet.is_some_and(|subnet| subnet.contains(*ip)) && !ours.contains(ip)
             };
             Message::from_vec(response)
                 .is_ok_and(|message| message.metadata.response_code == ResponseCode::NoError)
-                && (listed == self.ips
-                    || !listed.is_subset(&self.ips) && !listed.iter().all(is_former_vip))
+                && (listed == *ours || !listed.is_subset(ours) && !listed.iter().all(is_former_vip))
         };
         dockers.filter(is_complete).unwrap_or_else(|| {
-            let ips = self
-                .ips
+            let ips = ours
                 .iter()
                 .cycle()
-                .skip(usize::from(seed) % self.ips.len().max(1));
-            let records: Vec<RData> = ips
-                .take(self.ips.len())
-                .map(|ip| RData::from(*ip))
-                .collect();
+                .skip(usize::from(seed) % ours.len().max(1));
+            let records: Vec<RData> = ips.take(ours.len()).map(|ip| RData::from(*ip)).collect();
             let message = question.response(ResponseCode::NoError);
             encode::with_answers(&message, &records, 0, &[], question.loopback_limit())
                 .unwrap_or_else(|| question.failure())

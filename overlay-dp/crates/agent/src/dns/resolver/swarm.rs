@@ -48,7 +48,7 @@ impl Resolver {
         let dockers = docker
             .ask_without_forwarding(question, query.transport, SERVICE_TIMEOUT)
             .await;
-        let response = ours.clone().complete(question, dockers, rand::random());
+        let response = ours.complete(question, dockers, rand::random());
         let names = self.names.read();
         query.client.confirmed.lock().record(
             &names,
