@@ -26,7 +26,7 @@ pub const RESTART: &str = "restart the agent with the newer version";
 
 /// A version of overlay-dp: major, minor and patch number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Release(u32, u32, u32);
+pub struct Release(u32, u32, u32);
 
 impl Release {
     const FIRST: Release = Release(0, 1, 0);
@@ -34,7 +34,7 @@ impl Release {
     const STRICT: Release = Release(0, 4, 0);
 
     /// Parses a version, ignoring a suffix such as `-rc1`.
-    pub(crate) fn parse(version: &str) -> Option<Release> {
+    pub fn parse(version: &str) -> Option<Release> {
         let mut numbers = version.split(['.', '-', '+']).map(|it| it.parse().ok());
         Some(Release(
             numbers.next()??,

@@ -150,6 +150,9 @@ pub struct Details {
     /// The release of the node's image. Those up to 0.6.0 don't report it.
     #[serde(default)]
     pub version: Option<String>,
+    /// The release of an agent that would be replaced.
+    #[serde(default)]
+    pub agent_version: Option<String>,
     /// The node's `--data-path-addr` in Swarm.
     pub data_path: Option<IpAddr>,
     /// Whether no agent holds the UDP ports.

@@ -8,6 +8,7 @@
 //! Docker's VIPs and ingress need IPVS, so `web` finds `db` by DNS round robin, and its published port is
 //! only checked with our driver.
 
+mod data_path;
 mod released;
 
 use std::fs;

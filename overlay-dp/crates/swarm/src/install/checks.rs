@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use overlay_agent::UdpPorts;
+use overlay_api::requests::Release;
 use overlay_cluster::CONTROL_PORT;
 use overlay_docker::installation::Underlay;
 
@@ -9,6 +10,9 @@ use crate::dispatch::{Dispatcher, Reports};
 use crate::node::probe::Probe;
 use crate::step::{Agent, Report, Step};
 use crate::{names, option_value, refuse};
+
+/// The releases whose steps report no version.
+const UNVERSIONED: &str = "0.6.0 or earlier";
 
 /// Checks that the image's name stands for the same release on all nodes. One of them may have missed a `docker load`.
 pub fn check_one_release(reports: &Reports) -> Result<()> {
@@ -21,7 +25,7 @@ pub fn check_one_release(reports: &Reports) -> Result<()> {
     };
     let release = |report: &Report| {
         let version = report.details.version.as_deref();
-        version.unwrap_or("0.6.0 or earlier").to_owned()
+        version.unwrap_or(UNVERSIONED).to_owned()
     };
     let others = known.filter(|(_, report)| release(report) != release(expected));
     refuse(&Vec::from_iter(others.map(|(node, report)| {
@@ -33,6 +37,18 @@ pub fn check_one_release(reports: &Reports) -> Result<()> {
             first.name
         )
     })))
+}
+
+/// Says so if the image is older than an agent that it would replace. This command's own release stands in for an unknown one.
+pub fn describe_downgrade(reports: &Reports) -> Option<String> {
+    reports.iter().find_map(|(_, Report { agent, details })| {
+        let image = details.version.as_deref().unwrap_or(UNVERSIONED);
+        let current = details.agent_version.as_deref().unwrap_or(env!("CARGO_PKG_VERSION"));
+        let is_replaced = matches!(agent, Agent::Outdated | Agent::Stopped) && details.address.is_some();
+        (is_replaced && Release::parse(image) < Release::parse(current)).then(|| {
+            format!("the image is release {image}, and so older than {current}: see \"Going back\" in upgrade.md")
+        })
+    })
 }
 
 /// Checks that the nodes with an agent are in one cluster.
@@ -78,15 +94,16 @@ pub fn show_addresses(reports: &Reports, underlay: Underlay) {
                 .host
                 .as_ref()
                 .is_some_and(|host| host.vtep == address) => {}
-            _ if details.host.is_some() => eprintln!(
-                "warning: {name}: container traffic will move to {address}, where the UDP ports can't be checked first: run 'swarm test' afterwards"
-            ),
+            _ if details.host.is_some() => {
+                eprintln!("{name}: container traffic will move to {address}")
+            }
             _ => eprintln!("{name}: container traffic will use {address}"),
         }
     }
 }
 
-/// Checks that all nodes reach the UDP ports of the new ones. A node whose address is unknown is left out.
+/// Checks that all nodes reach the UDP ports of the new ones, and of those that move to another subnet.
+/// A node whose address is unknown is left out.
 pub async fn check_ports(dispatcher: &Dispatcher<'_>, reports: &Reports<'_>) -> Result<()> {
     let member = reports
         .iter()
@@ -116,9 +133,16 @@ pub async fn check_ports(dispatcher: &Dispatcher<'_>, reports: &Reports<'_>) -> 
             .filter(|(_, report)| report.details.address.is_some())
             .map(|(node, _)| *node),
     );
+    let moves = |Report { agent, details }: &Report| {
+        matches!(dispatcher.request.underlay, Underlay::Subnet(_))
+            && *agent != Agent::Foreign
+            && details.host.as_ref().is_some_and(|host| Some(host.vtep) != details.address)
+            // Earlier releases can't listen beside an agent.
+            && details.version.is_some()
+    };
     let new = reports
         .iter()
-        .filter(|(_, report)| report.details.has_free_ports);
+        .filter(|(_, report)| report.details.has_free_ports || moves(report));
     let listeners = Vec::from_iter(new.filter_map(|(_, report)| report.details.address));
     if listeners.is_empty() || senders.len() == 1 {
         return Ok(());
@@ -171,6 +195,28 @@ mod tests {
     use crate::step::Details;
 
     #[test]
+    fn only_an_older_image_is_a_downgrade() {
+        let node = Node::default();
+        for (agent, running, image, expected) in [
+            (Agent::Outdated, Some("0.10.0"), Some("0.9.0"), true),
+            (Agent::Outdated, Some("0.9.0"), Some("0.10.0"), false),
+            (Agent::Outdated, Some("0.7.0"), Some("0.7.0"), false),
+            (Agent::Outdated, None, None, true),
+            (Agent::Missing, None, None, false),
+        ] {
+            let details = Details {
+                version: image.map(str::to_owned),
+                agent_version: running.map(str::to_owned),
+                address: "192.0.2.1".parse().ok(),
+                ..Details::default()
+            };
+            let warning = describe_downgrade(&vec![(&node, Report { agent, details })]);
+            assert_eq!(warning.is_some(), expected, "{running:?} to {image:?}");
+        }
+    }
+
+    #[test]
+
     fn a_node_with_a_stale_image_is_refused() {
         let node = Node::default();
         let report = |version: Option<&str>, address: &str| {

@@ -199,6 +199,9 @@ async fn check<'n>(
         reports = dispatcher.run(Step::Check, all).await?;
     }
     checks::check_one_release(&reports)?;
+    if let Some(warning) = checks::describe_downgrade(&reports) {
+        eprintln!("warning: {warning}");
+    }
     checks::check_one_cluster(&reports)?;
     checks::show_addresses(&reports, dispatcher.request.underlay);
     checks::check_ports(dispatcher, &reports).await?;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use hyper::Method;
-use overlay_api::client::{agent_runs, fetch};
-use overlay_api::{Instance, container};
+use overlay_api::client::{agent_runs, call, fetch};
+use overlay_api::{AgentVersion, Instance, container};
 use overlay_docker::installation::NAME;
 use overlay_docker_api::{Client, Container, Kind, Mount, NewContainer, NewHostConfig};
 use serde_json::json;
@@ -116,6 +116,12 @@ fn label(wanted: &Installed) -> String {
 pub async fn responds(instance: &Instance) -> bool {
     let request = fetch::<()>(instance, Method::GET, "/v1/attachments", None);
     matches!(timeout(RESPONSE_TIMEOUT, request).await, Ok(Ok(_)))
+}
+
+/// The release of the running agent, if it responds.
+pub async fn version(instance: &Instance) -> Option<String> {
+    let request = call::<(), AgentVersion>(instance, Method::GET, "/v1/status", None);
+    Some(timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()?.version)
 }
 
 /// Stops and removes the agent's containers. The data path goes on.

@@ -143,7 +143,9 @@ async fn take_step(
     let mut details = Details::default();
     match &request.step {
         Step::Check => local.check().await?,
-        Step::Probe(probe) => details = probe.run(local.choose_address()?.address)?,
+        Step::Probe(probe) => {
+            details = probe.run(local.choose_address()?.address, is_member(instance))?
+        }
         Step::Install(entry) => local.install(entry).await?,
         Step::Keep(entry) => local.keep(entry).await?,
         Step::CheckUnused => local.check_unused().await?,
@@ -161,6 +163,9 @@ async fn take_step(
         .ok()
         .and_then(|choice| choice.address);
     details.version = Some(env!("CARGO_PKG_VERSION").to_owned());
+    if agent == Agent::Outdated {
+        details.agent_version = container::version(instance).await;
+    }
     details.data_path = local.addresses.data_path;
     details.has_backup = instance.restore_file().exists();
     details.has_free_ports = agent == Agent::Missing && !is_member(instance);

@@ -1,5 +1,7 @@
 //! Checks the UDP ports between the nodes, before agents listen there. All nodes do this at the same time.
 
+mod listener;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -8,6 +10,7 @@ use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::step::Details;
+use listener::Listener;
 
 /// How long to try. Nodes start their jobs at different times.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,7 +25,7 @@ const REPLY: &[u8] = b"overlay-dp!";
 pub struct Probe {
     /// The number of nodes that send requests.
     pub senders: usize,
-    /// The nodes that listen, because they have no agent.
+    /// The nodes that listen, because no agent has used their addresses yet.
     pub listeners: Vec<IpAddr>,
     /// The ports to check.
     pub ports: Vec<u16>,
@@ -31,8 +34,9 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Returns the addresses that don't reply to the node with the address `own`. Blocks the thread.
-    pub fn run(&self, own: Option<IpAddr>) -> Result<Details> {
+    /// Returns the addresses that don't reply to the node with the address `own`. If it `is_member`, its agent
+    /// may hold the ports. Blocks the thread.
+    pub fn run(&self, own: Option<IpAddr>, is_member: bool) -> Result<Details> {
         let own = own.context("the node has lost its address")?;
         let any: IpAddr = if own.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
@@ -48,12 +52,19 @@ impl Probe {
         // Requests leave from another port, or they would open the listeners' in a stateful firewall.
         let sender = bind(&0)?;
         let listens = self.listeners.contains(&own);
-        let is_esp_port_taken = listens && bind(&self.esp_port).is_err();
+        let is_esp_port_taken = listens && !is_member && bind(&self.esp_port).is_err();
         let listeners: Vec<_> = self
             .ports
             .iter()
             .filter(|port| listens && !(is_esp_port_taken && **port == self.esp_port))
-            .map(bind)
+            .map(|port| {
+                if is_member {
+                    Listener::raw((own, *port).into())
+                        .with_context(|| format!("can't open a raw socket at {own}"))
+                } else {
+                    bind(port).map(Listener::Bound)
+                }
+            })
             .collect::<Result<_>>()?;
         let others = self.listeners.iter().filter(|ip| **ip != own);
         let mut silent: BTreeSet<SocketAddr> = others
@@ -70,18 +81,22 @@ impl Probe {
                 .iter()
                 .for_each(|to| drop(sender.send_to(REQUEST, to)));
             std::thread::sleep(INTERVAL);
-            for (index, socket) in listeners.iter().chain([&sender]).enumerate() {
-                let mut buffer = [0; REQUEST.len()];
-                while let Ok((len, from)) = socket.recv_from(&mut buffer)
+            for (index, listener) in listeners.iter().enumerate() {
+                while let Ok(request) = listener.answer()
                     && started.elapsed() < TIMEOUT
                 {
-                    if buffer[..len] == *REPLY {
-                        silent.remove(&from);
-                    } else if buffer[..len] == *REQUEST {
-                        let _ = socket.send_to(REPLY, from);
+                    if let Some(from) = request {
                         heard.insert((index, from));
                         last_request = Instant::now();
                     }
+                }
+            }
+            let mut buffer = [0; REPLY.len()];
+            while let Ok((len, from)) = sender.recv_from(&mut buffer)
+                && started.elapsed() < TIMEOUT
+            {
+                if buffer[..len] == *REPLY {
+                    silent.remove(&from);
                 }
             }
         }
