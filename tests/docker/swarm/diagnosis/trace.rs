@@ -104,6 +104,11 @@ pub fn names_the_cause(bed: &Bed) -> Result<()> {
     ] {
         worker.ns.run(fault)?;
         concludes(bed, "client 192.0.2.7 --port 443", arrives, words)?;
+        let verified = docker.docker_any("exec overlay-dp overlay-dp verify --all-hosts")?;
+        ensure!(
+            verified.stdout.contains("ip_forward") != arrives,
+            "{verified:?}"
+        );
         worker.ns.run(repair)?;
     }
     docker

@@ -88,3 +88,11 @@ pub(super) fn run(program: &str, arguments: &[&str]) -> io::Result<String> {
         .and_then(|output| output.with_context(|| format!("{program} is not installed")));
     output.map_err(|error| io::Error::other(format!("{error:#}")))
 }
+
+/// Whether IPv4 forwarding is on for the whole host, as Docker's bridges need it.
+///
+/// # Errors
+/// Fails if the setting can't be read.
+pub fn forwards_ipv4() -> io::Result<bool> {
+    Ok(!std::fs::read("/proc/sys/net/ipv4/ip_forward")?.starts_with(b"0"))
+}

@@ -13,6 +13,7 @@ use overlay_core::model::{Endpoint, SubnetAlias, Vni};
 use overlay_host::{LinkInfo, Netlink, Routed};
 
 use super::{Attacher, Ports};
+use crate::host_firewall::inspect::forwards_ipv4;
 use crate::ifnames::PORT_PREFIX;
 use crate::local::{ContainerPort, gateways_for, open_netns, with_prefixes};
 use crate::report::{Report, log_repair, network_name};
@@ -98,6 +99,18 @@ impl Attacher {
     }
 }
 
+/// Reports containers that rely on Docker's bridge for egress, while the host only forwards our own interfaces' traffic.
+fn check_forwarding(ports: &[ContainerPort], report: &mut Report) -> Result<()> {
+    if let Some(bridge) = ports.iter().find_map(|port| port.bridge.as_ref())
+        && !forwards_ipv4()?
+    {
+        let problem = "its containers don't reach the outside: set net.ipv4.ip_forward to 1, \
+                       also in /etc/sysctl.d";
+        report.add("kernel", &bridge.ifname, problem);
+    }
+    Ok(())
+}
+
 impl Inspector {
     /// Runs the check, given the host's interfaces by ifindex. Returns the ports whose interfaces
     /// need to be restored.
@@ -112,6 +125,7 @@ impl Inspector {
     ) -> Result<Vec<ContainerPort>> {
         self.check_leases(report);
         self.check_announcements(report);
+        check_forwarding(&self.ports, report)?;
         self.attacher.configs.check(&self.ports, report);
         if let Some(range) = self.attacher.pod_range.get() {
             for problem in range.problems() {

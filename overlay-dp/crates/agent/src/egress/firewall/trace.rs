@@ -14,11 +14,9 @@ use overlay_netfilter::nftables::Hook;
 
 use super::rules::{Backend, Rules, is_addressed, number_of};
 use crate::egress::listeners::has_listener;
-use crate::host_firewall::inspect::{indexed, named, with_firewall};
+use crate::host_firewall::inspect::{forwards_ipv4, indexed, named, with_firewall};
 use crate::host_firewall::messages::{Obstacle, describe, obstacle};
 use crate::ifnames::ROUTER_PREFIX;
-
-const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 
 /// The first packet of a connection from a container, which reaches the host through a router or Docker's bridge.
 pub struct Departure {
@@ -98,9 +96,7 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
     let (hook, output) = match routed.await? {
         // We only turn forwarding on for the traffic of our own interfaces.
         Routed::Through(_) | Routed::Nowhere
-            if is_bridged
-                && destination.is_ipv4()
-                && std::fs::read(IP_FORWARD)?.starts_with(b"0") =>
+            if is_bridged && destination.is_ipv4() && !forwards_ipv4()? =>
         {
             let step = step(false, "the host does not forward it")
                 .cause(format!("net.ipv4.ip_forward is 0 on {here}"));
