@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::BIN;
 
 /// Runs `doctor`, and returns the texts of a subject's findings at a level.
-fn findings(host: &Host, options: &str, subject: &str, level: &str) -> Result<String> {
+pub fn findings(host: &Host, options: &str, subject: &str, level: &str) -> Result<String> {
     let done = host.overlay_any(&format!("doctor --json {options}"))?;
     let checks: Vec<Value> = serde_json::from_str(&done.stdout).context(done.stderr)?;
     let has_problem = checks.iter().any(|it| it["level"] == "problem");

@@ -33,6 +33,12 @@ fn mtu_black_hole() {
         for host in lab.hosts() {
             wait_path_mtu(host, 1500)?;
         }
+        ensure!(
+            !lab.host(1)
+                .overlay_any("doctor")?
+                .stdout
+                .contains("the path to")
+        );
         let router = lab.router();
         for address in ["172.31.1.1", "192.168.1.1"] {
             router.run(&format!("ip rule add from {address} iif lo blackhole"))?;
@@ -45,6 +51,11 @@ fn mtu_black_hole() {
             wait_path_mtu(host, 1400)?;
         }
         ensure!(begin.elapsed() < 2 * NOTICED, "{:?}", begin.elapsed());
+        let warnings = crate::doctor::findings(lab.host(1), "", "hosts", "warning")?;
+        ensure!(
+            warnings.contains("MTU of 1400, but eth0 has 1500"),
+            "{warnings}"
+        );
         // Now the overlay itself tells who sends too much.
         c1.ns.run("ip route flush cache")?;
         let fits = ping(&c1.ns, c2.ip, 3, 1350 - 28, true)?;

@@ -189,6 +189,8 @@ fn agent_death_is_not_host_death() {
         wait_until("the agent's death is noticed", SOON, || {
             cluster.states(1).is_ok_and(|states| states[&2] == "down")
         })?;
+        let warnings = crate::doctor::findings(lab.host(1), "", "hosts", "warning")?;
+        ensure!(warnings.matches("UDP port 7946").count() == 1, "{warnings}");
         // For longer than a dead host is known.
         for _ in 0..8 {
             for number in [1, 3] {

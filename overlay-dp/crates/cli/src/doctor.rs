@@ -1,6 +1,7 @@
 //! `doctor`: its options, the checks that need none of the agent's code, and its output.
 
 mod machine;
+mod peers;
 mod report;
 
 use std::path::PathBuf;
@@ -18,6 +19,7 @@ use super::print;
 use super::verify::{ONE_HOST, request_all};
 
 pub use machine::{clock, plugins};
+pub use peers::peers;
 
 /// `doctor`
 #[derive(Debug, Args)]

@@ -132,7 +132,11 @@ fn describe(
     let agent = match verified {
         Ok(host) => {
             if !node.is_ready {
-                findings.push("its agent runs, but Swarm lists it as down: check its Docker, and TCP port 2377".to_owned());
+                findings.push(
+                    "its agent runs, but Swarm lists it as down: check its Docker, TCP port 2377, \
+                     and the path's MTU in 'overlay-dp doctor'"
+                        .to_owned(),
+                );
             } else if !node.has_driver {
                 findings.push(format!("Swarm does not list the driver {SWARM_DRIVER} there, which takes up to 20 seconds after an agent's first start"));
             }
