@@ -26,7 +26,7 @@ struct Servers<'a> {
     published: u16,
 }
 
-/// Runs all checks. Returns two nodes for measuring the speed, unless plain traffic fails somewhere.
+/// Runs all checks. Returns two nodes for measuring the speed, unless plain traffic or a client's task fails somewhere.
 pub async fn check<'a>(
     setup: &'a Setup<'a>,
     nodes: &[&'a Node],
@@ -37,6 +37,7 @@ pub async fn check<'a>(
     if servers.members.is_empty() {
         return Ok(None);
     }
+    let nodes_without_server = results.failures(Check::Tasks);
     let mut outcomes = servers.run_clients(results).await?;
     outcomes.sort_by_key(|(index, check, _)| (*check, *index));
     let is_broken =
@@ -80,7 +81,8 @@ pub async fn check<'a>(
     if servers.members.len() == 1 {
         results.add_note("with only one node, no packet has crossed the network".to_owned());
     }
-    Ok((!is_broken(results)).then(|| servers.hop(0).map(|(node, _)| *node)))
+    let have_clients_run = results.failures(Check::Tasks) == nodes_without_server;
+    Ok((have_clients_run && !is_broken(results)).then(|| servers.hop(0).map(|(node, _)| *node)))
 }
 
 impl<'a> Servers<'a> {
