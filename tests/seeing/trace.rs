@@ -200,6 +200,7 @@ fn nobody_has_that_address(host: &Host) -> Result<()> {
     );
     host.overlay_fails("trace nobody test.1", &["nobody", "container ls"])?;
     host.overlay_fails("trace test.1 nobody", &["nobody", "uber-net"])?;
+    host.overlay_fails("trace test.1 db:6379", &["db --port 6379"])?;
     host.overlay_fails("trace test.1 fd00::9", &["family"])
 }
 

@@ -56,6 +56,11 @@ fn parse_port(text: &str) -> Result<(u16, Option<Protocol>), &'static str> {
 
 /// Traces a packet, and prints the result. Returns an error if the packet does not arrive.
 pub async fn trace(instance: &Instance, json: bool, args: TraceArgs) -> Result<()> {
+    if let Some((name, port)) = args.to.split_once(':')
+        && parse_port(port).is_ok()
+    {
+        bail!("the port is an option: write '{name} --port {port}'");
+    }
     let (port, protocol) = match args.port {
         None => (80, args.protocol.unwrap_or_default()),
         Some((_, Some(own))) if args.protocol.is_some_and(|other| other != own) => {
@@ -127,5 +132,7 @@ fn render(trace: &Trace) -> String {
     if !unchecked.is_empty() {
         text += &format!("\n\nNot checked:{unchecked}");
     }
-    format!("{text}\n\n{}", trace.conclusion)
+    text += &format!("\n\n{}", trace.conclusion);
+    overlay_api::container::adapt_remedies(&mut text);
+    text
 }

@@ -141,8 +141,8 @@ pub fn about(reason: &str) -> &'static str {
              groups: look at it with 'overlay-dp capture'"
         }
         "policy" => {
-            "add a policy that allows it, or change one that 'overlay-dp policy ls' or 'kubectl get \
-             networkpolicy' lists"
+            "add a policy or a policy label that allows it: see 'overlay-dp policy ls', or on \
+             Kubernetes 'kubectl get networkpolicy'"
         }
         "rate-limit" => {
             "the container exceeds its --rate or --ingress-rate: see 'overlay-dp container ls --json'"

@@ -61,6 +61,7 @@ pub async fn endpoints(ctx: &Ctx, networks: &[Network]) -> Vec<LocatedEndpoint> 
 pub async fn origins(ctx: &Ctx, ask: &TraceRequest) -> Result<(Origin, Vec<Origin>)> {
     let networks = networks(ctx, ask).await?;
     let mut found = endpoints(ctx, &networks).await;
+    let advice = advise_on_sender(&found, &ask.from);
     if found
         .iter()
         .any(|sender| has_name(&sender.endpoint, &ask.from))
@@ -97,12 +98,22 @@ pub async fn origins(ctx: &Ctx, ask: &TraceRequest) -> Result<(Origin, Vec<Origi
     });
     let Some(first) = origins.next() else {
         bail!(
-            "no container '{}', and no running task of such a service: see 'overlay-dp container ls'{}",
+            "no container '{}', and no running task of such a service: {advice}{}",
             ask.from,
             withdrawn(ctx)
         );
     };
     Ok((first, origins.collect()))
+}
+
+/// What to do if the sender is unknown. Users often omit the name of its stack.
+fn advise_on_sender(all: &[LocatedEndpoint], sender: &str) -> String {
+    let suffix = format!("_{sender}");
+    let mut services = all.iter().filter_map(|task| task.endpoint.service.as_ref());
+    let guess = services
+        .find(|service| service.ends_with(&suffix))
+        .map(|service| format!("try '{service}', or "));
+    guess.unwrap_or_default() + "see 'overlay-dp container ls'"
 }
 
 /// The ports of a sender on this host, each with its network. Only a container of Docker has several.
