@@ -14,7 +14,8 @@ use overlay_lab::{Done, Teller, Told};
 
 use super::bed::{Bed, DRIVER, EVENTUALLY, SERVER, wait_slowly};
 use super::cloud;
-use super::install::{has_hosts, mirror_image, nothing_is_left, swarm, with_nodes};
+use super::install::{TIMEOUT, has_hosts, mirror_image, nothing_is_left, run, swarm, with_nodes};
+use super::quick_start::printed;
 use crate::docker::bed::{ip, pings};
 
 /// The first address that Swarm would assign to a VIP or a task.
@@ -53,6 +54,9 @@ fn the_way_back_needs_no_agent() {
         a_restart_keeps_the_data(bed, image)?;
         cloud::deploy(bed)?;
 
+        bed.docker(2)
+            .docker_any("exec overlay-dp overlay-dp trace web db")?
+            .fails_with(&["try 'readme_web'"])?;
         imitate_dockers_ingress(bed)?;
         break_agents(bed)?;
         ensure!(reaches_dockers_ingress(bed) == [false; 2]);
@@ -70,7 +74,9 @@ fn the_way_back_needs_no_agent() {
         ensure!(
             refused.ok().is_err() && !bed.docker(2).docker("network ls")?.contains("migration")
         );
-        swarm(bed, image, "migrate --to overlay --all --force")?.ok()?;
+        run(bed, &printed(cloud::README, "migrate --to overlay", image)?)?
+            .finish(TIMEOUT)?
+            .ok()?;
         check_paas(bed, "overlay")?;
         pings(bed.docker(2), &bed.task(2, "readme_web")?, "tasks.db")?;
         pings(bed.docker(2), "failed", "front")?;
