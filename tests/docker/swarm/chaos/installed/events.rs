@@ -7,6 +7,7 @@ use rand::RngExt as _;
 
 use super::{Chaos, HOSTS};
 use crate::docker::swarm::bed::wait_slowly;
+use crate::docker::swarm::services::balances_at;
 
 type Event = fn(&mut Chaos) -> Result<()>;
 
@@ -60,7 +61,12 @@ fn stop_on_purpose(chaos: &mut Chaos) -> Result<()> {
     let finding = chaos.finding(&[&name, "--label-rm"])?;
     std::thread::sleep(Duration::from_secs(10));
     ensure!(docker.inspect("overlay-dp", ".State.Status")? == "exited");
-    chaos.check_ports(&HOSTS)?;
+    // The other hosts drain its task, and it keeps using all.
+    chaos.check_ports(&Vec::from_iter(
+        HOSTS.into_iter().filter(|other| *other != host),
+    ))?;
+    let port = (chaos.addresses[host - 1], 8080).into();
+    balances_at(&chaos.bed.outside.ns, port, HOSTS.len())?;
     docker.docker("system prune -af")?;
     chaos.apply_remedy(1, &finding)
 }
