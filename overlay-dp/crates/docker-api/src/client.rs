@@ -113,8 +113,9 @@ impl Client {
 
     /// Whether the API responds within `limit`.
     pub async fn responds(&self, limit: Duration) -> bool {
+        // A GET waits for Swarm's lock, which a manager without a leader may hold for 20 seconds.
         matches!(
-            timeout(limit, self.call(Method::GET, "/_ping", None)).await,
+            timeout(limit, self.call(Method::OPTIONS, "/_ping", None)).await,
             Ok(Ok(_))
         )
     }
@@ -128,7 +129,7 @@ impl Client {
         let mut stream = self.connect().await?;
         // Docker limits the time until a connection's first request, but not until the next one.
         stream
-            .write_all(b"GET /_ping HTTP/1.1\r\nHost: docker\r\n\r\n")
+            .write_all(b"OPTIONS /_ping HTTP/1.1\r\nHost: docker\r\n\r\n")
             .await?;
         // A reset means the same as the end of the stream.
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
@@ -351,5 +352,32 @@ fn refusal(status: u16, body: &[u8]) -> anyhow::Error {
     match serde_json::from_slice::<Refused>(body) {
         Ok(refused) => anyhow!("{}", refused.message),
         Err(_) => anyhow!("Docker returned status {status}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_daemon_responds_while_swarm_is_locked() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("docker.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let daemon = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut method = [0; 7];
+            stream.read_exact(&mut method).await.unwrap();
+            if method == *b"OPTIONS" {
+                stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+            }
+            stream
+        };
+        let client = Client::new(socket);
+        let (responds, _stream) = tokio::join!(client.responds(REQUEST_TIMEOUT), daemon);
+        assert!(responds);
     }
 }
