@@ -121,6 +121,43 @@ fn an_overloaded_server_is_left_alone(
 }
 
 #[test]
+fn pods_that_end_while_the_agent_is_down_leave_no_rules() {
+    let spec = LabSpec {
+        hosts: 1,
+        ..LabSpec::default()
+    };
+    test(BIN, spec, |lab| {
+        let (server, host) = (begin(lab)?, lab.host(1));
+        Policies(&server).apply(
+            "default",
+            json!({ "podSelector": {}, "policyTypes": ["Egress"] }),
+        );
+        let agent = lab.start_agent(1, ATTACH)?;
+        let attach = |number, path| {
+            know(&server, path, json!({}));
+            Pod::attach(host, lab.c(number), path)
+        };
+        let (ended, running) = (attach(1, "shop/ended")?, attach(2, "shop/running")?);
+        let is_filtered = |pod: &Pod| {
+            let list = format!(
+                "nft -j list set inet overlay-dp_{} pods-filtered-ipv4",
+                host.instance
+            );
+            anyhow::Ok(host.ns.run(&list)?.contains(&format!("\"{}\"", pod.ips[0])))
+        };
+        ensure!(is_filtered(&ended)?);
+        agent.kill();
+        ended.ns.run("ip link del eth0")?;
+        let agent = lab.start_agent(1, ATTACH)?;
+        wait_until("its rules are gone", SOON, || {
+            matches!(is_filtered(&ended), Ok(false))
+        })?;
+        ensure!(is_filtered(&running)?);
+        Ok(agent)
+    });
+}
+
+#[test]
 fn a_pod_whose_rules_can_not_be_loaded_does_not_start() {
     let spec = LabSpec {
         hosts: 1,

@@ -25,6 +25,12 @@ impl Ports {
         options: &Options,
         rules: watch::Sender<PodRules>,
     ) -> Result<()> {
+        // Ports that the start has removed, as after a reboot, would share their addresses' rules with new pods.
+        rules.send_modify(|rules| {
+            rules
+                .containers
+                .retain(|ifindex, _| self.store.port_at(*ifindex).is_some());
+        });
         let (cluster, networks) = (self.attacher.cluster.clone(), options.connect.clone());
         let policies = NetworkPolicies::start(secret.server().clone(), cluster.clone(), rules)?;
         self.attacher.pods.get_or_init(|| policies);
