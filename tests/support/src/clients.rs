@@ -39,6 +39,8 @@ pub struct Losses {
     pub sent: usize,
     /// Those without a response in time.
     pub failed: usize,
+    /// The time from the client's start to the first failed request.
+    pub first_failure: Option<Duration>,
     /// The time from the first failed request to the last one.
     pub span: Duration,
     /// The longest time between two responses.
@@ -158,7 +160,10 @@ impl fmt::Display for Losses {
             f,
             "{} of {} requests failed within {span:.1} s, longest gap {gap:.1} s",
             self.failed, self.sent
-        )
+        )?;
+        self.first_failure.map_or(Ok(()), |time| {
+            write!(f, ", the first at {:.1} s", time.as_secs_f32())
+        })
     }
 }
 
@@ -194,6 +199,7 @@ fn send(target: &Target, timeout: Duration, stopped: &Receiver<()>) -> Losses {
     Losses {
         sent,
         failed: failed.len(),
+        first_failure: ends.map(|(_, first)| *first - started),
         span: ends.map_or(Duration::ZERO, |(last, first)| *last - *first),
         longest_gap: gaps.max().unwrap_or_default(),
     }
