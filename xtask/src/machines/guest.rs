@@ -42,6 +42,8 @@ pub struct Guest<'a> {
     counted: bool,
     key: PathBuf,
     disk: PathBuf,
+        /// Keeps another run from overwriting the disk.
+    _lock: fs::File,
     _dhcp: Background,
     qemu: Option<Background>,
     /// An SSH connection that all commands share, because a handshake takes seconds on an emulated
@@ -67,6 +69,10 @@ impl<'a> Guest<'a> {
         let name = format!("host{number}");
         let net = lans[number - 1];
         let disk = image::dir().join(format!("{name}.raw"));
+        let lock = fs::File::create(disk.with_extension("lock"))?;
+        lock.try_lock()
+            .context("another task is using the guests: wait for its end")?;
+
         run(Command::new("cp")
             .arg("--sparse=always")
             .arg(&image.disk)
@@ -90,7 +96,9 @@ impl<'a> Guest<'a> {
             accel,
             counted: false,
             key: image.key.clone(),
-            disk,
+                        disk,
+            _lock: lock,
+
             qemu: None,
             ssh: None,
         })
@@ -123,11 +131,17 @@ impl<'a> Guest<'a> {
             // The only kind of disk that Debian's cloud kernels support without a module.
             "-drive".to_owned(),
             format!(
-                "file={},format=raw,if=none,id=disk,cache=unsafe",
+                "file={},format=raw,if=none,id=            disk,
+            _lock: lock,
+cache=unsafe",
                 self.disk.display()
             ),
             "-device".to_owned(),
-            "nvme,drive=disk,serial=disk,addr=8".to_owned(),
+            "nvme,drive=            disk,
+            _lock: lock,
+serial=            disk,
+            _lock: lock,
+addr=8".to_owned(),
             "-device".to_owned(),
             "virtio-rng-pci,addr=9".to_owned(),
             "-netdev".to_owned(),
