@@ -42,7 +42,7 @@ pub struct Guest<'a> {
     counted: bool,
     key: PathBuf,
     disk: PathBuf,
-        /// Keeps another run from overwriting the disk.
+    /// Keeps another run from overwriting the disk.
     _lock: fs::File,
     _dhcp: Background,
     qemu: Option<Background>,
@@ -96,7 +96,7 @@ impl<'a> Guest<'a> {
             accel,
             counted: false,
             key: image.key.clone(),
-                        disk,
+            disk,
             _lock: lock,
 
             qemu: None,
@@ -141,7 +141,8 @@ cache=unsafe",
             _lock: lock,
 serial=            disk,
             _lock: lock,
-addr=8".to_owned(),
+addr=8"
+                .to_owned(),
             "-device".to_owned(),
             "virtio-rng-pci,addr=9".to_owned(),
             "-netdev".to_owned(),

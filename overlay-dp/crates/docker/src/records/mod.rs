@@ -338,4 +338,13 @@ mod tests {
             assert_eq!(records.endpoints.len(), 4);
         });
     }
+
+    #[test]
+    fn what_release_0_7_0_wrote_is_read() {
+        sample("daa51f7a").read(|records| {
+            assert!(records.swarm_settings.is_some());
+            let changed = records.changed_vips["shop_db"].duration_since(std::time::UNIX_EPOCH);
+            assert_eq!(changed.unwrap().as_secs(), 1_798_832_802);
+        });
+    }
 }
