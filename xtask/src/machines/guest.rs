@@ -72,7 +72,6 @@ impl<'a> Guest<'a> {
         let lock = fs::File::create(disk.with_extension("lock"))?;
         lock.try_lock()
             .context("another task is using the guests: wait for its end")?;
-
         run(Command::new("cp")
             .arg("--sparse=always")
             .arg(&image.disk)
@@ -98,7 +97,6 @@ impl<'a> Guest<'a> {
             key: image.key.clone(),
             disk,
             _lock: lock,
-
             qemu: None,
             ssh: None,
         })
@@ -131,18 +129,11 @@ impl<'a> Guest<'a> {
             // The only kind of disk that Debian's cloud kernels support without a module.
             "-drive".to_owned(),
             format!(
-                "file={},format=raw,if=none,id=            disk,
-            _lock: lock,
-cache=unsafe",
+                "file={},format=raw,if=none,id=disk,cache=unsafe",
                 self.disk.display()
             ),
             "-device".to_owned(),
-            "nvme,drive=            disk,
-            _lock: lock,
-serial=            disk,
-            _lock: lock,
-addr=8"
-                .to_owned(),
+            "nvme,drive=disk,serial=disk,addr=8".to_owned(),
             "-device".to_owned(),
             "virtio-rng-pci,addr=9".to_owned(),
             "-netdev".to_owned(),
