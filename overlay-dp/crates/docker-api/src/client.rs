@@ -15,7 +15,6 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -118,22 +117,6 @@ impl Client {
             timeout(limit, self.call(Method::OPTIONS, "/_ping", None)).await,
             Ok(Ok(_))
         )
-    }
-
-    /// Keeps an idle connection, and returns when Docker closes it. That is the first thing that Docker does at a
-    /// shutdown, while the event stream lasts until its containers have stopped.
-    ///
-    /// # Errors
-    /// Fails if it can't connect.
-    pub async fn wait_for_close(&self) -> Result<()> {
-        let mut stream = self.connect().await?;
-        // Docker limits the time until a connection's first request, but not until the next one.
-        stream
-            .write_all(b"OPTIONS /_ping HTTP/1.1\r\nHost: docker\r\n\r\n")
-            .await?;
-        // A reset means the same as the end of the stream.
-        let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
-        Ok(())
     }
 
     /// Removes an object, even a running container. Succeeds if it doesn't exist.
@@ -357,7 +340,7 @@ fn refusal(status: u16, body: &[u8]) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::UnixListener;
 
     use super::*;

@@ -21,6 +21,7 @@ mod object;
 mod run;
 mod service_spec;
 mod services;
+mod shutdown;
 mod swarm;
 mod tasks;
 
