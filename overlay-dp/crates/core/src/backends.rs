@@ -12,6 +12,8 @@ pub enum Health {
     Unconfirmed,
     /// It fails its health check, or hasn't passed it yet.
     Failing,
+    /// It was failing or draining, and its host's agent is silent. A host that shuts down leaves such tasks.
+    FailingUnconfirmed,
     /// Its host doesn't answer.
     Unreachable,
 }
@@ -30,6 +32,8 @@ impl Health {
         match self {
             Health::Passing if is_silent => Health::Unconfirmed,
             Health::Unconfirmed if !is_silent => Health::Passing,
+            Health::Failing if is_silent => Health::FailingUnconfirmed,
+            Health::FailingUnconfirmed if !is_silent => Health::Failing,
             other => other,
         }
     }

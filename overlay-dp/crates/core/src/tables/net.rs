@@ -126,7 +126,10 @@ impl Net {
             let router = if new.router { FDB_ROUTER } else { 0 };
             let unreachable = match new.health {
                 Health::Unreachable => FDB_UNREACHABLE,
-                Health::Passing | Health::Unconfirmed | Health::Failing => 0,
+                Health::Passing
+                | Health::Unconfirmed
+                | Health::Failing
+                | Health::FailingUnconfirmed => 0,
             };
             let entry = match owner {
                 Owner::Gateway => self.gateway_entry(),

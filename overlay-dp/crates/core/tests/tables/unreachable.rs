@@ -1,5 +1,6 @@
 //! The endpoints of a host that is unreachable.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use overlay_common::layout::{FdbEntry, FdbKey};
@@ -76,7 +77,7 @@ fn a_silent_hosts_tasks_drain_unless_they_are_the_only_ones() {
         drain(tables, &mut maps);
         assert!(!entry(&maps, 3).unwrap().is_unreachable());
         let macs = maps.slots.values().map(|peer| peer.mac);
-        Vec::from_iter(std::collections::BTreeSet::from_iter(macs))
+        Vec::from_iter(BTreeSet::from_iter(macs))
     };
     tables.endpoint_up(ip(FAR), &task(3)).unwrap();
     tables.set_agent_state(ip(FAR), AgentState::Silent);
@@ -91,6 +92,29 @@ fn a_silent_hosts_tasks_drain_unless_they_are_the_only_ones() {
     tables.port_up(8, &endpoint("client", 1, 8)).unwrap();
     tables.port_down(7);
     assert_eq!(backends(&mut tables), [mac(3).0, mac(6).0]);
+}
+
+#[test]
+fn a_silent_hosts_unready_tasks_are_the_last_choice() {
+    let (mut tables, mut maps) = outage();
+    let unready = |last| Endpoint {
+        unready: true,
+        ..task(last)
+    };
+    let mut backends = |tables: &mut Tables, agent| {
+        tables.set_agent_state(ip(FAR), agent);
+        drain(tables, &mut maps);
+        BTreeSet::from_iter(maps.slots.values().map(|peer| peer.mac[5]))
+    };
+    tables.port_up(7, &unready(2)).unwrap();
+    tables.endpoint_up(ip(FAR), &unready(3)).unwrap();
+    assert_eq!(backends(&mut tables, AgentState::Silent), [2].into());
+    assert_eq!(state(&tables, Protocol::Udp), Some(State::Draining));
+    assert_eq!(backends(&mut tables, AgentState::Up), [2, 3].into());
+
+    tables.port_up(8, &endpoint("client", 1, 8)).unwrap();
+    tables.port_down(7);
+    assert_eq!(backends(&mut tables, AgentState::Silent), [3].into());
 }
 
 #[test]
