@@ -21,6 +21,14 @@ pub async fn agent_runs(instance: &Instance) -> bool {
     UnixStream::connect(instance.socket()).await.is_ok()
 }
 
+/// The version of the running agent.
+///
+/// # Errors
+/// Returns an error if no agent runs, or the agent's own error message.
+pub async fn agent_version(instance: &Instance) -> Result<String> {
+    Connection::open(instance).await?.version().await
+}
+
 /// Sends a request, and parses the answer.
 ///
 /// # Errors
@@ -99,6 +107,12 @@ impl Connection {
     }
 
     async fn release(&mut self) -> Result<Release> {
+        let version = self.version().await?;
+        Release::parse(&version)
+            .with_context(|| format!("the agent has the invalid version '{version}'"))
+    }
+
+    async fn version(&mut self) -> Result<String> {
         let mut get = async |path| {
             self.exchange(Method::GET, Uri::from_static(path), None)
                 .await
@@ -109,8 +123,7 @@ impl Connection {
             response => response,
         };
         let AgentVersion { version } = parse(&body_or_error(status, bytes)?)?;
-        Release::parse(&version)
-            .with_context(|| format!("the agent has the invalid version '{version}'"))
+        Ok(version)
     }
 
     async fn exchange(

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use hyper::Method;
-use overlay_api::client::{agent_runs, call, fetch};
-use overlay_api::{AgentVersion, Instance, container};
+use overlay_api::client::{agent_runs, agent_version, fetch};
+use overlay_api::{Instance, container};
 use overlay_docker::installation::NAME;
 use overlay_docker_api::{Client, Container, Kind, Mount, NewContainer, NewHostConfig};
 use serde_json::json;
@@ -120,8 +120,8 @@ pub async fn responds(instance: &Instance) -> bool {
 
 /// The release of the running agent, if it responds.
 pub async fn version(instance: &Instance) -> Option<String> {
-    let request = call::<(), AgentVersion>(instance, Method::GET, "/v1/status", None);
-    Some(timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()?.version)
+    let request = agent_version(instance);
+    timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()
 }
 
 /// Stops and removes the agent's containers. The data path goes on.

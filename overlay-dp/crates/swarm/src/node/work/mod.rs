@@ -11,10 +11,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail};
 use hyper::Method;
+use overlay_api::Instance;
 use overlay_api::admin::VerifyRequest;
 use overlay_api::all_hosts::HostFindings;
-use overlay_api::client::{agent_runs, call, fetch};
-use overlay_api::{AgentVersion, Instance};
+use overlay_api::client::{agent_runs, agent_version, call, fetch};
 use overlay_core::model::ServicePort;
 use overlay_docker::installation::NAME;
 use overlay_docker_api::{Client, Mount, SWARM_DRIVER};
@@ -165,9 +165,8 @@ async fn verify(client: &Client, instance: &Instance) -> Result<HostFindings> {
             ),
         }
     }
-    let AgentVersion { version } = call::<(), _>(instance, Method::GET, "/v1/status", None).await?;
     Ok(HostFindings {
-        version: Some(version),
+        version: Some(agent_version(instance).await?),
         findings: call(
             instance,
             Method::POST,
