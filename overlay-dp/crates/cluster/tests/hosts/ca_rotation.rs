@@ -13,8 +13,11 @@ use crate::common::*;
 async fn an_interrupted_rotation_is_followed_by_a_complete_one() {
     let manager = first(121).await;
     let worker = join(121, 2, &manager).await;
-    until("both are up", || {
-        manager.cluster.check_hosts_ready().is_ok()
+    // The failure detector may hear of the worker before its greeting tells its release.
+    until("both are up, and their releases are known", || {
+        let members = manager.cluster.members();
+        members.iter().filter(|it| it.version.is_some()).count() == 2
+            && manager.cluster.check_hosts_ready().is_ok()
     })
     .await;
     let check_worker = async |host, cas: Vec<String>| {
