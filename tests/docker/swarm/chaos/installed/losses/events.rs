@@ -89,7 +89,7 @@ pub const ON_A_NODE: [Event; 17] = [
     }),
     event("a promotion and a demotion", Goal::NoLoss, change_role),
     event("a task crashes", Goal::AsDocker, |swarm, host| {
-        swarm.signal(&task_pid(swarm, host)?, Signal::KILL)
+        kill(swarm, &task_pids(swarm, host)?)
     }),
     event(
         "the agent is upgraded, and a task ends",
@@ -128,8 +128,17 @@ pub const ON_A_NODE: [Event; 17] = [
     ),
 ];
 
-fn task_pid(swarm: &Swarm, host: usize) -> Result<String> {
-    swarm.pid(host, &swarm.chaos.bed.task(host, "web")?)
+/// The host's task of each service that has clients.
+fn task_pids(swarm: &Swarm, host: usize) -> Result<Vec<String>> {
+    let services = ["web"].into_iter().chain(swarm.is_ours.then_some("safe"));
+    services
+        .map(|service| swarm.pid(host, &swarm.chaos.bed.task(host, service)?))
+        .collect()
+}
+
+fn kill(swarm: &Swarm, pids: &[String]) -> Result<()> {
+    pids.iter()
+        .try_for_each(|pid| swarm.signal(pid, Signal::KILL))
 }
 
 fn restart_docker(swarm: &mut Swarm, host: usize, signal: Signal, pause: Duration) -> Result<()> {
@@ -190,9 +199,9 @@ fn change_role(swarm: &mut Swarm, host: usize) -> Result<()> {
     Ok(())
 }
 
-/// The task ends when its host's agent is being replaced.
+/// The tasks end when their host's agent is being replaced.
 fn upgrade(swarm: &mut Swarm, host: usize, ends_task: bool) -> Result<()> {
-    let task = task_pid(swarm, host)?;
+    let tasks = task_pids(swarm, host)?;
     let mut command = None;
     if swarm.is_ours {
         let agent = format!("/proc/{}", swarm.pid(host, "overlay-dp")?);
@@ -204,14 +213,14 @@ fn upgrade(swarm: &mut Swarm, host: usize, ends_task: bool) -> Result<()> {
         })?;
     }
     if ends_task {
-        swarm.signal(&task, Signal::KILL)?;
+        kill(swarm, &tasks)?;
     }
     command.map_or(Ok(()), |command| command.finish(TIMEOUT)?.ok().map(drop))
 }
 
 /// Sends the agent a signal, or without one removes its container.
 fn lose_agent(swarm: &Swarm, host: usize, signal: Option<Signal>, ends_task: bool) -> Result<()> {
-    let task = task_pid(swarm, host)?;
+    let tasks = task_pids(swarm, host)?;
     let agent = swarm
         .is_ours
         .then(|| swarm.pid(host, "overlay-dp"))
@@ -222,7 +231,7 @@ fn lose_agent(swarm: &Swarm, host: usize, signal: Option<Signal>, ends_task: boo
         (None, _) => {}
     }
     if ends_task {
-        swarm.signal(&task, Signal::KILL)?;
+        kill(swarm, &tasks)?;
     }
     wait_slowly("another agent runs", || {
         Ok(agent.is_none() || Some(swarm.pid(host, "overlay-dp")?) != agent)
