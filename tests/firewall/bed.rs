@@ -1,7 +1,6 @@
 //! A host that publishes ports as Docker's ingress and the agent do, without running either.
 
 use std::io;
-use std::net::IpAddr;
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
@@ -9,8 +8,8 @@ use ipnetwork::IpNetwork;
 use overlay_lab::{Ns, program};
 use overlay_netfilter::firewall::priority::{ALIAS, PUBLISH, RESOLVE_ALIAS};
 use overlay_netfilter::firewall::{
-    Endpoint, Entrance, FILTER, FilterTable, Interface, Outside, Ports, Publisher, Switch,
-    is_legacy_loaded,
+    Bridge, Endpoint, Entrance, FILTER, FilterTable, Interface, Origin, OriginKind, Outside, Ports,
+    Publisher, Switch, is_legacy_loaded,
 };
 use overlay_netfilter::nftables::Family;
 
@@ -36,14 +35,18 @@ pub const PORTS: [Ports; 3] = [
     },
 ];
 /// The host's interfaces, with their addresses.
-pub const LINKS: [(&str, [&str; 2]); 4] = [
+pub const LINKS: [(&str, [&str; 2]); 5] = [
     ("eth0", ["172.31.1.11/24", "2001:db8:1::11/64"]),
     ("eth1", ["192.168.50.11/24", "fd50::11/64"]),
     ("docker_gwbridge", ["172.18.0.1/16", "fd18::1/64"]),
-    ("ovr-1", ["10.9.9.1/32", "fd99::1/128"]),
+    // A real router has no address, so masquerading takes the host's first one.
+    ("ovr-1", ["172.31.1.11/32", "2001:db8:1::11/128"]),
+    ("docker0", ["172.17.0.1/16", "fd17::1/64"]),
 ];
 /// The MAC address of all of them.
 pub const MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
+/// Further addresses of the host, which the comparison doesn't know.
+const FLOATING: [&str; 2] = ["172.31.1.100", "2001:db8:1::100"];
 /// The agent's DNAT only takes packets with this TTL, so that both paths exist at once.
 pub const AGENTS_TTL: u8 = 99;
 /// The task's address and its alias, for each IP version.
@@ -58,15 +61,36 @@ pub fn single_ports() -> impl Iterator<Item = Ports> {
         .flat_map(|ports| (0..ports.count).map(move |position| ports.at(position)))
 }
 
-/// The addresses of the clients at an entrance.
-pub fn clients(entrance: &Entrance) -> impl Iterator<Item = IpAddr> {
-    let all: &[_] = match (&*entrance.input.name, Family::of(entrance.address)) {
-        ("eth0", Family::Ipv4) => &["203.0.113.9", "198.51.100.9"],
-        ("eth0", Family::Ipv6) => &["2001:db8:9::9", "3fff::9"],
-        (_, Family::Ipv4) => &["192.168.50.1"],
-        (_, Family::Ipv6) => &["fd50::1"],
-    };
-    all.iter().map(|ip| subnet(ip).ip())
+/// Some single clients of each group, each with one address that it connects to.
+pub fn clients(switch: &Switch) -> Vec<Origin> {
+    let mut all = Vec::new();
+    for origin in Origin::all(&switch.outside, &switch.bridges) {
+        let own = origin.sources.ip().to_string();
+        let sources: &[_] = match &*origin.input.name {
+            "eth0" => &["203.0.113.9", "198.51.100.9", "2001:db8:9::9", "3fff::9"],
+            "eth1" => &["192.168.50.1", "fd50::1"],
+            "docker0" => &["172.17.0.9", "fd17::9"],
+            "docker_gwbridge" => &["172.18.0.9", "fd18::9"],
+            _ => &[&*own],
+        };
+        let version = usize::from(origin.family() == Family::Ipv6);
+        let other = if origin.kind == OriginKind::OtherAddress {
+            FLOATING
+        } else {
+            LINKS[0].1
+        };
+        let address = origin.address.or(Some(subnet(other[version]).ip()));
+        for sources in sources.iter().copied().map(subnet) {
+            if origin.sources.contains(sources.ip()) {
+                all.push(Origin {
+                    sources,
+                    address,
+                    ..origin.clone()
+                });
+            }
+        }
+    }
+    all
 }
 
 pub fn switch(to: Publisher) -> Switch {
@@ -76,12 +100,19 @@ pub fn switch(to: Publisher) -> Switch {
             address: subnet(address).ip(),
         })
     });
+    let bridges = Vec::from_iter([2, 4].into_iter().flat_map(|link| {
+        LINKS[link].1.map(|address| Bridge {
+            interface: interface(link),
+            address: subnet(address),
+        })
+    }));
     Switch {
         to,
         outside: Outside {
             entrances: entrances.collect(),
-            excluded: LINKS[2].1.map(subnet).into(),
+            excluded: bridges.iter().map(|bridge| bridge.address).collect(),
         },
+        bridges,
         bridge: interface(2),
         sandbox: subnet(SANDBOX).ip(),
         router: interface(3),
@@ -103,9 +134,12 @@ pub fn set_up(wire: &Ns) -> Result<()> {
         );
         there += &format!("link set {name} up\n");
     }
+    for address in FLOATING {
+        here += &format!("route add local {address} dev lo\n");
+    }
     shell(&format!(
         "sysctl -q net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 \
-            net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.default.rp_filter=0
+            net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.default.rp_filter=0 net.ipv4.conf.all.route_localnet=1
          echo '{here}' | ip -b -
          echo '{there}' | ip -n {wire} -b -
          printf 'route add %s dev %s\\n' 0.0.0.0/0 eth0 ::/0 eth0 0.0.1.0/24 ovr-1 4000:1::/64 ovr-1 | ip -b -
@@ -177,6 +211,8 @@ fn agents_table() -> String {
             "table {ip} overlay-dp_test {{
                 chain alias {{ type filter hook prerouting priority {ALIAS}; {ip} saddr {real} {ip} saddr set {alias}; }}
                 chain publish {{ type nat hook prerouting priority {PUBLISH}; {published} }}
+                chain own {{ type nat hook output priority {PUBLISH}; {published} }}
+                chain sent {{ type filter hook postrouting priority 9999; {ip} daddr {alias} {ip} daddr set {real}; }}
                 chain resolve {{
                     type filter hook forward priority {RESOLVE_ALIAS}
                     {ip} saddr {alias} {ip} saddr set {real}; {ip} daddr {alias} {ip} daddr set {real}
@@ -186,7 +222,7 @@ fn agents_table() -> String {
             }}\n"
         );
     }
-    table
+    table + "add rule ip overlay-dp_test leave ip saddr 127.0.0.0/8 masquerade"
 }
 
 fn interface(link: usize) -> Interface {

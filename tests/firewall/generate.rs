@@ -23,6 +23,12 @@ const MATCHES: [&str; 10] = [
 /// The number of chains in each table that have rules, and that rules jump to. An empty one follows.
 const CHAINS: usize = 3;
 
+/// Docker's translations for clients on the host.
+const DOCKERS_LOCAL_NAT: &str = "-A OUTPUT -m addrtype --dst-type LOCAL -j DOCKER-INGRESS
+-A POSTROUTING -o docker_gwbridge -m addrtype --src-type LOCAL -j MASQUERADE
+-A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUERADE
+-A POSTROUTING -s 172.18.0.0/16 ! -o docker_gwbridge -j MASQUERADE";
+
 /// A shell script that loads a firewall. The seeds take turns with nft, iptables-nft,
 /// iptables-legacy, and all three.
 pub fn firewall(seed: u64) -> String {
@@ -47,6 +53,11 @@ pub fn firewall(seed: u64) -> String {
                     &format!("{program}-{backend}-restore -w"),
                     &generator.iptables(has_rules, has_docker),
                 );
+            }
+            if has_rules && generator.rng.random_bool(0.5) {
+                // iptables-restore can't read a comment with a line break.
+                let rule = generator.expand("$xt-commented").replace("\\n", "\n");
+                script += &format!("{program}-{backend} -w {rule}\n");
             }
         }
     }
@@ -74,9 +85,17 @@ impl Generator {
             ("raw", &[("PREROUTING", 1)][..]),
             (
                 "mangle",
-                &[("PREROUTING", 2), ("FORWARD", 1), ("POSTROUTING", 1)],
+                &[
+                    ("PREROUTING", 2),
+                    ("FORWARD", 1),
+                    ("OUTPUT", 1),
+                    ("POSTROUTING", 1),
+                ],
             ),
-            ("nat", &[("PREROUTING", 1), ("POSTROUTING", 1)]),
+            (
+                "nat",
+                &[("PREROUTING", 1), ("OUTPUT", 1), ("POSTROUTING", 1)],
+            ),
             (
                 "filter",
                 &[
@@ -102,7 +121,7 @@ impl Generator {
                 lines.extend((0..=CHAINS).map(|number| format!("-N c{number}")));
                 for (chain, most) in chains {
                     let action = match (table, *chain) {
-                        ("nat", "PREROUTING") => "dnat",
+                        ("nat", "PREROUTING" | "OUTPUT") => "dnat",
                         ("nat", _) => "snat",
                         _ => table,
                     };
@@ -111,6 +130,9 @@ impl Generator {
                 if table != "nat" {
                     lines.extend(self.inner_rules("xt", "-A", table));
                 }
+            }
+            if has_docker && table == "filter" && self.rng.random_bool(0.5) {
+                lines.push(self.expand("$xt-selective"));
             }
             lines.push("COMMIT".to_owned());
         }
@@ -233,6 +255,9 @@ fn dockers_rules(table: &str) -> Vec<String> {
         _ => return Vec::new(),
     };
     let mut lines = vec![format!("-N DOCKER-INGRESS\n-A {jump} -j DOCKER-INGRESS")];
+    if table == "nat" {
+        lines.push(DOCKERS_LOCAL_NAT.to_owned());
+    }
     for ports in single_ports() {
         let (rule, port) = (
             format!("-A DOCKER-INGRESS -p {}", ports.protocol()),

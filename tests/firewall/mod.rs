@@ -2,9 +2,11 @@
 //! rules of nft, iptables-nft or iptables-legacy into a namespace, and sends real packets through it.
 //!
 //! ```text
-//!   clients ── eth0, eth1 ── host ─┬─ docker_gwbridge ── Docker's ingress
-//!                                  └─ ovr-1 ──────────── a task
+//!   clients ── eth0, eth1 ─┬─ host ─┬─ docker_gwbridge ── Docker's ingress, containers
+//!   containers ── docker0 ─┘        └─ ovr-1 ──────────── a task
 //! ```
+//!
+//! The host is a client too, and has floating addresses that the comparison doesn't know.
 //!
 //! `OVERLAY_DP_SEEDS` is the number of seeds, and `OVERLAY_DP_FIRST_SEED` the first one.
 
@@ -13,11 +15,15 @@ mod generate;
 mod probes;
 mod wire;
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_core::shell;
 use overlay_lab::{Ns, TempNs, wait_until};
-use overlay_netfilter::firewall::{Change, Endpoint, Firewall, Nat, Publisher, Stage, Switch};
+use overlay_netfilter::firewall::{
+    Change, Endpoint, Firewall, Nat, OriginKind, Publisher, Route, Stage, Switch,
+};
 
 use probes::{Attempt, Probe, egress, probe};
 use wire::Wire;
@@ -35,6 +41,8 @@ struct Tally {
     reported_ports: usize,
     changed_ports: usize,
     remedied_ports: usize,
+    /// The ports whose verdict has changed for only one kind of clients.
+    changed_only_for: BTreeMap<OriginKind, usize>,
 }
 
 #[test]
@@ -102,8 +110,10 @@ fn check(wire: &Ns, rules: &str, switch: &Switch, tally: &mut Tally) -> Result<(
     let commands = changes
         .iter()
         .flat_map(|change| change.remedy.iter().flatten());
-    let script =
-        Vec::from_iter(commands.map(|command| command.replace("-legacy", "-legacy -w"))).join("\n");
+    let script = Vec::from_iter(
+        commands.map(|command| shell::join(command).replace("-legacy", "-legacy -w")),
+    )
+    .join("\n");
     bed::shell(&script)?;
     let is_settled = |probe: &Probe| {
         changes
@@ -123,6 +133,13 @@ fn check(wire: &Ns, rules: &str, switch: &Switch, tally: &mut Tally) -> Result<(
             probe.opens().is_some()
                 || is_reported && probes.iter().any(|other| probe.bypasses(other))
         });
+        let changed = port.iter().filter(|probe| probe.opens().is_some());
+        let mut kinds = changed.map(|probe| probe.kind);
+        if let Some(kind) = kinds.next()
+            && kinds.all(|other| other == kind)
+        {
+            *tally.changed_only_for.entry(kind).or_default() += 1;
+        }
         tally.ports += 1;
         tally.reported_ports += usize::from(is_reported);
         tally.changed_ports += usize::from(is_changed);
@@ -146,7 +163,8 @@ fn compare(switch: &Switch) -> Result<Vec<Change>> {
 /// A certain prediction is never wrong, however much of the connection is known.
 fn check_prediction(firewall: &mut Firewall, attempt: &Attempt, tally: &mut Tally) -> Result<()> {
     let mut connection = attempt.connection.clone();
-    if tally.packets.is_multiple_of(8) && connection.nat != Nat::Masquerade {
+    let is_from_host = matches!(connection.route, Route::Output(_));
+    if tally.packets.is_multiple_of(8) && !is_from_host && connection.nat != Nat::Masquerade {
         (connection.client, connection.input) = (Endpoint::any(connection.family()), None);
     }
     let all = firewall.predict(&connection)?;
@@ -187,5 +205,12 @@ impl Tally {
             && 100 * self.changed_ports >= 10 * self.ports
             && 100 * self.changed_ports >= 70 * self.reported_ports
             && 100 * self.remedied_ports >= 50 * self.changed_ports
+            && [
+                OriginKind::OtherAddress,
+                OriginKind::Containers,
+                OriginKind::Host,
+            ]
+            .iter()
+            .all(|kind| self.changed_only_for.contains_key(kind))
     }
 }

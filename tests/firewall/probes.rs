@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use overlay_netfilter::firewall::{
-    Change, Connection, Endpoint, Nat, Ports, Publisher, Route, Stage, Switch,
+    Change, Connection, Endpoint, Nat, OriginKind, Ports, Publisher, Route, Stage, Switch,
 };
 use overlay_netfilter::nftables::Family;
 
@@ -14,6 +14,7 @@ use super::wire::Wire;
 pub struct Probe {
     pub port: Ports,
     pub family: Family,
+    pub kind: OriginKind,
     pub paths: [Attempt; 2],
 }
 
@@ -29,25 +30,23 @@ pub fn probe(wire: &mut Wire, switch: &Switch) -> Result<Vec<Probe>> {
     publishers.sort_by_key(|publisher| *publisher == switch.to);
     let mut probes = Vec::new();
     for port in bed::single_ports() {
-        for entrance in &switch.outside.entrances {
-            for client in bed::clients(entrance) {
-                let [present, future] = publishers.map(|by| {
-                    let all = switch.connection(by, entrance, port).context("no task")?;
-                    Attempt::new(
-                        wire,
-                        Connection {
-                            client: Endpoint::at(client),
-                            server: single(&all.server),
-                            ..all
-                        },
-                    )
-                });
-                probes.push(Probe {
-                    port,
-                    family: Family::of(client),
-                    paths: [present?, future?],
-                });
-            }
+        for client in bed::clients(switch) {
+            let [present, future] = publishers.map(|by| {
+                let all = switch.connection(by, &client, port).context("no task")?;
+                Attempt::new(
+                    wire,
+                    Connection {
+                        server: single(&all.server),
+                        ..all
+                    },
+                )
+            });
+            probes.push(Probe {
+                port,
+                family: client.family(),
+                kind: client.kind,
+                paths: [present?, future?],
+            });
         }
     }
     probes.sort_by_key(|probe| (probe.port.first, probe.family));
@@ -57,10 +56,10 @@ pub fn probe(wire: &mut Wire, switch: &Switch) -> Result<Vec<Probe>> {
 /// Connects from the task to each client.
 pub fn egress(wire: &mut Wire, switch: &Switch) -> Result<Vec<Attempt>> {
     let mut attempts = Vec::new();
-    for entrance in &switch.outside.entrances {
-        for server in bed::clients(entrance) {
+    for peer in bed::clients(switch) {
+        if peer.kind == OriginKind::Outside {
             let inbound = switch
-                .connection(Publisher::Agent, entrance, bed::PORTS[0])
+                .connection(Publisher::Agent, &peer, bed::PORTS[0])
                 .context("no task")?;
             attempts.push(Attempt::new(
                 wire,
@@ -69,7 +68,7 @@ pub fn egress(wire: &mut Wire, switch: &Switch) -> Result<Vec<Attempt>> {
                     input: Some(switch.router.clone()),
                     route: Route::Forward(inbound.input),
                     client: single(&inbound.server),
-                    server: Endpoint::at(server).with_port(80),
+                    server: Endpoint::at(peer.sources).with_port(80),
                     nat: Nat::Masquerade,
                 },
             )?);
@@ -112,6 +111,7 @@ impl Probe {
     /// Whether the port will be open over IPv6, although it is closed to an IPv4 client on the same link.
     pub fn bypasses(&self, other: &Probe) -> bool {
         (self.family, other.family, self.port) == (Family::Ipv6, Family::Ipv4, other.port)
+            && self.kind == other.kind
             && self.paths[0].connection.input == other.paths[0].connection.input
             && self.reach()[1] > other.reach()[0]
     }

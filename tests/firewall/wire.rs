@@ -22,12 +22,13 @@ const ETHERNET_LEN: usize = 14;
 /// A packet's source and destination.
 type Ends = [SocketAddr; 2];
 
-/// The other ends of the host's links, and raw IPv6 sockets on the host itself.
+/// The other ends of the host's links, and raw sockets on the host itself.
 pub struct Wire {
     links: HashMap<&'static str, PacketSocket>,
     loopback: PacketSocket,
-    receivers: [OwnedFd; 2],
-    sender: OwnedFd,
+    receivers: [[OwnedFd; 2]; 2],
+    /// For IPv4 and for IPv6.
+    senders: [OwnedFd; 2],
     /// The number of packets sent, which is also the payload of the last one.
     pub packets: u32,
 }
@@ -36,12 +37,15 @@ impl Wire {
     /// The calling thread must be in the host's namespace.
     pub fn open(wire: &Ns) -> Result<Wire> {
         let raw = |protocol| {
-            socket_with(
-                AddressFamily::INET6,
-                SocketType::RAW,
-                SocketFlags::CLOEXEC,
-                Some(protocol),
-            )
+            let open = |family| {
+                socket_with(
+                    family,
+                    SocketType::RAW,
+                    SocketFlags::CLOEXEC,
+                    Some(protocol),
+                )
+            };
+            anyhow::Ok([open(AddressFamily::INET)?, open(AddressFamily::INET6)?])
         };
         let links = LINKS
             .iter()
@@ -50,7 +54,7 @@ impl Wire {
             links: links.collect::<Result<_>>()?,
             loopback: PacketSocket::open(wire, "lo")?,
             receivers: [raw(ipproto::TCP)?, raw(ipproto::UDP)?],
-            sender: raw(ipproto::RAW)?,
+            senders: raw(ipproto::RAW)?,
             packets: 0,
         })
     }
@@ -68,9 +72,10 @@ impl Wire {
             Nat::None | Nat::Masquerade | Nat::ByRules => server,
         };
         let input = connection.input.as_ref().map(|input| &*input.name);
-        let output = match &connection.route {
-            Route::Forward(output) => output.as_ref().map(|output| &*output.name),
-            Route::Local => None,
+        let (input, output) = match &connection.route {
+            Route::Forward(output) => (input, output.as_ref().map(|output| &*output.name)),
+            Route::Local => (input, None),
+            Route::Output(output) => (None, Some(&*output.name)),
         };
         let mut seen_client = client;
         for stage in Stage::ALL {
@@ -80,7 +85,7 @@ impl Wire {
                 (input, output, [client, addressed], server)
             };
             self.packets += 1;
-            self.send(from, &self.frame(connection, stage, ends)?, receiver.ip())?;
+            self.send(from, &self.frame(connection, stage, ends)?, ends[1].ip())?;
             match self.receive(to, ends)? {
                 // Nobody outside can reply to the task's own address.
                 Some([source, _]) if source == client && connection.nat == Nat::Masquerade => {
@@ -139,7 +144,7 @@ impl Wire {
         match link {
             Some(name) => self.links[name].send(frame)?,
             None => match sendto(
-                &self.sender,
+                &self.senders[usize::from(to.is_ipv6())],
                 &frame[ETHERNET_LEN..],
                 SendFlags::empty(),
                 &SocketAddr::new(to, 0),
@@ -166,13 +171,20 @@ impl Wire {
         if let Some(name) = link {
             let frames =
                 self.links[name].collect(1, Duration::ZERO, |frame| frame.ends_with(&payload))?;
-            return Ok(frames.first().and_then(|frame| ends_of(frame)));
+            return Ok(frames
+                .first()
+                .and_then(|frame| ends_of(&frame[ETHERNET_LEN..])));
         }
         let mut buffer = [0; 128];
-        for socket in &self.receivers {
+        for socket in self.receivers.as_flattened() {
             while let Ok((len, _)) = recv(socket, &mut buffer, RecvFlags::DONTWAIT) {
                 if buffer[..len].ends_with(&payload) {
-                    return Ok(Some(sent));
+                    // Only IPv4 sockets return the header, and only IPv4 packets arrive translated.
+                    return Ok(if sent[0].is_ipv4() {
+                        ends_of(&buffer[..len])
+                    } else {
+                        Some(sent)
+                    });
                 }
             }
         }
@@ -180,8 +192,8 @@ impl Wire {
     }
 }
 
-fn ends_of(frame: &[u8]) -> Option<Ends> {
-    let packet = SlicedPacket::from_ethernet(frame).ok()?;
+fn ends_of(packet: &[u8]) -> Option<Ends> {
+    let packet = SlicedPacket::from_ip(packet).ok()?;
     let (from, to): (IpAddr, IpAddr) = match packet.net? {
         NetSlice::Ipv4(ip) => (
             ip.header().source().into(),

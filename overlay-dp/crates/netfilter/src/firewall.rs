@@ -2,8 +2,9 @@
 //!
 //! ```text
 //!   compare                 a published port behind Docker's ingress and behind ours
-//!   remedy                  rules that keep its verdicts, made by `port_rule` and `place`
+//!   remedy                  rules that keep its verdicts, made by `port_rule`, `scope` and `place`
 //!   predict | switch        the verdicts for one connection | the connections to compare
+//!   origin                  the groups of clients: other machines, containers, the host itself
 //!   walk                    the interpreter: follows a connection through all hooks and chains
 //!   accepts                 the rules that Docker and the agent add to iptables
 //!   read                    translates nftables, iptables and ipsets
@@ -23,12 +24,14 @@ mod compare;
 mod connection;
 mod describe;
 mod logic;
+mod origin;
 mod place;
 mod port_rule;
 mod predict;
 mod read;
 mod remedy;
 mod rule;
+mod scope;
 mod switch;
 #[cfg(test)]
 mod tests;
@@ -39,6 +42,7 @@ pub use compare::{Change, Comparison, Doubt};
 pub use connection::{
     Connection, Endpoint, Entrance, Interface, Nat, Outside, Publisher, Route, Stage, priority,
 };
+pub use origin::{Bridge, Origin, OriginKind};
 pub use predict::Prediction;
 pub use read::{Firewall, Runner, is_legacy_loaded};
 pub use rule::{ChainName, RuleName, legacy_program};

@@ -9,12 +9,15 @@ use ipnetwork::IpNetwork;
 use overlay_api::PortProtocol;
 use overlay_api::ingress::{IngressCheck, IngressReport, SPARE_RANGES};
 use overlay_core::model::{Ingress, Network, SubnetAlias};
+use overlay_core::shell;
 use overlay_netfilter::conntrack::{self, Filter};
-use overlay_netfilter::firewall::{Change, Doubt, Endpoint, Outside, Ports, Publisher, Switch};
+use overlay_netfilter::firewall::{
+    Bridge, Change, Doubt, Endpoint, OriginKind, Outside, Ports, Publisher, Switch,
+};
 use overlay_netfilter::nftables::{Family, Hook};
 use tokio::task::spawn_blocking;
 
-use super::inspect::{outside, planned, with_firewall};
+use super::inspect::{bridges, named, outside, planned, with_firewall};
 use super::messages::{culprit, describe};
 use crate::ifnames::{ROUTER_PREFIX, router_ifname};
 
@@ -43,11 +46,13 @@ pub async fn compare(
     with_firewall(move |firewall| {
         firewall.assume_published(&sandbox.bridge, &format!("{ROUTER_PREFIX}+"))?;
         let (outside, mut report) = (outside(Some(&sandbox.bridge))?, IngressReport::default());
+        let mut bridges = bridges(&outside)?;
+        bridges.extend(networks.iter().flat_map(routers));
         for check in &checks {
             let network = networks
                 .iter()
                 .find(|network| network.subnet == check.subnet);
-            let switch = switch(&sandbox, outside.clone(), check, network);
+            let switch = switch(&sandbox, outside.clone(), bridges.clone(), check, network);
             let comparison = firewall.compare(&switch, &ports(check), deadline)?;
             for change in &comparison.changes {
                 let findings = if change.opens {
@@ -99,10 +104,26 @@ pub async fn spare_ranges_in_use() -> Result<BTreeSet<IpNetwork>> {
     .await?
 }
 
+/// Where the containers of one of our networks reach the host. Swarm's tasks use Docker's bridge.
+fn routers(network: &Network) -> impl Iterator<Item = Bridge> {
+    let router = named(&router_ifname(network.vni)).filter(|_| !network.is_swarm());
+    let ipv6 = network.ipv6.as_ref().map(|ipv6| ipv6.subnet);
+    [network.subnet]
+        .into_iter()
+        .chain(ipv6)
+        .filter_map(move |address| {
+            Some(Bridge {
+                interface: router.clone()?,
+                address,
+            })
+        })
+}
+
 /// Describes a check's paths. Before a migration, its network doesn't exist.
 fn switch(
     sandbox: &Sandbox,
     outside: Outside,
+    bridges: Vec<Bridge>,
     check: &IngressCheck,
     network: Option<&Network>,
 ) -> Switch {
@@ -115,6 +136,7 @@ fn switch(
             Ingress::Docker => Publisher::Docker,
         },
         outside,
+        bridges,
         bridge: planned(sandbox.bridge.clone()),
         sandbox: sandbox.address,
         router: planned(network.map_or(format!("{ROUTER_PREFIX}0"), |network| {
@@ -135,10 +157,20 @@ fn ports(check: &IngressCheck) -> Vec<Ports> {
 }
 
 fn describe_change(change: &Change, to: Ingress) -> String {
-    let (culprit, name) = (culprit(&change.culprit), name_of(change.port));
+    let (port, input) = (name_of(change.port), &change.origin.input.name);
+    let name = match change.origin.kind {
+        OriginKind::Outside => port,
+        OriginKind::OtherAddress => format!("{port} (at an address that {input} doesn't have now)"),
+        OriginKind::Containers => format!("{port} (for the containers on {input})"),
+        OriginKind::Host => format!("{port} (for the node's own programs)"),
+    };
+    let culprit = culprit(&change.culprit);
     let remedy = change.remedy.as_ref().map(|commands| match commands[..] {
         [] => "add the rules for the other ports".to_owned(),
-        _ => format!("add to the firewall: {}", commands.join("; ")),
+        _ => format!(
+            "add to the firewall: {}",
+            Vec::from_iter(commands.iter().map(shell::join)).join("; ")
+        ),
     });
     let by_port = format!(
         "'-m conntrack --ctorigdstport {} --ctdir ORIGINAL'",
@@ -159,9 +191,14 @@ fn describe_change(change: &Change, to: Ingress) -> String {
         );
     }
     let Some(remedy) = remedy else {
+        let chain = if change.origin.kind == OriginKind::Host {
+            "an output chain"
+        } else {
+            "a forward chain"
+        };
         return format!(
             "{culprit} may keep other clients from {name} behind Docker's ingress than behind \
-             ours: filter in a forward chain, and in the rules and jumps for this port, replace \
+             ours: filter in {chain}, and in the rules and jumps for this port, replace \
              ports and containers' addresses by {by_port}"
         );
     };

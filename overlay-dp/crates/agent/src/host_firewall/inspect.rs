@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::SockaddrStorage;
 use overlay_host::uplink::is_for_containers;
-use overlay_netfilter::firewall::{Entrance, Firewall, Interface, Outside};
+use overlay_netfilter::firewall::{Bridge, Entrance, Firewall, Interface, Outside};
 use tokio::task::spawn_blocking;
 
 use super::command;
@@ -31,29 +31,27 @@ pub async fn with_firewall<T: Send + 'static>(
 /// Fails if the kernel can't be queried.
 pub fn outside(bridge: Option<&str>) -> io::Result<Outside> {
     let mut outside = Outside::default();
-    for entry in nix::ifaddrs::getifaddrs()? {
-        let Some((address, mask)) = entry
-            .address
-            .and_then(ip_of)
-            .zip(entry.netmask.and_then(ip_of))
-        else {
-            continue;
-        };
-        // An address may have a label, as in eth0:1.
-        let name = entry.interface_name.split(':').next().unwrap_or_default();
-        let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        if is_for_containers(name) || bridge == Some(name) {
+    for (input, address) in addresses()? {
+        if is_for_containers(&input.name) || bridge == Some(&input.name) {
             // Containers don't come from outside, and Docker has rules for their addresses.
-            outside
-                .excluded
-                .extend(IpNetwork::with_netmask(address, mask));
-        } else if name != "lo" && !is_link_local {
-            outside
-                .entrances
-                .extend(named(name).map(|input| Entrance { input, address }));
+            outside.excluded.push(address);
+        } else if input != Interface::loopback() {
+            let address = address.ip();
+            outside.entrances.push(Entrance { input, address });
         }
     }
     Ok(outside)
+}
+
+/// The interfaces that have the subnets which [`outside`] has excluded.
+///
+/// # Errors
+/// Fails if the kernel can't be queried.
+pub fn bridges(outside: &Outside) -> io::Result<Vec<Bridge>> {
+    let all = addresses()?.map(|(interface, address)| Bridge { interface, address });
+    Ok(all
+        .filter(|bridge| outside.excluded.contains(&bridge.address))
+        .collect())
 }
 
 /// The interface with a name.
@@ -76,6 +74,19 @@ pub fn planned(name: String) -> Interface {
 pub fn indexed(index: u32) -> Option<Interface> {
     let name = name_of(index)?;
     Some(Interface { name, index })
+}
+
+/// The host's addresses, other than link-local ones of IPv6.
+fn addresses() -> io::Result<impl Iterator<Item = (Interface, IpNetwork)>> {
+    Ok(nix::ifaddrs::getifaddrs()?.filter_map(|entry| {
+        let (address, mask) = (ip_of(entry.address?)?, ip_of(entry.netmask?)?);
+        if matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local()) {
+            return None;
+        }
+        // An address may have a label, as in eth0:1.
+        let name = entry.interface_name.split(':').next()?;
+        named(name).zip(IpNetwork::with_netmask(address, mask).ok())
+    }))
 }
 
 fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {

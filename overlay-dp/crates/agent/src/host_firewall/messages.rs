@@ -2,6 +2,7 @@
 
 use std::{fmt, io};
 
+use overlay_core::shell;
 use overlay_netfilter::firewall::{ChainName, Connection, FILTER, Prediction, Route, USERS};
 use overlay_netfilter::nftables::Hook;
 
@@ -58,6 +59,11 @@ pub fn legacy_accept(name: &ChainName, condition: &str) -> String {
     format!("{program} -t {table} -I {chain} {condition} -j ACCEPT")
 }
 
+/// The command that makes a chain of nftables accept the packets that match `condition`.
+pub fn nft_accept(name: &ChainName, condition: &str) -> String {
+    shell::join(["nft", &format!("insert rule {name} {condition} accept")])
+}
+
 /// Describes a chain that drops a packet.
 pub fn obstacle(connection: &Connection, prediction: &Prediction) -> Obstacle {
     let (
@@ -85,7 +91,7 @@ pub fn obstacle(connection: &Connection, prediction: &Prediction) -> Obstacle {
         .unwrap_or_default();
     let rule = |side| match base.is_legacy() {
         true => legacy_accept(base, &format!("-{side} {ROUTER_PREFIX}+")),
-        false => format!("nft 'insert rule {base} {side}ifname \"{ROUTER_PREFIX}*\" accept'"),
+        false => nft_accept(base, &format!("{side}ifname \"{ROUTER_PREFIX}*\"")),
     };
     let remedy = match hook {
         _ if base.table == firewalld::TABLE => {

@@ -8,7 +8,9 @@ use overlay_netfilter::nftables::Family;
 
 use super::firewalld;
 use super::inspect::{planned, with_firewall};
-use super::messages::{describe, is_in_filter_table, legacy_accept, obstacle, unreadable_legacy};
+use super::messages::{
+    describe, is_in_filter_table, legacy_accept, nft_accept, obstacle, unreadable_legacy,
+};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// A port on which the agent listens.
@@ -112,7 +114,10 @@ fn closed_port(listener: Listener, prediction: &Prediction) -> String {
                 "accept it in iptables' chain INPUT; with ufw, run: ufw allow {port}/{protocol}"
             )
         }
-        () => format!("run: nft 'insert rule {base} {protocol} dport {port} accept'"),
+        () => {
+            let condition = format!("{protocol} dport {port}");
+            format!("run: {}", nft_accept(base, &condition))
+        }
     };
     format!(
         "{} drops what other hosts send to port {port}/{protocol}: {remedy}",

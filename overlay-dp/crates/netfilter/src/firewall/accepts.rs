@@ -19,6 +19,8 @@ pub const USERS: &str = "DOCKER-USER";
 const INGRESS: &str = "DOCKER-INGRESS";
 /// The chains in which Docker translates published ports, the one for Swarm first.
 pub const DOCKERS_NAT: [&str; 2] = [INGRESS, "DOCKER"];
+/// The chains in which Docker confines internal networks, before and since version 29.
+const ISOLATION: [&str; 2] = ["DOCKER-ISOLATION-STAGE-1", "DOCKER-INTERNAL"];
 /// The kernel nests chains no deeper than this.
 const MAX_DEPTH: usize = 16;
 
@@ -104,9 +106,7 @@ impl Firewall {
     pub fn assume_published(&mut self, bridge: &str, routers: &str) -> io::Result<()> {
         for base in self.bases.clone() {
             if let Some(chain) = self.dockers_nat(&base)? {
-                let table = &mut self.tables[base.table];
-                let end = end_of(table, chain)?;
-                assume(table, chain, end, "-j DNAT")?;
+                assume_translation(&mut self.tables[base.table], &base.name.chain, chain)?;
             }
             if !base.is_iptables_forward() {
                 continue;
@@ -125,18 +125,30 @@ impl Firewall {
                     .cloned()
                     .collect();
                 table.chains.insert(FORWARD.to_owned(), others);
-                assume_accepts(table, FORWARD, index, routers)?;
+                for side in ["-i", "-o"] {
+                    assume(
+                        table,
+                        FORWARD,
+                        index,
+                        &format!("{side} {routers} -j ACCEPT"),
+                    )?;
+                }
             }
             if let Some((chain, index)) = dockers_place(table)? {
-                assume_accepts(table, chain, index, bridge)?;
+                for (side, direction) in [("-i", "REPLY"), ("-o", "ORIGINAL")] {
+                    let options =
+                        format!("{side} {bridge} -m conntrack --ctdir {direction} -j ACCEPT");
+                    assume(table, chain, index, &options)?;
+                }
             }
+            omit_internal_networks(table)?;
         }
         Ok(())
     }
 
     /// The chain of [`DOCKERS_NAT`] that a base chain leads to, if there is one.
     pub(super) fn dockers_nat(&mut self, base: &Base) -> io::Result<Option<&'static str>> {
-        if !base.is_nat || base.hook != Hook::Prerouting {
+        if !base.is_nat || !matches!(base.hook, Hook::Prerouting | Hook::Output) {
             return Ok(None);
         }
         let rules = self.tables[base.table].rules(&base.name.chain)?;
@@ -157,9 +169,32 @@ fn assume(table: &mut Table, chain: &str, index: usize, options: &str) -> io::Re
     table.insert(chain, index, rule)
 }
 
-fn assume_accepts(table: &mut Table, chain: &str, index: usize, interface: &str) -> io::Result<()> {
-    assume(table, chain, index, &format!("-i {interface} -j ACCEPT"))?;
-    assume(table, chain, index, &format!("-o {interface} -j ACCEPT"))
+/// Adds the translation of Docker's ingress. The chain `base` jumps to `dockers`, one of [`DOCKERS_NAT`].
+fn assume_translation(table: &mut Table, base: &str, dockers: &str) -> io::Result<()> {
+    if dockers == INGRESS {
+        let end = end_of(table, INGRESS)?;
+        return assume(table, INGRESS, end, "-j DNAT");
+    }
+    // The ingress will come before the chain for plain containers, which exempts clients on the host.
+    let jump = table
+        .rules(base)?
+        .chunks(1)
+        .position(|rule| has_jump(rule, dockers));
+    let mut rule = listing::translate(INGRESS, 0, "-j DNAT", |_| false);
+    rule.is_assumed = true;
+    table.insert(base, jump.unwrap_or_default(), rule)
+}
+
+/// Removes the rules that confine Docker's internal networks to their subnets. Docker's ingress bypasses
+/// them, and ours may not, but such containers aren't meant to reach a published port.
+fn omit_internal_networks(table: &mut Table) -> io::Result<()> {
+    let confines = |text: &str| text.starts_with("! -s ") || text.starts_with("! -d ");
+    for chain in ISOLATION {
+        let mut rules = table.rules(chain)?.to_vec();
+        rules.retain(|rule| !rule.name.text.as_deref().is_some_and(confines));
+        table.chains.insert(chain.to_owned(), rules.into());
+    }
+    Ok(())
 }
 
 /// The chain and the index at which Docker's ingress accepts its traffic in a filter table.

@@ -5,6 +5,7 @@ use std::io;
 use std::time::Instant;
 
 use super::logic::{ALWAYS, Cond, Logic, NEVER};
+use super::origin::Origin;
 use super::predict::Prediction;
 use super::read::Firewall;
 use super::remedy::{self, Goal};
@@ -34,11 +35,14 @@ pub struct Change {
     pub family: Family,
     /// Whether the port opens, and not closes.
     pub opens: bool,
+    /// The first group of clients for which it does.
+    pub origin: Origin,
     /// What drops these clients' packets on one of the paths.
     pub culprit: Prediction,
     /// The commands that give all clients their present verdict on both paths, if there are such. They
-    /// expect that those of earlier changes have run, which may be enough.
-    pub remedy: Option<Vec<String>>,
+    /// expect that those of earlier changes have run, which may be enough. Each is a program with its
+    /// arguments, which are not quoted.
+    pub remedy: Option<Vec<Vec<String>>>,
 }
 
 /// A rule that can't be evaluated, and that decides about some ports.
@@ -115,11 +119,13 @@ impl Firewall {
                 if changes.len() < MAX_FINDINGS {
                     let mut survey = Survey::new(self, switch, port)?;
                     changes.extend(Family::ALL.into_iter().filter_map(|family| {
+                        let (origin, culprit) = survey.culprit(family, opens)?;
                         Some(Change {
                             port,
                             family,
                             opens,
-                            culprit: survey.culprit(family, opens)?,
+                            origin,
+                            culprit,
                             remedy: None,
                         })
                     }));
@@ -134,17 +140,17 @@ impl Firewall {
     }
 }
 
-/// The walks of some ports at all entrances.
-struct Survey<'a> {
+/// The walks of some ports for all groups of clients.
+struct Survey {
     logic: Logic,
-    cases: Vec<Case<'a>>,
+    cases: Vec<Case>,
     walks: Vec<Walks>,
     /// The condition that the client is in no list.
     is_unlisted: Cond,
 }
 
-impl<'a> Survey<'a> {
-    fn new(firewall: &mut Firewall, switch: &'a Switch, ports: Ports) -> io::Result<Survey<'a>> {
+impl Survey {
+    fn new(firewall: &mut Firewall, switch: &Switch, ports: Ports) -> io::Result<Survey> {
         let mut logic = Logic::default();
         let cases = switch.cases(&mut logic, ports);
         let walks = cases
@@ -203,14 +209,18 @@ impl<'a> Survey<'a> {
     /// If a case makes a port public over IPv6, a case of IPv4 in which it isn't. Nobody has needed rules
     /// for IPv6 so far, so their absence doesn't mean that the port should be open.
     fn bypassed_case(&mut self, all: &[Verdicts], index: usize) -> Option<usize> {
-        if self.cases[index].family() == Family::Ipv4 || !self.is_public(index, all[index].future) {
+        let origin = self.cases[index].origin.clone();
+        if origin.family() == Family::Ipv4
+            || origin.is_local()
+            || !self.is_public(index, all[index].future)
+        {
             return None;
         }
-        let mut others = Vec::from_iter(
-            (0..all.len()).filter(|other| self.cases[*other].family() == Family::Ipv4),
-        );
-        let shares_input =
-            |other: &usize| self.cases[*other].entrance.input == self.cases[index].entrance.input;
+        let mut others = Vec::from_iter((0..all.len()).filter(|other| {
+            let other = &self.cases[*other].origin;
+            other.family() == Family::Ipv4 && other.kind == origin.kind
+        }));
+        let shares_input = |other: &usize| self.cases[*other].origin.input == origin.input;
         if others.iter().any(shares_input) {
             others.retain(shares_input);
         }
@@ -227,20 +237,18 @@ impl<'a> Survey<'a> {
     }
 
     /// What makes the survey's only port open, or else close, for the clients of a family.
-    fn culprit(&mut self, family: Family, opens: bool) -> Option<Prediction> {
+    fn culprit(&mut self, family: Family, opens: bool) -> Option<(Origin, Prediction)> {
         let all = self.verdicts_at(0);
         (0..all.len()).find_map(|index| {
             let case = Some(&self.cases[index]).filter(|case| case.family() == family)?;
             let changed = case.change(&mut self.logic, all[index], opens);
-            if !opens {
-                return self.walks[index].future.culprit(&mut self.logic, changed);
-            }
-            match self.bypassed_case(&all, index) {
-                Some(other) => self.walks[other]
-                    .present
-                    .culprit(&mut self.logic, self.is_unlisted),
-                None => self.walks[index].present.culprit(&mut self.logic, changed),
-            }
+            let (outcome, condition) = match self.bypassed_case(&all, index) {
+                _ if !opens => (&self.walks[index].future, changed),
+                Some(other) => (&self.walks[other].present, self.is_unlisted),
+                None => (&self.walks[index].present, changed),
+            };
+            let culprit = outcome.culprit(&mut self.logic, condition)?;
+            Some((self.cases[index].origin.clone(), culprit))
         })
     }
 
@@ -248,7 +256,7 @@ impl<'a> Survey<'a> {
         &mut self,
         firewall: &mut Firewall,
         change: &Change,
-    ) -> io::Result<Option<Vec<String>>> {
+    ) -> io::Result<Option<Vec<Vec<String>>>> {
         let all = self.verdicts_at(0);
         let wanted = Vec::from_iter((0..all.len()).map(|index| {
             self.bypassed_case(&all, index)

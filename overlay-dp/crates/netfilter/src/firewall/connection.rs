@@ -28,7 +28,7 @@ pub struct Interface {
     pub index: u32,
 }
 
-/// A connection that reaches the host from one of its interfaces.
+/// A connection that reaches the host from one of its interfaces, or that the host itself opens.
 #[derive(Clone, Debug)]
 pub struct Connection {
     /// The IP protocol number.
@@ -63,6 +63,8 @@ pub enum Route {
     Local,
     /// Through an interface, which may be unknown.
     Forward(Option<Interface>),
+    /// From one of its own programs, to a published port that leads through an interface.
+    Output(Interface),
 }
 
 /// How the host translates a connection. Other programs' NAT chains are only evaluated for
@@ -125,6 +127,16 @@ pub struct Entrance {
     pub input: Interface,
     /// The address.
     pub address: IpAddr,
+}
+
+impl Interface {
+    /// The loopback interface, which is the first one in every network namespace.
+    pub fn loopback() -> Interface {
+        Interface {
+            name: "lo".to_owned(),
+            index: 1,
+        }
+    }
 }
 
 impl Connection {

@@ -85,6 +85,13 @@ impl Logic {
         self.unknown(name, Bits::new(), 1)[0]
     }
 
+    /// Empties the cache of results if it takes much of the room. All conditions stay valid.
+    pub fn trim_cache(&mut self) {
+        if self.results.len() > MAX_ENTRIES / 16 {
+            self.results.clear();
+        }
+    }
+
     /// `if condition { then } else { otherwise }`
     pub fn select(&mut self, condition: Cond, then: Cond, otherwise: Cond) -> Cond {
         self.select_at(0, [condition, then, otherwise])
@@ -139,7 +146,12 @@ impl Logic {
 
     /// The clients for which a condition about a single port can hold.
     pub fn clients(&mut self, condition: Cond) -> Cond {
-        self.project(condition, &mut HashMap::new())
+        self.project(Block::Client, condition)
+    }
+
+    /// The values of an address's block for which a condition can hold.
+    pub fn project(&mut self, block: Block, condition: Cond) -> Cond {
+        self.project_from(block as u32, condition, &mut HashMap::new())
     }
 
     /// The fraction of all addresses that these [clients](Logic::clients) have.
@@ -156,22 +168,40 @@ impl Logic {
         limit: usize,
     ) -> Option<Vec<RangeInclusive<u128>>> {
         let mut ranges = Vec::<RangeInclusive<u128>>::new();
-        let mut pending = vec![(clients, 0, width)];
-        while let Some((rest, first, free_bits)) = pending.pop() {
-            if rest == ALWAYS {
-                let adjacent = ranges.pop_if(|range| range.end() + 1 == first);
-                let last = first | u128::MAX.unbounded_shr(128 - free_bits);
-                ranges.push(adjacent.map_or(first, |range| *range.start())..=last);
-            } else if rest != NEVER {
-                let [unset, set] = self.branches(rest, Block::Client as u32 + width - free_bits);
-                let bit = free_bits.checked_sub(1)?;
-                pending.extend([(set, first | 1 << bit, bit), (unset, first, bit)]);
-            }
+        for (first, len) in self.prefixes(Block::Client, clients, width) {
+            let adjacent = ranges.pop_if(|range| range.end() + 1 == first);
+            let last = first | u128::MAX.unbounded_shr(128 - width + len);
+            ranges.push(adjacent.map_or(first, |range| *range.start())..=last);
             if ranges.len() > limit {
                 return None;
             }
         }
         Some(ranges)
+    }
+
+    /// The first address and the length of each prefix in a [projection](Logic::project), in order.
+    pub fn prefixes(
+        &self,
+        block: Block,
+        addresses: Cond,
+        width: u32,
+    ) -> impl Iterator<Item = (u128, u32)> {
+        let mut pending = vec![(addresses, 0, 0)];
+        std::iter::from_fn(move || {
+            loop {
+                match pending.pop()? {
+                    (NEVER, ..) => {}
+                    (rest, first, len) if rest == ALWAYS || len == width => {
+                        return Some((first, len));
+                    }
+                    (rest, first, len) => {
+                        let [unset, set] = self.branches(rest, block as u32 + len);
+                        let bit = 1 << (width - len - 1);
+                        pending.extend([(set, first | bit, len + 1), (unset, first, len + 1)]);
+                    }
+                }
+            }
+        })
     }
 
     fn select_at(&mut self, depth: usize, operands: [Cond; 3]) -> Cond {
@@ -208,23 +238,28 @@ impl Logic {
         result
     }
 
-    fn project(&mut self, condition: Cond, known: &mut HashMap<Cond, Cond>) -> Cond {
+    fn project_from(
+        &mut self,
+        first: u32,
+        condition: Cond,
+        known: &mut HashMap<Cond, Cond>,
+    ) -> Cond {
         let Some(node) = self
             .node(condition)
-            .filter(|node| node.variable < Block::ClientPort as u32)
+            .filter(|node| node.variable < first + u128::BITS)
         else {
             return (condition != NEVER).into();
         };
         if let Some(result) = known.get(&condition) {
             return *result;
         }
-        let (unset, set) = (
-            self.project(node.unset, known),
-            self.project(node.set, known),
-        );
-        *known
-            .entry(condition)
-            .or_insert(self.intern(node.variable, unset, set))
+        let [unset, set] = [node.unset, node.set].map(|rest| self.project_from(first, rest, known));
+        let result = if node.variable < first {
+            self.or(unset, set)
+        } else {
+            self.intern(node.variable, unset, set)
+        };
+        *known.entry(condition).or_insert(result)
     }
 
     fn count(&self, condition: Cond, known: &mut HashMap<Cond, f64>) -> f64 {

@@ -3,10 +3,11 @@
 use std::io;
 use std::rc::Rc;
 
-use super::accepts::{FORWARD, USERS, has_jump};
-use super::read::{Base, Firewall};
+use super::accepts::{FILTER, FORWARD, USERS, has_jump};
+use super::origin::{Origin, OriginKind};
+use super::read::{Base, DNAT_PRIORITY, Firewall};
 use super::walk::state::{Barrier, Cause};
-use crate::nftables::{Family, Hook};
+use crate::nftables::Hook;
 
 /// Where a rule goes.
 #[derive(Clone)]
@@ -21,7 +22,7 @@ impl Place {
     /// The chains in which a rule could drop, the one that the operator already uses first.
     pub fn to_drop(
         firewall: &mut Firewall,
-        family: Family,
+        origin: &Origin,
         cause: Option<(&Barrier, &Cause)>,
     ) -> io::Result<Vec<Place>> {
         let top = |base: &Rc<Base>, chain: &str| Place {
@@ -29,7 +30,18 @@ impl Place {
             chain: chain.to_owned(),
             before: None,
         };
-        let mut places = Vec::new();
+        let (family, mut places) = (origin.family(), Vec::new());
+        if origin.kind == OriginKind::Host {
+            let used = cause
+                .map(|(barrier, _)| Rc::clone(&barrier.base))
+                .filter(|base| {
+                    base.hook == Hook::Output && !base.is_nat && base.priority > DNAT_PRIORITY
+                });
+            let bases = used
+                .into_iter()
+                .chain([firewall.built_in(family, FILTER, Hook::Output)]);
+            return Ok(bases.map(|base| top(&base, &base.name.chain)).collect());
+        }
         if let Some((Barrier { base, .. }, cause)) =
             cause.filter(|(barrier, _)| barrier.base.hook == Hook::Forward)
         {
@@ -49,7 +61,10 @@ impl Place {
             }
         }
         // Nothing can accept a packet before the first rule of this chain.
-        places.push(top(&firewall.mangle_forward(family), FORWARD));
+        places.push(top(
+            &firewall.built_in(family, "mangle", Hook::Forward),
+            FORWARD,
+        ));
         Ok(places)
     }
 

@@ -1,32 +1,35 @@
 //! Writes a rule for a published port that means the same behind both kinds of ingress. No I/O.
 
+use ipnetwork::IpNetwork;
+
 use super::connection::{Publisher, Route};
+use super::origin::OriginKind;
 use super::read::{Base, CONNTRACK_PRIORITY};
+use super::scope::{Destinations, Scope};
 use super::switch::Case;
 use crate::nftables::{Family, Hook};
 
-/// A rule for one direction of a single port's connections at one entrance.
+/// A rule for one direction of a single port's connections.
 pub struct PortRule<'a> {
-    pub case: &'a Case<'a>,
+    pub case: &'a Case,
     /// Whether it drops, and not accepts.
     pub drops: bool,
     pub is_reply: bool,
-    /// Whether the entrance's interface has further addresses.
-    pub shares_input: bool,
-    /// The ranges of clients that it doesn't match.
-    pub exceptions: Vec<String>,
+    /// Whether it applies to all groups of clients, and not only to that of the case.
+    pub is_common: bool,
+    pub scope: &'a Scope,
 }
 
 impl PortRule<'_> {
     /// The rule for a chain below this one, in the syntax of iptables and in that of nft.
     pub fn render(&self, base: &Base) -> [String; 2] {
         let Case {
-            entrance,
+            origin,
             ports,
             future,
             ..
         } = self.case;
-        let (protocol, port, address) = (ports.protocol(), ports.first, entrance.address);
+        let (protocol, port) = (ports.protocol(), ports.first);
         let ip = match self.case.family() {
             Family::Ipv4 => "ip",
             Family::Ipv6 => "ip6",
@@ -36,13 +39,18 @@ impl PortRule<'_> {
         } else {
             ('i', "src", "saddr", "original")
         };
-        let (input, hook) = (&entrance.input.name, base.hook);
+        let (input, hook) = (&origin.input.name, base.hook);
         // Raw chains see replies before conntrack does.
         let is_untracked =
             hook == Hook::Prerouting && base.priority <= CONNTRACK_PRIORITY && self.is_reply;
+        let sees_input = origin.kind != OriginKind::Host
+            && matches!(
+                (hook, self.is_reply),
+                (Hook::Forward, _) | (Hook::Prerouting, false) | (Hook::Postrouting, true)
+            );
         let mut parts = Vec::new();
         match &future.route {
-            Route::Forward(Some(output)) if is_untracked => {
+            Route::Forward(Some(output)) | Route::Output(output) if is_untracked => {
                 parts.push(if future.publisher() == Some(Publisher::Agent) {
                     // The number of a router that doesn't exist yet is not known.
                     let prefix = output.name.trim_end_matches(char::is_numeric);
@@ -51,14 +59,14 @@ impl PortRule<'_> {
                     interface('i', &output.name)
                 });
             }
-            _ if hook == Hook::Forward => parts.push(interface(side, input)),
+            _ if sees_input && !self.is_common => parts.push(interface(side, input)),
             _ => {}
         }
         parts.push([
             format!("-p {protocol}"),
             format!("meta protocol {ip} meta l4proto {protocol}"),
         ]);
-        parts.extend(self.exceptions.iter().map(|clients| {
+        parts.extend(self.scope.exceptions.iter().map(|clients| {
             [
                 format!("-m iprange ! --{range}-range {clients}"),
                 format!("{ip} {field} != {clients}"),
@@ -71,11 +79,27 @@ impl PortRule<'_> {
                 format!("th sport {port}"),
             ]);
         } else {
+            if let Destinations::AllExcept(subnets) = &self.scope.destinations {
+                parts.extend(subnets.iter().copied().map(prefix).map(|address| {
+                    [
+                        format!("-m conntrack ! --ctorigdst {address}"),
+                        format!("ct original {ip} daddr != {address}"),
+                    ]
+                }));
+            }
             parts.push([
                 "-m conntrack --ctstate DNAT".into(),
                 "ct status dnat".into(),
             ]);
-            if self.shares_input || hook != Hook::Forward {
+            if origin.is_local() && !sees_input && !self.is_common {
+                let sources = prefix(origin.sources);
+                parts.push([
+                    format!("--ctorigsrc {sources}"),
+                    format!("ct original {ip} saddr {sources}"),
+                ]);
+            }
+            if let Destinations::Only(subnet) = self.scope.destinations {
+                let address = prefix(subnet);
                 parts.push([
                     format!("--ctorigdst {address}"),
                     format!("ct original {ip} daddr {address}"),
@@ -92,6 +116,15 @@ impl PortRule<'_> {
         let verdict = if self.drops { "drop" } else { "accept" };
         parts.push([format!("-j {}", verdict.to_uppercase()), verdict.into()]);
         [0, 1].map(|syntax| Vec::from_iter(parts.iter().map(|part| &*part[syntax])).join(" "))
+    }
+}
+
+/// A subnet without its host bits, or a single address without a prefix length.
+fn prefix(subnet: IpNetwork) -> String {
+    if subnet.network() == subnet.broadcast() {
+        subnet.ip().to_string()
+    } else {
+        format!("{}/{}", subnet.network(), subnet.prefix())
     }
 }
 

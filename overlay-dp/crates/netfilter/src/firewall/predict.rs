@@ -2,12 +2,10 @@
 
 use std::io;
 
-use ipnetwork::IpNetwork;
-
-use super::connection::{Connection, Endpoint, Nat, Outside, Stage};
+use super::connection::{Connection, Nat, Outside, Stage};
 use super::logic::{ALWAYS, Block, Cond, Logic, NEVER};
 use super::read::Firewall;
-use super::rule::{ChainName, RuleName, octets};
+use super::rule::{ChainName, RuleName};
 use super::walk::state::{Barrier, Cause, Outcome};
 use crate::nftables::{Family, Hook};
 
@@ -47,7 +45,7 @@ impl Firewall {
     /// # Errors
     /// Fails if the rules can't be read, or are too complex.
     pub fn predict(&mut self, connection: &Connection) -> io::Result<Vec<Prediction>> {
-        let outcome = self.walk(&mut Logic::default(), connection, ALWAYS)?;
+        let outcome = self.walk(&mut Logic::default(), connection, ALWAYS, None)?;
         // The last cause is the most general one, such as the policy.
         let describe = |barrier: &Barrier| Some(outcome.describe(barrier, barrier.causes.last()?));
         Ok(outcome.barriers.iter().filter_map(describe).collect())
@@ -64,7 +62,7 @@ impl Firewall {
         };
         Ok(self.legacy_error.is_some()
             || self
-                .walk(&mut Logic::default(), &connection, ALWAYS)?
+                .walk(&mut Logic::default(), &connection, ALWAYS, None)?
                 .masqueraded
                 != NEVER)
     }
@@ -86,7 +84,7 @@ impl Firewall {
             if let Nat::Published { address, .. } = &mut connection.nat {
                 *address = Some(entrance.address);
             }
-            let outcome = self.walk(logic, &connection, clients)?;
+            let outcome = self.walk(logic, &connection, clients, None)?;
             if outcome.passes(logic, Stage::FirstReply) != NEVER {
                 return Ok(None);
             }
@@ -131,24 +129,13 @@ impl Outcome {
 impl Outside {
     /// The condition that the client has a unicast address which is not excluded.
     pub(super) fn clients(&self, logic: &mut Logic, family: Family) -> Cond {
-        let client = logic.address(Block::Client, Endpoint::any(family).addresses);
-        let first_bytes = match family {
-            Family::Ipv4 => [(1, 126), (128, 223)],
-            // Global and unique local addresses.
-            Family::Ipv6 => [(0x20, 0x3f), (0xfc, 0xfd)],
-        };
-        let [one, other] =
-            first_bytes.map(|(first, last)| logic.within(&client, &[first], &[last]));
+        let unicast = logic.is_unicast(Block::Client, family);
         let excluded = self
             .excluded
             .iter()
             .filter(|subnet| Family::of(subnet.ip()) == family);
-        excluded.fold(logic.or(one, other), |rest, subnet: &IpNetwork| {
-            let is_inside = logic.within(
-                &client,
-                &octets(subnet.network()),
-                &octets(subnet.broadcast()),
-            );
+        excluded.fold(unicast, |rest, subnet| {
+            let is_inside = logic.is_in_subnet(Block::Client, *subnet);
             logic.and_not(rest, is_inside)
         })
     }

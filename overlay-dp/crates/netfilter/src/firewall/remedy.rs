@@ -2,25 +2,24 @@
 //! and only recommended if it changes nothing else.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::logic::{ALWAYS, Cond, Logic, NEVER};
+use super::logic::{Cond, Logic, NEVER};
+use super::origin::OriginKind;
 use super::place::Place;
 use super::port_rule::PortRule;
 use super::read::table::Rules;
 use super::read::{Firewall, listing};
 use super::rule::{Field, Statement, Test, Verdict};
+use super::scope::Scope;
 use super::switch::{Case, Verdicts, Walks};
-use crate::nftables::Family;
+use crate::nftables::Hook;
 
-/// The number of exceptions that a rule may have.
-const MAX_EXCEPTIONS: usize = 16;
-/// The number of rules for one port at one entrance.
-const MAX_RULES: usize = 4;
+/// The number of rules for one port and one group of clients.
+const MAX_RULES: usize = 8;
 
-/// What a remedy must achieve for a single port at one entrance.
+/// What a remedy must achieve for a single port and one group of clients.
 pub struct Goal<'a> {
-    pub case: &'a Case<'a>,
+    pub case: &'a Case,
     /// The verdicts without the remedy.
     pub before: Verdicts,
     /// The condition under which connections should pass after the switch.
@@ -34,7 +33,7 @@ pub fn find(
     logic: &mut Logic,
     goals: &[Goal<'_>],
     opens: bool,
-) -> io::Result<Option<Vec<String>>> {
+) -> io::Result<Option<Vec<Vec<String>>>> {
     let mut search = Search {
         firewall,
         logic,
@@ -65,7 +64,7 @@ struct Search<'a> {
 
 /// A rule that has been inserted, with the rules that its chain had before.
 struct Applied {
-    command: String,
+    command: Vec<String>,
     place: Place,
     previous: Rules,
 }
@@ -73,6 +72,9 @@ struct Applied {
 impl Search<'_> {
     fn reach_goals(&mut self) -> io::Result<bool> {
         for goal in self.goals {
+            if goal.before.future == goal.wanted {
+                continue;
+            }
             for _ in 0..MAX_RULES {
                 let walks = goal.case.walk(self.firewall, self.logic)?;
                 if self.remaining(goal, &walks) == NEVER {
@@ -83,7 +85,7 @@ impl Search<'_> {
                 }
             }
         }
-        // A rule for one entrance may affect another.
+        // A rule for one group of clients may affect another.
         for goal in self.goals {
             let walks = goal.case.walk(self.firewall, self.logic)?;
             if self.remaining(goal, &walks) != NEVER || self.does_harm(goal, &walks) {
@@ -125,47 +127,82 @@ impl Search<'_> {
         let places = match cause {
             // These clients reach another server, which a filter can't preserve.
             _ if self.is_diverted(walks) => Vec::new(),
-            _ if self.opens => Place::to_drop(self.firewall, goal.case.family(), cause)?,
+            _ if self.opens => Place::to_drop(self.firewall, &goal.case.origin, cause)?,
             Some((barrier, cause)) if !barrier.base.is_nat && !cause.is_assumed() => {
                 vec![Place::to_accept(self.firewall, barrier, cause)?]
             }
             _ => Vec::new(),
         };
-        let entrances = self
-            .goals
-            .iter()
-            .filter(|other| other.case.entrance.input == goal.case.entrance.input);
-        let mut rule = PortRule {
-            case: goal.case,
-            drops: self.opens,
-            is_reply: !self.opens && cause.is_some_and(|(barrier, _)| barrier.stage.is_reply()),
-            shares_input: entrances.count() > 1,
-            exceptions: Vec::new(),
+        let is_reply = !self.opens && cause.is_some_and(|(barrier, _)| barrier.stage.is_reply());
+        let scopes = Scope::candidates(self.logic, goal.case, goal.wanted, remaining, self.opens);
+        let breadths: &[bool] = if self.prefers_common_rule(goal) {
+            &[true, false]
+        } else {
+            &[false]
         };
-        // Earlier rules may already deal with the other clients, so the first try has no exceptions.
-        let choices = [
-            Some(Vec::new()),
-            self.exceptions(goal).filter(|ranges| !ranges.is_empty()),
-        ];
-        let tries = places.iter().flat_map(|place| {
-            choices
-                .iter()
-                .flatten()
-                .map(move |exceptions| (place, exceptions))
-        });
-        for (place, exceptions) in tries {
-            rule.exceptions.clone_from(exceptions);
-            self.apply(&rule, place.clone())?;
-            let walks = goal.case.walk(self.firewall, self.logic)?;
-            // One rule is enough to drop, but each chain and direction may need one that accepts.
-            if !self.does_harm(goal, &walks)
-                && (!self.opens || self.remaining(goal, &walks) == NEVER)
-            {
-                return Ok(true);
+        for place in &places {
+            for scope in &scopes {
+                for &is_common in breadths {
+                    let rule = PortRule {
+                        case: goal.case,
+                        drops: self.opens,
+                        is_reply,
+                        is_common,
+                        scope,
+                    };
+                    self.apply(&rule, place.clone())?;
+                    let has_input = !is_common && place.base.hook == Hook::Forward;
+                    if self.last_rule_helps(goal, remaining, has_input)? {
+                        return Ok(true);
+                    }
+                    self.undo();
+                }
             }
-            self.undo();
         }
         Ok(false)
+    }
+
+    /// Whether to try one rule for all groups of clients first. Containers' bridges come and go, so a
+    /// port that is closed on all of them should also be closed on the next one.
+    fn prefers_common_rule(&mut self, goal: &Goal<'_>) -> bool {
+        let goals = self.goals.iter();
+        let mut bridges = goals
+            .filter(|other| other.case.origin.kind == OriginKind::Containers)
+            .peekable();
+        goal.case.origin.kind == OriginKind::Host
+            || self.opens
+                && bridges.peek().is_some()
+                && bridges.all(|other| other.case.change(self.logic, other.before, true) != NEVER)
+    }
+
+    /// Whether the last rule is a step towards a goal, and harms no other. `before` is the result of
+    /// [`Search::remaining`] without that rule. `has_input` says that the rule only matches the goal's interface.
+    fn last_rule_helps(
+        &mut self,
+        goal: &Goal<'_>,
+        before: Cond,
+        has_input: bool,
+    ) -> io::Result<bool> {
+        let walks = goal.case.walk(self.firewall, self.logic)?;
+        let remaining = self.remaining(goal, &walks);
+        // One rule is enough to drop at one address, but each chain and direction may need one that accepts.
+        let is_progress = !self.opens
+            || remaining == NEVER
+            || goal.case.origin.address.is_none() && remaining != before;
+        if !is_progress || self.does_harm(goal, &walks) {
+            return Ok(false);
+        }
+        for other in self.goals {
+            let (own, theirs) = (&goal.case.origin, &other.case.origin);
+            if own == theirs || has_input && own.input != theirs.input {
+                continue;
+            }
+            let walks = other.case.walk(self.firewall, self.logic)?;
+            if self.does_harm(other, &walks) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     fn is_diverted(&self, walks: &Walks) -> bool {
@@ -176,33 +213,6 @@ impl Search<'_> {
             .flat_map(|barrier| &barrier.causes);
         let mut ends = causes.filter_map(|cause| cause.rule.as_ref()?.statements.last());
         ends.any(|end| matches!(end, Statement::Verdict(Verdict::Translate)))
-    }
-
-    /// The ranges of clients that the rule must not match.
-    fn exceptions(&mut self, goal: &Goal<'_>) -> Option<Vec<String>> {
-        let (logic, clients) = (&mut *self.logic, goal.case.clients);
-        let admitted = logic.clients(goal.wanted);
-        let spared = if self.opens {
-            admitted
-        } else {
-            logic.and_not(clients, admitted)
-        };
-        let (width, ip): (_, fn(&u128) -> IpAddr) = match goal.case.family() {
-            Family::Ipv4 => (32, |bits| Ipv4Addr::from_bits(*bits as u32).into()),
-            Family::Ipv6 => (128, |bits| Ipv6Addr::from_bits(*bits).into()),
-        };
-        // The addresses that no client has go to the side that makes the rule shorter.
-        let choices = [spared, logic.select(clients, spared, ALWAYS)];
-        let ranges = choices
-            .into_iter()
-            .filter_map(|choice| logic.ranges(choice, width, MAX_EXCEPTIONS))
-            .min_by_key(Vec::len)?;
-        Some(
-            ranges
-                .iter()
-                .map(|range| format!("{}-{}", ip(range.start()), ip(range.end())))
-                .collect(),
-        )
     }
 
     fn apply(&mut self, rule: &PortRule<'_>, place: Place) -> io::Result<()> {
@@ -235,13 +245,19 @@ impl Search<'_> {
                 .filter(|rule| !rule.is_assumed)
                 .count()
                 + 1;
-            let number = before.map(|_| format!(" {number}")).unwrap_or_default();
-            format!(
-                "{program} -t {} -I {chain}{number} {options}",
-                base.name.table
-            )
+            let number = before.map(|_| number.to_string());
+            let words = [program, "-t", &base.name.table, "-I", chain].into_iter();
+            // The only names in the options are those of interfaces, which have no spaces.
+            words
+                .chain(number.as_deref())
+                .chain(options.split(' '))
+                .map(String::from)
+                .collect()
         } else {
-            format!("nft 'insert rule {} {expressions}'", base.name)
+            vec![
+                "nft".to_owned(),
+                format!("insert rule {} {expressions}", base.name),
+            ]
         };
         self.applied.push(Applied {
             command,

@@ -197,7 +197,11 @@ impl fmt::Display for ChainName {
 impl fmt::Display for RuleName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.text {
-            Some(text) => write!(f, "the rule '-A {} {text}'", self.chain),
+            Some(text) => {
+                // A comment may have line breaks, and a message is one line.
+                let text = text.replace(char::is_control, " ");
+                write!(f, "the rule '-A {} {text}'", self.chain)
+            }
             None => write!(f, "rule {} of the chain '{}'", self.number, self.chain),
         }
     }

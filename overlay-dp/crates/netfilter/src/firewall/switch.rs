@@ -7,10 +7,9 @@
 use std::io;
 use std::net::IpAddr;
 
-use super::connection::{
-    Connection, Endpoint, Entrance, Interface, Nat, Outside, Publisher, Route, Stage,
-};
+use super::connection::{Connection, Endpoint, Interface, Nat, Outside, Publisher, Route, Stage};
 use super::logic::{Cond, Logic, NEVER};
+use super::origin::{Bridge, Origin, OriginKind};
 use super::read::Firewall;
 use super::walk::state::Outcome;
 use crate::nftables::Family;
@@ -23,8 +22,10 @@ const FIRST_EPHEMERAL: u16 = 32_768;
 pub struct Switch {
     /// Who would publish the ports.
     pub to: Publisher,
-    /// Where the clients come from.
+    /// Where other machines reach the host.
     pub outside: Outside,
+    /// Where its containers reach it.
+    pub bridges: Vec<Bridge>,
     /// The bridge that leads to Docker's ingress.
     pub bridge: Interface,
     /// The IPv4 address of Docker's ingress there.
@@ -48,13 +49,18 @@ pub struct Ports {
     pub count: u16,
 }
 
-/// The connections to some ports at one of the host's addresses.
-pub struct Case<'a> {
-    pub entrance: &'a Entrance,
+/// The connections of one group of clients to some ports.
+pub struct Case {
+    pub origin: Origin,
     pub ports: Ports,
+    /// The condition on the client's address.
     pub clients: Cond,
+    /// The condition on both the client's and the host's address.
+    pub domain: Cond,
     pub present: Connection,
     pub future: Connection,
+    /// The addresses that masquerading gives the clients on both paths, if they are known.
+    nat_sources: [Option<IpAddr>; 2],
 }
 
 /// The conditions under which a connection passes before and after a switch.
@@ -90,25 +96,26 @@ impl Ports {
 }
 
 impl Switch {
-    /// The connections of all clients at an entrance while `by` publishes the ports. `None` if the
-    /// network lacks the entrance's IP version.
-    pub fn connection(
-        &self,
-        by: Publisher,
-        entrance: &Entrance,
-        ports: Ports,
-    ) -> Option<Connection> {
-        let family = Family::of(entrance.address);
+    /// The connections of a group of clients while `by` publishes the ports. `None` if the
+    /// network lacks their IP version.
+    pub fn connection(&self, by: Publisher, origin: &Origin, ports: Ports) -> Option<Connection> {
+        let family = origin.family();
         let tasks = self
             .tasks
             .iter()
             .find(|tasks| Family::of(tasks.addresses.ip()) == family)?;
         let published = Nat::Published {
-            address: Some(entrance.address),
+            address: origin.address,
             port: Some(ports.first),
             by,
         };
-        let through = |output: &Interface| Route::Forward(Some(output.clone()));
+        let through = |output: &Interface| {
+            if origin.kind == OriginKind::Host {
+                Route::Output(output.clone())
+            } else {
+                Route::Forward(Some(output.clone()))
+            }
+        };
         let (route, server, first, nat) = match (by, family) {
             (Publisher::Agent, _) => (
                 through(&self.router),
@@ -124,7 +131,7 @@ impl Switch {
             ),
             (Publisher::Docker, Family::Ipv6) => (
                 Route::Local,
-                Endpoint::at(entrance.address),
+                origin.address.map_or(Endpoint::any(family), Endpoint::at),
                 ports.first,
                 Nat::None,
             ),
@@ -135,11 +142,11 @@ impl Switch {
             } else {
                 libc::IPPROTO_UDP
             } as u8,
-            input: Some(entrance.input.clone()),
+            input: Some(origin.input.clone()),
             route,
             client: Endpoint {
                 ports: FIRST_EPHEMERAL..=u16::MAX,
-                ..Endpoint::any(family)
+                ..Endpoint::at(origin.sources)
             },
             server: Endpoint {
                 ports: first..=first.saturating_add(ports.count.saturating_sub(1)),
@@ -149,35 +156,57 @@ impl Switch {
         })
     }
 
-    /// A case for each entrance at which the ports would be served.
-    pub(super) fn cases(&self, logic: &mut Logic, ports: Ports) -> Vec<Case<'_>> {
+    /// A case for each group of clients that would be served.
+    pub(super) fn cases(&self, logic: &mut Logic, ports: Ports) -> Vec<Case> {
         let from = match self.to {
             Publisher::Agent => Publisher::Docker,
             Publisher::Docker => Publisher::Agent,
         };
-        let cases = self.outside.entrances.iter().filter_map(|entrance| {
+        let origins = Origin::all(&self.outside, &self.bridges);
+        let cases = origins.into_iter().filter_map(|origin| {
+            let present = self.connection(from, &origin, ports)?;
+            let future = self
+                .connection(self.to, &origin, ports)
+                .filter(|future| future.route != Route::Local)?;
+            let clients = origin.clients(logic, &self.outside);
+            let destinations = origin.destinations(logic, &self.outside);
             Some(Case {
-                entrance,
+                nat_sources: [from, self.to].map(|by| self.nat_source(by, &origin)),
+                domain: logic.and(clients, destinations),
+                origin,
                 ports,
-                present: self.connection(from, entrance, ports)?,
-                future: self
-                    .connection(self.to, entrance, ports)
-                    .filter(|future| future.route != Route::Local)?,
-                clients: self.outside.clients(logic, Family::of(entrance.address)),
+                clients,
+                present,
+                future,
             })
         });
         cases.collect()
     }
+
+    /// The address that Docker's masquerading gives to clients on the host. If it were left unknown,
+    /// Docker's own rules for containers' addresses would seem to drop the replies.
+    fn nat_source(&self, by: Publisher, origin: &Origin) -> Option<IpAddr> {
+        match by {
+            _ if !origin.is_local() => None,
+            Publisher::Docker => {
+                let mut addresses = self.bridges.iter().map(|bridge| bridge.address);
+                let address = addresses.find(|address| address.contains(self.sandbox))?;
+                (origin.family() == Family::Ipv4).then_some(address.ip())
+            }
+            // The router has no address, so the kernel takes the host's first one.
+            Publisher::Agent => Some(self.outside.entrances_of(origin.family()).next()?.address),
+        }
+    }
 }
 
-impl Case<'_> {
+impl Case {
     pub fn family(&self) -> Family {
         self.future.family()
     }
 
     pub fn walk(&self, firewall: &mut Firewall, logic: &mut Logic) -> io::Result<Walks> {
-        let present = firewall.walk(logic, &self.present, self.clients)?;
-        let future = firewall.walk(logic, &self.future, self.clients)?;
+        let present = firewall.walk(logic, &self.present, self.domain, self.nat_sources[0])?;
+        let future = firewall.walk(logic, &self.future, self.domain, self.nat_sources[1])?;
         // A service such as syslog works without replies.
         let is_one_way = if self.ports.is_tcp {
             NEVER

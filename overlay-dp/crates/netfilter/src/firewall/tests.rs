@@ -1,5 +1,7 @@
 //! Predictions for listed tables, which need no kernel.
 
+mod origins;
+
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -78,16 +80,25 @@ fn switch_to_agent(
     ports: Ports,
     has_ipv6: bool,
 ) -> std::io::Result<Comparison> {
+    firewall.compare(&switch(has_ipv6), &[ports], deadline())
+}
+
+fn deadline() -> Instant {
+    Instant::now() + Duration::from_secs(600)
+}
+
+fn switch(has_ipv6: bool) -> Switch {
     let entrances = ["192.0.2.1", "2001:db8::1"].map(|address| Entrance {
         input: interface("eth0"),
         address: ip(address),
     });
-    let switch = Switch {
+    Switch {
         to: Publisher::Agent,
         outside: Outside {
             entrances: entrances.into(),
             excluded: Vec::new(),
         },
+        bridges: Vec::new(),
         bridge: interface("docker_gwbridge"),
         sandbox: ip("172.18.0.2"),
         router: interface("ovr-1"),
@@ -96,8 +107,7 @@ fn switch_to_agent(
             .chain(has_ipv6.then_some("fd00::/8"))
             .map(subnet)
             .collect(),
-    };
-    firewall.compare(&switch, &[ports], Instant::now() + Duration::from_secs(600))
+    }
 }
 
 /// The remedy of each change, which is empty if there is none.
@@ -105,7 +115,7 @@ fn remedies(rules: &str, ipv6_rules: Option<&str>) -> Vec<String> {
     let changes = compare(WEB, rules, ipv6_rules).unwrap().changes;
     changes
         .into_iter()
-        .map(|change| change.remedy.unwrap_or_default().concat())
+        .map(|change| change.remedy.unwrap_or_default().concat().join(" "))
         .collect()
 }
 
@@ -156,6 +166,38 @@ fn an_unknown_match_is_a_change_unless_both_paths_give_it_the_same_inputs() {
         let found = compare(WEB, &format!("USER {rule}"), None).unwrap();
         assert_eq!(!found.changes.is_empty(), is_change, "{rule}");
         assert!(is_change || found.doubts.len() == 1, "{rule}");
+    }
+}
+
+#[test]
+fn a_comment_makes_no_difference() {
+    let rule = |comment| {
+        format!("USER -p tcp -m tcp --dport 8081 -m comment --comment \"{comment}\" -j DROP")
+    };
+    let expected = remedies(&rule("admin port"), None);
+    assert_eq!(expected.len(), 1);
+    for comment in [
+        "a\n",
+        "\n\n",
+        "a\r\nb",
+        "\nUSER -j ACCEPT\n",
+        "\\\"\nCOMMIT\n\\\\",
+    ] {
+        assert_eq!(remedies(&rule(comment), None), expected, "{comment:?}");
+    }
+}
+
+#[test]
+fn an_unreadable_rule_is_a_change() {
+    for rule in [
+        "-m recent --rcheck --name a\nb -j DROP",
+        "-m recent --rcheck --name \"a -j DROP\nUSER -m comment --comment \"b c\"",
+        "-m comment --comment \"a",
+    ] {
+        assert!(
+            !remedies(&format!("USER {rule}"), None).is_empty(),
+            "{rule}"
+        );
     }
 }
 

@@ -5,6 +5,11 @@ use std::collections::HashMap;
 use super::{matches, options, targets};
 use crate::firewall::rule::{Rule, RuleName, Statement, Verdict};
 
+/// Begin the lines that describe a chain or a rule.
+const COMMANDS: [&str; 4] = ["-A ", "-N ", "-P ", ":"];
+/// Begin all other lines.
+const FRAMING: [&str; 3] = ["# ", "*", "COMMIT"];
+
 /// A listed table. Its rules are only translated when they are needed.
 #[derive(Default)]
 pub struct Listing {
@@ -17,8 +22,8 @@ pub struct Listing {
 impl Listing {
     pub fn parse(text: &str) -> Listing {
         let mut listing = Listing::default();
-        for line in text.lines() {
-            let mut prefixes = ["-A ", "-N ", "-P ", ":"].into_iter();
+        for line in entries(text) {
+            let mut prefixes = COMMANDS.into_iter();
             let Some(rest) = prefixes.find_map(|prefix| line.strip_prefix(prefix)) else {
                 continue;
             };
@@ -43,7 +48,8 @@ impl Listing {
     }
 }
 
-/// Translates the rule with these options. `is_chain` tells chains from other targets.
+/// Translates the rule with these options. `is_chain` tells chains from other targets. A rule that can't
+/// be read may do anything.
 pub fn translate(chain: &str, number: usize, text: &str, is_chain: impl Fn(&str) -> bool) -> Rule {
     let name = RuleName {
         chain: chain.to_owned(),
@@ -54,6 +60,10 @@ pub fn translate(chain: &str, number: usize, text: &str, is_chain: impl Fn(&str)
         name,
         ..Rule::default()
     };
+    if !options::is_readable(text) {
+        rule.statements = targets::unknown();
+        return rule;
+    }
     // Each long option belongs to the `-m` or `-j` before it.
     for group in options::split(text).chunk_by(|_, next| next.name.starts_with("--")) {
         let [head, options @ ..] = group else {
@@ -77,4 +87,23 @@ pub fn translate(chain: &str, number: usize, text: &str, is_chain: impl Fn(&str)
         });
     }
     rule
+}
+
+/// Splits a listing into lines. A line of no known kind continues the previous one, so none is skipped.
+fn entries(mut rest: &str) -> impl Iterator<Item = &str> {
+    let begins_entry = |text: &str| {
+        COMMANDS
+            .iter()
+            .chain(&FRAMING)
+            .any(|prefix| text.starts_with(prefix))
+    };
+    std::iter::from_fn(move || {
+        let all = Some(rest).filter(|all| !all.is_empty())?;
+        loop {
+            rest = rest.get(options::line_len(rest) + 1..).unwrap_or_default();
+            if rest.is_empty() || begins_entry(rest) {
+                return Some(all[..all.len() - rest.len()].trim_end());
+            }
+        }
+    })
 }

@@ -53,6 +53,7 @@ pub fn unknown(module: &str) -> Vec<Statement> {
         "limit" | "hashlimit" | "connlimit" | "connbytes" | "quota" | "recent" => Vec::new(),
         "statistic" | "time" | "length" | "ttl" | "hl" | "tos" | "dscp" | "ecn" => Vec::new(),
         "tcpmss" | "string" | "ipv6header" | "policy" | "rpfilter" => Vec::new(),
+        "owner" | "cgroup" => Vec::new(),
         "mac" => vec![Field::InputName.into()],
         _ => Operand::everything(),
     };

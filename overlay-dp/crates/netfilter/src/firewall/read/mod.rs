@@ -144,10 +144,7 @@ impl Firewall {
     /// Adds a table of iptables-legacy from its listing.
     pub(super) fn add_listed(&mut self, family: Family, table: &str, text: &str) {
         let (listing, is_nat) = (Listing::parse(text), table == "nat");
-        let priority = LEGACY_TABLES
-            .iter()
-            .find(|(name, _)| *name == table)
-            .map_or(0, |(_, priority)| *priority);
+        let priority = priority_of(table);
         let hooks = HOOKS
             .into_iter()
             .filter(|(_, chain)| listing.chains.contains_key(*chain));
@@ -172,12 +169,13 @@ impl Firewall {
         self.add(Table::listed(listing), bases);
     }
 
-    /// The chain FORWARD of iptables' table `mangle`. If there is none, an empty one is added.
-    pub(super) fn mangle_forward(&mut self, family: Family) -> Rc<Base> {
+    /// A built-in chain of iptables. If the kernel lacks it, an empty one is added.
+    pub(super) fn built_in(&mut self, family: Family, table: &str, hook: Hook) -> Rc<Base> {
+        let chain = HOOKS.iter().find(|(other, _)| *other == hook);
         let name = ChainName {
             family: if family == Family::Ipv4 { "ip" } else { "ip6" },
-            table: "mangle".to_owned(),
-            chain: "FORWARD".to_owned(),
+            table: table.to_owned(),
+            chain: chain.map_or("", |(_, name)| name).to_owned(),
         };
         let index = self
             .bases
@@ -186,8 +184,8 @@ impl Firewall {
             .unwrap_or_else(|| {
                 let base = Base {
                     family: Some(family),
-                    priority: libc::NF_IP_PRI_MANGLE.into(),
-                    ..Base::new(name, Hook::Forward)
+                    priority: priority_of(table),
+                    ..Base::new(name, hook)
                 };
                 self.add(Table::listed(Listing::default()), vec![base]);
                 self.bases.len() - 1
@@ -251,6 +249,12 @@ pub fn base_chains(socket: &mut Socket, family: NetfilterProtoFamily) -> io::Res
         },
     )?;
     Ok(all)
+}
+
+/// The priority of the chains in a table of iptables.
+fn priority_of(table: &str) -> i64 {
+    let found = LEGACY_TABLES.iter().find(|(name, _)| *name == table);
+    found.map_or(0, |(_, priority)| *priority)
 }
 
 fn base_chain(family: NetfilterProtoFamily, chain: Attributes<'_>) -> Option<Base> {

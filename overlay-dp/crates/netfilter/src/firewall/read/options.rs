@@ -2,6 +2,8 @@
 
 use crate::firewall::rule::Side;
 
+const SEPARATORS: [char; 2] = [' ', '\n'];
+
 /// An option, such as `! --dport 80`.
 pub struct RuleOption<'a> {
     pub is_negated: bool,
@@ -68,14 +70,40 @@ pub fn split(rule: &str) -> Vec<RuleOption<'_>> {
     all
 }
 
-/// Splits a line at spaces outside quotes. A word keeps its quotes, so that the text of a comment
-/// never passes for an option.
-fn words(line: &str) -> impl Iterator<Item = &str> {
-    let (mut is_quoted, mut is_escaped) = (false, false);
-    let words = line.split(move |char| {
-        is_quoted ^= char == '"' && !is_escaped;
+/// The length of a listing's first line. A line break inside a quoted text doesn't end the line.
+pub fn line_len(listing: &str) -> usize {
+    let line = tokens(listing).take_while(|token| *token != "\n");
+    line.map(str::len).sum()
+}
+
+/// Whether a rule's words can be told apart. iptables prints some names without quoting them, even if
+/// they have quotes or line breaks.
+pub fn is_readable(rule: &str) -> bool {
+    words(rule).all(|word| word != "\n" && (!word.starts_with('"') || quoted_len(word).is_some()))
+}
+
+/// A word keeps its quotes, so that the text of a comment never passes for an option.
+fn words(rule: &str) -> impl Iterator<Item = &str> {
+    tokens(rule).filter(|token| *token != " ")
+}
+
+/// Splits a text into words, quoted texts, and single separators.
+fn tokens(mut rest: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        let len = quoted_len(rest).or_else(|| rest.find(SEPARATORS));
+        let token;
+        (token, rest) = rest.split_at_checked(len.unwrap_or(rest.len()).max(1))?;
+        Some(token)
+    })
+}
+
+/// The length of the quoted word that a text begins with, if there is one.
+fn quoted_len(text: &str) -> Option<usize> {
+    let mut is_escaped = false;
+    let (_, rest) = text.strip_prefix('"')?.split_once(|char| {
+        let is_end = char == '"' && !is_escaped;
         is_escaped = char == '\\' && !is_escaped;
-        char == ' ' && !is_quoted
-    });
-    words.filter(|word| !word.is_empty())
+        is_end
+    })?;
+    (rest.is_empty() || rest.starts_with(SEPARATORS)).then_some(text.len() - rest.len())
 }

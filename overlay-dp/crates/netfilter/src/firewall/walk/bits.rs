@@ -6,6 +6,7 @@ use ipnetwork::IpNetwork;
 
 use crate::firewall::logic::{ALWAYS, Bits, Block, Cond, Logic, NEVER};
 use crate::firewall::rule::octets;
+use crate::nftables::Family;
 
 /// A value that is known.
 pub fn constant(bytes: &[u8]) -> Bits {
@@ -75,6 +76,25 @@ impl Logic {
             bits[known..].copy_from_slice(&variables[known..]);
         }
         bits
+    }
+
+    /// Whether a block's address is in a subnet.
+    pub fn is_in_subnet(&mut self, block: Block, subnet: IpNetwork) -> Cond {
+        let [first, last] = [subnet.network(), subnet.broadcast()].map(octets);
+        let address = self.block(block, first.len() * 8);
+        self.within(&address, &first, &last)
+    }
+
+    /// Whether a block's address is a routable unicast one.
+    pub fn is_unicast(&mut self, block: Block, family: Family) -> Cond {
+        let ranges = match family {
+            Family::Ipv4 => [(1, 126), (128, 223)],
+            // Global and unique local addresses.
+            Family::Ipv6 => [(0x20, 0x3f), (0xfc, 0xfd)],
+        };
+        let first_byte = self.block(block, 8);
+        let [one, other] = ranges.map(|(first, last)| self.within(&first_byte, &[first], &[last]));
+        self.or(one, other)
     }
 
     /// Any position in a range of ports, and the condition that keeps it in the range.

@@ -209,7 +209,7 @@ impl Run<'_, '_> {
             Verdict::Accept => !self.must_translate,
             Verdict::Drop => false,
             // Any other program's rule leads the connection to another server.
-            Verdict::Translate if self.base.hook == Hook::Prerouting => {
+            Verdict::Translate if matches!(self.base.hook, Hook::Prerouting | Hook::Output) => {
                 DOCKERS_NAT.contains(&&*rule.name.chain)
             }
             Verdict::Translate => {

@@ -9,6 +9,7 @@ pub mod state;
 
 use std::collections::{HashMap, HashSet};
 use std::io;
+use std::net::IpAddr;
 use std::rc::Rc;
 
 use super::connection::{Connection, Nat, Publisher, Route, Stage, priority};
@@ -20,7 +21,7 @@ use packet::{Packet, Rewrite};
 use state::{Outcome, Walk};
 
 /// The rewrites of each hook, with their priorities.
-const REWRITES: [(Hook, i64, Rewrite); 7] = [
+const REWRITES: [(Hook, i64, Rewrite); 8] = [
     (Hook::Prerouting, priority::ALIAS as i64, Rewrite::Alias),
     (Hook::Prerouting, CONNTRACK_PRIORITY, Rewrite::Conntrack),
     (Hook::Prerouting, DNAT_PRIORITY, Rewrite::Destination),
@@ -31,6 +32,7 @@ const REWRITES: [(Hook, i64, Rewrite); 7] = [
         Rewrite::ResolveAlias,
     ),
     (Hook::Output, CONNTRACK_PRIORITY, Rewrite::Conntrack),
+    (Hook::Output, DNAT_PRIORITY, Rewrite::Destination),
     (Hook::Postrouting, SNAT_PRIORITY, Rewrite::Source),
 ];
 
@@ -57,14 +59,17 @@ impl Step {
 }
 
 impl Firewall {
-    /// Follows a connection of the clients for which the condition `clients` holds.
+    /// Follows a connection of the clients for which the condition `clients` holds. `nat_source` is
+    /// the address that masquerading would give them, if that is known.
     pub(super) fn walk(
         &mut self,
         logic: &mut Logic,
         connection: &Connection,
         clients: Cond,
+        nat_source: Option<IpAddr>,
     ) -> io::Result<Outcome> {
-        let (packet, has_valid_ports) = Packet::new(logic, connection);
+        logic.trim_cache();
+        let (packet, has_valid_ports) = Packet::new(logic, connection, nat_source);
         let outcome = Outcome {
             domain: logic.and(has_valid_ports, clients),
             barriers: Vec::new(),
@@ -86,8 +91,9 @@ impl Firewall {
             walk.packet.begin(walk.logic, stage);
             let hooks: &[_] = match connection.route {
                 Route::Forward(_) => &[Hook::Prerouting, Hook::Forward, Hook::Postrouting],
-                Route::Local if stage.is_reply() => &[Hook::Output, Hook::Postrouting],
-                Route::Local => &[Hook::Prerouting, Hook::Input],
+                Route::Local if !stage.is_reply() => &[Hook::Prerouting, Hook::Input],
+                Route::Output(_) if stage.is_reply() => &[Hook::Prerouting, Hook::Input],
+                Route::Local | Route::Output(_) => &[Hook::Output, Hook::Postrouting],
             };
             hooks.iter().try_for_each(|hook| walk.hook(*hook))?;
         }
@@ -218,10 +224,10 @@ impl Walk<'_> {
     fn set_up_nat(&mut self, hook: Hook, when: Cond) -> io::Result<()> {
         let chains = self.chains(hook, true)?;
         match self.connection.publisher() {
-            Some(publisher) if hook == Hook::Prerouting => {
+            Some(publisher) if matches!(hook, Hook::Prerouting | Hook::Output) => {
                 return self.publish(publisher, chains, when);
             }
-            Some(_) => return self.run_by_priority(chains.into_iter().map(Step::Chain), when),
+            Some(_) => self.run_by_priority(chains.into_iter().map(Step::Chain), when)?,
             None if self.connection.nat == Nat::ByRules && hook == Hook::Postrouting => {
                 return self.run_by_priority(chains.into_iter().map(Step::Chain), when);
             }
@@ -238,7 +244,11 @@ impl Walk<'_> {
                 }
             }
         }
-        if self.connection.nat == Nat::Masquerade && hook == Hook::Postrouting {
+        // Both kinds of ingress masquerade a loopback address.
+        let is_from_loopback = matches!(self.connection.route, Route::Output(_))
+            && self.connection.client.addresses.ip().is_loopback();
+        if (self.connection.nat == Nat::Masquerade || is_from_loopback) && hook == Hook::Postrouting
+        {
             self.packet.masquerade(self.logic, when);
         }
         Ok(())

@@ -1,11 +1,12 @@
 //! What rules see of a connection's packets on their path through the host. No I/O.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use super::bits::constant;
 use crate::firewall::connection::{Connection, Endpoint, Interface, Nat, Route, Stage};
 use crate::firewall::logic::{ALWAYS, Bits, Block, Cond, Logic, NEVER};
-use crate::firewall::rule::{Field, Side, state, status};
+use crate::firewall::rule::{Field, Side, octets, state, status};
 use crate::nftables::{Family, Hook, Value};
 
 const TCP_SYN: u8 = 0x02;
@@ -33,6 +34,8 @@ pub struct Packet {
     client: End,
     server: End,
     server_alias: End,
+    /// The address that masquerading gives the client, if that is known.
+    nat_source: Option<IpAddr>,
     /// Whether conntrack has seen this packet yet.
     pub is_tracked: Cond,
     /// Whether a rule has hidden one of the connection's packets from conntrack.
@@ -43,19 +46,24 @@ pub struct Packet {
 
 impl Packet {
     /// Also returns the condition that keeps the connection's ports in their ranges.
-    pub fn new(logic: &mut Logic, connection: &Connection) -> (Packet, Cond) {
+    pub fn new(
+        logic: &mut Logic,
+        connection: &Connection,
+        nat_source: Option<IpAddr>,
+    ) -> (Packet, Cond) {
         let Connection { client, server, .. } = connection;
         let family = connection.family();
         let (position, is_client_valid) = logic.position(Block::ClientPort, &client.ports);
-        let [client, client_alias] = ends(logic, Block::Client, client, &position, false);
+        let is_from_host = matches!(connection.route, Route::Output(_));
+        let [client, client_alias] = ends(logic, Block::Client, client, &position, is_from_host);
         let (position, is_server_valid) = logic.position(Block::ServerPort, &server.ports);
-        let [server, server_alias] = ends(
-            logic,
-            Block::Server,
-            server,
-            &position,
-            connection.route == Route::Local,
-        );
+        let is_to_host = connection.route == Route::Local;
+        let block = if is_to_host {
+            Block::Host
+        } else {
+            Block::Server
+        };
+        let [server, server_alias] = ends(logic, block, server, &position, is_to_host);
         let addressed = match connection.nat {
             Nat::Published { address, port, .. } => [
                 logic.address(
@@ -91,6 +99,7 @@ impl Packet {
             client,
             server,
             server_alias,
+            nat_source,
             is_tracked: NEVER,
             is_untracked: NEVER,
             is_masqueraded: NEVER,
@@ -152,9 +161,20 @@ impl Packet {
             index: 0,
         });
         let mut input = ("client's interface", &connection.input);
+        let routed;
         let mut output = match &connection.route {
             Route::Forward(output) => ("server's interface", output),
             Route::Local => ("", &none),
+            Route::Output(output) => {
+                // Output chains see the interface that was chosen before the translation.
+                routed = Some(if hook == Hook::Output {
+                    Interface::loopback()
+                } else {
+                    output.clone()
+                });
+                input = ("", &none);
+                ("", &routed)
+            }
         };
         if self.stage.is_reply() {
             (input, output) = (output, input);
@@ -215,15 +235,19 @@ impl Packet {
         self.add_status(logic, when, status::DNAT);
     }
 
-    /// Makes the conntrack entry give the client an unknown address and port.
+    /// Makes the conntrack entry give the client another address. If that is unknown, so is the port.
     pub fn masquerade(&mut self, logic: &mut Logic, when: Cond) {
-        let end = [0, 1, 2].map(|index| {
-            logic.unknown(
-                format!("masqueraded {index}"),
-                Bits::new(),
-                self.client[index].len(),
-            )
-        });
+        let end = match self.nat_source {
+            Some(address) => [
+                constant(&octets(address)),
+                self.client[1].clone(),
+                number(libc::RTN_LOCAL.into()),
+            ],
+            None => [0, 1, 2].map(|index| {
+                let len = self.client[index].len();
+                logic.unknown(format!("masqueraded {index}"), Bits::new(), len)
+            }),
+        };
         self.set_end(logic, when, Side::ReplyDestination, end);
         self.add_status(logic, when, status::SNAT);
         self.is_masqueraded = logic.or(self.is_masqueraded, when);
