@@ -52,6 +52,7 @@ enum Undo {
     Task,
     Nothing,
     Steps,
+    Survey,
     Checks,
     Test,
 }
@@ -63,7 +64,8 @@ impl Undo {
         };
         match command {
             Step { .. } => Undo::Task,
-            Restart { .. } | Reset { .. } | Follow { .. } => Undo::Nothing,
+            Reset { .. } | Follow { .. } => Undo::Nothing,
+            Restart { .. } => Undo::Survey,
             Install { dry_run: true, .. } | Status { .. } => Undo::Checks,
             Install { .. } | Uninstall { .. } | Migrate { .. } => Undo::Steps,
             Test(_) => Undo::Test,
@@ -76,6 +78,9 @@ impl Undo {
             Undo::Task => return Ok(()),
             Undo::Nothing => {}
             Undo::Steps => drop(timeout(CANCEL_TIMEOUT, overlay_swarm::cancel(socket)).await),
+            Undo::Survey => {
+                drop(timeout(CANCEL_TIMEOUT, overlay_swarm::cancel_checks(socket)).await)
+            }
             Undo::Checks | Undo::Test => {
                 let _ = timeout(CANCEL_TIMEOUT, overlay_swarm::cancel_checks(socket)).await;
                 if let Undo::Test = self {
@@ -149,8 +154,17 @@ async fn run_command(
             return printed.and(removed).map(|()| ExitCode::SUCCESS);
         }
         SwarmCommand::Uninstall { force } => overlay_swarm::uninstall(socket, force).await,
-        SwarmCommand::Restart { service, force } => {
-            overlay_swarm::restart(socket, &service, force).await
+        SwarmCommand::Restart {
+            service,
+            detach,
+            consent,
+        } => {
+            let restart = overlay_swarm::Restart {
+                service,
+                consent: consent.into(),
+                detaches: detach,
+            };
+            overlay_swarm::restart(socket, instance, &restart).await
         }
         SwarmCommand::Reset { node, force } => overlay_swarm::reset(socket, &node, force).await,
         SwarmCommand::Follow { setting } => {
@@ -165,7 +179,7 @@ async fn run_command(
             pause,
             subnet,
             dry_run,
-            force,
+            consent,
         } => {
             let migration = Migration {
                 networks,
@@ -175,7 +189,7 @@ async fn run_command(
                 subnet,
                 pauses: pause,
                 is_dry_run: dry_run,
-                is_forced: force,
+                consent: consent.into(),
             };
             overlay_swarm::migrate(socket, instance, &migration).await
         }

@@ -160,7 +160,7 @@ fn other_rules_are_compared(bed: &Bed) -> Result<()> {
         let plan = migrate(bed, "--dry-run")?.stderr;
         let line = plan.lines().last().unwrap_or_default();
         ensure!(
-            line.contains("only with --force") && line.contains("--ctorigdstport 8081"),
+            line.contains("only with --accept firewall") && line.contains("--ctorigdstport 8081"),
             "{rules}: {plan}"
         );
         let remedy = line
@@ -193,9 +193,14 @@ fn ufw_would_open_a_port(bed: &Bed) -> Result<String> {
     let refused = migrate(bed, "--pause")?;
     let line = refused.stderr.lines().last().unwrap_or_default();
     ensure!(
-        ["only with --force", "host2", "DOCKER-USER", "port 8081/tcp"]
-            .iter()
-            .all(|words| line.contains(words)),
+        [
+            "only with --accept firewall",
+            "host2",
+            "DOCKER-USER",
+            "port 8081/tcp"
+        ]
+        .iter()
+        .all(|words| line.contains(words)),
         "{refused:?}"
     );
     ensure!(!bed.docker(1).docker("network ls")?.contains("migration"));

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use clap::{Args, Parser as _, Subcommand};
+use overlay_api::consent::{Consent, RiskKind};
 
 use super::args::Cli;
 use super::duration::parse_limit;
@@ -44,8 +45,8 @@ pub enum SwarmCommand {
         are. With another image or other options, replaces one agent at a time, and stops at the first failure.
 
 Examples:
-  overlay-dp swarm install --image registry.example.com/overlay-dp:0.7.0
-  overlay-dp swarm install --image registry.example.com/overlay-dp:0.7.0 -- --metrics"
+  overlay-dp swarm install --image registry.example.com/overlay-dp:0.8.0
+  overlay-dp swarm install --image registry.example.com/overlay-dp:0.8.0 -- --metrics"
     )]
     Install {
         /// Image of overlay-dp that all nodes can pull, or have loaded
@@ -113,9 +114,12 @@ Examples:
     Restart {
         /// Name of the service in Swarm
         service: String,
-        /// Restart even if the service is failing, or its tasks' own volumes are lost
-        #[arg(long)]
-        force: bool,
+        /// Only begin the restart, and leave the rest to the managers' agents
+        #[arg(short, long)]
+        detach: bool,
+        /// The accepted risks
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Delete the agent that 'swarm install' has installed on this node, with its state
     #[command(
@@ -151,7 +155,7 @@ Examples:
   overlay-dp swarm migrate shop_default
   overlay-dp swarm migrate --pause --subnet 172.28.0.0/24 shop_default
   overlay-dp swarm migrate --to overlay shop_default
-  overlay-dp swarm migrate --to overlay --all --force"
+  overlay-dp swarm migrate --to overlay --all --pause --accept policies,faults,unchecked"
     )]
     Migrate {
         /// Names of the networks in Swarm
@@ -178,9 +182,9 @@ Examples:
         /// Only show the plan, and any problems that would prevent the migration
         #[arg(long)]
         dry_run: bool,
-        /// Accept the risks that the plan names, and what could not be checked
-        #[arg(long)]
-        force: bool,
+        /// The accepted risks
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Take one step of an installation on this node
     #[command(
@@ -192,6 +196,23 @@ Examples:
         /// The step, as JSON
         request: String,
     },
+}
+
+/// The options with which an operator accepts risks.
+#[derive(Debug, Args)]
+pub struct ConsentArgs {
+    /// Go on in spite of these risks, separated by commas
+    #[arg(long, value_name = "RISK", value_delimiter = ',')]
+    accept: Vec<RiskKind>,
+    /// Accept all risks except repeated-tasks, even the loss of data
+    #[arg(long)]
+    force: bool,
+}
+
+impl From<ConsentArgs> for Consent {
+    fn from(args: ConsentArgs) -> Self {
+        Self::new(&args.accept, args.force)
+    }
 }
 
 /// The options of `swarm test`.

@@ -2,12 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use data_encoding::{BASE64, BASE64URL};
-
-use serde_json::{Value, json};
+use overlay_core::shell;
+use overlay_docker_api::parse_config;
+use serde_json::Value;
 
 use crate::SOCKET;
+
+/// The key of Docker Hub's credentials.
+const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 
 /// The socket of the daemon that `docker` would use, unless another is `given`.
 ///
@@ -67,31 +71,69 @@ fn resolve(host: Option<String>, context: Option<String>, dir: &Path) -> Result<
 /// What `docker login` has stored for an image's registry, encoded for Docker's API.
 pub fn credentials(image: &str) -> Result<String> {
     let file = directory().join("config.json");
-    let config = read_json(&file);
-    let registry = match image.split_once('/') {
-        Some((host, _))
-            if host != "docker.io" && (host.contains(['.', ':']) || host == "localhost") =>
-        {
-            host
-        }
-        _ => "https://index.docker.io/v1/",
+    let registry = registry_of(image);
+    let login = login_for(&read_json(&file), registry).with_context(|| {
+        format!(
+            "{} has no password for {registry}: run 'docker login {}' without a credential helper",
+            file.display(),
+            shell::quote(registry)
+        )
+    })?;
+    Ok(BASE64URL.encode(login.to_string().as_bytes()))
+}
+
+fn registry_of(image: &str) -> &str {
+    let is_host = |name: &str| {
+        name == "localhost" || name.contains(['.', ':']) || name.contains(char::is_uppercase)
     };
-    let login = BASE64
-        .decode(text(&config["auths"][registry]["auth"]).as_bytes())
-        .unwrap_or_default();
-    let login = String::from_utf8_lossy(&login);
-    let (user, password) = login.split_once(':').unwrap_or_default();
-    ensure!(
-        !user.is_empty(),
-        "{} has no password for {registry}: run 'docker login {registry}' without a credential \
-         helper",
-        file.display()
-    );
-    Ok(BASE64URL.encode(
-        json!({"username": user, "password": password, "serveraddress": registry})
-            .to_string()
-            .as_bytes(),
-    ))
+    match image.split_once('/') {
+        Some(("docker.io" | "index.docker.io", _)) => DOCKER_HUB,
+        Some((host, _)) if is_host(host) => host,
+        _ => DOCKER_HUB,
+    }
+}
+
+/// A registry's password or tokens. Older clients and other programs store them under a URL.
+fn login_for(config: &Value, registry: &str) -> Option<Value> {
+    let entries = config["auths"].as_object()?;
+    let has_host = |url: &str| {
+        url.split_once("://")
+            .map_or(url, |(_, rest)| rest)
+            .split('/')
+            .next()
+            == Some(registry)
+    };
+    let entry = entries
+        .get(registry)
+        .or_else(|| Some(entries.iter().find(|(url, _)| has_host(url))?.1))?;
+    // Go ignores the case of a field's name.
+    let field = |name| {
+        let mut fields = entry.as_object().into_iter().flatten();
+        fields
+            .find(|(key, _)| key.eq_ignore_ascii_case(name))
+            .map_or("", |(_, value)| text(value))
+    };
+    let pair = BASE64
+        .decode(field("auth").replace(['\r', '\n'], "").as_bytes())
+        .ok()?;
+    let pair = String::from_utf8_lossy(&pair);
+    let (user, password) = pair
+        .split_once(':')
+        .unwrap_or((field("username"), field("password")));
+    let (identity_token, registry_token) = (field("identitytoken"), field("registrytoken"));
+    ([user, identity_token, registry_token] != [""; 3]).then(|| {
+        let fields = [
+            ("username", user),
+            ("password", password.trim_matches('\0')),
+            ("identitytoken", identity_token),
+            ("registrytoken", registry_token),
+            ("serveraddress", registry),
+        ];
+        fields
+            .into_iter()
+            .filter(|(_, value)| !value.is_empty())
+            .collect()
+    })
 }
 
 fn directory() -> PathBuf {
@@ -102,9 +144,7 @@ fn directory() -> PathBuf {
 }
 
 fn read_json(file: &Path) -> Value {
-    let bytes = std::fs::read(file).unwrap_or_default();
-    serde_json::from_slice(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes))
-        .unwrap_or_default()
+    parse_config(&std::fs::read(file).unwrap_or_default()).unwrap_or_default()
 }
 
 fn text(value: &Value) -> &str {
@@ -113,7 +153,38 @@ fn text(value: &Value) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn credentials_are_found_as_by_docker() {
+        let auth = |pair: &str| BASE64.encode(pair.as_bytes());
+        let config = json!({"auths": {
+            DOCKER_HUB: {"auth": auth("hub:a:b")},
+            "https://url.example:5000/v2/": {"auth": auth("url:secret")},
+            "http://plain.example": {"auth": auth("outdated:secret")},
+            "plain.example": {"Username": "plain", "password": "secret"},
+            "token.example": {"auth": auth("0000:"), "identitytoken": "refresh"},
+            "helper.example": {},
+        }});
+        for (image, expected) in [
+            ("team/app", Some(["hub", "a:b", ""])),
+            ("index.docker.io/team/app", Some(["hub", "a:b", ""])),
+            ("url.example:5000/app", Some(["url", "secret", ""])),
+            ("url.example/app", None),
+            ("plain.example/app", Some(["plain", "secret", ""])),
+            ("token.example/app", Some(["0000", "", "refresh"])),
+            ("helper.example/app", None),
+            ("Registry/app", None),
+        ] {
+            let login = login_for(&config, registry_of(image));
+            let found = login.as_ref().map(|login| {
+                ["username", "password", "identitytoken"].map(|key| text(&login[key]))
+            });
+            assert_eq!(found, expected, "{image}");
+        }
+    }
 
     #[test]
     fn another_daemon_is_followed_or_refused() {

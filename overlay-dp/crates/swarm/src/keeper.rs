@@ -15,7 +15,7 @@ use overlay_api::client::{agent_runs, call};
 use overlay_api::{Instance, Status};
 use overlay_docker::SWARM_DRIVER;
 use overlay_docker::installation::{INVITATION_FILE, NAME, secret_references};
-use overlay_docker_api::{Client, Healthcheck, RestartPolicy, Scale, SwarmService, UpdateConfig};
+use overlay_docker_api::{Client, Healthcheck, RestartPolicy, Scale, UpdateConfig};
 
 use tokio::time::{sleep, timeout};
 
@@ -72,14 +72,6 @@ pub async fn create_service(client: &Client, request: &Request) -> Result<String
     let secret = wait_for_agent(client, |settings| settings.secret).await?;
     container.secrets = secret_references(client, &secret).await?;
     task::replace_service(client, &spec).await
-}
-
-/// The request that a service was created with.
-pub fn request_of(service: &SwarmService) -> Option<Request> {
-    match serde_json::from_str(service.spec.task_template.container_spec.args.get(2)?) {
-        Ok(Call::Keeper(request)) => Some(request),
-        _ => None,
-    }
 }
 
 /// Whether the task in this container is healthy.

@@ -10,25 +10,32 @@
 //! The agent can't be a service itself, because Swarm has neither `--privileged` nor `--pid`. The commands
 //! print their progress on standard error, and return their result.
 
+mod address;
 mod dispatch;
 mod docker_config;
+mod host_access;
 mod image;
 mod install;
 mod keeper;
 mod migrate;
 mod node;
+mod probe;
 mod reset;
 mod restart;
+mod risks;
 mod self_test;
 pub mod stack;
 mod status;
 mod step;
 mod supervisor;
+mod survey;
 mod task;
 mod test_objects;
 mod traffic;
 mod uninstall;
+mod work;
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -43,7 +50,7 @@ pub use docker_config::docker_socket;
 pub use install::{Installation, install};
 pub use migrate::{Migration, migrate};
 pub use reset::reset;
-pub use restart::restart;
+pub use restart::{Restart, restart};
 pub use self_test::SelfTest;
 pub use status::status;
 use step::Call;
@@ -52,6 +59,8 @@ pub use uninstall::uninstall;
 
 /// Docker's socket on every node.
 const SOCKET: &str = "/run/docker.sock";
+/// The name of a job that is removed when it has run, and the label of the steps' containers.
+const STEP: &str = "overlay-dp-step";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long an agent or Swarm may take to react.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -98,7 +107,7 @@ pub async fn run_step(instance: &Instance, call: &str) -> Result<u8> {
 
 async fn connect(socket: &Path) -> Result<Client> {
     let mut client = Client::new(socket.to_owned());
-    client.is_unversioned = true;
+    client.uses_newest_version = true;
     ensure!(
         client.swarm().await?.cluster.is_some(),
         "this Docker is not a manager of a working swarm: run the command on a manager node, and \
@@ -149,6 +158,16 @@ fn none_left(what: &str, left: &str) -> Result<(), String> {
 
 fn names<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> String {
     Vec::from_iter(nodes.into_iter().map(|node| node.name.as_str())).join(", ")
+}
+
+/// Reads a file. Returns `None` only if it doesn't exist.
+fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>> {
+    match std::fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        read => read
+            .map(Some)
+            .with_context(|| format!("can't read {}", path.display())),
+    }
 }
 
 /// The value of an option in a command line.

@@ -7,8 +7,8 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `plan`, `survey` | read what Swarm and the nodes have |
-//! | `review`, `describe` | find obstacles and risks, and explain the plan |
+//! | `plan` | reads what Swarm has |
+//! | `review`, `describe`, `outage` | find obstacles and risks, and explain the plan |
 //! | `execute` | takes the steps, and restores the services after a failure |
 //! | `rollout`, `order`, `stage` | update the services |
 
@@ -17,32 +17,36 @@ mod execute;
 mod fixed_addresses;
 pub mod network;
 mod order;
+mod outage;
 mod plan;
 mod review;
 mod rollout;
 mod service;
 mod stage;
-mod survey;
 #[cfg(test)]
 mod tests;
 
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use ipnetwork::Ipv4Network;
 use overlay_api::Instance;
+use overlay_api::consent::{Consent, RiskKind};
 use overlay_docker::DOCKERS_DRIVER;
 use overlay_docker::installation::PLAN_LABEL;
+use overlay_docker::replacement::window;
+use overlay_docker_api::Client;
 
-use super::{connect, refuse_unless_forced, test_objects};
 use crate::dispatch::nodes::Nodes;
+use crate::survey::Survey;
+use crate::{REACTION_TIMEOUT, connect, none_left, risks, test_objects, wait};
 use execute::Execution;
 use plan::Plan;
 pub use plan::migrating_network;
 use review::Review;
-use survey::Survey;
 
 /// What `swarm migrate` is asked for.
 #[derive(Default)]
@@ -61,8 +65,8 @@ pub struct Migration {
     pub pauses: bool,
     /// Whether to stop after the plan.
     pub is_dry_run: bool,
-    /// Whether to go on in spite of risks, and of what could not be checked.
-    pub is_forced: bool,
+    /// The risks that the operator accepts.
+    pub consent: Consent,
 }
 
 impl Migration {
@@ -81,7 +85,10 @@ pub async fn migrate(socket: &Path, instance: &Instance, migration: &Migration) 
     if migration.networks.is_empty() && !migration.is_dry_run {
         test_objects::remove(client, None).await?;
     }
-    let mut plan = Plan::read(client, migration).await?;
+    if !migration.is_dry_run {
+        window::recover(client).await?;
+    }
+    let mut plan = read_between_runs(client, migration).await?;
     let nodes = &Nodes::new(client, instance, migration.image.clone(), plan.job_name()).await?;
     if plan.moves.is_empty() {
         if !migration.is_dry_run {
@@ -95,21 +102,27 @@ pub async fn migrate(socket: &Path, instance: &Instance, migration: &Migration) 
     let names = plan.names();
     let locked = plan.moves.iter().filter(|_| !migration.is_dry_run);
     let _locks: Vec<_> = locked.map(|one| lock(one.name())).collect::<Result<_>>()?;
-    let survey = &Survey::take(nodes, &plan).await?;
+    let attachable = plan.moves.iter().filter(|one| one.wanted.attachable);
+    let networks = attachable
+        .map(|one| network::destination(one.name(), one.old.as_ref().unwrap_or(&one.wanted)));
+    let survey =
+        &Survey::take(nodes, plan.nodes.iter(), &plan.services, networks.collect()).await?;
     // Swarm may have given up on a node that the survey has waited for.
     plan.nodes = client.nodes().await?;
     survey.add_to(&mut plan.services);
     let mut review = Review::of(nodes, &plan, survey).await?;
+    plan.pauses |= review.needs_pause;
+    let addresses = fixed_addresses::risks(&plan, survey).into_iter();
     review
         .risks
-        .extend(fixed_addresses::protect(&mut plan, survey));
-    plan.pauses |= review.needs_pause;
+        .extend(addresses.map(|text| RiskKind::Addresses.risk(text)));
+    review.check_method(nodes, &plan, survey).await?;
     plan.choose_temporary_subnets(review.used)?;
     eprintln!("{}", describe::plan(&plan, survey));
     for warning in review.warnings {
         eprintln!("warning: {warning}");
     }
-    refuse_unless_forced(review.obstacles, &review.risks, migration.is_forced)?;
+    risks::refuse_unless_accepted(review.obstacles, &review.risks, &migration.consent)?;
     if migration.is_dry_run {
         return Ok(format!(
             "{names} can move to the driver {driver}; nothing was changed"
@@ -130,6 +143,23 @@ pub async fn migrate(socket: &Path, instance: &Instance, migration: &Migration) 
             "{names} have the driver {driver}; also set that driver in any stack files that create them"
         ),
     })
+}
+
+/// Reads the plan, if possible at a moment when no periodic task runs.
+async fn read_between_runs<'a>(client: &Client, migration: &'a Migration) -> Result<Plan<'a>> {
+    let is_patient = !migration.is_dry_run && !migration.consent.accepts(RiskKind::RepeatedTasks);
+    let started = Instant::now();
+    wait(Duration::MAX, async || {
+        let plan = Plan::read(client, migration).await?;
+        let waits = is_patient && plan.is_new() && started.elapsed() < REACTION_TIMEOUT;
+        let running = service::names(
+            plan.services
+                .iter()
+                .filter(|service| waits && service.is_running_once()),
+        );
+        Ok(none_left("the end of the tasks of", &running).map(|()| plan))
+    })
+    .await
 }
 
 /// The kernel frees an abstract socket's name when its process ends, in any container with the host's network.

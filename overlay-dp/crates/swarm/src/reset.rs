@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_core::shell;
 use overlay_docker::installation::{NAME, Release, Underlay};
 use overlay_docker_api::{Client, Mount, SERVICE_NAME_LABEL};
 
@@ -16,7 +17,7 @@ use crate::{refuse_inside, refuse_unless_forced};
 /// Fails if the node has another name, or no agent from `swarm install`. Unless `is_forced`, also fails if a task
 /// could lose its data.
 pub async fn reset(socket: &Path, node: &str, is_forced: bool) -> Result<String> {
-    refuse_inside(&format!("reset {node}"))?;
+    refuse_inside(&format!("reset {}", shell::quote(node)))?;
     let client = Client::new(socket.to_owned());
     let agent = client
         .container(NAME)

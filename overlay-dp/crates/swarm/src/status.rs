@@ -16,7 +16,7 @@ use crate::connect;
 use crate::dispatch::checks::job_name;
 use crate::dispatch::nodes::Nodes;
 use crate::migrate::migrating_network;
-use crate::node::work::{VERIFY_TIMEOUT, Work};
+use crate::work::{VERIFY_TIMEOUT, Work};
 
 /// How long a node may take for the job.
 const JOB_TIMEOUT: Duration = Duration::from_secs(VERIFY_TIMEOUT.as_secs() + 15);

@@ -9,20 +9,20 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context as _, Result, anyhow};
 use overlay_core::model::Host;
 use overlay_docker::installation::{Invitation, Release, Underlay};
-use overlay_docker_api::Client;
+use overlay_docker_api::{Client, SwarmService};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::node::container;
-use crate::node::probe::Probe;
-use crate::node::work::{Findings, Work};
+use crate::host_access::privileged;
+use crate::probe::Probe;
 use crate::traffic::Role;
-use crate::{START_TIMEOUT, image};
+use crate::work::{Findings, Work};
+use crate::{START_TIMEOUT, STEP, image};
 
-/// The name of a job that is removed when it has run, and the label of the steps' containers.
-pub const STEP: &str = "overlay-dp-step";
 /// Has a step's [`Request`]. Other users of the node could read a token in the arguments.
 pub const REQUEST_VARIABLE: &str = "OVERLAY_DP_SWARM_REQUEST";
+/// The label of an order with the [`Response`]. It is empty while the step runs.
+pub const RESULT: &str = "result";
 
 /// The argument of `swarm step`.
 #[derive(Serialize, Deserialize)]
@@ -210,7 +210,7 @@ impl Request {
 /// Runs a step's container, and returns its response. An agent also does this for later releases, so they must
 /// accept this container, and neither the request nor the response is parsed here.
 pub async fn run_container(client: &Client, request: &Value, image: &str) -> Result<Value> {
-    let mut spec = container::privileged(image, &Call::Step.arguments(), "/var/lib");
+    let mut spec = privileged(image, &Call::Step.arguments(), "/var/lib");
     spec.env = vec![format!("{REQUEST_VARIABLE}={}", json!((request, image)))];
     spec.labels.insert(STEP.to_owned(), String::new());
     spec.host_config.log_config.driver = "none".to_owned();
@@ -219,4 +219,22 @@ pub async fn run_container(client: &Client, request: &Value, image: &str) -> Res
         "its container was stopped, so run the command again, or it is not overlay-dp's image",
     );
     serde_json::from_str(&output.stdout).map_err(|_| anyhow!("{error}"))
+}
+
+/// The request that the global service was created with.
+pub fn request_of(service: &SwarmService) -> Option<Request> {
+    match serde_json::from_str(service.spec.task_template.container_spec.args.get(2)?) {
+        Ok(Call::Keeper(request)) => Some(request),
+        _ => None,
+    }
+}
+
+/// Stores the result of an order, unless that was withdrawn.
+pub async fn reply(client: &Client, id: &str, response: &Response) -> Result<()> {
+    let Some(config) = client.config(id).await? else {
+        return Ok(());
+    };
+    client
+        .set_config_label(config, RESULT, serde_json::to_string(response)?)
+        .await
 }

@@ -8,6 +8,7 @@ use overlay_agent::Expelled;
 use overlay_api::client::call;
 use overlay_api::container::is_agents_container;
 use overlay_api::{Detach, Instance};
+use overlay_core::shell;
 use overlay_docker::DRIVER;
 use overlay_docker::installation::NAME;
 use overlay_docker_api::{Client, Kind, NodeState};
@@ -15,8 +16,8 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::SOCKET;
+use crate::address::SWARM_STATE_FILE;
 use crate::dispatch::order;
-use crate::node::address::SWARM_STATE_FILE;
 use crate::node::container::{IMAGE_VARIABLE, TOKEN_VARIABLE};
 use crate::node::record::Record;
 use crate::node::{has_attached, is_member, run_command};
@@ -88,7 +89,7 @@ pub fn swarm_command(arguments: &str) -> String {
 /// Rewrites the remedies of an agent that doesn't start, whose container `docker exec` can't enter.
 fn without_exec(error: &str) -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let reset = swarm_command(&format!("reset {}", name.trim()));
+    let reset = swarm_command(&format!("reset {}", shell::quote(name.trim())));
     error
         .replace("overlay-dp detach --force", &reset)
         .replace("overlay-dp detach", &reset)

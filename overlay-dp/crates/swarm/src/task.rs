@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_docker::installation::NAME;
 use overlay_docker_api::{Attachment, Client, Container, Kind, Node, ServiceSpec, UNMANAGED};
 
-use crate::node::container::run_directory;
+use crate::host_access::run_directory;
 use crate::step::Call;
 
 /// Tells a task its id.

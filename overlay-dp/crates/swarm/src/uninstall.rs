@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use overlay_api::container::swarm_command;
+use overlay_core::shell;
 use overlay_docker::SWARM_DRIVER;
 use overlay_docker::installation::{NAME, Settings, service};
 use overlay_docker_api::{Client, Kind, Network, Node};
@@ -129,7 +130,10 @@ async fn unused_networks(client: &Client, image: &str) -> Result<Vec<Network>> {
         Some(format!(
             "{user} uses network '{}': run '{}', or remove what uses it",
             network.name,
-            swarm_command(image, &format!("migrate --to overlay {target}"))
+            swarm_command(
+                image,
+                &format!("migrate --to overlay {}", shell::quote(target))
+            )
         ))
     });
     refuse(&Vec::from_iter(obstacles)).map(|()| networks)

@@ -4,21 +4,21 @@
 //! pushes the last one that ran out of Swarm's history. Then only the volumes' contents tell.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use overlay_docker_api::{Mount, Node, ServiceTask, TaskState};
+use overlay_docker_api::{Mount, Node, ServiceSpec, ServiceTask, TaskState};
 
-use super::Workload;
+use super::{Homes, Method, Workload};
 
 /// By the id of each node that was asked: the last change of the service's data there, or `None` if it has none.
 pub type DataSurvey = BTreeMap<String, Option<SystemTime>>;
 
 /// Where a service's next tasks must run.
 #[derive(Debug, Default, PartialEq)]
-pub struct DataLocation<'a> {
-    /// The nodes' ids. There are none if any node will do.
-    pub nodes: BTreeSet<&'a str>,
+pub struct DataLocation {
+    /// The slots that have data, each with its node.
+    pub homes: Homes,
     /// Whether the data may be on another node instead.
     pub is_guess: bool,
 }
@@ -36,86 +36,87 @@ impl Workload {
             && self.data_mounts().next().is_some()
     }
 
+    /// Whether its tasks have volumes or bind mounts, whose contents another node may lack.
+    pub fn has_local_mounts(&self) -> bool {
+        self.mounts().any(Mount::is_local)
+    }
+
     /// Where the next tasks must run. Those of a global service stay on their nodes anyway.
-    pub fn data_location(&self, all: &[Node]) -> DataLocation<'_> {
+    pub fn data_location(&self, all: &[Node]) -> DataLocation {
         let mut location = DataLocation::default();
         if !self.awaits_node_with_data() {
-            if self.spec().replicas().is_some()
-                && !self.lacks_tasks()
-                && self.mounts().any(Mount::is_local)
-            {
-                location.nodes = self.running_tasks().map(|task| &*task.node_id).collect();
+            if self.has_local_mounts() {
+                location.homes = self.running_slots();
             }
             return location;
         }
-        if self
-            .spec()
-            .task_template
-            .constraints()
-            .iter()
-            .any(|text| names_one_node(text))
-        {
-            return location;
-        }
+        let constraints = self.spec().task_template.constraints();
+        let candidates = Vec::from_iter(all.iter().filter(|node| node.may_meet(constraints)));
         let has_data = |task: &&ServiceTask| {
             let is_empty = self.survey.get(&task.node_id) == Some(&None);
             (task.is_running() || may_have_run(task) && !is_empty)
-                && all.iter().any(|node| node.id == task.node_id)
+                && candidates.iter().any(|node| node.id == task.node_id)
         };
-        let mut unknown = self.desired_tasks();
-        for task in self
-            .slots()
-            .filter_map(|slot| slot.into_iter().find(has_data))
-        {
-            location.nodes.insert(&task.node_id);
-            unknown = unknown.saturating_sub(1);
+        let mut unknown = Vec::new();
+        for slot in self.slots() {
+            match slot.iter().copied().find(has_data) {
+                Some(task) => drop(location.homes.insert(task.slot, task.node_id.clone())),
+                None => unknown.push(slot[0].slot),
+            }
         }
-        if unknown > 0 {
-            let mut others = Vec::from_iter(self.survey.iter().filter(|(node, changed)| {
-                changed.is_some() && !location.nodes.contains(node.as_str())
-            }));
-            others.sort_by_key(|(_, changed)| Reverse(**changed));
-            location.is_guess = all.len() > 1
-                && (others.len() > unknown
-                    || all.iter().any(|node| !self.survey.contains_key(&node.id)));
-            location
-                .nodes
-                .extend(others.iter().take(unknown).map(|(node, _)| node.as_str()));
+        if location.homes.len() < self.desired_tasks() && candidates.len() > 1 {
+            let others = candidates
+                .iter()
+                .filter(|node| location.homes.values().all(|home| *home != node.id));
+            let mut others = Vec::from_iter(
+                others.filter_map(|node| Some(((*self.survey.get(&node.id)?)?, &node.id))),
+            );
+            others.sort_by_key(|(changed, _)| Reverse(*changed));
+            // The files don't tell which of several slots has written them.
+            location.is_guess = others.len() > unknown.len().min(1)
+                || !others.is_empty() && unknown.len() > 1
+                || candidates
+                    .iter()
+                    .any(|node| !self.survey.contains_key(&node.id));
+            location.homes.extend(
+                unknown
+                    .into_iter()
+                    .zip(others.into_iter().map(|(_, id)| id.clone())),
+            );
         }
         location
     }
 
-    /// Describes data that the next tasks may not find.
-    pub(super) fn data_risk(&self, all: &[Node]) -> Option<String> {
-        let name = self.name();
-        if self.is_periodic() || self.desired_tasks() == 0 {
-            return None;
+    /// Whether a replacement pauses nodes to steer its tasks.
+    pub fn pauses_nodes(&self, nodes: &[Node], method: Method) -> bool {
+        let homes = self.homes(nodes, method);
+        !homes.is_empty() && !is_pinned(self.spec(), &homes, nodes)
+    }
+
+    /// The slots whose tasks must be steered, each with its node.
+    pub(super) fn homes(&self, nodes: &[Node], method: Method) -> Homes {
+        let mut homes = Homes::new();
+        if method == Method::Pause {
+            homes = self.running_slots();
         }
-        let location = self.data_location(all);
-        if location.is_guess {
-            return Some(format!(
-                "service '{name}' lacks tasks, and it is not certain which node has its data: if the \
-                 plan doesn't keep it there, run 'docker service update -d --constraint-add \
-                 node.hostname==NODE {name}'"
-            ));
+        if !self.has_finished() {
+            homes.append(&mut self.data_location(nodes).homes);
         }
-        self.mounts().filter(|mount| mount.is_local()).find_map(
-            |Mount { source, target, .. }| {
-                let cause = if source.is_empty()
-                    || source.contains(".Task.ID")
-                    || source.contains(".Task.Name")
-                {
-                    "each task gets a new volume"
-                } else if source.contains(".Task.Slot") && location.nodes.len() > 1 {
-                    "Swarm can't tie a slot to a node"
-                } else {
-                    return None;
-                };
-                Some(format!(
-                    "service '{name}' may lose its data in {target}, because {cause}"
-                ))
-            },
-        )
+        // Each turn renews the restart attempts, which a task may need while it waits for other services.
+        let needs_attempts = method == Method::Pause && self.has_limited_restarts();
+        if is_pinned(self.spec(), &homes, nodes) && !needs_attempts {
+            homes.clear();
+        }
+        homes
+    }
+
+    fn running_slots(&self) -> Homes {
+        let replicas = self
+            .running_tasks()
+            .filter(|_| self.spec().replicas().is_some());
+        replicas
+            .map(|task| (task.slot, task.node_id.clone()))
+            .collect()
     }
 
     fn mounts(&self) -> impl Iterator<Item = &Mount> {
@@ -129,8 +130,11 @@ fn may_have_run(task: &ServiceTask) -> bool {
         || matches!(task.status.state, TaskState::Complete | TaskState::Shutdown)
 }
 
-/// Whether a constraint leaves Swarm no choice.
-fn names_one_node(constraint: &str) -> bool {
-    let key = constraint.split_once("==").map(|(key, _)| key.trim());
-    matches!(key, Some("node.id" | "node.hostname"))
+/// Whether the service's constraints leave Swarm no other choice than the homes.
+pub(super) fn is_pinned(spec: &ServiceSpec, homes: &Homes, nodes: &[Node]) -> bool {
+    let constraints = spec.task_template.constraints();
+    let mut candidates = nodes
+        .iter()
+        .filter(|node| node.is_active && node.may_meet(constraints));
+    candidates.all(|node| homes.values().all(|home| *home == node.id))
 }

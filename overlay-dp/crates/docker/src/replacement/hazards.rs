@@ -1,8 +1,26 @@
 //! Finds what would go wrong if a service's tasks were replaced.
 
+use std::time::Duration;
+
+use overlay_api::consent::{Risk, RiskKind};
 use overlay_docker_api::{Node, ServiceTask, TaskState};
 
-use super::Workload;
+use super::saved::{NO_NODE, is_placeholder};
+use super::{Saved, Workload};
+
+/// The longest grace period for which nodes may stay paused without consent.
+const MAX_PAUSED_GRACE: Duration = Duration::from_secs(15);
+
+/// How tasks are replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Method {
+    /// By one rolling update.
+    Restart,
+    /// By the four rolling updates of a migration.
+    Rolling,
+    /// All stop, and start again.
+    Pause,
+}
 
 /// Whether an update would repeat a task that must run only once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,10 +29,10 @@ pub(super) enum OneShot {
     No,
     /// Such a task has yet to end.
     Running,
-    /// All tasks have ended, so the service can be updated with 0 replicas.
+    /// All tasks have ended.
     Finished,
-    /// Any update would.
-    Unavoidable,
+    /// Some tasks have finished, and others still run.
+    Partly,
 }
 
 impl Workload {
@@ -25,39 +43,93 @@ impl Workload {
 
     /// Whether it lacks tasks only because they have done their work.
     pub fn has_finished(&self) -> bool {
-        self.one_shot() == OneShot::Finished
+        self.is_held_as_finished() || self.one_shot() == OneShot::Finished
+    }
+
+    /// Whether a task that must run only once has yet to end.
+    pub fn is_running_once(&self) -> bool {
+        self.one_shot() == OneShot::Running
+    }
+
+    /// Whether Swarm gives up on a slot after a number of failures.
+    pub fn has_limited_restarts(&self) -> bool {
+        self.spec().task_template.max_attempts().is_some()
     }
 
     /// What rules a replacement out, with its remedy.
     pub fn obstacle(&self, nodes: &[Node]) -> Option<String> {
-        if matches!(self.one_shot(), OneShot::Running | OneShot::Unavoidable) {
-            return Some(self.describe_repetition());
+        if self.spec().is_job() && !self.has_finished() {
+            return Some(format!(
+                "the job '{}' is running: wait until it has finished, or remove it",
+                self.name()
+            ));
         }
-        let tied = match self.spec().replicas() {
-            Some(_) => self.data_location(nodes).nodes,
-            None => self.nodes(),
-        };
+        let is_tied = self.spec().replicas().is_none() || self.has_local_mounts();
         let has_task = |node: &Node| self.running_tasks().any(|task| task.node_id == node.id);
         let node = nodes
             .iter()
-            .find(|node| !node.is_active && tied.contains(&*node.id) && has_task(node))?;
+            .find(|node| is_tied && !node.is_active && has_task(node))?;
         Some(format!(
-            "service '{}' must stay on {1}, which takes no new tasks: run 'docker node update \
-             --availability active {1}'",
+            "service '{}' must stay on {}, which takes no new tasks: run 'docker node update \
+             --availability active {}'",
             self.name(),
-            node.name
+            node.name,
+            node.id
         ))
     }
 
     /// What a replacement may cost, unless the operator prevents it.
-    pub fn risks(&self, nodes: &[Node]) -> Option<String> {
-        if self.has_finished() {
-            return Some(format!(
-                "service '{}' has finished, and is scaled to 0 so that it doesn't run again",
-                self.name()
-            ));
+    pub fn risks(&self, nodes: &[Node], method: Method) -> Vec<Risk> {
+        let (name, mut risks) = (self.name(), Vec::new());
+        match self.one_shot() {
+            OneShot::Finished => return risks,
+            OneShot::No => {}
+            _ if self.spec().is_job() => {}
+            OneShot::Running | OneShot::Partly => {
+                risks.push(RiskKind::RepeatedTasks.risk(self.describe_repetition()))
+            }
         }
-        self.data_risk(nodes)
+        if !self.is_periodic() && self.data_location(nodes).is_guess {
+            risks.push(RiskKind::DataLoss.risk(format!(
+                "service '{name}' lacks tasks, and it is not certain which node has its data: if the \
+                 plan doesn't keep it there, run 'docker service update -d --constraint-add \
+                 node.hostname==NODE {name}'"
+            )));
+        }
+        let grace = self.grace_period();
+        if method != Method::Pause
+            && grace > MAX_PAUSED_GRACE
+            && self.holds_resources()
+            && self.pauses_nodes(nodes, method)
+        {
+            risks.push(RiskKind::OtherServices.risk(format!(
+                "the other nodes may take no new tasks for {} s, until a task of service '{name}' has \
+                 freed its port or reservation: in the stack file, constrain it to its node, or \
+                 shorten its stop_grace_period{}",
+                grace.as_secs(),
+                if method == Method::Rolling { "; or use --pause" } else { "" }
+            )));
+        }
+        risks
+    }
+
+    /// Says what becomes of a finished service that can't be left as it was.
+    pub fn describe_lasting_stop(&self) -> String {
+        let means = if self.is_scaled_by_scheduler() {
+            "is scaled to 0".to_owned()
+        } else {
+            format!("keeps the constraint {NO_NODE}")
+        };
+        format!(
+            "service '{}' has finished, and {means} so that it doesn't run again: remove it from the \
+             stack file, unless the next deployment may run it",
+            self.name()
+        )
+    }
+
+    /// Whether a scheduler would give it a replica again.
+    pub(super) fn is_scaled_by_scheduler(&self) -> bool {
+        self.is_periodic() && self.spec().replicas().is_some()
     }
 
     /// Describes a failing service, from which an update would take its last tasks.
@@ -71,7 +143,8 @@ impl Workload {
         {
             return Some(format!("the last update of service '{name}' has failed"));
         }
-        (self.lacks_tasks() && !status.is_running() && self.one_shot() == OneShot::No).then(|| {
+        let is_server = self.one_shot() == OneShot::No && !self.is_held_as_finished();
+        (self.lacks_tasks() && !status.is_running() && is_server).then(|| {
             format!(
                 "service '{name}' runs {} of {} tasks",
                 self.running_tasks().count(),
@@ -85,27 +158,37 @@ impl Workload {
         let count_slots = |is_counted: &dyn Fn(&ServiceTask) -> bool| {
             self.slots().filter(|slot| is_counted(slot[0])).count()
         };
-        let is_idle = self.current_tasks().next().is_none();
+        // An update can't interrupt a task for which Swarm finds no node.
+        let is_blocked = |task: &ServiceTask| {
+            task.status.state < TaskState::Assigned
+                && (is_placeholder(&task.spec) || !task.status.err.is_empty())
+        };
+        let is_idle = self.current_tasks().all(is_blocked);
         match (template.restart_condition(), spec.replicas()) {
-            _ if spec.is_job() => OneShot::Unavoidable,
+            _ if spec.is_job() && is_idle => OneShot::Finished,
+            _ if spec.is_job() => OneShot::Running,
+            // An earlier migration has left it stopped.
+            _ if Saved::of(spec).is_none() && is_placeholder(template) => OneShot::Finished,
             (_, Some(0)) => OneShot::No,
-            ("none", None) => OneShot::Unavoidable,
-            ("none", Some(replicas)) => {
+            _ if is_placeholder(template) && self.is_stopped() => OneShot::No,
+            ("none", replicas) => {
                 // Swarm creates the task a moment after a scheduler's update.
                 let created = count_slots(&|task| task.spec.force_update == template.force_update);
-                if is_idle && created >= replicas {
-                    OneShot::Finished
-                } else {
+                if !is_idle || created < replicas.unwrap_or(0) {
                     OneShot::Running
+                } else if created > 0 && count_slots(&is_blocked) >= created {
+                    OneShot::No
+                } else {
+                    OneShot::Finished
                 }
             }
-            ("on-failure", replicas)
+            ("on-failure", _)
                 if count_slots(&|task| task.status.state == TaskState::Complete) > 0 =>
             {
-                if is_idle && replicas.is_some() {
+                if self.current_tasks().next().is_none() {
                     OneShot::Finished
                 } else {
-                    OneShot::Unavoidable
+                    OneShot::Partly
                 }
             }
             _ => OneShot::No,
@@ -118,10 +201,13 @@ impl Workload {
             return format!("an update would run the job '{name}' again: remove it first");
         }
         format!(
-            "service '{name}' has the restart condition '{}', but an update would run it again: \
-             when it has finished, remove it{}",
+            "service '{name}' has the restart condition '{}', but an update would run it again{}",
             self.spec().task_template.restart_condition(),
-            self.spec().replicas().map_or("", |_| " or scale it to 0")
+            if self.has_finished() {
+                ": if you want that, use 'docker service update --force'"
+            } else {
+                ": wait until it has finished, or change its restart_policy"
+            }
         )
     }
 }

@@ -1,55 +1,50 @@
 //! The only way in which we change a user's service.
 //!
 //! Swarm starts a task's successor on any node, where its volumes are empty, and each update runs finished tasks
-//! again. So a replacement takes three kinds of updates:
+//! again. Scaling to 0 would delete the tasks with their slots, logs and anonymous volumes. A constraint would stay in
+//! the new task's spec, so that a later deployment replaces that task. So a replacement goes like this:
 //!
-//! 1. Constraints tie the tasks to their nodes. This is an update of its own, so that a rollback keeps them.
-//! 2. The caller's changes replace the tasks.
-//! 3. [`finish`] restores the settings.
+//! 1. A label records each slot's node, its *home*.
+//! 2. The caller's changes replace the tasks. A stopped service has *placeholders*: tasks that no node can take.
+//! 3. In a *turn*, Swarm creates tasks with the service's own spec while only their home is active.
+//! 4. [`finish`] restores the settings.
 //!
-//! Swarm replaces no task for a label, for update settings, or for constraints that the task's node meets. Each step
-//! follows from the service and its label [`SAVED_LABEL`], so any manager can take the next one.
+//! Each step follows from the service and its label [`SAVED_LABEL`], so any manager can take the next one.
+//!
+//! | module | job |
+//! |---|---|
+//! | `workload`, `data`, `hazards` | read a service, and find its homes and risks |
+//! | `saved` | the label, and the settings that it overrides |
+//! | `steering` | decides what a service needs until its tasks run in their homes |
+//! | `window` | pauses nodes, and takes the turns |
+//! | `finished` | keeps finished tasks from running again |
+//! | `restart` | the replacement that changes nothing else |
 
 mod data;
+mod finished;
 mod hazards;
 mod restart;
+mod saved;
+mod steering;
 #[cfg(test)]
 mod tests;
+pub mod window;
 mod workload;
 
 use anyhow::{Result, bail};
-use overlay_docker_api::{Client, Node, ServiceSpec, SwarmService, UpdateConfig};
-use serde::{Deserialize, Serialize};
+use overlay_core::shell::quote;
+use overlay_docker_api::{Client, Node, ServiceSpec, SwarmService};
 
 pub use data::{DataLocation, DataSurvey};
+pub use finished::Gate;
+pub use hazards::Method;
 use hazards::OneShot;
-pub use restart::{advance_restart, restart_refusal, unfinished_restarts};
+pub use restart::{advance_restart, begin_restart, resume_abandoned, review_restart};
+use saved::{Draft, Hold, NO_NODE, Pace, RESTART, Revision};
+pub use saved::{Homes, SAVED_LABEL, Saved};
+use steering::Steering;
+pub use steering::{steer, unpark};
 pub use workload::Workload;
-
-/// The service label that holds [`Saved`]. With a dot, agents would report it as a misspelled policy.
-pub const SAVED_LABEL: &str = "overlay-dp-migration";
-
-/// A constraint that every node meets. After any update, Swarm no longer schedules a task that waits for a node.
-/// The removal of this constraint has it replace such tasks, and no others.
-const ANY_NODE: &str = "node.id!=overlay-dp-placeholder";
-
-/// What it takes to restore a service. It is written in the same update as the change that it undoes.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Saved {
-    /// The name of a network whose migration replaces the tasks. It is empty in a restart.
-    pub network: String,
-    /// The constraints that were added.
-    pub constraints: Vec<String>,
-    /// The update settings, if they were changed.
-    update_config: Option<UpdateConfig>,
-    /// Traefik's label, if it is changed, and its value if there was one.
-    pub traefik: Option<(String, Option<String>)>,
-    /// While the service is stopped: its replicas, or 0 if it is global.
-    pub stopped: Option<usize>,
-    /// Whether a restart has told Swarm to replace the tasks.
-    is_restarted: bool,
-}
 
 /// Who replaces tasks, and on which terms.
 #[derive(Clone, Copy)]
@@ -58,8 +53,8 @@ pub struct Replacement<'a> {
     pub network: &'a str,
     /// All of Swarm's nodes.
     pub nodes: &'a [Node],
-    /// Whether the operator has accepted the [risks](Workload::risks).
-    pub is_forced: bool,
+    /// Whether tasks that should run only once may be interrupted, and run again.
+    pub may_repeat: bool,
 }
 
 /// What a service needs next.
@@ -78,10 +73,13 @@ pub enum Step<'a> {
 pub struct Update<'a> {
     service: &'a SwarmService,
     spec: Box<ServiceSpec>,
+    /// What the operator should know once it is applied.
+    pub warning: Option<String>,
 }
 
 impl Replacement<'_> {
-    /// The next step towards the spec that `change` makes. `change` must leave its own result unchanged.
+    /// The next step towards the spec that `change` makes. `change` must leave its own result unchanged. It stops and
+    /// starts the service with [`Saved::stopped`]. Tasks that have homes are only replaced by [`steer`].
     ///
     /// # Errors
     /// Gives the cause and the remedy if the tasks can't be replaced safely.
@@ -90,67 +88,84 @@ impl Replacement<'_> {
         workload: &'w Workload,
         change: impl Fn(&mut ServiceSpec, &mut Saved),
     ) -> Result<Step<'w>> {
-        let (mut spec, saved) = (workload.spec().clone(), Saved::of(workload.spec()));
-        if let Some(saved) = &saved {
-            let (mut next_spec, mut next_saved) = (spec.clone(), saved.clone());
-            change(&mut next_spec, &mut next_saved);
-            if next_spec == spec && next_saved == *saved {
-                return Ok(Step::Done);
-            }
+        let Some(before) = Draft::of(workload.spec()) else {
+            return self.prepare(workload);
+        };
+        let mut draft = before.clone();
+        change(&mut draft.spec, &mut draft.saved);
+        if draft == before {
+            return Ok(Step::Done);
+        }
+        // Between two turns, any update would replace a task without steering it.
+        if before.saved.pace == Pace::One
+            && draft.saved.stopped.is_none()
+            && workload.running_tasks().next().is_some()
+        {
+            return Ok(Step::Wait);
+        }
+        let revision = Revision::of(&draft.spec.task_template);
+        if revision == Revision::of(&before.spec.task_template)
+            && draft.saved.stopped == before.saved.stopped
+        {
+            return draft.into_update(workload).map(Step::Update);
         }
         match workload.one_shot() {
-            OneShot::No => {}
-            OneShot::Running => return Ok(Step::Wait),
-            // A scheduler sets the replicas of a periodic task again. A server may have exited because of us.
-            OneShot::Finished if workload.is_periodic() || self.is_forced && saved.is_none() => {
-                spec.set_replicas(0);
+            _ if before.saved.finished.is_some() => draft.hold_finished(workload),
+            OneShot::Finished if workload.is_periodic() => draft.hold_finished(workload),
+            OneShot::Running if !self.may_repeat => return Ok(Step::Wait),
+            // A server may have exited because of us.
+            OneShot::Finished | OneShot::Partly if !self.may_repeat => {
+                bail!(workload.describe_repetition())
             }
-            OneShot::Finished | OneShot::Unavoidable => bail!(workload.describe_repetition()),
+            _ => self.replace(workload, &mut draft, before.saved.stopped.is_some()),
         }
-        let saved = match saved {
-            Some(mut saved) => {
-                change(&mut spec, &mut saved);
-                saved
-            }
-            None => self.tie_to_nodes(workload, &mut spec)?,
-        };
-        spec.labels
-            .insert(SAVED_LABEL.to_owned(), serde_json::to_string(&saved)?);
-        Ok(Update::step(workload, spec))
+        draft.into_update(workload).map(Step::Update)
     }
 
-    fn tie_to_nodes(&self, workload: &Workload, spec: &mut ServiceSpec) -> Result<Saved> {
-        if let Some(risk) = workload.data_risk(self.nodes).filter(|_| !self.is_forced) {
-            bail!(risk);
+    /// Only adds the label. Even a new placement would replace tasks that have started with another registry token.
+    fn prepare<'w>(&self, workload: &'w Workload) -> Result<Step<'w>> {
+        let mut draft = Draft::new(workload.spec(), self.network);
+        match workload.one_shot() {
+            // Any update runs a job again.
+            OneShot::Finished if workload.spec().is_job() => draft.hold_finished(workload),
+            _ if workload.spec().is_job() => return Ok(Step::Wait),
+            OneShot::Finished if !workload.is_periodic() => draft.mark_finished(),
+            _ => draft.saved.homes = workload.homes(self.nodes, Method::Rolling),
         }
-        let mut saved = Saved {
-            network: self.network.to_owned(),
-            ..Saved::default()
-        };
-        let own = Vec::from_iter(workload.data_location(self.nodes).nodes);
-        if let Some(config) = &mut spec.update_config
-            && (workload.needs_its_place() || own.len() > 1)
-        {
-            saved.update_config = Some(config.clone());
-            (config.order, config.parallelism) = ("stop-first".to_owned(), 1);
-        }
-        saved.constraints = match own[..] {
-            _ if spec.replicas() == Some(0) => Vec::new(),
-            [] => Vec::new(),
-            [only] => vec![format!("node.id=={only}")],
-            // Constraints have no "or". Among the nodes that are left, Swarm takes the one whose task has just stopped.
-            _ => {
-                let others = self.nodes.iter().filter(|node| !own.contains(&&*node.id));
-                others.map(|node| format!("node.id!={}", node.id)).collect()
+        draft.into_update(workload).map(Step::Update)
+    }
+
+    fn replace(&self, workload: &Workload, draft: &mut Draft, was_stopped: bool) {
+        let Draft { spec, saved } = draft;
+        (saved.retries, saved.was_untied, saved.stranded) = (0, false, Vec::new());
+        saved
+            .homes
+            .retain(|_, home| self.nodes.iter().any(|node| node.id == *home));
+        // A pause needs more homes, and the service may have got more slots.
+        if !was_stopped && saved.constraints.is_empty() {
+            let method = saved.stopped.map_or(Method::Rolling, |_| Method::Pause);
+            for (slot, node) in workload.homes(self.nodes, method) {
+                saved.homes.entry(slot).or_insert(node);
             }
-        };
-        let given = spec.task_template.constraints();
-        saved.constraints.retain(|new| !given.contains(new));
-        change_constraints(spec, &saved.constraints, &[]);
-        if workload.lacks_tasks() {
-            change_constraints(spec, &[ANY_NODE.to_owned()], &[]);
         }
-        Ok(saved)
+        if spec.replicas() == Some(0) {
+            // Without a hold, a scheduler can still run it.
+            (saved.hold, saved.pace, saved.next) = (Hold::default(), Pace::All, None);
+        } else if saved.stopped.is_some() {
+            (saved.hold, saved.pace) = (Hold::by_constraint(NO_NODE), Pace::All);
+            (saved.next, saved.remaining) = (None, None);
+        } else if !saved.homes.is_empty() {
+            (saved.next, saved.remaining) = (Some(Revision::of(&spec.task_template)), None);
+        } else if was_stopped {
+            (saved.hold, saved.pace) = (Hold::default(), Pace::All);
+        } else if saved.pace != Pace::StopFirst {
+            let is_crowded = spec.update_config.is_some() && workload.needs_its_place();
+            saved.pace = if is_crowded {
+                Pace::StopFirst
+            } else {
+                Pace::Own
+            };
+        }
     }
 }
 
@@ -160,67 +175,88 @@ pub fn resume(workload: &Workload) -> Step<'_> {
         && Saved::of(workload.spec()).is_some()
         && workload.one_shot() == OneShot::No
     {
-        return Update::step(workload, workload.spec().clone());
+        return Step::Update(Update::new(workload, workload.spec().clone()));
     }
     Step::Done
 }
 
-/// Restores a service's settings. With `stays_tied`, the constraints stay, for tasks that have yet to start.
-pub fn finish(workload: &Workload, stays_tied: bool) -> Step<'_> {
-    let mut spec = workload.spec().clone();
-    let Some(saved) = Saved::of(&spec) else {
+/// Restores a service's settings. One whose tasks have yet to start stays tied to the nodes with its data.
+///
+/// # Errors
+/// Fails if the label can't be written.
+pub fn finish<'w>(workload: &'w Workload, nodes: &[Node]) -> Result<Step<'w>> {
+    let Some(draft) = Draft::of(workload.spec()) else {
         // An update without a change replaces the spec that 'docker service rollback' returns to. It would strand
         // a task that waits for a node.
-        let mut tasks = workload.current_tasks();
-        let is_scheduled = tasks.all(|task| !task.node_id.is_empty());
-        return match Saved::of(&workload.service.previous_spec) {
-            Some(_) if is_scheduled => Update::step(workload, spec),
+        let is_scheduled = workload
+            .current_tasks()
+            .all(|task| !task.node_id.is_empty());
+        return Ok(match Saved::of(&workload.service.previous_spec) {
+            Some(_) if is_scheduled && !workload.spec().is_job() => {
+                Step::Update(Update::new(workload, workload.spec().clone()))
+            }
             _ => Step::Done,
-        };
+        });
     };
-    if spec
-        .task_template
-        .constraints()
-        .iter()
-        .any(|text| text == ANY_NODE)
-    {
-        change_constraints(&mut spec, &[], &[ANY_NODE.to_owned()]);
+    if draft.saved.finished.is_some() {
+        return Ok(Step::Update(draft.release_finished(workload, nodes)));
     }
-    if !stays_tied {
-        change_constraints(&mut spec, &[], &saved.constraints);
+    // After any update, Swarm no longer schedules a task that waits for a node. But it replaces a placeholder.
+    if workload.unplaced_tasks().next().is_some() {
+        if draft.saved.hold.is_parked {
+            return Ok(Step::Wait);
+        }
+        return draft.park(workload).map(Step::Update);
     }
-    spec.update_config = saved.update_config.or(spec.update_config);
-    spec.labels.remove(SAVED_LABEL);
-    if let Some((key, value)) = saved.traefik {
-        spec.labels.remove(&key);
-        spec.labels.extend(value.map(|value| (key, value)));
+    if Steering::of(workload, nodes).is_some_and(|steering| steering.must_stay_parked()) {
+        return continue_as_restart(workload, draft);
     }
-    Update::step(workload, spec)
+    let mut ties = Vec::new();
+    if workload.awaits_node_with_data() {
+        ties = draft.tie();
+    }
+    let mut update = draft.into_last_update(workload, &ties);
+    update.warning = (!ties.is_empty()).then(|| {
+        let options = String::from_iter(
+            ties.iter()
+                .map(|text| format!(" --constraint-rm {}", quote(text))),
+        );
+        format!(
+            "service '{0}' lacks tasks, and stays tied to its data: once it runs, \
+             run 'docker service update{options} {0}', and then 'overlay-dp swarm restart {0}'",
+            workload.name()
+        )
+    });
+    Ok(Step::Update(update))
 }
 
-/// Adds and removes constraints. Leaves an empty placement rather than none, which Swarm doesn't expect once a task
-/// has had one.
-pub fn change_constraints(spec: &mut ServiceSpec, added: &[String], removed: &[String]) {
-    if !(added.is_empty() && removed.is_empty()) {
-        let placement = spec.task_template.placement.get_or_insert_default();
-        placement.constraints.retain(|old| !removed.contains(old));
-        placement.constraints.extend_from_slice(added);
+/// Leaves the waiting slots of a migrated service to the agents, or to `swarm restart`.
+fn continue_as_restart(workload: &Workload, mut draft: Draft) -> Result<Step<'_>> {
+    if draft.saved.is_restart() {
+        return Ok(Step::Done);
     }
+    (draft.saved.network, draft.saved.is_restarted) = (RESTART.to_owned(), true);
+    let mut update = draft.park(workload)?;
+    update.warning = Some(format!(
+        "service '{0}' lacks tasks, and Swarm starts no new ones by itself, because it could mix up \
+         their volumes: repair the cause and run 'overlay-dp swarm restart {0}', or deploy the service \
+         again to let Swarm choose the nodes",
+        workload.name()
+    ));
+    Ok(Step::Update(update))
 }
 
-impl Saved {
-    /// Returns `None` unless the service's tasks are being replaced.
-    pub fn of(spec: &ServiceSpec) -> Option<Self> {
-        serde_json::from_str(spec.labels.get(SAVED_LABEL)?).ok()
-    }
-}
-
-impl Update<'_> {
-    fn step(workload: &Workload, spec: ServiceSpec) -> Step<'_> {
-        Step::Update(Update {
+impl<'a> Update<'a> {
+    fn new(workload: &'a Workload, spec: ServiceSpec) -> Self {
+        Self {
             service: &workload.service,
             spec: Box::new(spec),
-        })
+            warning: None,
+        }
+    }
+
+    fn parks(&self) -> bool {
+        Saved::of(&self.spec).is_some_and(|saved| saved.hold == Hold::PARKED)
     }
 
     /// The spec that the service gets.

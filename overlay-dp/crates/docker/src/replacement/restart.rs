@@ -1,78 +1,82 @@
 //! Replaces a service's tasks without changing it: a safe `docker service update --force`.
 
-use anyhow::{Context as _, Result, bail};
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use overlay_api::consent::{Risk, RiskKind};
 use overlay_docker_api::{Client, Node};
 
 use super::hazards::OneShot;
-use super::{Replacement, SAVED_LABEL, Saved, Step, Workload, finish, resume};
+use super::saved::RESTART;
+use super::{
+    Method, Replacement, SAVED_LABEL, Saved, Step, Workload, finish, resume, steer, window,
+};
 
 /// The most steps that follow each other without a wait.
 const MAX_STEPS: usize = 4;
+/// The time without an update after which the agents assume that a service's command has ended.
+const ABANDONED_AFTER: Duration = Duration::from_secs(10);
 
-/// The names of the services whose restart has begun, and is not complete.
+/// The risks of restarting a service, as far as Swarm knows them.
 ///
 /// # Errors
-/// Fails unless this node is a manager.
-pub async fn unfinished_restarts(client: &Client) -> Result<Vec<String>> {
-    let mut services = client.services(&[("label", SAVED_LABEL)]).await?;
-    services
-        .retain(|service| Saved::of(&service.spec).is_some_and(|saved| saved.network.is_empty()));
-    Ok(services
-        .into_iter()
-        .map(|service| service.spec.name)
-        .collect())
-}
-
-/// Why a restart of this service is not safe.
-pub fn restart_refusal(workload: &Workload, nodes: &[Node], is_forced: bool) -> Option<String> {
+/// Gives the cause and the remedy if the service can't be restarted at all.
+pub fn review_restart(workload: &Workload, nodes: &[Node]) -> Result<Vec<Risk>> {
     let name = workload.name();
-    if let Some(Saved { network, .. }) = Saved::of(workload.spec()) {
-        return (!network.is_empty()).then(|| {
-            format!("service '{name}' is in the migration of {network}: finish that first")
-        });
+    match Saved::of(workload.spec()) {
+        Some(saved) if saved.is_restart() => return Ok(Vec::new()),
+        Some(Saved { network, .. }) => {
+            bail!("service '{name}' is in the migration of {network}: finish that first")
+        }
+        None if workload.one_shot() != OneShot::No => bail!(workload.describe_repetition()),
+        None => {}
     }
-    if workload.one_shot() != OneShot::No {
-        return Some(workload.describe_repetition());
+    if let Some(obstacle) = workload.obstacle(nodes) {
+        bail!(obstacle);
     }
     let is_updating = workload.service.update_status.is_running();
-    let risk = (workload.failure())
-        .or_else(|| is_updating.then(|| format!("service '{name}' is being updated")))
-        .or_else(|| workload.risks(nodes));
-    workload.obstacle(nodes).or(risk.filter(|_| !is_forced))
+    let fault = workload
+        .failure()
+        .or_else(|| is_updating.then(|| format!("service '{name}' is being updated")));
+    let mut risks = Vec::from_iter(fault.map(|text| RiskKind::Faults.risk(text)));
+    risks.extend(workload.risks(nodes, Method::Restart));
+    Ok(risks)
 }
 
-/// Takes the steps of a restart that are due. Returns true if none is under way afterwards.
-///
-/// A restart only begins if `begins` is given: the workload that the caller has decided on. So of several managers
-/// that do the same, only one succeeds.
+/// Begins a restart that has passed its [review](review_restart), unless one is under way.
 ///
 /// # Errors
-/// Returns the [refusal](restart_refusal), or Swarm's error.
+/// Fails if the service has changed since it was read. So of several managers that do the same, only one succeeds.
+pub async fn begin_restart(client: &Client, workload: &Workload, nodes: &[Node]) -> Result<()> {
+    if let Step::Update(update) = first_step(workload, nodes)?
+        && !update.apply(client).await?
+    {
+        bail!(
+            "service '{}' has just been changed: try again",
+            workload.name()
+        );
+    }
+    Ok(())
+}
+
+/// Takes the steps of a restart that are due. Returns true if none is under way afterwards. The future `window` is
+/// awaited if nodes must be paused, and must call [`window::open`] in some process.
+///
+/// # Errors
+/// Returns Swarm's error.
 pub async fn advance_restart(
     client: &Client,
     name: &str,
-    begins: Option<&Workload>,
-    is_forced: bool,
+    window: impl Future<Output = Result<()>>,
 ) -> Result<bool> {
-    let replacement = Replacement {
-        network: "",
-        nodes: &client.nodes().await?,
-        is_forced,
-    };
-    if let Some(workload) = begins
-        && let Step::Update(update) = first_step(replacement, workload)?
-        && !update.apply(client).await?
-    {
-        bail!("service '{name}' has just been changed: try again");
-    }
+    let nodes = &client.nodes().await?;
     for _ in 0..MAX_STEPS {
-        let service = Vec::from_iter(client.service(name).await?);
-        let workload = Workload::read(client, service, replacement.nodes)
-            .await?
-            .pop();
-        let workload = workload.with_context(|| format!("service '{name}' was removed"))?;
-        match next_step(replacement, &workload)? {
+        let workloads = [Workload::read_one(client, name, nodes).await?];
+        match next_step(&workloads[0], nodes)? {
             Step::Done => return Ok(true),
+            Step::Wait if steer(client, &workloads, nodes).await? => {
+                return window.await.map(|()| false);
+            }
             Step::Wait => break,
             Step::Update(update) => update.apply(client).await?,
         };
@@ -80,32 +84,74 @@ pub async fn advance_restart(
     Ok(false)
 }
 
-pub(super) fn first_step<'w>(replacement: Replacement, workload: &'w Workload) -> Result<Step<'w>> {
-    if let Some(refusal) = restart_refusal(workload, replacement.nodes, replacement.is_forced) {
-        bail!(refusal);
+/// Does what a killed command has left undone: activates paused nodes, steers waiting tasks, and advances restarts.
+/// Returns the names of the services whose restart is not complete, each with the result of this attempt.
+///
+/// # Errors
+/// Fails unless this node is a manager.
+pub async fn resume_abandoned(client: &Client) -> Result<Vec<(String, Result<()>)>> {
+    window::recover(client).await?;
+    let services = client.services(&[("label", SAVED_LABEL)]).await?;
+    let (mut restarts, mut migrating) = (Vec::new(), Vec::new());
+    if services.is_empty() {
+        return Ok(restarts);
     }
-    replacement.replace_tasks(workload, |_, _| {})
+    let nodes = client.nodes().await?;
+    for workload in Workload::read(client, services, &nodes).await? {
+        let (name, is_abandoned) = (
+            workload.name().to_owned(),
+            workload.age() >= ABANDONED_AFTER,
+        );
+        if !Saved::of(workload.spec()).is_some_and(|saved| saved.is_restart()) {
+            migrating.extend(is_abandoned.then_some(workload));
+        } else if !is_abandoned {
+            restarts.push((name, Ok(())));
+        } else {
+            match advance_restart(client, &name, window::open(client)).await {
+                Ok(true) => {}
+                result => restarts.push((name, result.map(drop))),
+            }
+        }
+    }
+    if steer(client, &migrating, &nodes).await? {
+        window::open(client).await?;
+    }
+    Ok(restarts)
 }
 
-pub(super) fn next_step<'w>(replacement: Replacement, workload: &'w Workload) -> Result<Step<'w>> {
+pub(super) fn first_step<'w>(workload: &'w Workload, nodes: &[Node]) -> Result<Step<'w>> {
+    replacement(nodes).replace_tasks(workload, |_, _| {})
+}
+
+pub(super) fn next_step<'w>(workload: &'w Workload, nodes: &[Node]) -> Result<Step<'w>> {
     let status = &workload.service.update_status;
     let counter = workload.spec().task_template.force_update;
     Ok(match Saved::of(workload.spec()) {
-        Some(saved) if !saved.network.is_empty() => Step::Done,
-        None => finish(workload, false),
-        Some(_) if workload.has_finished() => finish(workload, false),
-        Some(saved) if !saved.is_restarted && !status.state.starts_with("rollback") => replacement
-            .replace_tasks(workload, |spec, saved| {
+        Some(saved) if !saved.is_restart() => Step::Done,
+        None => finish(workload, nodes)?,
+        Some(_) if workload.has_finished() => finish(workload, nodes)?,
+        Some(saved) if !saved.is_restarted && !status.state.starts_with("rollback") => {
+            replacement(nodes).replace_tasks(workload, |spec, saved| {
                 spec.task_template.force_update = counter.wrapping_add(1);
                 saved.is_restarted = true;
-            })?,
+            })?
+        }
         Some(_)
             if status.is_running()
+                || workload.is_being_steered(nodes)
                 || !workload.is_settled(|task| task.spec.force_update == counter) =>
         {
             Step::Wait
         }
         Some(_) if status.is_paused() => resume(workload),
-        Some(_) => finish(workload, false),
+        Some(_) => finish(workload, nodes)?,
     })
+}
+
+fn replacement(nodes: &[Node]) -> Replacement<'_> {
+    Replacement {
+        network: RESTART,
+        nodes,
+        may_repeat: false,
+    }
 }

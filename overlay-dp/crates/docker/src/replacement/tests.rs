@@ -8,10 +8,14 @@ use serde_json::{from_value, json};
 use super::restart::{first_step, next_step};
 use super::*;
 
+mod steering;
+mod swarm;
+
 fn nodes() -> [Node; 3] {
     ["a", "b", "c"].map(|id| Node {
         id: id.to_owned(),
         is_active: true,
+        is_ready: true,
         ..Node::default()
     })
 }
@@ -41,14 +45,9 @@ fn database() -> Workload {
 /// Takes one step of a restart, as a manager that knows nothing else. Returns false if there is no update.
 fn advance(
     db: &mut Workload,
-    step: for<'w> fn(Replacement, &'w Workload) -> Result<Step<'w>>,
+    step: for<'w> fn(&'w Workload, &[Node]) -> Result<Step<'w>>,
 ) -> Result<bool> {
-    let replacement = Replacement {
-        network: "",
-        nodes: &nodes(),
-        is_forced: false,
-    };
-    let Step::Update(update) = step(replacement, db)? else {
+    let Step::Update(update) = step(db, &nodes())? else {
         return Ok(false);
     };
     let spec = update.spec().clone();
@@ -57,15 +56,23 @@ fn advance(
     Ok(true)
 }
 
-/// The database after the update that replaces its task.
-fn restarting() -> Workload {
+/// The database with a constraint for its node, which makes its restart an ordinary update.
+fn pinned() -> Workload {
     let mut db = database();
+    db.service.spec.task_template.placement =
+        from_value(json!({"Constraints": ["node.id==b"]})).unwrap();
+    db
+}
+
+/// That database after the update that replaces its task.
+fn restarting() -> Workload {
+    let mut db = pinned();
     assert!(advance(&mut db, first_step).unwrap() && advance(&mut db, next_step).unwrap());
     db
 }
 
 #[test]
-fn a_task_is_tied_to_its_node_until_its_successor_runs() {
+fn a_restart_lasts_until_the_successor_runs() {
     let mut db = restarting();
     for (spec, counter) in [(&db.service.previous_spec, 0), (db.spec(), 1)] {
         assert_eq!(spec.task_template.constraints(), ["node.id==b"]);
@@ -80,7 +87,7 @@ fn a_task_is_tied_to_its_node_until_its_successor_runs() {
         [(); 3].map(|()| advance(&mut db, next_step).unwrap()),
         [true, true, false]
     );
-    let mut expected = database().service.spec;
+    let mut expected = pinned().service.spec;
     expected.task_template.force_update = 1;
     assert_eq!([db.spec(), &db.service.previous_spec], [&expected; 2]);
 }
@@ -99,7 +106,7 @@ fn a_restart_that_swarm_has_rolled_back_ends() {
     db.service.spec = std::mem::take(&mut db.service.previous_spec);
     db.service.update_status.state = "rollback_completed".to_owned();
     assert!(advance(&mut db, next_step).unwrap());
-    assert_eq!(db.spec(), database().spec());
+    assert_eq!(db.spec(), pinned().spec());
 }
 
 #[test]
@@ -107,7 +114,8 @@ fn an_unsafe_restart_is_refused() {
     let refuses = |words: &str, change: &dyn Fn(&mut Workload)| {
         let mut db = database();
         change(&mut db);
-        let error = advance(&mut db, first_step).unwrap_err().to_string();
+        let error = review_restart(&db, &nodes())
+            .map_or_else(|error| error.to_string(), |risks| risks[0].text.clone());
         assert!(error.contains(words), "{error}");
     };
     for (condition, state) in [
@@ -124,11 +132,6 @@ fn an_unsafe_restart_is_refused() {
     refuses("the job", &|db| {
         db.service.spec.mode = from_value(json!({"GlobalJob": {}})).unwrap()
     });
-    refuses("a new volume", &|db| {
-        db.service.spec.task_template.container_spec.mounts[0]
-            .source
-            .clear()
-    });
     refuses("0 of 1", &|db| db.silent_nodes = ["b".to_owned()].into());
     refuses("being updated", &|db| {
         db.service.update_status.state = "updating".to_owned()
@@ -139,10 +142,13 @@ fn an_unsafe_restart_is_refused() {
     });
     let mut paused = nodes();
     paused[1].is_active = false;
+    paused[1].name = "web 1;reboot".to_owned();
+    let refusal = review_restart(&database(), &paused)
+        .unwrap_err()
+        .to_string();
     assert!(
-        restart_refusal(&database(), &paused, true)
-            .unwrap()
-            .contains("takes no new tasks")
+        refusal.ends_with("takes no new tasks: run 'docker node update --availability active b'"),
+        "{refusal}"
     );
 }
 
@@ -173,11 +179,14 @@ fn the_data_of_a_service_that_cant_start_is_found() {
             db.survey.insert(node.id, (*seconds > 0).then_some(time));
         }
         let wanted = DataLocation {
-            nodes: expected.iter().copied().collect(),
+            homes: expected.iter().map(|node| (1, node.to_string())).collect(),
             is_guess,
         };
         assert_eq!(db.data_location(&nodes()), wanted, "{survey:?}");
-        assert_eq!(db.risks(&nodes()).is_some(), is_guess);
+        assert_eq!(
+            db.risks(&nodes(), Method::Pause).len(),
+            usize::from(is_guess)
+        );
     }
 }
 
@@ -185,8 +194,20 @@ fn the_data_of_a_service_that_cant_start_is_found() {
 fn only_data_ties_a_service_to_a_dead_node() {
     let mut db = database();
     db.silent_nodes.insert("b".to_owned());
-    assert_eq!(db.data_location(&nodes()).nodes, ["b"].into());
+    assert_eq!(
+        db.data_location(&nodes()).homes,
+        [(1, "b".to_owned())].into()
+    );
     db.service.spec.task_template.container_spec.mounts =
         vec![Mount::bind("/run/docker.sock", "/docker")];
     assert_eq!(db.data_location(&nodes()), DataLocation::default());
+}
+
+#[test]
+fn a_restart_that_release_0_7_0_has_begun_is_completed() {
+    let saved = r#"{"network":"","constraints":["node.id==b"],"update_config":null,"traefik":null,"stopped":null,"is_restarted":true}"#;
+    let mut db = pinned();
+    db.service.spec.labels = [(SAVED_LABEL.to_owned(), saved.to_owned())].into();
+    assert!(advance(&mut db, next_step).unwrap());
+    assert_eq!(db.spec(), database().spec());
 }

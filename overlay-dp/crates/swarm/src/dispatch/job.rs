@@ -1,18 +1,27 @@
 //! Takes a step on active nodes, as a global job of Swarm.
 
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use futures_util::future::join_all;
-use overlay_docker::installation::{NAME, service};
+use ipnetwork::Ipv4Network;
+use overlay_docker::installation::service;
 use overlay_docker_api::{
     Attachment, Client, Container, Kind, Node, SERVICE_NAME_LABEL, Scale, ServiceSpec, ServiceTask,
     TaskState,
 };
 use serde_json::json;
+use tokio::time::{sleep, timeout};
 
-use crate::step::{Agent, Call, Report, Request, STEP, Step};
-use crate::{names, none_left, task, wait};
+use crate::node::sweep::{remove_containers, sweep};
+use crate::step::{Agent, Call, Report, Request, Step};
+use crate::{STEP, names, none_left, task, wait};
+
+/// How long Swarm may take to assign a VIP.
+const VIP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Short, because stopped services may wait for many VIPs in a row.
+const VIP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs the job with this name for at most `limit`, and returns the nodes' results in their order.
 pub async fn run(
@@ -51,9 +60,8 @@ pub async fn run(
 
 /// Has these nodes delete their unused copies of the networks with these ids.
 ///
-/// A node keeps its copy if Swarm removes a task while the node creates the network for it. That copy then blocks
-/// the network's name until Docker restarts. Docker only deletes one when it removes a task of that network, so
-/// this gives each node such a task, which fails for lack of an image.
+/// Docker deletes a copy when it removes a task of that network, so this gives each node such a task, which fails
+/// for lack of an image. The copies go up to a few seconds after the return.
 pub async fn drop_local_networks(
     client: &Client,
     job: &str,
@@ -61,17 +69,47 @@ pub async fn drop_local_networks(
     nodes: &[&Node],
     limit: Duration,
 ) -> Result<()> {
+    let constraints = task::constraints_for(client, nodes).await?;
+    let job = start(client, placeholder(job, networks, constraints)).await?;
+    let ended = ended_tasks(client, &job, nodes, limit).await;
+    client.remove(Kind::Service, &job).await?;
+    ended.map(drop)
+}
+
+/// Has Swarm assign the next address of the network with this id, as a VIP. Releases that address, and returns it.
+pub async fn skip_address(client: &Client, job: &str, network: &str) -> Result<Ipv4Addr> {
+    let mut spec = placeholder(job, &[network], Vec::new());
+    spec.mode.replicated.get_or_insert_default().replicas = Some(0);
+    let id = task::replace_service(client, &spec).await?;
+    let assigned = timeout(VIP_TIMEOUT, async {
+        loop {
+            let service = client.service(&id).await?.unwrap_or_default();
+            if let Some(vip) = service.endpoint.vips.first() {
+                return Ok(vip.addr.parse::<Ipv4Network>()?.ip());
+            }
+            sleep(VIP_POLL_INTERVAL).await;
+        }
+    })
+    .await;
+    client.remove(Kind::Service, &id).await?;
+    assigned.context("Swarm assigns no address")?
+}
+
+/// Removes the service that a killed [`drop_local_networks`] or [`skip_address`] has left on a network.
+pub async fn remove_placeholder(client: &Client, job: &str) -> Result<()> {
+    task::remove_service(client, &placeholder(job, &[], Vec::new()).name).await
+}
+
+/// A service on these networks whose tasks can't run.
+fn placeholder(job: &str, networks: &[&str], constraints: Vec<String>) -> ServiceSpec {
     let (name, no_image) = (format!("{job}-networks"), format!("sha256:{:064}", 0));
-    let mut spec = task::service_spec(&name, &no_image, &Call::Health, Vec::new());
+    let mut spec = task::service_spec(&name, &no_image, &Call::Health, constraints);
     let attach = |id: &&str| Attachment {
         target: (*id).to_owned(),
         ..Attachment::default()
     };
     spec.task_template.networks = networks.iter().map(attach).collect();
-    let job = start(client, spec).await?;
-    let ended = ended_tasks(client, &job, nodes, limit).await;
-    client.remove(Kind::Service, &job).await?;
-    ended.map(drop)
+    spec
 }
 
 /// Creates a job with one task on each node, and returns its id.
@@ -128,32 +166,6 @@ async fn repeat_result(client: &Client, own: &Container) -> Option<u8> {
     print!("{}", log.stdout);
     eprint!("{}", log.stderr);
     Some(status)
-}
-
-/// See [`Step::Sweep`]. In a job's task, the last container is the caller's own.
-pub async fn sweep(client: &Client) -> Result<()> {
-    let of_service = |name| format!("{SERVICE_NAME_LABEL}={name}");
-    for (label, status) in [
-        (STEP.to_owned(), "created"),
-        (STEP.to_owned(), "exited"),
-        (of_service(NAME), "exited"),
-        (of_service(STEP), "exited"),
-        (of_service(STEP), "running"),
-    ] {
-        remove_containers(client, &label, status).await?;
-    }
-    Ok(())
-}
-
-async fn remove_containers(client: &Client, label: &str, status: &str) -> Result<()> {
-    for container in client
-        .containers(&[("label", label), ("status", status)])
-        .await?
-    {
-        // Later releases of Docker are removing it already.
-        let _ = client.remove(Kind::Container, &container.id).await;
-    }
-    Ok(())
 }
 
 /// Waits for the end of the job's task on each node.

@@ -14,8 +14,8 @@ use futures_util::future::join_all;
 use overlay_docker::installation::{NAME, Release, Settings, Underlay, service};
 use overlay_docker_api::{Client, Kind, Node};
 
-use crate::step::{Report, Request, STEP, Step};
-use crate::{START_TIMEOUT, connect, image, keeper, refuse};
+use crate::step::{Report, Request, Step, request_of};
+use crate::{START_TIMEOUT, STEP, connect, image, refuse};
 
 /// Nodes with the results of a step.
 pub type Reports<'a> = Vec<(&'a Node, Report)>;
@@ -96,7 +96,7 @@ impl<'a> Dispatcher<'a> {
         // The service has the same, and damaged settings must not block the way out.
         let settings = Settings::read(client).await.unwrap_or_default();
         let service = service::read(client).await?;
-        let in_service = service.as_ref().and_then(keeper::request_of);
+        let in_service = service.as_ref().and_then(request_of);
         let installed = settings
             .installed
             .or_else(|| Some(in_service.clone()?.release));

@@ -6,13 +6,14 @@ use anyhow::{Context as _, Result, anyhow};
 use overlay_api::Instance;
 use overlay_api::client::agent_runs;
 use overlay_api::container::is_agents_container;
+use overlay_docker::replacement::window;
 use overlay_docker_api::{Client, Node};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Dispatcher;
-use crate::node::work::{Findings, Work};
 use crate::step::Step;
+use crate::work::{Findings, Work};
 use crate::{START_TIMEOUT, image};
 
 /// A node's result. The findings are missing if Swarm can't fetch the log of a job that has succeeded.
@@ -115,6 +116,19 @@ impl<'a> Nodes<'a> {
             outcomes.push((node, result));
         }
         Ok(outcomes)
+    }
+
+    /// Opens a [window] in a step's container, which closes it even if this command is killed.
+    pub async fn place_tasks(&self) -> Result<()> {
+        match self
+            .run(&Work::PlaceTasks, [&self.own], START_TIMEOUT)
+            .await?
+            .pop()
+        {
+            Some((_, Ok(_))) => Ok(()),
+            // The image may be of an earlier release, and the services must not stay down for that.
+            _ => window::open(self.client).await,
+        }
     }
 
     /// Reads from this node's agent.

@@ -12,13 +12,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::checks::{self, JOB_LABEL};
-use crate::step::{Report, Request, Response, STEP, run_container};
-use crate::{SOCKET, START_TIMEOUT, image, wait};
+use crate::step::{RESULT, Report, Request, Response, reply, run_container};
+use crate::{SOCKET, START_TIMEOUT, STEP, image, wait};
 
 /// How long an agent may take to accept an order. Those from packages or of release 0.5.0 never do.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(20);
-/// The label with the [`Response`]. It is empty while the step runs.
-const RESULT: &str = "result";
 
 #[derive(Serialize, Deserialize)]
 struct Order {
@@ -114,16 +112,6 @@ pub async fn serve(client: &Client, node: &str) -> Result<()> {
         Ok(_) => Ok(()),
         Err(error) => reply(client, &id, &Err(format!("{error:#}"))).await,
     }
-}
-
-/// Stores the result of an order, unless that was withdrawn.
-pub async fn reply(client: &Client, id: &str, response: &Response) -> Result<()> {
-    let Some(config) = client.config(id).await? else {
-        return Ok(());
-    };
-    client
-        .set_config_label(config, RESULT, serde_json::to_string(response)?)
-        .await
 }
 
 /// Withdraws all orders.

@@ -7,7 +7,7 @@ use overlay_cluster::CONTROL_PORT;
 use overlay_docker::installation::Underlay;
 
 use crate::dispatch::{Dispatcher, Reports};
-use crate::node::probe::Probe;
+use crate::probe::Probe;
 use crate::step::{Agent, Report, Step};
 use crate::{names, option_value, refuse};
 

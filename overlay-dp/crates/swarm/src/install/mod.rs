@@ -8,6 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use ipnetwork::IpNetwork;
+use overlay_core::shell;
 use overlay_docker::SWARM_DRIVER;
 use overlay_docker::installation::{
     NAME, Release, Settings, Underlay, install_command, replace_duplicate_tasks, service,
@@ -17,7 +18,7 @@ use overlay_docker_api::{Client, Node};
 use crate::dispatch::checks::job_name;
 use crate::dispatch::{Dispatcher, Reports, job};
 use crate::docker_config::credentials;
-use crate::step::{Agent, Entry, Step};
+use crate::step::{Agent, Entry, Step, request_of};
 use crate::{
     REACTION_TIMEOUT, START_TIMEOUT, cancel, connect, keeper, names, none_left, option_value,
     refuse, refuse_inside, task, wait,
@@ -44,7 +45,7 @@ pub struct Installation {
 pub async fn install(socket: &Path, wanted: Installation) -> Result<String> {
     let is_dry_run = wanted.is_dry_run;
     if !is_dry_run {
-        refuse_inside(&format!("install --image {}", wanted.image))?;
+        refuse_inside(&format!("install --image {}", shell::quote(&wanted.image)))?;
     }
     let mut client = connect(socket).await?;
     client.registry_auth = wanted
@@ -94,7 +95,10 @@ pub async fn install(socket: &Path, wanted: Installation) -> Result<String> {
     entry::join_new_nodes(&dispatcher, &reports).await?;
     wait_for_nodes(&client, &service, &reports).await?;
     // After an error, the agents try again.
-    for message in replace_duplicate_tasks(&client).await.unwrap_or_default() {
+    for message in replace_duplicate_tasks(&client, socket)
+        .await
+        .unwrap_or_default()
+    {
         eprintln!("warning: {message}");
     }
     report_unreached(&all, &reports, &request.release.image)?;
@@ -131,10 +135,7 @@ async fn prepare<'a>(
     settings: &Settings,
     wanted: Installation,
 ) -> Result<Dispatcher<'a>> {
-    let in_service = service::read(client)
-        .await?
-        .as_ref()
-        .and_then(keeper::request_of);
+    let in_service = service::read(client).await?.as_ref().and_then(request_of);
     let (options, underlay) = match (&settings.installed, in_service) {
         (Some(release), _) => (release.options.clone(), settings.underlay),
         (None, Some(request)) => (request.release.options, request.underlay),

@@ -1,9 +1,12 @@
 //! Explains a plan, and what it costs.
 
+use overlay_docker_api::Network;
+
 use super::network::{has_ipv6, temporary_name};
+use super::outage;
 use super::plan::{Move, Plan};
 use super::service::{Role as _, names};
-use super::survey::Survey;
+use crate::survey::Survey;
 
 /// The plan for the user.
 pub fn plan(plan: &Plan, survey: &Survey) -> String {
@@ -21,7 +24,13 @@ pub fn plan(plan: &Plan, survey: &Survey) -> String {
         if all.is_empty() { "none" } else { &all }
     )];
     for one in &plan.moves {
-        let numbered = steps(one, plan.pauses).into_iter().zip(1..);
+        let exists =
+            |network: &Network| network.name == one.name() && network.driver == one.wanted.driver;
+        let done = match one.old {
+            Some(_) => 0,
+            None => 1 + usize::from(plan.networks.iter().any(exists)),
+        };
+        let numbered = steps(one, plan.pauses).into_iter().zip(1..).skip(done);
         lines.extend(numbered.map(|(step, number)| format!("  {number}. {step}")));
     }
     if plan.moves.len() > 1 {
@@ -32,21 +41,47 @@ pub fn plan(plan: &Plan, survey: &Survey) -> String {
         .iter()
         .filter(|service| !service.has_finished())
     {
-        let own = service.data_location(&plan.nodes).nodes;
+        let own = service.data_location(&plan.nodes).homes;
         if !own.is_empty() {
             lines.push(format!(
                 "{} stays on {}, because it has a volume or a bind mount",
                 service.name(),
-                crate::names(plan.nodes.iter().filter(|node| own.contains(&*node.id)))
+                crate::names(
+                    plan.nodes
+                        .iter()
+                        .filter(|node| own.values().any(|home| *home == node.id))
+                )
             ));
         }
     }
+    let finished = names(
+        plan.services
+            .iter()
+            .filter(|service| service.has_finished()),
+    );
+    if !finished.is_empty() {
+        lines.push(format!(
+            "these have finished, and don't run again: {finished}"
+        ));
+    }
+    if plan
+        .services
+        .iter()
+        .any(|service| service.pauses_nodes(&plan.nodes, plan.method()))
+    {
+        lines.push("the nodes take no other new tasks for a few seconds at a time, while tasks return to their own".to_owned());
+    }
     lines.extend(containers(plan, survey));
+    let [fast, slow] = outage::estimate(&plan.services).map(|time| time.as_secs());
+    let pause = format!(
+        "--pause restarts each task once, and the services are down for about {fast} s, or {slow} s if \
+         they use up their grace and start periods"
+    );
     if plan.is_new() && !all.is_empty() && plan.pauses == plan.migration.pauses {
         let down = names(
             plan.services
                 .iter()
-                .filter(|service| service.is_down_in_updates()),
+                .filter(|service| service.is_down_in_updates(&plan.nodes)),
         );
         let (effect, best) = match &*down {
             "" => ("no service is down".to_owned(), "rolling updates"),
@@ -54,9 +89,11 @@ pub fn plan(plan: &Plan, survey: &Survey) -> String {
         };
         lines.extend([
             format!("rolling updates restart each task 4 times, and {effect}"),
-            "--pause restarts each task once, and all services are down meanwhile".to_owned(),
+            pause,
             format!("recommended: {best}"),
         ]);
+    } else if plan.is_new() && !all.is_empty() {
+        lines.push(pause);
     }
     lines.join("\n")
 }
@@ -107,16 +144,16 @@ fn containers(plan: &Plan, survey: &Survey) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(running) = list(true) {
         lines.extend([
-            format!("these plain containers keep running, with their aliases and published ports: {running}"),
+            format!("these plain containers keep running, with their addresses, aliases and published ports: {running}"),
             format!(
-                "  their connections over {} end twice, and their fixed addresses don't answer from step 1 to step 3",
+                "  their connections over {} end twice, and their addresses don't answer from step 1 to step 3",
                 plan.names()
             ),
-            "  other addresses change: afterwards, restart those that resolve names only at their start".to_owned(),
+            "  the services' addresses change: afterwards, restart the containers that resolve names only at their start".to_owned(),
         ]);
     }
     lines.extend(
-        list(false).map(|stopped| format!("these stopped containers move in step 3, and start if their restart has failed: {stopped}")),
+        list(false).map(|stopped| format!("these stopped containers move in step 3, and start if our driver has made their restart fail: {stopped}")),
     );
     lines
 }

@@ -1,14 +1,17 @@
 //! Takes the steps of a plan, and gets the services running again if one of them fails.
 
 mod containers;
+mod finished;
+mod removal;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_api::NetworkUpdate;
+use overlay_api::consent::RiskKind;
 use overlay_core::model::Ingress;
-use overlay_docker::replacement::Workload;
+use overlay_docker::replacement::{Step, Workload, unpark};
 use overlay_docker::{DOCKERS_DRIVER, SWARM_DRIVER, ingress_ports};
 use overlay_docker_api::{Node, escape};
 use serde::de::IgnoredAny;
@@ -18,17 +21,13 @@ use super::plan::Plan;
 use super::rollout::{Patience, Rollout};
 use super::service::{self, Role as _, is_traefiks_image, names};
 use super::stage::{Hop, Leg, Stage};
-use super::survey::Survey;
 use crate::REACTION_TIMEOUT;
-use crate::dispatch::job;
 use crate::dispatch::nodes::Nodes;
-use crate::node::work::Work;
-use crate::node::work::containers::Phase;
+use crate::survey::Survey;
+use crate::work::Work;
+use crate::work::containers::Phase;
 pub use containers::move_late_containers;
 use containers::{destinations, try_containers};
-
-/// How long a node may take to reject a task.
-const REJECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A migration that has passed its review.
 pub struct Execution<'a> {
@@ -54,6 +53,7 @@ impl Execution<'_> {
         let outcome = self.recover(&error).await.unwrap_or_else(|next| {
             format!("its services may be down ({next:#}), and the same command resumes it")
         });
+        warn(self.unpark_services().await);
         Err(anyhow!(
             "the migration of {} has stopped: {error:#}; {outcome}",
             self.plan.names()
@@ -65,12 +65,15 @@ impl Execution<'_> {
         let (client, plan, [there, back]) =
             (self.nodes.client, self.plan, Stage::all(self.plan.pauses));
         let goes_back = plan.migration.goes_back();
-        let patience = if goes_back && plan.pauses && plan.migration.is_forced {
-            Patience::SkipFailing
-        } else {
-            Patience::Strict
-        };
+        let patience =
+            if goes_back && plan.pauses && plan.migration.consent.accepts(RiskKind::Faults) {
+                Patience::SkipFailing
+            } else {
+                Patience::Strict
+            };
         self.enable_plugins().await;
+        let responsive = self.survey.found.iter().map(|(node, _)| node);
+        warn(removal::prune_copies(self.nodes, plan, responsive).await);
         let (mut temporaries, mut outward, mut homeward) = (Vec::new(), Vec::new(), Vec::new());
         for one in &plan.moves {
             let temporary = network::create(client, &plan.temporary_request(one)?).await?;
@@ -87,8 +90,7 @@ impl Execution<'_> {
             }
             self.move_containers(&outward, Phase::Connect).await?;
             self.move_services(&outward, there, patience).await?;
-            self.drop_local_networks(&outward).await;
-            self.leave(&outward).await?;
+            self.leave_old_networks(&outward).await?;
         }
         for (one, from) in plan.moves.iter().zip(temporaries) {
             let to = network::create(client, &one.wanted).await?;
@@ -174,6 +176,23 @@ impl Execution<'_> {
         })
     }
 
+    async fn unpark_services(&self) -> Result<()> {
+        let client = self.nodes.client;
+        let (nodes, mut services) = (client.nodes().await?, client.services(&[]).await?);
+        services.retain(|service| {
+            self.plan
+                .services
+                .iter()
+                .any(|own| own.service.id == service.id)
+        });
+        for service in Workload::read(client, services, &nodes).await? {
+            if let Step::Update(update) = unpark(&service, &nodes)? {
+                update.apply(client).await?;
+            }
+        }
+        Ok(())
+    }
+
     async fn services_down(&self, hops: &[Hop]) -> Result<String> {
         let (client, leg) = (self.nodes.client, self.leg(hops));
         let all = service::on_networks(client, &leg.networks(), &client.nodes().await?).await?;
@@ -188,7 +207,7 @@ impl Execution<'_> {
                     .survey
                     .containers()
                     .any(|(_, plain)| is_traefiks_image(&plain.image)),
-            is_forced: self.plan.migration.is_forced,
+            may_repeat: self.plan.migration.consent.accepts(RiskKind::RepeatedTasks),
         }
     }
 
@@ -199,42 +218,13 @@ impl Execution<'_> {
         patience: Patience,
     ) -> Result<()> {
         for stage in stages {
+            if *stage == Stage::Finish {
+                self.pass_gates(hops).await?;
+            }
             let rollout = Rollout::new(self.leg(hops), *stage, patience);
-            rollout.run(self.nodes.client, self.survey).await?;
+            rollout.run(self.nodes, self.survey).await?;
         }
         Ok(())
-    }
-
-    /// Disconnects the plain containers from the previous networks, and removes these.
-    async fn leave(&self, hops: &[Hop]) -> Result<()> {
-        self.move_containers(hops, Phase::Disconnect).await?;
-        warn(self.release_leaks(hops).await);
-        for hop in hops {
-            network::remove(self.nodes.client, &hop.from).await?;
-        }
-        Ok(())
-    }
-
-    /// Failing tasks have their nodes create and delete a network all the time, so stopping them may leave a copy.
-    async fn drop_local_networks(&self, hops: &[Hop]) {
-        if self.plan.migration.goes_back() && self.plan.services.iter().any(Workload::lacks_tasks) {
-            let ids = Vec::from_iter(hops.iter().map(|hop| hop.from.id.as_str()));
-            let nodes = self
-                .plan
-                .nodes
-                .iter()
-                .filter(|node| node.has_driver && node.takes_our_tasks());
-            warn(
-                job::drop_local_networks(
-                    self.nodes.client,
-                    &self.plan.job_name(),
-                    &ids,
-                    &Vec::from_iter(nodes),
-                    REJECTION_TIMEOUT,
-                )
-                .await,
-            );
-        }
     }
 
     /// Without the plugin, Docker takes a minute to disconnect a container, and a leader never frees a removed

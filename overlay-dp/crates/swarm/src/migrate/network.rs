@@ -11,7 +11,7 @@ use overlay_docker::options::{is_automatic, parse_bool};
 use overlay_docker::{DOCKERS_DRIVER, ENCRYPTED_OPTION, IPV6_OPTION, NETWORK_OPTION, SWARM_DRIVER};
 use overlay_docker_api::{Client, Kind, Network};
 
-use crate::node::work::containers::Destination;
+use crate::work::containers::Destination;
 use crate::{REACTION_TIMEOUT, wait};
 
 /// How long Swarm may take to give a new network its subnet.
@@ -80,6 +80,8 @@ pub fn destination(name: &str, next: &Network) -> Destination {
         is_temporary: next.name != name,
         id: next.id.clone(),
         subnet: next.subnets().find(IpNetwork::is_ipv4),
+        taken: Vec::new(),
+        goes_back: next.driver == DOCKERS_DRIVER,
     }
 }
 

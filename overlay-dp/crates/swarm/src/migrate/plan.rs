@@ -6,15 +6,15 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use anyhow::{Context as _, Result, bail, ensure};
 use ipnetwork::IpNetwork;
 use overlay_docker::installation::PLAN_LABEL;
-use overlay_docker::replacement::Workload;
+use overlay_docker::replacement::{Method, Workload};
 use overlay_docker::{DOCKERS_DRIVER, IPV6_OPTION, SWARM_DRIVER};
 use overlay_docker_api::{Client, Ipam, Network, Node, ServiceTask};
 use serde::{Deserialize, Serialize};
 
 use super::Migration;
 use super::network::{has_ipv6, request_for, spare_subnet, temporary_name};
-use super::service::{self, Role as _};
-use crate::step::STEP;
+use super::service;
+use crate::STEP;
 
 /// What is left of a migration.
 pub struct Plan<'a> {
@@ -77,7 +77,10 @@ pub fn migrating_network(temporary: &Network) -> Option<String> {
 impl<'a> Plan<'a> {
     /// Reads the networks, and what is on them.
     pub async fn read(client: &Client, migration: &'a Migration) -> Result<Self> {
-        let mut plan = Self::derive(migration, client.networks(&[]).await?)?;
+        let mut networks = client.networks(&[]).await?;
+        // A manager only lists its copy of a network if Swarm has removed that network.
+        networks.retain(|network| !network.is_copy());
+        let mut plan = Self::derive(migration, networks)?;
         plan.nodes = client.nodes().await?;
         let names = plan
             .moves
@@ -150,6 +153,15 @@ impl<'a> Plan<'a> {
         Vec::from_iter(self.moves.iter().map(Move::name)).join(", ")
     }
 
+    /// How the tasks are replaced.
+    pub fn method(&self) -> Method {
+        if self.pauses {
+            Method::Pause
+        } else {
+            Method::Rolling
+        }
+    }
+
     /// Whether nothing has been changed yet.
     pub fn is_new(&self) -> bool {
         self.moves.iter().all(|one| one.temporary.is_none())
@@ -173,16 +185,48 @@ impl<'a> Plan<'a> {
 
     /// The addresses that a subnet needs. An update may run all tasks twice, and each node takes an address.
     pub fn addresses(&self, one: &Move) -> usize {
-        let is_on = |service: &&Workload| {
-            let mut both = one.old.iter().chain(&one.temporary);
-            both.any(|network| service.spec().is_on(&network.id))
-        };
         let of_services = self
-            .services
-            .iter()
-            .filter(is_on)
+            .services_on(one)
             .map(|service| 2 * service.desired_tasks() + 1);
         of_services.sum::<usize>() + self.attachments.len() + self.nodes.len() + 3
+    }
+
+    /// The addresses that Docker's driver can't do without: those of tasks, VIPs and containers, and one for each of their nodes.
+    pub fn addresses_with_dockers_driver(&self, one: &Move) -> usize {
+        let containers = self
+            .attachments
+            .iter()
+            .filter(|task| one.old.iter().any(|old| task.is_on(&old.id)));
+        let mut nodes = BTreeSet::from_iter(containers.clone().map(|task| &*task.node_id));
+        let (mut count, mut unplaced) = (containers.count(), 0);
+        for service in self.services_on(one) {
+            let (spec, tasks) = (service.spec(), service.desired_tasks());
+            let has_vip = spec
+                .endpoint_spec
+                .iter()
+                .all(|endpoint| endpoint.mode != "dnsrr");
+            count += tasks + usize::from(has_vip);
+            nodes.extend(service.nodes());
+            let staying = if self.pauses {
+                service.running_tasks().count()
+            } else {
+                0
+            };
+            unplaced += tasks.saturating_sub(staying);
+        }
+        let others = self
+            .nodes
+            .iter()
+            .filter(|node| node.is_active && node.is_ready && !nodes.contains(&*node.id));
+        // In a rolling update, a task gets its address before its predecessor has ended.
+        count + nodes.len() + unplaced.min(others.count()) + usize::from(!self.pauses)
+    }
+
+    fn services_on(&self, one: &Move) -> impl Iterator<Item = &Workload> {
+        self.services.iter().filter(|service| {
+            let mut both = one.old.iter().chain(&one.temporary);
+            both.any(|network| service.spec().is_on(&network.id))
+        })
     }
 
     /// Gives each temporary network a subnet outside the ranges that are `used`.

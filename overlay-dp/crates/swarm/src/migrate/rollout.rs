@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
-use overlay_docker::replacement::{Saved, Step, Update, Workload};
+use overlay_docker::replacement::{Step, Update, Workload, steer};
 use overlay_docker_api::{Client, Node, ServiceTask};
 
 use super::order::next_batch;
 use super::service::{self, Role as _, names};
 use super::stage::{Leg, Stage};
-use super::survey::Survey;
+use crate::dispatch::nodes::Nodes;
+use crate::survey::Survey;
 use crate::{REACTION_TIMEOUT, START_TIMEOUT, none_left, wait};
 
 /// How long the updates of one stage may take.
@@ -50,6 +51,8 @@ pub struct Rollout<'a> {
     skipped: BTreeMap<String, String>,
     /// When a service was last updated, by us or by Swarm.
     last_update: Duration,
+    /// When we have last updated services.
+    last_batch: Duration,
     /// When there was last something to wait for that isn't failing.
     last_hope: Duration,
     /// When Swarm was last seen to replace the failed tasks of all services.
@@ -75,13 +78,15 @@ impl<'a> Rollout<'a> {
             starts: BTreeMap::new(),
             skipped: BTreeMap::new(),
             last_update: Duration::ZERO,
+            last_batch: Duration::ZERO,
             last_hope: Duration::ZERO,
             last_replacement: Duration::ZERO,
         }
     }
 
     /// Updates the services, and waits until Swarm has replaced their tasks.
-    pub async fn run(mut self, client: &Client, survey: &Survey) -> Result<()> {
+    pub async fn run(mut self, routes: &Nodes<'_>, survey: &Survey) -> Result<()> {
+        let client = routes.client;
         self.announce();
         let (started, mut last_success) = (Instant::now(), Instant::now());
         wait(STAGE_TIMEOUT, async || {
@@ -93,9 +98,17 @@ impl<'a> Rollout<'a> {
                     Ok(round) => round,
                     Err(refusal) => return Ok(Err(refusal)),
                 };
-                self.apply(client, &round.updates, &all)
-                    .await
-                    .map(|()| Ok(round.left))
+                self.apply(client, &round.updates).await?;
+                let (is_changed, left) = (!round.updates.is_empty(), round.left);
+                if !matches!(self.stage, Stage::Stop | Stage::Finish) && !left.is_empty() {
+                    if is_changed {
+                        all = service::on_networks(client, &self.leg.networks(), &nodes).await?;
+                    }
+                    if steer(client, &all, &nodes).await? {
+                        routes.place_tasks().await?;
+                    }
+                }
+                anyhow::Ok(Ok(left))
             };
             match round.await {
                 Ok(left) => {
@@ -147,28 +160,40 @@ impl<'a> Rollout<'a> {
         let is_traefiks_turn =
             !pending.is_empty() && pending.iter().all(|service| service.is_traefik());
         let mut busy = all.clone();
-        busy.retain(|service| self.is_busy(service, is_traefiks_turn));
+        busy.retain(|service| self.is_busy(service, nodes, is_traefiks_turn));
         if self.stage == Stage::Stop && !waiting.is_empty() && self.patience != Patience::SkipAny {
             // A periodic task may need the other services.
             pending.clear();
         }
-        let batch = next_batch(self.stage, pending, !busy.is_empty(), now);
-        if !batch.is_empty()
-            || all
-                .iter()
-                .any(|service| service.service.update_status.is_running())
-        {
+        let mut hopeful = busy.clone();
+        hopeful.retain(|service| !self.is_failing(service, now));
+        // A failing service may be waiting for one that has yet to start.
+        let awaited = if self.stage == Stage::Start {
+            &hopeful
+        } else {
+            &busy
+        };
+        let batch = next_batch(self.stage, pending, awaited, nodes, now - self.last_batch);
+        if !batch.is_empty() {
+            self.last_batch = now;
+        }
+        // The update of a service with placeholders never ends.
+        let is_updating = |service: &&Workload| {
+            service.service.update_status.is_running()
+                && !service.is_stopped()
+                && !service.has_finished()
+        };
+        if !batch.is_empty() || all.iter().any(is_updating) {
             self.last_update = now;
         }
-        let failing = busy
-            .iter()
-            .filter(|service| self.is_failing(service, now))
-            .count();
-        if !batch.is_empty() || failing < busy.len() {
+        if !batch.is_empty() || !hopeful.is_empty() {
             self.last_hope = now;
         }
         let is_strict = self.patience == Patience::Strict;
-        let has_timed_out = now - self.last_update >= START_TIMEOUT;
+        let stopping = busy.iter().filter(|service| service.is_stopped());
+        let grace_period = stopping.map(|service| service.grace_period()).max();
+        let has_timed_out =
+            now - self.last_update >= START_TIMEOUT + grace_period.unwrap_or_default();
         if !busy.iter().any(|service| is_given_up(service)) {
             self.last_replacement = now;
         }
@@ -188,19 +213,21 @@ impl<'a> Rollout<'a> {
         }
         ensure!(
             waiting.is_empty() || !has_timed_out,
-            "the tasks of {} must run only once, and have not ended",
+            "the tasks of {} have not ended, and must not be interrupted",
             names(waiting)
         );
+        let left = if batch.is_empty() {
+            [busy, waiting].concat()
+        } else {
+            batch.clone()
+        };
         Ok(Round {
             updates: batch
                 .iter()
                 .filter_map(|service| updates.remove(service.name()))
                 .collect(),
-            left: names(if batch.is_empty() {
-                [busy, waiting].concat()
-            } else {
-                batch
-            }),
+            left: Vec::from_iter(left.iter().map(|service| service.describe_wait(nodes)))
+                .join(", "),
         })
     }
 
@@ -216,12 +243,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// An update that Swarm refuses doesn't keep the others from theirs.
-    async fn apply(
-        &mut self,
-        client: &Client,
-        updates: &[Update<'_>],
-        all: &[Workload],
-    ) -> Result<()> {
+    async fn apply(&mut self, client: &Client, updates: &[Update<'_>]) -> Result<()> {
         let mut result = Ok(());
         for update in updates {
             let name = &update.spec().name;
@@ -229,10 +251,8 @@ impl<'a> Rollout<'a> {
                 Ok(false) => {}
                 Ok(true) => {
                     *self.attempts.entry(name.clone()).or_default() += 1;
-                    if self.stage == Stage::Finish {
-                        all.iter()
-                            .filter(|service| service.name() == name)
-                            .for_each(report_ties);
+                    if let Some(warning) = &update.warning {
+                        eprintln!("warning: {warning}");
                     }
                 }
                 Err(error) => result = Err(error.context(format!("can't update service '{name}'"))),
@@ -242,7 +262,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// Whether Swarm has yet to start or stop tasks of a service.
-    fn is_busy(&self, service: &Workload, is_traefiks_turn: bool) -> bool {
+    fn is_busy(&self, service: &Workload, nodes: &[Node], is_traefiks_turn: bool) -> bool {
         let (spec, networks) = (service.spec(), self.leg.networks());
         let is_current = |task: &ServiceTask| {
             networks
@@ -251,8 +271,17 @@ impl<'a> Rollout<'a> {
         };
         match self.stage {
             // One that was moved or scaled up meanwhile keeps running, and may fail without the others.
-            Stage::Stop => !service.live_tasks().all(is_current) && service.is_stopped(),
-            stage if !stage.replaces_tasks() || service.is_periodic() || spec.is_job() => false,
+            Stage::Stop => {
+                service.is_stopped()
+                    && service
+                        .live_tasks()
+                        .any(|task| !is_current(task) || task.is_stopping())
+            }
+            stage if !stage.replaces_tasks() || service.is_stopped() || spec.is_job() => false,
+            _ if service.is_being_steered(nodes) && !service.has_finished() => true,
+            _ if service.is_periodic() || service.is_held_as_finished() => {
+                !service.live_tasks().all(is_current)
+            }
             _ => {
                 !service.is_settled(is_current)
                     || service.service.update_status.is_running() && !is_traefiks_turn
@@ -268,6 +297,10 @@ impl<'a> Rollout<'a> {
         }
         let mut is_failing = service.current_tasks().count() < service.desired_tasks();
         for task in service.current_tasks().filter(|task| !task.is_running()) {
+            // It only waits for its turn.
+            if task.node_id.is_empty() && service.awaits_first_turn() {
+                continue;
+            }
             let node = (task.slot == 0).then(|| task.node_id.clone());
             let starts = self
                 .starts
@@ -302,6 +335,8 @@ fn describe_failure(service: &Workload) -> String {
     let error = service
         .history
         .iter()
+        .filter(|task| task.has_failed())
+        .chain(service.current_tasks())
         .map(|task| &task.status.err)
         .find(|error| !error.is_empty());
     format!(
@@ -309,18 +344,4 @@ fn describe_failure(service: &Workload) -> String {
         service.name(),
         error.map(|error| format!(" ({error})")).unwrap_or_default()
     )
-}
-
-/// Says which constraints stay after the migration.
-fn report_ties(service: &Workload) {
-    let added = Saved::of(service.spec()).unwrap_or_default().constraints;
-    if service.awaits_node_with_data() && !added.is_empty() {
-        let options =
-            String::from_iter(added.iter().map(|text| format!(" --constraint-rm {text}")));
-        eprintln!(
-            "warning: service '{0}' lacks tasks, and stays tied to the nodes with its data: once it \
-             runs, run 'docker service update{options} {0}'",
-            service.name()
-        );
-    }
 }

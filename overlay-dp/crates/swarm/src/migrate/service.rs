@@ -1,7 +1,7 @@
 //! What a migration needs to know about the users of a network.
 
 use anyhow::Result;
-use overlay_docker::replacement::{Saved, Workload};
+use overlay_docker::replacement::{Method, Workload};
 use overlay_docker_api::{Client, Network, Node, ServiceTask};
 
 /// Lists the services on any of these networks, by name.
@@ -16,6 +16,8 @@ pub async fn on_networks(
             .iter()
             .any(|network| service.spec.is_on(&network.id))
     });
+    // A killed command may have left one of its jobs on a network.
+    all.retain(|service| !service.spec.name.starts_with(crate::STEP));
     Workload::read(client, all, nodes).await
 }
 
@@ -48,9 +50,7 @@ pub trait Role {
     /// Whether one of its labels begins with this.
     fn has_label(&self, prefix: &str) -> bool;
     /// Whether an update leaves it without a task for a moment.
-    fn is_down_in_updates(&self) -> bool;
-    /// Whether a migration has stopped it.
-    fn is_stopped(&self) -> bool;
+    fn is_down_in_updates(&self, nodes: &[Node]) -> bool;
     /// Whether it serves nobody, although it should.
     fn is_down(&self) -> bool;
 }
@@ -70,22 +70,28 @@ impl Role for Workload {
         self.spec().labels.keys().any(|key| key.starts_with(prefix))
     }
 
-    fn is_down_in_updates(&self) -> bool {
-        let config = self.spec().update_config.as_ref();
-        let at_once = config.map_or(1, |config| config.parallelism);
-        (config.is_none_or(|config| config.order != "start-first") || self.needs_its_place())
+    fn is_down_in_updates(&self, nodes: &[Node]) -> bool {
+        let (spec, is_steered) = (
+            self.intended_spec(),
+            self.pauses_nodes(nodes, Method::Rolling),
+        );
+        let config = spec.update_config.as_ref();
+        let at_once = config
+            .filter(|_| !is_steered)
+            .map_or(1, |config| config.parallelism);
+        (config.is_none_or(|config| config.order != "start-first")
+            || self.must_stop_first(is_steered))
             && !self.is_periodic()
             && !self.has_finished()
             && self.desired_tasks() > 0
             && (at_once == 0 || at_once >= self.desired_tasks())
     }
 
-    fn is_stopped(&self) -> bool {
-        Saved::of(self.spec()).is_some_and(|saved| saved.stopped.is_some())
-    }
-
     fn is_down(&self) -> bool {
         let has_no_task = self.lacks_tasks() && self.running_tasks().next().is_none();
-        !self.is_periodic() && !self.spec().is_job() && (self.is_stopped() || has_no_task)
+        !self.is_periodic()
+            && !self.has_finished()
+            && !self.spec().is_job()
+            && (self.is_stopped() || has_no_task)
     }
 }

@@ -3,20 +3,18 @@
 //! A stage changes nothing once it is done, so a resumed migration repeats them all.
 
 use anyhow::Result;
-use overlay_docker::replacement::{self, Replacement, Saved, Step, Workload, change_constraints};
+use overlay_docker::replacement::{self, Replacement, Saved, Step, Workload};
 use overlay_docker_api::{Attachment, Network, Node, ServiceSpec};
 
 use super::service::Role as _;
 
-/// Stops a global service, because no node meets it.
-const NO_NODE: &str = "node.id==stopped-for-migration";
 /// The labels that tell Traefik which network to use. All its versions know the first. It refuses a mix.
 const TRAEFIK_LABELS: [&str; 2] = ["traefik.docker.network", "traefik.swarm.network"];
 
 /// One round of updates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Saves the settings that later stages change, and ties tasks to their data.
+    /// Records the nodes that have the tasks' data.
     Prepare,
     /// Adds the next network.
     Connect,
@@ -50,8 +48,8 @@ pub struct Leg<'a> {
     pub hops: &'a [Hop],
     /// Whether Traefik is on one of them.
     pub has_traefik: bool,
-    /// Whether the operator has accepted the risks.
-    pub is_forced: bool,
+    /// Whether the operator accepts that tasks run again which should run only once.
+    pub may_repeat: bool,
 }
 
 impl Stage {
@@ -91,29 +89,38 @@ impl Leg<'_> {
         nodes: &[Node],
     ) -> Result<Step<'w>> {
         if stage == Stage::Finish {
-            return Ok(replacement::finish(
-                service,
-                service.awaits_node_with_data(),
-            ));
+            return replacement::finish(service, nodes);
         }
+        let intended = service.intended_spec();
         let is_due = |hop: &&Hop| {
-            service.spec().is_on(&hop.from.id) || stage == Stage::Start && service.is_stopped()
+            intended.is_on(&hop.from.id)
+                || stage == Stage::Stop && service.spec().is_on(&hop.from.id)
+                || stage == Stage::Start && service.is_stopped()
+        };
+        // A finished service has no connections to keep, so it needs only one update.
+        let stage = match stage {
+            Stage::Connect if service.has_finished() => Stage::Disconnect,
+            stage => stage,
         };
         let mut step = Step::Done;
         if let Some(hop) = self.hops.iter().find(is_due) {
             let replacement = Replacement {
                 network: &hop.name,
                 nodes,
-                is_forced: self.is_forced,
+                may_repeat: self.may_repeat,
             };
             step = replacement.replace_tasks(service, |spec, saved| {
                 // This takes over from a restart, whose end would release the tasks.
-                if saved.network.is_empty() {
+                if saved.is_restart() && stage.replaces_tasks() {
                     saved.network.clone_from(&hop.name);
                 }
                 self.direct_traefik(stage, service, spec, saved);
                 self.change_networks(stage, spec);
-                change_replicas(stage, spec, saved);
+                match stage {
+                    Stage::Stop => saved.stopped = Some(spec.replicas().unwrap_or(0)),
+                    Stage::Start => saved.stopped = None,
+                    _ => {}
+                }
             })?;
         }
         Ok(match step {
@@ -174,24 +181,6 @@ impl Leg<'_> {
             };
             spec.labels.insert(key.clone(), shared.name.clone());
             saved.traefik = Some((key, given));
-        }
-    }
-}
-
-fn change_replicas(stage: Stage, spec: &mut ServiceSpec, saved: &mut Saved) {
-    let (replicas, no_node) = (spec.replicas(), [NO_NODE.to_owned()]);
-    if stage == Stage::Stop && saved.stopped.is_none() {
-        saved.stopped = Some(replicas.unwrap_or(0));
-        match replicas {
-            Some(_) => spec.set_replicas(0),
-            None => change_constraints(spec, &no_node, &[]),
-        }
-    } else if let Some(before) = saved.stopped.take_if(|_| stage == Stage::Start) {
-        match replicas {
-            Some(0) => spec.set_replicas(before),
-            // Someone has scaled it meanwhile.
-            Some(_) => {}
-            None => change_constraints(spec, &[], &no_node),
         }
     }
 }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use overlay_docker::replacement::{SAVED_LABEL, Step, Workload};
+use overlay_api::consent::RiskKind;
+use overlay_docker::replacement::{Method, SAVED_LABEL, Step, Workload};
 use overlay_docker_api::{Network, Node, TaskState};
 use serde_json::{Value, from_value, json};
 
@@ -36,6 +37,7 @@ fn service(name: &str, nodes: &[&str], changes: &[(&str, Value)]) -> Workload {
     }
 }
 
+/// None is active, so no task is steered. The tests of `replacement` cover that.
 fn nodes() -> [Node; 3] {
     ["a", "b", "c"].map(|id| Node {
         id: id.to_owned(),
@@ -66,7 +68,7 @@ fn leg(hops: &[Hop]) -> Leg<'_> {
     Leg {
         hops,
         has_traefik: true,
-        is_forced: false,
+        may_repeat: false,
     }
 }
 
@@ -156,34 +158,24 @@ fn only_the_network_changes_and_a_rollback_changes_nothing() {
 }
 
 #[test]
-fn tasks_stay_with_their_volumes() {
-    for pauses in [false, true] {
-        for (index, constraint) in [
-            (0, Value::Null),
-            (1, json!("node.id==b")),
-            (2, json!("node.id!=c")),
-        ] {
-            for spec in migrate(&mut stack()[index], pauses) {
-                assert_eq!(
-                    spec["TaskTemplate"]["Placement"]["Constraints"][1],
-                    constraint
-                );
-                assert_ne!(spec["UpdateConfig"]["Order"], "start-first");
-            }
-        }
-    }
-    for (source, count, is_lost) in [
-        ("data", 2, false),
-        ("", 1, true),
-        ("{{.Task.Slot}}", 1, false),
-        ("{{.Task.Slot}}", 2, true),
-    ] {
+fn a_pause_keeps_the_replicas_and_starts_tasks_with_their_own_placement() {
+    for mut service in stack() {
+        let given = json!(service.spec());
+        let [stopped, started] = &migrate(&mut service, true)[..] else {
+            panic!("a pause has two updates");
+        };
+        assert_eq!([&stopped["Mode"], &started["Mode"]], [&given["Mode"]; 2]);
         assert_eq!(
-            service("db", &["a", "b"][..count], &[volume(source)])
-                .risks(&nodes())
-                .is_some(),
-            is_lost,
-            "{source}"
+            stopped["TaskTemplate"]["Placement"]["Constraints"][1],
+            "node.id==stopped-for-migration"
+        );
+        assert_eq!(
+            stopped["UpdateConfig"],
+            json!({"Order": "stop-first", "FailureAction": "continue"})
+        );
+        assert_eq!(
+            started["TaskTemplate"]["Placement"],
+            given["TaskTemplate"]["Placement"]
         );
     }
 }
@@ -231,7 +223,7 @@ fn a_service_that_goes_down_is_updated_alone() {
     let batches = |stage| {
         let mut pending = Vec::from_iter(&all);
         Vec::from_iter(std::iter::from_fn(|| {
-            let batch = names(next_batch(stage, pending.clone(), false, Duration::ZERO));
+            let batch = names(next_batch(stage, pending.clone(), &[], &[], Duration::ZERO));
             pending.retain(|service| !batch.contains(service.name()));
             (!batch.is_empty()).then_some(batch)
         }))
@@ -242,27 +234,52 @@ fn a_service_that_goes_down_is_updated_alone() {
     );
     assert_eq!(
         batches(Stage::Start),
-        ["cache, db, files, shop, wiki", "proxy"]
+        ["db, files", "cache, shop, wiki", "proxy"]
     );
-    assert!(next_batch(Stage::Connect, Vec::from_iter(&all), true, Duration::MAX).is_empty());
     assert_eq!(
-        next_batch(Stage::Start, vec![&all[3]], true, Duration::MAX).len(),
-        1
+        batches(Stage::Stop),
+        ["cache, proxy, shop, wiki", "db, files"]
     );
+    let mut starting = all[1].clone();
+    starting.history[0].status.state = TaskState::Starting;
+    for (stage, pending, busy, seconds, goes_on) in [
+        (Stage::Connect, &all[0], &starting, 9999, false),
+        (Stage::Stop, &all[1], &all[0], 9999, false),
+        (Stage::Start, &all[3], &starting, 59, false),
+        (Stage::Start, &all[3], &starting, 60, true),
+        (Stage::Start, &all[3], &all[1], 0, true),
+    ] {
+        let batch = next_batch(
+            stage,
+            vec![pending],
+            &[busy],
+            &[],
+            Duration::from_secs(seconds),
+        );
+        assert_eq!(
+            batch.len(),
+            usize::from(goes_on),
+            "{stage:?} after {seconds} s"
+        );
+    }
 }
 
 #[test]
 fn a_task_that_runs_once_is_refused() {
     let condition = |name: &str| ("Spec/TaskTemplate/RestartPolicy/Condition", json!(name));
-    assert!(
-        service("bills", &["a"], &[condition("none")])
-            .obstacle(&[])
-            .is_some()
-    );
+    let risks = |service: &Workload| {
+        Vec::from_iter(
+            service
+                .risks(&[], Method::Pause)
+                .iter()
+                .map(|risk| risk.kind),
+        )
+    };
     assert_eq!(
-        service("bills", &[], &[condition("none")]).obstacle(&[]),
-        None
+        risks(&service("bills", &["a"], &[condition("none")])),
+        [RiskKind::RepeatedTasks]
     );
+    assert_eq!(risks(&service("bills", &[], &[condition("none")])), []);
     let mut setup = service(
         "setup",
         &["a"],
@@ -271,11 +288,46 @@ fn a_task_that_runs_once_is_refused() {
             ("Spec/Mode", json!({"Global": {}})),
         ],
     );
-    assert_eq!(setup.obstacle(&[]), None);
+    assert_eq!(risks(&setup), []);
     setup
         .history
         .push(from_value(json!({"NodeID": "b", "Status": {"State": "complete"}})).unwrap());
-    assert!(setup.obstacle(&[]).is_some());
+    assert_eq!(risks(&setup), [RiskKind::RepeatedTasks]);
+}
+
+#[test]
+fn a_finished_service_only_gets_its_spec_back_once_its_new_task_is_complete() {
+    for (pauses, is_complete) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut setup = service(
+            "setup",
+            &["a"],
+            &[(
+                "Spec/TaskTemplate/RestartPolicy/Condition",
+                json!("on-failure"),
+            )],
+        );
+        let (task, hops) = (&mut setup.history[0], hops());
+        (task.status.state, task.desired_state) = (TaskState::Complete, TaskState::Shutdown);
+        let [there, back] = Stage::all(pauses);
+        let mut specs = pass(&mut setup, &hops[..1], there);
+        specs.extend(pass(&mut setup, &hops[1..], &back[..back.len() - 1]));
+        assert_eq!(specs.len(), 2);
+        assert!(
+            specs
+                .iter()
+                .all(|spec| spec["TaskTemplate"].to_string().contains("overlay-dp-gate"))
+        );
+        if is_complete {
+            setup.history[0].spec = setup.spec().task_template.clone();
+        }
+        pass(&mut setup, &hops[1..], &[Stage::Finish]);
+        assert_eq!(setup.spec().replicas(), Some(1));
+        let expected = ["node.role==worker", "node.id==stopped-for-migration"];
+        assert_eq!(
+            setup.spec().task_template.constraints(),
+            &expected[..if is_complete { 1 } else { 2 }]
+        );
+    }
 }
 
 #[test]

@@ -8,9 +8,9 @@ use overlay_docker_api::NewContainer;
 
 use super::plan::{Action, Attempt};
 use super::record::{Failure, Record};
-use super::{Local, container, is_member, read_if_exists, run_command};
-use crate::image;
+use super::{Local, container, is_member, run_command};
 use crate::step::{Agent, Entry, Step};
+use crate::{image, read_if_exists};
 
 /// How long the service's task leaves a working agent alone after it has failed to replace it.
 const RETRY_DELAY: Duration = Duration::from_secs(600);

@@ -8,11 +8,12 @@ use hyper::Method;
 use overlay_api::client::{agent_runs, agent_version, fetch};
 use overlay_api::{Instance, container};
 use overlay_docker::installation::NAME;
-use overlay_docker_api::{Client, Container, Kind, Mount, NewContainer, NewHostConfig};
+use overlay_docker_api::{Client, Container, Kind, NewContainer};
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::record::{Installed, STATE_DIR};
+use crate::host_access::privileged;
 use crate::{REACTION_TIMEOUT, START_TIMEOUT, wait};
 
 /// Has the name of the image, for remedies.
@@ -32,43 +33,6 @@ const RESOLV_CONF: &str = "/node/etc/resolv.conf";
 const LOAD_TIMEOUT: Duration = Duration::from_secs(START_TIMEOUT.as_secs() / 3);
 /// How long its event loop may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Mounts the node's /run. Other containers' mounts below it stay out, or they could never be released.
-pub fn run_directory(target: &str) -> Mount {
-    // Swarm refuses these options for a source that is spelled like a parent of Docker's data directory.
-    let mut mount = Mount::bind("/var/run", target);
-    mount.bind_options.get_or_insert_default().non_recursive = true;
-    mount
-}
-
-/// A container that runs our program as if it were on the node, and shares `dir` with it. Docker's default
-/// profiles would keep it from /proc/sys and from other containers' namespaces.
-pub fn privileged(image: &str, arguments: &[String], dir: &str) -> NewContainer {
-    let host_config = NewHostConfig {
-        privileged: true,
-        network_mode: "host".to_owned(),
-        pid_mode: "host".to_owned(),
-        userns_mode: "host".to_owned(),
-        mounts: vec![
-            run_directory("/run"),
-            Mount::bind(Instance::BPFFS, Instance::BPFFS),
-            Mount::bind(dir, dir),
-            // Programs replace resolv.conf, or make it a link to ../run.
-            Mount {
-                read_only: true,
-                ..Mount::bind("/etc", "/node/etc")
-            },
-            run_directory("/node/run"),
-        ],
-        ..NewHostConfig::default()
-    };
-    NewContainer {
-        image: image.to_owned(),
-        cmd: arguments.to_vec(),
-        host_config,
-        ..NewContainer::default()
-    }
-}
 
 /// The agent's container, with this node's own `options` of `attach`. The agent drops the capabilities that it doesn't need.
 pub fn spec(wanted: &Installed, mut options: Vec<String>, token: Option<&str>) -> NewContainer {

@@ -1,16 +1,12 @@
 //! What a step's container does on its node.
 
-pub mod address;
 mod apply;
 pub mod container;
 mod plan;
-pub mod probe;
 pub mod record;
-pub mod work;
+pub mod sweep;
 
 use std::fs::File;
-use std::io::ErrorKind;
-use std::path::Path;
 use std::process::Output;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -24,9 +20,10 @@ use overlay_docker_api::{Client, Info, Node};
 use serde_json::json;
 use tokio::process::Command;
 
-use crate::dispatch::{job, order};
-use crate::step::{Agent, Details, Entry, REQUEST_VARIABLE, Report, Request, Response, Step};
-use address::{Addresses, Choice};
+use crate::address::{Addresses, Choice};
+use crate::step::{
+    Agent, Details, Entry, REQUEST_VARIABLE, Report, Request, Response, Step, reply,
+};
 use plan::{Membership, State};
 use record::{Installed, Record};
 
@@ -48,7 +45,7 @@ pub async fn serve(client: &Client, instance: &Instance) -> Result<()> {
         .await
         .map_err(|error| format!("{error:#}"));
     if let Some(config) = &request.reply_to {
-        order::reply(client, config, &response).await?;
+        reply(client, config, &response).await?;
     }
     println!("{}", json!(response));
     Ok(())
@@ -68,16 +65,6 @@ pub fn has_attached(instance: &Instance, is_task: bool) -> bool {
         ports.any(|port| port.labels.service_id.is_some() == is_task)
     };
     !matches!(dir.try_exists(), Ok(false)) && LocalState::load(&dir).map_or(true, has_some)
-}
-
-/// Reads a file. Returns `None` only if it doesn't exist.
-fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>> {
-    match std::fs::read(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        read => read
-            .map(Some)
-            .with_context(|| format!("can't read {}", path.display())),
-    }
 }
 
 /// Runs another command of this program, and fails with its error.
@@ -144,13 +131,14 @@ async fn take_step(
     match &request.step {
         Step::Check => local.check().await?,
         Step::Probe(probe) => {
-            details = probe.run(local.choose_address()?.address, is_member(instance))?
+            let found = probe.run(local.choose_address()?.address, is_member(instance))?;
+            (details.silent, details.is_esp_port_taken) = (found.silent, found.is_esp_port_taken);
         }
         Step::Install(entry) => local.install(entry).await?,
         Step::Keep(entry) => local.keep(entry).await?,
         Step::CheckUnused => local.check_unused().await?,
         Step::Remove => local.remove().await?,
-        Step::Sweep => job::sweep(client).await?,
+        Step::Sweep => sweep::sweep(client).await?,
         Step::Work(_) => {}
     }
     let agent = local.observe().await?.agent();

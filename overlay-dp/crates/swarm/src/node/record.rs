@@ -62,7 +62,7 @@ pub struct Failure {
 impl Record {
     /// Returns `None` if there is no file. An empty or damaged one has the defaults.
     pub fn load() -> Result<Option<Record>> {
-        let bytes = super::read_if_exists(Path::new(FILE))?;
+        let bytes = crate::read_if_exists(Path::new(FILE))?;
         Ok(bytes.map(|bytes| serde_json::from_slice(&bytes).unwrap_or_default()))
     }
 

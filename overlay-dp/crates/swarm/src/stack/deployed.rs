@@ -10,6 +10,7 @@ use overlay_api::policies::PolicyDefault;
 use overlay_api::{Instance, NetworkInfo};
 use overlay_core::model::{INGRESS_LABEL, Ingress, overlap};
 use overlay_core::policy::DefaultAction;
+use overlay_core::shell;
 
 use super::Report;
 use super::file::{Network, Stack};
@@ -99,7 +100,8 @@ pub async fn compare(
                         format!(
                             "tie the services with volumes to their nodes by constraints, and then \
                              give the network another name in the file, or run 'docker stack rm \
-                             {prefix}' first"
+                             {}' first",
+                            shell::quote(&prefix)
                         )
                     },
                     |command| format!("run 'overlay-dp {command}'"),
@@ -165,6 +167,7 @@ pub(super) fn changes(
     name: &str,
     in_cluster: &str,
 ) -> Vec<(String, Option<String>)> {
+    let [name, in_cluster] = [name, in_cluster].map(shell::quote);
     let (mut all, driver) = (
         Vec::new(),
         wanted.driver.as_deref().unwrap_or(DOCKERS_DRIVER),

@@ -225,7 +225,12 @@ impl Network {
             self.dropped
                 .extend(earlier.our_settings().chain(earlier.dropped.clone()));
         }
-        let flag = |key| scalar(&value[key]).and_then(|text| parse_bool(&text));
+        let flag = |key| match scalar(&value[key])?.as_str() {
+            // Docker also takes these from a variable.
+            "y" | "Y" => Some(true),
+            "n" | "N" => Some(false),
+            text => parse_bool(text),
+        };
         update(&mut self.name, &value["external"]["name"]);
         update(&mut self.name, &value["name"]);
         update(&mut self.driver, &value["driver"]);

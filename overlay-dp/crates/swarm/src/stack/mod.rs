@@ -121,10 +121,20 @@ fn merge(
 ) -> Result<Stack> {
     let has_several = files.iter().any(|documents| documents.len() > 1);
     let mut documents = Vec::from_iter(files.into_iter().flatten());
-    for document in &mut documents {
-        variables::substitute(document, environment, &mut report.warnings);
+    // The drivers say whose syntax applies, but may be variables themselves. Compose's never fails.
+    let mut preview = documents.clone();
+    for document in &mut preview {
+        variables::substitute(
+            document,
+            Deployer::Compose,
+            environment,
+            &mut BTreeSet::new(),
+        )?;
     }
-    let deployer = Deployer::of(&documents).unwrap_or(deployer);
+    let deployer = Deployer::of(&preview).unwrap_or(deployer);
+    for document in &mut documents {
+        variables::substitute(document, deployer, environment, &mut report.warnings)?;
+    }
     ensure!(
         !has_several || deployer == Deployer::Compose,
         "'docker stack deploy' ignores what follows a line '---': move that to another file"

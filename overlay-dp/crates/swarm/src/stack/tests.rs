@@ -8,7 +8,7 @@ services:
     ports: ["8080:80", {target: 9000}]
     labels:
       <<: *quiet
-      overlay-dp.policy.in: --from outside --port ${PORTS:-80,${TLS}}/tcp
+      overlay-dp.policy.in: --from outside --port ${PORTS:-80},${TLS}/tcp
   api:
     networks: {default: {aliases: [app]}, back: }
     labels:
@@ -61,6 +61,19 @@ no mistakes
         format!("---{FILE}---\n").as_bytes(),
     ] {
         assert_eq!(checked(bytes), expected);
+    }
+}
+
+#[test]
+fn the_driver_says_whose_variables_apply() {
+    for (driver, expected) in [
+        ("overlay-dp:swarm", "${TLS} 443"),
+        ("${DRIVER:-overlay-dp}", "443 443-450"),
+    ] {
+        let services = "services: {db: {labels: {a: '${PORT:-${TLS}} $TLS-450'}}}";
+        let file = format!("{services}\nnetworks: {{default: {{driver: '{driver}'}}}}");
+        let stack = load(file.as_bytes()).unwrap();
+        assert_eq!(stack.services["db"].labels["a"], expected);
     }
 }
 

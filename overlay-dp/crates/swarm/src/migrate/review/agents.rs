@@ -3,6 +3,7 @@
 use anyhow::Result;
 use overlay_api::NetworkInfo;
 use overlay_api::admin::HostInfo;
+use overlay_api::consent::RiskKind;
 use overlay_api::ingress::{IngressCheck, IngressReport};
 use overlay_api::paths::{PathCheck, PathReport};
 use overlay_api::policies::{PolicyDefault, PolicyInfo};
@@ -37,7 +38,9 @@ impl Review {
             }
             if let Some(check) = ingress_check(plan, one, old, &networks) {
                 let report: IngressReport = nodes.post("/v1/ingress/check", &check).await?;
-                self.risks.extend([report.opened, report.closed].concat());
+                for text in [report.opened, report.closed].concat() {
+                    self.add_risk(RiskKind::Firewall, text);
+                }
                 self.warnings.extend(report.warnings);
                 self.used.extend(report.used);
             }
@@ -75,9 +78,10 @@ impl Review {
             self.do_agents_work &= host.state == "alive";
             if host.state == "down" && goes_back {
                 self.needs_pause |= node.has_driver && node.is_active;
-                self.risks.push(format!(
-                    "the agent on {name} is down, so its firewall was not checked"
-                ));
+                self.add_risk(
+                    RiskKind::Unchecked,
+                    format!("the agent on {name} is down, so its firewall was not checked"),
+                );
             } else if host.state == "down" {
                 self.obstacles.push(format!(
                     "the agent on {name} is down, so no task could start there: start it"
@@ -151,19 +155,22 @@ impl Review {
                     policies.iter().any(|policy| policy.network == name)
                         || defaults.iter().any(denies),
                     "its policies",
+                    RiskKind::Policies,
                 ),
                 (
                     services.any(|service| service.has_label(BIND)),
                     "its services' overlay-dp.bind labels",
+                    RiskKind::Policies,
                 ),
                 (
                     !is_encrypted(&one.wanted)
                         && networks.iter().any(|own| own.name == name && own.encrypted),
                     "its encryption",
+                    RiskKind::Encryption,
                 ),
             ];
-            for (_, what) in lost.iter().filter(|(applies, _)| *applies) {
-                self.risks.push(if plan.migration.goes_back() {
+            for (_, what, kind) in lost.iter().filter(|(applies, ..)| *applies) {
+                self.add_risk(*kind, if plan.migration.goes_back() {
                     format!("with Docker's driver, {name} would lose {what}")
                 } else {
                     format!("{name} would lose {what} meanwhile, and only what labels and options say comes back")

@@ -10,23 +10,26 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
 use ipnetwork::IpNetwork;
+use overlay_api::consent::{Risk, RiskKind};
 use overlay_core::model::overlap;
 use overlay_docker::replacement::Saved;
 use overlay_docker::{DOCKERS_DRIVER, SWARM_DRIVER};
-use overlay_docker_api::Network;
+use overlay_docker_api::{Network, Node};
 
+use super::fixed_addresses::Pool;
 use super::network::{has_ipv6, temporary_name};
 use super::plan::{Move, Plan};
-use super::survey::Survey;
 use crate::dispatch::nodes::Nodes;
+use crate::risks;
+use crate::survey::Survey;
 
 /// The findings.
 #[derive(Default)]
 pub struct Review {
     /// What prevents the migration, each with its remedy.
     pub obstacles: Vec<String>,
-    /// What only `--force` accepts.
-    pub risks: Vec<String>,
+    /// What needs the operator's consent.
+    pub risks: Vec<Risk>,
     /// What the operator should know.
     pub warnings: Vec<String>,
     /// The ranges that the temporary subnets must avoid, besides Docker's.
@@ -57,17 +60,21 @@ impl Review {
         match review.check_agents(nodes, plan).await {
             Err(error) if migration.goes_back() => {
                 (review.needs_pause, review.do_agents_work) = (true, false);
-                review.risks.push(format!(
+                review.add_risk(RiskKind::Unchecked, format!(
                     "firewalls were not checked, nor whether policies, overlay-dp.bind labels or \
                      encryption would end, because this node's agent can't be queried: {error:#}"
                 ));
             }
             result => result.context("can't query this node's agent")?,
         }
-        if review.needs_pause && migration.is_forced && !migration.is_dry_run {
-            review
-                .risks
-                .push("the ports of Docker's driver were not checked, to save time".to_owned());
+        if review.needs_pause
+            && migration.consent.accepts(RiskKind::Unchecked)
+            && !migration.is_dry_run
+        {
+            review.add_risk(
+                RiskKind::Unchecked,
+                "the ports of Docker's driver were not checked, to save time".to_owned(),
+            );
         } else if migration.goes_back() {
             review.check_tunnels(nodes, plan, survey).await?;
         }
@@ -75,22 +82,55 @@ impl Review {
             review.check_pause(plan);
         }
         // Several networks have some findings in common.
-        for findings in [
-            &mut review.obstacles,
-            &mut review.risks,
-            &mut review.warnings,
-        ] {
-            let mut seen = BTreeSet::new();
-            findings.retain(|text| seen.insert(text.clone()));
-        }
+        remove_duplicates(&mut review.obstacles);
+        remove_duplicates(&mut review.risks);
+        remove_duplicates(&mut review.warnings);
         Ok(review)
+    }
+
+    /// Adds the findings that depend on the method, which the other checks may have changed.
+    pub async fn check_method(
+        &mut self,
+        nodes: &Nodes<'_>,
+        plan: &Plan<'_>,
+        survey: &Survey,
+    ) -> Result<()> {
+        if plan.departures().next().is_none() {
+            return Ok(());
+        }
+        for (one, _) in plan.departures().filter(|_| plan.migration.goes_back()) {
+            self.obstacles.extend(lack_of_addresses(plan, one));
+        }
+        for service in plan
+            .services
+            .iter()
+            .filter(|service| Saved::of(service.spec()).is_none())
+        {
+            self.risks.extend(service.risks(&plan.nodes, plan.method()));
+            if service.has_finished() && !service.can_stay_finished(nodes.has_image()) {
+                self.add_risk(RiskKind::FinishedTasks, service.describe_lasting_stop());
+            }
+        }
+        let others = risks::of_replacement(
+            nodes.client,
+            &plan.services,
+            &plan.nodes,
+            survey,
+            plan.method(),
+        );
+        self.risks.extend(others.await?);
+        Ok(())
+    }
+
+    fn add_risk(&mut self, kind: RiskKind, text: String) {
+        self.risks.push(kind.risk(text));
     }
 
     /// Reports something that keeps tasks from starting on our networks.
     fn report_fault(&mut self, plan: &Plan, fault: &str, remedy: &str) {
         if plan.migration.goes_back() {
             self.needs_pause = true;
-            self.risks.push(fault.to_owned());
+            self.add_risk(RiskKind::Faults, fault.to_owned());
         } else {
             self.obstacles.push(format!("{fault}: {remedy}"));
         }
@@ -98,7 +138,8 @@ impl Review {
 
     fn check_pause(&mut self, plan: &Plan) {
         if !plan.pauses {
-            self.risks.push(
+            self.add_risk(
+                RiskKind::Faults,
                 "rolling updates can't work now, so all services stop once, as with --pause"
                     .to_owned(),
             );
@@ -175,6 +216,23 @@ impl Review {
                  to accept that"
             ));
         }
+        let is_inside = |node: &&Node| {
+            one.subnet()
+                .zip(node.address)
+                .is_some_and(|(subnet, ip)| subnet.contains(ip))
+        };
+        if let Some(node) = plan
+            .nodes
+            .iter()
+            .find(is_inside)
+            .filter(|_| plan.migration.goes_back())
+        {
+            self.warnings.push(format!(
+                "the subnet of {name} contains the address of {}, and Docker's driver may not reach a \
+                 task there that gets the same address: --subnet avoids that",
+                node.name
+            ));
+        }
         if plan.migration.goes_back() && has_ipv6(old) {
             self.warnings.push(format!(
                 "with Docker's driver, {name} has no IPv6, and serves no IPv6 clients"
@@ -188,7 +246,6 @@ impl Review {
             // A service that is prepared has passed these checks, and a scheduler may have started its task since.
             if saved.is_none() {
                 self.obstacles.extend(service.obstacle(&plan.nodes));
-                self.risks.extend(service.risks(&plan.nodes));
             }
             if let Some(failure) = service.failure()
                 && (plan.is_new() || plan.migration.goes_back() && !plan.pauses)
@@ -213,4 +270,26 @@ impl Review {
             }
         }
     }
+}
+
+/// Docker's driver takes an address for each node, and ours doesn't.
+pub(super) fn lack_of_addresses(plan: &Plan, one: &Move) -> Option<String> {
+    let (pool, needed) = (
+        Pool::of(&one.wanted)?,
+        plan.addresses_with_dockers_driver(one),
+    );
+    let (range, usable) = (pool.range, pool.addresses().take(needed).count());
+    (needed > usable).then(|| {
+        format!(
+            "Docker's driver needs {needed} addresses in {}, including one for each node, and {range} \
+             has {usable}: move that network alone with a larger --subnet, and set the same in the \
+             stack file",
+            one.name()
+        )
+    })
+}
+
+fn remove_duplicates<T: Clone + Ord>(findings: &mut Vec<T>) {
+    let mut seen = BTreeSet::new();
+    findings.retain(|finding| seen.insert(finding.clone()));
 }

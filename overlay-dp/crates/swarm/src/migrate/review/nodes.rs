@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
+use overlay_api::consent::RiskKind;
 use overlay_docker::SWARM_DRIVER;
 
 use super::Review;
@@ -10,10 +11,10 @@ use crate::dispatch::nodes::Nodes;
 use crate::migrate::network::is_encrypted;
 use crate::migrate::plan::Plan;
 use crate::migrate::service;
-use crate::migrate::survey::Survey;
-use crate::node::work::Work;
-use crate::node::work::containers::Plain;
-use crate::node::work::tunnels::{self, Tunnel, TunnelProbe};
+use crate::survey::Survey;
+use crate::work::Work;
+use crate::work::containers::Plain;
+use crate::work::tunnels::{self, Tunnel, TunnelProbe};
 use crate::{REACTION_TIMEOUT, names};
 
 /// The VXLAN port of a swarm that is older than `--data-path-port`.
@@ -58,7 +59,7 @@ impl Review {
         }
         for (node, found) in survey.found.iter().filter(|_| plan.migration.goes_back()) {
             if node.is_manager && found.is_plugin_enabled.is_none() {
-                self.risks.push(format!("manager {} lacks our plugin: if it leads, Swarm may keep the subnets until Docker \
+                self.add_risk(RiskKind::Faults, format!("manager {} lacks our plugin: if it leads, Swarm may keep the subnets until Docker \
                      restarts there, and the services run on a temporary network until then", node.name));
             }
         }
@@ -70,8 +71,12 @@ impl Review {
             }
             // The operator has kept us off the other nodes.
             let is_broken = !node.is_ready || nodes.has_image() && node.takes_our_tasks();
-            if plan.migration.goes_back() && is_broken {
-                self.risks.push(text);
+            let has_tasks = plan
+                .services
+                .iter()
+                .any(|service| service.nodes().contains(&*node.id));
+            if is_broken && (plan.migration.goes_back() || has_tasks) {
+                self.add_risk(RiskKind::Unchecked, text);
             } else {
                 self.warnings.push(text);
             }
@@ -79,19 +84,6 @@ impl Review {
     }
 
     pub(super) fn check_containers(&mut self, plan: &Plan, survey: &Survey) {
-        for (name, path) in survey
-            .found
-            .iter()
-            .flat_map(|(_, found)| &found.anonymous_volumes)
-        {
-            let service = plan.services.iter().find(|service| service.name() == name);
-            if service
-                .is_some_and(|service| service.data_mounts().all(|mount| mount.target != *path))
-            {
-                self.warnings.push(format!("service '{name}' has files in {path}, a volume that only its image declares: as in \
-                     any update, its next tasks start without them"));
-            }
-        }
         for (node, plain @ Plain { name, network, .. }) in survey.containers() {
             let container = format!("container '{name}' on {}", node.name);
             if plain.is_tied_to_id {
@@ -118,14 +110,17 @@ impl Review {
                 .zip(subnet)
                 .filter(|(ip, subnet)| !subnet.contains(*ip))
             {
-                self.risks.push(format!(
-                    "{container} would lose its fixed address {ip}, which is not in {subnet}"
-                ));
+                self.add_risk(
+                    RiskKind::Addresses,
+                    format!(
+                        "{container} would lose its fixed address {ip}, which is not in {subnet}"
+                    ),
+                );
             }
         }
     }
 
-    /// Finds the [leaked attachments](crate::node::work::leaks) that the migration can't release.
+    /// Finds the [leaked attachments](crate::work::leaks) that the migration can't release.
     pub(super) async fn check_leaks(
         &mut self,
         nodes: &Nodes<'_>,
@@ -200,10 +195,13 @@ impl Review {
             {
                 Ok(found) => found.unheard,
                 Err(error) => {
-                    self.risks.push(format!(
-                        "{}: the ports of Docker's driver were not checked: {error:#}",
-                        node.name
-                    ));
+                    self.add_risk(
+                        RiskKind::Unchecked,
+                        format!(
+                            "{}: the ports of Docker's driver were not checked: {error:#}",
+                            node.name
+                        ),
+                    );
                     continue;
                 }
             };
@@ -213,7 +211,7 @@ impl Review {
                     .filter(|(_, address)| unheard.contains(&(*address, *tunnel)));
                 let senders = names(senders.map(|(node, _)| *node));
                 if !senders.is_empty() {
-                    self.risks.push(format!(
+                    self.add_risk(RiskKind::Firewall, format!(
                         "{}: {tunnel}, which Docker's driver needs, is not reachable from {senders}: \
                          open it between the nodes",
                         node.name

@@ -94,25 +94,15 @@ fn a_failing_service_ends_a_stage_sooner_than_a_slow_one() {
 }
 
 #[test]
-fn a_service_that_has_yet_to_start_stays_with_its_data() {
-    let (mut db, hops) = (service("db", &["b"], &[volume("data")]), hops());
-    pass(&mut db, &hops[..1], Stage::all(true)[0]);
-    db.history.clear();
-    pass(&mut db, &hops[1..], Stage::all(true)[1]);
-    assert_eq!(
-        db.spec().task_template.constraints(),
-        ["node.role==worker", "node.id==b"]
-    );
-    assert!(db.spec().labels.is_empty());
-}
-
-/// Swarm only schedules a task that is as new as its service's spec, or else replaces one whose template differs.
-#[test]
-fn a_task_that_waits_for_a_node_is_replaced_by_the_last_update() {
-    let mut web = service("web", &[""], &[]);
-    web.history[0].status.state = TaskState::Pending;
-    let given = web.spec().task_template.placement.clone();
-    migrate(&mut web, true);
-    assert_eq!(web.spec().task_template.placement, given);
-    assert_ne!(web.service.previous_spec.task_template.placement, given);
+fn a_pause_waits_for_the_whole_grace_period() {
+    let (mut all, there) = ([service("db", &["b"], &[])], &hops()[..1]);
+    pass(&mut all[0], there, Stage::all(true)[0]);
+    let task = &mut all[0].history[0];
+    task.desired_state = TaskState::Shutdown;
+    task.spec.container_spec.stop_grace_period = Some(3600 * 1_000_000_000);
+    let mut rollout = Rollout::new(leg(there), Stage::Stop, Patience::SkipFailing);
+    for seconds in (0..=3600).step_by(100) {
+        let round = rollout.next_round(&all, &nodes(), Duration::from_secs(seconds));
+        assert_eq!(round.unwrap().left, "db");
+    }
 }

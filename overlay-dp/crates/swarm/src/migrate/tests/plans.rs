@@ -6,6 +6,7 @@ use overlay_docker::{DOCKERS_DRIVER, IPV6_OPTION, SWARM_DRIVER};
 use super::*;
 use crate::Migration;
 use crate::migrate::plan::Plan;
+use crate::migrate::review::lack_of_addresses;
 
 fn networks() -> Vec<Network> {
     let all = [
@@ -99,4 +100,22 @@ fn ipv6_is_added_once_and_does_not_block_the_way_back() {
         json!(back.ipam),
         json!({"Config": [{"Subnet": "10.0.1.0/24"}]})
     );
+}
+
+#[test]
+fn the_way_back_needs_an_address_for_each_node() {
+    let migration = Migration {
+        pauses: true,
+        ..to(DOCKERS_DRIVER, &["back"])
+    };
+    let mut all = networks();
+    (all[0].id, all[0].ipam) = (
+        "old".to_owned(),
+        from_value(json!({"Config": [{"Subnet": "10.9.0.0/29"}]})).unwrap(),
+    );
+    let mut plan = Plan::derive(&migration, all).unwrap();
+    for (homes, fits) in [(["a", "a", "a"], true), (["a", "a", "b"], false)] {
+        plan.services = vec![service("web", &homes, &[])];
+        assert_eq!(lack_of_addresses(&plan, &plan.moves[0]).is_none(), fits);
+    }
 }

@@ -43,7 +43,7 @@ impl Addresses {
         });
         let local = local.collect();
         let file = info.docker_root_dir.join(SWARM_STATE_FILE);
-        let state = super::read_if_exists(&client.daemon().await?.path(&file))?.unwrap_or_default();
+        let state = crate::read_if_exists(&client.daemon().await?.path(&file))?.unwrap_or_default();
         let state: Value = serde_json::from_slice(&state).unwrap_or_default();
         Ok(Addresses {
             local,

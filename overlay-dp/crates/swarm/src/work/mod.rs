@@ -1,7 +1,9 @@
 //! What a migration or a diagnosis does on a node. Only [`Work::Request`] and [`Work::Verify`] need the node's agent.
 
 pub mod containers;
+pub mod copies;
 pub mod leaks;
+pub mod stand_ins;
 pub mod tunnels;
 mod volumes;
 
@@ -17,16 +19,18 @@ use overlay_api::all_hosts::HostFindings;
 use overlay_api::client::{agent_runs, agent_version, call, fetch};
 use overlay_core::model::ServicePort;
 use overlay_docker::installation::NAME;
+use overlay_docker::replacement::window;
 use overlay_docker_api::{Client, Mount, SWARM_DRIVER};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::address::Addresses;
 use crate::REACTION_TIMEOUT;
+use crate::address::Addresses;
 use containers::{Destination, Phase, Plain};
+use stand_ins::StandIns;
 use tunnels::{Tunnel, TunnelProbe};
-use volumes::{anonymous_volumes, last_change};
+use volumes::{find_anonymous_volumes, last_change};
 
 /// How long the agent may take for a request that involves no other host.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,6 +58,10 @@ pub enum Work {
     Containers(Phase, Vec<Destination>),
     /// Releases the attachments that Docker has leaked.
     Detach(leaks::Leaks),
+    /// Finds the node's unused copies of the networks with these ids.
+    FindCopies(Vec<String>),
+    /// Deletes its copies of removed networks.
+    PruneCopies(copies::StaleCopies),
     /// Leaves published ports to Docker's ingress.
     Release {
         /// The ids of our networks that Swarm has removed.
@@ -61,6 +69,12 @@ pub enum Work {
         /// The ports.
         ports: Vec<ServicePort>,
     },
+    /// On a manager, pauses nodes until the waiting tasks have their own.
+    PlaceTasks,
+    /// Creates the containers that keep finished tasks from running again.
+    CreateStandIns(StandIns),
+    /// Removes these containers.
+    RemoveStandIns(StandIns),
     /// Asks the agent for its [`HostFindings`].
     Verify,
     /// Passes a request on to the agent: a POST if it has a body, and otherwise a GET.
@@ -85,8 +99,14 @@ pub struct Findings {
     pub data: BTreeMap<String, Option<SystemTime>>,
     /// The tasks' anonymous volumes that have files, each as the service's name and the path in the task.
     pub anonymous_volumes: BTreeSet<(String, String)>,
+    /// The same volumes, each as the service's name and its own. Releases up to 0.7.0 don't report them.
+    #[serde(default)]
+    pub anonymous_volume_ids: BTreeSet<(String, String)>,
     /// The senders whose probes have not arrived.
     pub unheard: Vec<(IpAddr, Tunnel)>,
+    /// The ids of the networks of which it keeps an unused copy.
+    #[serde(default)]
+    pub copies: Vec<String>,
     /// The agent's response.
     pub response: Value,
 }
@@ -107,7 +127,7 @@ impl Work {
                     .await?
                     .map(|plugin| plugin.enabled);
                 findings.containers = containers::survey(client, networks).await?;
-                findings.anonymous_volumes = anonymous_volumes(client).await?;
+                find_anonymous_volumes(client, &mut findings).await?;
                 for (service, mounts) in mounts {
                     // Without an entry, this node counts as not checked.
                     if let Ok(changed) = last_change(client, mounts).await {
@@ -124,9 +144,14 @@ impl Work {
             }
             Work::EnablePlugin => client.enable_plugin(SWARM_DRIVER).await?,
             Work::Detach(leaks) => leaks.release(client).await?,
+            Work::FindCopies(ids) => findings.copies = copies::unused(client, ids).await?,
+            Work::PruneCopies(stale) => stale.prune(client).await?,
             Work::Release { removed, ports } => {
                 overlay_agent::release_swarm_networks(instance, removed, ports).await?
             }
+            Work::PlaceTasks => window::open(client).await?,
+            Work::CreateStandIns(stand_ins) => stand_ins.create(client).await?,
+            Work::RemoveStandIns(stand_ins) => stand_ins.remove(client).await?,
             Work::Verify => {
                 let verified = timeout(VERIFY_TIMEOUT, verify(client, instance)).await;
                 findings.response = serde_json::to_value(verified.ok().context(SILENT)??)?;

@@ -1,6 +1,6 @@
 //! Looks for data in a node's volumes.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -8,12 +8,14 @@ use std::time::SystemTime;
 use anyhow::Result;
 use overlay_docker_api::{Client, Mount, SERVICE_NAME_LABEL};
 
+use super::Findings;
+
 /// The number of files of a volume whose times are read.
 const MAX_FILES: usize = 10_000;
 
-/// See [`super::Findings::anonymous_volumes`].
-pub async fn anonymous_volumes(client: &Client) -> Result<BTreeSet<(String, String)>> {
-    let (daemon, mut found) = (client.daemon().await?, BTreeSet::new());
+/// Adds the running tasks' anonymous volumes that have files.
+pub async fn find_anonymous_volumes(client: &Client, found: &mut Findings) -> Result<()> {
+    let daemon = client.daemon().await?;
     for task in client
         .containers(&[("is-task", "true"), ("status", "running")])
         .await?
@@ -26,11 +28,16 @@ pub async fn anonymous_volumes(client: &Client) -> Result<BTreeSet<(String, Stri
                 && let Some(dir) = client.volume_dir(&mount.name).await?
                 && !matches!(newest_file(daemon.path(&dir)), Ok(None))
             {
-                found.insert((service.clone(), mount.destination));
+                found
+                    .anonymous_volumes
+                    .insert((service.clone(), mount.destination));
+                found
+                    .anonymous_volume_ids
+                    .insert((service.clone(), mount.name));
             }
         }
     }
-    Ok(found)
+    Ok(())
 }
 
 /// The last change of a file in these mounts, or `None` if this node has none.

@@ -3,11 +3,11 @@
 //! A running container joins the next network before it leaves the previous one. So it keeps its published ports and
 //! its egress, and one of its endpoints always has its settings. A stopped one only gets the final network's id.
 
+mod connect;
 mod plan;
 pub mod stored;
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::{StreamExt as _, stream};
@@ -15,15 +15,13 @@ use futures_util::{StreamExt as _, stream};
 use overlay_docker_api::{Client, Container};
 use serde::{Deserialize, Serialize};
 
-use crate::wait;
+use connect::connect;
 use plan::{Action, fixed_address, plan};
 pub use plan::{Destination, Phase, mark_for_start, should_start};
 use stored::Inspector;
 
 /// The number of containers that move at the same time. With a hung agent, each takes half a minute.
 const PARALLEL_MOVES: usize = 16;
-/// How long a node may take to let go of a removed network, whose name or subnet the next one has.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A plain container on a migrated network.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -42,10 +40,19 @@ pub struct Plain {
     pub image: String,
     /// `--ip`
     pub address: Option<IpAddr>,
+    /// The address that Swarm has assigned to it, if it runs.
+    pub assigned: Option<IpAddr>,
     /// Whether it has asked for a MAC address.
     pub has_fixed_mac: bool,
     /// Whether it was created with the network's id. Docker then refuses to connect it to a successor.
     pub is_tied_to_id: bool,
+}
+
+impl Plain {
+    /// The address that it is to have after the migration.
+    pub fn kept_address(&self) -> Option<IpAddr> {
+        self.address.or(self.assigned)
+    }
 }
 
 /// Describes the containers on these networks.
@@ -62,6 +69,7 @@ pub async fn survey(client: &Client, networks: &[Destination]) -> Result<Vec<Pla
                 is_running: container.state.running,
                 image: container.config.image.clone(),
                 address: fixed_address(endpoint),
+                assigned: network.assigned_address(&container),
                 has_fixed_mac: !endpoint.mac_address.is_empty(),
                 is_tied_to_id: network.is_tied_to_id(&container),
             })
@@ -96,7 +104,7 @@ async fn take(
     client: &Client,
     container: &Container,
     action: &Action,
-    network: &str,
+    network: &Destination,
 ) -> Result<()> {
     let id = &container.id;
     match action {
@@ -106,23 +114,8 @@ async fn take(
             .await
             .context("can't start it"),
         Action::Disconnect(previous) => client.disconnect_container(previous, id).await,
-        Action::Connect(settings) => {
-            let connect = async || {
-                let result = client.connect_container(network, id, settings).await;
-                Ok(result.map_err(|error| {
-                    let aliases = String::from_iter(
-                        settings
-                            .aliases
-                            .iter()
-                            .map(|alias| format!(" --alias {alias}")),
-                    );
-                    format!(
-                        "Docker to connect it ({error}): stop it, or if its address is taken, run \
-                         'docker network connect{aliases} {network} {id:.12}'"
-                    )
-                }))
-            };
-            wait(CONNECT_TIMEOUT, connect).await
+        Action::Connect(settings, assigned) => {
+            connect(client, id, network, settings, *assigned).await
         }
     }
 }

@@ -7,12 +7,10 @@ use anyhow::Result;
 use overlay_docker::replacement::Workload;
 use overlay_docker_api::Node;
 
-use super::network::destination;
-use super::plan::Plan;
 use crate::REACTION_TIMEOUT;
 use crate::dispatch::nodes::Nodes;
-use crate::node::work::containers::Plain;
-use crate::node::work::{Findings, Work};
+use crate::work::containers::{Destination, Plain};
+use crate::work::{Findings, Work};
 
 /// How long a broken node may delay the way back while a service is down.
 const EMERGENCY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -27,12 +25,13 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Asks all Linux nodes.
-    pub async fn take(nodes: &Nodes<'_>, plan: &Plan<'_>) -> Result<Self> {
-        let attachable = plan.moves.iter().filter(|one| one.wanted.attachable);
-        let networks = Vec::from_iter(
-            attachable.map(|one| destination(one.name(), one.old.as_ref().unwrap_or(&one.wanted))),
-        );
+    /// Asks the Linux nodes among `asked` about these services, and about the plain containers on these networks.
+    pub async fn take(
+        nodes: &Nodes<'_>,
+        asked: impl Iterator<Item = &Node>,
+        services: &[Workload],
+        networks: Vec<Destination>,
+    ) -> Result<Self> {
         let mut survey = Self::default();
         let is_searchable = |service: &&Workload| {
             service.awaits_node_with_data()
@@ -40,7 +39,7 @@ impl Survey {
                     .data_mounts()
                     .all(|mount| !mount.source.is_empty() && !mount.source.contains("{{"))
         };
-        let searched = plan.services.iter().filter(is_searchable);
+        let searched = services.iter().filter(is_searchable);
         let mounts = BTreeMap::from_iter(searched.map(|service| {
             (
                 service.name().to_owned(),
@@ -48,17 +47,14 @@ impl Survey {
             )
         }));
         // It is worth waiting for a node that may have a service's data.
-        let is_urgent = mounts.is_empty()
-            && plan
-                .services
-                .iter()
-                .any(|service| service.failure().is_some());
+        let is_urgent =
+            mounts.is_empty() && services.iter().any(|service| service.failure().is_some());
         let limit = if is_urgent {
             EMERGENCY_TIMEOUT
         } else {
             REACTION_TIMEOUT
         };
-        let linux = plan.nodes.iter().filter(|node| node.is_linux);
+        let linux = asked.filter(|node| node.is_linux);
         for (node, result) in nodes
             .run(&Work::Survey { networks, mounts }, linux, limit)
             .await?

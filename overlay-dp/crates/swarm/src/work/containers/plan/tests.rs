@@ -22,13 +22,19 @@ fn pass(container: &mut Container, phase: Phase, id: &str) -> String {
         is_temporary: id == "temporary",
         id: id.to_owned(),
         subnet: "10.0.1.0/24".parse().ok(),
+        taken: vec![[10, 0, 1, 66].into()],
+        goes_back: false,
     }];
     let actions = plan(container, phase, &networks)
         .into_iter()
-        .map(|(action, name)| {
+        .map(|(action, network)| {
+            let name = network.next_name();
             let endpoints = &mut container.network_settings.networks;
             match action {
-                Action::Connect(mut settings) => {
+                Action::Connect(mut settings, assigned) => {
+                    settings
+                        .ip_address
+                        .extend(assigned.map(|ip| ip.to_string()));
                     settings.network_id = id.to_owned();
                     endpoints.insert(name.to_owned(), *settings);
                     format!("+{name}")
@@ -99,5 +105,69 @@ fn a_container_that_the_migration_has_stopped_starts_with_its_address_on_either_
         let endpoint = &stopped.network_settings.networks["paas"];
         assert!(endpoint.driver_opts.is_empty());
         assert_eq!(endpoint.requested.ipv4_address, "10.0.1.9");
+    }
+}
+
+fn assign(container: &mut Container, network: &str, address: &str) {
+    let endpoints = &mut container.network_settings.networks;
+    endpoints.get_mut(network).unwrap().ip_address = address.to_owned();
+}
+
+#[test]
+fn the_latest_assigned_address_returns_without_becoming_a_fixed_one() {
+    for (address, requests, expected) in [
+        ("10.0.1.7", "-paas", "10.0.1.7"),
+        (
+            "10.0.1.8",
+            "-paas-migration +paas-migration -paas",
+            "10.0.1.8",
+        ),
+        ("10.0.1.66", "-paas-migration +paas-migration -paas", ""),
+        ("10.0.2.7", "-paas-migration +paas-migration -paas", ""),
+    ] {
+        let mut moving = container(json!({"Running": true}), "");
+        assign(&mut moving, "paas", "10.0.1.7");
+        pass(&mut moving, Phase::Connect, "temporary");
+        assign(&mut moving, "paas", address);
+        assert_eq!(pass(&mut moving, Phase::Disconnect, "temporary"), requests);
+        assign(&mut moving, "paas-migration", "10.255.255.2");
+        assert_eq!(pass(&mut moving, Phase::Reserve, "new"), "+paas");
+        let endpoint = &moving.network_settings.networks["paas"];
+        assert_eq!(endpoint.ip_address, expected);
+        assert!(endpoint.driver_opts.is_empty() && fixed_address(endpoint).is_none());
+    }
+}
+
+#[test]
+fn only_a_container_that_has_run_and_that_we_have_stopped_starts() {
+    for (error, from_dockers, from_ours) in [
+        ("no overlay-dp agent runs on this node", true, true),
+        (
+            "Could not attach to network old: network old not found",
+            true,
+            true,
+        ),
+        (
+            "attaching to network failed: context deadline exceeded",
+            false,
+            true,
+        ),
+        (
+            "driver failed programming external connectivity on endpoint overlay-dp-ui",
+            false,
+            false,
+        ),
+        (
+            "error while mounting volume: network is unreachable",
+            false,
+            false,
+        ),
+    ] {
+        let error = format!("failed to set up container networking: {error}");
+        let [exited, created] = ["exited", "created"]
+            .map(|status| container(json!({"Status": status, "Error": error}), ""));
+        assert_eq!(is_stopped_by_us(&exited, false), from_dockers, "{error}");
+        assert_eq!(should_start(&exited), from_ours, "{error}");
+        assert!(!should_start(&created));
     }
 }

@@ -1,0 +1,72 @@
+//! Generated stacks move to our driver and back, and must behave as if only the driver had changed.
+//!
+//! ```text
+//!   router, with the registry ─┬─ host1: the manager, where the commands run
+//!                              └─ host2, …: workers
+//! ```
+//!
+//! All rounds share one swarm. A round deploys a few stacks, moves them there and back with one
+//! command each, and deploys them again. Another stack never moves, and must keep its tasks.
+//!
+//! | module | job |
+//! |---|---|
+//! | `generate`, `stack` | choose a round from a seed, and write its stack files |
+//! | `swarm`, `command` | deploy the stacks; run, kill and resume our commands |
+//! | `observe` | takes snapshots through Docker's API |
+//! | `rules` | compares the snapshots before and after a step |
+//! | `round` | takes the steps, and reports the violations |
+//!
+//! `OVERLAY_DP_SEEDS` is the number of stacks, `OVERLAY_DP_FIRST_SEED` the first one's seed, and
+//! `OVERLAY_DP_NODES` the number of nodes.
+
+mod command;
+mod generate;
+mod observe;
+mod round;
+mod rules;
+mod stack;
+mod swarm;
+
+use std::time::Instant;
+
+use anyhow::{Context as _, ensure};
+use overlay_lab::setting;
+
+use super::install::with_nodes;
+use generate::Round;
+use swarm::Swarm;
+
+/// This round has most features of the generator, and kills a command while a node is paused.
+const FIRST_SEED: u64 = 356;
+const SEEDS: u64 = 5;
+
+#[test]
+fn stacks_behave_as_if_only_the_driver_had_changed() {
+    let mut seed = setting("OVERLAY_DP_FIRST_SEED").unwrap_or(FIRST_SEED);
+    let end = seed + setting("OVERLAY_DP_SEEDS").unwrap_or(SEEDS);
+    with_nodes(setting("OVERLAY_DP_NODES").unwrap_or(2), |bed| {
+        let swarm = Swarm::install(bed)?;
+        let mut failures = Vec::new();
+        while seed < end {
+            let (round, started) = (Round::generate(seed, end - seed), Instant::now());
+            let outcome = round::run(&swarm, &round);
+            let count = round.stacks.len() as u64;
+            let summary = format!(
+                "OVERLAY_DP_FIRST_SEED={seed} OVERLAY_DP_SEEDS={count}: {outcome} in {} s",
+                started.elapsed().as_secs()
+            );
+            println!("{summary}");
+            if !outcome.violated.is_empty() {
+                failures.push(summary);
+            }
+            seed += count;
+            if seed < end {
+                swarm.remove(&round.stacks).with_context(|| {
+                    format!("can't go on with seed {seed}\n{}", failures.join("\n"))
+                })?;
+            }
+        }
+        ensure!(failures.is_empty(), "{}", failures.join("\n"));
+        Ok(())
+    });
+}
