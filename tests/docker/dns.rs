@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
-use overlay_lab::{Dockerd, IMAGE, Lab, NameServer, Ns, Outside, Told, wait_until};
+use overlay_lab::{Dockerd, Host, IMAGE, Lab, NameServer, Ns, Outside, Told, wait_until};
 use overlay_netfilter::conntrack::{self, Filter};
 
 use super::bed::{SOON, ip};
@@ -80,7 +80,12 @@ pub fn queries_reach_their_server(
         is_answered(DOCKER, "erp.test")
     })?;
 
-    a_forged_response_opens_nothing(&custom, target)?;
+    let forger = NameServer::start(&custom, "127.0.0.13")?;
+    for name in ["pay.test", "unwatched.later.test", "audited.later.test"] {
+        forger.set(name, [outside.ip]);
+    }
+    forge(&custom, "pay.test", outside.ip)?;
+    ensure!(Told::connect(&custom, target).is_err());
 
     // Only the responses of the host's resolver allow addresses.
     chosen.set("pay.test", [outside.ip]);
@@ -92,23 +97,54 @@ pub fn queries_reach_their_server(
     for policy in ["pay", "dns"] {
         host.overlay(&format!("policy rm {policy}"))?;
     }
+    a_later_policy_admits_no_forged_address(host, &custom, target)?;
     one.docker("rm -f plain custom")?;
     two.docker("rm -f remote").map(drop)
 }
 
-/// The container answers the agent's queries to Docker's resolver by itself, for a name that its policy allows.
-fn a_forged_response_opens_nothing(container: &Ns, target: (IpAddr, u16)) -> Result<()> {
-    let forger = NameServer::start(container, "127.0.0.13")?;
-    forger.set("pay.test", [target.0]);
+/// The container forges responses while no policy has their names, and while one audits them.
+fn a_later_policy_admits_no_forged_address(
+    host: &Host,
+    container: &Ns,
+    target: (IpAddr, u16),
+) -> Result<()> {
+    let rule = "--network uber-net --egress --from container:custom --to dns:*.later.test";
+    let pings = || {
+        container
+            .run(&format!("ping -c 1 -W 1 {}", target.0))
+            .is_ok()
+    };
+    wait_until("no policy applies", SOON, pings)?;
+    forge(container, "unwatched.later.test", target.0)?;
+    host.overlay(&format!("policy add trial {rule} --audit"))?;
+    forge(container, "audited.later.test", target.0)?;
+    host.overlay(&format!("policy add later {rule}"))?;
+    wait_until("the policy applies", SOON, || !pings())?;
+    // Policies take effect in the order in which they were added.
+    host.overlay(&format!(
+        "policy add proof --network uber-net --egress --from container:custom --to {} --proto icmp",
+        target.0
+    ))?;
+    wait_until("the policies apply", SOON, pings)?;
+    ensure!(
+        Told::connect(container, target).is_err(),
+        "a forged address is admitted"
+    );
+    ["trial", "later", "proof"]
+        .iter()
+        .try_for_each(|name| host.overlay(&format!("policy rm {name}")).map(drop))
+}
+
+/// The container looks up a name, and has its own server answer the agent's queries to Docker's resolver.
+fn forge(container: &Ns, name: &str, ip: IpAddr) -> Result<()> {
     container.run(
         "nft add table ip forge; add chain ip forge out { type nat hook output priority -150; }; \
-         add rule ip forge out ip saddr 127.0.0.12 dnat to 127.0.0.13",
+         add rule ip forge out ip saddr 127.0.0.12 meta l4proto { tcp, udp } dnat to 127.0.0.13:53",
     )?;
     // The agent's idle sockets have conntrack entries.
     let flush = || container.within(|| Ok(conntrack::delete(Filter::All, |_| true)?));
     flush()?;
-    resolves(container, DOCKER, "pay.test", target.0)?;
-    ensure!(Told::connect(container, target).is_err());
+    resolves(container, DOCKER, name, ip)?;
     container.run("nft delete table ip forge")?;
     flush().map(drop)
 }

@@ -5,15 +5,15 @@
 //! with any change of the names, and is renewed in the background for the changes that they don't show.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{RData, RecordType};
-use overlay_core::model::Vni;
 
 use crate::answer::Random;
 use crate::wire::is_truncated;
-use crate::{Names, Question, SwarmAnswer, addresses_in, encode, find};
+use crate::{Names, Question, ServiceName, addresses_in, encode, find};
 
 /// The age from which a query has a confirmation renewed.
 const RENEW_AFTER: Duration = Duration::from_secs(1);
@@ -41,6 +41,8 @@ pub struct Confirmed {
 struct Entry {
     /// In ascending order.
     records: Vec<RData>,
+    /// The containers behind those addresses that aren't the service's.
+    containers: Vec<(IpAddr, String)>,
     ttl: u32,
     /// The version of the names for which this holds.
     serial: u32,
@@ -62,18 +64,7 @@ impl ConfirmedAnswers {
         if entry.serial != names.serial() || now >= entry.expires {
             return None;
         }
-        let mut records = entry.records.clone();
-        Random(seed).shuffle(&mut records);
-        let message = question.response(ResponseCode::NoError);
-        // Docker's response has no OPT record, so it may still fit.
-        let response = encode::with_answers(
-            &message,
-            &records,
-            entry.ttl,
-            &[],
-            question.loopback_limit(),
-        )
-        .filter(|response| !is_truncated(response))?;
+        let response = encode_whole(question, entry.records.clone(), entry.ttl, seed)?;
         let needs_renewal = now >= entry.renew_at;
         if needs_renewal {
             entry.renew_at = now + RENEW_AFTER;
@@ -84,48 +75,85 @@ impl ConfirmedAnswers {
         })
     }
 
-    /// Records the [completed](SwarmAnswer::complete) response for a client on these networks. It only counts
-    /// if the names will show when one of its addresses is withdrawn.
+    /// Returns those addresses of an expired confirmation that still have the name. This is for when Docker is slow.
+    pub fn respond_expired(&self, service: &ServiceName<'_>, seed: u64) -> Option<Vec<u8>> {
+        let entry = self.0.get(&key(service.question))?;
+        let mut records = entry.records.clone();
+        let has_same_container = |ip| {
+            let mut known = entry.containers.iter();
+            known.any(|(own, name)| *own == ip && service.container_at(ip) == Some(name))
+        };
+        records.retain(|record| {
+            record
+                .ip_addr()
+                .is_some_and(|ip| service.owns(ip) || has_same_container(ip))
+        });
+        if records.is_empty() && !entry.records.is_empty() {
+            return None;
+        }
+        encode_whole(service.question, records, 0, seed)
+    }
+
+    /// Ends a confirmation, because Docker no longer has the name.
+    pub fn remove(&mut self, question: &Question) {
+        self.0.remove(&key(question));
+    }
+
+    /// Records Docker's [corrected](ServiceName::correct) response to a query that was sent when the names had this
+    /// `serial`. It only counts if the names will show when one of its addresses is withdrawn.
     pub fn record(
         &mut self,
-        names: &Names,
-        networks: &[Vni],
-        question: &Question,
-        ours: &SwarmAnswer,
+        service: &ServiceName<'_>,
+        serial: u32,
         response: &[u8],
         now: Instant,
     ) {
         if is_truncated(response) {
             return;
         }
-        let (key, mut addresses) = (key(question), addresses_in(question, response));
+        let (key, mut addresses) = (
+            key(service.question),
+            addresses_in(service.question, response),
+        );
         let previous = self.0.remove(&key);
-        if !SwarmAnswer::tracks_all(
-            names,
-            networks,
-            question,
-            addresses.iter().map(|(ip, _)| *ip),
-        ) {
+        if !service.exists() || !addresses.iter().all(|(ip, _)| service.tracks(*ip)) {
             return;
         }
         addresses.sort_unstable();
         let records = Vec::from_iter(addresses.iter().map(|(ip, _)| RData::from(*ip)));
         let stable_since = previous
-            .filter(|previous| previous.serial == ours.serial && previous.records == records)
+            .filter(|previous| previous.serial == serial && previous.records == records)
             .map_or(now, |previous| previous.stable_since);
         if self.0.len() >= CAPACITY {
             self.0.clear();
         }
+        let others = addresses.iter().filter(|(ip, _)| !service.owns(*ip));
         let entry = Entry {
             records,
+            containers: others
+                .filter_map(|(ip, _)| Some((*ip, service.container_at(*ip)?.to_owned())))
+                .collect(),
             ttl: addresses.first().map_or(0, |(_, ttl)| *ttl),
-            serial: ours.serial,
+            serial,
             stable_since,
             renew_at: now + RENEW_AFTER,
             expires: now + (now - stable_since).clamp(MIN_LIFETIME, MAX_LIFETIME),
         };
         self.0.insert(key, entry);
     }
+}
+
+/// Returns `None` if not all records fit. Docker's response has no OPT record, so they may still fit in that one.
+fn encode_whole(
+    question: &Question,
+    mut records: Vec<RData>,
+    ttl: u32,
+    seed: u64,
+) -> Option<Vec<u8>> {
+    Random(seed).shuffle(&mut records);
+    let message = question.response(ResponseCode::NoError);
+    encode::with_answers(&message, &records, ttl, &[], question.loopback_limit())
+        .filter(|response| !is_truncated(response))
 }
 
 fn key(question: &Question) -> (String, RecordType) {

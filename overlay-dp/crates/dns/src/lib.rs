@@ -3,6 +3,7 @@
 //!
 //! - [`Names`] knows the names of each network's endpoints, and [`answer`] makes DNS messages of
 //!   them. Neither uses sockets, clocks or random number generators: randomness is an argument.
+//! - [`path::decide`] chooses who answers a query.
 //! - [`Forwarder`] asks the host's resolvers about names that aren't ours.
 //! - [`serve_stream`] speaks DNS over TCP, and a [`Quota`] limits the sockets held for a client.
 //!
@@ -35,6 +36,7 @@ mod forward;
 #[doc(hidden)]
 pub mod fuzzing;
 mod names;
+pub mod path;
 mod question;
 mod quota;
 mod resolv;
@@ -54,5 +56,5 @@ pub use question::{Question, Transport};
 pub use quota::{Pool, Quota, Slot};
 pub use resolv::{name_servers, search_domains};
 pub use stream::{IDLE_TIMEOUT, exchange_tcp, serve_stream};
-pub use swarm::{AGENT_MARK, SwarmAnswer, SwarmNames, without_forwarding};
+pub use swarm::{AGENT_MARK, ServiceName, without_forwarding};
 pub use upstream::receive_udp;

@@ -18,7 +18,7 @@ pub struct Names {
     /// are missing.
     published: BTreeMap<(Vni, String), Vec<ServicePort>>,
     /// What else is needed to stand in for Docker's resolver.
-    pub swarm: crate::SwarmNames,
+    pub(crate) swarm: crate::swarm::SwarmNames,
     /// The hosts whose tasks are [unconfirmed](overlay_core::backends::Health::Unconfirmed).
     pub silent_hosts: BTreeSet<HostId>,
     /// The SOA's serial number, which counts changes.
@@ -41,6 +41,11 @@ pub(crate) struct Zone {
     called: BTreeMap<String, Vec<Key>>,
     /// By service, in lower case. The keys are sorted and unique.
     services: BTreeMap<String, Vec<Key>>,
+    /// Swarm's tasks by their own aliases, likewise.
+    task_aliases: BTreeMap<String, Vec<Key>>,
+    /// The service that has last had each of Swarm's VIPs, in lower case, until a container gets the address.
+    /// Docker's resolver may keep an alias beyond the removal of its service.
+    vip_owners: BTreeMap<IpAddr, String>,
     addresses: BTreeMap<IpAddr, Vec<Key>>,
     /// Services with VIPs, by [`inverted`] name.
     vips: BTreeMap<String, Vips>,
@@ -173,7 +178,14 @@ impl Names {
         ports.map_or(&[], Vec::as_slice)
     }
 
-    pub(crate) fn serial(&self) -> u32 {
+    pub(crate) fn set_vip_owner(&mut self, vni: Vni, vip: IpAddr, service: String) {
+        if let Some(zone) = self.zones.get_mut(&vni) {
+            zone.vip_owners.insert(vip, service);
+        }
+    }
+
+    /// A number that differs after each change.
+    pub fn serial(&self) -> u32 {
         self.serial
     }
 
@@ -236,6 +248,21 @@ impl Zone {
         self.services.get(service).map(Vec::as_slice)
     }
 
+    /// Swarm's tasks whose own specs have an alias.
+    pub fn tasks_with_alias(&self, alias: &str) -> impl Iterator<Item = &Endpoint> {
+        let keys = self.task_aliases.get(alias).into_iter().flatten();
+        keys.filter_map(|key| self.endpoint(key))
+    }
+
+    /// The service of Swarm that has, or has last had, a VIP.
+    pub fn vip_owner(&self, vip: IpAddr) -> Option<&str> {
+        self.vip_owners.get(&vip).map(String::as_str)
+    }
+
+    pub fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+        self.endpoints.values()
+    }
+
     pub fn has_services(&self) -> bool {
         !self.services.is_empty()
     }
@@ -262,6 +289,26 @@ impl Zone {
         }
         if let Some(service) = &endpoint.service {
             add(&mut self.services, service.to_ascii_lowercase(), &key);
+            let is_inside = |vip: &IpAddr| {
+                self.network
+                    .iter()
+                    .any(|network| network.subnet.contains(*vip))
+            };
+            // Swarm may have given a withdrawn task's VIP to somebody else.
+            let is_free =
+                |vip: &IpAddr| !self.vip_owners.contains_key(vip) && self.at(*vip).is_none();
+            if let Some(vip) = endpoint
+                .swarm_vip
+                .filter(|vip| is_inside(vip) && (!endpoint.unready || is_free(vip)))
+            {
+                self.vip_owners.insert(vip, service.to_ascii_lowercase());
+            }
+        }
+        for ip in &endpoint.ips {
+            self.vip_owners.remove(ip);
+        }
+        for alias in task_aliases(&endpoint) {
+            add(&mut self.task_aliases, alias, &key);
         }
         self.endpoints.insert(key, endpoint);
     }
@@ -277,10 +324,18 @@ impl Zone {
         if let Some(service) = &endpoint.service {
             take(&mut self.services, service.to_ascii_lowercase(), key);
         }
+        for alias in task_aliases(&endpoint) {
+            take(&mut self.task_aliases, alias, key);
+        }
         for ip in &endpoint.ips {
             take(&mut self.addresses, *ip, key);
         }
     }
+}
+
+fn task_aliases(endpoint: &Endpoint) -> impl Iterator<Item = String> {
+    let aliases = endpoint.task_spec.iter().flat_map(|spec| &spec.aliases);
+    aliases.map(|alias| alias.to_ascii_lowercase())
 }
 
 fn other_names(endpoint: &Endpoint) -> impl Iterator<Item = &String> {

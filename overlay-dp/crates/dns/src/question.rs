@@ -108,16 +108,22 @@ impl Question {
 
     /// The questions for a name's IPv4 and IPv6 addresses. There are none if the name is invalid.
     pub fn for_addresses(name: &str) -> Vec<Question> {
-        let question = |kind| {
-            let mut message = Message::query();
-            message.metadata.recursion_desired = true;
-            message.add_query(Query::query(Name::from_ascii(name).ok()?, kind));
-            Question::parse(&message.to_vec().ok()?, Transport::Tcp).ok()
-        };
         [RecordType::A, RecordType::AAAA]
             .into_iter()
-            .filter_map(question)
+            .filter_map(|kind| Question::new(Name::from_ascii(name).ok()?, kind))
             .collect()
+    }
+
+    /// The question for the name of an address.
+    pub fn for_name_of(ip: std::net::IpAddr) -> Option<Question> {
+        Question::new(ip.into(), RecordType::PTR)
+    }
+
+    fn new(name: Name, kind: RecordType) -> Option<Question> {
+        let mut message = Message::query();
+        message.metadata.recursion_desired = true;
+        message.add_query(Query::query(name, kind));
+        Question::parse(&message.to_vec().ok()?, Transport::Tcp).ok()
     }
 
     /// The name that it asks about, in lower case and without the final dot. Bytes that host names

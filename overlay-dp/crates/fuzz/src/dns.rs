@@ -39,6 +39,7 @@ fn names() -> Names {
                 network_id: None,
                 swarm_vip: None,
                 assigned: None,
+                task_spec: None,
             },
         );
     }

@@ -9,6 +9,7 @@
 mod containers;
 mod heartbeat;
 mod inherited;
+mod local;
 mod sockets;
 mod upstream;
 
@@ -30,7 +31,8 @@ use super::resolver::Resolver;
 use crate::local::Sandbox;
 use containers::Containers;
 pub use inherited::InheritedSockets;
-pub use upstream::{DockerResolver, SERVICE_TIMEOUT};
+pub use local::{LocalReply, SERVICE_TIMEOUT};
+pub use upstream::DockerResolver;
 
 /// Redirects the queries of Docker's containers to the agent.
 pub struct DockerDns {

@@ -33,11 +33,12 @@ use client::Scope;
 use docker::DockerDns;
 pub use docker::InheritedSockets;
 use gateway::Gateway;
+pub use overlay_dns::path::Verdict;
 pub use podman::remove_redirect;
 pub use resolver::Resolver;
 pub use seen::SeenNames;
 use thread::DnsThread;
-pub use watch::{Resolution, Servers, Verdict, Watch};
+pub use watch::{Resolution, Servers, Watch};
 
 use crate::datapath::DnsQueue;
 use crate::desired::{Delta, Port, Router, Service};
@@ -195,11 +196,8 @@ impl Dns {
     /// Applies the change of a service.
     pub fn on_service(&self, Delta { key, before, after }: &Delta<String, Service>) {
         self.change(|names| {
-            let [old, new] =
-                [before, after].map(|service| Some(&service.as_ref()?.swarm.as_ref()?.aliases[..]));
-            names
-                .swarm
-                .set_aliases(key, old.unwrap_or_default(), new.unwrap_or_default());
+            let [old, new] = [before, after].map(|service| service.as_ref()?.swarm.as_ref());
+            names.swarm_service_set(key, old, new);
             if let Some(Service { vni, .. }) = before {
                 names.service_set(*vni, key, &[]);
                 names.service_ports_set(*vni, key, &[]);

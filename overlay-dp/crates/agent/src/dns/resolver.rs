@@ -2,7 +2,7 @@
 //! overlay are answered at once, and need none of the slots in which other queries wait.
 
 mod forward;
-mod swarm;
+mod lookup;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,23 +12,21 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use overlay_core::model::Vni;
-use overlay_dns::{
-    Forwarder, Names, Outcome, Pool, Slot, SwarmAnswer, Transport, aardvark, answer, answer_link,
-    serve_stream,
-};
+use overlay_dns::{Forwarder, Names, Pool, Slot, Transport, answer_link, serve_stream};
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::client::{Client, Scope};
+use super::client::Client;
 use super::counters::Counters;
 use super::docker::DockerResolver;
 use super::podman::Podman;
 use super::restored::Restored;
-use super::watch::{Verdict, Watch};
+use super::watch::Watch;
 use crate::datapath::{DnsQueue, count};
+use lookup::Lookup;
 
 /// How long after a restart other hosts may take to announce their endpoints. Until they have, no
 /// container is told that a name doesn't exist.
@@ -89,15 +87,6 @@ pub struct Query {
     pub transport: Transport,
     /// Where it goes if the overlay has no answer.
     pub upstream: Upstream,
-}
-
-/// What can be said about a query without waiting.
-enum Step {
-    Respond(Vec<u8>),
-    Drop,
-    /// Another host may still announce the name.
-    Learn(Slot),
-    Forward(Slot, Outcome),
 }
 
 impl Resolver {
@@ -163,13 +152,11 @@ impl Resolver {
         query: Query,
         send: impl FnOnce(Vec<u8>) + Send + 'static,
     ) {
-        match self.begin(&query) {
-            Step::Respond(response) => send(response),
-            Step::Drop => {}
-            waiting => {
-                let this = Arc::clone(self);
-                tokio::spawn(async move { this.finish(&query, waiting).await.map(send) });
-            }
+        let lookup = Lookup::begin(self, query);
+        if lookup.waits() {
+            tokio::spawn(async move { lookup.finish().await.map(send) });
+        } else if let Some(response) = lookup.into_response() {
+            send(response);
         }
     }
 
@@ -216,98 +203,10 @@ impl Resolver {
     async fn respond_paced(self: &Arc<Self>, query: Query) -> Option<Vec<u8>> {
         query.client.throttle().await;
         query.client.charge(1, Instant::now());
-        let response = self.finish(&query, self.begin(&query)).await?;
-        query.client.charge_response(&response);
+        let client = Arc::clone(&query.client);
+        let response = Lookup::begin(self, query).finish().await?;
+        client.charge_response(&response);
         Some(response)
-    }
-
-    fn begin(self: &Arc<Self>, query: &Query) -> Step {
-        let is_learning = self.is_learning();
-        if !is_learning {
-            self.release_restored();
-        }
-        if let Some(response) = self.answer_link(query) {
-            count(&self.counters.answered);
-            return Step::Respond(response);
-        }
-        let Scope {
-            networks,
-            is_isolated,
-            ports,
-        } = &*query.client.scope.read();
-        let (message, transport) = (&query.message, query.transport);
-        let is_docker = matches!(query.upstream, Upstream::Docker(_));
-        let outcome = {
-            let (names, mut networks) = (self.names.read(), networks.clone());
-            networks.retain(|vni| !is_docker || !names.is_swarm(*vni));
-            answer(&names, &networks, message, transport, rand::random())
-        };
-        let respond = |counter, response| {
-            count(counter);
-            Step::Respond(response)
-        };
-        let Counters {
-            answered, unfit, ..
-        } = &self.counters;
-        if let Outcome::Forward(question) = &outcome
-            && let Some(response) = self.confirmed_response(query, question)
-        {
-            return respond(answered, response);
-        }
-        // While the outside's resolvers are silent, Docker still answers for containers' names, which need slots too.
-        if let Upstream::Docker(docker) = &query.upstream
-            && query.client.quota.is_running_out()
-        {
-            docker.shed_queries();
-        }
-        let bridges = self.podman.bridges_of(ports);
-        if let Outcome::Forward(question) | Outcome::Unknown { question, .. } = &outcome
-            && let Some(response) = aardvark::answer(&bridges, question)
-        {
-            return respond(answered, response);
-        }
-        let is_isolated = *is_isolated && bridges.iter().all(|bridge| bridge.is_internal);
-        match outcome {
-            Outcome::Ignore => {
-                count(&self.counters.ignored);
-                Step::Drop
-            }
-            // Docker's resolver would forward the message, whatever it contains.
-            Outcome::Unfit(bytes)
-                if !is_docker || self.watch.verdict(ports, "") == Verdict::Refused =>
-            {
-                respond(unfit, bytes)
-            }
-            Outcome::Answer { bytes, found } if found || !is_learning => respond(answered, bytes),
-            _ if is_learning => self.slot(&query.client).map_or(Step::Drop, Step::Learn),
-            // Docker's resolver has names of its own in the network.
-            Outcome::Unknown {
-                bytes, is_private, ..
-            } if is_isolated || (is_private && !is_docker) => respond(answered, bytes),
-            Outcome::Forward(question) if is_isolated => respond(answered, question.no_such_name()),
-            outcome => match self.slot(&query.client) {
-                Some(slot) => Step::Forward(slot, outcome),
-                None => self.without_slot(query, networks, outcome),
-            },
-        }
-    }
-
-    /// Handles a query that can't wait for another resolver.
-    fn without_slot(&self, query: &Query, networks: &[Vni], outcome: Outcome) -> Step {
-        let (Outcome::Forward(question) | Outcome::Unknown { question, .. }) = outcome else {
-            return Step::Drop;
-        };
-        if let Upstream::Docker(docker) = &query.upstream {
-            docker.shed_queries();
-            if let Some(ours) = SwarmAnswer::find(&self.names.read(), networks, &question) {
-                return Step::Respond(ours.complete(&question, None, rand::random()));
-            }
-        }
-        match query.transport {
-            Transport::Tcp => Step::Respond(question.failure()),
-            // The client repeats the query, and by then a slot may be free.
-            Transport::Udp { .. } => Step::Drop,
-        }
     }
 
     /// Answers a query for an alias of Docker's `--link`. On Swarm's networks, Docker's resolver does that.
@@ -343,21 +242,11 @@ impl Resolver {
         }
     }
 
-    async fn finish(self: &Arc<Self>, query: &Query, mut step: Step) -> Option<Vec<u8>> {
-        loop {
-            match step {
-                Step::Respond(response) => return Some(response),
-                Step::Drop => return None,
-                Step::Forward(_slot, outcome) => return self.forward(query, outcome).await,
-                Step::Learn(slot) => {
-                    let mut has_learned = self.has_learned.subscribe();
-                    let learned = async { has_learned.wait_for(|it| *it).await.is_ok() };
-                    let _ = timeout_at(self.learned.into(), learned).await;
-                    drop(slot);
-                    step = self.begin(query);
-                }
-            }
-        }
+    /// Returns once [`Resolver::is_learning`] is false.
+    async fn wait_until_learned(&self) {
+        let mut has_learned = self.has_learned.subscribe();
+        let learned = async { has_learned.wait_for(|is_over| *is_over).await.is_ok() };
+        let _ = timeout_at(self.learned.into(), learned).await;
     }
 
     fn slot(&self, client: &Client) -> Option<Slot> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use overlay_api::NetnsSpec;
 use overlay_core::policy::DnsRules;
+use overlay_dns::path::Verdict;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
@@ -46,17 +47,6 @@ pub enum Servers {
     OfPodman(u32),
 }
 
-/// What a Docker container's enforced policies say about an outside name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// They have no effect on the query.
-    Unrestricted,
-    /// The response opens addresses, so the container must not be able to forge it.
-    Allowed,
-    /// The query must not leave the host.
-    Refused,
-}
-
 /// The policies and lookups of all containers.
 pub struct Watch {
     /// By ifindex.
@@ -77,8 +67,12 @@ struct Watched {
     governs_outside: bool,
     is_internal: bool,
     has_foreign_networks: bool,
+    /// Docker's names for the container's networks.
+    network_names: Vec<String>,
     servers: Servers,
-    links: BTreeMap<String, String>,
+    /// `None` until Docker has shown them.
+    links: Option<BTreeMap<String, String>>,
+    ip: Option<IpAddr>,
     seen: Mutex<SeenNames>,
 }
 
@@ -137,13 +131,22 @@ impl Watch {
             self.unsaved.lock().insert(ifindex);
             return;
         };
+        let (labels, servers) = (&port.port.labels, Servers::of(&port.port));
+        // Swarm's tasks have no links.
+        let knows_links = servers != Servers::Unknown || labels.service_id.is_some();
         let watched = Watched {
             rules: port.policies.dns.clone().unwrap_or_default(),
             governs_outside: port.governs_outside(),
             is_internal: port.is_internal,
             has_foreign_networks: port.port.labels.foreign_networks().next().is_some(),
-            servers: Servers::of(&port.port),
-            links: port.port.labels.links.clone(),
+            network_names: labels
+                .networks
+                .iter()
+                .map(|network| network.name.clone())
+                .collect(),
+            servers,
+            links: knows_links.then(|| labels.links.clone()),
+            ip: port.port.endpoint.ips.first().copied(),
             seen,
         };
         ports.insert(ifindex, watched);
@@ -175,7 +178,39 @@ impl Watch {
         let all = self.ports.read();
         ports
             .iter()
-            .find_map(|ifindex| all.get(ifindex)?.links.get(alias).cloned())
+            .find_map(|ifindex| all.get(ifindex)?.links.as_ref()?.get(alias).cloned())
+    }
+
+    /// Whether the container with these ports may have a link with this alias.
+    pub fn may_be_link(&self, ports: &[u32], alias: &str) -> bool {
+        self.any(ports, |port| {
+            port.links
+                .as_ref()
+                .is_none_or(|links| links.contains_key(alias))
+        })
+    }
+
+    /// Whether Docker's names for the networks of the container with these ports match.
+    pub fn network_names_match(&self, ports: &[u32], matches: impl Fn(&[String]) -> bool) -> bool {
+        self.any(ports, |port| matches(&port.network_names))
+    }
+
+    /// Whether the container with these ports is also on networks of other drivers.
+    pub fn has_foreign_networks(&self, ports: &[u32]) -> bool {
+        self.any(ports, |port| port.has_foreign_networks)
+    }
+
+    /// An address of the container with these ports.
+    pub fn address(&self, ports: &[u32]) -> Option<IpAddr> {
+        self.ports.read().get(ports.first()?)?.ip
+    }
+
+    fn any(&self, ports: &[u32], matches: impl Fn(&Watched) -> bool) -> bool {
+        let all = self.ports.read();
+        ports
+            .iter()
+            .filter_map(|ifindex| all.get(ifindex))
+            .any(matches)
     }
 
     /// Records that the current containers may have made lookups before this agent's start.
@@ -220,6 +255,8 @@ impl Watch {
             Verdict::Refused
         } else if ways_out.iter().any(|port| port.rules.allows(name)) {
             Verdict::Allowed
+        } else if ways_out.iter().any(|port| port.rules.names(name)) {
+            Verdict::Audited
         } else {
             Verdict::Unrestricted
         }
@@ -261,34 +298,31 @@ impl Watch {
         std::mem::take(&mut self.refused.lock())
     }
 
-    /// Records a response, and waits until the policies that have its name admit its addresses. Returns
-    /// false if an enforced policy can't.
-    pub async fn on_response(
-        &self,
-        ports: Vec<u32>,
-        name: String,
-        addresses: Vec<(IpAddr, u32)>,
-    ) -> bool {
-        let (mut is_named, mut is_enforced) = (false, false);
-        for ifindex in &ports {
-            if let Some(port) = self.ports.read().get(ifindex) {
-                if port
+    /// Records the addresses that the container with these ports gets for a name.
+    pub fn record(&self, ports: &[u32], name: &str, addresses: &[(IpAddr, u32)]) {
+        for ifindex in ports {
+            if let Some(port) = self.ports.read().get(ifindex)
+                && port
                     .seen
                     .lock()
-                    .insert(&name, addresses.iter().map(|(ip, _)| *ip))
-                {
-                    self.unsaved.lock().insert(*ifindex);
-                }
-                is_named |= port.rules.names(&name);
-                is_enforced |= port.rules.allows(&name);
+                    .insert(name, addresses.iter().map(|(ip, _)| *ip))
+            {
+                self.unsaved.lock().insert(*ifindex);
             }
         }
-        if !is_named || addresses.is_empty() {
+    }
+
+    /// Records a response that the container can't have forged, and waits until the policies that have its name admit
+    /// its addresses. Returns false if an enforced policy can't.
+    pub async fn admit(&self, ports: &[u32], name: String, addresses: Vec<(IpAddr, u32)>) -> bool {
+        self.record(ports, &name, &addresses);
+        if addresses.is_empty() || !self.any(ports, |port| port.rules.names(&name)) {
             return true;
         }
+        let is_enforced = self.any(ports, |port| port.rules.allows(&name));
         let (allowed, is_allowed) = oneshot::channel();
         let resolution = Resolution {
-            ports,
+            ports: ports.to_vec(),
             name,
             addresses,
             allowed,

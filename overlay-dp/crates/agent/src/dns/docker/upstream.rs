@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use overlay_dns::{Question, Transport, exchange_tcp, is_answer, receive_udp, without_forwarding};
+use overlay_dns::{Transport, exchange_tcp, receive_udp};
 use parking_lot::Mutex;
 use rustix::net::SocketType;
 use tokio::net::{TcpSocket, UdpSocket};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::sockets;
 use crate::dns::resolver::PORT;
@@ -21,8 +21,6 @@ use crate::dns::resolver::PORT;
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// The same while the container runs out of slots. Docker has probably dropped the query then, or its servers are silent.
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long Docker's resolver may take for a service's name. Older ones don't respond if they lack it.
-pub const SERVICE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most sockets that are kept for a container's next queries.
 const MAX_IDLE: usize = 32;
 
@@ -89,7 +87,7 @@ impl DockerResolver {
     }
 
     /// The same resolver at port 53. Docker translates that to one port for UDP, and another for TCP.
-    fn for_any_transport(&self) -> DockerResolver {
+    pub(super) fn for_any_transport(&self) -> DockerResolver {
         DockerResolver {
             address: (self.address.ip(), PORT).into(),
             ..self.clone()
@@ -120,33 +118,6 @@ impl DockerResolver {
         tokio::select! {
             response = asking => Ok(response?),
             () = self.sandbox.query_timeout() => bail!("Docker's resolver does not respond"),
-        }
-    }
-
-    /// Returns the response of Docker's resolver if the name is one of its own.
-    pub async fn ask_without_forwarding(
-        &self,
-        question: &Question,
-        transport: Transport,
-        limit: Duration,
-    ) -> Option<Vec<u8>> {
-        let (docker, message) = (
-            self.for_any_transport(),
-            without_forwarding(&question.to_vec()),
-        );
-        let ask = async |transport| {
-            timeout(limit, docker.ask(&message, transport))
-                .await
-                .ok()?
-                .ok()
-                .filter(|response| is_answer(response))
-        };
-        // For an unknown name over TCP, Docker would connect to its servers before it fails.
-        let response = ask(Transport::UDP).await?;
-        if transport == Transport::Tcp {
-            ask(transport).await
-        } else {
-            Some(response)
         }
     }
 

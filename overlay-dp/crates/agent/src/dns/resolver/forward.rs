@@ -1,24 +1,23 @@
 //! Asks other resolvers about the names that the overlay doesn't have.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use overlay_dns::path::Action;
 use overlay_dns::{
-    ForwardOptions, ForwardResult, Outcome, Question, addresses_in, completed_name,
-    confirms_absence, is_answer,
+    ForwardOptions, ForwardResult, Question, addresses_in, completed_name, confirms_absence,
+    is_answer,
 };
 use tokio::time::timeout;
 
 use super::{Query, Resolver, Upstream};
 use crate::datapath::count;
 use crate::dns::docker::{DockerResolver, SERVICE_TIMEOUT};
-use crate::dns::watch::{Servers, Verdict};
+use crate::dns::watch::Servers;
 
 /// How long the host's resolvers may take: as long as glibc waits, in two attempts.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long Docker's resolver may take for a name in a policy, which is rarely one of its own.
-const ALIAS_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Resolver {
     /// The addresses of these servers, which are the host's if there are none. Returns `None` if the
@@ -49,29 +48,18 @@ impl Resolver {
         self.forwarder.has_server(ip)
     }
 
-    pub(super) async fn forward(&self, query: &Query, outcome: Outcome) -> Option<Vec<u8>> {
-        count(&self.counters.forwarded);
-        // `own` is the response if nobody else knows the name either.
-        let (question, own) = match (outcome, &query.upstream) {
-            (Outcome::Forward(question), _) => (question, None),
-            (
-                Outcome::Unknown {
-                    question,
-                    bytes,
-                    is_private,
-                },
-                _,
-            ) => (question, Some((bytes, is_private))),
-            (_, Upstream::Docker(docker)) => {
-                return docker.ask(&query.message, query.transport).await.ok();
-            }
-            _ => return None,
-        };
+    /// Carries out an action for a name that neither the overlay nor Docker has. Returns `None` for a failure.
+    pub(super) async fn forward(
+        &self,
+        query: &Query,
+        question: &Question,
+        action: Action,
+    ) -> Option<Vec<u8>> {
         let ports = query.client.scope.read().ports.clone();
-        let response = match &query.upstream {
+        match &query.upstream {
             Upstream::Docker(docker) => {
                 let response = self
-                    .forward_for_docker(query, &question, docker, ports.clone())
+                    .forward_for_docker(query, question, docker, action, &ports)
                     .await;
                 if confirms_absence(response.as_deref(), true) && self.may_have_links(query) {
                     // Docker shows a container's links together with its servers, once it runs.
@@ -83,19 +71,21 @@ impl Resolver {
             }
             Upstream::Host { search } => {
                 let servers = self.podman.resolvers_of(&ports).await;
-                let response = self.ask_host(&question, &servers, *search).await;
-                let name = completed_name(&question, &response).unwrap_or_else(|| question.name());
+                let response = self.ask_host(question, &servers, *search).await;
+                let name = completed_name(question, &response).unwrap_or_else(|| question.name());
                 self.watch
-                    .on_response(ports, name, addresses_in(&question, &response))
+                    .admit(&ports, name, addresses_in(question, &response))
                     .await
                     .then_some(response)
             }
-        };
-        match own {
-            Some((own, is_private)) if confirms_absence(response.as_deref(), is_private) => {
-                Some(own)
-            }
-            _ => response.or_else(|| Some(question.failure())),
+        }
+    }
+
+    /// Leaves a message that we can't parse to Docker's resolver.
+    pub(super) async fn forward_unparsed(&self, query: &Query) -> Option<Vec<u8>> {
+        match &query.upstream {
+            Upstream::Docker(docker) => docker.ask(&query.message, query.transport).await.ok(),
+            Upstream::Host { .. } => None,
         }
     }
 
@@ -109,50 +99,45 @@ impl Resolver {
         query: &Query,
         question: &Question,
         docker: &DockerResolver,
-        ports: Vec<u32>,
+        action: Action,
+        ports: &[u32],
     ) -> Option<Vec<u8>> {
-        let (
-            name,
-            Query {
-                client, transport, ..
-            },
-        ) = (question.name(), query);
-        let ask_locally = |limit| docker.ask_without_forwarding(question, *transport, limit);
-        if let Some(response) = self.resolve_service(query, question).await {
-            return Some(response);
-        }
         if !question.is_about_addresses() {
-            self.watch.on_other_type(&ports);
+            self.watch.on_other_type(ports);
         }
-        let response = match self.watch.verdict(&ports, &name) {
-            Verdict::Unrestricted => docker.ask(&query.message, *transport).await.ok()?,
-            Verdict::Refused => {
-                return Some(ask_locally(SERVICE_TIMEOUT).await.unwrap_or_else(|| {
-                    count(&self.counters.refused);
-                    self.watch.on_refused(&ports, name);
-                    // With any other error, the C library would not go on to its next search domain.
-                    question.no_such_name()
-                }));
-            }
-            Verdict::Allowed => {
-                if !client.is_outside_name(&name, Instant::now()) {
-                    if let Some(alias) = ask_locally(ALIAS_TIMEOUT).await {
-                        return Some(alias);
-                    }
-                    client.add_outside_name(name.clone(), Instant::now());
-                }
-                // Docker's resolver runs in the container's namespace, where CAP_NET_RAW can forge its responses.
-                match self.watch.servers(&ports).await {
-                    Servers::Outside(servers) => self.ask_host(question, &servers, false).await,
-                    Servers::Inside => docker.ask(&question.to_vec(), *transport).await.ok()?,
-                    Servers::Unknown | Servers::OfPodman(_) => return None,
-                }
-            }
+        if action == Action::Refuse {
+            count(&self.counters.refused);
+            self.watch.on_refused(ports, question.name());
+            // With any other error, the C library would not go on to its next search domain.
+            return Some(question.no_such_name());
+        }
+        // Docker's resolver runs in the container's namespace, where CAP_NET_RAW can forge its responses.
+        let ask_servers = async || {
+            let response = match self.watch.servers(ports).await {
+                Servers::Outside(servers) => self.ask_host(question, &servers, false).await,
+                Servers::Inside => docker.ask(&question.to_vec(), query.transport).await.ok()?,
+                Servers::Unknown | Servers::OfPodman(_) => return None,
+            };
+            let addresses = addresses_in(question, &response);
+            self.watch
+                .admit(ports, question.name(), addresses)
+                .await
+                .then_some(response)
         };
-        self.watch
-            .on_response(ports, name, addresses_in(question, &response))
-            .await
-            .then_some(response)
+        if action == Action::ForwardToServers {
+            return ask_servers().await;
+        }
+        let response = docker.ask(&query.message, query.transport).await.ok()?;
+        let addresses = addresses_in(question, &response);
+        if action == Action::ForwardToBoth
+            && !addresses.is_empty()
+            && let Ok(Some(trusted)) = timeout(SERVICE_TIMEOUT, ask_servers()).await
+            && !addresses_in(question, &trusted).is_empty()
+        {
+            return Some(trusted);
+        }
+        self.watch.record(ports, &question.name(), &addresses);
+        Some(response)
     }
 
     async fn ask_host(&self, question: &Question, servers: &[IpAddr], search: bool) -> Vec<u8> {

@@ -113,7 +113,8 @@ impl Domains {
     }
 
     /// Applies the change of a container's port. A running container may be connected to the new names in
-    /// its policies, so what it has resolved for them is allowed at once, and they are looked up.
+    /// its policies, so they are looked up. What it has resolved for them is allowed at once, unless it could have
+    /// forged that.
     pub fn on_port(&mut self, Delta { key, before, after }: &Delta<u32, Port>) {
         let loaded = self.loaded.remove(key);
         let watched = after
@@ -136,6 +137,8 @@ impl Domains {
             container.cache = cache;
         }
         self.stale.insert(*key);
+        // Only Docker's resolver can ask a server inside, so no response is more reliable than the earlier ones.
+        let may_be_forged = port.docker.is_some() && container.servers != Servers::Inside;
         let known = std::mem::replace(&mut container.rules, rules.clone());
         for pattern in rules
             .patterns
@@ -143,11 +146,15 @@ impl Domains {
             .filter(|_| before.is_some())
         {
             let seen = self.resolver.watch.seen(*key, |seen| seen.pairs.clone());
+            let mut names = Vec::from_iter(pattern.name());
             for (ip, name) in seen.iter().rev().filter(|(_, name)| pattern.matches(name)) {
-                self.unsaved
-                    .extend(container.allow(name, &[(*ip, 0)]).is_ok().then_some(key));
+                if may_be_forged {
+                    names.push(name);
+                } else if container.allow(name, &[(*ip, 0)]).is_ok() {
+                    self.unsaved.insert(*key);
+                }
             }
-            if let Some(name) = pattern.name() {
+            for name in names {
                 self.new_names
                     .0
                     .insert((container.servers.clone(), name.to_owned()));

@@ -1,0 +1,289 @@
+//! What the agent knows about the names of Swarm's services.
+//!
+//! Docker's resolver decides which network or link a name belongs to. But its gossip loses tasks, and in a rolling update
+//! it neither adds nor removes an alias. Each task announces its own names, which corrects both.
+
+mod correct;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use hickory_proto::rr::RecordType;
+use overlay_core::backends::Health;
+use overlay_core::cluster_state::MAX_ALIASES;
+use overlay_core::model::{Endpoint, HostId, SwarmService, Vni, is_same_name};
+
+use crate::names::Zone;
+use crate::{Names, Question, find};
+
+/// The mark of the agent's own queries to Docker's resolver. Setting a mark needs a capability.
+pub const AGENT_MARK: u32 = 0x2000_0000;
+/// A TSIG record (RFC 8945) without a name or data.
+const SIGNATURE: [u8; 11] = [0, 0, 250, 0, 255, 0, 0, 0, 0, 0, 0];
+/// The offset of the low byte of ARCOUNT in a message.
+const ADDITIONAL_COUNT: usize = 11;
+
+/// What the endpoints of Swarm's tasks don't show.
+#[derive(Debug, Default)]
+pub(crate) struct SwarmNames {
+    /// The services by network and by the aliases in their latest specs, all in lower case.
+    aliases: BTreeMap<(Vni, String), BTreeSet<String>>,
+    /// The hosts whose agents are down. Docker knows better which of their tasks still run.
+    pub down_hosts: BTreeSet<HostId>,
+}
+
+/// A question about the addresses of a service, or of `tasks.NAME`, with the tasks that have this name.
+#[derive(Debug)]
+pub struct ServiceName<'a> {
+    names: &'a Names,
+    pub(crate) question: &'a Question,
+    /// The ways to read the name in the client's networks. Docker tries the whole name first.
+    readings: Vec<Reading<'a>>,
+}
+
+/// A name in one network.
+#[derive(Debug)]
+struct Reading<'a> {
+    zone: &'a Zone,
+    vni: Vni,
+    /// The name without `tasks.`, and without the network's if `is_qualified`.
+    name: String,
+    is_qualified: bool,
+    /// The addresses of the ready tasks that have the name, or their VIP.
+    ready: BTreeSet<IpAddr>,
+    /// All addresses that Docker may list for the tasks that have it, and that Swarm has not withdrawn.
+    owned: BTreeSet<IpAddr>,
+    /// The VIPs that Swarm has taken from these tasks.
+    replaced: BTreeSet<IpAddr>,
+}
+
+/// Keeps Docker's resolver from passing a query on to the host's. It ignores a signature for the names
+/// that it knows, and has no key to sign the query again.
+pub fn without_forwarding(query: &[u8]) -> Vec<u8> {
+    let mut signed = [query, &SIGNATURE].concat();
+    if let Some(count) = signed.get_mut(ADDITIONAL_COUNT) {
+        *count = count.saturating_add(1);
+    }
+    signed
+}
+
+impl Names {
+    /// Whether `name` may end with the name of one of a client's networks that isn't the cluster's name for it.
+    /// `dockers` are Docker's names for these networks, and empty while they are unknown.
+    pub fn has_other_suffix(&self, name: &str, networks: &[Vni], dockers: &[String]) -> bool {
+        let name = name.strip_prefix("tasks.").unwrap_or(name);
+        name.match_indices('.').any(|(dot, _)| {
+            let suffix = &name[dot + 1..];
+            (dockers.is_empty() || dockers.iter().any(|network| is_same_name(network, suffix)))
+                && networks
+                    .iter()
+                    .filter_map(|vni| self.zone(*vni))
+                    .all(|zone| zone.apex != suffix)
+        })
+    }
+
+    /// Replaces the copy of one of Swarm's services.
+    pub fn swarm_service_set(
+        &mut self,
+        name: &str,
+        before: Option<&SwarmService>,
+        after: Option<&SwarmService>,
+    ) {
+        let key = |(vni, alias): &(Vni, String)| (*vni, alias.to_ascii_lowercase());
+        let (service, aliases) = (name.to_ascii_lowercase(), &mut self.swarm.aliases);
+        for key in before.iter().flat_map(|copy| &copy.aliases).map(key) {
+            let mut services = aliases.remove(&key).unwrap_or_default();
+            services.remove(&service);
+            aliases.extend((!services.is_empty()).then_some((key, services)));
+        }
+        for key in after.iter().flat_map(|copy| &copy.aliases).map(key) {
+            aliases.entry(key).or_default().insert(service.clone());
+        }
+        for (vni, vip) in after.iter().flat_map(|copy| &copy.vips) {
+            self.set_vip_owner(*vni, *vip, service.clone());
+        }
+    }
+}
+
+impl SwarmNames {
+    /// The services whose latest specs have a name.
+    fn services_called<'a>(&'a self, vni: Vni, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let aliased = self
+            .aliases
+            .get(&(vni, name.to_owned()))
+            .into_iter()
+            .flatten();
+        aliased.map(String::as_str).chain([name])
+    }
+}
+
+impl<'a> ServiceName<'a> {
+    /// Reads a question in a client's networks. Returns `None` if it is about other records, or if `is_opaque`
+    /// says that only Docker knows what the name means, as with a link.
+    pub fn find(
+        names: &'a Names,
+        networks: &[Vni],
+        question: &'a Question,
+        is_opaque: impl Fn(&str) -> bool,
+    ) -> Option<ServiceName<'a>> {
+        if !matches!(
+            question.query.query_type(),
+            RecordType::A | RecordType::AAAA
+        ) {
+            return None;
+        }
+        let (whole, mut readings) = (find::text(question.query.name()), Vec::new());
+        for vni in networks.iter().filter(|vni| names.is_swarm(**vni)) {
+            let zone = names.zone(*vni)?;
+            let short = whole
+                .strip_suffix(&zone.apex)
+                .and_then(|rest| rest.strip_suffix('.'));
+            for name in [whole.as_str()].into_iter().chain(short) {
+                if is_opaque(name) {
+                    return None;
+                }
+                readings.push(Reading::new(names, zone, *vni, name, name != whole));
+            }
+        }
+        readings.sort_by_key(|reading| reading.is_qualified);
+        Some(ServiceName {
+            names,
+            question,
+            readings,
+        })
+    }
+
+    /// Whether a task has the name.
+    pub fn exists(&self) -> bool {
+        self.readings
+            .iter()
+            .any(|reading| !reading.owned.is_empty())
+    }
+
+    /// The name of the container with an address, unless Swarm has withdrawn it.
+    pub(crate) fn container_at(&self, ip: IpAddr) -> Option<&str> {
+        let mut owners = self
+            .readings
+            .iter()
+            .filter_map(|reading| reading.endpoint_at(ip));
+        Some(
+            &owners
+                .find(|owner| Health::of(owner) != Health::Withdrawn)?
+                .name,
+        )
+    }
+
+    /// The response if nothing else on the client's networks of Swarm could have the name. `seed` is random, and
+    /// orders the addresses.
+    pub fn respond_alone(&self, seed: u64) -> Option<Vec<u8>> {
+        let is_known = |reading: &Reading<'_>| {
+            let mut containers = reading.zone.endpoints().filter(|endpoint| !endpoint.router);
+            // Only tasks announce all their names.
+            containers.all(|container| {
+                container.task_spec.as_ref().is_some_and(|spec| {
+                    let mut own = spec.hostname.iter().chain([&container.name]);
+                    spec.aliases.len() < MAX_ALIASES
+                        && (!own.any(|own| is_same_name(own, &reading.name))
+                            || has_name(container, &reading.name))
+                })
+            })
+        };
+        let mut found = self
+            .readings
+            .iter()
+            .filter(|reading| !reading.owned.is_empty());
+        let only = found.next().filter(|_| found.next().is_none())?;
+        (!only.ready.is_empty() && self.readings.iter().all(is_known))
+            .then(|| self.encode(&only.ready, seed))
+    }
+
+    /// Whether an address leads to a task that has the name, and that Swarm has not withdrawn.
+    pub(crate) fn owns(&self, ip: IpAddr) -> bool {
+        self.readings
+            .iter()
+            .any(|reading| reading.owned.contains(&ip))
+    }
+
+    /// Whether the names will change when an address is withdrawn: it is a VIP with the name, or belongs to a ready
+    /// endpoint whose agent runs.
+    pub(crate) fn tracks(&self, ip: IpAddr) -> bool {
+        self.readings.iter().any(
+            |Reading {
+                 zone, owned, ready, ..
+             }| match zone.at(ip) {
+                Some(keys) => keys
+                    .iter()
+                    .filter(|(host, _)| !self.names.swarm.down_hosts.contains(host))
+                    .any(|key| zone.endpoint(key).is_some_and(|owner| !owner.unready)),
+                None => owned.contains(&ip) && !ready.is_empty(),
+            },
+        )
+    }
+}
+
+impl<'a> Reading<'a> {
+    fn endpoint_at(&self, ip: IpAddr) -> Option<&'a Endpoint> {
+        self.zone.endpoint(self.zone.at(ip)?.first()?)
+    }
+
+    fn new(names: &Names, zone: &'a Zone, vni: Vni, full: &str, is_qualified: bool) -> Reading<'a> {
+        let name = full.strip_prefix("tasks.").unwrap_or(full);
+        let current = BTreeSet::from_iter(names.swarm.services_called(vni, name));
+        let by_tasks = zone
+            .tasks_with_alias(name)
+            .filter_map(|task| task.service.as_deref());
+        let services = current
+            .iter()
+            .copied()
+            .chain(by_tasks)
+            .map(str::to_ascii_lowercase);
+        let (mut ready, mut owned, mut replaced) =
+            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        for service in BTreeSet::from_iter(services) {
+            let (named, others): (Vec<_>, Vec<_>) =
+                tasks_in_service(zone, &service).partition(|(_, task)| {
+                    has_name(task, name)
+                        || task.task_spec.is_none() && current.contains(service.as_str())
+                });
+            // Such a VIP would also lead to tasks without the name.
+            let mixed = BTreeSet::from_iter(others.iter().filter_map(|(_, task)| task.swarm_vip));
+            for (host, task) in named {
+                let own = task.ips.first().copied().filter(IpAddr::is_ipv4);
+                let vip = task.swarm_vip.filter(|_| name == full);
+                owned.extend(own.into_iter().chain(vip));
+                let first_vip = task.task_spec.as_ref().and_then(|spec| spec.first_vip);
+                replaced.extend(first_vip.filter(|first| vip.is_some_and(|vip| vip != *first)));
+                if !task.unready && !names.swarm.down_hosts.contains(&host) {
+                    ready.extend(vip.filter(|vip| !mixed.contains(vip)).or(own));
+                }
+            }
+        }
+        Reading {
+            zone,
+            vni,
+            name: name.to_owned(),
+            is_qualified,
+            ready,
+            owned,
+            replaced,
+        }
+    }
+}
+
+/// A service's tasks that have been ready, and that Swarm has not withdrawn.
+fn tasks_in_service<'a>(
+    zone: &'a Zone,
+    service: &str,
+) -> impl Iterator<Item = (HostId, &'a Endpoint)> {
+    let keys = zone.tasks(service).into_iter().flatten();
+    let tasks = keys.filter_map(|key| Some((key.0, zone.endpoint(key)?)));
+    tasks.filter(|(_, task)| {
+        Health::of(task) != Health::Withdrawn && (!task.unready || task.task_spec.is_some())
+    })
+}
+
+/// Whether a task's own spec gives its service a name.
+fn has_name(task: &Endpoint, name: &str) -> bool {
+    let mut aliases = task.task_spec.iter().flat_map(|spec| &spec.aliases);
+    task.is_task_of(name) || aliases.any(|alias| is_same_name(alias, name))
+}

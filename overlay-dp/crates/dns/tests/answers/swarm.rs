@@ -1,0 +1,219 @@
+//! Corrections of Docker's answers. The client is on `back` (10.0.1.0/24) and `shared` (10.0.2.0/24), and the
+//! number 203 stands for 10.0.2.3.
+
+use std::net::IpAddr;
+
+use hickory_proto::rr::Record;
+use overlay_core::model::{SWARM_LABEL, SwarmService, TaskSpec};
+use overlay_dns::{Question, ServiceName, addresses_in};
+
+use super::*;
+
+fn ip(number: u32) -> IpAddr {
+    [10, 0, (number / 100) as u8, (number % 100) as u8].into()
+}
+
+fn task(service: &str, number: u32, vip: u32, aliases: &[&str]) -> Endpoint {
+    Endpoint {
+        service: Some(service.to_owned()),
+        swarm_vip: Some(ip(vip)),
+        task_spec: Some(Box::new(TaskSpec {
+            aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),
+            first_vip: Some(ip(vip)),
+            ..TaskSpec::default()
+        })),
+        ..endpoint(
+            number / 100,
+            &format!("{service}.{number}"),
+            &[&ip(number).to_string()],
+        )
+    }
+}
+
+fn swarm(tasks: &[Endpoint]) -> Names {
+    let mut names = Names::new();
+    for (number, name) in [(1, "back"), (2, "shared")] {
+        let mut network = network(number, name, &format!("10.0.{number}.0/24"));
+        network
+            .labels
+            .insert(SWARM_LABEL.into(), format!("swarm/{name}"));
+        names.network_set(network);
+    }
+    for task in tasks {
+        names.endpoint_up(A, task);
+    }
+    names
+}
+
+/// The addresses in a response. There are none if we have nothing to say. `linked` is the alias of a link.
+fn respond(
+    names: &Names,
+    name: &str,
+    with: impl Fn(&ServiceName<'_>, &Question) -> Option<Vec<u8>>,
+) -> Vec<u32> {
+    let question = Question::for_addresses(&format!("{name}.")).remove(0);
+    let service = ServiceName::find(names, &[vni(1), vni(2)], &question, |name| name == "linked");
+    let response = service
+        .and_then(|service| with(&service, &question))
+        .unwrap_or_default();
+    let found = addresses_in(&question, &response);
+    (100..1000)
+        .filter(|number| found.iter().any(|(own, _)| *own == ip(*number)))
+        .collect()
+}
+
+fn corrected(names: &Names, name: &str, dockers: &[u32]) -> Vec<u32> {
+    respond(names, name, |service, question| {
+        let mut message = Message::from_vec(&question.to_vec()).unwrap();
+        for number in dockers {
+            let name = message.queries[0].name().clone();
+            message.add_answer(Record::from_rdata(name, 600, ip(*number).into()));
+        }
+        let response = message.to_vec().unwrap();
+        service.correct((!dockers.is_empty()).then_some(&response), 0)
+    })
+}
+
+#[test]
+fn lost_tasks_are_added_in_the_network_that_docker_has_chosen() {
+    let mut names = swarm(&[
+        task("blog", 111, 110, &["DB"]),
+        task("shop", 211, 210, &["db"]),
+    ]);
+    names.endpoint_up(B, &task("blog", 112, 110, &["db"]));
+    assert_eq!(corrected(&names, "tasks.db", &[111]), [111, 112]);
+    assert_eq!(corrected(&names, "tasks.db", &[211]), [211]);
+    assert_eq!(
+        corrected(&names, "db", &[902]),
+        [902],
+        "on another driver's network"
+    );
+    assert_eq!(
+        corrected(&names, "db", &[150]),
+        [110, 150],
+        "beside a container with that alias"
+    );
+    assert_eq!(corrected(&names, "db.back", &[]), [110]);
+    assert!(
+        corrected(&names, "db", &[]).is_empty(),
+        "either network would be a guess"
+    );
+    names.set_host_down(B, true);
+    assert_eq!(corrected(&names, "tasks.blog", &[]), [111]);
+}
+
+#[test]
+fn links_and_whole_names_come_first() {
+    let mut names = swarm(&[task("api", 111, 110, &["linked"])]);
+    for name in ["linked", "linked.back"] {
+        assert!(corrected(&names, name, &[]).is_empty());
+    }
+    assert_eq!(
+        corrected(&names, "api.back", &[150]),
+        [150],
+        "a container's alias"
+    );
+    names.endpoint_up(A, &task("proxy", 121, 120, &["api.back"]));
+    assert_eq!(corrected(&names, "api.back", &[120]), [120]);
+    assert_eq!(corrected(&names, "api.back", &[]), [120]);
+}
+
+#[test]
+fn an_alias_leads_only_to_the_tasks_that_have_it() {
+    let (blue, mut old) = (
+        task("blue", 111, 110, &["api"]),
+        task("green", 121, 120, &[]),
+    );
+    let mut names = swarm(&[blue, old.clone()]);
+    let copy = SwarmService {
+        aliases: vec![(vni(1), "api".to_owned())],
+        ..SwarmService::default()
+    };
+    names.swarm_service_set("green", None, Some(&copy));
+    assert_eq!(corrected(&names, "api", &[110]), [110]);
+    names.endpoint_up(A, &task("green", 122, 120, &["api"]));
+    assert_eq!(corrected(&names, "api", &[110]), [110, 122]);
+    assert_eq!(corrected(&names, "api", &[110, 120]), [110, 120]);
+    old.task_spec.as_mut().unwrap().is_withdrawn = true;
+    names.endpoint_up(A, &old);
+    assert_eq!(corrected(&names, "api", &[110]), [110, 120]);
+    // The task of an older agent has its service's aliases.
+    names.endpoint_up(
+        A,
+        &Endpoint {
+            task_spec: None,
+            ..old
+        },
+    );
+    assert_eq!(corrected(&names, "tasks.api", &[]), [111, 121, 122]);
+}
+
+#[test]
+fn only_the_vip_of_a_service_without_the_name_is_removed() {
+    let (blue, green) = (
+        task("blue", 111, 110, &[]),
+        task("green", 121, 120, &["api"]),
+    );
+    let mut names = swarm(&[blue.clone(), green.clone()]);
+    assert_eq!(corrected(&names, "api", &[110]), [120]);
+    assert_eq!(corrected(&names, "api", &[110, 120, 130]), [120, 130]);
+    assert!(corrected(&names, "dropped", &[110]).is_empty());
+    assert_eq!(corrected(&names, "_unannounced", &[110]), [110]);
+    assert!(corrected(&names, "dropped.example.org", &[110]).is_empty());
+    let dockers = ["Back", "renamed"].map(str::to_owned);
+    for (name, expected) in [
+        ("blue.renamed", true),
+        ("blue.back", false),
+        ("renamed", false),
+    ] {
+        assert_eq!(
+            names.has_other_suffix(name, &[vni(1)], &dockers),
+            expected,
+            "{name}"
+        );
+    }
+    assert!(names.has_other_suffix("blue.renamed", &[vni(1)], &[]));
+    names.endpoint_down(A, &blue);
+    assert_eq!(
+        corrected(&names, "api", &[110, 120]),
+        [120],
+        "after the service's removal"
+    );
+    names.endpoint_up(A, &endpoint(1, "plain", &["10.0.1.10"]));
+    assert_eq!(corrected(&names, "api", &[110, 120]), [110, 120]);
+    let moved = swarm(&[Endpoint {
+        swarm_vip: Some(ip(140)),
+        ..green
+    }]);
+    assert_eq!(
+        corrected(&moved, "green", &[120]),
+        [140],
+        "Swarm has changed the VIP"
+    );
+}
+
+#[test]
+fn we_answer_alone_only_if_nobody_else_could_have_the_name() {
+    let mut host = task("shop", 211, 210, &[]);
+    host.task_spec.as_mut().unwrap().hostname = Some("db".to_owned());
+    for (other, expected) in [
+        (task("shop", 211, 210, &[]), &[110][..]),
+        (task("shop", 211, 210, &["db"]), &[]),
+        (endpoint(2, "plain", &["10.0.2.9"]), &[]),
+        (host, &[]),
+    ] {
+        let names = swarm(&[task("blog", 111, 110, &["db"]), other]);
+        assert_eq!(
+            respond(&names, "db", |service, _| service.respond_alone(0)),
+            expected
+        );
+    }
+}
+
+#[test]
+fn a_restarted_agent_learns_an_old_vip_from_its_withdrawn_task() {
+    let mut old = task("web", 102, 110, &[]);
+    (old.unready, old.task_spec.as_mut().unwrap().is_withdrawn) = (true, true);
+    let names = swarm(&[old, task("web", 103, 120, &[])]);
+    assert_eq!(corrected(&names, "web", &[110, 120]), [120]);
+}
