@@ -210,7 +210,14 @@ fn a_flow_never_leads_to_a_later_owner_of_its_backends_address() {
         set_backends(&mut object, &[B]);
         change(&mut object);
         for (packet, frame) in PACKETS.into_iter().zip(frames) {
-            let waits = what == "unreachable" && matches!(packet, Packet::Tcp4 | Packet::Tcp6);
+            let is_tcp = matches!(packet, Packet::Tcp4 | Packet::Tcp6);
+            let waits = what == "unreachable" && is_tcp;
+            if is_tcp && !waits {
+                // The agent gets the first segment, and resets the connection.
+                let first = later(frame.clone());
+                let outcome = object.run(Hook::PortTc, &first);
+                assert_eq!(punted(&outcome, Kind::FromPort, Reason::NoBackend), first);
+            }
             let expected = if waits { R } else { B };
             let backend = backend_of(&mut object, &later(frame));
             assert_eq!(backend, expected[3], "{what}: {packet:?}");

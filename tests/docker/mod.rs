@@ -18,6 +18,7 @@ mod protocol;
 mod reinstall;
 mod shop;
 mod stack_files;
+mod stack_variables;
 mod swarm;
 mod today;
 mod tutorial;

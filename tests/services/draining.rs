@@ -61,7 +61,7 @@ fn connections_survive_a_failed_check_and_an_outage() {
         udp.iter().try_for_each(|socket| is_served(socket, "old"))?;
 
         drop(check);
-        let (_new, _check) = add_task(lab, 1, "new")?;
+        let (new, _check) = add_task(lab, 1, "new")?;
         lead_to(&paths, "new")?;
         long.iter_mut().try_for_each(Connection::send)?;
         let received = long.iter_mut().try_for_each(Connection::receive);
@@ -86,8 +86,46 @@ fn connections_survive_a_failed_check_and_an_outage() {
         old.detach(lab.host(2))?;
         lab.heal()?;
         long.iter_mut().try_for_each(Connection::is_reset)?;
+
+        new.detach(lab.host(1))?;
+        clients_of_a_removed_task_are_reset(lab, &paths, "open")?;
+        for policy in [
+            "in --to service:web --proto tcp",
+            "out --egress --from service:web --to service:db",
+            "client --to container:test.1 --from service:db",
+        ] {
+            lab.host(1)
+                .overlay(&format!("policy add {policy} --network uber-net --force"))?;
+        }
+        clients_of_a_removed_task_are_reset(lab, &paths, "isolated")?;
         Ok(overlay)
     });
+}
+
+/// Removes two tasks of the other host, which send no FIN. The first leaves a successor, and the second none.
+fn clients_of_a_removed_task_are_reset(lab: &Lab, paths: &[Path], prefix: &str) -> Result<()> {
+    let connect = |task: &Container| -> Result<Vec<Connection>> {
+        lead_to(paths, &task.name)?;
+        let listener = listen(&task.ns, LONG)?;
+        paths
+            .iter()
+            .map(|path| Connection::open(*path, &listener))
+            .collect()
+    };
+    let (first, _check) = add_task(lab, 2, &format!("{prefix}-first"))?;
+    let mut to_first = connect(&first)?;
+    let (last, _check) = add_task(lab, 2, &format!("{prefix}-last"))?;
+    first.detach(lab.host(2))?;
+    let mut to_last = connect(&last)?;
+    to_first
+        .iter_mut()
+        .try_for_each(Connection::is_reset)
+        .context(first.name)?;
+    last.detach(lab.host(2))?;
+    to_last
+        .iter_mut()
+        .try_for_each(Connection::is_reset)
+        .context(last.name)
 }
 
 /// Returns the task, and the socket without which it fails its check.

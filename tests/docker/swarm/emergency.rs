@@ -35,13 +35,13 @@ fn the_way_back_needs_no_agent() {
 
         deploy_paas(bed, shared.path())?;
         closed_ports_are_found(bed, image)?;
-        let moved = swarm(bed, image, "migrate --pause --ipv6 --force paas")?;
+        let moved = swarm(bed, image, "migrate --pause --ipv6 --accept data-loss paas")?;
         says(
             &moved,
             &[
                 "proxy on",
                 "stopped containers move",
-                "'setup' has finished",
+                "don't run again: setup",
                 "'cache' has files in /data",
             ],
         )?;
@@ -67,7 +67,7 @@ fn the_way_back_needs_no_agent() {
         says(
             &refused,
             &[
-                "only with --force: firewalls were not checked",
+                "only with --accept unchecked: firewalls were not checked",
                 "'readme_web' runs 0 of 1",
             ],
         )?;

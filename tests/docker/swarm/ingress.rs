@@ -127,7 +127,10 @@ fn upgrade(bed: &mut Bed) -> Result<Ns> {
     ensure!(host.overlay_json("network inspect net")?[0]["ingress"] == "docker");
     bed.lab.verify_clean(EVENTUALLY)?;
     for host in bed.lab.hosts() {
-        ensure!(!host.ns.run("nft list tables")?.contains("overlay-dp"));
+        // A removed service's connections need the table until its tasks have ended.
+        wait_slowly("the table is gone", || {
+            Ok(!host.ns.run("nft list tables")?.contains("overlay-dp"))
+        })?;
     }
     Ok(task)
 }

@@ -60,8 +60,24 @@ pub fn a_plain_container_restarts(bed: &mut Bed) -> Result<()> {
         !log.contains("with an error: Docker does not answer"),
         "{log}"
     );
+    a_failed_attachment_is_repeated(bed)?;
     bed.docker(3).docker("rm -f plain")?;
     host.overlay("policy rm p").map(drop)
+}
+
+/// Docker gives up if Swarm is slow to attach the container. On a paused node, that always happens.
+fn a_failed_attachment_is_repeated(bed: &mut Bed) -> Result<()> {
+    let update = format!("node update {} --availability", bed.lab.host(3).ns.name());
+    bed.docker(3).docker("stop plain")?;
+    bed.docker(1).docker(&format!("{update} pause"))?;
+    let failed = bed.docker(3).docker_any("start plain")?;
+    ensure!(failed.stderr.contains("attaching to network"), "{failed:?}");
+    bed.docker(1).docker(&format!("{update} active"))?;
+    bed.kill_agent(3);
+    bed.start_agent(3, "")?;
+    wait_slowly("the agent starts it", || {
+        pings(bed.docker(3), "plain", &bed.task(1, "test")?).map(|()| true)
+    })
 }
 
 fn remove(bed: &Bed, service: &str) -> Result<()> {

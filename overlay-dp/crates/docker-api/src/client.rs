@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::daemon::{Activation, Daemon};
 
 /// While a container starts, Docker delays replies about it until it has started.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The maximum size of a reply, in bytes.
+/// The maximum size of a log or a short reply, in bytes.
 pub(crate) const LIMIT: usize = 64 << 20;
 /// The API version that this client is written for. What it uses is the same in older and newer
 /// versions.
@@ -71,11 +72,11 @@ impl Kind {
 pub struct Client {
     socket: PathBuf,
     activation: Mutex<Activation>,
-    /// The API version to use with the running daemon, once it is known.
-    version: Mutex<Option<ApiVersion>>,
-    /// Whether to use the daemon's own version instead, in which objects have all their fields. Services and their
-    /// tasks always use that.
-    pub is_unversioned: bool,
+    /// The API versions that the running daemon supports, once they are known.
+    versions: Mutex<Option<RangeInclusive<ApiVersion>>>,
+    /// Whether to use the daemon's newest version, in which objects have all their fields. Services and their tasks
+    /// always use that.
+    pub uses_newest_version: bool,
     /// The encoded credentials that Swarm passes on to the nodes of a new service.
     pub registry_auth: Option<String>,
 }
@@ -97,8 +98,8 @@ impl Client {
         Client {
             socket,
             activation: Mutex::default(),
-            version: Mutex::new(None),
-            is_unversioned: false,
+            versions: Mutex::new(None),
+            uses_newest_version: false,
             registry_auth: None,
         }
     }
@@ -119,6 +120,13 @@ impl Client {
         )
     }
 
+    /// The daemon's release, such as 28. `None` for a build without a number.
+    pub async fn major_release(&self) -> Result<Option<u32>> {
+        let response: Value = self.get("/version").await?.unwrap_or_default();
+        let release = response["Version"].as_str();
+        Ok(release.and_then(|text| text.split('.').next()?.parse().ok()))
+    }
+
     /// Removes an object, even a running container. Succeeds if it doesn't exist.
     pub async fn remove(&self, kind: Kind, name: &str) -> Result<()> {
         let path = format!("{}/{}?force=1", kind.path(), escape(name));
@@ -131,7 +139,7 @@ impl Client {
     /// Streams these events of these types of objects. The stream ends when the daemon stops. The
     /// next daemon may have another API version, so each call asks for it again.
     pub async fn events(&self, types: &[&str], events: &[&str]) -> Result<Incoming> {
-        *self.version.lock() = None;
+        *self.versions.lock() = None;
         let path = format!(
             "/events?{}",
             filters(&json!({"type": types, "event": events}))
@@ -225,11 +233,12 @@ impl Client {
     ) -> Result<(u16, Bytes)> {
         let response = self.send(method, path, body).await?;
         let status = response.status().as_u16();
-        Ok((status, http::read(response, LIMIT, "Docker's").await?))
+        // Docker's lists have no pages and grow with the swarm, so only the caller's timeout limits them.
+        Ok((status, http::read(response, usize::MAX, "Docker's").await?))
     }
 
-    /// The API version to use: [`VERSION`], or the nearest one that the daemon supports.
-    async fn version(&self) -> Result<ApiVersion> {
+    /// The API versions that the daemon supports.
+    async fn versions(&self) -> Result<RangeInclusive<ApiVersion>> {
         #[derive(Deserialize)]
         struct Versions {
             #[serde(rename = "ApiVersion")]
@@ -237,8 +246,8 @@ impl Client {
             #[serde(rename = "MinAPIVersion", default)]
             oldest: String,
         }
-        if let Some(version) = *self.version.lock() {
-            return Ok(version);
+        if let Some(versions) = self.versions.lock().clone() {
+            return Ok(versions);
         }
         let answer = self.call(Method::GET, "/version", None).await?;
         let bytes = http::read(answer, LIMIT, "Docker's").await?;
@@ -246,9 +255,7 @@ impl Client {
             serde_json::from_slice(&bytes).context("Docker did not report its version")?;
         let newest = ApiVersion::parse(&versions.newest).unwrap_or(VERSION);
         let oldest = ApiVersion::parse(&versions.oldest).unwrap_or(newest);
-        let version = VERSION.min(newest).max(oldest);
-        *self.version.lock() = Some(version);
-        Ok(version)
+        Ok(self.versions.lock().insert(oldest..=newest).clone())
     }
 
     pub(crate) async fn send(
@@ -262,11 +269,16 @@ impl Client {
     }
 
     pub(crate) async fn versioned(&self, path: &str) -> Result<String> {
+        let (oldest, newest) = self.versions().await?.into_inner();
         // An older version would hide fields of a service, and an update would then drop them.
-        if self.is_unversioned || path.starts_with("/services") || path.starts_with("/tasks") {
-            return Ok(path.to_owned());
-        }
-        let ApiVersion(major, minor) = self.version().await?;
+        let ApiVersion(major, minor) = if self.uses_newest_version
+            || path.starts_with("/services")
+            || path.starts_with("/tasks")
+        {
+            newest
+        } else {
+            VERSION.min(newest).max(oldest)
+        };
         Ok(format!("/v{major}.{minor}{path}"))
     }
 
@@ -291,6 +303,8 @@ impl Client {
             bail!("Docker is stopped: start it with 'systemctl start docker'");
         }
         let stream = UnixStream::connect(&self.socket).await;
+        // The next daemon may be of another release.
+        let stream = stream.inspect_err(|_| *self.versions.lock() = None);
         let stream = stream.map_err(|error| match error.kind() {
             ErrorKind::PermissionDenied => anyhow!(
                 "{error}: run as root, or give 'docker run' the options '--security-opt \
@@ -314,7 +328,7 @@ pub fn escape(name: &str) -> String {
 }
 
 /// The query parameter that selects objects.
-fn filters(wanted: &Value) -> String {
+pub(crate) fn filters(wanted: &Value) -> String {
     format!("filters={}", escape(&wanted.to_string()))
 }
 
@@ -344,6 +358,54 @@ mod tests {
     use tokio::net::UnixListener;
 
     use super::*;
+
+    /// A client whose daemon supports these versions, and answers all other requests with `body`.
+    fn client_of(dir: &tempfile::TempDir, [oldest, newest]: [&str; 2], body: String) -> Client {
+        let socket = dir.path().join("docker.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let versions = json!({"MinAPIVersion": oldest, "ApiVersion": newest}).to_string();
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut request = [0; 12];
+                stream.read_exact(&mut request).await.unwrap();
+                let body = if request == *b"GET /version" {
+                    &versions
+                } else {
+                    &body
+                };
+                let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", body.len());
+                stream.write_all((head + body).as_bytes()).await.unwrap();
+                tokio::spawn(async move { stream.read_to_end(&mut Vec::new()).await });
+            }
+        });
+        Client::new(socket)
+    }
+
+    #[tokio::test]
+    async fn a_list_has_no_size_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let body = format!(r#"[{{"ID": "{}"}}]"#, "x".repeat(LIMIT));
+        let client = client_of(&dir, ["1.24", "1.51"], body);
+        assert_eq!(client.tasks(&[]).await.unwrap().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn every_request_has_a_version_that_the_daemon_supports() {
+        for (oldest, newest, usual) in [
+            ("1.12", "1.41", "1.41"),
+            ("1.24", "1.51", "1.44"),
+            ("1.50", "1.60", "1.50"),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let client = client_of(&dir, [oldest, newest], String::new());
+            for (path, version) in [("/services", newest), ("/tasks", newest), ("/info", usual)] {
+                assert_eq!(
+                    client.versioned(path).await.unwrap(),
+                    format!("/v{version}{path}")
+                );
+            }
+        }
+    }
 
     #[tokio::test]
     async fn a_daemon_responds_while_swarm_is_locked() {

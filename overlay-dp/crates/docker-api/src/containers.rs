@@ -75,6 +75,8 @@ pub struct State {
 pub struct Health {
     /// `starting`, `healthy` or `unhealthy`.
     pub status: String,
+    /// The number of checks that have failed in a row.
+    pub failing_streak: u64,
 }
 
 #[derive(Debug, Default, Deserialize)]

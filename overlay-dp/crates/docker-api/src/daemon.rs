@@ -42,7 +42,7 @@ impl Daemon {
             .next()
             .unwrap_or("/etc/docker/daemon.json");
         let config = fs::read(self.path(file.as_ref())).unwrap_or_default();
-        let config: Value = serde_json::from_slice(&config).unwrap_or_default();
+        let config = parse_config(&config).unwrap_or_default();
         values_of("--dns")
             .chain(
                 config["dns"]
@@ -62,6 +62,15 @@ impl Daemon {
             resolve_in_root(format!("/proc/{pid}/root").as_ref(), path)
         })
     }
+}
+
+/// Parses one of Docker's JSON files. As for dockerd, a byte order mark selects UTF-8 or UTF-16.
+///
+/// # Errors
+/// Fails if the text is not JSON.
+pub fn parse_config(bytes: &[u8]) -> serde_json::Result<Value> {
+    let (text, ..) = encoding_rs::UTF_8.decode(bytes);
+    serde_json::from_str(text.trim())
 }
 
 /// Resolves a path as a process with this root directory would. The kernel would follow an absolute
@@ -164,6 +173,21 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn a_byte_order_mark_selects_the_encoding() {
+        let text = "\u{feff}{\"dns\": [\"192.0.2.1\"]}\r\n";
+        let utf16 =
+            |bytes_of: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(bytes_of));
+        for bytes in [
+            text[3..].into(),
+            text.into(),
+            utf16(u16::to_le_bytes),
+            utf16(u16::to_be_bytes),
+        ] {
+            assert_eq!(parse_config(&bytes).unwrap()["dns"][0], "192.0.2.1");
+        }
+    }
 
     #[test]
     fn links_stay_in_the_daemons_root() {

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::client::{Client, Filters, Kind, check, escape};
+use crate::client::{Client, Filters, Kind, check, escape, filters};
 use crate::object::{Labels, objects};
 
 /// How long Docker may take to connect or disconnect a container. It retries each call to a missing plugin.
@@ -48,21 +48,12 @@ objects! {
         pub options: Labels,
         /// The endpoints of running containers, by container id.
         pub containers: BTreeMap<String, Attached>,
-        /// Swarm's services with tasks that have been ready, by name. Only in a verbose response.
-        pub services: BTreeMap<String, NetworkService>,
     }
 
     /// Where a network has its settings from.
     pub struct ConfigFrom {
         /// The other network's name, if there is one.
         pub network: String,
-    }
-
-    /// A service of Swarm in one network.
-    pub struct NetworkService {
-        /// Not an address if the service uses DNS round robin.
-        #[serde(rename = "VIP")]
-        pub vip: String,
     }
 
     /// How a network's addresses are assigned.
@@ -143,10 +134,21 @@ objects! {
 }
 
 impl Network {
+    /// Whether a container on this node uses it. Docker also lists the node's own endpoint, and detached ones.
+    pub fn has_containers(&self) -> bool {
+        let mut ids = self.containers.keys();
+        ids.any(|id| !id.starts_with("lb-") && !id.starts_with("ep-"))
+    }
+
     /// The subnets, as far as they have been assigned.
     pub fn subnets(&self) -> impl Iterator<Item = IpNetwork> {
         let pools = self.ipam.config.iter();
         pools.filter_map(|pool| pool.subnet.parse().ok())
+    }
+
+    /// Whether this is a node's copy of one of Swarm's networks. Only a copy has peers, which include that node.
+    pub fn is_copy(&self) -> bool {
+        self.unknown.get("Peers").is_some_and(Value::is_array)
     }
 }
 
@@ -181,9 +183,28 @@ impl Client {
         self.inspect(Kind::Network, id).await
     }
 
-    /// Same as [`Client::network`], with Swarm's services.
-    pub async fn network_with_services(&self, id: &str) -> Result<Option<Network>> {
-        self.get(&format!("/networks/{id}?verbose=true")).await
+    /// This node's copy of one of Swarm's networks. Unlike [`Client::network`], this ignores what only Swarm has.
+    pub async fn local_network(&self, id: &str) -> Result<Option<Network>> {
+        Ok(self.network(id).await?.filter(Network::is_copy))
+    }
+
+    /// Deletes all unused networks that have this one's labels, and are no newer. On a manager, these include
+    /// Swarm's. Docker has no filter for a name or id.
+    pub async fn prune_networks_like(&self, network: &Network) -> Result<()> {
+        let labels = Vec::from_iter(
+            network
+                .labels
+                .iter()
+                .map(|(key, value)| format!("{key}={value}")),
+        );
+        let created = network
+            .unknown
+            .get("Created")
+            .context("Docker does not show the network's age")?;
+        let wanted = filters(&json!({"label": labels, "until": [created]}));
+        self.post(&format!("/networks/prune?{wanted}"), &json!({}))
+            .await
+            .map(drop)
     }
 
     /// The networks that match the filters.

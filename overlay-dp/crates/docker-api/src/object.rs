@@ -1,8 +1,11 @@
 //! Declares the objects that can be sent back to Docker without losing a field.
 
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 
 use serde::{Deserialize, Deserializer};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// Labels, or a driver's options.
 pub type Labels = BTreeMap<String, String>;
@@ -57,6 +60,11 @@ impl From<&str> for Named {
             ..Self::default()
         }
     }
+}
+
+/// Parses one of Docker's timestamps, which are in RFC 3339.
+pub fn parse_time(text: &str) -> Option<SystemTime> {
+    Some(OffsetDateTime::parse(text, &Rfc3339).ok()?.into())
 }
 
 pub(crate) fn null_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>

@@ -1,6 +1,13 @@
 //! What a user asks of a service. Durations are in nanoseconds.
 
+use std::time::Duration;
+
 use crate::object::{Labels, Named, objects};
+
+/// How long Swarm watches a new task if the service doesn't say.
+const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
+/// The time between two health checks if the service doesn't say.
+const DEFAULT_HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 
 objects! {
     /// The part of a service that an update replaces.
@@ -157,6 +164,15 @@ objects! {
         pub constraints: Vec<String>,
         /// The limit of tasks on each node, or 0 for none.
         pub max_replicas: usize,
+        /// A new task's node must have one of these, if there are any.
+        pub platforms: Vec<Platform>,
+    }
+
+    /// A kind of node for which an image exists.
+    pub struct Platform {
+        /// The operating system.
+        #[serde(rename = "OS")]
+        pub os: String,
     }
 
     /// When a task that has ended gets a successor.
@@ -165,6 +181,8 @@ objects! {
         pub condition: String,
         /// The time until then.
         pub delay: Option<i64>,
+        /// How many successors a slot gets, or 0 for any number.
+        pub max_attempts: Option<usize>,
     }
 
     /// A service's mode. One of the fields is set.
@@ -191,6 +209,8 @@ objects! {
         pub parallelism: usize,
         /// The time between two such batches.
         pub delay: i64,
+        /// The time after a task's start in which its failure fails the update.
+        pub monitor: i64,
         /// `pause`, `continue` or `rollback`.
         pub failure_action: String,
         /// `stop-first` or `start-first`.
@@ -250,7 +270,56 @@ impl ServiceSpec {
     }
 }
 
+impl UpdateConfig {
+    /// The time between two batches.
+    pub fn delay(&self) -> Duration {
+        duration(self.delay)
+    }
+
+    /// How long Swarm watches a new task.
+    pub fn monitor(&self) -> Duration {
+        if self.monitor == 0 {
+            DEFAULT_MONITOR
+        } else {
+            duration(self.monitor)
+        }
+    }
+}
+
 impl TaskSpec {
+    /// See [`RestartPolicy::max_attempts`]. `None` if there is no limit.
+    pub fn max_attempts(&self) -> Option<usize> {
+        self.restart_policy
+            .as_ref()?
+            .max_attempts
+            .filter(|count| *count > 0)
+    }
+
+    /// Whether the task reserves CPUs, memory or other resources of its node.
+    pub fn has_reservations(&self) -> bool {
+        let reservations = self
+            .unknown
+            .get("Resources")
+            .and_then(|all| all["Reservations"].as_object());
+        reservations.is_some_and(|reserved| !reserved.is_empty())
+    }
+
+    /// The time until the task's first regular health check. An image's own check is not known here.
+    pub fn time_to_health(&self) -> Duration {
+        let check = self.container_spec.healthcheck.as_ref();
+        match check.filter(|check| check.test != ["NONE"]) {
+            Some(check) if check.interval > 0 => duration(check.interval),
+            Some(_) => DEFAULT_HEALTH_INTERVAL,
+            None => Duration::ZERO,
+        }
+    }
+
+    /// The time in which the task may fail its health checks.
+    pub fn start_period(&self) -> Duration {
+        let check = self.container_spec.healthcheck.as_ref();
+        duration(check.map_or(0, |check| check.start_period))
+    }
+
     /// See [`RestartPolicy::condition`].
     pub fn restart_condition(&self) -> &str {
         self.restart_policy
@@ -286,4 +355,8 @@ impl Mount {
     pub fn stores_data(&self) -> bool {
         self.is_local() && !self.read_only && !self.source.ends_with(".sock")
     }
+}
+
+fn duration(nanoseconds: i64) -> Duration {
+    Duration::from_nanos(nanoseconds.try_into().unwrap_or(0))
 }

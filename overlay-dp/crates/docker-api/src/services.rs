@@ -14,6 +14,8 @@ objects! {
         pub id: String,
         /// Its last change.
         pub version: Version,
+        /// When that was, in RFC 3339.
+        pub updated_at: String,
         /// What the user has asked for.
         pub spec: ServiceSpec,
         /// What a rollback returns to. Empty before the first update, and after an automatic rollback.

@@ -112,6 +112,16 @@ impl Client {
             .to_owned())
     }
 
+    /// How many tasks Swarm remembers for each slot, or `None` if it remembers all.
+    pub async fn task_history_limit(&self) -> Result<Option<usize>> {
+        let swarm: Value = self.get("/swarm").await?.unwrap_or_default();
+        let limit = swarm["Spec"]["Orchestration"]["TaskHistoryRetentionLimit"].as_i64();
+        Ok(limit
+            .context("Docker does not show Swarm's task history limit")?
+            .try_into()
+            .ok())
+    }
+
     /// Returns `None` if there is no such plugin.
     pub async fn plugin(&self, name: &str) -> Result<Option<ManagedPlugin>> {
         self.get(&format!("/plugins/{name}/json")).await

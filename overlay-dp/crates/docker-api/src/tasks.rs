@@ -58,6 +58,8 @@ objects! {
         pub id: String,
         /// Its last change.
         pub version: Version,
+        /// When that was, in RFC 3339.
+        pub updated_at: String,
         /// When it was created, in RFC 3339.
         pub created_at: String,
         /// Its service's id.

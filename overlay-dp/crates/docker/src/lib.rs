@@ -21,6 +21,7 @@ mod networks;
 mod observer;
 pub mod options;
 mod plugin;
+mod port_ranges;
 mod records;
 pub mod relay;
 pub mod replacement;
@@ -391,6 +392,14 @@ impl Plugin {
         }
         let found = swarm::explain::host_mode_tasks(&self.0.client, protocol, port);
         tokio::time::timeout(LIST_TIMEOUT, found).await.ok()?.ok()
+    }
+
+    /// Describes this node's copies of networks that Swarm has removed.
+    pub async fn verify_network_copies(&self) -> Vec<String> {
+        if !self.0.lifecycle.read(|model| model.is_swarm_member()) {
+            return Vec::new();
+        }
+        self.0.swarm.verify_network_copies().await
     }
 
     /// On a manager of Swarm, describes the VIPs and ports that differ from Swarm's current ones, and updates

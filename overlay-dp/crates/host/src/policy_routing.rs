@@ -9,6 +9,8 @@
 //! A UDP server that is bound to any address leaves it to the kernel from which address it answers.
 //! On its published ports, this must be the one that was asked.
 
+mod tunnels;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
@@ -21,15 +23,14 @@ use rtnetlink::{RouteMessageBuilder, RuleAddRequest};
 use crate::error::errno;
 use crate::host::drive;
 use crate::{Error, Netlink, Netns, Result};
+pub use tunnels::RoutingChanges;
 
 /// Added to the interface index to get the number of its routing table.
 const TABLES: u32 = 4_789_000;
-/// Rule priority for the published ports of an [exclusive](Published::is_exclusive) IPv6 address.
+/// Rule priority for the published ports of an [exclusive](Published::is_exclusive) address.
 const SERVED: u32 = 29_997;
 /// Rule priority for its other ports.
 const NOT_SERVED: u32 = 29_998;
-/// The priority of the kernel's rule for the main table.
-const MAIN: u32 = 32_766;
 /// Rule priority for an address that is [exclusive](Published::is_exclusive) to its interface.
 const EXCLUSIVE: u32 = 29_999;
 /// Rule priority for looking up the main table's routes, except the default route.
@@ -38,6 +39,8 @@ const DIRECT: u32 = 30_000;
 const OWN: u32 = 30_001;
 /// Rule priority for UDP servers that are bound to any address.
 const UNBOUND: u32 = 30_002;
+/// The priority of a rule without effect, at which packets that skip our rules continue.
+const END: u32 = 30_003;
 /// The kernel's `FIB_RULE_FIND_SADDR`: the rule is also for packets that have no source address
 /// yet, if its route gives them the rule's.
 const FIND_SADDR: RuleFlags = RuleFlags::from_bits_retain(0x0001_0000);
@@ -57,7 +60,7 @@ pub struct Published<'a> {
     pub tcp_ports: &'a [RangeInclusive<u16>],
     /// The container's published UDP ports.
     pub udp_ports: &'a [RangeInclusive<u16>],
-    /// Whether packets from its addresses also leave here if another interface is in their destination's
+    /// Whether only replies get a route, and also leave here if another interface is in their destination's
     /// subnet. Docker's own interfaces are in subnets that real clients may be in as well.
     pub is_exclusive: bool,
 }
@@ -90,7 +93,7 @@ impl Netlink {
             for gateway in published.gateways {
                 if let Some(ip) = of_family(published.addrs, *gateway) {
                     let table = TABLES + link.index;
-                    if published.is_exclusive && ip.is_ipv6() {
+                    if published.is_exclusive {
                         inside.limit_to_replies(table, ip, published).await?;
                     }
                     inside.route_replies(link.index, ip, *gateway).await?;
@@ -99,6 +102,7 @@ impl Netlink {
                     if let Some(subnet) = own.filter(|_| published.is_exclusive) {
                         inside.leave_to_main_table(subnet, table).await?;
                         inside.rule(EXCLUSIVE, table, Packets::From(ip)).await?;
+                        inside.precede_tunnels(link.index, ip, published).await?;
                     }
                     for ports in published.udp_ports.iter().filter_map(rule_ports) {
                         let packets = Packets::Unbound(ports, ip);
@@ -161,26 +165,25 @@ impl Netlink {
         self.rule(OWN, table, Packets::From(ip)).await
     }
 
-    /// Keeps the container's own connections out of an interface's table. When IPv6 finds no route, it chooses
-    /// a source address and tries again, so the route for replies would become a default route.
+    /// Keeps the container's own connections out of an interface's table. Otherwise a socket that is bound to the
+    /// address would bypass a VPN in the container. And when IPv6 finds no route, it chooses a source address and
+    /// tries again, so the route for replies would become a default route.
     ///
-    /// The table stays in use for lookups without a protocol, by which the kernel records a path's MTU.
+    /// The table stays in use for the lookups by which the kernel records a path's MTU. They have no port with
+    /// IPv4, and no protocol with IPv6.
     async fn limit_to_replies(
         &self,
         table: u32,
         ip: IpAddr,
         published: &Published<'_>,
     ) -> Result<()> {
-        for (protocol, ranges) in [
-            (IpProtocol::Tcp, published.tcp_ports),
-            (IpProtocol::Udp, published.udp_ports),
-        ] {
-            for range in ranges {
-                // No rule can name the last port, so a range with it stands for all ports.
-                let ports = rule_ports(range).filter(|_| !range.contains(&u16::MAX));
-                self.rule(SERVED, table, Packets::FromPorts(ip, protocol, ports))
-                    .await?;
-            }
+        for packets in from_published_ports(ip, published) {
+            self.rule(SERVED, table, packets).await?;
+        }
+        let end = self.handle.rule().add().table_id(0).priority(END);
+        Self::add_rule_for(end.action(RuleAction::Nop), Packets::From(ip)).await?;
+        let ports = rule_ports(&(1..=u16::MAX)).filter(|_| ip.is_ipv4());
+        for protocol in [IpProtocol::Tcp, IpProtocol::Udp] {
             let mut skip = self
                 .handle
                 .rule()
@@ -188,10 +191,8 @@ impl Netlink {
                 .table_id(0)
                 .priority(NOT_SERVED)
                 .action(RuleAction::Goto);
-            skip.message_mut()
-                .attributes
-                .push(RuleAttribute::Goto(MAIN));
-            Self::add_rule_for(skip, Packets::FromPorts(ip, protocol, None)).await?;
+            skip.message_mut().attributes.push(RuleAttribute::Goto(END));
+            Self::add_rule_for(skip, Packets::FromPorts(ip, protocol, ports)).await?;
         }
         Ok(())
     }
@@ -243,6 +244,24 @@ impl Netlink {
         }
         present_is_fine(rule.execute().await, || "add a routing rule".to_owned())
     }
+}
+
+/// The packets from an address and its published ports.
+fn from_published_ports(ip: IpAddr, published: &Published<'_>) -> Vec<Packets> {
+    let tcp = published
+        .tcp_ports
+        .iter()
+        .map(|range| (IpProtocol::Tcp, range));
+    let udp = published
+        .udp_ports
+        .iter()
+        .map(|range| (IpProtocol::Udp, range));
+    let all = tcp.chain(udp).map(|(protocol, range)| {
+        // No rule can name the last port, so a range with it stands for all ports.
+        let ports = rule_ports(range).filter(|_| !range.contains(&u16::MAX));
+        Packets::FromPorts(ip, protocol, ports)
+    });
+    all.collect()
 }
 
 /// The part of a range that a rule can match. The kernel refuses port 65535.

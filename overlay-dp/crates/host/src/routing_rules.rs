@@ -69,7 +69,7 @@ impl Netlink {
     }
 
     /// The rules of a family. A kernel without IPv6 answers with those of other families.
-    async fn rules(&self, ipv6: bool) -> Result<Vec<RuleMessage>> {
+    pub(crate) async fn rules(&self, ipv6: bool) -> Result<Vec<RuleMessage>> {
         let (version, family) = match ipv6 {
             false => (IpVersion::V4, AddressFamily::Inet),
             true => (IpVersion::V6, AddressFamily::Inet6),
@@ -122,7 +122,7 @@ fn destination(rule: &RuleMessage) -> Option<IpNetwork> {
         })
 }
 
-fn priority_of(rule: &RuleMessage) -> u32 {
+pub(crate) fn priority_of(rule: &RuleMessage) -> u32 {
     let priority = rule
         .attributes
         .iter()

@@ -31,6 +31,12 @@ pub fn passes_and_leaves_nothing(bed: &Bed, image: &str) -> Result<()> {
 /// probes can't find and avoid them.
 pub fn names_each_fault(bed: &Bed, image: &str) -> Result<()> {
     let [one, two, three] = [1, 2, 3].map(|number| bed.lab.host(number).ip);
+    // A late crypt worker sends its datagrams as one GSO packet. The lossy rule must see them one by
+    // one, as on a real wire.
+    bed.lab
+        .host(3)
+        .ns
+        .run("ethtool -K eth0 tx-udp-segmentation off")?;
     let rule = "DOCKER-USER -p tcp --dport 7000 -j DROP";
     bed.lab.host(1).ns.run(&format!("iptables -I {rule}"))?;
     fails(

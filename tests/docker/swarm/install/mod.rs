@@ -115,7 +115,9 @@ pub fn with_prepared_nodes(
     let debian = Debian::with_engines().expect("another Debian's programs");
     with_prepared_hosts(BIN, nodes, Some(&debian), prepare, |bed| {
         bed.lab.ends_without_agents();
-        body(bed).inspect_err(|_| {
+        body(bed).inspect_err(|error| {
+            // A shortened log keeps its first lines.
+            eprintln!("{error:?}");
             let logs = bed
                 .dockers
                 .iter()

@@ -25,6 +25,11 @@ fn an_upgrade_fails_no_request_and_replaces_the_plugins() {
         bed.docker(1)
             .docker(&format!("network create -d {DRIVER} net"))?;
         deploy(bed)?;
+        // The relay has not changed since this release.
+        let is_plugin_current = bed
+            .docker(3)
+            .docker("exec overlay-dp overlay-dp --version")?
+            .contains("0.7.0");
         upgrade(bed, &registry.image)?;
         has_hosts(bed, 3, 2)?;
 
@@ -35,7 +40,9 @@ fn an_upgrade_fails_no_request_and_replaces_the_plugins() {
                     .contains("plugin is older"),
             )
         };
-        wait_slowly("the old plugin is reported", || reports_old_plugin(3))?;
+        wait_slowly("only an old plugin is reported", || {
+            Ok(reports_old_plugin(3)? != is_plugin_current)
+        })?;
         bed.docker(1).docker("service rm web")?;
         for number in 1..=3 {
             wait_slowly("the plugin is replaced", || {

@@ -83,21 +83,24 @@ fn the_table_is_checked(bed: &Bed, ping: &str) -> Result<()> {
     let table = tables.lines().find(|line| line.contains("overlay-dp"));
     let table = table.context("the task has no table")?;
     task.run(&format!("nft delete {table}"))?;
-    task.run(ping)?;
-    let found = host.overlay_any("verify")?.stdout;
-    ensure!(found.contains("its nftables table"), "{found}");
-    host.overlay("verify --repair")?;
+    wait_slowly("the table is back", || {
+        Ok(task.run("nft list tables")?.contains(table))
+    })?;
     ensure!(task.run(ping).is_err());
 
     // A table with the flag `owner` can only be changed by the process that has created it.
-    task.run(&format!("nft delete {table}"))?;
     let mut nft = task.cmd("nft", ["--interactive"]);
     let mut owner = nft.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
     let mut input = owner.stdin.take().context("no standard input")?;
-    writeln!(input, "add {table} {{ flags owner; }}")?;
+    writeln!(input, "delete {table}; add {table} {{ flags owner; }}")?;
     wait_slowly("the table has an owner", || {
-        Ok(task.run("nft list tables")?.contains(table))
+        Ok(task
+            .run(&format!("nft list {table}"))?
+            .contains("flags owner"))
     })?;
+    task.run(ping)?;
+    let found = host.overlay_any("verify")?.stdout;
+    ensure!(found.contains("nftables table"), "{found}");
     let add = "policy add no --network net --to service:client --action deny";
     host.overlay_fails(add, &["does not enforce it", "nftables table"])?;
     drop(input);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use overlay_api::{PortProtocol, Publish};
-use overlay_core::backends::{BackendSet, State};
+use overlay_core::backends::BackendSet;
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::health::HealthCheck;
 use overlay_core::model::{
@@ -16,6 +16,7 @@ use overlay_core::policy::{PolicyDirection, PortRange};
 use overlay_core::tables::NetPolicies;
 
 use super::policies::PortPolicies;
+use super::published::TaskSpecs;
 use super::swarm::Announcements;
 use crate::local::{ContainerPort, LocalState, Lookup, why_no_router};
 
@@ -35,6 +36,8 @@ pub struct Inputs<'a> {
     pub released: &'a BTreeSet<String>,
     /// The tasks of a service, on all hosts.
     pub backends: &'a dyn Fn(Vni, &str) -> BackendSet<IpAddr>,
+    /// The tasks in a network that have their own specs, for one service or for all.
+    pub task_specs: &'a dyn Fn(Vni, Option<&str>) -> TaskSpecs,
     /// The VIPs that Swarm's tasks announce in a network.
     pub swarm_vips: &'a dyn Fn(Vni) -> Announcements,
 }
@@ -166,15 +169,15 @@ impl Inputs<'_> {
         let endpoint = &port.endpoint;
         let (mut mappings, mut publish) = (Vec::new(), port.publish.clone());
         if endpoint.service.is_some() {
-            let network = self.state.network(endpoint.vni);
-            let offset = network.and_then(|network| network.offset_of_endpoint(endpoint));
             let services = self.state.services();
             for service in services
                 .filter(|it| it.leads_through(endpoint.vni) && endpoint.is_task_of(&it.name))
             {
-                let offset = offset.filter(|_| service.vni == endpoint.vni);
-                let own = |port: &ServicePort| service.port_of_task(*port, offset).into();
-                let ports: Vec<Publish> = service.publish.iter().map(own).collect();
+                let own = endpoint
+                    .task_spec
+                    .as_ref()
+                    .map_or(&service.publish, |spec| &spec.ports);
+                let ports: Vec<Publish> = own.iter().copied().map(Publish::from).collect();
                 // A UDP server replies through one interface only, so Docker's ports with the same target
                 // have to lead through ours as well.
                 let is_shared = |dockers: &&Publish| {
@@ -228,29 +231,17 @@ impl Inputs<'_> {
         let vip = |(network, offset)| Vip::at(network, offset, service.balancing);
         let aliases = self.route_to(service.vni);
         let is_published = self.is_published(service);
-        let mut ports = service.publish.clone();
-        ports.retain(|_| is_published || aliases.is_some());
-        let mut backends: Vec<Vec<Backend>> = vec![Vec::new(); ports.len()];
-        for vni in service.port_networks().filter(|_| !ports.is_empty()) {
-            let Some((network, aliases)) = self.state.network(vni).zip(self.route_to(vni)) else {
-                continue;
-            };
-            let tasks = self.tasks_of(service, vni);
-            for (port, all) in ports.iter().zip(&mut backends) {
-                let mut more = backends_of(service, network, &tasks, port, aliases);
-                if let Some(router) = self.local.router(vni) {
-                    more.retain(|backend| router.routes_family_of(backend.ip));
+        let mut swarm = service.swarm.clone();
+        let (mut ports, mut backends) = (Vec::new(), Vec::new());
+        if service.has_ports() && (is_published || aliases.is_some()) {
+            for part in self.published_ports(service) {
+                if let Some((swarm, bind)) = swarm.as_mut().zip(part.bind) {
+                    swarm.bind.insert(part.port.host_port, bind);
                 }
-                // A UDP server on both networks goes on replying through the former one.
-                if port.protocol == model::Protocol::Udp
-                    && more.iter().any(|backend| !backend.draining)
-                {
-                    all.iter_mut().for_each(|backend| backend.draining = true);
-                }
-                all.extend(more);
+                ports.push(part.port);
+                backends.push(part.backends);
             }
         }
-        let mut swarm = service.swarm.clone();
         if let Some(swarm) = swarm.as_mut().filter(|_| !is_published) {
             // The ports are Docker's again. Those connections that we have translated go on.
             swarm.bind.clear();
@@ -278,22 +269,12 @@ impl Inputs<'_> {
                 && !self.is_released(service.vni)
                 && self.state.ingress(service.vni) == Some(Ingress::Overlay)
         };
-        !service.publish.is_empty() && (service.swarm.is_none() || is_ours())
+        service.has_ports() && (service.swarm.is_none() || is_ours())
     }
 
     fn is_released(&self, vni: Vni) -> bool {
         let ids = self.state.network(vni).and_then(Network::swarm_ids);
         ids.is_some_and(|(_, id)| self.released.contains(id))
-    }
-
-    fn tasks_of(&self, service: &model::Service, vni: Vni) -> BackendSet<IpAddr> {
-        let mut tasks = (self.backends)(vni, &service.name);
-        if service.balancing.prefer_local {
-            let here = self.local.find(&Lookup::tasks(vni, &service.name));
-            let here: BTreeSet<IpAddr> = here.flat_map(ContainerPort::routable_ips).collect();
-            tasks.prefer(|ip| here.contains(ip));
-        }
-        tasks
     }
 
     pub(super) fn router(&self, vni: Vni) -> Option<Router> {
@@ -304,11 +285,12 @@ impl Inputs<'_> {
                         .connect
                         .iter()
                         .any(|name| is_same_name(name, &network.name)));
-            // A router outlasts a switch to Docker's ingress, for the connections that it carries.
+            // A router outlasts a switch to Docker's ingress and the removal of ports, for the connections that it carries.
             let is_kept = self.is_swarm_node && self.local.router(vni).is_some();
             let mut services = self.state.services().filter(|it| it.leads_through(vni));
             has_egress
-                || services.any(|it| self.is_published(it) || is_kept && !it.publish.is_empty())
+                || services.any(|it| self.is_published(it) || is_kept && it.has_ports())
+                || is_kept && self.task_ports(vni).is_some()
         };
         let network = self.state.network(vni).filter(is_needed);
         let network = network.filter(|_| !self.is_released(vni));
@@ -325,7 +307,7 @@ impl Inputs<'_> {
 
     /// The aliases with which the host reaches a network. `None` if packets to the network's addresses
     /// would go elsewhere, because it is internal or its aliases aren't in place.
-    fn route_to(&self, vni: Vni) -> Option<&[SubnetAlias]> {
+    pub(super) fn route_to(&self, vni: Vni) -> Option<&[SubnetAlias]> {
         let network = self
             .state
             .network(vni)
@@ -371,31 +353,4 @@ pub fn policies(state: &ClusterState, vni: Vni) -> Option<NetPolicies> {
         default: state.default_action(vni),
     };
     (!all.is_empty()).then_some(all)
-}
-
-fn backends_of(
-    service: &model::Service,
-    network: &Network,
-    tasks: &BackendSet<IpAddr>,
-    port: &ServicePort,
-    aliases: &[SubnetAlias],
-) -> Vec<Backend> {
-    let mut all: Vec<(&IpAddr, State)> = tasks.states(port.protocol).collect();
-    // A task that moves is known on two hosts for a while. Its better state counts.
-    all.sort_unstable();
-    all.dedup_by_key(|(ip, _)| *ip);
-    all.retain(|(_, state)| *state != State::Gone);
-    let backend = |(ip, state): (&IpAddr, State)| Backend {
-        ip: SubnetAlias::apply(aliases, *ip),
-        port: service
-            .port_of_task(
-                *port,
-                network
-                    .offset_of(*ip)
-                    .filter(|_| network.vni == service.vni),
-            )
-            .port,
-        draining: state == State::Draining,
-    };
-    all.into_iter().map(backend).collect()
 }

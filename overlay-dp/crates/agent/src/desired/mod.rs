@@ -6,6 +6,7 @@
 
 mod derive;
 mod policies;
+mod published;
 mod swarm;
 #[cfg(test)]
 pub mod tests;
@@ -17,6 +18,7 @@ use overlay_core::model::Vni;
 use overlay_core::tables::NetPolicies;
 
 pub use derive::{Backend, Inputs, Port, Router, Service, Vip, health_check, policies};
+pub use published::TaskPorts;
 pub use swarm::SwarmVips;
 
 use crate::local::{ContainerPort, Lookup};
@@ -34,6 +36,8 @@ pub struct Desired {
     pub policies: BTreeMap<Vni, NetPolicies>,
     /// The VIPs of Swarm's networks that have any.
     pub swarm_vips: BTreeMap<Vni, SwarmVips>,
+    /// The ports of Swarm's tasks, in the networks that have any and a router here.
+    pub task_ports: BTreeMap<Vni, TaskPorts>,
 }
 
 /// An input that has changed.
@@ -84,6 +88,8 @@ pub struct Deltas {
     pub policies: Vec<Delta<Vni, NetPolicies>>,
     /// See [`Desired::swarm_vips`].
     pub swarm_vips: Vec<Delta<Vni, SwarmVips>>,
+    /// See [`Desired::task_ports`].
+    pub task_ports: Vec<Delta<Vni, TaskPorts>>,
 }
 
 /// The keys of the objects that must be recomputed.
@@ -91,6 +97,7 @@ pub struct Deltas {
 struct Stale {
     ports: BTreeSet<u32>,
     services: BTreeSet<String>,
+    /// These also stand for the tasks' ports.
     routers: BTreeSet<Vni>,
     policies: BTreeSet<Vni>,
     swarm_vips: BTreeSet<Vni>,
@@ -142,6 +149,9 @@ impl Desired {
             ports: recompute(&mut self.ports, stale.ports, |key| inputs.port(*key)),
             services: recompute(&mut self.services, stale.services, |key| {
                 inputs.service(key)
+            }),
+            task_ports: recompute(&mut self.task_ports, stale.routers.clone(), |key| {
+                inputs.task_ports(*key)
             }),
             routers: recompute(&mut self.routers, stale.routers, |key| inputs.router(*key)),
             policies: recompute(&mut self.policies, stale.policies, |key| {
@@ -237,6 +247,12 @@ impl Desired {
                 Trigger::Backends(vni, name) => {
                     backends.insert((*vni, name.to_ascii_lowercase()));
                     stale.swarm_vips.insert(*vni);
+                    if state
+                        .network(*vni)
+                        .is_some_and(|network| network.is_swarm())
+                    {
+                        stale.routers.insert(*vni);
+                    }
                 }
             }
         }
@@ -252,6 +268,15 @@ impl Desired {
                     .any(|vni| backends.contains(&(*vni, name.to_ascii_lowercase())))
             });
             stale.services.extend(changed.map(|(name, _)| name.clone()));
+        }
+        if !backends.is_empty() || !stale.services.is_empty() {
+            // Another service may take or release a port that only old tasks have.
+            let updating = state
+                .services()
+                .filter(|service| service.removed_ports().next().is_some());
+            stale
+                .services
+                .extend(updating.map(|service| service.name.clone()));
         }
         stale
     }

@@ -6,19 +6,18 @@ use std::net::IpAddr;
 
 use overlay_core::backends::Health;
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::Vni;
+use overlay_core::model::{MacAddr, Vni};
 
 use super::Vip;
 
-/// The VIPs of one network, by the service's name in lower case.
-pub type SwarmVips = BTreeMap<String, Vip>;
+/// The VIPs of one network, by the service's name in lower case and by their MAC.
+pub type SwarmVips = BTreeMap<(String, MacAddr), Vip>;
 
 /// The VIPs that tasks announce, each with the task's health and its service.
 pub type Announcements = BTreeSet<(Health, String, IpAddr)>;
 
-/// Chooses at most one VIP for each service, and one service for each VIP. The tasks of a removed
-/// service still announce theirs while they stop, so the cluster state comes first, and then the
-/// tasks that are ready.
+/// Chooses one service for each VIP. The tasks of a removed service keep theirs for their open connections,
+/// unless Swarm has assigned it again. So the cluster state comes first, and then the tasks that are ready.
 pub(super) fn vips(
     state: &ClusterState,
     vni: Vni,
@@ -48,11 +47,11 @@ pub(super) fn vips(
         if let Some(offset) = network
             .offset_of(ip)
             .filter(|offset| state.is_usable(vni, *offset))
-            && !vips.contains_key(&service)
             && taken.insert(offset)
         {
             let balancing = copies.get(&service).map(|(_, it)| *it).unwrap_or_default();
-            vips.insert(service, Vip::at(network, offset, balancing));
+            let vip = Vip::at(network, offset, balancing);
+            vips.insert((service, vip.mac), vip);
         }
     }
     (!vips.is_empty()).then_some(vips)

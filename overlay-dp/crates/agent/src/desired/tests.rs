@@ -1,5 +1,7 @@
 //! Tests of the desired state, against the managers' real state machine.
 
+mod published;
+
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
@@ -238,7 +240,20 @@ impl World {
             let tasks = containers(Lookup::Containers(vni));
             tasks.filter_map(announced).collect()
         };
+        let task_specs = |vni, name: Option<&str>| {
+            let tasks =
+                containers(name.map_or(Lookup::Containers(vni), |name| Lookup::tasks(vni, name)));
+            tasks
+                .filter_map(|task| {
+                    Some((
+                        (task.ips[0], task.task_spec.clone()?.into()),
+                        Health::of(task),
+                    ))
+                })
+                .collect()
+        };
         use_them(&Inputs {
+            task_specs: &task_specs,
             state: self.managers.state(),
             local: &self.local,
             lans: &self.lans,
@@ -381,25 +396,25 @@ fn swarms_vips_take_nobodys_address() {
     let vips = |world: &mut World| {
         world.update();
         let all = world.desired.swarm_vips.values().flatten();
-        Vec::from_iter(all.map(|(name, vip)| format!("{name} {}", vip.ips[0])))
+        Vec::from_iter(all.map(|((name, _), vip)| format!("{name} {}", vip.ips[0])))
     };
     announce(&mut world, 1, &net, "gateway", 1, false);
     announce(&mut world, 2, &plain, "elsewhere", 2, false);
     announce(&mut world, 3, &net, "old", 2, true);
     assert_eq!(vips(&mut world), ["old 10.0.0.2"]);
     assert!(!world.has_router(&net));
-    // A stopping task loses its VIP to a ready one, and its service's name, too.
+    // A stopping task loses its VIP to a ready one, but keeps it beside another of the same name.
     announce(&mut world, 4, &net, "new", 2, false);
     announce(&mut world, 5, &net, "new", 3, true);
-    assert_eq!(vips(&mut world), ["new 10.0.0.2"]);
+    assert_eq!(vips(&mut world), ["new 10.0.0.2", "new 10.0.0.3"]);
     world.detach(5);
     world.lease(&net, 2);
     assert_eq!(vips(&mut world), [""; 0]);
-    // Docker may have given a ready task the VIP of a removed service with the same name.
+    // The cluster state comes first.
     announce(&mut world, 4, &net, "new", 3, false);
     announce(&mut world, 5, &net, "other", 4, false);
     world.swarm_service("new", &net, 4, false);
-    assert_eq!(vips(&mut world), ["new 10.0.0.4"]);
+    assert_eq!(vips(&mut world), ["new 10.0.0.3", "new 10.0.0.4"]);
 }
 
 #[test]
@@ -421,7 +436,7 @@ fn swarms_ports_follow_the_ingress_and_the_router() {
     world.swarm_service("web", &net, 2, false);
     assert_eq!(published(&mut world), (false, false, vec![]));
     assert_eq!(
-        world.desired.swarm_vips[&net.vni]["web"].ips,
+        world.desired.swarm_vips[&net.vni][&("web".to_owned(), net.mac_at(2))].ips,
         net.address_at(2)
     );
     world.attach(1, 1, &net, Some("web"));

@@ -37,7 +37,7 @@ pub use routers::CreateRouter;
 use routers::{RouterState, Routers};
 
 use crate::datapath::SharedTables;
-use crate::desired::{Backend, Delta, Port, Router, Service};
+use crate::desired::{Backend, Delta, Port, Router, Service, TaskPorts};
 use crate::filters::bridge::BridgeFilters;
 use crate::filters::sandbox::SandboxFilter;
 use crate::ifnames::router_ifname;
@@ -273,6 +273,21 @@ impl Egress {
         self.publish(&delta.key, delta.after.as_ref(), local);
     }
 
+    /// Applies the change of the ports of Swarm's tasks in a network.
+    pub fn on_task_ports(&mut self, delta: &Delta<Vni, TaskPorts>) {
+        let ports = delta.after.iter().flatten();
+        let kept = ports
+            .map(|(port, task)| ((*port).into(), vec![*task]))
+            .collect();
+        self.firewall.set(
+            Owner::Tasks(delta.key),
+            Rules {
+                kept,
+                ..Rules::default()
+            },
+        );
+    }
+
     /// Applies the change of a router. Removing its port is left to the caller.
     pub fn on_router(&mut self, Delta { key, before, after }: &Delta<Vni, Router>) {
         self.routers.set(*key, after.as_ref());
@@ -465,7 +480,7 @@ impl Egress {
     /// have to announce them first, and their events may still be queued.
     fn knows_tasks(&self, tables: &SharedTables) -> bool {
         let networks: BTreeSet<Vni> = self.cluster.state(|state| {
-            let published = state.services().filter(|it| !it.publish.is_empty());
+            let published = state.services().filter(|it| it.has_ports());
             published.map(|service| service.vni).collect()
         });
         let has_all_tasks = |vni: Vni| {

@@ -86,6 +86,7 @@ impl<'a> Reader<'a> {
             network_id: Some(network.id()),
             swarm_vip: swarm_vip.and_then(|vip| self.addresses.get(vip)?.first().copied()),
             assigned: None,
+            task_spec: None,
         })
     }
 }
@@ -114,6 +115,7 @@ mod tests {
             network_id: Some(network.id()),
             swarm_vip: service.map(|_| network.address_at(VIP)[0]),
             assigned: None,
+            task_spec: None,
         }
     }
 

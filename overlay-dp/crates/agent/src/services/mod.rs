@@ -6,7 +6,7 @@ mod health;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_core::model::Vni;
+use overlay_core::model::{MacAddr, Vni};
 use overlay_core::tables::VipRow;
 
 use health::Checks;
@@ -15,8 +15,8 @@ use crate::datapath::{Datapath, SharedTables};
 use crate::desired::{Delta, Desired, Port, Service, SwarmVips, Vip};
 use crate::report::Report;
 
-/// VIPs by network and service name.
-type Vips = BTreeMap<(Vni, String), Vip>;
+/// VIPs by network, service name and MAC.
+type Vips = BTreeMap<(Vni, String, MacAddr), Vip>;
 
 /// The services' state on this host.
 pub struct Services {
@@ -68,14 +68,14 @@ impl Services {
         Delta { key, before, after }: &Delta<Vni, SwarmVips>,
         datapath: &Datapath,
     ) {
-        for (name, vip) in before.iter().flatten() {
-            let now = after.as_ref().and_then(|vips| vips.get(name));
+        for (id @ (name, _), vip) in before.iter().flatten() {
+            let now = after.as_ref().and_then(|vips| vips.get(id));
             if now.is_none_or(|now| now.ips != vip.ips) {
                 remove_vip(*key, name, vip, datapath);
             }
         }
-        for (name, vip) in after.iter().flatten() {
-            if before.as_ref().and_then(|vips| vips.get(name)) != Some(vip) {
+        for (id @ (name, _), vip) in after.iter().flatten() {
+            if before.as_ref().and_then(|vips| vips.get(id)) != Some(vip) {
                 add_vip(*key, name, vip, datapath);
             }
         }
@@ -90,7 +90,10 @@ impl Services {
     /// Compares the VIPs in the tables with the desired ones.
     pub fn check(&self, desired: &Desired, report: &mut Report) {
         let (surplus, missing) = self.differences(desired);
-        let names = surplus.keys().chain(missing.keys()).map(|(_, name)| name);
+        let names = surplus
+            .keys()
+            .chain(missing.keys())
+            .map(|(_, name, _)| name);
         for name in names.collect::<BTreeSet<_>>() {
             report.add("tables", name, "its VIP differs from the cluster state");
         }
@@ -99,10 +102,10 @@ impl Services {
     /// Corrects what [`Services::check`] finds.
     pub fn repair(&self, desired: &Desired, datapath: &Datapath) {
         let (surplus, missing) = self.differences(desired);
-        for ((vni, name), vip) in &surplus {
+        for ((vni, name, _), vip) in &surplus {
             remove_vip(*vni, name, vip, datapath);
         }
-        for ((vni, name), vip) in &missing {
+        for ((vni, name, _), vip) in &missing {
             add_vip(*vni, name, vip, datapath);
         }
     }
@@ -112,7 +115,7 @@ impl Services {
         let entry = |row: VipRow| {
             let (mac, ips, balancing) = (row.mac, row.ips, row.balancing);
             (
-                (row.vni, row.service),
+                (row.vni, row.service, mac),
                 Vip {
                     mac,
                     ips,
@@ -125,9 +128,10 @@ impl Services {
         let own = desired.services.iter();
         let own = own.filter_map(|(name, it)| Some((it.vni, name, it.vip.as_ref()?)));
         let swarm = desired.swarm_vips.iter();
-        let swarm = swarm.flat_map(|(vni, vips)| vips.iter().map(|(name, vip)| (*vni, name, vip)));
+        let swarm =
+            swarm.flat_map(|(vni, vips)| vips.iter().map(|((name, _), vip)| (*vni, name, vip)));
         for (vni, name, vip) in own.chain(swarm) {
-            let key = (vni, name.clone());
+            let key = (vni, name.clone(), vip.mac);
             match surplus.get(&key) == Some(vip) {
                 true => surplus.remove(&key),
                 false => missing.insert(key, vip.clone()),

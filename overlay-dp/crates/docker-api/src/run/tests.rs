@@ -16,8 +16,9 @@ async fn serve(listener: UnixListener, duration: Duration) {
         let length = stream.read(&mut buffer).await.unwrap();
         let request = String::from_utf8_lossy(&buffer[..length]);
         let (status, body) = match request.split([' ', '?']).nth(1).unwrap() {
-            "/containers/create" => (201, r#"{"Id": "c"}"#),
-            "/containers/c/attach" => {
+            "/version" => (200, r#"{"ApiVersion": "1.44"}"#),
+            "/v1.44/containers/create" => (201, r#"{"Id": "c"}"#),
+            "/v1.44/containers/c/attach" => {
                 // Only here, because a paused clock also skips ahead while a socket is awaited.
                 time::pause();
                 time::sleep(duration).await;
@@ -43,8 +44,7 @@ async fn run_for(duration: Duration) -> Result<String> {
     let dir = tempfile::tempdir()?;
     let socket = dir.path().join("docker.sock");
     let docker = tokio::spawn(serve(UnixListener::bind(&socket)?, duration));
-    let mut client = Client::new(socket);
-    client.is_unversioned = true;
+    let client = Client::new(socket);
     let output = client
         .run_container(NewContainer::default(), RUN_TIMEOUT)
         .await;

@@ -1,6 +1,8 @@
 //! Repairs the starts of containers that have gone wrong, and that Docker doesn't try again.
 
 use anyhow::Result;
+use overlay_cluster::Cluster;
+use overlay_core::model::Network;
 
 use crate::DRIVER;
 use crate::client::{Client, Container, Listed};
@@ -9,33 +11,47 @@ use crate::records::Store;
 /// The restart policies with which Docker starts containers when the daemon starts.
 const POLICIES: [&str; 2] = ["always", "unless-stopped"];
 
-/// Starts the containers that Docker couldn't start without an agent, such as when Docker starts first at boot.
-pub async fn run(client: &Client, store: &Store) -> Result<()> {
-    let networks = |records: &crate::records::Records| -> Vec<String> {
-        records.networks.keys().cloned().collect()
-    };
-    for network in store.read(networks) {
-        let stopped = client.containers_on(&network, &["created", "exited"]);
-        for Listed { id, .. } in stopped.await? {
-            let Some(container) = client.container(&id).await? else {
-                continue;
-            };
-            if !lacked_us(&container) {
-                continue;
-            }
-            let name = container.name.trim_start_matches('/');
-            match client.control(&id, "start").await {
-                Ok(()) => tracing::info!(
-                    container = name,
-                    "started a container that Docker could not start while the agent was down"
-                ),
-                Err(error) => {
-                    tracing::warn!(
-                        container = name,
-                        "Docker still can't start the container: {error:#}"
-                    );
-                }
-            }
+/// Docker's errors when Swarm has no leader, or doesn't attach a container within 20 seconds. Swarm also waits
+/// until the node has reported our plugin.
+const ATTACH_ERRORS: [&str; 2] = ["Could not attach to network", "attaching to network"];
+
+/// Starts the containers that Docker couldn't start without an agent or without Swarm, such as at boot.
+pub async fn run(client: &Client, store: &Store, cluster: &Cluster) -> Result<()> {
+    for network in store.read(|records| Vec::from_iter(records.networks.keys().cloned())) {
+        let stopped = client
+            .containers_on(&network, &["created", "exited"])
+            .await?;
+        start_failed(client, &stopped, &[DRIVER]).await?;
+    }
+    // A node only has a record of such a network once a container has got further.
+    let swarm_networks = cluster.state(|state| {
+        let ids = state.networks().filter_map(Network::swarm_ids);
+        Vec::from_iter(ids.map(|(_, id)| id.to_owned()))
+    });
+    if swarm_networks.is_empty() {
+        return Ok(());
+    }
+    let mut filters = vec![("is-task", "false"), ("status", "exited")];
+    filters.extend(swarm_networks.iter().map(|id| ("network", id.as_str())));
+    start_failed(client, &client.containers(&filters).await?, &ATTACH_ERRORS).await
+}
+
+async fn start_failed(client: &Client, stopped: &[Listed], errors: &[&str]) -> Result<()> {
+    for Listed { id, .. } in stopped {
+        let found = client.container(id).await?;
+        let Some(container) = found.filter(|container| should_start(container, errors)) else {
+            continue;
+        };
+        let name = container.name.trim_start_matches('/');
+        match client.control(id, "start").await {
+            Ok(()) => tracing::info!(
+                container = name,
+                "started a container that Docker could not start while the agent or Swarm was down"
+            ),
+            Err(error) => tracing::warn!(
+                container = name,
+                "Docker still can't start the container: {error:#}"
+            ),
         }
     }
     Ok(())
@@ -69,11 +85,14 @@ fn is_stranded(task: &Container) -> bool {
             .all(|network| network.endpoint_id.is_empty())
 }
 
-/// Whether Docker failed to start the container because there was no agent. If a user stops the
+/// Whether the container is meant to run, and its start has failed with one of these errors. If a user stops the
 /// container, Docker clears the error.
-fn lacked_us(container: &Container) -> bool {
+fn should_start(container: &Container, errors: &[&str]) -> bool {
     let policy = container.host_config.restart_policy.name.as_str();
-    POLICIES.contains(&policy) && container.state.error.contains(DRIVER)
+    POLICIES.contains(&policy)
+        && errors
+            .iter()
+            .any(|error| container.state.error.contains(error))
 }
 
 #[cfg(test)]
@@ -108,10 +127,13 @@ mod tests {
             serde_json::from_value(text).unwrap()
         };
         let error = "error looking up network plugin overlay-dp: plugin \"overlay-dp\" not found";
-        assert!(lacked_us(&container("always", error)));
-        assert!(lacked_us(&container("unless-stopped", error)));
+        assert!(should_start(&container("always", error), &[DRIVER]));
+        assert!(should_start(&container("unless-stopped", error), &[DRIVER]));
         for (policy, error) in [("no", error), ("on-failure", error), ("always", "")] {
-            assert!(!lacked_us(&container(policy, error)), "{policy}: {error}");
+            assert!(
+                !should_start(&container(policy, error), &[DRIVER]),
+                "{policy}: {error}"
+            );
         }
     }
 }

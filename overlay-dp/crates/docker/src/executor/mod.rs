@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_agent::AgentHandle;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 
 use crate::client::Client;
 use crate::endpoints::Endpoints;
@@ -70,7 +70,11 @@ impl Executor {
                 });
             }
         };
-        tokio::join!(cluster, jobs, observer::follow_docker(&self.client, submit));
+        tokio::join!(
+            cluster,
+            jobs,
+            observer::follow_docker(&self.observer, submit)
+        );
     }
 
     async fn execute(&self, work: Work) -> Result<Outcome> {
@@ -112,18 +116,10 @@ impl Executor {
                 return observer.endpoints(&network).await.map(Outcome::Endpoints);
             }
             Work::ListBridge => return observer.gateway_bridge().await.map(Outcome::Bridge),
-            Work::ListVips(network) => return observer.vips(&network).await,
-            Work::Resolve {
-                pid,
-                network,
-                service,
-            } => {
-                let ready = spawn_blocking(move || observer::ready_tasks(pid, &network, &service));
-                return ready.await?.map(Outcome::Resolved);
-            }
+            Work::ReadTasks(ids) => return observer.tasks(ids).await,
             Work::Announce(tasks) => {
                 for (endpoint, task) in &tasks {
-                    agent.set_swarm_task(endpoint, *task).await?;
+                    agent.set_swarm_task(endpoint, task.clone()).await?;
                 }
                 return Ok(Outcome::Announced(tasks));
             }
@@ -152,7 +148,7 @@ impl Executor {
             Work::Revive => {
                 // When Docker starts, it sets the firewall to drop forwarded packets.
                 agent.check_firewall().await?;
-                revive::run(&self.client, &self.store).await?;
+                revive::run(&self.client, &self.store, &agent.cluster).await?;
             }
             Work::KillStranded(container) => {
                 revive::kill_if_stranded(&self.client, &container).await?

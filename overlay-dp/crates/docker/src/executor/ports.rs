@@ -36,9 +36,8 @@ impl Executor {
                     RestoredPort::Closed
                 }
                 Some(port) => {
-                    let (endpoint, vip) = (&port.endpoint, port.endpoint.swarm_vip);
-                    let is_ready_task = is_swarm && endpoint.service.is_some() && !endpoint.unready;
-                    RestoredPort::Enforced(is_ready_task.then_some(SwarmTask::Ready { vip }))
+                    let is_task = is_swarm && port.endpoint.service.is_some();
+                    RestoredPort::Enforced(SwarmTask::of(&port.endpoint).filter(|_| is_task))
                 }
             };
             self.lifecycle.submit(Input::Restored {

@@ -3,12 +3,15 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use overlay_core::shell;
 use overlay_docker_api::{Client, Node};
+use tokio::process::Command;
 
 use crate::SWARM_DRIVER;
-use crate::replacement::{Saved, Workload, advance_restart, restart_refusal};
+use crate::replacement::{Saved, Workload, review_restart};
 
 /// Describes each service that must give way because an address is in use twice.
 ///
@@ -18,9 +21,12 @@ pub async fn describe_duplicates(client: &Client) -> Result<Vec<String>> {
     let (workloads, nodes) = read(client).await?;
     let describe = |workload: &Workload| {
         let name = workload.name();
-        let outlook = match restart_refusal(workload, &nodes, false) {
+        let outlook = match restart_refusal(workload, &nodes) {
             Some(refusal) => format!(", and its tasks are not replaced, because {refusal}"),
-            None => format!(": if that lasts, run 'overlay-dp swarm restart {name}'"),
+            None => format!(
+                ": if that lasts, run 'overlay-dp swarm restart {}'",
+                shell::quote(name)
+            ),
         };
         format!("Swarm has assigned the address of a task of '{name}' twice{outlook}")
     };
@@ -31,15 +37,16 @@ pub async fn describe_duplicates(client: &Client) -> Result<Vec<String>> {
 /// complete the restarts.
 ///
 /// # Errors
-/// Fails unless this node is a manager, or if another one has just done the same.
-pub async fn replace_duplicate_tasks(client: &Client) -> Result<Vec<String>> {
+/// Fails unless this node is a manager.
+pub async fn replace_duplicate_tasks(client: &Client, socket: &Path) -> Result<Vec<String>> {
     let ((workloads, nodes), mut messages) = (read(client).await?, Vec::new());
     for workload in find(&workloads, &nodes) {
         let name = workload.name();
-        if Saved::of(workload.spec()).is_none()
-            && restart_refusal(workload, &nodes, false).is_none()
-        {
-            advance_restart(client, name, Some(workload), false).await?;
+        if Saved::of(workload.spec()).is_none() && restart_refusal(workload, &nodes).is_none() {
+            if let Err(refusal) = begin_restart(socket, name).await {
+                messages.push(format!("Swarm has assigned an address of {name} twice, and its tasks are not replaced: {refusal:#}"));
+                continue;
+            }
             messages.push(format!(
                 "replacing the tasks of {name}, because Swarm has assigned an address of theirs \
                  twice: its leader has started without an agent"
@@ -47,6 +54,30 @@ pub async fn replace_duplicate_tasks(client: &Client) -> Result<Vec<String>> {
         }
     }
     Ok(messages)
+}
+
+/// Runs the operator's command, because only that can ask the nodes whether files would stay behind.
+async fn begin_restart(socket: &Path, name: &str) -> Result<()> {
+    let mut command = Command::new("/proc/self/exe");
+    command
+        .args(["swarm", "restart", "--detach", name, "--docker-socket"])
+        .arg(socket);
+    let output = command.output().await?;
+    let log = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.success(),
+        "{}",
+        Vec::from_iter(log.lines()).join("; ")
+    );
+    Ok(())
+}
+
+/// Why a restart needs an operator.
+fn restart_refusal(workload: &Workload, nodes: &[Node]) -> Option<String> {
+    match review_restart(workload, nodes) {
+        Ok(risks) => risks.into_iter().next().map(|risk| risk.text),
+        Err(obstacle) => Some(obstacle.to_string()),
+    }
 }
 
 async fn read(client: &Client) -> Result<(Vec<Workload>, Vec<Node>)> {
@@ -67,7 +98,7 @@ fn find<'a>(
     for workload in workloads {
         let stake = (
             Saved::of(workload.spec()).is_none(),
-            restart_refusal(workload, nodes, false).is_some(),
+            restart_refusal(workload, nodes).is_some(),
             workload.data_mounts().next().is_some(),
         );
         running.extend(workload.running_tasks().map(|task| (stake, task, workload)));

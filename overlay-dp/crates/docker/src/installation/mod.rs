@@ -13,6 +13,7 @@ use data_encoding::BASE64;
 use ipnetwork::IpNetwork;
 use overlay_api::container::swarm_command;
 use overlay_core::model::HostId;
+use overlay_core::shell;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -178,7 +179,7 @@ pub fn blob(name: &str, label: &str, data: String) -> BlobSpec {
 
 /// The command line that installs an image, or repairs its installation.
 pub fn install_command(image: &str) -> String {
-    swarm_command(image, &format!("install --image {image}"))
+    swarm_command(image, &format!("install --image {}", shell::quote(image)))
 }
 
 /// The `Secrets` of a service that gets the secret with this name.

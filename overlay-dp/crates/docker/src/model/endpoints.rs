@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use overlay_core::model::SwarmService;
 
 use super::bridge::Bridged;
-use super::tasks::Task;
+use super::readiness::Task;
 use super::{
     Action, Attachment, ClusterView, Container, Job, Model, Outcome, RestoredPort, Running, Work,
 };
@@ -175,7 +175,10 @@ impl Model {
             RestoredPort::Missing => (State::Joined, Port::Missing, None),
             RestoredPort::Closed => (State::Joined, Port::Current, None),
             RestoredPort::Enforced(None) => (State::Enforced, Port::Current, None),
-            RestoredPort::Enforced(announced) => (State::Ready, Port::Current, announced),
+            RestoredPort::Enforced(Some(task)) if task.is_ready() => {
+                (State::Ready, Port::Current, Some(task))
+            }
+            RestoredPort::Enforced(announced) => (State::Draining, Port::Current, announced),
         };
         self.advance(id, now);
     }
@@ -198,7 +201,7 @@ impl Model {
             self.jobs.cancel(&job);
             self.jobs.schedule(job, now + STRANDED_DELAY);
         }
-        let announced = endpoint.task.announced;
+        let announced = endpoint.task.announced.take();
         *endpoint = Endpoint::new(endpoint.attachment.clone(), now);
         endpoint.task.announced = announced;
         self.advance(id, now);
@@ -316,6 +319,7 @@ impl Model {
                 endpoint.container = Some(*container);
                 self.on_inspected(id, now);
             }
+            Outcome::Container(None) => endpoint.task.is_healthy = Some(false),
             Outcome::Port {
                 is_identified,
                 has_name,
@@ -357,7 +361,7 @@ impl Model {
             }
             if endpoint
                 .running()
-                .is_some_and(|running| running.is_starting)
+                .is_some_and(|running| running.is_unhealthy)
             {
                 self.jobs.schedule(Job::Inspect(id.clone()), now);
             }
@@ -416,6 +420,6 @@ impl Model {
         ) {
             self.jobs.schedule(job, at);
         }
-        self.update_readiness(id, now, soon);
+        self.update_readiness(id, now);
     }
 }

@@ -7,7 +7,8 @@
 //! |---|---|
 //! | `endpoints` | the lifecycle, up to a port that enforces its container's policies |
 //! | `bridge` | a container's address on Docker's gateway bridge |
-//! | `tasks` | readiness, and when to ask Docker's resolver |
+//! | `readiness` | what to announce for one of Swarm's tasks |
+//! | `tasks` | when to read and announce these tasks |
 //! | `leftovers` | what Docker no longer has |
 //! | `swarm` | when to reconcile Swarm's plugin, networks and services |
 
@@ -16,6 +17,7 @@ mod endpoints;
 mod jobs;
 mod leftovers;
 mod problem;
+mod readiness;
 #[cfg(test)]
 mod simulation;
 mod swarm;
@@ -80,10 +82,11 @@ impl Model {
             Input::Connected(is_connected) => self.on_connected(is_connected, now),
             Input::ApiClosed => self.on_api_closed(now),
             Input::ContainerChanged(id) => self.on_container_changed(&id, now),
+            Input::ContainerUnhealthy(id) => self.on_unhealthy(&id, now),
             Input::ServiceChanged(name) => self.swarm.on_service_changed(name, &mut self.jobs, now),
             Input::SwarmChanged => self.swarm.on_changed(&mut self.jobs, now),
             Input::NodeUpdated => self.swarm.on_node_updated(&mut self.jobs, now),
-            Input::TasksChanged { is_watched } => self.on_tasks_changed(is_watched, now),
+            Input::TasksChanged => self.on_tasks_changed(now),
             Input::Cluster(view) => {
                 let before = std::mem::replace(&mut self.cluster, view);
                 self.swarm
@@ -144,8 +147,11 @@ impl Model {
         let failures = self.jobs.failures().iter();
         let failures = failures.filter_map(|(job, failure)| match job {
             Job::Plugin => Some(SwarmProblem::fault(failure.error.clone())),
-            // The resolver may stay silent about a service without ready tasks.
-            Job::Resolve(..) => None,
+            Job::ReadTasks if now >= failure.since + REPORT_AFTER => Some(SwarmProblem::fault(format!(
+                "{}, so updates lose requests, and new ports may lead to old tasks: give the agent the \
+                 host's process namespace and dockerd's own socket, or upgrade overlay-dp",
+                failure.error
+            ))),
             _ => (now >= failure.since + REPORT_AFTER).then(|| {
                 SwarmProblem::warning(format!("{} (the agent keeps trying)", failure.error))
             }),
@@ -170,7 +176,11 @@ impl Model {
         match job {
             Job::Identify(id) => self.identify_work(id),
             Job::Port(id) => self.port_work(id, now),
-            Job::Announce => self.announce_work(),
+            Job::Announce => self.announce_work(now),
+            Job::Withdraw(id) => {
+                self.update_readiness(id, now);
+                None
+            }
             Job::Release(leftover) => Some(Work::Release(leftover.clone())),
             Job::JoinTimeout(id) => {
                 self.on_join_timeout(id, now);
@@ -185,8 +195,7 @@ impl Model {
             Job::Inspect(id) => self.inspect_work(id),
             Job::ListEndpoints(network) => Some(Work::ListEndpoints(network.clone())),
             Job::ListBridge => Some(Work::ListBridge),
-            Job::ListVips(network) => Some(Work::ListVips(network.clone())),
-            Job::Resolve(network, service) => self.resolve_work(network, service),
+            Job::ReadTasks => self.read_tasks_work(now),
             Job::Ping => {
                 self.expect_response(now);
                 Some(Work::Ping)
@@ -196,7 +205,7 @@ impl Model {
                 self.jobs.schedule(Job::Everywhere, now);
                 self.jobs.schedule(Job::Republish, now);
                 self.sweep_endpoints(now);
-                self.sweep_tasks(now);
+                self.jobs.schedule(Job::ReadTasks, now);
                 Some(Work::Sweep)
             }
             Job::Republish => Some(Work::Republish),
@@ -222,10 +231,7 @@ impl Model {
             (Job::ListEndpoints(network), Outcome::Endpoints(listed)) => {
                 self.on_endpoints(network, listed, started, now)
             }
-            (Job::ListVips(network), Outcome::Vips(vips)) => self.on_vips(&network, &vips, now),
-            (Job::Resolve(network, service), Outcome::Resolved(ready)) => {
-                self.on_resolved(&network, &service, &ready, started, now)
-            }
+            (_, Outcome::Tasks(tasks)) => self.on_tasks(&tasks, started, now),
             (Job::Ping, _) => self.on_response(started, now),
             (_, Outcome::Bridge(bridge)) => self.on_bridge(&bridge, started, now),
             (_, Outcome::Unsettled(names)) => self.swarm.on_unsettled(names, &mut self.jobs, now),
@@ -250,7 +256,7 @@ impl Model {
     fn on_error(&mut self, job: &Job, error: &str, started: Instant, now: Instant) {
         match job {
             Job::Port(id) => self.on_port_error(id, error, started, now),
-            Job::Resolve(network, service) => self.on_resolve_error(network, service, now),
+            Job::ReadTasks => self.on_tasks_error(now),
             Job::Services => self.swarm.copy_all_next(),
             _ => {}
         }

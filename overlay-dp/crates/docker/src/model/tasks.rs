@@ -1,106 +1,43 @@
-//! Decides which of Swarm's tasks are ready, and behind which VIP.
+//! Decides when Swarm's tasks are read and announced.
 //!
-//! Swarm withdraws a task two seconds before it stops it. On a worker, only Docker's resolver shows that:
-//! there is no event, and the API goes on listing the task. So the resolver is polled for a while after
-//! each sign of a change.
+//! Swarm withdraws a task two seconds before it stops it, without an event. So the tasks are read after each write to
+//! the file in which Docker keeps them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_agent::SwarmTask;
 
 use super::endpoints::{Endpoint, State};
-use super::{ClusterView, Job, Model, REPORT_AFTER, Work};
+use super::readiness::{self, Assignment, HANDOVER};
+use super::{Job, Model, REPORT_AFTER, Work};
+use crate::client::worker::AssignedTask;
 use crate::model::SwarmProblem;
 
-/// How often a service is polled after a sign of a change, and for how long.
-const POLL_INTERVAL: Duration = Duration::from_millis(400);
-const POLL_PERIOD: Duration = Duration::from_secs(3);
-/// The poll interval and period while one of the service's tasks is expected to become ready.
-const FAST_INTERVAL: Duration = Duration::from_millis(50);
-const FAST_PERIOD: Duration = Duration::from_secs(1);
+/// When the file is read once more after a write. The commit may have followed with the same modification time.
+const REREAD_DELAY: Duration = Duration::from_millis(200);
 /// How often Docker is checked while it has tasks. They outlive a daemon that crashes or hangs.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// How long tasks stay ready without a response. Swarm takes longer to replace them.
+/// How long tasks stay ready without a response, and how long new ones wait for an unreadable file. Swarm takes longer
+/// to replace them.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// What is known about an endpoint as a task of Swarm.
-#[derive(Default)]
-pub struct Task {
-    /// What other hosts have been told.
-    pub announced: Option<SwarmTask>,
-    /// Whether Docker's resolver lists it as ready, once it has said so.
-    is_listed: Option<bool>,
-    /// When its container was last seen running and healthy.
-    inspected: Option<Instant>,
-    /// Its announcement by Docker's own list of VIPs, for a service without a copy.
-    by_docker: Option<SwarmTask>,
-}
 
 /// What is known about all tasks of this node.
 #[derive(Default)]
 pub struct TaskWatch {
-    /// The last sign of a change. `None` if such signs aren't available, so that polling never stops.
-    changed: Option<Instant>,
+    /// The end of the last [`REREAD_DELAY`].
+    reread_at: Option<Instant>,
     /// Whether Docker has stopped responding.
     is_silent: bool,
     /// When Docker has last closed its API.
     closed: Option<Instant>,
 }
 
-/// Decides whether an endpoint is ready. Returns its state, and what to announce for it.
-fn readiness(
-    endpoint: &Endpoint,
-    cluster: &ClusterView,
-    is_silent: bool,
-) -> (State, Option<SwarmTask>) {
-    let Endpoint { state, task, .. } = endpoint;
-    let withdrawal = task.announced.map(|_| SwarmTask::Draining);
-    if *state < State::Enforced {
-        return (*state, withdrawal);
-    }
-    if endpoint.service().is_none() && task.announced.is_none() {
-        return (
-            endpoint.running().map_or(State::Enforced, |_| State::Ready),
-            None,
-        );
-    }
-    let earlier = task
-        .announced
-        .filter(|announced| *announced != SwarmTask::Draining);
-    let ready = by_copy(endpoint, cluster).or(task.by_docker).or(earlier);
-    // An earlier agent's announcement holds until Docker contradicts it.
-    let is_listed = task.is_listed.unwrap_or(*state == State::Ready);
-    match ready.filter(|_| is_listed && !is_silent) {
-        Some(ready) => (State::Ready, Some(ready)),
-        None if *state == State::Enforced => (State::Enforced, withdrawal),
-        None => (State::Draining, withdrawal),
-    }
-}
-
-/// Derives a ready task's announcement from the copy of its service.
-fn by_copy(endpoint: &Endpoint, cluster: &ClusterView) -> Option<SwarmTask> {
-    let (vni, _) = cluster.with_copies.get(&endpoint.attachment.network)?;
-    let vip = endpoint.service_copy(cluster)?.vips.get(vni).copied();
-    match endpoint.task.announced {
-        // Docker's resolver returns the VIP that an update takes away until the last old task is gone.
-        Some(earlier @ SwarmTask::Ready { .. }) if vip.is_none() => Some(earlier),
-        _ => Some(SwarmTask::Ready { vip }),
-    }
-}
-
-fn is_task_of(endpoint: &Endpoint, network: &str, service: &str) -> bool {
-    endpoint.service().is_some_and(|name| name == service) && endpoint.attachment.network == network
-}
-
-/// The job that asks about a task, if it is running and healthy.
-fn resolve_job(endpoint: &Endpoint) -> Option<Job> {
-    let service = endpoint.task.inspected.and(endpoint.service())?;
-    Some(Job::Resolve(
-        endpoint.attachment.network.clone(),
-        service.clone(),
-    ))
+fn task_id(endpoint: &Endpoint) -> Option<&String> {
+    endpoint
+        .service()
+        .and(endpoint.container.as_ref()?.task_id.as_ref())
 }
 
 impl Model {
@@ -108,50 +45,49 @@ impl Model {
     pub fn vips(&self) -> impl Iterator<Item = (&String, &String, IpAddr)> {
         self.endpoints
             .values()
-            .filter_map(|endpoint| match endpoint.task.announced? {
-                SwarmTask::Ready { vip } => {
+            .filter_map(|endpoint| match endpoint.task.announced {
+                Some(SwarmTask::Ready { vip, .. }) => {
                     Some((&endpoint.attachment.network, endpoint.service()?, vip?))
                 }
-                SwarmTask::Draining => None,
+                _ => None,
             })
     }
 
     /// Whether other hosts have last been told that one of this node's tasks is ready.
     pub fn has_ready_tasks(&self) -> bool {
-        let mut tasks = self.endpoints.values().map(|endpoint| &endpoint.task);
-        tasks.any(|task| matches!(task.announced, Some(SwarmTask::Ready { .. })))
+        let mut tasks = self
+            .endpoints
+            .values()
+            .flat_map(|endpoint| &endpoint.task.announced);
+        tasks.any(SwarmTask::is_ready)
     }
 
-    /// Applies [`readiness`]. A missing VIP is asked for at `soon`.
-    pub(super) fn update_readiness(&mut self, id: &str, now: Instant, soon: Instant) {
+    /// Applies [`readiness::decide`].
+    pub(super) fn update_readiness(&mut self, id: &str, now: Instant) {
         let Some(endpoint) = self.endpoints.get_mut(id) else {
             return;
         };
-        let (state, wanted) = readiness(endpoint, &self.cluster, self.tasks.is_silent);
-        endpoint.state = state;
-        let Task {
-            announced,
-            is_listed,
-            by_docker,
-            ..
-        } = endpoint.task;
-        if wanted != announced {
-            self.jobs.schedule(Job::Announce, now);
+        let task = &mut endpoint.task;
+        let is_leaving = task.announced.is_some() && task.is_out_of_service();
+        task.handover_end = is_leaving.then(|| task.handover_end.unwrap_or(now + HANDOVER));
+        if let Some(end) = task.handover_end.filter(|end| now < *end) {
+            self.jobs.schedule(Job::Withdraw(id.to_owned()), end);
         }
-        if is_listed == Some(true) && by_copy(endpoint, &self.cluster).or(by_docker).is_none() {
-            self.jobs
-                .schedule(Job::ListVips(endpoint.attachment.network.clone()), soon);
+        let (state, wanted) = readiness::decide(endpoint, &self.cluster, self.tasks.is_silent, now);
+        endpoint.state = state;
+        if wanted != endpoint.task.announced {
+            self.jobs.schedule(Job::Announce, now);
         }
     }
 
-    pub(super) fn announce_work(&self) -> Option<Work> {
+    pub(super) fn announce_work(&self, now: Instant) -> Option<Work> {
         let changes = self.endpoints.iter().filter_map(|(id, endpoint)| {
-            let wanted = readiness(endpoint, &self.cluster, self.tasks.is_silent).1?;
-            (endpoint.task.announced != Some(wanted)).then(|| (id.clone(), wanted))
+            let wanted = readiness::decide(endpoint, &self.cluster, self.tasks.is_silent, now).1?;
+            (endpoint.task.announced.as_ref() != Some(&wanted)).then(|| (id.clone(), wanted))
         });
         let mut changes: Vec<_> = changes.collect();
         // A service must not be without tasks between a withdrawal and its replacement.
-        changes.sort_by_key(|(_, wanted)| *wanted == SwarmTask::Draining);
+        changes.sort_by_key(|(_, wanted)| !wanted.is_ready());
         (!changes.is_empty()).then_some(Work::Announce(changes))
     }
 
@@ -165,165 +101,79 @@ impl Model {
         self.jobs.schedule(Job::Ping, now + PING_INTERVAL);
     }
 
-    /// Starts to poll for a task whose container has just been read.
+    /// Takes the health of a container that has just been read.
     pub(super) fn on_inspected(&mut self, id: &str, now: Instant) {
         let Some(endpoint) = self.endpoints.get_mut(id) else {
             return;
         };
-        let is_healthy = endpoint
-            .running()
-            .is_some_and(|running| !running.is_starting);
-        if !is_healthy && endpoint.task.inspected.is_some() {
-            endpoint.task.is_listed = Some(false);
-        }
-        endpoint.task.inspected = is_healthy.then_some(now);
-        if let Some(job) = resolve_job(endpoint)
-            .filter(|_| endpoint.state != State::Draining || endpoint.task.is_listed.is_none())
-        {
-            self.jobs.schedule(job, now);
+        endpoint.task.is_healthy = Some(
+            endpoint
+                .running()
+                .is_some_and(|running| !running.is_unhealthy),
+        );
+        if task_id(endpoint).is_some() && endpoint.task.assignment.is_none() {
+            self.jobs.schedule(Job::ReadTasks, now);
         }
     }
 
-    pub(super) fn on_tasks_changed(&mut self, is_watched: bool, now: Instant) {
-        self.tasks.changed = is_watched.then_some(now);
-        // Swarm never brings a withdrawn task back.
-        let active = self
-            .endpoints
-            .values()
-            .filter(|endpoint| endpoint.state != State::Draining);
-        for job in active.filter_map(resolve_job) {
-            self.jobs.schedule(job, now + POLL_INTERVAL);
+    pub(super) fn on_unhealthy(&mut self, container: &str, now: Instant) {
+        let is_affected = |endpoint: &Endpoint| endpoint.container_id.as_deref() == Some(container);
+        for endpoint in self.endpoints.values_mut() {
+            endpoint.task.has_failed |= is_affected(endpoint);
         }
+        self.advance_where(is_affected, now);
     }
 
-    /// Asks about all tasks once. Docker's list of VIPs can have those of removed services for a while.
-    pub(super) fn sweep_tasks(&mut self, now: Instant) {
-        for endpoint in self.endpoints.values() {
-            let vips = endpoint
-                .task
-                .by_docker
-                .map(|_| Job::ListVips(endpoint.attachment.network.clone()));
-            for job in resolve_job(endpoint).into_iter().chain(vips) {
-                self.jobs.schedule(job, now);
-            }
+    pub(super) fn on_tasks_changed(&mut self, now: Instant) {
+        self.tasks.reread_at = Some(now + REREAD_DELAY);
+        self.jobs.schedule(Job::ReadTasks, now);
+    }
+
+    pub(super) fn read_tasks_work(&mut self, now: Instant) -> Option<Work> {
+        if let Some(due) = self.tasks.reread_at.filter(|due| now < *due) {
+            self.jobs.schedule(Job::ReadTasks, due);
         }
+        let ids = BTreeSet::from_iter(self.endpoints.values().filter_map(task_id).cloned());
+        (!ids.is_empty()).then_some(Work::ReadTasks(ids))
     }
 
-    pub(super) fn resolve_work(&self, network: &str, service: &str) -> Option<Work> {
-        let tasks = self
-            .endpoints
-            .values()
-            .filter(|endpoint| is_task_of(endpoint, network, service));
-        // The newest task is the least likely to have just exited.
-        let newest = tasks
-            .filter(|endpoint| endpoint.task.inspected.is_some())
-            .max_by_key(|endpoint| endpoint.since);
-        let running = newest?.running()?;
-        Some(Work::Resolve {
-            pid: running.pid,
-            network: running.network.clone(),
-            service: service.to_owned(),
-        })
-    }
-
-    pub(super) fn on_resolved(
+    pub(super) fn on_tasks(
         &mut self,
-        network: &str,
-        service: &str,
-        ready: &[IpAddr],
+        tasks: &BTreeMap<String, Option<AssignedTask>>,
         started: Instant,
         now: Instant,
     ) {
-        let is_its = |endpoint: &Endpoint| {
-            is_task_of(endpoint, network, service) && endpoint.since <= started
-        };
-        // A replacement takes the VIP of its service's other tasks, because Docker's API may be slow.
-        let tasks = self.endpoints.values().filter(|endpoint| is_its(endpoint));
-        let known: BTreeMap<String, SwarmTask> = tasks
-            .filter_map(|endpoint| {
-                Some((endpoint.service_id()?.to_owned(), endpoint.task.by_docker?))
-            })
-            .collect();
-        for endpoint in self
-            .endpoints
-            .values_mut()
-            .filter(|endpoint| is_its(endpoint))
-        {
-            endpoint.task.is_listed =
-                Some(endpoint.attachment.ips.iter().any(|ip| ready.contains(ip)));
-            let of_others = endpoint.service_id().and_then(|id| known.get(id)).copied();
-            endpoint.task.by_docker = endpoint.task.by_docker.or(of_others);
-        }
-        self.advance_where(is_its, now);
-        let is_active = self
-            .tasks
-            .changed
-            .is_none_or(|at| started < at + POLL_PERIOD);
-        let pauses = self
-            .endpoints
-            .values()
-            .filter(|endpoint| is_its(endpoint))
-            .filter_map(|endpoint| {
-                let age = started.saturating_duration_since(endpoint.task.inspected?);
-                match endpoint.state {
-                    State::Draining => None,
-                    State::Enforced if age < FAST_PERIOD => Some(FAST_INTERVAL),
-                    _ => (is_active || age < POLL_PERIOD).then_some(POLL_INTERVAL),
-                }
+        self.assign(now, |endpoint| {
+            let task = tasks
+                .get(task_id(endpoint)?)
+                .filter(|_| endpoint.since <= started)?;
+            Some(Assignment::new(task.as_ref(), &endpoint.attachment))
+        });
+    }
+
+    /// Lets new tasks do without the file if the failure lasts. The others keep what has been read.
+    pub(super) fn on_tasks_error(&mut self, now: Instant) {
+        let failure = self.jobs.failures().get(&Job::ReadTasks);
+        if failure.is_some_and(|failure| now >= failure.since + SILENCE_TIMEOUT) {
+            self.assign(now, |endpoint| {
+                (task_id(endpoint).is_some() && endpoint.task.assignment.is_none())
+                    .then_some(Assignment::Unreadable)
             });
-        if let Some(pause) = pauses.min() {
-            self.jobs.schedule(
-                Job::Resolve(network.to_owned(), service.to_owned()),
-                now + pause,
-            );
         }
     }
 
-    /// Older resolvers don't respond at all if a service has no ready task.
-    pub(super) fn on_resolve_error(&mut self, network: &str, service: &str, now: Instant) {
-        let job = Job::Resolve(network.to_owned(), service.to_owned());
-        let is_lasting = self
-            .jobs
-            .failures()
-            .get(&job)
-            .is_some_and(|failure| now >= failure.since + SILENCE_TIMEOUT);
-        if !is_lasting {
-            return self.jobs.schedule(job, now + POLL_INTERVAL);
-        }
-        let is_ready = |endpoint: &Endpoint| {
-            is_task_of(endpoint, network, service) && endpoint.state == State::Ready
-        };
-        for endpoint in self
-            .endpoints
-            .values_mut()
-            .filter(|endpoint| is_ready(endpoint))
-        {
-            endpoint.task.is_listed = Some(false);
-        }
-        self.advance_where(is_ready, now);
-    }
-
-    pub(super) fn on_vips(
-        &mut self,
-        network: &str,
-        vips: &BTreeMap<String, Option<IpAddr>>,
-        now: Instant,
-    ) {
-        let is_listed = |endpoint: &Endpoint| {
-            endpoint.attachment.network == network && endpoint.task.is_listed == Some(true)
-        };
-        for endpoint in self
-            .endpoints
-            .values_mut()
-            .filter(|endpoint| is_listed(endpoint))
-        {
-            if let Some(vip) = endpoint.service().and_then(|service| vips.get(service))
-                && by_copy(endpoint, &self.cluster).is_none()
-            {
-                endpoint.task.by_docker = Some(SwarmTask::Ready { vip: *vip });
+    fn assign(&mut self, now: Instant, assignment_of: impl Fn(&Endpoint) -> Option<Assignment>) {
+        let mut changed = Vec::new();
+        for (id, endpoint) in &mut self.endpoints {
+            let assignment = assignment_of(endpoint);
+            if assignment.is_some() && assignment != endpoint.task.assignment {
+                endpoint.task.assignment = assignment;
+                changed.push(id.clone());
             }
         }
-        self.advance_where(is_listed, now);
+        for id in changed {
+            self.update_readiness(&id, now);
+        }
     }
 
     /// Schedules all tasks to drain unless Docker responds in time.
@@ -339,7 +189,9 @@ impl Model {
         }
         self.jobs.cancel(&Job::SilenceTimeout);
         if std::mem::take(&mut self.tasks.is_silent) {
-            self.sweep_tasks(now);
+            for id in self.ids_where(|endpoint| endpoint.attachment.is_swarm) {
+                self.jobs.schedule(Job::Inspect(id), now);
+            }
         }
         if self
             .endpoints
@@ -359,28 +211,21 @@ impl Model {
 
     pub(super) fn on_silence(&mut self, now: Instant) {
         self.tasks.is_silent = true;
-        self.endpoints
-            .values_mut()
-            .for_each(|endpoint| endpoint.task.is_listed = None);
+        for endpoint in self.endpoints.values_mut() {
+            endpoint.task.is_healthy.take_if(|is_healthy| *is_healthy);
+        }
         self.advance_where(|endpoint| endpoint.attachment.is_swarm, now);
     }
 
     pub(super) fn task_problems(&self, now: Instant) -> impl Iterator<Item = SwarmProblem> {
         self.endpoints.values().filter_map(move |endpoint| {
-            let (service, task) = (endpoint.service()?, &endpoint.task);
-            let text = match endpoint.state {
-                _ if now < task.inspected? + REPORT_AFTER => return None,
-                State::Joined => format!(
+            let service = endpoint.running().and(endpoint.service())?;
+            (endpoint.state == State::Joined && now >= endpoint.since + REPORT_AFTER).then(|| {
+                SwarmProblem::fault(format!(
                     "a task of '{service}' is blocked until its service's labels reach this node: \
                      start overlay-dp on a manager of the swarm"
-                ),
-                _ if task.is_listed.is_none() => format!(
-                    "Docker's resolver does not answer in a task of '{service}', which therefore \
-                     gets no connections through its VIP: see Docker's log"
-                ),
-                _ => return None,
-            };
-            Some(SwarmProblem::fault(text))
+                ))
+            })
         })
     }
 }

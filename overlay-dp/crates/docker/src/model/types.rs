@@ -9,6 +9,7 @@ use overlay_api::Publish;
 use overlay_core::model::{Ingress, SwarmService, Vni};
 
 use super::GatewayBridge;
+use crate::client::worker::AssignedTask;
 use crate::model::SwarmProblem;
 
 /// Something that has happened. Strings are Docker's ids, unless they are called names.
@@ -34,15 +35,16 @@ pub enum Input {
     ApiClosed,
     /// A container has changed.
     ContainerChanged(String),
+    /// A container has failed its health check for good. Swarm stops such a task, even if it recovers.
+    ContainerUnhealthy(String),
     /// The Swarm service with this name has changed.
     ServiceChanged(String),
     /// A node, a network or a plugin has changed.
     SwarmChanged,
     /// A node has been updated. Docker doesn't say whether that is the start of a demotion.
     NodeUpdated,
-    /// Swarm may have changed one of this node's tasks. `is_watched` says whether further changes
-    /// will be reported.
-    TasksChanged { is_watched: bool },
+    /// Swarm may have changed one of this node's tasks.
+    TasksChanged,
     /// The cluster state has changed.
     Cluster(ClusterView),
     /// A job has ended.
@@ -68,9 +70,9 @@ pub enum Job {
     Inspect(String),
     ListEndpoints(String),
     ListBridge,
-    ListVips(String),
-    /// By network, and the service's name.
-    Resolve(String, String),
+    ReadTasks,
+    /// Completes the withdrawal of an endpoint's task. The model does this by itself.
+    Withdraw(String),
     Announce,
     Ping,
     /// Drains the tasks of a daemon that doesn't respond. The model does this by itself.
@@ -107,14 +109,8 @@ pub enum Work {
     ListEndpoints(String),
     /// Read who is on Docker's gateway bridge.
     ListBridge,
-    /// Read the VIPs in a network.
-    ListVips(String),
-    /// Ask Docker's resolver in a process's namespace for a service's ready tasks, by their names.
-    Resolve {
-        pid: u32,
-        network: String,
-        service: String,
-    },
+    /// Read what Swarm has assigned to the tasks with these ids.
+    ReadTasks(BTreeSet<String>),
     /// Announce the states of these endpoints' tasks, in this order.
     Announce(Vec<(String, SwarmTask)>),
     /// Check that Docker responds.
@@ -157,10 +153,8 @@ pub enum Outcome {
     /// The id and name of each endpoint's container, unless the network is gone.
     Endpoints(Option<BTreeMap<String, (String, String)>>),
     Bridge(GatewayBridge),
-    /// By the service's name. A service with DNS round robin has none.
-    Vips(BTreeMap<String, Option<IpAddr>>),
-    /// The addresses of the ready tasks.
-    Resolved(Vec<IpAddr>),
+    /// By their ids, with `None` for those that Swarm has deleted.
+    Tasks(BTreeMap<String, Option<AssignedTask>>),
     /// The services whose copies may change without an event.
     Unsettled(BTreeSet<String>),
     /// What is wrong with Swarm's nodes.
@@ -201,12 +195,12 @@ pub struct Attachment {
 }
 
 /// The port that an earlier agent has left for an endpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestoredPort {
     Missing,
     /// The port's container has not been identified.
     Closed,
-    /// It enforces its container's policies. A ready task also has its announcement.
+    /// It enforces its container's policies. A task that has been ready also has its announcement.
     Enforced(Option<SwarmTask>),
 }
 
@@ -219,6 +213,8 @@ pub struct Container {
     pub service: Option<String>,
     /// Whether that is one of Swarm's.
     pub is_task: bool,
+    /// Swarm's id of the task, as a label claims it.
+    pub task_id: Option<String>,
     pub labels: Labels,
     /// Its address in Docker's ingress network.
     pub mesh: Option<IpNetwork>,
@@ -229,13 +225,12 @@ pub struct Container {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Running {
     pub pid: u32,
-    /// Docker's name for the endpoint's network.
-    pub network: String,
+    pub hostname: String,
     pub aliases: Vec<String>,
     /// The UDP ports that Docker publishes for it.
     pub udp_ports: Vec<Publish>,
-    /// Whether it has yet to pass its first health check.
-    pub is_starting: bool,
+    /// Whether it fails its health check, or has yet to pass the first one.
+    pub is_unhealthy: bool,
 }
 
 /// The parts of the cluster state that the model depends on.

@@ -72,6 +72,7 @@ pub fn from_labels(
     };
     Container {
         is_task: is_swarm && of_swarm.is_some(),
+        task_id: get(SWARM_TASK_ID),
         service: service.or(image_service.clone()),
         labels: Labels {
             stack: stack.or(project),

@@ -4,10 +4,11 @@ mod endpoint_options;
 mod identity;
 mod labels;
 mod networks;
-mod resolver;
+mod tasks;
 mod watch;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -17,11 +18,10 @@ pub use identity::{SERVICE_LABEL, STACK_LABEL};
 pub use labels::{
     BIND, PREFER_LOCAL, STICKY, is_service_label, unenforced_policies, unknown_label,
 };
-pub use resolver::ready_tasks;
 pub use watch::{cluster_view, follow_docker};
 
 use crate::client::{Client, Network};
-use crate::model::{Attachment, Container, GatewayBridge, Outcome, Running};
+use crate::model::{Attachment, Container, GatewayBridge, Running};
 use crate::wire::short;
 
 /// The name of Docker's network for the gateway bridge, and by default of the bridge.
@@ -42,6 +42,8 @@ pub struct Observer {
     images: Cache<BTreeMap<String, String>>,
     /// The id of the gateway bridge's network. Given its name, a manager also asks Swarm's leader.
     bridge_id: Mutex<Option<String>>,
+    /// Where this process finds the running daemon's file of tasks.
+    tasks_file: Mutex<Option<PathBuf>>,
 }
 
 impl Observer {
@@ -52,6 +54,7 @@ impl Observer {
             networks: Mutex::default(),
             images: Mutex::default(),
             bridge_id: Mutex::default(),
+            tasks_file: Mutex::default(),
         }
     }
 
@@ -110,8 +113,8 @@ impl Observer {
             return Ok(None);
         };
         let (settings, state) = (&found.network_settings, &found.state);
-        let mut networks = settings.networks.iter();
-        let Some((network, here)) = networks.find(|(_, here)| here.endpoint_id == endpoint) else {
+        let mut networks = settings.networks.values();
+        let Some(here) = networks.find(|here| here.endpoint_id == endpoint) else {
             return Ok(None);
         };
         let identity = self
@@ -119,7 +122,7 @@ impl Observer {
             .await?;
         let running = (state.pid > 0).then(|| Running {
             pid: state.pid,
-            network: network.clone(),
+            hostname: found.config.hostname,
             // Docker's resolver serves the aliases of Swarm's networks.
             aliases: if is_swarm {
                 Vec::new()
@@ -127,10 +130,11 @@ impl Observer {
                 endpoint_options::aliases(here)
             },
             udp_ports: settings.udp_ports().collect(),
-            is_starting: state
-                .health
-                .iter()
-                .any(|health| health.status == "starting"),
+            // Docker also calls a container unhealthy while it is paused, which Swarm ignores.
+            is_unhealthy: state.health.iter().any(|health| {
+                health.status == "starting"
+                    || health.status == "unhealthy" && health.failing_streak > 0
+            }),
         });
         let name = found.name.trim_start_matches('/').to_owned();
         let mut container = Container {
@@ -150,7 +154,7 @@ impl Observer {
         Ok(Some(container))
     }
 
-    /// See [`Outcome::Endpoints`].
+    /// See [`Outcome::Endpoints`](crate::model::Outcome::Endpoints).
     pub async fn endpoints(
         &self,
         network: &str,
@@ -176,17 +180,6 @@ impl Observer {
                 .map(|(id, attached)| (id, attached.ips().collect()))
                 .collect(),
         })
-    }
-
-    /// Reads the VIPs in a network.
-    pub async fn vips(&self, network: &str) -> Result<Outcome> {
-        let network = self.client.network_with_services(network).await?;
-        let services = network.unwrap_or_default().services.into_iter();
-        Ok(Outcome::Vips(
-            services
-                .map(|(name, service)| (name, service.vip.parse().ok()))
-                .collect(),
-        ))
     }
 
     async fn bridge_network(&self) -> Result<Option<Network>> {

@@ -1,9 +1,7 @@
 //! Turns changes in Docker and in the cluster state into the model's inputs.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use overlay_cluster::Cluster;
@@ -11,6 +9,7 @@ use overlay_core::format::Format;
 use overlay_core::policy::PolicyDirection;
 use tokio::time::{sleep, timeout};
 
+use super::Observer;
 use crate::client::{Client, Event, take_events};
 use crate::model::{ClusterView, Input};
 
@@ -38,31 +37,19 @@ const EVENTS: [&str; 12] = [
 ];
 /// How long Docker may take to start the event stream.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause before connecting to Docker again, or looking for its file of tasks.
+/// The pause before connecting to Docker again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause before a watch that couldn't be set up is tried again.
-const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// How often that file's modification time is read.
-const STAT_INTERVAL: Duration = Duration::from_millis(200);
-/// Where Swarm's worker stores its assignments, below Docker's data directory.
-const TASKS_FILE: &str = "swarm/worker/tasks.db";
 
 /// Follows Docker's event stream, and connects again whenever Docker restarts.
-pub async fn follow_docker(client: &Client, submit: impl Fn(Input)) {
+pub async fn follow_docker(observer: &Observer, submit: impl Fn(Input)) {
+    let client = &observer.client;
     loop {
         if let Ok(Ok(events)) = timeout(SUBSCRIBE_TIMEOUT, client.events(&TYPES, &EVENTS)).await {
+            *observer.tasks_file.lock() = None;
             submit(Input::Connected(true));
-            let tasks = async {
-                loop {
-                    submit(Input::TasksChanged { is_watched: false });
-                    let Err(error) = watch_tasks(client, &submit).await;
-                    tracing::debug!("can't watch Swarm's tasks, so they are polled: {error:#}");
-                    sleep(WATCH_RETRY_INTERVAL).await;
-                }
-            };
             tokio::select! {
                 () = read_events(events, &submit) => {}
-                () = tasks => {}
+                () = observer.watch_tasks(&submit) => {}
                 () = watch_api(client, &submit) => {}
             }
             submit(Input::ApiClosed);
@@ -137,6 +124,9 @@ fn input_for(
 ) -> Option<Input> {
     Some(
         match (kind.as_str(), actor.attributes.remove("container")) {
+            ("container", _) if action == "health_status: unhealthy" => {
+                Input::ContainerUnhealthy(actor.id)
+            }
             ("container", _) => Input::ContainerChanged(actor.id),
             ("network", Some(container)) => Input::ContainerChanged(container),
             ("service", _) => Input::ServiceChanged(actor.attributes.remove("name")?),
@@ -145,31 +135,6 @@ fn input_for(
             _ => Input::SwarmChanged,
         },
     )
-}
-
-/// Reports writes to the worker's file of tasks. They are the only early sign of a task's withdrawal.
-async fn watch_tasks(client: &Client, submit: impl Fn(Input)) -> Result<Infallible> {
-    let path = client
-        .daemon()
-        .await?
-        .path(&client.info().await?.docker_root_dir.join(TASKS_FILE));
-    let mut last = None;
-    loop {
-        let modified = tokio::fs::metadata(&path)
-            .await
-            .and_then(|file| file.modified())
-            .ok();
-        let is_watched = modified.is_some();
-        if std::mem::replace(&mut last, modified) != modified {
-            submit(Input::TasksChanged { is_watched });
-        }
-        sleep(if is_watched {
-            STAT_INTERVAL
-        } else {
-            RETRY_INTERVAL
-        })
-        .await;
-    }
 }
 
 #[cfg(test)]

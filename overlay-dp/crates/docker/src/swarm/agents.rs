@@ -1,10 +1,10 @@
 //! Reports the nodes that have no working agent, and an installation that can't repair them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use futures_util::future::join_all;
-use overlay_core::model::Host;
+use overlay_core::model::{Host, HostId};
 
 use super::membership::{self, Hosts, host_of};
 use super::{Swarm, SwarmProblem};
@@ -42,6 +42,8 @@ impl Swarm {
             service::read(client).await?,
             membership::hosts(cluster),
         );
+        self.agent
+            .set_down_nodes(down_hosts(&nodes, &hosts.all, &settings.roster));
         let installation = Installation {
             image: service::image(service.as_ref(), settings.installed.as_ref()),
             has_service: service.is_some(),
@@ -88,6 +90,22 @@ impl Swarm {
         }
         Ok(join_all(requests).await.into_iter().flatten().collect())
     }
+}
+
+/// The hosts whose nodes are down. A machine that has joined the swarm again also has a node that isn't.
+fn down_hosts(nodes: &[Node], hosts: &[Host], roster: &Roster) -> BTreeSet<HostId> {
+    let by_node = BTreeMap::from_iter(roster.nodes.iter().map(|(host, node)| (node, *host)));
+    let hosts_where = |is_down| {
+        let nodes = nodes.iter().filter(|node| node.is_down == is_down);
+        let host = |node: &Node| {
+            by_node
+                .get(&node.id)
+                .copied()
+                .or_else(|| Some(host_of(node, hosts)?.id))
+        };
+        BTreeSet::from_iter(nodes.filter_map(host))
+    };
+    &hosts_where(true) - &hosts_where(false)
 }
 
 /// The ready nodes without a working agent. Workers that don't run Linux can't have one.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::{IpNetwork, Ipv4Network};
 use overlay_agent::UdpPorts;
 use overlay_core::model::{Host, Network, overlap};
+use overlay_core::shell;
 
 use crate::SWARM_DRIVER;
 use crate::client::{self, SwarmInfo};
@@ -40,8 +41,8 @@ impl Unallocated {
             if since.elapsed() >= ALLOCATION_TIMEOUT {
                 problems.push(format!(
                     "Swarm can't allocate network '{0}', so its tasks never start: run 'docker network \
-                     rm {0}', and create it again with an IPv4 --subnet that overlaps none of Swarm's{ingress}",
-                    network.name
+                     rm {1}', and create it again with an IPv4 --subnet that overlaps none of Swarm's{ingress}",
+                    network.name, shell::quote(&network.name)
                 ));
             }
         }

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use futures_util::future::try_join_all;
 use ipnetwork::IpNetwork;
+use overlay_core::shell;
 
 use crate::SWARM_DRIVER;
 use crate::client::{Client, Node, ServiceTask, TaskState};
@@ -110,14 +111,17 @@ pub async fn explain_service(client: &Client, names: &[&str]) -> Result<Option<E
     if service.spec.replicas() == Some(0) {
         return Ok(Some(explain(
             format!("{name} has 0 replicas"),
-            format!("run 'docker service scale {name}=1'"),
+            format!("run 'docker service scale {}=1'", shell::quote(name)),
         )));
     }
     let cause = why_none_runs(&client.service_tasks(&service.id).await?);
     Ok(cause.map(|cause| {
         explain(
             format!("{name} has no running task ({cause})"),
-            format!("see 'docker service ps --no-trunc {name}', and its logs"),
+            format!(
+                "see 'docker service ps --no-trunc {}', and its logs",
+                shell::quote(name)
+            ),
         )
     }))
 }

@@ -11,10 +11,12 @@
 //! | `reached` | every node | keeps tasks off a new node whose ports are closed |
 //! | `endpoints` | every node | takes the addresses that Swarm has assigned |
 //! | `conflicts` | every node | reports ports and subnets that both want |
+//! | `copies` | every node | reports its copies of networks that Swarm has removed |
 
 mod agents;
 mod archive;
 mod conflicts;
+mod copies;
 mod endpoints;
 pub mod explain;
 mod managed_plugin;
@@ -32,6 +34,7 @@ mod vips;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use anyhow::Result;
 use overlay_agent::AgentHandle;
@@ -62,6 +65,8 @@ pub struct Swarm {
     daemon: PathBuf,
     rounds: tokio::sync::Mutex<Rounds>,
     outdated: Mutex<Option<managed_plugin::Outdated>>,
+    /// When this agent has last tried to replace tasks with duplicate addresses.
+    last_repair: Mutex<Option<Instant>>,
     /// The result of [`Swarm::check_agents`].
     agent_problems: Mutex<Vec<SwarmProblem>>,
     /// What is wrong with each of Swarm's services, by name.
@@ -102,6 +107,7 @@ impl Swarm {
             socket: socket.to_owned(),
             daemon: daemon.to_owned(),
             rounds: tokio::sync::Mutex::default(),
+            last_repair: Mutex::default(),
             outdated: Mutex::default(),
             agent_problems: Mutex::default(),
             service_problems: Mutex::default(),

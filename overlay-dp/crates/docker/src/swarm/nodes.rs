@@ -1,26 +1,34 @@
 //! Compares Swarm's nodes with the cluster's hosts, and reports what could keep tasks from starting.
 
+use std::time::{Duration, Instant};
+
 use anyhow::Result;
 use overlay_core::cluster_state::ClusterState;
+use overlay_core::shell::quote;
 
 use super::membership::{self, Live};
 use super::{Swarm, SwarmProblem};
 use crate::client::{Network, TaskState};
 use crate::installation::{PLAN_LABEL, SettingsCopy, replace_duplicate_tasks};
-use crate::replacement::{advance_restart, unfinished_restarts};
+use crate::replacement::resume_abandoned;
+
+/// The shortest time between two attempts to replace tasks with duplicate addresses.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Swarm {
     /// Has the hosts follow the nodes if that is switched on, and returns what is wrong.
     pub async fn compare_nodes(&self) -> Result<Vec<SwarmProblem>> {
         let (client, cluster) = (&*self.client, &self.agent.cluster);
+        // This comes first, so that no other failure leaves nodes paused.
+        let restarts = self.advance_restarts().await;
         let followed = async {
             self.keep_settings().await?;
             membership::follow(&Live { client, cluster }).await
         }
         .await;
         self.check_agents().await?;
-        if cluster.has_contested_address() {
-            let messages = replace_duplicate_tasks(client).await;
+        if cluster.has_contested_address() && self.is_repair_due() {
+            let messages = replace_duplicate_tasks(client, &self.daemon).await;
             for message in messages.unwrap_or_else(|error| {
                 vec![format!(
                     "can't replace tasks with duplicate addresses yet: {error:#}"
@@ -40,7 +48,7 @@ impl Swarm {
                 .into_iter()
                 .map(SwarmProblem::fault),
         );
-        problems.extend(self.advance_restarts().await?);
+        problems.extend(restarts?);
         let filters = [("scope", "swarm"), ("label", PLAN_LABEL)];
         for network in client.networks(&filters).await? {
             let plan = network.labels.get(PLAN_LABEL);
@@ -51,21 +59,32 @@ impl Swarm {
                 "a migration is not complete, because the network {:?} still exists, and its \
                  services may be stopped: run \
                  'overlay-dp swarm migrate --to {} {}', unless it is still running",
-                network.name, wanted.driver, wanted.name
+                network.name,
+                quote(&wanted.driver),
+                quote(&wanted.name)
             )));
         }
         Ok(problems)
     }
 
+    /// Spaces the attempts to repair, because each may run a job on other nodes.
+    fn is_repair_due(&self) -> bool {
+        let mut last = self.last_repair.lock();
+        let is_due = last.is_none_or(|last| last.elapsed() >= REPAIR_INTERVAL);
+        if is_due {
+            *last = Some(Instant::now());
+        }
+        is_due
+    }
+
     /// Goes on with the restarts that any manager has begun, and describes those that are not complete.
     async fn advance_restarts(&self) -> Result<Vec<SwarmProblem>> {
         let mut problems = Vec::new();
-        for name in unfinished_restarts(&self.client).await? {
-            match advance_restart(&self.client, &name, None, false).await {
-                Ok(true) => {}
-                Ok(false) => problems.push(SwarmProblem::warning(format!(
-                    "the tasks of service '{name}' are being replaced, and those with volumes are \
-                     tied to their nodes until all run: see 'docker service ps --no-trunc {name}'"
+        for (name, result) in resume_abandoned(&self.client).await? {
+            match result {
+                Ok(()) => problems.push(SwarmProblem::warning(format!(
+                    "the tasks of service '{name}' are being replaced, and those with volumes only \
+                     start on their own nodes until all run: see 'docker service ps --no-trunc {name}'"
                 ))),
                 Err(error) => problems.push(SwarmProblem::fault(format!(
                     "can't complete the restart of service '{name}': {error:#}"

@@ -9,15 +9,16 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use overlay_core::cluster_state::{ClusterState, MAX_PUBLISHED};
 use overlay_core::model::{
-    self, Balancing, FormerPorts, Ingress, Network, PortCount, Protocol, Service, ServicePort, Vni,
+    self, Balancing, FormerPorts, Ingress, Network, Service, ServicePort, Vni,
 };
 use overlay_core::policy::labels::{LabelSet, is_policy, looks_like_ours};
 
 use super::SwarmProblem;
 use super::networks::find;
-use crate::client::{PublishedPort, ServiceTask, SwarmService};
+use crate::client::{ServiceTask, SwarmService};
 use crate::observer::{BIND, PREFER_LOCAL, STACK_LABEL, STICKY, is_service_label};
 use crate::options::parse_bool;
+use crate::port_ranges::{join_ranges, single_port};
 pub use verify::differences;
 
 /// The result for one service.
@@ -126,28 +127,36 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
         // Docker's ingress keeps the ports until an update has brought all tasks to our network.
         if lacks_tasks(network)
             && bind.is_empty()
-            && stored.is_none_or(|stored| stored.publish.is_empty())
+            && theirs
+                .previous_spec
+                .endpoint_spec
+                .iter()
+                .any(|previous| !previous.ports.is_empty())
+            && stored.is_none_or(|stored| !stored.has_ports())
         {
             ports.clear();
         }
-        let former = stored.map_or(Vec::new(), |stored| {
-            former::versions(stored, theirs, tasks, network, &ports)
-        });
         let bind_of =
             |port: &ServicePort| bind.get(&Some(port.host_port)).or(bind.get(&None)).cloned();
-        let mut publish = join_ranges(&ports, &former, bind_of);
+        let mut publish = join_ranges(&ports, bind_of);
         let has_conflict = drop_refused_ports(state, &spec.name, &mut publish, &mut faults);
         let former_network =
             stored.and_then(|stored| former::network(state, stored, &networks, tasks));
         is_unsettled = former_network.is_some()
             || has_conflict
-            || !former.is_empty()
             || networks.iter().any(|network| lacks_tasks(network));
+        let mut removed = stored.map_or(Vec::new(), |stored| former::removed_ports(stored, theirs));
+        removed.truncate(MAX_PUBLISHED - publish.len());
+        let former = Vec::from_iter((!removed.is_empty()).then(|| FormerPorts {
+            publish: removed.iter().map(|(port, _)| *port).collect(),
+            tasks: BTreeMap::new(),
+        }));
         let swarm = model::SwarmService {
             vips: vips(state, theirs),
-            bind: publish
-                .iter()
-                .filter_map(|port| Some((port.host_port, bind_of(port)?)))
+            bind: removed
+                .into_iter()
+                .chain(publish.iter().map(|port| (*port, bind_of(port))))
+                .filter_map(|(port, bind)| Some((port.host_port, bind?)))
                 .collect(),
             policies,
             id: Some(theirs.id.clone()),
@@ -208,7 +217,7 @@ pub fn service_label_mistakes(labels: &BTreeMap<String, String>) -> Vec<String> 
 
 /// Whether the service's copy depends on its tasks, for which Docker sends no events.
 pub fn needs_tasks(state: &ClusterState, theirs: &SwarmService) -> bool {
-    former::needs_tasks(state, theirs) || is_adding_network(theirs)
+    former::has_left_network(state, theirs) || is_adding_network(theirs)
 }
 
 /// Whether some tasks of a service with published ports may still lack one of its networks.
@@ -380,18 +389,7 @@ fn parse_addresses(text: &str) -> Option<Vec<IpNetwork>> {
 pub fn ingress_ports(theirs: &SwarmService, warnings: &mut Vec<String>) -> Vec<ServicePort> {
     let all = theirs.endpoint.ports.iter();
     let all = all.filter(|it| it.publish_mode != "host" && it.published_port != 0);
-    let convert = |it: &PublishedPort| {
-        let protocol = [Protocol::Tcp, Protocol::Udp]
-            .into_iter()
-            .find(|ours| ours.name() == it.protocol);
-        Some(ServicePort {
-            host_port: it.published_port.try_into().ok()?,
-            port: it.target_port.try_into().ok().filter(|port| *port != 0)?,
-            protocol: protocol?,
-            count: PortCount::ONE,
-        })
-    };
-    if let Some(other) = all.clone().find(|it| convert(it).is_none()) {
+    if let Some(other) = all.clone().find(|it| single_port(it).is_none()) {
         warnings.push(format!(
             "publishes {}/{}, which stays with Docker's ingress: overlay-dp only preserves the \
              client's address for TCP and UDP",
@@ -399,34 +397,9 @@ pub fn ingress_ports(theirs: &SwarmService, warnings: &mut Vec<String>) -> Vec<S
             other.protocol.escape_debug()
         ));
     }
-    let mut ports: Vec<ServicePort> = all.filter_map(convert).collect();
+    let mut ports: Vec<ServicePort> = all.filter_map(single_port).collect();
     ports.sort_by_key(|it| (it.protocol, it.host_port));
     ports
-}
-
-/// Joins ports to ranges, where they have the same addresses and are consecutive for all tasks.
-fn join_ranges(
-    ports: &[ServicePort],
-    former: &[FormerPorts],
-    bind_of: impl Fn(&ServicePort) -> Option<Vec<IpNetwork>>,
-) -> Vec<ServicePort> {
-    let follows = |a: &ServicePort, b: &ServicePort| {
-        a.protocol == b.protocol
-            && a.host_port.checked_add(1) == Some(b.host_port)
-            && a.port.checked_add(1) == Some(b.port)
-            && bind_of(a) == bind_of(b)
-            && former
-                .iter()
-                .all(|old| old.target(a).checked_add(1) == Some(old.target(b)))
-    };
-    let range = |all: &[ServicePort]| {
-        let count = PortCount::new(all.len().try_into().ok()?)?;
-        Some(ServicePort {
-            count,
-            ..*all.first()?
-        })
-    };
-    ports.chunk_by(follows).filter_map(range).collect()
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! for as long as packets arrive. So the packets of a client that never pauses would get lost, or
 //! reach somebody else's container.
 
-use std::cell::OnceCell;
+use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
@@ -13,6 +13,7 @@ use overlay_common::wire::PROTO_TCP;
 use overlay_core::policy::PortRange;
 use overlay_netfilter::conntrack::{self, Filter, Flow};
 
+use super::parts::Parts;
 use super::rules::{Backend, Rules, is_addressed, number_of};
 
 /// Each filter makes the kernel walk its whole table. Beyond this many, one walk for all is faster.
@@ -24,11 +25,11 @@ type Port = (u8, PortRange);
 type Entry = (Publish, Vec<Backend>);
 
 /// Deletes the entries that a change of rules has made stale. Returns how many. With `all_ports`,
-/// it does not rely on `before` having been in effect.
+/// it does not rely on `before` having been in effect. The unchanged `parts` may keep a connection too.
 ///
 /// # Errors
 /// Returns an error if the kernel refuses.
-pub fn forget(before: &Rules, now: &Rules, all_ports: bool) -> Result<usize> {
+pub fn forget(before: &Rules, now: &Rules, parts: &Parts, all_ports: bool) -> Result<usize> {
     let change = Change::new(before, now);
     let filters = change.filters(all_ports);
     if filters.is_empty() {
@@ -40,7 +41,12 @@ pub fn forget(before: &Rules, now: &Rules, all_ports: bool) -> Result<usize> {
         let own = own.get_or_init(own_addresses);
         own.as_ref().is_ok_and(|own| own.contains(&ip))
     };
-    let delete = |filter| conntrack::delete(filter, |flow| change.is_stale(flow, is_own));
+    let wanted = LazyCell::new(|| Ports::of(parts.wanted().flat_map(entries)));
+    let is_stale = |flow: &Flow| {
+        change.freed.contains(&flow.from.ip())
+            || change.is_stale(flow, is_own) && !wanted.leads(flow)
+    };
+    let delete = |filter| conntrack::delete(filter, is_stale);
     let count = filters.into_iter().map(delete).sum::<Result<_, _>>()?;
     own.into_inner().transpose()?;
     Ok(count)
@@ -66,28 +72,27 @@ struct Ports<'a> {
 }
 
 impl<'a> Ports<'a> {
-    fn of(rules: &'a Rules) -> Ports<'a> {
-        let mut all: HashMap<Port, Vec<_>> = HashMap::new();
-        for entry @ (publish, _) in &rules.published {
+    fn of(entries: impl IntoIterator<Item = &'a Entry>) -> Ports<'a> {
+        let (mut all, mut ranges) = (HashMap::<Port, Vec<_>>::new(), Vec::new());
+        for entry @ (publish, _) in entries {
             let port = (number_of(publish.protocol), publish.host_ports());
             all.entry(port).or_default().push(entry);
+            ranges.extend(publish.is_range().then_some(entry));
         }
-        let ranges = rules.published.iter().filter(|(it, _)| it.is_range());
-        let ranges = ranges.collect();
         Ports { all, ranges }
     }
 
-    /// The published port or range that a flow is addressed to.
-    fn find(&self, flow: &Flow) -> Option<&'a Entry> {
+    /// The ports and ranges that a flow is addressed to.
+    fn find(&self, flow: &Flow) -> impl Iterator<Item = &'a Entry> {
         let port = (flow.protocol, PortRange::one(flow.to.port()));
         let entries = self.all.get(&port).into_iter().flatten();
-        let mut entries = entries.chain(&self.ranges).copied();
-        entries.find(|(publish, _)| is_addressed(publish, flow.protocol, flow.to))
+        let entries = entries.chain(&self.ranges).copied();
+        entries.filter(|(publish, _)| is_addressed(publish, flow.protocol, flow.to))
     }
 
     /// Whether a flow leads to one of its port's backends, which may be draining.
     fn leads(&self, flow: &Flow) -> bool {
-        self.find(flow).is_some_and(|(publish, backends)| {
+        self.find(flow).any(|(publish, backends)| {
             let index = flow.to.port() - publish.host_port;
             backends.iter().any(|backend| {
                 backend.ip == flow.by.ip()
@@ -100,6 +105,8 @@ impl<'a> Ports<'a> {
 struct Change<'a> {
     before: Ports<'a>,
     now: Ports<'a>,
+    /// Those of `now` that take new connections.
+    published: Ports<'a>,
     /// The addresses of the containers that are gone.
     freed: HashSet<IpAddr>,
 }
@@ -108,8 +115,9 @@ impl<'a> Change<'a> {
     fn new(before: &'a Rules, now: &'a Rules) -> Change<'a> {
         let gone = before.containers.difference(&now.containers);
         Change {
-            before: Ports::of(before),
-            now: Ports::of(now),
+            before: Ports::of(entries(before)),
+            now: Ports::of(entries(now)),
+            published: Ports::of(&now.published),
             freed: gone.map(|(ip, _)| *ip).collect(),
         }
     }
@@ -155,16 +163,18 @@ impl<'a> Change<'a> {
     }
 
     fn is_stale(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
-        if self.freed.contains(&flow.from.ip()) {
-            return true;
-        }
         // Translations by others are left alone, and so are connections to another host's port.
-        let is_ours = || self.now.find(flow).is_some() && is_own(flow.to.ip());
+        let is_ours = || self.published.find(flow).next().is_some() && is_own(flow.to.ip());
         // An earlier agent's TCP connection may lead to a task whose own agent is down, and so can't
         // announce it. If the task is gone, the connection ends by itself.
         let is_inherited = flow.protocol == PROTO_TCP && flow.by != flow.to;
         !self.now.leads(flow) && (self.before.leads(flow) || !is_inherited && is_ours())
     }
+}
+
+/// All ports that may have connections.
+fn entries(rules: &Rules) -> impl Iterator<Item = &Entry> {
+    rules.published.iter().chain(&rules.kept)
 }
 
 /// The host's addresses at which a port is published, each with the backends that it leads to.
@@ -271,6 +281,22 @@ mod tests {
         let open = flow("172.31.1.5:514", "10.0.0.50:514");
         assert!(!is_stale(&open, &ready, &draining, &own));
         assert!(is_stale(&open, &draining, &rules(&[]), &own));
+    }
+
+    #[test]
+    fn a_task_keeps_the_flows_of_a_port_that_it_has_lost_until_it_ends() {
+        let old = rules(&[("514:514/udp", "10.0.0.50")]);
+        let own = ["172.31.1.5".parse().unwrap()];
+        let open = flow("172.31.1.5:514", "10.0.0.50:514");
+        for ended in [rules(&[]), rules(&[("514:514/udp", "10.0.0.51")])] {
+            let stopping = Rules {
+                kept: old.published.clone(),
+                ..ended.clone()
+            };
+            assert!(!is_stale(&open, &old, &stopping, &own));
+            assert!(is_stale(&open, &stopping, &ended, &own));
+            assert_eq!(Change::new(&stopping, &ended).filters(false).len(), 1);
+        }
     }
 
     #[test]

@@ -17,6 +17,8 @@ pub enum Owner {
     Router(Vni),
     /// The service with this name.
     Service(String),
+    /// Swarm's tasks in a network.
+    Tasks(Vni),
     /// The container's port with this ifindex.
     Port(u32),
     /// All containers on Docker's gateway bridge. Several ports may have the same address there.
@@ -112,6 +114,7 @@ fn merge<'a>(parts: impl Iterator<Item = &'a Rules>, redirects: bool) -> Rules {
     for part in parts {
         all.routers.extend_from_slice(&part.routers);
         all.published.extend_from_slice(&part.published);
+        all.kept.extend_from_slice(&part.kept);
         all.port_options.extend(part.port_options.clone());
         all.containers.extend(&part.containers);
         all.vips.extend(&part.vips);

@@ -224,7 +224,7 @@ impl Reconciler {
     }
 
     fn forget_connections(&mut self, before: &Rules, after: &Rules, all_ports: bool) -> Result<()> {
-        let count = conntrack::forget(before, after, all_ports)
+        let count = conntrack::forget(before, after, &self.parts, all_ports)
             .context("can't delete the conntrack entries of earlier containers")?;
         if count > 0 {
             tracing::info!(count, "deleted the conntrack entries of earlier containers");

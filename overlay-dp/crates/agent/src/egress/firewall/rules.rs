@@ -21,6 +21,8 @@ pub struct Rules {
     pub published: Vec<(Publish, Vec<Backend>)>,
     /// The options of those ports that have any.
     pub port_options: BTreeMap<Publish, PortOptions>,
+    /// Ports whose open connections to these backends go on, even if they are no longer published.
+    pub kept: Vec<(Publish, Vec<Backend>)>,
     /// The addresses under which the host reaches its containers, each with the ifindex of its port.
     pub containers: BTreeSet<(IpAddr, u32)>,
     /// Whether containers keep their addresses when another program, such as Kubernetes' kube-proxy,

@@ -4,6 +4,7 @@
 //! [aliases for clients](super::aliases::add_for_task). Each table has a worker, because a change takes the
 //! kernel some milliseconds.
 
+mod damage;
 mod loader;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ use crate::filters::audit::BridgeFlows;
 use crate::filters::sandbox::SandboxFilter;
 use crate::local::{ContainerPort, Sandbox};
 use crate::report::Report;
+use damage::DamageWatch;
 use loader::Loader;
 
 /// Limits the threads that load tables at the same time.
@@ -280,6 +282,7 @@ async fn run(
     done: watch::Sender<(u64, Option<String>)>,
 ) {
     let (started, mut awaits_namespace) = (Instant::now(), false);
+    let mut damage = DamageWatch::new(&loader);
     loop {
         let wanted = requests.borrow_and_update().clone();
         if !awaits_namespace {
@@ -291,6 +294,7 @@ async fn run(
         drop(permit);
         let applied = applied.unwrap_or_else(|panic| Err(panic.into()));
         awaits_namespace = matches!(applied, Ok(false));
+        let is_applied = matches!(applied, Ok(true));
         // A container that has ended needs no table.
         let error = applied
             .err()
@@ -300,6 +304,7 @@ async fn run(
         tokio::select! {
             changed = requests.changed() => if changed.is_err() { return },
             () = sleep(Sandbox::POLL_INTERVAL), if awaits_namespace => {}
+            () = damage.wait(), if is_applied => {}
         }
     }
 }

@@ -6,7 +6,7 @@ use overlay_agent::{Bridge, SwarmTask};
 use overlay_core::model::Ingress;
 
 use super::World;
-use super::docker::{NETWORKS, Phase, Simulated, vip, vni};
+use super::docker::{NETWORKS, Phase, Simulated, vni};
 use crate::model::{
     Attachment, ClusterView, Container, GatewayBridge, Input, Job, Leftover, Model, Outcome,
     RestoredPort, Running, Work,
@@ -18,8 +18,8 @@ pub struct Agent {
     pub records: BTreeMap<String, Attachment>,
     pub ports: BTreeMap<String, Port>,
     pub cluster: ClusterView,
-    /// The number of queries to Docker's resolver.
-    pub queries: usize,
+    /// The number of times that Docker's file of tasks was read.
+    pub reads: usize,
     starts: u32,
 }
 
@@ -51,7 +51,7 @@ impl World {
             let port = match self.agent.ports.get(&endpoint) {
                 None => RestoredPort::Missing,
                 Some(port) if port.container.is_none() => RestoredPort::Closed,
-                Some(port) => RestoredPort::Enforced(port.task.filter(|_| port.is_ready())),
+                Some(port) => RestoredPort::Enforced(port.task.clone()),
             };
             self.submit(Input::Created(endpoint.clone(), attachment));
             self.submit(Input::Restored {
@@ -78,7 +78,7 @@ impl World {
     pub fn connect(&mut self) {
         if !self.docker.is_starting {
             self.submit(Input::Connected(true));
-            self.submit(Input::TasksChanged { is_watched: true });
+            self.submit(Input::TasksChanged);
         }
     }
 
@@ -123,9 +123,9 @@ impl World {
             Work::Identify(id, _) => Outcome::Container(
                 find(&id).map(|(.., container)| Box::new(container.shown.clone())),
             ),
-            Work::Inspect { endpoint, .. } => Outcome::Container(
-                find(&endpoint).map(|(_, attachment, container)| inspect(attachment, container)),
-            ),
+            Work::Inspect { endpoint, .. } => {
+                Outcome::Container(find(&endpoint).map(|(.., container)| inspect(container)))
+            }
             Work::ListBridge => Outcome::Bridge(docker.bridge()),
             Work::ListEndpoints(network) => {
                 let listed = on(network).map(|(id, _, Simulated { shown, .. })| {
@@ -133,24 +133,14 @@ impl World {
                 });
                 Outcome::Endpoints(Some(listed.collect()))
             }
-            Work::ListVips(network) => Outcome::Vips(
-                docker
-                    .listed_services
-                    .iter()
-                    .map(|(name, service)| (name.clone(), vip(service, &network)))
-                    .collect(),
-            ),
-            Work::Resolve {
-                pid,
-                network,
-                service,
-            } => {
-                agent.queries += 1;
-                docker.containers.get(&pid)?;
-                let ready = on(network).filter(|(.., task)| {
-                    task.phase == Phase::Ready && task.shown.service.as_ref() == Some(&service)
-                });
-                Outcome::Resolved(ready.map(|(_, attachment, _)| attachment.ips[0]).collect())
+            Work::ReadTasks(_) if docker.hides_tasks => return None,
+            Work::ReadTasks(ids) => {
+                agent.reads += 1;
+                let read = |id: String| {
+                    let task = docker.containers.get(&id.parse().unwrap());
+                    (id, task.map(Simulated::assigned))
+                };
+                Outcome::Tasks(ids.into_iter().map(read).collect())
             }
             Work::Attach(id, container) => {
                 let is_identified = container.is_some();
@@ -223,11 +213,10 @@ impl World {
     }
 }
 
-fn inspect(attachment: &Attachment, container: &Simulated) -> Box<Container> {
+fn inspect(container: &Simulated) -> Box<Container> {
     let running = Running {
         pid: container.shown.id.parse().unwrap(),
-        network: attachment.network.clone(),
-        is_starting: container.phase == Phase::Running,
+        is_unhealthy: container.phase == Phase::Running,
         ..Running::default()
     };
     Box::new(Container {

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
+use overlay_agent::SwarmTask;
 use overlay_core::model::{SwarmService, Vni};
 use overlay_core::policy::labels::LabelSet;
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 
 use super::World;
+use crate::client::PublishedPort;
+use crate::client::worker::{AssignedTask, TaskNetwork};
 use crate::model::{Attachment, Container, GatewayBridge, Input};
 
 /// The ids of the networks, which are also their VNIs.
@@ -19,8 +22,8 @@ pub const NETWORKS: [&str; 2] = ["1", "2"];
 pub struct Docker {
     /// By name, as their copies should be.
     pub services: BTreeMap<String, SwarmService>,
-    /// The same in the verbose listing of a network, which lags.
-    pub listed_services: BTreeMap<String, SwarmService>,
+    /// Whether its file of tasks is unreadable.
+    pub hides_tasks: bool,
     pub containers: BTreeMap<u32, Simulated>,
     /// Whether the daemon restarts its containers, and doesn't serve its API yet.
     pub is_starting: bool,
@@ -39,8 +42,8 @@ pub enum Phase {
 /// A container.
 pub struct Simulated {
     pub shown: Container,
-    /// Those of its service.
-    pub policies: LabelSet,
+    /// Its service, as that was at the container's creation.
+    pub spec: SwarmService,
     pub phase: Phase,
     pub bridge_ip: IpAddr,
     pub is_restarted: bool,
@@ -53,6 +56,37 @@ pub fn vni(network: &str) -> Vni {
 
 pub fn vip(service: &SwarmService, network: &str) -> Option<IpAddr> {
     service.vips.get(&vni(network)).copied()
+}
+
+impl Simulated {
+    /// Its record in the file of tasks. It publishes the ports that its service binds.
+    pub fn assigned(&self) -> AssignedTask {
+        let ports = self.spec.bind.keys().map(|port| PublishedPort {
+            protocol: "tcp".to_owned(),
+            target_port: 80,
+            published_port: (*port).into(),
+            ..PublishedPort::default()
+        });
+        let networks = self
+            .endpoints
+            .values()
+            .map(|Attachment { network, ips, .. }| {
+                let (ips, vip) = (ips.clone(), vip(&self.spec, network));
+                (
+                    network.clone(),
+                    TaskNetwork {
+                        ips,
+                        vip,
+                        aliases: Vec::new(),
+                    },
+                )
+            });
+        AssignedTask {
+            is_over: self.phase == Phase::Withdrawn,
+            ports: ports.collect(),
+            networks: networks.collect(),
+        }
+    }
 }
 
 impl Docker {
@@ -126,11 +160,8 @@ impl World {
             policies: LabelSet::select([(&format!("overlay-dp.policy.p{serial}"), &String::new())]),
             ..SwarmService::default()
         });
-        service.bind = [(self.rng.random(), Vec::new())].into();
+        service.bind = [(self.rng.random_range(1..=u16::MAX), Vec::new())].into();
         self.docker.services.insert(name.to_owned(), service);
-        self.after(10_000, |world| {
-            world.docker.listed_services = world.docker.services.clone()
-        });
         self.emit(Input::ServiceChanged(name.to_owned()));
         for id in self
             .docker
@@ -155,12 +186,14 @@ impl World {
             name: format!("c{id}"),
             service: service.map(str::to_owned),
             is_task: service.is_some(),
+            task_id: service.map(|_| id.to_string()),
+            mesh: service.map(|_| self.next_ip().into()),
             ..Container::default()
         };
-        shown.labels.service_id = spec.id;
+        shown.labels.service_id = spec.id.clone();
         let container = Simulated {
             shown,
-            policies: spec.policies,
+            spec,
             phase: Phase::Created,
             bridge_ip: self.next_ip(),
             is_restarted: self.docker.is_starting,
@@ -223,7 +256,7 @@ impl World {
         }
     }
 
-    /// Stops a container. Swarm takes a task out of its resolver two seconds earlier, without an event.
+    /// Stops a container. Swarm withdraws a task two seconds earlier, without an event.
     fn withdraw(&mut self, id: u32) {
         match self.docker.containers.get_mut(&id) {
             Some(container) if container.phase >= Phase::Running => {
@@ -231,7 +264,7 @@ impl World {
             }
             _ => return self.remove(id),
         }
-        self.emit(Input::TasksChanged { is_watched: true });
+        self.emit(Input::TasksChanged);
         self.after_exactly(2000, move |world| world.remove(id));
     }
 
@@ -243,13 +276,14 @@ impl World {
             .into_iter()
             .flat_map(|container| container.endpoints.into_keys())
         {
-            let is_ready = self
+            let is_serving = self
                 .agent
                 .ports
                 .get(&endpoint)
-                .is_some_and(|port| port.is_ready());
+                .and_then(|port| port.task.as_ref())
+                .is_some_and(|task| *task != SwarmTask::Withdrawn);
             assert!(
-                !is_ready || self.had_faults,
+                !is_serving || self.had_faults,
                 "a task has stopped without draining"
             );
             if !self.fails(0.3) {

@@ -62,6 +62,37 @@ fn tasks_drain_as_soon_as_docker_closes_its_api() {
     }
 }
 
+#[test]
+fn an_unreadable_file_of_tasks_is_a_fault_but_no_outage() {
+    let mut world = World::busy(1, false);
+    (world.docker.hides_tasks, world.had_faults) = (true, true);
+    world.run(100);
+    assert!(world.model.has_ready_tasks());
+    assert!(matches!(&world.model.problems(world.now)[..], [problem] if problem.is_fault));
+    world.docker.hides_tasks = false;
+    world.run(30);
+    world.check_settled();
+}
+
+#[test]
+fn a_task_that_has_been_unhealthy_stays_withdrawn() {
+    let mut world = World::busy(1, false);
+    world.run(100);
+    let (endpoint, _, task) = world
+        .docker
+        .endpoints()
+        .find(|(.., container)| container.shown.is_task)
+        .unwrap();
+    let (endpoint, id) = (endpoint.clone(), task.shown.id.clone());
+    world.submit(Input::ContainerUnhealthy(id.clone()));
+    world.submit(Input::ContainerChanged(id));
+    world.run(2);
+    assert_eq!(
+        world.agent.ports[&endpoint].task,
+        Some(SwarmTask::Withdrawn)
+    );
+}
+
 fn simulate(has_faults: bool) {
     for seed in 0..std::env::var("OVERLAY_DP_SEEDS").map_or(25, |seeds| seeds.parse().unwrap()) {
         println!("seed {seed}");
@@ -70,9 +101,9 @@ fn simulate(has_faults: bool) {
         world.has_faults = false;
         world.run(150);
         world.check_settled();
-        world.agent.queries = 0;
+        world.agent.reads = 0;
         world.run(60);
-        assert!(world.agent.queries <= 3 * world.docker.endpoints().count());
+        assert!(world.agent.reads <= 3);
     }
 }
 
@@ -171,7 +202,7 @@ impl World {
                     );
                     let lacks_labels = known.is_task
                         && self.agent.has_copies()
-                        && known.labels.of_service != container.policies;
+                        && known.labels.of_service != container.spec.policies;
                     assert!(
                         !lacks_labels,
                         "a port is open without its service's policies"
@@ -188,6 +219,16 @@ impl World {
                 !port.is_ready() || container.phase > Phase::Running,
                 "a task is ready too early"
             );
+            if let Some(SwarmTask::Ready {
+                spec: Some(spec), ..
+            }) = &port.task
+            {
+                let ports = spec.ports.iter().map(|port| &port.host_port);
+                assert!(
+                    ports.eq(container.spec.bind.keys()),
+                    "a task has another version's ports"
+                );
+            }
         }
     }
 
@@ -210,11 +251,11 @@ impl World {
                 .service
                 .as_ref()
                 .map(|name| docker::vip(&self.docker.services[name], &attachment.network));
-            assert_eq!(
-                port.task,
-                vip.map(|vip| SwarmTask::Ready { vip }),
-                "a task is not behind its VIP"
-            );
+            let announced = port.task.as_ref().map(|task| match task {
+                SwarmTask::Ready { vip, spec: Some(_) } => *vip,
+                other => panic!("a task is {other:?}"),
+            });
+            assert_eq!(announced, vip, "a task is not behind its VIP");
             ids.push(id);
         }
         ids.sort();

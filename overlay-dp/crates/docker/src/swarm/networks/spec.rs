@@ -5,6 +5,7 @@ use overlay_core::cluster_state::{ClusterState, Command, NetworkSpec, Secrets, S
 use overlay_core::model::{
     Host, HostId, INGRESS_LABEL, Ingress, Network, SWARM_LABEL, check_name, is_same_name, overlap,
 };
+use overlay_core::shell;
 
 use crate::options::Wanted;
 use crate::{NETWORK_OPTION, SWARM_DRIVER, client};
@@ -41,7 +42,7 @@ pub fn unusable(theirs: &client::Network) -> String {
 pub fn spec_for(state: &ClusterState, theirs: &client::Network) -> Result<NetworkSpec> {
     let again = format!(
         "run 'docker network rm {}', and create it again",
-        theirs.name
+        shell::quote(&theirs.name)
     );
     ensure!(
         !theirs.ingress,

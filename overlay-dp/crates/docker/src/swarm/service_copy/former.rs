@@ -1,77 +1,59 @@
-//! Finds the tasks that keep their target ports or their network while Swarm updates a service to others.
-//!
-//! Docker's API doesn't show a task's ports. So when a copy's targets change, the tasks that are older
-//! than the change are listed with the copy's previous ports, until they have ended.
+//! Finds the ports and the network that only a service's old tasks have, while Swarm updates it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{FormerPorts, Ingress, Network, Service, ServicePort, Vni};
+use overlay_core::model::{Ingress, Network, Service, ServicePort, Vni};
 
 use crate::client::{ServiceTask, SwarmService};
+use crate::port_ranges::join_ranges;
 
-/// Whether the service has tasks of earlier versions, or may have.
-pub fn needs_tasks(state: &ClusterState, theirs: &SwarmService) -> bool {
-    state.service(&theirs.spec.name).is_some_and(|stored| {
-        let has_left = |vni| {
-            theirs
-                .spec
-                .attachments()
-                .all(|own| super::find(state, &own.target).is_none_or(|network| network.vni != vni))
-        };
-        stored.port_networks().any(has_left)
-            || stored.swarm.iter().any(|swarm| !swarm.former.is_empty())
-            || has_other_targets(
-                &stored.publish,
-                &super::ingress_ports(theirs, &mut Vec::new()),
-            )
-    })
+/// Whether the service has left a network that its ports have led through.
+pub fn has_left_network(state: &ClusterState, theirs: &SwarmService) -> bool {
+    let has_left = |vni| {
+        theirs
+            .spec
+            .attachments()
+            .all(|own| super::find(state, &own.target).is_none_or(|network| network.vni != vni))
+    };
+    state
+        .service(&theirs.spec.name)
+        .is_some_and(|stored| stored.port_networks().any(has_left))
 }
 
-/// The earlier versions that still have tasks in `network`. `ports` are the current single ports.
-pub fn versions(
+/// The ports that the service has lost since its last complete update, each with the addresses that it was
+/// limited to. Hosts only serve them while a task has them.
+pub fn removed_ports(
     stored: &Service,
     theirs: &SwarmService,
-    tasks: &[ServiceTask],
-    network: &Network,
-    ports: &[ServicePort],
-) -> Vec<FormerPorts> {
-    let update = theirs.update_status.state.as_str();
-    let is_complete = matches!(update, "completed" | "rollback_completed");
-    // Otherwise the agents have missed the change, and the service's version is a later one.
-    let has_just_changed = matches!(update, "" | "updating" | "rollback_started")
-        && theirs.previous_spec.endpoint_spec != theirs.spec.endpoint_spec;
-    let known = stored.swarm.as_ref().map_or(&[][..], |swarm| &swarm.former);
-    let all = known
-        .iter()
-        .map(|former| &former.publish)
-        .chain([&stored.publish]);
-    let mut versions: Vec<_> = all
-        .map(|publish| FormerPorts {
-            publish: publish.clone(),
-            tasks: BTreeMap::new(),
-        })
-        .collect();
-    for task in tasks
-        .iter()
-        .filter(|task| task.is_on_node() && (task.is_stopping() || !is_complete))
-    {
-        let is_older =
-            task.is_stopping() || has_just_changed && task.version.index < theirs.version.index;
-        let listed = known
+) -> Vec<(ServicePort, Option<Vec<IpNetwork>>)> {
+    let is_updating = !theirs.update_status.is_complete();
+    let Some(swarm) = stored
+        .swarm
+        .as_ref()
+        .filter(|swarm| is_updating && swarm.matches_id(Some(&theirs.id)))
+    else {
+        return Vec::new();
+    };
+    let key = |port: &ServicePort| (port.protocol, port.host_port);
+    let current = BTreeSet::from_iter(
+        super::ingress_ports(theirs, &mut Vec::new())
             .iter()
-            .position(|former| former.tasks.values().any(|id| *id == task.id));
-        if let Some(index) = listed.or(is_older.then_some(known.len()))
-            && let Some(offset) = offset_in(network, task)
-            && versions[index].tasks.len() < FormerPorts::MAX_TASKS
-        {
-            versions[index].tasks.insert(offset, task.id.clone());
+            .map(key),
+    );
+    let mut removed = BTreeMap::new();
+    for range in stored.all_ports() {
+        let mut ports = range.singles();
+        ports.retain(|port| !current.contains(&key(port)));
+        for part in join_ranges(&ports, |_| ()) {
+            removed.insert(
+                key(&part),
+                (part, swarm.bind.get(&range.host_port).cloned()),
+            );
         }
     }
-    versions.retain(|former| !former.tasks.is_empty() && has_other_targets(&former.publish, ports));
-    versions.truncate(FormerPorts::MAX_VERSIONS);
-    versions
+    removed.into_values().collect()
 }
 
 /// A network that the service's ports have led through, and that only its old tasks are still on.
@@ -83,35 +65,10 @@ pub fn network(
 ) -> Option<Vni> {
     stored.port_networks().find(|vni| {
         let ids = state.network(*vni).and_then(Network::swarm_ids);
-        !stored.publish.is_empty()
+        stored.has_ports()
             && state.ingress(*vni) == Some(Ingress::Overlay)
             && current.iter().all(|network| network.vni != *vni)
             && ids
                 .is_some_and(|(_, id)| tasks.iter().any(|task| task.is_on_node() && task.is_on(id)))
     })
-}
-
-fn has_other_targets(ranges: &[ServicePort], ports: &[ServicePort]) -> bool {
-    ports.iter().any(|port| {
-        ranges
-            .iter()
-            .filter_map(|range| range.target_of(port))
-            .any(|target| target != port.port)
-    })
-}
-
-fn offset_in(network: &Network, task: &ServiceTask) -> Option<u32> {
-    let (_, id) = network.swarm_ids()?;
-    let attachment = task
-        .networks_attachments
-        .iter()
-        .find(|attachment| attachment.network.id == id)?;
-    network.offset_of(
-        attachment
-            .addresses
-            .first()?
-            .parse::<IpNetwork>()
-            .ok()?
-            .ip(),
-    )
 }

@@ -212,84 +212,61 @@ fn ports_never_cost_a_service_its_copy() {
 }
 
 #[test]
-fn tasks_keep_their_targets_through_an_update_and_its_rollback() {
-    let task = |offset: u32, version: u64, state: &str, desired: &str| -> ServiceTask {
-        let task = json!({
-            "ID": offset.to_string(), "Version": {"Index": version}, "Status": {"State": state}, "DesiredState": desired,
-            "NetworksAttachments": [{"Network": {"ID": "front"}, "Addresses": [format!("10.0.0.{offset}/24")]}],
-        });
-        serde_json::from_value(task).unwrap()
-    };
-    let (mut managers, old, new) = (managers(), "1:80 2:90", "1:70 2:71");
-    // Task 3 runs throughout. The targets are those of tasks 3 and 4, for each range.
-    for (version, ports, update, fourth, expected) in [
+fn removed_ports_stay_bound_until_the_update_is_complete() {
+    let mut managers = managers();
+    let first = web("front", "1:81 2:82 3:83", json!({BIND: "127.0.0.1"}));
+    store(&mut managers, 10, &first, &[]);
+    let steps = [
+        ("id", "2:70", "", &["1:81/tcp bound", "3:83/tcp bound"][..]),
         (
-            10,
-            old,
-            "",
-            task(4, 1, "failed", "shutdown"),
-            &[80, 80, 90, 90][..],
-        ),
-        (
-            20,
-            new,
-            "",
-            task(4, 19, "pending", "running"),
-            &[80, 70, 90, 71],
-        ),
-        (
-            30,
-            new,
+            "id",
+            "2:70",
             "paused",
-            task(4, 25, "running", "running"),
-            &[80, 70, 90, 71],
+            &["1:81/tcp bound", "3:83/tcp bound"],
         ),
         (
-            40,
-            old,
+            "id",
+            "1:81",
             "rollback_started",
-            task(4, 25, "running", "running"),
-            &[80, 70, 90, 71],
+            &["2:70/tcp", "3:83/tcp bound"],
         ),
-        (
-            50,
-            old,
-            "rollback_completed",
-            task(4, 45, "running", "shutdown"),
-            &[80, 70, 90, 71],
-        ),
-        (
-            51,
-            old,
-            "rollback_completed",
-            task(4, 55, "shutdown", "shutdown"),
-            &[80, 80, 90, 90],
-        ),
-        // No agent has seen this update begin.
-        (
-            70,
-            new,
-            "completed",
-            task(4, 65, "running", "running"),
-            &[70, 70],
-        ),
-    ] {
+        ("id", "1:81", "rollback_completed", &[]),
+        ("id", "", "updating", &["1:81/tcp"]),
+        ("successor", "", "", &[]),
+    ];
+    for (index, (id, ports, update, expected)) in (11..).zip(steps) {
         let mut theirs = web("front", ports, Value::Null);
-        (theirs.version.index, theirs.update_status.state) = (version, update.to_owned());
-        assert_eq!(needs_tasks(managers.state(), &theirs), version > 10);
-        let service = store(
-            &mut managers,
-            version,
-            &theirs,
-            &[task(3, 11, "running", "running"), fourth],
-        );
-        let targets = |port: &ServicePort| {
-            [3, 4].map(|offset| service.port_of_task(*port, Some(offset)).port)
-        };
+        (theirs.id, theirs.update_status.state) = (id.to_owned(), update.to_owned());
+        assert!(!needs_tasks(managers.state(), &theirs), "{index}");
+        let service = store(&mut managers, index, &theirs, &[]);
+        let bind = &service.swarm.as_ref().unwrap().bind;
+        let removed = service.removed_ports().map(|port| {
+            format!(
+                "{port}{}",
+                bind.get(&port.host_port).map_or("", |_| " bound")
+            )
+        });
+        assert_eq!(Vec::from_iter(removed), expected, "{index}");
+    }
+}
+
+#[test]
+fn only_a_change_of_networks_needs_the_tasks() {
+    let (mut managers, before) = (managers(), web("front", "80:80", Value::Null));
+    store(&mut managers, 10, &before, &[]);
+    for (networks, update, expected) in [
+        ("front", "updating", false),
+        ("front back", "updating", true),
+        ("front back", "completed", false),
+        ("back", "completed", true),
+    ] {
+        let mut theirs = web(networks, "80:80", Value::Null);
+        theirs.previous_spec = web("front", "80:80", Value::Null).spec;
+        theirs.update_status.state = update.to_owned();
         assert_eq!(
-            Vec::from_iter(service.publish.iter().flat_map(targets)),
+            needs_tasks(managers.state(), &theirs),
             expected,
-            "{version}"
+            "{networks}, {update}"
         );
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{PortCount, Service, ServicePort, is_same_name};
+use overlay_core::model::{Service, ServicePort, is_same_name};
 use overlay_core::tables::VipRow;
 
 use crate::client::SwarmService;
@@ -16,7 +16,9 @@ pub fn differences(state: &ClusterState, theirs: &SwarmService, served: &[VipRow
     for (vni, vip) in super::vips(state, theirs) {
         let row = served
             .iter()
-            .find(|row| row.vni == vni && is_same_name(&row.service, name));
+            .filter(|row| row.vni == vni && is_same_name(&row.service, name))
+            // Old tasks may have another VIP.
+            .max_by_key(|row| row.ips.contains(&vip));
         let ours = match row.and_then(|row| row.ips.first()) {
             Some(ip) if *ip != vip => ip.to_string(),
             // Without a copy, a VIP only exists while a task announces it.
@@ -48,16 +50,9 @@ pub fn differences(state: &ClusterState, theirs: &SwarmService, served: &[VipRow
     found
 }
 
-/// The same ports are joined to other ranges during an update.
+/// Releases up to 0.7.0 join the same ports to other ranges during an update.
 fn single_ports(service: Option<&Service>) -> BTreeSet<String> {
     let ranges = service.into_iter().flat_map(|service| &service.publish);
-    let ports = ranges.flat_map(|range| {
-        (0..range.count.get()).map(|index| ServicePort {
-            host_port: range.host_port.saturating_add(index),
-            port: range.port.saturating_add(index),
-            protocol: range.protocol,
-            count: PortCount::ONE,
-        })
-    });
+    let ports = ranges.flat_map(ServicePort::singles);
     ports.map(|port| port.to_string()).collect()
 }

@@ -12,6 +12,7 @@ use overlay_api::NetnsSpec;
 use overlay_common::counters::DropReason;
 use overlay_core::model::{Vni, overlap};
 use overlay_host::{Netlink, Netns};
+use overlay_netfilter::monitor::Monitor;
 use overlay_netfilter::nftables::{Nftables, Table};
 use overlay_netfilter::trace::Traces;
 use parking_lot::Mutex;
@@ -135,6 +136,16 @@ impl Loader {
         let counts = verdicts::counts(&mut nftables, name);
         self.counted = [0, 1].map(|index| counts[index].min(self.counted[index]));
         Ok(())
+    }
+
+    /// Subscribes to the changes of nftables in the container, if it has a table.
+    pub fn subscribe(&self) -> Option<Monitor> {
+        let ((inside, _), runtime) = (self.loaded.as_ref()?, Handle::current());
+        let opened = inside.run(|| {
+            let _entered = runtime.enter();
+            Monitor::nftables()
+        });
+        opened.ok()?.ok()
     }
 
     /// Describes how the kernel's table differs from the one that was loaded.

@@ -1,0 +1,195 @@
+//! Which tasks a service's published ports lead to.
+//!
+//! The cluster state says which ports a service may have, so a worker can't open any on other hosts. Each of Swarm's
+//! tasks says which of them it has, and at which target.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnetwork::IpNetwork;
+use overlay_core::backends::{BackendSet, State};
+use overlay_core::model::{Protocol, Service, ServicePort, SubnetAlias, TaskSpec, Vni};
+
+use super::{Backend, Inputs};
+use crate::local::{ContainerPort, Lookup};
+
+/// The addresses of tasks, each with the task's own spec.
+pub type TaskSpecs = BackendSet<(IpAddr, Arc<TaskSpec>)>;
+
+/// Each port of each task in a network. These keep their connections, whatever becomes of the tasks' services.
+pub type TaskPorts = Vec<(ServicePort, Backend)>;
+
+/// A port, or a range in which all ports have the same backends.
+pub(super) struct PublishedPort {
+    pub port: ServicePort,
+    /// The host's addresses that it is limited to.
+    pub bind: Option<Vec<IpNetwork>>,
+    pub backends: Vec<Backend>,
+}
+
+/// A service's tasks in one of the networks that its ports lead through.
+struct Tasks<'a> {
+    all: BackendSet<IpAddr>,
+    specs: BTreeMap<IpAddr, Arc<TaskSpec>>,
+    preferred: BTreeSet<IpAddr>,
+    aliases: &'a [SubnetAlias],
+    router: Option<&'a ContainerPort>,
+}
+
+impl Inputs<'_> {
+    /// A service's ports, followed by those that only its old tasks have.
+    pub(super) fn published_ports(&self, service: &Service) -> Vec<PublishedPort> {
+        let networks = Vec::from_iter(
+            service
+                .port_networks()
+                .filter_map(|vni| self.tasks(service, vni)),
+        );
+        let taken = self.ports_taken_from(service);
+        let specs = networks.iter().flat_map(|tasks| tasks.specs.values());
+        let ranges = specs.flat_map(|spec| &spec.ports).chain(&taken);
+        let bounds = BTreeSet::from_iter(ranges.flat_map(|range| {
+            [range.host_port, range.host_ports().last.wrapping_add(1)]
+                .map(|port| (range.protocol, port))
+        }));
+        let mut published = Vec::new();
+        for (index, range) in service.all_ports().enumerate() {
+            let is_removed = index >= service.publish.len();
+            let bind = service
+                .swarm
+                .as_ref()
+                .and_then(|swarm| swarm.bind.get(&range.host_port));
+            let starts = bounds
+                .iter()
+                .filter(|(protocol, _)| *protocol == range.protocol);
+            for port in range.split_at(starts.map(|(_, start)| *start)) {
+                let backends = backends_of(&networks, &port, is_removed);
+                let is_open = backends.iter().any(|backend| !backend.draining);
+                if !is_removed
+                    || is_open && taken.iter().all(|other| other.conflict(&port).is_none())
+                {
+                    published.push(PublishedPort {
+                        port,
+                        bind: bind.cloned(),
+                        backends,
+                    });
+                }
+            }
+        }
+        published
+    }
+
+    /// The ports of the tasks in a network, if they have any and this host has a router there.
+    pub(super) fn task_ports(&self, vni: Vni) -> Option<TaskPorts> {
+        self.state
+            .network(vni)
+            .filter(|network| network.is_swarm())?;
+        let aliases = self.local.router(vni).and(self.route_to(vni))?;
+        let (tasks, mut all) = ((self.task_specs)(vni, None), TaskPorts::new());
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            for ((ip, spec), _) in tasks
+                .states(protocol)
+                .filter(|(_, state)| *state != State::Gone)
+            {
+                let ip = SubnetAlias::apply(aliases, *ip);
+                let ports = spec.ports.iter().filter(|own| own.protocol == protocol);
+                all.extend(ports.map(|own| {
+                    (
+                        *own,
+                        Backend {
+                            ip,
+                            port: own.port,
+                            draining: true,
+                        },
+                    )
+                }));
+            }
+        }
+        (!all.is_empty()).then_some(all)
+    }
+
+    /// The ports of other services that take precedence over a service's removed ones. If the old tasks of
+    /// several services have the same port, the first name gets it.
+    fn ports_taken_from(&self, service: &Service) -> Vec<ServicePort> {
+        let (removed, mut taken) = (Vec::from_iter(service.removed_ports()), Vec::new());
+        if removed.is_empty() {
+            return taken;
+        }
+        let overlaps =
+            |other: &ServicePort| removed.iter().any(|own| own.conflict(other).is_some());
+        for other in self
+            .state
+            .services()
+            .filter(|other| other.name != service.name)
+        {
+            taken.extend(&other.publish);
+            if other.name < service.name && other.removed_ports().any(overlaps) {
+                for tasks in other
+                    .port_networks()
+                    .filter_map(|vni| self.tasks(other, vni))
+                {
+                    let serving = tasks.specs.values().filter(|spec| !spec.is_withdrawn);
+                    taken.extend(serving.flat_map(|spec| &spec.ports));
+                }
+            }
+        }
+        taken.retain(overlaps);
+        taken
+    }
+
+    fn tasks(&self, service: &Service, vni: Vni) -> Option<Tasks<'_>> {
+        let specs = (self.task_specs)(vni, Some(&service.name));
+        let here = self.local.find(&Lookup::tasks(vni, &service.name));
+        let preferred = here.filter(|_| service.balancing.prefer_local);
+        Some(Tasks {
+            aliases: self.route_to(vni)?,
+            router: self.local.router(vni),
+            all: (self.backends)(vni, &service.name),
+            specs: specs
+                .states(Protocol::Tcp)
+                .map(|(task, _)| task.clone())
+                .collect(),
+            preferred: preferred.flat_map(ContainerPort::routable_ips).collect(),
+        })
+    }
+}
+
+impl Tasks<'_> {
+    /// The tasks that have a port. Those without a spec have their service's current ports.
+    fn behind(&self, port: &ServicePort, is_removed: bool) -> Vec<Backend> {
+        let mut targets = self.all.filter_map(|ip| match self.specs.get(ip) {
+            Some(spec) => Some((*ip, spec.target_of(port)?)),
+            None => (!is_removed).then_some((*ip, port.port)),
+        });
+        targets.prefer(|(ip, _)| self.preferred.contains(ip));
+        let mut all = Vec::from_iter(targets.states(port.protocol));
+        // A task that moves is known on two hosts for a while. Its better state counts.
+        all.sort_unstable();
+        all.dedup_by_key(|(target, _)| *target);
+        all.retain(|((ip, _), state)| {
+            *state != State::Gone
+                && self
+                    .router
+                    .is_none_or(|router| router.routes_family_of(*ip))
+        });
+        let backends = all.into_iter().map(|(&(ip, port), state)| Backend {
+            ip: SubnetAlias::apply(self.aliases, ip),
+            port,
+            draining: state == State::Draining,
+        });
+        backends.collect()
+    }
+}
+
+fn backends_of(networks: &[Tasks<'_>], port: &ServicePort, is_removed: bool) -> Vec<Backend> {
+    let mut all: Vec<Backend> = Vec::new();
+    for tasks in networks {
+        let more = tasks.behind(port, is_removed);
+        // A UDP server on both networks goes on replying through the former one.
+        if port.protocol == Protocol::Udp && more.iter().any(|backend| !backend.draining) {
+            all.iter_mut().for_each(|backend| backend.draining = true);
+        }
+        all.extend(more);
+    }
+    all
+}

@@ -1,0 +1,120 @@
+//! Keeps the replies of published ports out of a VPN that runs in their container.
+//!
+//! No fixed priority does that. The kernel puts a rule without a priority, such as those of wg-quick, before all others.
+//! With ours at 0, it would reverse the order of such rules instead. So ours follow theirs.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
+use rtnetlink::sys::protocols::NETLINK_ROUTE;
+use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
+use rustix::io::Errno;
+use tokio::runtime::Handle;
+
+use super::{Published, SERVED, TABLES, from_published_ports};
+use crate::routing_rules::priority_of;
+use crate::{Error, Netlink, Netns, Result, Routed};
+
+/// Addresses that stand for clients on the Internet (RFC 5737, RFC 3849). Nothing is sent to them.
+const CLIENT_V4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
+const CLIENT_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1);
+/// IPv6 routes are left out, because the kernel also reports one that we replace with itself.
+const GROUPS: [u32; 3] = [
+    libc::RTNLGRP_IPV4_RULE,
+    libc::RTNLGRP_IPV6_RULE,
+    libc::RTNLGRP_IPV4_ROUTE,
+];
+
+/// A subscription to the changes of a container's routing. It keeps the container's namespace alive.
+pub struct RoutingChanges(TokioSocket);
+
+impl RoutingChanges {
+    /// Subscribes in a namespace.
+    ///
+    /// # Errors
+    /// Returns an error if the namespace is gone, or if the kernel refuses.
+    pub fn open(netns: &Netns) -> Result<RoutingChanges> {
+        let runtime = Handle::current();
+        let opened = netns.run(|| -> io::Result<_> {
+            let _entered = runtime.enter();
+            let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
+            let groups = GROUPS.iter().map(|group| 1 << (group - 1)).sum();
+            socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
+            Ok(RoutingChanges(socket))
+        });
+        opened?.map_err(|error| Error::kernel("watch a container's routes", error))
+    }
+
+    /// Waits until something has changed since the last call.
+    pub async fn wait(&self) {
+        /// More than the socket's buffer holds. A container that never stops must not hold up the caller.
+        const MAX_MESSAGES: usize = 4096;
+        // An error says that messages were lost, which is a change too.
+        let _ = self.0.recv_from_full().await;
+        for _ in 0..MAX_MESSAGES {
+            if rustix::io::read(self.0.socket_ref(), &mut [0]) == Err(Errno::AGAIN) {
+                break;
+            }
+        }
+    }
+}
+
+impl Netlink {
+    /// Keeps rules for the published ports of `ip` before the container's own, while those lead away from its interface.
+    /// A rule for the whole address would let programs that bind to it bypass the VPN.
+    pub(super) async fn precede_tunnels(
+        &self,
+        index: u32,
+        ip: IpAddr,
+        published: &Published<'_>,
+    ) -> Result<()> {
+        let client = match ip {
+            IpAddr::V4(_) => CLIENT_V4.into(),
+            IpAddr::V6(_) => CLIENT_V6.into(),
+        };
+        // Without an input interface and ports, this is the route of the container's own packets.
+        let is_diverted =
+            self.look_up_route(client, Some((ip, 0))).await? != Routed::Through(index);
+        let (table, rules) = (TABLES + index, self.rules(ip.is_ipv6()).await?);
+        // The rules of our other interfaces are for other sources.
+        let applies = |rule: &&RuleMessage| source(rule).is_none_or(|source| source == ip);
+        let is_ours = |rule: &&RuleMessage| rule.attributes.contains(&RuleAttribute::Table(table));
+        let (ours, theirs): (Vec<_>, Vec<_>) = rules.iter().filter(applies).partition(is_ours);
+        let wanted = theirs
+            .into_iter()
+            .map(priority_of)
+            .filter(|priority| *priority > 0)
+            .fold(SERVED, u32::min)
+            - 1;
+        if is_diverted {
+            for packets in from_published_ports(ip, published) {
+                self.rule(wanted, table, packets).await?;
+            }
+        }
+        // If these stayed, each start of a VPN would use up more of the priorities before them.
+        let is_obsolete = |priority| priority < SERVED && !(is_diverted && priority == wanted);
+        for earlier in ours
+            .into_iter()
+            .filter(|rule| is_obsolete(priority_of(rule)))
+        {
+            let deleted = self.handle.rule().del(earlier.clone()).execute().await;
+            deleted.map_err(|error| Error::netlink("delete a routing rule", error))?;
+        }
+        Ok(())
+    }
+}
+
+/// The single address that a rule is for.
+fn source(rule: &RuleMessage) -> Option<IpAddr> {
+    rule.attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RuleAttribute::Source(ip)
+                if ipnetwork::IpNetwork::from(*ip).prefix() == rule.header.src_len =>
+            {
+                Some(*ip)
+            }
+            _ => None,
+        })
+}
