@@ -24,13 +24,18 @@ fn a_manager_sees_the_faults_of_a_worker() {
             manager.overlay("verify --all-hosts")?.trim()
                 == "host1: no differences\nhost2: no differences"
         );
+        ensure!(manager.overlay("verify")?.contains("Only this host"));
         only_managers_may_ask(lab.host(2))?;
 
         std::fs::remove_file(
             lab.host(2)
                 .pin(&format!("port-{}-*", lab.host(2).port_ifindex("test.2")?))?,
         )?;
-        ensure!(manager.overlay("verify")?.contains("Only this host"));
+        let own = manager.differences()?;
+        ensure!(
+            matches!(&own[..], [only] if only.contains("from test.2 on host2 are lost")),
+            "{own:?}"
+        );
         let found = manager.overlay_any("verify --all-hosts")?;
         found.fails_with(&["difference"])?;
         ensure!(
@@ -69,7 +74,7 @@ fn a_manager_sees_the_faults_of_a_worker() {
 }
 
 #[test]
-fn a_host_of_the_previous_release_is_named() {
+fn a_host_of_the_previous_release_is_checked_or_named() {
     test(&released(), LabSpec::default(), |lab| {
         let manager = lab.host(1);
         manager.install(BIN.as_ref());
@@ -82,7 +87,15 @@ fn a_host_of_the_previous_release_is_named() {
                 .overlay_json("host ls")
                 .is_ok_and(|hosts| hosts[1]["version"].is_string() && hosts[1]["state"] == "alive")
         })?;
-        host2_is_never_clean(manager, "release 0.")?;
+        // That is the last release that can't be asked.
+        if manager.overlay_json("host ls")?[1]["version"] == "0.6.0" {
+            host2_is_never_clean(manager, "release 0.")?;
+        } else {
+            wait_until("both are checked", SOON, || {
+                let shown = manager.overlay("verify --all-hosts");
+                shown.is_ok_and(|shown| shown.contains("host2: no differences"))
+            })?;
+        }
         Ok(agents)
     });
 }

@@ -124,15 +124,8 @@ fn tun() {
 
 #[test]
 fn tun_over_ipv6_with_xdp() {
-    on(Shape::TunV6, "xdp", |_, overlay| {
-        let queues = overlay.c(1).ns.run("ethtool -l eth0")?;
-        let (most, current) = queues
-            .split_once("Current hardware settings:")
-            .context("no queues")?;
-        ensure!(
-            most.trim().ends_with(current.trim()) || current.contains("32"),
-            "not a queue for each CPU: {queues}"
-        );
+    on(Shape::TunV6, "xdp", |lab, _| {
+        lab.host(1).ensure_hooks("tcx", "tcx")?;
         Ok(())
     });
 }

@@ -11,6 +11,8 @@ use overlay_esp::keys::KeyRequest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub use crate::test_frames::Exchange;
+
 /// The default timeout for a response.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -33,6 +35,12 @@ pub enum AgentRequest {
     /// Has the peer accept the sender's ESP packets for a few seconds, even without an encrypted network.
     /// Returns the number of packets that have arrived with each SPI.
     CountEsp,
+    /// Returns the hosts whose nodes Docker Swarm has given up on. Fails unless the peer is one of Swarm's managers.
+    DownNodes,
+    /// Has the peer send a checksum probe now, because the sender's uplink has another hook.
+    HookChanged,
+    /// Has one of the peer's containers exchange test frames. Returns true if it receives one.
+    ExchangeFrames(Exchange),
 }
 
 /// A result, or an error message.

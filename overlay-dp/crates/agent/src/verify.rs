@@ -76,7 +76,7 @@ impl Snapshot {
             cluster: cluster.clone(),
             cluster_dir: instance.cluster_dir(),
             tables: Arc::clone(parts.datapath.tables()),
-            ports: parts.ports.inspector(),
+            ports: parts.ports.inspector(&parts.datapath),
             config: ExpectedConfig::new(instance, cluster, parts.ports.state()),
             groups: parts.datapath.slow().members(),
             data_port: parts.underlay.data_port_ifname(),

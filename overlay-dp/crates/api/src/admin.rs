@@ -244,7 +244,7 @@ pub struct VerifyRequest {
 /// A difference that was found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// `facts`, `gossip`, `tables`, `maps`, `kernel`, `underlay` or `cluster`.
+    /// `facts`, `gossip`, `tables`, `maps`, `kernel`, `frames`, `underlay` or `cluster`.
     pub place: String,
     /// The endpoint, network, interface or other object that it concerns.
     pub subject: String,

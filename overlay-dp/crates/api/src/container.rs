@@ -1,5 +1,7 @@
 //! Commands as an operator types them when the agent runs in the container of `swarm install`.
 
+use overlay_core::shell;
+
 /// Tells a process that it runs in the agent's container.
 pub const VARIABLE: &str = "OVERLAY_DP_SWARM_CONTAINER";
 
@@ -11,8 +13,10 @@ pub fn is_agents_container() -> bool {
     std::env::var_os(VARIABLE).is_some()
 }
 
-/// The command line that runs `overlay-dp swarm ARGUMENTS` on a node that has only Docker.
+/// The command line that runs `overlay-dp swarm ARGUMENTS` on a node that has only Docker. The caller
+/// quotes the names in `arguments`.
 pub fn swarm_command(image: &str, arguments: &str) -> String {
+    let image = shell::quote(image);
     format!("docker run --rm -v /run/docker.sock:/run/docker.sock {image} swarm {arguments}")
 }
 

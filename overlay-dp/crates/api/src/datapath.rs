@@ -78,6 +78,19 @@ pub struct Hook {
     pub why: String,
 }
 
+/// The slow path's socket.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SlowPathStatus {
+    /// `AF_XDP`, or `AF_PACKET` on a kernel without it.
+    pub socket: String,
+    /// The interface that it is bound to.
+    pub interface: String,
+    /// The frames that it has received since the agent started.
+    pub received: u64,
+    /// The frames that it has sent since then.
+    pub sent: u64,
+}
+
 /// Which hooks carry the data path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -85,7 +98,7 @@ pub enum Datapath {
     /// tcx, or XDP on the uplink if 'overlay-dp datapath try' has measured it to be faster
     #[default]
     Auto,
-    /// Native XDP on ports and uplink. Bulk TCP from containers becomes many times slower, some
+    /// Native XDP on ports and uplink, where they support it. Bulk TCP from containers becomes many times slower, some
     /// cards reset their link, and virtio-net slows down all TCP of the host
     Xdp,
     /// tcx on ports and uplink (clsact before kernel 6.6)

@@ -26,6 +26,7 @@ pub mod admin;
 pub mod all_hosts;
 pub mod attachments;
 pub mod client;
+pub mod consent;
 pub mod container;
 pub mod datapath;
 pub mod docker;
@@ -429,6 +430,9 @@ pub struct Status {
     pub metrics: Option<SocketAddr>,
     /// What is attached, and why.
     pub hooks: Vec<Hook>,
+    /// The agent's socket for the frames that the programs can't handle. Older agents don't report it.
+    #[serde(default)]
+    pub slow_path: Option<datapath::SlowPathStatus>,
     /// Whether containers leave checksums to be computed on the way, and why.
     pub checksum_offload: ChecksumOffload,
     /// Every VTEP this host sends to or takes frames from.
@@ -493,6 +497,9 @@ pub struct UplinkStatus {
     /// Whether it has tc ingress filters, which tunnel packets bypass.
     #[serde(default)]
     pub has_ingress_filters: bool,
+    /// The kind of its shaping qdisc, if it has one that containers' frames bypass with XDP.
+    #[serde(default)]
+    pub bypassed_qdisc: Option<String>,
     /// This host's VTEP address.
     pub address: IpAddr,
     /// Its MTU.

@@ -135,6 +135,24 @@ impl HookInspector {
     }
 }
 
+/// Describes the programs that run before that of a hook. `xdp` is the interface's XDP program. clsact
+/// filters are not listed.
+pub fn earlier_programs(hook: &Hook, xdp: Option<XdpAttachment>) -> Vec<String> {
+    if kind_of(hook) == Some(HookKind::Xdp) {
+        return Vec::new();
+    }
+    let interface = &hook.interface;
+    let direction = Site::named(&hook.site).map_or(TcAttachType::Ingress, Site::direction);
+    let chain =
+        SchedClassifier::query_tcx(interface, direction).map_or(Vec::new(), |(_, chain)| chain);
+    let tcx = chain.iter().map_while(|program| {
+        let (name, id) = (program.name_as_str().unwrap_or_default(), program.id());
+        (name != hook.program).then(|| format!("tcx program '{name}' (id {id}) on {interface}"))
+    });
+    let xdp = xdp.map(|xdp| format!("XDP program {} on {interface}", xdp.prog_id));
+    xdp.into_iter().chain(tcx).collect()
+}
+
 pub(super) fn reopen<K: Pod, V: Pod>(
     map: &HashMap<MapData, K, V>,
 ) -> Result<HashMap<MapData, K, V>> {

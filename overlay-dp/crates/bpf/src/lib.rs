@@ -52,7 +52,7 @@ pub use crypt_flows::CryptFlows;
 pub use features::require_features;
 pub use held::HeldFrames;
 pub use hooks::{Site, detach_uplink_filters};
-pub use inspector::{HookInspector, MapInspector};
+pub use inspector::{HookInspector, MapInspector, earlier_programs};
 pub use orphans::Orphans;
 pub use resolver::{ResolverDeadline, ResolverHook, ResolverProgram};
 pub use spis::Spis;

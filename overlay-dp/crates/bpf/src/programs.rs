@@ -77,9 +77,8 @@ impl Linked for Xdp {
             .attach_to_if_index(ifindex, XdpMode::Driver)
             .map_err(|error| {
                 let reason = xdp_refusal::explain(&error, self, interface, ifindex);
-                anyhow::Error::new(error).context(format!(
-                    "can't attach native XDP to {interface} ({reason}); use --datapath tcx"
-                ))
+                anyhow::Error::new(error)
+                    .context(format!("can't attach native XDP to {interface} ({reason})"))
             })?;
         Ok(self.take_link(id)?.try_into()?)
     }

@@ -10,6 +10,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _};
 use anyhow::{Result, bail};
 use aya::programs::{ProgramError, Xdp};
 use aya_obj::generated::{XDP_FLAGS_DRV_MODE, XDP_FLAGS_REPLACE, XDP_FLAGS_UPDATE_IF_NOEXIST};
+use overlay_core::shell;
 use rtnetlink::packet_core::{
     ErrorMessage, NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, NlasIterator,
 };
@@ -35,6 +36,7 @@ pub(super) fn explain(
             ErrorKind::AlreadyExists | ErrorKind::ResourceBusy
         )
     {
+        let interface = shell::quote(interface);
         return format!("another XDP program may be there: see 'ip link show {interface}'");
     }
     let reason = request_reason(program, ifindex).unwrap_or_else(|error| {

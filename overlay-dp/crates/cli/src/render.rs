@@ -367,6 +367,11 @@ pub fn status(s: &Status) -> String {
     if up.has_ingress_filters {
         problem += "\n  tunnel packets bypass its tc ingress filters, and so ingress shaping";
     }
+    if let Some(kind) = &up.bypassed_qdisc {
+        problem += &format!(
+            "\n  XDP bypasses its {kind} qdisc: to shape containers' traffic, use --datapath tcx"
+        );
+    }
     let page = s
         .metrics
         .map_or(String::new(), |at| format!("\nstatus page http://{at}/"));
@@ -408,6 +413,12 @@ pub fn status(s: &Status) -> String {
             ]
         }),
     );
+    let slow_path = s.slow_path.as_ref().map_or(String::new(), |slow| {
+        format!(
+            "slow path: {} socket on {}, {} frames received, {} sent\n",
+            slow.socket, slow.interface, slow.received, slow.sent
+        )
+    });
     let offload = &s.checksum_offload;
     let on = if offload.on { "on" } else { "off" };
     let offload = format!("checksum offload of containers: {on} ({})", offload.why);
@@ -428,7 +439,7 @@ pub fn status(s: &Status) -> String {
         }),
     );
     format!(
-        "{head}\n\nhooks (--datapath {}):\n{hooks}\n{offload}\n\nVTEPs:\n{vteps}\n\ncounters:\n{}\n\ndrops:\n{}\n\nDNS:\n{}",
+        "{head}\n\nhooks (--datapath {}):\n{hooks}\n{slow_path}{offload}\n\nVTEPs:\n{vteps}\n\ncounters:\n{}\n\ndrops:\n{}\n\nDNS:\n{}",
         s.datapath,
         counters(&s.stats),
         counters(&s.drops),

@@ -6,6 +6,7 @@ use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::client::call;
 use overlay_api::trace::{Protocol, Trace, TraceRequest};
+use overlay_core::shell;
 
 use super::print;
 
@@ -59,6 +60,7 @@ pub async fn trace(instance: &Instance, json: bool, args: TraceArgs) -> Result<(
     if let Some((name, port)) = args.to.split_once(':')
         && parse_port(port).is_ok()
     {
+        let name = shell::quote(name);
         bail!("the port is an option: write '{name} --port {port}'");
     }
     let (port, protocol) = match args.port {

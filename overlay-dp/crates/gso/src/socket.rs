@@ -15,6 +15,8 @@ const BUFFER: libc::c_int = 2 << 20;
 const PACKET_FANOUT_DATA: libc::c_int = 22;
 /// From linux/filter.h: a program returns its accumulator.
 const BPF_A: u32 = 0x10;
+/// Skips the next instruction unless the accumulator equals the constant.
+const IF_EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
 
 /// A packet socket (packet(7)) on an interface. It receives and sends super-packets as well as
 /// single frames.
@@ -28,6 +30,22 @@ impl PacketSocket {
     pub fn open(ifindex: u32) -> io::Result<PacketSocket> {
         let socket = PacketSocket::bind(ifindex, libc::ETH_P_ALL)?;
         socket.set(libc::SOL_SOCKET, libc::SO_DETACH_FILTER, &0)?;
+        Ok(socket)
+    }
+
+    /// Opens a socket for the received frames that have `word` at the offset `at`, in network byte order.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`PacketSocket::open_group`].
+    pub fn open_matching(ifindex: u32, at: u32, word: u32) -> io::Result<PacketSocket> {
+        let socket = PacketSocket::bind(ifindex, libc::ETH_P_ALL)?;
+        let filter = [
+            (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, at),
+            (IF_EQUAL, word),
+            (libc::BPF_RET | libc::BPF_K, u32::MAX),
+            (libc::BPF_RET | libc::BPF_K, 0),
+        ];
+        socket.set_program(libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, filter)?;
         Ok(socket)
     }
 
@@ -189,7 +207,7 @@ impl PacketSocket {
         Ok(drops.cast_unsigned())
     }
 
-    /// Sets an option to a classic BPF program without jumps: opcodes and their constants.
+    /// Sets an option to a classic BPF program: opcodes and their constants. The only jump is [`IF_EQUAL`].
     fn set_program<const N: usize>(
         &self,
         level: libc::c_int,
@@ -199,7 +217,7 @@ impl PacketSocket {
         let mut instructions = program.map(|(code, k)| libc::sock_filter {
             code: code as u16,
             jt: 0,
-            jf: 0,
+            jf: (code == IF_EQUAL).into(),
             k,
         });
         let program = libc::sock_fprog {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use overlay_common::wire::Family;
+use overlay_core::shell;
 use rtnetlink::packet_core::ErrorMessage;
 
 /// A result with this crate's [`Error`].
@@ -18,7 +19,10 @@ pub type Result<T> = std::result::Result<T, Error>;
 #[non_exhaustive]
 pub enum Error {
     /// A namespace name without a file in `/run/netns`.
-    #[error("no network namespace '{0}': make it with 'ip netns add {0}', or give --pid or a path")]
+    #[error(
+        "no network namespace '{0}': make it with 'ip netns add {word}', or give --pid or a path",
+        word = shell::quote(.0)
+    )]
     NoNamespace(String),
     /// A process that does not exist, or has ended.
     #[error("no process {0}: give the PID of a process that runs in the container")]
@@ -57,7 +61,10 @@ pub enum Error {
     #[error("'{0}' can't name an interface: use 1 to 15 characters without space, '/', ':' or '%'")]
     InterfaceName(String),
     /// The host already has an interface with this name.
-    #[error("the host already has an interface '{0}': delete it with 'ip link del {0}'")]
+    #[error(
+        "the host already has an interface '{0}': delete it with 'ip link del {word}'",
+        word = shell::quote(.0)
+    )]
     TakenOnHost(String),
     /// An interface with this name exists, but without this agent's mark.
     #[error(
@@ -96,14 +103,18 @@ pub enum Error {
     )]
     SeveralUplinks(Vec<String>),
     /// The interface is administratively down.
-    #[error("interface {0} is down: bring it up with 'ip link set {0} up'")]
+    #[error(
+        "interface {0} is down: bring it up with 'ip link set {word} up'",
+        word = shell::quote(.0)
+    )]
     Down(String),
     /// The interface has no address, and no carrier over which to get one.
     #[error("interface {0} has neither an address nor a carrier: check its cable or its other end")]
     NoCarrier(String),
     /// The interface has no usable address.
     #[error(
-        "interface {0} has no address to be reached at: add one with 'ip address add ADDRESS/LEN dev {0}'"
+        "interface {0} has no address to be reached at: add one with 'ip address add ADDRESS/LEN dev {word}'",
+        word = shell::quote(.0)
     )]
     NoAddress(String),
     /// The interface has only addresses of the other family.
@@ -139,7 +150,7 @@ pub enum Error {
     /// The IPv6 address is tentative, deprecated or a duplicate (RFC 4862).
     #[error(
         "{address} on interface {name} can't be used: it is tentative, deprecated or a duplicate \
-         (see 'ip -6 address show dev {name}')"
+         (see 'ip -6 address show dev {}')", shell::quote(.name)
     )]
     UnusableAddress {
         /// The advertised address.
@@ -163,8 +174,9 @@ pub enum Error {
     /// The uplink's MTU is too small for QUIC between the hosts.
     #[error(
         "the MTU of {name} is {mtu}, and QUIC between the hosts needs {}: \
-         raise it with 'ip link set {name} mtu 1500'",
-        crate::uplink::MIN_UPLINK_MTU
+         raise it with 'ip link set {} mtu 1500'",
+        crate::uplink::MIN_UPLINK_MTU,
+        shell::quote(.name)
     )]
     MtuTooSmall {
         /// The uplink.
@@ -207,7 +219,7 @@ pub enum Error {
     /// This host's VTEP address is on a VPN, but the route to another VTEP is not.
     #[error(
         "the route to {vtep} leads over {interface}, outside the VPN {vpn} that has this host's address: \
-         add one with 'ip route add {vtep} dev {vpn}'"
+         add one with 'ip route add {vtep} dev {}'", shell::quote(.vpn)
     )]
     OutsideVpn {
         /// The VTEP.
@@ -246,7 +258,7 @@ pub enum Error {
     /// There is no BPF file system at `path`, and mounting one failed.
     #[error(
         "cannot mount a BPF file system at {}: {cause}; run as root, or \
-         'mount -t bpf bpf {}' beforehand", .path.display(), .path.display()
+         'mount -t bpf bpf {}' beforehand", .path.display(), shell::quote(.path.display())
     )]
     Bpffs {
         /// The mount point.

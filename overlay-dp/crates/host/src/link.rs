@@ -373,6 +373,26 @@ impl Netlink {
         drive(connection, inside.set_mtu(ifname, mtu)).await
     }
 
+    /// Sets the size, in bytes, up to which GRO merges packets on an interface in a container.
+    ///
+    /// # Errors
+    /// Returns an error if the container or its interface is gone.
+    pub async fn set_container_gro_size(
+        &self,
+        netns: &Netns,
+        ifname: &str,
+        size: u32,
+    ) -> Result<()> {
+        let (inside, connection) = Netlink::inside(netns)?;
+        let message = LinkUnspec::new_with_name(ifname)
+            .append_extra_attribute(LinkAttribute::GroMaxSize(size));
+        drive(
+            connection,
+            inside.change(message, format!("set gro_max_size of {ifname}")),
+        )
+        .await
+    }
+
     pub(crate) async fn change(
         &self,
         message: LinkMessageBuilder<LinkUnspec>,

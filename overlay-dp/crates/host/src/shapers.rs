@@ -1,4 +1,4 @@
-//! Reads the token bucket filters (tc-tbf(8)) that other programs have put on interfaces.
+//! Reads the shapers, such as token bucket filters (tc-tbf(8)), that other programs have put on interfaces.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,10 @@ use rtnetlink::packet_route::tc::{
 
 use crate::{Error, Netlink, Result};
 
+/// The qdiscs that limit, delay or rank traffic, and that no distribution sets up by default.
+const SHAPING_KINDS: [&str; 11] = [
+    "cake", "cbq", "cbs", "drr", "ets", "hfsc", "htb", "netem", "prio", "taprio", "tbf",
+];
 const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 /// Offsets in `struct tc_tbf_qopt`.
@@ -26,14 +30,31 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel can't be queried.
     pub async fn shapers(&self) -> Result<BTreeMap<u32, RateLimit>> {
-        let qdiscs = self.handle.qdisc().get().execute().try_collect::<Vec<_>>();
-        let qdiscs = qdiscs
-            .await
-            .map_err(|error| Error::netlink("list the qdiscs", error))?;
+        let qdiscs = self.qdiscs().await?;
         let shapers = qdiscs.iter().filter(|qdisc| is_shaper(qdisc));
         Ok(shapers
             .filter_map(|qdisc| Some((qdisc.header.index.cast_unsigned(), limit_of(qdisc)?)))
             .collect())
+    }
+
+    /// The kind of a qdisc that shapes what an interface sends, at its root or below it.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel can't be queried.
+    pub async fn shaping_qdisc(&self, ifindex: u32) -> Result<Option<String>> {
+        let qdiscs = self.qdiscs().await?.into_iter();
+        let own = qdiscs.filter(|qdisc| qdisc.header.index.cast_unsigned() == ifindex);
+        Ok(own
+            .flat_map(|qdisc| qdisc.attributes)
+            .find_map(|attribute| match attribute {
+                TcAttribute::Kind(kind) if SHAPING_KINDS.contains(&&*kind) => Some(kind),
+                _ => None,
+            }))
+    }
+
+    async fn qdiscs(&self) -> Result<Vec<TcMessage>> {
+        let qdiscs = self.handle.qdisc().get().execute().try_collect().await;
+        qdiscs.map_err(|error| Error::netlink("list the qdiscs", error))
     }
 
     /// The interface to which a u32 filter redirects what this one receives, as for shaping on an ifb.

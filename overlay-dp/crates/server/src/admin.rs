@@ -13,6 +13,7 @@ use overlay_api::admin::{
 use overlay_cluster::{Member, MemberState, RoleChange};
 use overlay_core::cluster_state::OffsetRange;
 use overlay_core::model::{HostId, Network, is_same_name};
+use overlay_core::shell;
 use tokio::time::{sleep, timeout};
 
 use super::ctx::Ctx;
@@ -179,7 +180,8 @@ async fn host_remove(
         }
         return Err(anyhow!(
             "{name} is up: run 'overlay-dp detach' there, or force it out with 'overlay-dp host rm \
-             --force {text}'"
+             --force {}'",
+            shell::quote(&text)
         )
         .into());
     }

@@ -116,6 +116,7 @@ mod tests {
             network_id: None,
             swarm_vip: None,
             assigned: None,
+            task_spec: None,
         };
         (HostId(1), endpoint)
     }

@@ -72,7 +72,9 @@ pub(super) async fn verify(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
         }
         let options = docker.verify_networks().await.into_iter();
         found.extend(options.map(|problem| finding("config", "Docker", problem)));
-        let differences = docker.verify_swarm().await.into_iter();
+        let (differences, copies) =
+            tokio::join!(docker.verify_swarm(), docker.verify_network_copies());
+        let differences = differences.into_iter().chain(copies);
         found.extend(differences.map(|problem| finding("docker", "Swarm", problem)));
     }
     let swarm = ctx.docker.iter().flat_map(|it| it.swarm_problems());

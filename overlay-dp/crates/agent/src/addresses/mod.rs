@@ -20,6 +20,7 @@ use overlay_core::cluster_state::{ClusterState, Refusal};
 use overlay_core::format::Format;
 use overlay_core::leases::{LeaseError, Leases, Release, Surplus};
 use overlay_core::model::{Endpoint, HostId, MacAddr, Network, Vni};
+use overlay_core::shell;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -238,8 +239,9 @@ impl Addresses {
         match self.state.lock().names.entry(key.clone()) {
             Entry::Occupied(_) => bail!(
                 "the name '{0}' is taken on that network by a container on this host: choose \
-                 another, or remove it with 'overlay-dp container rm {0}'",
-                request.name
+                 another, or remove it with 'overlay-dp container rm {1}'",
+                request.name,
+                shell::quote(&request.name)
             ),
             Entry::Vacant(entry) => entry.insert(None),
         };

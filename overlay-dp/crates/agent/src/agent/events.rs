@@ -7,6 +7,7 @@ use overlay_host::HostEvent;
 use super::{Agent, Exit};
 use crate::local::{Change, Saved};
 use crate::ports::{Attached, NewPort, PortRequest};
+use crate::report::log_repair;
 use crate::underlay::Due;
 
 impl Agent {
@@ -51,7 +52,14 @@ impl Agent {
             .work(due, &mut parts.datapath, set_silent)
             .await;
         match due {
-            Due::Renewal => {}
+            Due::Renewal => {
+                let retried = parts
+                    .datapath
+                    .retry_xdp(&self.host, parts.underlay.uplink());
+                log_repair("the uplink's hook", retried.await);
+                parts.ports.restore_xdp_offloads(&parts.datapath).await;
+                self.reconcile_port_hooks().await;
+            }
             Due::Lookup => {
                 // After a rollback, release 0.2.0 finds its tc filter by this name.
                 let name = &parts.underlay.uplink().name;
@@ -59,6 +67,7 @@ impl Agent {
                     drop(parts.ports.save(vec![Change::Uplink(name.clone())]));
                 }
                 self.reconciler.refresh_lans(parts).await;
+                self.reconcile_port_hooks().await;
             }
             Due::Probes => self.reconcile_offloads().await,
         }
@@ -147,6 +156,14 @@ impl Agent {
             egress.await
         });
         Ok((Attached { port, ready, dns }, saved))
+    }
+
+    /// Gives the ports the hook that the interfaces to other hosts allow.
+    pub(super) async fn reconcile_port_hooks(&mut self) {
+        let parts = &mut self.parts;
+        if parts.underlay.choose_port_hook(&mut parts.datapath) {
+            parts.ports.switch_hook(&mut parts.datapath).await;
+        }
     }
 
     async fn reconcile_offloads(&mut self) {

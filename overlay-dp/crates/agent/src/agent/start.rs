@@ -22,6 +22,7 @@ use crate::datapath::{self, Datapath, Prepared};
 use crate::dns::{Dns, InheritedSockets};
 use crate::egress::Egress;
 use crate::encryption::Encryption;
+use crate::hook_changes;
 use crate::join::{choose_start, cluster_config, join_command, remove_restore_file};
 use crate::local::{Change, Store, copy, released};
 use crate::options::Options;
@@ -132,6 +133,8 @@ pub(super) async fn start(
         tokio::spawn(agent.handle.clone().watch_relay_port());
         let instance = agent.options.instance.clone();
         tokio::spawn(agent.handle.clone().watch_released(instance));
+        let tables = Arc::clone(agent.parts.datapath.tables());
+        tokio::spawn(agent.handle.clone().watch_down_nodes(tables));
         keep_joined(&agent);
         steps.done("contact");
         announce(&agent, begins && is_alone, &steps).await;
@@ -215,6 +218,12 @@ async fn take_over(
         .then(|| Pods::new(&store, found))
         .unzip();
     let datapath = Datapath::engage(prepared, maps, &options, &uplink)?;
+    let tables = Arc::clone(datapath.tables());
+    tokio::spawn(hook_changes::announce(
+        cluster.clone(),
+        tables,
+        datapath.uplink_kind(),
+    ));
     steps.done("hooks");
 
     for network in cluster.networks() {
@@ -272,6 +281,7 @@ async fn take_over(
     parts.ports.load(&parts.datapath);
     let released = released::list(instance)?;
     let mut reconciler = Reconciler::start(&options, cluster, &host, released, &mut parts).await;
+    parts.underlay.choose_port_hook(&mut parts.datapath);
     parts.ports.take_over(&mut parts.datapath).await?;
     if let Some((secret, rules)) = options.join_secret.as_ref().zip(pod_rules) {
         parts.ports.protect_pods(secret, &options, rules)?;

@@ -3,6 +3,8 @@
 
 mod dns_queue;
 mod held_queries;
+mod plan;
+mod port_hooks;
 mod proof;
 mod punt_socket;
 mod reclaim;
@@ -34,14 +36,15 @@ use overlay_common::policy::audit::AuditKey;
 use overlay_core::model::Endpoint;
 use overlay_core::tables::{MapContents, MapUpdate};
 use overlay_host::{HostEvent, PuntPair, Uplink};
+use tokio::sync::watch;
 
 pub use dns_queue::{DnsQueue, DnsReply, DnsRequest, count};
+use plan::{Choice, Plan};
 use proof::Proof;
 #[cfg(test)]
 pub use proof::load as load_proof;
 pub use proof::{Evidence, XdpLoss};
 pub use punt_socket::PuntSocket;
-use setup::Plan;
 pub use setup::{Prepared, crypt_link, crypt_queues, load_programs, prepare};
 pub use slow::SlowThread;
 pub use tables::SharedTables;
@@ -76,6 +79,10 @@ pub struct Datapath {
     crypt: PuntPair,
     mode: Mode,
     plan: Plan,
+    /// The kind of hook in `plan`, for other tasks.
+    uplink_kind: watch::Sender<HookKind>,
+    /// The hook of containers' ports.
+    port_choice: Choice,
     hooks: Vec<Hook>,
     /// The uplink's ifindex.
     uplink: u32,
@@ -113,6 +120,8 @@ impl Datapath {
             punt: prepared.punt,
             crypt: prepared.crypt,
             mode: options.datapath,
+            uplink_kind: watch::Sender::new(plan.uplink.kind),
+            port_choice: Choice::for_ports(options.datapath, &plan.uplink, None),
             plan,
             hooks,
             uplink: uplink.ifindex,
@@ -141,11 +150,6 @@ impl Datapath {
     /// The hooks, as they were attached.
     pub fn hooks(&self) -> &[Hook] {
         &self.hooks
-    }
-
-    /// Whether the ports of containers use XDP.
-    pub fn ports_use_xdp(&self) -> bool {
-        self.plan.port == HookKind::Xdp
     }
 
     /// Writes to the BPF maps what has changed in the tables. Errors are logged.
@@ -222,10 +226,8 @@ impl Datapath {
         // The maps come first: the program must find the port when the first frame arrives.
         self.set_port(port)?;
         self.try_flush()?;
-        let (kind, why) = self.plan.port_hook(port.endpoint.router);
-        let name = &port.local.port;
-        let hook = self.bpf.attach(Site::Port, kind, name, port.ifindex(), why);
-        self.hooks.push(hook?);
+        let hook = self.hook_port(port)?;
+        self.hooks.push(hook);
         Ok(())
     }
 

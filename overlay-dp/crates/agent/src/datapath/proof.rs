@@ -62,6 +62,14 @@ pub struct Evidence {
 }
 
 impl Evidence {
+    /// Only what the driver reports.
+    pub fn of_features(features: Option<XdpFeatures>) -> Evidence {
+        Evidence {
+            features,
+            ..Evidence::default()
+        }
+    }
+
     /// Why XDP can't be used with this card, or isn't worth it.
     pub fn objection(&self) -> Option<String> {
         if let Some(features) = self.features {

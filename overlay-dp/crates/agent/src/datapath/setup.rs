@@ -2,7 +2,6 @@
 //! programs.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use anyhow::Result;
 use overlay_api::datapath::{Datapath, Hook, HookKind};
@@ -11,10 +10,11 @@ use overlay_common::layout::Config;
 use overlay_common::punt;
 use overlay_core::tables::{LocalVtep, Tables};
 use overlay_host::offload::{self, Offload};
-use overlay_host::{Netlink, PuntPair, Uplink};
+use overlay_host::{Netlink, PuntPair, Uplink, xdp_features};
 
 use super::dns_queue::DnsQueue;
-use super::proof::{self, Card, Proof};
+use super::plan::{Choice, Plan, XdpRetry};
+use super::proof::{self, Evidence, Proof};
 use super::punt_socket::PuntSocket;
 use super::slow::SlowThread;
 use super::tables::{SharedTables, TablesLock};
@@ -32,54 +32,6 @@ pub const CRYPT_FAR: &str = "ovl-crypters";
 const XDP_COSTS: &str = "containers lose TCP segmentation offload, which makes bulk transfers many \
                          times slower; some cards reset their link now, and virtio-net turns off \
                          receive offload for the whole host";
-
-/// The hooks to use, and why.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
-    /// The uplink's hook.
-    pub uplink: HookKind,
-    /// The reason for it.
-    pub uplink_why: String,
-    /// The hook of containers' ports. Router ports always use tcx.
-    pub port: HookKind,
-    /// The reason for it.
-    pub port_why: String,
-    /// If the uplink's hook is only on trial, when the trial ends at the latest.
-    pub tried_until: Option<Instant>,
-}
-
-impl Plan {
-    /// Follows `--datapath`. With `auto`, the uplink's hook depends on its NIC.
-    pub fn new(mode: Datapath, proof: Option<&Proof>, uplink: &Uplink) -> Result<Plan> {
-        let (uplink, uplink_why) = match uplink.mac {
-            Some(_) => proof::uplink_hook(mode, &Card::of(uplink)?, proof),
-            None => (HookKind::Tcx, "XDP needs Ethernet".to_owned()),
-        };
-        let (port, port_why) = match mode {
-            Datapath::Auto => (
-                HookKind::Tcx,
-                "auto: keeps the container's segmentation offload",
-            ),
-            Datapath::Xdp => (HookKind::Xdp, "--datapath xdp"),
-            Datapath::Tcx => (HookKind::Tcx, "--datapath tcx"),
-        };
-        Ok(Plan {
-            uplink,
-            uplink_why,
-            port,
-            port_why: port_why.to_owned(),
-            tried_until: None,
-        })
-    }
-
-    /// The hook of a container's port or a router port, and the reason for it.
-    pub fn port_hook(&self, is_router: bool) -> (HookKind, &str) {
-        match self.port {
-            HookKind::Xdp if is_router => (HookKind::Tcx, "XDP sees no packet marks"),
-            kind => (kind, &self.port_why),
-        }
-    }
-}
 
 /// A data path that is ready to run. Nothing is attached yet, and what an earlier agent left is
 /// unchanged. So if the start fails from here on, its traffic isn't affected.
@@ -125,17 +77,12 @@ pub async fn prepare(
     if options.bpf_log {
         forward_logs(&mut bpf)?;
     }
-    load_programs(&mut bpf, plan.port, plan.uplink)?;
+    let ports = Choice::for_ports(options.datapath, &plan.uplink, None);
+    load_programs(&mut bpf, ports.kind, plan.uplink.kind)?;
     let punt = host
         .create_punt_pair(PUNT_NEAR, PUNT_FAR, punt::MTU, 1, &owner)
         .await?;
-    // An AF_XDP socket only sees bytes, so the kernel must compute offloaded checksums before
-    // frames get there. It also segments GSO packets, as a veth does if its other end runs an XDP
-    // program.
-    offload::set(PUNT_NEAR, Offload::TxChecksum, false)?;
-    // The far end's program sends frames back that only had to be segmented. A veth only accepts
-    // them while it has GRO on, which also merges them again.
-    offload::set(PUNT_NEAR, Offload::Gro, true)?;
+    set_punt_offloads()?;
     let socket = PuntSocket::open(punt.far_ifindex)?;
     bpf.set_socket(socket.xdp())?;
     let local = LocalVtep {
@@ -193,8 +140,8 @@ pub async fn crypt_link(host: &Netlink, owner: &str) -> Result<PuntPair> {
 }
 
 /// Attaches the programs to the punt link, the crypt link and the uplink. Programs of an earlier
-/// agent are replaced without a gap. Returns the hooks, and the plan, in which `auto` may have
-/// fallen back to TCX.
+/// agent are replaced without a gap. Returns the hooks, and the plan, in which tcx may have
+/// replaced XDP.
 pub fn engage(prepared: &mut Prepared, uplink: &Uplink) -> Result<(Vec<Hook>, Plan)> {
     let Prepared {
         bpf,
@@ -236,35 +183,60 @@ pub fn engage(prepared: &mut Prepared, uplink: &Uplink) -> Result<(Vec<Hook>, Pl
             "frames that were sealed or opened",
         )?,
     ];
-    // Release 0.1.0 turned this off. It can be on, because the workers split GSO packets and
-    // compute checksums themselves.
-    offload::set(CRYPT_NEAR, Offload::TxChecksum, true)?;
-    // XDP programs can only redirect frames to a veth while its other end has GRO on.
-    offload::set(CRYPT_FAR, Offload::Gro, true)?;
+    set_crypt_offloads()?;
     let mut plan = plan.clone();
     hooks.push(hook_uplink(bpf, &mut plan, uplink)?);
     Ok((hooks, plan))
 }
 
-/// Attaches to the uplink. With `auto`, falls back to TCX if the driver refuses XDP.
+/// Sets the offloads that the punt link needs.
+pub fn set_punt_offloads() -> Result<()> {
+    // An AF_XDP socket only sees bytes, so the kernel must compute offloaded checksums before
+    // frames get there. It also segments GSO packets, as a veth does if its other end runs an XDP
+    // program.
+    offload::set(PUNT_NEAR, Offload::TxChecksum, false)?;
+    // The far end's program sends frames back that only had to be segmented. A veth only accepts
+    // them while it has GRO on, which also merges them again.
+    offload::set(PUNT_NEAR, Offload::Gro, true)?;
+    Ok(())
+}
+
+/// Sets the offloads that the crypt link needs.
+pub fn set_crypt_offloads() -> Result<()> {
+    // Release 0.1.0 turned this off. It can be on, because the workers split GSO packets and
+    // compute checksums themselves.
+    offload::set(CRYPT_NEAR, Offload::TxChecksum, true)?;
+    // XDP programs can only redirect frames to a veth while its other end has GRO on.
+    offload::set(CRYPT_FAR, Offload::Gro, true)?;
+    Ok(())
+}
+
+/// Attaches to the uplink. Falls back to tcx if the driver refuses XDP, or lacks a feature for it.
 pub fn hook_uplink(bpf: &mut Bpf, plan: &mut Plan, uplink: &Uplink) -> Result<Hook> {
-    match attach_uplink(bpf, plan, uplink) {
-        // Only `auto` has different hooks for the uplink and the ports.
-        Err(error) if plan.uplink == HookKind::Xdp && plan.port == HookKind::Tcx => {
-            tracing::warn!("{error:#}");
-            plan.uplink = HookKind::Tcx;
-            let driver = &uplink.driver.name;
-            plan.uplink_why = format!("auto: driver {driver} refused native XDP");
-            attach_uplink(bpf, plan, uplink)
-        }
-        other => other,
+    let attached = attach_uplink(bpf, plan, uplink);
+    if plan.uplink.kind == HookKind::Tcx {
+        return attached;
     }
+    let (why, retry) = match attached {
+        Err(refusal) => (refusal.to_string(), XdpRetry::Refused),
+        // Some drivers only report all their features once a program is attached.
+        Ok(hook) => match Evidence::of_features(xdp_features(uplink.ifindex)?).objection() {
+            Some(objection) => (
+                format!("no XDP on {}: {objection}", uplink.name),
+                XdpRetry::Detaching,
+            ),
+            None => return Ok(hook),
+        },
+    };
+    tracing::warn!("{why}: using tcx");
+    (plan.uplink, plan.retry) = (Choice::tcx(why), Some(retry));
+    attach_uplink(bpf, plan, uplink)
 }
 
 /// Attaches the planned hook to the uplink, in place of the current one.
 pub fn attach_uplink(bpf: &mut Bpf, plan: &Plan, uplink: &Uplink) -> Result<Hook> {
-    let Uplink { name, ifindex, .. } = uplink;
-    bpf.attach(Site::Uplink, plan.uplink, name, *ifindex, &plan.uplink_why)
+    let Choice { kind, why } = &plan.uplink;
+    bpf.attach(Site::Uplink, *kind, &uplink.name, uplink.ifindex, why)
 }
 
 /// Forwards the programs' log lines to the agent's log, ten times a second.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use crossbeam::queue::{ArrayQueue, SegQueue};
+use overlay_api::datapath::SlowPathStatus;
 use overlay_bpf::HeldFrames;
 use overlay_common::counters::DropReason;
 use overlay_common::layout::NeighbourKey;
@@ -26,6 +27,7 @@ use tokio::sync::{Notify, watch};
 use super::dns_queue::{DnsQueue, DnsReply, count};
 use super::held_queries::HeldQueries;
 use super::punt_socket::{PuntSocket, Tx};
+use super::setup::PUNT_FAR;
 use super::socket_thread::{SocketThread, Worker};
 use super::tables::SharedTables;
 
@@ -68,6 +70,10 @@ struct Shared {
     drops: [AtomicU64; DropReason::COUNT],
     /// Dropped fragments to services' VIPs.
     fragments: AtomicU64,
+    /// The frames that the socket has received.
+    received: AtomicU64,
+    /// The frames that the socket has sent.
+    sent: AtomicU64,
     /// Whether to report dropped frames.
     is_watched: AtomicBool,
     reports: ArrayQueue<Report>,
@@ -103,6 +109,8 @@ impl SlowThread {
             echo: watch::Sender::default(),
             drops: std::array::from_fn(|_| AtomicU64::new(0)),
             fragments: AtomicU64::new(0),
+            received: AtomicU64::new(0),
+            sent: AtomicU64::new(0),
             is_watched: AtomicBool::new(false),
             reports: ArrayQueue::new(REPORTS),
         });
@@ -133,6 +141,16 @@ impl SlowThread {
     /// The socket that receives punted frames, if it is one of AF_XDP.
     pub fn socket(&self) -> Option<BorrowedFd<'_>> {
         self.thread.socket()
+    }
+
+    /// The socket and its frames, for `status`.
+    pub fn status(&self) -> SlowPathStatus {
+        SlowPathStatus {
+            socket: self.socket().map_or("AF_PACKET", |_| "AF_XDP").to_owned(),
+            interface: PUNT_FAR.to_owned(),
+            received: self.shared.received.load(Ordering::Relaxed),
+            sent: self.shared.sent.load(Ordering::Relaxed),
+        }
     }
 
     /// Returns false if the thread has ended by itself.
@@ -287,6 +305,7 @@ impl Worker for SlowWorker {
                 }
             }
             rx.receive(|frame| {
+                count(&self.shared.received);
                 if !self.queries.hold(frame) {
                     self.slow.handle(&tables, frame, now, &mut output);
                 }
@@ -316,8 +335,9 @@ struct Sender<'a> {
 
 impl Output for Sender<'_> {
     fn frame(&mut self, len: usize, write: impl FnOnce(&mut [u8])) {
-        if let Err(reason) = self.tx.send(len, write) {
-            self.drop(reason);
+        match self.tx.send(len, write) {
+            Ok(()) => count(&self.shared.sent),
+            Err(reason) => self.drop(reason),
         }
     }
 

@@ -86,6 +86,11 @@ impl Datapath {
         self.tables.write().host_unreachable(vtep, now);
     }
 
+    /// See [`Tables::abandon_tasks`].
+    pub fn abandon_tasks(&self, vtep: IpAddr) {
+        self.tables.write().abandon_tasks(vtep);
+    }
+
     /// Removes the draining endpoints that a returned host has not announced again in a network.
     pub fn finish_resync(&self, vtep: IpAddr, vni: Vni) {
         self.tables.write().host_resynced(vtep, vni);
@@ -143,7 +148,9 @@ impl Datapath {
     pub fn remove_vip(&self, vni: Vni, service: &str, mac: MacAddr) {
         // Only addresses can be rejected.
         let _ = self.set_vip(vni, service, mac, &[]);
-        self.set_balancing(vni, service, Balancing::default());
+        if !self.tables.read().has_vips(vni, service) {
+            self.set_balancing(vni, service, Balancing::default());
+        }
     }
 
     /// Takes the next service whose backends may have changed, by network and name.

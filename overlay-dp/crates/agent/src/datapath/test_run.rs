@@ -119,7 +119,8 @@ impl Datapath {
         drop(tables);
         let mut frame = run.frame.clone();
         let (site, kind, ifindex) = match run.port {
-            Some(ifindex) => (Site::Port, self.plan.port_hook(is_router).0, ifindex),
+            Some(ifindex) if is_router => (Site::Port, HookKind::Tcx, ifindex),
+            Some(ifindex) => (Site::Port, self.port_choice.kind, ifindex),
             None if run.sealed => {
                 // Mark it like a crypt worker would.
                 if let Some(eth) = frame.first_chunk_mut::<ETH_LEN>() {
@@ -130,7 +131,7 @@ impl Datapath {
             }
             None => match self.interface_of_sender(&frame).filter(|it| *it != uplink) {
                 Some(other) => (Site::Uplink, HookKind::Tcx, other),
-                None => (Site::Uplink, self.plan.uplink, uplink),
+                None => (Site::Uplink, self.plan.uplink.kind, uplink),
             },
         };
         let programs = self.try_program(site, kind, ifindex, &mut frame);

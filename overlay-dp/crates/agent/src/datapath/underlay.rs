@@ -39,7 +39,12 @@ impl Datapath {
         self.bpf.sweep_paths(&self.tables.read())?;
         // The check of paths is on for as long as there is more than one hook.
         self.bpf.check_paths(true)?;
-        let is_surplus = |hook: &mut Hook| is_uplink(hook) && !wanted.contains(&hook.ifindex);
+        // An earlier uplink that is still in use gets tcx, because the watchdog no longer tests it.
+        let xdp = Site::Uplink.program(HookKind::Xdp);
+        let is_surplus = |hook: &mut Hook| {
+            is_uplink(hook) && !wanted.contains(&hook.ifindex)
+                || hook.program == xdp && hook.ifindex != self.uplink
+        };
         self.hooks.retain_mut(|hook| !is_surplus(hook));
         let mut result = self.bpf.detach_other_uplinks(&wanted);
         for ifindex in wanted.iter().copied() {

@@ -1,17 +1,18 @@
 //! Changes the uplink's hook while the agent runs: when `overlay-dp datapath try` compares XDP with
-//! tcx, and when XDP loses frames.
+//! tcx, when frames are lost with XDP, and when the interface changes.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use overlay_api::datapath::{Datapath as Mode, Hook, HookKind, UplinkHook};
-use overlay_bpf::Site;
-use overlay_host::{Uplink, XdpFeatures, xdp_features};
+use overlay_host::{Netlink, Uplink, XdpFeatures, xdp_features};
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::Datapath;
+use super::plan::{Choice, LinkState, Plan, XdpRetry};
 use super::proof::{self, Card, Evidence, Proof, XdpLoss};
-use super::setup::{Plan, attach_uplink, hook_uplink};
+use super::setup::{attach_uplink, hook_uplink};
 
 /// A trial that was abandoned ends after this time.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -24,7 +25,11 @@ pub enum UplinkHookRequest {
     Try(HookKind),
     /// End the trial, with its result.
     End(Evidence),
-    /// Switch to tcx, because XDP loses frames.
+    /// Switch to tcx, to find out whether XDP is the cause of this loss.
+    Suspend(XdpLoss),
+    /// Undo [`UplinkHookRequest::Suspend`], unless the driver reports that it lacks a feature.
+    Resume(XdpLoss),
+    /// Stay with tcx, because XDP loses frames.
     FallBack(XdpLoss),
 }
 
@@ -41,11 +46,13 @@ impl Datapath {
             UplinkHookRequest::Look => Ok(()),
             UplinkHookRequest::Try(hook) => self.start_trial(hook, uplink),
             UplinkHookRequest::End(evidence) => self.end_trial(evidence, uplink),
+            UplinkHookRequest::Suspend(lost) => self.suspend_xdp(lost, uplink),
+            UplinkHookRequest::Resume(lost) => self.resume_xdp(lost, uplink),
             UplinkHookRequest::FallBack(lost) => self.fall_back(lost, uplink),
         };
         let hook = done.map(|()| UplinkHook {
-            hook: self.plan.uplink,
-            why: self.plan.uplink_why.clone(),
+            hook: self.plan.uplink.kind,
+            why: self.plan.uplink.why.clone(),
         });
         let (proof, dir) = self.proof.clone();
         let saving = (proof != before).then(|| spawn_blocking(move || proof::save(&dir, proof)));
@@ -57,15 +64,39 @@ impl Datapath {
     /// # Errors
     /// Returns an error if the kernel refuses.
     pub fn choose_uplink_hook(&mut self, uplink: &Uplink) -> Result<()> {
-        let mut plan = Plan {
-            port: self.plan.port,
-            port_why: self.plan.port_why.clone(),
-            ..Plan::new(self.mode, self.proof.0.as_ref(), uplink)?
-        };
+        let mut plan = Plan::new(self.mode, self.proof.0.as_ref(), uplink)?;
         let hook = hook_uplink(&mut self.bpf, &mut plan, uplink)?;
         self.plan = plan;
         self.set_uplink_hook(hook);
         Ok(())
+    }
+
+    /// Tries XDP again if it has failed on the uplink, and that has changed since.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel can't be queried, or refuses tcx too.
+    pub async fn retry_xdp(&mut self, host: &Netlink, uplink: &Uplink) -> Result<()> {
+        let Some(retry) = &mut self.plan.retry else {
+            return Ok(());
+        };
+        let Some(link) = host.link_by_index(uplink.ifindex).await? else {
+            return Ok(());
+        };
+        let state = LinkState {
+            mtu: link.mtu,
+            features: xdp_features(link.index)?,
+            program: link.xdp,
+        };
+        if retry.observe(state) {
+            tracing::info!(interface = %link.name, "the uplink has changed: trying XDP again");
+            self.choose_uplink_hook(uplink)?;
+        }
+        Ok(())
+    }
+
+    /// The uplink's hook, and its changes.
+    pub fn uplink_kind(&self) -> watch::Receiver<HookKind> {
+        self.uplink_kind.subscribe()
     }
 
     pub(super) fn end_abandoned_trial(&mut self, uplink: &Uplink) {
@@ -99,15 +130,9 @@ impl Datapath {
             };
             self.check_features(xdp_features(uplink.ifindex)?.map(so_far), uplink)?;
         }
-        let plan = Plan {
-            uplink: hook,
-            uplink_why: "auto: 'overlay-dp datapath try' is trying it".to_owned(),
-            tried_until: Some(Instant::now() + TRIAL_TIMEOUT),
-            ..self.plan.clone()
-        };
-        let attached = attach_uplink(&mut self.bpf, &plan, uplink)?;
-        self.plan = plan;
-        self.set_uplink_hook(attached);
+        let why = "auto: 'overlay-dp datapath try' is trying it".to_owned();
+        self.switch_uplink(Choice { kind: hook, why }, uplink)?;
+        self.plan.tried_until = Some(Instant::now() + TRIAL_TIMEOUT);
         match hook {
             HookKind::Xdp => self.check_features(xdp_features(uplink.ifindex)?, uplink),
             HookKind::Tcx => Ok(()),
@@ -116,10 +141,7 @@ impl Datapath {
 
     /// Ends the trial if the driver reports that it lacks something XDP needs.
     fn check_features(&mut self, features: Option<XdpFeatures>, uplink: &Uplink) -> Result<()> {
-        let evidence = Evidence {
-            features,
-            ..Evidence::default()
-        };
+        let evidence = Evidence::of_features(features);
         let Some(objection) = evidence.objection() else {
             return Ok(());
         };
@@ -140,41 +162,51 @@ impl Datapath {
         }
         self.choose_uplink_hook(uplink)?;
         if let Some(objection) = objection {
-            self.plan.uplink_why = format!("auto: {objection}");
+            self.plan.uplink.why = format!("auto: {objection}");
         }
         for hook in self
             .hooks
             .iter_mut()
             .filter(|hook| hook.ifindex == uplink.ifindex)
         {
-            hook.why.clone_from(&self.plan.uplink_why);
+            hook.why.clone_from(&self.plan.uplink.why);
             tracing::info!(interface = %hook.interface, attached = %hook.attached, why = %hook.why, "hook");
         }
         Ok(())
     }
 
-    /// Replaces XDP, which loses frames, with tcx. This includes ports with XDP, because their
-    /// frames are sent on the uplink too.
+    fn suspend_xdp(&mut self, lost: XdpLoss, uplink: &Uplink) -> Result<()> {
+        let why = format!("{lost}: comparing tcx with XDP on {}", uplink.name);
+        tracing::warn!("{why}");
+        self.switch_uplink(Choice::tcx(why), uplink)
+    }
+
+    fn resume_xdp(&mut self, lost: XdpLoss, uplink: &Uplink) -> Result<()> {
+        // The end of a trial chooses the hook.
+        if self.plan.tried_until.is_some() {
+            return Ok(());
+        }
+        self.choose_uplink_hook(uplink)?;
+        if self.plan.retry == Some(XdpRetry::Detaching) {
+            self.fall_back(lost, uplink)?;
+        }
+        Ok(())
+    }
+
     fn fall_back(&mut self, lost: XdpLoss, uplink: &Uplink) -> Result<()> {
         let why = format!("XDP on {} lost frames: {lost}", uplink.name);
-        tracing::error!("{why}: switching to tcx");
+        tracing::error!("{why}: staying with tcx");
         self.proof.0 = None;
-        self.plan.uplink = HookKind::Tcx;
-        self.plan.uplink_why.clone_from(&why);
-        self.plan.tried_until = None;
-        let hook = attach_uplink(&mut self.bpf, &self.plan, uplink)?;
+        self.switch_uplink(Choice::tcx(why), uplink)?;
+        self.plan.retry = (self.mode == Mode::Xdp).then_some(XdpRetry::Detaching);
+        Ok(())
+    }
+
+    fn switch_uplink(&mut self, choice: Choice, uplink: &Uplink) -> Result<()> {
+        let plan = Plan::with(choice);
+        let hook = attach_uplink(&mut self.bpf, &plan, uplink)?;
+        self.plan = plan;
         self.set_uplink_hook(hook);
-        if self.plan.port == HookKind::Xdp {
-            self.plan.port = HookKind::Tcx;
-            self.plan.port_why.clone_from(&why);
-            let hooks = self.hooks.iter_mut();
-            for hook in hooks.filter(|hook| hook.site == Site::Port.name()) {
-                let (name, ifindex) = (&hook.interface, hook.ifindex);
-                *hook = self
-                    .bpf
-                    .attach(Site::Port, HookKind::Tcx, name, ifindex, &why)?;
-            }
-        }
         Ok(())
     }
 
@@ -183,5 +215,8 @@ impl Datapath {
         self.hooks.retain(|other| other.ifindex != hook.ifindex);
         (self.uplink, self.hooked) = (hook.ifindex, None);
         self.hooks.insert(0, hook);
+        let kind = self.plan.uplink.kind;
+        self.uplink_kind
+            .send_if_modified(|known| std::mem::replace(known, kind) != kind);
     }
 }

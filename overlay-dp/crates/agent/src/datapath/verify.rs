@@ -5,11 +5,12 @@ use std::fmt::Debug;
 
 use anyhow::Result;
 use overlay_api::datapath::Hook;
-use overlay_bpf::{HookInspector, MapInspector};
+use overlay_bpf::{HookInspector, MapInspector, Site};
 use overlay_core::tables::{MapContents, MapUpdate};
 use overlay_host::LinkInfo;
+use overlay_host::offload::{self, Offload};
 
-use super::{Datapath, LINKS};
+use super::{Datapath, LINKS, setup};
 use crate::ifnames::{PORT_PREFIX, is_gone, name_of};
 use crate::report::{Report, log_repair};
 
@@ -78,6 +79,8 @@ impl Datapath {
         }
         let config = self.bpf.set_config(self.config);
         log_repair("the programs' configuration", config);
+        log_repair("the punt link", setup::set_punt_offloads());
+        log_repair("the crypt link", setup::set_crypt_offloads());
         log_repair("the slow path", self.bpf.set_socket(self.slow.socket()));
         for hook in damage.hooks.iter().filter(|hook| self.hooks.contains(hook)) {
             if name_of(hook.ifindex).as_ref() == Some(&hook.interface) {
@@ -99,6 +102,21 @@ impl HookCheck {
             },
         };
         self.hooks.iter().map(current).collect()
+    }
+
+    /// Describes the other programs that get frames before ours do, on the interfaces that all
+    /// containers share and on the port with this ifindex.
+    pub fn earlier_programs(&self, port: u32, links: &HashMap<u32, LinkInfo>) -> Vec<String> {
+        let is_on_path = |hook: &&Hook| hook.site != Site::Port.name() || hook.ifindex == port;
+        let earlier = |hook: &Hook| {
+            let xdp = links.get(&hook.ifindex).and_then(|link| link.xdp);
+            overlay_bpf::earlier_programs(hook, xdp)
+        };
+        self.hooks
+            .iter()
+            .filter(is_on_path)
+            .flat_map(earlier)
+            .collect()
     }
 
     fn is_attached(&self, hook: &Hook, links: &HashMap<u32, LinkInfo>) -> bool {
@@ -132,6 +150,15 @@ impl Inspector {
         for name in LINKS {
             if !links.values().any(|link| link.name == name && link.up) {
                 report.add("kernel", name, "one of the agent's own interfaces is down");
+            }
+        }
+        for name in [setup::PUNT_NEAR, setup::CRYPT_FAR] {
+            if offload::get(name, Offload::Gro).is_ok_and(|on| !on) {
+                report.add(
+                    "kernel",
+                    name,
+                    "GRO is off, so it drops the frames of XDP programs",
+                );
             }
         }
         Ok(damage)

@@ -17,10 +17,10 @@ const TEST_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of consecutive failures that prove a loss. One may be due to a host that just left.
 const MAX_FAILURES: u8 = 3;
-/// How long a trial waits for frames. Some NICs reset their link for XDP, and a switch may block a
+/// How long a new hook may carry nothing. Some NICs reset their link for XDP, and a switch may block a
 /// new link for half a minute.
 const LINK_TIMEOUT: Duration = Duration::from_secs(60);
-/// The interval between a trial's tests.
+/// The interval between the tests of a new hook.
 const TRIAL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The result of a self-test.
@@ -46,7 +46,7 @@ pub trait UplinkControl {
     fn has_peers(&self) -> bool;
 }
 
-/// Tests the uplink while it has XDP, and replaces that with tcx if it loses frames. Never returns.
+/// Tests the uplink while it has XDP, and replaces that with tcx if tcx does better. Never returns.
 pub async fn watch_xdp(uplink: &impl UplinkControl) {
     let mut failures = Failures::default();
     loop {
@@ -55,11 +55,37 @@ pub async fn watch_xdp(uplink: &impl UplinkControl) {
         if !current.is_ok_and(|it| it.hook == HookKind::Xdp) {
             failures = Failures::default();
         } else if let Some(lost) = failures.record(uplink.self_test().await)
-            && let Err(error) = uplink.uplink_hook(UplinkHookRequest::FallBack(lost)).await
+            && let Err(error) = compare_hooks(uplink, lost).await
         {
             tracing::error!(
-                "the uplink loses frames ({lost}), and can't be switched to tcx: {error:#}"
+                "the uplink loses frames ({lost}), and its hook can't be changed: {error:#}"
             );
+        }
+    }
+}
+
+/// Finds out whether XDP is the cause of a loss. The first success of tcx proves nothing, because a
+/// fault elsewhere may have ended. So XDP must then fail again, and tcx pass again at once.
+async fn compare_hooks(uplink: &impl UplinkControl, lost: XdpLoss) -> Result<()> {
+    uplink.uplink_hook(UplinkHookRequest::Suspend(lost)).await?;
+    loop {
+        while uplink.self_test().await != TestResult::Passed {
+            sleep(RETRY_INTERVAL).await;
+        }
+        let resumed = uplink.uplink_hook(UplinkHookRequest::Resume(lost)).await?;
+        if resumed.hook == HookKind::Tcx {
+            return Ok(());
+        }
+        let TestResult::Failed(lost) = settled_result(uplink).await else {
+            tracing::info!("XDP was not the cause of the loss");
+            return Ok(());
+        };
+        uplink.uplink_hook(UplinkHookRequest::Suspend(lost)).await?;
+        if settled_result(uplink).await == TestResult::Passed {
+            return uplink
+                .uplink_hook(UplinkHookRequest::FallBack(lost))
+                .await
+                .map(drop);
         }
     }
 }
@@ -70,29 +96,44 @@ pub async fn watch_xdp(uplink: &impl UplinkControl) {
 /// Fails if the hook is refused, loses frames, or can't be tested. The last two end the trial.
 pub async fn start_trial(uplink: &impl UplinkControl, kind: HookKind) -> Result<UplinkHook> {
     let hook = uplink.uplink_hook(UplinkHookRequest::Try(kind)).await?;
-    let (mut failures, deadline) = (Failures::default(), Instant::now() + LINK_TIMEOUT);
-    let lost = loop {
-        let result = uplink.self_test().await;
-        if result == TestResult::Passed {
-            return Ok(hook);
-        }
-        let lost = failures.record(result);
-        if lost.is_some() || !uplink.has_peers() || Instant::now() > deadline {
-            break lost;
-        }
-        sleep(TRIAL_INTERVAL).await;
+    let lost = match settled_result(uplink).await {
+        TestResult::Passed => return Ok(hook),
+        TestResult::Failed(lost) => Some(lost),
+        TestResult::Inconclusive => None,
     };
-    let evidence = Evidence {
-        // Losses with tcx say nothing about XDP.
-        lost: lost.filter(|_| kind == HookKind::Xdp),
-        ..Evidence::default()
-    };
+    let mut evidence = Evidence::default();
+    if lost.is_some() && kind == HookKind::Xdp {
+        uplink
+            .uplink_hook(UplinkHookRequest::Try(HookKind::Tcx))
+            .await?;
+        if settled_result(uplink).await == TestResult::Passed {
+            evidence.lost = lost;
+        }
+    }
     uplink.uplink_hook(UplinkHookRequest::End(evidence)).await?;
-    match lost {
-        Some(lost) => bail!("with {kind} on the uplink, {lost}"),
-        None => bail!(
+    match (lost, evidence.lost) {
+        (_, Some(lost)) => bail!("with XDP on the uplink, {lost}"),
+        (Some(_), None) => {
+            bail!("frames are lost even with tcx on the uplink: see 'overlay-dp verify'")
+        }
+        (None, None) => bail!(
             "no other host answers, and without one XDP can't be tested: see 'overlay-dp vtep ls'"
         ),
+    }
+}
+
+/// Tests a new hook until it passes, until a loss is certain, or until [`LINK_TIMEOUT`].
+async fn settled_result(uplink: &impl UplinkControl) -> TestResult {
+    let (mut failures, deadline) = (Failures::default(), Instant::now() + LINK_TIMEOUT);
+    loop {
+        let result = uplink.self_test().await;
+        if result == TestResult::Passed || failures.record(result).is_some() {
+            return result;
+        }
+        if !uplink.has_peers() || Instant::now() > deadline {
+            return TestResult::Inconclusive;
+        }
+        sleep(TRIAL_INTERVAL).await;
     }
 }
 
@@ -140,6 +181,8 @@ mod tests {
     /// An uplink whose test result is a function of the seconds since its creation.
     struct FakeUplink {
         result_at: fn(u64) -> TestResult,
+        /// Whether tcx always passes.
+        is_only_xdp_affected: bool,
         has_peers: bool,
         hook: Cell<HookKind>,
         started: Instant,
@@ -150,6 +193,7 @@ mod tests {
     fn uplink(result_at: fn(u64) -> TestResult) -> FakeUplink {
         FakeUplink {
             result_at,
+            is_only_xdp_affected: false,
             has_peers: true,
             hook: Cell::new(HookKind::Xdp),
             started: Instant::now(),
@@ -167,6 +211,8 @@ mod tests {
             match request {
                 UplinkHookRequest::Look => {}
                 UplinkHookRequest::Try(kind) => self.hook.set(kind),
+                UplinkHookRequest::Suspend(_) => self.hook.set(HookKind::Tcx),
+                UplinkHookRequest::Resume(_) => self.hook.set(HookKind::Xdp),
                 UplinkHookRequest::End(evidence) => revert(evidence.lost),
                 UplinkHookRequest::FallBack(lost) => revert(Some(lost)),
             }
@@ -175,6 +221,9 @@ mod tests {
         }
 
         async fn self_test(&self) -> TestResult {
+            if self.is_only_xdp_affected && self.hook.get() == HookKind::Tcx {
+                return Passed;
+            }
             (self.result_at)(self.started.elapsed().as_secs())
         }
 
@@ -202,13 +251,35 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_watchdog_falls_back_once_and_only_for_a_lasting_loss() {
-        let uplink = uplink(|now| match now {
+        let mut uplink = uplink(|now| match now {
             20..24 | 200.. => LOSS,
             50..150 => Inconclusive,
             _ => Passed,
         });
+        uplink.is_only_xdp_affected = true;
         let _ = timeout(Duration::from_secs(600), watch_xdp(&uplink)).await;
         assert_eq!(uplink.reverts.take(), [(208, Some(XdpLoss::Received))]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_loss_with_both_hooks_is_not_blamed_on_xdp() {
+        let outages: [fn(u64) -> TestResult; 3] = [
+            |now| if now < 15 { LOSS } else { Passed },
+            |now| if now < 300 { LOSS } else { Passed },
+            |now| {
+                if now < 300 && now % 40 < 30 {
+                    LOSS
+                } else {
+                    Passed
+                }
+            },
+        ];
+        for outage in outages {
+            let uplink = uplink(outage);
+            let _ = timeout(Duration::from_secs(600), watch_xdp(&uplink)).await;
+            assert_eq!(uplink.reverts.take(), []);
+            assert_eq!(uplink.hook.get(), HookKind::Xdp);
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -222,13 +293,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_loss_ends_a_trial_but_counts_only_against_xdp() {
         let blame = [
-            (HookKind::Xdp, Some(XdpLoss::Received)),
-            (HookKind::Tcx, None),
+            (
+                HookKind::Xdp,
+                Some(XdpLoss::Received),
+                "don't reach containers",
+            ),
+            (HookKind::Xdp, None, "even with tcx"),
+            (HookKind::Tcx, None, "even with tcx"),
         ];
-        for (kind, lost) in blame {
-            let uplink = uplink(|_| LOSS);
+        for (kind, lost, words) in blame {
+            let mut uplink = uplink(|_| LOSS);
+            uplink.is_only_xdp_affected = lost.is_some();
             let error = start_trial(&uplink, kind).await.unwrap_err().to_string();
-            assert!(error.contains("don't reach containers"), "{error}");
+            assert!(error.contains(words), "{error}");
             assert_eq!(uplink.reverts.take(), [(0, lost)]);
         }
     }

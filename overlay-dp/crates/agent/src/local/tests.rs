@@ -26,6 +26,7 @@ pub fn port(number: u8, ifindex: u32) -> ContainerPort {
             network_id: None,
             swarm_vip: None,
             assigned: None,
+            task_spec: None,
         },
         netns: NetnsSpec::Pid(number.into()),
         local: LocalContainer {

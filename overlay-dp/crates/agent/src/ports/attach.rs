@@ -241,6 +241,7 @@ impl Attacher {
             network_id: Some(network.id()),
             swarm_vip: None,
             assigned: spec.assigned,
+            task_spec: None,
         };
         let sandbox = match &spec.placement {
             Placement::Docker { found_at, .. } => Some(Sandbox {

@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use overlay_api::ChecksumOffload;
 use overlay_host::Netns;
+use overlay_host::offload::{self, Offload};
 
 use super::veth::{has_checksum_offload, set_offloads, set_port_offloads, set_queues};
 use super::{NewPort, Ports};
 use crate::datapath::Datapath;
 use crate::local::ContainerPort;
 
-/// How long after a start the offload stays off if the last agent turned it off. By then the prober
+/// How long the offload stays off if the last agent or the last hook had it off. By then the prober
 /// has asked the VTEPs.
 const KEPT: Duration = Duration::from_secs(10);
 
@@ -100,10 +101,34 @@ impl Ports {
         }
         // The last agent may not have turned it off for all containers.
         if changed || (was_kept && !self.checksums.broken.is_empty()) {
-            for port in self.store.ports() {
-                if let Err(error) = self.renew_offloads(port, datapath).await {
-                    tracing::warn!(container = %port.endpoint.name, "can't set its checksum offload: {error:#}");
-                }
+            self.renew_all_offloads(datapath).await;
+        }
+    }
+
+    /// Moves the ports to the hook that has been chosen for them, with the offloads that it needs.
+    pub async fn switch_hook(&mut self, datapath: &mut Datapath) {
+        if self.checksums.never != datapath.ports_use_xdp() {
+            self.checksums = Checksums::new(datapath.ports_use_xdp());
+            self.checksums.found_off();
+            self.share_offload();
+            // XDP must not see frames without checksums.
+            if datapath.ports_use_xdp() {
+                self.renew_all_offloads(datapath).await;
+            }
+        }
+        datapath.reattach_ports(&self.store);
+    }
+
+    /// Starts with the setting that the ports' hook allows.
+    pub(super) fn reset_checksums(&mut self, datapath: &Datapath) {
+        self.checksums = Checksums::new(datapath.ports_use_xdp());
+        self.share_offload();
+    }
+
+    async fn renew_all_offloads(&self, datapath: &Datapath) {
+        for port in self.store.ports() {
+            if let Err(error) = self.renew_offloads(port, datapath).await {
+                tracing::warn!(container = %port.endpoint.name, "can't set its checksum offload: {error:#}");
             }
         }
     }
@@ -125,12 +150,12 @@ impl Ports {
                 };
                 let host = host_at(*vtep);
                 format!(
-                    "offloaded checksums are wrong at {vtep} ({host}){others}: use the same \
-                     --datapath there"
+                    "offloaded checksums are wrong at {vtep} ({host}){others}: use \
+                     --datapath tcx there, or check its NIC's driver"
                 )
             }
             None if *offload => "no VTEP reports wrong checksums".to_owned(),
-            None => "as the previous agent left it, until the VTEPs have answered".to_owned(),
+            None => "unchanged until the VTEPs have answered".to_owned(),
         };
         ChecksumOffload { on: *offload, why }
     }
@@ -184,7 +209,7 @@ impl Ports {
 fn set_host_end(port: &ContainerPort, inside: &Netns, datapath: &Datapath) -> Result<()> {
     if port.endpoint.router {
         // On older kernels, decapsulated packets keep the tunnel's GSO type. No NIC must see that.
-        overlay_host::offload::turn_off_tunnel_segmentation(&port.local.port)?;
+        offload::turn_off_tunnel_segmentation(&port.local.port)?;
     } else if datapath.ports_use_xdp()
         && let Err(error) = set_queues(port, inside)
     {
@@ -192,6 +217,8 @@ fn set_host_end(port: &ContainerPort, inside: &Netns, datapath: &Datapath) -> Re
     }
     if !port.endpoint.router || datapath.ports_use_xdp() {
         set_port_offloads(&port.local.port)?;
+    } else {
+        offload::set(&port.local.port, Offload::TcpSegmentation, true)?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result};
 use overlay_api::{NetnsSpec, Publish};
 use overlay_core::cluster_state::{Change, StateUpdate};
-use overlay_core::model::{Encryption, Endpoint};
+use overlay_core::model::{Encryption, Endpoint, TaskSpec};
 
 use super::Ports;
 use crate::datapath::Datapath;
@@ -36,15 +36,52 @@ pub struct DockerName {
 }
 
 /// What Swarm says about one of its tasks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SwarmTask {
     /// It gets new connections.
     Ready {
-        /// Its service's VIP, unless that uses DNS round robin.
+        /// Its VIP, unless it uses DNS round robin.
         vip: Option<IpAddr>,
+        /// Its own ports and names, unless they can't be read.
+        spec: Option<Box<TaskSpec>>,
     },
-    /// It is about to be stopped, and only keeps the connections that it has.
+    /// It only gets new connections while no other task is ready.
     Draining,
+    /// It is about to be stopped, and only keeps the connections that it has.
+    Withdrawn,
+}
+
+impl SwarmTask {
+    /// What has been announced for a task in one of Swarm's networks. `None` if it has never been ready.
+    pub fn of(endpoint: &Endpoint) -> Option<SwarmTask> {
+        let (vip, spec) = (endpoint.swarm_vip, endpoint.task_spec.clone());
+        match spec {
+            _ if !endpoint.unready => Some(SwarmTask::Ready { vip, spec }),
+            Some(spec) if spec.is_withdrawn => Some(SwarmTask::Withdrawn),
+            spec => spec.map(|_| SwarmTask::Draining),
+        }
+    }
+
+    /// Whether it gets new connections.
+    pub fn is_ready(&self) -> bool {
+        matches!(self, SwarmTask::Ready { .. })
+    }
+
+    fn apply_to(&self, endpoint: &mut Endpoint) {
+        endpoint.unready = !self.is_ready();
+        if let SwarmTask::Ready { vip, spec } = self {
+            let replaced =
+                std::mem::replace(&mut endpoint.swarm_vip, *vip).filter(|old| Some(*old) != *vip);
+            if let (Some(old), Some(spec)) = (replaced, &mut endpoint.task_spec) {
+                spec.retire_vip(old);
+            }
+            // A new leader of Swarm writes a service's latest ports into its running tasks, where they have no effect.
+            endpoint.task_spec = endpoint.task_spec.take().or_else(|| spec.clone());
+        }
+        if let Some(spec) = &mut endpoint.task_spec {
+            spec.is_withdrawn = *self == SwarmTask::Withdrawn;
+        }
+    }
 }
 
 impl Ports {
@@ -130,12 +167,14 @@ impl Ports {
             return Ok(());
         };
         let mut port = before.clone();
-        port.endpoint.unready = task == SwarmTask::Draining;
-        if let SwarmTask::Ready { vip } = task {
-            port.endpoint.swarm_vip = vip;
-        }
+        task.apply_to(&mut port.endpoint);
         if port != *before {
-            tracing::info!(container = %port.endpoint.name, state = ?task, "Swarm task changed");
+            let state = match task {
+                SwarmTask::Ready { .. } => "ready",
+                SwarmTask::Draining => "draining",
+                SwarmTask::Withdrawn => "withdrawn",
+            };
+            tracing::info!(container = %port.endpoint.name, state, vip = ?port.endpoint.swarm_vip, "Swarm task changed");
             self.update(port, datapath)?;
         }
         Ok(())

@@ -16,6 +16,7 @@ mod spec;
 mod takeover;
 mod verify;
 mod veth;
+mod xdp_offloads;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,6 +52,8 @@ pub struct Ports {
     attacher: Arc<Attacher>,
     requests: mpsc::Receiver<PortRequest>,
     checksums: Checksums,
+    /// The position among the ports at which [`Ports::restore_xdp_offloads`] continues.
+    offload_cursor: usize,
     /// The ports that have changed since [`Ports::take_triggers`].
     changed: BTreeSet<Trigger>,
     /// Endpoints that couldn't be announced after a restart, because the cluster state still lacks
@@ -92,6 +95,7 @@ impl Ports {
             attacher: Arc::new(attacher),
             requests,
             checksums: Checksums::new(datapath.ports_use_xdp()),
+            offload_cursor: 0,
             changed: BTreeSet::new(),
             unannounced: Vec::new(),
             may_have_duplicates: true,

@@ -43,6 +43,7 @@ impl Ports {
             );
         }
         datapath.take_over_maps();
+        self.reset_checksums(datapath);
         for port in alive {
             self.take_over_port(port, datapath).await;
         }

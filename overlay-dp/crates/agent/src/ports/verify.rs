@@ -13,6 +13,7 @@ use overlay_core::model::{Endpoint, SubnetAlias, Vni};
 use overlay_host::{LinkInfo, Netlink, Routed};
 
 use super::{Attacher, Ports};
+use crate::datapath::Datapath;
 use crate::host_firewall::inspect::forwards_ipv4;
 use crate::ifnames::PORT_PREFIX;
 use crate::local::{ContainerPort, gateways_for, open_netns, with_prefixes};
@@ -22,14 +23,18 @@ use crate::report::{Report, log_repair, network_name};
 pub struct Inspector {
     ports: Vec<ContainerPort>,
     attacher: Arc<Attacher>,
+    uplink_uses_xdp: bool,
+    ports_use_xdp: bool,
 }
 
 impl Ports {
     /// Takes the snapshot for a check.
-    pub fn inspector(&self) -> Inspector {
+    pub fn inspector(&self, datapath: &Datapath) -> Inspector {
         Inspector {
             ports: self.store.ports().cloned().collect(),
             attacher: Arc::clone(&self.attacher),
+            uplink_uses_xdp: datapath.uplink_uses_xdp(),
+            ports_use_xdp: datapath.ports_use_xdp(),
         }
     }
 
@@ -146,6 +151,12 @@ impl Inspector {
                     port.docker.is_some() || port.open_container(host).await.is_err();
                 report.add_with(is_transient, "kernel", &port.endpoint.name, problem);
                 broken.push(port);
+            } else if self.uplink_uses_xdp
+                && let Ok(Some(wrong)) =
+                    self.attacher.wrong_offload(&port, self.ports_use_xdp).await
+            {
+                // The agent restores it within moments.
+                report.add_with(true, "kernel", &port.endpoint.name, wrong.problem());
             }
         }
         for name in self.attacher.orphans(host).await? {

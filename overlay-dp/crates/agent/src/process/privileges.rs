@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail};
 use nix::unistd::Group;
+use overlay_core::shell;
 use rustix::io::Errno;
 use rustix::process::{Resource, getgroups, getrlimit, setrlimit};
 use rustix::thread::{
@@ -90,7 +91,10 @@ pub fn group(wanted: Option<&str>) -> Result<Option<u32>> {
         found => found.with_context(|| format!("can't look up group '{name}'"))?,
     };
     if found.is_none() && wanted.is_some() {
-        bail!("there is no group '{name}': make it with 'groupadd --system {name}'");
+        bail!(
+            "there is no group '{name}': make it with 'groupadd --system {}'",
+            shell::quote(name)
+        );
     }
     Ok(found.map(|group| group.gid.as_raw()))
 }

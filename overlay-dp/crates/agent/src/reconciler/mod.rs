@@ -354,6 +354,7 @@ impl Reconciler {
             is_swarm_node: self.is_swarm_node,
             released: &self.released,
             backends: &|vni, name| parts.datapath.tables().read().backends(vni, name),
+            task_specs: &|vni, name| parts.datapath.tables().read().task_specs(vni, name),
             swarm_vips: &swarm_vips,
         };
         desired.update(&inputs, triggers)
@@ -381,6 +382,9 @@ async fn apply(deltas: &Deltas, parts: &mut Components) {
     }
     for delta in &deltas.swarm_vips {
         parts.services.on_swarm_vips(delta, &parts.datapath);
+    }
+    for delta in &deltas.task_ports {
+        parts.egress.on_task_ports(delta);
     }
     for delta in &deltas.routers {
         parts.dns.on_router(delta);

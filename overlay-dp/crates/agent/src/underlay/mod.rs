@@ -90,7 +90,7 @@ impl Underlay {
         datapath: &Datapath,
     ) -> Result<Underlay> {
         let socket = echo_socket(uplink.addr)?;
-        peers.update(|table, _| table.probes.set_checksums(!datapath.ports_use_xdp()));
+        peers.update(|table, now| table.probes.set_checksums(!datapath.ports_use_xdp(), now));
         let paths = PathProbes::new(cluster.paths(), uplink.addr);
         let mut next_hops = NextHops::default();
         // An earlier agent may have left hooks on other interfaces.
@@ -153,6 +153,17 @@ impl Underlay {
     pub fn vteps_with_wrong_checksums(&self) -> Vec<IpAddr> {
         self.peers
             .read(|table| table.probes.with_broken_checksums())
+    }
+
+    /// Calls [`Datapath::choose_port_hook`] with the current routes. Only ports with tcx have checksum
+    /// offload, and so need checksum probes.
+    pub fn choose_port_hook(&self, datapath: &mut Datapath) -> bool {
+        let has_changed = datapath.choose_port_hook(&self.next_hops.interfaces());
+        if has_changed {
+            self.peers
+                .update(|table, now| table.probes.set_checksums(!datapath.ports_use_xdp(), now));
+        }
+        has_changed
     }
 
     /// Waits until there is work. Cancel safe.

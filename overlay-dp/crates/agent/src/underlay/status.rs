@@ -24,6 +24,7 @@ impl Underlay {
             driver: self.uplink.driver.name.clone(),
             problem: problem.or_else(|| self.ipsec_problem(sends_in_clear)),
             has_ingress_filters: self.has_ingress_filters,
+            bypassed_qdisc: None,
             address: self.uplink.addr,
             mtu: self.uplink.mtu,
             inner_mtu: self.tables.read().local().mtu,

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::{Duration, SystemTime};
 
 use overlay_api::doctor::{Check, Level};
+use overlay_core::shell;
 use time::OffsetDateTime;
 use tokio::process::Command;
 
@@ -67,7 +68,7 @@ pub fn plugins() -> Vec<Check> {
             format!("the overlay-dp plugin is in {dir}"),
         ),
         None => {
-            let (dir, own) = (dirs[0], own.display());
+            let (dir, own) = (dirs[0], shell::quote(own.display()));
             let text = format!(
                 "the overlay-dp plugin is not installed; to install it, run: mkdir -p {dir} && ln -s {own} {dir}/overlay-dp"
             );

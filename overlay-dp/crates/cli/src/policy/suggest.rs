@@ -6,6 +6,7 @@ use overlay_api::policies::Suggestions;
 use overlay_core::model::check_name;
 use overlay_core::policy::labels::{self, peer_text, unqualified};
 use overlay_core::policy::{Connection, PolicyDirection, Selector};
+use overlay_core::shell;
 
 /// The most characters of a policy's name before a number that makes it unique.
 const NAME_STEM: usize = 56;
@@ -19,7 +20,7 @@ pub fn commands(
     let mut names = BTreeSet::new();
     let command = |it: &Connection| {
         let stem = format!("{network}.{}.{}", word(&it.subject, it), stem(it));
-        let (name, rule) = (unique(&stem, &mut names), it.rule());
+        let (name, rule) = (shell::quote(unique(&stem, &mut names)), it.rule());
         format!(
             "overlay-dp policy add {name} --network {network}{} --from {} --to {}{} --force",
             if it.direction == PolicyDirection::Egress {
@@ -27,8 +28,8 @@ pub fn commands(
             } else {
                 ""
             },
-            rule.from,
-            rule.to,
+            shell::quote(rule.from),
+            shell::quote(rule.to),
             ports(it),
         )
     };

@@ -9,6 +9,7 @@ use std::net::{IpAddr, UdpSocket};
 
 use overlay_core::model::MacAddr;
 use overlay_host::{Error, HostEvent, Monitor, Netlink, Netns, PortSpec, Published};
+use overlay_lab::TempNs;
 
 use crate::support::{BIRTH_MARK, NsExt, OWNER, await_event, ip, namespace};
 
@@ -191,10 +192,8 @@ fn answers_come_from_the_address_that_was_asked() {
     }
 }
 
-/// Each route has its own record of the paths' MTUs.
-#[test]
-fn an_exclusive_address_shares_the_route_to_its_subnet() {
-    let (h, c) = (namespace("h"), namespace("c"));
+/// Gives the container 10.0.0.2 and fd00::2 as exclusive addresses, with port 53 published.
+fn publish_exclusively(h: &TempNs, c: &TempNs) {
     let (addrs, gateways) = (
         [(ip("10.0.0.2"), 24), (ip("fd00::2"), 64)],
         [ip("10.0.0.1"), ip("fd00::1")],
@@ -211,13 +210,57 @@ fn an_exclusive_address_shares_the_route_to_its_subnet() {
             ifname: "eth0",
             addrs: &addrs,
             gateways: &gateways,
-            tcp_ports: &[],
+            tcp_ports: &[53..=53],
             udp_ports: &[53..=53],
         };
-        for _ in 0..2 {
-            host.route_answers(&published).await.unwrap();
-        }
+        let rules = || [c.json("rule"), c.json("-6 rule")];
+        host.route_answers(&published).await.unwrap();
+        let first = rules();
+        host.route_answers(&published).await.unwrap();
+        assert_eq!(rules(), first);
     });
+}
+
+#[test]
+fn only_published_ports_bypass_a_tunnel() {
+    let openvpn = [
+        "route add 128.0.0.0/1 dev vpn",
+        "route add 2000::/3 dev vpn",
+    ];
+    let wg_quick = [
+        "route add default dev vpn table 51820",
+        "-6 route add default dev vpn table 51820",
+        "rule add not fwmark 51820 table 51820",
+        "-6 rule add not fwmark 51820 table 51820",
+    ];
+    for commands in [&openvpn[..], &wg_quick] {
+        let (h, c) = (namespace("h"), namespace("c"));
+        for command in ["tuntap add vpn mode tun", "link set vpn up"]
+            .iter()
+            .chain(commands)
+        {
+            c.ip(command);
+        }
+        publish_exclusively(&h, &c);
+        for ends in ["192.0.2.9 from 10.0.0.2", "2001:db8::9 from fd00::2"] {
+            for (source, expected) in [
+                ("tcp sport 53", "eth0"),
+                ("udp sport 53", "eth0"),
+                ("tcp sport 40000", "vpn"),
+                ("udp sport 40000", "vpn"),
+            ] {
+                let route = c.json(&format!("route get {ends} ipproto {source}"));
+                assert_eq!(route[0]["dev"], expected, "{commands:?}, {source}: {route}");
+            }
+        }
+    }
+}
+
+/// Each route has its own record of the paths' MTUs.
+#[test]
+fn an_exclusive_address_shares_the_route_to_its_subnet() {
+    let (h, c) = (namespace("h"), namespace("c"));
+    publish_exclusively(&h, &c);
     for (ends, is_main) in [
         ("10.0.0.3 from 10.0.0.2", true),
         ("fd00::3 from fd00::2", true),

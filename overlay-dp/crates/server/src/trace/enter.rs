@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use overlay_api::PortProtocol;
 use overlay_api::trace::{Path, Protocol, Step, Trace, TraceRequest};
 use overlay_cluster::Member;
-use overlay_core::model::{Host, Ingress, Service, is_same_name};
+use overlay_core::model::{Endpoint, Host, Ingress, Service, ServicePort, is_same_name};
 use overlay_host::{Netlink, Routed};
 
 use super::depart::of_family;
@@ -132,14 +132,26 @@ pub async fn enter_here(
 }
 
 fn has_port(service: &Service, ask: &TraceRequest) -> bool {
+    service
+        .publish
+        .iter()
+        .any(|range| target_of(range, ask).is_some())
+}
+
+/// The task's port that a published range leads the packet to.
+fn target_of(range: &ServicePort, ask: &TraceRequest) -> Option<u16> {
     let protocol = if ask.protocol == Protocol::Udp {
         PortProtocol::Udp
     } else {
         PortProtocol::Tcp
     };
-    let mut ports = service.publish.iter();
-    ports
-        .any(|it| PortProtocol::from(it.protocol) == protocol && it.host_ports().contains(ask.port))
+    let asked = ServicePort {
+        host_port: ask.port,
+        ..*range
+    };
+    range
+        .target_of(&asked)
+        .filter(|_| PortProtocol::from(range.protocol) == protocol)
 }
 
 /// The address and port at which the packet reaches this host.
@@ -208,26 +220,22 @@ async fn steps(
     let network = network.context("the network has just gone")?;
     let router = ctx.router(network.vni).await?;
     let router = router.context("this host's port in the network has just gone: try again")?;
-    let forward = |ip| {
-        walk::forward(
-            ctx,
-            ask,
-            (&network, &router),
-            (entry.source, SocketAddr::new(ip, backend.port())),
-        )
-    };
-    steps.extend(forward(backend.ip()).await?);
+    let forward = |target| walk::forward(ctx, ask, (&network, &router), (entry.source, target));
+    steps.extend(forward(backend).await?);
     let Some(service) = service.filter(|_| receivers == Receivers::All) else {
         return Ok((steps, Vec::new()));
     };
     let mut tasks = resolve::endpoints(ctx, std::slice::from_ref(&network)).await;
-    tasks.retain(|task| task.endpoint.is_task_of(&service.name));
+    let port_of = |task: &Endpoint| match &task.task_spec {
+        Some(spec) => spec.ports.iter().find_map(|own| target_of(own, ask)),
+        None => Some(backend.port()),
+    };
+    tasks.retain(|task| {
+        task.endpoint.is_task_of(&service.name) && port_of(&task.endpoint).is_some()
+    });
     let paths = paths::to_tasks(ctx, tasks, |task| async move {
-        forward(
-            of_family(&task.endpoint.ips, backend.ip())
-                .context("it has no address of that family")?,
-        )
-        .await
+        let target = of_family(&task.endpoint.ips, backend.ip()).zip(port_of(&task.endpoint));
+        forward(target.context("it has no address of that family")?.into()).await
     });
     Ok((steps, paths.await))
 }

@@ -3,6 +3,7 @@
 //! A method does in the event loop only what needs the components. It waits for the disk, for other
 //! hosts and for long queries of the kernel in the caller's task.
 
+mod down_nodes;
 mod encryption;
 mod networks;
 mod paths;
@@ -66,6 +67,8 @@ pub struct AgentHandle {
     encrypt_networks: bool,
     /// See [`AgentHandle::reserve_subnets`].
     reserved_subnets: Arc<Mutex<Vec<IpNetwork>>>,
+    /// See [`AgentHandle::set_down_nodes`].
+    down_nodes: Arc<Mutex<Option<down_nodes::DownNodes>>>,
     calls: mpsc::Sender<Call>,
 }
 
@@ -91,6 +94,7 @@ impl AgentHandle {
             resolv_conf: options.resolv_conf.as_path().into(),
             encrypt_networks: options.encrypt_networks,
             reserved_subnets: Arc::default(),
+            down_nodes: Arc::default(),
             calls,
         })
     }
@@ -115,6 +119,17 @@ impl AgentHandle {
                 response(probe_requester(&self.cluster, &self.reachability, from).await)
             }
             AgentRequest::ProbePaths(check) => response(Ok(self.probe_paths(check).await)),
+            AgentRequest::DownNodes => response(self.own_down_nodes()),
+            AgentRequest::HookChanged => {
+                if let Some(peer) = self.reachability.status(from) {
+                    self.reachability
+                        .update(|table, now| table.probes.recheck_checksums(peer.host.vtep, now));
+                }
+                response(Ok(()))
+            }
+            AgentRequest::ExchangeFrames(exchange) => {
+                response(self.exchange_frames(exchange).await)
+            }
             AgentRequest::CountEsp => response(self.count_esp(from).await),
             AgentRequest::Switched(vni, step) => response(self.check_switch(vni, step).await),
         }

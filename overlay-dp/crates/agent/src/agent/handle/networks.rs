@@ -10,6 +10,7 @@ use overlay_api::Publish;
 use overlay_cluster::Error;
 use overlay_core::cluster_state::{NetworkSpec, Refusal, ServiceSpec};
 use overlay_core::model::{Differences, MacAddr, Network, Protocol, Service, ServicePort, Vni};
+use overlay_core::shell;
 use overlay_core::tables::StaticEntry;
 use tokio::time::{Instant, sleep};
 
@@ -89,7 +90,8 @@ impl AgentHandle {
         self.find_network(name).await?.ok_or_else(|| {
             anyhow!(
                 "no network '{name}': see 'overlay-dp network ls', or create it with 'overlay-dp \
-                 network create {name}'"
+                 network create {}'",
+                shell::quote(name)
             )
         })
     }

@@ -27,10 +27,23 @@ use crate::{fdb, monitor, multicast, verify};
 impl AgentHandle {
     /// The state of this host, without the conflicts that only managers know.
     pub async fn status(&self) -> Result<Status> {
-        let known = self.call(|agent| (status(agent), agent.parts.egress.policy_counts()));
-        let (status, counts) = known.await?;
+        let known = self.call(|agent| {
+            let Components {
+                datapath,
+                egress,
+                underlay,
+                ..
+            } = &agent.parts;
+            let xdp_egress = datapath.ports_use_xdp().then(|| underlay.uplink().ifindex);
+            (status(agent), egress.policy_counts(), xdp_egress)
+        });
+        let (status, counts, xdp_egress) = known.await?;
         let (mut status, hooks) = status?;
-        let links = verify::links(&Netlink::new()?).await?;
+        let host = Netlink::new()?;
+        if let Some(ifindex) = xdp_egress {
+            status.uplink.bypassed_qdisc = host.shaping_qdisc(ifindex).await?;
+        }
+        let links = verify::links(&host).await?;
         status.hooks = spawn_blocking(move || hooks.current(&links)).await?;
         let [denied, audited] = counts.await;
         for (counters, reason, count) in [
@@ -214,6 +227,7 @@ fn status(agent: &Agent) -> Result<(Status, HookCheck)> {
         datapath: datapath.as_str().unwrap_or_default().to_owned(),
         metrics: agent.metrics,
         hooks: Vec::new(),
+        slow_path: Some(parts.datapath.slow().status()),
         checksum_offload: parts.ports.checksum_offload(|it| underlay.host_name_at(it)),
         vteps: underlay.vtep_status(),
         probes: underlay.probe_counters(),

@@ -34,8 +34,13 @@ impl AgentHandle {
 impl UplinkControl for AgentHandle {
     async fn uplink_hook(&self, request: UplinkHookRequest) -> Result<UplinkHook> {
         let is_fall_back = matches!(request, UplinkHookRequest::FallBack(_));
-        let changed = self.call(|Agent { parts, .. }| {
-            parts.datapath.uplink_hook(request, parts.underlay.uplink())
+        let changed = self.call_async(|agent| {
+            Box::pin(async move {
+                let Agent { parts, .. } = agent;
+                let changed = parts.datapath.uplink_hook(request, parts.underlay.uplink());
+                agent.reconcile_port_hooks().await;
+                changed
+            })
         });
         let (hook, saving) = changed.await?;
         match saving {

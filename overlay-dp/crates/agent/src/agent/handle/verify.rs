@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use overlay_api::admin::Finding;
 use overlay_api::attachments::AttachmentRef;
 use overlay_api::datapath::Hook;
@@ -17,9 +17,10 @@ use tokio::time::{Instant, sleep};
 use super::ports::ports_of;
 use super::{Agent, AgentHandle};
 use crate::datapath::MISSING;
-use crate::local::ContainerPort;
+use crate::local::{ContainerPort, Lookup};
 use crate::ports::check_port;
 use crate::report::Confirmation;
+use crate::test_frames::{Exchange, FrameTest};
 use crate::verify::{self, Checked, Damage, Snapshot};
 
 /// How long a runtime may take to start or stop a container, before the steps in between count as
@@ -40,7 +41,11 @@ impl AgentHandle {
             let left = self.check().await?.report.findings;
             let left: HashSet<_> = left.iter().map(key).collect();
             for finding in &mut findings {
-                finding.repaired = !left.contains(&key(finding));
+                finding.repaired = match &*finding.place {
+                    // Each test samples other containers.
+                    "frames" => left.iter().all(|(place, ..)| *place != "frames"),
+                    _ => !left.contains(&key(finding)),
+                };
             }
         }
         Ok(findings)
@@ -72,9 +77,32 @@ impl AgentHandle {
         Ok((ports, problems))
     }
 
+    /// Serves another host's test of its data path.
+    pub(super) async fn exchange_frames(&self, exchange: Exchange) -> Result<bool> {
+        let port = self.call(move |Agent { parts, .. }| {
+            let mut ports = parts.ports.state().find(&Lookup::Containers(exchange.vni));
+            ports
+                .find(|port| port.endpoint.mac == exchange.own)
+                .cloned()
+        });
+        let port = port.await?.context("that container is not on this host")?;
+        exchange.run(&Netlink::new()?, &port).await
+    }
+
+    /// Compares the host's state, and then sends test frames, unless the data path is known to be damaged.
+    async fn check(&self) -> Result<Checked> {
+        let mut checked = self.check_state().await?;
+        let is_damage = |finding: &Finding| ["kernel", "maps", "tables"].contains(&&*finding.place);
+        if !checked.report.findings.iter().any(is_damage) {
+            let test = self.call(|agent| FrameTest::new(&agent.cluster, &agent.parts));
+            checked.report = test.await?.run(checked.report).await?;
+        }
+        Ok(checked)
+    }
+
     /// Checks the host while the event loop goes on. Checks again while a difference may be a change
     /// in progress, until [`SETTLE_TIMEOUT`].
-    async fn check(&self) -> Result<Checked> {
+    async fn check_state(&self) -> Result<Checked> {
         let revision = || self.call(|it| it.reconciler.revision(&it.parts));
         let (mut confirmation, mut deadline) = (Confirmation::default(), None);
         let mut backoff = BACKOFF;

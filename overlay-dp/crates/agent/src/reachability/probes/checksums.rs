@@ -13,8 +13,8 @@ const BROKEN_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of unsound answers in a row that make a path broken. A single probe may have been damaged
 /// on the way.
 const UNSOUND: u8 = 3;
-/// Time from an unsound answer to the next probe.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Time from an unsound answer to the next probe. Containers' TCP and UDP may fail meanwhile.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// After this many lost probes in a row, the next one is sent at its usual time. Hosts with an
 /// older version don't answer any.
 const TRIES: u8 = 3;

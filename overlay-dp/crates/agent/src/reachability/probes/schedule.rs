@@ -12,6 +12,7 @@ use overlay_core::cluster_state::MAX_MESH;
 use overlay_core::model::is_path_addr;
 
 use super::agenda::Agenda;
+use super::checksums::ChecksumProbes;
 use super::pmtu::PmtuProbe;
 use super::target::{ProbeKind, ProbeTarget, ReplyStatus};
 use super::window::Latency;
@@ -111,9 +112,26 @@ impl ProbeSchedule {
         }
     }
 
-    /// Sets whether the VTEPs that are added from now on get checksum probes.
-    pub fn set_checksums(&mut self, checksums: bool) {
-        self.checksums = checksums;
+    /// Sets whether VTEPs get checksum probes. A change discards the earlier results.
+    pub fn set_checksums(&mut self, checksums: bool, now: Duration) {
+        if std::mem::replace(&mut self.checksums, checksums) == checksums {
+            return;
+        }
+        for (vtep, target) in &mut self.targets {
+            target.checksums = ChecksumProbes::new(checksums && !is_path_addr(*vtep));
+            if target.path() == DataPath::Answers {
+                target.checksums.contact(now);
+            }
+            self.agenda.changed(*vtep);
+        }
+    }
+
+    /// Makes a VTEP's checksum probe due, because its host has another hook.
+    pub fn recheck_checksums(&mut self, vtep: IpAddr, now: Duration) {
+        if let Some(target) = self.targets.get_mut(&vtep) {
+            target.checksums.path_changed(now);
+            self.agenda.changed(vtep);
+        }
     }
 
     /// Starts to probe a VTEP over a link with an MTU of `limit` bytes. If it is probed already,

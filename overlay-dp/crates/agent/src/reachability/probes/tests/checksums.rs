@@ -52,7 +52,7 @@ fn three_unsound_ones_in_a_row_are_a_broken_path() {
     let time = world.until(ms(2_000), |report| {
         report.checksums == ChecksumState::Broken
     });
-    assert!((ms(400)..=ms(430)).contains(&time), "{time:?}");
+    assert!((ms(200)..=ms(230)).contains(&time), "{time:?}");
     assert_eq!(world.checksums_sent().len(), 3);
     assert_eq!(world.core.with_broken_checksums(), [A]);
     assert!(world.core.take_changed().contains(&A));

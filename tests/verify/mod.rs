@@ -6,6 +6,8 @@
 //!        (all that is damaged)
 //! ```
 
+mod frames;
+
 use std::fs::File;
 use std::net::IpAddr;
 use std::time::Duration;

@@ -7,6 +7,8 @@
 //! A veth sends what XDP redirects to it only while its other end polls, which GRO makes it do. So
 //! `ethtool -K to-host1 gro off` makes of host1's uplink a card that can't, as `mlx4_en` can't.
 
+mod changes;
+
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -89,10 +91,8 @@ fn a_card_proves_itself_and_loses_its_proof() {
         restart()?;
         ensure!(attached(host)? == "xdp native");
         stop_sending(lab)?;
-        wait_until("tcx takes the place of XDP", NOTICED, || {
-            attached(host).is_ok_and(|hook| hook == "tcx ingress")
-        })?;
-        ensure!(why(host)?.contains("lost frames"), "{}", why(host)?);
+        wait_for_fallback(host)?;
+        ensure!(attached(host)? == "tcx ingress");
         restart()?;
         ensure!(attached(host)? == "tcx ingress", "the proof is gone");
         // Nobody has to wait for measurements to hear that.
@@ -108,13 +108,14 @@ fn a_card_proves_itself_and_loses_its_proof() {
 #[test]
 fn xdp_that_loses_frames_is_replaced_on_ports_as_well() {
     test(BIN, LabSpec::default(), |lab| {
-        let overlay = Overlay::start(lab, "--datapath xdp")?;
+        let overlay = Overlay::start_each(lab, &["--datapath xdp", ""])?;
         let (c1, c2) = (overlay.c(1), overlay.c(2));
         let host = lab.host(1);
         try_xdp(host, "true", "true")?.fails_with(&["--datapath"])?;
         stop_sending(lab)?;
         ensure!(!c1.reaches(c2), "there is no fault to find");
-        wait_until("tcx takes the place of XDP", NOTICED, || c1.reaches(c2))?;
+        wait_for_fallback(host)?;
+        ensure!(c1.reaches(c2));
         let hooks = host.overlay_json("status")?["hooks"].clone();
         let hooks = hooks.as_array().context("no hooks")?;
         for site in ["uplink", "port"] {
@@ -126,8 +127,27 @@ fn xdp_that_loses_frames_is_replaced_on_ports_as_well() {
                 ensure!(why.contains("lost frames"), "{hook:#}");
             }
         }
+        wait_until(
+            "the container has its segmentation offload",
+            NOTICED,
+            || {
+                c1.ns
+                    .run("ethtool -k eth0")
+                    .is_ok_and(|shown| shown.contains("tx-tcp-segmentation: on"))
+            },
+        )?;
+        lab.router().run("ethtool -K to-host1 gro on")?;
+        changes::settles_on(lab, &overlay, ["xdp", "xdp"], "--datapath xdp")?;
         Ok(overlay)
     });
+}
+
+/// Waits for the end of the watchdog's comparison, and until its result is saved.
+fn wait_for_fallback(host: &Host) -> Result<()> {
+    wait_until("tcx takes the place of XDP", NOTICED, || {
+        why(host).is_ok_and(|why| why.contains("lost frames"))
+            && !fs::read_to_string(proof(host)).is_ok_and(|text| text.contains("kernel"))
+    })
 }
 
 fn stop_sending(lab: &Lab) -> Result<()> {

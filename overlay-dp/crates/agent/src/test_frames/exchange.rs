@@ -1,0 +1,99 @@
+//! Sends and receives test frames on a container's own interface.
+
+use std::io;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_core::model::{MacAddr, Vni};
+use overlay_core::slowpath::test_frame;
+use overlay_gso::offload::OFFLOAD_LEN;
+use overlay_gso::socket::PacketSocket;
+use overlay_host::Netlink;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, retry_on_intr};
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+
+use crate::local::{ContainerPort, open_netns};
+
+/// How many frames are sent before the exchange has failed.
+const FRAMES: u32 = 15;
+/// How long each of them waits for a frame from the other end.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// One end's part in an exchange of test frames.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Exchange {
+    /// The network.
+    pub vni: Vni,
+    /// The container at this end.
+    pub own: MacAddr,
+    /// The other end.
+    pub other: MacAddr,
+    /// Identifies the frames of both ends.
+    pub nonce: u32,
+}
+
+impl Exchange {
+    /// A new exchange between a port and another MAC.
+    pub(super) fn new(port: &ContainerPort, other: MacAddr) -> Exchange {
+        Exchange {
+            vni: port.endpoint.vni,
+            own: port.endpoint.mac,
+            other,
+            nonce: rand::random(),
+        }
+    }
+
+    /// The other end's part.
+    pub(super) fn reversed(self) -> Exchange {
+        let (own, other) = (self.other, self.own);
+        Exchange { own, other, ..self }
+    }
+
+    /// Sends frames from the container of `port`. Returns true as soon as it receives one.
+    ///
+    /// # Errors
+    /// Fails if the result would say nothing about the data path, as while the container starts or stops.
+    pub(crate) async fn run(self, host: &Netlink, port: &ContainerPort) -> Result<bool> {
+        ensure!(self.other.0[0] & 1 == 0, "test frames must be unicast");
+        let (inside, local) = (open_netns(&port.netns)?, &port.local);
+        let is_limited = local.limit.or(local.ingress_limit).is_some();
+        let link = host.container_link(&inside, &local.ifname).await?;
+        let link = link.filter(|link| link.carrier && link.peer_index == Some(port.ifindex()));
+        let ifindex = link
+            .context("the container's interface is not ready")?
+            .index;
+        let has_received = spawn_blocking(move || inside.run(|| self.run_on(ifindex))).await???;
+        ensure!(
+            has_received || !is_limited,
+            "the container's rate limit may have dropped the frames"
+        );
+        Ok(has_received)
+    }
+
+    fn run_on(self, ifindex: u32) -> io::Result<bool> {
+        let socket = PacketSocket::open_matching(ifindex, test_frame::NONCE_AT as u32, self.nonce)?;
+        let frame = test_frame::build(self.own.0, self.other.0, self.nonce);
+        let bytes = [&[0; OFFLOAD_LEN][..], &frame].concat();
+        let send = || match socket.send(&bytes) {
+            // The kernel reports some drops to the sender.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => Ok(()),
+            result => result,
+        };
+        let interval = Timespec::try_from(INTERVAL).map_err(io::Error::other)?;
+        for _ in 0..FRAMES {
+            send()?;
+            let mut waiting = [PollFd::new(&socket, PollFlags::IN)];
+            retry_on_intr(|| poll(&mut waiting, Some(&interval)))?;
+            if waiting[0].revents().contains(PollFlags::IN) {
+                // Another container may only just have begun to listen, and the path may lose some frames.
+                if self.other.0 != test_frame::AGENT {
+                    (0..3).try_for_each(|_| send())?;
+                }
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
