@@ -7,11 +7,10 @@
 //!   of QUIC, UDP and IP, but without QUIC's own keep-alives,
 //! - how much memory a host's state takes.
 //!
-//! `cargo bench -p overlay-gossip -- [--hosts N] [--endpoints N] [--networks N] [--members N] [--followers N]
-//! [--seed N]`. The default is 1,000 hosts with 1,000,000 endpoints in 4,000 networks of 10 hosts each. 5 % of the endpoints are replaced each
+//! `cargo bench -p overlay-dp --bench gossip -- [--long] [--hosts N] [--endpoints N] [--networks N] [--members N] [--followers N]
+//! [--seed N]`. With `--long` there are 1,000 hosts with 1,000,000 endpoints in 4,000 networks of 10 hosts each, and by default a tenth of that. 5 % of the endpoints are replaced each
 //! minute. Everything but its own run time is determined by the seed. Fails if a promise is broken, see `Promises`.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -56,9 +55,15 @@ fn args() -> Args {
         let value = at.and_then(|at| all.get(at + 1));
         value.map_or(default, |value| value.parse().expect("a number"))
     };
-    // As in the other benches, `cargo test --benches` only checks that it works.
-    let small = has("--test") || !has("--bench");
-    let hosts = value("--hosts", if small { 40 } else { 1000 });
+    let usual = if has("--long") { 1000 } else { 100 };
+    let hosts = value(
+        "--hosts",
+        if overlay_bench::test_mode() {
+            40
+        } else {
+            usual
+        },
+    );
     let networks = value("--networks", hosts * 4);
     Args {
         hosts,
@@ -71,17 +76,6 @@ fn args() -> Args {
 }
 
 fn main() -> ExitCode {
-    let status = simulate();
-    // `cargo bench` runs this one last.
-    if std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() != 0) {
-        eprintln!(
-            "\nNOT ROOT: all benchmarks with labs or eBPF programs are SKIPPED. 'cargo xtask bench' runs them through sudo."
-        );
-    }
-    status
-}
-
-fn simulate() -> ExitCode {
     let args = args();
     let start = Instant::now();
     let empty = resident();

@@ -152,6 +152,7 @@ fn slow_path(criterion: &mut Criterion) -> Result<()> {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     };
     tables.port_up(THIRD_PORT, &third)?;
     let tables: Tables = tables;

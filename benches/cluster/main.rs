@@ -21,9 +21,10 @@ use std::net::UdpSocket;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use overlay_bench::cargo::CargoArgs;
+use overlay_bench::verdict::{Check, conclude, confirm};
 use overlay_bench::{require_root, test_mode};
 use overlay_lab::{
     Cluster, Container, Lab, LabSpec, all_reach_each_other, check_signals, stop_on_signals,
@@ -69,7 +70,15 @@ fn main() -> Result<()> {
     if let Some(hosts) = args.hosts {
         return many::measure(hosts.into());
     }
-    let (attaches, deaths) = if test_mode() { (5, 1) } else { (100, 5) };
+    let attaches = if test_mode() { 5 } else { 100 };
+    let deaths = if args.cargo.long { 5 } else { 1 };
+    conclude(
+        "cluster",
+        &confirm(|| measure(attaches, deaths), Vec::clone)?,
+    )
+}
+
+fn measure(attaches: usize, deaths: usize) -> Result<Vec<Check>> {
     let spec = LabSpec {
         hosts: HOSTS,
         containers: HOSTS,
@@ -89,23 +98,18 @@ fn main() -> Result<()> {
     attached.print("  … returned → reached from every other host");
     withdrawn.print("host dead → its containers withdrawn everywhere");
     led.print("leader dead → network create has succeeded");
-    if test_mode() {
-        return Ok(());
-    }
-    judge(&attached, &withdrawn)
-}
-
-fn judge(attached: &Values, withdrawn: &Values) -> Result<()> {
-    if attached.quantile(99) >= ATTACH_GOAL.as_secs_f64() * 1e3 {
-        bail!("TOO SLOW: an attach must be usable within {ATTACH_GOAL:?} (p99)");
-    }
-    if withdrawn.quantile(100) >= WITHDRAWN_GOAL.as_secs_f64() * 1e3 {
-        bail!("TOO SLOW: a dead host must be withdrawn within {WITHDRAWN_GOAL:?}");
-    }
-    println!(
-        "As promised: usable within {ATTACH_GOAL:?} (p99), withdrawn within {WITHDRAWN_GOAL:?}."
-    );
-    Ok(())
+    Ok(vec![
+        Check::at_most(
+            "a new container is reached, p99 in s",
+            attached.quantile(99) / 1e3,
+            ATTACH_GOAL.as_secs_f64(),
+        ),
+        Check::at_most(
+            "a dead host is withdrawn, in s",
+            withdrawn.quantile(100) / 1e3,
+            WITHDRAWN_GOAL.as_secs_f64(),
+        ),
+    ])
 }
 
 struct Bench<'a> {

@@ -8,7 +8,7 @@ use overlay_bench::cargo::CargoArgs;
 use overlay_bench::test_mode;
 use overlay_lab::Wire;
 
-use crate::bed::Peer;
+use crate::peer::Peer;
 
 /// Measures overlay-dp from container to container, in turns with its peers.
 #[derive(Parser)]
@@ -20,10 +20,10 @@ pub struct Args {
     /// The same, separated by commas
     #[arg(long, value_delimiter = ',', value_name = "WORDS")]
     only: Vec<String>,
-    /// What the cables do with super-packets
-    #[arg(long = "wire", value_delimiter = ',', default_values = ["gso", "mtu", "mtu+gro", "tun"])]
-    pub wires: Vec<Wire>,
-    /// Who takes part [default: bare, kernel, xdp, tcx, auto, encrypted, policies, vip, aliased]
+    /// What the cables do with super-packets [default: gso and mtu; with --long also mtu+gro and tun]
+    #[arg(long = "wire", value_delimiter = ',')]
+    wires: Vec<Wire>,
+    /// Who takes part [default: bare, kernel, xdp, redirect, xdp-uplink, redirect-uplink, auto, encrypted, policies, vip, aliased]
     #[arg(long = "peer", value_delimiter = ',')]
     peers: Vec<Peer>,
     /// Docker's own overlay, too: two daemons in a swarm. Needs Docker to be installed, running or
@@ -33,9 +33,9 @@ pub struct Args {
     /// Separate swarms in place of the default peers: swarm, mesh and mesh-twin. Needs 'cargo xtask build-engines'
     #[arg(long)]
     swarm: bool,
-    /// How often it is everyone's turn
-    #[arg(long, default_value = "20", value_parser = clap::value_parser!(u32).range(1..))]
-    rounds: u32,
+    /// How often it is everyone's turn [default: 11, or 20 with --long]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: Option<u32>,
     /// The CPUs of who sends and of who answers
     #[arg(long, value_delimiter = ',', default_values = ["0"])]
     pub cpus: Vec<usize>,
@@ -48,7 +48,7 @@ pub struct Args {
     /// Fail when a ratio to kernel vxlan is worse than in this file, which an earlier run has left
     #[arg(long, value_name = "FILE", value_parser = from_workspace)]
     pub baseline: Option<PathBuf>,
-    /// Fail when a ratio is beyond its limit against regressions
+    /// Also fail if nothing that was measured has a limit
     #[arg(long)]
     pub strict: bool,
     /// What cargo adds
@@ -73,7 +73,30 @@ impl Args {
     }
 
     pub fn rounds(&self) -> u32 {
-        if test_mode() { 1 } else { self.rounds }
+        let usual = if self.cargo.long { 20 } else { 11 };
+        if test_mode() {
+            1
+        } else {
+            self.rounds.unwrap_or(usual)
+        }
+    }
+
+    /// The kinds of wires to measure on.
+    pub fn wires(&self) -> &[Wire] {
+        if !self.wires.is_empty() {
+            &self.wires
+        } else if self.cargo.long {
+            &Wire::ALL
+        } else {
+            &[Wire::Gso, Wire::Mtu]
+        }
+    }
+
+    /// Whether the user has asked for particular results, and so wants to see all of them.
+    pub fn is_selective(&self) -> bool {
+        self.swarm
+            || self.docker
+            || !(self.peers.is_empty() && self.words.is_empty() && self.only.is_empty())
     }
 
     pub fn first_cpu(&self) -> usize {

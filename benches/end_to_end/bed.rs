@@ -1,191 +1,23 @@
-//! The peers that are compared, each in its own lab.
+//! Each peer's own lab.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
-use std::str::FromStr;
 
 use anyhow::{Context, Result};
-use overlay_lab::{Container, Lab, LabSpec, Ns, Outside, Overlay, released};
-use serde::{Deserialize, Serialize};
+use overlay_lab::bpf::Hook;
+use overlay_lab::{Container, Host, Lab, LabSpec, Ns, Outside, Overlay, released, wait_checksums};
 use serde_json::Value;
 
 use crate::args::Args;
 use crate::docker::{self, Docker};
+use crate::peer::Peer;
+use crate::redirect::Redirects;
 use crate::swarm::Swarm;
 use crate::through_nat::ThroughNat;
 use crate::wireguard::Wireguard;
 use crate::{http, kernel_vxlan, published, routed};
 
 const BIN: &str = env!("CARGO_BIN_EXE_overlay-dp");
-
-/// A data path from container to container.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Peer {
-    Bare,
-    Kernel,
-    Docker,
-    Xdp,
-    Tcx,
-    Auto,
-    /// `Auto` with an encrypted network.
-    Encrypted,
-    /// `Auto` with ingress and egress policies for both containers.
-    Policies,
-    /// `Auto`, with `c2` as the task of a service that `c1` reaches by its VIP, and that has a published port.
-    Vip,
-    /// The same on a network that the hosts reach under aliases, as they do those of Swarm.
-    Aliased,
-    /// `Encrypted` with the binary in `OVERLAY_DP_PREVIOUS_BIN`.
-    Previous,
-    Wireguard,
-    /// Both hosts are behind NAT.
-    Nat,
-    /// The same, through a relay.
-    Relayed,
-    Nebula,
-    NebulaRelayed,
-    /// Swarm's services on our network.
-    Swarm,
-    /// A swarm with only Docker.
-    Mesh,
-    /// Another such swarm, which shows the noise.
-    MeshTwin,
-    /// `Swarm` with the binary in `OVERLAY_DP_PREVIOUS_BIN`.
-    SwarmPrevious,
-}
-
-impl Peer {
-    pub const ALL: [Peer; 20] = [
-        Peer::Bare,
-        Peer::Kernel,
-        Peer::Docker,
-        Peer::Xdp,
-        Peer::Tcx,
-        Peer::Auto,
-        Peer::Encrypted,
-        Peer::Policies,
-        Peer::Vip,
-        Peer::Aliased,
-        Peer::Previous,
-        Peer::Wireguard,
-        Peer::Nat,
-        Peer::Relayed,
-        Peer::Nebula,
-        Peer::NebulaRelayed,
-        Peer::Swarm,
-        Peer::Mesh,
-        Peer::MeshTwin,
-        Peer::SwarmPrevious,
-    ];
-    /// Names on the command line.
-    const NAMES: [&'static str; 20] = [
-        "bare",
-        "kernel",
-        "docker",
-        "xdp",
-        "tcx",
-        "auto",
-        "encrypted",
-        "policies",
-        "vip",
-        "aliased",
-        "previous",
-        "wireguard-go",
-        "nat",
-        "relayed",
-        "nebula",
-        "nebula-relayed",
-        "swarm",
-        "mesh",
-        "mesh-twin",
-        "swarm-previous",
-    ];
-    /// The default peers: those that need no other software.
-    pub const UNASKED: [Peer; 9] = [
-        Peer::Bare,
-        Peer::Kernel,
-        Peer::Xdp,
-        Peer::Tcx,
-        Peer::Auto,
-        Peer::Encrypted,
-        Peer::Policies,
-        Peer::Vip,
-        Peer::Aliased,
-    ];
-    /// The peers of `--swarm`.
-    pub const SWARMS: [Peer; 3] = [Peer::Swarm, Peer::Mesh, Peer::MeshTwin];
-
-    /// Whether its containers are Swarm's tasks.
-    pub fn has_tasks(self) -> bool {
-        Peer::SWARMS.contains(&self) || self == Peer::SwarmPrevious
-    }
-
-    /// Whether its hosts are behind NAT.
-    pub fn is_through_nat(self) -> bool {
-        matches!(
-            self,
-            Peer::Nat | Peer::Relayed | Peer::Nebula | Peer::NebulaRelayed
-        )
-    }
-
-    /// Its `--datapath`, if it is overlay-dp between hosts that reach each other.
-    pub fn datapath(self) -> Option<&'static str> {
-        match self {
-            Peer::Bare | Peer::Kernel | Peer::Docker | Peer::Wireguard => None,
-            Peer::Nat | Peer::Relayed | Peer::Nebula | Peer::NebulaRelayed => None,
-            Peer::Mesh | Peer::MeshTwin => None,
-            Peer::Xdp => Some("xdp"),
-            Peer::Tcx => Some("tcx"),
-            Peer::Auto
-            | Peer::Encrypted
-            | Peer::Policies
-            | Peer::Vip
-            | Peer::Aliased
-            | Peer::Previous
-            | Peer::Swarm
-            | Peer::SwarmPrevious => Some("auto"),
-        }
-    }
-}
-
-impl fmt::Display for Peer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Peer::Bare => "bare routing",
-            Peer::Kernel => "kernel vxlan",
-            Peer::Docker => "docker",
-            Peer::Xdp => "overlay-dp xdp",
-            Peer::Tcx => "overlay-dp tcx",
-            Peer::Auto => "overlay-dp auto",
-            Peer::Encrypted => "overlay-dp encrypted",
-            Peer::Policies => "overlay-dp policies",
-            Peer::Vip => "overlay-dp VIP",
-            Peer::Aliased => "overlay-dp aliased",
-            Peer::Previous => "previous encrypted",
-            Peer::Wireguard => "wireguard-go",
-            Peer::Nat => "overlay-dp NAT",
-            Peer::Relayed => "overlay-dp relayed",
-            Peer::Nebula => "Nebula",
-            Peer::NebulaRelayed => "Nebula relayed",
-            Peer::Swarm => "overlay-dp swarm",
-            Peer::Mesh => "only Docker",
-            Peer::MeshTwin => "its twin",
-            Peer::SwarmPrevious => "previous swarm",
-        })
-    }
-}
-
-impl FromStr for Peer {
-    type Err = anyhow::Error;
-
-    fn from_str(name: &str) -> Result<Peer> {
-        let index = Peer::NAMES.iter().position(|known| *known == name);
-        let index = index.with_context(|| format!("no such peer: {}", Peer::NAMES.join(", ")))?;
-        Ok(Peer::ALL[index])
-    }
-}
 
 /// A peer's working lab.
 pub struct Bed {
@@ -199,6 +31,7 @@ pub struct Bed {
     ends: [Ns; 2],
     /// Declared before the lab, so that agents and daemons end first.
     overlay: Option<Overlay>,
+    _redirects: Option<Redirects>,
     _docker: Option<Docker>,
     _wireguard: Option<Wireguard>,
     _through_nat: Option<ThroughNat>,
@@ -220,9 +53,10 @@ impl Bed {
     }
 
     fn make(peer: Peer) -> Result<Bed> {
-        let binary = match peer {
-            Peer::Previous | Peer::SwarmPrevious => Path::new(&released()).canonicalize()?,
-            _ => BIN.into(),
+        let binary = if peer.is_previous() {
+            Path::new(&released()).canonicalize()?
+        } else {
+            BIN.into()
         };
         let spec = LabSpec {
             hosts: if peer.is_through_nat() { 3 } else { 2 },
@@ -232,6 +66,7 @@ impl Bed {
         let (outside, mut swarm) = (Outside::connect(&lab)?, None);
         let mut ends = [1, 2].map(|number| lab.c(number).clone());
         let (mut overlay, mut docker, mut wireguard, mut through_nat) = (None, None, None, None);
+        let mut redirects = None;
         let [from, to] = match peer {
             Peer::Swarm | Peer::Mesh | Peer::MeshTwin | Peer::SwarmPrevious => {
                 let swarm = swarm.insert(Swarm::start(&lab, peer.datapath().map(|_| &*binary))?);
@@ -239,6 +74,8 @@ impl Bed {
                 swarm.ips
             }
             Peer::Bare => routed::build(&lab)?,
+            Peer::Redirect => redirects.insert(Redirects::attach(&lab, Hook::Xdp)?).ips,
+            Peer::RedirectUplink => redirects.insert(Redirects::attach(&lab, Hook::Tcx)?).ips,
             Peer::Kernel => kernel_vxlan::build(&lab)?,
             Peer::Wireguard => wireguard.insert(Wireguard::start(&lab)?).ips,
             Peer::Nat | Peer::Relayed | Peer::Nebula | Peer::NebulaRelayed => {
@@ -254,6 +91,8 @@ impl Bed {
                 docker.ips
             }
             Peer::Xdp
+            | Peer::XdpUplink
+            | Peer::XdpPrevious
             | Peer::Tcx
             | Peer::Auto
             | Peer::Encrypted
@@ -269,6 +108,15 @@ impl Bed {
                 };
                 let started = Overlay::start_network(&lab, &[&args, &args], network);
                 let overlay = overlay.insert(started.with_context(|| lab.logs())?);
+                if peer == Peer::XdpUplink {
+                    lab.hosts()
+                        .iter()
+                        .try_for_each(Host::prefer_xdp_on_uplink)?;
+                    // On veths, XDP costs the other host its checksum offload.
+                    lab.hosts()
+                        .iter()
+                        .try_for_each(|host| wait_checksums(host, "broken"))?;
+                }
                 if peer == Peer::Policies {
                     add_policies(&lab)?;
                 }
@@ -288,6 +136,7 @@ impl Bed {
             to,
             ends,
             overlay,
+            _redirects: redirects,
             _docker: docker,
             _wireguard: wireguard,
             _through_nat: through_nat,
@@ -304,6 +153,19 @@ impl Bed {
     /// The one that answers.
     pub fn c2(&self) -> &Ns {
         &self.ends[1]
+    }
+
+    /// Checks that no agent has fallen back from XDP.
+    pub fn ensure_hooks(&self) -> Result<()> {
+        let ports = match self.peer.xdp_port_hook().filter(|_| self.overlay.is_some()) {
+            Some(Hook::Xdp) => "xdp",
+            Some(Hook::Tcx) => "tcx",
+            None => return Ok(()),
+        };
+        self.lab
+            .hosts()
+            .iter()
+            .try_for_each(|host| host.ensure_hooks("xdp", ports))
     }
 
     /// The VNI of the containers' network.

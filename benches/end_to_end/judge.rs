@@ -1,129 +1,74 @@
 //! Checks whether the results are good enough.
 
 use anyhow::{Result, bail};
+use overlay_bench::verdict::{Bound, Check};
 
-use crate::bed::Peer;
 use crate::limits::{self, Limit};
 use crate::metric::Metric;
+use crate::peer::Peer;
 use crate::report::{Line, Report, Series};
 
-/// The round-trip times promised to users, in µs.
-const P50_LIMIT: f64 = 1000.0;
-const P99_LIMIT: f64 = 5000.0;
+/// The round-trip times promised to users, in ms.
+const P50_LIMIT: f64 = 1.0;
+const P99_LIMIT: f64 = 5.0;
 /// How much worse a ratio may be than in the baseline.
 const SLACK: f64 = 0.10;
 
-/// Fails if round trips take longer than promised.
-pub fn class(report: &Report) -> Result<()> {
-    let limits = report.lines.iter().filter_map(|line| match line.metric {
-        Metric::UdpP50 | Metric::TcpP50 | Metric::LoadedP50 => Some((line, P50_LIMIT)),
-        Metric::UdpP99 | Metric::TcpP99 | Metric::LoadedP99 => Some((line, P99_LIMIT)),
-        _ => None,
-    });
-    let mut slow = Vec::new();
-    for (line, limit) in limits {
-        let over = |series: &&Series| series.summary.is_none_or(|all| all.median >= limit);
-        if line.of(Peer::Bare).filter(over).is_some() {
-            let why = format!(
-                "{} of bare routing itself is not below {limit} µs",
-                line.name()
-            );
-            // Streams in single frames fill the rings of the lab's veths, which wait for ksoftirqd.
-            if !matches!(line.metric, Metric::LoadedP50 | Metric::LoadedP99) {
-                bail!("THE MACHINE IS TOO BUSY to tell: {why}");
-            }
-            println!("Not checked: {why}.");
-            continue;
-        }
-        let ours = line
-            .series
-            .iter()
-            .filter(|series| series.peer.datapath().is_some() && series.peer != Peer::Previous);
-        slow.extend(
-            ours.filter(over).map(|series| {
-                format!("{} of {} is not below {limit} µs", line.name(), series.peer)
-            }),
-        );
-    }
-    if !slow.is_empty() {
-        bail!("TOO SLOW for the 1 ms class:\n{}", slow.join("\n"));
-    }
-    Ok(())
-}
-
-/// A limit of a line, and whether it was met.
-pub struct Outcome {
-    pub of: Peer,
-    pub to: Peer,
-    pub limit: f64,
-    pub ratio: f64,
-    pub met: bool,
-}
-
-/// The outcomes of all limits of a line.
-pub fn outcomes(line: &Line) -> Vec<Outcome> {
-    let outcome = |Limit {
-                       of,
-                       to,
-                       ratio: limit,
-                   }| {
-        let ratio = line.ratio(of, to)?.median;
-        let met = line.metric.reaches(ratio, limit);
-        Some(Outcome {
-            of,
-            to,
-            limit,
-            ratio,
-            met,
-        })
-    };
-    limits::limits(line.metric, line.wire.parse().ok())
-        .into_iter()
-        .filter_map(outcome)
+/// All limits of these lines, with their results.
+pub fn checks(lines: &[Line]) -> Vec<Check> {
+    lines
+        .iter()
+        .flat_map(|line| [ratios(line), promises(line)].concat())
         .collect()
 }
 
-/// Fails if a limit is missed.
-pub fn limits(report: &Report) -> Result<()> {
-    if report.lines.iter().all(|line| outcomes(line).is_empty()) {
-        bail!("nothing that was measured has a limit: let bare, kernel and auto take part");
-    }
-    let all = report.lines.iter().flat_map(|line| {
-        let missed = outcomes(line).into_iter().filter(|outcome| !outcome.met);
-        missed.map(|outcome| {
-            let Outcome {
-                of,
-                to,
-                limit,
-                ratio,
-                ..
-            } = outcome;
-            format!(
-                "{}: {of} has {ratio:.2} of {to}, the limit is {limit:.2}",
-                line.name()
-            )
+/// The limits against regressions, for the peers that took part.
+pub fn ratios(line: &Line) -> Vec<Check> {
+    let (metric, wire) = (line.metric, line.wire.parse().ok());
+    let bound = if metric.more_is_better() {
+        Bound::AtLeast
+    } else {
+        Bound::AtMost
+    };
+    let all = limits::limits(metric, wire).into_iter();
+    all.filter(|limit| line.of(limit.of).and(line.of(limit.to)).is_some())
+        .map(|Limit { of, to, ratio }| Check {
+            name: format!("{}: {}/{}", line.name(), of.name(), to.name()),
+            value: line.ratio(of, to).map_or(f64::NAN, |ratios| ratios.median),
+            bound: bound(ratio),
+            is_headline: limits::is_headline(metric, wire, of),
         })
-    });
-    let mut missed: Vec<String> = all.collect();
-    for line in report
-        .lines
-        .iter()
-        .filter(|line| line.metric == Metric::RepeatedSyns)
-    {
-        for series in [Peer::Vip, Peer::Aliased, Peer::Swarm]
-            .into_iter()
-            .filter_map(|peer| line.of(peer))
-        {
-            let repeated: f64 = series.values.iter().sum();
-            if repeated > 0.0 {
-                missed.push(format!("{}: {} has {repeated}", line.name(), series.peer));
-            }
-        }
+        .collect()
+}
+
+/// The absolute limits: for round trips, and for repeated SYNs.
+fn promises(line: &Line) -> Vec<Check> {
+    let median_ms = |series: &Series| series.summary.map_or(f64::NAN, |all| all.median / 1e3);
+    let (limit, unit, value): (f64, &str, fn(&Series) -> f64) = match line.metric {
+        Metric::UdpP50 | Metric::TcpP50 | Metric::LoadedP50 => (P50_LIMIT, ", in ms", median_ms),
+        Metric::UdpP99 | Metric::TcpP99 | Metric::LoadedP99 => (P99_LIMIT, ", in ms", median_ms),
+        Metric::RepeatedSyns => (0.0, "", |series| series.values.iter().sum()),
+        _ => return Vec::new(),
+    };
+    // Streams in single frames can fill the rings of the lab's own veths, which then wait for ksoftirqd.
+    let is_loaded = matches!(line.metric, Metric::LoadedP50 | Metric::LoadedP99);
+    if is_loaded && line.of(Peer::Bare).is_some_and(|bare| value(bare) > limit) {
+        eprintln!(
+            "NOT CHECKED, because bare routing misses it too: {}",
+            line.name()
+        );
+        return Vec::new();
     }
-    if !missed.is_empty() {
-        bail!("limits MISSED:\n{}", missed.join("\n"));
-    }
-    Ok(())
+    let is_ours = |series: &&Series| series.peer.datapath().is_some() && !series.peer.is_previous();
+    let check = |series: &Series| Check {
+        is_headline: false,
+        ..Check::at_most(
+            format!("{}: {}{unit}", line.name(), series.peer.name()),
+            value(series),
+            limit,
+        )
+    };
+    line.series.iter().filter(is_ours).map(check).collect()
 }
 
 /// Fails if a ratio to kernel vxlan is worse than in the baseline by more than a tenth, and by more

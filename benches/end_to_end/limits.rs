@@ -2,10 +2,10 @@
 
 use overlay_lab::Wire;
 
-use crate::bed::Peer;
 use crate::http::Requests;
 use crate::lookups::Name;
 use crate::metric::Metric;
+use crate::peer::Peer;
 use crate::published::Task;
 
 /// A ratio of one peer to another that must be reached.
@@ -19,7 +19,7 @@ pub struct Limit {
     pub ratio: f64,
 }
 
-/// The ratios that `--strict` demands. Each lies outside the noise around the usual result, so only a regression
+/// The ratios that a run demands. Each lies outside the noise around the usual result, so only a regression
 /// fails. Ratios to bare routing differ least between machines.
 pub fn limits(metric: Metric, wire: Option<Wire>) -> Vec<Limit> {
     use Peer::{Aliased, Auto, Bare, Docker, Kernel, Mesh, Policies, Swarm, Vip, Xdp};
@@ -59,6 +59,8 @@ pub fn limits(metric: Metric, wire: Option<Wire>) -> Vec<Limit> {
         (Metric::Bystander(..), _) => vec![(Swarm, Mesh, 0.85)],
         (Metric::LookupRate(Name::Outside), _) => vec![(Swarm, Mesh, 0.60)],
         (Metric::LookupLatency(Name::Outside), _) => vec![(Swarm, Mesh, 1.60)],
+        (Metric::LookupRate(Name::First), _) => vec![(Swarm, Mesh, 0.35)],
+        (Metric::LookupLatency(Name::First), _) => vec![(Swarm, Mesh, 2.50)],
         (Metric::LookupRate(_), _) => vec![(Swarm, Mesh, 1.50)],
         (Metric::LookupLatency(_), _) => vec![(Swarm, Mesh, 1.00)],
         (Metric::ByName, _) => vec![(Swarm, Mesh, 1.20)],
@@ -69,9 +71,37 @@ pub fn limits(metric: Metric, wire: Option<Wire>) -> Vec<Limit> {
             vec![]
         }
     };
+    let xdp = xdp_limit(metric, wire).into_iter().flat_map(|ratio| {
+        [
+            (Xdp, Peer::Redirect, ratio),
+            (Peer::XdpUplink, Peer::RedirectUplink, ratio),
+        ]
+    });
     all.into_iter()
+        .chain(xdp)
         .map(|(of, to, ratio)| Limit { of, to, ratio })
         .collect()
+}
+
+/// The worst ratio of our XDP programs to those that only redirect.
+fn xdp_limit(metric: Metric, wire: Option<Wire>) -> Option<f64> {
+    match metric {
+        Metric::UdpP50 | Metric::TcpP50 => Some(1.20),
+        Metric::UdpRate => Some(0.80),
+        // On `gso`, the router merges the limit's bare segments, but not tunnel packets.
+        Metric::Stream if wire != Some(Wire::Gso) => Some(0.75),
+        _ => None,
+    }
+}
+
+/// Whether the summary shows a peer's ratio even if it is within its limit.
+pub fn is_headline(metric: Metric, wire: Option<Wire>, peer: Peer) -> bool {
+    match metric {
+        Metric::UdpP50 | Metric::UdpRate => wire == Some(Wire::Mtu),
+        Metric::Stream | Metric::HttpKeepAlive | Metric::HttpClose => true,
+        Metric::Published(_, Requests::KeepAlive) => peer != Peer::Aliased,
+        _ => false,
+    }
 }
 
 /// The ratio that our swarm should have to one with only Docker. It is only printed.
@@ -83,6 +113,7 @@ pub fn swarm_goal(metric: Metric) -> Option<f64> {
         Metric::Bystander(..) => 0.97,
         Metric::LookupRate(Name::Outside) => 0.8,
         Metric::LookupLatency(Name::Outside) => 1.3,
+        Metric::LookupRate(Name::First) | Metric::LookupLatency(Name::First) => return None,
         Metric::LookupRate(_) => 1.5,
         Metric::LookupLatency(_) => 1.0,
         _ => return None,

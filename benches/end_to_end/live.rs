@@ -22,11 +22,12 @@ use overlay_common::outer::OuterV4;
 use overlay_common::wire::OUTER_V4_LEN;
 use overlay_frames::Ends;
 use overlay_lab::Ns;
+use overlay_lab::bpf::{Hook, Sender, Sink, yield_to_softirqs};
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
-use crate::bed::{Bed, Peer};
-use crate::bpf::{Hook, Sender, Sink, yield_to_softirqs};
+use crate::bed::Bed;
 use crate::link::Link;
+use crate::peer::Peer;
 use crate::run::{Carried, Probe};
 
 const PAYLOAD: [u8; 64] = [0x5a; 64];

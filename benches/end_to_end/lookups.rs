@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use crate::cpu::on_any_cpu;
 use crate::http::{Http, PORT, Requests};
 use crate::run::{Carried, Probe};
 use crate::stats::Summary;
-use crate::swarm::SERVICE;
+use crate::swarm::{SERVICE, Swarm};
 
 /// The number of queries under way while the rate is measured.
 const WINDOW: usize = 32;
@@ -23,6 +24,8 @@ const SINGLE_QUERIES: usize = 100;
 const PAUSE: Duration = Duration::from_millis(1);
 /// The number of clients that connect by name at the same time.
 const CLIENTS: usize = 8;
+/// How long a slice lasts while another service changes. Swarm needs that time to replace a task.
+const UPDATE_TIME: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The record type AAAA.
 const AAAA: u8 = 28;
@@ -36,10 +39,18 @@ pub enum Name {
     Tasks,
     /// A name of the nodes' resolver.
     Outside,
+    /// More of the services' names than the agent remembers for a client, so that each lookup is a first one.
+    First,
+    /// A service, while Swarm replaces the tasks of another one.
+    BesideUpdate,
 }
 
 /// Measures the rate and the latency of queries, half of them for A and half for AAAA records.
-pub struct Lookups(Stub);
+pub struct Lookups<'a> {
+    stub: Stub,
+    /// The swarm, if one of its services is to change meanwhile.
+    changing: Option<&'a Swarm>,
+}
 
 /// Clients that look up the service for each request, as PHP and Node do.
 pub struct ByName {
@@ -48,58 +59,40 @@ pub struct ByName {
     _server: Http,
 }
 
-/// A stub resolver for one name.
+/// A stub resolver that takes turns among its names, and asks for A and then for AAAA records.
 struct Stub {
     socket: UdpSocket,
-    queries: [Vec<u8>; 2],
+    queries: Vec<Vec<u8>>,
+    turn: AtomicUsize,
 }
 
-impl Lookups {
+impl Lookups<'_> {
     /// Opens a socket in the client's task.
-    pub fn open(name: Name, bed: &Bed) -> Result<Lookups> {
-        let name = match name {
-            Name::Service => SERVICE.to_owned(),
-            Name::Tasks => format!("tasks.{SERVICE}"),
-            Name::Outside => "www.example.test".to_owned(),
+    pub fn open(name: Name, bed: &Bed) -> Result<Lookups<'_>> {
+        let names = match name {
+            Name::Service | Name::BesideUpdate => vec![SERVICE.to_owned()],
+            Name::Tasks => vec![format!("tasks.{SERVICE}")],
+            Name::Outside => vec!["www.example.test".to_owned()],
+            Name::First => Swarm::many_names(),
         };
-        let stub = bed.c1().within(|| Stub::open(&name))?;
-        stub.resolve().map(|_| Lookups(stub))
-    }
-
-    /// In thousands of queries a second.
-    fn rate(&self, length: Duration) -> Result<f64> {
-        let (started, mut sent) = (Instant::now(), WINDOW);
-        (0..WINDOW).try_for_each(|turn| self.0.send(turn))?;
-        while started.elapsed() < length {
-            self.0.receive()?;
-            self.0.send(sent)?;
-            sent += 1;
-        }
-        (0..WINDOW).try_for_each(|_| self.0.receive().map(drop))?;
-        Ok(sent as f64 / started.elapsed().as_secs_f64() / 1e3)
-    }
-
-    /// The median, in microseconds.
-    fn latency(&self) -> Result<f64> {
-        let mut times = Vec::new();
-        for turn in 0..SINGLE_QUERIES {
-            thread::sleep(PAUSE);
-            let sent = Instant::now();
-            self.0.send(turn)?;
-            self.0.receive()?;
-            times.push(sent.elapsed().as_secs_f64() * 1e6);
-        }
-        Ok(Summary::of(&times).context("no times")?.median)
+        let stub = bed.c1().within(|| Stub::open(&names))?;
+        let changing = bed.swarm.as_ref().filter(|_| name == Name::BesideUpdate);
+        stub.resolve().map(|_| Lookups { stub, changing })
     }
 }
 
-impl Probe for Lookups {
+impl Probe for Lookups<'_> {
     fn slice(&mut self, length: Duration) -> Result<Vec<f64>> {
-        on_any_cpu(|| Ok(vec![self.rate(length)?, self.latency()?]))
+        let stub = &self.stub;
+        let measure = |length| on_any_cpu(|| Ok(vec![stub.rate(length)?, stub.latency()?]));
+        match self.changing {
+            Some(swarm) => swarm.during_update(|| measure(UPDATE_TIME)),
+            None => measure(length),
+        }
     }
 
     fn carried(&self) -> Carried {
-        Carried::Encapsulated(0)
+        Carried::Nothing
     }
 }
 
@@ -141,19 +134,30 @@ impl Probe for ByName {
 }
 
 impl Stub {
-    fn open(name: &str) -> Result<Stub> {
+    fn open(names: &[impl AsRef<str>]) -> Result<Stub> {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.connect("127.0.0.11:53")?;
         socket.set_read_timeout(Some(TIMEOUT))?;
-        let mut queries = [name; 2].map(NameServer::query);
-        if let [id, .., kind, _, _] = &mut queries[1][..] {
-            (*id, *kind) = (!*id, AAAA);
-        }
-        Ok(Stub { socket, queries })
+        let pairs = names.iter().flat_map(|name| {
+            let mut pair = [name.as_ref(); 2].map(NameServer::query);
+            if let [id, .., kind, _, _] = &mut pair[1][..] {
+                (*id, *kind) = (!*id, AAAA);
+            }
+            pair
+        });
+        Ok(Stub {
+            socket,
+            queries: pairs.collect(),
+            turn: AtomicUsize::new(0),
+        })
     }
 
-    fn send(&self, turn: usize) -> Result<()> {
-        Ok(self.socket.send(&self.queries[turn % 2]).map(drop)?)
+    fn send(&self) -> Result<()> {
+        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+        Ok(self
+            .socket
+            .send(&self.queries[turn % self.queries.len()])
+            .map(drop)?)
     }
 
     /// Returns the last address in the next response, if that is for A records.
@@ -173,9 +177,35 @@ impl Stub {
             .map(|ip: &[u8; 4]| (*ip).into()))
     }
 
+    /// In thousands of queries a second.
+    fn rate(&self, length: Duration) -> Result<f64> {
+        let (started, mut sent) = (Instant::now(), WINDOW);
+        (0..WINDOW).try_for_each(|_| self.send())?;
+        while started.elapsed() < length {
+            self.receive()?;
+            self.send()?;
+            sent += 1;
+        }
+        (0..WINDOW).try_for_each(|_| self.receive().map(drop))?;
+        Ok(sent as f64 / started.elapsed().as_secs_f64() / 1e3)
+    }
+
+    /// The median, in microseconds.
+    fn latency(&self) -> Result<f64> {
+        let mut times = Vec::new();
+        for _ in 0..SINGLE_QUERIES {
+            thread::sleep(PAUSE);
+            let sent = Instant::now();
+            self.send()?;
+            self.receive()?;
+            times.push(sent.elapsed().as_secs_f64() * 1e6);
+        }
+        Ok(Summary::of(&times).context("no times")?.median)
+    }
+
     /// Asks for both families at once, as `getaddrinfo` does.
     fn resolve(&self) -> Result<Ipv4Addr> {
-        (0..2).try_for_each(|turn| self.send(turn))?;
+        (0..2).try_for_each(|_| self.send())?;
         self.receive()?.or(self.receive()?).context("no address")
     }
 }
@@ -184,7 +214,7 @@ impl Stub {
 fn request_until(end: Instant) -> Result<u64> {
     let mut requests = 0;
     while Instant::now() < end {
-        let ip = Stub::open(SERVICE)?.resolve()?;
+        let ip = Stub::open(&[SERVICE])?.resolve()?;
         let (mut stream, mut response) =
             (TcpStream::connect((ip, PORT))?, String::with_capacity(1024));
         stream.set_read_timeout(Some(TIMEOUT))?;

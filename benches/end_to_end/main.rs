@@ -18,11 +18,10 @@
 //! differences large: a slightly slower peer finds its receiver asleep more often.
 //!
 //! Fails if overlay-dp misses the latency promised to users (round trips with p50 below 1 ms and p99 below 5
-//! ms, also under load), with `--strict` if a ratio is beyond its limit, and with `--baseline` if a ratio to kernel vxlan has become worse.
+//! ms, also under load), if a ratio is beyond its limit, and with `--baseline` if a ratio to kernel vxlan has become worse.
 
 mod args;
 mod bed;
-mod bpf;
 mod cpu;
 mod docker;
 mod http;
@@ -34,8 +33,10 @@ mod live;
 mod loaded;
 mod lookups;
 mod metric;
+mod peer;
 mod plot;
 mod published;
+mod redirect;
 mod report;
 mod round_trip;
 mod routed;
@@ -51,8 +52,9 @@ mod wireguard;
 use std::path::Path;
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Parser;
+use overlay_bench::verdict::conclude;
 use overlay_bench::{pin_to_cpu, require_root, test_mode};
 use overlay_lab::stop_on_signals;
 
@@ -82,20 +84,26 @@ fn main() -> Result<()> {
     drop(beds);
 
     let report = Report::new(&args, lines);
-    print!("{}", table::render(&report));
+    let table = table::render(&report);
+    if args.is_selective() {
+        print!("{table}");
+    }
     println!("Took {} s.", began.elapsed().as_secs());
     if test_mode() {
         return Ok(());
     }
     report.save(&Path::new(TARGET).join("end_to_end.json"))?;
     plot::draw(&report, &Path::new(TARGET).join("end_to_end.svg"))?;
-    println!("Also in target/end_to_end.json and target/end_to_end.svg.");
-    judge::class(&report)?;
-    if let Some(baseline) = baseline {
-        judge::regressions(&report, &baseline)?;
-    }
-    if args.strict {
-        judge::limits(&report)?;
-    }
-    Ok(())
+    std::fs::write(Path::new(TARGET).join("end_to_end.txt"), table)?;
+    println!("All results are in target/end_to_end.txt, .json and .svg.");
+    ensure!(
+        !args.strict
+            || report
+                .lines
+                .iter()
+                .any(|line| !judge::ratios(line).is_empty()),
+        "nothing that was measured has a limit: let bare, kernel and auto take part"
+    );
+    conclude("end_to_end", &judge::checks(&report.lines))?;
+    baseline.map_or(Ok(()), |baseline| judge::regressions(&report, &baseline))
 }

@@ -4,9 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::bed::Peer;
 use crate::http::Requests;
 use crate::lookups::Name;
+use crate::peer::Peer;
 use crate::published::Task;
 use crate::swarm::Bystander;
 
@@ -48,7 +48,16 @@ impl Case {
         for bystander in Bystander::ALL {
             all.extend(Requests::ALL.map(|requests| Case::Bystander(bystander, requests)));
         }
-        all.extend([Name::Service, Name::Tasks, Name::Outside].map(Case::Lookups));
+        all.extend(
+            [
+                Name::Service,
+                Name::Tasks,
+                Name::First,
+                Name::BesideUpdate,
+                Name::Outside,
+            ]
+            .map(Case::Lookups),
+        );
         all.push(Case::ByName);
         all
     }
@@ -69,6 +78,9 @@ impl Case {
         match self {
             Case::Bystander(..) | Case::Lookups(_) | Case::ByName => peer.has_tasks(),
             _ if peer.has_tasks() => self.is_http(),
+            _ if peer != Peer::Xdp && peer.xdp_port_hook().is_some() => {
+                Case::ON_ANY_WIRE.contains(&self) || self == Case::Loaded
+            }
             Case::ToSocket | Case::Encap if peer.is_through_nat() => false,
             Case::Published(..) => matches!(peer, Peer::Kernel | Peer::Vip | Peer::Aliased),
             _ if peer == Peer::Aliased => false,
@@ -228,6 +240,10 @@ impl fmt::Display for Metric {
             Metric::LookupLatency(Name::Service) => "lookup of a service, latency",
             Metric::LookupLatency(Name::Tasks) => "lookup of tasks, latency",
             Metric::LookupLatency(Name::Outside) => "lookup of an outside name, latency",
+            Metric::LookupRate(Name::First) => "first lookup, rate",
+            Metric::LookupLatency(Name::First) => "first lookup, latency",
+            Metric::LookupRate(Name::BesideUpdate) => "lookup beside an update, rate",
+            Metric::LookupLatency(Name::BesideUpdate) => "lookup beside an update, latency",
             Metric::ByName => "lookup and connection",
             Metric::RepeatedSyns => "published alternating HTTP, repeated SYNs",
             Metric::ToSocket => "live frames to a socket",

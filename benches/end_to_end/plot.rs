@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use plotters::prelude::*;
 
-use crate::bed::Peer;
+use crate::peer::Peer;
 use crate::report::{Line, Report, Series};
 use crate::stats::Summary;
 
@@ -25,6 +25,10 @@ fn color(peer: Peer) -> RGBColor {
         Peer::Kernel => RGBColor(60, 60, 60),
         Peer::Docker => RGBColor(130, 90, 170),
         Peer::Xdp => RGBColor(214, 130, 40),
+        Peer::Redirect => RGBColor(240, 200, 150),
+        Peer::XdpUplink => RGBColor(170, 90, 20),
+        Peer::RedirectUplink => RGBColor(200, 170, 140),
+        Peer::XdpPrevious => RGBColor(230, 190, 60),
         Peer::Tcx => RGBColor(60, 130, 190),
         Peer::Auto => RGBColor(40, 150, 90),
         Peer::Encrypted => RGBColor(190, 70, 90),

@@ -7,8 +7,9 @@ use anyhow::Result;
 use overlay_lab::{Host, Lab, Ns, wait_until};
 use serde::{Deserialize, Serialize};
 
-use crate::bed::{Bed, Peer};
+use crate::bed::Bed;
 use crate::http::PORT;
+use crate::peer::Peer;
 
 /// The port on all hosts.
 pub const PUBLISHED_PORT: u16 = 9090;

@@ -9,8 +9,8 @@ use overlay_lab::Wire;
 use serde::{Deserialize, Serialize};
 
 use crate::args::Args;
-use crate::bed::Peer;
 use crate::metric::Metric;
+use crate::peer::Peer;
 use crate::stats::Summary;
 
 /// One run.

@@ -5,16 +5,19 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
 use overlay_bench::test_mode;
+use overlay_bench::verdict::confirm;
+use overlay_lab::bpf::Sender;
 use overlay_lab::{Wire, check_signals};
 
 use crate::args::Args;
-use crate::bed::{Bed, Counted, Peer};
-use crate::bpf::Sender;
+use crate::bed::{Bed, Counted};
 use crate::http::Http;
+use crate::judge;
 use crate::live::{ToSink, ToSocket};
 use crate::loaded::Loaded;
 use crate::lookups::{ByName, Lookups};
 use crate::metric::Case;
+use crate::peer::Peer;
 use crate::report::{Line, Series};
 use crate::round_trip::{Protocol, RoundTrips};
 use crate::stream::Stream;
@@ -46,15 +49,17 @@ pub trait Probe {
 pub enum Carried {
     Encapsulated(u64),
     Decapsulated(u64),
+    /// The measured packets stay in their container, so all counted frames are somebody else's.
+    Nothing,
 }
 
 /// Measures everything that was asked for.
 pub fn all(beds: &[Bed], args: &Args) -> Result<Vec<Line>> {
     let mut lines = Vec::new();
-    for &wire in &args.wires {
+    for &wire in args.wires() {
         measure_all(&Case::ON_ANY_WIRE, Some(wire), beds, args, &mut lines)?;
     }
-    if let Some(&wire) = args.wires.first() {
+    if let Some(&wire) = args.wires().first() {
         measure_all(&Case::on_one_wire(), Some(wire), beds, args, &mut lines)?;
     }
     // These come last, as they turn GRO on where it is off otherwise.
@@ -85,11 +90,14 @@ fn measure_all(
         return Ok(());
     }
     if wire.is_none() && !Sender::is_allowed()? {
-        eprintln!("LIVE FRAMES ARE NOT MEASURED: the kernel does not let this process send any");
+        eprintln!("LIVE FRAMES ARE NOT MEASURED: the kernel doesn't allow them here");
         return Ok(());
     }
-    // A TUN device between the two hosts would bypass their NATs.
-    let has_wire = |bed: &&Bed| wire != Some(Wire::Tun) || !bed.peer.is_through_nat();
+    // A TUN device between the two hosts would bypass their NATs, and has no XDP.
+    let has_wire = |bed: &&Bed| {
+        wire != Some(Wire::Tun)
+            || !(bed.peer.is_through_nat() || bed.peer.xdp_port_hook().is_some())
+    };
     let beds: Vec<&Bed> = beds.iter().filter(has_wire).collect();
     for bed in &beds {
         bed.lab.set_wire(wire.unwrap_or(Wire::Gso))?;
@@ -106,9 +114,14 @@ fn measure_all(
             continue;
         }
         eprintln!("{} …", name(case));
-        let measured = measure(case, &beds, args).with_context(|| name(case))?;
-        let measured = measured.into_lines(wire).into_iter();
-        lines.extend(measured.filter(|line| args.wants(&line.name())));
+        let once = || {
+            let mut lines = measure(case, &beds, args)
+                .with_context(|| name(case))?
+                .into_lines(wire);
+            lines.retain(|line| args.wants(&line.name()));
+            Ok(lines)
+        };
+        lines.extend(confirm(once, |lines| judge::checks(lines))?);
     }
     Ok(())
 }
@@ -155,7 +168,7 @@ fn measure(case: Case, beds: &[&Bed], args: &Args) -> Result<Measured> {
 /// A peer's measurement in progress, which becomes its [`Slices`].
 struct Turns<'a> {
     bed: &'a Bed,
-    probe: Box<dyn Probe>,
+    probe: Box<dyn Probe + 'a>,
     before: Option<Counted>,
     values: Vec<Vec<f64>>,
 }
@@ -175,6 +188,7 @@ impl<'a> Turns<'a> {
         if let Some((before, after)) = self.before.zip(self.bed.counted()?) {
             check_fast_path(&self.probe.carried(), before, after)?;
         }
+        self.bed.ensure_hooks()?;
         Ok(Slices {
             peer: self.bed.peer,
             values: self.values,
@@ -183,7 +197,7 @@ impl<'a> Turns<'a> {
     }
 }
 
-fn open(case: Case, bed: &Bed, args: &Args) -> Result<Box<dyn Probe>> {
+fn open<'a>(case: Case, bed: &'a Bed, args: &Args) -> Result<Box<dyn Probe + 'a>> {
     Ok(match case {
         Case::UdpRoundTrip => Box::new(RoundTrips::open(Protocol::Udp, bed, args.last_cpu())?),
         Case::TcpRoundTrip => Box::new(RoundTrips::open(Protocol::Tcp, bed, args.last_cpu())?),
@@ -218,6 +232,7 @@ fn length(case: Case) -> Duration {
 /// Checks that the fast path was measured, and not the agent.
 fn check_fast_path(carried: &Carried, before: Counted, after: Counted) -> Result<()> {
     let (what, least, counted) = match *carried {
+        Carried::Nothing => return Ok(()),
         Carried::Encapsulated(least) => {
             let counted = after.encapsulated - before.encapsulated;
             ("encapsulated", least, counted)

@@ -12,7 +12,7 @@
 //! - `footprint`: the CPU time and memory of an idle agent with one peer.
 //! - `idle`: the CPU time of the agent and dockerd with 100 idle services of Swarm, against Docker's driver.
 //!
-//! `--only ports,start` selects parts, `--ports 300` sets the number of ports and VTEPs, and `OVERLAY_DP_BIN`
+//! `--long` runs all parts at full size. `--only ports,start` selects parts, `--ports 300` sets the number of ports and VTEPs, and `OVERLAY_DP_BIN`
 //! names a binary to compare with. The results are also written to target/scale.json, or to `--json FILE`.
 //! `--only growth --one-more network,service --percent 20` measures two kinds at a fifth of the sizes.
 
@@ -41,12 +41,12 @@ use table::Table;
 #[derive(Parser)]
 #[command(bin_name = "cargo bench -p overlay-dp --bench scale --")]
 struct Args {
-    /// Only these parts
-    #[arg(long, value_delimiter = ',', value_parser = PARTS, default_values = PARTS)]
+    /// Only these parts [default: ports and start, or all with --long]
+    #[arg(long, value_delimiter = ',', value_parser = PARTS)]
     only: Vec<String>,
-    /// So many ports, VTEPs and endpoints of Docker
-    #[arg(long, default_value = "1000", value_parser = clap::value_parser!(u32).range(100..=4000))]
-    ports: u32,
+    /// So many ports, VTEPs and endpoints of Docker [default: 100, or 1000 with --long or --only]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(100..=4000))]
+    ports: Option<u32>,
     /// For 'idle': the number of services
     #[arg(long, default_value = "100", value_parser = clap::value_parser!(u16).range(1..=500))]
     services: u16,
@@ -86,10 +86,21 @@ fn main() -> Result<()> {
     }
     stop_on_signals()?;
     let small = test_mode();
-    let count = if small { 20 } else { args.ports as usize };
+    let (parts, ports) = if !args.only.is_empty() {
+        (args.only.iter().map(String::as_str).collect(), 1000)
+    } else if args.cargo.long || small {
+        (PARTS.to_vec(), 1000)
+    } else {
+        (vec!["ports", "start"], 100)
+    };
+    let count = if small {
+        20
+    } else {
+        args.ports.unwrap_or(ports) as usize
+    };
     let mut table = Table::new();
-    for part in &args.only {
-        match part.as_str() {
+    for part in parts {
+        match part {
             "maps" => maps::measure(&mut table, small)?,
             "ports" => ports::measure(&mut table, count)?,
             "vteps" => fdb::measure(&mut table, count)?,
@@ -108,7 +119,7 @@ fn main() -> Result<()> {
                 args.services.into(),
                 Duration::from_secs(args.idle_seconds),
             )?,
-            _ => start::measure(&mut table, if small { 2 } else { 10 })?,
+            _ => start::measure(&mut table, if count <= 100 { 2 } else { 10 })?,
         }
     }
     table.print();

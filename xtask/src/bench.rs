@@ -19,7 +19,7 @@ pub fn run(arguments: &[String]) -> Result<bool> {
         "most benchmarks need root or sudo: 'cargo bench' runs the others"
     );
     ebpf::build()?;
-    packages::ensure(&[&packages::LAB])?;
+    packages::ensure(&[&packages::LAB, &packages::BENCHMARKS])?;
     let (mut bench, runner) = (cargo(), sudo::prefix([RESULTS_VARIABLE]));
     bench
         .arg("bench")
@@ -31,4 +31,30 @@ pub fn run(arguments: &[String]) -> Result<bool> {
         ));
     }
     Ok(bench.args(arguments).status()?.success())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use crate::process::{cargo, output};
+
+    #[test]
+    fn the_benchmarks_package_shares_the_workspaces_build() {
+        let features = |selection: &str| {
+            let tree = output(cargo().args([
+                "tree",
+                "--offline",
+                selection,
+                "--prefix=none",
+                "--format={p} {f}",
+            ]));
+            BTreeSet::from_iter(tree.unwrap().lines().map(|line| line.replace(" (*)", "")))
+        };
+        let differing = &features("--package=overlay-dp") - &features("--workspace");
+        assert!(
+            differing.is_empty(),
+            "add the workspace's features to overlay-dp's dev-dependencies: {differing:#?}"
+        );
+    }
 }

@@ -29,6 +29,9 @@ pub const SERVICE: &str = "server";
 const ROUTER: &str = "203.0.113.1";
 /// The tasks' image, under a name that Swarm can't pull.
 const TASK_IMAGE: &str = "localhost:0/lab";
+/// The services on the network `net`. Each has the most aliases that a task announces.
+const ALIASED: [&str; 3] = ["client", SERVICE, "host-mode"];
+const ALIASES: usize = 64;
 const HOST_MODE_PORT: u16 = 9092;
 const SWARM_TIMEOUT: Duration = Duration::from_secs(240);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -90,7 +93,13 @@ impl Swarm {
         let network = manager.docker(&format!("network create -d {driver} net"))?;
         manager.docker("network create -d overlay dockers")?;
         let run = |node: &Dockerd, name, network, options: &str| {
-            let task = nodes.run_task(node, name, &format!("--network {network} {options}"))?;
+            let aliases = aliases_of(name).filter(|_| ALIASED.contains(&name));
+            let aliases = String::from_iter(aliases.map(|alias| format!(",alias={alias}")));
+            let task = nodes.run_task(
+                node,
+                name,
+                &format!("--network name={network}{aliases} {options}"),
+            )?;
             node.adopt(lab, &task, network)
         };
         let (client, client_ip) = run(manager, "client", "net", "")?;
@@ -106,6 +115,9 @@ impl Swarm {
             run(manager, "first", "dockers", "")?,
             run(worker, "second", "dockers", "")?,
         ];
+        let quickly =
+            "--replicas 2 --update-order start-first --update-parallelism 0 --update-monitor 1ms";
+        nodes.run_task(worker, "other", &format!("--network net {quickly}"))?;
         let vip = nodes.vip(SERVICE, &network)?;
         if agent.is_none() && ipvs::is_missing() {
             ipvs::imitate_vip(lab, &network, vip, server_ip)?;
@@ -139,6 +151,29 @@ impl Swarm {
             Bystander::Node => ([&outside.ns, &node.ns], (node.ip, PORT).into()),
             Bystander::DockersOverlay => ([first, second], (*ip, PORT).into()),
         }
+    }
+
+    /// 768 names of the services, which all resolve in the client's task.
+    pub fn many_names() -> Vec<String> {
+        let aliases = ALIASED.into_iter().flat_map(aliases_of);
+        let short = aliases.flat_map(|alias| [format!("tasks.{alias}"), alias]);
+        short
+            .flat_map(|name| [format!("{name}.net"), name])
+            .collect()
+    }
+
+    /// Has Swarm replace the two tasks of another service during `measure`. Returns when the old ones have ended.
+    pub fn during_update<T>(&self, measure: impl FnOnce() -> Result<T>) -> Result<T> {
+        let (
+            Nodes {
+                manager, worker, ..
+            },
+            list,
+        ) = (&self.nodes, "ps -q -f name=other");
+        let old = poll(worker, list, |ids| ids.lines().count() == 2)?;
+        manager.docker("service update -d --no-resolve-image --force other")?;
+        let result = measure()?;
+        poll(worker, list, |ids| ids.lines().all(|id| !old.contains(id))).map(|_| result)
     }
 
     /// The output of `status --json` on both nodes.
@@ -212,6 +247,11 @@ impl Nodes {
         let vip = vips.find(|vip| vip["NetworkID"] == network_id);
         ipvs::address(&vip.context("the service has no VIP")?["Addr"])
     }
+}
+
+/// Short ones, because Docker's gossip needs a task's record to fit in a datagram.
+fn aliases_of(service: &str) -> impl Iterator<Item = String> {
+    (0..ALIASES).map(|number| format!("{}{number}", &service[..1]))
 }
 
 /// Repeats a Docker command until `is_done` accepts its output, and returns that output.

@@ -1,4 +1,4 @@
-//! What cargo adds to the command line of a benchmark.
+//! The arguments that benchmarks share, most of which cargo adds.
 
 use clap::Args;
 
@@ -10,6 +10,9 @@ pub struct CargoArgs {
     /// Everything once, quickly
     #[arg(long)]
     test: bool,
+    /// All cases, at full size
+    #[arg(long)]
+    pub long: bool,
     /// Whether cargo only asks what there is.
     #[arg(long, hide = true)]
     pub list: bool,

@@ -8,6 +8,7 @@
 
 pub mod cargo;
 pub mod process;
+pub mod verdict;
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -59,11 +60,13 @@ pub fn require_root() -> bool {
     is_root
 }
 
-/// Criterion, set so that all benches together take a few minutes.
+/// Criterion, set so that the many short benchmarks together take about a minute.
 pub fn criterion() -> Criterion {
     Criterion::default()
-        .warm_up_time(Duration::from_millis(200))
-        .measurement_time(Duration::from_secs(1))
+        .without_plots()
+        .nresamples(10_000)
+        .warm_up_time(Duration::from_millis(100))
+        .measurement_time(Duration::from_millis(500))
         .configure_from_args()
 }
 
@@ -110,6 +113,7 @@ pub fn endpoint(name: &str, ip: Ipv4Addr) -> Endpoint {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     }
 }
 

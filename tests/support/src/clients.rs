@@ -16,8 +16,10 @@ use crate::{NameServer, Ns};
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// The time between two messages on a long-lived connection.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a connection may still take to deliver its messages when the event is over.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a connection may still take to deliver its messages when the event is over. TCP doubles its pauses, so
+/// after an outage of 30 s, its next retransmission is 23 s away.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(25);
 /// A client stops by itself after this time.
 const LIFETIME: Duration = Duration::from_secs(900);
 /// How many connections are tried until each task has one.
@@ -119,7 +121,7 @@ impl Connections {
         let streams = ns.within(|| {
             let mut streams = BTreeMap::new();
             for turn in 0..ATTEMPTS {
-                let (stream, mut name) = (target.connect(turn, RECOVERY_TIMEOUT)?, String::new());
+                let (stream, mut name) = (target.connect(turn, CONNECT_TIMEOUT)?, String::new());
                 BufReader::new(&stream).read_line(&mut name)?;
                 streams.insert(name, stream);
                 if streams.len() == tasks {
@@ -215,6 +217,7 @@ fn converse(mut stream: TcpStream, stopped: &Receiver<()>) -> Result<()> {
         stream.write_all(b".")?;
         sent += 1;
     }
+    stream.set_read_timeout(Some(RECOVERY_TIMEOUT))?;
     Ok(stream.read_exact(&mut vec![0; sent])?)
 }
 

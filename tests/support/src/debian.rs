@@ -12,7 +12,7 @@ use crate::process::{Background, search_path, wait_until};
 const VARIABLE: &str = "OVERLAY_DP_ENGINES";
 const STARTING: Duration = Duration::from_secs(10);
 /// The mount namespace ends after this time.
-const AT_MOST_SECONDS: u32 = 3600;
+const AT_MOST_SECONDS: u32 = 4 * 3600;
 
 /// Shell script that makes a directory tree its root, with this machine's mounts in it. Nothing of
 /// that is visible outside.

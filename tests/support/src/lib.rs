@@ -17,6 +17,7 @@
 //! Tests of single crates use a [`TempNs`] in place of a whole [`Lab`]. The crate `overlay-frames` builds frames.
 
 mod agent;
+pub mod bpf;
 mod clients;
 mod cluster;
 pub mod cni;
@@ -26,6 +27,7 @@ mod docker;
 mod faults;
 mod fixture;
 mod flows;
+mod hooks;
 pub mod http;
 mod icmp;
 mod iperf;

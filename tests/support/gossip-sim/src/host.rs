@@ -226,6 +226,7 @@ impl Node {
             network_id: (self.format >= Format::SIGNED).then(|| network.id()),
             swarm_vip: None,
             assigned: None,
+            task_spec: None,
         };
         (name.to_owned(), endpoint)
     }

@@ -1,5 +1,6 @@
-//! Sends and drops XDP frames with two programs of a few instructions, loaded by bpf(2) itself.
+//! Sends, redirects and drops frames with programs of a few instructions, loaded by bpf(2) itself.
 //! (aya loads programs from object files, and these are too small to be compiled.)
+#![allow(unsafe_code)]
 
 use std::ffi::c_long;
 use std::io;
@@ -18,12 +19,17 @@ const PROG_TYPE_SCHED_CLS: u32 = 3;
 const PROG_TYPE_XDP: u32 = 6;
 const ATTACH_XDP: u32 = 37;
 const ATTACH_TCX_INGRESS: u32 = 46;
+const ATTACH_TCX_EGRESS: u32 = 47;
+const F_BEFORE: u32 = 1 << 3;
 const XDP_FLAGS_DRV_MODE: u32 = 1 << 2;
 const XDP_DROP: i32 = 1;
 const XDP_PASS: i32 = 2;
 const XDP_TX: i32 = 3;
-const TC_ACT_OK: i32 = 0;
-const TC_ACT_SHOT: i32 = 2;
+/// The verdict that hands a frame to the kernel.
+pub const TC_ACT_OK: i32 = 0;
+/// The verdict that drops it.
+pub const TC_ACT_SHOT: i32 = 2;
+const FUNC_REDIRECT: i32 = 23;
 const MAP_TYPE_ARRAY: u32 = 2;
 const TEST_XDP_LIVE_FRAMES: u32 = 1 << 1;
 /// Frames per batch, as many as a NIC's driver handles at once.
@@ -114,10 +120,12 @@ impl Sender {
     }
 }
 
-/// Where a [`Sink`] is attached.
+/// Where a program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
+    /// Native XDP.
     Xdp,
+    /// tcx ingress.
     Tcx,
 }
 
@@ -131,33 +139,15 @@ impl Sink {
     /// Attaches to an interface in this thread's namespace. With native XDP, a veth copies what
     /// doesn't arrive as an XDP frame with enough headroom; with tcx, it builds an skb from what does.
     pub fn attach(ifindex: u32, hook: Hook, frame_len: usize) -> Result<Sink> {
-        #[repr(C)]
-        struct Link {
-            prog_fd: i32,
-            target_ifindex: u32,
-            attach_type: u32,
-            flags: u32,
-            more: [u64; 6],
-        }
         let counter = counter()?;
-        let (kind, attach_type, flags) = match hook {
-            Hook::Xdp => (PROG_TYPE_XDP, ATTACH_XDP, XDP_FLAGS_DRV_MODE),
-            Hook::Tcx => (PROG_TYPE_SCHED_CLS, ATTACH_TCX_INGRESS, 0),
-        };
-        let program = load(kind, &swallow(hook, i32::try_from(frame_len)?, &counter))?;
-        let mut link = Link {
-            prog_fd: program.as_raw_fd(),
-            target_ifindex: ifindex,
-            attach_type,
-            flags,
-            more: [0; 6],
-        };
-        // SAFETY: the attribute has no pointers.
-        let link = unsafe { bpf(LINK_CREATE, &mut link) };
-        let link = link.with_context(|| format!("attaching a sink by {hook:?}"))?;
+        let link = attach(
+            ifindex,
+            hook,
+            &swallow(hook, i32::try_from(frame_len)?, &counter),
+        )?;
         Ok(Sink {
             counter,
-            _link: owned(link),
+            _link: link,
         })
     }
 
@@ -184,6 +174,54 @@ impl Sink {
         unsafe { bpf(MAP_LOOKUP_ELEM, &mut lookup) }.context("reading a sink's count")?;
         Ok(value)
     }
+}
+
+/// Redirects all that arrives on one interface of this thread's namespace to another, until the result is dropped.
+pub fn redirect(from: u32, hook: Hook, to: u32) -> Result<OwnedFd> {
+    let call = instruction(0x85, 0, 0, 0, FUNC_REDIRECT);
+    attach(from, hook, &[mov(1, to.try_into()?), mov(2, 0), call, EXIT])
+}
+
+/// Ends an interface's tcx chain before its other programs, as a firewall does, until the result is dropped.
+pub fn end_chain(ifindex: u32, is_egress: bool, verdict: i32) -> Result<OwnedFd> {
+    let program = load(PROG_TYPE_SCHED_CLS, &[mov(0, verdict), EXIT])?;
+    let attach_type = if is_egress {
+        ATTACH_TCX_EGRESS
+    } else {
+        ATTACH_TCX_INGRESS
+    };
+    link(&program, ifindex, attach_type, F_BEFORE)
+}
+
+/// Loads and attaches a program, and returns its link.
+fn attach(ifindex: u32, hook: Hook, program: &[u64]) -> Result<OwnedFd> {
+    let (kind, attach_type, flags) = match hook {
+        Hook::Xdp => (PROG_TYPE_XDP, ATTACH_XDP, XDP_FLAGS_DRV_MODE),
+        Hook::Tcx => (PROG_TYPE_SCHED_CLS, ATTACH_TCX_INGRESS, 0),
+    };
+    link(&load(kind, program)?, ifindex, attach_type, flags)
+}
+
+fn link(program: &OwnedFd, ifindex: u32, attach_type: u32, flags: u32) -> Result<OwnedFd> {
+    #[repr(C)]
+    struct Link {
+        prog_fd: i32,
+        target_ifindex: u32,
+        attach_type: u32,
+        flags: u32,
+        more: [u64; 6],
+    }
+    let mut link = Link {
+        prog_fd: program.as_raw_fd(),
+        target_ifindex: ifindex,
+        attach_type,
+        flags,
+        more: [0; 6],
+    };
+    // SAFETY: the attribute has no pointers.
+    let link = unsafe { bpf(LINK_CREATE, &mut link) };
+    let link = link.context("attaching a program")?;
+    Ok(owned(link))
 }
 
 /// An array map with one counter.
@@ -213,6 +251,8 @@ fn load(kind: u32, program: &[u64]) -> Result<OwnedFd> {
         insn_cnt: u32,
         insns: u64,
         license: u64,
+        log_and_flags: [u64; 3],
+        name: [u8; 16],
     }
     let license = c"Apache-2.0";
     let mut load = Load {
@@ -220,10 +260,12 @@ fn load(kind: u32, program: &[u64]) -> Result<OwnedFd> {
         insn_cnt: u32::try_from(program.len())?,
         insns: program.as_ptr() as u64,
         license: license.as_ptr() as u64,
+        log_and_flags: [0; 3],
+        name: *b"lab_program\0\0\0\0\0",
     };
     // SAFETY: `insns` points at `insn_cnt` instructions of 8 bytes, `license` at a string with a
     // NUL at its end; both outlive the call, and the kernel only reads them.
-    let fd = unsafe { bpf(PROG_LOAD, &mut load) }.context("loading a program of this bench")?;
+    let fd = unsafe { bpf(PROG_LOAD, &mut load) }.context("loading a program of the lab")?;
     Ok(owned(fd))
 }
 
