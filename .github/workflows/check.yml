@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [basic, lint, extended]
+        tier: [basic, lint, extended, slow]
     timeout-minutes: 90
     runs-on: ubuntu-24.04
     container:

@@ -14,8 +14,8 @@ jobs:
       fail-fast: false
       matrix:
         # The tier kubernetes needs cgroup v1, which GitHub's runners don't have.
-        tier: [advisories, ebpf, image, install, tutorial, from-0.1.0, from-0.2.0, from-0.3.0, from-0.4.0, from-0.5.0,
-          chaos, swarm-chaos, losses, fuzz, minimal-kernel, machines, machines-upgrade, machines-swarm,
+        tier: [advisories, ebpf, bench, image, install, tutorial, from-0.1.0, from-0.2.0, from-0.3.0, from-0.4.0, from-0.5.0, from-0.6.0,
+          chaos, swarm-chaos, migrations, reference, losses, fuzz, minimal-kernel, machines, machines-upgrade, machines-swarm,
           machines-install, arm64, dist]
     timeout-minutes: 240
     runs-on: ubuntu-24.04

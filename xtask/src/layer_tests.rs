@@ -41,6 +41,11 @@ fn parts_import_only_from_lower_layers() {
         ),
         ("The cluster", "cluster", "identity"),
         ("Docker's driver", "docker", "replacement | wire"),
+        (
+            "Swarm's commands",
+            "swarm",
+            "address | docker_config | host_access | image | test_objects",
+        ),
     ] {
         let (layers, src) = (
             layers(heading),
@@ -69,14 +74,16 @@ fn parts_import_only_from_lower_layers() {
 }
 
 #[test]
-fn the_agents_drawing_has_all_its_modules() {
-    let drawn = layers("The agent").concat();
-    for entry in fs::read_dir(root().join("overlay-dp/crates/agent/src")).unwrap() {
-        let name = entry.unwrap().file_name().into_string().unwrap();
-        let name = name.trim_end_matches(".rs");
-        assert!(
-            drawn.contains(&name) || ["lib", "samples"].contains(&name),
-            "{name}"
-        );
+fn the_drawings_have_all_modules() {
+    for (heading, dir) in [("The agent", "agent"), ("Swarm's commands", "swarm")] {
+        let drawn = layers(heading).concat();
+        for entry in fs::read_dir(root().join(format!("overlay-dp/crates/{dir}/src"))).unwrap() {
+            let name = entry.unwrap().file_name().into_string().unwrap();
+            let name = name.trim_end_matches(".rs");
+            assert!(
+                drawn.contains(&name) || ["lib", "samples"].contains(&name),
+                "{name}"
+            );
+        }
     }
 }

@@ -50,7 +50,7 @@ enum Task {
     /// Unpack today's Docker and podman, which some tests run
     BuildEngines,
     /// Build all, run two hosts with an overlay network on this machine, check it, remove it
-    Demo(DemoArgs),
+    Demo(demo::Options),
     /// The basic tests: all of the libraries, and with sudo the eBPF programs and each feature end to end
     Test(TestArgs),
     /// Run 'cargo bench', with sudo for its labs
@@ -103,22 +103,6 @@ enum Task {
 }
 
 #[derive(Args)]
-struct DemoArgs {
-    /// Leave the lab running, and say how to enter it
-    #[arg(long)]
-    keep: bool,
-    /// Remove the labs that --keep has left
-    #[arg(long, conflicts_with_all = ["keep", "datapath"])]
-    remove: bool,
-    /// Which hooks to use: auto, xdp or tcx
-    #[arg(long)]
-    datapath: Option<String>,
-    /// The user has built the agent, and this process is root
-    #[arg(long, hide = true)]
-    built: bool,
-}
-
-#[derive(Args)]
 struct FuzzArgs {
     /// One target only [default: all of them, one after the other]
     target: Option<String>,
@@ -160,9 +144,12 @@ struct TestArgs {
     /// Unit tests alone
     #[arg(long)]
     quick: bool,
-    /// The tests that are otherwise left out: more scenarios, upgrades, other kernels; needs Debian 12
+    /// The tests that CI adds: more scenarios, upgrades, other kernels; needs Debian 12
     #[arg(long, conflicts_with = "quick")]
     extended: bool,
+    /// The remaining tests, which take minutes each; needs Debian 12
+    #[arg(long, conflicts_with_all = ["quick", "extended"])]
+    slow: bool,
 }
 
 fn main() -> ExitCode {
@@ -189,11 +176,10 @@ fn run(task: Task) -> anyhow::Result<bool> {
             engines::VARIABLE,
             engines::build()?.display()
         ),
-        Task::Demo(args) if !args.built => return demo::build_and_run(!args.remove),
-        Task::Demo(args) if args.remove => demo::remove(),
-        Task::Demo(args) => return demo::run(args.datapath.as_deref(), args.keep),
+        Task::Demo(options) => return demo::run(&options),
         Task::Test(args) if args.quick => return test::unit(),
         Task::Test(args) if args.extended => return test::extended(),
+        Task::Test(args) if args.slow => return test::slow(),
         Task::Test(_) => return test::basic(),
         // The parser drops a leading `--`, which cargo needs.
         Task::Bench { .. } => return bench::run(&Vec::from_iter(std::env::args().skip(2))),

@@ -66,6 +66,12 @@ pub const LAB: [Package; 10] = [
     package("nftables", "nft", "the firewalls of labs"),
 ];
 
+/// Programs that the benchmarks need in addition to [`LAB`].
+pub const BENCHMARKS: [Package; 2] = [
+    package("nginx-light", "nginx", "serves HTTP, only in labs"),
+    package("wrk", "wrk", "sends HTTP requests"),
+];
+
 /// Programs that the Kubernetes cluster needs in addition to [`ENGINES`].
 pub const KUBERNETES: [Package; 2] = [
     package("openssl", "openssl", "makes the API server's certificate"),

@@ -13,7 +13,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 
-use crate::process::{AGENT_AS_TESTED, cargo, git, output, root, run, step};
+use crate::process::{AGENT_AS_TESTED, cargo, git, output, root, run, step, tools};
 
 /// The environment variable that tells tests the path of the binary.
 pub const VARIABLE: &str = "OVERLAY_DP_PREVIOUS_BIN";
@@ -32,9 +32,11 @@ pub enum Release {
     Fourth,
     #[value(name = "0.5.0")]
     Fifth,
-    #[default]
     #[value(name = "0.6.0")]
     Sixth,
+    #[default]
+    #[value(name = "0.7.0")]
+    Seventh,
 }
 
 impl Release {
@@ -47,6 +49,7 @@ impl Release {
             Release::Fourth => "16816d0bdab2d5c2d154c83dba2492de98e8c81a",
             Release::Fifth => "9a09346f32f66c73ad931e2babbb6a86d912d31f",
             Release::Sixth => "4cb717dc712f7bd4800ef4409cfd7b017f38a06c",
+            Release::Seventh => "05d8d15f16a966f5435020be803acdc5ddc462d4",
         }
     }
 
@@ -67,7 +70,8 @@ tokio = { version = "*", features = ["test-util"] }
             | Release::Third
             | Release::Fourth
             | Release::Fifth
-            | Release::Sixth => "",
+            | Release::Sixth
+            | Release::Seventh => "",
         }
     }
 
@@ -77,14 +81,15 @@ tokio = { version = "*", features = ["test-util"] }
     }
 }
 
-/// Builds a released agent, unless it is there.
+/// Builds a released agent, unless it is among the [`tools`].
 ///
 /// # Errors
 /// Returns an error if git doesn't have its commit, or if it can't be built.
 pub fn build(release: Release) -> Result<PathBuf> {
     let commit = release.commit();
     let dir = root().join("target/previous");
-    let binary = dir.join(&commit[..7]).join("overlay-dp");
+    let kept = tools()?.join("released").join(&commit[..7]);
+    let binary = kept.join("overlay-dp");
     if binary.exists() {
         return Ok(binary);
     }
@@ -114,9 +119,9 @@ pub fn build(release: Release) -> Result<PathBuf> {
         .env("CARGO_PROFILE_DEV_DEBUG", "0"))?;
     let copy = |from: &Path| -> Result<()> {
         // An interrupted copy must not pass for the agent.
-        let partial = dir.join("partial");
+        let partial = kept.join(format!("partial-{}", std::process::id()));
+        fs::create_dir_all(&kept)?;
         fs::copy(from, &partial)?;
-        fs::create_dir_all(dir.join(&commit[..7]))?;
         Ok(fs::rename(&partial, &binary)?)
     };
     copy(&target.join("debug/overlay-dp")).context("can't keep the agent")?;

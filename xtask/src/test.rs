@@ -1,4 +1,4 @@
-//! `test`: the basic tests, which run on any current Linux, and the extended ones, which CI adds.
+//! `test`: the basic tests, which run on any current Linux, the extended ones, which CI adds, and the slow ones.
 
 mod nextest;
 
@@ -10,13 +10,25 @@ use anyhow::{Result, ensure};
 
 use crate::previous::{self, Release};
 use crate::process::{cargo, find_program, is_root, run, step, timed};
-use crate::{cargo_tools, ebpf, engines, packages, sudo};
+use crate::{cargo_tools, demo, ebpf, engines, packages, sudo};
 use nextest::{Nextest, Selection, Test};
 
 /// Cargo's arguments for all test programs, including those that plain `cargo test` omits.
 const ALL_PROGRAMS: [&str; 3] = ["--lib", "--bins", "--test=*"];
 /// Modules of the end-to-end tests that are about no single feature.
 const ONLY_EXTENDED: [&str; 4] = ["chaos", "kernels", "long_run", "options"];
+/// The prefixes of the end-to-end tests that don't fit in CI's hour on two cores. Tests of README's commands
+/// don't belong here.
+const SLOW: [&str; 8] = [
+    "chaos::disasters_",
+    "cluster::kills::",
+    "cluster::large::",
+    "docker::swarm::availability::",
+    "docker::swarm::chaos::services_",
+    "docker::swarm::plain_migration::",
+    "kernels::linux_6_12",
+    "options::",
+];
 
 /// Runs the unit tests. Returns whether they have passed.
 ///
@@ -61,39 +73,62 @@ pub fn basic() -> Result<bool> {
         "add a test of '{}' to the default-filter in .ci/nextest.toml",
         uncovered.unwrap_or_default()
     );
-    let count = |selection| {
-        tests
-            .iter()
-            .filter(|test| test.selection == selection)
-            .count()
-    };
+    let (slow, extended): (Vec<_>, Vec<_>) = tests
+        .iter()
+        .filter(|test| test.selection == Selection::FilteredOut)
+        .partition(|test| SLOW.iter().any(|prefix| test.name.starts_with(prefix)));
     runner.run(
         &tests,
         &format!(
             "left out:
     cargo xtask lint               formatting, clippy and rustdoc
     cargo xtask test --extended    doc tests, and {} tests: more scenarios, upgrades, other kernels
+    cargo xtask test --slow        {} tests that take minutes each
     cargo xtask tiers              the long tiers of a release",
-            count(Selection::FilteredOut)
+            extended.len(),
+            slow.len()
         ),
     )
 }
 
-/// Runs the tests that [`basic`] leaves out. Returns whether they have passed.
+/// Runs the tests that [`basic`] and [`slow`] leave out. Returns whether they have passed.
 ///
 /// # Errors
 /// Returns an error if something that they need is missing, or doesn't compile.
 pub fn extended() -> Result<bool> {
-    let mut runner = Nextest::new(&ALL_PROGRAMS)?.filter("not default()");
+    let mut runner =
+        Nextest::new(&ALL_PROGRAMS)?.filter(&format!("not (default() | {})", slow_filter()));
     runner.env = prepare(Some(Release::default()))?;
     let tests = runner.build()?;
     timed("doc tests", || {
         run(cargo().args(["test", "--quiet", "--workspace", "--doc"]))
     })?;
+    timed("the demo", demo::check_readme)?;
+    timed("one short round of each benchmark", || {
+        run(cargo().args(["test", "--quiet", "--workspace", "--bench=*"]))
+    })?;
     runner.run(
         &tests,
-        "left out: the tests of 'cargo xtask test', and the long tiers of 'cargo xtask tiers'",
+        &format!(
+            "left out: 'cargo xtask test', the long tiers of 'cargo xtask tiers', and \
+             'cargo xtask test --slow':\n    {}*",
+            SLOW.join("*\n    ")
+        ),
     )
+}
+
+/// Runs the [`SLOW`] tests. Returns whether they have passed.
+///
+/// # Errors
+/// Same as [`extended`].
+pub fn slow() -> Result<bool> {
+    let mut runner = Nextest::new(&ALL_PROGRAMS)?.filter(&slow_filter());
+    runner.env = prepare(Some(Release::default()))?;
+    runner.run(&runner.build()?, "only the slow tests have run")
+}
+
+fn slow_filter() -> String {
+    format!("(binary(e2e) & test(/^({})/))", SLOW.join("|"))
 }
 
 /// Runs the end-to-end tests whose names begin with `prefix`, including ignored ones, one at a time.
@@ -128,6 +163,7 @@ fn prepare(release: Option<Release>) -> Result<Vec<(&'static str, OsString)>> {
             &packages::LAB,
             &packages::BASIC_TESTS,
             &packages::EXTENDED_TESTS,
+            &packages::BENCHMARKS,
             &packages::DEB,
             &packages::KERNELS,
             &packages::ENGINES,

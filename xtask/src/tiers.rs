@@ -41,12 +41,17 @@ enum Action {
 /// The test that counts what clients lose beside Docker's driver.
 const LOSSES: &str = "docker::swarm::chaos::installed::losses::beside";
 
+/// The upgrade tests, and those that need a release with an older relay and without `--all-hosts`.
+const FROM_SIXTH: &str =
+    "(upgrade::|seeing::all_hosts::a_host_of|docker::swarm::install::released::)";
+
 type Tier = (&'static str, Action);
 
-const TIERS: [Tier; 25] = [
+const TIERS: [Tier; 30] = [
     ("basic", Task("test")),
     ("lint", Task("lint")),
     ("extended", Task("test --extended")),
+    ("slow", Task("test --slow")),
     (
         "advisories",
         Call(|| release::check_dependencies(&["advisories"]).map(|()| true)),
@@ -55,6 +60,7 @@ const TIERS: [Tier; 25] = [
         "ebpf",
         Call(|| ebpf::lint().and_then(|()| ebpf::reproduce()).map(|()| true)),
     ),
+    ("bench", Task("bench")),
     ("image", Call(image)),
     (
         "install",
@@ -66,11 +72,14 @@ const TIERS: [Tier; 25] = [
     ("from-0.3.0", UpgradeFrom(Release::Third)),
     ("from-0.4.0", UpgradeFrom(Release::Fourth)),
     ("from-0.5.0", UpgradeFrom(Release::Fifth)),
+    ("from-0.6.0", UpgradeFrom(Release::Sixth)),
     ("chaos", Call(|| chaos("chaos::", Some(Release::default())))),
     (
         "swarm-chaos",
         Call(|| chaos("docker::swarm::chaos::(installed::)?[a-z_]+$", None)),
     ),
+    ("migrations", Call(migrations)),
+    ("reference", Call(reference)),
     ("losses", Call(|| test::on_demand(LOSSES, None, &[]))),
     ("fuzz", Task("fuzz")),
     ("kubernetes", Call(kubernetes)),
@@ -172,6 +181,7 @@ impl Action {
                     .status()?
                     .success())
             }
+            UpgradeFrom(Release::Sixth) => test::on_demand(FROM_SIXTH, Some(Release::Sixth), &[]),
             UpgradeFrom(release) => test::on_demand("upgrade::", Some(release), &[]),
             Call(function) => function(),
         }
@@ -192,15 +202,40 @@ fn tutorial() -> Result<bool> {
     test::on_demand("docker::swarm::production::", None, &[])
 }
 
-/// Runs ten minutes of chaos. Each commit has its own seed, so a failure can be repeated.
+/// Runs ten minutes of chaos.
 fn chaos(tests: &str, release: Option<Release>) -> Result<bool> {
-    let seed = u32::from_str_radix(&clean_commit()?[..6], 16)?;
+    let seed = commit_seed()?;
     step(format!("OVERLAY_DP_CHAOS_SEED={seed}"));
     let env = [
         ("OVERLAY_DP_CHAOS_SECONDS", "600".into()),
         ("OVERLAY_DP_CHAOS_SEED", seed.to_string()),
     ];
     test::on_demand(tests, release, &env)
+}
+
+/// Moves 100 generated stacks to our driver and back, on three nodes.
+fn migrations() -> Result<bool> {
+    let env = [
+        ("OVERLAY_DP_FIRST_SEED", commit_seed()?.to_string()),
+        ("OVERLAY_DP_SEEDS", "100".into()),
+        ("OVERLAY_DP_NODES", "3".into()),
+    ];
+    test::on_demand("docker::swarm::generated::", None, &env)
+}
+
+/// Compares names and ports with those of Docker's driver, over at least 1,000 operations.
+fn reference() -> Result<bool> {
+    let env = [
+        ("OVERLAY_DP_FIRST_SEED", commit_seed()?.to_string()),
+        ("OVERLAY_DP_SEEDS", "24".into()),
+        ("OVERLAY_DP_OPERATIONS", "42".into()),
+    ];
+    test::on_demand("docker::swarm::reference::", None, &env)
+}
+
+/// Each commit has its own seed, so a failure can be repeated.
+fn commit_seed() -> Result<u32> {
+    Ok(u32::from_str_radix(&clean_commit()?[..6], 16)?)
 }
 
 fn kubernetes() -> Result<bool> {
