@@ -315,4 +315,4 @@ spec:
         - name: config
           configMap:
             name: overlay-dp
-# Generated from ../helm by 'cargo xtask manifests': a2f0fa69265ac4eb
+# Generated from ../helm by 'cargo xtask manifests': 43c096ccd682219c

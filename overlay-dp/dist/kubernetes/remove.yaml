@@ -84,4 +84,4 @@ spec:
         - name: bpffs
           hostPath:
             path: /sys/fs/bpf
-# Generated from ../helm by 'cargo xtask manifests': 8c6b8b978eec0601
+# Generated from ../helm by 'cargo xtask manifests': 0fa49f4ad664b5ff

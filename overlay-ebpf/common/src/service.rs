@@ -129,12 +129,17 @@ pub fn choose<T: Tables + Slots, S: Sockets>(
     let mut has_port = false;
     if table.find(scratch) {
         // A SYN may be a retransmission, so it keeps the port.
-        has_port =
-            scratch.entry.state.is_open() && ip_eq(&scratch.entry.peer.ip, &scratch.target.ip);
+        let is_same = ip_eq(&scratch.entry.peer.ip, &scratch.target.ip);
+        has_port = scratch.entry.state.is_open() && is_same;
         if has_port {
             scratch.target.port = scratch.entry.peer.port;
         }
         table.remove(scratch);
+        // The agent resets the connection, because a policy may drop another backend's reset.
+        // Without an agent, the retransmission goes to that backend.
+        if !is_same && scratch.packet.flow.is_tcp() && !scratch.packet.is_syn() {
+            return Ok(false);
+        }
     }
     if mac_eq(&scratch.target.mac, scratch.src_mac()) {
         scratch.target.port = [0; 2];

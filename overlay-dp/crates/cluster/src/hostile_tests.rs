@@ -114,6 +114,7 @@ fn endpoint(network: &Network, name: &str, offset: u32) -> Endpoint {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     }
 }
 

@@ -14,6 +14,8 @@ pub enum Health {
     Failing,
     /// It was failing or draining, and its host's agent is silent. A host that shuts down leaves such tasks.
     FailingUnconfirmed,
+    /// Docker Swarm has taken it out of its service.
+    Withdrawn,
     /// Its host doesn't answer.
     Unreachable,
 }
@@ -21,9 +23,10 @@ pub enum Health {
 impl Health {
     /// The health that the task's host has announced.
     pub fn of(endpoint: &Endpoint) -> Health {
-        match endpoint.unready {
-            true => Health::Failing,
-            false => Health::Passing,
+        match &endpoint.task_spec {
+            Some(spec) if spec.is_withdrawn => Health::Withdrawn,
+            _ if endpoint.unready => Health::Failing,
+            _ => Health::Passing,
         }
     }
 
@@ -67,6 +70,14 @@ impl<T> FromIterator<(T, Health)> for BackendSet<T> {
 }
 
 impl<T> BackendSet<T> {
+    /// Converts the tasks, and leaves out those without a result. The others are ranked among themselves.
+    pub fn filter_map<U>(&self, convert: impl Fn(&T) -> Option<U>) -> BackendSet<U> {
+        let tasks = self.tasks.iter();
+        tasks
+            .filter_map(|(task, health)| Some((convert(task)?, *health)))
+            .collect()
+    }
+
     /// Drains all other tasks, if one of those that match passes its health check.
     pub fn prefer(&mut self, is_preferred: impl Fn(&T) -> bool) {
         let passes =
@@ -86,7 +97,7 @@ impl<T> BackendSet<T> {
     pub fn states(&self, protocol: Protocol) -> impl Iterator<Item = (&T, State)> {
         self.tasks.iter().map(move |(task, health)| {
             let state = match (health, protocol) {
-                (Health::Unreachable, Protocol::Tcp) => State::Draining,
+                (Health::Withdrawn, _) | (Health::Unreachable, Protocol::Tcp) => State::Draining,
                 // A UDP client never reconnects, so it would send to a dead task for ever.
                 (Health::Unreachable, Protocol::Udp) => State::Gone,
                 // Even failing tasks are ready if none is better: their check may itself be wrong.
@@ -120,6 +131,17 @@ mod tests {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             assert_eq!(states(&[Passing, Failing], protocol), [Ready, Draining]);
             assert_eq!(states(&[Failing, Failing], protocol), [Ready, Ready]);
+        }
+    }
+
+    #[test]
+    fn a_withdrawn_task_drains_even_if_it_is_the_last() {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            assert_eq!(states(&[Health::Withdrawn], protocol), [Draining]);
+            assert_eq!(
+                states(&[Health::Withdrawn, Failing], protocol),
+                [Draining, Ready]
+            );
         }
     }
 

@@ -55,7 +55,7 @@ impl Format {
     /// The first in which the endpoints of Swarm need no lease.
     pub const UNLEASED: Format = Format(10);
     /// The latest format.
-    pub const LATEST: Format = Format(10);
+    pub const LATEST: Format = Format(11);
 
     /// Returns `None` if this version of the program doesn't know the format.
     pub fn known(number: u16) -> Option<Format> {
@@ -82,7 +82,8 @@ impl Format {
             7 => "0.2.0",
             8 => "0.3.0",
             9 => "0.4.0",
-            _ => "0.5.0",
+            10 => "0.5.0",
+            _ => "0.8.0",
         }
     }
 }

@@ -17,5 +17,6 @@ pub mod model;
 pub mod multicast;
 pub mod policy;
 pub mod rules;
+pub mod shell;
 pub mod slowpath;
 pub mod tables;

@@ -12,6 +12,7 @@ mod nat_traversal;
 pub mod placeholder;
 mod service;
 mod swarm;
+mod task_spec;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -35,6 +36,7 @@ pub use service::{
     Balancing, EndpointMode, PortCount, PortSelector, Protocol, Service, ServicePort,
 };
 pub use swarm::{FormerPorts, INGRESS_LABEL, Ingress, SWARM_LABEL, SwarmService};
+pub use task_spec::TaskSpec;
 
 /// A network: one L2 segment. Every host of the cluster knows all networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -295,6 +297,10 @@ pub struct Endpoint {
     /// of several with the same address, the latest counts.
     #[serde(default, with = "Hint::<10>")]
     pub assigned: Option<u64>,
+    /// Set for a task of Docker Swarm once it has been ready. Releases up to 0.7.0 don't set it, so their
+    /// tasks count as having their services' current ports and aliases.
+    #[serde(default, with = "Hint::<11>")]
+    pub task_spec: Option<Box<TaskSpec>>,
 }
 
 impl Endpoint {

@@ -158,6 +158,7 @@ pub fn stream_seeds() -> Vec<Vec<u8>> {
             network_id: None,
             swarm_vip: None,
             assigned: None,
+            task_spec: None,
         });
     }
     let group = |last| overlay_core::multicast::Group::new([239, 1, 1, last].into());

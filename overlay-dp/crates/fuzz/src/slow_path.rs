@@ -89,6 +89,7 @@ fn build() -> Result<Tables, overlay_core::tables::Error> {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     };
     for (ifindex, last) in [(1, A), (7, B)] {
         tables.port_up(ifindex, &endpoint(last))?;

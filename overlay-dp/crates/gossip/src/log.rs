@@ -43,14 +43,18 @@ fn well_formed(endpoint: &Endpoint) -> bool {
         // A router in Swarm's network may have no address.
         && (usize::from(!endpoint.router)..=MAX_IPS).contains(&endpoint.ips.len())
         && endpoint.aliases.len() <= MAX_ALIASES
+        && endpoint.task_spec.iter().all(|spec| spec.is_valid())
         && names.all(|name| check_name(name).is_ok())
 }
 
 /// Bytes: at least what an endpoint takes in a frame, and about what it takes in memory.
 pub(crate) fn cost(endpoint: &Endpoint) -> usize {
     let names = endpoint.aliases.iter().chain(&endpoint.service);
+    let spec = endpoint.task_spec.as_ref();
+    let names = names.chain(spec.into_iter().flat_map(|spec| spec.names()));
     let names = names.map(|name| name.len() + 32);
-    128 + endpoint.name.len() + endpoint.ips.len() * 18 + names.sum::<usize>()
+    let ports = spec.map_or(0, |spec| 96 + spec.ports.len() * 10);
+    128 + endpoint.name.len() + endpoint.ips.len() * 18 + names.sum::<usize>() + ports
 }
 
 /// The same for a list of groups.

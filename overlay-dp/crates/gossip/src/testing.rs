@@ -155,5 +155,6 @@ pub fn endpoint(network: &Network, offset: u32) -> Endpoint {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     }
 }

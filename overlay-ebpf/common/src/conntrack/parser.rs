@@ -168,6 +168,12 @@ impl Headers {
         self.has_header() && self.flow.is_tcp() && self.tcp_flags() & (tcp::RST | tcp::ACK) == 0
     }
 
+    /// Whether it resets a TCP connection.
+    #[inline(always)]
+    pub const fn is_reset(&self) -> bool {
+        self.has_header() && self.flow.is_tcp() && self.tcp_flags() & tcp::RST != 0
+    }
+
     /// Whether it is a SYN or a SYN-ACK.
     #[inline(always)]
     pub const fn is_handshake(&self) -> bool {

@@ -191,6 +191,7 @@ impl TestHost {
             network_id: None,
             swarm_vip: None,
             assigned: None,
+            task_spec: None,
         }
     }
 

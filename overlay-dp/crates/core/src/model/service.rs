@@ -115,16 +115,23 @@ impl Service {
         }
     }
 
-    /// One of the service's ports, with the target of the task at this offset of its network.
-    pub fn port_of_task(&self, port: ServicePort, offset: Option<u32>) -> ServicePort {
-        let mut versions = self.swarm.iter().flat_map(|swarm| &swarm.former);
-        let former =
-            offset.and_then(|offset| versions.find(|former| former.tasks.contains_key(&offset)));
-        let own = former.map(|former| ServicePort {
-            port: former.target(&port),
-            ..port
-        });
-        own.filter(ServicePort::is_valid).unwrap_or(port)
+    /// The ports that an unfinished update has taken from a service of Swarm. Its old tasks still have them.
+    pub fn removed_ports(&self) -> impl Iterator<Item = &ServicePort> {
+        let former = self.swarm.iter().flat_map(|swarm| &swarm.former);
+        let ports = former.take(1).flat_map(|former| &former.publish);
+        ports.filter(|port| {
+            port.is_valid() && self.publish.iter().all(|own| own.conflict(port).is_none())
+        })
+    }
+
+    /// The published ports, followed by the [removed ones](Service::removed_ports).
+    pub fn all_ports(&self) -> impl Iterator<Item = &ServicePort> {
+        self.publish.iter().chain(self.removed_ports())
+    }
+
+    /// Whether any port may lead to its tasks.
+    pub fn has_ports(&self) -> bool {
+        self.all_ports().next().is_some()
     }
 
     /// The VIPs that Swarm has assigned to it, by network.
@@ -180,6 +187,28 @@ impl ServicePort {
         let is_included =
             self.protocol == other.protocol && self.host_ports().contains(other.host_port);
         is_included.then(|| self.port.saturating_add(other.host_port - self.host_port))
+    }
+
+    /// Splits a range so that a part begins at each of these host ports, which are in ascending order.
+    pub fn split_at(self, starts: impl IntoIterator<Item = u16>) -> Vec<ServicePort> {
+        let (mut parts, mut rest) = (Vec::new(), self);
+        for start in starts {
+            let length = start.saturating_sub(rest.host_port);
+            if let Some(count) = PortCount::new(length)
+                && let Some(remaining) = PortCount::new(rest.count.get().saturating_sub(length))
+            {
+                parts.push(ServicePort { count, ..rest });
+                (rest.host_port, rest.port, rest.count) =
+                    (start, rest.port.saturating_add(length), remaining);
+            }
+        }
+        parts.push(rest);
+        parts
+    }
+
+    /// Splits a range into single ports.
+    pub fn singles(&self) -> Vec<ServicePort> {
+        self.split_at(self.host_port..=self.host_ports().last)
     }
 
     /// The lowest port of the hosts that both need.

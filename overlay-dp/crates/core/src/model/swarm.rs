@@ -57,7 +57,7 @@ pub struct SwarmService {
     /// Swarm's id, unless a host of release 0.4.0 has to read the copy.
     #[serde(default, with = "Since::<10>")]
     pub id: Option<String>,
-    /// The ports of the tasks that an update or rollback has yet to replace, if their targets differ.
+    /// The ports of earlier versions, whose tasks an update or rollback has yet to replace.
     #[serde(default, with = "Since::<10>")]
     pub former: Vec<FormerPorts>,
     /// A network that an update takes from it. Its ports also lead through that while tasks remain there.
@@ -73,7 +73,8 @@ pub struct SwarmService {
 pub struct FormerPorts {
     /// The ports of that version.
     pub publish: Vec<ServicePort>,
-    /// Swarm's ids of the tasks, by their offsets in the service's network.
+    /// Swarm's ids of the tasks, by their offsets in the service's network. Only releases up to 0.7.0 use
+    /// them: later ones have each task's [own ports](super::TaskSpec::ports).
     pub tasks: BTreeMap<u32, String>,
 }
 
@@ -82,13 +83,6 @@ impl FormerPorts {
     pub const MAX_VERSIONS: usize = 8;
     /// The maximum number of tasks of one version.
     pub const MAX_TASKS: usize = 1024;
-
-    /// These tasks' target for the first port of `current`. It is the current target if their
-    /// version didn't publish that port.
-    pub fn target(&self, current: &ServicePort) -> u16 {
-        let mut targets = self.publish.iter().filter_map(|own| own.target_of(current));
-        targets.next().unwrap_or(current.port)
-    }
 }
 
 impl SwarmService {

@@ -16,7 +16,7 @@ use super::emit::{Sink, sum};
 use super::limit::Limiter;
 use super::message::{HEAD_LEN, IpPair, PROTO_ICMP};
 use super::port::FromPort;
-use super::{icmp, query};
+use super::{icmp, query, reset};
 use crate::model::MacAddr;
 
 /// A packet to the gateway's MAC, with source and destination swapped for the reply.
@@ -72,8 +72,8 @@ pub(super) fn answer(
     }
 }
 
-/// Answers a frame to a service's MAC that can't go to a backend: a ping gets a reply, and an
-/// attempt to connect gets port unreachable.
+/// Answers a frame to a service's MAC that can't go to a backend: a ping gets a reply, an attempt to
+/// connect gets port unreachable, and an open TCP connection gets a reset.
 pub(super) fn answer_for_service(
     from: &FromPort<'_>,
     limiter: &mut Limiter,
@@ -100,6 +100,13 @@ pub(super) fn answer_for_service(
     }
     match to.protocol {
         PROTO_ICMP | PROTO_ICMPV6 => ping(from, &to, sink),
+        PROTO_TCP if let Some(header) = reset::header_of_open(to.message) => {
+            if !limiter.segment(from.ifindex, now) {
+                return Err(DropReason::UnknownDestination);
+            }
+            reset::send(from, to.ends, header, sink);
+            Ok(())
+        }
         // The agent is still writing the VIP's slots. The client's retransmission will find them.
         PROTO_TCP | PROTO_UDP if from.tables.has_slots(from.port.vni, asked) => {
             Err(DropReason::UnknownDestination)

@@ -16,7 +16,7 @@ use super::limit::Limiter;
 use super::message::Link;
 use super::snoop::Snooper;
 use super::view::{Bytes, View};
-use super::{Output, gateway, neighbour, too_big};
+use super::{Output, gateway, neighbour, test_frame, too_big};
 use crate::model::Network;
 use crate::tables::{MapUpdate, Tables};
 
@@ -80,7 +80,10 @@ impl<'a> FromPort<'a> {
             return Err(reason);
         }
         if self.dst == PROBE_MAC {
-            holders.answered(self, now, sink);
+            match test_frame::reply(self.inner, self.port.mac) {
+                Some(reply) => sink.send_to_port(self.ifindex, vni, &reply, None),
+                None => holders.answered(self, now, sink),
+            }
             return Ok(());
         }
         // A frame that was too big may have been truncated, so it can't be sent, whatever its
@@ -164,7 +167,9 @@ impl<'a> FromPort<'a> {
 
     /// The address that the frame asks for, if nobody is known to have it.
     pub fn unanswered(&self) -> Option<NeighbourKey> {
-        self.view.asked.filter(|_| self.view.answer.is_none())
+        self.view
+            .asked
+            .filter(|_| self.view.answer.is_none() && self.dst != PROBE_MAC)
     }
 
     /// The link-layer addresses for a reply from the gateway to the sender.

@@ -39,8 +39,8 @@ pub(super) struct Net {
     /// As it was when the network was last known.
     pub encryption: Encryption,
     pub entry: NetworkEntry,
-    /// The value is `None` for the gateway's MAC while there is no router port: it is not in the
-    /// FDB then.
+    /// The value is `None` for the gateway's MAC while there is no router port, and for an abandoned
+    /// task. These are not in the FDB.
     pub macs: Claims<MacAddr, Option<FdbEntry>>,
     pub ips: Claims<Ip16, NeighbourEntry>,
     /// Number of endpoints behind each VTEP, never 0.
@@ -129,10 +129,12 @@ impl Net {
                 Health::Passing
                 | Health::Unconfirmed
                 | Health::Failing
-                | Health::FailingUnconfirmed => 0,
+                | Health::FailingUnconfirmed
+                | Health::Withdrawn => 0,
             };
             let entry = match owner {
                 Owner::Gateway => self.gateway_entry(),
+                _ if new.is_abandoned => None,
                 _ => owner.fdb_entry().map(|entry| {
                     let policed =
                         matches!(owner, Owner::Port(port) if self.policed.contains(&port));
@@ -182,7 +184,7 @@ impl Net {
         }
     }
 
-    /// Sets a service's VIPs; none if the service is gone.
+    /// Sets a service's VIPs behind a MAC; none if they are gone.
     pub fn set_vips(
         &mut self,
         name: &str,
@@ -190,7 +192,7 @@ impl Net {
         seq: &mut u64,
         updates: &mut Updates,
     ) {
-        let old = self.services.vips_of(name);
+        let old = self.services.vips_of(name, mac);
         if old.map_or(ips.is_empty(), |old| old.is(mac, ips)) {
             return;
         }
@@ -198,7 +200,7 @@ impl Net {
             identity: identity(name),
             ..Record::new(mac, ips, old, seq)
         });
-        let (old, slots) = self.services.set_vips(name, new.clone());
+        let (old, slots) = self.services.set_vips(name, mac, new.clone());
         // A service's MAC may be in the maps only while its table is there.
         let (set, deleted): (Vec<_>, Vec<_>) = slots
             .into_iter()

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 
 use overlay_common::esp;
 use overlay_common::layout::{
@@ -15,7 +16,7 @@ use super::net::Net;
 use super::record::Record;
 use super::{MapContents, NetPolicies, NextHop, Tables};
 use crate::backends::{BackendSet, Health};
-use crate::model::{Balancing, MacAddr, Network, Vni};
+use crate::model::{Balancing, MacAddr, Network, TaskSpec, Vni};
 
 /// Where a MAC is, and who says so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,12 +162,31 @@ impl Tables {
         all.map(|(ip, health)| (ip_addr(ip), health)).collect()
     }
 
+    /// The addresses of Swarm's tasks that have their own specs, for one service or for all.
+    pub fn task_specs(
+        &self,
+        vni: Vni,
+        service: Option<&str>,
+    ) -> BackendSet<(IpAddr, Arc<TaskSpec>)> {
+        let nets = self.nets.get(&vni.get()).into_iter();
+        let all = nets.flat_map(|net| net.services.specs(service));
+        all.map(|(ip, spec, health)| ((ip_addr(ip), Arc::clone(spec)), health))
+            .collect()
+    }
+
+    /// Whether a service has any VIP in a network.
+    pub fn has_vips(&self, vni: Vni, service: &str) -> bool {
+        self.nets
+            .get(&vni.get())
+            .is_some_and(|net| net.services.has_vips(service))
+    }
+
     /// The VIPs that Swarm's tasks announce in a network, each with the task's health and the
     /// service's name in lower case.
     pub fn swarm_vips(&self, vni: Vni) -> BTreeSet<(Health, &str, IpAddr)> {
         let nets = self.nets.get(&vni.get()).into_iter();
         let all = nets.flat_map(|net| net.services.swarm_vips());
-        all.map(|(health, name, vip)| (health, name, ip_addr(vip)))
+        all.map(|(health, name, vip)| (health, name, ip_addr(&vip)))
             .collect()
     }
 
@@ -348,7 +368,7 @@ impl Tables {
                 Owner::Host(vtep) => Origin::Host(ip_addr(&vtep)),
             },
             effective,
-            installed: effective && net.active,
+            installed: effective && net.active && !record.is_abandoned,
             next_hop: owner
                 .vtep()
                 .and_then(|vtep| next_hop(self.vtep_entry(&vtep)?)),

@@ -1,12 +1,13 @@
 //! One endpoint's claims: its MAC and addresses, each with a sequence number.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use overlay_common::wire::{Ip16, ip16};
 
 use super::Error;
 use crate::backends::Health;
-use crate::model::{Endpoint, MacAddr};
+use crate::model::{Endpoint, MacAddr, TaskSpec};
 use crate::policy::identity;
 
 /// The most addresses that an endpoint may have.
@@ -27,6 +28,10 @@ pub(super) struct Record {
     pub health: Health,
     /// See [`Endpoint::swarm_vip`].
     pub swarm_vip: Option<Ip16>,
+    /// See [`Endpoint::task_spec`].
+    pub task_spec: Option<Arc<TaskSpec>>,
+    /// See [`Tables::abandon_tasks`](super::Tables::abandon_tasks).
+    pub is_abandoned: bool,
 }
 
 impl Record {
@@ -58,6 +63,8 @@ impl Record {
             router: false,
             health: Health::Passing,
             swarm_vip: None,
+            task_spec: None,
+            is_abandoned: false,
         }
     }
 
@@ -69,6 +76,7 @@ impl Record {
             router: endpoint.router,
             health: Health::of(endpoint),
             swarm_vip: endpoint.swarm_vip.map(ip16),
+            task_spec: endpoint.task_spec.clone().map(Arc::from),
             ..Record::new(endpoint.mac, &endpoint.ips, old, seq)
         }
     }
@@ -80,6 +88,12 @@ impl Record {
             && self.router == endpoint.router
             && self.health.with_silence(false) == Health::of(endpoint)
             && self.swarm_vip == endpoint.swarm_vip.map(ip16)
+            && self.task_spec.as_deref() == endpoint.task_spec.as_deref()
+    }
+
+    /// Whether it is a task of Docker Swarm that has been ready, and may still have connections.
+    pub fn is_serving_swarm_task(&self) -> bool {
+        !self.is_abandoned && (self.swarm_vip.is_some() || self.task_spec.is_some())
     }
 
     /// The same claims with new sequence numbers, so that they come last.

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use overlay_common::service::{Peer, SLOTS, STICKY, SlotKey};
-use overlay_common::wire::{Family, Ip16, UNSPECIFIED};
+use overlay_common::wire::{Family, Ip16, UNSPECIFIED, ip16};
 
 use super::claims::Owner;
 use super::record::Record;
 use super::updates::MapUpdate;
 use crate::backends::{BackendSet, Health};
 use crate::maglev;
-use crate::model::{Balancing, MacAddr, Vni};
+use crate::model::{Balancing, MacAddr, TaskSpec, Vni};
 
 #[derive(Debug)]
 pub(super) struct Services {
@@ -25,8 +25,9 @@ pub(super) struct Services {
 #[derive(Debug, Default)]
 struct Service {
     /// Claims for its VIPs, by the service's name as it was spelt; empty while only backends are
-    /// known. Release 0.1.0 allowed names that differ only in case.
-    vips: BTreeMap<Box<str>, Record>,
+    /// known. Release 0.1.0 allowed names that differ only in case. Swarm's tasks keep their VIP when
+    /// their service is created again, so a name may have several MACs.
+    vips: BTreeMap<(Box<str>, MacAddr), Record>,
     /// Backends by MAC, VTEP and claim. For a while, an endpoint that moves may be known behind both
     /// VTEPs, and one that was replaced beside its successor.
     backends: Backends,
@@ -43,6 +44,22 @@ struct Backend {
     ips: Box<[Ip16]>,
     health: Health,
     swarm_vip: Option<Ip16>,
+    spec: Option<Arc<TaskSpec>>,
+}
+
+impl Backend {
+    fn earlier_vips(&self) -> impl Iterator<Item = Ip16> {
+        self.spec
+            .iter()
+            .flat_map(|spec| spec.earlier_vips())
+            .map(ip16)
+    }
+
+    /// Whether it is behind one of its service's VIPs. A task with its own spec is only behind its own.
+    fn is_behind(&self, vip: &Record) -> bool {
+        let mut own = self.swarm_vip.into_iter().chain(self.earlier_vips());
+        self.spec.is_none() || own.any(|ip| vip.seq_of(ip).is_some())
+    }
 }
 
 impl Service {
@@ -73,15 +90,22 @@ impl Services {
         self.all.is_empty()
     }
 
-    /// A service's claims.
-    pub fn vips_of(&self, name: &str) -> Option<&Record> {
-        self.all.get(&key(name))?.vips.get(name)
+    /// A service's claims with this MAC.
+    pub fn vips_of(&self, name: &str, mac: MacAddr) -> Option<&Record> {
+        self.all.get(&key(name))?.vips.get(&(name.into(), mac))
+    }
+
+    /// Whether a service has any VIP.
+    pub fn has_vips(&self, name: &str) -> bool {
+        self.all
+            .get(&key(name))
+            .is_some_and(|service| !service.vips.is_empty())
     }
 
     /// The services with VIPs, and their claims.
     pub fn with_vips(&self) -> impl Iterator<Item = (&str, &Record)> {
         let all = self.all.values().flat_map(|service| &service.vips);
-        all.map(|(name, record)| (&**name, record))
+        all.map(|((name, _), record)| (&**name, record))
     }
 
     /// The addresses of a service's backends.
@@ -91,11 +115,36 @@ impl Services {
         backends.flat_map(|(_, backend)| backend.ips.iter().map(|ip| (ip, backend.health)))
     }
 
-    /// The VIP that each of Swarm's tasks announces, with the task's health and its service's [`key`].
-    pub fn swarm_vips(&self) -> impl Iterator<Item = (Health, &str, &Ip16)> {
+    /// The addresses of the tasks that have their own specs, for one service or for all.
+    pub fn specs(
+        &self,
+        name: Option<&str>,
+    ) -> impl Iterator<Item = (&Ip16, &Arc<TaskSpec>, Health)> + use<'_> {
+        let services = match name.map(key) {
+            Some(name) => self.all.range(name.clone()..=name),
+            None => self.all.range::<String, _>(..),
+        };
+        let tasks = services.flat_map(|(_, service)| service.backends.values());
+        tasks.flat_map(|task| {
+            task.ips
+                .iter()
+                .filter_map(|ip| Some((ip, task.spec.as_ref()?, task.health)))
+        })
+    }
+
+    /// The VIPs that Swarm's tasks announce, with the task's health and its service's [`key`]. Swarm may
+    /// assign a service's earlier VIP again, so that one ranks like a withdrawn task's.
+    pub fn swarm_vips(&self) -> impl Iterator<Item = (Health, &str, Ip16)> {
         self.all.iter().flat_map(|(name, service)| {
-            let backends = service.backends.values();
-            backends.filter_map(|it| Some((it.health, name.as_str(), it.swarm_vip.as_ref()?)))
+            service.backends.values().flat_map(|task| {
+                let earlier = task
+                    .earlier_vips()
+                    .filter(|vip| Some(*vip) != task.swarm_vip);
+                let current = task.swarm_vip.map(|vip| (task.health, name.as_str(), vip));
+                earlier
+                    .map(|vip| (Health::Withdrawn, name.as_str(), vip))
+                    .chain(current)
+            })
         })
     }
 
@@ -110,12 +159,13 @@ impl Services {
     pub fn set_vips(
         &mut self,
         name: &str,
+        mac: MacAddr,
         new: Option<Record>,
     ) -> (Option<Record>, Vec<MapUpdate>) {
         let service = self.all.entry(key(name)).or_default();
         let old = match new {
-            Some(new) => service.vips.insert(name.into(), new),
-            None => service.vips.remove(name),
+            Some(new) => service.vips.insert((name.into(), mac), new),
+            None => service.vips.remove(&(name.into(), mac)),
         };
         (old, self.renew(&key(name)))
     }
@@ -150,13 +200,14 @@ impl Services {
         {
             service.backends.remove(&(old.mac, behind, old.mac_seq));
         }
-        if let (Some(new), Some(name)) = (new, &after) {
+        if let (Some(new), Some(name)) = (new.filter(|new| !new.is_abandoned), &after) {
             let service = self.all.entry(name.clone()).or_default();
             let ips = new.ips.iter().map(|(ip, _)| *ip);
             let backend = Backend {
                 ips: ips.filter(|ip| !is_link_local(ip)).collect(),
                 health: new.health,
                 swarm_vip: new.swarm_vip,
+                spec: new.task_spec.clone(),
             };
             service
                 .backends
@@ -194,8 +245,11 @@ impl Services {
         let Some(service) = self.all.get_mut(name) else {
             return Vec::new();
         };
-        let vips = service.vips.values().flat_map(|record| record.ips.iter());
-        let now = vips.map(|(vip, _)| (*vip, table(*vip, service, is_swarm)));
+        let vips = service
+            .vips
+            .values()
+            .flat_map(|record| record.ips.iter().map(move |(vip, _)| (*vip, record)));
+        let now = vips.map(|(vip, record)| (vip, table(vip, record, service, is_swarm)));
         let now: BTreeMap<Ip16, Arc<[Peer]>> = now.filter(|(_, table)| !table.is_empty()).collect();
         let mut updates = Vec::new();
         for (vip, table) in &now {
@@ -228,10 +282,14 @@ fn key(name: &str) -> String {
 }
 
 /// A VIP's table; empty if no ready backend has an address of its family.
-fn table(vip: Ip16, service: &Service, is_swarm: bool) -> Arc<[Peer]> {
+fn table(vip: Ip16, claims: &Record, service: &Service, is_swarm: bool) -> Arc<[Peer]> {
     let fits = |ip: &&Ip16| Family::of(ip) == Family::of(&vip);
     let peer = |((mac, vtep, _), backend): (&(MacAddr, Ip16, u64), &Backend)| {
-        let ip = backend.ips.iter().find(fits)?;
+        let ip = backend
+            .ips
+            .iter()
+            .find(fits)
+            .filter(|_| backend.is_behind(claims))?;
         let peer = Peer {
             ip: *ip,
             mac: mac.0,

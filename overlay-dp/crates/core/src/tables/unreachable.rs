@@ -6,8 +6,8 @@
 //! packets would go elsewhere and be answered with a reset. Other endpoints need nothing: packets
 //! to them are dropped, and TCP sends these again.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use overlay_common::wire::{Ip16, ip16};
@@ -101,9 +101,9 @@ impl Tables {
                 continue;
             };
             let health = record.health.with_silence(state.doubts_tasks(Some(net)));
-            if health != record.health {
+            if health != record.health || record.is_abandoned {
                 let old = record.clone();
-                record.health = health;
+                (record.health, record.is_abandoned) = (health, false);
                 net.replace(
                     Owner::Host(key),
                     Some(&old),
@@ -123,7 +123,7 @@ impl Tables {
             return;
         };
         for ((vni, name), old) in std::mem::take(&mut vtep.endpoints) {
-            let stays = old.service.is_some() || old.router;
+            let stays = (old.service.is_some() && !old.is_abandoned) || old.router;
             let net = self.nets.get_mut(&vni.get());
             let Some(net) = net.filter(|net| stays && !net.is_contested(&old)) else {
                 vtep.endpoints.insert((vni, name), old);
@@ -136,6 +136,51 @@ impl Tables {
             net.replace(Owner::Host(key), Some(&old), Some(&new), &mut self.updates);
             let until = now.saturating_add(GRACE_PERIOD);
             self.unreachable.insert((key, vni, name), new, until);
+        }
+    }
+
+    /// The VTEPs for which [`Tables::abandon_tasks`] would have an effect.
+    pub fn vteps_with_doubted_tasks(&self) -> BTreeSet<IpAddr> {
+        let retained = self.unreachable.records.iter();
+        let retained = retained.filter(|(_, (record, _))| record.is_serving_swarm_task());
+        let silent = self.vteps.iter().filter(|(_, vtep)| {
+            vtep.agent == AgentState::Silent
+                && vtep.endpoints.values().any(Record::is_serving_swarm_task)
+        });
+        let all = retained
+            .map(|(key, _)| key.0)
+            .chain(silent.map(|(key, _)| *key));
+        all.map(|vtep| Ipv6Addr::from_octets(vtep).to_canonical())
+            .collect()
+    }
+
+    /// Ends the connections of Swarm's tasks behind a VTEP, because Swarm has given up on their node. It only
+    /// affects an unreachable host, or one whose agent is silent. The tasks return with that agent.
+    pub fn abandon_tasks(&mut self, vtep: IpAddr) {
+        let (key, retained) = (ip16(vtep), &self.unreachable);
+        let tasks = retained
+            .behind(key)
+            .filter(|key| retained.records[*key].0.is_serving_swarm_task());
+        self.evict(tasks.cloned().collect());
+        let silent = self
+            .vteps
+            .get_mut(&key)
+            .filter(|vtep| vtep.host && vtep.agent == AgentState::Silent);
+        for ((vni, _), record) in silent.into_iter().flat_map(|vtep| &mut vtep.endpoints) {
+            if let Some(net) = self
+                .nets
+                .get_mut(&vni.get())
+                .filter(|_| record.is_serving_swarm_task())
+            {
+                let old = record.clone();
+                record.is_abandoned = true;
+                net.replace(
+                    Owner::Host(key),
+                    Some(&old),
+                    Some(record),
+                    &mut self.updates,
+                );
+            }
         }
     }
 

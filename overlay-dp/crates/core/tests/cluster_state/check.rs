@@ -18,6 +18,7 @@ fn endpoint(vni: Vni, mac: MacAddr, ips: &[&str]) -> Endpoint {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     }
 }
 

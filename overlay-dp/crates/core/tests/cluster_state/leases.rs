@@ -281,6 +281,7 @@ fn routers_take_none_of_swarms_addresses() {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     };
     assert!(
         rig.state().check(id(1), &router).is_ok() && rig.state().check(id(2), &router).is_err()

@@ -164,6 +164,7 @@ fn a_vip_is_nobody_elses_address() {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     };
     let checked = rig.state().check(id(1), &endpoint);
     assert!(matches!(checked, Err(RecordFault::NotGranted { .. })));

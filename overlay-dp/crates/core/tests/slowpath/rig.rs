@@ -178,6 +178,7 @@ pub fn endpoint(number: u32, last: u8) -> Endpoint {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     }
 }
 

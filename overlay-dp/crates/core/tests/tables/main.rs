@@ -71,6 +71,7 @@ fn endpoint(name: &str, number: u32, last: u8) -> Endpoint {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     }
 }
 

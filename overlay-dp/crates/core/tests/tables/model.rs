@@ -50,6 +50,7 @@ fn facts() -> impl Strategy<Value = Vec<Fact>> {
             network_id: None,
             swarm_vip: None,
             assigned: None,
+            task_spec: None,
         })
     };
     let gateway = (number(), 1..3_u8).prop_map(|(number, last)| Network {

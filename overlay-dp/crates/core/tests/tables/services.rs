@@ -3,8 +3,8 @@
 use overlay_common::layout::{FDB_BACKEND, FdbKey, PORT_BACKEND, PORT_REDIRECTS, PORT_ROUTER};
 use overlay_common::service::{SLOTS, SlotKey};
 use overlay_common::wire::{Ip16, ip16};
-use overlay_core::model::{Endpoint, SWARM_LABEL};
-use overlay_core::tables::{LocalVtep, MapContents, MapUpdate};
+use overlay_core::model::{Endpoint, SWARM_LABEL, TaskSpec};
+use overlay_core::tables::{AgentState, LocalVtep, MapContents, MapUpdate};
 
 use super::maps::drain;
 use super::*;
@@ -24,6 +24,7 @@ fn task(number: u8, service: Option<&str>) -> Endpoint {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     }
 }
 
@@ -251,4 +252,87 @@ fn swarms_tasks_get_nothing_before_they_have_been_ready() {
         assert_eq!(shares(&tables.snapshot()).len(), count);
         assert_eq!(tables.backends(vni(1), "web").ready().count(), count);
     }
+}
+
+fn swarm_task(number: u8, vip: Option<IpAddr>, first_vip: Option<IpAddr>) -> Endpoint {
+    Endpoint {
+        ips: vec![[10, 0, 0, number].into()],
+        swarm_vip: vip,
+        task_spec: Some(Box::new(TaskSpec {
+            first_vip,
+            ..TaskSpec::default()
+        })),
+        ..task(number, Some("web"))
+    }
+}
+
+#[test]
+fn swarms_tasks_are_only_behind_their_own_vips() {
+    let (mut tables, other) = (tables(), ip("10.0.0.201"));
+    tables.network_add(network(1));
+    set_vip(&mut tables, &[vip()]);
+    tables
+        .service_set(vni(1), "web", mac(201), &[other])
+        .unwrap();
+    for (own, first, expected) in [
+        (None, None, [false, false]),
+        (Some(vip()), Some(vip()), [true, false]),
+        (Some(other), Some(other), [false, true]),
+        (Some(other), Some(vip()), [true, true]),
+    ] {
+        tables.port_up(7, &swarm_task(2, own, first)).unwrap();
+        let slots = tables.snapshot().slots;
+        assert_eq!(
+            [vip(), other].map(|vip| slots.contains_key(&SlotKey::new(1, ip16(vip), 0))),
+            expected
+        );
+    }
+
+    let mut task = swarm_task(2, Some(other), Some(other));
+    task.task_spec.as_mut().unwrap().retire_vip(vip());
+    tables.port_up(7, &task).unwrap();
+    assert!(
+        tables
+            .swarm_vips(vni(1))
+            .iter()
+            .any(|(.., ip)| *ip == vip())
+    );
+}
+
+#[test]
+fn swarms_verdict_only_ends_tasks_that_no_agent_vouches_for() {
+    let (mut tables, far) = (tables(), ip("192.0.2.2"));
+    tables.network_add(network(1));
+    tables.port_up(7, &endpoint("client", 1, 2)).unwrap();
+    tables.vtep_add(far).unwrap();
+    tables
+        .endpoint_up(far, &swarm_task(3, Some(vip()), None))
+        .unwrap();
+    tables.endpoint_up(far, &task(4, Some("plain"))).unwrap();
+    let is_kept = |tables: &mut Tables| {
+        let was_doubted = tables.vteps_with_doubted_tasks().contains(&far);
+        tables.abandon_tasks(far);
+        let [task, plain] = [3, 4].map(|last| {
+            tables
+                .snapshot()
+                .fdb
+                .contains_key(&FdbKey::new(1, mac(last).0))
+        });
+        assert!(plain && task != was_doubted && tables.vteps_with_doubted_tasks().is_empty());
+        assert_eq!(
+            tables.backends(vni(1), "web").ready().count(),
+            usize::from(task)
+        );
+        task
+    };
+    for (state, expected) in [
+        (AgentState::Down, true),
+        (AgentState::Silent, false),
+        (AgentState::Up, true),
+    ] {
+        tables.set_agent_state(far, state);
+        assert_eq!(is_kept(&mut tables), expected, "{state:?}");
+    }
+    tables.host_unreachable(far, Default::default());
+    assert!(!is_kept(&mut tables));
 }

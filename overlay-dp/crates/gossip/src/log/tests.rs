@@ -28,6 +28,7 @@ fn endpoint(n: u8) -> Endpoint {
         network_id: None,
         swarm_vip: None,
         assigned: None,
+        task_spec: None,
     }
 }
 
