@@ -6,12 +6,10 @@ use anyhow::{Context as _, Result, anyhow};
 use ipnetwork::IpNetwork;
 use overlay_api::paths::PathCheck;
 use overlay_cluster::Cluster;
-use overlay_core::model::{Encryption, HostId, Vni};
+use overlay_core::model::{Encryption, HostId, MacAddr, Vni};
 use overlay_esp::keys::KeyRequest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-pub use crate::test_frames::Exchange;
 
 /// The default timeout for a response.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,6 +39,19 @@ pub enum AgentRequest {
     HookChanged,
     /// Has one of the peer's containers exchange test frames. Returns true if it receives one.
     ExchangeFrames(Exchange),
+}
+
+/// One end's part in an exchange of test frames.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Exchange {
+    /// The network.
+    pub vni: Vni,
+    /// The container at this end.
+    pub own: MacAddr,
+    /// The other end.
+    pub other: MacAddr,
+    /// Identifies the frames of both ends.
+    pub nonce: u32,
 }
 
 /// A result, or an error message.

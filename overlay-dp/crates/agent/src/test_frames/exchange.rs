@@ -4,35 +4,22 @@ use std::io;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_core::model::{MacAddr, Vni};
+use overlay_core::model::MacAddr;
 use overlay_core::slowpath::test_frame;
 use overlay_gso::offload::OFFLOAD_LEN;
 use overlay_gso::socket::PacketSocket;
 use overlay_host::Netlink;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
-use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::local::{ContainerPort, open_netns};
+use crate::peer::Exchange;
 
 /// How many frames are sent before the exchange has failed.
 const FRAMES: u32 = 15;
 /// How long each of them waits for a frame from the other end.
 const INTERVAL: Duration = Duration::from_millis(100);
-
-/// One end's part in an exchange of test frames.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub struct Exchange {
-    /// The network.
-    pub vni: Vni,
-    /// The container at this end.
-    pub own: MacAddr,
-    /// The other end.
-    pub other: MacAddr,
-    /// Identifies the frames of both ends.
-    pub nonce: u32,
-}
 
 impl Exchange {
     /// A new exchange between a port and another MAC.

@@ -27,11 +27,9 @@ use rand::seq::SliceRandom as _;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
-pub use exchange::Exchange;
-
 use crate::datapath::{HookCheck, SharedTables};
 use crate::local::ContainerPort;
-use crate::peer::{self, AgentRequest};
+use crate::peer::{self, AgentRequest, Exchange};
 use crate::reachability::Reachability;
 use crate::reconciler::Components;
 use crate::report::Report;

@@ -18,9 +18,10 @@ use super::ports::ports_of;
 use super::{Agent, AgentHandle};
 use crate::datapath::MISSING;
 use crate::local::{ContainerPort, Lookup};
+use crate::peer::Exchange;
 use crate::ports::check_port;
 use crate::report::Confirmation;
-use crate::test_frames::{Exchange, FrameTest};
+use crate::test_frames::FrameTest;
 use crate::verify::{self, Checked, Damage, Snapshot};
 
 /// How long a runtime may take to start or stop a container, before the steps in between count as
