@@ -97,8 +97,8 @@ fn main() -> ExitCode {
     let all = share(full.saturating_sub(empty + state)) + state as f64 / 1e6;
     promises.check("a host needs", all, 100.0, "MB");
     println!(
-        "memory per host: {:.1} MB for {} endpoints of others and what SWIM and the streams take, \
-         {:.1} MB for its own (twice, as the simulation holds them, too), and {:.1} MB for the \
+        "memory per host: {:.1} MB for {} endpoints of others and what SWIM and the streams take,\n\
+         {:.1} MB for its own (twice, as the simulation holds them, too),\nand {:.1} MB for the \
          state (which all hosts share here)",
         share(full.saturating_sub(own)),
         told / args.followers as i64,

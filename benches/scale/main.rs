@@ -122,7 +122,6 @@ fn main() -> Result<()> {
             _ => start::measure(&mut table, if count <= 100 { 2 } else { 10 })?,
         }
     }
-    table.print();
     match small {
         true => Ok(()),
         false => table.save(&args.json),

@@ -35,7 +35,7 @@ impl Table {
         unit: &'static str,
     ) {
         let what = what.into();
-        eprintln!("{part:<9} {what:<56} {value:>12.3} {unit}");
+        println!("{part:<9} {what:<56} {value:>12.3} {unit}");
         self.rows.push(Row {
             part,
             what,
@@ -50,19 +50,6 @@ impl Table {
 
     pub fn bytes(&mut self, part: &'static str, what: impl Into<String>, bytes: u64) {
         self.add(part, what, bytes as f64 / f64::from(1 << 20), "MiB");
-    }
-
-    pub fn print(&self) {
-        println!("| part | what | | |\n|---|---|---:|---|");
-        for Row {
-            part,
-            what,
-            value,
-            unit,
-        } in &self.rows
-        {
-            println!("| {part} | {what} | {value:.2} | {unit} |");
-        }
     }
 
     pub fn save(&self, path: &Path) -> Result<()> {
