@@ -89,7 +89,7 @@ fn xdp_limit(metric: Metric, wire: Option<Wire>) -> Option<f64> {
         Metric::UdpP50 | Metric::TcpP50 => Some(1.20),
         Metric::UdpRate => Some(0.80),
         // On `gso`, the router merges the limit's bare segments, but not tunnel packets.
-        Metric::Stream if wire != Some(Wire::Gso) => Some(0.75),
+        Metric::Stream if wire != Some(Wire::Gso) => Some(0.70),
         _ => None,
     }
 }

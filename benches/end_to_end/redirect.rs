@@ -36,11 +36,9 @@ impl Redirects {
                 "ip addr add 10.0.{number}.1/24 dev to-{}",
                 host.label()
             ))?;
-            if port_hook == Hook::Xdp {
-                host.within(|| Ok(queues::receive_per_cpu("port")?))?;
-                for set in [queues::receive_per_cpu, queues::send_per_cpu] {
-                    container.within(|| Ok(set("eth0")?))?;
-                }
+            host.within(|| Ok(queues::receive_per_cpu("port")?))?;
+            for set in [queues::receive_per_cpu, queues::send_per_cpu] {
+                container.within(|| Ok(set("eth0")?))?;
             }
             let (port, uplink) = (Link::of(host, "port")?.index, Link::of(host, "eth0")?.index);
             links.push(host.within(|| redirect(port, port_hook, uplink))?);

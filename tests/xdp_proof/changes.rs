@@ -9,7 +9,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Lab, LabSpec, Overlay, test, wait_checksums, wait_until};
+use overlay_lab::{Lab, LabSpec, Ns, Overlay, test, wait_checksums, wait_until};
 
 use super::{NOTICED, why};
 use crate::BIN;
@@ -28,14 +28,7 @@ fn hooks_follow_the_interfaces() {
             .agents
             .insert(0, lab.start_agent(1, "--datapath xdp")?);
         settles_on(lab, &overlay, ["xdp", "xdp"], "AF_XDP socket on ovl-agent")?;
-        let queues = overlay.c(1).ns.run("ethtool -l eth0")?;
-        let (most, current) = queues
-            .split_once("Current hardware settings:")
-            .context("no queues")?;
-        ensure!(
-            most.trim().ends_with(current.trim()) || current.contains("32"),
-            "not a queue for each CPU: {queues}"
-        );
+        has_a_queue_per_cpu(&overlay.c(1).ns)?;
 
         overlay.c(1).ns.run("ethtool -K eth0 gro off tx on")?;
         host.ns
@@ -76,6 +69,17 @@ fn hooks_follow_the_interfaces() {
 }
 
 #[test]
+fn xdp_on_the_uplink_alone_gives_containers_their_queues() {
+    test(BIN, LabSpec::default(), |lab| {
+        let overlay = Overlay::start(lab, "")?;
+        lab.host(1).prefer_xdp_on_uplink()?;
+        settles_on(lab, &overlay, ["xdp", "tcx"], "xdp native")?;
+        has_a_queue_per_cpu(&overlay.c(1).ns)?;
+        Ok(overlay)
+    });
+}
+
+#[test]
 fn a_closed_port_is_not_blamed_on_xdp() {
     test(BIN, LabSpec::default(), |lab| {
         let overlay = Overlay::start_each(lab, &["--datapath xdp", ""])?;
@@ -92,6 +96,18 @@ fn a_closed_port_is_not_blamed_on_xdp() {
         settles_on(lab, &overlay, ["xdp", "xdp"], "--datapath xdp")?;
         Ok(overlay)
     });
+}
+
+fn has_a_queue_per_cpu(container: &Ns) -> Result<()> {
+    let queues = container.run("ethtool -l eth0")?;
+    let (most, current) = queues
+        .split_once("Current hardware settings:")
+        .context("no queues")?;
+    ensure!(
+        most.trim().ends_with(current.trim()) || current.contains("32"),
+        "not a queue for each CPU: {queues}"
+    );
+    Ok(())
 }
 
 /// Waits until host1's uplink and ports have these hooks and TCP works, and expects `words` in its status.

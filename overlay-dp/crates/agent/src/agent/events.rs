@@ -164,6 +164,7 @@ impl Agent {
         if parts.underlay.choose_port_hook(&mut parts.datapath) {
             parts.ports.switch_hook(&mut parts.datapath).await;
         }
+        parts.ports.reconcile_queues(&parts.datapath).await;
     }
 
     async fn reconcile_offloads(&mut self) {

@@ -114,9 +114,18 @@ impl Ports {
             // XDP must not see frames without checksums.
             if datapath.ports_use_xdp() {
                 self.renew_all_offloads(datapath).await;
+                self.has_queues = true;
             }
         }
         datapath.reattach_ports(&self.store);
+    }
+
+    /// Gives the ports their queues when the uplink has changed to XDP. They keep them with tcx.
+    pub async fn reconcile_queues(&mut self, datapath: &Datapath) {
+        let had_queues = std::mem::replace(&mut self.has_queues, datapath.uplink_uses_xdp());
+        if self.has_queues && !had_queues {
+            self.renew_all_offloads(datapath).await;
+        }
     }
 
     /// Starts with the setting that the ports' hook allows.
@@ -210,7 +219,7 @@ fn set_host_end(port: &ContainerPort, inside: &Netns, datapath: &Datapath) -> Re
     if port.endpoint.router {
         // On older kernels, decapsulated packets keep the tunnel's GSO type. No NIC must see that.
         offload::turn_off_tunnel_segmentation(&port.local.port)?;
-    } else if datapath.ports_use_xdp()
+    } else if datapath.uplink_uses_xdp()
         && let Err(error) = set_queues(port, inside)
     {
         tracing::warn!(container = %port.endpoint.name, "its latency will be higher under load: {error:#}");

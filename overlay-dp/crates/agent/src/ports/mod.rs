@@ -54,6 +54,8 @@ pub struct Ports {
     checksums: Checksums,
     /// The position among the ports at which [`Ports::restore_xdp_offloads`] continues.
     offload_cursor: usize,
+    /// Whether all ports have a queue for each CPU, for XDP on the uplink.
+    has_queues: bool,
     /// The ports that have changed since [`Ports::take_triggers`].
     changed: BTreeSet<Trigger>,
     /// Endpoints that couldn't be announced after a restart, because the cluster state still lacks
@@ -96,6 +98,7 @@ impl Ports {
             requests,
             checksums: Checksums::new(datapath.ports_use_xdp()),
             offload_cursor: 0,
+            has_queues: false,
             changed: BTreeSet::new(),
             unannounced: Vec::new(),
             may_have_duplicates: true,

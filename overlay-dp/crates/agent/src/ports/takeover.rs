@@ -44,6 +44,7 @@ impl Ports {
         }
         datapath.take_over_maps();
         self.reset_checksums(datapath);
+        self.has_queues = datapath.uplink_uses_xdp();
         for port in alive {
             self.take_over_port(port, datapath).await;
         }

@@ -61,7 +61,7 @@ pub fn set_port_offloads(port: &str) -> overlay_host::Result<()> {
     offload::set(port, Offload::TcpSegmentation, false)
 }
 
-/// Gives a port with XDP a [queue for each CPU](queues) in both directions.
+/// Gives a port that XDP sends to a [queue for each CPU](queues) in both directions.
 pub fn set_queues(port: &ContainerPort, inside: &Netns) -> Result<()> {
     let ifname = &port.local.ifname;
     queues::receive_per_cpu(&port.local.port)?;
