@@ -71,7 +71,7 @@ pub fn limits(metric: Metric, wire: Option<Wire>) -> Vec<Limit> {
             vec![]
         }
     };
-    let xdp = xdp_limit(metric, wire).into_iter().flat_map(|ratio| {
+    let xdp = xdp_limit(metric).into_iter().flat_map(|ratio| {
         [
             (Xdp, Peer::Redirect, ratio),
             (Peer::XdpUplink, Peer::RedirectUplink, ratio),
@@ -84,12 +84,11 @@ pub fn limits(metric: Metric, wire: Option<Wire>) -> Vec<Limit> {
 }
 
 /// The worst ratio of our XDP programs to those that only redirect.
-fn xdp_limit(metric: Metric, wire: Option<Wire>) -> Option<f64> {
+fn xdp_limit(metric: Metric) -> Option<f64> {
     match metric {
         Metric::UdpP50 | Metric::TcpP50 => Some(1.20),
         Metric::UdpRate => Some(0.80),
-        // On `gso`, the router merges the limit's bare segments, but not tunnel packets.
-        Metric::Stream if wire != Some(Wire::Gso) => Some(0.70),
+        Metric::Stream => Some(0.70),
         _ => None,
     }
 }

@@ -103,6 +103,11 @@ fn measure_all(
         bed.lab.set_wire(wire.unwrap_or(Wire::Gso))?;
     }
     for case in cases {
+        let mut beds = beds.clone();
+        // On this wire, the router merges TCP segments outside a tunnel, and XDP can't deliver the result.
+        if wire == Some(Wire::Gso) && matches!(case, Case::Stream | Case::Loaded) {
+            beds.retain(|bed| !matches!(bed.peer, Peer::Redirect | Peer::RedirectUplink));
+        }
         if !beds.iter().any(|bed| case.is_for(bed.peer)) {
             continue;
         }
