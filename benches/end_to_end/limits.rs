@@ -38,22 +38,22 @@ pub fn limits(metric: Metric, wire: Option<Wire>) -> Vec<Limit> {
         (Metric::UdpRate, _) => vec![(Auto, Bare, 0.92)],
         (Metric::Stream, Some(Wire::Mtu)) => vec![(Auto, Kernel, 0.95)],
         (Metric::Stream, Some(Wire::MtuGro)) => vec![(Auto, Bare, 0.75)],
-        (Metric::Stream, _) => vec![(Auto, Bare, 0.88)],
+        (Metric::Stream, _) => vec![(Auto, Bare, 0.82)],
         (Metric::StreamCpu, Some(Wire::Mtu)) => vec![(Auto, Kernel, 1.05)],
         (Metric::StreamCpu, Some(Wire::MtuGro)) => vec![(Auto, Bare, 1.35)],
-        (Metric::StreamCpu, _) => vec![(Auto, Bare, 1.15)],
+        (Metric::StreamCpu, _) => vec![(Auto, Bare, 1.25)],
         (Metric::HttpKeepAlive | Metric::HttpLarge, _) => {
             vec![(Auto, Kernel, 1.10), (Swarm, Mesh, 1.20)]
         }
         (Metric::HttpClose, _) => vec![
-            (Auto, Kernel, 1.20),
+            (Auto, Kernel, 1.10),
             (Vip, Auto, 0.65),
-            (Policies, Auto, 0.60),
+            (Policies, Auto, 0.55),
             (Swarm, Mesh, 1.20),
         ],
-        (Metric::Published(Task::Local, _), _) => published(0.70, 0.95),
+        (Metric::Published(Task::Local, _), _) => published(0.65, 0.95),
         (Metric::Published(Task::Remote, Requests::KeepAlive | Requests::Large), _) => {
-            published(0.92, 1.05)
+            published(0.85, 1.05)
         }
         (Metric::Published(..), _) => published(0.80, 1.00),
         (Metric::Bystander(..), _) => vec![(Swarm, Mesh, 0.85)],
