@@ -13,10 +13,7 @@ use crate::BIN;
 #[test]
 fn the_cluster_is_as_available_as_swarm() {
     with_hosts(BIN, 3, None, |bed| {
-        bed.init_swarm("")?;
-        bed.join_swarm("worker")?;
-        bed.start_agents()?;
-        bed.wait_for_driver()?;
+        bed.start_swarm_with_driver("")?;
         // It has five addresses: two VIPs, the client, and two tasks of `web`.
         bed.docker(1).docker(&format!(
             "network create -d {DRIVER} --subnet 10.77.0.0/29 small"

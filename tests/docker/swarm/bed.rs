@@ -149,6 +149,14 @@ impl Bed<'_> {
             .try_for_each(|it| it.docker(&join).map(drop))
     }
 
+    /// Makes a swarm of one manager and its workers, all with our driver. `options` are for `docker swarm init`.
+    pub fn start_swarm_with_driver(&mut self, options: &str) -> Result<()> {
+        self.init_swarm(options)?;
+        self.join_swarm("worker")?;
+        self.start_agents()?;
+        self.wait_for_driver()
+    }
+
     /// Waits until Swarm knows that all nodes have the driver.
     pub fn wait_for_driver(&self) -> Result<()> {
         let list = "node inspect -f {{.Description.Engine.Plugins}}";

@@ -23,10 +23,7 @@ const PORT: u16 = 8080;
 #[test]
 fn readmes_stack_runs() {
     with_hosts(BIN, 2, None, |bed| {
-        bed.init_swarm("")?;
-        bed.join_swarm("worker")?;
-        bed.start_agents()?;
-        bed.wait_for_driver()?;
+        bed.start_swarm_with_driver("")?;
         readmes_stack(bed)
     });
 }

@@ -29,10 +29,7 @@ struct Connection {
 #[test]
 fn a_task_serves_until_swarm_gives_up_on_it() {
     with_hosts(BIN, 3, None, |bed| {
-        bed.init_swarm("")?;
-        bed.join_swarm("worker")?;
-        bed.start_agents()?;
-        bed.wait_for_driver()?;
+        bed.start_swarm_with_driver("")?;
         bed.docker(1).docker(&format!(
             "network create -d {DRIVER} --subnet 10.77.0.0/24 net"
         ))?;

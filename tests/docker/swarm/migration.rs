@@ -24,10 +24,7 @@ iptables -I DOCKER-USER -j ufw-user-forward";
 fn only_the_driver_changes() {
     let debian = Debian::with_engines().expect("another Debian's programs");
     with_hosts(BIN, 2, Some(&debian), |bed| {
-        bed.init_swarm("")?;
-        bed.join_swarm("worker")?;
-        bed.start_agents()?;
-        bed.wait_for_driver()?;
+        bed.start_swarm_with_driver("")?;
         deploy(bed)?;
         let before = specs(bed, ".Spec")?;
         let is_unchanged = |driver| {

@@ -77,10 +77,7 @@ fn services_answer_and_policies_hold_through_redeployments() {
 impl<'a, 'lab> Chaos<'a, 'lab> {
     fn start(bed: &'a mut Bed<'lab>, seed: u64) -> Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
-        bed.init_swarm("--task-history-limit 2")?;
-        bed.join_swarm("worker")?;
-        bed.start_agents()?;
-        bed.wait_for_driver()?;
+        bed.start_swarm_with_driver("--task-history-limit 2")?;
         let sentry = Sentry::start(bed)?;
         bed.docker(1)
             .docker(&format!("network create -d {DRIVER} outer"))?;
