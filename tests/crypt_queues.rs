@@ -24,6 +24,8 @@ use crate::BIN;
 const WORKERS: usize = 8;
 const SPARSE: &str = "crypt-sparse-";
 const BULK: &str = "crypt-";
+/// The most datagrams in a GSO packet of a crypt worker.
+const GSO_SEGMENTS: u64 = 64;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
@@ -218,18 +220,22 @@ impl<'a> Bed<'a> {
         self.receive()
     }
 
-    /// Waits until each datagram has arrived or is counted as overload.
+    /// Waits until each datagram has arrived or is counted as overload. The sender drops single datagrams.
+    /// The receiver gets them as GSO packets, each of which counts once.
     fn wait_accounted(&mut self) -> Result<()> {
-        let dropped = |bed: &Self| -> Option<u64> {
+        let dropped = |bed: &Self| -> Option<(u64, u64)> {
             let of = |host| bed.lab.host(host).drops("crypt-overload").ok();
-            Some(of(1)? + of(2)?)
+            of(1).zip(of(2))
         };
         self.wait("each loss is counted", |bed| {
-            dropped(bed).is_some_and(|dropped| bed.arrived + dropped >= bed.sent)
+            dropped(bed).is_some_and(|(datagrams, packets)| {
+                bed.arrived + datagrams + packets * GSO_SEGMENTS >= bed.sent
+            })
         })?;
         self.settle()?;
+        let (datagrams, packets) = dropped(self).context("no status")?;
         // The containers' kernels may have lost a few packets of their own.
-        let excess = self.arrived + dropped(self).context("no status")? - self.sent;
+        let excess = (self.arrived + datagrams + packets).saturating_sub(self.sent);
         ensure!(excess < 10, "{excess} drops too many are counted");
         Ok(())
     }
