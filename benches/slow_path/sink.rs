@@ -18,7 +18,7 @@ pub struct Sink {
 impl Sink {
     pub fn new(container: &Ns, ifname: &str) -> Result<Sink> {
         let pins = PathBuf::from(format!("/sys/fs/bpf/ovl-sink-{}", std::process::id()));
-        let bpf = Bpf::load(&pins, false, false, 0);
+        let bpf = Bpf::load(&pins, Default::default());
         // The maps live as long as they are open, so nothing is left behind, however this process ends.
         Bpf::unpin_all(&pins)?;
         let mut bpf = bpf?;

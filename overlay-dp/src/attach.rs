@@ -146,6 +146,7 @@ pub fn options(instance: &Instance, args: &AttachArgs, ports: UdpPorts) -> Resul
         resolv_conf: absolute(&args.resolv_conf).context("--resolv-conf")?,
         bpf_log: args.bpf_log,
         small_maps: args.small_maps,
+        no_redispatch: args.no_redispatch,
         connect: args.connect.clone(),
         on_exit: args.on_exit,
     })

@@ -6,7 +6,7 @@ use overlay_common::conntrack::{self, Scratch};
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::echo;
 use overlay_common::ingress::Entrance;
-use overlay_common::layout::Config;
+use overlay_common::layout::{Config, MARK_UNFILTERED};
 use overlay_common::outer::OuterV4;
 use overlay_common::policy::{self, Direction, Passage};
 use overlay_common::punt::{self, Kind, Reason};
@@ -27,7 +27,9 @@ use crate::nat::{self, End, Rewrite};
 use crate::packet::{Buffer, Packet, global_functions};
 use crate::time_wait::{self, Refusal};
 use crate::underlay::{self, Underlaid};
-use crate::{done, drop_frame, ended, ingress, log, monitor, service, sockets};
+use crate::{
+    done, drop_frame, ended, ingress, log, monitor, redispatch, segment, service, sockets,
+};
 
 /// See [`names::SINGLE_UDP`](overlay_common::layout::names::SINGLE_UDP).
 // SAFETY: nothing else has this name.
@@ -48,12 +50,45 @@ pub enum Balanced {
     Back,
     /// It is unchanged, because there is no backend, or because it isn't part of a connection.
     No,
+    /// It is the sender's refusal of its own connection, which goes to another backend.
+    Refused,
+    /// See [`DropReason::LateAnswer`].
+    Late,
+    /// It is a SYN whose task is gone, and which no other may have.
+    Gone,
     /// The kernel refused to change it.
     Failed,
     /// See [`DropReason::ConntrackFull`].
     Full,
     /// See [`DropReason::ConntrackQuota`].
     OverQuota,
+}
+
+impl Balanced {
+    /// Converts the result of balancing a frame.
+    #[inline(always)]
+    fn of(result: Result<Balanced, DropReason>) -> Balanced {
+        match result {
+            Ok(balanced) => balanced,
+            Err(DropReason::ConntrackFull) => Balanced::Full,
+            Err(DropReason::ConntrackQuota) => Balanced::OverQuota,
+            Err(DropReason::UnknownDestination) => Balanced::Gone,
+            Err(_) => Balanced::Failed,
+        }
+    }
+
+    /// The reason, if the frame must be dropped.
+    #[inline(always)]
+    pub fn result(self) -> Result<(), DropReason> {
+        match self {
+            Balanced::Sent | Balanced::Back | Balanced::No | Balanced::Refused => Ok(()),
+            Balanced::Late => Err(DropReason::LateAnswer),
+            Balanced::Gone => Err(DropReason::UnknownDestination),
+            Balanced::Failed => Err(DropReason::Helper),
+            Balanced::Full => Err(DropReason::ConntrackFull),
+            Balanced::OverQuota => Err(DropReason::ConntrackQuota),
+        }
+    }
 }
 
 global_functions! {
@@ -162,7 +197,7 @@ global_functions! {
     fn filter_from(packet: &mut P, vni: u32, port: u32) -> Admission {
         let passage = policy::filter(packet, 0, &Maps, (vni, port), Direction::Egress);
         if passage == Ok(Passage::ViaHost) {
-            packet.mark_unfiltered();
+            packet.set_mark(MARK_UNFILTERED);
         }
         Admission::of(passage.map(drop))
     }
@@ -215,8 +250,8 @@ global_functions! {
     }
 
     /// See [`ingress::restore_port`]. Returns false if that fails.
-    fn restore_port(packet: &mut P) -> bool {
-        ingress::restore_port(packet).is_ok()
+    fn restore_port(packet: &mut P, port: u32) -> bool {
+        ingress::restore_port(packet, port).is_ok()
     }
 
     /// See [`nat::translate`]. Returns false if the kernel refused to change the frame.
@@ -225,18 +260,36 @@ global_functions! {
     }
 
     /// See [`service::balance`].
-    fn balance(packet: &mut P, vni: u32) -> Balanced {
-        match service::balance(packet, vni) {
-            Ok(balanced) => balanced,
-            Err(DropReason::ConntrackFull) => Balanced::Full,
-            Err(DropReason::ConntrackQuota) => Balanced::OverQuota,
-            Err(_) => Balanced::Failed,
-        }
+    fn balance(packet: &mut P, vni: u32, port: u32) -> Balanced {
+        Balanced::of(service::balance(packet, vni, port))
+    }
+
+    /// See [`service::steer`].
+    fn steer(packet: &mut P, router: u32) -> Balanced {
+        Balanced::of(service::steer(packet, router))
     }
 
     /// See [`service::answer`]. Returns 0 if the kernel refused to change the frame.
     fn answer(packet: &mut P, vni: u32, port: u32) -> u32 {
         service::answer(packet, vni, port).unwrap_or(0)
+    }
+
+    /// Copies the parsed SYN's header to `scratch.handshake`. Returns false if it is truncated.
+    fn copy_syn(packet: &mut P, scratch: *mut Scratch) -> bool {
+        lent(scratch).is_some_and(|Scratch { packet: parsed, handshake, .. }| {
+            segment::copy_header(packet, parsed, &mut handshake.syn).is_some()
+        })
+    }
+
+    /// See [`redispatch::lacks_listener`].
+    fn lacks_listener(packet: &mut P, vni: u32, port: u32) -> bool {
+        redispatch::lacks_listener(packet, vni, port)
+    }
+
+    /// See [`redispatch::detour`].
+    fn detour(packet: &mut P, kind: Kind, port: u32) -> i32 {
+        let sent = redispatch::detour(packet, kind, port);
+        ended(packet, sent)
     }
 
     /// See [`service::note_redirected`].

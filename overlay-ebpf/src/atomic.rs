@@ -58,3 +58,22 @@ pub unsafe fn add(word: *mut i64, change: i64) {
         );
     }
 }
+
+/// Adds `change` to a word, and returns the value before.
+///
+/// # Safety
+/// `word` must point to an aligned u64 in a map.
+#[inline(always)]
+pub unsafe fn fetch_add(word: *mut u64, change: u64) -> u64 {
+    let old;
+    // SAFETY: one instruction, which reads and writes the word, as the caller promises.
+    unsafe {
+        asm!(
+            "{value} = atomic_fetch_add((u64 *)({word} + 0), {value})",
+            word = in(reg) word,
+            value = inlateout(reg) change => old,
+            options(nostack),
+        );
+    }
+    old
+}

@@ -36,10 +36,9 @@ pub fn enter<P: Aside>(packet: &mut P, vni: u32, port: u32, local: bool) -> Resu
     entered.unwrap_or(Ok(()))
 }
 
-/// Restores the client's port in a container's reply to an alias.
+/// Restores the client's port in a reply to an alias, from the container behind `port`.
 #[inline(always)]
-pub fn restore_port<P: Aside>(packet: &mut P) -> Result<(), DropReason> {
-    let port = packet.ifindex();
+pub fn restore_port<P: Aside>(packet: &mut P, port: u32) -> Result<(), DropReason> {
     let vni = Maps.port(port).ok_or(DropReason::UnknownPort)?.vni;
     let restored = with_parsed(packet, vni, |packet, scratch| {
         ingress::find_entrance(&Maps, scratch, port).ok_or(DropReason::Helper)?;

@@ -13,6 +13,7 @@ mod conntrack;
 mod crypt;
 mod decap;
 mod encap;
+mod handshakes;
 mod held;
 mod ingress;
 mod log;
@@ -25,6 +26,8 @@ mod nat;
 )]
 mod packet;
 mod policy;
+mod redispatch;
+mod segment;
 mod service;
 mod sockets;
 mod time_wait;
@@ -38,10 +41,12 @@ use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use overlay_common::capture::Place;
 use overlay_common::checksum;
+use overlay_common::conntrack::Conntrack as _;
 use overlay_common::counters::{DropReason, Stat};
-use overlay_common::layout::{Config, VtepEntry};
+use overlay_common::layout::{Config, MARK_UNFILTERED, VtepEntry};
 use overlay_common::outer::{Meta, OuterV4, OuterV6};
 use overlay_common::punt::{self, Kind, Reason};
+use overlay_common::redispatch::published::Mark;
 use overlay_common::verdict::{
     EcnRewrite, Frame, Leaving, Tables, Verdict, Way, from_agent_then, from_port_then,
     from_uplink_then, leave_then,
@@ -122,7 +127,7 @@ pub fn ovl_punt_xdp(ctx: XdpContext) -> u32 {
             let returned = give_back(&mut frame).map_err(count_drop);
             return returned.map_or(XDP_DROP, |action| action as u32);
         }
-        Some(Kind::ToReopen) => {
+        Some(Kind::ToReopen | Kind::ToRedispatch | Kind::ToOffer) => {
             let returned = frame.redirect(frame.ifindex());
             return returned.map_or(XDP_DROP, |action| action as u32);
         }
@@ -172,7 +177,7 @@ fn give_back(frame: &mut Xdp) -> Result<i32, DropReason> {
 #[derive(Clone, Copy)]
 enum Origin {
     Port,
-    /// From a port, and it was addressed to a VIP.
+    /// From a port, and it has been readdressed to a task.
     Balanced,
     Uplink,
     Agent,
@@ -192,11 +197,17 @@ fn port<P: Aside>(mut packet: P) -> i32 {
     // SAFETY: `decide_port` has written it when it returned Ok.
     let verdict = decided.map(|()| unsafe { slot.assume_init_ref() });
     capture::decided(&packet, Place::Sent, verdict);
-    if decided.is_ok()
-        // SAFETY: `decide_port` has written it when it returned Ok.
-        && let Verdict::Balance { vni } = *unsafe { slot.assume_init_ref() }
-    {
-        match packet.balance(vni) {
+    if let Ok(verdict) = verdict {
+        let (ifindex, mark) = (packet.ifindex(), packet.mark());
+        let balanced = match *verdict {
+            Verdict::Balance { vni } => packet.balance(vni, ifindex),
+            // Only the router's frames have marks.
+            _ if mark != 0 && (Mark::parse(mark).is_some() || Maps.tracks_direct(ifindex)) => {
+                packet.steer(ifindex)
+            }
+            _ => Balanced::No,
+        };
+        match balanced {
             Balanced::Sent => {
                 count(Stat::Balanced);
                 origin = Origin::Balanced;
@@ -204,7 +215,6 @@ fn port<P: Aside>(mut packet: P) -> i32 {
             }
             Balanced::Back => {
                 count(Stat::Balanced);
-                let ifindex = packet.ifindex();
                 slot.write(Verdict::Switch {
                     ifindex,
                     task: 0,
@@ -212,10 +222,9 @@ fn port<P: Aside>(mut packet: P) -> i32 {
                     policed: 0,
                 });
             }
+            Balanced::Refused => return packet.detour(Kind::ToRedispatch, ifindex),
             Balanced::No => {}
-            Balanced::Failed => decided = Err(DropReason::Helper),
-            Balanced::Full => decided = Err(DropReason::ConntrackFull),
-            Balanced::OverQuota => decided = Err(DropReason::ConntrackQuota),
+            other => decided = other.result(),
         }
     }
     // SAFETY: whatever has set `decided` to Ok has written it.
@@ -244,7 +253,7 @@ fn uplink<P: Aside>(mut packet: P) -> i32 {
 }
 
 #[inline(always)]
-fn agent<P: Aside>(mut packet: P) -> i32 {
+fn agent(mut packet: Skb) -> i32 {
     let mut slot = Slot::uninit();
     let origin = match marker(&packet) {
         Some(marker) if matches!(marker.kind, Kind::Opened) => Origin::Opened,
@@ -258,7 +267,13 @@ fn agent<P: Aside>(mut packet: P) -> i32 {
     };
     // SAFETY: both functions write it before they return Ok.
     let verdict = decided.map(|()| unsafe { slot.assume_init_ref() });
-    finish::<P, false>(&mut packet, verdict, origin)
+    let returned = match verdict {
+        Ok(&Verdict::Redispatch { ifindex }) => (ifindex, false),
+        Ok(&Verdict::Offer { ifindex }) => (ifindex, true),
+        _ => return finish::<Skb, false>(&mut packet, verdict, origin),
+    };
+    let sent = redispatch::resend(&mut packet, returned, &mut slot);
+    ended(&packet, sent)
 }
 
 #[inline(always)]
@@ -394,19 +409,26 @@ fn carry_out<P: Aside, const PORT: bool>(
             send(packet, verdict, call)
         }
         Verdict::Switch {
-            ifindex, answer, ..
+            ifindex,
+            answer,
+            task,
+            ..
         } => {
-            let port = answer_from(packet, answer, ifindex)?;
+            let Answered::To(port) = answer_from(packet, answer, ifindex)? else {
+                return Ok(packet.detour(Kind::ToRedispatch, ifindex));
+            };
             capture::goes(packet, Place::Delivered, port);
             if port != ifindex {
                 return done(packet.redirect(port), Stat::Routed);
             }
-            done(packet.deliver(ifindex), Stat::Switched)
+            done(deliver(packet, task, ifindex), Stat::Switched)
         }
-        Verdict::Enter { ifindex, vni, .. } => {
+        Verdict::Enter {
+            ifindex, vni, task, ..
+        } => {
             packet.track_ingress(vni, ifindex, true).result()?;
             capture::goes(packet, Place::Delivered, ifindex);
-            done(packet.deliver(ifindex), Stat::Switched)
+            done(deliver(packet, task, ifindex), Stat::Switched)
         }
         // `redirect_peer` only works into another namespace, but the router is in this one.
         Verdict::Route {
@@ -416,17 +438,21 @@ fn carry_out<P: Aside, const PORT: bool>(
             aliased,
         } => {
             restore_port(packet, aliased)?;
-            answer_from(packet, answer, ifindex)?;
+            if let Answered::Refused = answer_from(packet, answer, ifindex)? {
+                return Ok(packet.detour(Kind::ToRedispatch, ifindex));
+            }
             packet.store(0, mac)?;
             capture::goes(packet, Place::Delivered, ifindex);
-            if packet.is_unfiltered() {
-                // See `MARK_UNFILTERED`.
+            if packet.mark() == MARK_UNFILTERED {
+                // Only the host's table undoes this.
                 packet.store(0, &[0xff; 6])?;
             }
             done(packet.redirect(ifindex), Stat::Routed)
         }
-        // `port` has already replaced this verdict with another one.
-        Verdict::Leave(_) => Err(DropReason::Internal),
+        // `port` and `agent` have already replaced these verdicts with others.
+        Verdict::Leave(_) | Verdict::Redispatch { .. } | Verdict::Offer { .. } => {
+            Err(DropReason::Internal)
+        }
         Verdict::Reopen { ifindex } => Ok(packet.reopen(ifindex)),
         // No backend was found.
         Verdict::Balance { vni } => hand_over(packet, origin, Reason::NoBackend, vni),
@@ -439,6 +465,7 @@ fn carry_out<P: Aside, const PORT: bool>(
             answer,
             router,
             entered,
+            task,
             ..
         } => {
             match family {
@@ -448,14 +475,16 @@ fn carry_out<P: Aside, const PORT: bool>(
             if entered != 0 {
                 packet.track_ingress(entered, ifindex, false).result()?;
             }
-            let port = answer_from(packet, answer, ifindex)?;
+            let Answered::To(port) = answer_from(packet, answer, ifindex)? else {
+                return Ok(packet.detour(Kind::ToRedispatch, ifindex));
+            };
             capture::goes(packet, Place::Delivered, port);
             match origin {
                 // Frames from the agent have come over a veth of its own. The port's normal receive
                 // path is right for every protocol.
                 Origin::Agent => done(packet.redirect(port), Stat::AgentToPort),
                 _ if router || port != ifindex => done(packet.redirect(port), Stat::Routed),
-                _ => done(packet.deliver(ifindex), Stat::Decapsulated),
+                _ => done(deliver(packet, task, ifindex), Stat::Decapsulated),
             }
         }
         Verdict::EchoReply { family, unsound } => Ok(packet.answer_echo(family, unsound)),
@@ -502,24 +531,43 @@ fn hand_over<P: Aside>(
     Ok(packet.hand_over(kind, reason, vni))
 }
 
+/// Where a backend's frame goes.
+enum Answered {
+    /// To this port.
+    To(u32),
+    /// It refuses a connection, which another backend gets.
+    Refused,
+}
+
 /// Restores the VIP as the source of a backend's reply to `port`, if the client's connection goes
-/// through one. `vni` is the network, or 0 if the frame can't be such a reply. Returns the port that
-/// gets the frame: the host's router port if the host has redirected the connection.
+/// through one. `vni` is the network, or 0 if the frame can't be such a reply. The host's router port
+/// gets the frame if the host has redirected the connection.
 #[inline(always)]
-fn answer_from<P: Aside>(packet: &P, vni: u32, port: u32) -> Result<u32, DropReason> {
+fn answer_from<P: Aside>(packet: &P, vni: u32, port: u32) -> Result<Answered, DropReason> {
     if vni == 0 {
-        return Ok(port);
+        return Ok(Answered::To(port));
     }
     match packet.answer(vni, port) {
         0 => Err(DropReason::Helper),
-        port => Ok(port),
+        service::LATE => Err(DropReason::LateAnswer),
+        service::REFUSED => Ok(Answered::Refused),
+        port => Ok(Answered::To(port)),
     }
+}
+
+/// Gives a frame to the container behind `port`. `task` is the VNI if that may be a task, else 0.
+#[inline(always)]
+fn deliver<P: Aside>(packet: &P, task: u32, port: u32) -> Result<i32, DropReason> {
+    if task != 0 && redispatch::may_be_syn(packet) && packet.lacks_listener(task, port) {
+        return Ok(packet.detour(Kind::ToOffer, port));
+    }
+    packet.deliver(port)
 }
 
 /// Restores the client's port if the frame is a reply to an alias.
 #[inline(always)]
 fn restore_port<P: Aside>(packet: &P, aliased: bool) -> Result<(), DropReason> {
-    match aliased && !packet.restore_port() {
+    match aliased && !packet.restore_port(packet.ifindex()) {
         true => Err(DropReason::Helper),
         false => Ok(()),
     }

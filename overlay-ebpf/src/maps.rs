@@ -31,6 +31,7 @@ use crate::atomic::compare_exchange;
 use crate::cache::{
     self, OVL_CPU_FDB, OVL_CPU_NETS, OVL_CPU_PORTS, OVL_CPU_SENDERS, OVL_CPU_VTEPS,
 };
+use crate::handshakes::OVL_FORMER;
 use crate::policy;
 
 #[map]
@@ -202,6 +203,12 @@ impl Tables for Maps {
     fn neighbour(&self, key: &NeighbourKey) -> Option<&NeighbourEntry> {
         // SAFETY: as above.
         unsafe { OVL_NEIGHBOURS.get(key) }
+    }
+
+    #[inline(always)]
+    fn former_neighbour(&self, key: &NeighbourKey) -> Option<&NeighbourEntry> {
+        // SAFETY: as above.
+        unsafe { OVL_FORMER.get(key) }
     }
 
     #[inline(always)]

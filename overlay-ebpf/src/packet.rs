@@ -20,8 +20,9 @@ use overlay_common::bulk::{self, Segment};
 use overlay_common::conntrack::Scratch;
 use overlay_common::counters::DropReason;
 use overlay_common::ingress::Entrance;
-use overlay_common::layout::{MARK_ADMITTED, MARK_FROM_HOST, MARK_UNFILTERED};
+use overlay_common::layout::{MARK_ADMITTED, MARK_FROM_HOST};
 use overlay_common::policy::Direction;
+use overlay_common::redispatch::published::Mark;
 use overlay_common::verdict::{Frame, Tables};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, PROTO_TCP, VLAN_ID_MASK, be16};
 
@@ -77,15 +78,15 @@ pub trait Packet: Frame {
     /// Shortens the frame to `len` bytes, or pads it with zeros.
     fn resize(&mut self, len: u32) -> Result<(), DropReason>;
 
-    /// Sets [`MARK_UNFILTERED`]. Frames in XDP have no marks.
+    /// The packet mark. Frames in XDP have none.
     #[inline(always)]
-    fn mark_unfiltered(&mut self) {}
-
-    /// Whether the frame has that mark.
-    #[inline(always)]
-    fn is_unfiltered(&self) -> bool {
-        false
+    fn mark(&self) -> u32 {
+        0
     }
+
+    /// Sets the packet mark, if the frame can have one.
+    #[inline(always)]
+    fn set_mark(&mut self, _mark: u32) {}
 
     /// Sends the frame out of an interface.
     fn redirect(&self, ifindex: u32) -> Result<i32, DropReason>;
@@ -629,15 +630,12 @@ impl Frame for Skb {
 
     #[inline(always)]
     fn is_admitted(&self) -> bool {
-        matches!(
-            context_word!(self.ctx, __sk_buff, mark),
-            MARK_ADMITTED | MARK_FROM_HOST
-        )
+        matches!(self.mark(), MARK_ADMITTED | MARK_FROM_HOST) || Mark::parse(self.mark()).is_some()
     }
 
     #[inline(always)]
     fn is_from_host(&self) -> bool {
-        context_word!(self.ctx, __sk_buff, mark) == MARK_FROM_HOST
+        self.mark() == MARK_FROM_HOST || Mark::is_from_host(self.mark())
     }
 
     #[inline(always)]
@@ -725,14 +723,14 @@ impl Packet for Skb {
     }
 
     #[inline(always)]
-    fn mark_unfiltered(&mut self) {
-        // SAFETY: the context is valid while the program runs, and tcx programs may write this field.
-        unsafe { (*self.ctx).mark = MARK_UNFILTERED };
+    fn mark(&self) -> u32 {
+        context_word!(self.ctx, __sk_buff, mark)
     }
 
     #[inline(always)]
-    fn is_unfiltered(&self) -> bool {
-        context_word!(self.ctx, __sk_buff, mark) == MARK_UNFILTERED
+    fn set_mark(&mut self, mark: u32) {
+        // SAFETY: the context is valid while the program runs, and tcx programs may write this field.
+        unsafe { (*self.ctx).mark = mark };
     }
 
     #[inline(always)]

@@ -5,9 +5,12 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::HashMap;
 use overlay_common::conntrack::{Conntrack, Kind, Peer, Scratch};
 use overlay_common::counters::DropReason;
-use overlay_common::layout::{FdbEntry, FdbKey};
+use overlay_common::layout::{FdbEntry, FdbKey, PORT_ROUTER};
+use overlay_common::redispatch::published;
+use overlay_common::redispatch::{self, Answer};
 use overlay_common::service::{self, SlotKey, Slots};
 use overlay_common::verdict::Tables;
+use overlay_common::wire::{copy_ip, word};
 use overlay_common::{sizes, source_port};
 
 use crate::aside::{Aside, Balanced};
@@ -27,11 +30,17 @@ impl Slots for Maps {
     }
 }
 
-/// Replaces a VIP, to which the frame is addressed, with a backend's address.
+/// What [`answer`] returns for a refusal that must be redispatched. No interface has this index.
+pub const REFUSED: u32 = u32::MAX;
+/// What it returns for a [late answer](DropReason::LateAnswer).
+pub const LATE: u32 = REFUSED - 1;
+
+/// Replaces a VIP, to which the frame from `port` is addressed, with a backend's address.
 #[inline(always)]
-pub fn balance<P: Aside>(packet: &mut P, vni: u32) -> Result<Balanced, DropReason> {
+pub fn balance<P: Aside>(packet: &mut P, vni: u32, port: u32) -> Result<Balanced, DropReason> {
     let balanced = with_parsed(packet, vni, |packet, scratch| {
-        if !service::choose(&Maps, &Kernel(packet), scratch, packet.ifindex())? {
+        copy_syn(packet, scratch);
+        if !service::choose(&Maps, &Kernel(packet), scratch, port)? {
             return Ok(Balanced::No);
         }
         packet.store_at(0, &scratch.entry.peer.mac)?;
@@ -44,19 +53,50 @@ pub fn balance<P: Aside>(packet: &mut P, vni: u32) -> Result<Balanced, DropReaso
         if scratch.packet.is_error() {
             swap_addresses(packet, &scratch.quoted)?;
         }
-        Ok(Balanced::Back)
+        // The key has the client's ports, so they only differ in a frame from the server.
+        if word(&scratch.key.flow.ports, 0) == word(&scratch.flow.ports, 0) {
+            return Ok(Balanced::Back);
+        }
+        Ok(match observe(scratch) {
+            Answer::Deliver => Balanced::Back,
+            Answer::Late => Balanced::Late,
+            Answer::Redispatch => Balanced::Refused,
+        })
     });
     balanced.ok_or(DropReason::Helper)?
 }
 
+/// See [`published::steer`]. The frame comes from `port`.
+#[inline(always)]
+pub fn steer<P: Aside>(packet: &mut P, port: u32) -> Result<Balanced, DropReason> {
+    let entry = Maps
+        .port(port)
+        .filter(|entry| entry.flags & PORT_ROUTER != 0);
+    let (Some(entry), mark) = (entry, packet.mark()) else {
+        return Ok(Balanced::No);
+    };
+    let steered = with_parsed(packet, entry.vni, |packet, scratch| {
+        copy_syn(packet, scratch);
+        if !published::steer(&Maps, &Kernel(packet), scratch, (port, mark))? {
+            return Ok(Balanced::No);
+        }
+        packet.store_at(0, &scratch.entry.peer.mac)?;
+        translate(packet, scratch, End::Destination).map(|()| Balanced::Sent)
+    });
+    steered.ok_or(DropReason::Helper)?
+}
+
 /// Restores the VIP as the source of a reply to `port`, if the connection goes through one. Returns
 /// the port that gets the frame: `port`, or the host's router port if the host has redirected the
-/// connection.
+/// connection. Returns [`REFUSED`] or [`LATE`] if none does.
 #[inline(always)]
 pub fn answer<P: Aside>(packet: &mut P, vni: u32, port: u32) -> Result<u32, DropReason> {
     let answered = with_parsed(packet, vni, |packet, scratch| {
         if !service::find_reply(&Maps, scratch, port) {
-            return Ok(port);
+            if scratch.packet.is_routine() || !source_port::is_router(&Maps, port) {
+                return Ok(port);
+            }
+            return Ok(receiver(published::observe(&Maps, scratch, port), port));
         }
         let mut port = port;
         if scratch.key.kind == Kind::REPLY {
@@ -74,13 +114,43 @@ pub fn answer<P: Aside>(packet: &mut P, vni: u32, port: u32) -> Result<u32, Drop
                 return Ok(port);
             }
         }
+        let port = receiver(observe(scratch), port);
         let Scratch { key, entry, .. } = scratch;
-        packet.store_at(6, &entry.vip_mac)?;
+        if published::moved_within(entry).is_none() {
+            packet.store_at(6, &entry.vip_mac)?;
+        }
         entry.peer.set_vip(&key.flow, &entry.vip_mac);
         translate(packet, scratch, End::Source)?;
         Ok(port)
     });
     answered.ok_or(DropReason::Helper)?
+}
+
+/// Keeps the header of a SYN, which may begin a handshake. A truncated one is refused by every task.
+#[inline(always)]
+fn copy_syn<P: Aside>(packet: &P, scratch: &mut Scratch) {
+    if scratch.packet.is_syn() {
+        packet.copy_syn(scratch);
+    }
+}
+
+/// Calls [`redispatch::observe`] for a frame from the peer of `scratch.entry`.
+#[inline(always)]
+fn observe(scratch: &mut Scratch) -> Answer {
+    if scratch.packet.is_routine() {
+        return Answer::Deliver;
+    }
+    copy_ip(&mut scratch.target.ip, &scratch.entry.peer.ip);
+    redispatch::observe(&Maps, scratch)
+}
+
+#[inline(always)]
+fn receiver(answer: Answer, port: u32) -> u32 {
+    match answer {
+        Answer::Deliver => port,
+        Answer::Late => LATE,
+        Answer::Redispatch => REFUSED,
+    }
 }
 
 /// See [`service::note_redirected`]. The frame comes from the host's router port on the network

@@ -34,6 +34,12 @@ impl<P: Aside> Sockets for Kernel<'_, P> {
     }
 }
 
+/// Whether the sockets behind a port can be looked up.
+#[inline(always)]
+pub fn has_namespace(port: u32) -> bool {
+    OVL_NAMESPACES.get_ptr(port).is_some()
+}
+
 /// See [`Sockets::socket`]. `ctx` is the program's context.
 #[inline(always)]
 pub fn find(ctx: *mut c_void, scratch: &Scratch) -> Socket {

@@ -6,48 +6,37 @@
 use core::hint::{assert_unchecked, black_box};
 
 use aya_ebpf::bindings::BPF_F_INGRESS;
-use aya_ebpf::helpers::{bpf_clone_redirect, bpf_csum_diff};
+use aya_ebpf::helpers::bpf_clone_redirect;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{LruHashMap, PerCpuArray};
-use overlay_common::checksum::fold;
 use overlay_common::conntrack::{Headers, Key, Kind, Scratch, tcp};
 use overlay_common::counters::DropReason;
 use overlay_common::punt;
 use overlay_common::source_port::Socket;
 use overlay_common::verdict::{Frame, Tables};
-use overlay_common::wire::{ETH_LEN, IPV4_LEN, Mac, PROTO_TCP, copy_mac, half, word};
+use overlay_common::wire::{Mac, copy_mac, put_word, word};
 
 use crate::aside::{Aside, mark};
 use crate::maps::Maps;
-use crate::nat::{Covers, Rewrite, swap_addresses};
 use crate::packet::{Packet, Skb, Xdp};
+use crate::segment::{self, ACKNOWLEDGEMENT_AT, Header, SEQUENCE_AT};
 use crate::service::with_parsed;
 
-/// The length of the longest TCP header. Shorter ones are padded with zeros, which end the options.
-const HEADER_LEN: usize = 60;
-const SEQUENCE_AT: usize = 4;
-const ACKNOWLEDGEMENT_AT: usize = 8;
-const DATA_OFFSET_AT: usize = 12;
-const FLAGS_AT: usize = 13;
-const CHECKSUM_AT: usize = 16;
-const OPTIONS_AT: usize = 20;
-
-/// A segment to send in a client's place.
+/// A SYN to send in a client's place.
 #[repr(C, align(4))]
-struct Segment {
-    /// Its checksum is zero.
-    header: [u8; HEADER_LEN],
+struct SavedSyn {
+    header: Header,
     router: Mac,
-    /// In a saved SYN: not 0 once the RST was sent.
+    /// Not 0 once the RST was sent.
     is_reset_sent: u16,
 }
 
 /// By the keys of their conntrack entries. A container's kernel answers at once, so this map is small.
 #[map]
-static OVL_CT_SYNS: LruHashMap<Key, Segment> = LruHashMap::with_max_entries(1 << 13, 0);
-/// The segment that this CPU builds. The stack has no room for it.
+static OVL_CT_SYNS: LruHashMap<Key, SavedSyn> = LruHashMap::with_max_entries(1 << 13, 0);
+/// The SYN that this CPU saves. The stack has no room for it.
 #[map]
-static OVL_CPU_SEGMENT: PerCpuArray<Segment> = PerCpuArray::with_max_entries(1, 0);
+static OVL_CPU_SYN: PerCpuArray<SavedSyn> = PerCpuArray::with_max_entries(1, 0);
 
 /// Saves the parsed SYN if the container behind `port` has its connection in TIME-WAIT.
 #[inline(always)]
@@ -57,20 +46,14 @@ pub fn save_syn<P: Aside>(packet: &P, scratch: &mut Scratch, port: u32) -> Optio
         return None;
     }
     scratch.select_reversed(port, Kind::INGRESS);
-    let syn = empty_segment()?;
+    let syn = OVL_CPU_SYN.get_ptr_mut(0)?;
+    // SAFETY: this CPU's own element, which is aligned and outlives the program's run.
+    let syn = unsafe {
+        assert_unchecked(syn.is_aligned());
+        &mut *syn
+    };
     copy_mac(&mut syn.router, scratch.src_mac());
-    let (at, len) = (
-        scratch.packet.transport_at as usize,
-        scratch.packet.tcp_header_len() as usize,
-    );
-    for (index, word) in syn.header.as_chunks_mut::<4>().0.iter_mut().enumerate() {
-        if 4 * index >= len.max(OPTIONS_AT) {
-            break;
-        }
-        packet.read_into(at + 4 * index, word).then_some(())?;
-    }
-    syn.header[DATA_OFFSET_AT] |= 0xf0;
-    syn.header[CHECKSUM_AT..][..2].fill(0);
+    segment::copy_header(packet, &scratch.packet, &mut syn.header)?;
     OVL_CT_SYNS.insert(&scratch.key, &*syn, 0).ok()
 }
 
@@ -110,19 +93,20 @@ impl Refusal for Skb {
                 assert_unchecked(syn.is_aligned());
                 &mut *syn
             };
-            if syn.is_reset_sent == 0 {
-                syn.is_reset_sent = 1;
+            let is_reset_sent = core::mem::replace(&mut syn.is_reset_sent, 1) != 0;
+            let mut header = &syn.header;
+            if !is_reset_sent {
                 // SAFETY: `ctx` is the program's own context; no packet pointer is held.
                 unsafe { bpf_clone_redirect(packet.ctx, packet.ifindex(), BPF_F_INGRESS.into()) };
-                let reset = reset_for(packet, &scratch.packet, syn).ok_or(DropReason::Truncated)?;
-                put_segment(packet, &scratch.packet, reset)?;
-            } else {
-                put_segment(packet, &scratch.packet, syn)?;
+                header = reset_for(packet, &scratch.packet, header).ok_or(DropReason::Truncated)?;
+            }
+            segment::answer_with(packet, &scratch.packet, header)?;
+            packet.store(0, &entry.mac)?;
+            packet.store(6, &syn.router)?;
+            if is_reset_sent {
                 // A second refusal goes to the client.
                 let _ = OVL_CT_SYNS.remove(&scratch.key);
             }
-            packet.store(0, &entry.mac)?;
-            turn_around(packet, &scratch.packet)?;
             packet.deliver_at_once(port)
         });
         sent.ok_or(DropReason::Helper)?
@@ -141,75 +125,11 @@ impl Refusal for Xdp {
 
 /// Builds the RST that answers the parsed ACK.
 #[inline(always)]
-fn reset_for(packet: &Skb, ack: &Headers, syn: &Segment) -> Option<&'static Segment> {
-    let reset = empty_segment()?;
-    copy_mac(&mut reset.router, &syn.router);
-    let header = &mut reset.header;
-    header[..SEQUENCE_AT].copy_from_slice(&word(&syn.header, 0).to_ne_bytes());
-    (header[DATA_OFFSET_AT], header[FLAGS_AT]) = (0xf0, tcp::RST);
+fn reset_for(packet: &Skb, ack: &Headers, syn: &Header) -> Option<&'static Header> {
+    let reset = segment::new_header(tcp::RST)?;
+    put_word(reset, 0, word(syn, 0));
     let expected_at = ack.transport_at as usize + ACKNOWLEDGEMENT_AT;
     packet
-        .read_into(expected_at, &mut header[SEQUENCE_AT..ACKNOWLEDGEMENT_AT])
+        .read_into(expected_at, &mut reset[SEQUENCE_AT..ACKNOWLEDGEMENT_AT])
         .then_some(reset)
-}
-
-/// Makes the parsed frame's IP header that of a [`Segment`] to its sender.
-#[inline(always)]
-fn turn_around(packet: &mut Skb, headers: &Headers) -> Result<(), DropReason> {
-    swap_addresses(packet, headers)?;
-    if !headers.is_v4() {
-        return packet.store(ETH_LEN + 4, &(HEADER_LEN as u16).to_be_bytes());
-    }
-    let old: [u8; 2] = packet.load(ETH_LEN + 2).ok_or(DropReason::Truncated)?;
-    let new = ((IPV4_LEN + HEADER_LEN) as u16).to_be_bytes();
-    packet.mend_header_sum(
-        ETH_LEN + 10,
-        u32::from(!half(&old, 0)) + u32::from(half(&new, 0)),
-    )?;
-    packet.store(ETH_LEN + 2, &new)
-}
-
-/// Replaces the parsed frame's segment, with a checksum that is correct whether it is offloaded or not.
-#[inline(always)]
-fn put_segment(packet: &mut Skb, headers: &Headers, segment: &Segment) -> Result<(), DropReason> {
-    let at = headers.transport_at as usize;
-    packet.resize((at + HEADER_LEN) as u32)?;
-    packet.store(6, &segment.router)?;
-    packet.store_at(at, &segment.header)?;
-    // The prefix of IPv4-mapped addresses has no effect on the sum.
-    let rest = (u16::from(PROTO_TCP) + HEADER_LEN as u16).to_be();
-    let pseudo_header = sum(&headers.flow.src) + sum(&headers.flow.dst) + u32::from(rest);
-    packet.mend_sum(
-        at + CHECKSUM_AT,
-        pseudo_header,
-        PROTO_TCP,
-        Covers::Addresses,
-    )?;
-    packet.mend_sum(
-        at + CHECKSUM_AT,
-        sum(&segment.header),
-        PROTO_TCP,
-        Covers::Datagram,
-    )
-}
-
-#[inline(always)]
-fn sum<const N: usize>(bytes: &[u8; N]) -> u32 {
-    let (none, bytes) = (core::ptr::null_mut(), bytes.as_ptr().cast_mut().cast());
-    // SAFETY: the helper only reads these N bytes.
-    fold(unsafe { bpf_csum_diff(none, 0, bytes, N as u32, 0) } as u32).into()
-}
-
-#[inline(always)]
-fn empty_segment() -> Option<&'static mut Segment> {
-    let segment = OVL_CPU_SEGMENT.get_ptr_mut(0)?;
-    // SAFETY: this CPU's own element, which is aligned and outlives the program's run. No caller uses
-    // an earlier result.
-    unsafe {
-        assert_unchecked(segment.is_aligned());
-        for index in 0..HEADER_LEN / 4 {
-            segment.cast::<u32>().add(index).write_volatile(0);
-        }
-        Some(&mut *segment)
-    }
 }

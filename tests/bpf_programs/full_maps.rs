@@ -28,7 +28,7 @@ fn take_over(sizes: &[(&str, u32)], earlier: impl FnOnce(&mut aya::Ebpf)) -> (Bp
     }
     let loader = loader.default_map_pin_directory(&maps);
     earlier(&mut loader.load(&object).unwrap());
-    let bpf = Bpf::load(&pins.0, false, true, 0).unwrap();
+    let bpf = Bpf::load(&pins.0, super::object::small_maps()).unwrap();
     (bpf, pins)
 }
 

@@ -20,6 +20,7 @@ mod over_ipv6;
 mod path;
 mod policy;
 mod port;
+mod redispatch;
 mod router;
 mod service;
 mod syscall;

@@ -124,6 +124,7 @@ impl Run<'_> {
                 Stat::Switched
             }
             Verdict::Reopen { .. } => panic!("no SYN is saved without sockets"),
+            Verdict::Redispatch { .. } | Verdict::Offer { .. } => panic!("see `redispatch`"),
             Verdict::Leave(_) => panic!("it was decided about"),
             Verdict::Route { mac, .. } => {
                 bytes[..6].copy_from_slice(&mac);

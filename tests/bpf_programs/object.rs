@@ -23,6 +23,14 @@ use overlay_common::verdict::testing::Memory;
 /// The size of the LRU maps with [`Object::load_tracking`].
 pub const LRU_ROOM: u32 = 1024;
 
+/// The options with which tests load the object as an agent does.
+pub fn small_maps() -> overlay_bpf::LoadOptions {
+    overlay_bpf::LoadOptions {
+        has_small_maps: true,
+        ..Default::default()
+    }
+}
+
 /// A program, by where it is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {

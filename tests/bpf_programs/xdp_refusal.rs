@@ -21,7 +21,7 @@ fn a_refused_attachment_has_the_kernels_reason() {
                 .unwrap()
                 .success()
         );
-        let mut bpf = Bpf::load(&pins.0, false, true, 0).unwrap();
+        let mut bpf = Bpf::load(&pins.0, super::object::small_maps()).unwrap();
         for (interface, reason) in [
             ("lo", "does not support XDP"),
             ("jumbo", "MTU is too large"),

@@ -6,6 +6,7 @@
 //!   jail     denies what it sends to ───────┴─ named, task, single, ranged; outside
 //!   sealed   denies everything
 //!   web      allows only ───────────────────── ally, friend, also by a VIP; a published port
+//!   caller   gets each connection's bytes from one of ── flapping2, flapping3; flapping1 on host3
 //! ```
 //!
 //! Each kind of selector has its own peer, so no policy hides the failure of another.
@@ -13,7 +14,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Container, Counts, FlowSpec, Flows, Lab, Ns, Style};
+use overlay_lab::{Container, Counts, Flapping, FlowSpec, Flows, Lab, Ns, Style};
 
 use crate::chaos::HEALED;
 use crate::chaos::checks::wait_ok;
@@ -30,10 +31,13 @@ const PEERS: [(&str, &str, &str); 4] = [
 ];
 const VIP: [u8; 4] = [10, 77, 0, 100];
 const PUBLISHED: u16 = 8080;
+const FLAPPING_VIP: [u8; 4] = [10, 77, 0, 101];
+const FLAPPING_PORT: u16 = 8081;
 
 pub struct Sentry<'a> {
     lab: &'a Lab,
     flows: Flows,
+    flapping: Flapping,
     /// With their hosts. The first are [`PEERS`], then comes `web`.
     containers: Vec<(usize, Container)>,
     /// The names of the deny policies.
@@ -52,6 +56,7 @@ impl<'a> Sentry<'a> {
         let mut sentry = Sentry {
             lab,
             flows: Flows::start(),
+            flapping: Flapping::default(),
             containers: Vec::new(),
             policies: Vec::new(),
             denied: Vec::new(),
@@ -74,7 +79,26 @@ impl<'a> Sentry<'a> {
         let entrance = lab.host(HOSTS[1]).ip.into();
         sentry.add_allowed(lab.router(), &web.ns, (entrance, PUBLISHED))?;
         sentry.allow("ally", "--ip 10.77.0.13 --service allies", "service:allies")?;
+        sentry.add_flapping_service()?;
         Ok(sentry)
+    }
+
+    /// Adds a service whose connections keep being redispatched, at its VIP and at a published port.
+    fn add_flapping_service(&mut self) -> Result<()> {
+        let (host, vip) = (self.lab.host(HOSTS[0]), IpAddr::from(FLAPPING_VIP));
+        host.overlay(&format!(
+            "service create flapping --network {NETWORK} --ip {vip} -p {FLAPPING_PORT}:80"
+        ))?;
+        for (number, host) in (1..).zip([HOSTS[0], HOSTS[1], HOSTS[1]]) {
+            let options = format!("--ip 10.77.0.11{number} --service flapping");
+            let task = self.attach(host, &format!("flapping{number}"), &options)?;
+            self.flapping.add_server(&task.ns, 80);
+        }
+        let client = self.attach(HOSTS[0], "caller", "--ip 10.77.0.110")?;
+        self.flapping.add_client(&client.ns, (vip, 80).into());
+        self.flapping
+            .add_client(self.lab.router(), (host.ip, FLAPPING_PORT).into());
+        Ok(())
     }
 
     /// Adds a peer that `selector` allows to reach `web`, directly and by its VIP, and to be reached by it.
@@ -199,10 +223,12 @@ impl<'a> Sentry<'a> {
         let flows: Vec<usize> = self.denied.iter().map(|it| it.0).collect();
         self.wait_arrivals(&flows)?;
         drop(self.flows);
+        let tally = self.flapping.finish()?;
+        ensure!(tally.served > 0, "{tally:?}");
         for (number, container) in &self.containers {
             container.detach(self.lab.host(*number))?;
         }
-        host.overlay("service rm web")?;
+        host.overlay("service rm web flapping")?;
         let line = format!("network rm {NETWORK}");
         wait_ok(&line, || host.overlay(&line))
     }

@@ -11,6 +11,7 @@
 mod balancing;
 mod crowded;
 mod datagrams;
+mod redispatch;
 mod source_ports;
 
 use std::collections::BTreeSet;
@@ -130,9 +131,13 @@ fn keeps_apart(client: &Container, vip: IpAddr, direct: IpAddr, task: &Container
 
 /// Nobody is there, and says so at once.
 fn refuses(from: &Ns, vip: IpAddr) -> Result<()> {
+    refuses_at(from, at(vip))
+}
+
+fn refuses_at(from: &Ns, to: SocketAddr) -> Result<()> {
     let mut last = String::new();
     wait_until("connections are refused", SOON, || {
-        let Err(error) = Told::connect(from, at(vip)) else {
+        let Err(error) = Told::connect(from, to) else {
             last = "a connection".to_owned();
             return false;
         };

@@ -171,7 +171,7 @@ impl Programs {
     pub fn load(tables: &mut Tables) -> Result<Programs> {
         overlay_host::bpffs::ensure_mounted(Path::new("/sys/fs/bpf"))?;
         let pins = PathBuf::from(format!("/sys/fs/bpf/ovl-bench-{}", std::process::id()));
-        let bpf = Bpf::load(&pins, false, false, 0);
+        let bpf = Bpf::load(&pins, Default::default());
         // The maps live as long as they are open, so nothing is left behind, however this process ends.
         Bpf::unpin_all(&pins)?;
         let mut programs = Programs { bpf: bpf? };

@@ -135,6 +135,8 @@ counters! {
         /// The programs have reached a state that their own logic rules out: a bug in them, in the
         /// compiler or in the kernel's verifier.
         Internal => "internal-error",
+        /// A task has answered a SYN after its connection went to another task.
+        LateAnswer => "late-answer",
     }
 }
 

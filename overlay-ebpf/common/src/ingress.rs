@@ -162,7 +162,7 @@ fn is_from_outside<T: Tables>(tables: &T, scratch: &Scratch) -> bool {
 
 /// Whether the parsed frame is for a service's task. Only services are published on several hosts.
 #[inline(always)]
-fn is_for_task<T: Tables>(tables: &T, scratch: &Scratch) -> bool {
+pub fn is_for_task<T: Tables>(tables: &T, scratch: &Scratch) -> bool {
     let endpoint = tables.fdb(&FdbKey::new(scratch.flow.vni, *scratch.dst_mac()));
     endpoint.is_some_and(|endpoint| endpoint.identity() != 0)
 }

@@ -67,6 +67,13 @@ pub mod names {
     pub const PUNT_PASSES: &str = "OVL_PUNT_PASSES";
     /// `HashMap<SlotKey, Peer>`: see [`crate::service`].
     pub const SLOTS: &str = "OVL_SLOTS";
+    /// `LruHashMap<Key, Handshake>`: see [`crate::redispatch`].
+    pub const HANDSHAKES: &str = "OVL_HANDSHAKES";
+    /// `LruHashMap<u32 identity, [i64; 4]>`: each service's [events](crate::redispatch::Event).
+    pub const OUTCOMES: &str = "OVL_OUTCOMES";
+    /// `LruHashMap<RefusalKey, u32>`: when a task has last refused a connection, in seconds of the
+    /// monotonic clock, unless it has accepted one since.
+    pub const REFUSALS: &str = "OVL_REFUSALS";
     /// `HashMap<u32 ifindex, Filter>`: see [`crate::policy`].
     pub const FILTERS: &str = "OVL_FILTERS";
     /// `LpmTrie<RuleKey, u64>`: the rule sets of those filters.
@@ -139,6 +146,8 @@ pub mod names {
     pub const CT_CAPACITY: &str = "OVL_CT_CAPACITY";
     /// A constant of the programs. Not 0 if [`FLOWS`], [`ENTRANCES`] and [`BEGUN`] may have entries.
     pub const CT_LEGACY: &str = "OVL_CT_LEGACY";
+    /// A constant of the programs. 0 switches [redispatch](crate::redispatch) off.
+    pub const REDISPATCH: &str = "OVL_REDISPATCH";
 }
 
 /// What the programs must know about this host.
@@ -170,6 +179,9 @@ pub const MARK_ADMITTED: u32 = 0x4f56_1000;
 pub const MARK_UNFILTERED: u32 = 0x4f56_0400;
 /// Replaces [`MARK_ADMITTED`] on what the host itself sends into a network.
 pub const MARK_FROM_HOST: u32 = 0x4f56_1800;
+/// The first of the marks that replace both on packets to the published ports of services: see
+/// [`Mark`](crate::redispatch::published::Mark).
+pub const MARK_BALANCED: u32 = 0x4f58_0000;
 
 /// A port's flag: the host itself is behind it, so frames from it may have any source IP, if they
 /// have [`MARK_ADMITTED`].

@@ -26,6 +26,7 @@ pub mod policy;
 pub mod prefix;
 pub mod punt;
 pub mod rate;
+pub mod redispatch;
 pub mod resolver;
 pub mod service;
 pub mod sizes;

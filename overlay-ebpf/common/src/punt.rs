@@ -46,6 +46,12 @@ pub enum Kind {
     /// From a port's XDP program, and back to a tcx program, which can send the two frames of
     /// [`Verdict::Reopen`](crate::verdict::Verdict::Reopen). The frame has no outer headers.
     ToReopen = 9,
+    /// From any program, and back to a tcx program: a task's refusal of a connection of the port. See
+    /// [`Verdict::Redispatch`](crate::verdict::Verdict::Redispatch).
+    ToRedispatch = 10,
+    /// The same way: a SYN for the port, whose task may have ended. See
+    /// [`Verdict::Offer`](crate::verdict::Verdict::Offer).
+    ToOffer = 11,
 }
 
 impl Kind {
@@ -60,6 +66,8 @@ impl Kind {
         Kind::Opened,
         Kind::FromOpened,
         Kind::ToReopen,
+        Kind::ToRedispatch,
+        Kind::ToOffer,
     ];
 }
 
@@ -200,6 +208,8 @@ pub const fn decode(eth: &[u8; ETH_LEN]) -> Option<Marker> {
         7 => Kind::Opened,
         8 => Kind::FromOpened,
         9 => Kind::ToReopen,
+        10 => Kind::ToRedispatch,
+        11 => Kind::ToOffer,
         _ => return None,
     };
     let reason = match eth[5] {
@@ -255,7 +265,7 @@ mod tests {
     fn other_frames_are_no_markers() {
         assert_eq!(decode(&[0xff; 14]), None);
         let mut bytes = encode(Kind::ToPort, None, 1, 0x0800);
-        bytes[4] = 10;
+        bytes[4] = 12;
         assert_eq!(decode(&bytes), None);
     }
 }

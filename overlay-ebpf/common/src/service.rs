@@ -6,9 +6,10 @@
 //! belongs to such a connection. The backends notice nothing of this.
 //!
 //! A connection stays with its backend as long as that exists, whatever other backends come and go.
-//! A new connection gets the backend of its slot in the VIP's table, which the agent writes
-//! (consistent hashing). Like the verdicts, this code uses neither packet pointers nor maps
-//! directly.
+//! A client's new TCP connections take turns among the VIP's [tasks], and may be
+//! [redispatched](redispatch). UDP flows and sticky clients get the backend of their slot in the
+//! VIP's table (consistent hashing). Like the verdicts, this code uses neither packet pointers nor
+//! maps directly.
 //!
 //! The client may also have a direct connection from the same port to the same backend. The backend
 //! must see two different connections: see [`source_port`].
@@ -17,11 +18,13 @@
 //! gets them at its router port, and sends them back into the network. The answers must pass the
 //! host, too: see [`note_redirected`].
 
-use crate::conntrack::{Conntrack, Direction, Kind, Scratch};
+use crate::conntrack::{Conntrack, Direction, Key, Kind, Scratch, State};
 pub use crate::conntrack::{FlowKey, Peer};
 use crate::counters::DropReason;
 use crate::layout::{FdbKey, NeighbourKey, pod};
 use crate::outer::mix;
+use crate::redispatch::tasks::{self, Head};
+use crate::redispatch::{self, Event, Handshakes, Syn, TRACED_SEQUENCE, published};
 use crate::source_port::{self, Sockets};
 use crate::verdict::Tables;
 use crate::wire::{Ip16, PROTO_TCP, PROTO_UDP, copy_mac, half, ip_eq, mac_eq, words};
@@ -85,7 +88,7 @@ pub trait Slots {
 /// # Errors
 /// Refuses a new connection for which there is no source port, or no room in conntrack.
 #[inline(always)]
-pub fn choose<T: Tables + Slots, S: Sockets>(
+pub fn choose<T: Handshakes, S: Sockets>(
     tables: &T,
     sockets: &S,
     scratch: &mut Scratch,
@@ -107,27 +110,29 @@ pub fn choose<T: Tables + Slots, S: Sockets>(
             found = table.find(scratch) && scratch.is_from_peer();
         }
         if found && is_backend(tables, scratch) {
-            copy_mac(&mut scratch.entry.vip_mac, &scratch.macs[0]);
-            scratch.update(table, direction);
-            return Ok(true);
+            let is_refused = scratch.entry.state.is_refused() && scratch.packet.has_header();
+            if !is_refused || direction == Direction::Reply {
+                copy_mac(&mut scratch.entry.vip_mac, &scratch.macs[0]);
+                scratch.update(table, direction);
+                return Ok(true);
+            }
         }
         scratch.select(port, Kind::SERVICE);
     }
     if !scratch.packet.has_header() {
         return Ok(false);
     }
-    let flow = &scratch.packet.flow;
-    let slot = |slot| tables.slot(&SlotKey::new(flow.vni, flow.dst, slot));
-    let is_sticky = slot(0).is_some_and(|first| half(&first.port, 0) == half(&STICKY, 0));
-    let index = hash(flow, is_sticky) % SLOTS;
-    let Some(backend) = slot(index).or_else(|| slot(index % RESERVED_SLOTS)) else {
+    let has_entry = table.find(scratch);
+    let mut state = State::NEW;
+    if has_entry && scratch.entry.state.is_refused() && is_backend(tables, scratch) {
+        state = redispatch::move_flow(tables, scratch, 0);
+    } else if !tables.pick(scratch, has_entry) {
         return Ok(false);
-    };
-    let [p0, p1, ..] = flow.ports;
-    scratch.target.set(backend);
+    }
+    let [p0, p1, ..] = scratch.flow.ports;
     scratch.target.port = source_port::adjacent([p0, p1]);
     let mut has_port = false;
-    if table.find(scratch) {
+    if has_entry {
         // A SYN may be a retransmission, so it keeps the port.
         let is_same = ip_eq(&scratch.entry.peer.ip, &scratch.target.ip);
         has_port = scratch.entry.state.is_open() && is_same;
@@ -147,7 +152,75 @@ pub fn choose<T: Tables + Slots, S: Sockets>(
         source_port::detect_hidden_sockets(table, sockets, scratch, port);
         source_port::allocate(table, sockets, scratch, port)?;
     }
-    source_port::create(table, scratch, port).map(|()| true)
+    source_port::create_from(table, scratch, port, state).map(|()| true)
+}
+
+/// Leaves the backend for the parsed frame in `scratch.target`, or returns false if there is none. The
+/// frame begins a flow, repeats a SYN, or has lost its backend. `has_entry` says that `scratch.entry`
+/// is the one for `scratch.key`.
+#[inline(always)]
+pub fn pick<T: Handshakes>(tables: &T, scratch: &mut Scratch, has_entry: bool) -> bool {
+    if !scratch.packet.is_syn() || scratch.packet.tcp_sequence() == TRACED_SEQUENCE {
+        return pick_by_hash(tables, scratch);
+    }
+    let syn = tables.repeat(scratch);
+    if matches!(syn, Syn::Target | Syn::Nowhere) {
+        return syn == Syn::Target;
+    }
+    let Scratch { flow, entry, .. } = &*scratch;
+    let Some(head) = Head::find(tables, flow.vni, flow.dst) else {
+        // The VIP has no tasks, or the map has no room for their list.
+        let has_backend = pick_by_hash(tables, scratch);
+        if !has_backend {
+            let service = service_of_vip(tables, scratch);
+            tables.count_event(service, Event::Opened);
+            tables.count_event(service, Event::Refused);
+        }
+        return has_backend;
+    };
+    // The SYN-ACK may have crossed this SYN. Or the handshake was displaced, and may have had data.
+    if has_entry
+        && entry.state.is_opening()
+        && syn == Syn::Unknown
+        && tasks::is_reachable(tables, flow.vni, &entry.peer, head.service)
+    {
+        scratch.target.set(&scratch.entry.peer);
+        return true;
+    }
+    let has_turn = !head.is_sticky && take_turn(tables, scratch, head.preferred);
+    if !has_turn && !pick_by_hash(tables, scratch) {
+        return false;
+    }
+    tables.begin(scratch, head.service, 0);
+    true
+}
+
+/// Makes the next of the VIP's first `count` tasks the target. Each client has its own turn for each
+/// of the VIP's ports.
+#[inline(always)]
+fn take_turn<T: Handshakes>(tables: &T, scratch: &mut Scratch, count: u32) -> bool {
+    let Key { port, flow, .. } = &scratch.key;
+    let [a, b, c, d] = words(&flow.dst);
+    let server = mix(mix(a ^ b ^ c, d), half(&flow.ports, 2).into());
+    let turn = tables.take_turn(
+        u64::from(*port) << 32 | u64::from(server),
+        hash(flow, false),
+    );
+    let slot = turn
+        .checked_rem(count)
+        .map(|index| tasks::FIRST_SLOT + index);
+    let task = slot.and_then(|slot| tables.slot(&SlotKey::new(flow.vni, flow.dst, slot)));
+    task.map(|task| scratch.target.set(task)).is_some()
+}
+
+#[inline(always)]
+fn pick_by_hash<T: Slots>(tables: &T, scratch: &mut Scratch) -> bool {
+    let flow = &scratch.packet.flow;
+    let slot = |slot| tables.slot(&SlotKey::new(flow.vni, flow.dst, slot));
+    let is_sticky = slot(0).is_some_and(|first| half(&first.port, 0) == half(&STICKY, 0));
+    let index = hash(flow, is_sticky) % SLOTS;
+    let backend = slot(index).or_else(|| slot(index % RESERVED_SLOTS));
+    backend.map(|backend| scratch.target.set(backend)).is_some()
 }
 
 /// Looks up the connection to which the parsed frame for `port` is a reply. If there is one, it
@@ -159,7 +232,7 @@ pub fn find_reply<C: Conntrack>(table: &C, scratch: &mut Scratch, port: u32) -> 
         return false;
     }
     // Replies open no connection. This is a new one, from a port that was used before.
-    if scratch.packet.is_syn() {
+    if scratch.packet.is_syn() || is_of_older_connection(scratch) {
         table.remove(scratch);
         return false;
     }
@@ -246,29 +319,42 @@ fn is_balanced(scratch: &Scratch) -> bool {
     scratch.packet.has_flow() && matches!(scratch.key.flow.protocol as u8, PROTO_TCP | PROTO_UDP)
 }
 
-/// Whether the entry's peer is still a task of the VIP's service. Its MAC and its address may have
-/// gone to another endpoint since, and the VIP to another service.
+/// Whether the parsed reply shows that a [moved](published) SYN has met a connection with the same
+/// ports, which its client has through another published port. The SYN's retransmission goes elsewhere.
+#[inline(always)]
+fn is_of_older_connection(Scratch { packet, entry, .. }: &Scratch) -> bool {
+    entry.state.is_syn_sent()
+        && packet.has_header()
+        && !packet.is_handshake()
+        && !packet.is_reset()
+        && published::moved_within(entry).is_some()
+}
+
+/// Whether the entry's peer is still a task of the VIP's service. The VIP may have gone to another
+/// service since.
 #[inline(always)]
 fn is_backend<T: Tables>(tables: &T, scratch: &Scratch) -> bool {
-    let (flow, peer) = (&scratch.key.flow, &scratch.entry.peer);
-    let vip = tables.fdb(&FdbKey::new(flow.vni, *scratch.dst_mac()));
-    let service = vip.map_or(0, |vip| vip.identity());
-    let Some(task) = tables.sender(&FdbKey::new(flow.vni, peer.mac)) else {
-        return false;
-    };
-    // Agents up to release 0.2.0 leave VIPs without an identity.
-    let is_task = task.identity() != 0 && (task.identity() == service || service == 0);
+    let (flow, service) = (&scratch.key.flow, service_of_vip(tables, scratch));
     // Only TCP has a reason to wait for an unreachable host.
-    if !is_task || task.is_service() || (task.is_unreachable() && !flow.is_tcp()) {
-        return false;
-    }
-    let owner = tables.neighbour(&NeighbourKey::new(flow.vni, peer.ip));
-    owner.is_some_and(|owner| mac_eq(&owner.mac, &peer.mac))
+    tasks::is_task(
+        tables,
+        flow.vni,
+        &scratch.entry.peer,
+        service,
+        flow.is_tcp(),
+    )
+}
+
+/// The identity of the service to whose VIP the parsed frame goes, or 0.
+#[inline(always)]
+fn service_of_vip<T: Tables>(tables: &T, scratch: &Scratch) -> u32 {
+    let vip = tables.fdb(&FdbKey::new(scratch.flow.vni, *scratch.dst_mac()));
+    vip.map_or(0, |vip| vip.identity())
 }
 
 /// Distributes connections over the slots.
 #[inline(always)]
-fn hash(flow: &FlowKey, is_sticky: bool) -> u32 {
+pub(crate) fn hash(flow: &FlowKey, is_sticky: bool) -> u32 {
     let (protocol, ports) = match is_sticky {
         true => (0, 0),
         false => (flow.protocol, u32::from_ne_bytes(flow.ports)),

@@ -17,6 +17,8 @@ pub const CONNECTIONS: u32 = 1 << 18;
 pub const ANSWERED: u32 = 1 << 17;
 /// `OVL_CT_TRANSIENT`: unanswered flows and closed connections, likewise.
 pub const TRANSIENT: u32 = 1 << 16;
+/// `OVL_HANDSHAKES`: connections to services that no task has answered yet.
+pub const HANDSHAKES: u32 = 1 << 15;
 
 /// `OVL_CT_TCP`, for this many connections. One through a VIP has two entries.
 pub const fn established(connections: u32) -> u32 {

@@ -9,7 +9,7 @@
 //! such a client has used a VIP, its direct connections to tasks get entries that reserve their
 //! ports.
 
-use crate::conntrack::{Conntrack, Direction, Kind, Scratch};
+use crate::conntrack::{Conntrack, Direction, Kind, Scratch, State};
 use crate::counters::DropReason;
 use crate::layout::PORT_ROUTER;
 use crate::outer::mix;
@@ -159,10 +159,24 @@ pub fn detect_hidden_sockets<C: Conntrack, S: Sockets>(
 /// Refuses a SYN for which conntrack has no room.
 #[inline(always)]
 pub fn create<C: Conntrack>(table: &C, scratch: &mut Scratch, port: u32) -> Result<(), DropReason> {
+    create_from(table, scratch, port, State::NEW)
+}
+
+/// Like [`create`], with the state before the parsed frame.
+///
+/// # Errors
+/// The same.
+#[inline(always)]
+pub fn create_from<C: Conntrack>(
+    table: &C,
+    scratch: &mut Scratch,
+    port: u32,
+    state: State,
+) -> Result<(), DropReason> {
     scratch.select(port, Kind::SERVICE);
     scratch.entry.peer.set(&scratch.target);
     copy_mac(&mut scratch.entry.vip_mac, &scratch.macs[0]);
-    scratch.create(table)
+    scratch.create_from(table, state)
 }
 
 /// Whether the target has another port than the parsed frame's source.
@@ -178,9 +192,10 @@ fn has_socket<S: Sockets>(sockets: &S, scratch: &mut Scratch, port: u32) -> bool
     sockets.socket(scratch) != Socket::None
 }
 
-/// A router forwards the clients of published ports, which have no sockets here and use no VIP.
+/// Whether this is the host's router port. A router forwards the clients of published ports, which have no
+/// sockets here and use no VIP.
 #[inline(always)]
-fn is_router<T: Tables>(tables: &T, port: u32) -> bool {
+pub fn is_router<T: Tables>(tables: &T, port: u32) -> bool {
     tables
         .port(port)
         .is_some_and(|it| it.flags & PORT_ROUTER != 0)

@@ -16,6 +16,8 @@ use crate::{NameServer, Ns};
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// The time between two messages on a long-lived connection.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(250);
+/// A request that takes longer has probably waited for a retransmission.
+const SLOW: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may still take to deliver its messages when the event is over. TCP doubles its pauses, so
 /// after an outage of 30 s, its next retransmission is 23 s away.
@@ -41,6 +43,10 @@ pub struct Losses {
     pub sent: usize,
     /// Those without a response in time.
     pub failed: usize,
+    /// Those of them that have got no connection.
+    pub unconnected: usize,
+    /// The requests that were answered in time, but took over a second.
+    pub slow: usize,
     /// The time from the client's start to the first failed request.
     pub first_failure: Option<Duration>,
     /// The time from the first failed request to the last one.
@@ -79,13 +85,17 @@ impl Target {
     /// # Errors
     /// Returns an error unless the response has the status 200.
     pub fn get(&self, turn: usize, timeout: Duration) -> Result<String> {
-        let (mut stream, mut response) = (self.connect(turn, timeout)?, String::new());
-        stream.write_all(b"GET /hostname HTTP/1.0\r\n\r\n")?;
-        stream.read_to_string(&mut response)?;
-        let (head, body) = response.split_once("\r\n\r\n").context("no response")?;
-        ensure!(head.contains(" 200 "), "{head}");
-        Ok(body.to_owned())
+        get_hostname(self.connect(turn, timeout)?)
     }
+}
+
+fn get_hostname(mut stream: TcpStream) -> Result<String> {
+    let mut response = String::new();
+    stream.write_all(b"GET /hostname HTTP/1.0\r\n\r\n")?;
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").context("no response")?;
+    ensure!(head.contains(" 200 "), "{head}");
+    Ok(body.to_owned())
 }
 
 impl Requests {
@@ -176,8 +186,10 @@ fn send(target: &Target, timeout: Duration, stopped: &Receiver<()>) -> Losses {
             let sender = sender.clone();
             scope.spawn(move || {
                 let sent = Instant::now();
-                let is_served = target.get(turn, timeout).is_ok() && sent.elapsed() <= timeout;
-                sender.send((sent, is_served.then(Instant::now)))
+                let stream = target.connect(turn, timeout);
+                let is_connected = stream.is_ok();
+                let is_served = stream.and_then(get_hostname).is_ok() && sent.elapsed() <= timeout;
+                sender.send((sent, is_connected, is_served.then(Instant::now)))
             });
             if stopped.recv_timeout(REQUEST_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 break;
@@ -185,7 +197,10 @@ fn send(target: &Target, timeout: Duration, stopped: &Receiver<()>) -> Losses {
         }
     });
     let (mut failed, mut responses, mut last) = (Vec::new(), vec![started], started);
-    for (sent, response) in results.try_iter() {
+    let (mut unconnected, mut slow) = (0, 0);
+    for (sent, is_connected, response) in results.try_iter() {
+        unconnected += usize::from(!is_connected);
+        slow += usize::from(response.is_some_and(|response| response - sent > SLOW));
         last = last.max(sent);
         match response {
             Some(response) => responses.push(response),
@@ -201,6 +216,8 @@ fn send(target: &Target, timeout: Duration, stopped: &Receiver<()>) -> Losses {
     Losses {
         sent,
         failed: failed.len(),
+        unconnected,
+        slow,
         first_failure: ends.map(|(_, first)| *first - started),
         span: ends.map_or(Duration::ZERO, |(last, first)| *last - *first),
         longest_gap: gaps.max().unwrap_or_default(),

@@ -26,6 +26,7 @@ mod distance;
 mod docker;
 mod faults;
 mod fixture;
+mod flapping;
 mod flows;
 mod hooks;
 pub mod http;
@@ -73,6 +74,7 @@ pub use fixture::{
     Container, Overlay, all_reach_each_other, check_broadcast, check_mtu, released, setting, test,
     wait_checksums,
 };
+pub use flapping::{Flapping, Tally};
 pub use flows::{Counts, FlowSpec, Flows, Style};
 pub use iperf::{Load, Traffic, iperf3, least};
 pub use lab::{Host, Lab, LabSpec};

@@ -1,10 +1,15 @@
 //! A machine outside the overlay, behind the lab's router. It knows only the hosts' underlay addresses.
 
 use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{
+    IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket,
+};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use rustix::net::{RecvFlags, recvfrom};
+use socket2::Socket;
 
 use crate::lab::{Host, Lab};
 use crate::ns::Ns;
@@ -75,10 +80,13 @@ impl Outside {
 /// A server that tells its name and the client's address. It sends them as a line on each TCP
 /// connection, and then echoes what it gets; over UDP, it answers each datagram with them.
 #[derive(Debug)]
-pub struct Teller;
+pub struct Teller {
+    sockets: [Socket; 2],
+    threads: [JoinHandle<()>; 2],
+}
 
 impl Teller {
-    /// Serves in a namespace, on all its addresses, until this process ends.
+    /// Serves in a namespace, on all its addresses, until it is closed or this process ends.
     ///
     /// # Errors
     /// Returns an error if the port is taken.
@@ -86,19 +94,42 @@ impl Teller {
         let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let (tcp, udp) = ns.within(|| Ok((TcpListener::bind(any)?, UdpSocket::bind(any)?)))?;
         let (tcp_name, udp_name) = (name.to_owned(), name.to_owned());
-        std::thread::spawn(move || {
-            for stream in tcp.incoming().flatten() {
+        let sockets = [tcp.try_clone()?.into(), udp.try_clone()?.into()];
+        let accepting = std::thread::spawn(move || {
+            let is_shut_down = |error: &std::io::Error| error.kind() == ErrorKind::InvalidInput;
+            let streams = tcp
+                .incoming()
+                .take_while(|stream| !stream.as_ref().is_err_and(is_shut_down));
+            for stream in streams.flatten() {
                 let name = tcp_name.clone();
                 std::thread::spawn(move || tell(stream, &name));
             }
         });
-        std::thread::spawn(move || {
+        let answering = std::thread::spawn(move || {
             let mut room = [0; 2048];
-            while let Ok((_, from)) = udp.recv_from(&mut room) {
+            while let Ok((.., Some(from))) = recvfrom(&udp, &mut room, RecvFlags::empty())
+                && let Ok(from) = SocketAddr::try_from(from)
+            {
                 let _ = udp.send_to(format!("{udp_name} {}", seen(from)).as_bytes(), from);
             }
         });
-        Ok(Teller)
+        let threads = [accepting, answering];
+        Ok(Teller { sockets, threads })
+    }
+
+    /// Closes the ports. The connections that it has accepted go on.
+    ///
+    /// # Errors
+    /// Returns an error if one of its threads has panicked.
+    pub fn close(self) -> Result<()> {
+        for (socket, thread) in self.sockets.into_iter().zip(self.threads) {
+            // This wakes the thread, even though it fails for a UDP socket without a peer.
+            let _ = socket.shutdown(Shutdown::Read);
+            thread
+                .join()
+                .map_err(|_| anyhow!("a server has panicked"))?;
+        }
+        Ok(())
     }
 }
 
@@ -145,9 +176,13 @@ impl Told {
         stream.set_write_timeout(Some(PATIENCE))?;
         let mut stream = BufReader::new(stream);
         let mut line = String::new();
-        stream
-            .read_line(&mut line)
-            .with_context(|| format!("{} to {to}: nothing is told", from.label()))?;
+        let read = stream.read_line(&mut line);
+        read.and_then(|len| {
+            (len > 0)
+                .then_some(())
+                .ok_or(ErrorKind::UnexpectedEof.into())
+        })
+        .with_context(|| format!("{} to {to}: nothing is told", from.label()))?;
         let (server, client) = parse(&line)?;
         Ok(Told {
             server,

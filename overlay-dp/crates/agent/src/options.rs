@@ -58,6 +58,8 @@ pub struct Options {
     pub bpf_log: bool,
     /// Whether new BPF maps are as small as on a machine with little memory.
     pub small_maps: bool,
+    /// Whether each new connection stays with its first task, even if that refuses it.
+    pub no_redispatch: bool,
     /// Networks that get a router on this host even without containers here.
     pub connect: Vec<String>,
     /// What happens to the data path at exit.

@@ -185,6 +185,10 @@ pub struct ContainerInfo {
     pub mac: MacAddr,
     /// Whether it passes its service's check; without one it does. A task whose host's agent is silent doesn't.
     pub ready: bool,
+    /// The TCP ports at which it has lately refused connections to its service. Only the answer about a
+    /// single service has them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refuses: Vec<u16>,
     /// The host it is on.
     pub host: HostId,
     /// That host's name.

@@ -66,3 +66,16 @@ pub struct ServiceDetail {
     /// Its containers, on all hosts.
     pub tasks: Vec<ContainerInfo>,
 }
+
+/// What has become of the new TCP connections to a service that one host has balanced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Outcomes {
+    /// The first task has accepted them.
+    pub accepted: u64,
+    /// Another task has accepted them.
+    pub redispatched: u64,
+    /// The client was refused.
+    pub refused: u64,
+    /// No task has answered within five seconds.
+    pub unanswered: u64,
+}

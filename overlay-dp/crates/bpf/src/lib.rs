@@ -17,6 +17,7 @@ mod monitor;
 mod object;
 mod orphans;
 mod programs;
+mod redispatch;
 mod resolver;
 mod sizes;
 mod spis;
@@ -54,6 +55,7 @@ pub use held::HeldFrames;
 pub use hooks::{Site, detach_uplink_filters};
 pub use inspector::{HookInspector, MapInspector, earlier_programs};
 pub use orphans::Orphans;
+pub use redispatch::{Redispatch, Refusal};
 pub use resolver::{ResolverDeadline, ResolverHook, ResolverProgram};
 pub use spis::Spis;
 pub use test_run::{Action, TestRunOutput};
@@ -61,6 +63,19 @@ pub use tracker::{Restricted, Tracker};
 
 /// The subdirectory for pinned links.
 const LINKS: &str = "links";
+
+/// What is chosen when the programs are loaded.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LoadOptions {
+    /// Whether the programs log.
+    pub has_log: bool,
+    /// Whether new maps are small, and not as large as this machine allows.
+    pub has_small_maps: bool,
+    /// Whether each connection stays with its first task.
+    pub no_redispatch: bool,
+    /// The ifindex of the crypt link's far end, or 0 if there is none.
+    pub crypt_far: u32,
+}
 
 /// The loaded programs and their maps.
 pub struct Bpf {
@@ -106,12 +121,12 @@ struct Maps {
 
 impl Bpf {
     /// Loads the BPF object. Takes over the maps that are pinned below `pin_dir`, and creates and
-    /// pins the missing ones: `small` ones, or as large as this machine allows. `crypt_far` is the
-    /// ifindex of the crypt link's far end, or 0 if there is none.
+    /// pins the missing ones.
     ///
     /// # Errors
     /// Fails if the kernel refuses the object or a map.
-    pub fn load(pin_dir: &Path, log: bool, small: bool, crypt_far: u32) -> Result<Bpf> {
+    pub fn load(pin_dir: &Path, options: LoadOptions) -> Result<Bpf> {
+        let small = options.has_small_maps;
         let maps_dir = maps_dir(pin_dir);
         let links = pin_dir.join(LAYOUT_VERSION).join(LINKS);
         for dir in [&maps_dir, &links] {
@@ -124,9 +139,10 @@ impl Bpf {
         let old_drops = counters::unpin_short_drops(&maps_dir)?;
         filters::unpin_outdated(&maps_dir)?;
         let settings = Settings {
-            log_level: if log { 5 } else { 0 },
+            log_level: if options.has_log { 5 } else { 0 },
             single_udp: u8::from(!overlay_host::kernel::has_udp_super_packets()?),
-            crypt_far,
+            crypt_far: options.crypt_far,
+            redispatch: u8::from(!options.no_redispatch),
             has_small_maps: small,
             conntrack,
         };

@@ -33,6 +33,7 @@ pub(super) struct Settings {
     pub log_level: u8,
     pub single_udp: u8,
     pub crypt_far: u32,
+    pub redispatch: u8,
     pub has_small_maps: bool,
     pub conntrack: conntrack::Setup,
 }
@@ -128,6 +129,7 @@ impl Object {
             .override_global("AYA_LOG_LEVEL", &settings.log_level, true)
             .override_global(names::SINGLE_UDP, &settings.single_udp, true)
             .override_global(names::CRYPT_FAR, &settings.crypt_far, true)
+            .override_global(names::REDISPATCH, &settings.redispatch, true)
             .load(&adapt::for_this_kernel(OBJECT)?)
             .context("the kernel rejected the eBPF programs")?;
         drop(loader);

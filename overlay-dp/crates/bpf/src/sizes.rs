@@ -9,12 +9,13 @@ const ENOUGH: u64 = 4 << 30;
 const MOST: u64 = 8;
 
 /// The maps that take megabytes even when they are empty, and their full sizes.
-const LARGEST: [(&str, u32); 5] = [
+const LARGEST: [(&str, u32); 6] = [
     (names::FDB, sizes::FDB),
     (names::NEIGHBOURS, sizes::NEIGHBOURS),
     (names::SLOTS, sizes::SLOTS),
     (names::CT_ANSWERED, sizes::ANSWERED),
     (names::CT_TRANSIENT, sizes::TRANSIENT),
+    (names::HANDSHAKES, sizes::HANDSHAKES),
 ];
 
 /// The largest maps, with the numbers of entries that they get on this machine, or with `small` on

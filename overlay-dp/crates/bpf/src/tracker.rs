@@ -30,7 +30,7 @@ pub(super) struct ConntrackMaps {
 }
 
 impl ConntrackMaps {
-    fn try_clone(&self) -> Result<ConntrackMaps> {
+    pub(super) fn try_clone(&self) -> Result<ConntrackMaps> {
         Ok(ConntrackMaps {
             established: reopen(&self.established)?,
             answered: reopen(&self.answered)?,
@@ -241,7 +241,8 @@ pub(super) fn now() -> u32 {
     clock_gettime(ClockId::Monotonic).tv_sec as u32
 }
 
-fn flow(vni: u32, protocol: u8, client: SocketAddr, server: SocketAddr) -> FlowKey {
+/// The packets from `client` to `server`.
+pub(super) fn flow(vni: u32, protocol: u8, client: SocketAddr, server: SocketAddr) -> FlowKey {
     FlowKey {
         vni,
         protocol: protocol.into(),

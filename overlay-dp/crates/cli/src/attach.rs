@@ -135,6 +135,9 @@ pub struct AttachArgs {
     /// Save most of the kernel's memory for maps, with room for an eighth of the endpoints, VIPs and connections
     #[arg(long, env = "OVERLAY_DP_SMALL_MAPS", value_parser = clap::builder::BoolishValueParser::new())]
     pub small_maps: bool,
+    /// Don't try another task when one refuses a connection of this host's clients, or doesn't answer
+    #[arg(long, env = "OVERLAY_DP_NO_REDISPATCH", value_parser = clap::builder::BoolishValueParser::new())]
+    pub no_redispatch: bool,
     /// Threads for the control plane: 1 saves CPU time, and managers of thousands of hosts need more
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
     pub threads: u8,

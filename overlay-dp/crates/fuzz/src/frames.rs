@@ -123,6 +123,12 @@ fn agent(frame: &Slice<'_>, tables: &Memory) {
             let marker = marker.expect("a marker");
             assert!(matches!(marker.kind, Kind::ToReopen) && marker.ifindex == ifindex);
         }
+        Verdict::Redispatch { ifindex } | Verdict::Offer { ifindex } => {
+            let marker = frame.bytes.first_chunk().and_then(punt::decode);
+            let marker = marker.expect("a marker");
+            assert!(matches!(marker.kind, Kind::ToRedispatch | Kind::ToOffer));
+            assert!(marker.ifindex == ifindex);
+        }
         Verdict::Drop(_) | Verdict::Seal | Verdict::Open => {}
         other => panic!("{other:?} is nothing for the agent"),
     }

@@ -160,6 +160,7 @@ pub(super) fn info(
     ContainerInfo {
         name: endpoint.name.clone(),
         ready: !endpoint.unready,
+        refuses: Vec::new(),
         network: network.to_owned(),
         vni: endpoint.vni,
         ip: endpoint.ips.first().copied(),

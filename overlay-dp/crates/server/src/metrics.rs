@@ -19,7 +19,7 @@ use axum::response::{IntoResponse, Response};
 use overlay_api::admin::{ClusterInfo, HostInfo};
 use overlay_api::mdb::MdbRow;
 use overlay_api::overview::PortTraffic;
-use overlay_api::services::ServiceInfo;
+use overlay_api::services::{Outcomes, ServiceInfo};
 use overlay_api::{NetworkInfo, Status, VtepInfo};
 
 use super::ctx::Ctx;
@@ -42,6 +42,8 @@ pub(super) struct Sources {
     pub networks: Vec<NetworkInfo>,
     /// Each with its ready and its other tasks, unless this host doesn't follow its network.
     pub services: Vec<(ServiceInfo, Option<[usize; 2]>)>,
+    /// Those of the same services, in their order.
+    pub outcomes: Vec<Outcomes>,
     pub groups: Vec<MdbRow>,
     pub refused: overlay_cluster::Counters,
     /// Expiry of this host's certificate, in seconds since 1970.
@@ -65,6 +67,8 @@ pub(super) async fn text(ctx: &Ctx) -> Result<String> {
 
 async fn sources(ctx: &Ctx) -> Result<Sources> {
     let cluster = admin::cluster_info(ctx).await;
+    let services = services_with_tasks(ctx);
+    let names = Vec::from_iter(services.iter().map(|(service, _)| service.name.as_str()));
     Ok(Sources {
         status: ctx.status().await?,
         vteps: ctx.vteps().await?,
@@ -77,7 +81,8 @@ async fn sources(ctx: &Ctx) -> Result<Sources> {
             .into_iter()
             .map(|network| ctx.network_info(network))
             .collect(),
-        services: services_with_tasks(ctx),
+        outcomes: ctx.outcomes(&names).await?,
+        services,
         groups: ctx.mdb().await?,
         refused: ctx.cluster.counters(),
         differences: super::verify::last_differences(ctx),

@@ -65,6 +65,8 @@ pub(super) enum Question {
     SwarmNode,
     /// Returns the peer's own [`overlay_api::ingress::IngressReport`].
     Ingress(overlay_api::ingress::IngressCheck),
+    /// Returns the tasks of the service with this name that refuse the peer's clients: pairs of name and port.
+    Refusals(String),
 }
 
 /// The responses of all other hosts, with their names. A host that refuses a question gets the next one.
@@ -151,6 +153,7 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
             None => Ok(String::new()),
         }),
         Question::Ingress(check) => response(super::ingress::check_here(ctx, check).await),
+        Question::Refusals(service) => response(ctx.refusals(&service).await),
         Question::Clock => response(Ok(seen_by_others::seconds())),
         Question::Docker(network) => response(docker::follow(ctx, &network).await),
     }

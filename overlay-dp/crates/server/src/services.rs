@@ -1,6 +1,7 @@
 //! Serves [`overlay_api::services`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use axum::extract::{Path, State};
@@ -15,8 +16,12 @@ use overlay_core::model::{
 
 use super::ctx::Ctx;
 use super::existing::{self, IfNotExists};
+use super::peers::{Question, ask_all};
 use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
+
+/// How long other hosts may take to say which tasks refuse their clients.
+const REFUSALS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn router() -> Router<Ctx> {
     Router::new()
@@ -233,8 +238,32 @@ async fn create_new(ctx: &Ctx, mut spec: ServiceSpec) -> Result<Service> {
 
 async fn service(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<ServiceDetail> {
     let service = find(&ctx, &name).await?;
-    let detail = details(&ctx, vec![service]).await?.pop();
-    Ok(Json(detail.ok_or_else(|| anyhow!("no service '{name}'"))?))
+    let own_name = service.name.clone();
+    let (details, refusals) = tokio::join!(details(&ctx, vec![service]), refusals(&ctx, &own_name));
+    let mut detail = details?
+        .pop()
+        .ok_or_else(|| anyhow!("no service '{name}'"))?;
+    for task in &mut detail.tasks {
+        task.refuses
+            .extend(refusals.get(&task.name).into_iter().flatten());
+    }
+    Ok(Json(detail))
+}
+
+/// The ports at which a service's tasks refuse connections, by the tasks' names. Each host knows that of its
+/// own clients. The tasks are listed even if some hosts don't answer, or run an earlier release.
+async fn refusals(ctx: &Ctx, service: &str) -> BTreeMap<String, BTreeSet<u16>> {
+    let question = [Question::Refusals(service.to_owned())];
+    let (own, others) = tokio::join!(
+        ctx.refusals(service),
+        ask_all(ctx, &question, REFUSALS_TIMEOUT)
+    );
+    let responses = others.into_iter().map(|(_, response)| response);
+    let mut all = BTreeMap::<_, BTreeSet<_>>::new();
+    for (task, port) in responses.chain([own]).flatten().flatten() {
+        all.entry(task).or_default().insert(port);
+    }
+    all
 }
 
 async fn update(

@@ -327,6 +327,10 @@ impl State {
     const WAITING: u16 = State::ACTIVE << 7;
     /// The waiting direction has sent data again, in a later second.
     const REPEATED: u16 = 1 << 9;
+    /// The task of a UDP flow has reported a closed port.
+    const REFUSED: u16 = 1 << 10;
+    /// The bits from this one on are a UDP flow's [moves](State::moves).
+    const MOVES_SHIFT: u32 = 11;
 
     /// How sure the flow's direction is. Release 0.3.0 only records that it has seen the SYN.
     #[inline(always)]
@@ -401,6 +405,36 @@ impl State {
     pub const fn has_ended(self) -> bool {
         const CLOSED: u16 = State::ACTIVE | State::FIN;
         self.0 & (State::SYN | State::ACTIVE) == 0 || self.0 & CLOSED == CLOSED
+    }
+
+    /// Whether a SYN was seen, and its sender has not acknowledged an answer.
+    #[inline(always)]
+    pub const fn is_opening(self) -> bool {
+        self.0 & (State::SYN | State::ACTIVE & Direction::Original as u16) == State::SYN
+    }
+
+    /// The same state of a UDP flow, after its task has reported a closed port.
+    #[inline(always)]
+    pub const fn refused(self) -> State {
+        State(self.0 | State::REFUSED)
+    }
+
+    /// Whether a UDP flow's next datagram should go to another task.
+    #[inline(always)]
+    pub const fn is_refused(self) -> bool {
+        self.0 & State::REFUSED != 0
+    }
+
+    /// The state in which a UDP flow begins at another task: see [`State::moves`].
+    #[inline(always)]
+    pub const fn moved(position: u32) -> State {
+        State((position << State::MOVES_SHIFT) as u16)
+    }
+
+    /// How far a UDP flow has come in its [order of tasks](crate::redispatch::tasks), modulo 32.
+    #[inline(always)]
+    pub const fn moves(self) -> u32 {
+        (self.0 >> State::MOVES_SHIFT) as u32
     }
 
     /// Whether nothing but a SYN was seen.

@@ -15,7 +15,8 @@ pub use parser::{FragmentKey, Headers, Part, parse, tcp};
 
 use crate::counters::DropReason;
 use crate::policy::Evaluation;
-use crate::wire::{Mac, mac_eq};
+use crate::redispatch::Handshake;
+use crate::wire::{Mac, ip_eq, mac_eq};
 
 /// A port may hold this fraction of the table's connections in each of the three
 /// [quotas](Kind::quota). So no container can use up the table.
@@ -44,6 +45,8 @@ pub struct Scratch {
     pub fragment: FragmentKey,
     /// What policies work on.
     pub policy: Evaluation,
+    /// The handshake that [`Handshakes`](crate::redispatch::Handshakes)' functions read or write.
+    pub handshake: Handshake,
 }
 
 /// The table of connections. The default methods are those of a table that is always empty, which
@@ -120,6 +123,13 @@ impl Scratch {
     #[inline(always)]
     pub const fn is_from_peer(&self) -> bool {
         mac_eq(&self.entry.peer.mac, self.src_mac())
+    }
+
+    /// Whether the parsed frame is an ICMP port unreachable from the destination of the packet that it
+    /// quotes.
+    #[inline(always)]
+    pub const fn is_port_unreachable(&self) -> bool {
+        self.packet.is_port_unreachable() && ip_eq(&self.packet.flow.src, &self.flow.src)
     }
 
     /// Sets the key to the parsed frame's flow.

@@ -180,6 +180,12 @@ impl Headers {
         self.has_header() && self.flow.is_tcp() && self.tcp_flags() & tcp::SYN != 0
     }
 
+    /// Whether it accepts a TCP connection.
+    #[inline(always)]
+    pub const fn is_syn_ack(&self) -> bool {
+        self.is_handshake() && self.tcp_flags() & (tcp::RST | tcp::ACK) == tcp::ACK
+    }
+
     /// Whether it may be the first packet of a TCP or UDP flow.
     #[inline(always)]
     pub const fn may_begin_flow(&self) -> bool {
@@ -190,6 +196,25 @@ impl Headers {
     #[inline(always)]
     pub const fn has_tcp_data(&self) -> bool {
         self.flow.is_tcp() && self.end != self.transport_at + self.tcp_header_len()
+    }
+
+    /// The length of the data in a TCP segment that is no GSO packet.
+    #[inline(always)]
+    pub const fn tcp_data_len(&self) -> u32 {
+        self.end
+            .saturating_sub(self.transport_at + self.tcp_header_len())
+    }
+
+    /// A TCP segment's sequence number.
+    #[inline(always)]
+    pub const fn tcp_sequence(&self) -> u32 {
+        u32::from_be(word(&self.transport, 4))
+    }
+
+    /// A TCP segment's acknowledgement number.
+    #[inline(always)]
+    pub const fn tcp_acknowledgement(&self) -> u32 {
+        u32::from_be(word(&self.transport, 8))
     }
 
     /// The length of a TCP segment's header, with its options.
@@ -237,6 +262,13 @@ impl Headers {
     #[inline(always)]
     pub const fn icmp_type(&self) -> u8 {
         self.transport[0]
+    }
+
+    /// Whether it is a [`Part::Error`] that reports a closed port.
+    #[inline(always)]
+    pub(super) const fn is_port_unreachable(&self) -> bool {
+        let closed = if self.is_v4() { 0x0303 } else { 0x0104 };
+        self.is_error() && be16(self.icmp_type(), self.transport[1]) == closed
     }
 
     #[inline(always)]

@@ -57,6 +57,7 @@ where
                 answer: port.vni,
                 router: false,
                 entered: 0,
+                task: 0,
                 policed,
             }))
         }
@@ -73,6 +74,12 @@ where
         Kind::ToSeal => Ok(act(Verdict::Seal)),
         Kind::ToOpen => Ok(act(Verdict::Open)),
         Kind::ToReopen => Ok(act(Verdict::Reopen {
+            ifindex: marker.ifindex,
+        })),
+        Kind::ToRedispatch => Ok(act(Verdict::Redispatch {
+            ifindex: marker.ifindex,
+        })),
+        Kind::ToOffer => Ok(act(Verdict::Offer {
             ifindex: marker.ifindex,
         })),
         _ => Err(DropReason::NotPunted),

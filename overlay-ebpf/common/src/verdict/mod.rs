@@ -14,6 +14,7 @@
 mod agent;
 pub mod neighbour;
 mod port;
+mod resend;
 mod router;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -23,6 +24,7 @@ mod uplink;
 
 pub use agent::{from_agent, from_agent_then};
 pub use port::{from_port, from_port_then};
+pub use resend::resend_then;
 pub use router::{Leaving, entrance, leave, leave_then};
 pub(crate) use router::{is_outside4, is_outside6};
 pub use uplink::{Way, from_uplink, from_uplink_then};
@@ -159,6 +161,11 @@ pub trait Tables: Rules {
     }
     /// The MAC of an IP address.
     fn neighbour(&self, key: &NeighbourKey) -> Option<&NeighbourEntry>;
+    /// The MAC that an address had when a connection to it was [moved](crate::redispatch::published). The
+    /// host goes on sending to that address after its task is gone. Only the programs have these.
+    fn former_neighbour(&self, _: &NeighbourKey) -> Option<&NeighbourEntry> {
+        None
+    }
     /// How to reach a VTEP.
     fn vtep(&self, ip: &Ip16) -> Option<&VtepEntry>;
 
@@ -301,6 +308,18 @@ pub enum Verdict<'t> {
         /// The container's port.
         ifindex: u32,
     },
+    /// It is a task's refusal, after the punt link's headers. Turn it into the client's SYN, and send that
+    /// to the [next task](crate::redispatch).
+    Redispatch {
+        /// The client's port, or the router's.
+        ifindex: u32,
+    },
+    /// It is a SYN, after the punt link's headers, for a task that has no listener in its namespace. Give
+    /// it to the task, which may have a virtual machine or NAT. If its link is gone, refuse in its place.
+    Offer {
+        /// The task's port.
+        ifindex: u32,
+    },
     /// Turn the ARP request into its reply ([`neighbour::arp_reply`]) and send it back.
     ArpReply {
         /// The MAC of the requested address.
@@ -328,6 +347,8 @@ pub enum Verdict<'t> {
         /// The VNI if another host's router has sent the frame to a container, else 0: see
         /// [`ingress::track`](crate::ingress::track).
         entered: u32,
+        /// As with [`Verdict::Encap`].
+        task: u32,
         /// As with [`Verdict::Switch`].
         policed: u32,
     },

@@ -6,9 +6,10 @@
 //! there: see [`ingress`].
 
 use super::{Eth, Frame, Tables, Verdict};
+use crate::conntrack::Conntrack;
 use crate::counters::DropReason;
 use crate::ingress::{self, Entrance};
-use crate::layout::{FdbKey, NetworkEntry};
+use crate::layout::{FdbKey, NetworkEntry, PORT_BACKEND};
 use crate::outer::Meta;
 use crate::punt::Reason;
 use crate::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, Ip16, words};
@@ -143,10 +144,14 @@ where
             aliased,
         }));
     }
+    // The frame is still parsed. Most replies to published ports need no further look.
+    let may_be_answer = entry.flags & PORT_BACKEND != 0
+        && (tables.conntrack().tracks_direct(router)
+            || tables.with_scratch(|scratch| scratch.packet.is_routine()) == Some(false));
     Ok(act(Verdict::Route {
         ifindex: router,
         mac: network.router,
-        answer: 0,
+        answer: if may_be_answer { vni } else { 0 },
         aliased,
     }))
 }

@@ -246,6 +246,7 @@ fn tags_are_refused_wherever_the_kernel_keeps_them() {
             answer: 0,
             router: false,
             entered: 0,
+            task: 0,
             policed: 0,
         }
     ));
@@ -444,6 +445,7 @@ fn the_agent_sends_only_what_is_marked_so() {
             answer: VNI,
             router: false,
             entered: 0,
+            task: 0,
             policed: 0
         }
     ));

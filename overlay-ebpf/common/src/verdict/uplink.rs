@@ -352,6 +352,7 @@ fn inner<'t, F: Frame, T: Tables, R>(
         Some(source) if !router && source.is_router() => vni,
         _ => 0,
     };
+    let task = if destination.is_backend() { vni } else { 0 };
     combine_ecn(frame, eth.ethertype, outer, |ecn| {
         let family = outer.family;
         act(Verdict::Decap {
@@ -361,6 +362,7 @@ fn inner<'t, F: Frame, T: Tables, R>(
             answer,
             router,
             entered,
+            task,
             policed,
         })
     })

@@ -247,6 +247,7 @@ async fn take_over(
     )
     .await?;
     let domains = Domains::new(instance, ports.state(), dns.resolver(), resolutions);
+    let redispatch = Arc::new(datapath.bpf().redispatch()?);
     let mut parts = Components {
         underlay: Underlay::new(
             &options,
@@ -256,8 +257,14 @@ async fn take_over(
             (uplink, checked.data_port),
             &datapath,
         )?,
-        egress: Egress::start(instance, cluster, &host, Box::new(create_router))?,
-        services: Services::new(datapath.tables()),
+        egress: Egress::start(
+            instance,
+            cluster,
+            &host,
+            Box::new(create_router),
+            Arc::clone(&redispatch),
+        )?,
+        services: Services::new(datapath.tables(), redispatch),
         policies: Policies::new(cluster, datapath.tables()),
         dns,
         interfaces: DockerInterfaces::default(),

@@ -67,9 +67,12 @@ pub async fn prepare(
     let crypt = crypt_link(host, &owner).await?;
     let mut bpf = Bpf::load(
         &options.instance.pin_dir(),
-        options.bpf_log,
-        options.small_maps,
-        crypt.far_ifindex,
+        overlay_bpf::LoadOptions {
+            has_log: options.bpf_log,
+            has_small_maps: options.small_maps,
+            no_redispatch: options.no_redispatch,
+            crypt_far: crypt.far_ifindex,
+        },
     )?;
     if options.datapath == Datapath::Xdp {
         tracing::warn!("--datapath xdp: {XDP_COSTS}");

@@ -13,7 +13,8 @@ use overlay_core::multicast::Group;
 use overlay_core::policy::Resolved;
 use overlay_core::rules::RuleSets;
 use overlay_core::tables::{
-    AgentState, Error, NetPolicies, NextHop, OwnPolicies, StaticEntry, Tables,
+    AgentState, Error, NetPolicies, NextHop, OwnPolicies, PortTasks, PublishedAt, StaticEntry,
+    Tables,
 };
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -151,6 +152,16 @@ impl Datapath {
         if !self.tables.read().has_vips(vni, service) {
             self.set_balancing(vni, service, Balancing::default());
         }
+    }
+
+    /// See [`Tables::port_tasks_set`].
+    pub fn set_port_tasks(
+        &self,
+        port: (Vni, PublishedAt),
+        service: &str,
+        tasks: Option<&PortTasks>,
+    ) {
+        self.tables.write().port_tasks_set(port, service, tasks);
     }
 
     /// Takes the next service whose backends may have changed, by network and name.

@@ -16,7 +16,7 @@ use overlay_core::policy::{PolicyDirection, PortRange};
 use overlay_core::tables::NetPolicies;
 
 use super::policies::PortPolicies;
-use super::published::TaskSpecs;
+use super::published::{ReadyTasks, TaskSpecs};
 use super::swarm::Announcements;
 use crate::local::{ContainerPort, LocalState, Lookup, why_no_router};
 
@@ -80,6 +80,8 @@ pub struct Service {
     pub ports: Vec<ServicePort>,
     /// The backends of each of these ports, in the same order on all hosts.
     pub backends: Vec<Vec<Backend>>,
+    /// The tasks that may get a connection to these ports in place of another.
+    pub ready: ReadyTasks,
     /// Its network's gateways, which show the address families to publish in.
     pub gateways: Vec<IpAddr>,
     /// Whether a client's address alone chooses the backend of these ports.
@@ -232,7 +234,7 @@ impl Inputs<'_> {
         let aliases = self.route_to(service.vni);
         let is_published = self.is_published(service);
         let mut swarm = service.swarm.clone();
-        let (mut ports, mut backends) = (Vec::new(), Vec::new());
+        let (mut ports, mut backends, mut ready) = (Vec::new(), Vec::new(), ReadyTasks::new());
         if service.has_ports() && (is_published || aliases.is_some()) {
             for part in self.published_ports(service) {
                 if let Some((swarm, bind)) = swarm.as_mut().zip(part.bind) {
@@ -240,6 +242,7 @@ impl Inputs<'_> {
                 }
                 ports.push(part.port);
                 backends.push(part.backends);
+                ready.extend(part.ready.into_iter().filter(|_| is_published));
             }
         }
         if let Some(swarm) = swarm.as_mut().filter(|_| !is_published) {
@@ -255,6 +258,7 @@ impl Inputs<'_> {
             vip: network.zip(service.vip).map(vip),
             ports,
             backends,
+            ready,
             gateways: network.into_iter().flat_map(Network::gateways).collect(),
             port_networks: service.port_networks().collect(),
             is_sticky: service.balancing.sticky,

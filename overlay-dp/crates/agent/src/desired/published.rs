@@ -10,6 +10,7 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 use overlay_core::backends::{BackendSet, State};
 use overlay_core::model::{Protocol, Service, ServicePort, SubnetAlias, TaskSpec, Vni};
+use overlay_core::tables::{PortTask, PortTasks, PublishedAt};
 
 use super::{Backend, Inputs};
 use crate::local::{ContainerPort, Lookup};
@@ -20,16 +21,21 @@ pub type TaskSpecs = BackendSet<(IpAddr, Arc<TaskSpec>)>;
 /// Each port of each task in a network. These keep their connections, whatever becomes of the tasks' services.
 pub type TaskPorts = Vec<(ServicePort, Backend)>;
 
+/// The ready tasks behind a service's published ports, for the programs.
+pub type ReadyTasks = BTreeMap<(Vni, PublishedAt), PortTasks>;
+
 /// A port, or a range in which all ports have the same backends.
 pub(super) struct PublishedPort {
     pub port: ServicePort,
     /// The host's addresses that it is limited to.
     pub bind: Option<Vec<IpNetwork>>,
     pub backends: Vec<Backend>,
+    pub ready: ReadyTasks,
 }
 
 /// A service's tasks in one of the networks that its ports lead through.
 struct Tasks<'a> {
+    vni: Vni,
     all: BackendSet<IpAddr>,
     specs: BTreeMap<IpAddr, Arc<TaskSpec>>,
     preferred: BTreeSet<IpAddr>,
@@ -68,8 +74,13 @@ impl Inputs<'_> {
                 if !is_removed
                     || is_open && taken.iter().all(|other| other.conflict(&port).is_none())
                 {
+                    let is_sticky = service.balancing.sticky;
+                    let ready = networks
+                        .iter()
+                        .flat_map(|tasks| tasks.ready(&port, is_removed, is_sticky));
                     published.push(PublishedPort {
                         port,
+                        ready: ready.collect(),
                         bind: bind.cloned(),
                         backends,
                     });
@@ -142,6 +153,7 @@ impl Inputs<'_> {
         let here = self.local.find(&Lookup::tasks(vni, &service.name));
         let preferred = here.filter(|_| service.balancing.prefer_local);
         Some(Tasks {
+            vni,
             aliases: self.route_to(vni)?,
             router: self.local.router(vni),
             all: (self.backends)(vni, &service.name),
@@ -155,12 +167,50 @@ impl Inputs<'_> {
 }
 
 impl Tasks<'_> {
-    /// The tasks that have a port. Those without a spec have their service's current ports.
-    fn behind(&self, port: &ServicePort, is_removed: bool) -> Vec<Backend> {
-        let mut targets = self.all.filter_map(|ip| match self.specs.get(ip) {
+    /// The tasks that have a port, each with its target. Those without a spec have their service's current ports.
+    fn targets(&self, port: &ServicePort, is_removed: bool) -> BackendSet<(IpAddr, u16)> {
+        self.all.filter_map(|ip| match self.specs.get(ip) {
             Some(spec) => Some((*ip, spec.target_of(port)?)),
             None => (!is_removed).then_some((*ip, port.port)),
-        });
+        })
+    }
+
+    /// The tasks that may get a connection to a port which another one has failed.
+    fn ready(&self, port: &ServicePort, is_removed: bool, is_sticky: bool) -> ReadyTasks {
+        let mut targets = self.targets(port, is_removed);
+        let all = BTreeSet::from_iter(targets.ready().copied());
+        targets.prefer(|(ip, _)| self.preferred.contains(ip));
+        let preferred = BTreeSet::from_iter(targets.ready().copied());
+        let is_range = port.host_ports().last != port.host_port;
+        // The programs can't tell which port of a range a target stands for.
+        let differ = || BTreeSet::from_iter(all.iter().map(|(_, target)| target)).len() > 1;
+        let stands_in = !is_range || !differ();
+        let mut lists = ReadyTasks::new();
+        for task @ (ip, target) in all.iter().copied() {
+            let at = PublishedAt {
+                protocol: port.protocol,
+                host_port: port.host_port,
+                is_ipv6: ip.is_ipv6(),
+            };
+            let tasks = Vec::new();
+            let list = lists
+                .entry((self.vni, at))
+                .or_insert(PortTasks { is_sticky, tasks });
+            list.tasks.extend(stands_in.then_some(PortTask {
+                is_standby: !preferred.contains(&task),
+                ip,
+                port: (!is_range).then_some(target),
+            }));
+        }
+        for list in lists.values_mut() {
+            list.tasks.sort_unstable();
+        }
+        lists
+    }
+
+    /// The backends of a port.
+    fn behind(&self, port: &ServicePort, is_removed: bool) -> Vec<Backend> {
+        let mut targets = self.targets(port, is_removed);
         targets.prefer(|(ip, _)| self.preferred.contains(ip));
         let mut all = Vec::from_iter(targets.states(port.protocol));
         // A task that moves is known on two hosts for a while. Its better state counts.

@@ -67,7 +67,12 @@ async fn try_data_path(pins: &Path, hook: HookKind) -> Result<Vec<Check>> {
         Err(error) if is_unsupported(&error) => bail!(needs("create a veth pair", "VETH")),
         created => created?,
     };
-    let mut bpf = Bpf::load(pins, false, true, pair.far_ifindex)?;
+    let options = overlay_bpf::LoadOptions {
+        has_small_maps: true,
+        crypt_far: pair.far_ifindex,
+        ..Default::default()
+    };
+    let mut bpf = Bpf::load(pins, options)?;
     load_programs(&mut bpf, hook, hook)?;
     bpf.attach(
         Site::PuntNear,

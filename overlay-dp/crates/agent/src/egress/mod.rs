@@ -19,6 +19,7 @@ use anyhow::Result;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture, join};
 use overlay_api::{Instance, Publish};
+use overlay_bpf::Redispatch;
 use overlay_cluster::Cluster;
 use overlay_common::layout::FdbKey;
 use overlay_core::model::{SubnetAlias, Vni};
@@ -87,9 +88,10 @@ impl Egress {
         cluster: &Cluster,
         host: &Netlink,
         create_router: CreateRouter,
+        redispatch: Arc<Redispatch>,
     ) -> Result<Egress> {
         let (firewall, now) = (
-            Firewall::start(instance, cluster.me().data_port)?,
+            Firewall::start(instance, cluster.me().data_port, redispatch)?,
             Instant::now(),
         );
         Ok(Egress {
@@ -297,6 +299,7 @@ impl Egress {
             let subnets = network.subnets().map(|family| family.subnet);
             Some(EgressInterface {
                 ifname: router_ifname(*key),
+                port: (key.get(), port.ifindex()),
                 subnets: subnets
                     .filter(|subnet| port.routes_family_of(subnet.ip()))
                     .collect(),
@@ -460,12 +463,11 @@ impl Egress {
                     .as_ref()
                     .and_then(|it| it.bind.get(&publish.host_port));
                 let options = PortOptions {
+                    is_balanced: true,
                     is_sticky: service.is_sticky,
                     bind: bind.cloned(),
                 };
-                if options != PortOptions::default() {
-                    rules.port_options.insert(publish.clone(), options);
-                }
+                rules.port_options.insert(publish.clone(), options);
                 rules.published.push((publish, backends.clone()));
             }
             if !problems.is_empty() {

@@ -6,8 +6,9 @@ mod health;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use overlay_bpf::Redispatch;
 use overlay_core::model::{MacAddr, Vni};
-use overlay_core::tables::VipRow;
+use overlay_core::tables::{PortTasks, PublishedAt, VipRow};
 
 use health::Checks;
 
@@ -22,12 +23,15 @@ type Vips = BTreeMap<(Vni, String, MacAddr), Vip>;
 pub struct Services {
     tables: SharedTables,
     checks: Checks,
+    /// What the programs record about connections to services.
+    pub redispatch: Arc<Redispatch>,
 }
 
 impl Services {
     /// Starts without any services.
-    pub fn new(tables: &SharedTables) -> Services {
+    pub fn new(tables: &SharedTables, redispatch: Arc<Redispatch>) -> Services {
         Services {
+            redispatch,
             tables: Arc::clone(tables),
             checks: Checks::new(),
         }
@@ -44,6 +48,17 @@ impl Services {
         Delta { key, before, after }: &Delta<String, Service>,
         datapath: &Datapath,
     ) {
+        let none = BTreeMap::new();
+        let [old, new] =
+            [before, after].map(|service| service.as_ref().map_or(&none, |it| &it.ready));
+        for port in new
+            .keys()
+            .chain(old.keys().filter(|port| !new.contains_key(port)))
+        {
+            if old.get(port) != new.get(port) {
+                datapath.set_port_tasks(*port, key, new.get(port));
+            }
+        }
         let [before, after] = [before, after].map(|service| {
             let service = service.as_ref()?;
             Some((service.vni, service.vip.as_ref()?))
@@ -97,6 +112,13 @@ impl Services {
         for name in names.collect::<BTreeSet<_>>() {
             report.add("tables", name, "its VIP differs from the cluster state");
         }
+        for ((_, at), name, _) in self.port_differences(desired) {
+            let problem = format!(
+                "the tasks behind its port {} differ from the ready ones",
+                at.host_port
+            );
+            report.add("tables", name, problem);
+        }
     }
 
     /// Corrects what [`Services::check`] finds.
@@ -108,6 +130,36 @@ impl Services {
         for ((vni, name, _), vip) in &missing {
             add_vip(*vni, name, vip, datapath);
         }
+        for (port, name, tasks) in self.port_differences(desired) {
+            datapath.set_port_tasks(port, &name, tasks);
+        }
+    }
+
+    /// The published ports whose tasks differ in the tables, each with its service and the desired tasks.
+    fn port_differences<'d>(
+        &self,
+        desired: &'d Desired,
+    ) -> Vec<((Vni, PublishedAt), String, Option<&'d PortTasks>)> {
+        let mut wanted = BTreeMap::new();
+        for (name, service) in &desired.services {
+            wanted.extend(
+                service
+                    .ready
+                    .iter()
+                    .map(|(port, tasks)| (*port, (name.as_str(), tasks))),
+            );
+        }
+        let mut all = Vec::new();
+        for (port, name, tasks) in self.tables.read().port_tasks() {
+            match wanted.get(&port) {
+                None => all.push((port, name.to_owned(), None)),
+                Some(same) if *same == (name, tasks) => drop(wanted.remove(&port)),
+                Some(_) => {}
+            }
+        }
+        let missing = wanted.into_iter();
+        all.extend(missing.map(|(port, (name, tasks))| (port, name.to_owned(), Some(tasks))));
+        all
     }
 
     /// The VIPs that only the tables have, and those that they lack.

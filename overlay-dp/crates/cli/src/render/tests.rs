@@ -41,6 +41,7 @@ fn container(ips: &[&str]) -> ContainerInfo {
         service: None,
         mac: MacAddr([2, 0x42, 10, 0, 0, 2]),
         ready: true,
+        refuses: Vec::new(),
         host: HostId(1),
         host_name: "host1".to_owned(),
         local: None,

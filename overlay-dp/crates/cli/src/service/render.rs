@@ -7,19 +7,36 @@ use overlay_core::model::Ingress;
 
 use crate::render::{list, table};
 
+/// How many of a task's refused ports are shown. A port scan leaves thousands.
+const SHOWN_PORTS: usize = 5;
+
 /// `service ps`
 pub fn tasks(tasks: &[ContainerInfo]) -> String {
     table(
         ["TASK", "IP", "HOST", "READY"],
         tasks.iter().map(|task| {
+            let ready = if task.ready { "yes" } else { "no" };
             [
                 task.name.clone(),
                 list(&task.ips),
                 task.host_name.clone(),
-                if task.ready { "yes" } else { "no" }.to_owned(),
+                format!("{ready}{}", refusals(&task.refuses)),
             ]
         }),
     )
+}
+
+fn refusals(ports: &[u16]) -> String {
+    match ports.len() {
+        0 => String::new(),
+        1 => format!(", refuses port {}", ports[0]),
+        2..=SHOWN_PORTS => format!(", refuses ports {}", list(ports)),
+        count => format!(
+            ", refuses ports {} and {} more",
+            list(&ports[..SHOWN_PORTS]),
+            count - SHOWN_PORTS
+        ),
+    }
 }
 
 fn networks(service: &ServiceInfo) -> String {

@@ -247,6 +247,8 @@ impl SlowPath {
             | Kind::ToSeal
             | Kind::ToOpen
             | Kind::ToReopen
+            | Kind::ToRedispatch
+            | Kind::ToOffer
             | Kind::Opened => Err(DropReason::NotPunted),
         }
     }

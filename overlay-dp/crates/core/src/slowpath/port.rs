@@ -157,6 +157,8 @@ impl<'a> FromPort<'a> {
             | Verdict::Decap { .. }
             | Verdict::Leave(_)
             | Verdict::Reopen { .. }
+            | Verdict::Redispatch { .. }
+            | Verdict::Offer { .. }
             | Verdict::Return { .. }
             | Verdict::EchoReply { .. }
             | Verdict::Forward { .. }

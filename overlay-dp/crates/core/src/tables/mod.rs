@@ -39,6 +39,7 @@ mod prefixes;
 mod read;
 mod record;
 mod services;
+mod task_list;
 mod unreachable;
 mod updates;
 mod vtep;
@@ -57,6 +58,7 @@ pub use policies::{NetPolicies, OwnPolicies};
 pub use port::PortOptions;
 pub use read::{FdbRow, Origin, VipRow, VtepRow};
 pub use record::MAX_IPS;
+pub use task_list::{PortTask, PortTasks, PublishedAt};
 pub use unreachable::{AgentState, GRACE_PERIOD};
 pub use updates::{MapContents, MapUpdate};
 
@@ -375,6 +377,21 @@ impl Tables {
     pub fn service_balance(&mut self, vni: Vni, name: &str, balancing: Balancing) {
         let net = net_or_new(&mut self.nets, vni, &self.local);
         let slots = net.services.set_balancing(name, balancing);
+        if net.active {
+            self.updates.extend(slots.into_iter());
+        }
+        self.forget_net_if_empty(vni);
+    }
+
+    /// Sets or removes the tasks in a network that are behind a service's published port.
+    pub fn port_tasks_set(
+        &mut self,
+        (vni, at): (Vni, PublishedAt),
+        service: &str,
+        tasks: Option<&PortTasks>,
+    ) {
+        let net = net_or_new(&mut self.nets, vni, &self.local);
+        let slots = net.services.set_port(service, at, tasks);
         if net.active {
             self.updates.extend(slots.into_iter());
         }

@@ -14,6 +14,7 @@ use overlay_common::wire::Ip16;
 use super::claims::Owner;
 use super::net::Net;
 use super::record::Record;
+use super::task_list::{PortTasks, PublishedAt};
 use super::{MapContents, NetPolicies, NextHop, Tables};
 use crate::backends::{BackendSet, Health};
 use crate::model::{Balancing, MacAddr, Network, TaskSpec, Vni};
@@ -280,6 +281,14 @@ impl Tables {
     pub fn may_use(&self, ifindex: u32, ip: &Ip16) -> bool {
         let port = self.ports.get(&ifindex);
         port.is_some_and(|port| port.floating.contains(ip))
+    }
+
+    /// What [`Tables::port_tasks_set`] has set.
+    pub fn port_tasks(&self) -> impl Iterator<Item = ((Vni, PublishedAt), &str, &PortTasks)> {
+        self.nets.values().flat_map(|net| {
+            let ports = net.services.ports();
+            ports.map(|(at, service, tasks)| ((net.vni, at), service, tasks))
+        })
     }
 
     /// The map's entry for a slot of a service's table.

@@ -8,6 +8,7 @@ use overlay_common::wire::{Family, Ip16, UNSPECIFIED, ip16};
 
 use super::claims::Owner;
 use super::record::Record;
+use super::task_list::{PortTasks, PublishedAt, Slots};
 use super::updates::MapUpdate;
 use crate::backends::{BackendSet, Health};
 use crate::maglev;
@@ -20,6 +21,8 @@ pub(super) struct Services {
     pub is_swarm: bool,
     /// By [`key`].
     all: BTreeMap<String, Service>,
+    /// The published ports that lead into the network, each with its service's name.
+    ports: BTreeMap<PublishedAt, (String, PortTasks, Slots)>,
 }
 
 #[derive(Debug, Default)]
@@ -32,8 +35,8 @@ struct Service {
     /// VTEPs, and one that was replaced beside its successor.
     backends: Backends,
     balancing: Balancing,
-    /// The backend of each slot, by VIP; empty if there are no backends.
-    tables: BTreeMap<Ip16, Arc<[Peer]>>,
+    /// The slots of each VIP that has backends.
+    tables: BTreeMap<Ip16, Slots>,
 }
 
 type Backends = BTreeMap<(MacAddr, Ip16, u64), Backend>;
@@ -82,12 +85,13 @@ impl Services {
             vni: vni.get(),
             is_swarm: false,
             all: BTreeMap::new(),
+            ports: BTreeMap::new(),
         }
     }
 
     /// Whether no service is known.
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.all.is_empty() && self.ports.is_empty()
     }
 
     /// A service's claims with this MAC.
@@ -223,20 +227,62 @@ impl Services {
         updates
     }
 
-    /// All slots that have a backend. The iterator shares the tables, and so is cheap to create.
-    pub fn slots(&self) -> impl Iterator<Item = (SlotKey, Peer)> + Send + use<> {
-        let tables = self.all.values().flat_map(|service| &service.tables);
-        let tables: Vec<_> = tables.map(|(vip, it)| (*vip, Arc::clone(it))).collect();
-        let vni = self.vni;
-        tables.into_iter().flat_map(move |(vip, table)| {
-            (0..SLOTS).map(move |slot| (SlotKey::new(vni, vip, slot), table[slot as usize]))
-        })
+    /// The published ports, each with its service and its tasks.
+    pub fn ports(&self) -> impl Iterator<Item = (PublishedAt, &str, &PortTasks)> {
+        let all = self.ports.iter();
+        all.map(|(at, (service, tasks, _))| (*at, service.as_str(), tasks))
     }
 
-    /// The backend that has a slot.
+    /// Sets or removes the tasks behind a service's published port. Returns the map updates that follow.
+    pub fn set_port(
+        &mut self,
+        service: &str,
+        at: PublishedAt,
+        tasks: Option<&PortTasks>,
+    ) -> Vec<MapUpdate> {
+        let mut now = Slots::default();
+        let before = match tasks {
+            Some(tasks) => {
+                now = Slots::of_port(service, tasks);
+                let port = (service.to_owned(), tasks.clone(), now.clone());
+                self.ports.insert(at, port)
+            }
+            // Another service may have taken the port over.
+            None if self
+                .ports
+                .get(&at)
+                .is_some_and(|(owner, ..)| owner == service) =>
+            {
+                self.ports.remove(&at)
+            }
+            None => None,
+        };
+        let before = before.map(|(.., slots)| slots).unwrap_or_default();
+        now.updates_from(&before, self.vni, at.name())
+    }
+
+    /// All slots. The iterator shares the tables, and so is cheap to create.
+    pub fn slots(&self) -> impl Iterator<Item = (SlotKey, Peer)> + Send + use<> {
+        let tables = self.tables().map(|(name, slots)| (name, slots.clone()));
+        let (tables, vni) = (Vec::from_iter(tables), self.vni);
+        let entries = move |(name, slots): (Ip16, Slots)| slots.entries(vni, name);
+        tables.into_iter().flat_map(entries)
+    }
+
+    /// The value of a slot.
     pub fn slot(&self, key: &SlotKey) -> Option<&Peer> {
-        let mut tables = self.all.values().filter_map(|s| s.tables.get(&key.vip()));
-        tables.next()?.get(key.slot() as usize)
+        let (_, slots) = self.tables().find(|(name, _)| *name == key.vip())?;
+        slots.get(key.slot())
+    }
+
+    /// The slots of all VIPs and published ports, by the address in their keys.
+    fn tables(&self) -> impl Iterator<Item = (Ip16, &Slots)> {
+        let of_vips = self.all.values().flat_map(|service| &service.tables);
+        let of_ports = self
+            .ports
+            .iter()
+            .map(|(at, (.., slots))| (at.name(), slots));
+        of_vips.map(|(vip, slots)| (*vip, slots)).chain(of_ports)
     }
 
     /// Recomputes the tables of the service with this [`key`]. Returns the changes.
@@ -249,21 +295,13 @@ impl Services {
             .vips
             .values()
             .flat_map(|record| record.ips.iter().map(move |(vip, _)| (*vip, record)));
-        let now = vips.map(|(vip, record)| (vip, table(vip, record, service, is_swarm)));
-        let now: BTreeMap<Ip16, Arc<[Peer]>> = now.filter(|(_, table)| !table.is_empty()).collect();
-        let mut updates = Vec::new();
-        for (vip, table) in &now {
-            let before = service.tables.get(vip);
-            for (slot, peer) in (0..).zip(table.iter()) {
-                if before.and_then(|before| before.get(slot as usize)) != Some(peer) {
-                    updates.push(MapUpdate::SetSlot(SlotKey::new(vni, *vip, slot), *peer));
-                }
-            }
-        }
+        let slots = |(vip, record)| Some((vip, slots(name, (vip, record), service, is_swarm)?));
+        let now: BTreeMap<Ip16, Slots> = vips.filter_map(slots).collect();
+        let (mut updates, none) = (Vec::new(), Slots::default());
         let gone = service.tables.keys().filter(|vip| !now.contains_key(*vip));
-        for vip in gone {
-            let delete = |slot| MapUpdate::DelSlot(SlotKey::new(vni, *vip, slot));
-            updates.extend((0..SLOTS).map(delete));
+        for vip in now.keys().chain(gone) {
+            let [before, now] = [&service.tables, &now].map(|all| all.get(vip).unwrap_or(&none));
+            updates.extend(now.updates_from(before, vni, *vip));
         }
         service.tables = now;
         if service.vips.is_empty()
@@ -281,8 +319,13 @@ fn key(name: &str) -> String {
     name.to_ascii_lowercase()
 }
 
-/// A VIP's table; empty if no ready backend has an address of its family.
-fn table(vip: Ip16, claims: &Record, service: &Service, is_swarm: bool) -> Arc<[Peer]> {
+/// The slots of a VIP of the service `name`, if a ready backend has an address of its family.
+fn slots(
+    name: &str,
+    (vip, claims): (Ip16, &Record),
+    service: &Service,
+    is_swarm: bool,
+) -> Option<Slots> {
     let fits = |ip: &&Ip16| Family::of(ip) == Family::of(&vip);
     let peer = |((mac, vtep, _), backend): (&(MacAddr, Ip16, u64), &Backend)| {
         let ip = backend
@@ -298,11 +341,22 @@ fn table(vip: Ip16, claims: &Record, service: &Service, is_swarm: bool) -> Arc<[
         Some(((peer, *vtep == UNSPECIFIED), backend.health))
     };
     let mut all: BackendSet<(Peer, bool)> = service.candidates(is_swarm).filter_map(peer).collect();
+    let ready = |all: &BackendSet<(Peer, bool)>| {
+        let mut peers: Vec<Peer> = all.ready().map(|(peer, _)| *peer).collect();
+        peers.dedup_by_key(|peer| peer.mac);
+        peers
+    };
+    let mut standby = ready(&all);
     if service.balancing.prefer_local {
         all.prefer(|(_, is_local)| *is_local);
     }
-    let mut peers: Vec<Peer> = all.ready().map(|(peer, _)| *peer).collect();
-    peers.dedup_by_key(|peer| peer.mac);
+    let peers = ready(&all);
+    // The backends are sorted by their MACs.
+    standby.retain(|other| {
+        peers
+            .binary_search_by_key(&other.mac, |peer| peer.mac)
+            .is_err()
+    });
     // MACs are unique among a network's endpoints, and the same on all hosts.
     let names: Vec<String> = peers.iter().map(|p| MacAddr(p.mac).to_string()).collect();
     let slots = maglev::table(&names, SLOTS as usize);
@@ -310,7 +364,8 @@ fn table(vip: Ip16, claims: &Record, service: &Service, is_swarm: bool) -> Arc<[
     if let Some(first) = table.first_mut().filter(|_| service.balancing.sticky) {
         first.port = STICKY;
     }
-    table.into()
+    let list = (&[&peers[..], &standby].concat()[..], peers.len());
+    (!peers.is_empty()).then(|| Slots::new(table, list, name, service.balancing.sticky))
 }
 
 fn is_link_local(ip: &Ip16) -> bool {

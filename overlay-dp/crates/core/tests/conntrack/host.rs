@@ -9,7 +9,8 @@ use overlay_common::layout::{
     VtepEntry,
 };
 use overlay_common::policy::{Filter, RuleKey, Rules};
-use overlay_common::service::{self, SlotKey, Slots};
+use overlay_common::redispatch::Handshakes;
+use overlay_common::service::{self, SLOTS, SlotKey, Slots};
 use overlay_common::source_port::{self, Socket, Sockets};
 use overlay_common::verdict::Tables;
 use overlay_common::verdict::testing::{Memory, Slice};
@@ -231,10 +232,12 @@ impl Sockets for Host {
 }
 
 impl Slots for Host {
-    fn slot(&self, _: &SlotKey) -> Option<&Peer> {
-        Some(&self.backend)
+    fn slot(&self, key: &SlotKey) -> Option<&Peer> {
+        (key.slot() < SLOTS).then_some(&self.backend)
     }
 }
+
+impl Handshakes for Host {}
 
 impl Rules for Host {
     fn rule(&self, _: &RuleKey) -> Option<u64> {

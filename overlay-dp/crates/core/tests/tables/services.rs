@@ -1,6 +1,7 @@
 //! A service's VIPs, and which backends have their slots.
 
 use overlay_common::layout::{FDB_BACKEND, FdbKey, PORT_BACKEND, PORT_REDIRECTS, PORT_ROUTER};
+use overlay_common::redispatch::tasks::FIRST_SLOT;
 use overlay_common::service::{SLOTS, SlotKey};
 use overlay_common::wire::{Ip16, ip16};
 use overlay_core::model::{Endpoint, SWARM_LABEL, TaskSpec};
@@ -45,7 +46,12 @@ fn shares(contents: &MapContents) -> Vec<(Ip16, usize)> {
             *shares.entry(peer.ip).or_insert(0) += 1;
         }
     }
-    assert_eq!(shares.values().sum::<usize>(), contents.slots.len());
+    // The list has the same tasks, and a head.
+    let listed =
+        (FIRST_SLOT..).map_while(|slot| contents.slots.get(&SlotKey::new(1, ip16(vip()), slot)));
+    assert!(listed.map(|task| task.ip).eq(shares.keys().copied()));
+    let list = shares.len() + usize::from(!shares.is_empty());
+    assert_eq!(shares.values().sum::<usize>() + list, contents.slots.len());
     shares.into_iter().collect()
 }
 
@@ -232,7 +238,8 @@ fn service_names_ignore_case() {
     let other = [ip("10.0.0.201")];
     tables.service_set(vni(1), "Web", mac(201), &other).unwrap();
     assert!(tables.services().map(|row| row.service).eq(["Web", "web"]));
-    assert_eq!(tables.snapshot().slots.len(), 2 * SLOTS as usize);
+    // Each VIP has its hash table, and a list of two tasks with its head.
+    assert_eq!(tables.snapshot().slots.len(), 2 * (SLOTS as usize + 3));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use overlay_common::layout::{FdbEntry, FdbKey};
+use overlay_common::redispatch::tasks::HEAD_SLOT;
 use overlay_core::backends::State;
 use overlay_core::model::Protocol;
 use overlay_core::tables::{AgentState, GRACE_PERIOD, MapContents, MapUpdate};
@@ -52,6 +53,12 @@ fn entry(maps: &MapContents, last: u8) -> Option<&FdbEntry> {
     maps.fdb.get(&FdbKey::new(1, mac(last).0))
 }
 
+/// The MACs of the tasks that the VIP's hash table and list have.
+fn in_slots(maps: &MapContents) -> BTreeSet<[u8; 6]> {
+    let tasks = maps.slots.iter().filter(|(key, _)| key.slot() != HEAD_SLOT);
+    tasks.map(|(_, task)| task.mac).collect()
+}
+
 /// The state of task 3's address.
 fn state(tables: &Tables, protocol: Protocol) -> Option<State> {
     let set = tables.backends(vni(1), "web");
@@ -64,7 +71,7 @@ fn tasks_and_routers_stay_but_get_no_new_connections() {
     let (tables, maps) = outage();
     let unreachable = [2, 3, 4, 5].map(|last| entry(&maps, last).map(FdbEntry::is_unreachable));
     assert_eq!(unreachable, [Some(false), Some(true), Some(true), None]);
-    assert!(!maps.slots.is_empty() && maps.slots.values().all(|peer| peer.mac == mac(2).0));
+    assert_eq!(in_slots(&maps), [mac(2).0].into());
     assert_eq!(state(&tables, Protocol::Tcp), Some(State::Draining));
     assert_eq!(state(&tables, Protocol::Udp), Some(State::Gone));
     assert!(tables.fdb().map(|row| row.mac).eq([mac(2)]));
@@ -76,8 +83,7 @@ fn a_silent_hosts_tasks_drain_unless_they_are_the_only_ones() {
     let mut backends = |tables: &mut Tables| {
         drain(tables, &mut maps);
         assert!(!entry(&maps, 3).unwrap().is_unreachable());
-        let macs = maps.slots.values().map(|peer| peer.mac);
-        Vec::from_iter(BTreeSet::from_iter(macs))
+        Vec::from_iter(in_slots(&maps))
     };
     tables.endpoint_up(ip(FAR), &task(3)).unwrap();
     tables.set_agent_state(ip(FAR), AgentState::Silent);
@@ -104,7 +110,7 @@ fn a_silent_hosts_unready_tasks_are_the_last_choice() {
     let mut backends = |tables: &mut Tables, agent| {
         tables.set_agent_state(ip(FAR), agent);
         drain(tables, &mut maps);
-        BTreeSet::from_iter(maps.slots.values().map(|peer| peer.mac[5]))
+        BTreeSet::from_iter(in_slots(&maps).iter().map(|mac| mac[5]))
     };
     tables.port_up(7, &unready(2)).unwrap();
     tables.endpoint_up(ip(FAR), &unready(3)).unwrap();

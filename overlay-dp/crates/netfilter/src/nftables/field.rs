@@ -63,6 +63,8 @@ pub enum Field {
     SourcePort,
     /// `th dport`
     DestinationPort,
+    /// `ct original proto-dst`: the port that the client has addressed. It needs a match on the protocol.
+    OriginalDestinationPort,
 }
 
 impl Field {
@@ -82,7 +84,7 @@ impl Field {
             | Field::ReplyDestination(family)
             | Field::QuotedSource(family)
             | Field::QuotedDestination(family) => Field::Source(family).layout(),
-            Field::SourcePort | Field::DestinationPort => (2, 13),
+            Field::SourcePort | Field::DestinationPort | Field::OriginalDestinationPort => (2, 13),
         }
     }
 

@@ -21,6 +21,7 @@ pub(super) const NF_ACCEPT: u32 = 1;
 const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
 const CT_STATUS: u32 = 2;
+const CT_PROTO_DST: u32 = 12;
 const CT_SRC_IP: u32 = 19;
 const CT_DST_IP: u32 = 20;
 const CT_SRC_IP6: u32 = 21;
@@ -432,6 +433,7 @@ impl Rule {
             }
             Field::OriginalSource(Family::Ipv4) => self.load_tuple(CT_SRC_IP, false, number),
             Field::OriginalSource(Family::Ipv6) => self.load_tuple(CT_SRC_IP6, false, number),
+            Field::OriginalDestinationPort => self.load_tuple(CT_PROTO_DST, false, number),
             Field::ReplyDestination(Family::Ipv4) => self.load_tuple(CT_DST_IP, true, number),
             Field::ReplyDestination(Family::Ipv6) => self.load_tuple(CT_DST_IP6, true, number),
             Field::SourcePort

@@ -163,6 +163,10 @@ pub fn about(reason: &str) -> &'static str {
             "the host forwarded it into a network past our nftables table, or it is for the host's \
              loopback address: see 'overlay-dp verify' on this host"
         }
+        "late-answer" => {
+            "the connection has gone to another task, and isn't affected: if this is frequent, \
+             check the load of the task that answered late"
+        }
         "crypt-overload" => {
             "the flow sends more than a crypt worker handles, or no agent runs: give the agent more \
              CPU time, or use several connections"

@@ -8,6 +8,7 @@ use etherparse::{
     LaxNetSlice, LaxSlicedPacket, PacketBuilder, TransportSlice,
 };
 use overlay_api::trace::Protocol;
+use overlay_common::redispatch::TRACED_SEQUENCE;
 use overlay_core::model::MacAddr;
 
 /// An ephemeral port, as a program in a container would use.
@@ -53,7 +54,7 @@ pub fn build(ends: &Ends, protocol: Protocol, port: u16, size: Option<u16>) -> R
     let mut frame = Vec::new();
     match protocol {
         Protocol::Tcp => {
-            let mut tcp = ip.tcp(SOURCE_PORT, port, 1, 64_240);
+            let mut tcp = ip.tcp(SOURCE_PORT, port, TRACED_SEQUENCE, 64_240);
             tcp = tcp.syn();
             tcp.write(&mut frame, &payload)?;
         }

@@ -1,16 +1,20 @@
 //! What the agent knows, as users see it, and the tools that examine the data path.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 use anyhow::Result;
 use overlay_api::mdb::MdbRow;
 use overlay_api::monitor::DroppedFlows;
+use overlay_api::services::Outcomes;
 use overlay_api::trace::{Step, TraceRequest};
 use overlay_api::{FdbRow, PortProtocol, Status, VtepInfo};
+use overlay_bpf::Refusal;
 use overlay_common::counters::DropReason;
 use overlay_common::wire::be16;
-use overlay_core::model::HostId;
+use overlay_core::model::{HostId, Vni};
+use overlay_core::policy::identity;
 use overlay_core::slowpath::Bytes;
 use overlay_core::tables::VipRow;
 use overlay_host::Netlink;
@@ -76,6 +80,35 @@ impl AgentHandle {
     pub async fn vips(&self) -> Result<Vec<VipRow>> {
         self.call(|Agent { parts, .. }| parts.datapath.tables().read().services().collect())
             .await
+    }
+
+    /// The outcomes of the new connections that this host has balanced, for each of these services.
+    pub async fn outcomes(&self, services: &[&str]) -> Result<Vec<Outcomes>> {
+        let services = Vec::from_iter(services.iter().copied().map(identity));
+        let records = self.call(|agent| Arc::clone(&agent.parts.services.redispatch));
+        let records = records.await?;
+        spawn_blocking(move || records.outcomes(&services)).await?
+    }
+
+    /// The tasks of a service that have lately refused this host's clients, by name, each with its port.
+    pub async fn refusals(&self, service: &str) -> Result<Vec<(String, u16)>> {
+        let records = self.call(|agent| Arc::clone(&agent.parts.services.redispatch));
+        let records = records.await?;
+        let refusals = spawn_blocking(move || records.refusals()).await??;
+        let networks = refusals.iter().filter_map(|refusal| Vni::new(refusal.vni));
+        let mut names = BTreeMap::new();
+        for vni in BTreeSet::from_iter(networks) {
+            let endpoints = self.cluster.endpoints(vni).into_iter();
+            for (_, task) in endpoints.filter(|(_, task)| task.is_task_of(service)) {
+                names.extend(
+                    task.ips
+                        .iter()
+                        .map(|ip| ((vni.get(), *ip), task.name.clone())),
+                );
+            }
+        }
+        let named = |Refusal { vni, at }| Some((names.get(&(vni, at.ip()))?.clone(), at.port()));
+        Ok(refusals.into_iter().filter_map(named).collect())
     }
 
     /// The forwarding table, sorted.

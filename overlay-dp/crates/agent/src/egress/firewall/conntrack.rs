@@ -9,12 +9,14 @@ use std::net::IpAddr;
 use anyhow::{Context, Result};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use overlay_api::Publish;
+use overlay_bpf::Redispatch;
 use overlay_common::wire::PROTO_TCP;
+use overlay_core::model::SubnetAlias;
 use overlay_core::policy::PortRange;
 use overlay_netfilter::conntrack::{self, Filter, Flow};
 
 use super::parts::Parts;
-use super::rules::{Backend, Rules, is_addressed, number_of};
+use super::rules::{Backend, EgressInterface, Rules, is_addressed, number_of};
 
 /// Each filter makes the kernel walk its whole table. Beyond this many, one walk for all is faster.
 const MAX_FILTERS: usize = 16;
@@ -29,7 +31,12 @@ type Entry = (Publish, Vec<Backend>);
 ///
 /// # Errors
 /// Returns an error if the kernel refuses.
-pub fn forget(before: &Rules, now: &Rules, parts: &Parts, all_ports: bool) -> Result<usize> {
+pub fn forget(
+    (before, now): (&Rules, &Rules),
+    parts: &Parts,
+    redispatch: &Redispatch,
+    all_ports: bool,
+) -> Result<usize> {
     let change = Change::new(before, now);
     let filters = change.filters(all_ports);
     if filters.is_empty() {
@@ -42,14 +49,45 @@ pub fn forget(before: &Rules, now: &Rules, parts: &Parts, all_ports: bool) -> Re
         own.as_ref().is_ok_and(|own| own.contains(&ip))
     };
     let wanted = LazyCell::new(|| Ports::of(parts.wanted().flat_map(entries)));
-    let is_stale = |flow: &Flow| {
-        change.freed.contains(&flow.from.ip())
-            || change.is_stale(flow, is_own) && !wanted.leads(flow)
+    let failure = OnceCell::new();
+    let has_lost_backend = |flow: &Flow| {
+        let mut flow = *flow;
+        if !change.now.leads(&flow) {
+            match moved_to(&flow, parts, redispatch) {
+                Ok(task) => flow.by.set_ip(task.unwrap_or(flow.by.ip())),
+                Err(error) => {
+                    failure.get_or_init(|| error);
+                    return false;
+                }
+            }
+        }
+        change.is_stale(&flow, is_own) && !wanted.leads(&flow)
     };
+    let is_stale = |flow: &Flow| change.freed.contains(&flow.from.ip()) || has_lost_backend(flow);
     let delete = |filter| conntrack::delete(filter, is_stale);
     let count = filters.into_iter().map(delete).sum::<Result<_, _>>()?;
     own.into_inner().transpose()?;
-    Ok(count)
+    failure.into_inner().map_or(Ok(count), Err)
+}
+
+/// The task to which the programs have [moved](overlay_common::redispatch::published) a flow, as the host
+/// addresses it. Such a flow outlives the task that conntrack leads to.
+fn moved_to(flow: &Flow, parts: &Parts, redispatch: &Redispatch) -> Result<Option<IpAddr>> {
+    let leads_there = |router: &&EgressInterface| {
+        flow.by != flow.to && router.routes().any(|route| route.contains(flow.by.ip()))
+    };
+    let Some(router) = parts.routers().find(leads_there) else {
+        return Ok(None);
+    };
+    let (mut client, mut server) = (flow.reply_to, flow.by);
+    let of_clients = router
+        .aliases
+        .iter()
+        .map(|alias| SubnetAlias::preferred(alias.subnet));
+    client.set_ip(SubnetAlias::apply(&Vec::from_iter(of_clients), client.ip()));
+    server.set_ip(SubnetAlias::resolve(&router.aliases, server.ip()));
+    let task = redispatch.moved_to(router.port, flow.protocol, (client, server))?;
+    Ok(task.map(|ip| SubnetAlias::apply(&router.aliases, ip)))
 }
 
 /// The addresses of all interfaces of this host.

@@ -7,7 +7,7 @@ use overlay_netfilter::nftables::{Rule, Value};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// The chain that marks packets for routers.
-pub(super) const ADMIT: &str = "admit";
+pub(super) const ADMIT: &str = "admission";
 /// The first byte of IPv4's loopback addresses.
 pub(super) const LOOPBACK: [u8; 1] = [127];
 

@@ -3,6 +3,7 @@
 //! them. It restores them when the kernel reports that another program has undone one.
 
 mod aliases;
+mod balanced;
 mod conntrack;
 mod events;
 mod iptables;
@@ -31,6 +32,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use overlay_api::trace::Step;
 use overlay_api::{Instance, PortProtocol};
+use overlay_bpf::Redispatch;
 use overlay_common::counters::DropReason;
 use overlay_host::Netlink;
 use overlay_netfilter::nftables::Nftables;
@@ -89,8 +91,12 @@ impl Firewall {
     ///
     /// # Errors
     /// Returns an error if the file with the recorded changes can't be read.
-    pub fn start(instance: &Instance, data_port: u16) -> Result<Firewall> {
-        let reconciler = Reconciler::new(instance, data_port)?;
+    pub fn start(
+        instance: &Instance,
+        data_port: u16,
+        redispatch: Arc<Redispatch>,
+    ) -> Result<Firewall> {
+        let reconciler = Reconciler::new(instance, data_port, redispatch)?;
         let events = Events::subscribe(table::name(instance), reconciler.port())
             .context("can't subscribe to changes of the firewall")?;
         let took_over = reconciler.took_over();

@@ -1,5 +1,9 @@
 //! Which of our hooks and lookups the host's state needs. Each costs time for other programs' packets too.
 
+use std::collections::BTreeSet;
+
+use overlay_api::PortProtocol;
+
 use super::rules::Rules;
 use super::sysctl::Transit;
 
@@ -20,6 +24,8 @@ pub struct Needs {
     pub bound_ports: bool,
     /// Whether a range of ports is published.
     pub ranges: bool,
+    /// The protocols in which services have published ports.
+    pub balanced: BTreeSet<PortProtocol>,
 }
 
 impl Needs {
@@ -40,6 +46,13 @@ impl Needs {
                 needs.bound_ports |= publish.host_ip.is_some();
                 needs.ranges |= publish.is_range();
             }
+            let balanced = part
+                .port_options
+                .iter()
+                .filter(|(_, options)| options.is_balanced);
+            needs
+                .balanced
+                .extend(balanced.map(|(publish, _)| publish.protocol));
         }
         needs
     }

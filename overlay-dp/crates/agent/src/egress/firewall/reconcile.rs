@@ -1,9 +1,11 @@
 //! Makes the host match the rules, and compares it with them. Everything here blocks the thread.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use overlay_api::Instance;
+use overlay_bpf::Redispatch;
 use overlay_host::Netlink;
 use overlay_netfilter::nftables::{Nftables, Table};
 use tokio::runtime::Handle;
@@ -27,6 +29,7 @@ pub struct Reconciler {
     /// The connection, or why there is none. Networks work without nftables, but have no egress.
     nftables: Result<Nftables, String>,
     marks: Marks,
+    redispatch: Arc<Redispatch>,
     /// What the table that we have loaded or found was built for. `None` if its state is not known.
     loaded: Option<Needs>,
     parts: Parts,
@@ -51,7 +54,11 @@ impl Reconciler {
     ///
     /// # Errors
     /// Returns an error if that can't be read.
-    pub fn new(instance: &Instance, data_port: u16) -> Result<Reconciler> {
+    pub fn new(
+        instance: &Instance,
+        data_port: u16,
+        redispatch: Arc<Redispatch>,
+    ) -> Result<Reconciler> {
         let mut nftables = Nftables::open();
         let marks = Marks::load(instance)?;
         if let (Ok(nftables), true) = (&mut nftables, marks.made.table) {
@@ -70,6 +77,7 @@ impl Reconciler {
             host: Netlink::new()?,
             nftables: nftables.map_err(|error| error.to_string()),
             marks,
+            redispatch,
             loaded: None,
             parts: Parts::default(),
             audited: BridgeFlows::default(),
@@ -224,7 +232,7 @@ impl Reconciler {
     }
 
     fn forget_connections(&mut self, before: &Rules, after: &Rules, all_ports: bool) -> Result<()> {
-        let count = conntrack::forget(before, after, &self.parts, all_ports)
+        let count = conntrack::forget((before, after), &self.parts, &self.redispatch, all_ports)
             .context("can't delete the conntrack entries of earlier containers")?;
         if count > 0 {
             tracing::info!(count, "deleted the conntrack entries of earlier containers");

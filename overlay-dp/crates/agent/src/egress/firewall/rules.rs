@@ -44,6 +44,8 @@ pub struct Rules {
 /// How a published port treats new connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortOptions {
+    /// Whether it is a service's, so that another backend may get a connection.
+    pub is_balanced: bool,
     /// Whether the client's address alone chooses the backend.
     pub is_sticky: bool,
     /// If set, it refuses connections to those of the host's addresses that are in none of these.
@@ -63,6 +65,8 @@ impl PortOptions {
 pub struct EgressInterface {
     /// The host's side of the router port.
     pub ifname: String,
+    /// The network's VNI, and the ifindex of the router port.
+    pub port: (u32, u32),
     /// The network's subnets.
     pub subnets: Vec<IpNetwork>,
     /// Those of them that the host reaches under aliases.

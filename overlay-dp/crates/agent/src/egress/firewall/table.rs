@@ -25,7 +25,7 @@ use super::matches::{ADMIT, LOOPBACK, from_router, routers, to_router};
 use super::needs::Needs;
 use super::rules::Rules;
 use super::sysctl::Transit;
-use super::{pods, published, shadowed};
+use super::{balanced, pods, published, shadowed};
 use crate::filters::{bridge, verdicts};
 use crate::nft::{add, label, of};
 
@@ -43,8 +43,10 @@ const IN_AND_OUT: [Field; 2] = [InputName, OutputName];
 const GUARD: &str = "guard";
 const LEAVING: &str = "leaving";
 const TO_OUTSIDE: &str = "to-outside";
-/// The chain that translates the sources of connections into networks. Releases before 0.7.0 lack it.
-const ENTERING: &str = "entering";
+/// The chain that translates the sources of connections into networks.
+const ENTERING: &str = "to-inside";
+/// The names of [`ADMIT`] and [`ENTERING`] up to release 0.7.0. Ours must differ: see [`admission`].
+const FORMER_NAMES: [&str; 2] = ["admit", "entering"];
 
 /// The name of an instance's table.
 pub fn name(instance: &Instance) -> String {
@@ -63,6 +65,7 @@ pub fn build(rules: &Rules, needs: &Needs, data_port: u16) -> Table {
     if rules.redirects {
         pods::add_to(&mut table, rules);
     }
+    balanced::add_to(&mut table, rules, needs);
     aliases::add_to(&mut table, rules);
     if let Some(admit) = table.chains.get_mut(ADMIT).filter(|_| needs.aliases) {
         // The rules before these need the client's real address.
@@ -80,7 +83,8 @@ pub fn build(rules: &Rules, needs: &Needs, data_port: u16) -> Table {
 
 /// The chains that the table of an earlier release lacks for this version's programs, if it is one.
 pub fn upgrade(found: &Table) -> Option<Table> {
-    (!found.chains.contains_key(ADMIT) && !found.chains.contains_key(ENTERING)).then(|| {
+    let mut recent = [ADMIT, ENTERING].into_iter().chain(FORMER_NAMES);
+    (!recent.any(|name| found.chains.contains_key(name))).then(|| {
         let mut table = admission();
         pods::add_upgrade_to(&mut table);
         table
@@ -90,9 +94,13 @@ pub fn upgrade(found: &Table) -> Option<Table> {
 /// The chain that marks packets for routers' ports, which drop forwarded packets without the mark.
 /// So networks stay closed when the table is gone. The chain comes last, where no other program can
 /// overwrite the mark or route by it.
+///
+/// The programs of releases up to 0.7.0 would drop packets with the marks of [`balanced`]. After a
+/// rollback, their agent misses its own chain's name here. So it adds that chain before it replaces the
+/// programs, with the next priority, where it overwrites these marks.
 fn admission() -> Table {
     let mut table = Table::default();
-    let last = BaseChain::filter(Hook::Postrouting, i32::MAX - 1);
+    let last = BaseChain::filter(Hook::Postrouting, i32::MAX - 2);
     let from_host = Rule::new().has_no_input().is_from_local();
     add(
         &mut table,

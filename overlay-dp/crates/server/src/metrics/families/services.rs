@@ -2,6 +2,8 @@
 
 use std::fmt::Error;
 
+use overlay_api::services::Outcomes;
+
 use super::{All, Writer};
 
 impl All {
@@ -31,6 +33,29 @@ impl All {
             })
         });
         let help = "A service's tasks on all hosts, if this host has a port in its network";
-        to.gauges("service_tasks", help, None, rows)
+        to.gauges("service_tasks", help, None, rows)?;
+        // Only a host with a port in a network balances there, but a service may be in several networks.
+        let balanced = all
+            .iter()
+            .zip(&self.sources.outcomes)
+            .filter(|((_, counts), outcomes)| {
+                counts.is_some() || **outcomes != Outcomes::default()
+            });
+        let rows = balanced.flat_map(|((service, _), outcomes)| {
+            [
+                ("accepted", outcomes.accepted),
+                ("redispatched", outcomes.redispatched),
+                ("refused", outcomes.refused),
+                ("unanswered", outcomes.unanswered),
+            ]
+            .map(|(outcome, count)| {
+                (
+                    [("service", service.name.as_str()), ("outcome", outcome)],
+                    count,
+                )
+            })
+        });
+        let help = "New TCP connections that this host has balanced to a service, by outcome";
+        to.counters("service_connections", help, None, rows)
     }
 }

@@ -16,6 +16,7 @@ fn with_router(is_aliased: bool) -> Rules {
     let subnet = "10.0.1.0/24".parse().unwrap();
     let router = EgressInterface {
         ifname: "ovr-4096".to_owned(),
+        port: (4096, 7),
         subnets: vec![subnet],
         aliases: Vec::from_iter(is_aliased.then(|| SubnetAlias::preferred(subnet))),
         has_egress: !is_aliased,
@@ -31,7 +32,7 @@ fn only_the_needed_hooks_are_registered() {
     assert_eq!(hooks(&Rules::default()), "");
     assert_eq!(
         hooks(&with_router(false)),
-        "admit guard leaving passing routing to-outside"
+        "admission guard leaving passing routing to-outside"
     );
     let swarm = Rules {
         published: vec![("8080:80".parse().unwrap(), Vec::new())],
@@ -39,7 +40,7 @@ fn only_the_needed_hooks_are_registered() {
     };
     assert_eq!(
         hooks(&swarm),
-        "admit arriving guard leaving opened own passing to-outside"
+        "admission arriving guard leaving opened own passing to-outside"
     );
     assert_eq!(table(&swarm).chains["published"].rules.len(), 2);
 }

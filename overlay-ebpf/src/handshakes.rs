@@ -1,0 +1,247 @@
+//! The maps of [redispatch](overlay_common::redispatch).
+//!
+//! Only the former neighbours are pinned, because connections depend on them. A handshake that is lost
+//! with its programs stays with its task.
+//!
+//! The functions named `ovl_hs_*` are global: see [`global_functions`](crate::packet::global_functions).
+
+use core::hint::assert_unchecked;
+use core::mem::offset_of;
+
+use aya_ebpf::bindings::BPF_NOEXIST;
+use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::LruHashMap;
+use overlay_common::conntrack::{Conntrack, Key, Scratch};
+use overlay_common::layout::{NeighbourEntry, NeighbourKey};
+use overlay_common::redispatch::tasks::{self, Search};
+use overlay_common::redispatch::{self, Answer, Event, Handshake, Handshakes, RefusalKey, Syn};
+use overlay_common::{service, sizes};
+
+use crate::atomic::{add, compare_exchange, fetch_add};
+use crate::maps::{Maps, lent};
+
+/// See [`names::REDISPATCH`](overlay_common::layout::names::REDISPATCH).
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+static OVL_REDISPATCH: u8 = 1;
+
+#[map]
+static OVL_HANDSHAKES: LruHashMap<Key, Handshake> =
+    LruHashMap::with_max_entries(sizes::HANDSHAKES, 0);
+/// A client whose turn is displaced goes on with any task.
+#[map]
+static OVL_TURNS: LruHashMap<u64, u64> = LruHashMap::with_max_entries(1 << 14, 0);
+/// There is room for more services than can exist, so those that are gone make way for new ones.
+#[map]
+static OVL_OUTCOMES: LruHashMap<u32, [i64; Event::COUNT]> =
+    LruHashMap::with_max_entries(1 << 14, 0);
+#[map]
+static OVL_REFUSALS: LruHashMap<RefusalKey, u32> = LruHashMap::with_max_entries(1 << 12, 0);
+/// See [`Tables::former_neighbour`](overlay_common::verdict::Tables::former_neighbour).
+#[map]
+pub static OVL_FORMER: LruHashMap<NeighbourKey, NeighbourEntry> = LruHashMap::pinned(1 << 14, 0);
+
+/// The handshake with this key.
+#[inline(always)]
+pub fn get(key: &Key) -> Option<*mut Handshake> {
+    let handshake = OVL_HANDSHAKES.get_ptr_mut(key)?;
+    // SAFETY: a hash map's values are aligned to eight bytes.
+    unsafe { assert_unchecked(handshake.is_aligned()) };
+    Some(handshake)
+}
+
+impl Handshakes for Maps {
+    #[inline(always)]
+    fn may_redispatch(&self) -> bool {
+        // SAFETY: this constant is set before the program is loaded. The read is volatile, because the
+        // compiler must not assume the value from above.
+        unsafe { (&raw const OVL_REDISPATCH).read_volatile() != 0 }
+    }
+
+    #[inline(always)]
+    fn now_ms(&self) -> u32 {
+        // SAFETY: the helper takes no arguments.
+        (unsafe { bpf_ktime_get_coarse_ns() } / 1_000_000) as u32
+    }
+
+    #[inline(always)]
+    fn find_handshake(&self, scratch: &mut Scratch) -> bool {
+        let Some(found) = get(&scratch.key) else {
+            return false;
+        };
+        // SAFETY: an element's memory outlives the program's run, and any bytes are a valid handshake.
+        unsafe { copy_state(found, &raw mut scratch.handshake, 0) };
+        true
+    }
+
+    #[inline(always)]
+    fn add_handshake(&self, scratch: &Scratch) {
+        let _ = OVL_HANDSHAKES.insert(&scratch.key, &scratch.handshake, 0);
+    }
+
+    #[inline(always)]
+    fn update_handshake(&self, scratch: &mut Scratch, holder: u64) -> bool {
+        ovl_hs_update(scratch, holder)
+    }
+
+    #[inline(always)]
+    fn remove_handshake(&self, scratch: &Scratch) {
+        let _ = OVL_HANDSHAKES.remove(&scratch.key);
+    }
+
+    #[inline(always)]
+    fn take_turn(&self, key: u64, first: u32) -> u32 {
+        if OVL_TURNS.get_ptr(key).is_none() {
+            let _ = OVL_TURNS.insert(key, u64::from(first >> 1), BPF_NOEXIST.into());
+        }
+        // SAFETY: an aligned number in a map.
+        let take = |turn| unsafe { fetch_add(turn, 1) } as u32;
+        OVL_TURNS.get_ptr_mut(key).map_or(first, take)
+    }
+
+    #[inline(always)]
+    fn count_event(&self, service: u32, event: Event) {
+        ovl_hs_count(service, event as usize);
+    }
+
+    #[inline(always)]
+    fn set_refusing(&self, key: &RefusalKey, is_refusing: bool) {
+        match (OVL_REFUSALS.get_ptr_mut(key), is_refusing) {
+            // SAFETY: an aligned number in a map, whose memory outlives the program's run.
+            (Some(time), true) => unsafe { time.write_volatile(self.now()) },
+            (None, true) => drop(OVL_REFUSALS.insert(key, self.now(), 0)),
+            (Some(_), false) => drop(OVL_REFUSALS.remove(key)),
+            (None, false) => {}
+        }
+    }
+
+    #[inline(always)]
+    fn keep_neighbour(&self, scratch: &Scratch) {
+        let key = NeighbourKey::new(scratch.flow.vni, scratch.flow.dst);
+        let entry = NeighbourEntry {
+            mac: *scratch.dst_mac(),
+            _zero: [0; 2],
+        };
+        let _ = OVL_FORMER.insert(&key, &entry, 0);
+    }
+
+    #[inline(always)]
+    fn try_next(&self, scratch: &mut Scratch, step: u32) -> Search {
+        ovl_hs_try_next(scratch, step)
+    }
+
+    #[inline(always)]
+    fn repeat(&self, scratch: &mut Scratch) -> Syn {
+        ovl_hs_repeat(scratch)
+    }
+
+    #[inline(always)]
+    fn begin(&self, scratch: &mut Scratch, service: u32, mark: u32) {
+        ovl_hs_begin(scratch, service, mark);
+    }
+
+    #[inline(always)]
+    fn settle(&self, scratch: &mut Scratch) -> Answer {
+        ovl_hs_settle(scratch)
+    }
+
+    #[inline(always)]
+    fn pick(&self, scratch: &mut Scratch, has_entry: bool) -> bool {
+        ovl_hs_pick(scratch, has_entry)
+    }
+}
+
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_hs_try_next(scratch: *mut Scratch, step: u32) -> Search {
+    lent(scratch).map_or(Search::Ended, |scratch| {
+        tasks::try_next(&Maps, scratch, step)
+    })
+}
+
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_hs_repeat(scratch: *mut Scratch) -> Syn {
+    lent(scratch).map_or(Syn::Unknown, |scratch| redispatch::repeat(&Maps, scratch))
+}
+
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_hs_begin(scratch: *mut Scratch, service: u32, mark: u32) -> bool {
+    let begin = |scratch| redispatch::begin(&Maps, scratch, service, mark);
+    lent(scratch).map(begin).is_some()
+}
+
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_hs_settle(scratch: *mut Scratch) -> Answer {
+    lent(scratch).map_or(Answer::Deliver, |scratch| {
+        redispatch::settle(&Maps, scratch)
+    })
+}
+
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_hs_pick(scratch: *mut Scratch, has_entry: bool) -> bool {
+    lent(scratch).is_some_and(|scratch| service::pick(&Maps, scratch, has_entry))
+}
+
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_hs_update(scratch: *mut Scratch, holder: u64) -> bool {
+    let Some(Scratch { key, handshake, .. }) = lent(scratch) else {
+        return false;
+    };
+    let Some(stored) = get(key) else {
+        return false;
+    };
+    // SAFETY: an aligned element, whose memory outlives the program's run.
+    unsafe {
+        if compare_exchange(&raw mut (*stored).holder, holder, handshake.holder) != holder {
+            return false;
+        }
+        copy_state(handshake, stored, offset_of!(Handshake, task));
+    }
+    true
+}
+
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_hs_count(service: u32, event: usize) -> bool {
+    static NONE: [i64; Event::COUNT] = [0; Event::COUNT];
+    let mut counters = OVL_OUTCOMES.get_ptr_mut(service);
+    if counters.is_none() {
+        let _ = OVL_OUTCOMES.insert(service, &NONE, BPF_NOEXIST.into());
+        counters = OVL_OUTCOMES.get_ptr_mut(service);
+    }
+    let Some(counters) = counters.filter(|_| event < Event::COUNT) else {
+        return false;
+    };
+    // SAFETY: an aligned number in a map, within the value as just seen.
+    unsafe { add(counters.cast::<i64>().add(event), 1) };
+    true
+}
+
+/// Copies a handshake in words, from the offset `first` up to its SYN.
+///
+/// # Safety
+/// Both must point to handshakes.
+#[inline(always)]
+unsafe fn copy_state(from: *const Handshake, to: *mut Handshake, first: usize) {
+    let (from, to) = (from.cast::<u32>(), to.cast::<u32>());
+    for index in first / 4..offset_of!(Handshake, syn) / 4 {
+        // SAFETY: aligned words within both. Volatile, so that the compiler doesn't replace this loop.
+        unsafe {
+            to.add(index)
+                .write_volatile(from.add(index).read_volatile())
+        };
+    }
+}

@@ -1,0 +1,234 @@
+//! Sends what [redispatch](overlay_common::redispatch) needs: a client's SYN in place of a task's refusal,
+//! and a reset in place of a task that has ended.
+//!
+//! Any program may see a reason for that. It sends the frame over the punt link and back, which needs no
+//! agent. So only the program for the agent's frames has the code here, and the frame comes there with
+//! a finished checksum, whichever hook has seen it.
+
+use aya_ebpf::bindings::{__sk_buff, TC_ACT_STOLEN};
+use aya_ebpf::helpers::bpf_clone_redirect;
+use overlay_common::capture::Place;
+use overlay_common::conntrack::{Kind, Scratch, tcp};
+use overlay_common::counters::{DropReason, Stat};
+use overlay_common::outer::OuterV4;
+use overlay_common::redispatch::{Handshakes as _, TRACED_SEQUENCE};
+use overlay_common::source_port::Socket;
+use overlay_common::verdict::{Tables, Verdict, resend_then};
+use overlay_common::wire::{
+    ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, half, put_half, put_word, word,
+};
+use overlay_common::{ingress, punt};
+
+use crate::aside::{ALIASED, Aside, Balanced};
+use crate::decap::Decap as _;
+use crate::maps::Maps;
+use crate::packet::{Call, Packet, Skb};
+use crate::segment::{self, ACKNOWLEDGEMENT_AT};
+use crate::service::with_parsed;
+use crate::{Answered, Slot, answer_from, capture, done, handshakes, send, sockets};
+
+/// The offset of the byte before the flags in a TCP header.
+const BEFORE_FLAGS_AT: usize = 12;
+/// What `dev_queue_xmit` returns on a link without carrier.
+const NET_XMIT_CN: i32 = 2;
+const EINVAL: i32 = 22;
+const ENETDOWN: i32 = 100;
+
+/// What has become of a frame that came back over the punt link.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+enum Turned {
+    /// The task has it.
+    Delivered,
+    /// It is a segment from the port now.
+    Segment,
+    /// It is a SYN to a VIP now.
+    ToVip,
+    /// It is a SYN to a published port's first task now.
+    ToPublished,
+    /// Its connection has ended or gone on meanwhile.
+    Late,
+    /// The kernel refused to change it.
+    Failed,
+}
+
+/// Whether the frame may be a SYN. Every frame for a task comes here, so this only reads two fields.
+#[inline(always)]
+pub fn may_be_syn<P: Packet>(packet: &P) -> bool {
+    let flags = match packet.load(ETH_LEN - 2).map(u16::from_be_bytes) {
+        Some(ETH_P_IP) => packet.load(ETH_LEN + IPV4_LEN + BEFORE_FLAGS_AT),
+        Some(ETH_P_IPV6) => packet.load(ETH_LEN + IPV6_LEN + BEFORE_FLAGS_AT),
+        _ => return false,
+    };
+    flags.is_some_and(|[_, flags]| flags & (tcp::SYN | tcp::ACK | tcp::RST) == tcp::SYN)
+}
+
+/// Whether the frame is a SYN for the task behind `port`, and finds no socket in its namespace.
+#[inline(always)]
+pub fn lacks_listener<P: Aside>(packet: &mut P, vni: u32, port: u32) -> bool {
+    let lacks = with_parsed(packet, vni, |packet, scratch| {
+        scratch.select(port, Kind::INGRESS);
+        scratch.packet.is_syn()
+            && scratch.packet.tcp_sequence() != TRACED_SEQUENCE
+            && Maps.may_redispatch()
+            && packet.find_socket(scratch) == Socket::None
+            && sockets::has_namespace(port)
+            && ingress::is_for_task(&Maps, scratch)
+    });
+    lacks == Some(true)
+}
+
+/// Sends the frame over the punt link, from where it returns with a marker of this kind for `port`.
+#[inline(always)]
+pub fn detour<P: Aside>(packet: &mut P, kind: punt::Kind, port: u32) -> Result<i32, DropReason> {
+    let config = Maps.config().ok_or(DropReason::NoAgent)?;
+    let marker = punt::encode(kind, None, port, ETH_P_IP);
+    packet.prepend(&OuterV4::punted(config, marker, 0))?;
+    packet.redirect(config.punt_ifindex)
+}
+
+/// Carries out [`Verdict::Redispatch`], or with `is_offer` [`Verdict::Offer`]. The steps are separate
+/// functions that the program calls itself, because the stack has no room for a frame in between.
+#[inline(always)]
+pub fn resend(
+    packet: &mut Skb,
+    (port, is_offer): (u32, bool),
+    slot: &mut Slot,
+) -> Result<i32, DropReason> {
+    let vni = Maps.port(port).ok_or(DropReason::UnknownPort)?.vni;
+    let turned = match is_offer {
+        true => ovl_offer(packet.ctx, vni, port),
+        false => ovl_restore_syn(packet.ctx, vni, port),
+    };
+    match turned {
+        Turned::Delivered => return Ok(TC_ACT_STOLEN),
+        Turned::Late => return Err(DropReason::LateAnswer),
+        Turned::Failed => return Err(DropReason::Helper),
+        Turned::Segment => {
+            if packet.find_entrance(vni, port) & ALIASED != 0 && !packet.restore_port(port) {
+                return Err(DropReason::Helper);
+            }
+        }
+        Turned::ToVip | Turned::ToPublished => {
+            let balanced = match turned {
+                Turned::ToVip => packet.balance(vni, port),
+                _ => packet.steer(port),
+            };
+            balanced.result()?;
+            if balanced == Balanced::Back {
+                return packet.redirect(port);
+            }
+            if Maps.port(port).is_some_and(|entry| entry.is_policed()) {
+                packet.filter_from(vni, port).result()?;
+            }
+        }
+    }
+    decide(packet, port, slot)?;
+    // SAFETY: `decide` has written it when it returned Ok.
+    let verdict = unsafe { slot.assume_init_ref() };
+    let (ifindex, policed, is_entering) = match *verdict {
+        Verdict::Switch {
+            ifindex, policed, ..
+        } => (ifindex, policed, false),
+        Verdict::Enter {
+            ifindex, policed, ..
+        } => (ifindex, policed, true),
+        _ => {
+            let call = Call::new();
+            let sent = send(packet, verdict, call);
+            call.tell_apart();
+            return sent;
+        }
+    };
+    if policed != 0 {
+        packet.filter_to(0, vni, ifindex).result()?;
+    }
+    if is_entering {
+        packet.track_ingress(vni, ifindex, true).result()?;
+    }
+    // Linux 6.1's verifier would lose `is_offer` during the decision: see `Call`.
+    if may_be_syn(packet) {
+        capture::goes(packet, Place::Delivered, ifindex);
+        return Ok(packet.detour(punt::Kind::ToOffer, ifindex));
+    }
+    match answer_from(packet, vni, ifindex)? {
+        Answered::To(port) => done(packet.redirect(port), Stat::Switched),
+        Answered::Refused => Ok(packet.detour(punt::Kind::ToRedispatch, ifindex)),
+    }
+}
+
+#[inline(never)]
+fn decide(packet: &Skb, port: u32, slot: &mut Slot) -> Result<(), DropReason> {
+    let hash = Maps.with_scratch(|scratch| word(&scratch.flow.ports, 0));
+    resend_then(packet, &Maps, (port, hash.unwrap_or(0)), |verdict| {
+        slot.write(verdict);
+    })
+}
+
+/// Turns the refusal of a connection of `port` into that connection's SYN. This is a global function: see
+/// [`global_functions`](crate::packet::global_functions).
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_restore_syn(ctx: *mut __sk_buff, vni: u32, port: u32) -> Turned {
+    turn(&mut Skb::new(ctx), vni, |packet, scratch| {
+        scratch.select_reversed(port, Kind::SERVICE);
+        let Some(handshake) = handshakes::get(&scratch.key) else {
+            return Ok(Turned::Late);
+        };
+        // SAFETY: an element's memory outlives the program's run, and any bytes are a valid handshake.
+        let handshake = unsafe { &mut *handshake };
+        // However long the frame was on its way, it must not count as a retransmission.
+        handshake.sent_ms = Maps.now_ms();
+        segment::answer_with(packet, &scratch.packet, &handshake.syn)?;
+        packet.store(0, &handshake.macs[0])?;
+        packet.store(6, &handshake.macs[1])?;
+        packet.set_mark(handshake.mark);
+        Ok(match handshake.mark {
+            0 => Turned::ToVip,
+            _ => Turned::ToPublished,
+        })
+    })
+}
+
+/// Gives a SYN to the task behind `port`. If the task's link is gone, turns it into the reset that the
+/// task would have sent (RFC 9293 section 3.10.7.1). This is a global function too.
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ovl_offer(ctx: *mut __sk_buff, vni: u32, port: u32) -> Turned {
+    turn(&mut Skb::new(ctx), vni, |packet, scratch| {
+        // Only the redirect of a clone reports what became of it.
+        // SAFETY: `ctx` is the program's own context; no packet pointer is held.
+        let status = unsafe { bpf_clone_redirect(packet.ctx, port, 0) } as i32;
+        if status != NET_XMIT_CN && status != -EINVAL && status != -ENETDOWN {
+            return Ok(Turned::Delivered);
+        }
+        let syn = &scratch.packet;
+        let reset = segment::new_header(tcp::RST | tcp::ACK).ok_or(DropReason::Internal)?;
+        put_half(reset, 0, half(&syn.flow.ports, 2));
+        put_half(reset, 2, half(&syn.flow.ports, 0));
+        let next = syn.tcp_sequence().wrapping_add(syn.tcp_data_len() + 1);
+        put_word(reset, ACKNOWLEDGEMENT_AT, next.to_be());
+        segment::answer_with(packet, syn, reset)?;
+        packet.store(0, scratch.src_mac())?;
+        packet.store(6, scratch.dst_mac())?;
+        Ok(Turned::Segment)
+    })
+}
+
+/// Removes the punt link's headers, and calls `then` with the parsed frame.
+#[inline(always)]
+fn turn(
+    packet: &mut Skb,
+    vni: u32,
+    then: impl FnOnce(&mut Skb, &mut Scratch) -> Result<Turned, DropReason>,
+) -> Turned {
+    if packet.decap(Family::V4).is_err() {
+        return Turned::Failed;
+    }
+    match with_parsed(packet, vni, then) {
+        Some(Ok(turned)) => turned,
+        _ => Turned::Failed,
+    }
+}
