@@ -10,7 +10,7 @@ use overlay_common::layout::{Config, MARK_UNFILTERED};
 use overlay_common::outer::OuterV4;
 use overlay_common::policy::{self, Direction, Passage};
 use overlay_common::punt::{self, Kind, Reason};
-use overlay_common::source_port::Socket;
+use overlay_common::source_port::{self, Socket};
 use overlay_common::verdict::neighbour::{arp_reply, nd_reply};
 use overlay_common::verdict::{self, Tables};
 use overlay_common::wire::{
@@ -25,6 +25,7 @@ use crate::encap::{Encap, Kept};
 use crate::maps::{Maps, lent};
 use crate::nat::{self, End, Rewrite};
 use crate::packet::{Buffer, Packet, global_functions};
+use crate::sockets::Kernel;
 use crate::time_wait::{self, Refusal};
 use crate::underlay::{self, Underlaid};
 use crate::{
@@ -305,6 +306,11 @@ global_functions! {
     /// See [`sockets::find`].
     fn find_socket(packet: &mut P, scratch: *mut Scratch) -> Socket {
         lent(scratch).map_or(Socket::None, |scratch| sockets::find(packet.context(), scratch))
+    }
+
+    /// See [`source_port::find_free`].
+    fn find_free_port(packet: &mut P, scratch: *mut Scratch, port: u32) -> bool {
+        lent(scratch).is_some_and(|scratch| source_port::find_free(&Maps, &Kernel(packet), scratch, port))
     }
 
     /// Copies the frame for `overlay-dp capture`, if somebody still captures.

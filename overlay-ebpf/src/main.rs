@@ -188,6 +188,21 @@ enum Origin {
 /// Where a decision writes its verdict.
 type Slot = MaybeUninit<Verdict<'static>>;
 
+/// Clears a slot before its next decision, which Linux 6.1's verifier would otherwise check again for each
+/// earlier verdict.
+#[inline(always)]
+fn forget(slot: &mut Slot) {
+    for index in 0..size_of::<Slot>() / size_of::<usize>() {
+        // SAFETY: an aligned word of the slot. Volatile, so that the compiler doesn't clear single bytes.
+        unsafe {
+            slot.as_mut_ptr()
+                .cast::<usize>()
+                .add(index)
+                .write_volatile(0)
+        };
+    }
+}
+
 #[inline(always)]
 fn port<P: Aside>(mut packet: P) -> i32 {
     count(Stat::PortFrames);
@@ -211,6 +226,7 @@ fn port<P: Aside>(mut packet: P) -> i32 {
             Balanced::Sent => {
                 count(Stat::Balanced);
                 origin = Origin::Balanced;
+                forget(&mut slot);
                 decided = decide_port(&packet, &mut slot);
             }
             Balanced::Back => {
@@ -230,6 +246,7 @@ fn port<P: Aside>(mut packet: P) -> i32 {
     // SAFETY: whatever has set `decided` to Ok has written it.
     if let Ok(Verdict::Leave(leaving)) = decided.map(|()| unsafe { slot.assume_init_ref() }) {
         let leaving = *leaving;
+        forget(&mut slot);
         decided = decide_leaving(&packet, &leaving, &mut slot);
     }
     // SAFETY: whatever has set `decided` to Ok has written it.

@@ -10,7 +10,7 @@ use aya_ebpf::bindings::{
 use aya_ebpf::helpers::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::HashMap;
-use overlay_common::conntrack::{FlowKey, Key, Scratch};
+use overlay_common::conntrack::{Conntrack, FlowKey, Key, Scratch};
 use overlay_common::source_port::{Socket, Sockets};
 use overlay_common::wire::word;
 
@@ -31,6 +31,11 @@ impl<P: Aside> Sockets for Kernel<'_, P> {
     #[inline(always)]
     fn socket(&self, scratch: &mut Scratch) -> Socket {
         self.0.find_socket(scratch)
+    }
+
+    #[inline(always)]
+    fn find_free<C: Conntrack>(&self, _: &C, scratch: &mut Scratch, port: u32) -> bool {
+        self.0.find_free_port(scratch, port)
     }
 }
 

@@ -39,9 +39,14 @@ pub enum Socket {
 }
 
 /// The sockets in containers' network namespaces.
-pub trait Sockets {
+pub trait Sockets: Sized {
     /// Looks up the receiver of `scratch.key`'s flow, behind that key's port.
     fn socket(&self, scratch: &mut Scratch) -> Socket;
+
+    /// Calls [`find_free`]. The programs make this a function of its own.
+    fn find_free<C: Conntrack>(&self, table: &C, scratch: &mut Scratch, port: u32) -> bool {
+        find_free(table, self, scratch, port)
+    }
 }
 
 /// The port that a connection through a VIP tries first. Linux prefers every second port for
@@ -63,6 +68,20 @@ pub fn allocate<C: Conntrack, S: Sockets>(
     scratch: &mut Scratch,
     port: u32,
 ) -> Result<(), DropReason> {
+    match sockets.find_free(table, scratch, port) {
+        true => Ok(()),
+        false => Err(DropReason::ConntrackFull),
+    }
+}
+
+/// The search of [`allocate`]. Returns whether it has found a port.
+#[inline(always)]
+pub fn find_free<C: Conntrack, S: Sockets>(
+    table: &C,
+    sockets: &S,
+    scratch: &mut Scratch,
+    port: u32,
+) -> bool {
     for attempt in 0..ATTEMPTS {
         scratch.select_replies(port);
         let has_socket = match sockets.socket(scratch) {
@@ -72,11 +91,11 @@ pub fn allocate<C: Conntrack, S: Sockets>(
             Socket::Connected | Socket::TimeWait => true,
         };
         if !has_socket && !table.find(scratch) {
-            return Ok(());
+            return true;
         }
         scratch.target.port = candidate(scratch, mix(attempt, table.now()));
     }
-    Err(DropReason::ConntrackFull)
+    false
 }
 
 /// Keeps the direct connection of the parsed frame from `port` apart from translated ones. Returns
