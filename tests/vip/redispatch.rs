@@ -2,6 +2,7 @@
 //!
 //! c1 on host1, and c2 and c5 on host2, are tasks. c3 on host3 and c4 on host1 are clients.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -433,9 +434,8 @@ impl Bed<'_> {
         for (index, task) in self.tasks.iter().enumerate() {
             if !wanted.contains(&index) {
                 self.servers.remove(&index).map_or(Ok(()), Teller::close)?;
-            } else if !self.servers.contains_key(&index) {
-                self.servers
-                    .insert(index, Teller::serve(&task.ns, 80, &task.name)?);
+            } else if let Entry::Vacant(place) = self.servers.entry(index) {
+                place.insert(Teller::serve(&task.ns, 80, &task.name)?);
             }
         }
         Ok(())
