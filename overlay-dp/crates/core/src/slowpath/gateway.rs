@@ -186,6 +186,17 @@ fn echo(
     Ok(())
 }
 
+/// The addresses for a reply to a frame, and its TCP segment, if it has a whole one.
+pub(super) fn tcp_segment(frame: &[u8]) -> Option<(IpPair, &[u8])> {
+    let (eth, packet) = frame.split_first_chunk::<ETH_LEN>()?;
+    let to = match be16(eth[12], eth[13]) {
+        ETH_P_IP => v4(packet).ok()?,
+        ETH_P_IPV6 => v6(packet).ok()?,
+        _ => return None,
+    };
+    (to.protocol == PROTO_TCP).then_some((to.ends, to.message))
+}
+
 fn v4(packet: &[u8]) -> Result<ToGateway<'_>, DropReason> {
     let (ip, _) = packet
         .split_first_chunk::<IPV4_LEN>()

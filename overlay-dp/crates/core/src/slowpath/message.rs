@@ -25,6 +25,18 @@ pub(super) enum IpPair {
 }
 
 impl IpPair {
+    fn header_len(&self) -> usize {
+        match self {
+            IpPair::V4(..) => IPV4_LEN,
+            IpPair::V6(..) => IPV6_LEN,
+        }
+    }
+
+    /// The length of a frame whose message has this body after its [`Head`].
+    pub fn frame_len(&self, body: &[u8]) -> usize {
+        ETH_LEN + self.header_len() + HEAD_LEN + body.len()
+    }
+
     /// The sum of the pseudo-header that upper-layer checksums cover (RFC 768, RFC 8200 section 8.1).
     pub fn pseudo_header(&self, protocol: u8, len: usize) -> u32 {
         let ends = match self {
@@ -61,59 +73,59 @@ pub(super) fn send(
     body: &[u8],
     sink: &mut Sink<'_, impl Output>,
 ) {
-    let len = HEAD_LEN + body.len();
-    let ip_len = match ends {
-        IpPair::V4(..) => IPV4_LEN,
-        IpPair::V6(..) => IPV6_LEN,
-    };
+    sink.write_to_port(link.ifindex, link.vni, ends.frame_len(body), |frame| {
+        write(frame, (link.dst, link.src), ends, head, body);
+    });
+}
+
+/// Writes a message with this destination and source MAC. `frame` must have [its length](IpPair::frame_len).
+pub(super) fn write(frame: &mut [u8], macs: (Mac, Mac), ends: IpPair, head: Head, body: &[u8]) {
+    let (len, ip_len) = (HEAD_LEN + body.len(), ends.header_len());
     let Head { protocol, tos, .. } = head;
-    let frame_len = ETH_LEN + ip_len + len;
-    sink.write_to_port(link.ifindex, link.vni, frame_len, |frame| {
-        let (eth, rest) = frame.split_at_mut(ETH_LEN);
-        let (ip, message) = rest.split_at_mut(ip_len);
-        eth[..6].copy_from_slice(&link.dst);
-        eth[6..12].copy_from_slice(&link.src);
-        message[..HEAD_LEN].copy_from_slice(&head.bytes);
-        message[HEAD_LEN..].copy_from_slice(body);
-        match ends {
-            IpPair::V4(src, dst) => {
-                let [l0, l1] = ((ip_len + len) as u16).to_be_bytes();
-                eth[12..].copy_from_slice(&ETH_P_IP.to_be_bytes());
-                // DF is set, and packets that can't be fragmented need no identification (RFC 6864).
-                ip[..12].copy_from_slice(&[0x45, tos, l0, l1, 0, 0, 0x40, 0, 64, protocol, 0, 0]);
-                ip[12..16].copy_from_slice(&src);
-                ip[16..].copy_from_slice(&dst);
-                let checksum = checksum(ip, 0);
-                ip[10..12].copy_from_slice(&checksum.to_be_bytes());
-            }
-            IpPair::V6(src, dst) => {
-                let [l0, l1] = (len as u16).to_be_bytes();
-                eth[12..].copy_from_slice(&ETH_P_IPV6.to_be_bytes());
-                let class = [0x60 | (tos >> 4), tos << 4, 0, 0];
-                ip[..4].copy_from_slice(&class);
-                ip[4..8].copy_from_slice(&[l0, l1, protocol, 64]);
-                ip[8..24].copy_from_slice(&src);
-                ip[24..].copy_from_slice(&dst);
+    let (eth, rest) = frame.split_at_mut(ETH_LEN);
+    let (ip, message) = rest.split_at_mut(ip_len);
+    eth[..6].copy_from_slice(&macs.0);
+    eth[6..12].copy_from_slice(&macs.1);
+    message[..HEAD_LEN].copy_from_slice(&head.bytes);
+    message[HEAD_LEN..].copy_from_slice(body);
+    match ends {
+        IpPair::V4(src, dst) => {
+            let [l0, l1] = ((ip_len + len) as u16).to_be_bytes();
+            eth[12..].copy_from_slice(&ETH_P_IP.to_be_bytes());
+            // DF is set, and packets that can't be fragmented need no identification (RFC 6864).
+            ip[..12].copy_from_slice(&[0x45, tos, l0, l1, 0, 0, 0x40, 0, 64, protocol, 0, 0]);
+            ip[12..16].copy_from_slice(&src);
+            ip[16..].copy_from_slice(&dst);
+            let checksum = checksum(ip, 0);
+            ip[10..12].copy_from_slice(&checksum.to_be_bytes());
+        }
+        IpPair::V6(src, dst) => {
+            let [l0, l1] = (len as u16).to_be_bytes();
+            eth[12..].copy_from_slice(&ETH_P_IPV6.to_be_bytes());
+            let class = [0x60 | (tos >> 4), tos << 4, 0, 0];
+            ip[..4].copy_from_slice(&class);
+            ip[4..8].copy_from_slice(&[l0, l1, protocol, 64]);
+            ip[8..24].copy_from_slice(&src);
+            ip[24..].copy_from_slice(&dst);
+        }
+    }
+    let (at, checksum) = match protocol {
+        // No pseudo-header (RFC 792).
+        PROTO_ICMP => (2, checksum(message, 0)),
+        PROTO_ICMPV6 => (2, checksum(message, ends.pseudo_header(protocol, len))),
+        PROTO_TCP => {
+            message[TCP_CHECKSUM..][..2].fill(0);
+            let pseudo_header = ends.pseudo_header(protocol, len);
+            (TCP_CHECKSUM, checksum(message, pseudo_header))
+        }
+        _ => {
+            debug_assert_eq!(protocol, PROTO_UDP);
+            // 0 would mean that there is no checksum (RFC 768).
+            match checksum(message, ends.pseudo_header(protocol, len)) {
+                0 => (6, 0xffff),
+                checksum => (6, checksum),
             }
         }
-        let (at, checksum) = match protocol {
-            // No pseudo-header (RFC 792).
-            PROTO_ICMP => (2, checksum(message, 0)),
-            PROTO_ICMPV6 => (2, checksum(message, ends.pseudo_header(protocol, len))),
-            PROTO_TCP => {
-                message[TCP_CHECKSUM..][..2].fill(0);
-                let pseudo_header = ends.pseudo_header(protocol, len);
-                (TCP_CHECKSUM, checksum(message, pseudo_header))
-            }
-            _ => {
-                debug_assert_eq!(protocol, PROTO_UDP);
-                // 0 would mean that there is no checksum (RFC 768).
-                match checksum(message, ends.pseudo_header(protocol, len)) {
-                    0 => (6, 0xffff),
-                    checksum => (6, checksum),
-                }
-            }
-        };
-        message[at..at + 2].copy_from_slice(&checksum.to_be_bytes());
-    });
+    };
+    message[at..at + 2].copy_from_slice(&checksum.to_be_bytes());
 }

@@ -5,6 +5,7 @@ use core::time::Duration;
 use overlay_common::counters::DropReason;
 use overlay_common::echo;
 use overlay_common::layout::FdbKey;
+use overlay_common::outer::Meta;
 use overlay_common::punt::{self, Reason};
 use overlay_common::verdict::{self, Verdict, Way};
 use overlay_common::wire::{
@@ -15,7 +16,7 @@ use super::emit::{self, Sink};
 use super::floating::Holders;
 use super::snoop::Snooper;
 use super::view::{Bytes, View};
-use super::{Output, flood};
+use super::{Output, flood, reset};
 use crate::tables::{MapUpdate, Tables};
 
 /// The fields that are needed from the outer headers.
@@ -136,6 +137,7 @@ impl<'a> FromUplink<'a> {
                 // Each host answers for the gateway, but only to its own containers.
                 Reason::UnknownDestination => {
                     self.fill_source(sink);
+                    self.refuse_syn(sink);
                     Err(DropReason::UnknownDestination)
                 }
                 Reason::UnknownSource => Err(DropReason::UnknownSource),
@@ -148,6 +150,21 @@ impl<'a> FromUplink<'a> {
     /// The frame's source MAC and network, and the VTEP that sent it.
     pub fn source(&self) -> (FdbKey, Ip16) {
         (FdbKey::new(self.outer.vni, self.src), self.outer.src)
+    }
+
+    /// Answers a SYN for a container that has ended, of which the sender's host has not heard yet. That
+    /// host can then redispatch it at once. Other VTEPs get no answer, because they may flood a frame
+    /// whose destination they don't know.
+    fn refuse_syn(&self, sink: &mut Sink<'_, impl Output>) -> Option<()> {
+        let Outer { src, vni, .. } = self.outer;
+        let is_gateway = self.dst == self.tables.active_network(vni)?.gateway_mac().0;
+        let vtep = self.tables.vtep_entry(&src)?;
+        if !is_gateway && vtep.ifindex != 0 && self.tables.is_host(&src) {
+            let mut room = [0; reset::FRAME_LEN];
+            let refusal = reset::refusal(self.inner, (self.src, self.dst), &mut room)?;
+            sink.send_to_vtep(vtep, &src, Meta { tos: 0, hash: 0 }, vni, refusal);
+        }
+        Some(())
     }
 
     /// Adds the frame's source to the map if it was missing there. The tables have it behind the

@@ -191,6 +191,11 @@ impl Tables {
             .collect()
     }
 
+    /// Whether a VTEP is a host of the cluster.
+    pub(crate) fn is_host(&self, vtep: &Ip16) -> bool {
+        self.vteps.get(vtep).is_some_and(|vtep| vtep.host)
+    }
+
     /// All known VTEPs except this host's own.
     pub fn vteps(&self) -> impl Iterator<Item = VtepRow> {
         let known = self.vteps.iter().filter(|(_, vtep)| vtep.is_known());

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use etherparse::{PacketBuilder, PacketBuilderStep, TcpHeader};
 use overlay_common::counters::DropReason;
 use overlay_common::echo;
 use overlay_common::layout::{FdbEntry, FdbKey};
@@ -62,6 +63,43 @@ fn an_unknown_destination() {
         let frame = udp4(2, mac(last), v4(last), 10);
         rig.uplink(Reason::UnknownDestination, A, &frame)
             .dropped(reason);
+    }
+}
+
+#[test]
+fn a_hosts_syn_for_a_container_that_has_ended_is_refused() {
+    let segment = |(src, dst): (u8, u8), is_v6: bool, (from, to): (u16, u16), sequence, window| {
+        let eth = PacketBuilder::ethernet2(mac(src), mac(dst));
+        let ip = match is_v6 {
+            true => eth.ipv6(v6(src), v6(dst), 64),
+            false => eth.ipv4(v4(src), v4(dst), 64),
+        };
+        ip.tcp(from, to, sequence, window)
+    };
+    let bytes = |segment: PacketBuilderStep<TcpHeader>, data: &[u8]| {
+        let mut frame = Vec::new();
+        segment.write(&mut frame, data).unwrap();
+        frame
+    };
+    let mut rig = Rig::new();
+    for is_v6 in [false, true] {
+        let from = |src, dst| segment((src, dst), is_v6, (40_000, 80), 7, 1000);
+        let syn = bytes(from(2, 99).syn(), b"abc");
+        let out = rig.uplink(Reason::UnknownDestination, A, &syn);
+        assert_eq!(out.drops, [DropReason::UnknownDestination]);
+        let reset = segment((99, 2), is_v6, (80, 40_000), 0, 0).rst().ack(11);
+        let sent = Vec::from_iter(out.sent.into_iter().map(|sent| (sent.to, sent.inner)));
+        assert_eq!(sent, [(To::Vtep(A), bytes(reset, b""))]);
+
+        // No SYN, one for the gateway, and one from a static VTEP.
+        for (vtep, other) in [
+            (A, from(2, 99).syn().ack(1)),
+            (A, from(2, 1).syn()),
+            (C, from(4, 99).syn()),
+        ] {
+            rig.uplink(Reason::UnknownDestination, vtep, &bytes(other, b""))
+                .dropped(DropReason::UnknownDestination);
+        }
     }
 }
 
