@@ -125,11 +125,11 @@ impl Scratch {
         mac_eq(&self.entry.peer.mac, self.src_mac())
     }
 
-    /// Whether the parsed frame is an ICMP port unreachable from the destination of the packet that it
-    /// quotes.
+    /// Whether the parsed frame is an ICMP error by which the destination of the quoted packet refuses it.
+    /// Firewalls use many codes for that.
     #[inline(always)]
-    pub const fn is_port_unreachable(&self) -> bool {
-        self.packet.is_port_unreachable() && ip_eq(&self.packet.flow.src, &self.flow.src)
+    pub const fn is_icmp_refusal(&self) -> bool {
+        self.packet.is_unreachable() && ip_eq(&self.packet.flow.src, &self.flow.src)
     }
 
     /// Sets the key to the parsed frame's flow.

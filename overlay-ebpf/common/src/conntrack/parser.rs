@@ -264,11 +264,14 @@ impl Headers {
         self.transport[0]
     }
 
-    /// Whether it is a [`Part::Error`] that reports a closed port.
+    /// Whether it is a [`Part::Error`] that reports an unreachable destination, and not a path's MTU.
     #[inline(always)]
-    pub(super) const fn is_port_unreachable(&self) -> bool {
-        let closed = if self.is_v4() { 0x0303 } else { 0x0104 };
-        self.is_error() && be16(self.icmp_type(), self.transport[1]) == closed
+    pub(super) const fn is_unreachable(&self) -> bool {
+        let is_unreachable = match self.is_v4() {
+            true => self.icmp_type() == 3 && self.transport[1] != 4,
+            false => self.icmp_type() == 1,
+        };
+        self.is_error() && is_unreachable
     }
 
     #[inline(always)]

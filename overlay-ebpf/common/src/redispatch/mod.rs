@@ -11,7 +11,7 @@
 //! Without a [`Handshake`], a connection never changes its task. Nothing is remembered from one
 //! connection to the next, so a task gets its share as soon as it listens.
 //!
-//! A UDP flow has no handshake. An ICMP port unreachable marks its conntrack entry, and its next
+//! A UDP flow has no handshake. An ICMP error from its task marks its conntrack entry, and its next
 //! datagram goes to the next task.
 
 pub mod published;
@@ -298,7 +298,7 @@ pub fn observe<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Answer {
     if scratch.flow.is_tcp() {
         return tables.settle(scratch);
     }
-    if scratch.is_port_unreachable() && tables.may_redispatch() {
+    if scratch.is_icmp_refusal() && tables.may_redispatch() {
         scratch.entry.state = scratch.entry.state.refused();
         tables.conntrack().store(scratch);
     }
@@ -309,7 +309,7 @@ pub fn observe<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Answer {
 #[inline(always)]
 pub fn settle<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Answer {
     let is_accepted = scratch.packet.is_syn_ack();
-    let is_answer = is_accepted || scratch.packet.is_reset() || scratch.is_port_unreachable();
+    let is_answer = is_accepted || scratch.packet.is_reset() || scratch.is_icmp_refusal();
     if !is_answer || !tables.find_handshake(scratch) {
         return Answer::Deliver;
     }

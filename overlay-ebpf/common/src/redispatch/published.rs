@@ -128,7 +128,7 @@ pub fn steer<T: Handshakes, S: Sockets>(
 #[inline(always)]
 pub fn observe<T: Handshakes>(tables: &T, scratch: &mut Scratch, router: u32) -> Answer {
     let table = tables.conntrack();
-    let is_refusal = scratch.packet.is_reset() || scratch.is_port_unreachable();
+    let is_refusal = scratch.packet.is_reset() || scratch.is_icmp_refusal();
     if !is_refusal && !scratch.packet.is_syn_ack() {
         return Answer::Deliver;
     }
