@@ -64,7 +64,8 @@ fn the_conclusion_names_the_task_that_differs() {
                 .ns
                 .within(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
             let only_ipv6 = listen_on_ipv6(&second.ns, true)?;
-            let cause = "connections to api.2 on host2 fail, because api listens only on IPv6";
+            let cause =
+                "connections to api.2 on host2 are not accepted, because api listens only on IPv6";
             concludes(line, true, cause)?;
             concludes("203.0.113.9 api --port 8080", true, cause)?;
             ensure!(connect().is_err());

@@ -53,6 +53,10 @@ impl Trace {
         );
         match (worst.good, self.affected_paths(worst.good)) {
             (true, None) => format!("{passes}, but {cause}{remedy}."),
+            (true, Some(paths)) if worst.at == "socket" => format!(
+                "{passes}, but connections {paths} are not accepted, because {cause}{remedy}. \
+                 Redispatch, where it applies, gives them to another task."
+            ),
             (true, Some(paths)) => {
                 format!("{passes}, but connections {paths} fail, because {cause}{remedy}.")
             }
@@ -107,7 +111,8 @@ mod tests {
             (
                 [&fine, &deaf],
                 true,
-                "It arrives, but connections to b fail, because nothing listens: start it.",
+                "It arrives, but connections to b are not accepted, because nothing listens: start it. \
+                 Redispatch, where it applies, gives them to another task.",
             ),
             (
                 [&lost, &lost],
