@@ -135,7 +135,7 @@ pub struct AttachArgs {
     /// Save most of the kernel's memory for maps, with room for an eighth of the endpoints, VIPs and connections
     #[arg(long, env = "OVERLAY_DP_SMALL_MAPS", value_parser = clap::builder::BoolishValueParser::new())]
     pub small_maps: bool,
-    /// Don't try another task when one refuses a connection of this host's clients, or doesn't answer
+    /// Don't try another task when one refuses or doesn't answer a connection that this host balances
     #[arg(long, env = "OVERLAY_DP_NO_REDISPATCH", value_parser = clap::builder::BoolishValueParser::new())]
     pub no_redispatch: bool,
     /// Threads for the control plane: 1 saves CPU time, and managers of thousands of hosts need more
