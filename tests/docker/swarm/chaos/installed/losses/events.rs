@@ -19,12 +19,13 @@ const DOWNTIME: Duration = Duration::from_secs(20);
 pub enum Goal {
     /// No request: the event is planned.
     NoLoss,
-    /// No more than with Docker's driver.
+    /// No connect, and no more requests than with Docker's driver.
     AsDocker,
-    /// The same on plain networks. Encrypted ones need the agent, so they fail until its tasks drain.
-    AsDockerUnlessEncrypted,
-    /// Only requests within five seconds: no agent reports the end of the task.
-    FiveSeconds,
+    /// The same at the published port. The clients' own agent encrypts, and it answers their lookups until
+    /// Docker's resolver takes over.
+    AsDockerAfterTakeover,
+    /// No connect, and no more requests than with Docker's driver or through a proxy that retries.
+    AsProxy,
 }
 
 /// An event on one host.
@@ -48,17 +49,36 @@ pub const JOIN: Event = event("a node joins", Goal::NoLoss, |swarm, host| {
 /// These concern all nodes.
 pub const EVERYWHERE: [Event; 2] = [
     event("a rolling update", Goal::NoLoss, |swarm, _| {
-        let docker = swarm.chaos.bed.docker(swarm.chaos.manager);
-        let update = "service update -q --no-resolve-image --force web";
-        docker
-            .start_docker(update, &[])?
-            .finish(TIMEOUT)?
-            .ok()
-            .map(drop)
+        update(swarm, "--force", "web")
     }),
     event("the agents are upgraded", Goal::NoLoss, |swarm, host| {
         upgrade(swarm, host, false)
     }),
+];
+
+/// These leave a server or an agent out of action, without Docker's knowledge.
+pub const UNNOTICED: [Event; 3] = [
+    event(
+        "a slow start without a health check",
+        Goal::AsProxy,
+        |swarm, _| {
+            for service in services(swarm) {
+                update(swarm, "--env-add DELAY=4", service)?;
+                update(swarm, "--env-rm DELAY", service)?;
+            }
+            Ok(())
+        },
+    ),
+    event(
+        "a server closes its listener",
+        Goal::AsDocker,
+        close_listener,
+    ),
+    event(
+        "the clients' agent is frozen, and a task ends",
+        Goal::AsDockerAfterTakeover,
+        |swarm, host| lose_agent_of(swarm, (swarm.client_host(), Some(Signal::STOP)), Some(host)),
+    ),
 ];
 
 /// These happen to a worker, and to the leader.
@@ -93,47 +113,66 @@ pub const ON_A_NODE: [Event; 17] = [
     }),
     event(
         "the agent is upgraded, and a task ends",
-        Goal::FiveSeconds,
+        Goal::AsDocker,
         |swarm, host| upgrade(swarm, host, true),
     ),
-    event(
-        "the agent is killed",
-        Goal::AsDockerUnlessEncrypted,
-        |swarm, host| lose_agent(swarm, host, Some(Signal::KILL), false),
-    ),
+    event("the agent is killed", Goal::AsDocker, |swarm, host| {
+        lose_agent(swarm, host, Some(Signal::KILL), false)
+    }),
     event(
         "the agent is killed, and a task ends",
-        Goal::FiveSeconds,
+        Goal::AsDocker,
         |swarm, host| lose_agent(swarm, host, Some(Signal::KILL), true),
     ),
-    event(
-        "the agent is removed",
-        Goal::AsDockerUnlessEncrypted,
-        |swarm, host| lose_agent(swarm, host, None, false),
-    ),
+    event("the agent is removed", Goal::AsDocker, |swarm, host| {
+        lose_agent(swarm, host, None, false)
+    }),
     event(
         "the agent is removed, and a task ends",
-        Goal::FiveSeconds,
+        Goal::AsDocker,
         |swarm, host| lose_agent(swarm, host, None, true),
     ),
-    event(
-        "the agent is frozen",
-        Goal::AsDockerUnlessEncrypted,
-        |swarm, host| lose_agent(swarm, host, Some(Signal::STOP), false),
-    ),
+    event("the agent is frozen", Goal::AsDocker, |swarm, host| {
+        lose_agent(swarm, host, Some(Signal::STOP), false)
+    }),
     event(
         "the agent is frozen, and a task ends",
-        Goal::FiveSeconds,
+        Goal::AsDocker,
         |swarm, host| lose_agent(swarm, host, Some(Signal::STOP), true),
     ),
 ];
 
-/// The host's task of each service that has clients.
+/// The services that have clients.
+fn services(swarm: &Swarm) -> impl Iterator<Item = &'static str> + use<> {
+    ["web"].into_iter().chain(swarm.is_ours.then_some("safe"))
+}
+
+/// The host's task of each of them.
 fn task_pids(swarm: &Swarm, host: usize) -> Result<Vec<String>> {
-    let services = ["web"].into_iter().chain(swarm.is_ours.then_some("safe"));
-    services
+    services(swarm)
         .map(|service| swarm.pid(host, &swarm.chaos.bed.task(host, service)?))
         .collect()
+}
+
+fn update(swarm: &Swarm, options: &str, service: &str) -> Result<()> {
+    let docker = swarm.chaos.bed.docker(swarm.chaos.manager);
+    let line = format!("service update -q --no-resolve-image {options} {service}");
+    docker
+        .start_docker(&line, &[])?
+        .finish(TIMEOUT)?
+        .ok()
+        .map(drop)
+}
+
+/// Ends the HTTP servers of the host's tasks, which start them again after ten seconds.
+fn close_listener(swarm: &mut Swarm, host: usize) -> Result<()> {
+    for service in services(swarm) {
+        let line = format!("exec {} /bin/sh -c", swarm.chaos.bed.task(host, service)?);
+        let script = ["read pid </httpd.pid; kill $pid"];
+        let docker = swarm.chaos.bed.docker(host);
+        docker.start_docker(&line, &script)?.finish(TIMEOUT)?.ok()?;
+    }
+    Ok(())
 }
 
 fn kill(swarm: &Swarm, pids: &[String]) -> Result<()> {
@@ -220,7 +259,16 @@ fn upgrade(swarm: &mut Swarm, host: usize, ends_task: bool) -> Result<()> {
 
 /// Sends the agent a signal, or without one removes its container.
 fn lose_agent(swarm: &Swarm, host: usize, signal: Option<Signal>, ends_task: bool) -> Result<()> {
-    let tasks = task_pids(swarm, host)?;
+    lose_agent_of(swarm, (host, signal), ends_task.then_some(host))
+}
+
+/// The same, while the tasks of any host end.
+fn lose_agent_of(
+    swarm: &Swarm,
+    (host, signal): (usize, Option<Signal>),
+    tasks_host: Option<usize>,
+) -> Result<()> {
+    let tasks = tasks_host.map(|host| task_pids(swarm, host)).transpose()?;
     let agent = swarm
         .is_ours
         .then(|| swarm.pid(host, "overlay-dp"))
@@ -230,9 +278,7 @@ fn lose_agent(swarm: &Swarm, host: usize, signal: Option<Signal>, ends_task: boo
         (Some(_), None) => drop(swarm.chaos.bed.docker(host).docker("rm -f overlay-dp")?),
         (None, _) => {}
     }
-    if ends_task {
-        kill(swarm, &tasks)?;
-    }
+    kill(swarm, &tasks.unwrap_or_default())?;
     wait_slowly("another agent runs", || {
         Ok(agent.is_none() || Some(swarm.pid(host, "overlay-dp")?) != agent)
     })

@@ -10,6 +10,7 @@
 
 mod events;
 mod outcomes;
+mod proxy;
 mod swarm;
 
 use std::time::Duration;
@@ -21,16 +22,17 @@ use super::Chaos;
 use crate::docker::swarm::bed::Bed;
 use crate::docker::swarm::install::{join, next_image, with_nodes};
 use events::{Event, Goal};
+use proxy::Proxy;
 use swarm::{Outcome, Setup, Swarm, has_ipvs};
 
 const WORKER: usize = 4;
+/// Docker's resolver answers for a hanging agent within this time.
+const TAKEOVER: Duration = Duration::from_secs(3);
 const SETUP: Setup = Setup {
     client_host: 5,
     timeout: Duration::from_secs(2),
     grace: 0,
 };
-/// For how long a task that has ended may get connections while its agent is silent.
-const SILENCE_LIMIT: Duration = Duration::from_secs(5);
 
 #[test]
 #[ignore = "it takes a whole machine for 40 minutes: see docs/testing.md"]
@@ -70,7 +72,10 @@ fn deploy<'a, 'lab>(
 }
 
 fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
-    let once = [events::JOIN].into_iter().chain(events::EVERYWHERE);
+    let once = [events::JOIN]
+        .into_iter()
+        .chain(events::EVERYWHERE)
+        .chain(events::UNNOTICED);
     let twice = events::ON_A_NODE.into_iter();
     let twice = twice.flat_map(|event| [(event, ", worker"), (event, ", leader")]);
     let selection: String = setting("OVERLAY_DP_EVENTS").unwrap_or_default();
@@ -88,11 +93,33 @@ fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
             let host = if place == ", leader" { leader } else { WORKER };
             swarm.count(|swarm| (event.run)(swarm, host))
         };
-        let (ours, dockers) = (
-            count(ours).with_context(|| format!("{name}, in our swarm"))?,
-            count(dockers).with_context(|| format!("{name}, in Docker's swarm"))?,
-        );
-        let is_met = meets_goal(event, &ours, &dockers);
+        let mut measure = || {
+            let ours = count(ours).with_context(|| format!("{name}, in our swarm"))?;
+            let proxy =
+                (event.goal == Goal::AsProxy).then(|| Proxy::start(&dockers.client, SETUP.timeout));
+            let proxy = proxy.transpose()?;
+            let dockers = count(dockers).with_context(|| format!("{name}, in Docker's swarm"))?;
+            anyhow::Ok((ours, dockers, proxy.map(Proxy::finish).transpose()?))
+        };
+        let mut row = measure()?;
+        // With either driver, a new leader sometimes replaces further tasks. It must not do so twice.
+        if row.0.ended > row.1.ended {
+            println!(
+                "| {name}, repeated | {} | {} | |",
+                cells(&row.0),
+                cells(&row.1)
+            );
+            row = measure()?;
+        }
+        let (ours, dockers, proxy) = row;
+        if let Some(proxy) = proxy {
+            println!(
+                "| {name}, through nginx | | | | | {} | {} | | | |",
+                failures(&proxy),
+                proxy.slow
+            );
+        }
+        let is_met = meets_goal(event, &ours, &dockers, proxy);
         let verdict = if is_met { "" } else { "MISSED" };
         println!(
             "| {name} | {} | {} | {verdict} |",
@@ -112,7 +139,8 @@ fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
 fn print_head() {
     println!(
         "Each client sends 20 requests a second to four tasks. Failed requests are those by VIP, \
-         by published port, and on our encrypted network. The span is from the first to the last. \
+         by published port, and on our encrypted network. Failed connects stand in brackets, and \
+         the span is from the first failure to the last. Slow requests took over a second. \
          Each task has two long-lived connections, and the tasks that have ended stand in brackets."
     );
     if !has_ipvs() {
@@ -122,47 +150,44 @@ fn print_head() {
         );
     }
     println!(
-        "| event | ours: failed | span, s | longest gap, s | broken | Docker's: failed | span, s | longest gap, s | broken | |"
+        "| event | ours: failed | slow | span, s | broken | Docker's: failed | slow | span, s | broken | |"
     );
     println!("{}|", "|---".repeat(10));
 }
 
 fn cells(outcome: &Outcome) -> String {
-    let failed = Vec::from_iter(
-        outcome
-            .requests
-            .iter()
-            .map(|losses| losses.failed.to_string()),
-    );
-    let longest = |time: fn(&Losses) -> Duration| {
-        let longest = outcome.requests.iter().map(time).max();
-        longest.unwrap_or_default().as_secs_f32()
-    };
+    let each =
+        |cell: fn(&Losses) -> String| Vec::from_iter(outcome.requests.iter().map(cell)).join(", ");
+    let span = outcome.requests.iter().map(|losses| losses.span).max();
     format!(
-        "{} | {:.1} | {:.1} | {} ({})",
-        failed.join(", "),
-        longest(|losses| losses.span),
-        longest(|losses| losses.longest_gap),
+        "{} | {} | {:.1} | {} ({})",
+        each(failures),
+        each(|losses| losses.slow.to_string()),
+        span.unwrap_or_default().as_secs_f32(),
         outcome.broken,
         outcome.ended
     )
 }
 
-fn meets_goal(event: Event, ours: &Outcome, dockers: &Outcome) -> bool {
+fn failures(losses: &Losses) -> String {
+    format!("{} ({})", losses.failed, losses.unconnected)
+}
+
+fn meets_goal(event: Event, ours: &Outcome, dockers: &Outcome, proxy: Option<Losses>) -> bool {
     let is_as_docker = |losses: &Losses| {
-        dockers
-            .requests
-            .iter()
-            .any(|other| losses.is_at_most(other))
+        let mut others = dockers.requests.iter();
+        losses.unconnected == 0 && others.any(|other| losses.is_at_most(other))
     };
-    let is_brief = |losses: &Losses| losses.span <= SILENCE_LIMIT;
+    let is_as_proxy = |losses: &Losses| proxy.is_some_and(|proxy| losses.is_at_most(&proxy));
     let all = &ours.requests;
-    // With either driver, a new leader sometimes replaces further tasks.
-    ours.broken <= 2 * ours.ended
+    ours.broken <= dockers.broken.min(2 * ours.ended)
+        && ours.ended <= dockers.ended
         && match event.goal {
             Goal::NoLoss => all.iter().all(|losses| losses.failed == 0),
             Goal::AsDocker => all.iter().all(is_as_docker),
-            Goal::AsDockerUnlessEncrypted => all[..2].iter().all(is_as_docker) && is_brief(&all[2]),
-            Goal::FiveSeconds => all.iter().all(is_brief),
+            Goal::AsDockerAfterTakeover => all[0].span <= TAKEOVER && is_as_docker(&all[1]),
+            Goal::AsProxy => all
+                .iter()
+                .all(|losses| is_as_docker(losses) && is_as_proxy(losses)),
         }
 }

@@ -17,9 +17,12 @@ const MARGIN: Duration = Duration::from_secs(2);
 const NUDGE_INTERVAL: Duration = Duration::from_secs(45);
 /// The tasks' image, under a name that Swarm can't pull.
 const TASK_IMAGE: &str = "localhost:0/lab";
-/// Serves HTTP at port 80, and at port 7 the container's name and an echo.
+/// Serves HTTP at port 80 after `$DELAY` seconds, and ten seconds after each end of that server. Port 7
+/// serves the container's name and an echo.
 const SERVER: &str = "/busybox nc -ll -p 7 -e /bin/sh -c '/busybox hostname; exec /busybox cat' & \
-                      /busybox httpd -f -p 80 -h /etc & wait";
+                      { [ -z \"$DELAY\" ] || /busybox sleep $DELAY; while :; do \
+                      /busybox httpd -f -p 80 -h /etc & echo $! >/httpd.pid; wait; /busybox sleep 10; \
+                      done; } & wait";
 
 /// One of the swarms. The clients' node runs no servers, and no event touches it.
 pub struct Swarm<'a, 'lab> {
@@ -29,7 +32,8 @@ pub struct Swarm<'a, 'lab> {
     /// The hosts that run servers.
     pub servers: Vec<usize>,
     setup: Setup,
-    client: Ns,
+    /// The namespace of the clients' container.
+    pub client: Ns,
 }
 
 /// The clients' place and the programs' timing.
@@ -147,6 +151,11 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
             broken,
             ended,
         })
+    }
+
+    /// The host with the clients.
+    pub fn client_host(&self) -> usize {
+        self.setup.client_host
     }
 
     fn running_tasks(&self) -> Result<BTreeSet<String>> {
