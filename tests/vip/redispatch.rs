@@ -4,13 +4,15 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::io::{ErrorKind, Read as _};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{
     Cluster, Container, Flapping, Lab, Ns, Outside, Teller, Told, http, test, wait_until,
 };
+use socket2::{Domain, Socket, Type};
 
 use super::{BIN, SOON, TASK, at, attach, reaches_at, refuses_at, service, spec};
 
@@ -55,6 +57,7 @@ fn options_and_policies_decide_as_before() {
     exercise("tcx", "", |bed| {
         bed.a_silent_task_costs_one_retransmission()?;
         bed.flapping_servers_refuse_nobody()?;
+        bed.a_port_is_used_again_after_a_reset()?;
         bed.a_sticky_client_has_one_substitute()?;
         bed.other_hosts_tasks_stand_in_for_preferred_ones()?;
         bed.policies_apply_to_each_attempt()?;
@@ -332,9 +335,33 @@ impl Bed<'_> {
         let tally = flapping.finish()?;
         // How many connections a server has not yet read when it stops depends on the machine's load.
         ensure!(
-            tally.refused == 0 && tally.served > tally.broken,
+            tally.refused.is_empty() && tally.served > tally.broken,
             "{tally:?}"
         );
+        Ok(())
+    }
+
+    /// The host's conntrack still has the earlier connection, and doesn't call the next SYN new.
+    fn a_port_is_used_again_after_a_reset(&mut self) -> Result<()> {
+        self.listen(&[])?;
+        let (outside, to) = (&self.outside.ns, self.published(3)[0]);
+        let connect = |port| {
+            let socket = outside.within(|| Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?))?;
+            socket.bind(&SocketAddr::from(([0; 4], port)).into())?;
+            socket.connect_timeout(&to.into(), SOON)?;
+            socket.set_read_timeout(Some(SOON))?;
+            anyhow::Ok(socket)
+        };
+        for task in self.tasks.iter().cycle().take(4) {
+            let listener = task.ns.within(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
+            let ports = (20_000..).take(CONNECTIONS);
+            let open = ports.map(connect).collect::<Result<Vec<_>>>();
+            drop(listener);
+            for mut socket in open.with_context(|| format!("{} listens", task.name))? {
+                let error = socket.read(&mut [0]).err().map(|error| error.kind());
+                ensure!(error == Some(ErrorKind::ConnectionReset), "{error:?}");
+            }
+        }
         Ok(())
     }
 

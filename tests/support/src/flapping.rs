@@ -21,12 +21,12 @@ const LIFETIME: Duration = Duration::from_secs(3600);
 pub struct Flapping(Vec<(Sender<()>, JoinHandle<Result<Tally>>)>);
 
 /// What the clients have seen.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Tally {
     /// The connections that one task has greeted, and that have echoed all data.
     pub served: usize,
-    /// The connections that were refused.
-    pub refused: usize,
+    /// The client and the address of each connection that was refused.
+    pub refused: Vec<String>,
     /// The connections that broke otherwise. A server that stops resets those which it hasn't accepted yet.
     pub broken: usize,
 }
@@ -51,7 +51,7 @@ impl Flapping {
                 return Ok(());
             };
             match error.downcast_ref().map(std::io::Error::kind) {
-                Some(ErrorKind::ConnectionRefused) => tally.refused += 1,
+                Some(ErrorKind::ConnectionRefused) => tally.refused.push(error.to_string()),
                 Some(_) => tally.broken += 1,
                 None => return Err(error.context(format!("{} to {to}", ns.label()))),
             }
@@ -70,7 +70,7 @@ impl Flapping {
                 .join()
                 .map_err(|_| anyhow!("a thread has panicked"))??;
             total.served += tally.served;
-            total.refused += tally.refused;
+            total.refused.extend(tally.refused);
             total.broken += tally.broken;
         }
         Ok(total)

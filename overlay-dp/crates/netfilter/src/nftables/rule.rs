@@ -5,6 +5,7 @@ mod rewrite;
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use netlink_packet_core::{DefaultNla, Nla as _};
 use netlink_packet_netfilter::nftables::{
@@ -21,6 +22,7 @@ pub(super) const NF_ACCEPT: u32 = 1;
 const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
 const CT_STATUS: u32 = 2;
+const CT_EXPIRATION: u32 = 5;
 const CT_PROTO_DST: u32 = 12;
 const CT_SRC_IP: u32 = 19;
 const CT_DST_IP: u32 = 20;
@@ -111,6 +113,16 @@ impl Rule {
         self.other("ct", &[(1, 1), (2, CT_STATUS)])
             .bitwise(&IPS_SRC_NAT.to_ne_bytes(), &[0; 4])
             .compare(Operator::Equal, vec![0; 4])
+    }
+
+    /// `ct expiration <= TIME`
+    pub fn expires_within(self, time: Duration) -> Rule {
+        let millis = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        // NFTA_CT_DREG, NFTA_CT_KEY
+        self.other("ct", &[(1, 1), (2, CT_EXPIRATION)])
+            // NFTA_BYTEORDER_SREG, _DREG, _OP (HTON), _LEN, _SIZE
+            .other("byteorder", &[(1, 1), (2, 1), (3, 1), (4, 4), (5, 4)])
+            .compare(Operator::LessThanEqual, millis.to_be_bytes().to_vec())
     }
 
     /// `ct direction original`
@@ -204,8 +216,8 @@ impl Rule {
             .compare(Operator::Equal, index.to_ne_bytes().to_vec())
     }
 
-    /// `tcp flags syn / syn,rst tcp option maxseg size set rt mtu`
-    pub fn clamp_mss(self) -> Rule {
+    /// `tcp flags syn / syn,rst`
+    pub fn has_syn(self) -> Rule {
         const FLAGS_OFFSET: u32 = 13;
         const SYN: u8 = 2;
         const RST: u8 = 4;
@@ -213,6 +225,11 @@ impl Rule {
             .payload(TRANSPORT_HEADER, FLAGS_OFFSET, 1, Register::Reg1)
             .bitwise(&[SYN | RST], &[0])
             .compare(Operator::Equal, vec![SYN])
+    }
+
+    /// `tcp flags syn / syn,rst tcp option maxseg size set rt mtu`
+    pub fn clamp_mss(self) -> Rule {
+        self.has_syn()
             // NFTA_RT_DREG, _KEY (TCPMSS)
             .other("rt", &[(1, 1), (2, 3)])
             // NFTA_BYTEORDER_SREG, _DREG, _OP (HTON), _LEN, _SIZE

@@ -3,6 +3,8 @@
 //!
 //! Each port or range is one element of a verdict map, with a chain that sets its [`Mark`].
 
+use std::time::Duration;
+
 use overlay_api::PortProtocol;
 use overlay_common::redispatch::published::Mark;
 use overlay_netfilter::nftables::Field::{OriginalDestinationPort, Protocol};
@@ -12,6 +14,9 @@ use super::matches::ADMIT;
 use super::needs::Needs;
 use super::rules::{Rules, number_of};
 use crate::nft::add;
+
+/// How long conntrack keeps a connection after a reset: the default of `nf_conntrack_tcp_timeout_close`.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Adds the chains and maps, and the rules that lead to them. These must follow those that set other marks.
 pub fn add_to(table: &mut Table, rules: &Rules, needs: &Needs) {
@@ -41,8 +46,8 @@ pub fn add_to(table: &mut Table, rules: &Rules, needs: &Needs) {
             (name.clone(), Set::jumps(&key[..1], singles)),
             (of_ranges.clone(), Set::interval_jumps(&key, ranges)),
         ]);
-        let matching = |rule: Rule| rule.is(Protocol, Value::protocol(number_of(protocol)));
-        let translated = || matching(Rule::new().conntrack(Status::Dnat));
+        let number = || Value::protocol(number_of(protocol));
+        let translated = || Rule::new().conntrack(Status::Dnat).is(Protocol, number());
         let mut lookups = vec![translated().dispatch(&key[..1], &name)];
         lookups.extend(
             needs
@@ -51,17 +56,29 @@ pub fn add_to(table: &mut Table, rules: &Rules, needs: &Needs) {
         );
         add(table, &name, None, lookups);
         if needs.balanced.contains(&protocol) {
-            // A UDP flow may lose its task's port at any time, but a TCP connection only moves until it is answered.
-            let first = match protocol {
-                PortProtocol::Tcp => Rule::new().conntrack(Status::New),
-                _ => matching(Rule::new()).is_original(),
-            };
-            jumps.push(first.jump(&name));
+            jumps.extend(movable(protocol).into_iter().map(|rule| rule.jump(&name)));
         }
     }
     if let Some(admit) = table.chains.get_mut(ADMIT) {
         admit.rules.extend(jumps);
     }
+}
+
+/// The matches for the packets that may go to another task.
+fn movable(protocol: PortProtocol) -> Vec<Rule> {
+    // A UDP flow may lose its task's port at any time, but a TCP connection only moves until it is answered.
+    if protocol != PortProtocol::Tcp {
+        let number = Value::protocol(number_of(protocol));
+        return vec![Rule::new().is(Protocol, number).is_original()];
+    }
+    // If a server has reset a connection, conntrack takes the next SYN from its port for a part of it. The
+    // timeout tells that from a stray SYN, which must not move an open connection.
+    let after_reset = Rule::new()
+        .has_syn()
+        .conntrack(Status::Established)
+        .is_original()
+        .expires_within(CLOSE_TIMEOUT);
+    vec![Rule::new().conntrack(Status::New), after_reset]
 }
 
 fn marking(host_port: u16) -> [Rule; 2] {
