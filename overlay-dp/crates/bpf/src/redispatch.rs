@@ -1,7 +1,7 @@
 //! Reads what the programs record about [redispatch](overlay_common::redispatch), from any thread.
 
 use std::collections::{BTreeMap, HashSet};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use overlay_api::services::Outcomes;
 use overlay_common::conntrack::{Key, Kind};
 use overlay_common::layout::names;
 use overlay_common::redispatch::{ANSWER_TIMEOUT_MS, Event, Handshake, RefusalKey, published};
+use overlay_core::model::ip_addr;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Bpf;
@@ -114,7 +115,7 @@ impl Redispatch {
         let recent = all.into_iter().filter(|(_, time)| *time >= oldest);
         let refusal = |(key, _): (RefusalKey, u32)| Refusal {
             vni: key.vni,
-            at: SocketAddr::new(address(key.ip), key.port as u16),
+            at: SocketAddr::new(ip_addr(&key.ip), key.port as u16),
         };
         Ok(recent.map(refusal).collect())
     }
@@ -146,7 +147,7 @@ impl Redispatch {
             entry = found(maps.transient.get(&key, 0))?;
         }
         let moved = entry.filter(|entry| published::moved_within(entry).is_some());
-        Ok(moved.map(|entry| address(entry.peer.ip)))
+        Ok(moved.map(|entry| ip_addr(&entry.peer.ip)))
     }
 }
 
@@ -174,8 +175,4 @@ fn found<V>(lookup: Result<V, MapError>) -> Result<Option<V>, MapError> {
         Err(MapError::KeyNotFound) => Ok(None),
         other => other.map(Some),
     }
-}
-
-fn address(ip: [u8; 16]) -> IpAddr {
-    Ipv6Addr::from_octets(ip).to_canonical()
 }

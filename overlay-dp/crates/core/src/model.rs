@@ -97,6 +97,11 @@ impl Multicast {
     }
 }
 
+/// The address that [`ip16`](overlay_common::wire::ip16) has converted.
+pub fn ip_addr(ip: &[u8; 16]) -> IpAddr {
+    IpAddr::from(*ip).to_canonical()
+}
+
 /// Whether all addresses of `inner` are in `outer`.
 pub fn covers(outer: IpNetwork, inner: IpNetwork) -> bool {
     outer.prefix() <= inner.prefix() && outer.contains(inner.ip())

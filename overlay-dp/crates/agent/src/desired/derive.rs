@@ -236,13 +236,13 @@ impl Inputs<'_> {
         let mut swarm = service.swarm.clone();
         let (mut ports, mut backends, mut ready) = (Vec::new(), Vec::new(), ReadyTasks::new());
         if service.has_ports() && (is_published || aliases.is_some()) {
-            for part in self.published_ports(service) {
+            for part in self.published_ports(service, is_published) {
                 if let Some((swarm, bind)) = swarm.as_mut().zip(part.bind) {
                     swarm.bind.insert(part.port.host_port, bind);
                 }
                 ports.push(part.port);
                 backends.push(part.backends);
-                ready.extend(part.ready.into_iter().filter(|_| is_published));
+                ready.extend(part.ready);
             }
         }
         if let Some(swarm) = swarm.as_mut().filter(|_| !is_published) {

@@ -44,8 +44,13 @@ struct Tasks<'a> {
 }
 
 impl Inputs<'_> {
-    /// A service's ports, followed by those that only its old tasks have.
-    pub(super) fn published_ports(&self, service: &Service) -> Vec<PublishedPort> {
+    /// A service's ports, followed by those that only its old tasks have. They only have lists of ready
+    /// tasks if this host publishes them.
+    pub(super) fn published_ports(
+        &self,
+        service: &Service,
+        is_published: bool,
+    ) -> Vec<PublishedPort> {
         let networks = Vec::from_iter(
             service
                 .port_networks()
@@ -77,6 +82,7 @@ impl Inputs<'_> {
                     let is_sticky = service.balancing.sticky;
                     let ready = networks
                         .iter()
+                        .filter(|_| is_published)
                         .flat_map(|tasks| tasks.ready(&port, is_removed, is_sticky));
                     published.push(PublishedPort {
                         port,

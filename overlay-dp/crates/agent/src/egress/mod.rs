@@ -299,7 +299,8 @@ impl Egress {
             let subnets = network.subnets().map(|family| family.subnet);
             Some(EgressInterface {
                 ifname: router_ifname(*key),
-                port: (key.get(), port.ifindex()),
+                vni: key.get(),
+                port_ifindex: port.ifindex(),
                 subnets: subnets
                     .filter(|subnet| port.routes_family_of(subnet.ip()))
                     .collect(),

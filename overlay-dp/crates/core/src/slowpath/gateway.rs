@@ -39,11 +39,7 @@ pub(super) fn answer(
         return Err(not_ours);
     }
     let packet = from.inner.get(ETH_LEN..).unwrap_or_default();
-    let to = match from.ethertype {
-        ETH_P_IP => v4(packet)?,
-        ETH_P_IPV6 => v6(packet)?,
-        _ => return Err(not_ours),
-    };
+    let to = parse(from.ethertype, packet)?;
     let is_gateway = match to.ends {
         IpPair::V4(ip, _) => from
             .gateway4()
@@ -85,11 +81,7 @@ pub(super) fn answer_for_service(
         sink.out.fragment_to_service();
         return Ok(());
     }
-    let to = match from.ethertype {
-        ETH_P_IP => v4(packet)?,
-        ETH_P_IPV6 => v6(packet)?,
-        _ => return Err(DropReason::UnknownDestination),
-    };
+    let to = parse(from.ethertype, packet)?;
     let asked = match to.ends {
         IpPair::V4(ip, _) => map_v4(ip),
         IpPair::V6(ip, _) => ip,
@@ -189,12 +181,16 @@ fn echo(
 /// The addresses for a reply to a frame, and its TCP segment, if it has a whole one.
 pub(super) fn tcp_segment(frame: &[u8]) -> Option<(IpPair, &[u8])> {
     let (eth, packet) = frame.split_first_chunk::<ETH_LEN>()?;
-    let to = match be16(eth[12], eth[13]) {
-        ETH_P_IP => v4(packet).ok()?,
-        ETH_P_IPV6 => v6(packet).ok()?,
-        _ => return None,
-    };
+    let to = parse(be16(eth[12], eth[13]), packet).ok()?;
     (to.protocol == PROTO_TCP).then_some((to.ends, to.message))
+}
+
+fn parse(ethertype: u16, packet: &[u8]) -> Result<ToGateway<'_>, DropReason> {
+    match ethertype {
+        ETH_P_IP => v4(packet),
+        ETH_P_IPV6 => v6(packet),
+        _ => Err(DropReason::UnknownDestination),
+    }
 }
 
 fn v4(packet: &[u8]) -> Result<ToGateway<'_>, DropReason> {

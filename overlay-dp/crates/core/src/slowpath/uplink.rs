@@ -155,16 +155,18 @@ impl<'a> FromUplink<'a> {
     /// Answers a SYN for a container that has ended, of which the sender's host has not heard yet. That
     /// host can then redispatch it at once. Other VTEPs get no answer, because they may flood a frame
     /// whose destination they don't know.
-    fn refuse_syn(&self, sink: &mut Sink<'_, impl Output>) -> Option<()> {
+    fn refuse_syn(&self, sink: &mut Sink<'_, impl Output>) {
         let Outer { src, vni, .. } = self.outer;
-        let is_gateway = self.dst == self.tables.active_network(vni)?.gateway_mac().0;
-        let vtep = self.tables.vtep_entry(&src)?;
-        if !is_gateway && vtep.ifindex != 0 && self.tables.is_host(&src) {
-            let mut room = [0; reset::FRAME_LEN];
-            let refusal = reset::refusal(self.inner, (self.src, self.dst), &mut room)?;
+        let mut room = [0; reset::FRAME_LEN];
+        if let Some(network) = self.tables.active_network(vni)
+            && self.dst != network.gateway_mac().0
+            && self.tables.is_host(&src)
+            && let Some(vtep) = self.tables.vtep_entry(&src)
+            && vtep.ifindex != 0
+            && let Some(refusal) = reset::refusal(self.inner, (self.src, self.dst), &mut room)
+        {
             sink.send_to_vtep(vtep, &src, Meta { tos: 0, hash: 0 }, vni, refusal);
         }
-        Some(())
     }
 
     /// Adds the frame's source to the map if it was missing there. The tables have it behind the

@@ -1,14 +1,12 @@
 //! The policies of one network, and the rules that they give each of its ports.
 
-use std::net::{IpAddr, Ipv6Addr};
-
 use ipnetwork::IpNetwork;
 use overlay_common::policy::Direction;
 
 use super::names::Names;
 use super::port::Port;
 use crate::model::placeholder::is_placeholder;
-use crate::model::{Network, Subnet, SubnetAlias, is_same_name};
+use crate::model::{Network, Subnet, SubnetAlias, ip_addr, is_same_name};
 use crate::policy::{Applicable, DefaultAction, Policy, PolicyDirection, Resolved, Selector};
 use crate::rules::{Effect, Peer, Rule};
 
@@ -101,7 +99,7 @@ impl NetPolicies {
                 .into_iter()
                 .chain([&*port.name]),
         );
-        let ips = Vec::from_iter(record.ips.iter().map(|(ip, _)| address(ip)));
+        let ips = Vec::from_iter(record.ips.iter().map(|(ip, _)| ip_addr(ip)));
         let of_network =
             Applicable::select(&self.policies, &own_names, record.service.as_deref(), &ips);
         let (labels, of_image) = own.map_or_else(Default::default, |own| {
@@ -158,7 +156,7 @@ fn resolve(
         if matches!(rule.action, Effect::Deny | Effect::AuditDeny) {
             ips.extend(names.unnamed(policy.vni));
         }
-        rule.peers = ips.iter().map(|ip| address(ip).into()).collect();
+        rule.peers = ips.iter().map(|ip| ip_addr(ip).into()).collect();
     }
     if let Selector::Addresses(range) = policy.rule.peer()
         && policy.rule.direction == PolicyDirection::Ingress
@@ -169,8 +167,4 @@ fn resolve(
         rule.peers.extend(aliases.into_iter().map(Peer::from));
     }
     rule
-}
-
-fn address(ip: &[u8; 16]) -> IpAddr {
-    IpAddr::V6(Ipv6Addr::from_octets(*ip)).to_canonical()
 }

@@ -1,7 +1,7 @@
 //! Read access to the tables: for users, for a restarted agent, and for the slow path.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_common::esp;
@@ -17,7 +17,7 @@ use super::record::Record;
 use super::task_list::{PortTasks, PublishedAt};
 use super::{MapContents, NetPolicies, NextHop, Tables};
 use crate::backends::{BackendSet, Health};
-use crate::model::{Balancing, MacAddr, Network, TaskSpec, Vni};
+use crate::model::{Balancing, MacAddr, Network, TaskSpec, Vni, ip_addr};
 
 /// Where a MAC is, and who says so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -397,8 +397,4 @@ fn next_hop(entry: &VtepEntry) -> Option<NextHop> {
         dst_mac: entry.dst_mac,
         mtu: entry.mtu,
     })
-}
-
-fn ip_addr(ip: &Ip16) -> IpAddr {
-    IpAddr::V6(Ipv6Addr::from_octets(*ip)).to_canonical()
 }

@@ -86,7 +86,8 @@ fn moved_to(flow: &Flow, parts: &Parts, redispatch: &Redispatch) -> Result<Optio
         .map(|alias| SubnetAlias::preferred(alias.subnet));
     client.set_ip(SubnetAlias::apply(&Vec::from_iter(of_clients), client.ip()));
     server.set_ip(SubnetAlias::resolve(&router.aliases, server.ip()));
-    let task = redispatch.moved_to(router.port, flow.protocol, (client, server))?;
+    let port = (router.vni, router.port_ifindex);
+    let task = redispatch.moved_to(port, flow.protocol, (client, server))?;
     Ok(task.map(|ip| SubnetAlias::apply(&router.aliases, ip)))
 }
 

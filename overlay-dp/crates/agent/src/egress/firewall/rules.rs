@@ -65,8 +65,10 @@ impl PortOptions {
 pub struct EgressInterface {
     /// The host's side of the router port.
     pub ifname: String,
-    /// The network's VNI, and the ifindex of the router port.
-    pub port: (u32, u32),
+    /// The network's VNI.
+    pub vni: u32,
+    /// The ifindex of the router port.
+    pub port_ifindex: u32,
     /// The network's subnets.
     pub subnets: Vec<IpNetwork>,
     /// Those of them that the host reaches under aliases.

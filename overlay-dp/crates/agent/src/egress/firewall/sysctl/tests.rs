@@ -41,7 +41,8 @@ impl Host {
     /// Applies a dual-stack network. Returns the interfaces between which nothing may pass.
     fn apply(&mut self) -> Vec<String> {
         let interface = EgressInterface {
-            port: (4096, 7),
+            vni: 4096,
+            port_ifindex: 7,
             has_egress: true,
             aliases: Vec::new(),
             ifname: "ovr-1".to_owned(),
