@@ -19,14 +19,19 @@ const ALL_PROGRAMS: [&str; 3] = ["--lib", "--bins", "--test=*"];
 const ONLY_EXTENDED: [&str; 4] = ["chaos", "kernels", "long_run", "options"];
 /// The prefixes of the end-to-end tests that don't fit in CI's hour on two cores. Tests of README's commands
 /// don't belong here.
-const SLOW: [&str; 8] = [
+const SLOW: [&str; 13] = [
     "chaos::disasters_",
     "cluster::kills::",
     "cluster::large::",
     "docker::swarm::availability::",
     "docker::swarm::chaos::services_",
+    "docker::swarm::generated::",
+    "docker::swarm::migration::a_failed_",
     "docker::swarm::plain_migration::",
+    "docker::swarm::stack::mesh::policies_hold_in_the_ingress_network_of_",
     "kernels::linux_6_12",
+    "kernels::linux_6_1_removes_",
+    "long_run::",
     "options::",
 ];
 
