@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use rustix::net::{RecvFlags, recvfrom};
-use socket2::Socket;
+use socket2::{Domain, Socket, Type};
 
 use crate::lab::{Host, Lab};
 use crate::ns::Ns;
@@ -92,7 +92,13 @@ impl Teller {
     /// Returns an error if the port is taken.
     pub fn serve(ns: &Ns, port: u16, name: &str) -> Result<Teller> {
         let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
-        let (tcp, udp) = ns.within(|| Ok((TcpListener::bind(any)?, UdpSocket::bind(any)?)))?;
+        let (tcp, udp) = ns.within(|| {
+            // A process that another thread is starting may still have an earlier server's socket.
+            let udp = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
+            udp.set_reuse_address(true)?;
+            udp.bind(&any.into())?;
+            Ok((TcpListener::bind(any)?, UdpSocket::from(udp)))
+        })?;
         let (tcp_name, udp_name) = (name.to_owned(), name.to_owned());
         let sockets = [tcp.try_clone()?.into(), udp.try_clone()?.into()];
         let accepting = std::thread::spawn(move || {
