@@ -132,6 +132,9 @@ const ON_MINIMAL: [Tests; 3] = [
 /// What both guests run for the [comparison of their verifiers](dead_code).
 const FOR_DEAD_CODE: Tests = always("bpf_programs", &[dead_code::NAME]);
 
+/// The job that only loads the programs, and what it runs.
+const VERIFIER: (&str, Tests) = ("verifier", always("bpf_programs", &["the_verifier"]));
+
 const fn always(target: &'static str, chosen: &'static [&'static str]) -> Tests {
     Tests {
         target,
@@ -146,7 +149,7 @@ const fn always(target: &'static str, chosen: &'static [&'static str]) -> Tests 
 const LIMIT: Duration = Duration::from_secs(3300);
 
 /// Runs the tests on the kernels of `series`, or on all of them. `job` selects one of the test
-/// targets, or [`dead_code`]. Returns whether everything has passed.
+/// targets, [`VERIFIER`] or [`dead_code`]. Returns whether everything has passed.
 ///
 /// # Errors
 /// Returns an error if something that the tests need is missing.
@@ -208,10 +211,12 @@ fn run_tests(series: Option<&str>, job: Option<&str>) -> Result<bool> {
         ),
     };
     let accel = Accel::here();
-    let known: &[Tests] = if series == [minimal::NAME] {
-        &ON_MINIMAL
+    let (known, job): (&[Tests], _) = if job == Some(VERIFIER.0) {
+        (&[VERIFIER.1], None)
+    } else if series == [minimal::NAME] {
+        (&ON_MINIMAL, job)
     } else {
-        &TESTS
+        (&TESTS, job)
     };
     let tests: Vec<&Tests> = known
         .iter()

@@ -19,18 +19,26 @@ const ALL_PROGRAMS: [&str; 3] = ["--lib", "--bins", "--test=*"];
 const ONLY_EXTENDED: [&str; 4] = ["chaos", "kernels", "long_run", "options"];
 /// The prefixes of the end-to-end tests that don't fit in CI's hour on two cores. Tests of README's commands
 /// don't belong here.
-const SLOW: [&str; 13] = [
-    "chaos::disasters_",
+const SLOW: [&str; 21] = [
+    "chaos::",
+    "cluster::addresses::exhaustion_",
+    "cluster::far::",
     "cluster::kills::",
     "cluster::large::",
+    "cluster::recovery::",
     "docker::swarm::availability::",
-    "docker::swarm::chaos::services_",
+    "docker::swarm::chaos::",
+    "docker::swarm::diagnosis::",
+    "docker::swarm::emergency::",
     "docker::swarm::generated::",
+    "docker::swarm::ingress::",
+    "docker::swarm::lifetime::",
     "docker::swarm::migration::a_failed_",
     "docker::swarm::plain_migration::",
+    "docker::swarm::reference::names_",
     "docker::swarm::stack::mesh::policies_hold_in_the_ingress_network_of_",
-    "kernels::linux_6_12",
-    "kernels::linux_6_1_removes_",
+    "docker::swarm::the_swarm_tutorial_with_",
+    "kernels::whole::",
     "long_run::",
     "options::",
 ];
