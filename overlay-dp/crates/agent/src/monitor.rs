@@ -4,7 +4,6 @@
 //! and each request empties these queues into a log that all clients share.
 
 use std::collections::{HashMap, VecDeque};
-use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -16,7 +15,7 @@ use overlay_common::policy::Direction;
 use overlay_common::verdict::Frame as _;
 use overlay_common::wire::{Ip16, be16};
 use overlay_common::{punt, resolver};
-use overlay_core::model::{MacAddr, Vni};
+use overlay_core::model::{MacAddr, Vni, ip_addr};
 use overlay_core::slowpath::Bytes;
 use overlay_core::tables::Tables;
 use overlay_netfilter::trace::Traces;
@@ -172,7 +171,7 @@ fn report_of(
     let mut frame = [&[0; 12][..], &ethertype.to_be_bytes(), packet].concat();
     let flow = parse(&frame, 0).flow;
     let port_at = |ip: Ip16, direction| {
-        let ip = Ipv6Addr::from_octets(ip).to_canonical();
+        let ip = ip_addr(&ip);
         let has_it = |it: &&ContainerPort| {
             let filter = tables.filter_entry(it.ifindex());
             (it.endpoint.ips.contains(&ip) || it.other_ips().any(|own| own == ip))
@@ -226,7 +225,7 @@ fn summarize(
             name: None,
             service: None,
             mac: frame.load(mac_at).filter(|_| inner.is_some()).map(MacAddr),
-            ip: is_ip.then(|| Ipv6Addr::from_octets(ip).to_canonical()),
+            ip: is_ip.then(|| ip_addr(&ip)),
             port: (packet.has_header() && packet.has_ports()).then_some(port),
         };
         let [s0, s1, d0, d1] = flow.ports;

@@ -2,10 +2,12 @@
 //! other which ones have members.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use overlay_common::wire::{Ip16, ip16};
 use serde::{Deserialize, Serialize};
+
+use crate::model::ip_addr;
 
 /// The maximum number of groups in one network on one host.
 pub const MAX_GROUPS: usize = 1024;
@@ -26,7 +28,7 @@ impl Group {
 
     /// The group's address.
     pub fn ip(self) -> IpAddr {
-        IpAddr::V6(Ipv6Addr::from_octets(self.0)).to_canonical()
+        ip_addr(&self.0)
     }
 }
 

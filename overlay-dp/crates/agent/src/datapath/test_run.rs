@@ -7,9 +7,9 @@ use overlay_common::esp;
 use overlay_common::punt::{self, Kind};
 use overlay_common::verdict::{self, Verdict, Way, from_port, from_uplink};
 use overlay_common::wire::{ETH_LEN, map_v4};
-use overlay_core::model::MacAddr;
+use overlay_core::model::{MacAddr, ip_addr};
 use overlay_core::slowpath::Bytes;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use super::{Datapath, View};
 
@@ -214,7 +214,7 @@ fn outcome(verdict: &Verdict<'_>) -> TableOutcome {
         Verdict::Encap {
             vtep, dst, seal, ..
         } => TableOutcome::Encapsulated(Encapsulation {
-            vtep: IpAddr::V6(Ipv6Addr::from_octets(**dst)).to_canonical(),
+            vtep: ip_addr(dst),
             ifindex: vtep.ifindex,
             next_hop: MacAddr(vtep.dst_mac),
             mtu: match seal {

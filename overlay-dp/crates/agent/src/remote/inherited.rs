@@ -4,11 +4,11 @@
 //! [placeholders](placeholder), which policies by name treat as possibly denied and never allowed.
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use overlay_common::layout::{FdbEntry, FdbKey};
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{Endpoint, MacAddr, Vni, placeholder};
+use overlay_core::model::{Endpoint, MacAddr, Vni, ip_addr, placeholder};
 use overlay_core::policy::identity;
 use overlay_core::tables::MapContents;
 
@@ -31,7 +31,7 @@ impl<'a> Reader<'a> {
         let mut addresses: HashMap<FdbKey, Vec<IpAddr>> = HashMap::new();
         for (key, entry) in &maps.neighbours {
             let ips = addresses.entry(FdbKey::new(key.vni(), entry.mac));
-            let ip = Ipv6Addr::from_octets(key.ip()).to_canonical();
+            let ip = ip_addr(&key.ip());
             ips.or_default().push(ip);
         }
         for ips in addresses.values_mut() {

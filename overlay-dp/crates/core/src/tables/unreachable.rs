@@ -7,7 +7,7 @@
 //! to them are dropped, and TCP sends these again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use overlay_common::wire::{Ip16, ip16};
@@ -18,7 +18,7 @@ use super::net::Net;
 use super::record::Record;
 use super::vtep::vtep_key;
 use crate::backends::Health;
-use crate::model::{MacAddr, Vni};
+use crate::model::{MacAddr, Vni, ip_addr};
 
 /// How long the tasks of an unreachable host keep their connections.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(300);
@@ -150,8 +150,7 @@ impl Tables {
         let all = retained
             .map(|(key, _)| key.0)
             .chain(silent.map(|(key, _)| *key));
-        all.map(|vtep| Ipv6Addr::from_octets(vtep).to_canonical())
-            .collect()
+        all.map(|vtep| ip_addr(&vtep)).collect()
     }
 
     /// Ends the connections of Swarm's tasks behind a VTEP, because Swarm has given up on their node. It only

@@ -1,7 +1,7 @@
 //! What the agent knows, as users see it, and the tools that examine the data path.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -13,7 +13,7 @@ use overlay_api::{FdbRow, PortProtocol, Status, VtepInfo};
 use overlay_bpf::Refusal;
 use overlay_common::counters::DropReason;
 use overlay_common::wire::be16;
-use overlay_core::model::{HostId, Vni};
+use overlay_core::model::{HostId, Vni, ip_addr};
 use overlay_core::policy::identity;
 use overlay_core::slowpath::Bytes;
 use overlay_core::tables::VipRow;
@@ -180,7 +180,7 @@ impl AgentHandle {
             audit.read_programs(datapath, domains, |it| {
                 (it.protocol.into(), it.port) != traced
             });
-            let to = Ipv6Addr::from_octets(flow.dst).to_canonical();
+            let to = ip_addr(&flow.dst);
             result.domain = run.port.and_then(|ifindex| domains.name_of(ifindex, to));
             result
         })

@@ -6,7 +6,7 @@
 mod record;
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
 use overlay_api::Instance;
@@ -15,7 +15,7 @@ use overlay_common::policy::audit::AuditKey;
 use overlay_common::policy::{EPHEMERAL, ICMP};
 use overlay_common::wire::{PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
 use overlay_core::model::placeholder::is_placeholder;
-use overlay_core::model::{Endpoint, Network, NetworkId, Vni};
+use overlay_core::model::{Endpoint, Network, NetworkId, Vni, ip_addr};
 use overlay_core::policy::{
     Connection, DNS_PORT, DomainPattern, PolicyDirection, PolicyProtocol, PortRange, Selector,
     identity,
@@ -245,10 +245,7 @@ impl Audit {
             return;
         };
         let (vni, network) = (audited.port.port.endpoint.vni, audited.network);
-        let (direction, ip) = (
-            key.direction().into(),
-            Ipv6Addr::from_octets(key.ip).to_canonical(),
-        );
+        let (direction, ip) = (key.direction().into(), ip_addr(&key.ip));
         let peer = match (
             key.is_outside(),
             direction,
