@@ -120,9 +120,14 @@ impl Rule {
         let millis = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         // NFTA_CT_DREG, NFTA_CT_KEY
         self.other("ct", &[(1, 1), (2, CT_EXPIRATION)])
-            // NFTA_BYTEORDER_SREG, _DREG, _OP (HTON), _LEN, _SIZE
-            .other("byteorder", &[(1, 1), (2, 1), (3, 1), (4, 4), (5, 4)])
+            .in_network_order(4)
             .compare(Operator::LessThanEqual, millis.to_be_bytes().to_vec())
+    }
+
+    /// Converts the loaded number of `len` bytes to network byte order.
+    fn in_network_order(self, len: u32) -> Rule {
+        // NFTA_BYTEORDER_SREG, _DREG, _OP (HTON), _LEN, _SIZE
+        self.other("byteorder", &[(1, 1), (2, 1), (3, 1), (4, len), (5, len)])
     }
 
     /// `ct direction original`
@@ -232,8 +237,7 @@ impl Rule {
         self.has_syn()
             // NFTA_RT_DREG, _KEY (TCPMSS)
             .other("rt", &[(1, 1), (2, 3)])
-            // NFTA_BYTEORDER_SREG, _DREG, _OP (HTON), _LEN, _SIZE
-            .other("byteorder", &[(1, 1), (2, 1), (3, 1), (4, 2), (5, 2)])
+            .in_network_order(2)
             .push(Expressions::Other {
                 expression_type: "exthdr".to_owned(),
                 // NFTA_EXTHDR_OFFSET, _LEN, _OP (TCPOPT), _SREG; then _TYPE (MSS), a single byte.
