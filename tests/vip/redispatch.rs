@@ -12,7 +12,6 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{
     Cluster, Container, Flapping, Lab, Ns, Outside, Teller, Told, http, test, wait_until,
 };
-use socket2::{Domain, Socket, Type};
 
 use super::{BIN, SOON, TASK, at, attach, reaches_at, refuses_at, service, spec};
 
@@ -344,14 +343,8 @@ impl Bed<'_> {
     /// The host's conntrack still has the earlier connection, and doesn't call the next SYN new.
     fn a_port_is_used_again_after_a_reset(&mut self) -> Result<()> {
         self.listen(&[])?;
-        let (outside, to) = (&self.outside.ns, self.published(3)[0]);
-        let connect = |port| {
-            let socket = outside.within(|| Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?))?;
-            socket.bind(&SocketAddr::from(([0; 4], port)).into())?;
-            socket.connect_timeout(&to.into(), SOON)?;
-            socket.set_read_timeout(Some(SOON))?;
-            anyhow::Ok(socket)
-        };
+        let to = self.published(3)[0];
+        let connect = |port| self.outside.connect_from(port, to);
         for task in self.tasks.iter().cycle().take(4) {
             let listener = task.ns.within(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
             let ports = (20_000..).take(CONNECTIONS);

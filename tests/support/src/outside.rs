@@ -51,6 +51,19 @@ impl Outside {
         })
     }
 
+    /// Opens a TCP connection from this port of its IPv4 address.
+    ///
+    /// # Errors
+    /// Returns an error if the port is taken, or the server doesn't accept in time.
+    pub fn connect_from(&self, port: u16, to: SocketAddr) -> Result<TcpStream> {
+        let open = || Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?);
+        let socket = self.ns.within(open)?;
+        socket.bind(&SocketAddr::new(self.ip, port).into())?;
+        socket.connect_timeout(&to.into(), PATIENCE)?;
+        socket.set_read_timeout(Some(PATIENCE))?;
+        Ok(socket.into())
+    }
+
     /// Gives it, the router and the hosts IPv6 addresses: host n has `2001:db8:0:n::5`.
     ///
     /// # Errors
