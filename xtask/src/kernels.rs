@@ -226,8 +226,10 @@ fn run_tests(series: Option<&str>, job: Option<&str>) -> Result<bool> {
     let names: Vec<&str> = known.iter().map(|tests| tests.target).collect();
     ensure!(
         !tests.is_empty(),
-        "no such tests: they are {}",
-        names.join(", ")
+        "no such tests: they are {}, {} and {}",
+        names.join(", "),
+        VERIFIER.0,
+        dead_code::NAME
     );
     let object = &prepare()?;
 
