@@ -104,9 +104,6 @@ pub const ON_A_NODE: [Event; 17] = [
     event("a link is down for 3 s", Goal::AsDocker, |swarm, host| {
         cut_link(swarm, host, 3)
     }),
-    event("a link is down for 30 s", Goal::AsDocker, |swarm, host| {
-        cut_link(swarm, host, 30)
-    }),
     event("a promotion and a demotion", Goal::NoLoss, change_role),
     event("a task crashes", Goal::AsDocker, |swarm, host| {
         kill(swarm, &task_pids(swarm, host)?)
@@ -140,6 +137,10 @@ pub const ON_A_NODE: [Event; 17] = [
         Goal::AsDocker,
         |swarm, host| lose_agent(swarm, host, Some(Signal::STOP), true),
     ),
+    // This is the last one, because Docker's own swarm doesn't always recover from it on its leader.
+    event("a link is down for 30 s", Goal::AsDocker, |swarm, host| {
+        cut_link(swarm, host, 30)
+    }),
 ];
 
 /// The services that have clients.

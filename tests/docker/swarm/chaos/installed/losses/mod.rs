@@ -7,6 +7,7 @@
 //! ```
 //!
 //! `OVERLAY_DP_EVENTS` selects the rows that contain one of its texts, separated by `|`.
+//! `OVERLAY_DP_RUNS` says how often each is measured.
 
 mod events;
 mod outcomes;
@@ -35,7 +36,7 @@ const SETUP: Setup = Setup {
 };
 
 #[test]
-#[ignore = "it takes a whole machine for 40 minutes: see docs/testing.md"]
+#[ignore = "it takes a whole machine for over an hour: see docs/testing.md"]
 fn beside_dockers_driver() {
     with_nodes(5, |ours| {
         with_nodes(5, |dockers| {
@@ -71,61 +72,46 @@ fn deploy<'a, 'lab>(
     Swarm::deploy(chaos, is_ours, vec![1, 2, 3], SETUP)
 }
 
+/// One measurement of an event.
+struct Run {
+    ours: Outcome,
+    dockers: Outcome,
+    /// The losses behind a proxy that retries, if the event's goal refers to it.
+    proxy: Option<Losses>,
+}
+
 fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
     let once = [events::JOIN]
         .into_iter()
         .chain(events::EVERYWHERE)
         .chain(events::UNNOTICED);
-    let twice = events::ON_A_NODE.into_iter();
-    let twice = twice.flat_map(|event| [(event, ", worker"), (event, ", leader")]);
+    let at = |place| events::ON_A_NODE.map(|event| (event, place));
+    let rows = once.map(|event| (event, ""));
     let selection: String = setting("OVERLAY_DP_EVENTS").unwrap_or_default();
     let mut missed = Vec::new();
     print_head();
-    for (event, place) in once.map(|event| (event, "")).chain(twice) {
+    for (event, place) in rows.chain(at(", worker")).chain(at(", leader")) {
         let name = format!("{}{place}", event.name);
-        // The other events need the node that joins.
-        if event.name != events::JOIN.name && !selection.split('|').any(|text| name.contains(text))
-        {
-            continue;
-        }
-        let count = |swarm: &mut Swarm| {
-            let leader = swarm.leader()?;
-            let host = if place == ", leader" { leader } else { WORKER };
-            swarm.count(|swarm| (event.run)(swarm, host))
+        let count = match event.name == events::JOIN.name {
+            // The other events need the node that joins.
+            true => 1,
+            false if !selection.split('|').any(|text| name.contains(text)) => continue,
+            false => setting("OVERLAY_DP_RUNS").unwrap_or(3),
         };
-        let mut measure = || {
-            let ours = count(ours).with_context(|| format!("{name}, in our swarm"))?;
-            let proxy =
-                (event.goal == Goal::AsProxy).then(|| Proxy::start(&dockers.client, SETUP.timeout));
-            let proxy = proxy.transpose()?;
-            let dockers = count(dockers).with_context(|| format!("{name}, in Docker's swarm"))?;
-            anyhow::Ok((ours, dockers, proxy.map(Proxy::finish).transpose()?))
-        };
-        let mut row = measure()?;
-        // With either driver, a new leader sometimes replaces further tasks. It must not do so twice.
-        if row.0.ended > row.1.ended {
-            println!(
-                "| {name}, repeated | {} | {} | |",
-                cells(&row.0),
-                cells(&row.1)
-            );
-            row = measure()?;
+        let mut runs = Vec::new();
+        for _ in 0..count {
+            let mut measure =
+                || measure(ours, dockers, event, place == ", leader").context(name.clone());
+            let mut run = measure()?;
+            // With either driver, a new leader sometimes replaces further tasks. It must not do so twice.
+            if run.ours.ended > run.dockers.ended {
+                print_row(&format!("{name}, repeated"), &[run], "");
+                run = measure()?;
+            }
+            runs.push(run);
         }
-        let (ours, dockers, proxy) = row;
-        if let Some(proxy) = proxy {
-            println!(
-                "| {name}, through nginx | | | | | {} | {} | | | |",
-                failures(&proxy),
-                proxy.slow
-            );
-        }
-        let is_met = meets_goal(event, &ours, &dockers, proxy);
-        let verdict = if is_met { "" } else { "MISSED" };
-        println!(
-            "| {name} | {} | {} | {verdict} |",
-            cells(&ours),
-            cells(&dockers)
-        );
+        let is_met = runs.iter().all(|run| meets_goal(event, run));
+        print_row(&name, &runs, if is_met { "" } else { "MISSED" });
         missed.extend((!is_met).then_some(name));
     }
     ensure!(
@@ -136,12 +122,35 @@ fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
     Ok(())
 }
 
+/// Gives the event to both swarms at the same time, so that both see the same load on the machine.
+fn measure(ours: &mut Swarm, dockers: &mut Swarm, event: Event, at_leader: bool) -> Result<Run> {
+    let count = |swarm: &mut Swarm| {
+        let leader = swarm.leader()?;
+        let host = if at_leader { leader } else { WORKER };
+        swarm.count(|swarm| (event.run)(swarm, host))
+    };
+    std::thread::scope(|scope| {
+        let ours = scope.spawn(|| count(ours).context("in our swarm"));
+        let proxy =
+            (event.goal == Goal::AsProxy).then(|| Proxy::start(&dockers.client, SETUP.timeout));
+        let proxy = proxy.transpose()?;
+        let dockers = count(dockers).context("in Docker's swarm")?;
+        let proxy = proxy.map(Proxy::finish).transpose()?;
+        Ok(Run {
+            ours: ours.join().unwrap()?,
+            dockers,
+            proxy,
+        })
+    })
+}
+
 fn print_head() {
     println!(
         "Each client sends 20 requests a second to four tasks. Failed requests are those by VIP, \
          by published port, and on our encrypted network. Failed connects stand in brackets, and \
          the span is from the first failure to the last. Slow requests took over a second. \
-         Each task has two long-lived connections, and the tasks that have ended stand in brackets."
+         Each task has two long-lived connections, and the tasks that have ended stand in brackets. \
+         A range is that of the runs."
     );
     if !has_ipvs() {
         println!(
@@ -155,25 +164,51 @@ fn print_head() {
     println!("{}|", "|---".repeat(10));
 }
 
-fn cells(outcome: &Outcome) -> String {
-    let each =
-        |cell: fn(&Losses) -> String| Vec::from_iter(outcome.requests.iter().map(cell)).join(", ");
-    let span = outcome.requests.iter().map(|losses| losses.span).max();
+fn print_row(name: &str, runs: &[Run], verdict: &str) {
+    let proxies = Vec::from_iter(runs.iter().filter_map(|run| run.proxy.as_ref()));
+    if !proxies.is_empty() {
+        let slow = range(&proxies, |losses| losses.slow);
+        let failed = failures(&proxies);
+        println!("| {name}, through nginx | | | | | {failed} | {slow} | | | |");
+    }
+    let ours = cells(&Vec::from_iter(runs.iter().map(|run| &run.ours)));
+    let dockers = cells(&Vec::from_iter(runs.iter().map(|run| &run.dockers)));
+    println!("| {name} | {ours} | {dockers} | {verdict} |");
+}
+
+fn cells(outcomes: &[&Outcome]) -> String {
+    let each = |cell: fn(&[&Losses]) -> String| {
+        let of_path = |path| Vec::from_iter(outcomes.iter().map(|it| &it.requests[path]));
+        let paths = 0..outcomes[0].requests.len();
+        Vec::from_iter(paths.map(|path| cell(&of_path(path)))).join(", ")
+    };
+    let all = outcomes.iter().flat_map(|outcome| &outcome.requests);
+    let span = all.map(|losses| losses.span).max();
     format!(
         "{} | {} | {:.1} | {} ({})",
         each(failures),
-        each(|losses| losses.slow.to_string()),
+        each(|runs| range(runs, |losses| losses.slow)),
         span.unwrap_or_default().as_secs_f32(),
-        outcome.broken,
-        outcome.ended
+        range(outcomes, |outcome| outcome.broken),
+        range(outcomes, |outcome| outcome.ended)
     )
 }
 
-fn failures(losses: &Losses) -> String {
-    format!("{} ({})", losses.failed, losses.unconnected)
+fn failures(runs: &[&Losses]) -> String {
+    let failed = range(runs, |losses| losses.failed);
+    format!("{failed} ({})", range(runs, |losses| losses.unconnected))
 }
 
-fn meets_goal(event: Event, ours: &Outcome, dockers: &Outcome, proxy: Option<Losses>) -> bool {
+fn range<T>(runs: &[&T], figure: fn(&T) -> usize) -> String {
+    let figures = || runs.iter().map(|run| figure(run));
+    match (figures().min().unwrap(), figures().max().unwrap()) {
+        (least, most) if least == most => least.to_string(),
+        (least, most) => format!("{least}-{most}"),
+    }
+}
+
+fn meets_goal(event: Event, run: &Run) -> bool {
+    let (ours, dockers, proxy) = (&run.ours, &run.dockers, run.proxy);
     let is_as_docker = |losses: &Losses| {
         let mut others = dockers.requests.iter();
         losses.unconnected == 0 && others.any(|other| losses.is_at_most(other))
