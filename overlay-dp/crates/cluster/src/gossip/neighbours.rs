@@ -126,6 +126,18 @@ impl Connections {
         }
     }
 
+    /// Waits briefly for a connection. If two calls cross, the end of one may be noticed before the other is
+    /// in the list.
+    async fn next_link(&self, host: HostId) -> Option<Connection> {
+        for _ in 0..10 {
+            if let Some(link) = self.links.get(host) {
+                return Some(link);
+            }
+            sleep(MIN_BACKOFF / 10).await;
+        }
+        None
+    }
+
     /// Sends a request to another host's agent. If both hosts connect at once, one connection is
     /// closed. With `may_repeat`, a request that was under way there is sent again on the other.
     pub async fn request(
@@ -140,7 +152,13 @@ impl Connections {
             problem,
         };
         let deadline = tokio::time::Instant::now() + time_limit;
-        let reached = timeout_at(deadline, self.get_or_connect(host)).await;
+        let reach = async {
+            match self.get_or_connect(host).await {
+                None if self.replica.is_neighbour(host) => self.next_link(host).await,
+                link => link,
+            }
+        };
+        let reached = timeout_at(deadline, reach).await;
         let connection = reached
             .ok()
             .flatten()
@@ -148,12 +166,13 @@ impl Connections {
         let exchange = async {
             let response = agent_requests::exchange(&connection, request).await;
             let is_lost = response.is_err() && connection.close_reason().is_some();
-            match self.links.get(host) {
-                Some(other) if may_repeat && is_lost => {
-                    agent_requests::exchange(&other, request).await
-                }
-                _ => response,
+            if may_repeat
+                && is_lost
+                && let Some(other) = self.next_link(host).await
+            {
+                return agent_requests::exchange(&other, request).await;
             }
+            response
         };
         match timeout_at(deadline, exchange).await {
             Ok(Ok(response)) => Ok(response),
