@@ -1,5 +1,6 @@
 //! `monitor`
 
+mod docker_client;
 mod sources;
 
 use std::io::{ErrorKind, Write as _};
@@ -23,17 +24,18 @@ use tokio::sync::mpsc;
 
 use super::duration::parse_limit;
 use super::visible::{visible, visible_json};
+use docker_client::DockerClients;
 use sources::Batch;
 
-/// Docker never tells a process that its `docker exec` has ended, and goes on reading its output.
+/// How long all hosts are watched for a `docker exec` whose end can't be noticed.
 const DOCKER_EXEC_LIMIT: Duration = Duration::from_secs(15 * 60);
 
 /// The options of `monitor`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Each line is a flow whose packets a host has dropped in the last 200 ms. Under heavy loss, the \
-lines are a sample: 'overlay-dp status' has the totals. With --json, each line is an object. The reason policy-audit \
-marks packets that have passed in audit mode.
+lines are a sample: 'overlay-dp status' has the totals. With --json, each line is an object. Packets that have passed in \
+audit mode are only shown with --reason policy-audit.
 
 Examples:
   overlay-dp monitor
@@ -54,7 +56,7 @@ pub struct MonitorArgs {
     /// Watch all hosts of the cluster; only on a manager
     #[arg(long)]
     all_hosts: bool,
-    /// Stop after this time [default: never; 15m for --all-hosts in the agent's container]
+    /// Stop after this time [default: never; 15m for --all-hosts in the agent's container, through a remote Docker client]
     #[arg(long, value_name = "TIME", value_parser = parse_limit)]
     duration: Option<Duration>,
 }
@@ -81,8 +83,11 @@ impl MonitorArgs {
             .into_iter()
             .flat_map(|end| end.name.iter().chain(&end.service));
         let is_named = |wanted: &String| names.any(|name| is_same_name(name, wanted));
-        self.container.as_ref().is_none_or(is_named)
-            && self.reason.as_ref().is_none_or(|it| *it == flow.reason)
+        let has_reason = match &self.reason {
+            Some(wanted) => *wanted == flow.reason,
+            None => flow.reason != DropReason::PolicyAudit.name(),
+        };
+        has_reason && self.container.as_ref().is_none_or(is_named)
     }
 }
 
@@ -101,10 +106,13 @@ pub(super) async fn monitor(instance: &Instance, json: bool, args: MonitorArgs) 
         }
     }
     let (sender, batches) = mpsc::channel(1);
+    let clients = is_agents_container().then(DockerClients::find);
+    let is_unwatched = clients.as_ref().is_some_and(Option::is_none);
     let limit = args
         .duration
-        .or((args.all_hosts && is_agents_container()).then_some(DOCKER_EXEC_LIMIT));
+        .or((args.all_hosts && is_unwatched).then_some(DOCKER_EXEC_LIMIT));
     tokio::select! {
+        Some(()) = OptionFuture::from(clients.flatten().map(DockerClients::ended)) => Ok(()),
         Some(()) = OptionFuture::from(limit.map(tokio::time::sleep)) => {
             eprintln!("stopped watching: --duration sets another time");
             Ok(())
