@@ -35,9 +35,6 @@ pub async fn doctor(instance: &Instance, json: bool, args: &DoctorArgs) -> Resul
     checks.push(doctor::clock().await);
     checks.extend(docker(&docker_options(instance, attach)?).await);
     checks.extend(doctor::plugins());
-    if is_running {
-        checks.extend(doctor::peers(instance).await);
-    }
     if is_running && !args.all_hosts {
         checks.extend(doctor::verify(instance).await);
     }

@@ -15,7 +15,7 @@ fn a_trace_to_a_vip_names_the_policy_of_a_backend_on_the_same_host() {
             host.overlay("trace c4 web --port 80")
                 .is_ok_and(|trace| trace.contains("backend"))
         })?;
-        host.overlay_fails("trace c4 web --port 22", &["no-ssh"])?;
+        host.trace_fails("trace c4 web --port 22", "no-ssh")?;
         Ok(bed.agents)
     });
 }

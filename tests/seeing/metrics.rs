@@ -86,7 +86,12 @@ fn alerts_use_exported_metrics(host: &Host, promtool: &Path) -> Result<()> {
     let words = RULES.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let names: BTreeSet<&str> = words.filter(|it| it.starts_with("overlay_dp_")).collect();
     ensure!(names.len() > 10, "{names:?}");
-    for name in names {
+    host.overlay("service create web --network uber-net")?;
+    // Only a manager of Swarm has that one, and the test of a swarm's diagnosis finds it there.
+    for name in names
+        .into_iter()
+        .filter(|name| *name != "overlay_dp_service_wanted_tasks")
+    {
         wait_until(&format!("{name} is exported"), 30 * SECOND, || {
             query(&host.ns, name).is_ok_and(|found| !found.is_empty())
         })?;

@@ -9,11 +9,13 @@
 mod all_hosts;
 mod browser;
 mod capture;
+mod findings;
 mod metrics;
 mod page;
 mod page_services;
 mod top;
 mod trace;
+mod trace_connects;
 mod trace_services;
 
 use crate::BIN;

@@ -199,7 +199,10 @@ fn nobody_has_that_address(host: &Host) -> Result<()> {
         "{lost:#}"
     );
     host.overlay_fails("trace nobody test.1", &["nobody", "container ls"])?;
-    host.overlay_fails("trace test.1 nobody", &["nobody", "uber-net"])?;
+    host.trace_fails(
+        "trace test.1 nobody",
+        "nothing on uber-net is called nobody",
+    )?;
     host.overlay_fails("trace test.1 db:6379", &["db --port 6379"])?;
     host.overlay_fails("trace test.1 fd00::9", &["family"])
 }

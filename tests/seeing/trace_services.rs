@@ -8,7 +8,7 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Cluster, Container, LabSpec, Ns, test, wait_until};
+use overlay_lab::{Cluster, Container, LabSpec, Ns, Teller, test, wait_until};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
 
 use super::trace::trace;
@@ -60,9 +60,7 @@ fn the_conclusion_names_the_task_that_differs() {
             };
             concludes(line, true, "It arrives, but nothing listens in api")?;
 
-            let _first = tasks[2]
-                .ns
-                .within(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
+            let _first = Teller::serve(&tasks[2].ns, 80, "api.1")?;
             let only_ipv6 = listen_on_ipv6(&second.ns, true)?;
             let cause =
                 "connections to api.2 on host2 are not accepted, because api listens only on IPv6";
@@ -72,10 +70,23 @@ fn the_conclusion_names_the_task_that_differs() {
             drop(only_ipv6);
 
             let listener = listen_on_ipv6(&second.ns, false)?;
+            concludes("web api --port 80 --no-connect", true, "It arrives.")?;
+            // The trace's own connection shows that nobody accepts.
+            concludes(
+                "web.1 api.2 --port 80",
+                true,
+                "does not accept the connections",
+            )?;
+            concludes(
+                line,
+                true,
+                "connections to api.2 on host2 fail, because api does not accept",
+            )?;
+            drop(listener);
+            let _second = Teller::serve(&second.ns, 80, "api.2")?;
             concludes(line, true, "It arrives.")?;
-            let _waiting = connect()?;
-            concludes(line, true, "does not accept the connections")?;
-            listener.accept()?;
+            super::trace_connects::checks_its_prediction(lab, &tasks[0], second)?;
+            super::findings::a_stale_address_is_named(host, &tasks[0])?;
             concludes("web api --port 8080", true, "use the target port 80")?;
 
             second

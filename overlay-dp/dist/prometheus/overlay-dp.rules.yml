@@ -15,19 +15,51 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The next manager to fail ends the quorum. See 'overlay-dp cluster status'.
-      - alert: OverlayDpPathDown
-        expr: overlay_dp_vtep_up == 0
+      # The agent of a drained node may be off on purpose, so OverlayDpHostDown is the critical one.
+      - alert: OverlayDpAgentDown
+        expr: up == 0 and on (job) last_over_time(overlay_dp_build_info[1d])
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The agent on {{ $labels.instance }} doesn't answer. See 'overlay-dp swarm status', or its log.
+      - alert: OverlayDpHostDown
+        expr: max by (job) (overlay_dp_findings{code=~"host-down|agent-silent|node-without-agent"} and on (job, instance) overlay_dp_manager == 1) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Containers on {{ $labels.instance }} don't reach {{ $labels.peer }}. See 'overlay-dp host ls'.
-      # The check is repeated every five minutes, so this takes two that fail.
+          summary: A host or its agent is down. See 'overlay-dp host ls'.
+      - alert: OverlayDpPathDown
+        expr: overlay_dp_findings{code=~"no-next-hop|data-path-silent|encryption-fails|packet-loss"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Packets between {{ $labels.instance }} and another host are lost ({{ $labels.code }}). See 'overlay-dp host ls' there.
       - alert: OverlayDpVerifyFails
-        expr: overlay_dp_verify_differences > 0
+        expr: overlay_dp_findings{level="fault", code!~"no-next-hop|data-path-silent|encryption-fails|packet-loss|node-without-agent"} > 0
         for: 7m
         labels: {severity: warning}
         annotations:
-          summary: Run 'overlay-dp verify' on {{ $labels.instance }}.
+          summary: The host {{ $labels.instance }} has the fault {{ $labels.code }}. Run 'overlay-dp verify' there.
+      - alert: OverlayDpWarning
+        expr: overlay_dp_findings{level="warning", code!~"host-down|agent-silent"} > 0
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: The host {{ $labels.instance }} has the warning {{ $labels.code }}. Run 'overlay-dp doctor' there.
+      - alert: OverlayDpServiceDown
+        expr: max by (job, service) (overlay_dp_service_tasks{state="ready"}) == 0 unless max by (job, service) (overlay_dp_service_wanted_tasks) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The service {{ $labels.service }} has no ready task. See 'docker service ps --no-trunc', or 'overlay-dp service ps'.
+      - alert: OverlayDpServiceFails
+        expr: >-
+          sum by (job, service) (rate(overlay_dp_service_connections_total{outcome=~"refused|unanswered"}[5m]))
+          / sum by (job, service) (rate(overlay_dp_service_connections_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Connections to the service {{ $labels.service }} fail. See 'overlay-dp service ps'.
       - alert: OverlayDpTableNearlyFull
         expr: overlay_dp_conntrack_connections / overlay_dp_conntrack_capacity > 0.9
         for: 5m

@@ -130,9 +130,9 @@ fn clients_with_the_tasks_addresses(bed: &Bed, db: &Ns) -> Result<()> {
     manager.overlay(&format!("policy add tasks {add} 10.0.1.0/24"))?;
     wait_slowly("the balancer is no task", || Ok(!connects(client, to)))?;
     ensure!(connects(db, (of_web, 80).into()));
-    host.overlay_fails(
+    host.trace_fails(
         &format!("trace {of_db} host2 --proto tcp --port {PORT}"),
-        &["policy"],
+        "policy",
     )?;
     manager.overlay(&format!("policy add cloud {add} 10.0.0.0/16"))?;
     wait_slowly("the balancer is in the cloud's network", || {

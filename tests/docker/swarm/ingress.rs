@@ -240,7 +240,7 @@ fn all_clients_get_through(bed: &mut Bed) -> Result<()> {
     let rule = "DOCKER-USER -p tcp --dport 7000 -j DROP";
     manager.ns.run(&format!("iptables -I {rule}"))?;
     ensure!(!connects(&outside.ns, at(bed, 1)));
-    manager.overlay_fails(&trace, &["does not arrive"])?;
+    manager.trace_fails(&trace, "does not arrive")?;
     manager.ns.run(&format!("iptables -D {rule}"))?;
 
     ensure!(manager.overlay("service ls")?.contains("8080:7000/udp"));
@@ -276,7 +276,7 @@ fn policies_apply(bed: &Bed) -> Result<()> {
             && !connects(&outside.ns, at(bed, 2)))
     })?;
     let trace = format!("trace {} web --proto tcp --port {PORT}", outside.ip);
-    host.overlay_fails(&trace, &["policy"])?;
+    host.trace_fails(&trace, "policy")?;
     host.overlay(&format!("policy add q {allow} {}", outside.ip))?;
     (1..=2).try_for_each(|number| wait_for(bed, at(bed, number), "web"))?;
     ensure!(!connects(bed.lab.router(), at(bed, 1)) && !connects(&guest, in_mesh));

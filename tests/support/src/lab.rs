@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::mount::{MountFlags, mount};
 
@@ -141,6 +141,20 @@ impl Host {
         self.overlay_any(line)?
             .fails_with(words)
             .with_context(|| format!("on {}", self.ns.label()))
+    }
+
+    /// Runs `overlay-dp trace`, which must find that the packet doesn't arrive, and say why once.
+    ///
+    /// # Errors
+    /// Returns an error unless its conclusion has these words.
+    pub fn trace_fails(&self, line: &str, words: &str) -> Result<()> {
+        let done = self.overlay_any(line)?;
+        let conclusion = done.stdout.lines().last().unwrap_or_default();
+        ensure!(
+            done.status.code() == Some(1) && conclusion.contains(words) && done.stderr.is_empty(),
+            "{done:?}"
+        );
+        Ok(())
     }
 
     /// Runs `overlay-dp … --json` and returns its output.

@@ -4,6 +4,7 @@
 //! and each request empties these queues into a log that all clients share.
 
 use std::collections::{HashMap, VecDeque};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -21,7 +22,7 @@ use overlay_core::tables::Tables;
 use overlay_netfilter::trace::Traces;
 use tokio::time::{Instant, sleep_until};
 
-use crate::datapath::{Datapath, Inner, View};
+use crate::datapath::{Asked, Datapath, Inner, View};
 use crate::egress::Egress;
 use crate::local::{ContainerPort, LocalState};
 use crate::policies::Domains;
@@ -64,6 +65,7 @@ impl Monitor {
         if self.session.is_none() {
             // What is left in the queues is old.
             datapath.take_drops(MAX_REPORTS);
+            datapath.slow().unanswered().take_new();
             domains.watch().take_refused();
             egress.set_watched(true);
         }
@@ -91,6 +93,8 @@ impl Monitor {
             denied.filter_map(|(reason, packet)| report_of(reason, &packet, &tables, local)),
         );
 
+        // Packets that have passed in audit mode must not displace real drops.
+        reports.sort_by_key(|(report, _)| report.reason == DropReason::PolicyAudit as u32);
         let mut flows = summarize(&reports, &tables, domains);
         for ((ifindex, name), count) in domains.watch().take_refused() {
             flows.extend(
@@ -98,6 +102,11 @@ impl Monitor {
                     .port_at(ifindex)
                     .map(|port| refused_query(port, name, count)),
             );
+        }
+        let unanswered = datapath.slow().unanswered().take_new();
+        for (Asked { ifindex, ip }, count) in unanswered {
+            let port = local.port_at(ifindex);
+            flows.extend(port.map(|port| unanswered_request(port, ip, count)));
         }
         self.count += flows.len() as u64;
         session.log.extend(flows);
@@ -129,33 +138,50 @@ impl Monitor {
     }
 }
 
-fn refused_query(
+fn refused_query(port: &ContainerPort, name: String, count: u64) -> DroppedFlow {
+    let mut flow = flow_from(
+        port,
+        resolver::DOCKER.into(),
+        "dns",
+        DropReason::Policy,
+        count,
+    );
+    (flow.to.port, flow.domain) = (Some(53), Some(name));
+    flow.policy = Some("no egress policy allows this name".to_owned());
+    flow
+}
+
+/// The container's kernel drops the packets themselves, so only its requests for the address show.
+fn unanswered_request(port: &ContainerPort, ip: IpAddr, count: u64) -> DroppedFlow {
+    let protocol = if ip.is_ipv4() { "arp" } else { "icmp" };
+    flow_from(port, ip, protocol, DropReason::UnknownDestination, count)
+}
+
+fn flow_from(
     ContainerPort { endpoint, .. }: &ContainerPort,
-    name: String,
-    count: u64,
+    to: IpAddr,
+    protocol: &str,
+    reason: DropReason,
+    packets: u64,
 ) -> DroppedFlow {
+    let end = |mac, ip| FlowEnd {
+        name: None,
+        service: None,
+        mac,
+        ip,
+        port: None,
+    };
+    let own = endpoint.ips.iter().find(|ip| ip.is_ipv4() == to.is_ipv4());
     DroppedFlow {
         vni: Some(endpoint.vni),
         network: None,
-        from: FlowEnd {
-            name: None,
-            service: None,
-            mac: Some(endpoint.mac),
-            ip: endpoint.ips.first().copied(),
-            port: None,
-        },
-        to: FlowEnd {
-            name: None,
-            service: None,
-            mac: None,
-            ip: Some(resolver::DOCKER.into()),
-            port: Some(53),
-        },
-        domain: Some(name),
-        protocol: "dns".to_owned(),
-        reason: DropReason::Policy.name().to_owned(),
-        policy: Some("no egress policy allows this name".to_owned()),
-        packets: count,
+        from: end(Some(endpoint.mac), own.or(endpoint.ips.first()).copied()),
+        to: end(None, Some(to)),
+        domain: None,
+        protocol: protocol.to_owned(),
+        reason: reason.name().to_owned(),
+        policy: None,
+        packets,
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_api::findings::Code;
 use overlay_api::mdb::MdbRow;
 use overlay_cluster::Cluster;
 use overlay_core::model::Vni;
@@ -71,8 +72,14 @@ pub fn check(
     report: &mut Report,
 ) {
     // Groups change with each container, and the slow path and gossip follow on their own threads.
-    let mut add =
-        |vni, problem| report.add_with(true, "gossip", network_name(cluster, vni), problem);
+    let mut add = |vni, problem| {
+        report.add_with(
+            true,
+            Code::GossipIncomplete,
+            network_name(cluster, vni),
+            problem,
+        )
+    };
     let mut announced = BTreeSet::new();
     for network in cluster.networks() {
         for (host, groups) in cluster.groups(network.vni) {

@@ -1,12 +1,12 @@
-//! Collects what `verify` finds.
+//! Collects findings.
 
 use std::collections::HashSet;
 
-use overlay_api::admin::Finding;
+use overlay_api::findings::{Code, Finding};
 use overlay_cluster::Cluster;
-use overlay_core::model::Vni;
+use overlay_core::model::{Host, Vni};
 
-/// The differences found so far.
+/// The findings so far.
 #[derive(Default)]
 pub struct Report {
     /// In the order in which they were found.
@@ -15,8 +15,8 @@ pub struct Report {
     transient: HashSet<Object>,
 }
 
-/// The place and the subject of a finding.
-type Object = (String, String);
+/// The code and the subject of a finding.
+type Object = (Code, String);
 
 /// Separates lasting differences from changes in progress, over a series of checks.
 #[derive(Default)]
@@ -26,14 +26,19 @@ pub struct Confirmation {
 }
 
 impl Report {
-    /// Adds a difference. `place` is the layer that is wrong, such as `maps` or `kernel`.
-    pub fn add(&mut self, place: &str, subject: impl ToString, problem: impl Into<String>) {
-        self.findings.push(Finding {
-            place: place.to_owned(),
-            subject: subject.to_string(),
-            problem: problem.into(),
-            repaired: false,
-        });
+    /// Adds a finding.
+    pub fn push(&mut self, finding: Finding) {
+        self.findings.push(finding);
+    }
+
+    /// Adds a finding about an object.
+    pub fn add(&mut self, code: Code, subject: impl ToString, problem: impl Into<String>) {
+        self.push(Finding::new(code, subject, problem));
+    }
+
+    /// Adds a finding about a host.
+    pub fn add_host(&mut self, code: Code, host: &Host, problem: impl Into<String>) {
+        self.push(Finding::new(code, &host.name, problem).about(host.id));
     }
 
     /// Adds a difference. If it `is_transient`, an ordinary start or stop of a container causes it
@@ -41,15 +46,14 @@ impl Report {
     pub fn add_with(
         &mut self,
         is_transient: bool,
-        place: &str,
+        code: Code,
         subject: impl ToString,
         problem: impl Into<String>,
     ) {
         if is_transient {
-            self.transient
-                .insert((place.to_owned(), subject.to_string()));
+            self.transient.insert((code, subject.to_string()));
         }
-        self.add(place, subject, problem);
+        self.add(code, subject, problem);
     }
 }
 
@@ -58,7 +62,7 @@ impl Confirmation {
     /// are transient. Removes the transient findings that an earlier check didn't have, and returns
     /// true if none are left.
     pub fn confirm(&mut self, report: &mut Report, has_changed: bool) -> bool {
-        let object = |it: &Finding| (it.place.clone(), it.subject.clone());
+        let object = |it: &Finding| (it.code, it.subject.clone());
         let found: HashSet<Object> = report.findings.iter().map(object).collect();
         let lasting = self.lasting.get_or_insert_with(|| found.clone());
         lasting.retain(|it| found.contains(it));
@@ -94,7 +98,7 @@ mod tests {
     fn check(series: &mut Confirmation, subjects: &str, has_changed: bool) -> (String, bool) {
         let mut report = Report::default();
         for subject in subjects.chars() {
-            report.add_with(subject.is_uppercase(), "kernel", subject, "differs");
+            report.add_with(subject.is_uppercase(), Code::MapEntry, subject, "differs");
         }
         let is_final = series.confirm(&mut report, has_changed);
         let left = report.findings.into_iter().map(|it| it.subject);

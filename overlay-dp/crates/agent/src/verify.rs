@@ -10,6 +10,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use futures_util::future::BoxFuture;
 use overlay_api::Instance;
+use overlay_api::findings::{Code, Finding};
 use overlay_cluster::Cluster;
 use overlay_core::slowpath::MdbEntry;
 use overlay_host::{HostEvent, LinkInfo, Netlink};
@@ -20,7 +21,7 @@ use crate::datapath::{self, SharedTables};
 use crate::local::ContainerPort;
 use crate::reconciler::{Components, ExpectedConfig, Reconciler};
 use crate::report::Report;
-use crate::{multicast, ports, underlay};
+use crate::{findings, multicast, ports, underlay};
 
 /// What the host should look like at one moment.
 pub struct Snapshot {
@@ -64,12 +65,9 @@ impl Snapshot {
         reconciler: &Reconciler,
         parts: &Components,
     ) -> Result<Snapshot> {
-        let mut report = Report::default();
+        let mut report = findings::known(cluster, reconciler, parts);
+        report.findings.retain(Finding::is_fault);
         reconciler.check(parts, &mut report);
-        parts.underlay.check(parts.sends_in_clear(), &mut report);
-        for (host, problem) in parts.encryption.faults(cluster, parts.datapath.tables()) {
-            report.add("underlay", host.name, problem);
-        }
         Ok(Snapshot {
             datapath: parts.datapath.inspector(&mut report)?,
             report,
@@ -98,7 +96,7 @@ impl Snapshot {
         if !self.cluster_dir.exists() {
             let problem = "this host's membership has been deleted, and ends with the agent: on a \
                            manager, run 'overlay-dp cluster backup' now; then join the host again";
-            report.add("cluster", self.cluster_dir.display(), problem);
+            report.add(Code::MembershipDeleted, self.cluster_dir.display(), problem);
         }
         underlay::check_cluster(cluster, &self.tables, &mut report);
         multicast::check(cluster, &self.tables, self.groups.as_deref(), &mut report);
@@ -113,10 +111,10 @@ impl Snapshot {
             && !links.values().any(|link| link.name == name && link.up)
         {
             let problem = "the interface that holds the data port is down";
-            report.add("kernel", name, problem);
+            report.add(Code::OwnInterface, name, problem);
         }
         for problem in self.firewall.await {
-            report.add("kernel", "ways out", problem);
+            report.push(Finding::new(Code::Firewall, "ways out", problem).about(cluster.me().id));
         }
         (self.sandboxes)(&mut report);
         Ok(Checked { report, damage })

@@ -9,7 +9,7 @@
 //! | `POST /v1/token` | [`TokenRequest`] | [`TokenInfo`] |
 //! | `GET /v1/cluster` | | [`ClusterInfo`] |
 //! | `GET /v1/cluster/backup` | | the backup's bytes |
-//! | `POST /v1/verify` | [`VerifyRequest`] | list of [`Finding`] |
+//! | `POST /v1/verify` | [`VerifyRequest`] | the faults, as a list of [`Finding`](crate::findings::Finding) |
 //!
 //! `{host}` is a host's ID or name.
 
@@ -239,17 +239,4 @@ pub struct Recovery {
 pub struct VerifyRequest {
     /// Repair what can be repaired.
     pub repair: bool,
-}
-
-/// A difference that was found.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Finding {
-    /// `facts`, `gossip`, `tables`, `maps`, `kernel`, `frames`, `underlay` or `cluster`.
-    pub place: String,
-    /// The endpoint, network, interface or other object that it concerns.
-    pub subject: String,
-    /// What is wrong with it.
-    pub problem: String,
-    /// Whether it has been repaired.
-    pub repaired: bool,
 }

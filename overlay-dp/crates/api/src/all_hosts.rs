@@ -8,7 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::admin::Finding;
+use crate::findings::Finding;
 
 /// The refusal on a worker.
 pub const ONLY_MANAGERS: &str =
@@ -23,8 +23,11 @@ pub struct HostFindings {
     pub node: Option<String>,
     /// Its agent's last known version.
     pub version: Option<String>,
-    /// The differences.
+    /// The faults.
     pub findings: Vec<Finding>,
+    /// The other findings. They are apart, because earlier releases would take them for faults.
+    #[serde(default)]
+    pub warnings: Vec<Finding>,
     /// Why the host was not checked, if it wasn't.
     pub unchecked: Option<String>,
 }

@@ -32,6 +32,7 @@ pub mod datapath;
 pub mod docker;
 pub mod doctor;
 mod errors;
+pub mod findings;
 pub mod http;
 pub mod ingress;
 pub mod instance;
@@ -476,6 +477,9 @@ pub struct Status {
     /// What keeps the policies in the labels of this host's containers from working, each with its remedy.
     #[serde(default)]
     pub policy_problems: Vec<String>,
+    /// All that the agent knows to be wrong without a check. The four fields above are selections of these.
+    #[serde(default)]
+    pub findings: Vec<findings::Finding>,
 }
 
 /// The established TCP connections that the data path tracks.

@@ -31,6 +31,8 @@ pub struct NodeStatus {
     pub version: Option<String>,
     /// Its problems, each with the remedy. The node works if there are none.
     pub findings: Vec<String>,
+    /// What needs attention, although the node works.
+    pub warnings: Vec<String>,
 }
 
 /// What is known about a node's agent.

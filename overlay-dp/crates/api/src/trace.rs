@@ -25,7 +25,47 @@ pub struct TraceRequest {
     pub port: u16,
     /// Length of the IP packet in bytes; a small one by default.
     pub size: Option<u16>,
+    /// To which receivers a TCP trace ends with a real connection. Without it, nothing is sent.
+    #[serde(default)]
+    pub connect: Option<Connect>,
 }
+
+/// The receivers that a trace may connect to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Connect {
+    /// The cluster's hosts, and the addresses of its networks.
+    Cluster,
+    /// Any address.
+    Anywhere,
+}
+
+/// The real connection of a trace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "result", rename_all = "kebab-case")]
+pub enum Connection {
+    /// The handshake has succeeded.
+    Established,
+    /// It has failed.
+    Failed {
+        /// The error, as a clause.
+        error: String,
+        /// The last place where one of its packets was seen, as a clause.
+        last_seen: String,
+        /// Whether the receiver has answered with a refusal, so that the network has done its part.
+        refused: bool,
+    },
+    /// It was not tried.
+    Skipped {
+        /// Why not.
+        reason: String,
+    },
+}
+
+/// The place of a last step that is worth a mention, but isn't about this packet.
+pub const NOTE: &str = "note";
+/// How [`Step::says`] begins if the receiver has no socket for the packet.
+pub const NO_LISTENER: &str = "nothing listens";
 
 /// The result of a trace.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -43,6 +83,9 @@ pub struct Trace {
     /// The receiving service. For a name that doesn't resolve, it is the one that was probably meant.
     #[serde(default)]
     pub service: Option<String>,
+    /// The real connection, if one was asked for.
+    #[serde(default)]
+    pub connection: Option<Connection>,
     /// The result in one sentence, with the remedy.
     #[serde(default)]
     pub conclusion: String,
@@ -93,6 +136,7 @@ impl Trace {
             steps,
             paths,
             service: None,
+            connection: None,
             arrives: false,
             conclusion: String::new(),
         };

@@ -1,7 +1,6 @@
 //! `doctor`: its options, the checks that need none of the agent's code, and its output.
 
 mod machine;
-mod peers;
 mod report;
 
 use std::path::PathBuf;
@@ -10,16 +9,17 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::admin::{Finding, HostInfo, VerifyRequest};
+use overlay_api::admin::HostInfo;
+use overlay_api::all_hosts::HostFindings;
 use overlay_api::client::call;
 use overlay_api::doctor::{Check, Level};
+use overlay_api::findings::{Finding, check_host};
 
 use super::attach::AttachArgs;
 use super::print;
 use super::verify::{ONE_HOST, request_all};
 
 pub use machine::{clock, plugins};
-pub use peers::peers;
 
 /// `doctor`
 #[derive(Debug, Args)]
@@ -47,32 +47,42 @@ pub struct DoctorArgs {
     pub attach: AttachArgs,
 }
 
-/// Asks a running agent what `verify` finds.
+/// Has a running agent check its host.
 pub async fn verify(instance: &Instance) -> Vec<Check> {
-    let ask = VerifyRequest { repair: false };
-    describe_findings(call(instance, Method::POST, "/v1/verify", Some(&ask)).await)
+    describe_findings(check_host(instance).await)
 }
 
-fn describe_findings(found: Result<Vec<Finding>>) -> Vec<Check> {
-    let found = match found {
+fn describe_findings(found: Result<HostFindings>) -> Vec<Check> {
+    let HostFindings {
+        findings, warnings, ..
+    } = match found {
         Ok(found) => found,
         Err(error) => return vec![Check::of("agent", Err(error))],
     };
-    let problem = |it: &Finding| {
-        let text = format!(
-            "{}: {} (see 'overlay-dp verify --repair')",
-            it.subject, it.problem
-        );
-        Check::new("agent", Level::Problem, text)
-    };
-    match found.is_empty() {
-        true => vec![Check::new(
+    let fine = findings.is_empty().then(|| {
+        Check::new(
             "agent",
             Level::Ok,
             "running, and 'verify' finds no problems",
-        )],
-        false => found.iter().map(problem).collect(),
-    }
+        )
+    });
+    let faults = findings
+        .iter()
+        .map(|finding| Check::new("agent", Level::Problem, finding.line()));
+    let warning = |finding: &Finding| {
+        let subject = if finding.host.is_some() {
+            "hosts"
+        } else {
+            "agent"
+        };
+        Check::new(subject, Level::Warning, finding.line())
+    };
+    warnings
+        .iter()
+        .map(warning)
+        .chain(faults)
+        .chain(fine)
+        .collect()
 }
 
 /// Names this host in its checks, and adds those of all agents. Returns the hosts.
@@ -87,10 +97,12 @@ async fn add_all_hosts(instance: &Instance, checks: &mut Vec<Check>) -> Result<V
         name(checks, &own.name);
     }
     for host in request_all(instance, false).await? {
-        let mut found = describe_findings(host.unchecked.map_or(Ok(host.findings), |reason| {
-            Err(anyhow!("NOT CHECKED: {reason}"))
-        }));
-        name(&mut found, &host.host);
+        let own = host.host.clone();
+        let mut found = describe_findings(match &host.unchecked {
+            Some(reason) => Err(anyhow!("NOT CHECKED: {reason}")),
+            None => Ok(host),
+        });
+        name(&mut found, &own);
         checks.extend(found);
     }
     Ok(hosts)

@@ -83,6 +83,7 @@ pub fn parse() -> Result<Cli, clap::Error> {
 pub async fn run(instance: &Instance, json: bool, command: Command) -> Result<ExitCode> {
     match command {
         Command::Run(args) => return run::run(instance, *args).await,
+        Command::Trace(args) => return trace::trace(instance, json, args).await,
         Command::Completion(args) => docs::completion(&args)?,
         Command::Man(args) => docs::man(&args)?,
         command => ask(instance, json, command).await?,
@@ -95,6 +96,7 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
     let none = None::<&()>;
     match command {
         Command::Attach(_)
+        | Command::Trace(_)
         | Command::Doctor(_)
         | Command::Swarm(_)
         | Command::Stack(_)
@@ -112,7 +114,6 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
         Command::Capture(args) => capture::capture(instance, json, *args).await,
         Command::Monitor(args) => monitor::monitor(instance, json, args).await,
         Command::Top(args) => top::top(instance, json, args).await,
-        Command::Trace(args) => trace::trace(instance, json, args).await,
         Command::Host(command) => admin::host(instance, json, command).await,
         Command::Token(command) => token::token(instance, json, command).await,
         Command::Cluster(command) => admin::cluster(instance, json, command).await,

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hyper::Method;
-use overlay_api::admin::Finding;
 use overlay_api::client::call;
+use overlay_api::findings::{Code, Finding};
 use overlay_api::{ContainerInfo, Instance};
 use overlay_core::policy::labels::looks_like_ours;
 use serde::Deserialize;
@@ -47,15 +47,12 @@ fn findings(listing: &[u8]) -> Option<Vec<Finding>> {
         let (key, _) = labels?
             .into_iter()
             .find(|(key, value)| looks_like_ours(key, value))?;
-        Some(Finding {
-            place: "config".to_owned(),
-            subject: format!("container {}", names.first()?),
-            problem: format!(
-                "label {} has no effect, because podman shows no labels to network plugins: use 'overlay-dp policy add'",
-                key.escape_debug()
-            ),
-            repaired: false,
-        })
+        let problem = format!(
+            "label {} has no effect, because podman shows no labels to network plugins: use 'overlay-dp policy add'",
+            key.escape_debug()
+        );
+        let subject = format!("container {}", names.first()?);
+        Some(Finding::new(Code::OptionIneffective, subject, problem))
     };
     Some(
         serde_json::from_slice::<Vec<Listed>>(listing)

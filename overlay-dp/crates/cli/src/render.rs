@@ -10,6 +10,7 @@ use std::net::IpAddr;
 
 use comfy_table::{Table, presets};
 use ipnetwork::IpNetwork;
+use overlay_api::findings::Finding;
 use overlay_api::{
     ChecksumState, ContainerInfo, DataPath, FdbRow, NetworkDetail, NetworkInfo, Status, VtepInfo,
 };
@@ -375,19 +376,12 @@ pub fn status(s: &Status) -> String {
     let page = s
         .metrics
         .map_or(String::new(), |at| format!("\nstatus page http://{at}/"));
-    let conflicts =
-        recovery::conflicts(&s.conflicts) + &admin::cluster_problems(&s.cluster_problems);
-    let swarm = s.swarm_problems.iter();
-    let swarm: String = swarm.map(|it| format!("\nDocker Swarm: {it}")).collect();
-    let labels: String = s
-        .policy_problems
-        .iter()
-        .map(|it| format!("\npolicies: {it}"))
-        .collect();
+    let conflicts = recovery::conflicts(&s.conflicts);
+    let findings = findings(s, &format!("{problem}{conflicts}"));
     let head = format!(
         "{} ({role}, id {}), overlay-dp {}, pid {}, up {} s\n\
          uplink {} ({}): VTEP {}, port {}/udp, MTU {}, containers {}{problem}\n\
-         containers {}, networks {}{page}{swarm}{labels}{conflicts}",
+         containers {}, networks {}{page}{conflicts}{findings}",
         s.host_name,
         s.host,
         s.version,
@@ -445,6 +439,35 @@ pub fn status(s: &Status) -> String {
         counters(&s.drops),
         counters(&s.names),
     )
+}
+
+/// A line for each finding that isn't `shown` yet, each after a line break.
+fn findings(status: &Status, shown: &str) -> String {
+    if status.findings.is_empty() {
+        // An agent of an earlier release only has these.
+        let all = [
+            &status.swarm_problems,
+            &status.policy_problems,
+            &status.cluster_problems,
+        ];
+        return all
+            .into_iter()
+            .map(|problems| admin::cluster_problems(problems))
+            .collect();
+    }
+    let others = status
+        .findings
+        .iter()
+        .filter(|finding| !shown.contains(&finding.problem));
+    let line = |finding: &Finding| {
+        let level = if finding.is_fault() {
+            "PROBLEM"
+        } else {
+            "warning"
+        };
+        format!("\n{level:<11}{}", finding.line())
+    };
+    others.map(line).collect()
 }
 
 /// Lists the counters that are not zero.

@@ -1,11 +1,13 @@
 //! `trace`
 
+use std::process::ExitCode;
+
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::client::call;
-use overlay_api::trace::{Protocol, Trace, TraceRequest};
+use overlay_api::trace::{Connect, Connection, Protocol, Trace, TraceRequest};
 use overlay_core::shell;
 
 use super::print;
@@ -14,8 +16,8 @@ use super::print;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Resolves the receiver as the sender would, runs a packet through the programs and tables of both \
-    hosts, and reads the receiver's sockets. It covers each task of a service, and works from any host. The packet is not really \
-    sent. The exit status is 1 if something stops the packet for any task, and 0 otherwise, even if nothing listens.
+    hosts, and reads the receiver's sockets. It covers each task of a service, and works from any host. For TCP, it then opens \
+    one real connection from the sender, and closes it at once. The exit status is 1 if something stops the packet for any task, and 0 otherwise, even if nothing listens.
 
 Examples:
   overlay-dp trace shop_web db --port 5432
@@ -41,6 +43,12 @@ pub struct TraceArgs {
     /// Length of the packet in bytes, including the IP header
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u16).range(28..=3000))]
     size: Option<u16>,
+    /// Only predict, and open no real connection
+    #[arg(long)]
+    no_connect: bool,
+    /// Also connect to an address outside the cluster's hosts and networks
+    #[arg(long, conflicts_with = "no_connect")]
+    connect: bool,
 }
 
 /// Parses a port as policies write it: `443` or `443/tcp`.
@@ -55,8 +63,8 @@ fn parse_port(text: &str) -> Result<(u16, Option<Protocol>), &'static str> {
     Ok((port.parse().map_err(|_| EXPECTED)?, protocol))
 }
 
-/// Traces a packet, and prints the result. Returns an error if the packet does not arrive.
-pub async fn trace(instance: &Instance, json: bool, args: TraceArgs) -> Result<()> {
+/// Traces a packet, and prints the result. The exit status is 1 if the packet does not arrive.
+pub async fn trace(instance: &Instance, json: bool, args: TraceArgs) -> Result<ExitCode> {
     if let Some((name, port)) = args.to.split_once(':')
         && parse_port(port).is_ok()
     {
@@ -70,6 +78,15 @@ pub async fn trace(instance: &Instance, json: bool, args: TraceArgs) -> Result<(
         }
         Some((port, own)) => (port, own.or(args.protocol).unwrap_or(Protocol::Tcp)),
     };
+    ensure!(
+        !args.connect || protocol == Protocol::Tcp,
+        "--connect needs a TCP port: add one with --port"
+    );
+    let reach = if args.connect {
+        Connect::Anywhere
+    } else {
+        Connect::Cluster
+    };
     let ask = TraceRequest {
         from: args.from,
         to: args.to,
@@ -77,13 +94,19 @@ pub async fn trace(instance: &Instance, json: bool, args: TraceArgs) -> Result<(
         protocol,
         port,
         size: args.size,
+        connect: (protocol == Protocol::Tcp && !args.no_connect).then_some(reach),
     };
     let mut trace: Trace = call(instance, Method::POST, "/v1/trace", Some(&ask)).await?;
     // An agent of an earlier release draws no conclusion.
     trace.conclude();
     print(json, &trace, || render(&trace))?;
-    ensure!(trace.arrives, "{}", trace.conclusion);
-    Ok(())
+    // The text already ends with the conclusion.
+    ensure!(trace.arrives || !json, "{}", trace.conclusion);
+    Ok(if trace.arrives {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn render(trace: &Trace) -> String {
@@ -98,6 +121,15 @@ fn render(trace: &Trace) -> String {
             text += &format!("\n     -> {advice}");
         }
     }
+    text.extend(trace.connection.iter().map(|connection| match connection {
+        Connection::Established => "\n\nA real connection was established, and closed.".to_owned(),
+        Connection::Failed {
+            error, last_seen, ..
+        } => format!("\n\nA real connection FAILS, because {error}: {last_seen}."),
+        Connection::Skipped { reason } => {
+            format!("\n\nNo real connection was tried, because {reason}.")
+        }
+    }));
     let differences = Vec::from_iter(trace.paths.iter().filter_map(|path| {
         Some(format!(
             "\n  - {}: {}",
@@ -119,7 +151,7 @@ fn render(trace: &Trace) -> String {
         .steps
         .iter()
         .flat_map(|step| step.unchecked.clone())
-        .filter(|_| trace.arrives);
+        .filter(|_| trace.arrives && trace.connection != Some(Connection::Established));
     let skipped = trace.paths.iter().filter_map(|path| {
         Some(format!(
             "the path {}: {}",

@@ -3,9 +3,10 @@
 use anyhow::{Result, bail};
 use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::admin::{Finding, VerifyRequest};
+use overlay_api::admin::VerifyRequest;
 use overlay_api::all_hosts::HostFindings;
 use overlay_api::client::call;
+use overlay_api::findings::Finding;
 
 use super::visible::visible;
 use super::{podman, print, render};
@@ -62,21 +63,17 @@ fn describe(host: &HostFindings) -> String {
             .iter()
             .map(|reason| format!("NOT CHECKED: {reason}")),
     );
-    for Finding {
-        subject,
-        problem,
-        repaired,
-        ..
-    } in &host.findings
-    {
-        lines.push(format!(
-            "{subject}: {problem}{}",
-            if *repaired { " (repaired)" } else { "" }
-        ));
+    for finding in &host.findings {
+        lines.push(finding.line() + if finding.repaired { " (repaired)" } else { "" });
     }
     if lines.is_empty() {
         lines.push("no differences".to_owned());
     }
+    lines.extend(
+        host.warnings
+            .iter()
+            .map(|warning| format!("warning: {}", warning.line())),
+    );
     lines
         .iter()
         .map(|line| format!("{}: {}\n", host.host, visible(line, &[])))

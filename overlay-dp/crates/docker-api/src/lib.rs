@@ -37,7 +37,7 @@ pub use nodes::{Node, PAUSE_LABEL, UNMANAGED};
 pub use object::{Labels, Named, Version, parse_time};
 pub use run::{LogConfig, NewContainer, NewHostConfig, Output};
 pub use service_spec::*;
-pub use services::{SwarmService, UpdateStatus};
+pub use services::{SwarmService, TaskCounts, UpdateStatus};
 pub use swarm::{Info, NodeState, SwarmInfo};
 pub use tasks::{ServiceTask, TaskState};
 

@@ -1,5 +1,7 @@
 //! Swarm's services.
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 
 use crate::client::{Client, Filters, Kind};
@@ -24,6 +26,16 @@ objects! {
         pub endpoint: Allocated,
         /// Empty until Swarm begins to replace tasks.
         pub update_status: UpdateStatus,
+        /// Only [`Client::task_counts`] asks for it.
+        pub service_status: TaskCounts,
+    }
+
+    /// The replicas in `docker service ls`.
+    pub struct TaskCounts {
+        /// The tasks that run.
+        pub running_tasks: usize,
+        /// The tasks that Swarm wants.
+        pub desired_tasks: usize,
     }
 
     /// The progress of an update.
@@ -72,6 +84,18 @@ impl Client {
     /// The services that match the filters.
     pub async fn services(&self, filters: Filters<'_>) -> Result<Vec<SwarmService>> {
         self.list("/services?", filters).await
+    }
+
+    /// The replicas of each service by its name. A job wants no lasting tasks.
+    pub async fn task_counts(&self) -> Result<BTreeMap<String, TaskCounts>> {
+        let services: Vec<SwarmService> = self.list("/services?status=true&", &[]).await?;
+        let counts = services.into_iter().map(|mut service| {
+            if service.spec.is_job() {
+                service.service_status.desired_tasks = 0;
+            }
+            (service.spec.name, service.service_status)
+        });
+        Ok(counts.collect())
     }
 
     /// Returns `None` if there is no service with this name or id.

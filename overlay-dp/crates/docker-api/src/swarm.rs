@@ -48,6 +48,15 @@ pub struct SwarmInfo {
 }
 
 impl SwarmInfo {
+    /// The addresses of the other managers, as this node last knew them.
+    pub fn other_managers(&self) -> Vec<&str> {
+        let all = self.remote_managers.iter().flatten();
+        let others = all.filter(|manager| manager["NodeID"] != self.node_id);
+        others
+            .filter_map(|manager| manager["Addr"].as_str())
+            .collect()
+    }
+
     /// Whether this node is certain to be a worker. A manager that is starting has no control API yet.
     pub fn is_worker(&self) -> bool {
         let mut managers = self.remote_managers.iter().flatten();

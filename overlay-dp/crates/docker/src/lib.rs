@@ -28,6 +28,7 @@ pub mod replacement;
 mod swarm;
 mod wire;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,6 +37,8 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use overlay_agent::AgentHandle;
 use overlay_agent::ingress::Sandbox;
+use overlay_api::findings::{Code, Finding};
+use overlay_core::model::HostId;
 use overlay_docker_api as client;
 pub use overlay_docker_api::SWARM_DRIVER;
 use parking_lot::Mutex;
@@ -47,11 +50,11 @@ use endpoints::Endpoints;
 use executor::Executor;
 use ipam::Ipam;
 use lifecycle::Lifecycle;
-pub use model::SwarmProblem;
-use model::{Input, Model};
+use model::{Input, Model, swarm_finding};
 pub use networks::NetworkCreator;
 use observer::Observer;
 pub use observer::{BIND, SERVICE_LABEL, unenforced_policies, unknown_label};
+pub use overlay_docker_api::TaskCounts;
 use records::Store;
 use swarm::Swarm;
 pub use swarm::explain::{Explanation, HostModeTask};
@@ -375,23 +378,39 @@ impl Plugin {
     /// On a manager of Swarm, says why the first existing one of these services has no ready task on our networks.
     /// Returns `None` if that is unknown.
     pub async fn explain_service(&self, names: &[&str]) -> Option<Explanation> {
+        let explained = swarm::explain::explain_service(&self.0.client, names);
+        self.on_manager(explained).await?
+    }
+
+    /// On a manager of Swarm, describes the tasks of the first existing one of these services that have failed
+    /// lately, if there are any.
+    pub async fn recent_failures(&self, names: &[&str]) -> Option<Explanation> {
+        let found = swarm::explain::recent_failures(&self.0.client, names);
+        self.on_manager(found).await?
+    }
+
+    /// On a manager of Swarm, how many tasks each service runs and should run, by its name.
+    pub async fn task_counts(&self) -> Option<BTreeMap<String, TaskCounts>> {
+        self.on_manager(self.0.client.task_counts()).await
+    }
+
+    /// Reads from Swarm. Returns `None` unless this is a manager that answers in time.
+    async fn on_manager<T>(&self, read: impl Future<Output = anyhow::Result<T>>) -> Option<T> {
         if !self.0.lifecycle.read(|model| model.is_swarm_manager()) {
             return None;
         }
-        let explained = swarm::explain::explain_service(&self.0.client, names);
-        tokio::time::timeout(LIST_TIMEOUT, explained)
-            .await
-            .ok()?
-            .ok()?
+        tokio::time::timeout(LIST_TIMEOUT, read).await.ok()?.ok()
+    }
+
+    /// On a manager of Swarm, the hosts of the drained workers.
+    pub fn drained_hosts(&self) -> BTreeSet<HostId> {
+        self.0.swarm.drained_hosts.lock().clone()
     }
 
     /// On a manager of Swarm, the tasks that publish a port in host mode. Returns `None` if that is unknown.
     pub async fn host_mode_tasks(&self, protocol: &str, port: u16) -> Option<Vec<HostModeTask>> {
-        if !self.0.lifecycle.read(|model| model.is_swarm_manager()) {
-            return None;
-        }
         let found = swarm::explain::host_mode_tasks(&self.0.client, protocol, port);
-        tokio::time::timeout(LIST_TIMEOUT, found).await.ok()?.ok()
+        self.on_manager(found).await
     }
 
     /// Describes this node's copies of networks that Swarm has removed.
@@ -421,7 +440,7 @@ impl Plugin {
     }
 
     /// What keeps Docker and Swarm on this host from working with the cluster.
-    pub fn swarm_problems(&self) -> Vec<SwarmProblem> {
+    pub fn swarm_problems(&self) -> Vec<Finding> {
         let Executor {
             agent,
             lifecycle,
@@ -444,7 +463,7 @@ impl Plugin {
                             .clone(),
                     )
                 })?;
-                Some(SwarmProblem::fault(format!(
+                Some(swarm_finding(Code::SwarmService, format!(
                     "the VIP of '{service}' is not served, because host '{host}' has not returned \
                      {vip}: start its agent, or run 'overlay-dp host rm {host}' if it is gone"
                 )))
@@ -456,7 +475,7 @@ impl Plugin {
                 .cluster
                 .state(swarm::nearly_full_subnets)
                 .into_iter()
-                .map(|(_, text)| SwarmProblem::warning(text)),
+                .map(|(_, text)| swarm_finding(Code::SubnetNearlyFull, text)),
         );
         all.sort();
         all.dedup();

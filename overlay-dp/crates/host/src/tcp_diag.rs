@@ -45,7 +45,9 @@ pub struct Listener {
     pub is_tcp: bool,
     /// Whether an IPv6 socket also takes IPv4. `None` if the kernel doesn't say.
     pub is_dual_stack: Option<bool>,
-    /// Whether its queue of connections that wait for `accept` is full.
+    /// The number of connections that wait for `accept`.
+    pub waiting: u32,
+    /// Whether their queue is full.
     pub is_full: bool,
 }
 
@@ -67,6 +69,7 @@ pub fn listeners() -> io::Result<Vec<Listener>> {
                 address: ends(message)?.0,
                 is_tcp,
                 is_dual_stack: Some(only_ipv6 == Some(&[0])),
+                waiting: waiting.filter(|_| is_tcp).unwrap_or(0),
                 is_full: is_tcp && waiting > limit,
             })
         };
@@ -83,6 +86,7 @@ pub fn listeners() -> io::Result<Vec<Listener>> {
             address,
             is_tcp,
             is_dual_stack: None,
+            waiting: 0,
             is_full: false,
         }));
     }

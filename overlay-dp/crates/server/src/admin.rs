@@ -10,6 +10,7 @@ use overlay_api::admin::{
     BackupInfo, ClusterInfo, EncryptionInfo, EncryptionRequest, HostAddresses, HostDetail,
     HostInfo, HostRemove, Role,
 };
+use overlay_api::findings::{Finding, hide_consequences};
 use overlay_cluster::{Member, MemberState, RoleChange};
 use overlay_core::cluster_state::OffsetRange;
 use overlay_core::model::{HostId, Network, is_same_name};
@@ -91,11 +92,12 @@ async fn hosts(State(ctx): State<Ctx>) -> Answer<Vec<HostInfo>> {
 /// Adds what this host's list of members doesn't have.
 async fn fill_in(ctx: &Ctx, hosts: &mut [HostInfo]) -> Result<()> {
     far_hosts::fill_in(ctx, hosts).await;
-    let mismatches = ctx.cluster.mismatches().into_iter();
-    let mismatches = mismatches.map(|it| (it.host, it.problem));
-    for (id, problem) in ctx.problems().await?.into_iter().chain(mismatches) {
-        if let Some(host) = hosts.iter_mut().find(|host| host.id == id) {
-            host.problems.push(problem);
+    // The other findings would have this wait for managers that are frozen.
+    let mut findings = ctx.findings().await?;
+    hide_consequences(&mut findings);
+    for finding in findings.into_iter().filter(Finding::is_fault) {
+        if let Some(host) = hosts.iter_mut().find(|host| Some(host.id) == finding.host) {
+            host.problems.push(finding.problem);
         }
     }
     Ok(())

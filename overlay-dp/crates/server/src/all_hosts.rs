@@ -6,11 +6,11 @@ use alphanumeric_sort::compare_str;
 use anyhow::{Context as _, Result, ensure};
 use axum::extract::{Path, State};
 use axum::{Json, Router};
-use futures_util::future::OptionFuture;
-use futures_util::{FutureExt as _, StreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use overlay_agent::peer;
 use overlay_api::admin::VerifyRequest;
 use overlay_api::all_hosts::{HostFindings, ONLY_MANAGERS};
+use overlay_api::findings::{Code, Finding, Level};
 use overlay_api::monitor::{DroppedFlows, MonitorRequest};
 use overlay_cluster::{Member, MemberState};
 use overlay_core::model::HostId;
@@ -23,7 +23,7 @@ use super::ctx::Ctx;
 use super::peers::{CONCURRENCY, Question};
 use super::routing::{get, post};
 use super::server::{Answer, Body};
-use super::{admin, monitor, report, verify};
+use super::{admin, findings, monitor, report};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// How long a host may take. `verify` repeats its check for ten seconds while the host changes.
@@ -71,13 +71,36 @@ async fn verify_all(
             ..found
         }
     };
-    let mut all: Vec<_> = stream::iter(ctx.cluster.members())
+    let mut all: Vec<HostFindings> = stream::iter(ctx.cluster.members())
         .map(check)
         .buffer_unordered(CONCURRENCY)
         .collect()
         .await;
     all.sort_by(|one, other| compare_str(&one.host, &other.host));
+    hide_dead_hosts(&mut all, ctx.cluster.members());
     Ok(Json(all))
+}
+
+/// A dead host's own entry says so, and the other hosts needn't repeat what follows from that.
+fn hide_dead_hosts(all: &mut [HostFindings], members: Vec<Member>) {
+    for Member { host, state, .. } in members {
+        let is_unchecked =
+            |entry: &HostFindings| entry.host == host.name && entry.unchecked.is_some();
+        if state == MemberState::Alive || !all.iter().any(is_unchecked) {
+            continue;
+        }
+        let dead = Finding {
+            level: Level::Fault,
+            ..Finding::new(Code::HostDown, "", "").about(host.id)
+        };
+        let is_hidden = |finding: &Finding| {
+            (finding.code, finding.host) == (dead.code, dead.host) || finding.follows_from(&dead)
+        };
+        for entry in &mut *all {
+            entry.findings.retain(|finding| !is_hidden(finding));
+            entry.warnings.retain(|finding| !is_hidden(finding));
+        }
+    }
 }
 
 async fn monitor_host(
@@ -105,24 +128,7 @@ impl Diagnosis {
     pub(super) async fn run(self, ctx: &Ctx, from: HostId) -> Result<Value> {
         check_manager(ctx, from)?;
         Ok(match self {
-            Diagnosis::Verify { repair } => {
-                let node = ctx
-                    .docker
-                    .as_ref()
-                    .map(|docker| timeout(peer::TIMEOUT, docker.swarm_node()));
-                let (findings, node) = tokio::join!(
-                    verify::verify(ctx, repair).boxed(),
-                    OptionFuture::from(node)
-                );
-                json!(HostFindings {
-                    node: node
-                        .and_then(|node| node.ok()?.ok())
-                        .filter(|node| !node.is_empty()),
-                    version: Some(VERSION.to_owned()),
-                    findings: findings?,
-                    ..HostFindings::default()
-                })
-            }
+            Diagnosis::Verify { repair } => json!(findings::check_host(ctx, repair).await?),
             Diagnosis::Monitor(request) => json!(monitor::dropped_flows(ctx, request).await?),
             Diagnosis::Report => json!(report::collect(&ctx.instance, report::PEER_LIMIT).await),
         })

@@ -1,17 +1,18 @@
 //! What every handler of the API has, and what several of them need.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Deref;
 use std::sync::Arc;
 
 use alphanumeric_sort::compare_str;
 use anyhow::Result;
+use futures_util::future::OptionFuture;
 use overlay_agent::{AgentHandle, ContainerPort};
 use overlay_api::{ContainerInfo, Instance, LocalContainer, NetworkInfo};
 use overlay_core::model::{Endpoint, Host, HostId, Ingress, Network, Vni};
-use overlay_docker::Plugin;
+use overlay_docker::{Plugin, TaskCounts};
 
-use super::verify::LastVerify;
+use super::findings::LastVerify;
 
 /// Details that only this host knows about its containers, by network and name.
 pub(super) type LocalPorts = HashMap<(Vni, String), LocalContainer>;
@@ -42,6 +43,12 @@ impl Ctx {
             .into_iter()
             .map(|m| (m.host.id, m.host))
             .collect()
+    }
+
+    /// On a manager of Swarm, the replicas of its services, by name.
+    pub async fn task_counts(&self) -> BTreeMap<String, TaskCounts> {
+        let counts = OptionFuture::from(self.docker.as_ref().map(|docker| docker.task_counts()));
+        counts.await.flatten().unwrap_or_default()
     }
 
     /// A network's name, or its VNI if it isn't known here.

@@ -12,6 +12,7 @@ mod docker;
 mod existing;
 mod far_hosts;
 mod fdb;
+mod findings;
 mod ingress;
 mod keys;
 mod mdb;
@@ -34,7 +35,6 @@ mod server;
 mod services;
 mod tokens;
 mod trace;
-mod verify;
 mod web;
 
 pub use server::{Api, start};

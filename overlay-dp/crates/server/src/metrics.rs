@@ -9,20 +9,25 @@ mod families;
 mod page;
 mod process;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
 
 use anyhow::Result;
 use axum::Router;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use futures_util::future::join_all;
 use overlay_api::admin::{ClusterInfo, HostInfo};
+use overlay_api::findings::Finding;
 use overlay_api::mdb::MdbRow;
 use overlay_api::overview::PortTraffic;
 use overlay_api::services::{Outcomes, ServiceInfo};
 use overlay_api::{NetworkInfo, Status, VtepInfo};
+use overlay_docker::TaskCounts;
 
 use super::ctx::Ctx;
+use super::findings::{self, Depth};
 use super::overview;
 use super::routing::get;
 use super::server::ApiError;
@@ -30,6 +35,8 @@ use super::{admin, services};
 
 /// Content type of OpenMetrics.
 pub(super) const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// How often scrapes repeat the comparisons of `verify`.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The data that the metrics are made from.
 #[derive(Debug)]
@@ -40,7 +47,7 @@ pub(super) struct Sources {
     pub cluster: ClusterInfo,
     pub hosts: Vec<HostInfo>,
     pub networks: Vec<NetworkInfo>,
-    /// Each with its ready and its other tasks, unless this host doesn't follow its network.
+    /// Each with its ready and its other tasks, unless this is a worker that doesn't follow its network.
     pub services: Vec<(ServiceInfo, Option<[usize; 2]>)>,
     /// Those of the same services, in their order.
     pub outcomes: Vec<Outcomes>,
@@ -48,8 +55,11 @@ pub(super) struct Sources {
     pub refused: overlay_cluster::Counters,
     /// Expiry of this host's certificate, in seconds since 1970.
     pub certificate_end: Option<u64>,
-    /// The number of differences that `verify` has last found.
+    /// The number of faults that `verify` has last found.
     pub differences: Option<usize>,
+    pub findings: Vec<Finding>,
+    /// On a manager of Swarm, the replicas of its services, by name.
+    pub task_counts: BTreeMap<String, TaskCounts>,
 }
 
 pub(super) fn router() -> Router<Ctx> {
@@ -66,8 +76,12 @@ pub(super) async fn text(ctx: &Ctx) -> Result<String> {
 }
 
 async fn sources(ctx: &Ctx) -> Result<Sources> {
-    let cluster = admin::cluster_info(ctx).await;
-    let services = services_with_tasks(ctx);
+    let (cluster, services, findings, task_counts) = tokio::join!(
+        admin::cluster_info(ctx),
+        services_with_tasks(ctx),
+        findings::collect(ctx, Depth::Recent(VERIFY_INTERVAL)),
+        ctx.task_counts(),
+    );
     let names = Vec::from_iter(services.iter().map(|(service, _)| service.name.as_str()));
     Ok(Sources {
         status: ctx.status().await?,
@@ -85,17 +99,31 @@ async fn sources(ctx: &Ctx) -> Result<Sources> {
         services,
         groups: ctx.mdb().await?,
         refused: ctx.cluster.counters(),
-        differences: super::verify::last_differences(ctx),
+        differences: ctx.last_verify.faults(),
+        findings: findings?,
+        task_counts,
         certificate_end: ctx.cluster.certificate_end(ctx.cluster.me().id).await,
     })
 }
 
-fn services_with_tasks(ctx: &Ctx) -> Vec<(ServiceInfo, Option<[usize; 2]>)> {
-    let (all, me) = (services::known(ctx), ctx.cluster.me().id);
+/// Managers count the tasks of all networks, because no host follows one whose last task has ended.
+async fn services_with_tasks(ctx: &Ctx) -> Vec<(ServiceInfo, Option<[usize; 2]>)> {
+    let (all, me) = (services::known(ctx), &ctx.cluster.me());
     let (mut followed, mut tasks) = (HashSet::new(), HashMap::<_, [usize; 2]>::new());
-    for vni in all.iter().map(|it| it.vni).collect::<HashSet<_>>() {
-        for (host, endpoint) in ctx.cluster.endpoints(vni) {
-            followed.extend((host == me).then_some(vni));
+    let networks = HashSet::<_>::from_iter(all.iter().map(|service| service.vni));
+    let lists = networks.into_iter().map(|vni| async move {
+        let own = ctx.cluster.endpoints(vni);
+        if own.iter().any(|(host, _)| *host == me.id) {
+            Some((vni, own))
+        } else if me.manager {
+            Some((vni, ctx.cluster.look_up(vni).await))
+        } else {
+            None
+        }
+    });
+    for (vni, endpoints) in join_all(lists).await.into_iter().flatten() {
+        followed.insert(vni);
+        for (_, endpoint) in endpoints {
             if let Some(service) = endpoint.service {
                 let counts = tasks
                     .entry((vni, service.to_ascii_lowercase()))

@@ -67,6 +67,10 @@ pub(super) enum Question {
     Ingress(overlay_api::ingress::IngressCheck),
     /// Returns the tasks of the service with this name that refuse the peer's clients: pairs of name and port.
     Refusals(String),
+    /// Reads the sockets of a container there. Answer: a [`overlay_api::trace::Step`].
+    Sockets(trace::Sockets),
+    /// Watches containers there for a connection's handshake. Answer: what each of them has seen.
+    Watch(trace::Watch),
 }
 
 /// The responses of all other hosts, with their names. A host that refuses a question gets the next one.
@@ -154,6 +158,8 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
         }),
         Question::Ingress(check) => response(super::ingress::check_here(ctx, check).await),
         Question::Refusals(service) => response(ctx.refusals(&service).await),
+        Question::Sockets(sockets) => response(sockets.read_here(ctx).await),
+        Question::Watch(watch) => response(watch.run_here(ctx).await),
         Question::Clock => response(Ok(seen_by_others::seconds())),
         Question::Docker(network) => response(docker::follow(ctx, &network).await),
     }

@@ -27,6 +27,7 @@ use tokio::task::JoinHandle;
 
 use super::caller::Peer;
 use super::ctx::Ctx;
+use super::findings::{self, Depth};
 use super::routing::{get, post};
 use super::web::Web;
 
@@ -98,7 +99,7 @@ pub fn start(
         .merge(super::paths::router())
         .merge(super::fdb::router())
         .merge(super::admin::router())
-        .merge(super::verify::router())
+        .merge(findings::router())
         .merge(super::all_hosts::router())
         .merge(super::services::router())
         .merge(super::policies::router())
@@ -199,23 +200,7 @@ async fn version() -> Json<AgentVersion> {
 
 async fn status(State(ctx): State<Ctx>) -> Answer<Status> {
     let mut status = ctx.status().await?;
-    status.conflicts = super::recovery::conflicts(&ctx).await;
-    let mismatches = ctx.cluster.mismatches().into_iter();
-    status.cluster_problems = mismatches.map(|it| it.problem).collect();
-    let swarm = ctx.docker.iter().flat_map(|it| it.swarm_problems());
-    status.swarm_problems = swarm.map(|problem| problem.text).collect();
-    status
-        .swarm_problems
-        .extend(super::ingress::opened_ports(&ctx).await);
-    let conflicts = status
-        .conflicts
-        .iter_mut()
-        .map(|conflict| &mut conflict.problem);
-    conflicts
-        .chain(&mut status.cluster_problems)
-        .chain(&mut status.swarm_problems)
-        .chain(&mut status.policy_problems)
-        .for_each(overlay_api::container::adapt_remedies);
+    findings::add_to_status(&mut status, findings::collect(&ctx, Depth::Known).await?);
     Ok(Json(status))
 }
 

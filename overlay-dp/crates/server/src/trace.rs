@@ -3,7 +3,8 @@
 //!
 //! The packet is built as the container would send it. The data path's verdict functions decide on it with the
 //! agent's tables, and the attached programs run on it (`BPF_PROG_TEST_RUN`). The receiving host's agent does
-//! the same with the frame that comes out. Only DNS queries and probes are sent, but the data path's counters include these frames.
+//! the same with the frame that comes out. These frames are not sent, but the data path's counters include them. The
+//! prediction can't know all that a task or a host may do, so [`connect`] checks it with a real connection.
 //!
 //! The sender's host traces to each task of a receiving service. The host that was asked repeats the trace from
 //! each task of a sending service.
@@ -11,14 +12,17 @@
 mod advice;
 mod arrive;
 mod cluster_ip;
+mod connect;
 mod depart;
 mod enter;
 mod host_mode;
 mod name;
+mod onward;
 mod packet;
 mod paths;
 mod resolve;
 mod socket;
+mod tap;
 mod underlay;
 mod walk;
 
@@ -31,7 +35,7 @@ use axum::{Json, Router};
 use futures_util::FutureExt as _;
 use overlay_agent::peer;
 use overlay_agent::{ProgramOutcome, TableOutcome, TestRunResult};
-use overlay_api::trace::{Protocol, Trace, TraceRequest};
+use overlay_api::trace::{NOTE, Protocol, Step, Trace, TraceRequest};
 use overlay_common::counters::DropReason;
 use overlay_core::model::HostId;
 use overlay_docker::Explanation;
@@ -43,12 +47,17 @@ use super::routing::post;
 use super::server::{Answer, Body};
 
 pub(super) use arrive::arrive;
+pub(super) use socket::Sockets;
+pub(super) use tap::Watch;
 
 /// Timeout for another host's part.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Timeout for a whole trace on another host.
 const TRACE_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// How the detail of a step begins if policies in audit mode would drop the packet.
+const AUDITED: &str = "audit mode: it would be dropped";
 
 /// Which of a receiving service's tasks a trace covers.
 #[derive(Clone, Copy, PartialEq)]
@@ -103,8 +112,27 @@ async fn trace(State(ctx): State<Ctx>, Body(ask): Body<TraceRequest>) -> Answer<
     {
         (step.cause, step.advice) = (Some(cause), Some(remedy));
     }
+    if trace.arrives {
+        trace
+            .steps
+            .extend(failed_tasks(&ctx, trace.service.as_deref(), &ask.to).await);
+    }
+    if ctx.kubernetes.is_some() {
+        advice::point_to_kubectl(&mut trace);
+    }
     trace.conclude();
     Ok(Json(trace))
+}
+
+/// A service that keeps crashing may be up just now.
+async fn failed_tasks(ctx: &Ctx, service: Option<&str>, to: &str) -> Option<Step> {
+    let names = Vec::from_iter(service.into_iter().chain([to]));
+    let Explanation { cause, remedy } = ctx.docker.as_ref()?.recent_failures(&names).await?;
+    Some(
+        Step::new(&ctx.cluster.me().name, NOTE, true, &cause)
+            .cause(cause)
+            .advice(remedy),
+    )
 }
 
 async fn explain_service(ctx: &Ctx, names: &[&str]) -> Option<Explanation> {
@@ -117,6 +145,11 @@ impl Origin {
         if self.host == ctx.cluster.me().id {
             return trace_here(ctx, &self.request, receivers, self.host).await;
         }
+        self.trace_there(ctx, receivers).await
+    }
+
+    /// Asks the origin's host, which must be another one.
+    async fn trace_there(&self, ctx: &Ctx, receivers: Receivers) -> Result<Trace> {
         let question = match receivers {
             Receivers::Chosen => Question::TraceOnePath(self.request.clone()),
             Receivers::All => Question::Trace(self.request.clone()),
@@ -198,7 +231,7 @@ fn both(result: &TestRunResult) -> Vec<String> {
             .map(|it| format!("the container has resolved this address from {it}")),
     );
     let audit = result.audit.iter().filter(|_| result.policy.is_none());
-    lines.extend(audit.map(|it| format!("audit mode: it would be dropped ({it})")));
+    lines.extend(audit.map(|it| format!("{AUDITED} ({it})")));
     if result
         .programs
         .as_ref()

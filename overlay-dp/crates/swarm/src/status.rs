@@ -3,14 +3,17 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
+use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::admin::VerifyRequest;
+use overlay_api::admin::{HostInfo, VerifyRequest};
 use overlay_api::all_hosts::HostFindings;
+use overlay_api::client::call;
+use overlay_api::findings::Finding;
 use overlay_api::swarm::{AgentState, NodeStatus, SwarmNetwork, SwarmStatus};
 use overlay_docker::installation::service;
 use overlay_docker_api::{Client, Node, SWARM_DRIVER};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::connect;
 use crate::dispatch::checks::job_name;
@@ -28,6 +31,46 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// # Errors
 /// Fails if Swarm doesn't answer.
 pub async fn status(socket: &Path, instance: &Instance, limit: Duration) -> Result<SwarmStatus> {
+    match wait_for_nodes(socket, instance, limit).await {
+        Ok(status) => Ok(status),
+        Err(error) => Err(match missing_managers(socket, instance).await {
+            Some(missing) => anyhow!(
+                "Swarm has no leader, and {missing}: start enough managers for a majority, or if \
+                 they are gone, see 'docker swarm init --force-new-cluster' ({error:#})"
+            ),
+            None => error,
+        }),
+    }
+}
+
+/// Names the missing managers, if this one has no leader. Swarm can't list its nodes then, but our agent can.
+async fn missing_managers(socket: &Path, instance: &Instance) -> Option<String> {
+    let info = Client::new(socket.to_owned()).swarm().await.ok()?;
+    if !info.control_available || info.cluster.is_some() {
+        return None;
+    }
+    let hosts = timeout(
+        JOB_TIMEOUT,
+        call::<(), Vec<HostInfo>>(instance, Method::GET, "/v1/hosts", None),
+    );
+    let hosts = hosts.await.ok().and_then(Result::ok).unwrap_or_default();
+    let missing = hosts
+        .iter()
+        .filter(|host| host.manager && host.state != "alive");
+    let missing = Vec::from_iter(missing.map(|host| format!("{} ({})", host.name, host.vtep)));
+    Some(if missing.is_empty() {
+        let others = info.other_managers().join(", ");
+        format!("too few of the other managers answer on TCP ({others})")
+    } else {
+        format!("these managers don't answer: {}", missing.join(", "))
+    })
+}
+
+async fn wait_for_nodes(
+    socket: &Path,
+    instance: &Instance,
+    limit: Duration,
+) -> Result<SwarmStatus> {
     let (client, started, mut reported) = (connect(socket).await?, Instant::now(), String::new());
     loop {
         let status = read(&client, instance).await;
@@ -129,6 +172,7 @@ fn describe(
     let needs_agent = (node.is_linux || node.is_unknown)
         && (node.is_manager || node.is_active && !node.is_unmanaged);
     let (mut findings, mut version) = (Vec::new(), unreached.and_then(|host| host.version.clone()));
+    let mut warnings = Vec::new();
     let agent = match verified {
         Ok(host) => {
             if !node.is_ready {
@@ -148,11 +192,8 @@ fn describe(
             findings.extend(reason.map(|reason| {
                 format!("its agent runs, but this manager's can't ask it ({reason})")
             }));
-            findings.extend(
-                host.findings
-                    .iter()
-                    .map(|finding| format!("{}: {}", finding.subject, finding.problem)),
-            );
+            findings.extend(host.findings.iter().map(Finding::line));
+            warnings.extend(host.warnings.iter().map(Finding::line));
             AgentState::Running
         }
         Err(_) if !needs_agent && (unreached.is_none() || !node.is_ready || !node.is_active) => {
@@ -193,13 +234,12 @@ fn describe(
         agent,
         version,
         findings,
+        warnings,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use anyhow::anyhow;
-
     use super::*;
 
     #[test]

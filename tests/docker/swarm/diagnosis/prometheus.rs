@@ -7,7 +7,7 @@ use overlay_lab::http::get;
 use overlay_lab::{Dockerd, IMAGE, require_program};
 use serde_json::Value;
 
-use crate::docker::swarm::bed::{Bed, EVENTUALLY, RESOLVER, wait_slowly};
+use crate::docker::swarm::bed::{Bed, EVENTUALLY, RESOLVER, SERVER, wait_slowly};
 use crate::docker::swarm::quick_start::printed;
 
 pub const PAGE: &str = include_str!("../../../../overlay-dp/docs/observability.md");
@@ -41,6 +41,12 @@ pub fn deploy(bed: &Bed) -> Result<()> {
 }
 
 pub fn scrapes_all_agents(bed: &Bed) -> Result<()> {
+    bed.service(
+        "counted",
+        "--network back --replicas 3 --constraint node.labels.disk==ssd",
+        &[],
+        SERVER,
+    )?;
     wait_slowly("Prometheus has scraped each node", || {
         let query = |number| {
             get(
@@ -59,6 +65,16 @@ pub fn scrapes_all_agents(bed: &Bed) -> Result<()> {
                 "{response}"
             );
         }
+        let metrics = get(
+            bed.lab.router(),
+            &format!("{}:9478", bed.lab.host(2).ip),
+            "/metrics",
+        )?
+        .body;
+        ensure!(
+            metrics.contains("overlay_dp_service_wanted_tasks{service=\"counted\"} 3"),
+            "{metrics}"
+        );
         Ok(true)
     })
     .with_context(|| {
@@ -67,5 +83,13 @@ pub fn scrapes_all_agents(bed: &Bed) -> Result<()> {
             bed.docker(2).docker("stack ps --no-trunc monitoring")
         )
     })?;
+    let status = bed
+        .docker(2)
+        .docker("exec overlay-dp overlay-dp swarm status")?;
+    ensure!(
+        status.contains("warning: service counted: 0 of its 3 tasks run"),
+        "{status}"
+    );
+    bed.docker(2).docker("service rm counted")?;
     bed.docker(2).docker("stack rm monitoring").map(drop)
 }

@@ -19,9 +19,10 @@ use overlay_common::counters::DropReason;
 use overlay_common::layout::NeighbourKey;
 use overlay_common::monitor::Report;
 use overlay_common::wire::Mac;
+use overlay_core::model::ip_addr;
 use overlay_core::slowpath::{DnsClient, FloodLimit, LEARNING, MdbEntry, Output, SlowPath};
 use overlay_core::tables::MapUpdate;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use super::dns_queue::{DnsQueue, DnsReply, count};
@@ -30,6 +31,7 @@ use super::punt_socket::{PuntSocket, Tx};
 use super::setup::PUNT_FAR;
 use super::socket_thread::{SocketThread, Worker};
 use super::tables::SharedTables;
+use super::unanswered::{Asked, Unanswered};
 
 /// How often waiting frames are tried again if the tables don't change.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(5);
@@ -77,6 +79,7 @@ struct Shared {
     /// Whether to report dropped frames.
     is_watched: AtomicBool,
     reports: ArrayQueue<Report>,
+    unanswered: Mutex<Unanswered>,
 }
 
 /// The slow path and its thread. Dropping this stops the thread.
@@ -113,6 +116,7 @@ impl SlowThread {
             sent: AtomicU64::new(0),
             is_watched: AtomicBool::new(false),
             reports: ArrayQueue::new(REPORTS),
+            unanswered: Mutex::default(),
         });
         let (hold, held) = mpsc::channel();
         let worker = SlowWorker {
@@ -221,6 +225,11 @@ impl SlowThread {
     /// The oldest of these reports that hasn't been read.
     pub fn next_drop(&self) -> Option<Report> {
         self.shared.reports.pop()
+    }
+
+    /// The addresses that containers have asked for in vain.
+    pub fn unanswered(&self) -> MutexGuard<'_, Unanswered> {
+        self.shared.unanswered.lock()
     }
 
     /// Number of frames that the slow path has dropped for this reason.
@@ -351,6 +360,12 @@ impl Output for Sender<'_> {
         // The latest announcement is the one that counts.
         self.shared.announced.force_push((address, mac));
         self.shared.notify.notify_one();
+    }
+
+    fn unanswered(&mut self, ifindex: u32, address: NeighbourKey) {
+        let ip = ip_addr(&address.ip());
+        let mut unanswered = self.shared.unanswered.lock();
+        unanswered.record(Asked { ifindex, ip }, Instant::now());
     }
 
     fn query(&mut self, from: DnsClient, payload: &[u8]) {

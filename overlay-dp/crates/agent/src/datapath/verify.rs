@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use anyhow::Result;
 use overlay_api::datapath::Hook;
+use overlay_api::findings::Code;
 use overlay_bpf::{HookInspector, MapInspector, Site};
 use overlay_core::tables::{MapContents, MapUpdate};
 use overlay_host::LinkInfo;
@@ -52,14 +53,18 @@ impl Datapath {
     /// Returns an error if the maps can't be read.
     pub fn inspector(&self, report: &mut Report) -> Result<Inspector> {
         if self.bpf.config()? != self.config {
-            report.add("maps", "configuration", "not that of this host");
+            report.add(Code::MapEntry, "configuration", "not that of this host");
         }
         if !self.bpf.finds_socket(self.punt.far_ifindex)? {
             let problem = "its socket is not in the map of sockets";
-            report.add("maps", "slow path", problem);
+            report.add(Code::MapEntry, "slow path", problem);
         }
         if !self.slow.is_running() {
-            report.add("kernel", "slow path", "its thread ended unexpectedly");
+            report.add(
+                Code::SlowPathDown,
+                "slow path",
+                "its thread ended unexpectedly",
+            );
         }
         Ok(Inspector {
             wanted: Box::new(self.tables.read().deferred_snapshot()),
@@ -143,19 +148,23 @@ impl Inspector {
                 // The kernel deletes a port with its container's namespace.
                 let is_transient = hook.interface.starts_with(PORT_PREFIX)
                     && is_gone(hook.ifindex, &hook.interface);
-                report.add_with(is_transient, "kernel", &hook.interface, problem);
+                report.add_with(is_transient, Code::ProgramMissing, &hook.interface, problem);
                 damage.hooks.push(hook.clone());
             }
         }
         for name in LINKS {
             if !links.values().any(|link| link.name == name && link.up) {
-                report.add("kernel", name, "one of the agent's own interfaces is down");
+                report.add(
+                    Code::OwnInterface,
+                    name,
+                    "one of the agent's own interfaces is down",
+                );
             }
         }
         for name in [setup::PUNT_NEAR, setup::CRYPT_FAR] {
             if offload::get(name, Offload::Gro).is_ok_and(|on| !on) {
                 report.add(
-                    "kernel",
+                    Code::OwnInterface,
                     name,
                     "GRO is off, so it drops the frames of XDP programs",
                 );
@@ -177,7 +186,11 @@ fn compare_maps(wanted: &MapContents, have: &MapContents, report: &mut Report) -
             (false, true) => "is left over",
         };
         let (what, key) = entry_of(update);
-        report.add("maps", format!("{key:?}"), format!("{what} {problem}"));
+        report.add(
+            Code::MapEntry,
+            format!("{key:?}"),
+            format!("{what} {problem}"),
+        );
     }
     updates
 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use anyhow::Result;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture, join};
+use overlay_api::findings::Code;
 use overlay_api::{Instance, Publish};
 use overlay_bpf::Redispatch;
 use overlay_cluster::Cluster;
@@ -31,7 +32,7 @@ use tokio::time::{Instant, sleep_until};
 use bound::BoundPorts;
 pub use conflicts::{check_new_ports, is_tcp_published};
 pub(crate) use firewall::withdraw;
-pub use firewall::{Departure, Entry, has_changed_host, restore_host};
+pub use firewall::{Departure, Entry, has_changed_host, misrouted_reply, restore_host};
 use firewall::{EgressInterface, Firewall, Owner, PortOptions, Rules, SandboxTables};
 use reply_routes::ReplyRoutes;
 pub use routers::CreateRouter;
@@ -400,7 +401,7 @@ impl Egress {
     /// listen within a published range.
     pub fn check(&self, report: &mut Report) {
         let hidden = self.bound.hidden_listeners().unwrap_or_else(|error| {
-            report.add("kernel", "published ports", format!("{error:#}"));
+            report.add(Code::PortBlocked, "published ports", format!("{error:#}"));
             Vec::new()
         });
         for (publish, listener) in hidden {
@@ -408,12 +409,12 @@ impl Egress {
                 "a program of this host listens at {listener}, but containers get that traffic: \
                  move it to a port outside the range"
             );
-            report.add("kernel", publish, problem);
+            report.add(Code::PortBlocked, publish, problem);
         }
         for (name, (_, problems)) in &self.blocked {
             for problem in problems {
                 report.add(
-                    "kernel",
+                    Code::PortBlocked,
                     name,
                     format!("not published on this host: {problem}"),
                 );
@@ -421,13 +422,13 @@ impl Egress {
         }
         for router in self.routers.needed().values() {
             if let (Some(network), Some(conflict)) = (&router.needed_by, &router.conflict) {
-                report.add("kernel", &network.name, conflict);
+                report.add(Code::NoEgress, &network.name, conflict);
             }
         }
         for (network, why) in self.routers.problems() {
             let problem = format!("no route out of this host: {why}");
             let is_transient = self.routers.state(network.vni) == RouterState::Creating;
-            report.add_with(is_transient, "kernel", &network.name, problem);
+            report.add_with(is_transient, Code::NoEgress, &network.name, problem);
         }
     }
 

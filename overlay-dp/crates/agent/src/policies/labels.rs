@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_api::findings::Code;
 use overlay_api::policies::{PolicyInfo, PolicyOwner};
 use overlay_cluster::Cluster;
 use overlay_core::format::Format;
@@ -101,7 +102,7 @@ pub(super) fn check_peers(desired: &Desired, cluster: &Cluster, report: &mut Rep
              add --force to the label if that peer isn't always running"
         );
         // The peer may be starting too.
-        report.add_with(true, "config", owner, problem);
+        report.add_with(true, Code::PolicyIneffective, owner, problem);
     }
 }
 

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_api::findings::Code;
 use overlay_cluster::Cluster;
 use overlay_core::model::{Vni, is_same_name};
 use overlay_core::policy::{Policy, PolicyAction, Selector};
@@ -127,21 +128,25 @@ impl Policies {
     pub fn check(&self, desired: &Desired, local: &LocalState, report: &mut Report) {
         for vni in self.differences(desired) {
             let problem = "its policies differ from the cluster state";
-            report.add("tables", network_name(&self.cluster, vni), problem);
+            report.add(Code::TableEntry, network_name(&self.cluster, vni), problem);
         }
         for vni in desired.policies.keys() {
             if self.tables.read().has_unnamed_peers(*vni) {
                 let problem = "some containers' names are unknown here, so policies by name don't \
                                admit them: start the agents that 'overlay-dp host ls' shows as \
                                down";
-                report.add("tables", network_name(&self.cluster, *vni), problem);
+                report.add(
+                    Code::PolicyIncomplete,
+                    network_name(&self.cluster, *vni),
+                    problem,
+                );
             }
         }
         for port in self.tables.read().ports_with_too_many_rules() {
             let problem = "its policies combine too many peers and ports, so they deny everything: \
                            use address ranges and port ranges";
             let name = local.port_at(port).map_or("?", |port| &port.endpoint.name);
-            report.add("tables", name, problem);
+            report.add(Code::PolicyIncomplete, name, problem);
         }
         check_denied_names(desired, report);
         labels::check_peers(desired, &self.cluster, report);
@@ -196,7 +201,7 @@ fn check_denied_names(desired: &Desired, report: &mut Report) {
                     "policy '{name}' does not block this container, because another container on \
                      the network has its name: rename one of them, or deny a service instead"
                 );
-                report.add("config", format!("container {own}"), problem);
+                report.add(Code::PolicyIneffective, format!("container {own}"), problem);
             }
         }
     }

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
+use overlay_api::findings::Code;
+
 use crate::local::ContainerPort;
 use crate::report::Report;
 
@@ -37,7 +39,7 @@ impl ConfigDifferences {
                 let problem = format!(
                     "at its last use, it {difference}: correct it, or create the network anew"
                 );
-                report.add("config", owner, problem);
+                report.add(Code::OptionIneffective, owner, problem);
             }
         }
     }

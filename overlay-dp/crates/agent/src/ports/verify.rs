@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use ipnetwork::IpNetwork;
+use overlay_api::findings::Code;
 use overlay_cluster::Cluster;
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::leases::Surplus;
@@ -111,7 +112,7 @@ fn check_forwarding(ports: &[ContainerPort], report: &mut Report) -> Result<()> 
     {
         let problem = "its containers don't reach the outside: set net.ipv4.ip_forward to 1, \
                        also in /etc/sysctl.d";
-        report.add("kernel", &bridge.ifname, problem);
+        report.add(Code::NoEgress, &bridge.ifname, problem);
     }
     Ok(())
 }
@@ -134,7 +135,7 @@ impl Inspector {
         self.attacher.configs.check(&self.ports, report);
         if let Some(range) = self.attacher.pod_range.get() {
             for problem in range.problems() {
-                report.add("config", "pod subnet", problem);
+                report.add(Code::OptionIneffective, "pod subnet", problem);
             }
         }
         let (cluster, mut broken) = (&self.attacher.cluster, Vec::new());
@@ -149,23 +150,32 @@ impl Inspector {
                 // namespace may go before the port does.
                 let is_transient =
                     port.docker.is_some() || port.open_container(host).await.is_err();
-                report.add_with(is_transient, "kernel", &port.endpoint.name, problem);
+                report.add_with(
+                    is_transient,
+                    Code::ContainerInterface,
+                    &port.endpoint.name,
+                    problem,
+                );
                 broken.push(port);
             } else if self.uplink_uses_xdp
                 && let Ok(Some(wrong)) =
                     self.attacher.wrong_offload(&port, self.ports_use_xdp).await
             {
                 // The agent restores it within moments.
-                report.add_with(true, "kernel", &port.endpoint.name, wrong.problem());
+                report.add_with(
+                    true,
+                    Code::ContainerInterface,
+                    &port.endpoint.name,
+                    wrong.problem(),
+                );
             }
         }
         for name in self.attacher.orphans(host).await? {
-            report.add("kernel", name, "a leftover interface of overlay-dp");
-        }
-        if let Some(pods) = self.attacher.pods.get() {
-            for problem in pods.problems() {
-                report.add("kernel", "network policies", problem);
-            }
+            report.add(
+                Code::OwnInterface,
+                name,
+                "a leftover interface of overlay-dp",
+            );
         }
         Ok(broken)
     }
@@ -175,7 +185,7 @@ impl Inspector {
         let me = cluster.me().id;
         for port in &self.ports {
             if let Err(fault) = cluster.state(|state| state.check(me, &port.endpoint)) {
-                report.add("facts", &port.endpoint.name, fault.to_string());
+                report.add(Code::Lease, &port.endpoint.name, fault.to_string());
             }
         }
         // During a conflict of histories nothing is returned, and that is reported instead.
@@ -186,11 +196,16 @@ impl Inspector {
         for Surplus { vni, offsets, macs } in unused {
             let problem =
                 format!("leased to this host but unused: {offsets} addresses, {macs} MACs");
-            report.add_with(is_returning, "facts", network_name(cluster, vni), problem);
+            report.add_with(
+                is_returning,
+                Code::Lease,
+                network_name(cluster, vni),
+                problem,
+            );
         }
         for (vni, offset) in addresses.lost() {
             let problem = format!("address {offset} is in use here, but leased to another host");
-            report.add("facts", network_name(cluster, vni), problem);
+            report.add(Code::Lease, network_name(cluster, vni), problem);
         }
     }
 
@@ -202,10 +217,14 @@ impl Inspector {
                 Some(_) => "announced differently to other hosts",
                 None => "not announced to other hosts",
             };
-            report.add("gossip", &endpoint.name, problem);
+            report.add(Code::NotAnnounced, &endpoint.name, problem);
         }
         for (_, name) in announced.keys() {
-            report.add("gossip", name, "announced to other hosts, but not here");
+            report.add(
+                Code::NotAnnounced,
+                name,
+                "announced to other hosts, but not here",
+            );
         }
     }
 }

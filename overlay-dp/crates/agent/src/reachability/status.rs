@@ -1,5 +1,6 @@
 //! All that is known about a peer at one moment, and the faults that follow from it.
 
+use overlay_api::findings::Code;
 use overlay_api::{DataPath, PathInfo, PathKind};
 use overlay_cluster::{Member, MemberState};
 use overlay_core::model::Host;
@@ -80,6 +81,49 @@ impl PeerStatus {
             }
             _ => return None,
         })
+    }
+
+    /// Describes an agent that is down, and a path that keeps losing packets. Every host would say the
+    /// same of a dead one, so only a manager does.
+    pub fn condition(&self, is_manager: bool) -> Option<(Code, String)> {
+        let Host {
+            vtep, gossip_port, ..
+        } = self.host;
+        let answers = self
+            .probes
+            .filter(|probes| probes.path == DataPath::Answers);
+        match (self.agent, answers) {
+            // A path through NAT needs the agent.
+            (MemberState::Down, Some(_)) if self.nat_path.is_none() => Some((
+                Code::AgentSilent,
+                format!(
+                    "it answers on the data path, but not in gossip: start its agent, or open UDP \
+                     port {gossip_port} between the hosts"
+                ),
+            )),
+            (MemberState::Down, _) => is_manager.then(|| {
+                let problem = "it is down: start it, or if it is gone, see 'overlay-dp host rm'";
+                (Code::HostDown, problem.to_owned())
+            }),
+            (
+                _,
+                Some(Report {
+                    is_lossy: true,
+                    lost,
+                    probes,
+                    ..
+                }),
+            ) => {
+                let path = match &self.nat_path {
+                    Some(path) => format!("its path ({})", path.way()),
+                    None => format!("the links and firewalls on the way to {vtep}"),
+                };
+                let problem =
+                    format!("{lost} of the last {probes} probes to it were lost: check {path}");
+                Some((Code::PacketLoss, problem))
+            }
+            _ => None,
+        }
     }
 
     /// Names the direction and the remedy if ESP packets between `me` and a live peer are lost.

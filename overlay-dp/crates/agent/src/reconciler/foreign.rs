@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use anyhow::Result;
 use ipnetwork::IpNetwork;
 use overlay_api::Instance;
+use overlay_api::findings::Code;
 use overlay_cluster::Cluster;
 use overlay_core::model::covers;
 use overlay_host::{ConfigEntry, IpConfig, Netlink, ip_configs};
@@ -96,7 +97,7 @@ impl ExpectedConfig {
     pub async fn check(&self, host: &Netlink, report: &mut Report) -> Result<()> {
         for entry in self.find_foreign(host, None).await? {
             let problem = format!("another program has added {}: {REMEDY}", entry.config);
-            report.add("kernel", entry.ifname, problem);
+            report.add(Code::ForeignConfig, entry.ifname, problem);
         }
         Ok(())
     }

@@ -12,6 +12,7 @@ mod restore;
 use std::collections::BTreeSet;
 
 use overlay_api::Instance;
+use overlay_api::findings::Code;
 use overlay_cluster::{Cluster, Event};
 use overlay_core::cluster_state::{ClusterState, Version};
 use overlay_core::model::Network;
@@ -252,15 +253,10 @@ impl Reconciler {
         let services = missed.services.iter().map(|it| it.key.clone());
         let routers = missed.routers.iter().map(|it| format!("VNI {}", it.key));
         for subject in ports.chain(services).chain(routers) {
-            report.add("tables", subject, "a change has not been applied");
+            report.add(Code::TableEntry, subject, "a change has not been applied");
         }
         parts.services.check(&desired, report);
         parts.policies.check(&desired, parts.ports.state(), report);
-        for (subject, problem) in policies::label_problems(&desired, &self.cluster) {
-            // A container that starts may wait for its labels.
-            let is_pending = desired.ports.values().any(|it| it.port.labels.is_pending);
-            report.add_with(is_pending, "config", subject, problem);
-        }
         policies::check_queries(
             &desired,
             &parts.datapath.tables().read(),
@@ -281,7 +277,7 @@ impl Reconciler {
                 let problem = format!(
                     "hosts can't connect to this network, because {why}: remove it from 'attach --connect'"
                 );
-                report.add("config", name, problem);
+                report.add(Code::OptionIneffective, name, problem);
             }
         }
     }

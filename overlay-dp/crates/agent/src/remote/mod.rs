@@ -14,6 +14,7 @@ use std::time::Duration;
 use anyhow::Result;
 use futures_util::FutureExt as _;
 use overlay_api::Instance;
+use overlay_api::findings::Code;
 use overlay_cluster::{Announcements, Cluster, Event};
 use overlay_common::layout::{FdbEntry, FdbKey};
 use overlay_common::wire::{Ip16, ip16};
@@ -99,7 +100,7 @@ impl Remote {
     /// Reports a journal that is incomplete.
     pub fn check(&self, report: &mut Report) {
         if let Some(problem) = self.journal.problem() {
-            report.add("tables", "other hosts' endpoints", problem);
+            report.add(Code::StateNotSaved, "other hosts' endpoints", problem);
         }
     }
 

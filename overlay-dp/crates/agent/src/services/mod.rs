@@ -6,6 +6,7 @@ mod health;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use overlay_api::findings::Code;
 use overlay_bpf::Redispatch;
 use overlay_core::model::{MacAddr, Vni};
 use overlay_core::tables::{PortTasks, PublishedAt, VipRow};
@@ -110,14 +111,18 @@ impl Services {
             .chain(missing.keys())
             .map(|(_, name, _)| name);
         for name in names.collect::<BTreeSet<_>>() {
-            report.add("tables", name, "its VIP differs from the cluster state");
+            report.add(
+                Code::TableEntry,
+                name,
+                "its VIP differs from the cluster state",
+            );
         }
         for ((_, at), name, _) in self.port_differences(desired) {
             let problem = format!(
                 "the tasks behind its port {} differ from the ready ones",
                 at.host_port
             );
-            report.add("tables", name, problem);
+            report.add(Code::TableEntry, name, problem);
         }
     }
 

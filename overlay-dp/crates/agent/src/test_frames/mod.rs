@@ -18,6 +18,7 @@ use std::time::Duration;
 use anyhow::Result;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
+use overlay_api::findings::Code;
 use overlay_cluster::Cluster;
 use overlay_common::wire::ip16;
 use overlay_core::model::{Endpoint, Host, MacAddr, is_path_addr};
@@ -102,7 +103,11 @@ impl FrameTest {
             let links = links(host).await?;
             for (port, loss) in losses {
                 let remedy = remedy(&self.hooks.earlier_programs(port.ifindex(), &links));
-                report.add("frames", &port.endpoint.name, format!("{loss}: {remedy}"));
+                report.add(
+                    Code::FramesLost,
+                    &port.endpoint.name,
+                    format!("{loss}: {remedy}"),
+                );
             }
         }
         Ok(report)

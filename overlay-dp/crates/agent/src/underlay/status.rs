@@ -129,11 +129,6 @@ impl Underlay {
             .collect()
     }
 
-    /// Why this host is cut off behind its NAT, if it is.
-    pub fn relay_problem(&self) -> Option<String> {
-        self.peers.relay_problem()
-    }
-
     fn peers_by_vtep(&self) -> HashMap<IpAddr, PeerStatus> {
         let peers = self.peers.statuses().into_iter();
         peers.map(|peer| (peer.host.vtep, peer)).collect()

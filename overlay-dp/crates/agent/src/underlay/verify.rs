@@ -4,10 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
+use overlay_api::DataPath;
+use overlay_api::findings::{Code, Finding};
 use overlay_cluster::{Cluster, MemberState};
 use overlay_common::wire::{Ip16, ip16};
 use overlay_core::model::{Encryption, HostId, MacAddr, Vni};
 use overlay_core::tables::Origin;
+use overlay_host::Uplink;
 
 use super::Underlay;
 use super::ipsec::PAST_IPSEC;
@@ -15,58 +18,81 @@ use crate::datapath::SharedTables;
 use crate::report::Report;
 
 impl Underlay {
-    /// Checks whether the VTEPs of all live hosts can be reached, and whether IPsec would encrypt
-    /// what goes there. See [`Underlay::on_tick`] for `sends_in_clear`.
+    /// Reports what is known about the uplink and the paths to other hosts. See [`Underlay::on_tick`] for
+    /// `sends_in_clear`.
     pub fn check(&self, sends_in_clear: bool, report: &mut Report) {
-        let peers = self.peers.statuses();
+        let (me, peers) = (self.cluster.me(), self.peers.statuses());
         let alive = peers.iter().filter(|peer| peer.is_alive());
         let alive: HashSet<IpAddr> = alive.map(|peer| peer.host.vtep).collect();
-        if let Some(problem) = &self.hook_problem {
-            report.add("underlay", "hooks", problem);
+        if let Some(problem) = &self.watch.problem {
+            report.add(Code::UplinkProblem, &self.uplink.name, problem);
         }
-        for problem in self
-            .cluster
-            .paths()
-            .problems()
-            .into_iter()
-            .chain(self.relay_problem())
-        {
-            report.add("underlay", "NAT traversal", problem);
+        if let Some(problem) = &self.hook_problem {
+            report.add(Code::HookFailed, "hooks", problem);
+        }
+        for problem in self.cluster.paths().problems() {
+            report.add(Code::NatTraversal, "NAT traversal", problem);
+        }
+        if let Some(problem) = self.peers.relay_problem() {
+            report.push(Finding::new(Code::NatTraversal, "NAT traversal", problem).about(me.id));
         }
         let problems: HashMap<IpAddr, &str> = self.next_hops.problems().collect();
         for peer in &peers {
             if let Some(problem) = problems.get(&peer.host.vtep) {
-                report.add("underlay", &peer.host.name, *problem);
+                report.add_host(Code::NoNextHop, &peer.host, *problem);
+            }
+            if let Some((code, problem)) = peer.condition(me.manager) {
+                report.add_host(code, &peer.host, problem);
             }
         }
         for (host, problem) in self.silent_data_paths() {
-            if !problems.contains_key(&host.vtep) {
-                report.add("underlay", &host.name, problem);
-            }
+            report.add_host(Code::DataPathSilent, &host, problem);
         }
+        self.check_path_mtus(report);
         for vtep in self.past_ipsec(sends_in_clear) {
-            report.add("underlay", vtep, PAST_IPSEC);
+            report.add(Code::IpsecBypassed, vtep, PAST_IPSEC);
         }
         let encrypts_all = self.cluster.state(|state| state.encrypts_all());
         for network in self.cluster.networks() {
             if network.encryption().is_mixed() {
                 let problem = "its switch to encryption is not complete, so it accepts frames in \
                                the clear: run 'overlay-dp network update --encrypted' again";
-                report.add("underlay", &network.name, problem);
+                report.add(Code::EncryptionIncomplete, &network.name, problem);
             } else if encrypts_all && network.encryption() != Encryption::On {
                 let problem =
                     "it is not encrypted yet: run 'overlay-dp cluster encryption on' again";
-                report.add("underlay", &network.name, problem);
+                report.add(Code::EncryptionIncomplete, &network.name, problem);
             }
         }
         for vtep in self.tables.read().vteps() {
             let is_told = problems.contains_key(&vtep.ip);
             if vtep.next_hop.is_none() && alive.contains(&vtep.ip) && !is_told {
                 report.add(
-                    "underlay",
+                    Code::NoNextHop,
                     vtep.ip,
                     "no next hop to the VTEP of a live host",
                 );
+            }
+        }
+    }
+
+    /// Containers' traffic adapts to a narrow path, but the hosts' own connections may not.
+    fn check_path_mtus(&self, report: &mut Report) {
+        let Uplink { name, mtu, .. } = &self.uplink;
+        // Paths through NAT have their own MTU.
+        let direct = self.vteps().into_iter().filter(|vtep| {
+            vtep.path.is_none()
+                && vtep.data_path == DataPath::Answers
+                && vtep.interface.as_ref() == Some(name)
+        });
+        for vtep in direct {
+            if let Some((host, narrow)) = vtep.host.zip(vtep.path_mtu.filter(|own| own < mtu)) {
+                let problem = format!(
+                    "the path to {} has an MTU of {narrow}, but {name} has {mtu}: if the hosts' own \
+                     connections stall, such as Swarm's, lower the interface's MTU",
+                    vtep.host_name
+                );
+                report.push(Finding::new(Code::SmallMtu, vtep.host_name, problem).about(host));
             }
         }
     }
@@ -91,7 +117,11 @@ fn check_gossip(cluster: &Cluster, silent: &HashSet<Ip16>, report: &mut Report) 
     for member in cluster.members() {
         let alive = member.state == MemberState::Alive;
         if member.neighbour && alive && member.rtt.is_none() {
-            report.add("gossip", &member.host.name, "alive, but not connected");
+            report.add(
+                Code::GossipIncomplete,
+                &member.host.name,
+                "alive, but not connected",
+            );
         }
     }
     for network in cluster.networks() {
@@ -102,7 +132,7 @@ fn check_gossip(cluster: &Cluster, silent: &HashSet<Ip16>, report: &mut Report) 
                     "{} has not announced its endpoints there",
                     host_name(cluster, host)
                 );
-                report.add("gossip", &network.name, problem);
+                report.add(Code::GossipIncomplete, &network.name, problem);
             }
         }
         let mut macs: BTreeMap<MacAddr, (HostId, String)> = BTreeMap::new();
@@ -116,7 +146,7 @@ fn check_gossip(cluster: &Cluster, silent: &HashSet<Ip16>, report: &mut Report) 
             let same_mac = macs.insert(endpoint.mac, owner.clone());
             for (other, name) in others.chain(same_mac) {
                 report.add(
-                    "gossip",
+                    Code::DuplicateAddress,
                     format!("{} on {}", endpoint.name, host_name(cluster, host)),
                     format!("has the address of {name} on {}", host_name(cluster, other)),
                 );
@@ -140,10 +170,10 @@ fn check_tables(cluster: &Cluster, tables: &SharedTables, report: &mut Report) {
         .collect();
     let wanted: BTreeSet<IpAddr> = members.values().copied().collect();
     for vtep in wanted.difference(&known) {
-        report.add("tables", vtep, "a host's VTEP is missing");
+        report.add(Code::TableEntry, vtep, "a host's VTEP is missing");
     }
     for vtep in known.difference(&wanted) {
-        report.add("tables", vtep, "a VTEP of no host of the cluster");
+        report.add(Code::TableEntry, vtep, "a VTEP of no host of the cluster");
     }
     let mut rows: BTreeSet<(Vni, MacAddr, IpAddr)> = tables
         .read()
@@ -156,13 +186,17 @@ fn check_tables(cluster: &Cluster, tables: &SharedTables, report: &mut Report) {
     let networks = cluster.networks();
     for network in tables.read().networks() {
         if !networks.iter().any(|agreed| agreed.vni == network.vni) {
-            report.add("tables", &network.name, "the network no longer exists");
+            report.add(
+                Code::TableEntry,
+                &network.name,
+                "the network no longer exists",
+            );
         }
     }
     for network in networks {
         if tables.read().network(network.vni) != Some(&network) {
             report.add(
-                "tables",
+                Code::TableEntry,
                 &network.name,
                 "the network differs from the cluster state",
             );
@@ -172,13 +206,17 @@ fn check_tables(cluster: &Cluster, tables: &SharedTables, report: &mut Report) {
                 continue;
             };
             if !rows.remove(&(network.vni, endpoint.mac, *vtep)) {
-                report.add("tables", &endpoint.name, format!("missing behind {vtep}"));
+                report.add(
+                    Code::TableEntry,
+                    &endpoint.name,
+                    format!("missing behind {vtep}"),
+                );
             }
         }
     }
     for (vni, mac, vtep) in rows {
         let problem = format!("listed behind {vtep}, which no longer has it (VNI {vni})");
-        report.add("tables", mac, problem);
+        report.add(Code::TableEntry, mac, problem);
     }
 }
 

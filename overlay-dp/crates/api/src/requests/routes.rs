@@ -17,6 +17,7 @@ const V0_3: Release = Release(0, 3, 0);
 const V0_4: Release = Release(0, 4, 0);
 const V0_6: Release = Release(0, 6, 0);
 const V0_7: Release = Release(0, 7, 0);
+const V0_8: Release = Release(0, 8, 0);
 
 /// See [`CreateQuery`](crate::CreateQuery).
 const IF_NOT_EXISTS: Addition = choice(V0_4, "?if_not_exists");
@@ -31,6 +32,7 @@ pub(super) const ROUTES: &[Route] = &[
     route(V0_7, "POST /v1/paths/check", "encrypted"),
     route(V0_1, "POST /v1/detach", "force"),
     route(V0_1, "POST /v1/verify", "repair"),
+    route(V0_8, "POST /v1/findings", ""),
     route(V0_3, "POST /v1/monitor", "after"),
     route(V0_7, "POST /v1/cluster/verify", "repair"),
     route(V0_7, "POST /v1/hosts/{host}/monitor", "after"),
@@ -39,7 +41,12 @@ pub(super) const ROUTES: &[Route] = &[
         V0_1,
         "POST /v1/trace",
         "from to network protocol protocol=icmp protocol=tcp protocol=udp port size",
-    ),
+    )
+    .with(&[hint(
+        V0_8,
+        "connect connect=cluster connect=anywhere",
+        "null",
+    )]),
     route(V0_2, "POST /v1/datapath/try", "hook hook=xdp hook=tcx"),
     route(
         V0_2,

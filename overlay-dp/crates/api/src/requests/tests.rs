@@ -207,6 +207,9 @@ fn the_listed_defaults_are_the_real_ones() {
             "POST /v1/ingress/check" => complete::<crate::ingress::IngressCheck>(
                 json!({"to": "docker", "subnet": "10.0.1.0/24", "ports": []}),
             ),
+            "POST /v1/trace" => complete::<TraceRequest>(
+                json!({"from": "a", "to": "b", "protocol": "tcp", "port": 80}),
+            ),
             line => panic!("{line} is missing here"),
         };
         let request = Outgoing::to(Some(route), &Uri::default(), Some(body));

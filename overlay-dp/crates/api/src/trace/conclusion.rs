@@ -1,6 +1,6 @@
 //! Sums a trace up in one sentence.
 
-use super::{Step, Trace};
+use super::{Connection, NO_LISTENER, NOTE, Step, Trace};
 
 /// The most paths that the sentence names.
 const MAX_NAMED: usize = 3;
@@ -13,15 +13,37 @@ impl Trace {
             .chain(self.paths.iter().flat_map(|path| &path.problem))
     }
 
-    /// Derives [`Trace::arrives`] and [`Trace::conclusion`] from the steps and paths.
+    /// Derives [`Trace::arrives`] and [`Trace::conclusion`] from the steps, the paths and the real connection.
     pub fn conclude(&mut self) {
-        let arrives = self.all_steps().all(|step| step.good);
-        (self.arrives, self.conclusion) = (arrives, self.sentence());
+        let passes = self.all_steps().all(|step| step.good);
+        let is_explained = Step::worst(self.all_steps().filter(|step| step.at != NOTE)).is_some();
+        (self.arrives, self.conclusion) = match &self.connection {
+            Some(Connection::Failed {
+                error,
+                last_seen,
+                refused,
+            }) if !is_explained => (
+                *refused,
+                format!(
+                    "The checks found nothing in its way, but a real connection fails, because {error}: {last_seen}."
+                ),
+            ),
+            Some(Connection::Established) if self.steps.iter().any(|step| !step.good) => (
+                passes,
+                format!(
+                    "{} A real connection has succeeded all the same.",
+                    self.sentence()
+                ),
+            ),
+            _ => (passes, self.sentence()),
+        };
     }
 
     fn sentence(&self) -> String {
+        let is_proven = self.connection == Some(Connection::Established);
         let Some(worst) = Step::worst(self.all_steps()) else {
-            let is_complete = self.steps.iter().all(|step| step.unchecked.is_empty())
+            let is_complete = (is_proven
+                || self.steps.iter().all(|step| step.unchecked.is_empty()))
                 && self.paths.iter().all(|path| path.skipped.is_none());
             return if is_complete {
                 "It arrives."
@@ -38,10 +60,9 @@ impl Trace {
         let blamed = earlier
             .filter(|_| ["neighbour", "route", "host"].contains(&&*worst.at))
             .unwrap_or(worst);
-        let is_followed = self
-            .steps
-            .last()
-            .is_some_and(|last| last.unchecked.is_empty());
+        let last = self.steps.iter().rfind(|step| step.at != NOTE);
+        let is_followed = is_proven || last.is_some_and(|last| last.unchecked.is_empty());
+        let has_failed = matches!(self.connection, Some(Connection::Failed { .. }));
         let passes = if is_followed {
             "It arrives"
         } else {
@@ -52,8 +73,11 @@ impl Trace {
             String::from_iter(blamed.advice.iter().map(|advice| format!(": {advice}"))),
         );
         match (worst.good, self.affected_paths(worst.good)) {
+            (true, None) if has_failed && !is_followed => {
+                format!("A real connection fails, because {cause}{remedy}.")
+            }
             (true, None) => format!("{passes}, but {cause}{remedy}."),
-            (true, Some(paths)) if worst.at == "socket" => format!(
+            (true, Some(paths)) if worst.says.starts_with(NO_LISTENER) => format!(
                 "{passes}, but connections {paths} are not accepted, because {cause}{remedy}. \
                  Redispatch, where it applies, gives them to another task."
             ),
@@ -97,9 +121,62 @@ mod tests {
     use crate::trace::Path;
 
     #[test]
+    fn the_real_connection_has_the_last_word() {
+        let fine = Step::new("host1", "socket", true, "listens");
+        let failed = |refused| Connection::Failed {
+            error: "E".to_owned(),
+            last_seen: "L".to_owned(),
+            refused,
+        };
+        let unexplained =
+            "The checks found nothing in its way, but a real connection fails, because E: L.";
+        for (step, connection, arrives, expected) in [
+            (fine.clone(), failed(false), false, unexplained),
+            (fine.clone(), failed(true), true, unexplained),
+            (
+                Step::new("host1", NOTE, true, "").cause("C"),
+                failed(false),
+                false,
+                unexplained,
+            ),
+            (
+                fine.clone().cause("C"),
+                failed(false),
+                true,
+                "It arrives, but C.",
+            ),
+            (
+                fine.clone().cause("C").unchecked("the rest"),
+                failed(false),
+                true,
+                "A real connection fails, because C.",
+            ),
+            (
+                fine.unchecked("the rest"),
+                Connection::Established,
+                true,
+                "It arrives.",
+            ),
+            (
+                Step::new("host1", "port", false, "").cause("C"),
+                Connection::Established,
+                false,
+                "It does not arrive, because C. A real connection has succeeded all the same.",
+            ),
+        ] {
+            let mut trace = Trace::new(String::new(), vec![step], Vec::new());
+            trace.connection = Some(connection);
+            trace.conclude();
+            assert_eq!((trace.arrives, &*trace.conclusion), (arrives, expected));
+        }
+    }
+
+    #[test]
     fn the_sentence_names_the_worst_problem_and_only_the_paths_that_differ() {
         let fine = Step::new("host1", "socket", true, "listens");
-        let deaf = fine.clone().cause("nothing listens").advice("start it");
+        let deaf = Step::new("host1", "socket", true, NO_LISTENER)
+            .cause("nothing listens")
+            .advice("start it");
         let lost = Step::new("host2", "port", false, "it is down");
         for (ends, arrives, expected) in [
             ([&fine, &fine], true, "It arrives."),

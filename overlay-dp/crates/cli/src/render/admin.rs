@@ -2,8 +2,8 @@
 
 use std::time::SystemTime;
 
-use overlay_api::admin::Finding;
 use overlay_api::admin::{ClusterInfo, HostDetail, HostInfo};
+use overlay_api::findings::Finding;
 use time::OffsetDateTime;
 
 use super::{containers, list, table, vtep_address};

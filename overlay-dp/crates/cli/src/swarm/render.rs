@@ -8,7 +8,7 @@ use crate::render::{list, table};
 use crate::visible::visible;
 
 /// The most findings that are shown for a node.
-const MAX_FINDINGS: usize = 4;
+const MAX_FINDINGS: usize = 6;
 
 /// Prints the result of `swarm status`.
 ///
@@ -86,16 +86,15 @@ fn describe_status(status: &SwarmStatus) -> String {
 
 /// Shows a finding that several nodes have only once.
 fn findings(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
-    let mut all = Vec::<(&str, Vec<&str>)>::new();
+    let mut all = Vec::<(String, Vec<&str>)>::new();
     for node in nodes {
-        let more = (node.findings.len() > MAX_FINDINGS).then_some("--json has further findings");
-        for text in node
-            .findings
-            .iter()
-            .take(MAX_FINDINGS)
-            .map(String::as_str)
-            .chain(more)
-        {
+        let warnings = node.warnings.iter().map(|text| format!("warning: {text}"));
+        let mut own = Vec::from_iter(node.findings.iter().cloned().chain(warnings));
+        if own.len() > MAX_FINDINGS {
+            own.truncate(MAX_FINDINGS);
+            own.push("--json has further findings".to_owned());
+        }
+        for text in own {
             match all.iter_mut().find(|(known, _)| *known == text) {
                 Some((_, names)) => names.push(&node.name),
                 None => all.push((text, vec![&node.name])),

@@ -36,6 +36,7 @@ use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::verdict::Way;
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, Mac, OUTER_V4_LEN};
 
+use crate::model::ip_addr;
 use crate::tables::{MapUpdate, Tables};
 use announce::Announcer;
 use emit::Sink;
@@ -81,6 +82,9 @@ pub trait Output {
     /// Containers have been told that a floating address is at `mac`. Pass this on to
     /// [`Tables::neighbour_seen`].
     fn announced(&mut self, _address: NeighbourKey, _mac: Mac) {}
+
+    /// The container behind this port has asked for an address of its network that nobody has.
+    fn unanswered(&mut self, _ifindex: u32, _address: NeighbourKey) {}
 
     /// A frame, or one copy of it, was dropped.
     fn drop(&mut self, reason: DropReason);
@@ -136,7 +140,7 @@ impl SlowPath {
             if ended {
                 self.handle(tables, kept.frame(), now, out);
             } else {
-                given_up(&kept, out);
+                given_up(tables, &kept, out);
             }
         }
     }
@@ -182,9 +186,9 @@ impl SlowPath {
         self.snooper.revision()
     }
 
-    fn keep(&mut self, kept: PendingFrame, out: &mut impl Output) {
+    fn keep(&mut self, tables: &Tables, kept: PendingFrame, out: &mut impl Output) {
         if let Some(kept) = self.waiting.keep(kept) {
-            given_up(&kept, out);
+            given_up(tables, &kept, out);
         }
     }
 
@@ -215,7 +219,7 @@ impl SlowPath {
                         FrameSource::Port(marker.ifindex),
                     );
                     if let Some(kept) = PendingFrame::new(lack, sender, frame, now) {
-                        self.keep(kept, out);
+                        self.keep(tables, kept, out);
                     }
                 }
                 Ok(())
@@ -236,7 +240,7 @@ impl SlowPath {
                     let (source, vtep) = from.source();
                     let (lack, sender) = (MissingEntry::Source(source), FrameSource::Vtep(vtep));
                     if let Some(kept) = PendingFrame::new(lack, sender, frame, now) {
-                        self.keep(kept, out);
+                        self.keep(tables, kept, out);
                         return Ok(());
                     }
                 }
@@ -255,8 +259,17 @@ impl SlowPath {
 }
 
 /// The missing entry didn't come in time. A neighbour request is not lost: it has also been flooded.
-fn given_up(kept: &PendingFrame, out: &mut impl Output) {
-    if matches!(kept.lack, MissingEntry::Source(_)) {
-        out.drop_frame(DropReason::UnknownSource, kept.frame());
+fn given_up(tables: &Tables, kept: &PendingFrame, out: &mut impl Output) {
+    match (kept.lack, kept.sender) {
+        (MissingEntry::Source(_), _) => out.drop_frame(DropReason::UnknownSource, kept.frame()),
+        (MissingEntry::Neighbour(address), FrameSource::Port(ifindex)) => {
+            let network = tables.active_network(address.vni());
+            let is_near = network.and_then(|network| network.offset_of(ip_addr(&address.ip())));
+            // Behind a static VTEP, a machine that we don't know may have answered.
+            if is_near.is_some() && tables.static_vteps(address.vni()).next().is_none() {
+                out.unanswered(ifindex, address);
+            }
+        }
+        (MissingEntry::Neighbour(_), FrameSource::Vtep(_)) => {}
     }
 }

@@ -50,7 +50,7 @@ pub(super) enum FrameSource {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingFrame {
     pub lack: MissingEntry,
-    sender: FrameSource,
+    pub sender: FrameSource,
     until: Duration,
     len: usize,
     bytes: [u8; LARGEST],

@@ -24,6 +24,7 @@ mod swarm;
 mod tasks;
 mod types;
 
+use overlay_api::findings::{Code, Finding};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
@@ -34,7 +35,7 @@ use swarm::SwarmSchedule;
 use tasks::TaskWatch;
 pub use types::*;
 
-pub use problem::SwarmProblem;
+pub(crate) use problem::swarm_finding;
 
 /// How often everything is compared with Docker's lists.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
@@ -143,17 +144,17 @@ impl Model {
     }
 
     /// What is wrong, including the jobs that keep failing.
-    pub fn problems(&self, now: Instant) -> Vec<SwarmProblem> {
+    pub fn problems(&self, now: Instant) -> Vec<Finding> {
         let failures = self.jobs.failures().iter();
         let failures = failures.filter_map(|(job, failure)| match job {
-            Job::Plugin => Some(SwarmProblem::fault(failure.error.clone())),
-            Job::ReadTasks if now >= failure.since + REPORT_AFTER => Some(SwarmProblem::fault(format!(
+            Job::Plugin => Some(swarm_finding(Code::PluginFailed, failure.error.clone())),
+            Job::ReadTasks if now >= failure.since + REPORT_AFTER => Some(swarm_finding(Code::TasksUnreadable, format!(
                 "{}, so updates lose requests, and new ports may lead to old tasks: give the agent the \
                  host's process namespace and dockerd's own socket, or upgrade overlay-dp",
                 failure.error
             ))),
             _ => (now >= failure.since + REPORT_AFTER).then(|| {
-                SwarmProblem::warning(format!("{} (the agent keeps trying)", failure.error))
+                swarm_finding(Code::DockerRequest, format!("{} (the agent keeps trying)", failure.error))
             }),
         });
         let all = self.swarm.problems().cloned().chain(failures);

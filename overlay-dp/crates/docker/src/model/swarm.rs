@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use overlay_api::findings::Finding;
 use overlay_core::backoff::Backoff;
 
 use super::jobs::Jobs;
 use super::{ClusterView, Job, Work};
-use crate::model::SwarmProblem;
 
 /// The delays between reconciliations, starting over with each event. Docker reports some changes
 /// before they are complete.
@@ -39,9 +39,9 @@ pub struct SwarmSchedule {
     changed: BTreeSet<String>,
     /// When to copy all services, unless that is due already.
     next_full_copy: Option<Instant>,
-    problems: Vec<SwarmProblem>,
+    problems: Vec<Finding>,
     /// The result of the last comparison of nodes and hosts.
-    pub node_problems: Vec<SwarmProblem>,
+    pub node_problems: Vec<Finding>,
 }
 
 impl SwarmSchedule {
@@ -53,7 +53,7 @@ impl SwarmSchedule {
         self.is_manager
     }
 
-    pub fn problems(&self) -> impl Iterator<Item = &SwarmProblem> {
+    pub fn problems(&self) -> impl Iterator<Item = &Finding> {
         self.problems
             .iter()
             .chain(self.node_problems.iter().filter(|_| self.is_manager))
@@ -115,7 +115,7 @@ impl SwarmSchedule {
         &mut self,
         is_member: bool,
         is_manager: bool,
-        problems: Vec<SwarmProblem>,
+        problems: Vec<Finding>,
         jobs: &mut Jobs,
         now: Instant,
     ) {

@@ -8,12 +8,13 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_agent::SwarmTask;
+use overlay_api::findings::{Code, Finding};
 
 use super::endpoints::{Endpoint, State};
 use super::readiness::{self, Assignment, HANDOVER};
 use super::{Job, Model, REPORT_AFTER, Work};
 use crate::client::worker::AssignedTask;
-use crate::model::SwarmProblem;
+use crate::model::swarm_finding;
 
 /// When the file is read once more after a write. The commit may have followed with the same modification time.
 const REREAD_DELAY: Duration = Duration::from_millis(200);
@@ -217,11 +218,11 @@ impl Model {
         self.advance_where(|endpoint| endpoint.attachment.is_swarm, now);
     }
 
-    pub(super) fn task_problems(&self, now: Instant) -> impl Iterator<Item = SwarmProblem> {
+    pub(super) fn task_problems(&self, now: Instant) -> impl Iterator<Item = Finding> {
         self.endpoints.values().filter_map(move |endpoint| {
             let service = endpoint.running().and(endpoint.service())?;
             (endpoint.state == State::Joined && now >= endpoint.since + REPORT_AFTER).then(|| {
-                SwarmProblem::fault(format!(
+                swarm_finding(Code::TaskBlocked, format!(
                     "a task of '{service}' is blocked until its service's labels reach this node: \
                      start overlay-dp on a manager of the swarm"
                 ))

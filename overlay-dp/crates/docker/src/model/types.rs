@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use overlay_agent::{Bridge, Labels, SwarmTask};
 use overlay_api::Publish;
+use overlay_api::findings::Finding;
 use overlay_core::model::{Ingress, SwarmService, Vni};
 
 use super::GatewayBridge;
 use crate::client::worker::AssignedTask;
-use crate::model::SwarmProblem;
 
 /// Something that has happened. Strings are Docker's ids, unless they are called names.
 #[derive(Debug)]
@@ -158,7 +158,7 @@ pub enum Outcome {
     /// The services whose copies may change without an event.
     Unsettled(BTreeSet<String>),
     /// What is wrong with Swarm's nodes.
-    Nodes(Vec<SwarmProblem>),
+    Nodes(Vec<Finding>),
     Announced(Vec<(String, SwarmTask)>),
     /// The recorded networks, and the addresses without an endpoint.
     Swept {
@@ -168,7 +168,7 @@ pub enum Outcome {
     Swarm {
         is_member: bool,
         is_manager: bool,
-        problems: Vec<SwarmProblem>,
+        problems: Vec<Finding>,
     },
 }
 

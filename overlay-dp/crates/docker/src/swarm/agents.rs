@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use futures_util::future::join_all;
+use overlay_api::findings::{Code, Finding};
 use overlay_core::model::{Host, HostId};
 
 use super::membership::{self, Hosts, host_of};
-use super::{Swarm, SwarmProblem};
+use super::{Swarm, swarm_finding};
 use crate::client::{Node, UNMANAGED};
 use crate::installation::{NAME, Roster, Settings, install_command, service};
 
@@ -42,8 +43,9 @@ impl Swarm {
             service::read(client).await?,
             membership::hosts(cluster),
         );
-        self.agent
-            .set_down_nodes(down_hosts(&nodes, &hosts.all, &settings.roster));
+        let hosts_where = |holds| hosts_where(&nodes, &hosts.all, &settings.roster, holds);
+        self.agent.set_down_nodes(hosts_where(|node| node.is_down));
+        *self.drained_hosts.lock() = hosts_where(is_drained_worker);
         let installation = Installation {
             image: service::image(service.as_ref(), settings.installed.as_ref()),
             has_service: service.is_some(),
@@ -55,20 +57,23 @@ impl Swarm {
         }
         let mut problems = Vec::new();
         for (node, lack) in lacking(&nodes, &hosts, &settings.roster) {
-            problems.push(installation.describe(node, lack, failures.remove(&node.id)));
+            let host = host_of_node(node, &hosts.all, &settings.roster);
+            let finding = installation.describe(node, lack, failures.remove(&node.id));
+            problems.push(Finding { host, ..finding });
         }
         problems.extend(nodes.iter().filter_map(|node| {
             let failure = failures.get(&node.id)?;
-            Some(SwarmProblem::fault(format!(
-                "the service '{NAME}' fails on node '{}', whose agent works: {failure}",
-                node.name
-            )))
+            Some(swarm_finding(
+                Code::Installation,
+                format!(
+                    "the service '{NAME}' fails on node '{}', whose agent works: {failure}",
+                    node.name
+                ),
+            ))
         }));
         problems.extend(
-            weaker_quorum(&hosts.all, &nodes, settings.follow).map(|text| SwarmProblem {
-                text,
-                is_fault: installation.is_used,
-            }),
+            weaker_quorum(&hosts.all, &nodes, settings.follow)
+                .map(|text| swarm_finding(if_needed(installation.is_used, Code::WeakQuorum), text)),
         );
         problems.extend(installation.damage(&settings, &nodes));
         *self.agent_problems.lock() = problems;
@@ -92,11 +97,16 @@ impl Swarm {
     }
 }
 
-/// The hosts whose nodes are down. A machine that has joined the swarm again also has a node that isn't.
-fn down_hosts(nodes: &[Node], hosts: &[Host], roster: &Roster) -> BTreeSet<HostId> {
+/// The hosts whose nodes all have a property. A machine that has joined the swarm again has two nodes.
+fn hosts_where(
+    nodes: &[Node],
+    hosts: &[Host],
+    roster: &Roster,
+    holds: fn(&Node) -> bool,
+) -> BTreeSet<HostId> {
     let by_node = BTreeMap::from_iter(roster.nodes.iter().map(|(host, node)| (node, *host)));
-    let hosts_where = |is_down| {
-        let nodes = nodes.iter().filter(|node| node.is_down == is_down);
+    let select = |wanted| {
+        let nodes = nodes.iter().filter(|node| holds(node) == wanted);
         let host = |node: &Node| {
             by_node
                 .get(&node.id)
@@ -105,7 +115,16 @@ fn down_hosts(nodes: &[Node], hosts: &[Host], roster: &Roster) -> BTreeSet<HostI
         };
         BTreeSet::from_iter(nodes.filter_map(host))
     };
-    &hosts_where(true) - &hosts_where(false)
+    &select(true) - &select(false)
+}
+
+fn host_of_node(node: &Node, hosts: &[Host], roster: &Roster) -> Option<HostId> {
+    hosts_where(std::slice::from_ref(node), hosts, roster, |_| true).pop_first()
+}
+
+/// Such a node has no tasks and no vote, so it may be shut down.
+fn is_drained_worker(node: &Node) -> bool {
+    !node.is_manager && !node.is_active && !node.is_paused
 }
 
 /// The ready nodes without a working agent. Workers that don't run Linux can't have one.
@@ -124,6 +143,7 @@ fn lacking<'a>(nodes: &'a [Node], hosts: &Hosts, roster: &Roster) -> Vec<(&'a No
         let guessed = host_of(node, &unmatched).map(|host| hosts.alive.contains(&host.id));
         match responds.get(&node.id).copied().max(guessed) {
             None => Some((node, Lack::Host)),
+            Some(_) if is_drained_worker(node) => None,
             Some(false) => Some((node, Lack::Response)),
             Some(true) => (!node.has_driver).then_some((node, Lack::Driver)),
         }
@@ -133,7 +153,7 @@ fn lacking<'a>(nodes: &'a [Node], hosts: &Hosts, roster: &Roster) -> Vec<(&'a No
 
 impl Installation<'_> {
     /// Describes what only another `swarm install` repairs.
-    fn damage(&self, settings: &Settings, nodes: &[Node]) -> Option<SwarmProblem> {
+    fn damage(&self, settings: &Settings, nodes: &[Node]) -> Option<Finding> {
         let image = self.image?;
         let has_drained_manager = nodes.iter().any(|node| node.is_manager && !node.is_active);
         let (text, is_fault) = match &settings.installed {
@@ -155,14 +175,15 @@ impl Installation<'_> {
             ),
             Some(_) => return None,
         };
-        Some(SwarmProblem {
-            text: format!("{text}: run '{}'", install_command(image)),
-            is_fault,
-        })
+        let problem = format!("{text}: run '{}'", install_command(image));
+        Some(swarm_finding(
+            if_needed(is_fault, Code::Installation),
+            problem,
+        ))
     }
 
     /// `failure` is the error of our service's task on the node.
-    fn describe(&self, node: &Node, lack: Lack, failure: Option<String>) -> SwarmProblem {
+    fn describe(&self, node: &Node, lack: Lack, failure: Option<String>) -> Finding {
         let Node { id, name, .. } = node;
         let role = if node.is_manager { "manager" } else { "node" };
         let state = match lack {
@@ -211,10 +232,19 @@ impl Installation<'_> {
         } else {
             String::new()
         };
-        SwarmProblem {
-            text: format!("{role} '{name}' {state}, so {effect}: {remedy}{meanwhile}"),
-            is_fault: is_expected || is_needed,
-        }
+        swarm_finding(
+            if_needed(is_expected || is_needed, Code::NodeWithoutAgent),
+            format!("{role} '{name}' {state}, so {effect}: {remedy}{meanwhile}"),
+        )
+    }
+}
+
+/// The code of a fault, or that of a warning if nothing depends on what is missing.
+fn if_needed(is_needed: bool, fault: Code) -> Code {
+    if is_needed {
+        fault
+    } else {
+        Code::SwarmUnprepared
     }
 }
 
@@ -274,7 +304,7 @@ mod tests {
         ] {
             let problem = installed.describe(&node, Lack::Host, None);
             assert!(
-                problem.is_fault == is_fault && problem.text.ends_with(remedy),
+                problem.is_fault() == is_fault && problem.problem.ends_with(remedy),
                 "{problem:?}"
             );
         }

@@ -1,4 +1,7 @@
-//! Says why a service of Swarm has no ready task on our networks, and where its host-mode ports are, for `trace`.
+//! What only Swarm's managers know about a service, for `trace`: why it has no ready task on our networks, which
+//! tasks have failed, and where its host-mode ports are.
+
+use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use futures_util::future::try_join_all;
@@ -6,9 +9,12 @@ use ipnetwork::IpNetwork;
 use overlay_core::shell;
 
 use crate::SWARM_DRIVER;
-use crate::client::{Client, Node, ServiceTask, TaskState};
+use crate::client::{Client, Node, ServiceTask, TaskState, parse_time};
 
-/// Why a service has no ready task.
+/// How long a failed task is worth mentioning.
+const RECENT: Duration = Duration::from_secs(600);
+
+/// What is wrong with a service.
 pub struct Explanation {
     /// The cause, as a clause.
     pub cause: String,
@@ -22,6 +28,8 @@ pub struct HostModeTask {
     pub service: String,
     /// Its node.
     pub node: Node,
+    /// The task's own port.
+    pub target: u16,
     /// Its addresses in Swarm's networks, including the ingress network.
     pub addresses: Vec<IpNetwork>,
 }
@@ -38,12 +46,13 @@ pub async fn host_mode_tasks(
     let (nodes, mut all) = (client.nodes().await?, Vec::new());
     for service in client.services(&[]).await? {
         let mut ports = service.endpoint.ports.iter();
-        if !ports.any(|port| {
+        let port = ports.find(|port| {
             (&*port.publish_mode, &*port.protocol, port.published_port)
                 == ("host", protocol, number.into())
-        }) {
+        });
+        let Some(target) = port.and_then(|port| port.target_port.try_into().ok()) else {
             continue;
-        }
+        };
         for task in client
             .service_tasks(&service.id)
             .await?
@@ -61,6 +70,7 @@ pub async fn host_mode_tasks(
                     .map(|node| HostModeTask {
                         service: service.spec.name.clone(),
                         node: node.clone(),
+                        target,
                         addresses: addresses
                             .filter_map(|address| address.parse().ok())
                             .collect(),
@@ -126,6 +136,42 @@ pub async fn explain_service(client: &Client, names: &[&str]) -> Result<Option<E
     }))
 }
 
+/// Describes the tasks that have failed lately, of the first of these services that Swarm has.
+///
+/// # Errors
+/// Fails unless this node is a manager.
+pub async fn recent_failures(client: &Client, names: &[&str]) -> Result<Option<Explanation>> {
+    let found = try_join_all(names.iter().map(|name| client.service(name))).await?;
+    let Some(service) = found.into_iter().flatten().next() else {
+        return Ok(None);
+    };
+    let (name, tasks) = (&service.spec.name, client.service_tasks(&service.id).await?);
+    Ok(
+        describe_failures(&tasks, SystemTime::now()).map(|failures| Explanation {
+            cause: format!("{name} has {failures}"),
+            remedy: format!(
+                "see 'docker service ps --no-trunc {}', and its logs",
+                shell::quote(name)
+            ),
+        }),
+    )
+}
+
+/// Takes the tasks with the newest first.
+fn describe_failures(tasks: &[ServiceTask], now: SystemTime) -> Option<String> {
+    let failed = Vec::from_iter(tasks.iter().filter(|task| {
+        let is_recent = parse_time(&task.updated_at).is_some_and(|at| now < at + RECENT);
+        is_recent && task.status.state == TaskState::Failed
+    }));
+    let (error, minutes) = (&failed.first()?.status.err, RECENT.as_secs() / 60);
+    Some(match failed.len() {
+        1 => format!("a task that failed in the last {minutes} minutes ({error})"),
+        count => {
+            format!("{count} tasks that failed in the last {minutes} minutes (the newest: {error})")
+        }
+    })
+}
+
 /// Takes the tasks with the newest first.
 fn why_none_runs(tasks: &[ServiceTask]) -> Option<String> {
     if tasks
@@ -156,6 +202,28 @@ fn why_none_runs(tasks: &[ServiceTask]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_recent_failures_are_mentioned() {
+        let task = |state, minute: u32| {
+            let mut task = ServiceTask {
+                updated_at: format!("2027-01-01T00:{minute:02}:00Z"),
+                ..ServiceTask::default()
+            };
+            (task.status.state, task.status.err) = (state, format!("exit {minute}"));
+            task
+        };
+        let now = parse_time("2027-01-01T00:30:00Z").unwrap();
+        let failed = |minute| task(TaskState::Failed, minute);
+        assert_eq!(
+            describe_failures(&[task(TaskState::Running, 29), failed(19)], now),
+            None
+        );
+        assert_eq!(
+            describe_failures(&[failed(28), failed(21), failed(19)], now).unwrap(),
+            "2 tasks that failed in the last 10 minutes (the newest: exit 28)"
+        );
+    }
 
     #[test]
     fn the_newest_task_with_a_reason_explains_a_service() {

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::join_all;
 use overlay_api::container::is_agents_container;
+use overlay_api::findings::{Code, Finding};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::reached::check_reached;
-use super::{Swarm, SwarmProblem, archive};
+use super::{Swarm, archive, swarm_finding};
 use crate::client::{Client, Listed};
 use crate::records::{self, Store};
 use crate::{SWARM_DRIVER, relay};
@@ -46,9 +47,9 @@ impl Swarm {
     }
 
     /// Describes an outdated plugin.
-    pub(super) fn plugin_problem(&self) -> Option<SwarmProblem> {
+    pub(super) fn plugin_problem(&self) -> Option<Finding> {
         self.outdated.lock().as_ref().map(|_| {
-            SwarmProblem::warning(
+            swarm_finding(Code::PluginOutdated,
 "Docker's plugin is older than this agent: it keeps working, and is replaced once no \
                  task on this node uses it".to_owned())
         })

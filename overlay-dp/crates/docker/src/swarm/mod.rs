@@ -31,13 +31,15 @@ mod simulation;
 mod stand_in;
 mod vips;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Result;
 use overlay_agent::AgentHandle;
+use overlay_api::findings::{Code, Finding};
+use overlay_core::model::HostId;
 use parking_lot::Mutex;
 
 use conflicts::Unallocated;
@@ -51,7 +53,7 @@ pub use service_copy::{ingress_ports, service_label_mistakes};
 pub use stand_in::with_stand_in;
 
 use crate::client::{Client, NodeState};
-use crate::model::{Outcome, SwarmProblem};
+use crate::model::{Outcome, swarm_finding};
 use crate::records::Store;
 
 /// Reconciles the plugin, networks and services when the [model](crate::model) says so.
@@ -68,9 +70,11 @@ pub struct Swarm {
     /// When this agent has last tried to replace tasks with duplicate addresses.
     last_repair: Mutex<Option<Instant>>,
     /// The result of [`Swarm::check_agents`].
-    agent_problems: Mutex<Vec<SwarmProblem>>,
+    agent_problems: Mutex<Vec<Finding>>,
+    /// The hosts of the drained workers, as of the same time.
+    pub drained_hosts: Mutex<BTreeSet<HostId>>,
     /// What is wrong with each of Swarm's services, by name.
-    service_problems: Mutex<BTreeMap<String, Vec<SwarmProblem>>>,
+    service_problems: Mutex<BTreeMap<String, Vec<Finding>>>,
     /// The copies that this agent has last derived, by the services' names.
     last_copies: Mutex<BTreeMap<String, overlay_core::model::SwarmService>>,
 }
@@ -80,13 +84,13 @@ pub struct Swarm {
 struct Rounds {
     unallocated: Unallocated,
     removals: Removals,
-    logged: Vec<SwarmProblem>,
+    logged: Vec<Finding>,
 }
 
 /// Replaces a list of problems, and logs the new ones.
-fn replace_problems(known: &mut Vec<SwarmProblem>, problems: Vec<SwarmProblem>) {
+fn replace_problems(known: &mut Vec<Finding>, problems: Vec<Finding>) {
     for problem in problems.iter().filter(|it| !known.contains(it)) {
-        tracing::warn!("Docker Swarm: {}", problem.text);
+        tracing::warn!("Docker Swarm: {}", problem.problem);
     }
     *known = problems;
 }
@@ -110,13 +114,14 @@ impl Swarm {
             last_repair: Mutex::default(),
             outdated: Mutex::default(),
             agent_problems: Mutex::default(),
+            drained_hosts: Mutex::default(),
             service_problems: Mutex::default(),
             last_copies: Mutex::default(),
         }
     }
 
     /// What is wrong with the plugin and with Swarm's services, and on a manager with the nodes' agents.
-    pub fn problems(&self, is_manager: bool) -> Vec<SwarmProblem> {
+    pub fn problems(&self, is_manager: bool) -> Vec<Finding> {
         let mut all = Vec::from_iter(self.plugin_problem());
         all.extend(self.vip_problem());
         all.extend(self.service_problems.lock().values().flatten().cloned());
@@ -160,12 +165,12 @@ impl Swarm {
             .state(|state| networks::option_warnings(state, theirs));
         let warnings = conflicts::of_subnets(ours, theirs)
             .chain(options)
-            .map(SwarmProblem::warning);
+            .map(|text| swarm_finding(Code::NetworkSetting, text));
         replace_problems(
             logged,
             faults
                 .into_iter()
-                .map(SwarmProblem::fault)
+                .map(|text| swarm_finding(Code::SwarmNetwork, text))
                 .chain(warnings)
                 .collect(),
         );

@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use overlay_api::findings::{Code, Finding};
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::shell::quote;
 
 use super::membership::{self, Live};
-use super::{Swarm, SwarmProblem};
+use super::{Swarm, swarm_finding};
 use crate::client::{Network, TaskState};
 use crate::installation::{PLAN_LABEL, SettingsCopy, replace_duplicate_tasks};
 use crate::replacement::resume_abandoned;
@@ -17,7 +18,7 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Swarm {
     /// Has the hosts follow the nodes if that is switched on, and returns what is wrong.
-    pub async fn compare_nodes(&self) -> Result<Vec<SwarmProblem>> {
+    pub async fn compare_nodes(&self) -> Result<Vec<Finding>> {
         let (client, cluster) = (&*self.client, &self.agent.cluster);
         // This comes first, so that no other failure leaves nodes paused.
         let restarts = self.advance_restarts().await;
@@ -38,15 +39,16 @@ impl Swarm {
             }
         }
         let mut problems = Vec::from_iter(followed.err().map(|error| {
-            SwarmProblem::warning(format!(
-                "can't update the cluster's hosts to match Swarm's nodes yet: {error:#}"
-            ))
+            swarm_finding(
+                Code::DockerRequest,
+                format!("can't update the cluster's hosts to match Swarm's nodes yet: {error:#}"),
+            )
         }));
         problems.extend(
             self.waiting_for_addresses()
                 .await?
                 .into_iter()
-                .map(SwarmProblem::fault),
+                .map(|text| swarm_finding(Code::SwarmNetwork, text)),
         );
         problems.extend(restarts?);
         let filters = [("scope", "swarm"), ("label", PLAN_LABEL)];
@@ -55,14 +57,17 @@ impl Swarm {
             let wanted: Network = plan
                 .and_then(|plan| serde_json::from_str(plan).ok())
                 .unwrap_or_default();
-            problems.push(SwarmProblem::fault(format!(
-                "a migration is not complete, because the network {:?} still exists, and its \
+            problems.push(swarm_finding(
+                Code::Migration,
+                format!(
+                    "a migration is not complete, because the network {:?} still exists, and its \
                  services may be stopped: run \
                  'overlay-dp swarm migrate --to {} {}', unless it is still running",
-                network.name,
-                quote(&wanted.driver),
-                quote(&wanted.name)
-            )));
+                    network.name,
+                    quote(&wanted.driver),
+                    quote(&wanted.name)
+                ),
+            ));
         }
         Ok(problems)
     }
@@ -78,15 +83,15 @@ impl Swarm {
     }
 
     /// Goes on with the restarts that any manager has begun, and describes those that are not complete.
-    async fn advance_restarts(&self) -> Result<Vec<SwarmProblem>> {
+    async fn advance_restarts(&self) -> Result<Vec<Finding>> {
         let mut problems = Vec::new();
         for (name, result) in resume_abandoned(&self.client).await? {
             match result {
-                Ok(()) => problems.push(SwarmProblem::warning(format!(
+                Ok(()) => problems.push(swarm_finding(Code::TasksReplaced, format!(
                     "the tasks of service '{name}' are being replaced, and those with volumes only \
                      start on their own nodes until all run: see 'docker service ps --no-trunc {name}'"
                 ))),
-                Err(error) => problems.push(SwarmProblem::fault(format!(
+                Err(error) => problems.push(swarm_finding(Code::Migration, format!(
                     "can't complete the restart of service '{name}': {error:#}"
                 ))),
             }

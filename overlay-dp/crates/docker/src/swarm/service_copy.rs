@@ -7,14 +7,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use overlay_api::findings::{Code, Finding};
 use overlay_core::cluster_state::{ClusterState, MAX_PUBLISHED};
 use overlay_core::model::{
     self, Balancing, FormerPorts, Ingress, Network, Service, ServicePort, Vni,
 };
 use overlay_core::policy::labels::{LabelSet, is_policy, looks_like_ours};
 
-use super::SwarmProblem;
 use super::networks::find;
+use super::swarm_finding;
 use crate::client::{ServiceTask, SwarmService};
 use crate::observer::{BIND, PREFER_LOCAL, STACK_LABEL, STICKY, is_service_label};
 use crate::options::parse_bool;
@@ -27,7 +28,7 @@ pub struct ServiceCopy {
     /// The copy, unless the service is left alone.
     pub service: Option<Service>,
     /// What it asks for in vain.
-    pub problems: Vec<SwarmProblem>,
+    pub problems: Vec<Finding>,
     /// Whether the copy may change without an event of this service: when an old task ends, or another
     /// service gives up a port.
     pub is_unsettled: bool,
@@ -192,8 +193,16 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
         );
     }
     let about = |text| format!("service '{}' {text}", spec.name);
-    let faults = faults.into_iter().map(about).map(SwarmProblem::fault);
-    let problems = faults.chain(warnings.into_iter().map(about).map(SwarmProblem::warning));
+    let faults = faults
+        .into_iter()
+        .map(about)
+        .map(|text| swarm_finding(Code::SwarmService, text));
+    let problems = faults.chain(
+        warnings
+            .into_iter()
+            .map(about)
+            .map(|text| swarm_finding(Code::ServiceSetting, text)),
+    );
     ServiceCopy {
         service,
         problems: problems.collect(),

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use overlay_api::findings::Code;
 use overlay_cluster::Error;
 use overlay_core::cluster_state::Refusal;
 use overlay_core::format;
@@ -12,7 +13,7 @@ use overlay_core::model::Service;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::service_copy::{self, ServiceCopy};
-use super::{Swarm, SwarmProblem, replace_problems};
+use super::{Swarm, replace_problems, swarm_finding};
 use crate::LIST_TIMEOUT;
 use crate::client::SwarmService;
 
@@ -128,8 +129,11 @@ impl Swarm {
         if let Err(error) = &stored {
             let text = format!("service '{name}' {error:#}");
             // Anything else passes, as does an upgrade that is under way.
-            let is_fault = matches!(error.downcast_ref(), Some(Error::Refused(_)));
-            copy.problems.push(SwarmProblem { text, is_fault });
+            let code = match error.downcast_ref() {
+                Some(Error::Refused(_)) => Code::SwarmService,
+                _ => Code::ServiceSetting,
+            };
+            copy.problems.push(swarm_finding(code, text));
         }
         let mut all = self.service_problems.lock();
         let mut known = all.remove(name).unwrap_or_default();

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
+use overlay_api::findings::{Code, Finding};
 use overlay_core::model::{Service, SwarmService};
 
-use super::{Swarm, SwarmProblem};
+use super::{Swarm, swarm_finding};
 
 /// How long `status` reports a change.
 const REPORT_PERIOD: Duration = Duration::from_secs(24 * 3600);
@@ -57,11 +58,11 @@ impl Swarm {
     }
 
     /// Names the services whose VIPs have changed lately.
-    pub(super) fn vip_problem(&self) -> Option<SwarmProblem> {
+    pub(super) fn vip_problem(&self) -> Option<Finding> {
         let text = self
             .store
             .read(|records| describe(&records.changed_vips, SystemTime::now()));
-        text.map(SwarmProblem::warning)
+        text.map(|text| swarm_finding(Code::VipChanged, text))
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt::Error;
 
 use anyhow::{Context as _, Result};
+use overlay_api::findings::Code;
 use overlay_api::overview::PortTraffic;
 use overlay_api::{DataPath, VtepInfo};
 use prometheus_client::collector::Collector;
@@ -85,6 +86,21 @@ impl All {
             None,
             self.sources.differences.map(|count| ([], count as f64)),
         )?;
+        let findings = Code::ALL.iter().map(|code| {
+            let count = self
+                .sources
+                .findings
+                .iter()
+                .filter(|finding| finding.code == *code)
+                .count();
+            let kind = code.kind();
+            (
+                [("code", kind.name), ("level", kind.level.name())],
+                count as f64,
+            )
+        });
+        let help = "This host's findings: see 'overlay-dp doctor'";
+        to.gauges("findings", help, None, findings)?;
         let memory = [
             ([("kind", "resident")], process.resident as f64),
             ([("kind", "virtual")], process.virtual_memory as f64),

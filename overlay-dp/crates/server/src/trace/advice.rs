@@ -1,6 +1,7 @@
 //! What to do about a drop.
 
 use overlay_agent::{ContainerPort, TestRunResult};
+use overlay_api::trace::Trace;
 use overlay_common::counters::DropReason;
 use overlay_core::model::Network;
 
@@ -24,6 +25,21 @@ pub fn drop_cause(host: &str, reason: &str, result: &TestRunResult) -> String {
             format!("policies deny it ({policy})")
         }
         _ => format!("{host} drops it as {reason}"),
+    }
+}
+
+/// On a node of Kubernetes, most policies are that cluster's objects.
+pub fn point_to_kubectl(trace: &mut Trace) {
+    let problems = trace.paths.iter_mut().flat_map(|path| &mut path.problem);
+    for advice in trace
+        .steps
+        .iter_mut()
+        .chain(problems)
+        .flat_map(|step| &mut step.advice)
+    {
+        if advice.ends_with("'overlay-dp policy ls'") {
+            advice.push_str(" and 'kubectl get networkpolicy'");
+        }
     }
 }
 
@@ -140,10 +156,7 @@ pub fn about(reason: &str) -> &'static str {
             "a container sends malformed IGMP or MLD, sends queries, or joins more than 128 \
              groups: look at it with 'overlay-dp capture'"
         }
-        "policy" => {
-            "add a policy or a policy label that allows it: see 'overlay-dp policy ls', or on \
-             Kubernetes 'kubectl get networkpolicy'"
-        }
+        "policy" => "add a policy or a policy label that allows it: see 'overlay-dp policy ls'",
         "rate-limit" => {
             "the container exceeds its --rate or --ingress-rate: see 'overlay-dp container ls --json'"
         }

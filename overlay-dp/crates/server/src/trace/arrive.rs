@@ -9,7 +9,7 @@ use overlay_agent::{
 };
 use overlay_api::trace::{Protocol, Step};
 use overlay_common::wire::{ETH_LEN, PROTO_TCP, PROTO_UDP};
-use overlay_core::model::{HostId, is_path_addr, is_public};
+use overlay_core::model::{Endpoint, HostId, is_path_addr, is_public};
 
 use super::{Arrival, Flow, advice, both, socket, underlay, untried};
 use crate::ctx::Ctx;
@@ -128,9 +128,30 @@ pub async fn deliver(
                 .unchecked
                 .push(format!("the firewall inside the container ({error:#})")),
         }
+        steps[0] = check_reply(ctx, steps[0].clone(), &port, flow.source).await;
         steps.push(socket::step(ctx, &port, flow.protocol, server).await);
     }
     Ok(steps)
+}
+
+/// Adds a cause if the container doesn't route its replies to a neighbour back into their network.
+async fn check_reply(ctx: &Ctx, step: Step, port: &ContainerPort, client: IpAddr) -> Step {
+    let Endpoint { vni, name, ips, .. } = &port.endpoint;
+    let offset = ctx
+        .cluster
+        .state(|state| state.network(*vni)?.offset_of(client));
+    if offset.is_none() || step.cause.is_some() {
+        return step;
+    }
+    let cause = match port.source_for(client).await {
+        Ok(None) => format!("{name} has no route back to {client}"),
+        Ok(Some(source)) if !ips.contains(&source) && port.local.allow_ips.is_empty() => {
+            format!("{name} routes its replies for {client} through its interface with {source}")
+        }
+        _ => return step,
+    };
+    step.cause(cause)
+        .advice("correct the routes inside that container, or give its networks different subnets")
 }
 
 async fn delivered(

@@ -4,12 +4,14 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
 use overlay_agent::ContainerPort;
-use overlay_api::trace::{Protocol, Trace, TraceRequest};
+use overlay_api::findings::{Code, Finding};
+use overlay_api::trace::{NOTE, Protocol, Step, Trace, TraceRequest};
 use overlay_core::model::{HostId, Network};
 
+use super::connect::Attempt;
 use super::name::{Query, Resolution};
 use super::walk::Walk;
-use super::{Receivers, packet, paths, resolve};
+use super::{Receivers, onward, packet, paths, resolve};
 use crate::ctx::Ctx;
 
 /// Traces a packet from one of this host's containers, which has these ports.
@@ -47,9 +49,20 @@ pub async fn depart(
     let src = of_family(&port.endpoint.ips, dst)
         .with_context(|| format!("'{from}' has no address of the family of {dst}"))?;
     steps.extend(Walk::new(ctx, ask, network, port, src, dst).send().await?);
-    let mut paths = Vec::new();
+    onward::follow(ctx, ask, dst, &mut steps).await;
+    let (mut paths, mut connection) = (Vec::new(), None);
     if receivers == Receivers::All {
         let mut tasks = resolve::tasks_at(ctx, network, &addresses).await;
+        // This comes before the paths, so that they find it waiting at a server that doesn't accept.
+        let attempt = Attempt {
+            ctx,
+            ask,
+            port,
+            to: (dst, ask.port).into(),
+            tasks: &tasks,
+            requester,
+        };
+        connection = attempt.run(&mut steps).await;
         if ask.protocol == Protocol::Icmp {
             // A ping to a VIP reaches no task.
             tasks.retain(|task| task.endpoint.ips.iter().any(|ip| addresses.contains(ip)));
@@ -61,14 +74,36 @@ pub async fn depart(
         })
         .await;
     }
+    if steps.iter().all(|step| step.good) {
+        steps.extend(stale_address(ctx, port).await?);
+    }
     let packet = format!(
         "{kind}, {src} ({from}) to {dst} ({to}), network {}",
         network.name
     );
-    Ok(Trace {
+    let mut trace = Trace {
         service: resolve::services_at(ctx, network, &[dst]).pop(),
+        connection,
         ..Trace::new(packet, steps, paths)
-    })
+    };
+    trace.conclude();
+    Ok(trace)
+}
+
+/// The sender's program may not use the name that was traced at all.
+async fn stale_address(ctx: &Ctx, port: &ContainerPort) -> Result<Option<Step>> {
+    let mut findings = ctx.findings().await?.into_iter();
+    let stale = findings.find(|finding| {
+        finding.code == Code::StaleAddress && finding.subject == port.endpoint.name
+    });
+    Ok(stale.map(
+        |Finding {
+             subject, problem, ..
+         }| {
+            let cause = format!("{subject} {problem}");
+            Step::new(&ctx.cluster.me().name, NOTE, true, &cause).cause(cause)
+        },
+    ))
 }
 
 /// The first of these addresses that has the family of `other`.

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use overlay_agent::misrouted_reply;
 use overlay_api::PortProtocol;
 use overlay_api::trace::{Path, Protocol, Step, Trace, TraceRequest};
 use overlay_cluster::Member;
@@ -102,7 +103,7 @@ pub async fn enter_here(
     let has_dockers_ingress = |service: &&Service| {
         ctx.cluster.state(|state| state.ingress(service.vni)) == Some(Ingress::Docker)
     };
-    let (steps, paths) = match service.as_ref().filter(has_dockers_ingress) {
+    let (mut steps, paths) = match service.as_ref().filter(has_dockers_ingress) {
         Some(Service { name, .. }) => {
             let step = Step::new(
                 &here,
@@ -123,6 +124,11 @@ pub async fn enter_here(
             .await?
         }
     };
+    if steps.iter().all(|step| step.good)
+        && let Some(reply) = misrouted_reply(&here, client).await?
+    {
+        steps.push(reply);
+    }
     let kind = packet::describe(ask.protocol, ask.port);
     let packet = format!("{kind}, {client} (outside) to {} ({here})", to.ip());
     Ok(Trace {

@@ -2,20 +2,65 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
-use overlay_agent::ContainerPort;
+use anyhow::{Context as _, Result};
+use overlay_agent::{ContainerPort, peer};
 use overlay_api::PortProtocol;
-use overlay_api::trace::{Protocol, Step};
+use overlay_api::trace::{NO_LISTENER, Protocol, Step};
 use overlay_common::resolver::{AGENT, DOCKER};
+use overlay_core::model::HostId;
 use overlay_host::Netlink;
 use overlay_host::tcp_diag::{self, Listener};
+use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
+use super::PATIENCE;
 use super::name::list;
 use crate::ctx::Ctx;
+use crate::peers::Question;
 
 /// The place of this step.
 pub const SOCKET: &str = "socket";
+/// A server counts as stuck if connections wait for it, and their number doesn't fall for so long.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A request for this step alone.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Sockets {
+    /// The receiver's address in one of our networks.
+    pub container: IpAddr,
+    /// The client, if Docker forwards its packets to the interface by which the receiver reaches it.
+    pub client: Option<IpAddr>,
+    /// The packet's protocol.
+    pub protocol: Protocol,
+    /// The packet's destination port.
+    pub port: u16,
+}
+
+impl Sockets {
+    /// Asks the receiver's host.
+    pub async fn read(self, ctx: &Ctx, host: HostId) -> Result<Step> {
+        if host == ctx.cluster.me().id {
+            return self.read_here(ctx).await;
+        }
+        peer::request(&ctx.cluster, host, &Question::Sockets(self), PATIENCE).await
+    }
+
+    /// Reads them in a container of this host.
+    pub async fn read_here(self, ctx: &Ctx) -> Result<Step> {
+        let mut ports = ctx.ports().await?.into_iter();
+        let port = ports.find(|port| port.endpoint.ips.contains(&self.container));
+        let port = port.with_context(|| format!("{} has just gone: try again", self.container))?;
+        let own = match self.client {
+            Some(client) => port.source_for(client).await?,
+            None => None,
+        };
+        let to = SocketAddr::new(own.unwrap_or(self.container), self.port);
+        Ok(step(ctx, &port, self.protocol, to).await)
+    }
+}
 
 /// A packet, and its receiver.
 struct Delivery<'a> {
@@ -53,7 +98,7 @@ pub async fn step(ctx: &Ctx, port: &ContainerPort, protocol: Protocol, to: Socke
     };
     let listeners = async {
         let netns = port.open_container(&Netlink::new()?).await?;
-        anyhow::Ok(spawn_blocking(move || netns.run(tcp_diag::listeners)).await???)
+        anyhow::Ok(spawn_blocking(move || netns.run(|| settled_listeners(to.port()))).await???)
     };
     match listeners.await {
         Ok(listeners) => delivery.evaluate(listeners),
@@ -61,6 +106,25 @@ pub async fn step(ctx: &Ctx, port: &ContainerPort, protocol: Protocol, to: Socke
             Step::new(host, SOCKET, true, format!("{error:#}")).unchecked("the receiver's sockets")
         }
     }
+}
+
+/// The listeners of the thread's namespace. At this port, connections only count as waiting if they stay.
+fn settled_listeners(port: u16) -> std::io::Result<Vec<Listener>> {
+    let waiting = |all: &[Listener]| -> u32 {
+        let at_port = all
+            .iter()
+            .filter(|listener| listener.address.port() == port);
+        at_port.map(|listener| listener.waiting).sum()
+    };
+    let (started, mut all) = (std::time::Instant::now(), tcp_diag::listeners()?);
+    while waiting(&all) > 0 && started.elapsed() < ACCEPT_TIMEOUT {
+        std::thread::sleep(POLL_INTERVAL);
+        let before = waiting(&std::mem::replace(&mut all, tcp_diag::listeners()?));
+        if waiting(&all) < before {
+            all.iter_mut().for_each(|listener| listener.waiting = 0);
+        }
+    }
+    Ok(all)
 }
 
 fn target_port(
@@ -109,16 +173,20 @@ impl Delivery<'_> {
         let matching = on_port
             .iter()
             .filter(|listener| receives(listener, to.ip()));
-        if let Some(listener) =
-            matching.min_by_key(|listener| (listener.is_full, listener.address.is_ipv6()))
-        {
+        if let Some(listener) = matching.min_by_key(|listener| {
+            (
+                listener.is_full,
+                listener.address.is_ipv6(),
+                listener.waiting,
+            )
+        }) {
             let step = Step::new(
                 host,
                 SOCKET,
                 true,
                 format!("a program listens on {}", describe(listener)),
             );
-            return if listener.is_full {
+            return if listener.is_full || listener.waiting > 0 {
                 step.cause(format!(
                     "{receiver} does not accept the connections that wait at port {}",
                     to.port()
@@ -186,7 +254,7 @@ impl Delivery<'_> {
             host,
             SOCKET,
             true,
-            format!("nothing listens on {to}/{}", protocol_name(is_tcp)),
+            format!("{NO_LISTENER} on {to}/{}", protocol_name(is_tcp)),
         );
         step.details
             .extend((!all.is_empty()).then(|| format!("its listeners: {all}")));
@@ -238,6 +306,7 @@ mod tests {
             ),
             ("10.0.0.2:80", "127.0.0.11:4711", Some("nothing listens")),
             ("10.0.0.2:80", "0.0.0.0:80/full", Some("does not accept")),
+            ("10.0.0.2:80", "0.0.0.0:80/stuck", Some("does not accept")),
             ("10.0.0.2:8080", "0.0.0.0:80", Some("published port")),
         ] {
             let listeners = listeners.split(' ').map(|word| {
@@ -246,6 +315,7 @@ mod tests {
                     address: address.parse().unwrap(),
                     is_tcp: flag != "udp",
                     is_dual_stack: Some(flag == "dual"),
+                    waiting: (flag == "stuck").into(),
                     is_full: flag == "full",
                 }
             });

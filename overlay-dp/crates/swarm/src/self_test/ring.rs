@@ -244,6 +244,7 @@ impl<'a> Servers<'a> {
             protocol: Protocol::Tcp,
             port,
             size: None,
+            connect: None,
         };
         self.setup.access.post("/v1/trace", &request).await
     }

@@ -14,9 +14,9 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result, bail};
 use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::admin::VerifyRequest;
 use overlay_api::all_hosts::HostFindings;
-use overlay_api::client::{agent_runs, agent_version, call, fetch};
+use overlay_api::client::{agent_runs, call, fetch};
+use overlay_api::findings::check_host;
 use overlay_core::model::ServicePort;
 use overlay_docker::installation::NAME;
 use overlay_docker::replacement::window;
@@ -190,15 +190,5 @@ async fn verify(client: &Client, instance: &Instance) -> Result<HostFindings> {
             ),
         }
     }
-    Ok(HostFindings {
-        version: Some(agent_version(instance).await?),
-        findings: call(
-            instance,
-            Method::POST,
-            "/v1/verify",
-            Some(&VerifyRequest { repair: false }),
-        )
-        .await?,
-        ..HostFindings::default()
-    })
+    check_host(instance).await
 }

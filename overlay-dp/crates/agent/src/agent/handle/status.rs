@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::Result;
+use overlay_api::findings::Finding;
 use overlay_api::mdb::MdbRow;
 use overlay_api::monitor::DroppedFlows;
 use overlay_api::services::Outcomes;
@@ -13,7 +14,7 @@ use overlay_api::{FdbRow, PortProtocol, Status, VtepInfo};
 use overlay_bpf::Refusal;
 use overlay_common::counters::DropReason;
 use overlay_common::wire::be16;
-use overlay_core::model::{HostId, Vni, ip_addr};
+use overlay_core::model::{Endpoint, Vni, ip_addr};
 use overlay_core::policy::identity;
 use overlay_core::slowpath::Bytes;
 use overlay_core::tables::VipRow;
@@ -24,12 +25,11 @@ use super::{Agent, AgentHandle};
 use crate::datapath::{HookCheck, TestRun, TestRunResult, View};
 use crate::egress::{Departure, Entry};
 use crate::local::Lookup;
-use crate::policies::label_problems;
 use crate::reconciler::Components;
-use crate::{fdb, monitor, multicast, verify};
+use crate::{fdb, findings, monitor, multicast, verify};
 
 impl AgentHandle {
-    /// The state of this host, without the conflicts that only managers know.
+    /// The state of this host, without its findings.
     pub async fn status(&self) -> Result<Status> {
         let known = self.call(|agent| {
             let Components {
@@ -92,23 +92,25 @@ impl AgentHandle {
 
     /// The tasks of a service that have lately refused this host's clients, by name, each with its port.
     pub async fn refusals(&self, service: &str) -> Result<Vec<(String, u16)>> {
+        let all = self.refusing_tasks().await?.into_iter();
+        let own = all.filter(|(task, _)| task.is_task_of(service));
+        Ok(own.map(|(task, port)| (task.name, port)).collect())
+    }
+
+    /// The same for all services.
+    pub async fn refusing_tasks(&self) -> Result<Vec<(Endpoint, u16)>> {
         let records = self.call(|agent| Arc::clone(&agent.parts.services.redispatch));
         let records = records.await?;
         let refusals = spawn_blocking(move || records.refusals()).await??;
         let networks = refusals.iter().filter_map(|refusal| Vni::new(refusal.vni));
-        let mut names = BTreeMap::new();
+        let mut tasks = BTreeMap::new();
         for vni in BTreeSet::from_iter(networks) {
-            let endpoints = self.cluster.endpoints(vni).into_iter();
-            for (_, task) in endpoints.filter(|(_, task)| task.is_task_of(service)) {
-                names.extend(
-                    task.ips
-                        .iter()
-                        .map(|ip| ((vni.get(), *ip), task.name.clone())),
-                );
+            for (_, task) in self.cluster.endpoints(vni) {
+                tasks.extend(task.ips.iter().map(|ip| ((vni.get(), *ip), task.clone())));
             }
         }
-        let named = |Refusal { vni, at }| Some((names.get(&(vni, at.ip()))?.clone(), at.port()));
-        Ok(refusals.into_iter().filter_map(named).collect())
+        let task = |Refusal { vni, at }| Some((tasks.get(&(vni, at.ip()))?.clone(), at.port()));
+        Ok(refusals.into_iter().filter_map(task).collect())
     }
 
     /// The forwarding table, sorted.
@@ -127,21 +129,10 @@ impl AgentHandle {
         .await
     }
 
-    /// The faults that the agent knows of without checking anything, each with its host.
-    pub async fn problems(&self) -> Result<Vec<(HostId, String)>> {
-        let me = self.cluster.me().id;
-        self.call(move |Agent { parts, cluster, .. }| {
-            let firewall = parts.egress.firewall().problem().into_iter();
-            let firewall = firewall.map(|it| format!("its firewall rules are incomplete: {it}"));
-            let pods = parts.ports.pods().into_iter().flat_map(|it| it.problems());
-            let own = firewall.chain(pods.map(|it| format!("network policies: {it}")));
-            let own = own.chain(parts.underlay.relay_problem());
-            let others = parts.underlay.silent_data_paths().into_iter();
-            let others = others.chain(parts.encryption.faults(cluster, parts.datapath.tables()));
-            let others = others.map(|(host, problem)| (host.id, problem));
-            own.map(|problem| (me, problem)).chain(others).collect()
-        })
-        .await
+    /// What the agent knows to be wrong without checking anything.
+    pub async fn findings(&self) -> Result<Vec<Finding>> {
+        self.call(|agent| findings::known(&agent.cluster, &agent.reconciler, &agent.parts).findings)
+            .await
     }
 
     /// Why frames to a live host's VTEP are lost, with the remedy, if probes show that they are.
@@ -246,7 +237,6 @@ fn status(agent: &Agent) -> Result<(Status, HookCheck)> {
     // Every join causes some of these, and no container's frame is lost.
     stats.extend(drops.remove_entry(DropReason::UnknownProbe.name()));
     stats.extend(drops.remove_entry(DropReason::PolicyAudit.name()));
-    let labels = label_problems(agent.reconciler.desired(), &agent.cluster).into_iter();
     let datapath = serde_json::to_value(options.datapath)?;
     let status = Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -275,9 +265,8 @@ fn status(agent: &Agent) -> Result<(Status, HookCheck)> {
         conflicts: Vec::new(),
         cluster_problems: Vec::new(),
         swarm_problems: Vec::new(),
-        policy_problems: labels
-            .map(|(subject, problem)| format!("{subject}: {problem}"))
-            .collect(),
+        policy_problems: Vec::new(),
+        findings: Vec::new(),
     };
     Ok((status, parts.datapath.hook_check(|_| true)))
 }

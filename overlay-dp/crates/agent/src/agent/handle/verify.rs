@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use overlay_api::admin::Finding;
+use futures_util::future::join_all;
 use overlay_api::attachments::AttachmentRef;
 use overlay_api::datapath::Hook;
+use overlay_api::findings::{Code, Finding};
 use overlay_core::backoff::Backoff;
+use overlay_core::model::is_path_addr;
 use overlay_host::Netlink;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
@@ -27,11 +29,13 @@ use crate::verify::{self, Checked, Damage, Snapshot};
 /// How long a runtime may take to start or stop a container, before the steps in between count as
 /// differences.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The probes that must all be answered to show that a loss is over.
+const LOSS_PROBES: usize = 60;
 /// The delays between checks.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 impl AgentHandle {
-    /// Checks this host. With `repair`, repairs what it can repair alone.
+    /// Checks this host, and returns its faults. With `repair`, repairs what it can repair alone.
     pub async fn verify(&self, repair: bool) -> Result<Vec<Finding>> {
         let Checked { report, damage } = self.check().await?;
         let mut findings = report.findings;
@@ -42,9 +46,11 @@ impl AgentHandle {
             let left = self.check().await?.report.findings;
             let left: HashSet<_> = left.iter().map(key).collect();
             for finding in &mut findings {
-                finding.repaired = match &*finding.place {
-                    // Each test samples other containers.
-                    "frames" => left.iter().all(|(place, ..)| *place != "frames"),
+                finding.repaired = match finding.code {
+                    // Each test samples other containers, and the number of lost probes changes.
+                    code @ (Code::FramesLost | Code::PacketLoss) => {
+                        left.iter().all(|(other, ..)| *other != code)
+                    }
                     _ => !left.contains(&key(finding)),
                 };
             }
@@ -93,12 +99,34 @@ impl AgentHandle {
     /// Compares the host's state, and then sends test frames, unless the data path is known to be damaged.
     async fn check(&self) -> Result<Checked> {
         let mut checked = self.check_state().await?;
+        self.forget_past_loss(&mut checked.report.findings).await;
         let is_damage = |finding: &Finding| ["kernel", "maps", "tables"].contains(&&*finding.place);
         if !checked.report.findings.iter().any(is_damage) {
             let test = self.call(|agent| FrameTest::new(&agent.cluster, &agent.parts));
             checked.report = test.await?.run(checked.report).await?;
         }
         Ok(checked)
+    }
+
+    /// The regular probes take half a minute to show that a loss is over. Who has just repaired a link
+    /// shouldn't have to wait for that.
+    async fn forget_past_loss(&self, findings: &mut Vec<Finding>) {
+        let lossy = findings
+            .iter()
+            .filter(|finding| finding.code == Code::PacketLoss);
+        let probes = lossy
+            .filter_map(|finding| finding.host)
+            .map(|host| async move {
+                let vtep = self
+                    .cluster
+                    .vtep_of(host)
+                    .filter(|vtep| !is_path_addr(*vtep))?;
+                let lost = self.count_lost_probes(vtep, LOSS_PROBES).await.ok()?;
+                (lost == 0).then_some(host)
+            });
+        let whole = join_all(probes).await;
+        findings
+            .retain(|finding| finding.code != Code::PacketLoss || !whole.contains(&finding.host));
     }
 
     /// Checks the host while the event loop goes on. Checks again while a difference may be a change
@@ -151,6 +179,6 @@ impl AgentHandle {
 }
 
 /// What identifies a finding.
-fn key(finding: &Finding) -> (&str, &str, &str) {
-    (&finding.place, &finding.subject, &finding.problem)
+fn key(finding: &Finding) -> (Code, &str, &str) {
+    (finding.code, &finding.subject, &finding.problem)
 }

@@ -49,7 +49,7 @@ use parts::Update;
 use reconcile::Reconciler;
 pub use rules::{EgressInterface, PortOptions, Rules};
 pub use sandboxes::SandboxTables;
-pub use trace::{Departure, Entry};
+pub use trace::{Departure, Entry, misrouted_reply};
 
 use crate::filters::audit::BridgeFlows;
 use crate::filters::verdicts;

@@ -13,6 +13,7 @@ use std::time::Instant;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{Shared, join_all};
+use overlay_api::findings::Code;
 use overlay_common::counters::DropReason;
 use overlay_core::model::Vni;
 use overlay_host::Error::{NamespaceGone, NoProcess};
@@ -225,9 +226,9 @@ impl SandboxTables {
             for (problem, name, loader) in &all {
                 if let Some(problem) = problem {
                     // A task's interfaces go before its port.
-                    report.add_with(true, "kernel", name, problem);
+                    report.add_with(true, Code::ContainerRules, name, problem);
                 } else if let Some(difference) = loader.lock().difference() {
-                    report.add("kernel", name, difference);
+                    report.add(Code::ContainerRules, name, difference);
                 }
             }
         }

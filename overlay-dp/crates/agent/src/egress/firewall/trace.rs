@@ -15,7 +15,7 @@ use overlay_netfilter::nftables::Hook;
 use super::rules::{Backend, Rules, is_addressed, number_of};
 use crate::egress::listeners::has_listener;
 use crate::host_firewall::inspect::{forwards_ipv4, indexed, named, with_firewall};
-use crate::host_firewall::messages::{Obstacle, describe, obstacle};
+use crate::host_firewall::messages::{Obstacle, culprit, describe, obstacle};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// The first packet of a connection from a container, which reaches the host through a router or Docker's bridge.
@@ -120,10 +120,7 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
     if let Some(denial) = departure.denial.as_ref().filter(|_| hook == Hook::Forward) {
         let step = step(false, &format!("dropped: policy ({denial})"))
             .cause(format!("policies deny it ({denial})"));
-        return Ok(step.advice(
-            "a policy of the sender must allow it: see 'overlay-dp policy ls', or on Kubernetes \
-             'kubectl get networkpolicy'",
-        ));
+        return Ok(step.advice("a policy of the sender must allow it: see 'overlay-dp policy ls'"));
     }
     let passes = match &output {
         Some(output) if output.name.starts_with(ROUTER_PREFIX) => {
@@ -228,21 +225,11 @@ pub async fn enter(
     );
     let mut published = rules.published.iter();
     let Some((publish, backends)) = published.find(|(it, _)| is_addressed(it, number, to)) else {
-        // Docker and podman bind the ports that they publish themselves.
-        if has_listener(protocol, to)? {
-            let says = format!("another program serves port {name}, as Docker does with mode=host");
-            let step = Step::new(here, "host", true, says).unchecked("the path to that program");
-            return Ok(Entry {
-                step,
-                backend: None,
-                source: client,
-            });
-        }
-        let says = format!("overlay-dp doesn't publish port {name} at {}", to.ip());
-        return stops(
-            says,
-            "'overlay-dp service ls' and 'container ls' list the published ports",
-        );
+        return Ok(Entry {
+            step: unpublished(here, client, to, protocol).await?,
+            backend: None,
+            source: client,
+        });
     };
     let options = rules.port_options.get(publish);
     if options.is_some_and(|it| !it.is_bound_to(to.ip())) {
@@ -313,6 +300,78 @@ pub async fn enter(
         step,
         backend,
         source,
+    })
+}
+
+/// What the host does with a packet from outside to a port that we don't publish.
+async fn unpublished(
+    here: &str,
+    client: IpAddr,
+    to: SocketAddr,
+    protocol: PortProtocol,
+) -> Result<Step> {
+    let name = format!("{}/{}", to.port(), protocol.name());
+    if !has_listener(protocol, to)? {
+        let says = format!(
+            "overlay-dp doesn't publish port {name} at {}, and no program listens there",
+            to.ip()
+        );
+        return Ok(Step::new(here, "socket", false, says)
+            .advice("'overlay-dp service ls' and 'container ls' list the published ports"));
+    }
+    // Docker and podman bind the ports that they publish themselves.
+    let says = format!("another program serves port {name}, as Docker does with mode=host");
+    let step = Step::new(here, "host", true, says).unchecked("the path to that program");
+    let input = match Netlink::new()?.look_up_route(client, None).await? {
+        Routed::Through(index) => indexed(index),
+        Routed::Local | Routed::Nowhere => None,
+    };
+    let connection = Connection {
+        protocol: number_of(protocol),
+        input,
+        route: Route::Local,
+        client: Endpoint::at(client).with_port(Endpoint::CLIENT_PORT),
+        server: Endpoint::at(to.ip()).with_port(to.port()),
+        nat: Nat::None,
+    };
+    let predictions = with_firewall(move |firewall| firewall.predict(&connection)).await?;
+    let Some(dropping) = predictions.iter().find(|prediction| prediction.is_certain) else {
+        return Ok(step);
+    };
+    // The chains for input don't see what an engine forwards to its container, so this may not stop it.
+    let cause = format!(
+        "{here} drops it by {}, unless an engine forwards that port",
+        culprit(dropping)
+    );
+    Ok(step
+        .cause(cause)
+        .advice(format!("accept port {name} from {client} there")))
+}
+
+/// A step for the replies to a client outside, if this host doesn't route them back to it.
+///
+/// # Errors
+/// Returns an error if the kernel can't be queried.
+pub async fn misrouted_reply(here: &str, client: IpAddr) -> Result<Option<Step>> {
+    let step = |says: String| Step::new(here, "reply", true, &says).cause(says);
+    Ok(match Netlink::new()?.look_up_route(client, None).await? {
+        Routed::Local => None,
+        Routed::Nowhere => Some(
+            step(format!("{here} has no route back to {client}"))
+                .advice("add one, or a default route"),
+        ),
+        // The replies to a client in one of our own subnets have routes of their own.
+        Routed::Through(index) => indexed(index)
+            .filter(|output| {
+                is_for_containers(&output.name) && !output.name.starts_with(ROUTER_PREFIX)
+            })
+            .map(|output| {
+                step(format!(
+                    "{here} routes the replies for {client} to its containers on {}",
+                    output.name
+                ))
+                .advice("if that address is a machine's, give the bridge another subnet")
+            }),
     })
 }
 

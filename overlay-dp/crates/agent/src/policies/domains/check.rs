@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use overlay_api::NetnsSpec;
+use overlay_api::findings::Code;
 use overlay_common::resolver::DOCKER;
 use overlay_common::wire::{PROTO_TCP, PROTO_UDP};
 use overlay_core::tables::Tables;
@@ -43,7 +44,7 @@ pub fn check_queries(desired: &Desired, tables: &Tables, dns: &Dns, report: &mut
             let problem = format!(
                 "its policies allow DNS only over UDP, so large responses fail: also allow '--egress --to {ip} --port 53/tcp'"
             );
-            report.add("config", &port.endpoint.name, problem);
+            report.add(Code::PolicyIneffective, &port.endpoint.name, problem);
         }
         let problem = match port.docker {
             _ if rules.patterns.is_empty() => None,
@@ -55,7 +56,7 @@ pub fn check_queries(desired: &Desired, tables: &Tables, dns: &Dns, report: &mut
             // A container that starts or stops has no namespace.
             report.add_with(
                 port.docker.is_some(),
-                "config",
+                Code::PolicyIneffective,
                 &port.endpoint.name,
                 problem,
             );

@@ -62,6 +62,8 @@ pub struct Report {
     pub lost: usize,
     /// Number of these probes, at most 100.
     pub probes: usize,
+    /// Whether probes are lost again and again, and not only in an outage.
+    pub is_lossy: bool,
     /// The largest IP packet that arrives, in bytes.
     pub mtu: Option<u32>,
     /// Whether offloaded checksums have been computed on arrival.
@@ -225,6 +227,7 @@ impl ProbeSchedule {
             latency: target.window.latency(),
             lost,
             probes,
+            is_lossy: target.window.is_lossy(),
             mtu: target.mtu.mtu(),
             checksums: target.checksums.state(),
         })

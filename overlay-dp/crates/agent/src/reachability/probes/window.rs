@@ -7,6 +7,10 @@ use std::time::Duration;
 const PROBES: usize = 100;
 /// A round trip's weight in the moving average is 1 / 8, as in TCP (RFC 6298, section 2).
 const WEIGHT: u32 = 8;
+/// A path is lossy if the window has so many separate losses, which takes a rate of about 7 %.
+const LOSSES: usize = 6;
+/// One of them must be among so many of the last probes. At a rate of 20 %, that fails once in 800 times.
+const RECENT: usize = 30;
 
 /// The results of the last probes.
 #[derive(Debug, Default)]
@@ -70,11 +74,33 @@ impl Window {
         let lost = self.probes.iter().filter(|probe| probe.is_none()).count();
         (lost, self.probes.len())
     }
+
+    /// Whether the loss is frequent, and goes on. An outage counts once, however long it was.
+    pub fn is_lossy(&self) -> bool {
+        let pairs = self.probes.iter().zip(self.probes.iter().skip(1));
+        let losses = pairs.filter(|(before, probe)| before.is_some() && probe.is_none());
+        losses.count() >= LOSSES && self.probes.iter().rev().take(RECENT).any(Option::is_none)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_frequent_loss_that_goes_on_is_lossy() {
+        let after = |is_lost: fn(usize) -> bool| {
+            let mut window = Window::default();
+            for number in 0..PROBES {
+                window.push((!is_lost(number)).then_some(Duration::ZERO));
+            }
+            window.is_lossy()
+        };
+        assert!(after(|number| number % 10 == 5));
+        assert!(!after(|number| number % 25 == 5), "rare");
+        assert!(!after(|number| (20..95).contains(&number)), "an outage");
+        assert!(!after(|number| number < 70 && number % 5 == 1), "over");
+    }
 
     #[test]
     fn the_last_hundred_count() {

@@ -68,7 +68,7 @@ fn an_unreadable_file_of_tasks_is_a_fault_but_no_outage() {
     (world.docker.hides_tasks, world.had_faults) = (true, true);
     world.run(100);
     assert!(world.model.has_ready_tasks());
-    assert!(matches!(&world.model.problems(world.now)[..], [problem] if problem.is_fault));
+    assert!(matches!(&world.model.problems(world.now)[..], [problem] if problem.is_fault()));
     world.docker.hides_tasks = false;
     world.run(30);
     world.check_settled();

@@ -106,7 +106,7 @@ fn ranges_end_where_their_ports_differ() {
     let bind = ["127.0.0.1/32", "0.0.0.0/0"].map(|it| it.parse().unwrap());
     assert_eq!(service.swarm.unwrap().bind, [(103, bind.into())].into());
     assert!(service.balancing.sticky && !service.balancing.prefer_local);
-    assert!(matches!(&copy.problems[..], [it] if it.text.contains("91/sctp") && !it.is_fault));
+    assert!(matches!(&copy.problems[..], [it] if it.problem.contains("91/sctp") && !it.is_fault()));
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn a_label_without_effect_is_a_fault() {
             service, problems, ..
         } = derive(managers.state(), &web(network, "80:80", labels), &[]);
         assert!(
-            matches!(&problems[..], [it] if it.is_fault && it.text.contains(words)),
+            matches!(&problems[..], [it] if it.is_fault() && it.problem.contains(words)),
             "{problems:?}"
         );
         let bind = service.and_then(|it| it.swarm?.bind.remove(&80));
@@ -169,7 +169,7 @@ fn a_label_without_effect_is_a_fault() {
         [(STICKY.to_owned(), String::new())].into();
     assert!(
         derive(managers.state(), &misplaced, &[]).problems[0]
-            .text
+            .problem
             .contains("deploy.labels")
     );
 }
@@ -208,7 +208,7 @@ fn ports_never_cost_a_service_its_copy() {
     let stored = store(&mut managers, 11, &theirs, &[]);
     assert!(stored.publish.iter().map(|port| port.host_port).eq(2..=65));
     let problems = derive(managers.state(), &theirs, &[]).problems;
-    assert!(problems[0].text.contains("'other'") && problems[1].text.contains("66:80/tcp"));
+    assert!(problems[0].problem.contains("'other'") && problems[1].problem.contains("66:80/tcp"));
 }
 
 #[test]

@@ -32,9 +32,16 @@ impl All {
                 (labels, *count as f64)
             })
         });
-        let help = "A service's tasks on all hosts, if this host has a port in its network";
+        let help = "A service's tasks on all hosts, if this host is a manager or has a port in its network";
         to.gauges("service_tasks", help, None, rows)?;
-        // Only a host with a port in a network balances there, but a service may be in several networks.
+        let rows = all.iter().filter_map(|(service, _)| {
+            let wanted = self.sources.task_counts.get(&service.name)?.desired_tasks;
+            Some(([("service", service.name.as_str())], wanted as f64))
+        });
+        let help =
+            "The tasks that Swarm wants a service to have, if this host is one of its managers";
+        to.gauges("service_wanted_tasks", help, None, rows)?;
+        // A host that counts no tasks of a service may still balance to it in another of its networks.
         let balanced = all
             .iter()
             .zip(&self.sources.outcomes)

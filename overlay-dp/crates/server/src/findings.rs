@@ -1,0 +1,237 @@
+//! Collects this host's findings. Everything that shows them calls [`collect`], and selects from its result.
+
+mod cluster;
+mod services;
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use axum::extract::State;
+use axum::{Json, Router};
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, OptionFuture};
+use overlay_agent::peer;
+use overlay_api::Status;
+use overlay_api::admin::{Conflict, VerifyRequest};
+use overlay_api::all_hosts::HostFindings;
+use overlay_api::container::adapt_remedies;
+use overlay_api::findings::{Code, Finding, Source, hide_consequences};
+use overlay_docker::Plugin;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use super::ctx::Ctx;
+use super::routing::post;
+use super::server::{Answer, Body};
+
+/// How often a host with findings repeats its check for those who keep asking, so that they see a repair.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How much a caller wants to know. The comparisons of `verify` read all tables, and take seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Depth {
+    /// Only what the agent knows.
+    Known,
+    /// Also the result of the last comparisons. They are repeated in the background if they are older than this.
+    Recent(Duration),
+    /// Also the result of new comparisons.
+    Verify {
+        /// Whether to repair what can be repaired.
+        repair: bool,
+    },
+}
+
+/// The last comparisons on this host.
+#[derive(Default)]
+pub(super) struct LastVerify(Mutex<Last>);
+
+#[derive(Default)]
+struct Last {
+    begun: Option<Instant>,
+    /// The findings that only comparisons show.
+    findings: Vec<Finding>,
+    /// The number of all faults at that time, once a check has ended.
+    faults: Option<usize>,
+}
+
+pub(super) fn router() -> Router<Ctx> {
+    Router::new()
+        .route("/v1/verify", post(verify))
+        .route("/v1/findings", post(findings))
+}
+
+async fn verify(State(ctx): State<Ctx>, Body(ask): Body<VerifyRequest>) -> Answer<Vec<Finding>> {
+    let mut all = collect(&ctx, Depth::Verify { repair: ask.repair }).await?;
+    all.retain(Finding::is_fault);
+    Ok(Json(all))
+}
+
+async fn findings(State(ctx): State<Ctx>) -> Answer<HostFindings> {
+    Ok(Json(check_host(&ctx, false).await?))
+}
+
+/// All findings of this host, with the faults first.
+pub(super) fn collect(ctx: &Ctx, depth: Depth) -> BoxFuture<'_, Result<Vec<Finding>>> {
+    // The box ends the recursion of types with `LastVerify::recent`.
+    async move {
+        let is_verify = matches!(depth, Depth::Verify { .. });
+        let mut all = match depth {
+            Depth::Known => Vec::new(),
+            Depth::Recent(max_age) => ctx.last_verify.recent(ctx, max_age),
+            Depth::Verify { repair } => compare(ctx, repair).await?,
+        };
+        let (own, cluster, services) =
+            tokio::join!(ctx.findings(), cluster::known(ctx), services::known(ctx));
+        // The agent's own check has just confirmed or repaired its faults.
+        all.extend(
+            own?.into_iter()
+                .filter(|finding| !(is_verify && finding.is_fault())),
+        );
+        all.extend(cluster.into_iter().chain(services?));
+        if let Some(docker) = &ctx.docker {
+            all.extend(docker.swarm_problems());
+            let drained = docker.drained_hosts();
+            all.retain(|finding| {
+                finding.is_fault() || finding.host.is_none_or(|host| !drained.contains(&host))
+            });
+        }
+        hide_consequences(&mut all);
+        all.sort_by_key(|finding| finding.level);
+        for finding in &mut all {
+            adapt_remedies(&mut finding.problem);
+            adapt_remedies(&mut finding.remedy);
+        }
+        if is_verify {
+            ctx.last_verify.record(&all);
+        }
+        Ok(all)
+    }
+    .boxed()
+}
+
+/// Checks this host, for a list of hosts.
+pub(super) async fn check_host(ctx: &Ctx, repair: bool) -> Result<HostFindings> {
+    let node = ctx
+        .docker
+        .as_ref()
+        .map(|docker| timeout(peer::TIMEOUT, docker.swarm_node()));
+    let (all, node) = tokio::join!(
+        collect(ctx, Depth::Verify { repair }),
+        OptionFuture::from(node)
+    );
+    let (findings, warnings) = all?.into_iter().partition(Finding::is_fault);
+    Ok(HostFindings {
+        host: ctx.cluster.me().name,
+        node: node
+            .and_then(|node| node.ok()?.ok())
+            .filter(|node| !node.is_empty()),
+        version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+        findings,
+        warnings,
+        unchecked: None,
+    })
+}
+
+/// Gives a status its findings, also in the fields that earlier releases had for some of them.
+pub(super) fn add_to_status(status: &mut Status, findings: Vec<Finding>) {
+    for finding in &findings {
+        let Finding {
+            code,
+            subject,
+            problem,
+            ..
+        } = finding.clone();
+        match code {
+            Code::HistoryConflict | Code::ChangesBlocked => status.conflicts.push(Conflict {
+                host: subject.strip_prefix("host ").unwrap_or(&subject).to_owned(),
+                problem,
+                blocks: code == Code::ChangesBlocked,
+            }),
+            Code::OtherCa => status.cluster_problems.push(problem),
+            Code::InvalidLabel => status.policy_problems.push(finding.line()),
+            _ if finding.place == "docker" => status.swarm_problems.push(problem),
+            _ => {}
+        }
+    }
+    status.findings = findings;
+}
+
+/// Compares this host and Docker with the cluster state.
+async fn compare(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
+    // If no manager answers, this host's copy of the cluster state has to do.
+    let refreshed = ctx.cluster.refresh().await;
+    let mut all = ctx.verify(repair).await?;
+    all.extend(
+        refreshed
+            .err()
+            .map(|error| Finding::new(Code::ManagersUnreachable, "managers", error.to_string())),
+    );
+    all.extend(cluster::cut_off_managers(ctx).await);
+    let (_, problem) = ctx.relay_port().await?;
+    all.extend(problem.map(|problem| Finding::new(Code::RelayPort, "NAT traversal", problem)));
+    if let Some(docker) = &ctx.docker {
+        all.extend(compare_docker(docker).await);
+    }
+    Ok(all)
+}
+
+async fn compare_docker(docker: &Plugin) -> Vec<Finding> {
+    let (containers, options, swarm, copies, missing) = tokio::join!(
+        docker.verify_containers(),
+        docker.verify_networks(),
+        docker.verify_swarm(),
+        docker.verify_network_copies(),
+        services::missing_tasks(docker),
+    );
+    let containers = containers
+        .into_iter()
+        .map(|(name, problem)| (format!("container {name}"), problem));
+    let options = options
+        .into_iter()
+        .map(|problem| ("Docker".to_owned(), problem));
+    let ineffective = containers
+        .chain(options)
+        .map(|(subject, problem)| Finding::new(Code::OptionIneffective, subject, problem));
+    let differences = swarm
+        .into_iter()
+        .chain(copies)
+        .map(|problem| Finding::new(Code::SwarmDiffers, "Swarm", problem));
+    ineffective.chain(differences).chain(missing).collect()
+}
+
+impl LastVerify {
+    /// The number of faults that the last check has left, if one has ended.
+    pub(super) fn faults(&self) -> Option<usize> {
+        self.0.lock().faults
+    }
+
+    fn record(&self, all: &[Finding]) {
+        let left = || all.iter().filter(|finding| !finding.repaired);
+        let compared = left().filter(|finding| finding.code.kind().source == Source::Verify);
+        *self.0.lock() = Last {
+            begun: Some(Instant::now()),
+            findings: compared.cloned().collect(),
+            faults: Some(left().filter(|finding| finding.is_fault()).count()),
+        };
+    }
+
+    fn recent(&self, ctx: &Ctx, mut max_age: Duration) -> Vec<Finding> {
+        let mut last = self.0.lock();
+        if !last.findings.is_empty() {
+            max_age = max_age.min(RECHECK_INTERVAL);
+        }
+        if last.begun.is_none_or(|begun| begun.elapsed() >= max_age) {
+            last.begun = Some(Instant::now());
+            let ctx = ctx.clone();
+            tokio::spawn(async move {
+                if let Err(error) = collect(&ctx, Depth::Verify { repair: false }).await {
+                    let problem = format!("it can't be checked: {error:#}");
+                    tracing::warn!("this host: {problem}");
+                    ctx.last_verify
+                        .record(&[Finding::new(Code::Unknown, "this host", problem)]);
+                }
+            });
+        }
+        last.findings.clone()
+    }
+}

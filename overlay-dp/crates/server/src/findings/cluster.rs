@@ -1,0 +1,80 @@
+//! The findings about the managers and their history.
+
+use std::time::{Duration, Instant};
+
+use overlay_api::findings::{Code, Finding};
+use overlay_cluster::{Member, MemberState};
+use tokio::time::sleep;
+
+use crate::ctx::Ctx;
+use crate::{quorum, recovery};
+
+/// How long a manager that is up may take to answer the leader, as after its start.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What this host and the managers know.
+pub async fn known(ctx: &Ctx) -> Vec<Finding> {
+    let name = |id| ctx.cluster.state(|state| state.host_label(id));
+    let (broken, conflicts) = tokio::join!(quorum::broken_managers(ctx), recovery::conflicts(ctx));
+    let mut all = Vec::new();
+    for (id, problem) in broken {
+        let problem = format!("can't store changes, so it does not count: {problem}");
+        let subject = format!("manager {} ({id})", name(id));
+        all.push(Finding::new(Code::ManagerBroken, subject, problem).about(id));
+    }
+    for conflict in conflicts {
+        let code = if conflict.blocks {
+            Code::ChangesBlocked
+        } else {
+            Code::HistoryConflict
+        };
+        all.push(Finding::new(
+            code,
+            format!("host {}", conflict.host),
+            conflict.problem,
+        ));
+    }
+    for (host, problem) in ctx.lans.collisions() {
+        let subject = format!("host {}", name(host));
+        all.push(Finding::new(Code::SubnetCollision, subject, problem).about(host));
+    }
+    if ctx.cluster.is_rotating_ca() {
+        let problem = "its rotation is not complete, so the old one is still trusted: run \
+                       'overlay-dp cluster rotate-ca' again";
+        all.push(Finding::new(Code::CaRotation, "CA", problem));
+    }
+    all
+}
+
+/// The managers that are alive by gossip, and yet stay silent in Raft.
+pub async fn cut_off_managers(ctx: &Ctx) -> Vec<Finding> {
+    if ctx.cluster.control().managers.len() < 2 {
+        return Vec::new();
+    }
+    let describe = |Member { host, .. }| {
+        let problem = format!(
+            "is up, but doesn't answer the leader, so it does not count: open port {}/udp between \
+             the managers",
+            host.control_port
+        );
+        Finding::new(
+            Code::ManagerCutOff,
+            format!("manager {}", host.name),
+            problem,
+        )
+        .about(host.id)
+    };
+    let begun = Instant::now();
+    loop {
+        let leader = ctx.cluster.control_now().await.leader;
+        let voters = quorum::of_leader(ctx, leader).await.unwrap_or_default();
+        let mut members = ctx.cluster.members();
+        members.retain(|member| {
+            member.state == MemberState::Alive && voters.silent.contains(&member.host.id)
+        });
+        if members.is_empty() || begun.elapsed() >= SILENCE_TIMEOUT {
+            return members.into_iter().map(describe).collect();
+        }
+        sleep(SILENCE_TIMEOUT / 10).await;
+    }
+}
