@@ -1,5 +1,6 @@
 //! The services on the status page, and the picture of their connections.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -50,31 +51,69 @@ pub fn shows_services_and_connections(
     page.wait(
         "a new policy counts",
         &has_line("good", "tcp 22, tcp 80: allowed"),
+    )?;
+    shows_an_incident(page, lab, client)
+}
+
+/// The service `db` has no server at port 99.
+fn shows_an_incident(page: &mut Page, lab: &Lab, client: &Container) -> Result<()> {
+    let host = lab.host(2);
+    let vip: IpAddr =
+        serde_json::from_value(host.overlay_json("service inspect db")?[0]["vips"][0].clone())?;
+    let is_red = "document.querySelector('#services tr:nth-child(3) td.bad')?.innerText === 'db' \
+                  && Number(document.querySelector('#services td.number.bad').innerText) > 0";
+    wait_until(
+        "the failing service is red, and comes first",
+        Duration::from_secs(40),
+        || {
+            Told::connect(&client.ns, (vip, 99)).is_err()
+                && page.value(is_red).is_ok_and(|is| is == true)
+        },
+    )?;
+    page.wait(
+        "its finding is shown",
+        &has_row("findings", &["service-refuses", "host1", "port 99"]),
+    )?;
+    host.overlay(
+        "policy add enforced --network uber-net --to service:db --from service:api --port 5432/tcp --force",
+    )?;
+    page.wait(
+        "an enforced policy has a line",
+        "[...document.querySelectorAll('#connections path.policy')].some(line => line.textContent.startsWith('api to db, tcp 5432'))",
     )
 }
 
-/// Draws ten stacks on one network. One name is HTML, and all are long.
+/// Draws ten stacks behind one proxy. One name is HTML, and all are long.
 pub fn fifty_services_stay_legible(page: &mut Page) -> Result<()> {
     let name = |number: usize| match number {
-        0 => "<img src=x onerror=alert(1)>".to_owned(),
+        0 => "service:<img src=x onerror=alert(1)>".to_owned(),
         _ => format!(
             "service:stack{}_notification-dispatcher-{number}",
             number / 5
         ),
     };
-    let edges = Vec::from_iter((0..100).map(|index| {
-        let (to, from) = (index / 2, [0, index / 10 * 5][index % 2]);
-        json!({"network": "shared", "stack": format!("stack{}", to / 5), "from": name(from), "to": name(to), "traffic": format!("tcp {index}"), "allowed": index % 10 != 3})
-    }));
+    let edge = |from: String, to, port: usize| json!({"network": "shared", "from": from, "to": name(to), "traffic": format!("tcp {port}"), "allowed": port != 33, "seen": true});
+    let mut edges = vec![edge("outside".to_owned(), 0, 443)];
+    for to in 1..50 {
+        // In each stack, a front end calls an API, which calls three servers. The first of these calls back.
+        let first = to / 5 * 5;
+        edges.push(edge(
+            name([0, first, first + 1, first + 1, first + 1][to % 5]),
+            to,
+            to,
+        ));
+        edges.extend((to % 5 == 2).then(|| edge(name(to), first, 80)));
+    }
     let measured = page.value(&format!(
         "connections = {}; {}",
         json!({"edges": edges}),
         include_str!("page_services.js")
     ))?;
-    let view = |pictures, lines| json!({"pictures": pictures, "lines": lines, "overlaps": 0, "unreadable": 0, "images": 0});
+    let view = |boxes, lines, backwards| json!({"boxes": boxes, "lines": lines, "backwards": backwards, "overlaps": 0, "cutOff": 0, "images": 0});
     ensure!(
-        measured == json!([view(10, 96), view(1, 96), view(1, 10), view(1, 1)]),
+        measured == json!([view(51, 60, 10), view(2, 1, 0), view(2, 1, 0)]),
         "{measured:#}"
     );
-    Ok(())
+    page.value("byId('only-denied').click(); focused = null; showConnections()")
+        .map(drop)
 }

@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use super::all_hosts::Diagnosis;
 use super::ctx::Ctx;
 use super::trace::Receivers;
+use super::web::health;
 use super::{docker, far_hosts, recovery, seen_by_others, trace};
 
 /// How many hosts are asked at a time.
@@ -67,6 +68,8 @@ pub(super) enum Question {
     Ingress(overlay_api::ingress::IngressCheck),
     /// Returns the tasks of the service with this name that refuse the peer's clients: pairs of name and port.
     Refusals(String),
+    /// Returns the peer's [`health::HostHealth`], for the status page.
+    Health,
     /// Reads the sockets of a container there. Answer: a [`overlay_api::trace::Step`].
     Sockets(trace::Sockets),
     /// Watches containers there for a connection's handshake. Answer: what each of them has seen.
@@ -158,6 +161,7 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
         }),
         Question::Ingress(check) => response(super::ingress::check_here(ctx, check).await),
         Question::Refusals(service) => response(ctx.refusals(&service).await),
+        Question::Health => response(health::of_this_host(ctx, from).await),
         Question::Sockets(sockets) => response(sockets.read_here(ctx).await),
         Question::Watch(watch) => response(watch.run_here(ctx).await),
         Question::Clock => response(Ok(seen_by_others::seconds())),

@@ -7,9 +7,11 @@
 //! | `GET /` | the status page, with its style and scripts |
 //! | `GET /metrics` | the metrics |
 //! | `GET /api/overview` | [`overlay_api::overview::Overview`] of the whole cluster |
-//! | `GET /api/connections` | what audit mode has recorded on all hosts |
+//! | `GET /api/connections` | who connects to whom |
+//! | `GET /api/health` | all hosts' findings, and their counts of the services' connections |
 
 mod connections;
+pub(crate) mod health;
 mod visitors;
 
 use std::net::SocketAddr;
@@ -51,8 +53,8 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// How long an answer is reused for other requests.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// The same for the connections, which take two requests to each host.
-const CONNECTIONS_FRESH: Duration = Duration::from_secs(5);
+/// The same for the connections and the health, which take requests to all hosts.
+const ALL_HOSTS_FRESH: Duration = Duration::from_secs(4);
 
 /// The listening socket.
 pub struct Web {
@@ -134,6 +136,7 @@ struct Shared {
     ctx: Ctx,
     overview: Arc<Kept>,
     connections: Arc<Kept>,
+    health: Arc<Kept>,
     metrics: Arc<Kept>,
 }
 
@@ -161,6 +164,11 @@ fn router(ctx: Ctx, visitors: Arc<Visitors>) -> Router {
             "/services.js",
             get(|| part("text/javascript", include_str!("web/services.js"))),
         )
+        .route(
+            "/picture.js",
+            get(|| part("text/javascript", include_str!("web/picture.js"))),
+        )
+        .route("/api/health", get(serve_health))
         .route("/api/connections", get(serve_connections))
         .route("/api/overview", get(overview_kept))
         .route("/metrics", get(metrics_kept))
@@ -169,6 +177,7 @@ fn router(ctx: Ctx, visitors: Arc<Visitors>) -> Router {
             ctx,
             overview: Arc::default(),
             connections: Arc::default(),
+            health: Arc::default(),
             metrics: Arc::default(),
         })
         .layer(middleware::from_fn(move |request, next| {
@@ -190,8 +199,16 @@ async fn overview_kept(State(shared): State<Shared>) -> Result<Response, ApiErro
 }
 
 async fn serve_connections(State(shared): State<Shared>) -> Result<Response, ApiError> {
-    kept(&shared.connections, CONNECTIONS_FRESH, async {
+    kept(&shared.connections, ALL_HOSTS_FRESH, async {
         let json = serde_json::to_vec(&connections::gather(&shared.ctx).await?)?;
+        Ok((HeaderValue::from_static("application/json"), json.into()))
+    })
+    .await
+}
+
+async fn serve_health(State(shared): State<Shared>) -> Result<Response, ApiError> {
+    kept(&shared.health, ALL_HOSTS_FRESH, async {
+        let json = serde_json::to_vec(&health::gather(&shared.ctx).await)?;
         Ok((HeaderValue::from_static("application/json"), json.into()))
     })
     .await
@@ -261,7 +278,11 @@ mod tests {
         ] {
             assert!(!page.contains(inline), "{inline}");
         }
-        let script = concat!(include_str!("web/page.js"), include_str!("web/services.js"));
+        let script = concat!(
+            include_str!("web/page.js"),
+            include_str!("web/services.js"),
+            include_str!("web/picture.js")
+        );
         for unsafe_way in [
             "innerHTML",
             "outerHTML",

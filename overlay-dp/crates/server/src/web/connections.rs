@@ -1,4 +1,4 @@
-//! Who connects to whom, from all hosts' records of audit mode.
+//! Who connects to whom: from all hosts' records of audit mode, and where policies are enforced, from these.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use overlay_agent::AuditRecord;
 use overlay_core::model::Vni;
-use overlay_core::policy::{Connection, PolicyRule, Selector, suggest};
+use overlay_core::policy::{Connection, PolicyAction, PolicyRule, Selector, suggest};
 use serde::Serialize;
 
 use crate::ctx::Ctx;
@@ -28,14 +28,27 @@ pub struct Connections {
 #[derive(Serialize)]
 struct Edge {
     network: String,
-    /// The stack of the end that needs the policy.
-    stack: Option<String>,
     from: Selector,
     to: Selector,
     /// Such as `tcp 80`.
     traffic: String,
     /// Whether it would pass if all policies were enforced.
     allowed: bool,
+    /// Whether audit mode has recorded it. Otherwise an enforced policy allows it.
+    seen: bool,
+}
+
+impl Edge {
+    fn new(network: String, rule: PolicyRule, allowed: bool, seen: bool) -> Edge {
+        Edge {
+            network,
+            traffic: rule.traffic(),
+            from: rule.from,
+            to: rule.to,
+            allowed,
+            seen,
+        }
+    }
 }
 
 /// Asks all hosts, and evaluates their records with the current policies.
@@ -60,17 +73,36 @@ pub async fn gather(ctx: &Ctx) -> Result<Connections> {
                 .extend(gaps.iter().map(|gap| format!("{host}: {gap}")));
         }
     }
-    if seen.is_empty() {
-        return Ok(all);
-    }
-    let labels = container_policies(ctx).await?.labels;
+    let labels = match container_policies(ctx).await {
+        Ok(policies) => policies.labels,
+        Err(error) if seen.is_empty() => {
+            all.incomplete.insert(format!("{error:#}"));
+            Vec::new()
+        }
+        Err(error) => return Err(error),
+    };
+    let mut rules = Vec::from_iter(labels.iter().map(|label| (label.vni, label.rule.clone())));
+    ctx.cluster.state(|state| {
+        rules.extend(
+            state
+                .policies()
+                .map(|policy| (policy.vni, policy.rule.clone())),
+        )
+    });
+    // Enforced policies record nothing, so the picture shows what they allow.
+    let enforced = rules
+        .iter()
+        .filter(|(_, rule)| !rule.audit && rule.action == PolicyAction::Allow);
+    all.edges.extend(
+        enforced.map(|(vni, rule)| Edge::new(ctx.network_name(*vni), rule.clone(), true, false)),
+    );
     for (vni, connections) in seen {
-        let of_labels = labels
+        let own = rules
             .iter()
-            .filter(|label| label.vni == vni)
-            .map(|label| label.rule.clone());
+            .filter(|(other, _)| *other == vni)
+            .map(|(_, rule)| rule.clone());
         all.edges
-            .extend(edges(ctx, vni, connections, of_labels.collect()).await);
+            .extend(edges(ctx, vni, connections, own.collect()).await);
     }
     Ok(all)
 }
@@ -79,17 +111,9 @@ async fn edges(
     ctx: &Ctx,
     vni: Vni,
     mut connections: BTreeSet<Connection>,
-    mut rules: Vec<PolicyRule>,
+    rules: Vec<PolicyRule>,
 ) -> Vec<Edge> {
-    let default = ctx.cluster.state(|state| {
-        rules.extend(
-            state
-                .policies()
-                .filter(|policy| policy.vni == vni)
-                .map(|policy| policy.rule.clone()),
-        );
-        state.default_action(vni)
-    });
+    let default = ctx.cluster.state(|state| state.default_action(vni));
     let (network, endpoints) = (ctx.network_name(vni), ctx.cluster.look_up(vni).await);
     let endpoints = Vec::from_iter(endpoints.iter().map(|(_, endpoint)| endpoint));
     // Under a policy for DNS names, the agent sends these queries itself.
@@ -105,15 +129,7 @@ async fn edges(
     let mut edges = Vec::new();
     for (allowed, connections) in [(true, passing), (false, others)] {
         for connection in suggest(connections) {
-            let rule = connection.rule();
-            edges.push(Edge {
-                network: network.clone(),
-                stack: connection.stack,
-                traffic: rule.traffic(),
-                from: rule.from,
-                to: rule.to,
-                allowed,
-            });
+            edges.push(Edge::new(network.clone(), connection.rule(), allowed, true));
         }
     }
     edges

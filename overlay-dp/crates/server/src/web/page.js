@@ -2,6 +2,8 @@
 'use strict';
 
 const EVERY_MS = 2000;
+/** The same for what all hosts are asked for. */
+const ALL_HOSTS_EVERY_MS = 5000;
 const MOST_ROWS = 500;
 const SVG = document.getElementById("topology").namespaceURI;
 const byId = (id) => document.getElementById(id);
@@ -86,13 +88,6 @@ function showFacts(o) {
   }));
   byId('host').textContent = s.host_name;
   document.title = s.host_name + ' - overlay-dp';
-  const problems = [];
-  if (s.uplink.problem) problems.push('Uplink: ' + s.uplink.problem);
-  for (const hook of s.hooks) {
-    if (hook.attached === 'MISSING') problems.push('The program on ' + hook.interface + ' was removed: restart the agent, which attaches it anew');
-  }
-  byId('problems').hidden = problems.length === 0;
-  byId('problems').textContent = problems.join(' · ');
 }
 
 /** What one host measures of another one. */
@@ -261,6 +256,29 @@ async function forever() {
   }
 }
 
+async function follow(path, onResponse, onError) {
+  for (;;) {
+    try {
+      if (!document.hidden) {
+        const response = await fetch(path, { signal: AbortSignal.timeout(15000) });
+        const body = await response.json();
+        if (!response.ok) throw new Error(body.error ?? response.status);
+        onResponse(body);
+      }
+    } catch (error) {
+      onError(error.message);
+    }
+    await new Promise((done) => setTimeout(done, ALL_HOSTS_EVERY_MS));
+  }
+}
+
 byId('filter').addEventListener('input', () => { if (now) showEndpoints(now); });
+for (const id of ['service-filter', 'grouping', 'only-denied']) {
+  byId(id).addEventListener('input', () => {
+    if (now) showServices(now);
+    if (connections) showConnections();
+  });
+}
 forever();
-followConnections();
+follow('api/health', onHealth, (message) => { byId('finding-count').textContent = '(unknown: ' + message + ')'; });
+follow('api/connections', onConnections, (message) => showGaps([message]));
