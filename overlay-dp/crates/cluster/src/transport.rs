@@ -243,13 +243,19 @@ pub struct Sender {
     pub addr: SocketAddr,
     /// The latest format that both hosts know.
     pub format: Format,
+    /// Whether it has called this host as its relay. Then `addr` only stands for its way here.
+    pub is_at_relay: bool,
 }
 
 impl Sender {
     /// This host as the sender of a request to itself.
     pub fn local(host: HostId, addr: SocketAddr) -> Sender {
-        let format = Format::LATEST;
-        Sender { host, addr, format }
+        Sender {
+            host,
+            addr,
+            format: Format::LATEST,
+            is_at_relay: false,
+        }
     }
 
     /// `host` must be the one that the connection's certificate names.
@@ -258,6 +264,16 @@ impl Sender {
             host,
             addr: connection.remote_address(),
             format: format(connection),
+            is_at_relay: false,
+        }
+    }
+
+    /// Where to call it back. Only a path leads to a relay's client.
+    pub fn callback_addr(&self) -> SocketAddr {
+        if self.is_at_relay {
+            paths::quic::member_addr(self.host)
+        } else {
+            self.addr
         }
     }
 }

@@ -23,6 +23,7 @@ use crate::state::replica::Replica;
 use crate::tasks::Tasks;
 use crate::transport::framing::{StreamError, receive_within, send};
 use crate::transport::request::exchange_on;
+use crate::transport::sockets::Entrance;
 use crate::transport::tls::Tls;
 use crate::transport::wire::{Leader, Request, RequestEnvelope, Response};
 use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, REQUEST_TIMEOUT, Sender};
@@ -60,10 +61,13 @@ pub struct ControlServer {
 
 impl ControlServer {
     /// Serves a connection to this manager.
-    pub fn accepted(self: &Arc<Self>, connection: Connection) {
+    pub fn accepted(self: &Arc<Self>, connection: Connection, entrance: Entrance) {
         let this = self.clone();
         self.tasks.spawn(async move {
-            let from = transport::peer(&connection).map(|host| Sender::of(host, &connection));
+            let from = transport::peer(&connection).map(|host| Sender {
+                is_at_relay: entrance == Entrance::Relay,
+                ..Sender::of(host, &connection)
+            });
             if let Some(from) = from {
                 this.dialer.record_address(from.host, from.addr.ip());
             }

@@ -28,11 +28,13 @@ impl Dispatcher {
     pub async fn run(self, mut arrivals: mpsc::UnboundedReceiver<Arrival>) {
         while let Some(arrival) = arrivals.recv().await {
             match arrival {
-                Arrival::Connection(it) if SURVEY.is_of(&it) => self.responder.accepted(it),
-                Arrival::Connection(it) if PATH.is_of(&it) => self.private.accepted(it),
-                Arrival::Connection(it) if SESSION.is_of(&it) => self.handshakes.accepted(it),
-                Arrival::Connection(it) if CONTROL.is_of(&it) => self.server.accepted(it),
-                Arrival::Connection(it) => self.connections.accepted(it),
+                Arrival::Connection(it, _) if SURVEY.is_of(&it) => self.responder.accepted(it),
+                Arrival::Connection(it, _) if PATH.is_of(&it) => self.private.accepted(it),
+                Arrival::Connection(it, _) if SESSION.is_of(&it) => self.handshakes.accepted(it),
+                Arrival::Connection(it, entrance) if CONTROL.is_of(&it) => {
+                    self.server.accepted(it, entrance)
+                }
+                Arrival::Connection(it, _) => self.connections.accepted(it),
                 Arrival::RejectedCa { from, expected } => {
                     self.foreign.record(from, Call::Incoming(expected));
                 }

@@ -26,7 +26,6 @@ use crate::identity::protocol::SURVEY;
 use crate::members::Members;
 use crate::peer_addresses::AddressBook;
 use crate::transport::framing::{StreamError, receive, send};
-use crate::transport::paths::quic::callback_addr;
 use crate::transport::sockets::Sockets;
 use crate::transport::tls::Tls;
 use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, REQUEST_TIMEOUT};
@@ -122,7 +121,7 @@ impl Surveyor {
         // A host behind NAT only gets a path while its claim stands, so its query must wait for that.
         let claims = claims
             .iter()
-            .map(|Claim { from, .. }| (from.host, callback_addr(from.host, from.addr)));
+            .map(|Claim { from, .. }| (from.host, from.callback_addr()));
         let mut targets: BTreeSet<_> = addresses(machine.state()).chain(claims).collect();
         let mut queried = BTreeSet::new();
         while !targets.is_empty() {

@@ -20,7 +20,7 @@ use crate::transport;
 /// The outcome of a handshake that another host has started.
 pub enum Arrival {
     /// It has succeeded, with a protocol that the socket serves.
-    Connection(Connection),
+    Connection(Connection, Entrance),
     /// A client of the gossip socket has rejected this host's CA.
     RejectedCa {
         /// The client's address.
@@ -28,6 +28,19 @@ pub enum Arrival {
         /// The host that it has expected here.
         expected: HostId,
     },
+}
+
+/// The endpoint that has accepted a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Entrance {
+    /// The gossip socket.
+    Gossip,
+    /// The control socket.
+    Control,
+    /// The endpoint for other hosts at their path addresses.
+    Paths,
+    /// The endpoint for those who call this host as their relay.
+    Relay,
 }
 
 /// Owns the QUIC endpoints, and accepts their connections.
@@ -82,7 +95,7 @@ impl Sockets {
         self.tls
             .identity(|identity| certify_gossip(&socket, identity))?;
         let previous = self.endpoints.lock().gossip.replace(socket.clone());
-        self.accept(socket, true);
+        self.accept(socket, Entrance::Gossip);
         Ok(previous)
     }
 
@@ -91,7 +104,7 @@ impl Sockets {
         self.tls
             .identity(|identity| certify_control(&socket, identity))?;
         let previous = self.endpoints.lock().control.replace(socket.clone());
-        self.accept(socket, false);
+        self.accept(socket, Entrance::Control);
         Ok(previous)
     }
 
@@ -121,9 +134,8 @@ impl Sockets {
             let failed = |error: std::io::Error| Error::Crypto(error.to_string());
             let members = self.paths.member_endpoint().map_err(failed)?;
             let unauthenticated = self.paths.unauthenticated_endpoint().map_err(failed)?;
-            for endpoint in [&members, &unauthenticated] {
-                self.accept(endpoint.clone(), false);
-            }
+            self.accept(members.clone(), Entrance::Paths);
+            self.accept(unauthenticated.clone(), Entrance::Relay);
             (sockets.members, sockets.unauthenticated) = (Some(members), Some(unauthenticated));
         }
         sockets.is_relay = is_relay;
@@ -147,13 +159,14 @@ impl Sockets {
         transport::connect(&socket, config, addr, name)
     }
 
-    fn accept(&self, endpoint: Endpoint, reports_rejections: bool) {
+    fn accept(&self, endpoint: Endpoint, entrance: Entrance) {
         // Sending only fails after the shutdown.
         let arrivals = self.arrivals.clone();
-        let serve = move |connection| drop(arrivals.send(Arrival::Connection(connection)));
+        let serve =
+            move |connection| drop(arrivals.send(Arrival::Connection(connection, entrance)));
         let arrivals = self.arrivals.clone();
         let rejected = move |from, expected| {
-            if reports_rejections {
+            if entrance == Entrance::Gossip {
                 let _ = arrivals.send(Arrival::RejectedCa { from, expected });
             }
         };

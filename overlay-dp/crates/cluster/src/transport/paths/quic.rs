@@ -57,15 +57,6 @@ pub fn is_socket_address(addr: SocketAddr) -> bool {
     !is_path_addr(addr.ip())
 }
 
-/// Where to call back a host whose connection has come from `addr`. If that stands for its way to this
-/// relay, only a path leads there.
-pub fn callback_addr(host: HostId, addr: SocketAddr) -> SocketAddr {
-    match is_socket_address(addr) && addr.ip().to_canonical() == addr.ip() {
-        true => addr,
-        false => member_addr(host),
-    }
-}
-
 /// The datagrams that wait for an endpoint.
 #[derive(Default)]
 pub struct Inbox(Mutex<Waiting>);
@@ -199,19 +190,5 @@ struct AlwaysWritable;
 impl UdpPoller for AlwaysWritable {
     fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_relays_client_is_called_back_on_its_path() {
-        let (host, socket) = (HostId(7), SocketAddr::from(([192, 0, 2, 1], 7946)));
-        for remote in [Remote::Udp(socket), Remote::Stream(StreamId(3))] {
-            assert_eq!(callback_addr(host, addr_of(remote)), member_addr(host));
-        }
-        assert_eq!(callback_addr(host, socket), socket);
     }
 }
