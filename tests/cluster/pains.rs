@@ -151,28 +151,28 @@ fn dead_host_withdrawn_and_back() {
         let mut cluster = Cluster::start(lab, 1, "")?;
         let containers = one_on_each(lab, &cluster)?;
         let (c1, c3) = (&containers[0], &containers[2]);
-        // The logs give the time. On a busy machine, the commands that show the tables would add a second.
-        let withdrawals =
-            || [1, 2].map(|number| lab.host(number).log().matches("host dead").count());
+        // On a busy machine, starting the commands that show the tables would add a second.
+        let has_entry = |number| {
+            let request = "GET /v1/fdb HTTP/1.1\r\nhost: agent\r\nconnection: close\r\n\r\n";
+            anyhow::Ok(lab.host(number).request(request)?.contains(&c3.mac))
+        };
         let mut took = Vec::new();
         for _ in 0..3 {
-            let before = withdrawals();
+            ensure!(has_entry(1)? && has_entry(2)?);
             let died = Instant::now();
             cluster.die(3)?;
             wait_until(
                 "both hosts withdraw it",
                 WITHDRAWN_BY_A_BUSY_MACHINE,
                 || {
-                    let now = withdrawals();
-                    now[0] > before[0] && now[1] > before[1]
+                    [1, 2]
+                        .into_iter()
+                        .all(|number| matches!(has_entry(number), Ok(false)))
                 },
             )?;
             took.push(died.elapsed());
             for number in [1, 2] {
-                let what = format!("host{number} forgets the dead host's containers");
-                wait_until(&what, WITHDRAWN_BY_A_BUSY_MACHINE, || {
-                    !knows(lab, number, &c3.mac).unwrap_or(true)
-                })?;
+                ensure!(!knows(lab, number, &c3.mac)?, "host{number} still lists it");
             }
             cluster.revive(3)?;
             cluster.wait_settled(HEALED)?;
