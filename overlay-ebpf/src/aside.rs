@@ -22,6 +22,7 @@ use crate::conntrack::Admission;
 use crate::crypt::{self, Crypt};
 use crate::decap::Decap;
 use crate::encap::{Encap, Kept};
+use crate::internal_error::internal_error;
 use crate::maps::{Maps, lent};
 use crate::nat::{self, End, Rewrite};
 use crate::packet::{Buffer, Packet, global_functions};
@@ -432,7 +433,7 @@ pub fn mark<P: Packet>(
 ) -> Result<&'static Config, DropReason> {
     let config = Maps.config().ok_or(DropReason::NoAgent)?;
     let marker = punt::encode(kind, reason, packet.ifindex(), ETH_P_IP);
-    let addresses: &[u8; 12] = marker.first_chunk().ok_or(DropReason::Internal)?;
+    let addresses: &[u8; 12] = marker.first_chunk().ok_or_else(|| internal_error!())?;
     packet.store(0, addresses)?;
     Ok(config)
 }

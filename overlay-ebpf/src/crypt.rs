@@ -13,6 +13,7 @@ use overlay_common::punt::{self, ETH_P_TO_CRYPT, Kind};
 use overlay_common::verdict::Frame as _;
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, IPV4_LEN, IPV6_LEN};
 
+use crate::internal_error::internal_error;
 use crate::maps::aligned;
 use crate::packet::{Packet, Skb, Xdp};
 
@@ -39,7 +40,7 @@ pub fn enqueue<P: Packet>(packet: &mut P, kind: Kind) -> Result<(), DropReason> 
         _ => flow_index(packet, kind, ETH_LEN + IPV6_LEN, 16),
     };
     let entry = OVL_CRYPT_FLOWS.get_ptr_mut(u32::from(flow));
-    let entry = entry.ok_or(DropReason::Internal)?;
+    let entry = entry.ok_or_else(|| internal_error!())?;
     // SAFETY: the helpers take nothing. The entry is aligned, lives as long as the map, and any bytes
     // are valid in it. Another CPU may write it meanwhile, which at worst misjudges one frame.
     let (served, state, now, cpu) = unsafe {

@@ -11,6 +11,7 @@ use overlay_common::counters::DropReason;
 use overlay_common::verdict::{EcnRewrite, Frame};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, be16};
 
+use crate::internal_error::internal_error;
 use crate::packet::{Buffer, Packet, Skb, Xdp};
 
 /// Clears the tunnel's GSO type, which would make a NIC misread the packet if it is forwarded. Older
@@ -58,7 +59,7 @@ impl Decap for Skb {
         let mut room = Buffer::<ETH_LEN>::new();
         let eth = self
             .fill(outer_len, &mut room)
-            .ok_or(DropReason::Internal)?;
+            .ok_or_else(|| internal_error!())?;
         // The kernel must know the inner protocol. Otherwise, if it differs from the outer one,
         // super-packets are dropped.
         //

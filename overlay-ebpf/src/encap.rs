@@ -11,6 +11,7 @@ use overlay_common::outer::{OuterV4, OuterV6};
 use overlay_common::verdict::Frame;
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV6_LEN, OUTER_V4_LEN, OUTER_V6_LEN};
 
+use crate::internal_error::internal_error;
 use crate::packet::{Buffer, Packet, Skb, Xdp};
 
 /// Why a frame got no outer headers.
@@ -148,7 +149,7 @@ impl Encap for Skb {
         }
         let inner_len = self.total_len();
         let mut room = Buffer::<ETH_LEN>::new();
-        let eth = self.fill(0, &mut room).ok_or(DropReason::Internal)?;
+        let eth = self.fill(0, &mut room).ok_or_else(|| internal_error!())?;
         // SAFETY: `ctx` is the program's own context; no packet pointer is held.
         let result =
             unsafe { bpf_skb_adjust_room(self.ctx, H::LEN as i32, BPF_ADJ_ROOM_MAC, flags) };

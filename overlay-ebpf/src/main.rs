@@ -16,6 +16,7 @@ mod encap;
 mod handshakes;
 mod held;
 mod ingress;
+mod internal_error;
 mod log;
 mod maps;
 mod monitor;
@@ -56,6 +57,7 @@ use overlay_common::wire::{ETH_LEN, ETH_P_IP, Family, IPV4_LEN, IPV6_LEN, Ip16, 
 use crate::aside::{Aside, Balanced, number};
 use crate::decap::{Decap, rewrite_ecn};
 use crate::encap::{Encap, EncapError, Headers};
+use crate::internal_error::internal_error;
 use crate::maps::{Maps, OVL_PUNT_PASSES, count, count_drop, redirect_to_socket};
 use crate::packet::{Call, Packet, Skb, Xdp};
 
@@ -403,7 +405,7 @@ fn carry_out<P: Aside, const PORT: bool>(
         Verdict::Pass => Ok(P::PASS),
         Verdict::Drop(reason) => Err(reason),
         Verdict::Punt { reason, vni } => hand_over(packet, origin, reason, vni),
-        Verdict::Encap { .. } => Err(DropReason::Internal), // `finish` sends these
+        Verdict::Encap { .. } => Err(internal_error!()), // `finish` sends these
         Verdict::Return { .. }
         | Verdict::Switch { .. }
         | Verdict::Enter { .. }
@@ -413,10 +415,10 @@ fn carry_out<P: Aside, const PORT: bool>(
         | Verdict::NdReply { .. }
             if !PORT =>
         {
-            Err(DropReason::Internal)
+            Err(internal_error!())
         }
         Verdict::Decap { .. } | Verdict::EchoReply { .. } | Verdict::Forward { .. } if PORT => {
-            Err(DropReason::Internal)
+            Err(internal_error!())
         }
         Verdict::Return {
             ref mac, aliased, ..
@@ -468,7 +470,7 @@ fn carry_out<P: Aside, const PORT: bool>(
         }
         // `port` and `agent` have already replaced these verdicts with others.
         Verdict::Leave(_) | Verdict::Redispatch { .. } | Verdict::Offer { .. } => {
-            Err(DropReason::Internal)
+            Err(internal_error!())
         }
         Verdict::Reopen { ifindex } => Ok(packet.reopen(ifindex)),
         // No backend was found.
@@ -613,7 +615,7 @@ fn send<P: Aside>(
             vni,
             ..
         } => (vtep, dst, meta, vni),
-        _ => return Err(DropReason::Internal),
+        _ => return Err(internal_error!()),
     };
 
     let config = Maps.config().ok_or(DropReason::UnknownPort)?;
@@ -625,7 +627,7 @@ fn send<P: Aside>(
     let (Verdict::Encap { vtep, seal, .. } | Verdict::Return { vtep, seal, .. }) =
         *black_box(verdict)
     else {
-        return Err(DropReason::Internal);
+        return Err(internal_error!());
     };
     match encapsulated {
         Ok(()) if seal => Ok(packet.to_crypt(Kind::ToSeal)),
@@ -673,7 +675,7 @@ fn encap_v6<P: Encap>(
         ..
     }) = *verdict
     else {
-        return Err(EncapError::Failed(DropReason::Internal));
+        return Err(EncapError::Failed(internal_error!()));
     };
     encap(packet, &OuterV6::to_vtep(config, vtep, dst, meta, vni))
 }

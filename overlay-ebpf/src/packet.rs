@@ -27,6 +27,7 @@ use overlay_common::verdict::{Frame, Tables};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, PROTO_TCP, VLAN_ID_MASK, be16};
 
 use crate::aside::{ALIASED, Aside as _, REFUSED, mac_of};
+use crate::internal_error::internal_error;
 use crate::maps::{BULK_SLOTS, OVL_BULK};
 
 /// A frame in a hook, which can also be changed and sent. Errors are [`DropReason::Helper`], or
@@ -447,7 +448,7 @@ impl Packet for Xdp {
 
     #[inline(always)]
     fn store<const N: usize>(&mut self, offset: usize, bytes: &[u8; N]) -> Result<(), DropReason> {
-        let to = self.at::<N>(offset).ok_or(DropReason::Internal)?;
+        let to = self.at::<N>(offset).ok_or_else(|| internal_error!())?;
         let to = to.cast::<u8>();
         // In pairs and in order. As a single value, all bytes would be in registers at once (see
         // `Buffer`).

@@ -21,6 +21,7 @@ use overlay_common::{ingress, punt};
 
 use crate::aside::{ALIASED, Aside, Balanced};
 use crate::decap::Decap as _;
+use crate::internal_error::internal_error;
 use crate::maps::Maps;
 use crate::packet::{Call, Packet, Skb};
 use crate::segment::{self, ACKNOWLEDGEMENT_AT};
@@ -205,7 +206,7 @@ extern "C" fn ovl_offer(ctx: *mut __sk_buff, vni: u32, port: u32) -> Turned {
             return Ok(Turned::Delivered);
         }
         let syn = &scratch.packet;
-        let reset = segment::new_header(tcp::RST | tcp::ACK).ok_or(DropReason::Internal)?;
+        let reset = segment::new_header(tcp::RST | tcp::ACK).ok_or_else(|| internal_error!())?;
         put_half(reset, 0, half(&syn.flow.ports, 2));
         put_half(reset, 2, half(&syn.flow.ports, 0));
         let next = syn.tcp_sequence().wrapping_add(syn.tcp_data_len() + 1);

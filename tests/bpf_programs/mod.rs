@@ -221,6 +221,21 @@ fn only_marked_frames_reach_the_agent() {
 }
 
 #[test]
+fn an_internal_error_names_its_source_line() {
+    let mut object = Object::load(&tables());
+    assert_eq!(object.last_error(), None);
+    // No program sends such a frame: it ends before its UDP header.
+    let frame = [&punt::encode(Kind::ToVtep, None, 0, IP6)[..], &[0; 20]].concat();
+    let outcome = object.run(Hook::PuntXdp, &frame);
+    assert_eq!(outcome.drops, [DropReason::Internal]);
+    let place = object.last_error().unwrap().to_string();
+    let number = place.strip_prefix("overlay-ebpf/src/packet.rs:").unwrap();
+    let mut lines = include_str!("../../overlay-ebpf/src/packet.rs").lines();
+    let line = lines.nth(number.parse::<usize>().unwrap() - 1).unwrap();
+    assert!(line.contains("internal_error!()"), "{place}: {line}");
+}
+
+#[test]
 fn a_frame_that_was_only_segmented_is_not_counted_as_the_agents() {
     let mut object = Object::load(&tables());
     let mut frame = from_agent(Kind::ToVtep, 0, VTEP_R, &inner_to_a());

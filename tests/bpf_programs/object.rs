@@ -18,6 +18,7 @@ use overlay_common::layout::{Config, FdbKey, MARK_ADMITTED, names};
 use overlay_common::policy::RuleKey;
 use overlay_common::punt;
 use overlay_common::sizes;
+use overlay_common::source_line::SourceLine;
 use overlay_common::verdict::testing::Memory;
 
 /// The size of the LRU maps with [`Object::load_tracking`].
@@ -363,6 +364,13 @@ impl Object {
             let idle = fair_queue::Entry::default();
             flows.set(ticket.flow.into(), idle, 0).unwrap();
         }
+    }
+
+    /// Where the last internal error arose.
+    pub fn last_error(&self) -> Option<SourceLine> {
+        let map = self.bpf.map(names::LAST_ERROR).unwrap();
+        let word: Array<_, u32> = map.try_into().unwrap();
+        SourceLine::from_word(word.get(&0, 0).unwrap())
     }
 
     /// What the programs have logged, as records in aya-log's format.

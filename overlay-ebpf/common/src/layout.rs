@@ -54,6 +54,8 @@ pub mod names {
     pub const CRYPT_FLOWS: &str = "OVL_CRYPT_FLOWS";
     /// `PerCpuArray<u64>` indexed by [`crate::counters::DropReason`].
     pub const DROPS: &str = "OVL_DROPS";
+    /// `Array<u32>` with one entry: the [line](crate::source_line::SourceLine) of the last internal error.
+    pub const LAST_ERROR: &str = "OVL_LAST_ERROR";
     /// `PerCpuArray<u64>` indexed by [`crate::counters::Stat`].
     pub const STATS: &str = "OVL_STATS";
     /// `Array<Control>` with one entry: see [`crate::capture`].

@@ -30,6 +30,7 @@ pub mod redispatch;
 pub mod resolver;
 pub mod service;
 pub mod sizes;
+pub mod source_line;
 pub mod source_port;
 pub mod underlay;
 pub mod verdict;

@@ -23,6 +23,9 @@ pub fn known(cluster: &Cluster, reconciler: &Reconciler, parts: &Components) -> 
     for problem in parts.ports.pods().iter().flat_map(|pods| pods.problems()) {
         report.push(Finding::new(Code::NetworkPolicies, "network policies", problem).about(me));
     }
+    if let Some(problem) = parts.datapath.internal_error() {
+        report.add(Code::InternalError, "eBPF programs", problem);
+    }
     let desired = reconciler.desired();
     for (subject, problem) in label_problems(desired, cluster) {
         // A container that starts may wait for its labels.

@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use aya::maps::{Map, MapData, MapError, MapInfo, PerCpuArray, PerCpuValues};
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::layout::names;
+use overlay_common::source_line::SourceLine;
 
 use super::Bpf;
 
@@ -19,6 +20,14 @@ impl Bpf {
             .iter()
             .map(|r| Ok((*r, total(&self.maps.drops, *r as u32)?)))
             .collect()
+    }
+
+    /// Where the programs' last internal error arose, if they had one.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn last_error(&self) -> Result<Option<SourceLine>> {
+        Ok(SourceLine::from_word(self.maps.last_error.get(&0, 0)?))
     }
 
     /// The event counters, summed over all CPUs.

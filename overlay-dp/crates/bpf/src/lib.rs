@@ -114,6 +114,7 @@ struct Maps {
     connections: Array<MapData, i64>,
     drops: PerCpuArray<MapData, u64>,
     stats: PerCpuArray<MapData, u64>,
+    last_error: Array<MapData, u32>,
     /// `None` if the kernel has no AF_XDP.
     xsks: Option<XskMap<MapData>>,
     punt_passes: Array<MapData, u32>,
@@ -282,6 +283,7 @@ impl Maps {
             connections: map(names::CT_COUNT)?.try_into()?,
             drops: map(names::DROPS)?.try_into()?,
             stats: map(names::STATS)?.try_into()?,
+            last_error: map(names::LAST_ERROR)?.try_into()?,
             xsks: map(names::XSKS)?.try_into().ok(),
             punt_passes: map(names::PUNT_PASSES)?.try_into()?,
         })

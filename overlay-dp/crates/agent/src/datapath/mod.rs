@@ -301,6 +301,14 @@ impl Datapath {
         Ok(drops.chain([fragments]).collect())
     }
 
+    /// Describes the programs' last internal error, if they had one.
+    pub fn internal_error(&self) -> Option<String> {
+        self.bpf.last_error().transpose().map(|line| match line {
+            Ok(line) => format!("they have dropped a frame in a state that should be impossible, at {line}: please report this bug"),
+            Err(error) => format!("their last error can't be read: {error:#}"),
+        })
+    }
+
     /// Has the programs and the slow path report dropped frames for so long, or no more.
     ///
     /// # Errors

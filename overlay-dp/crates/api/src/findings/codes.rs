@@ -89,6 +89,9 @@ codes! {
     ProgramMissing "program-missing" Fault "kernel" Verify []
         "An eBPF program was removed from an interface."
         REPAIR;
+    InternalError "internal-error" Warning "kernel" Agent []
+        "The eBPF programs have reached an impossible state. The message has its source line."
+        "report the bug, with the result of 'overlay-dp doctor --report'";
     MapEntry "map-entry" Fault "maps" Verify []
         "A BPF map differs from the agent's tables."
         REPAIR;

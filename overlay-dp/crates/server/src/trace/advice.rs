@@ -125,7 +125,8 @@ pub fn about(reason: &str) -> &'static str {
         }
         "internal-error" => {
             "the eBPF programs reached a state that should be impossible: report this bug, with \
-             'uname -r' and the output of 'overlay-dp monitor --reason internal-error'"
+             'uname -r', the source line in 'overlay-dp status', and the output of 'overlay-dp \
+             monitor --reason internal-error'"
         }
         "clear-for-encrypted" => {
             "an unencrypted packet came for an encrypted network: from a host of another version, \
