@@ -1,23 +1,25 @@
-//! Pre-vote: a manager only stands for election if a majority responds, and has no later log.
+//! Pre-vote: a manager only stands for election if a majority responds, hears no leader, and has no
+//! later log.
 //!
 //! openraft has no pre-vote, and its voters don't adopt the term of a candidate whose log is stale.
 //! Such a candidate can't win, but its higher term deposes each leader that contacts it. If its
 //! timeouts are shorter than the others', its term stays ahead and it never receives the log.
 //!
 //! The request is an ordinary vote request for term 0 with an empty log. Managers of all releases
-//! reject it without changing their state, and name their last log entry in the response.
+//! reject it without changing their state, and name their last log entry in the response. A voter that
+//! still hears its leader names an entry of the next term instead, which all releases take for a refusal.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use openraft::raft::VoteRequest;
+use openraft::raft::{VoteRequest, VoteResponse};
 use overlay_core::model::HostId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::quorum::Quorum;
 use crate::raft::Core;
-use crate::types::{Metrics, StoredMembership, Vote};
+use crate::types::{Metrics, StoredMembership, Vote, log_id};
 use crate::wire::{Request, Response};
 
 /// No election has this term.
@@ -74,6 +76,22 @@ impl PreVote {
 /// Whether a request belongs to a pre-vote.
 pub(crate) fn is_pre_vote(request: &Request) -> bool {
     matches!(request, Request::Vote(request) if request.vote.leader_id.term == TERM)
+}
+
+impl Core {
+    /// The response to a pre-vote while this manager leads or hears its leader. Otherwise a manager that
+    /// has only lost its own link to the leader would depose it.
+    pub fn refuse_pre_vote(&self) -> Option<Response> {
+        // openraft refuses real votes for as long, so this delays no election on a LAN.
+        let lease = self.timings.election.1 + *self.distance.lock();
+        let heard = *self.heard.lock();
+        let is_led = heard.is_some_and(|(when, leads)| leads && when.elapsed() < lease);
+        (is_led || self.leads()).then(|| {
+            let metrics = self.metrics();
+            let later = log_id(metrics.current_term + 1, self.me.0, 0);
+            Response::Vote(VoteResponse::new(metrics.vote, Some(later), false))
+        })
+    }
 }
 
 /// Returns `voter` once it has responded with a log that is no later than this manager's.

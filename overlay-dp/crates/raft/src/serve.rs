@@ -7,6 +7,7 @@ use overlay_core::model::HostId;
 use tokio::time::Instant;
 
 use crate::machine::decode_machine;
+use crate::pre_vote::is_pre_vote;
 use crate::raft::Core;
 use crate::types::{Snapshot, SnapshotMeta, Vote};
 use crate::wire::{Envelope, Fault, Receiver, Request, Response, decode_request, encode_response};
@@ -40,6 +41,11 @@ impl Core {
         let (envelope, request, tail) = decode_request(from, request, &receiver)?;
         if !matches!(request, Request::Hello) && !self.known(from) {
             return Err(Fault::NoManager);
+        }
+        if is_pre_vote(&request)
+            && let Some(refusal) = self.refuse_pre_vote()
+        {
+            return Ok(refusal);
         }
         match request {
             Request::Hello => Ok(Response::Hello(self.file.store())),

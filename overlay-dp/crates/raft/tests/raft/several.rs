@@ -151,6 +151,23 @@ async fn a_leader_that_is_cut_off_reports_no_running_manager_as_silent() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_follower_that_loses_its_link_to_the_leader_does_not_depose_it() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.await_leader().await;
+    let others = Vec::from_iter((1..=3).filter(|id| *id != leader));
+    for cut_from in [vec![leader], vec![leader, others[1]]] {
+        cluster.net.cut_off(&others[..1], &cut_from);
+        for step in 0..600 {
+            if step == 300 {
+                cluster.net.heal();
+            }
+            sleep(Duration::from_millis(10)).await;
+            assert_eq!(cluster.leader_id(), Some(leader), "at step {step}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_minority_is_unnoticed() {
     for dead in 1..=3 {
         let mut cluster = Cluster::of(3).await;
