@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay_lab::http::get;
-use overlay_lab::{Background, Cluster, Host, LabSpec, test, wait_until};
+use overlay_lab::{Background, Cluster, Host, Lab, LabSpec, test, wait_until};
 
 use crate::habits::{BIN, SOON, unreachable};
 
@@ -37,6 +37,13 @@ fn hosts_with_a_full_disk_a_nat_and_a_firewall() {
         let mut cluster = Cluster::start_on(lab, 2, 2, &format!("--metrics {METRICS}"))?;
         let joined = unreachable::join(lab)?;
         disk.full_while(|| {
+            lives_on_its_reserve(lab)?;
+            // The other program would get it sooner or later.
+            fs::remove_file(disk.path("disk-reserve"))?;
+            wait_until("the full disk is a fault", SOON, || {
+                let found = lab.host(2).differences().unwrap_or_default();
+                found.iter().any(|line| line.contains("no reserve left"))
+            })?;
             let _waiting = store_much(lab.host(1))?;
             is_not_counted_on(lab.host(1))?;
             // By now, both hosts have had time to notice.
@@ -44,10 +51,30 @@ fn hosts_with_a_full_disk_a_nat_and_a_firewall() {
         })?;
         takes_part_again(lab.host(1))?;
         unreachable::are_shown_until_repaired(lab)?;
+        wait_until("the reserve is back", HEALED, || {
+            fs::metadata(disk.path("disk-reserve")).is_ok_and(|file| file.len() == 512 << 10)
+        })?;
         cluster.check_running()?;
         // This needs the agents to be still running.
         lab.verify_clean(HEALED)
     });
+}
+
+/// Both managers store a change, and a container starts on the one with the full disk.
+fn lives_on_its_reserve(lab: &Lab) -> Result<()> {
+    let host = lab.host(2);
+    wait_until("status names the disk", SOON, || {
+        host.overlay("status")
+            .is_ok_and(|status| status.contains("only 0 KiB free"))
+    })?;
+    let label = "x".repeat(4000);
+    host.overlay(&format!("network create reserved --label text={label}"))?;
+    let container = lab.add_container("reserved")?;
+    host.overlay(&format!(
+        "container add reserved.1 --network reserved --netns {}",
+        container.path().display()
+    ))?;
+    host.overlay("container rm reserved.1").map(drop)
 }
 
 /// Creates networks that need more room than is left in Raft's file, so that the file must grow.
@@ -134,11 +161,20 @@ impl SmallDisk {
         Ok(SmallDisk { holder, dir })
     }
 
+    /// The path by which this process reaches a file on it.
+    fn path(&self, name: &str) -> PathBuf {
+        format!(
+            "/proc/{}/root{}/{name}",
+            self.holder.pid(),
+            self.dir.display()
+        )
+        .into()
+    }
+
     /// Runs `job` while another program's log fills the disk, including any room that the agent's
     /// files free.
     fn full_while(&self, job: impl FnOnce() -> Result<()>) -> Result<()> {
-        let seen_from_here = format!("/proc/{}/root{}", self.holder.pid(), self.dir.display());
-        let path = Path::new(&seen_from_here).join("log");
+        let path = self.path("log");
         let mut log = File::create(&path)?;
         let (going_on, over) = mpsc::channel::<()>();
         thread::scope(|scope| {

@@ -37,7 +37,7 @@ fn parts_import_only_from_lower_layers() {
         (
             "The agent",
             "agent",
-            "ifnames | json_file | nft | options | path_report | peer | process | report | steps | udp_ports",
+            "disk | ifnames | json_file | nft | options | path_report | peer | process | report | steps | udp_ports",
         ),
         ("The cluster", "cluster", "identity"),
         ("Docker's driver", "docker", "replacement | wire"),

@@ -23,6 +23,7 @@ pub fn known(cluster: &Cluster, reconciler: &Reconciler, parts: &Components) -> 
     for problem in parts.ports.pods().iter().flat_map(|pods| pods.problems()) {
         report.push(Finding::new(Code::NetworkPolicies, "network policies", problem).about(me));
     }
+    report.findings.extend(parts.disk.finding());
     if let Some(problem) = parts.datapath.internal_error() {
         report.add(Code::InternalError, "eBPF programs", problem);
     }

@@ -16,6 +16,7 @@ mod addresses;
 mod agent;
 mod datapath;
 mod desired;
+mod disk;
 mod dns;
 pub mod doctor;
 mod egress;

@@ -55,7 +55,7 @@ pub use identity::token::{Token, TokenError, redact};
 pub use managers::backups::AutomaticBackup;
 pub use managers::guard::RoleChange;
 pub use members::subscription::NetworkSubscription;
-pub use overlay_raft::{BACKUP_MAGIC, Quorum};
+pub use overlay_raft::{BACKUP_MAGIC, Quorum, reserve};
 pub use peer_addresses::offer::Lan;
 pub use recovery::RecoverOptions;
 pub use recovery::backup_check::{check_backup_is_current, describe_backup, manager_in_backup};

@@ -8,6 +8,7 @@
 //! for another manager's snapshot that covers them, so [`RaftFile::purge`] leaves these to
 //! [`RaftFile::install`], which stores the snapshot in the same transaction.
 
+mod backend;
 mod open;
 mod repair;
 mod values;

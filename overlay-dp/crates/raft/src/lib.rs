@@ -28,6 +28,7 @@ mod pre_vote;
 mod propose;
 mod quorum;
 mod raft;
+pub mod reserve;
 mod runtime;
 mod seal;
 mod serve;

@@ -82,6 +82,7 @@ impl Agent {
             .await;
         parts.egress.retry().await;
         parts.remote.retry();
+        parts.disk.fill_reserve();
         parts.domains.save_seen();
         let running = parts
             .datapath

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use super::{Agent, AgentHandle, Exit, FrontEnds};
 use crate::addresses::Addresses;
 use crate::datapath::{self, Datapath, Prepared};
+use crate::disk::Disk;
 use crate::dns::{Dns, InheritedSockets};
 use crate::egress::Egress;
 use crate::encryption::Encryption;
@@ -275,6 +276,7 @@ async fn take_over(
         remote,
         monitor: monitor::Monitor::default(),
         encryption,
+        disk: Disk::new(instance.state_dir()),
         ports,
         datapath,
     };

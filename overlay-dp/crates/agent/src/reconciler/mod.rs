@@ -24,6 +24,7 @@ use order::EventBarrier;
 
 use crate::datapath::Datapath;
 use crate::desired::{Deltas, Desired, Inputs, Trigger};
+use crate::disk::Disk;
 use crate::dns::Dns;
 use crate::egress::Egress;
 use crate::encryption::Encryption;
@@ -56,6 +57,7 @@ pub struct Components {
     pub monitor: Monitor,
     pub dns: Dns,
     pub encryption: Encryption,
+    pub disk: Disk,
 }
 
 /// The desired state, and the changes of inputs that it doesn't include yet.

@@ -116,6 +116,12 @@ codes! {
     HookFailed "hook-failed" Fault "underlay" Agent []
         "The program can't be attached to an interface that tunnels use."
         "see the agent's log";
+    DiskNearlyFull "disk-nearly-full" Warning "disk" Agent []
+        "The disk of the state directory is nearly full, or the agent writes from its reserve."
+        "make room on that disk";
+    DiskFull "disk-full" Fault "disk" Agent []
+        "That disk is full, and the agent's reserve is used up."
+        "make room on that disk";
     StateNotSaved "state-not-saved" Fault "tables" Verify []
         "The agent can't save the other hosts' endpoints."
         "make room in its state directory";

@@ -7,6 +7,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use overlay_raft::reserve;
+
 /// Replaces a file, which only its owner can read, and returns the new one.
 ///
 /// # Errors
@@ -15,7 +17,8 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<File> {
     let mut new = OsString::from(path);
     new.push(".new");
     // A part of it would take up the last room on a full disk.
-    let file = write(path, &new, content).inspect_err(|_| drop(fs::remove_file(&new)))?;
+    let write = || write(path, &new, content).inspect_err(|_| drop(fs::remove_file(&new)));
+    let file = reserve::write(path, content.len(), write)?;
     if let Some(dir) = path.parent() {
         File::open(dir)?.sync_all()?;
     }

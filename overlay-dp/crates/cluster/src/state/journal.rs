@@ -8,8 +8,9 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Seek as _, SeekFrom, Write as _};
 use std::marker::PhantomData;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use overlay_raft::reserve;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,7 @@ struct Head {
 /// The open file. Only one process may write to it.
 pub struct Journal<C> {
     file: File,
+    path: PathBuf,
     /// Length of the complete lines, in bytes.
     len: u64,
     changes: usize,
@@ -54,6 +56,7 @@ impl<C: Serialize + DeserializeOwned> Journal<C> {
     pub fn resume(path: &Path, changes: usize, len: u64) -> io::Result<Journal<C>> {
         Ok(Journal {
             file: OpenOptions::new().write(true).open(path)?,
+            path: path.to_owned(),
             len,
             changes,
             content: PhantomData,
@@ -69,6 +72,7 @@ impl<C: Serialize + DeserializeOwned> Journal<C> {
         let bytes = Journal::text(changes)?;
         Ok(Journal {
             file: file::replace(path, &bytes)?,
+            path: path.to_owned(),
             len: bytes.len() as u64,
             changes: changes.len(),
             content: PhantomData,
@@ -91,8 +95,8 @@ impl<C: Serialize + DeserializeOwned> Journal<C> {
     /// # Errors
     /// Returns an error if they can't be written. The next write cuts off what this one has left.
     pub fn append(&mut self, changes: &[C]) -> io::Result<()> {
-        let mut write = || -> io::Result<u64> {
-            let bytes = line(changes)?;
+        let bytes = line(changes)?;
+        let write = || -> io::Result<u64> {
             // Cut off what a failed write may have left.
             self.file.set_len(self.len)?;
             self.file.seek(SeekFrom::Start(self.len))?;
@@ -100,7 +104,7 @@ impl<C: Serialize + DeserializeOwned> Journal<C> {
             self.file.sync_data()?;
             Ok(bytes.len() as u64)
         };
-        let written = write().inspect_err(|_| {
+        let written = reserve::write(&self.path, bytes.len(), write).inspect_err(|_| {
             // Not all of it may have failed: after a crash, a change that was refused must not be
             // there.
             let _ = self.file.set_len(self.len);

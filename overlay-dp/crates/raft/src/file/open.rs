@@ -12,6 +12,7 @@ use overlay_core::model::HostId;
 use parking_lot::{Mutex, RwLock};
 use redb::{Builder, Database, DatabaseError, Durability, ReadableDatabase, ReadableTable};
 
+use super::backend::Backend;
 use super::values::{
     FileError, HEAD, META, PURGED, SNAPSHOT, VOTE, encode, entry, get, place, put,
 };
@@ -37,7 +38,9 @@ impl RaftFile {
             if let Some(head) = peek(&path) {
                 head.check(&path, me)?;
             }
-            RaftFile::load(&path, me, |builder| builder.open(&path))
+            RaftFile::load(&path, me, |builder| {
+                builder.create_with_backend(Backend::open(&path)?)
+            })
         }));
         opened.unwrap_or_else(|_| {
             Err(OpenError::Damaged {

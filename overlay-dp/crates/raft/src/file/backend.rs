@@ -1,0 +1,85 @@
+//! redb's access to the file, with the [disk reserve](crate::reserve) behind its writes.
+
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind};
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+
+use redb::backends::FileBackend;
+use redb::{BackendError, DatabaseError, StorageBackend};
+
+use crate::reserve;
+
+type Offset = Bound<u64>;
+
+/// The open file.
+#[derive(Debug)]
+pub(super) struct Backend {
+    file: FileBackend,
+    path: PathBuf,
+}
+
+impl Backend {
+    /// Opens an existing database.
+    pub fn open(path: &Path) -> Result<Backend, DatabaseError> {
+        let file = OpenOptions::new().read(true).write(true).open(path)?;
+        // redb would make a new database of it.
+        if file.metadata()?.len() == 0 {
+            return Err(io::Error::new(ErrorKind::InvalidData, "it is empty").into());
+        }
+        Ok(Backend {
+            file: FileBackend::new(file)?,
+            path: path.to_owned(),
+        })
+    }
+}
+
+impl StorageBackend for Backend {
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        reserve::write(&self.path, data.len(), || self.file.write(offset, data))
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.file.read(offset, out)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.file.set_len(len)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.file.close()
+    }
+
+    fn try_lock_range(&self, start: Offset, end: Offset) -> Result<bool, BackendError> {
+        self.file.try_lock_range(start, end)
+    }
+
+    fn try_lock_shared_range(&self, start: Offset, end: Offset) -> Result<bool, BackendError> {
+        self.file.try_lock_shared_range(start, end)
+    }
+
+    fn lock_range(&self, start: Offset, end: Offset) -> Result<(), BackendError> {
+        self.file.lock_range(start, end)
+    }
+
+    fn lock_shared_range(&self, start: Offset, end: Offset) -> Result<(), BackendError> {
+        self.file.lock_shared_range(start, end)
+    }
+
+    fn unlock_range(&self, start: Offset, end: Offset) -> Result<(), BackendError> {
+        self.file.unlock_range(start, end)
+    }
+
+    fn query_lock_range(&self, start: Offset, end: Offset) -> Result<bool, BackendError> {
+        self.file.query_lock_range(start, end)
+    }
+}
