@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn the_manual_explains_each_name() {
-        let manual = include_str!("../../../docs/swarm.md");
+        let manual = include_str!("../../../docs/swarm-migration.md");
         for kind in RiskKind::value_variants() {
             assert!(manual.contains(&format!("| `{kind}` |")), "{kind}");
         }

@@ -60,7 +60,7 @@ pub enum Command {
     Attach(Box<AttachArgs>),
     /// Leave the cluster, and remove everything overlay-dp created on this host
     Detach(DetachArgs),
-    /// Check whether 'attach' would work here, without changing anything
+    /// Check whether 'attach' would work here, or what a running agent finds; changes nothing
     Doctor(Box<super::doctor::DoctorArgs>),
     /// Manage networks
     #[command(subcommand)]

@@ -15,7 +15,7 @@ pub const DOCKERS_CHOICE: &str = "dockers-choice";
 
 #[test]
 fn the_manual_has_the_same_list() {
-    let manual = include_str!("../../../../overlay-dp/docs/swarm.md");
+    let manual = include_str!("../../../../overlay-dp/docs/swarm-services.md");
     let listed: Vec<&str> = manual
         .lines()
         .skip_while(|line| *line != "### Differences from Docker")
