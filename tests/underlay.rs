@@ -56,6 +56,11 @@ fn mtu_black_hole() {
             warnings.contains("MTU of 1400, but eth0 has 1500"),
             "{warnings}"
         );
+        let trace = lab.host(1).overlay("trace test.1 test.2")?;
+        ensure!(
+            trace.contains("It arrives, but the path to host2 has an MTU of 1400"),
+            "{trace}"
+        );
         // Now the overlay itself tells who sends too much.
         c1.ns.run("ip route flush cache")?;
         let fits = ping(&c1.ns, c2.ip, 3, 1350 - 28, true)?;

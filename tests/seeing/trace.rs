@@ -204,7 +204,7 @@ fn nobody_has_that_address(host: &Host) -> Result<()> {
         "nothing on uber-net is called nobody",
     )?;
     host.overlay_fails("trace test.1 db:6379", &["db --port 6379"])?;
-    host.overlay_fails("trace test.1 fd00::9", &["family"])
+    host.trace_fails("trace test.1 fd00::9", "family")
 }
 
 fn too_large(host: &Host, from: &Container, to: &Container) -> Result<()> {

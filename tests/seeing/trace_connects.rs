@@ -1,7 +1,9 @@
 //! `trace` checks its prediction with a real connection, and follows replies and packets to other hosts.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
-use overlay_lab::{Container, Lab, Teller, Told};
+use overlay_lab::{Container, Lab, Teller, Told, wait_until};
 
 use super::trace::trace;
 
@@ -17,32 +19,72 @@ pub fn checks_its_prediction(lab: &Lab, client: &Container, server: &Container) 
     let line = &format!("{} {} --port 80", client.name, server.name);
     ensure!(concludes(line, true, "It arrives.")?["connection"]["result"] == "established");
 
-    // No prediction reads the sender's own firewall, or a qdisc.
-    for (ns, fault, repair, words) in [
+    // No prediction reads a qdisc, or knows whether a rule has used up its rate.
+    const NO_QUEUE: [&str; 2] = [
+        "tc qdisc add dev eth0 root pfifo limit 0",
+        "tc qdisc del dev eth0 root",
+    ];
+    const OVER_RATE: [&str; 2] = [
+        "iptables -A INPUT -p tcp -m limit --limit 1000/s -j DROP",
+        "iptables -F",
+    ];
+    let to_vip = &format!("{} lone --port 80", client.name);
+    let lone = lab.add_container("lone")?;
+    lab.host(1).overlay("service create lone --network shop")?;
+    let task = Container::attach(
+        lab.host(1),
+        &lone,
+        "lone.1",
+        "--network shop --service lone",
+    )?;
+    let _lone = Teller::serve(&lone, 80, "lone.1")?;
+    for (ns, [fault, repair], line, words) in [
         (
             &client.ns,
-            "iptables -A OUTPUT -p tcp -j DROP",
-            "iptables -F",
+            NO_QUEUE,
+            line,
             "SYN was last seen in the socket of web.1",
         ),
         (
             &client.ns,
-            "iptables -A INPUT -p tcp -j DROP",
-            "iptables -F",
+            OVER_RATE,
+            line,
             "answer was last seen on an interface of web.1",
         ),
         (
             &server.ns,
-            "tc qdisc add dev eth0 root pfifo limit 0",
-            "tc qdisc del dev eth0 root",
+            NO_QUEUE,
+            line,
             "SYN was last seen on an interface of api.2",
         ),
+        (
+            &lone,
+            NO_QUEUE,
+            to_vip,
+            "SYN was last seen on an interface of lone.1",
+        ),
     ] {
+        // The queue would drop ARP too.
+        wait_until("it works at first", Duration::from_secs(20), || {
+            concludes(line, true, "It arrives.").is_ok()
+        })?;
         ns.run(fault)?;
         concludes(line, false, words)?;
-        concludes(&format!("{line} --no-connect"), true, "It arrives.")?;
+        concludes(&format!("{line} --no-connect"), true, "")?;
         ns.run(repair)?;
     }
+    task.detach(lab.host(1))?;
+
+    let predicts = |arrives, words| concludes(&format!("{line} --no-connect"), arrives, words);
+    client.ns.run("iptables -A OUTPUT ! -o lo -j DROP")?;
+    predicts(false, "the firewall inside web.1 drops the connection")?;
+    client.ns.run("iptables -F")?;
+    client.ns.run("ip link add vpn0 up type bridge")?;
+    client
+        .ns
+        .run(&format!("ip route add {} dev vpn0", server.ip))?;
+    predicts(true, "web.1 routes it through its own interface vpn0")?;
+    client.ns.run("ip link del vpn0")?;
 
     let ports = "sysctl -qw net.ipv4.ip_local_reserved_ports";
     client.ns.run(&format!("{ports}=1024-65535"))?;

@@ -202,7 +202,8 @@ async fn firewall(uplink: &Uplink, listeners: &[Listener]) -> Vec<Check> {
     or_else_ok(
         "firewall",
         all,
-        "no chain of nftables or iptables on this host is in the way".to_owned(),
+        "no chain of nftables or iptables on this host blocks the agent's ports or interfaces"
+            .to_owned(),
     )
 }
 

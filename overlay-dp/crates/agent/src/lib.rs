@@ -61,7 +61,10 @@ pub use agent::{AgentHandle, ContainerPolicies, FrontEnds, clean_up_after_dead_a
 pub use datapath::{Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult};
 pub use egress::misrouted_reply;
 pub use encryption::KeyBook;
-pub use host_firewall::container::check_container_firewall;
+pub use host_firewall::bridge::closed_bridge;
+pub use host_firewall::container::{
+    Exit as ContainerExit, check_container_exit, check_container_firewall,
+};
 pub use host_firewall::ingress;
 pub use host_firewall::inspect::with_firewall;
 pub use join::{join_address, join_command};

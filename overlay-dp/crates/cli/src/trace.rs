@@ -123,6 +123,9 @@ fn render(trace: &Trace) -> String {
     }
     text.extend(trace.connection.iter().map(|connection| match connection {
         Connection::Established => "\n\nA real connection was established, and closed.".to_owned(),
+        Connection::Failed { last_seen, .. } if trace.conclusion.contains(last_seen) => {
+            String::new()
+        }
         Connection::Failed {
             error, last_seen, ..
         } => format!("\n\nA real connection FAILS, because {error}: {last_seen}."),

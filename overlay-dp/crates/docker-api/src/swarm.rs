@@ -41,13 +41,19 @@ pub struct SwarmInfo {
     pub control_available: bool,
     /// The number of managers. Only managers know it.
     pub managers: u32,
-    /// Only present on a manager that reaches the leader.
+    /// Only present on a manager. Its fields are empty unless that [has a leader](SwarmInfo::lacks_leader).
     pub cluster: Option<SwarmCluster>,
     /// The managers that this node knows.
     remote_managers: Option<Vec<Value>>,
 }
 
 impl SwarmInfo {
+    /// Whether this node is a manager that reaches no leader.
+    pub fn lacks_leader(&self) -> bool {
+        let cluster = self.cluster.as_ref();
+        self.control_available && cluster.is_none_or(|cluster| cluster.id.is_empty())
+    }
+
     /// The addresses of the other managers, as this node last knew them.
     pub fn other_managers(&self) -> Vec<&str> {
         let all = self.remote_managers.iter().flatten();
@@ -168,5 +174,22 @@ impl Client {
         let path = format!("/plugins/{name}?force=1");
         let (status, body) = self.change(Method::DELETE, &path, None).await?;
         check(status, &body)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_manager_without_a_leader_has_a_cluster_without_an_id() {
+        let lacks_leader = |is_manager, id| {
+            let info = serde_json::json!({"ControlAvailable": is_manager, "Cluster": {"ID": id}});
+            serde_json::from_value::<SwarmInfo>(info)
+                .unwrap()
+                .lacks_leader()
+        };
+        assert!(lacks_leader(true, ""));
+        assert!(!lacks_leader(true, "x") && !lacks_leader(false, ""));
     }
 }

@@ -296,24 +296,19 @@ impl Plugin {
     }
 
     /// The names of running containers, each with a description of an ignored label or a lost interface.
-    pub async fn verify_containers(&self) -> Vec<(String, String)> {
+    ///
+    /// # Errors
+    /// Fails if Docker doesn't answer.
+    pub async fn verify_containers(&self) -> Result<Vec<(String, String)>> {
         if !self.0.lifecycle.read(|model| model.is_connected()) {
-            return Vec::new();
+            return Ok(Vec::new());
         }
         let is_known = |id: &str| {
             self.0
                 .store
                 .read(|records| records.endpoints.contains_key(id))
         };
-        let listed = async {
-            tokio::time::timeout(LIST_TIMEOUT, self.0.observer.container_problems(is_known)).await?
-        };
-        listed.await.unwrap_or_else(|error| {
-            vec![(
-                "labels".to_owned(),
-                format!("can't read the containers' labels from Docker: {error:#}"),
-            )]
-        })
+        tokio::time::timeout(LIST_TIMEOUT, self.0.observer.container_problems(is_known)).await?
     }
 
     /// Describes the options of this Docker's own networks that have no effect.

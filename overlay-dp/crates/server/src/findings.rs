@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::{Json, Router};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
-use overlay_agent::peer;
+use overlay_agent::{closed_bridge, peer};
 use overlay_api::Status;
 use overlay_api::admin::{Conflict, VerifyRequest};
 use overlay_api::all_hosts::HostFindings;
@@ -171,8 +171,25 @@ async fn compare(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
     all.extend(problem.map(|problem| Finding::new(Code::RelayPort, "NAT traversal", problem)));
     if let Some(docker) = &ctx.docker {
         all.extend(compare_docker(docker).await);
+        all.extend(blocked_bridge(ctx).await?);
     }
     Ok(all)
+}
+
+/// Swarm's tasks reach the outside through Docker's bridge, and not through our interfaces.
+async fn blocked_bridge(ctx: &Ctx) -> Result<Option<Finding>> {
+    let ports = ctx.ports().await?;
+    let on_bridge = ports.iter().find_map(|port| {
+        let source = port.bridge_ips().iter().find(|ip| ip.is_ipv4())?;
+        Some((&port.bridge.as_ref()?.ifname, *source))
+    });
+    let Some((bridge, source)) = on_bridge else {
+        return Ok(None);
+    };
+    let problem = closed_bridge(bridge, source)
+        .await
+        .unwrap_or_else(|error| Some(format!("{error:#}")));
+    Ok(problem.map(|problem| Finding::new(Code::BridgeBlocked, bridge, problem)))
 }
 
 async fn compare_docker(docker: &Plugin) -> Vec<Finding> {
@@ -183,8 +200,14 @@ async fn compare_docker(docker: &Plugin) -> Vec<Finding> {
         docker.verify_network_copies(),
         services::missing_tasks(docker),
     );
+    let silence = containers.as_ref().err().map(|error| {
+        let problem =
+            format!("it doesn't list its containers ({error:#}): see its log, or restart it");
+        Finding::new(Code::DockerSilent, "Docker", problem)
+    });
     let containers = containers
         .into_iter()
+        .flatten()
         .map(|(name, problem)| (format!("container {name}"), problem));
     let options = options
         .into_iter()
@@ -196,7 +219,8 @@ async fn compare_docker(docker: &Plugin) -> Vec<Finding> {
         .into_iter()
         .chain(copies)
         .map(|problem| Finding::new(Code::SwarmDiffers, "Swarm", problem));
-    ineffective.chain(differences).chain(missing).collect()
+    let all = ineffective.chain(differences).chain(missing);
+    all.chain(silence).collect()
 }
 
 impl LastVerify {

@@ -9,7 +9,7 @@ use overlay_api::Instance;
 use overlay_api::admin::{HostInfo, VerifyRequest};
 use overlay_api::all_hosts::HostFindings;
 use overlay_api::client::call;
-use overlay_api::findings::Finding;
+use overlay_api::findings::{Code, Finding};
 use overlay_api::swarm::{AgentState, NodeStatus, SwarmNetwork, SwarmStatus};
 use overlay_docker::installation::service;
 use overlay_docker_api::{Client, Node, SWARM_DRIVER};
@@ -46,7 +46,7 @@ pub async fn status(socket: &Path, instance: &Instance, limit: Duration) -> Resu
 /// Names the missing managers, if this one has no leader. Swarm can't list its nodes then, but our agent can.
 async fn missing_managers(socket: &Path, instance: &Instance) -> Option<String> {
     let info = Client::new(socket.to_owned()).swarm().await.ok()?;
-    if !info.control_available || info.cluster.is_some() {
+    if !info.lacks_leader() {
         return None;
     }
     let hosts = timeout(
@@ -120,9 +120,14 @@ pub async fn of_nodes(access: &Nodes<'_>, nodes: &[Node]) -> Result<Vec<NodeStat
         .await
         .unwrap_or_default();
     let host_of = |node: &Node| {
+        // An agent can't name its node while its Docker hangs.
+        let is_unnamed = |host: &HostFindings| {
+            let mut codes = host.findings.iter().map(|finding| finding.code);
+            host.host == node.name && codes.any(|code| code == Code::DockerSilent)
+        };
         hosts
             .iter()
-            .find(|host| host.node.as_ref() == Some(&node.id))
+            .find(|host| host.node.as_ref() == Some(&node.id) || is_unnamed(host))
     };
     let others = nodes.iter().filter(|node| host_of(node).is_none());
     let mut by_job = access

@@ -96,6 +96,12 @@ pub fn names_the_cause(bed: &Bed) -> Result<()> {
             "masquerades",
         ),
         (
+            "iptables -I DOCKER-USER -i eth0 -o docker_gwbridge ! -s 198.18.0.0/24 -j DROP",
+            "iptables -D DOCKER-USER 1",
+            false,
+            "drops the replies to containers",
+        ),
+        (
             "sysctl -w net.ipv4.ip_forward=0",
             "sysctl -w net.ipv4.ip_forward=1",
             false,
@@ -106,7 +112,7 @@ pub fn names_the_cause(bed: &Bed) -> Result<()> {
         concludes(bed, "client 192.0.2.7 --port 443", arrives, words)?;
         let verified = docker.docker_any("exec overlay-dp overlay-dp verify --all-hosts")?;
         ensure!(
-            verified.stdout.contains("ip_forward") != arrives,
+            verified.stdout.contains(words) && verified.status.success() == (words != "ip_forward"),
             "{verified:?}"
         );
         worker.ns.run(repair)?;

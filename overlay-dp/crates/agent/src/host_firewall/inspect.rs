@@ -77,7 +77,7 @@ pub fn indexed(index: u32) -> Option<Interface> {
 }
 
 /// The host's addresses, other than link-local ones of IPv6.
-fn addresses() -> io::Result<impl Iterator<Item = (Interface, IpNetwork)>> {
+pub(super) fn addresses() -> io::Result<impl Iterator<Item = (Interface, IpNetwork)>> {
     Ok(nix::ifaddrs::getifaddrs()?.filter_map(|entry| {
         let (address, mask) = (ip_of(entry.address?)?, ip_of(entry.netmask?)?);
         if matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local()) {

@@ -2,6 +2,7 @@
 //! before a switch of the ingress. [`overlay_netfilter::firewall`] makes the predictions. This module
 //! gives it the host's interfaces and programs, and words its results. It needs no running agent.
 
+pub mod bridge;
 pub mod command;
 pub mod container;
 pub mod firewalld;

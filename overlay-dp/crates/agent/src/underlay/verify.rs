@@ -88,8 +88,8 @@ impl Underlay {
         for vtep in direct {
             if let Some((host, narrow)) = vtep.host.zip(vtep.path_mtu.filter(|own| own < mtu)) {
                 let problem = format!(
-                    "the path to {} has an MTU of {narrow}, but {name} has {mtu}: if the hosts' own \
-                     connections stall, such as Swarm's, lower the interface's MTU",
+                    "the path to {} has an MTU of {narrow}, but {name} has {mtu}, so large \
+                     transfers stall if a host or a container drops ICMP errors: lower the interface's MTU",
                     vtep.host_name
                 );
                 report.push(Finding::new(Code::SmallMtu, vtep.host_name, problem).about(host));
@@ -117,7 +117,9 @@ fn check_gossip(cluster: &Cluster, silent: &HashSet<Ip16>, report: &mut Report) 
     for member in cluster.members() {
         let alive = member.state == MemberState::Alive;
         if member.neighbour && alive && member.rtt.is_none() {
-            report.add(
+            // An agent that stops or restarts has this state for a moment.
+            report.add_with(
+                true,
                 Code::GossipIncomplete,
                 &member.host.name,
                 "alive, but not connected",

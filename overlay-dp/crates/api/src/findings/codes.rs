@@ -142,6 +142,9 @@ codes! {
     NoEgress "no-egress" Fault "kernel" Verify []
         "Containers of a network have no route out of this host."
         "follow the advice in the message";
+    BridgeBlocked "bridge-blocked" Warning "egress" Verify [NoEgress]
+        "The host's firewall keeps the containers on Docker's gateway bridge from reaching the outside."
+        "follow the advice in the message";
     PortBlocked "port-blocked" Fault "kernel" Verify []
         "A published port collides with a program of this host."
         "give one of them another port";
@@ -254,7 +257,10 @@ codes! {
     PluginOutdated "plugin-outdated" Warning "docker" Agent []
         "Docker's plugin is older than the agent."
         "drain the node once";
-    DockerRequest "docker-request" Warning "docker" Agent []
+    DockerSilent "docker-silent" Fault "docker" Verify []
+        "Docker doesn't answer the agent."
+        "see Docker's log";
+    DockerRequest "docker-request" Warning "docker" Agent [DockerSilent]
         "Requests to Docker or Swarm keep failing."
         "see Docker's log";
     TasksUnreadable "tasks-unreadable" Fault "docker" Agent []
@@ -293,7 +299,7 @@ codes! {
     VipChanged "vip-changed" Warning "docker" Agent []
         "A service has got another VIP."
         "restart the clients that have kept the former one";
-    PortOpened "port-opened" Warning "docker" Agent []
+    PortOpened "port-opened" Warning "docker" Agent [BridgeBlocked]
         "A firewall rule for Docker's ingress doesn't cover our published port."
         "add the rule in the message";
     Migration "migration" Fault "docker" Agent []
@@ -302,7 +308,7 @@ codes! {
     TasksReplaced "tasks-replaced" Warning "docker" Agent []
         "A service's tasks are being replaced."
         "wait until all run";
-    SwarmDiffers "swarm-differs" Fault "docker" Verify []
+    SwarmDiffers "swarm-differs" Fault "docker" Verify [DockerSilent]
         "The cluster's services or networks differ from Swarm's."
         "see the agent's log on a manager";
 }

@@ -63,7 +63,7 @@ pub enum Route {
     Local,
     /// Through an interface, which may be unknown.
     Forward(Option<Interface>),
-    /// From one of its own programs, to a published port that leads through an interface.
+    /// From one of its own programs through an interface, perhaps by way of a published port.
     Output(Interface),
 }
 

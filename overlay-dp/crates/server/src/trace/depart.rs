@@ -3,9 +3,10 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
-use overlay_agent::ContainerPort;
+use overlay_agent::{ContainerExit, ContainerPort, check_container_exit};
 use overlay_api::findings::{Code, Finding};
 use overlay_api::trace::{NOTE, Protocol, Step, Trace, TraceRequest};
+use overlay_common::wire::{PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
 use overlay_core::model::{HostId, Network};
 
 use super::connect::Attempt;
@@ -27,6 +28,7 @@ pub async fn depart(
         addresses,
         step,
         service,
+        is_unready,
     } = Query {
         ctx,
         ports,
@@ -48,11 +50,16 @@ pub async fn depart(
     let (network, port) = near.unwrap_or(&ports[0]);
     let src = of_family(&port.endpoint.ips, dst)
         .with_context(|| format!("'{from}' has no address of the family of {dst}"))?;
-    steps.extend(Walk::new(ctx, ask, network, port, src, dst).send().await?);
+    let walked = Walk::new(ctx, ask, network, port, src, dst).send().await?;
+    // With --network, `ports` lacks the container's other networks.
+    let mut siblings = ctx.ports().await?;
+    siblings.retain(|other| other.netns == port.netns || other.endpoint.name == port.endpoint.name);
+    steps.extend(check_sender(walked, ask, &siblings, (port, dst)).await);
     onward::follow(ctx, ask, dst, &mut steps).await;
-    let (mut paths, mut connection) = (Vec::new(), None);
+    let (mut paths, mut connection, mut hosts) = (Vec::new(), None, Vec::new());
     if receivers == Receivers::All {
         let mut tasks = resolve::tasks_at(ctx, network, &addresses).await;
+        hosts.extend(tasks.iter().map(|task| task.host));
         // This comes before the paths, so that they find it waiting at a server that doesn't accept.
         let attempt = Attempt {
             ctx,
@@ -74,8 +81,14 @@ pub async fn depart(
         })
         .await;
     }
+    if is_unready && Step::worst(&steps).is_none() {
+        let cause = format!("{from} can't resolve {to}, because none of its tasks is ready");
+        steps[0] = steps[0].clone().cause(cause).advice(
+            "see 'overlay-dp service ps', and 'overlay-dp verify --all-hosts' for the tasks' hosts",
+        );
+    }
     if steps.iter().all(|step| step.good) {
-        steps.extend(stale_address(ctx, port).await?);
+        steps.extend(notes(ctx, port, &hosts).await?);
     }
     let packet = format!(
         "{kind}, {src} ({from}) to {dst} ({to}), network {}",
@@ -90,20 +103,64 @@ pub async fn depart(
     Ok(trace)
 }
 
-/// The sender's program may not use the name that was traced at all.
-async fn stale_address(ctx: &Ctx, port: &ContainerPort) -> Result<Option<Step>> {
-    let mut findings = ctx.findings().await?.into_iter();
-    let stale = findings.find(|finding| {
-        finding.code == Code::StaleAddress && finding.subject == port.endpoint.name
-    });
-    Ok(stale.map(
-        |Finding {
-             subject, problem, ..
-         }| {
-            let cause = format!("{subject} {problem}");
-            Step::new(&ctx.cluster.me().name, NOTE, true, &cause).cause(cause)
-        },
-    ))
+/// Adds the sender's own routes and rules to the first of the steps.
+async fn check_sender(
+    mut steps: Vec<Step>,
+    ask: &TraceRequest,
+    siblings: &[ContainerPort],
+    (port, to): (&ContainerPort, IpAddr),
+) -> Vec<Step> {
+    let is_stopped = steps.iter().any(|step| !step.good);
+    let Some(first) = steps
+        .first_mut()
+        .filter(|first| first.good && !port.endpoint.router)
+    else {
+        return steps;
+    };
+    let own = Vec::from_iter(siblings.iter().flat_map(|port| {
+        let ips = port.endpoint.ips.iter().copied();
+        ips.chain(port.other_ips()).chain(port.mesh_ip)
+    }));
+    let (protocol, server_port) = match ask.protocol {
+        Protocol::Tcp => (PROTO_TCP, Some(ask.port)),
+        Protocol::Udp => (PROTO_UDP, Some(ask.port)),
+        Protocol::Icmp if to.is_ipv4() => (PROTO_ICMP, None),
+        Protocol::Icmp => (PROTO_ICMPV6, None),
+    };
+    match check_container_exit(first.clone(), (port, &own), protocol, (to, server_port)).await {
+        Ok(ContainerExit::Known(step)) if step.cause.is_none() => *first = step,
+        // A later step may know why, as that the network is internal.
+        Ok(ContainerExit::Known(_)) if is_stopped => {}
+        Ok(ContainerExit::Known(step)) => {
+            let says = step.explanation();
+            return vec![Step {
+                good: false,
+                says,
+                ..step
+            }];
+        }
+        Ok(ContainerExit::Foreign(step)) => return vec![step],
+        Err(error) => first.unchecked.push(format!(
+            "the routes and the firewall inside the sender ({error:#})"
+        )),
+    }
+    steps
+}
+
+/// The findings that can make the sender fail although this packet arrives: its program may not use the
+/// name that was traced, and larger packets may not fit on the path to one of the receivers' hosts.
+async fn notes(ctx: &Ctx, port: &ContainerPort, hosts: &[HostId]) -> Result<Vec<Step>> {
+    let note = |finding: Finding| {
+        let cause = match finding.code {
+            Code::StaleAddress if finding.subject == port.endpoint.name => {
+                format!("{} {}", finding.subject, finding.problem)
+            }
+            Code::SmallMtu if hosts.contains(&finding.host?) => finding.problem,
+            _ => return None,
+        };
+        Some(Step::new(&ctx.cluster.me().name, NOTE, true, &cause).cause(cause))
+    };
+    Ok(ctx.findings().await?.into_iter().filter_map(note).collect())
 }
 
 /// The first of these addresses that has the family of `other`.

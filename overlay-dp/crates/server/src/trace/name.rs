@@ -30,6 +30,8 @@ pub struct Resolution {
     pub step: Option<Step>,
     /// The service that was probably meant by a name that doesn't resolve.
     pub service: Option<String>,
+    /// Whether the name only fails to resolve because no task is ready. The packet's path may have a better cause.
+    pub is_unready: bool,
 }
 
 /// A name, and the container that uses it.
@@ -52,7 +54,7 @@ impl Query<'_> {
             Ok(Resolution {
                 addresses,
                 step,
-                service: None,
+                ..Resolution::default()
             })
         };
         // Without Docker's resolver, the container's names come from these tables anyway.
@@ -98,10 +100,13 @@ impl Query<'_> {
                 let step = self.step(format!(
                     "the sender can't resolve {name}, so it is taken from the cluster's tables"
                 ));
-                return found(
-                    known.clone(),
-                    Some(self.explain_unresolved(step, &known, &servers).await),
-                );
+                let tasks = self.receivers(&known).await;
+                return Ok(Resolution {
+                    step: Some(self.explain_unresolved(step, &known, &servers).await),
+                    addresses: known,
+                    service: None,
+                    is_unready: !tasks.is_empty() && tasks.iter().all(|task| task.endpoint.unready),
+                });
             }
         };
         addresses.sort();
@@ -408,7 +413,7 @@ impl Query<'_> {
                     "the DNS servers of {sender} ({}) don't answer for {name}",
                     self.upstream(servers)
                 ),
-                "correct them, or trace the path to them with '--port 53/udp'",
+                "check those servers and the path to them, and see 'overlay-dp verify --all-hosts' for a Docker that hangs",
             )
         } else {
             (
@@ -433,6 +438,7 @@ impl Query<'_> {
                 .map(|(owner, _)| owner.clone())
                 .or_else(|| self.name_in_stack())
                 .or_else(|| Some(name.to_owned())),
+            is_unready: false,
         })
     }
 

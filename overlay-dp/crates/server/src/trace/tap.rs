@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Result;
 use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
 use nix::libc::{
-    BPF_ABS, BPF_B, BPF_H, BPF_IMM, BPF_IND, BPF_JA, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_LDX,
-    BPF_MSH, BPF_RET, ETH_P_ALL,
+    BPF_ABS, BPF_ALU, BPF_B, BPF_H, BPF_IMM, BPF_IND, BPF_JA, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD,
+    BPF_LDX, BPF_MSH, BPF_OR, BPF_RET, ETH_P_ALL,
 };
 use overlay_agent::peer;
 use overlay_core::model::{HostId, Vni};
@@ -88,15 +88,20 @@ impl Watch {
                 break;
             };
             if let Some((from, to)) = ends(&packet[..len]) {
-                sighting.has_syn |= from == self.client;
-                sighting.has_answer |= to == self.client;
+                sighting.has_syn |= is_same_client(from, self.client);
+                sighting.has_answer |= is_same_client(to, self.client);
             }
         }
         sighting
     }
 }
 
-/// Opens a socket for the IP packets with this port on all interfaces of the thread's namespace.
+/// Behind a VIP, a task sees the port next to the client's.
+fn is_same_client(one: SocketAddr, other: SocketAddr) -> bool {
+    one.ip() == other.ip() && one.port() | 1 == other.port() | 1
+}
+
+/// Opens a socket for the IP packets with this port, or the one next to it, on all interfaces of the thread's namespace.
 fn open(port: u16) -> io::Result<Socket> {
     let protocol = i32::from((ETH_P_ALL as u16).to_be());
     let socket = Socket::new(
@@ -112,9 +117,11 @@ fn open(port: u16) -> io::Result<Socket> {
         (BPF_JMP | BPF_JA, 0, 0, 1),
         (BPF_LDX | BPF_IMM, 0, 0, 40),
         (BPF_LD | BPF_H | BPF_IND, 0, 0, 0),
-        (BPF_JMP | BPF_JEQ, 2, 0, port.into()),
+        (BPF_ALU | BPF_OR, 0, 0, 1),
+        (BPF_JMP | BPF_JEQ, 3, 0, (port | 1).into()),
         (BPF_LD | BPF_H | BPF_IND, 0, 0, 2),
-        (BPF_JMP | BPF_JEQ, 0, 1, port.into()),
+        (BPF_ALU | BPF_OR, 0, 0, 1),
+        (BPF_JMP | BPF_JEQ, 0, 1, (port | 1).into()),
         (BPF_RET, 0, 0, HEAD_LEN as u32),
         (BPF_RET, 0, 0, 0),
     ];

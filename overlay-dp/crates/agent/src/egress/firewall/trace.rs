@@ -14,6 +14,7 @@ use overlay_netfilter::nftables::Hook;
 
 use super::rules::{Backend, Rules, is_addressed, number_of};
 use crate::egress::listeners::has_listener;
+use crate::host_firewall::bridge::RESTORE_RULES;
 use crate::host_firewall::inspect::{forwards_ipv4, indexed, named, with_firewall};
 use crate::host_firewall::messages::{Obstacle, culprit, describe, obstacle};
 use crate::ifnames::ROUTER_PREFIX;
@@ -100,7 +101,7 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
         {
             let step = step(false, "the host does not forward it")
                 .cause(format!("net.ipv4.ip_forward is 0 on {here}"));
-            return Ok(step.advice("set it to 1 there, also in /etc/sysctl.d"));
+            return Ok(step.advice("set net.ipv4.ip_forward to 1 there, also in /etc/sysctl.d"));
         }
         Routed::Local if departure.is_for_published_port(rules) => {
             let step = step(true, "it is for a port that the host publishes");
@@ -176,17 +177,16 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
                 .advice
                 .map(|advice| advice.replace(&ours, &departure.ifname));
         }
-        if step.good
-            && hook == Hook::Forward
+        if hook == Hook::Forward
             && !with_firewall(move |firewall| firewall.may_masquerade(&connection)).await?
         {
-            step = step
-                .cause(format!(
+            // A drop then has the same cause: Docker's rules are gone.
+            if step.good {
+                step = step.cause(format!(
                     "no rule on {here} masquerades it, so replies can't find {source}"
-                ))
-                .advice(
-                    "restart Docker there, which restores its rules unless it has --iptables=false",
-                );
+                ));
+            }
+            step = step.advice(RESTORE_RULES);
         }
     }
     Ok(step)

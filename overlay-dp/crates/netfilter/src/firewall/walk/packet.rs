@@ -167,11 +167,13 @@ impl Packet {
             Route::Local => ("", &none),
             Route::Output(output) => {
                 // Output chains see the interface that was chosen before the translation.
-                routed = Some(if hook == Hook::Output {
-                    Interface::loopback()
-                } else {
-                    output.clone()
-                });
+                routed = Some(
+                    if hook == Hook::Output && connection.publisher().is_some() {
+                        Interface::loopback()
+                    } else {
+                        output.clone()
+                    },
+                );
                 input = ("", &none);
                 ("", &routed)
             }
