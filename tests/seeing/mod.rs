@@ -12,6 +12,7 @@ mod capture;
 mod findings;
 mod metrics;
 mod page;
+mod page_picture;
 mod page_services;
 mod top;
 mod trace;

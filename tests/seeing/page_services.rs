@@ -71,6 +71,10 @@ fn shows_an_incident(page: &mut Page, lab: &Lab, client: &Container) -> Result<(
         },
     )?;
     page.wait(
+        "its box is red",
+        "document.querySelector('#connections g.failing')?.dataset.end === 'service:db'",
+    )?;
+    page.wait(
         "its finding is shown",
         &has_row("findings", &["service-refuses", "host1", "port 99"]),
     )?;

@@ -138,12 +138,12 @@ function showTopology(o) {
   hosts.forEach((host, i) => {
     const [x, y] = [place[i][0] - boxWidth / 2, place[i][1] - 48];
     const own = o.containers.filter((container) => container.host === host.id);
-    const shown = own.slice(0, 3).map((container) => container.name + ' ' + (container.ip ?? ''));
+    const shown = own.slice(0, 3).map((container) => container.name.replace(/\.[a-z0-9]{25}/g, '') + ' ' + (container.ip ?? ''));
     if (own.length > 3) shown.push('… ' + (own.length - 3) + ' more');
     parts.push(draw('rect', { x, y, width: boxWidth, height: 96, rx: 7, class: host.state + (host.this ? ' me' : '') }));
     parts.push(draw('text', { x: x + 9, y: y + 19, class: 'title' }, host.name.slice(0, 20) + (host.leader ? ' ★' : '')));
     parts.push(draw('text', { x: x + 9, y: y + 34, class: 'soft' }, address(host) + (host.manager ? ', manager' : '')));
-    shown.forEach((line, n) => parts.push(draw('text', { x: x + 9, y: y + 51 + 13 * n, class: 'soft' }, line.slice(0, 26))));
+    shown.forEach((line, n) => parts.push(draw('text', { x: x + 9, y: y + 51 + 13 * n, class: 'soft' }, line.slice(0, 23))));
   });
   const svg = byId('topology');
   svg.setAttribute('viewBox', '0 0 ' + width + ' ' + height);

@@ -192,6 +192,11 @@ function showConnections() {
   const pictures = connectedParts(lines).map(drawPart);
   const empty = connections.edges.length ? 'None match.' : "None are recorded. 'overlay-dp policy default NETWORK audit' begins that, and drops nothing.";
   byId('connections').replaceChildren(...(pictures.length ? pictures : [make('p', empty, 'note')]));
+  markFailing();
+}
+
+function markFailing() {
+  for (const box of byId('connections').querySelectorAll('g')) box.classList.toggle('failing', failingServices.has(box.dataset.end));
 }
 
 function showGaps(gaps) {

@@ -6,6 +6,7 @@ const FAILING_SHARE = 0.01;
 
 let health = null;           // each host's findings and counters
 let connectionRates = null;  // by service: the accepted and the failed connections per second
+let failingServices = new Set();  // as the picture names them
 
 const byName = new Intl.Collator(undefined, { numeric: true }).compare;
 
@@ -58,7 +59,8 @@ function showFindings() {
   const rows = grouped(all, (finding) => [finding.level, finding.code, finding.subject, finding.problem].join(' ')).map(([, same]) => {
     const [{ level, code, subject, problem, remedy }] = same;
     const text = make('td', problem);
-    if (remedy) text.append(make('small', remedy));
+    // The problem has the remedy for the case at hand after a colon, if it has one.
+    if (remedy && !problem.includes(': ')) text.append(make('small', remedy));
     return row([make('td', level, level === 'fault' ? 'bad' : 'warn'), make('td', code, 'code'), same.map((finding) => finding.on).sort(byName).join(' '), subject, text]);
   });
   fill('findings', ['Level', 'Code', 'Seen on', 'Subject', 'Problem'], rows.slice(0, MOST_ROWS));
@@ -75,7 +77,9 @@ function assess(service, tasks) {
   const isKnown = told !== undefined || !service.swarm;
   const [accepted, failed] = connectionRates?.get(service.name) ?? [0, 0];
   const replicas = told === 0 ? '' : !ready.length ? 'bad' : ready.length < wanted ? 'warn' : isKnown ? 'good' : '';
-  const isFailing = failed > FAILING_SHARE * (accepted + failed);
+  // The first response has no rates yet.
+  const refuses = (finding) => finding.code === 'service-refuses' && finding.subject === 'service ' + service.name;
+  const isFailing = connectionRates ? failed > FAILING_SHARE * (accepted + failed) : (health ?? []).some((host) => host.findings.some(refuses));
   return { service, ready, replicas, accepted, failed, isFailing, state: isFailing ? 'bad' : replicas, wanted: isKnown ? wanted : '?' };
 }
 
@@ -98,8 +102,8 @@ function showServices(overview) {
   };
   const header = ['Name', 'Ready tasks', 'Accepted/s', 'Failed/s', 'On', 'Published', 'VIP', 'Networks', 'Owner'];
   const rank = ({ state }) => ({ bad: 0, warn: 1 })[state] ?? 2;
-  const found = overview.services.filter((service) => matchesFilter(service.name, ...networks(service)))
-    .map((service) => assess(service, tasksOf(service)))
+  const all = overview.services.map((service) => assess(service, tasksOf(service)));
+  const found = all.filter(({ service }) => matchesFilter(service.name, ...networks(service)))
     .sort((a, b) => rank(a) - rank(b) || byName(a.service.name, b.service.name));
   const shown = found.slice(0, MOST_ROWS);
   const groups = [
@@ -110,6 +114,8 @@ function showServices(overview) {
   fill('services', header, groups.filter(([, services]) => services.length).flatMap(([title, services]) => {
     return [row([Object.assign(make('th', title), { colSpan: header.length })]), ...services.map(serviceRow)];
   }));
+  failingServices = new Set(all.filter(({ state }) => state === 'bad').map(({ service }) => 'service:' + service.name));
+  markFailing();
   const failing = found.filter(({ state }) => state === 'bad').length;
   byId('service-count').textContent = '(' + (found.length > MOST_ROWS ? 'the first ' + MOST_ROWS + ' of ' : '') + found.length +
     (failing ? ', ' + failing + ' failing' : '') + ')';
