@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use tokio::process::Command;
-use tokio::runtime::Handle;
+use tokio::runtime::Builder;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -15,7 +15,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// # Errors
 /// Returns an error if the program fails or does not end in time.
 pub fn run(program: &str, arguments: &[&str]) -> Result<Option<String>> {
-    let ended = Handle::current().block_on(async {
+    // When the agent exits, its own runtime stops its timers before it waits for blocking threads.
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let ended = runtime.block_on(async {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null());
         tokio::time::timeout(TIMEOUT, command.kill_on_drop(true).output()).await
@@ -29,4 +31,18 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<Option<String>> {
         bail!("{program}: {}", text.lines().next().unwrap_or_default());
     }
     Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_runs_while_the_agents_runtime_shuts_down() {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let handle = runtime.handle().clone();
+        drop(runtime);
+        let _entered = handle.enter();
+        assert_eq!(run("echo", &["a"]).unwrap().as_deref(), Some("a\n"));
+    }
 }

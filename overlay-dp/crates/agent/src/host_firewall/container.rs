@@ -27,13 +27,9 @@ pub async fn check_container_firewall(
     client: IpAddr,
     server: SocketAddr,
 ) -> Result<Step> {
-    let (netns, ifname, runtime) = (
-        port.open_container(&Netlink::new()?).await?,
-        port.local.ifname.clone(),
-        Handle::current(),
-    );
+    let netns = port.open_container(&Netlink::new()?).await?;
+    let ifname = port.local.ifname.clone();
     let predict = move || {
-        let _entered = runtime.enter();
         Firewall::read(run)?.predict(&Connection {
             protocol,
             input: named(&ifname),
