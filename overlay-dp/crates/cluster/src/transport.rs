@@ -294,3 +294,28 @@ pub fn certificate(connection: &Connection) -> Option<CertificateDer<'static>> {
     let chain = identity.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     chain.into_iter().next()
 }
+
+#[cfg(test)]
+mod tests {
+    use overlay_path::{Remote, StreamId};
+
+    use super::paths::quic::{addr_of, member_addr};
+    use super::*;
+
+    #[test]
+    fn a_relays_client_is_called_back_on_its_path() {
+        let host = HostId(7);
+        let sockets = ["192.0.2.1:7946", "[2001:db8::1]:7946"].map(|text| text.parse().unwrap());
+        let remotes = sockets.map(Remote::Udp).into_iter();
+        for remote in remotes.chain([Remote::Stream(StreamId(3))]) {
+            let client = Sender {
+                is_at_relay: true,
+                ..Sender::local(host, addr_of(remote))
+            };
+            assert_eq!(client.callback_addr(), member_addr(host));
+        }
+        for socket in sockets {
+            assert_eq!(Sender::local(host, socket).callback_addr(), socket);
+        }
+    }
+}
