@@ -1,6 +1,6 @@
 //! Whether the host lets the containers on Docker's gateway bridge reach the outside. Docker writes those rules.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use anyhow::Result;
 use overlay_common::wire::PROTO_TCP;
@@ -8,11 +8,8 @@ use overlay_host::{Netlink, Routed};
 use overlay_netfilter::firewall::{Connection, Endpoint, Nat, Route, USERS};
 use overlay_netfilter::nftables::Family;
 
-use super::inspect::{indexed, named, with_firewall};
+use super::inspect::{ANYWHERE, indexed, named, with_firewall};
 use super::messages::obstacle;
-
-/// A documentation address, whose route is the default route. Nothing is sent to it.
-const ANYWHERE: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
 
 /// What to do if Docker's own rules are gone.
 pub const RESTORE_RULES: &str =
@@ -24,7 +21,8 @@ pub const RESTORE_RULES: &str =
 /// # Errors
 /// Fails if the host's routes or rules can't be read.
 pub async fn closed_bridge(bridge: &str, source: IpAddr) -> Result<Option<String>> {
-    let Routed::Through(uplink) = Netlink::new()?.look_up_route(ANYWHERE, None).await? else {
+    let anywhere = IpAddr::V4(ANYWHERE.0);
+    let Routed::Through(uplink) = Netlink::new()?.look_up_route(anywhere, None).await? else {
         return Ok(None);
     };
     let to_all = Connection {
@@ -36,7 +34,7 @@ pub async fn closed_bridge(bridge: &str, source: IpAddr) -> Result<Option<String
         nat: Nat::Masquerade,
     };
     let to_one = Connection {
-        server: Endpoint::at(ANYWHERE).with_port(443),
+        server: Endpoint::at(anywhere).with_port(443),
         ..to_all.clone()
     };
     with_firewall(move |firewall| {

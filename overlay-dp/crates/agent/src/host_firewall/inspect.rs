@@ -1,7 +1,7 @@
 //! Reads the host's rules and interfaces.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context as _, Result};
 use ipnetwork::IpNetwork;
@@ -13,6 +13,12 @@ use tokio::task::spawn_blocking;
 
 use super::command;
 use crate::ifnames::name_of;
+
+/// Documentation addresses, whose route is the default route. Nothing is sent to them.
+pub const ANYWHERE: (Ipv4Addr, Ipv6Addr) = (
+    Ipv4Addr::new(198, 51, 100, 1),
+    Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1),
+);
 
 /// Runs a job with the host's current rules, on a thread that may block.
 ///

@@ -76,7 +76,7 @@ impl Underlay {
         }
     }
 
-    /// Containers' traffic adapts to a narrow path, but the hosts' own connections may not.
+    /// Traffic only adapts to a narrow path if its sender accepts ICMP errors.
     fn check_path_mtus(&self, report: &mut Report) {
         let Uplink { name, mtu, .. } = &self.uplink;
         // Paths through NAT have their own MTU.

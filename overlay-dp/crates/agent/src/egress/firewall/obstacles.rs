@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use anyhow::Result;
 use ipnetwork::IpNetwork;
@@ -14,15 +14,9 @@ use overlay_netfilter::firewall::{Connection, Endpoint, Firewall, Nat, Publisher
 use overlay_netfilter::nftables::Family;
 
 use super::rules::{EgressInterface, Rules, number_of};
-use crate::host_firewall::inspect::{indexed, named, outside, with_firewall};
+use crate::host_firewall::inspect::{ANYWHERE, indexed, named, outside, with_firewall};
 use crate::host_firewall::messages::{culprit, obstacle, unreadable_legacy};
 use crate::ifnames::ROUTER_PREFIX;
-
-/// Documentation addresses, whose route is the default route. Nothing is sent to them.
-const ANYWHERE: (Ipv4Addr, Ipv6Addr) = (
-    Ipv4Addr::new(198, 51, 100, 1),
-    Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1),
-);
 
 /// Describes routes that lead away from a network, and chains of other programs that drop its TCP
 /// connections whatever their destination is.
