@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use overlay_core::cluster_state::{Refusal, Reply};
 use overlay_core::format::Format;
 use overlay_core::model::{Host, HostId};
@@ -118,113 +119,118 @@ impl ControlClient {
         self.exchange_as(Origin::default(), request).await
     }
 
-    async fn exchange_as(
+    fn exchange_as(
         &self,
         Origin { caller, force }: Origin,
         request: Request,
-    ) -> Result<Response, Error> {
-        self.members.check_known_by_connected(&request)?;
-        let managers: Vec<HostId> = self
-            .replica
-            .state(|state| state.managers().map(|host| host.id).collect());
-        let deadline = Instant::now()
-            + TOTAL_TIMEOUT.0
-            + self.links.max_round_trip(&managers) * TOTAL_TIMEOUT.1;
-        let have = self.replica.state_id();
-        let mut envelope = RequestEnvelope {
-            id: Some(RequestId {
-                number: rand::random(),
-                since: have.version,
-            }),
-            route: matches!(request, Request::Update(_)).then(|| Route {
-                local: self.own.local(),
-                called: None,
-            }),
-            caller,
-            force,
-            ..RequestEnvelope::new(have, request)
-        };
-        let mut hint: Option<Leader> = None;
-        // Whether a manager of release 0.1.0, which doesn't remember requests, may have carried out
-        // this one without its response getting here.
-        let mut forgotten = false;
-        let mut electing = BTreeSet::new();
-        let mut problems;
-        loop {
-            problems = Problems::default();
-            let mut others = self.managers_in_order().into_iter();
-            // A manager can be named as the leader before it is ready to lead, so the same one may be
-            // tried more than once.
-            let mut hints = 0;
-            while let Some((id, addr)) = next(&mut hint, &mut hints, &mut others) {
-                if self.events.is_expelled() {
-                    return Err(Error::Expelled);
-                }
-                let response = self.attempt(id, addr, &envelope).await;
-                if let Ok((_, Response::NotLeader(_) | Response::NoQuorum | Response::Unknown)) =
-                    response
-                {
-                    electing.insert(id);
-                }
-                match response {
-                    Ok((_, Response::NotLeader(leader))) => {
-                        hint = leader.filter(|leader| leader.id != id);
-                        problems.add(&self.replica, id, addr, "has no leader");
-                    }
-                    Ok((_, Response::NoQuorum)) => {
-                        problems.add(&self.replica, id, addr, "has no majority")
-                    }
-                    Ok((format, Response::Unknown)) => {
-                        envelope.again = true;
-                        forgotten |= format == Format::FIRST;
-                        problems.add(&self.replica, id, addr, "has no majority");
-                    }
-                    Ok((_, Response::Broken(problem))) => {
-                        problems.add(&self.replica, id, addr, &problem)
-                    }
-                    Ok((_, Response::NotAMember(_))) => {
-                        self.events.expel();
+    ) -> BoxFuture<'_, Result<Response, Error>> {
+        // The box makes the compiler generate this code here, and not again in each caller's crate.
+        Box::pin(async move {
+            self.members.check_known_by_connected(&request)?;
+            let managers: Vec<HostId> = self
+                .replica
+                .state(|state| state.managers().map(|host| host.id).collect());
+            let deadline = Instant::now()
+                + TOTAL_TIMEOUT.0
+                + self.links.max_round_trip(&managers) * TOTAL_TIMEOUT.1;
+            let have = self.replica.state_id();
+            let mut envelope = RequestEnvelope {
+                id: Some(RequestId {
+                    number: rand::random(),
+                    since: have.version,
+                }),
+                route: matches!(request, Request::Update(_)).then(|| Route {
+                    local: self.own.local(),
+                    called: None,
+                }),
+                caller,
+                force,
+                ..RequestEnvelope::new(have, request)
+            };
+            let mut hint: Option<Leader> = None;
+            // Whether a manager of release 0.1.0, which doesn't remember requests, may have carried out
+            // this one without its response getting here.
+            let mut forgotten = false;
+            let mut electing = BTreeSet::new();
+            let mut problems;
+            loop {
+                problems = Problems::default();
+                let mut others = self.managers_in_order().into_iter();
+                // A manager can be named as the leader before it is ready to lead, so the same one may be
+                // tried more than once.
+                let mut hints = 0;
+                while let Some((id, addr)) = next(&mut hint, &mut hints, &mut others) {
+                    if self.events.is_expelled() {
                         return Err(Error::Expelled);
                     }
-                    Ok((_, Response::Refused(refusal))) => {
-                        let done = forgotten
-                            .then(|| already_done(&envelope.request, &refusal))
-                            .flatten();
-                        return done.ok_or(Error::Refused(refusal));
+                    let response = self.attempt(id, addr, &envelope).await;
+                    if let Ok((
+                        _,
+                        Response::NotLeader(_) | Response::NoQuorum | Response::Unknown,
+                    )) = response
+                    {
+                        electing.insert(id);
                     }
-                    Ok((_, Response::Denied(text))) => return Err(Error::Denied(text)),
-                    Ok((_, Response::Conflict(text, _))) => return Err(Error::Conflict(text)),
-                    Ok((_, response)) => {
-                        if needs_leader(&envelope.request) {
-                            self.last_leader.set(Some(id));
+                    match response {
+                        Ok((_, Response::NotLeader(leader))) => {
+                            hint = leader.filter(|leader| leader.id != id);
+                            problems.add(&self.replica, id, addr, "has no leader");
                         }
-                        if let Response::Done { news, .. } = &response
-                            && !self.members.apply_update(news.clone())
-                        {
-                            self.catch_up(id, addr).await;
+                        Ok((_, Response::NoQuorum)) => {
+                            problems.add(&self.replica, id, addr, "has no majority")
                         }
-                        return Ok(response);
+                        Ok((format, Response::Unknown)) => {
+                            envelope.again = true;
+                            forgotten |= format == Format::FIRST;
+                            problems.add(&self.replica, id, addr, "has no majority");
+                        }
+                        Ok((_, Response::Broken(problem))) => {
+                            problems.add(&self.replica, id, addr, &problem)
+                        }
+                        Ok((_, Response::NotAMember(_))) => {
+                            self.events.expel();
+                            return Err(Error::Expelled);
+                        }
+                        Ok((_, Response::Refused(refusal))) => {
+                            let done = forgotten
+                                .then(|| already_done(&envelope.request, &refusal))
+                                .flatten();
+                            return done.ok_or(Error::Refused(refusal));
+                        }
+                        Ok((_, Response::Denied(text))) => return Err(Error::Denied(text)),
+                        Ok((_, Response::Conflict(text, _))) => return Err(Error::Conflict(text)),
+                        Ok((_, response)) => {
+                            if needs_leader(&envelope.request) {
+                                self.last_leader.set(Some(id));
+                            }
+                            if let Response::Done { news, .. } = &response
+                                && !self.members.apply_update(news.clone())
+                            {
+                                self.catch_up(id, addr).await;
+                            }
+                            return Ok(response);
+                        }
+                        Err(Failed { error, sent }) => {
+                            envelope.again |= sent.is_some();
+                            forgotten |= sent == Some(Format::FIRST);
+                            problems.add(&self.replica, id, addr, &error.to_string());
+                        }
                     }
-                    Err(Failed { error, sent }) => {
-                        envelope.again |= sent.is_some();
-                        forgotten |= sent == Some(Format::FIRST);
-                        problems.add(&self.replica, id, addr, &error.to_string());
-                    }
+                    envelope.have = self.replica.state_id();
                 }
-                envelope.have = self.replica.state_id();
+                let more = match 2 * electing.len() > managers.len() {
+                    true => ELECTION_TIMEOUT,
+                    false => Duration::ZERO,
+                };
+                if Instant::now() + RETRY_INTERVAL >= deadline + more {
+                    // If this host's clock is wrong, it takes all others' certificates for invalid.
+                    self.tls
+                        .identity(|identity| identity.check_today(self.me))?;
+                    return Err(problems.error());
+                }
+                sleep(RETRY_INTERVAL).await;
             }
-            let more = match 2 * electing.len() > managers.len() {
-                true => ELECTION_TIMEOUT,
-                false => Duration::ZERO,
-            };
-            if Instant::now() + RETRY_INTERVAL >= deadline + more {
-                // If this host's clock is wrong, it takes all others' certificates for invalid.
-                self.tls
-                    .identity(|identity| identity.check_today(self.me))?;
-                return Err(problems.error());
-            }
-            sleep(RETRY_INTERVAL).await;
-        }
+        })
     }
 
     /// Asks a manager for another update, because this host's state has changed while the last one was

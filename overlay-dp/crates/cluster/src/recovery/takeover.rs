@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use overlay_core::cluster_state::{ClusterState, StateMachine, Takeover, Trust};
 use overlay_core::model::{Host, HostId, is_same_name};
 use overlay_raft::{Raft, takeover_now};
@@ -68,32 +69,35 @@ pub struct Recovery {
 
 impl Recovery {
     /// See [`Cluster::recover`](crate::Cluster::recover).
-    pub async fn recover(&self, options: RecoverOptions) -> Result<RecoveryReport, Error> {
-        let _role = self.raft.lifecycle.lock().await;
-        let trusted = self
-            .replica
-            .state(|state| find_hosts(state, &options.trust))?;
-        let raft = self.raft.get();
-        let stored = raft.as_ref().and_then(|raft| raft.read(Clone::clone));
-        let (machine, outcome) = match (raft, stored) {
-            (Some(raft), Some(machine)) => {
-                let Some(plan) = self.plan_on_manager(&raft, &machine, &trusted).await? else {
-                    return Ok(RecoveryReport::default());
-                };
-                if options.force {
-                    raft.shutdown().await;
+    pub fn recover(&self, options: RecoverOptions) -> BoxFuture<'_, Result<RecoveryReport, Error>> {
+        // The box makes the compiler generate this code here, and not again in each caller's crate.
+        Box::pin(async move {
+            let _role = self.raft.lifecycle.lock().await;
+            let trusted = self
+                .replica
+                .state(|state| find_hosts(state, &options.trust))?;
+            let raft = self.raft.get();
+            let stored = raft.as_ref().and_then(|raft| raft.read(Clone::clone));
+            let (machine, outcome) = match (raft, stored) {
+                (Some(raft), Some(machine)) => {
+                    let Some(plan) = self.plan_on_manager(&raft, &machine, &trusted).await? else {
+                        return Ok(RecoveryReport::default());
+                    };
+                    if options.force {
+                        raft.shutdown().await;
+                    }
+                    plan.merge(raft.read(Clone::clone).unwrap_or(machine))
+                        .await?
                 }
-                plan.merge(raft.read(Clone::clone).unwrap_or(machine))
-                    .await?
+                _ => self.merge_on_worker(&trusted).await?,
+            };
+            let report = outcome.report.clone();
+            if options.force {
+                self.roles.replace_store(&machine).await?;
+                self.history.finish(outcome);
             }
-            _ => self.merge_on_worker(&trusted).await?,
-        };
-        let report = outcome.report.clone();
-        if options.force {
-            self.roles.replace_store(&machine).await?;
-            self.history.finish(outcome);
-        }
-        Ok(report)
+            Ok(report)
+        })
     }
 
     /// Surveys the hosts. Returns `None` if the cluster is whole.

@@ -182,7 +182,7 @@ impl AgentHandle {
         let call: Call = Box::new(|agent| {
             Box::pin(async {
                 let result = work(agent).await;
-                agent.reconcile().await;
+                reconcile(agent).await;
                 // The caller may be gone.
                 let _ = reply.send(result);
             })
@@ -190,4 +190,9 @@ impl AgentHandle {
         self.calls.send(call).await.map_err(|_| stopping())?;
         result.await.ok().with_context(stopping)
     }
+}
+
+/// The box keeps the reconciler's code out of each instance of [`AgentHandle::call_async`], and out of the callers' crates.
+fn reconcile(agent: &mut Agent) -> LocalBoxFuture<'_, ()> {
+    Box::pin(agent.reconcile())
 }
