@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use hyper::{Method, header};
 use overlay_api::http;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use crate::client::{Client, LIMIT, check, request};
@@ -41,7 +41,8 @@ pub struct SwarmInfo {
     pub control_available: bool,
     /// The number of managers. Only managers know it.
     pub managers: u32,
-    /// Only present on a manager. Its fields are empty unless that [has a leader](SwarmInfo::lacks_leader).
+    /// Only present on a manager that has a leader.
+    #[serde(deserialize_with = "cluster_with_id")]
     pub cluster: Option<SwarmCluster>,
     /// The managers that this node knows.
     remote_managers: Option<Vec<Value>>,
@@ -50,8 +51,7 @@ pub struct SwarmInfo {
 impl SwarmInfo {
     /// Whether this node is a manager that reaches no leader.
     pub fn lacks_leader(&self) -> bool {
-        let cluster = self.cluster.as_ref();
-        self.control_available && cluster.is_none_or(|cluster| cluster.id.is_empty())
+        self.control_available && self.cluster.is_none()
     }
 
     /// The addresses of the other managers, as this node last knew them.
@@ -70,6 +70,12 @@ impl SwarmInfo {
             && !self.control_available
             && managers.all(|manager| manager["NodeID"] != self.node_id)
     }
+}
+
+/// A manager without a leader reports a cluster whose fields are all empty. That is no other swarm.
+fn cluster_with_id<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SwarmCluster>, D::Error> {
+    let cluster = Option::<SwarmCluster>::deserialize(input)?;
+    Ok(cluster.filter(|cluster| !cluster.id.is_empty()))
 }
 
 /// Whether a node is in a swarm.
@@ -182,12 +188,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manager_without_a_leader_has_a_cluster_without_an_id() {
+    fn a_manager_without_a_leader_has_no_cluster() {
         let lacks_leader = |is_manager, id| {
             let info = serde_json::json!({"ControlAvailable": is_manager, "Cluster": {"ID": id}});
-            serde_json::from_value::<SwarmInfo>(info)
-                .unwrap()
-                .lacks_leader()
+            let info = serde_json::from_value::<SwarmInfo>(info).unwrap();
+            assert_eq!(info.cluster.is_none(), str::is_empty(id));
+            info.lacks_leader()
         };
         assert!(lacks_leader(true, ""));
         assert!(!lacks_leader(true, "x") && !lacks_leader(false, ""));

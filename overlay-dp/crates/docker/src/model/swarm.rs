@@ -120,6 +120,8 @@ impl SwarmSchedule {
         now: Instant,
     ) {
         if is_manager != self.is_manager {
+            // A manager that has lost its leader may get no event when that one is back.
+            self.rounds = 0;
             self.copy_all_next();
             jobs.schedule(Job::Services, now);
         }

@@ -124,7 +124,8 @@ mod tests {
                 gossip_port,
                 manager: true,
             };
-            let info = json!({"Cluster": swarms.map(|port| json!({"DataPathPort": port}))});
+            let info =
+                json!({"Cluster": swarms.map(|port| json!({"ID": "x", "DataPathPort": port}))});
             let text = of_ports(&me, &serde_json::from_value(info).unwrap()).unwrap_or_default();
             let all = [
                 "--gossip-port 7947",
