@@ -1,4 +1,4 @@
-//! What the event loop knows to be wrong, without reading the kernel or asking anybody.
+//! What the event loop knows to be wrong, without comparing tables or asking another host.
 
 use std::net::IpAddr;
 use std::time::Instant;

@@ -24,7 +24,7 @@ use super::ctx::Ctx;
 use super::routing::post;
 use super::server::{Answer, Body};
 
-/// How often a host with findings repeats its check for those who keep asking, so that they see a repair.
+/// How often a host with faults repeats its check for those who keep asking, so that they see a repair.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How much a caller wants to know. The comparisons of `verify` read all tables, and take seconds.
@@ -32,8 +32,10 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) enum Depth {
     /// Only what the agent knows.
     Known,
-    /// Also the result of the last comparisons. They are repeated in the background if they are older than this.
+    /// Also the result of the last check. It is repeated in the background if it is older than this.
     Recent(Duration),
+    /// What the agent knows, what the managers answer, and the ports that the firewall doesn't cover.
+    Status,
     /// Also the result of new comparisons.
     Verify {
         /// Whether to repair what can be repaired.
@@ -48,7 +50,7 @@ pub(super) struct LastVerify(Mutex<Last>);
 #[derive(Default)]
 struct Last {
     begun: Option<Instant>,
-    /// The findings that only comparisons show.
+    /// The findings that the agent doesn't know by itself.
     findings: Vec<Finding>,
     /// The number of all faults at that time, once a check has ended.
     faults: Option<usize>,
@@ -77,17 +79,19 @@ pub(super) fn collect(ctx: &Ctx, depth: Depth) -> BoxFuture<'_, Result<Vec<Findi
         let is_verify = matches!(depth, Depth::Verify { .. });
         let mut all = match depth {
             Depth::Known => Vec::new(),
+            Depth::Status => query(ctx).await,
             Depth::Recent(max_age) => ctx.last_verify.recent(ctx, max_age),
             Depth::Verify { repair } => compare(ctx, repair).await?,
         };
-        let (own, cluster, services) =
-            tokio::join!(ctx.findings(), cluster::known(ctx), services::known(ctx));
         // The agent's own check has just confirmed or repaired its faults.
         all.extend(
-            own?.into_iter()
+            ctx.findings()
+                .await?
+                .into_iter()
                 .filter(|finding| !(is_verify && finding.is_fault())),
         );
-        all.extend(cluster.into_iter().chain(services?));
+        all.extend(cluster::known(ctx));
+        all.extend(services::refusing(ctx).await?);
         if let Some(docker) = &ctx.docker {
             all.extend(docker.swarm_problems());
             let drained = docker.drained_hosts();
@@ -156,6 +160,12 @@ pub(super) fn add_to_status(status: &mut Status, findings: Vec<Finding>) {
     status.findings = findings;
 }
 
+/// The findings of [`Source::Status`]. They cost too much for each scrape and each refresh of a page.
+async fn query(ctx: &Ctx) -> Vec<Finding> {
+    let (managers, ports) = tokio::join!(cluster::ask_managers(ctx), services::opened_ports(ctx));
+    [managers, ports].concat()
+}
+
 /// Compares this host and Docker with the cluster state.
 async fn compare(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
     // If no manager answers, this host's copy of the cluster state has to do.
@@ -170,9 +180,12 @@ async fn compare(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
     let (_, problem) = ctx.relay_port().await?;
     all.extend(problem.map(|problem| Finding::new(Code::RelayPort, "NAT traversal", problem)));
     if let Some(docker) = &ctx.docker {
-        all.extend(compare_docker(docker).await);
+        let (differences, missing) =
+            tokio::join!(compare_docker(docker), services::missing_tasks(ctx));
+        all.extend(differences.into_iter().chain(missing));
         all.extend(blocked_bridge(ctx).await?);
     }
+    all.extend(query(ctx).await);
     Ok(all)
 }
 
@@ -193,12 +206,11 @@ async fn blocked_bridge(ctx: &Ctx) -> Result<Option<Finding>> {
 }
 
 async fn compare_docker(docker: &Plugin) -> Vec<Finding> {
-    let (containers, options, swarm, copies, missing) = tokio::join!(
+    let (containers, options, swarm, copies) = tokio::join!(
         docker.verify_containers(),
         docker.verify_networks(),
         docker.verify_swarm(),
         docker.verify_network_copies(),
-        services::missing_tasks(docker),
     );
     let silence = containers.as_ref().err().map(|error| {
         let problem =
@@ -219,8 +231,7 @@ async fn compare_docker(docker: &Plugin) -> Vec<Finding> {
         .into_iter()
         .chain(copies)
         .map(|problem| Finding::new(Code::SwarmDiffers, "Swarm", problem));
-    let all = ineffective.chain(differences).chain(missing);
-    all.chain(silence).collect()
+    ineffective.chain(differences).chain(silence).collect()
 }
 
 impl LastVerify {
@@ -231,7 +242,7 @@ impl LastVerify {
 
     fn record(&self, all: &[Finding]) {
         let left = || all.iter().filter(|finding| !finding.repaired);
-        let compared = left().filter(|finding| finding.code.kind().source == Source::Verify);
+        let compared = left().filter(|finding| finding.code.kind().source != Source::Agent);
         *self.0.lock() = Last {
             begun: Some(Instant::now()),
             findings: compared.cloned().collect(),
@@ -241,7 +252,7 @@ impl LastVerify {
 
     fn recent(&self, ctx: &Ctx, mut max_age: Duration) -> Vec<Finding> {
         let mut last = self.0.lock();
-        if !last.findings.is_empty() {
+        if last.findings.iter().any(Finding::is_fault) {
             max_age = max_age.min(RECHECK_INTERVAL);
         }
         if last.begun.is_none_or(|begun| begun.elapsed() >= max_age) {

@@ -200,7 +200,7 @@ async fn version() -> Json<AgentVersion> {
 
 async fn status(State(ctx): State<Ctx>) -> Answer<Status> {
     let mut status = ctx.status().await?;
-    findings::add_to_status(&mut status, findings::collect(&ctx, Depth::Known).await?);
+    findings::add_to_status(&mut status, findings::collect(&ctx, Depth::Status).await?);
     Ok(Json(status))
 }
 

@@ -12,6 +12,8 @@ pub(super) const REPAIR: &str = "run 'overlay-dp verify --repair'";
 pub enum Source {
     /// The agent knows of it at any time.
     Agent,
+    /// It takes requests to the managers or an evaluation of the firewall, which `status` makes too.
+    Status,
     /// It takes the comparisons of `verify`.
     Verify,
 }
@@ -214,16 +216,16 @@ codes! {
     ManagersUnreachable "managers-unreachable" Fault "facts" Verify []
         "No manager answers this host."
         "see 'overlay-dp cluster status'";
-    ManagerBroken "manager-broken" Fault "cluster" Agent []
+    ManagerBroken "manager-broken" Fault "cluster" Status []
         "A manager can't store changes."
         "make room on its disk";
     ManagerCutOff "manager-cut-off" Fault "cluster" Verify [HostDown, ManagerBroken]
         "A manager is up, but doesn't answer the leader."
         "open the control port between the managers";
-    HistoryConflict "history-conflict" Fault "cluster" Agent []
+    HistoryConflict "history-conflict" Fault "cluster" Status []
         "A host has cluster state that the managers' history lacks."
         "see 'overlay-dp cluster recover'";
-    ChangesBlocked "changes-blocked" Fault "cluster" Agent []
+    ChangesBlocked "changes-blocked" Fault "cluster" Status []
         "The managers refuse all changes because of such a conflict."
         "see 'overlay-dp cluster recover'";
     OtherCa "other-ca" Fault "cluster" Agent []
@@ -299,7 +301,7 @@ codes! {
     VipChanged "vip-changed" Warning "docker" Agent []
         "A service has got another VIP."
         "restart the clients that have kept the former one";
-    PortOpened "port-opened" Warning "docker" Agent [BridgeBlocked]
+    PortOpened "port-opened" Warning "docker" Status [BridgeBlocked]
         "A firewall rule for Docker's ingress doesn't cover our published port."
         "add the rule in the message";
     Migration "migration" Fault "docker" Agent []
@@ -331,10 +333,10 @@ mod tests {
                 remedy,
                 ..
             } = code.kind();
-            let source = if *source == Source::Agent {
-                "agent"
-            } else {
-                "`verify`"
+            let source = match source {
+                Source::Agent => "agent",
+                Source::Status => "`status`",
+                Source::Verify => "`verify`",
             };
             format!(
                 "| `{name}` | {} | {source} | {meaning} | {remedy} |\n",

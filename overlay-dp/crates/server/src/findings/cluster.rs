@@ -12,8 +12,8 @@ use crate::{quorum, recovery};
 /// How long a manager that is up may take to answer the leader, as after its start.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What this host and the managers know.
-pub async fn known(ctx: &Ctx) -> Vec<Finding> {
+/// What the managers say about their disks and their history.
+pub async fn ask_managers(ctx: &Ctx) -> Vec<Finding> {
     let name = |id| ctx.cluster.state(|state| state.host_label(id));
     let (broken, conflicts) = tokio::join!(quorum::broken_managers(ctx), recovery::conflicts(ctx));
     let mut all = Vec::new();
@@ -34,8 +34,14 @@ pub async fn known(ctx: &Ctx) -> Vec<Finding> {
             conflict.problem,
         ));
     }
+    all
+}
+
+/// What this host knows by itself.
+pub fn known(ctx: &Ctx) -> Vec<Finding> {
+    let mut all = Vec::new();
     for (host, problem) in ctx.lans.collisions() {
-        let subject = format!("host {}", name(host));
+        let subject = format!("host {}", ctx.cluster.state(|state| state.host_label(host)));
         all.push(Finding::new(Code::SubnetCollision, subject, problem).about(host));
     }
     if ctx.cluster.is_rotating_ca() {
