@@ -1,7 +1,7 @@
 //! The addresses that containers ask for in vain, by ARP or neighbour discovery.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 /// How long a request is remembered.
@@ -24,7 +24,11 @@ pub struct Asked {
 
 /// The recent requests.
 #[derive(Default)]
-pub struct Unanswered(BTreeMap<Asked, Requests>);
+pub struct Unanswered {
+    all: BTreeMap<Asked, Requests>,
+    /// No entry expires before this time.
+    first_expiry: Option<Instant>,
+}
 
 struct Requests {
     last: Instant,
@@ -36,22 +40,36 @@ struct Requests {
 impl Unanswered {
     /// Counts a request that has got no answer.
     pub fn record(&mut self, asked: Asked, now: Instant) {
-        self.0.retain(|_, requests| now < requests.last + LIFETIME);
-        let of_port = self.0.keys().filter(|other| other.ifindex == asked.ifindex);
-        if self.0.contains_key(&asked) || self.0.len() < CAPACITY && of_port.count() < PER_PORT {
+        // A scan sends thousands of requests a second, so only the first one after an expiry reads all entries.
+        if self.first_expiry.is_none_or(|expiry| expiry <= now) {
+            self.all
+                .retain(|_, requests| now < requests.last + LIFETIME);
+            let oldest = self.all.values().map(|requests| requests.last).min();
+            self.first_expiry = Some(oldest.unwrap_or(now) + LIFETIME);
+        }
+        let lowest = Asked {
+            ip: Ipv4Addr::UNSPECIFIED.into(),
+            ..asked
+        };
+        let of_port = self
+            .all
+            .range(lowest..)
+            .take_while(|(other, _)| other.ifindex == asked.ifindex);
+        if self.all.contains_key(&asked) || self.all.len() < CAPACITY && of_port.count() < PER_PORT
+        {
             let first = Requests {
                 last: now,
                 count: 0,
                 taken: 0,
             };
-            let requests = self.0.entry(asked).or_insert(first);
+            let requests = self.all.entry(asked).or_insert(first);
             (requests.last, requests.count) = (now, requests.count + 1);
         }
     }
 
     /// The requests that are repeated again and again.
     pub fn persistent(&self, now: Instant) -> Vec<Asked> {
-        let all = self.0.iter();
+        let all = self.all.iter();
         all.filter(|(_, requests)| requests.count >= PERSISTENT && now < requests.last + LIFETIME)
             .map(|(asked, _)| *asked)
             .collect()
@@ -59,7 +77,7 @@ impl Unanswered {
 
     /// The requests since the last call, each with their number.
     pub fn take_new(&mut self) -> Vec<(Asked, u64)> {
-        let new = self.0.iter_mut().map(|(asked, requests)| {
+        let new = self.all.iter_mut().map(|(asked, requests)| {
             (
                 *asked,
                 requests.count - std::mem::replace(&mut requests.taken, requests.count),
@@ -92,5 +110,7 @@ mod tests {
         assert_eq!(all.take_new()[0], (asked(1, 9), 60));
         assert_eq!(all.take_new(), []);
         assert_eq!(all.persistent(at(59) + LIFETIME), []);
+        all.record(asked(2, 99), at(59) + LIFETIME);
+        assert_eq!(all.take_new(), [(asked(2, 99), 1)], "the scan has expired");
     }
 }
