@@ -43,7 +43,8 @@ impl Swarm {
             service::read(client).await?,
             membership::hosts(cluster),
         );
-        let hosts_where = |holds| hosts_where(&nodes, &hosts.all, &settings.roster, holds);
+        let host_of_node = host_finder(&hosts.all, &settings.roster);
+        let hosts_where = |holds| hosts_where(&nodes, &host_of_node, holds);
         self.agent.set_down_nodes(hosts_where(|node| node.is_down));
         *self.drained_hosts.lock() = hosts_where(is_drained_worker);
         let installation = Installation {
@@ -57,7 +58,7 @@ impl Swarm {
         }
         let mut problems = Vec::new();
         for (node, lack) in lacking(&nodes, &hosts, &settings.roster) {
-            let host = host_of_node(node, &hosts.all, &settings.roster);
+            let host = host_of_node(node);
             let finding = installation.describe(node, lack, failures.remove(&node.id));
             problems.push(Finding { host, ..finding });
         }
@@ -100,26 +101,23 @@ impl Swarm {
 /// The hosts whose nodes all have a property. A machine that has joined the swarm again has two nodes.
 fn hosts_where(
     nodes: &[Node],
-    hosts: &[Host],
-    roster: &Roster,
+    host_of_node: &impl Fn(&Node) -> Option<HostId>,
     holds: fn(&Node) -> bool,
 ) -> BTreeSet<HostId> {
-    let by_node = BTreeMap::from_iter(roster.nodes.iter().map(|(host, node)| (node, *host)));
     let select = |wanted| {
         let nodes = nodes.iter().filter(|node| holds(node) == wanted);
-        let host = |node: &Node| {
-            by_node
-                .get(&node.id)
-                .copied()
-                .or_else(|| Some(host_of(node, hosts)?.id))
-        };
-        BTreeSet::from_iter(nodes.filter_map(host))
+        BTreeSet::from_iter(nodes.filter_map(host_of_node))
     };
     &select(true) - &select(false)
 }
 
-fn host_of_node(node: &Node, hosts: &[Host], roster: &Roster) -> Option<HostId> {
-    hosts_where(std::slice::from_ref(node), hosts, roster, |_| true).pop_first()
+/// Returns a function that finds a node's host in the roster, or else guesses it.
+fn host_finder(hosts: &[Host], roster: &Roster) -> impl Fn(&Node) -> Option<HostId> {
+    let by_node = BTreeMap::from_iter(roster.nodes.iter().map(|(host, node)| (node, *host)));
+    move |node| {
+        let known = by_node.get(&node.id).copied();
+        known.or_else(|| Some(host_of(node, hosts)?.id))
+    }
 }
 
 /// Such a node has no tasks and no vote, so it may be shut down.
