@@ -53,7 +53,7 @@ fn mtu_black_hole() {
         ensure!(begin.elapsed() < 2 * NOTICED, "{:?}", begin.elapsed());
         let warnings = crate::doctor::findings(lab.host(1), "", "hosts", "warning")?;
         ensure!(
-            warnings.contains("MTU of 1400, but eth0 has 1500"),
+            warnings.contains("MTU of 1400, below the 1500 of eth0"),
             "{warnings}"
         );
         let trace = lab.host(1).overlay("trace test.1 test.2")?;

@@ -70,7 +70,7 @@ pub fn checks_its_prediction(lab: &Lab, client: &Container, server: &Container) 
         })?;
         ns.run(fault)?;
         concludes(line, false, words)?;
-        concludes(&format!("{line} --no-connect"), true, "")?;
+        concludes(&format!("{line} --no-connect"), true, "It arrives.")?;
         ns.run(repair)?;
     }
     task.detach(lab.host(1))?;

@@ -362,6 +362,11 @@ impl Plugin {
         }))
     }
 
+    /// Whether Docker answers a request in time.
+    pub async fn responds(&self) -> bool {
+        self.0.client.responds(LIST_TIMEOUT).await
+    }
+
     /// The id of this host's node. It is empty if Docker is in no swarm.
     ///
     /// # Errors

@@ -168,8 +168,19 @@ impl Diagnosis {
     }
 }
 
+/// Fails unless that host may make this one's containers send packets. A worker may only use its own.
+pub(super) fn check_may_send(ctx: &Ctx, requester: HostId) -> Result<()> {
+    let me = ctx.cluster.me();
+    ensure!(
+        requester == me.id || check_manager(ctx, requester).is_ok(),
+        "a worker can't make other hosts' containers send: run this on a manager, or on {}",
+        me.name
+    );
+    Ok(())
+}
+
 /// Fails unless that host is a manager.
-pub(super) fn check_manager(ctx: &Ctx, host: HostId) -> Result<()> {
+fn check_manager(ctx: &Ctx, host: HostId) -> Result<()> {
     ensure!(
         ctx.cluster
             .state(|state| state.host(host).is_some_and(|host| host.manager)),

@@ -3,7 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result};
-use overlay_api::trace::Step;
+use overlay_api::trace::{Protocol, Step, TraceRequest};
+use overlay_common::wire::{PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
 use overlay_host::{Netlink, Routed};
 use overlay_netfilter::firewall::{
     Connection, Endpoint, Firewall, Interface, Nat, Prediction, Route,
@@ -51,6 +52,16 @@ pub enum Exit {
     Foreign(Step),
 }
 
+/// The IP protocol number and the destination port of a trace's packet to this address.
+pub fn protocol_and_port(ask: &TraceRequest, to: IpAddr) -> (u8, Option<u16>) {
+    match ask.protocol {
+        Protocol::Icmp if to.is_ipv4() => (PROTO_ICMP, None),
+        Protocol::Icmp => (PROTO_ICMPV6, None),
+        Protocol::Tcp => (PROTO_TCP, Some(ask.port)),
+        Protocol::Udp => (PROTO_UDP, Some(ask.port)),
+    }
+}
+
 /// Adds to a trace's step what a container's own routes and rules do with a connection from it.
 /// `own` has the container's addresses on all its networks.
 ///
@@ -59,9 +70,10 @@ pub enum Exit {
 pub async fn check_container_exit(
     step: Step,
     (port, own): (&ContainerPort, &[IpAddr]),
-    protocol: u8,
-    (ip, server_port): (IpAddr, Option<u16>),
+    ask: &TraceRequest,
+    ip: IpAddr,
 ) -> Result<Exit> {
+    let (protocol, server_port) = protocol_and_port(ask, ip);
     let (name, runtime) = (&port.endpoint.name, Handle::current());
     let client = match port.source_for(ip).await {
         Ok(Some(source)) => Endpoint::at(source),

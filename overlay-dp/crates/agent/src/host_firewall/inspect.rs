@@ -8,6 +8,7 @@ use ipnetwork::IpNetwork;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::SockaddrStorage;
 use overlay_host::uplink::is_for_containers;
+use overlay_host::{Netlink, Routed};
 use overlay_netfilter::firewall::{Bridge, Entrance, Firewall, Interface, Outside};
 use tokio::task::spawn_blocking;
 
@@ -80,6 +81,17 @@ pub fn planned(name: String) -> Interface {
 pub fn indexed(index: u32) -> Option<Interface> {
     let name = name_of(index)?;
     Some(Interface { name, index })
+}
+
+/// The interface through which the host routes to an address, unless that is its own or has no route.
+///
+/// # Errors
+/// Fails if the kernel can't be queried.
+pub async fn interface_to(host: &Netlink, ip: IpAddr) -> Result<Option<Interface>> {
+    Ok(match host.look_up_route(ip, None).await? {
+        Routed::Through(index) => indexed(index),
+        Routed::Local | Routed::Nowhere => None,
+    })
 }
 
 /// The host's addresses, other than link-local ones of IPv6.

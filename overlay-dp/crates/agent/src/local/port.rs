@@ -1,7 +1,7 @@
 //! The record of a port.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use overlay_core::policy::Selector;
 use overlay_core::tables::PortOptions;
 use overlay_host::{Netlink, Netns, NetnsRef};
 use serde::{Deserialize, Serialize};
+use socket2::{Domain, Socket, Type};
 
 use super::Labels;
 
@@ -207,24 +208,23 @@ impl ContainerPort {
     /// # Errors
     /// Fails if the container has ended.
     pub async fn source_for(&self, server: IpAddr) -> anyhow::Result<Option<IpAddr>> {
-        // Connecting a UDP socket chooses the route, and sends nothing.
+        // Connecting chooses the route, and sends nothing. A raw socket works even if the container has no free port.
+        let to = SocketAddr::new(server, 0);
         let route = || {
-            let any: IpAddr = if server.is_ipv4() {
-                [0u8; 4].into()
-            } else {
-                [0u8; 16].into()
-            };
-            let socket = std::net::UdpSocket::bind((any, 0))?;
-            socket
-                .connect((server, 1))
-                .and_then(|()| socket.local_addr())
+            let socket = Socket::new(
+                Domain::for_address(to),
+                Type::RAW,
+                Some(libc::IPPROTO_RAW.into()),
+            )?;
+            socket.connect(&to.into())?;
+            socket.local_addr()
         };
         Ok(self
             .open_container(&Netlink::new()?)
             .await?
             .run(route)?
             .ok()
-            .map(|source| source.ip()))
+            .and_then(|source| Some(source.as_socket()?.ip())))
     }
 
     /// Opens the container's namespace, and checks that the port's interface is in it.

@@ -15,6 +15,7 @@ use overlay_host::Uplink;
 use super::Underlay;
 use super::ipsec::PAST_IPSEC;
 use crate::datapath::SharedTables;
+use crate::reachability::probes::FLOOR;
 use crate::report::Report;
 
 impl Underlay {
@@ -87,8 +88,10 @@ impl Underlay {
         });
         for vtep in direct {
             if let Some((host, narrow)) = vtep.host.zip(vtep.path_mtu.filter(|own| own < mtu)) {
+                // Probes are never smaller than that.
+                let bound = if narrow == FLOOR { " or less" } else { "" };
                 let problem = format!(
-                    "the path to {} has an MTU of {narrow}, but {name} has {mtu}, so large \
+                    "the path to {} has an MTU of {narrow}{bound}, below the {mtu} of {name}, so large \
                      transfers stall if a host or a container drops ICMP errors: lower the interface's MTU",
                     vtep.host_name
                 );

@@ -81,6 +81,10 @@ impl Trace {
                 "{passes}, but connections {paths} are not accepted, because {cause}{remedy}. \
                  Redispatch, where it applies, gives them to another task."
             ),
+            // A connection to another server than the intended one still succeeds.
+            (true, Some(paths)) if worst.at == "name" || worst.at == NOTE => {
+                format!("{passes}, but connections {paths} may fail, because {cause}{remedy}.")
+            }
             (true, Some(paths)) => {
                 format!("{passes}, but connections {paths} fail, because {cause}{remedy}.")
             }
@@ -178,7 +182,13 @@ mod tests {
             .cause("nothing listens")
             .advice("start it");
         let lost = Step::new("host2", "port", false, "it is down");
+        let ambiguous = Step::new("host1", "name", true, "").cause("it has two owners");
         for (ends, arrives, expected) in [
+            (
+                [&fine, &ambiguous],
+                true,
+                "It arrives, but connections to b may fail, because it has two owners.",
+            ),
             ([&fine, &fine], true, "It arrives."),
             (
                 [&deaf, &deaf],

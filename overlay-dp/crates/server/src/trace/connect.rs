@@ -22,7 +22,7 @@ use super::AUDITED;
 use super::resolve::LocatedEndpoint;
 use super::socket::{SOCKET, Sockets};
 use super::tap::{Sighting, Watch};
-use crate::all_hosts::check_manager;
+use crate::all_hosts::check_may_send;
 use crate::ctx::Ctx;
 
 /// How long a handshake may take before its packets are watched. Linux repeats a SYN after a second.
@@ -91,11 +91,7 @@ impl Attempt<'_> {
 
     fn check_permission(&self, reach: Connect, steps: &[Step]) -> Result<()> {
         let (cluster, ip) = (&self.ctx.cluster, self.to.ip());
-        ensure!(
-            self.requester == cluster.me().id || check_manager(self.ctx, self.requester).is_ok(),
-            "a worker can't make other hosts' containers send: run this on a manager, or on {}",
-            cluster.me().name
-        );
+        check_may_send(self.ctx, self.requester)?;
         if reach == Connect::Anywhere {
             return Ok(());
         }

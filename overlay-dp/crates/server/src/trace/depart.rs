@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result};
 use overlay_agent::{ContainerExit, ContainerPort, check_container_exit};
 use overlay_api::findings::{Code, Finding};
 use overlay_api::trace::{NOTE, Protocol, Step, Trace, TraceRequest};
-use overlay_common::wire::{PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
 use overlay_core::model::{HostId, Network};
 
 use super::connect::Attempt;
@@ -121,13 +120,7 @@ async fn check_sender(
         let ips = port.endpoint.ips.iter().copied();
         ips.chain(port.other_ips()).chain(port.mesh_ip)
     }));
-    let (protocol, server_port) = match ask.protocol {
-        Protocol::Tcp => (PROTO_TCP, Some(ask.port)),
-        Protocol::Udp => (PROTO_UDP, Some(ask.port)),
-        Protocol::Icmp if to.is_ipv4() => (PROTO_ICMP, None),
-        Protocol::Icmp => (PROTO_ICMPV6, None),
-    };
-    match check_container_exit(first.clone(), (port, &own), protocol, (to, server_port)).await {
+    match check_container_exit(first.clone(), (port, &own), ask, to).await {
         Ok(ContainerExit::Known(step)) if step.cause.is_none() => *first = step,
         // A later step may know why, as that the network is internal.
         Ok(ContainerExit::Known(_)) if is_stopped => {}

@@ -13,7 +13,7 @@ use overlay_host::container_files::ContainerRoot;
 use tokio::task::spawn_blocking;
 
 use super::resolve::{self, LocatedEndpoint};
-use crate::all_hosts::check_manager;
+use crate::all_hosts::check_may_send;
 use crate::ctx::Ctx;
 
 const DOCKERS_RESOLVER: IpAddr =
@@ -102,7 +102,7 @@ impl Query<'_> {
                 ));
                 let tasks = self.receivers(&known).await;
                 return Ok(Resolution {
-                    step: Some(self.explain_unresolved(step, &known, &servers).await),
+                    step: Some(self.explain_unresolved(step, &tasks, &servers)),
                     addresses: known,
                     service: None,
                     is_unready: !tasks.is_empty() && tasks.iter().all(|task| task.endpoint.unready),
@@ -187,10 +187,7 @@ impl Query<'_> {
 
     /// Sends real queries from the container's namespace. Also returns the servers in its resolv.conf.
     async fn look_up(&self) -> Result<(Lookup, Vec<IpAddr>)> {
-        // A worker must not make other hosts' containers send anything.
-        if self.requester != self.ctx.cluster.me().id {
-            check_manager(self.ctx, self.requester)?;
-        }
+        check_may_send(self.ctx, self.requester)?;
         let ((network, port), name) = (&self.ports[0], self.name.to_owned());
         let netns = port.open_container(&Netlink::new()?).await?;
         let has_own_files = port.docker.is_some() || port.local.attachment.is_some();
@@ -315,14 +312,17 @@ impl Query<'_> {
     }
 
     /// Adds a cause to the step of a name that only the cluster's tables have.
-    async fn explain_unresolved(&self, step: Step, known: &[IpAddr], servers: &[IpAddr]) -> Step {
+    fn explain_unresolved(
+        &self,
+        step: Step,
+        tasks: &[LocatedEndpoint],
+        servers: &[IpAddr],
+    ) -> Step {
         let (name, sender) = (self.name, self.sender());
         if !servers.contains(&DOCKERS_RESOLVER) {
             step.cause(format!("{sender} can't resolve {name}, as its resolv.conf has {} instead of Docker's resolver", list(servers)))
                 .advice("don't replace that file, but use the option 'dns'")
-        } else if self
-            .receivers(known)
-            .await
+        } else if tasks
             .iter()
             .any(|task| !task.endpoint.unready && !task.endpoint.router)
         {
@@ -407,13 +407,22 @@ impl Query<'_> {
                 ),
                 "give the network another subnet",
             )
+        } else if is_unanswered && servers.contains(&DOCKERS_RESOLVER) && self.docker_hangs().await
+        {
+            (
+                format!(
+                    "Docker on {} doesn't answer, and its resolver serves {sender}",
+                    ctx.cluster.me().name
+                ),
+                "see its log, or restart it",
+            )
         } else if is_outside && is_unanswered {
             (
                 format!(
                     "the DNS servers of {sender} ({}) don't answer for {name}",
                     self.upstream(servers)
                 ),
-                "check those servers and the path to them, and see 'overlay-dp verify --all-hosts' for a Docker that hangs",
+                "check those servers and the path to them",
             )
         } else {
             (
@@ -440,6 +449,13 @@ impl Query<'_> {
                 .or_else(|| Some(name.to_owned())),
             is_unready: false,
         })
+    }
+
+    async fn docker_hangs(&self) -> bool {
+        match &self.ctx.docker {
+            Some(docker) => !docker.responds().await,
+            None => false,
+        }
     }
 
     /// A server of Docker's option `dns` that one of the container's subnets hides.

@@ -8,7 +8,7 @@ use overlay_api::findings::Finding;
 use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
 
-use crate::all_hosts::check_manager;
+use crate::all_hosts::check_may_send;
 use crate::ctx::Ctx;
 use crate::findings::{self, Depth};
 use crate::peers::{Question, ask_all};
@@ -58,8 +58,7 @@ pub async fn gather(ctx: &Ctx) -> Vec<HostHealth> {
 /// This host's part, for the page of the host `requester`.
 pub async fn of_this_host(ctx: &Ctx, requester: HostId) -> Result<HostHealth> {
     // The comparisons send frames from containers, which a worker must not cause on other hosts.
-    let may_verify = requester == ctx.cluster.me().id || check_manager(ctx, requester).is_ok();
-    let depth = if may_verify {
+    let depth = if check_may_send(ctx, requester).is_ok() {
         Depth::Recent(VERIFY_INTERVAL)
     } else {
         Depth::Known

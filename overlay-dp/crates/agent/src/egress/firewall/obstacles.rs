@@ -14,7 +14,7 @@ use overlay_netfilter::firewall::{Connection, Endpoint, Firewall, Nat, Publisher
 use overlay_netfilter::nftables::Family;
 
 use super::rules::{EgressInterface, Rules, number_of};
-use crate::host_firewall::inspect::{ANYWHERE, indexed, named, outside, with_firewall};
+use crate::host_firewall::inspect::{ANYWHERE, interface_to, named, outside, with_firewall};
 use crate::host_firewall::messages::{culprit, obstacle, unreadable_legacy};
 use crate::ifnames::ROUTER_PREFIX;
 
@@ -44,10 +44,7 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
                 IpNetwork::V4(_) => ANYWHERE.0.into(),
                 IpNetwork::V6(_) => ANYWHERE.1.into(),
             };
-            let uplink = match host.look_up_route(anywhere, None).await? {
-                Routed::Through(index) => indexed(index),
-                Routed::Local | Routed::Nowhere => None,
-            };
+            let uplink = interface_to(&host, anywhere).await?;
             let (inside, anybody) = (
                 container(interface, source),
                 Endpoint::any(Family::of(source)),

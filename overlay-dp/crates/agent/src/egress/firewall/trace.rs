@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result};
 use overlay_api::PortProtocol;
-use overlay_api::trace::{Protocol, Step, TraceRequest};
-use overlay_common::wire::{PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
+use overlay_api::trace::{Step, TraceRequest};
+use overlay_common::wire::PROTO_UDP;
 use overlay_core::model::SubnetAlias;
 use overlay_host::uplink::is_for_containers;
 use overlay_host::{Netlink, Routed};
@@ -15,7 +15,8 @@ use overlay_netfilter::nftables::Hook;
 use super::rules::{Backend, Rules, is_addressed, number_of};
 use crate::egress::listeners::has_listener;
 use crate::host_firewall::bridge::RESTORE_RULES;
-use crate::host_firewall::inspect::{forwards_ipv4, indexed, named, with_firewall};
+use crate::host_firewall::container::protocol_and_port;
+use crate::host_firewall::inspect::{forwards_ipv4, indexed, interface_to, named, with_firewall};
 use crate::host_firewall::messages::{Obstacle, culprit, describe, obstacle};
 use crate::ifnames::ROUTER_PREFIX;
 
@@ -38,12 +39,7 @@ impl Departure {
         (source, destination): (IpAddr, IpAddr),
         denial: Option<String>,
     ) -> Self {
-        let (protocol, port) = match ask.protocol {
-            Protocol::Icmp if source.is_ipv4() => (libc::IPPROTO_ICMP as u8, None),
-            Protocol::Icmp => (PROTO_ICMPV6, None),
-            Protocol::Tcp => (PROTO_TCP, Some(ask.port)),
-            Protocol::Udp => (PROTO_UDP, Some(ask.port)),
-        };
+        let (protocol, port) = protocol_and_port(ask, destination);
         Departure {
             ifname: ifname.to_owned(),
             source,
@@ -268,11 +264,7 @@ pub async fn enter(
         ));
     }
     let host = Netlink::new()?;
-    let interface = async |ip| match host.look_up_route(ip, None).await? {
-        Routed::Through(index) => anyhow::Ok(indexed(index)),
-        Routed::Local | Routed::Nowhere => Ok(None),
-    };
-    let output = interface(*ip)
+    let output = interface_to(&host, *ip)
         .await?
         .filter(|output| output.name.starts_with(ROUTER_PREFIX));
     if output.is_none() {
@@ -281,7 +273,7 @@ pub async fn enter(
     }
     let connection = Connection {
         protocol: number,
-        input: interface(client)
+        input: interface_to(&host, client)
             .await?
             .filter(|input| !input.name.starts_with(ROUTER_PREFIX)),
         route: Route::Forward(output),
@@ -322,10 +314,7 @@ async fn unpublished(
     // Docker and podman bind the ports that they publish themselves.
     let says = format!("another program serves port {name}, as Docker does with mode=host");
     let step = Step::new(here, "host", true, says).unchecked("the path to that program");
-    let input = match Netlink::new()?.look_up_route(client, None).await? {
-        Routed::Through(index) => indexed(index),
-        Routed::Local | Routed::Nowhere => None,
-    };
+    let input = interface_to(&Netlink::new()?, client).await?;
     let connection = Connection {
         protocol: number_of(protocol),
         input,
