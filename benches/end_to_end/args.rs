@@ -33,6 +33,9 @@ pub struct Args {
     /// Separate swarms in place of the default peers: swarm, mesh and mesh-twin. Needs 'cargo xtask build-engines'
     #[arg(long)]
     swarm: bool,
+    /// Puts the swarms' nodes on one bridge, instead of two subnets behind a router
+    #[arg(long, requires = "swarm")]
+    pub bridge: bool,
     /// How often it is everyone's turn [default: 11, or 20 with --long]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,

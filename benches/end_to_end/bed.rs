@@ -48,11 +48,11 @@ impl Bed {
         }
         let wanted = Peer::ALL.into_iter().filter(|peer| args.takes_part(*peer));
         wanted
-            .map(|peer| Bed::make(peer).with_context(|| peer.to_string()))
+            .map(|peer| Bed::make(peer, args.bridge).with_context(|| peer.to_string()))
             .collect()
     }
 
-    fn make(peer: Peer) -> Result<Bed> {
+    fn make(peer: Peer, is_bridged: bool) -> Result<Bed> {
         let binary = if peer.is_previous() {
             Path::new(&released()).canonicalize()?
         } else {
@@ -60,6 +60,7 @@ impl Bed {
         };
         let spec = LabSpec {
             hosts: if peer.is_through_nat() { 3 } else { 2 },
+            is_bridged,
             ..LabSpec::default()
         };
         let lab = Lab::new(&spec, &binary)?;

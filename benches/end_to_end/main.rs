@@ -6,7 +6,8 @@
 //! ```
 //!
 //! With `--docker`, Docker itself takes part, too: its overlay network between its own containers.
-//! With `--swarm`, a [swarm] with our driver is compared with one that has only Docker.
+//! With `--swarm`, a [swarm] with our driver is compared with one that has only Docker. `--bridge`
+//! replaces the router between its nodes.
 //!
 //! Each peer has its own lab, all with the same namespaces and links. The peers take turns in short
 //! slices, and what counts is the ratio of two peers within one round, as other load on the machine

@@ -114,6 +114,7 @@ pub fn test(datapath: &str, kind: &Kind) {
         containers: 1,
         mtu: kind.mtu,
         is_cloud: false,
+        is_bridged: false,
     };
     overlay_lab::test(BIN, spec, |lab| {
         let args = format!("--datapath {datapath} --data-port {}", kind.port);

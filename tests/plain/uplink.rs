@@ -18,6 +18,7 @@ const ONE_HOST: LabSpec = LabSpec {
     containers: 0,
     mtu: 1500,
     is_cloud: false,
+    is_bridged: false,
 };
 
 /// What `sd_notify` leads to.

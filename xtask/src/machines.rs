@@ -61,6 +61,7 @@ const ROUTER_ONLY: LabSpec = LabSpec {
     containers: 0,
     mtu: 1500,
     is_cloud: false,
+    is_bridged: false,
 };
 
 /// The first three bytes of the guests' addresses.

@@ -24,7 +24,7 @@ pub(crate) const PREVIOUS_BIN: &str = "OVERLAY_DP_PREVIOUS_BIN";
 /// What to build.
 #[derive(Clone, Debug)]
 pub struct LabSpec {
-    /// Number of hosts, each in its own subnet behind the router.
+    /// Number of hosts. By default, each has its own subnet behind the router.
     pub hosts: usize,
     /// Number of empty namespaces for containers.
     pub containers: usize,
@@ -32,6 +32,8 @@ pub struct LabSpec {
     pub mtu: u32,
     /// Whether host n has 10.0.n.5/24, as in a cloud's private network. Swarm uses the same subnets.
     pub is_cloud: bool,
+    /// Whether the hosts share one bridge and one subnet, so that their packets pass no router.
+    pub is_bridged: bool,
 }
 
 impl Default for LabSpec {
@@ -42,6 +44,7 @@ impl Default for LabSpec {
             containers: 2,
             mtu: 1500,
             is_cloud: false,
+            is_bridged: false,
         }
     }
 }
@@ -234,11 +237,11 @@ impl Lab {
         }
         let router = Ns::create(id, "router")?;
         router.run("sysctl -qw net.ipv4.ip_forward=1")?;
-        let hosts = (1..=spec.hosts)
+        let hosts: Vec<Host> = (1..=spec.hosts)
             .map(|number| {
                 let host = Host {
                     ns: Ns::create(id, &format!("host{number}"))?,
-                    ip: underlay_ip(number, spec.is_cloud)?,
+                    ip: underlay_ip(number, spec)?,
                     instance: format!("{id}-host{number}"),
                     bin: Arc::new(RwLock::new(bin.to_owned())),
                     log: dir.join(format!("host{number}.log")),
@@ -249,6 +252,9 @@ impl Lab {
                 Ok(host)
             })
             .collect::<Result<_>>()?;
+        if spec.is_bridged {
+            bridge(&router, &hosts)?;
+        }
         let containers = (1..=spec.containers)
             .map(|number| Ns::create(id, &format!("c{number}")))
             .collect::<Result<_>>()?;
@@ -418,10 +424,19 @@ impl Drop for Lab {
     }
 }
 
-/// 172.31.1.5, 192.168.1.5, 172.31.2.5, 172.31.3.5, …, unless the lab [is a cloud](LabSpec::is_cloud).
-fn underlay_ip(number: usize, is_cloud: bool) -> Result<Ipv4Addr> {
+/// 172.31.1.5, 192.168.1.5, 172.31.2.5, 172.31.3.5, …, unless the lab [is a cloud](LabSpec::is_cloud) or
+/// [is bridged](LabSpec::is_bridged).
+fn underlay_ip(number: usize, spec: &LabSpec) -> Result<Ipv4Addr> {
     Ok(match number {
-        _ if is_cloud => Ipv4Addr::new(10, 0, u8::try_from(number).context("too many hosts")?, 5),
+        _ if spec.is_bridged => Ipv4Addr::new(
+            172,
+            31,
+            1,
+            u8::try_from(number + 4).context("too many hosts")?,
+        ),
+        _ if spec.is_cloud => {
+            Ipv4Addr::new(10, 0, u8::try_from(number).context("too many hosts")?, 5)
+        }
         1 => Ipv4Addr::new(172, 31, 1, 5),
         2 => Ipv4Addr::new(192, 168, 1, 5),
         _ => Ipv4Addr::new(
@@ -445,6 +460,20 @@ pub(crate) fn connect(router: &Ns, ns: &Ns, host: &Host, mtu: u32) -> Result<()>
     router.run(&format!("ip link set {port} up"))?;
     ns.run("ip link set eth0 up")?;
     ns.run(&format!("ip route add default via {gateway}"))?;
+    Ok(())
+}
+
+/// Moves the router's ends of the hosts' links, and its address on them, to a bridge.
+fn bridge(router: &Ns, hosts: &[Host]) -> Result<()> {
+    router.run("ip link add lan up type bridge")?;
+    // A switch has no netfilter hooks. The setting only exists with the module br_netfilter.
+    router.run_any("sysctl -qw net.bridge.bridge-nf-call-iptables=0")?;
+    for host in hosts {
+        let port = host.router_port();
+        router.run(&format!("ip -4 addr flush dev {port}"))?;
+        router.run(&format!("ip link set {port} master lan"))?;
+        router.run(&format!("ip addr replace {}/24 dev lan", host.gateway()))?;
+    }
     Ok(())
 }
 
