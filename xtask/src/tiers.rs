@@ -1,6 +1,7 @@
 //! `tiers`: runs everything that a release must pass, and records what has passed for this commit.
 
 use std::fs;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Instant;
 
@@ -114,7 +115,8 @@ pub fn resume(options: &Options) -> Result<bool> {
     }
     step(format!("the tiers of commit {commit}:"));
     for (name, _) in &tiers {
-        println!("    {name:<18} {}", record(&records, name));
+        // Unlike `println!`, this doesn't panic if the reader has gone.
+        writeln!(io::stdout(), "    {name:<18} {}", record(&records, name))?;
     }
     Ok(tiers.iter().all(|(name, _)| has_passed(&records, name)))
 }
