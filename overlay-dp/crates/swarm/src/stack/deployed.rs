@@ -38,7 +38,12 @@ pub async fn compare(
     let (is_manager, prefix) = (swarm.cluster.is_some(), stack.prefix().to_owned());
     if is_manager {
         let services = client.services(&[]).await?.into_iter();
-        stack.swarm_services = Some(services.map(|service| service.spec.name).collect());
+        let with_networks = services.map(|service| {
+            let own = all.iter().filter(|network| service.spec.is_on(&network.id));
+            let names = own.map(|network| network.name.clone()).collect();
+            (service.spec.name, names)
+        });
+        stack.swarm_services = Some(with_networks.collect());
     }
     for (key, wanted) in &mut stack.networks {
         let name = wanted.full_name(&prefix, key);

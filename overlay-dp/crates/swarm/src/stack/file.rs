@@ -51,8 +51,8 @@ pub struct Stack {
     pub deployer: Deployer,
     pub services: BTreeMap<String, Service>,
     pub networks: BTreeMap<String, Network>,
-    /// The names of all of Swarm's services, if the check runs on a manager.
-    pub swarm_services: Option<Vec<String>>,
+    /// All of Swarm's services, each with the names of its networks, if the check runs on a manager.
+    pub swarm_services: Option<BTreeMap<String, BTreeSet<String>>>,
 }
 
 #[derive(Default)]

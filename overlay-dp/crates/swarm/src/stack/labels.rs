@@ -247,7 +247,7 @@ fn unknown_foreign_peer(
     let exists = stack
         .swarm_services
         .as_ref()?
-        .iter()
+        .keys()
         .any(|service| is_same_name(service, name));
     (!is_own && !exists)
         .then(|| format!("Swarm has no service '{name}': check the name with 'docker service ls'"))

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_core::model::covers;
+use overlay_core::model::{covers, is_same_name};
 use overlay_core::policy::PolicyDirection::{self, Egress, Ingress};
 use overlay_core::policy::labels::peer_text;
 use overlay_core::policy::{PolicyAction, Selector};
@@ -225,6 +225,21 @@ fn is_container(peer: &Selector) -> bool {
     matches!(peer, Selector::Service(_) | Selector::Container(_))
 }
 
+/// The service's networks that a peer outside the file is on. While it is on none of them, it may still join any.
+fn networks_with<'a>(stack: &Stack, own: &'a Member<'_>, peer: &Selector) -> Vec<&'a String> {
+    let mut deployed = stack.swarm_services.iter().flatten();
+    let theirs = deployed
+        .find(|(name, _)| matches!(peer, Selector::Service(wanted) if is_same_name(name, wanted)));
+    let is_shared = |key: &&String| {
+        let both = stack.networks.get(*key).zip(theirs);
+        both.is_some_and(|(network, (_, names))| {
+            names.contains(&network.full_name(stack.prefix(), key))
+        })
+    };
+    let (shared, others): (Vec<_>, Vec<_>) = own.service.networks.iter().partition(is_shared);
+    if shared.is_empty() { others } else { shared }
+}
+
 /// A service's connections with the outside, and with the other peers in its labels that the file lacks.
 fn with_foreign_peers(
     stack: &Stack,
@@ -264,7 +279,10 @@ fn with_foreign_peers(
                         .0,
                 )
             };
-            own.service.networks.iter().map(on).collect()
+            networks_with(stack, own, peer)
+                .into_iter()
+                .map(on)
+                .collect()
         } else {
             vec![(None, with_outside(stack, own, direction, peer))]
         };

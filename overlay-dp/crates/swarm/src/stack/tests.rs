@@ -298,7 +298,7 @@ fn a_manager_reports_a_peer_that_swarm_lacks() {
                 .as_bytes(),
         )
         .unwrap();
-        stack.swarm_services = Some(vec![deployed.to_owned()]);
+        stack.swarm_services = Some([(deployed.to_owned(), [].into())].into());
         let mut report = Report::default();
         check_file(&stack, &mut report);
         assert_eq!(
@@ -306,6 +306,30 @@ fn a_manager_reports_a_peer_that_swarm_lacks() {
             is_reported,
             "{report}"
         );
+    }
+}
+
+#[test]
+fn a_deployed_peer_is_only_listed_on_the_networks_that_it_shares() {
+    const FILE: &str = r#"
+name: shop
+services:
+  web:
+    networks: [default, public]
+    labels: {overlay-dp.policy.proxy: "--from service:/edge_proxy --port 80/tcp"}
+networks:
+  default: {driver: "overlay-dp:swarm"}
+  public: {driver: "overlay-dp:swarm", name: public}
+"#;
+    for (network, expected) in [("public", [false, true]), ("other", [true, true])] {
+        let (mut stack, mut report) = (load(FILE.as_bytes()).unwrap(), Report::default());
+        let networks = [network.to_owned()].into();
+        stack.swarm_services = Some([("edge_proxy".to_owned(), networks)].into());
+        check_file(&stack, &mut report);
+        let text = report.to_string();
+        let is_listed =
+            |key| text.contains(&format!("service:/edge_proxy -> web on {key}: tcp 80"));
+        assert_eq!(["default", "public"].map(is_listed), expected, "{text}");
     }
 }
 
