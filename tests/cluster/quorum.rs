@@ -81,6 +81,13 @@ fn without_quorum_what_runs_goes_on(
     ] {
         lab.host(5).overlay(line).context("without quorum")?;
     }
+    wait_until("status says why nothing can be changed", SOON, || {
+        lab.host(5).overlay_json("status").is_ok_and(|status| {
+            status["findings"]
+                .to_string()
+                .contains("managers-unreachable")
+        })
+    })?;
     let ns = lab.add_container("x2")?;
     for round in 1..=3 {
         let added = Container::attach(lab.host(5), &ns, "x2", "--network uber-net")

@@ -79,7 +79,10 @@ pub(super) fn collect(ctx: &Ctx, depth: Depth) -> BoxFuture<'_, Result<Vec<Findi
         let is_verify = matches!(depth, Depth::Verify { .. });
         let mut all = match depth {
             Depth::Known => Vec::new(),
-            Depth::Status => query(ctx).await,
+            Depth::Status => {
+                let quorum = cluster::lost_quorum(ctx).into_iter();
+                quorum.chain(query(ctx).await).collect()
+            }
             Depth::Recent(max_age) => ctx.last_verify.recent(ctx, max_age),
             Depth::Verify { repair } => compare(ctx, repair).await?,
         };

@@ -213,8 +213,8 @@ codes! {
         "restart one of them";
 
     // The cluster
-    ManagersUnreachable "managers-unreachable" Fault "facts" Verify []
-        "No manager answers this host."
+    ManagersUnreachable "managers-unreachable" Fault "facts" Status []
+        "Too few managers answer this host."
         "see 'overlay-dp cluster status'";
     ManagerBroken "manager-broken" Fault "cluster" Status []
         "A manager can't store changes."

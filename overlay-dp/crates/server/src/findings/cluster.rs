@@ -52,6 +52,15 @@ pub fn known(ctx: &Ctx) -> Vec<Finding> {
     all
 }
 
+/// Reports that most managers are down, without waiting for a request to fail as `verify` does.
+pub fn lost_quorum(ctx: &Ctx) -> Option<Finding> {
+    // Either sign alone also appears in an election, or while only the gossip port is closed.
+    let is_lost = !ctx.cluster.control().quorum && !ctx.cluster.estimated_quorum().holds();
+    let problem = "too few of them answer for a majority, so networks, services and hosts can't be \
+                   changed: start those that 'overlay-dp host ls' shows as down";
+    is_lost.then(|| Finding::new(Code::ManagersUnreachable, "managers", problem))
+}
+
 /// The managers that are alive by gossip, and yet stay silent in Raft.
 pub async fn cut_off_managers(ctx: &Ctx) -> Vec<Finding> {
     if ctx.cluster.control().managers.len() < 2 {
