@@ -70,7 +70,12 @@ pub fn checks_its_prediction(lab: &Lab, client: &Container, server: &Container) 
         })?;
         ns.run(fault)?;
         concludes(line, false, words)?;
-        concludes(&format!("{line} --no-connect"), true, "It arrives.")?;
+        let predicted = if fault == OVER_RATE[0] {
+            "Nothing that was checked stops it."
+        } else {
+            "It arrives."
+        };
+        concludes(&format!("{line} --no-connect"), true, predicted)?;
         ns.run(repair)?;
     }
     task.detach(lab.host(1))?;

@@ -124,8 +124,10 @@ fn the_conclusion_names_the_task_that_differs() {
             concludes(line, false, "It does not arrive, because policies")?;
             // The agent answers a ping to the VIP.
             concludes("web.1 api", true, "It arrives.")?;
-            lab.host(2)
-                .overlay_fails("trace web.1 example.com", &["only managers"])?;
+            lab.host(2).overlay_fails(
+                "trace web.1 example.com",
+                &["a worker can't make other hosts' containers send"],
+            )?;
             Ok([1, 2].map(|number| cluster.take(number)))
         },
     );

@@ -93,6 +93,11 @@ impl Connection {
             )
         } else if let Ok(reason) = std::fs::read_to_string(instance.failure_file()) {
             anyhow!("no agent is running here, as its last start failed: {reason}")
+        } else if crate::container::is_entry_point() {
+            anyhow!(
+                "no agent is running here, because 'docker run' has made a new container: use the \
+                 agent's, with 'docker exec overlay-dp overlay-dp COMMAND'"
+            )
         } else {
             anyhow!(
                 "no agent is running here (instance '{}'): start one with 'overlay-dp attach'",

@@ -13,6 +13,11 @@ pub fn is_agents_container() -> bool {
     std::env::var_os(VARIABLE).is_some()
 }
 
+/// Whether this process is the command of a container, as with `docker run IMAGE`.
+pub fn is_entry_point() -> bool {
+    std::process::id() == 1
+}
+
 /// The command line that runs `overlay-dp swarm ARGUMENTS` on a node that has only Docker. The caller
 /// quotes the names in `arguments`.
 pub fn swarm_command(image: &str, arguments: &str) -> String {

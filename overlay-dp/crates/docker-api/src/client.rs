@@ -310,6 +310,9 @@ impl Client {
                 "{error}: run as root, or give 'docker run' the options '--security-opt \
                  label=disable --userns host'"
             ),
+            ErrorKind::NotFound if overlay_api::container::is_entry_point() => anyhow!(
+                "{error}: give 'docker run' the option '-v /run/docker.sock:/run/docker.sock'"
+            ),
             _ => error.into(),
         });
         stream.with_context(|| format!("can't connect to Docker at {}", self.socket.display()))

@@ -108,8 +108,14 @@ pub async fn run_step(instance: &Instance, call: &str) -> Result<u8> {
 async fn connect(socket: &Path) -> Result<Client> {
     let mut client = Client::new(socket.to_owned());
     client.uses_newest_version = true;
+    let info = client.swarm().await?;
     ensure!(
-        client.swarm().await?.cluster.is_some(),
+        !info.lacks_leader(),
+        "Swarm has no leader: start enough managers for a majority, or if they are gone, see 'docker \
+         swarm init --force-new-cluster'"
+    );
+    ensure!(
+        info.cluster.is_some(),
         "this Docker is not a manager of a working swarm: run the command on a manager node, and \
          restart its Docker if 'docker node ls' fails there"
     );

@@ -36,7 +36,7 @@ pub async fn status(socket: &Path, instance: &Instance, limit: Duration) -> Resu
         Err(error) => Err(match missing_managers(socket, instance).await {
             Some(missing) => anyhow!(
                 "Swarm has no leader, and {missing}: start enough managers for a majority, or if \
-                 they are gone, see 'docker swarm init --force-new-cluster' ({error:#})"
+                 they are gone, see 'docker swarm init --force-new-cluster'"
             ),
             None => error,
         }),

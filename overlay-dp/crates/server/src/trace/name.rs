@@ -414,7 +414,7 @@ impl Query<'_> {
                     "Docker on {} doesn't answer, and its resolver serves {sender}",
                     ctx.cluster.me().name
                 ),
-                "see its log, or restart it",
+                "see Docker's log, or restart Docker",
             )
         } else if is_outside && is_unanswered {
             (

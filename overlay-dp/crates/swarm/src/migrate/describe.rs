@@ -77,12 +77,14 @@ pub fn plan(plan: &Plan, survey: &Survey) -> String {
         "--pause restarts each task once, and the services are down for about {fast} s, or {slow} s if \
          they use up their grace and start periods"
     );
-    if plan.is_new() && !all.is_empty() && plan.pauses == plan.migration.pauses {
-        let down = names(
-            plan.services
-                .iter()
-                .filter(|service| service.is_down_in_updates(&plan.nodes)),
-        );
+    let down = names(
+        plan.services
+            .iter()
+            .filter(|service| service.is_down_in_updates(&plan.nodes)),
+    );
+    // A pause needs no comparison if it is forced, or if it is both chosen and the better method.
+    let is_settled = plan.pauses != plan.migration.pauses || plan.pauses && !down.is_empty();
+    if plan.is_new() && !all.is_empty() && !is_settled {
         let (effect, best) = match &*down {
             "" => ("no service is down".to_owned(), "rolling updates"),
             _ => (format!("each time these are down: {down}"), "--pause"),
