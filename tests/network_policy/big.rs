@@ -1,4 +1,4 @@
-//! Measures the figures in docs/benchmarks.md.
+//! Measures how fast policies for many pods take effect.
 
 use std::fs;
 use std::time::{Duration, Instant};
