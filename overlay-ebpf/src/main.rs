@@ -361,7 +361,7 @@ fn finish<P: Aside, const PORT: bool>(
         if vni != 0 {
             packet.filter_to(at as u32, vni, port).result()?;
         }
-        let call = Call::new();
+        let call = Call::about(verdict);
         let done = match *verdict {
             // Most frames take this path, so there is no further call in between.
             Verdict::Encap { .. } if PORT => send(packet, verdict, call),

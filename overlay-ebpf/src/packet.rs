@@ -23,7 +23,7 @@ use overlay_common::ingress::Entrance;
 use overlay_common::layout::{MARK_ADMITTED, MARK_FROM_HOST};
 use overlay_common::policy::Direction;
 use overlay_common::redispatch::published::Mark;
-use overlay_common::verdict::{Frame, Tables};
+use overlay_common::verdict::{Frame, Tables, Verdict};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, PROTO_TCP, VLAN_ID_MASK, be16};
 
 use crate::aside::{ALIASED, Aside as _, REFUSED, mac_of};
@@ -143,24 +143,25 @@ macro_rules! global_functions {
 }
 pub(crate) use global_functions;
 
-/// An argument for functions whose branches depend on data in their caller's stack frame. They must
+/// An argument for functions whose branches depend on a verdict in their caller's stack frame. They must
 /// start with [`Call::tell_apart`], and their caller must repeat it when they have returned.
 ///
 /// Before Linux 6.8, the verifier doesn't see that the branches depend on this data. It takes calls
 /// for identical if nothing else differs, and removes all branches but those of the first call. But
 /// if a jump depends on a constant argument, it distinguishes calls by everything that it knows.
 /// That only holds for states that it has saved before the last call or return, hence the second jump.
+/// A path that is pruned within the call never gets there, so the constant is the verdict's tag: then
+/// even the states at the function's entry differ between variants.
 #[derive(Clone, Copy)]
 pub struct Call(u64);
 
 impl Call {
-    /// A constant whose value the compiler doesn't know.
+    /// The argument for a function that acts on `verdict`.
     #[inline(always)]
-    pub fn new() -> Call {
-        let number;
-        // SAFETY: one instruction, which writes a register.
-        unsafe { asm!("{number} = 1", number = out(reg) number, options(pure, nomem, nostack)) };
-        Call(number)
+    pub fn about(verdict: &Verdict<'_>) -> Call {
+        // SAFETY: `Verdict` is `repr(C, u64)`, so it begins with its tag. Volatile, so that the compiler
+        // doesn't know the value.
+        Call(unsafe { core::ptr::from_ref(verdict).cast::<u64>().read_volatile() })
     }
 
     /// A jump to the next instruction, so it makes no difference whether it is taken.

@@ -135,7 +135,7 @@ pub fn resend(
             ifindex, policed, ..
         } => (ifindex, policed, true),
         _ => {
-            let call = Call::new();
+            let call = Call::about(verdict);
             let sent = send(packet, verdict, call);
             call.tell_apart();
             return sent;
