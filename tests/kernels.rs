@@ -8,6 +8,11 @@ fn linux_6_1_loads_the_programs() {
     run_kernels(&["6.1", "--only=verifier"]);
 }
 
+#[test]
+fn linux_6_1_removes_no_live_code() {
+    run_kernels(&["--only=dead_code"]);
+}
+
 /// Each of these keeps an emulated CPU busy for minutes.
 mod whole {
     use super::run_kernels;
@@ -20,11 +25,6 @@ mod whole {
     #[test]
     fn linux_6_12() {
         run_kernels(&["6.12"]);
-    }
-
-    #[test]
-    fn linux_6_1_removes_no_live_code() {
-        run_kernels(&["--only=dead_code"]);
     }
 }
 
