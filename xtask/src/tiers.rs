@@ -81,7 +81,7 @@ const TIERS: [Tier; 30] = [
     ),
     ("migrations", Call(migrations)),
     ("reference", Call(reference)),
-    ("losses", Call(|| test::on_demand(LOSSES, None, &[]))),
+    ("losses", Call(losses)),
     ("fuzz", Task("fuzz")),
     ("kubernetes", Call(kubernetes)),
     ("minimal-kernel", Task("kernels minimal")),
@@ -233,6 +233,11 @@ fn reference() -> Result<bool> {
         ("OVERLAY_DP_OPERATIONS", "42".into()),
     ];
     test::on_demand("docker::swarm::reference::", None, &env)
+}
+
+/// Measures each event once. Only the manual's table needs the range of three runs.
+fn losses() -> Result<bool> {
+    test::on_demand(LOSSES, None, &[("OVERLAY_DP_RUNS", "1".into())])
 }
 
 /// Each commit has its own seed, so a failure can be repeated.

@@ -89,6 +89,7 @@ fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
     let rows = once.map(|event| (event, ""));
     let selection: String = setting("OVERLAY_DP_EVENTS").unwrap_or_default();
     let mut missed = Vec::new();
+    let mut has_baseline = true;
     print_head();
     for (event, place) in rows.chain(at(", worker")).chain(at(", leader")) {
         let name = format!("{}{place}", event.name);
@@ -98,16 +99,21 @@ fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
             false if !selection.split('|').any(|text| name.contains(text)) => continue,
             false => setting("OVERLAY_DP_RUNS").unwrap_or(3),
         };
+        ensure!(
+            has_baseline,
+            "Docker's swarm is broken: measure the rows from '{name}' on with OVERLAY_DP_EVENTS"
+        );
         let mut runs = Vec::new();
-        for _ in 0..count {
+        while has_baseline && runs.len() < count {
             let mut measure =
                 || measure(ours, dockers, event, place == ", leader").context(name.clone());
             let mut run = measure()?;
             // With either driver, a new leader sometimes replaces further tasks. It must not do so twice.
-            if run.ours.ended > run.dockers.ended {
+            if run.dockers.has_recovered && run.ours.ended > run.dockers.ended {
                 print_row(&format!("{name}, repeated"), &[run], "");
                 run = measure()?;
             }
+            has_baseline = run.dockers.has_recovered;
             runs.push(run);
         }
         let is_met = runs.iter().all(|run| meets_goal(event, run));

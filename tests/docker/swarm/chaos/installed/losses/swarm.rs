@@ -56,6 +56,8 @@ pub struct Outcome {
     pub broken: usize,
     /// The number of those tasks that have ended.
     pub ended: usize,
+    /// False if Docker's swarm has not recovered. Its losses are then those until the wait was given up.
+    pub has_recovered: bool,
 }
 
 impl<'a, 'lab> Swarm<'a, 'lab> {
@@ -110,7 +112,7 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
         swarm.wait_until_whole().map(|()| swarm)
     }
 
-    /// Counts the losses from the start of an event until the swarm has recovered.
+    /// Counts the losses from the start of an event until the swarm has recovered, which ours must.
     pub fn count(&mut self, event: impl FnOnce(&mut Self) -> Result<()>) -> Result<Outcome> {
         let (mut connections, mut requests) = (Vec::new(), Vec::new());
         for (ns, target) in self.paths(7).iter().take(2) {
@@ -131,7 +133,14 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
         let tasks = self.running_tasks()?;
         sleep(MARGIN);
         event(self)?;
-        self.wait_until_whole()?;
+        let has_recovered = match self.wait_until_whole() {
+            Ok(()) => true,
+            Err(error) if self.is_ours => return Err(error),
+            Err(error) => {
+                println!("in Docker's swarm: {error:#}");
+                false
+            }
+        };
         sleep(MARGIN);
         let requests = requests
             .into_iter()
@@ -150,6 +159,7 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
             requests,
             broken,
             ended,
+            has_recovered,
         })
     }
 
