@@ -95,7 +95,8 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
             create("safe", &format!("{global} --network encrypted"))?;
             client += " --network encrypted";
         } else {
-            chaos.manage("network create -d overlay net")?;
+            // Swarm would choose host1's subnet. Docker's driver doesn't reach a task that has its node's address.
+            chaos.manage("network create -d overlay --subnet 10.99.0.0/24 net")?;
         }
         create(
             "web",
