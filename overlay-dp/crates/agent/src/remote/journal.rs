@@ -326,4 +326,19 @@ mod tests {
             (Some(1_798_636_916_845), false)
         );
     }
+
+    #[test]
+    fn what_release_0_8_0_wrote_is_read() {
+        let copy = samples::copy("32db2f02/endpoints");
+        let journal = Journal::open(copy.path().into(), Some(1_799_057_701_453_183), 1).unwrap();
+        let endpoints = &journal.read()[&HostId(9_158_013_856_653_690_491)].endpoints;
+        let task = endpoints.iter().find(|it| it.is_task_of("shop_web"));
+        let spec = task.unwrap().task_spec.as_ref().unwrap();
+        assert_eq!(endpoints.len(), 3);
+        assert_eq!(spec.aliases, ["www", "web"]);
+        assert_eq!(spec.hostname.as_deref(), Some("front"));
+        assert_eq!(spec.first_vip, Some([10, 0, 1, 2].into()));
+        let ports = spec.ports.iter().map(|it| (it.host_port, it.port));
+        assert_eq!(Vec::from_iter(ports), [(8080, 80)]);
+    }
 }

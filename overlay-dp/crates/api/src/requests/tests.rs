@@ -175,9 +175,10 @@ fn the_entries_of_releases_are_frozen() {
         Release(0, 5, 0),
         Release(0, 6, 0),
         Release(0, 7, 0),
+        Release(0, 8, 0),
     ];
     let count = |release| counts.get(&release).copied().unwrap_or(0);
-    assert_eq!(released.map(count), [151, 18, 53, 30, 0, 13, 8]);
+    assert_eq!(released.map(count), [151, 18, 53, 30, 0, 13, 8, 4]);
 }
 
 /// The client omits a field that has its listed default, so the agent must assume the same value.

@@ -211,3 +211,22 @@ fn a_restart_that_release_0_7_0_has_begun_is_completed() {
     assert!(advance(&mut db, next_step).unwrap());
     assert_eq!(db.spec(), database().spec());
 }
+
+#[test]
+fn a_service_that_release_0_8_0_has_stopped_has_its_own_settings() {
+    let stored = include_str!("../../../../../tests/released/32db2f02/swarm-service.json");
+    let draft = saved::Draft::of(&serde_json::from_str(stored).unwrap()).unwrap();
+    assert_eq!(
+        (&*draft.saved.network, draft.saved.stopped),
+        ("shop_default", Some(1))
+    );
+    assert_eq!(
+        draft.spec.task_template.constraints(),
+        ["node.role == worker"]
+    );
+    let update = draft.spec.update_config.unwrap();
+    assert_eq!(
+        (update.parallelism, update.delay, &*update.failure_action),
+        (1, 7_000_000_000, "pause")
+    );
+}
