@@ -5,7 +5,8 @@
 pub const LOST_NAME: &str = "lost-name";
 /// Docker's resolver has the VIP of a service none of whose ready tasks has the name. We remove it.
 pub const STALE_VIP: &str = "stale-vip";
-/// Docker's resolver has the VIP of a service whose ready tasks are all in dnsrr mode. We remove it.
+/// Docker's resolver has a VIP that its service has lost. We remove it, and list the tasks with the
+/// name if they are in dnsrr mode, or if the new VIP also leads to others.
 pub const FORMER_VIP: &str = "former-vip";
 /// Old tasks have a port that is now in another service's spec. Only that service gets connections.
 pub const MOVED_PORT: &str = "moved-port";

@@ -171,9 +171,9 @@ impl<'a> Observer<'a> {
         let link = self.client.plain.filter(|plain| plain.link_alias == name);
         let name = link.map_or(name, |plain| &plain.link_target);
         let tasks_of = name.strip_prefix("tasks.");
-        let tasks = (self.reference.tasks.values()).filter(|task| {
-            task.is_ready() && task.spec.has_name(network, tasks_of.unwrap_or(name))
-        });
+        let wanted = tasks_of.unwrap_or(name);
+        let tasks = (self.reference.tasks.values())
+            .filter(|task| task.is_ready() && task.spec.has_name(network, wanted));
         let services = tasks.clone().map(|task| task.spec.service);
         Meaning {
             network,
@@ -181,6 +181,7 @@ impl<'a> Observer<'a> {
                 .clone()
                 .filter(|task| !task.spec.is_dnsrr)
                 .map(|task| task.spec.service)
+                .filter(|service| !self.has_unfit_new_vip(*service, network, wanted))
                 .collect(),
             tasks: tasks.map(|task| task.label).collect(),
             services: services.filter(|_| tasks_of.is_none()).collect(),
@@ -190,6 +191,18 @@ impl<'a> Observer<'a> {
             }),
             is_link: link.is_some(),
         }
+    }
+
+    /// Whether Swarm has changed a service's VIP, and the new one also leads to tasks without the name.
+    fn has_unfit_new_vip(&self, service: u32, network: &str, name: &str) -> bool {
+        let vips = (self.ours.vips.iter()).filter(|(ip, owner)| {
+            **owner == service && self.ours.plan.network_of(**ip) == Some(network)
+        });
+        vips.count() > 1
+            && (self.reference.tasks.values())
+                .filter(|task| task.is_ready() && task.spec.service == service)
+                .filter(|task| task.addresses.contains_key(network))
+                .any(|task| !task.spec.has_name(network, name))
     }
 }
 

@@ -193,6 +193,18 @@ fn only_the_vip_of_a_service_without_the_name_is_removed() {
 }
 
 #[test]
+fn the_tasks_replace_a_former_vip_if_the_new_one_also_leads_to_others() {
+    let old = Endpoint {
+        swarm_vip: Some(ip(140)),
+        ..task("green", 121, 120, &["api"])
+    };
+    let mut names = swarm(&[old]);
+    assert_eq!(corrected(&names, "api", &[120]), [140]);
+    names.endpoint_up(A, &task("green", 122, 140, &[]));
+    assert_eq!(corrected(&names, "api", &[120]), [121]);
+}
+
+#[test]
 fn we_answer_alone_only_if_nobody_else_could_have_the_name() {
     let mut host = task("shop", 211, 210, &[]);
     host.task_spec.as_mut().unwrap().hostname = Some("db".to_owned());
