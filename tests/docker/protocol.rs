@@ -399,6 +399,37 @@ fn a_network_its_endpoints_and_their_ports_survive_the_agent() {
     });
 }
 
+/// The port's policies would apply to the next container with its address on Docker's gateway bridge.
+#[test]
+fn a_port_whose_deletion_was_missed_is_gone_before_the_next_call() {
+    test(BIN, one_host(), |lab| {
+        let (agent, plugin) = start(lab)?;
+        let pool = plugin.good("IpamDriver.RequestPool", json!({}))?;
+        let id = pool["PoolID"].as_str().context("no pool")?;
+        plugin.create("n1", "red", &pool)?;
+        let which = json!({"NetworkID": "n1", "EndpointID": "e1aaaaaaaaaaaa", "SandboxKey": "/x"});
+        let address = plugin.address(id, "")?;
+        let created = endpoint("n1", "e1aaaaaaaaaaaa", &[&address]);
+        plugin.good("NetworkDriver.CreateEndpoint", created)?;
+        plugin.good("NetworkDriver.Join", which.clone())?;
+        plugin.good("NetworkDriver.Leave", which.clone())?;
+        let ports = || lab.host(1).overlay_json("container ls --local");
+        ensure!(ports()? != json!([]));
+
+        agent.kill();
+        let (agent, plugin) = start(lab)?;
+        plugin.good("NetworkDriver.GetCapabilities", json!({}))?;
+        ensure!(ports()? == json!([]), "{}", ports()?);
+        // The endpoint itself stays, and Docker may still use or delete it.
+        plugin.good("NetworkDriver.Join", which.clone())?;
+        ensure!(ports()? != json!([]));
+        plugin.good("NetworkDriver.Leave", which.clone())?;
+        plugin.good("NetworkDriver.DeleteEndpoint", which)?;
+        ensure!(ports()? == json!([]));
+        Ok(agent)
+    });
+}
+
 #[test]
 fn a_pool_that_was_guessed_wrong_is_right_the_next_time() {
     test(BIN, one_host(), |lab| {

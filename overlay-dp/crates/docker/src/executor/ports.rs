@@ -30,7 +30,15 @@ impl Executor {
             self.endpoints.submit_created(&id, &record);
             let is_swarm = self.endpoints.is_swarm(&record);
             let port = match self.agent.docker_port(&id).await? {
-                _ if record.sandbox.is_none() => continue,
+                None if record.sandbox.is_none() => continue,
+                // Docker's deletion may have been lost. The port's policies must not apply to the next
+                // container with its address on the gateway bridge.
+                Some(_) if record.sandbox.is_none() => {
+                    if let Err(error) = self.agent.detach_docker(&id).await {
+                        tracing::warn!(endpoint = %short(&id), "can't remove its unused port: {error:#}");
+                    }
+                    continue;
+                }
                 None => RestoredPort::Missing,
                 Some(port) if port.is_unidentified || port.labels.is_pending => {
                     RestoredPort::Closed

@@ -52,6 +52,8 @@ impl Model {
                 continue;
             };
             let has_joined = endpoint.state > State::Created;
+            // Swarm's addresses, and those on the gateway bridge, are assigned without asking us.
+            let is_reused_soon = endpoint.attachment.is_swarm || endpoint.bridged.is_some();
             let timeout = match listed.as_ref().and_then(|listed| listed.get(&id)) {
                 Some((container, name)) => {
                     if has_joined
@@ -65,8 +67,7 @@ impl Model {
                     }
                     None
                 }
-                // Swarm soon gives the address to another task.
-                None if has_joined && endpoint.attachment.is_swarm => Some(Duration::ZERO),
+                None if has_joined && is_reused_soon => Some(Duration::ZERO),
                 None => Some(MISSING_TIMEOUT),
             };
             self.advance(&id, now);
@@ -91,6 +92,24 @@ impl Model {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::{Attachment, Input, RestoredPort};
+
+    #[test]
+    fn an_address_on_the_gateway_bridge_is_given_up_at_once() {
+        for is_bridged in [false, true] {
+            let (mut model, now) = (Model::default(), Instant::now());
+            let attachment = Attachment {
+                network: "a".to_owned(),
+                ips: Vec::new(),
+                is_swarm: false,
+            };
+            model.handle(Input::Created("e".to_owned(), attachment), now);
+            model.on_restored("e", is_bridged, RestoredPort::Enforced(None), now);
+            model.on_endpoints("a".to_owned(), Some(BTreeMap::new()), now, now);
+            let release = Job::Release(Leftover::Endpoint("e".to_owned()));
+            assert_eq!(model.jobs.cancel(&release).is_some(), is_bridged);
+        }
+    }
 
     #[test]
     fn only_what_stays_missing_is_released() {
