@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
 use overlay_api::consent::{Consent, Risk, RiskKind};
+use overlay_docker::installation::NAME;
 use overlay_docker::replacement::{Method, Saved, Workload, window};
 use overlay_docker_api::{Client, Node};
 
@@ -32,7 +33,8 @@ pub async fn of_replacement(
         .any(|service| service.pauses_nodes(nodes, method) || service.has_finished())
     {
         for other in window::disturbed_services(client, nodes).await? {
-            if services.iter().all(|own| own.name() != other.name()) {
+            if services.iter().all(|own| own.name() != other.name()) && !only_renews_keepers(&other)
+            {
                 risks.push(RiskKind::OtherServices.risk(format!(
                     "service '{}' is in the middle of an update, which pausing nodes could speed up \
                      or send to one node: wait for it, or roll it back",
@@ -42,6 +44,16 @@ pub async fn of_replacement(
         }
     }
     Ok(risks)
+}
+
+/// Whether this is our own service in an update that replaces no agent. The agents begin one whenever the secret
+/// for joining changes, and it may go at any pace.
+fn only_renews_keepers(service: &Workload) -> bool {
+    let image = &service.spec().task_template.container_spec.image;
+    service.name() == NAME
+        && service
+            .running_tasks()
+            .all(|task| task.spec.container_spec.image == *image)
 }
 
 /// Prints the accepted risks. Fails if there are obstacles or other risks.
@@ -183,6 +195,26 @@ mod tests {
                 from_value(json!([{"Type": "volume", "Source": source, "Target": "/data"}]))
                     .unwrap();
             assert_eq!(anonymous_volumes(&service, &Survey::default()).0, expected);
+        }
+    }
+
+    #[test]
+    fn our_own_update_is_only_a_risk_if_it_replaces_agents() {
+        for (name, image, expected) in [(NAME, "a", true), (NAME, "b", false), ("web", "a", false)]
+        {
+            let template = |image| json!({"ContainerSpec": {"Image": image}});
+            let spec =
+                json!({"Name": name, "Mode": {"Global": {}}, "TaskTemplate": template(image)});
+            let task = json!({
+                "NodeID": "n", "DesiredState": "running", "Status": {"State": "running"},
+                "Spec": template("a"),
+            });
+            let service = Workload {
+                service: from_value(json!({"Spec": spec})).unwrap(),
+                history: vec![from_value(task).unwrap()],
+                ..Workload::default()
+            };
+            assert_eq!(only_renews_keepers(&service), expected, "{name} {image}");
         }
     }
 
