@@ -56,6 +56,10 @@ fn an_upgrade_fails_no_request_and_replaces_the_plugins() {
         }
         // The leader must find the new plugin too.
         bed.docker(1).docker("network rm net")?;
+        wait_slowly("Docker has removed the node's copy too", || {
+            let names = bed.docker(1).docker("network ls --format {{.Name}}")?;
+            Ok(names.lines().all(|name| name != "net"))
+        })?;
         bed.docker(1)
             .docker(&format!("network create -d {DRIVER} net"))?;
         deploy(bed)?;
