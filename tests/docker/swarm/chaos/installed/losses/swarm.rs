@@ -82,10 +82,13 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
             let started = chaos.bed.docker(1).start_docker(&line, &command)?;
             started.finish(super::super::TIMEOUT)?.ok()
         };
-        let node = chaos.name(setup.client_host);
-        let global =
-            format!("--mode global --constraint node.hostname!={node} --update-monitor 1s");
-        let mut client = format!("--constraint node.hostname=={node} --network net");
+        // After an election, Swarm may briefly give a manager a worker's host name. A constraint on names would
+        // then end that manager's tasks.
+        let docker = chaos.bed.docker(setup.client_host);
+        let id = docker.docker("info -f {{.Swarm.NodeID}}")?;
+        let node = id.trim();
+        let global = format!("--mode global --constraint node.id!={node} --update-monitor 1s");
+        let mut client = format!("--constraint node.id=={node} --network net");
         if is_ours {
             chaos.install()?;
             chaos.manage(&format!("network create -d {DRIVER} net"))?;
