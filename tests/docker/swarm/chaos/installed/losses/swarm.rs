@@ -85,8 +85,7 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
         // After an election, Swarm may briefly give a manager a worker's host name. A constraint on names would
         // then end that manager's tasks.
         let docker = chaos.bed.docker(setup.client_host);
-        let id = docker.docker("info -f {{.Swarm.NodeID}}")?;
-        let node = id.trim();
+        let node = docker.docker("info -f {{.Swarm.NodeID}}")?;
         let global = format!("--mode global --constraint node.id!={node} --update-monitor 1s");
         let mut client = format!("--constraint node.id=={node} --network net");
         if is_ours {
