@@ -30,7 +30,8 @@ pub struct Meaning<'a> {
     pub tasks: BTreeSet<Label>,
     /// The services of these tasks, unless the query is for `tasks.NAME`.
     pub services: BTreeSet<u32>,
-    /// The services that have such a task in VIP mode, unless a new VIP also leads to tasks without the name.
+    /// The services that have such a task in VIP mode. One is left out if Docker only answers with a former
+    /// VIP of it, and the new one also leads to tasks without the name.
     pub balanced: BTreeSet<u32>,
     /// Whether the plain container has the name.
     pub has_plain: bool,

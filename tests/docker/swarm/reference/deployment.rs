@@ -1,6 +1,6 @@
 //! A group's networks, services and containers in one swarm.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, Result};
@@ -20,6 +20,8 @@ pub struct Deployment<'a> {
     pub tasks: Tasks<'a>,
     /// The service of each current or former VIP. Swarm uses up a subnet before it reuses an address.
     pub vips: BTreeMap<Ipv4Addr, u32>,
+    /// The VIPs that their services still have.
+    pub current_vips: BTreeSet<Ipv4Addr>,
     pub plain: Option<Container<'a>>,
     /// Swarm's tasks that haven't ended, including those that haven't started.
     pub unfinished: Vec<Value>,
@@ -51,6 +53,7 @@ impl<'a> Deployment<'a> {
             plan,
             tasks: Tasks::new(),
             vips: BTreeMap::new(),
+            current_vips: BTreeSet::new(),
             plain: None,
             unfinished: Vec::new(),
             listing: String::new(),
@@ -97,13 +100,15 @@ impl<'a> Deployment<'a> {
                 !matches!(state, "complete" | "shutdown" | "failed" | "rejected")
             });
             self.listing = listing;
+            let mut vips = BTreeMap::new();
             for service in self.services()? {
                 let number = text(&service["Spec"]["Labels"]["service"]).parse()?;
                 for vip in items(&service["Endpoint"]["VirtualIPs"]) {
-                    self.vips
-                        .extend(address(&vip["Addr"]).map(|ip| (ip, number)));
+                    vips.extend(address(&vip["Addr"]).map(|ip| (ip, number)));
                 }
             }
+            self.current_vips = vips.keys().copied().collect();
+            self.vips.extend(vips);
         }
         for listed in &self.unfinished {
             let id = text(&listed["ID"]);

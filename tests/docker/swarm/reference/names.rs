@@ -63,10 +63,11 @@ impl<'a> Observer<'a> {
             self.counterpart.namespace.query(USUAL, name)?,
         ];
         let [ips, local, reference] = queries.map(|query| query.addresses());
-        let local = identify_all(self.ours, local.context("Docker's resolver in our swarm")?);
+        let local = local.context("Docker's resolver in our swarm")?;
+        let meanings = self.meanings(name, &local);
+        let local = identify_all(self.ours, local);
         let reference = identify_all(self.reference, reference.context("the reference")?);
         let (ips, mut ours) = (ips?, Answer::new());
-        let meanings = self.meanings(name);
         let is_link = meanings.iter().any(|meaning| meaning.is_link);
         for ip in &ips {
             // A link keeps Docker's answer, even a former VIP. The service's own name has the current one.
@@ -155,19 +156,20 @@ impl<'a> Observer<'a> {
     }
 
     /// On each of the client's networks, a query may be a whole name or `NAME.NETWORK`.
-    fn meanings(&self, query: &str) -> Vec<Meaning<'a>> {
+    /// `local` is the answer of Docker's resolver in our swarm.
+    fn meanings(&self, query: &str, local: &BTreeSet<Ipv4Addr>) -> Vec<Meaning<'a>> {
         let mut meanings = Vec::new();
         for network in &self.ours.plan.networks {
             if (self.client.plain).is_none_or(|plain| plain.networks.contains_key(network)) {
-                meanings.push(self.meaning(network, query));
+                meanings.push(self.meaning(network, query, local));
                 let name = query.strip_suffix(&format!(".{network}"));
-                meanings.extend(name.map(|name| self.meaning(network, name)));
+                meanings.extend(name.map(|name| self.meaning(network, name, local)));
             }
         }
         meanings
     }
 
-    fn meaning(&self, network: &'a str, name: &str) -> Meaning<'a> {
+    fn meaning(&self, network: &'a str, name: &str, local: &BTreeSet<Ipv4Addr>) -> Meaning<'a> {
         let link = self.client.plain.filter(|plain| plain.link_alias == name);
         let name = link.map_or(name, |plain| &plain.link_target);
         let tasks_of = name.strip_prefix("tasks.");
@@ -181,7 +183,10 @@ impl<'a> Observer<'a> {
                 .clone()
                 .filter(|task| !task.spec.is_dnsrr)
                 .map(|task| task.spec.service)
-                .filter(|service| !self.has_unfit_new_vip(*service, network, wanted))
+                .filter(|service| {
+                    !self.has_only_former_vips(local, *service)
+                        || self.all_tasks_have_name(*service, network, wanted)
+                })
                 .collect(),
             tasks: tasks.map(|task| task.label).collect(),
             services: services.filter(|_| tasks_of.is_none()).collect(),
@@ -193,16 +198,18 @@ impl<'a> Observer<'a> {
         }
     }
 
-    /// Whether Swarm has changed a service's VIP, and the new one also leads to tasks without the name.
-    fn has_unfit_new_vip(&self, service: u32, network: &str, name: &str) -> bool {
-        let vips = (self.ours.vips.iter()).filter(|(ip, owner)| {
-            **owner == service && self.ours.plan.network_of(**ip) == Some(network)
-        });
-        vips.count() > 1
-            && (self.reference.tasks.values())
-                .filter(|task| task.is_ready() && task.spec.service == service)
-                .filter(|task| task.addresses.contains_key(network))
-                .any(|task| !task.spec.has_name(network, name))
+    /// Whether an answer has VIPs of a service, but none that the service still has.
+    fn has_only_former_vips(&self, answer: &BTreeSet<Ipv4Addr>, service: u32) -> bool {
+        let mut vips = (answer.iter()).filter(|ip| self.ours.vips.get(ip) == Some(&service));
+        vips.clone().next().is_some() && !vips.any(|ip| self.ours.current_vips.contains(ip))
+    }
+
+    /// Whether all ready tasks behind a service's VIP have the name.
+    fn all_tasks_have_name(&self, service: u32, network: &str, name: &str) -> bool {
+        (self.reference.tasks.values())
+            .filter(|task| task.is_ready() && task.spec.service == service)
+            .filter(|task| task.addresses.contains_key(network))
+            .all(|task| task.spec.has_name(network, name))
     }
 }
 
