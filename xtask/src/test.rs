@@ -33,7 +33,7 @@ const SLOW: [&str; 21] = [
     "docker::swarm::generated::",
     "docker::swarm::ingress::",
     "docker::swarm::lifetime::",
-    "docker::swarm::migration::a_failed_",
+    "docker::swarm::migration::a_",
     "docker::swarm::plain_migration::",
     "docker::swarm::reference::names_",
     "docker::swarm::stack::mesh::policies_hold_in_the_ingress_network_of_",

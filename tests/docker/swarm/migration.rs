@@ -90,6 +90,31 @@ fn a_failed_migration_leaves_the_services_running() {
     });
 }
 
+/// With this machine's Docker, and without an image. So the migration can't look at the worker, and has it delete
+/// a copy of the old network in any case. A copy that stays would keep the task from starting.
+#[test]
+fn a_worker_keeps_no_copy_of_the_old_network() {
+    with_hosts(BIN, 2, None, |bed| {
+        bed.start_swarm_with_driver("")?;
+        let old = bed
+            .docker(1)
+            .docker(&format!("network create -d {DRIVER} shop"))?;
+        let options = "--network shop --constraint node.role==worker --update-monitor 1s";
+        bed.service("web", options, &[], SERVER)?;
+        bed.task(2, "web")?;
+        migrate(bed, "--pause --to overlay")?.ok()?;
+        bed.task(2, "web")?;
+        wait_slowly("the worker only has the new network", || {
+            let listed = bed.docker(2).docker("network ls --no-trunc")?;
+            ensure!(
+                !listed.contains(&old) && !listed.contains("migration"),
+                "{listed}"
+            );
+            Ok(true)
+        })
+    });
+}
+
 /// `web` exits if it starts without `db`. Swarm would put the next task of `db` on the empty host2.
 fn deploy(bed: &Bed) -> Result<()> {
     let (docker, options) = (bed.docker(1), "--network shop --update-monitor 1s");

@@ -35,12 +35,13 @@ pub async fn run(
         return Ok(Vec::new());
     }
     let constraints = task::constraints_for(client, nodes).await?;
-    let spec = task::service_spec(
+    let mut spec = task::service_spec(
         name,
         request.image(),
         &Call::Job(request.clone()),
         constraints,
     );
+    spec.mode.global_job = Some(Scale::default());
     let job = start(client, spec).await?;
     let results = match ended_tasks(client, &job, nodes, limit).await {
         // These tasks remove their own containers.
@@ -70,7 +71,10 @@ pub async fn drop_local_networks(
     limit: Duration,
 ) -> Result<()> {
     let constraints = task::constraints_for(client, nodes).await?;
-    let job = start(client, placeholder(job, networks, constraints)).await?;
+    let mut spec = placeholder(job, networks, constraints);
+    // Docker 20.10 never removes the tasks of a removed job, so a job would leave new copies.
+    spec.mode.global = Some(Scale::default());
+    let job = start(client, spec).await?;
     let ended = ended_tasks(client, &job, nodes, limit).await;
     client.remove(Kind::Service, &job).await?;
     ended.map(drop)
@@ -112,9 +116,8 @@ fn placeholder(job: &str, networks: &[&str], constraints: Vec<String>) -> Servic
     spec
 }
 
-/// Creates a job with one task on each node, and returns its id.
+/// Creates a service whose tasks are not restarted, and returns its id.
 async fn start(client: &Client, mut spec: ServiceSpec) -> Result<String> {
-    spec.mode.global_job = Some(Scale::default());
     let template = &mut spec.task_template;
     template.restart_policy.get_or_insert_default().condition = "none".to_owned();
     template
