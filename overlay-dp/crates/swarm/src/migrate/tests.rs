@@ -9,7 +9,7 @@ use serde_json::{Value, from_value, json};
 
 use super::order::next_batch;
 use super::rollout::{Patience, Rollout};
-use super::service::names;
+use super::service::{Role as _, names};
 use super::stage::{Hop, Leg, Stage};
 
 mod failures;
@@ -342,6 +342,49 @@ fn a_service_may_only_lack_tasks_during_an_update() {
         service.history.truncate(running);
 
         assert_eq!(service.failure().is_some(), is_refused, "{service:?}");
+    }
+}
+
+#[test]
+fn a_task_that_we_have_stopped_is_no_failure() {
+    // Each task has its node and its state, and the newest is first.
+    for (tasks, is_prepared, expected) in [
+        (&[("", "pending"), ("a", "running")][..], true, true),
+        (&[("a", "starting"), ("a", "shutdown")], true, true),
+        (
+            &[("", "pending"), ("", "shutdown"), ("a", "shutdown")],
+            true,
+            true,
+        ),
+        (&[("a", "starting"), ("a", "shutdown")], false, false),
+        (&[("a", "failed"), ("a", "shutdown")], true, false),
+        (
+            &[("", "pending"), ("a", "failed"), ("a", "shutdown")],
+            true,
+            false,
+        ),
+        (
+            &[("", "pending"), ("", "shutdown"), ("a", "rejected")],
+            true,
+            false,
+        ),
+        (&[("a", "starting"), ("a", "complete")], true, false),
+        (&[("", "pending"), ("silent", "running")], true, false),
+        (&[("", "pending")], true, false),
+        (&[], true, false),
+    ] {
+        let mut db = service("db", &["a"], &[]);
+        if is_prepared {
+            pass(&mut db, &hops()[..1], &[Stage::Prepare]);
+        }
+        let task = |(age, (node, state)): (usize, &(&str, &str))| {
+            let desired = if age == 0 { "running" } else { "shutdown" };
+            json!({"Slot": 1, "NodeID": node, "DesiredState": desired, "Status": {"State": state}})
+        };
+        db.history = from_value(tasks.iter().enumerate().map(task).collect()).unwrap();
+        db.silent_nodes.insert("silent".to_owned());
+        assert!(db.failure().is_some(), "{tasks:?}");
+        assert_eq!(db.is_between_tasks(), expected, "{tasks:?}");
     }
 }
 
