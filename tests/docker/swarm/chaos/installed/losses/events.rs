@@ -101,9 +101,7 @@ pub const ON_A_NODE: [Event; 17] = [
     event("a power cut", Goal::AsDocker, |swarm, host| {
         cut_power(swarm, host, DOWNTIME)
     }),
-    event("a link is down for 3 s", Goal::AsDocker, |swarm, host| {
-        cut_link(swarm, host, 3)
-    }),
+    event("a link is down for 3 s", Goal::AsDocker, cut_link_briefly),
     event("a promotion and a demotion", Goal::NoLoss, change_role),
     event("a task crashes", Goal::AsDocker, |swarm, host| {
         kill(swarm, &task_pids(swarm, host)?)
@@ -138,9 +136,7 @@ pub const ON_A_NODE: [Event; 17] = [
         |swarm, host| lose_agent(swarm, host, Some(Signal::STOP), true),
     ),
     // This is the last one, because Docker's own swarm doesn't always recover from it on its leader.
-    event("a link is down for 30 s", Goal::AsDocker, |swarm, host| {
-        cut_link(swarm, host, 30)
-    }),
+    event("a link is down for 30 s", Goal::AsDocker, lose_node),
 ];
 
 /// The services that have clients.
@@ -194,10 +190,25 @@ fn cut_power(swarm: &mut Swarm, host: usize, pause: Duration) -> Result<()> {
     swarm.chaos.boot(host)
 }
 
-fn cut_link(swarm: &Swarm, host: usize, seconds: u64) -> Result<()> {
+fn cut_link_briefly(swarm: &mut Swarm, host: usize) -> Result<()> {
     swarm.chaos.bed.lab.unplug(host)?;
-    sleep(Duration::from_secs(seconds));
+    sleep(Duration::from_secs(3));
     swarm.chaos.bed.lab.plug(host)
+}
+
+/// Cuts a link for 30 seconds, and in any case until Swarm has marked the node as down.
+///
+/// A worker is down after 15 seconds. A leader is only down 30 seconds after the election. If it returns shortly
+/// before that, chance decides whether its tasks are replaced, and the two swarms can't be compared.
+fn lose_node(swarm: &mut Swarm, host: usize) -> Result<()> {
+    let chaos = &swarm.chaos;
+    let node = chaos.bed.docker(host).docker("info -f {{.Swarm.NodeID}}")?;
+    chaos.bed.lab.unplug(host)?;
+    sleep(Duration::from_secs(30));
+    wait_slowly("Swarm has marked the node as down", || {
+        Ok(chaos.manage(&format!("node inspect -f {{{{.Status.State}}}} {node}"))? == "down")
+    })?;
+    chaos.bed.lab.plug(host)
 }
 
 fn drain(swarm: &mut Swarm, host: usize) -> Result<()> {

@@ -226,6 +226,7 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
                 .manage("service ls --format {{.Name}}={{.Replicas}}")?;
             let tasks = self.servers.len();
             ensure!(listed.contains(&format!("web={tasks}/{tasks}")), "{listed}");
+            self.check_no_replaced_task_runs()?;
             if self.is_ours {
                 ensure!(
                     listed.contains(&format!("overlay-dp={nodes}/{nodes}")),
@@ -241,6 +242,19 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
             }
             Ok(true)
         })
+    }
+
+    /// A node that returns is ready before it ends the task that Swarm has replaced meanwhile. Until then,
+    /// Swarm counts that task as a replica, and its connections still work.
+    fn check_no_replaced_task_runs(&self) -> Result<()> {
+        let wanted = self.running_tasks()?;
+        for host in &self.servers {
+            for name in self.chaos.bed.tasks(*host, "web")? {
+                let is_wanted = wanted.iter().any(|task| name.contains(task));
+                ensure!(is_wanted, "host{host} still runs the replaced task {name}");
+            }
+        }
+        Ok(())
     }
 
     /// A new leader sometimes gives a returned node no task of a global service, until that node changes.
