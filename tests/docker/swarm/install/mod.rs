@@ -254,7 +254,12 @@ services:
     command: [/bin/sh, -c, '{SERVER}']
     deploy: {{replicas: 2, endpoint_mode: dnsrr, update_config: *update}}
 networks:
-  default: {{attachable: true, labels: {{team: red}}, driver_opts: {{com.docker.network.driver.mtu: '1400'}}}}
+  default:
+    attachable: true
+    labels: {{team: red}}
+    driver_opts: {{com.docker.network.driver.mtu: '1400'}}
+    # Swarm would choose host1's subnet. Docker's driver doesn't reach a task that has its node's address.
+    ipam: {{config: [{{subnet: 10.99.0.0/24}}]}}
 ",
         shared.display()
     );
