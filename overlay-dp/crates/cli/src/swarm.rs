@@ -45,8 +45,8 @@ pub enum SwarmCommand {
         are. With another image or other options, replaces one agent at a time, and stops at the first failure.
 
 Examples:
-  overlay-dp swarm install --image registry.example.com/overlay-dp:0.8.0
-  overlay-dp swarm install --image registry.example.com/overlay-dp:0.8.0 -- --metrics"
+  overlay-dp swarm install --image registry.example.com/overlay-dp:0.9.0
+  overlay-dp swarm install --image registry.example.com/overlay-dp:0.9.0 -- --metrics"
     )]
     Install {
         /// Image of overlay-dp that all nodes can pull, or have loaded
