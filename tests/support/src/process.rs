@@ -4,8 +4,9 @@ use std::io::{BufRead as _, BufReader, Read};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::thread::{self, JoinHandle};
+use std::sync::mpsc::{self, Receiver};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -14,6 +15,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::faults;
 
 const POLL: Duration = Duration::from_millis(2);
+/// How long after its time limit the output of a program is still read.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 static STOP: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 
@@ -136,8 +139,8 @@ impl Done {
 pub struct Background {
     command: String,
     child: Child,
-    stdout: Option<JoinHandle<String>>,
-    stderr: Option<JoinHandle<String>>,
+    stdout: Output,
+    stderr: Output,
     /// The host's instance, if this is an agent that must not fail yet.
     agent_of: Option<String>,
 }
@@ -161,11 +164,8 @@ impl Background {
             .spawn()
             .with_context(|| format!("can't start {shown}"))?;
         Ok(Background {
-            stdout: child.stdout.take().map(|pipe| collect(pipe, None)),
-            stderr: child
-                .stderr
-                .take()
-                .map(|pipe| collect(pipe, instance.clone())),
+            stdout: Output::collect(child.stdout.take().context("no stdout")?, None),
+            stderr: Output::collect(child.stderr.take().context("no stderr")?, instance.clone()),
             agent_of: instance.filter(|_| is_agent),
             command: shown,
             child,
@@ -200,6 +200,7 @@ impl Background {
     ///
     /// # Errors
     /// Returns an error if it has not ended after `timeout`, or if a signal comes; it is killed then.
+    /// It is also an error if another process still keeps its output open after `timeout`.
     pub fn finish(mut self, timeout: Duration) -> Result<Done> {
         // The caller gets the exit status.
         self.agent_of = None;
@@ -219,17 +220,28 @@ impl Background {
                     "{} did not end within {} s\n{}{}",
                     self.command,
                     timeout.as_secs_f32(),
-                    join(&mut self.stdout),
-                    join(&mut self.stderr)
+                    self.stdout.read_for(Duration::ZERO).text,
+                    self.stderr.read_for(Duration::ZERO).text
                 );
             }
             thread::sleep(POLL);
         };
+        let remaining = || timeout.saturating_sub(started.elapsed());
+        let stdout = self.stdout.read_for(remaining());
+        let stderr = self.stderr.read_for(remaining());
+        ensure!(
+            stdout.is_complete && stderr.is_complete,
+            "{} has ended, but another process kept its output open for {} s\n{}{}",
+            self.command,
+            timeout.as_secs_f32(),
+            stdout.text,
+            stderr.text
+        );
         Ok(Done {
             command: self.command.clone(),
             status,
-            stdout: join(&mut self.stdout),
-            stderr: join(&mut self.stderr),
+            stdout: stdout.text,
+            stderr: stderr.text,
         })
     }
 }
@@ -241,31 +253,56 @@ impl Drop for Background {
     }
 }
 
-/// Reads a pipe to its end. A panic in it is recorded as a fault of `instance`.
-fn collect(pipe: impl Read + Send + 'static, instance: Option<String>) -> JoinHandle<String> {
-    thread::spawn(move || {
-        let mut pipe = BufReader::new(pipe);
-        let (mut text, mut bytes) = (String::new(), Vec::new());
-        // After a read error, the output so far is still useful.
-        while pipe.read_until(b'\n', &mut bytes).is_ok_and(|len| len > 0) {
-            let line = String::from_utf8_lossy(&bytes);
-            if let Some(instance) = &instance
-                && line.contains(faults::PANIC)
-            {
-                faults::report(instance, line.trim().to_owned());
-            }
-            text += &line;
-            bytes.clear();
-        }
-        text
-    })
+/// The lines of a pipe, which a thread reads. The pipe can outlive its program: a child may inherit
+/// it, and ssh passes it to the process that has the shared connection. The mutex only makes this `Sync`.
+#[derive(Debug)]
+struct Output(Mutex<Receiver<String>>);
+
+/// The text that has been read from an [`Output`].
+struct Collected {
+    text: String,
+    /// Whether all writers have closed the pipe.
+    is_complete: bool,
 }
 
-fn join(reader: &mut Option<JoinHandle<String>>) -> String {
-    reader
-        .take()
-        .and_then(|reader| reader.join().ok())
-        .unwrap_or_default()
+impl Output {
+    /// Starts reading. A panic in the text is recorded as a fault of `instance`.
+    fn collect(pipe: impl Read + Send + 'static, instance: Option<String>) -> Output {
+        let (lines, received) = mpsc::channel();
+        thread::spawn(move || {
+            let (mut pipe, mut bytes) = (BufReader::new(pipe), Vec::new());
+            // After a read error, the output so far is still useful.
+            while pipe.read_until(b'\n', &mut bytes).is_ok_and(|len| len > 0) {
+                let line = String::from_utf8_lossy(&bytes).into_owned();
+                if let Some(instance) = &instance
+                    && line.contains(faults::PANIC)
+                {
+                    faults::report(instance, line.trim().to_owned());
+                }
+                // Without a receiver, the pipe must still be drained for its other writers.
+                let _ = lines.send(line);
+                bytes.clear();
+            }
+        });
+        Output(Mutex::new(received))
+    }
+
+    /// Returns the text up to the pipe's end, or what arrives within `timeout` and [`OUTPUT_TIMEOUT`].
+    fn read_for(&mut self, timeout: Duration) -> Collected {
+        let deadline = Instant::now() + timeout + OUTPUT_TIMEOUT;
+        let lines = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let mut text = String::new();
+        let is_complete = loop {
+            let Some(left) = deadline.checked_duration_since(Instant::now()) else {
+                break false;
+            };
+            match lines.recv_timeout(left) {
+                Ok(line) => text += &line,
+                Err(error) => break error == mpsc::RecvTimeoutError::Disconnected,
+            }
+        };
+        Collected { text, is_complete }
+    }
 }
 
 /// Runs a program to its end, ignoring [`stop_on_signals`]. For cleaning up.
@@ -313,4 +350,25 @@ fn shown(command: &Command) -> String {
         words.drain(..=end);
     }
     words.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_limit_holds_when_another_process_keeps_the_pipes() {
+        for (rest, cause) in [("wait", "did not end"), ("exit", "kept its output open")] {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", &format!("sleep 60 & echo $!; {rest}")]);
+            let finished = Background::start(shell)
+                .unwrap()
+                .finish(Duration::from_secs(1));
+            let error = finished.unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+            let holder = error.lines().last().unwrap().parse().unwrap();
+            // This fails if `finish` has waited for that process to end.
+            kill_process(Pid::from_raw(holder).unwrap(), Signal::KILL).unwrap();
+        }
+    }
 }

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use overlay_lab::{Background, Done, Lab, Ns, check_signals};
+use overlay_lab::{Background, Done, Lab, Ns, check_signals, wait_until};
 
 use super::image::{self, Image};
 use crate::kernels::{Accel, Kernel, count_instructions, qemu};
@@ -222,11 +222,16 @@ impl<'a> Guest<'a> {
     /// Copies a file to the guest.
     ///
     /// # Errors
-    /// Returns an error if the file can't be read, or if there isn't enough space.
+    /// Returns an error if the file can't be read, if there isn't enough space, or if it takes too long.
     pub fn copy(&self, file: &std::path::Path, to: &str) -> Result<()> {
         let mut ssh = self.ssh(&["-o", "ControlMaster=no"]);
         ssh.arg(format!("cat > {to}"));
-        let status = ssh.stdin(fs::File::open(file)?).status()?;
+        let mut copying = ssh.stdin(fs::File::open(file)?).spawn()?;
+        let has_ended = || !matches!(copying.try_wait(), Ok(None));
+        if wait_until("the copy", COMMAND, has_ended).is_err() {
+            copying.kill()?;
+        }
+        let status = copying.wait()?;
         ensure!(
             status.success(),
             "can't copy {} to {}",
