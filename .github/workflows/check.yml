@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [basic, lint, extended, slow]
+        tier: [lint, unit, basic, extended, examples, slow]
     timeout-minutes: 90
     runs-on: ubuntu-24.04
     container:

@@ -39,7 +39,7 @@ const PACK: &str = "mv boot/vmlinuz-* ../vmlinuz && depmod -b . $(ls lib/modules
 pub fn check() -> Result<bool> {
     ensure!(is_root(), "Debian's packages are unpacked as root");
     packages::ensure(&[&packages::ENGINES, &TOOLS])?;
-    let deb = dist::deb(false, Some(Architecture::Arm64))?;
+    let deb = dist::deb(dist::Build::Release, Some(Architecture::Arm64))?;
     let dir = root().join("target/arm64");
     make_guest(&deb, &dir)?;
     step("booting");

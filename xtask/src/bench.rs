@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use crate::process::{cargo, target_dir};
-use crate::{ebpf, packages, sudo};
+use crate::{ebpf, engines, packages, sudo};
 
 /// Keeps criterion from asking cargo for its directory, which root may not find.
 const RESULTS_VARIABLE: &str = "CRITERION_HOME";
@@ -20,7 +20,11 @@ pub fn run(arguments: &[String]) -> Result<bool> {
     );
     ebpf::build()?;
     packages::ensure(&[&packages::LAB, &packages::BENCHMARKS])?;
-    let (mut bench, runner) = (cargo(), sudo::prefix([RESULTS_VARIABLE]));
+    let (mut bench, runner) = (cargo(), sudo::prefix([RESULTS_VARIABLE, engines::VARIABLE]));
+    if arguments.iter().any(|argument| argument == "--swarm") {
+        packages::ensure(&[&packages::BASIC_TESTS, &[packages::REGISTRY]])?;
+        bench.env(engines::VARIABLE, engines::build()?);
+    }
     bench
         .arg("bench")
         .env(RESULTS_VARIABLE, target_dir().join("criterion"));

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 
 use crate::cross::{self, Architecture};
-use crate::process::{AGENT_AS_TESTED, cargo, output, root, run, step};
+use crate::process::{AGENT_AS_TESTED, cargo, output, root, run, step, target_dir};
 use crate::{cargo_tools, ebpf, glibc, packages};
 
 /// Where Debian's shells look for completions, below /usr/share, and the names of the files.
@@ -17,6 +17,41 @@ const COMPLETIONS: [(&str, &str, &str); 3] = [
     ("fish", "fish/vendor_completions.d", "overlay-dp.fish"),
 ];
 
+/// How the agent is compiled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Build {
+    /// Without optimization, together with the tests.
+    Debug,
+    /// Optimized, together with the benchmarks. All tasks that test an optimized agent share this build. It
+    /// differs from a release by the features that dev-dependencies enable.
+    Bench,
+    /// As users get it.
+    Release,
+}
+
+impl Build {
+    /// The build for a test on whole machines.
+    pub fn for_test(is_debug: bool) -> Build {
+        if is_debug { Build::Debug } else { Build::Bench }
+    }
+
+    /// Cargo's profile. For [`Build::Bench`], it is the one that has the same directory.
+    fn profile(self) -> &'static str {
+        match self {
+            Build::Debug => "dev",
+            Build::Bench | Build::Release => "release",
+        }
+    }
+
+    /// Its directory below target.
+    fn dir(self) -> &'static str {
+        match self {
+            Build::Debug => "debug",
+            Build::Bench | Build::Release => "release",
+        }
+    }
+}
+
 /// Writes the manual pages to target/man.
 ///
 /// # Errors
@@ -24,25 +59,25 @@ const COMPLETIONS: [(&str, &str, &str); 3] = [
 pub fn man() -> Result<()> {
     ebpf::build()?;
     let dir = root().join("target/man");
-    write_man(&binary("dev")?, &dir)?;
+    write_man(&binary(Build::Debug)?, &dir)?;
     step(format!("{} pages in {}", count(&dir)?, dir.display()));
     Ok(())
 }
 
-/// Builds target/debian/overlay-dp_*.deb. With `debug`, the binary isn't optimized, and the package goes to
+/// Builds target/debian/overlay-dp_*.deb. Any other build than a release goes to
 /// target/debian-debug, where no image is built from. `architecture` is this machine's by default.
 ///
 /// # Errors
 /// Returns an error if a tool is missing and can't be installed, or if the build fails.
-pub fn deb(debug: bool, architecture: Option<Architecture>) -> Result<PathBuf> {
+pub fn deb(build: Build, architecture: Option<Architecture>) -> Result<PathBuf> {
     packages::ensure(&[&packages::DEB])?;
     ebpf::build()?;
     let cargo_deb = cargo_tools::CARGO_DEB.ensure()?;
-    let profile = if debug { "dev" } else { "release" };
+    let profile = build.profile();
     let foreign = architecture.filter(|wanted| wanted.is_foreign());
     let mut packaging = Command::new(cargo_deb);
     // The program writes its own manual pages and completions, so one that runs here is needed.
-    let native = binary(profile)?;
+    let native = binary(build)?;
     let mut packed = native.clone();
     if let Some(foreign) = foreign {
         cross::build(foreign, profile)?;
@@ -56,10 +91,10 @@ pub fn deb(debug: bool, architecture: Option<Architecture>) -> Result<PathBuf> {
     step("packaging");
     let scratch = tempfile::tempdir_in(root().join("target"))?;
     // cargo-deb deletes the packages in its target directory, so it gets one with only the build.
-    let build = foreign.map_or_else(|| profile_dir(profile).to_owned(), Architecture::target);
+    let built = foreign.map_or_else(|| build.dir().to_owned(), Architecture::target);
     std::os::unix::fs::symlink(
-        root().join("target").join(&build),
-        scratch.path().join(build),
+        root().join("target").join(&built),
+        scratch.path().join(built),
     )?;
     run(packaging
         .current_dir(root())
@@ -82,10 +117,9 @@ pub fn deb(debug: bool, architecture: Option<Architecture>) -> Result<PathBuf> {
         .arg("--raw-extract")
         .args([&draft, &tree]))?;
     depend_on_glibc(&tree)?;
-    let (dir, compression) = if debug {
-        ("target/debian-debug", "-Znone")
-    } else {
-        ("target/debian", "-Zxz")
+    let (dir, compression) = match build {
+        Build::Debug | Build::Bench => ("target/debian-debug", "-Znone"),
+        Build::Release => ("target/debian", "-Zxz"),
     };
     run(Command::new("dpkg-deb")
         .args([compression, "--root-owner-group", "--build"])
@@ -128,25 +162,25 @@ fn replace_package(package: &Path, dir: &Path) -> Result<PathBuf> {
     Ok(moved)
 }
 
-/// Builds the binary.
-pub fn binary(profile: &str) -> Result<PathBuf> {
-    step(format!("building overlay-dp ({profile})"));
-    let mut build = cargo();
-    build.arg("build");
-    if profile == "dev" {
-        build.args(AGENT_AS_TESTED);
-    } else {
-        build.args(["--locked", "--package", "overlay-dp", "--profile", profile]);
-    }
-    run(&mut build)?;
-    Ok(root()
-        .join("target")
-        .join(profile_dir(profile))
-        .join("overlay-dp"))
-}
-
-fn profile_dir(profile: &str) -> &str {
-    if profile == "dev" { "debug" } else { profile }
+/// Builds the agent, and returns its path.
+///
+/// # Errors
+/// Returns an error if it doesn't compile.
+pub fn binary(build: Build) -> Result<PathBuf> {
+    step(format!("building target/{}/overlay-dp", build.dir()));
+    let arguments: &[&str] = match build {
+        Build::Debug => &AGENT_AS_TESTED,
+        // As with tests, the features of dev-dependencies only apply if a benchmark is built.
+        Build::Bench => &[
+            "--profile=bench",
+            "--workspace",
+            "--bin=overlay-dp",
+            "--bench=verdict",
+        ],
+        Build::Release => &["--locked", "--package=overlay-dp", "--release"],
+    };
+    run(cargo().arg("build").args(arguments))?;
+    Ok(target_dir().join(build.dir()).join("overlay-dp"))
 }
 
 fn write_man(binary: &Path, dir: &Path) -> Result<()> {

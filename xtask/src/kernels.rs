@@ -8,14 +8,13 @@ mod image;
 mod minimal;
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use serde_json::Value;
 
-use crate::process::{cargo, is_root, output, root, step};
+use crate::process::{is_root, root, step};
+use crate::test::libtest;
 use crate::{ebpf, packages};
 pub use debian::Kernel;
 use guest::Report;
@@ -342,14 +341,8 @@ impl Tests {
 
     /// The names of this target's tests that `chosen` selects.
     fn names(&self, program: &Path, chosen: &[&str]) -> Result<Vec<String>> {
-        let listed = output(Command::new(program).arg("--list").args(chosen))
-            .context("can't list the tests")?;
-        let names: Vec<String> = listed
-            .lines()
-            .filter_map(|line| line.strip_suffix(": test"))
-            .filter(|name| self.target == AF_XDP || name.split("::").next() == Some(self.target))
-            .map(str::to_owned)
-            .collect();
+        let mut names = libtest::list(program, chosen)?;
+        names.retain(|name| self.target == AF_XDP || name.split("::").next() == Some(self.target));
         ensure!(
             !names.is_empty(),
             "{chosen:?} selects no test of {}",
@@ -388,31 +381,14 @@ impl Tests {
 
 /// Builds the test targets, and returns the paths of their executables in the same order.
 fn executables(tests: &[&Tests]) -> Result<Vec<PathBuf>> {
-    let mut build = cargo();
-    // Build the whole workspace, so that dependencies have the same features as in all other
-    // builds.
-    build.args(["test", "--no-run", "--workspace"]);
-    build.args(["--message-format", "json-render-diagnostics"]);
-    for tests in tests {
-        build.args(["--test", tests.program()]);
-    }
-    let built = build
-        .stdin(Stdio::null())
-        .stderr(Stdio::inherit())
-        .output()
-        .context("can't start cargo")?;
-    ensure!(built.status.success(), "the tests don't compile");
-    let messages: Vec<Value> = String::from_utf8(built.stdout)?
-        .lines()
-        .filter_map(|line| serde_json::from_str(line).ok())
-        .collect();
+    let targets = tests
+        .iter()
+        .map(|tests| format!("--test={}", tests.program()));
+    let programs = libtest::build(targets)?;
     let executable = |name: &str| {
-        messages
-            .iter()
-            .filter(|message| message["target"]["name"] == name)
-            .find_map(|message| message["executable"].as_str())
-            .map(PathBuf::from)
-            .with_context(|| format!("cargo has not built {name}"))
+        let program = programs.iter().find(|program| program.name == name);
+        let program = program.with_context(|| format!("cargo has not built {name}"))?;
+        Ok(program.path.clone())
     };
     tests
         .iter()

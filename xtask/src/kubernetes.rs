@@ -6,9 +6,8 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use crate::previous::{self, Release};
-use crate::process::{AGENT_AS_TESTED, cargo, find_program, is_root, root, run, step};
-use crate::{ebpf, packages};
+use crate::process::{find_program, is_root, root, run, step};
+use crate::{dist, ebpf, packages, previous};
 
 /// The cluster to make, and what to check on it.
 #[derive(Args)]
@@ -24,15 +23,6 @@ pub struct Options {
     /// Start with the last release, and upgrade it under traffic before the checks
     #[arg(long, conflicts_with = "dual")]
     upgrade: bool,
-    /// Which release to upgrade from
-    #[arg(
-        long,
-        value_enum,
-        default_value_t,
-        requires = "upgrade",
-        value_name = "RELEASE"
-    )]
-    from: Release,
     /// Leave the cluster running; tests/kubernetes/down.sh removes it
     #[arg(long)]
     keep: bool,
@@ -69,16 +59,15 @@ pub fn check(options: &Options) -> Result<bool> {
 /// Builds the agents, and returns the command that starts a cluster with them.
 fn start_command(options: &Options) -> Result<Command> {
     ebpf::build()?;
-    run(cargo().arg("build").args(AGENT_AS_TESTED))?;
     let mut up = script("up.sh");
-    up.env("AGENT", root().join("target/debug/overlay-dp"))
+    if options.upgrade {
+        // This build replaces the agent in the target directory, so it comes first.
+        up.env("PREVIOUS", previous::build()?)
+            .env("RELEASE", previous::COMMIT);
+    }
+    up.env("AGENT", dist::binary(dist::Build::Debug)?)
         .env("PROXY", &options.proxy)
         .env("DUAL", if options.dual { "1" } else { "" });
-    if options.upgrade {
-        let release = options.from;
-        let binary = previous::build(release)?;
-        up.env("PREVIOUS", binary).env("RELEASE", release.commit());
-    }
     Ok(up)
 }
 

@@ -24,34 +24,25 @@ use crate::{dist, packages};
 use guest::{Guest, Hardware};
 use image::{Image, Recipe};
 
-/// Two guests with the same kernel.
-struct Variation {
+/// Two guests, each with one kernel of [`SERIES`].
+struct Pair {
     name: &'static str,
-    kernel: &'static str,
+    /// In the order of the guests.
+    kernels: [&'static str; 2],
     hardware: [Hardware; 2],
 }
 
-/// Together, these combine each kernel with every kind of card.
-const VARIATIONS: [Variation; 4] = [
-    Variation {
-        name: "6.1",
-        kernel: "6.1",
+/// Together, these give each kernel both roles, both numbers of queues, both buffer modes and both names of the uplink.
+const PAIRS: [Pair; 2] = [
+    Pair {
+        name: "plain",
+        kernels: [SERIES[0], SERIES[1]],
         hardware: [card(1, true, "eth0"), card(2, true, "ens3")],
     },
-    Variation {
-        name: "6.12",
-        kernel: "6.12",
-        hardware: [card(1, true, "eth0"), card(2, true, "ens3")],
-    },
-    Variation {
-        name: "6.1-small-buffers",
-        kernel: "6.1",
-        hardware: [card(1, false, "ens3"), card(2, false, "eth0")],
-    },
-    Variation {
-        name: "6.12-small-buffers",
-        kernel: "6.12",
-        hardware: [card(1, false, "ens3"), card(2, false, "eth0")],
+    Pair {
+        name: "small-buffers",
+        kernels: [SERIES[1], SERIES[0]],
+        hardware: [card(1, false, "eth0"), card(2, false, "ens3")],
     },
 ];
 
@@ -75,17 +66,17 @@ const fn card(queues: u32, mrg_rxbuf: bool, uplink: &'static str) -> Hardware {
     }
 }
 
-/// Runs all variations, or one of them. Returns whether all have passed.
+/// Runs all pairs, or one of them. Returns whether all have passed.
 ///
 /// # Errors
 /// Returns an error if something that they need is missing.
 pub fn run(name: Option<&str>, debug: bool) -> Result<bool> {
-    let chosen = VARIATIONS
+    let chosen = PAIRS
         .iter()
-        .filter(|v| name.is_none_or(|name| name == v.name));
-    let chosen: Vec<&Variation> = chosen.collect();
+        .filter(|pair| name.is_none_or(|name| name == pair.name));
+    let chosen: Vec<&Pair> = chosen.collect();
     if chosen.is_empty() {
-        let names: Vec<&str> = VARIATIONS.iter().map(|v| v.name).collect();
+        let names: Vec<&str> = PAIRS.iter().map(|pair| pair.name).collect();
         bail!("no such machines: they are {}", names.join(", "));
     }
     ensure!(
@@ -93,7 +84,7 @@ pub fn run(name: Option<&str>, debug: bool) -> Result<bool> {
         "network namespaces and the guests' disk can only be made by root"
     );
     packages::ensure(&[&packages::KERNELS, &packages::MACHINES])?;
-    let package = dist::deb(debug, None)?;
+    let package = dist::deb(dist::Build::for_test(debug), None)?;
     let kernels = SERIES
         .map(Kernel::fetch)
         .into_iter()
@@ -111,19 +102,21 @@ pub fn run(name: Option<&str>, debug: bool) -> Result<bool> {
     }
     overlay_lab::stop_on_signals()?;
     let mut passed = true;
-    for variation in chosen {
-        let at = SERIES.iter().position(|series| *series == variation.kernel);
-        let kernel = &kernels[at.context("a kernel of no known series")?];
+    for pair in chosen {
         step(format!(
-            "{}: Linux {}, {:?}",
-            variation.name, kernel.release, variation.hardware
+            "{}: Linux {:?}, {:?}",
+            pair.name, pair.kernels, pair.hardware
         ));
         let lab = Lab::new(&ROUTER_ONLY, &package)?;
-        let [first, second] = variation.hardware;
-        let mut guests = [
-            Guest::new(1, LANS, first, &lab, kernel, accel, &image)?,
-            Guest::new(2, LANS, second, &lab, kernel, accel, &image)?,
-        ];
+        let guest = |index: usize| {
+            let at = SERIES
+                .iter()
+                .position(|series| *series == pair.kernels[index]);
+            let kernel = &kernels[at.context("a kernel of no known series")?];
+            let hardware = pair.hardware[index];
+            Guest::new(index + 1, LANS, hardware, &lab, kernel, accel, &image)
+        };
+        let mut guests = [guest(0)?, guest(1)?];
         if let Err(error) = steps::all(&mut guests, &package, accel) {
             overlay_lab::check_signals()?;
             eprintln!("{error:?}");

@@ -40,13 +40,14 @@ enum Task {
         /// Compile even if the sources haven't changed
         #[arg(long)]
         force: bool,
+        /// Only run clippy, and check that the committed objects rebuild byte for byte
+        #[arg(long, conflicts_with = "force")]
+        check: bool,
     },
-    /// Compile a released agent, which upgrades are tested from
-    BuildPrevious {
-        /// Which release
-        #[arg(value_enum, default_value_t)]
-        release: previous::Release,
-    },
+    /// Build target/image.tar from the sources as README does, on local base images
+    BuildImage,
+    /// Compile the previous release's agent, which upgrades are tested from
+    BuildPrevious,
     /// Unpack today's Docker and podman, which some tests run
     BuildEngines,
     /// Build all, run two hosts with an overlay network on this machine, check it, remove it
@@ -66,8 +67,12 @@ enum Task {
     Lint,
     /// All that a change must pass: 'test', 'lint' and 'test --extended'
     Ci,
-    /// All that a release must pass; resumes with the tiers that have not passed for this commit
+    /// All that a release must pass, with fixed seeds; skips the tiers whose inputs haven't changed since they passed
     Tiers(tiers::Options),
+    /// The long searches for new faults, with new seeds each time
+    Explore(tiers::ExploreOptions),
+    /// Check the dependencies against RustSec's database, which is downloaded
+    Advisories,
     /// Feed everything that reads foreign input with what a fuzzer makes up
     Fuzz(FuzzArgs),
     /// The data path's tests on Linux 6.1 and 6.12, booted by QEMU
@@ -76,9 +81,9 @@ enum Task {
     Machines(MachinesArgs),
     /// Swarm's published ports beside Docker's routing mesh, on two whole machines with IPVS
     Swarm(machines::swarm::Options),
-    /// An earlier release's package on two whole machines with systemd and Docker, upgraded under traffic
+    /// The previous release's package on two whole machines with systemd and Docker, upgraded under traffic
     Upgrade {
-        /// That package [default: the last release's, built from its commit]
+        /// That package [default: built from its commit]
         old: Option<std::path::PathBuf>,
         /// With a build that is not optimized
         #[arg(long)]
@@ -122,7 +127,7 @@ struct KernelsArgs {
 
 #[derive(Args)]
 struct MachinesArgs {
-    /// One pair of machines only, such as 6.12 [default: all, one after the other]
+    /// One pair of machines only: plain or small-buffers [default: both, one after the other]
     pair: Option<String>,
     /// With a package of a build that is not optimized
     #[arg(long)]
@@ -150,6 +155,9 @@ struct TestArgs {
     /// The remaining tests, which take minutes each; needs Debian 12
     #[arg(long, conflicts_with_all = ["quick", "extended"])]
     slow: bool,
+    /// Only the doc tests, and the demo against README's output
+    #[arg(long, conflicts_with_all = ["quick", "extended", "slow"])]
+    examples: bool,
 }
 
 fn main() -> ExitCode {
@@ -165,11 +173,15 @@ fn main() -> ExitCode {
 /// Returns false if the task has printed a failed check.
 fn run(task: Task) -> anyhow::Result<bool> {
     match task {
-        Task::BuildEbpf { force } => ebpf::build_verbosely(force)?,
-        Task::BuildPrevious { release } => println!(
+        Task::BuildEbpf { check: true, .. } => ebpf::lint().and_then(|()| ebpf::reproduce())?,
+        Task::BuildEbpf { force, .. } => ebpf::build_verbosely(force)?,
+        Task::BuildImage => {
+            release::image::from_sources(&process::root().join("target/image.tar"))?
+        }
+        Task::BuildPrevious => println!(
             "export {}={}",
             previous::VARIABLE,
-            previous::build(release)?.display()
+            previous::build()?.display()
         ),
         Task::BuildEngines => println!(
             "export {}={}",
@@ -180,6 +192,7 @@ fn run(task: Task) -> anyhow::Result<bool> {
         Task::Test(args) if args.quick => return test::unit(),
         Task::Test(args) if args.extended => return test::extended(),
         Task::Test(args) if args.slow => return test::slow(),
+        Task::Test(args) if args.examples => test::examples()?,
         Task::Test(_) => return test::basic(),
         // The parser drops a leading `--`, which cargo needs.
         Task::Bench { .. } => return bench::run(&Vec::from_iter(std::env::args().skip(2))),
@@ -187,7 +200,9 @@ fn run(task: Task) -> anyhow::Result<bool> {
         Task::Notices => notices::write()?,
         Task::Lint => lint::check()?,
         Task::Ci => return Ok(test::basic()? && lint::check().and_then(|()| test::extended())?),
-        Task::Tiers(options) => return tiers::resume(&options),
+        Task::Tiers(options) => return tiers::gate(&options),
+        Task::Explore(options) => return tiers::explore(&options),
+        Task::Advisories => release::check_dependencies(&["advisories"])?,
         Task::Fuzz(args) => {
             return Ok(fuzz::fuzz(args.target.as_deref(), args.seconds)? == ExitCode::SUCCESS);
         }
@@ -195,14 +210,21 @@ fn run(task: Task) -> anyhow::Result<bool> {
         Task::Machines(args) => return machines::run(args.pair.as_deref(), args.debug),
         Task::Swarm(options) => return machines::swarm::run(&options),
         Task::Upgrade { old, debug } => {
-            let old = old.map_or_else(|| previous::deb(previous::Release::default()), Ok)?;
+            let old = old.map_or_else(previous::deb, Ok)?;
             return machines::upgrade::run(&old, debug);
         }
         Task::Kubernetes(options) => return kubernetes::check(&options),
         Task::Arm64 => return arm64::check(),
         Task::Man => dist::man()?,
         Task::Manifests => manifests::write()?,
-        Task::Deb(args) => drop(dist::deb(args.debug, args.arch)?),
+        Task::Deb(args) => {
+            let build = if args.debug {
+                dist::Build::Debug
+            } else {
+                dist::Build::Release
+            };
+            dist::deb(build, args.arch)?;
+        }
         Task::Dist(options) => release::make(&options)?,
         Task::Publish(options) => release::publish::publish(&options)?,
     }

@@ -103,6 +103,13 @@ pub const BASIC_TESTS: [Package; 14] = [
     package("mount", "mount", "gives daemons their own files"),
 ];
 
+/// What `swarm install` pulls from.
+pub const REGISTRY: Package = package(
+    "docker-registry",
+    "docker-registry",
+    "serves our image to a swarm",
+);
+
 /// Programs that the extended tests need in addition to [`BASIC_TESTS`].
 pub const EXTENDED_TESTS: [Package; 12] = [
     package(
@@ -130,11 +137,7 @@ pub const EXTENDED_TESTS: [Package; 12] = [
     ),
     package("tshark", "tshark", "decrypts what encrypted networks send"),
     package("bpftool", "bpftool", "damages an agent's maps and links"),
-    package(
-        "docker-registry",
-        "docker-registry",
-        "serves our image to a swarm",
-    ),
+    REGISTRY,
     package("systemd", "systemd-analyze", "checks the unit"),
     package("keepalived", "keepalived", "moves an address between hosts"),
 ];

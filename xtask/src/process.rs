@@ -109,6 +109,16 @@ pub fn in_workspace(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
+/// Removes the variables by which a developer selects other agents, seeds and sizes for a test.
+pub fn without_test_settings(command: &mut Command) -> &mut Command {
+    for (name, _) in env::vars_os() {
+        if name.to_string_lossy().starts_with("OVERLAY_DP_") {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
 /// A cargo of another toolchain. It doesn't get the variables that the outer cargo, its rustup
 /// proxy or the user have set for the workspace's own build, except for access to registries.
 pub fn foreign_cargo(cargo: &Path, rustc: &Path) -> Command {

@@ -52,7 +52,7 @@ pub fn make(options: &Options) -> Result<()> {
     let _ = fs::remove_dir_all(&out);
     fs::create_dir_all(&out)?;
     for architecture in architectures {
-        let built = dist::deb(false, Some(architecture))?;
+        let built = dist::deb(dist::Build::Release, Some(architecture))?;
         let deb = out.join(built.file_name().context("no package")?);
         fs::copy(&built, &deb)?;
         let tree = unpack(&deb)?;

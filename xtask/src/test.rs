@@ -1,47 +1,25 @@
 //! `test`: the basic tests, which run on any current Linux, the extended ones, which CI adds, and the slow ones.
 
-mod nextest;
+pub mod libtest;
+pub mod nextest;
+pub mod selection;
 
 use std::ffi::OsString;
 use std::panic::resume_unwind;
 use std::thread;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::previous::{self, Release};
 use crate::process::{cargo, find_program, is_root, run, step, timed};
-use crate::{cargo_tools, demo, ebpf, engines, packages, sudo};
-use nextest::{Nextest, Selection, Test};
+use crate::{cargo_tools, demo, ebpf, engines, packages, previous, sudo};
+use libtest::{Job, Program, Tally};
+use nextest::Nextest;
+use selection::{BASIC, END_TO_END, MANUAL, SLOW, Set, TSHARK};
 
 /// Cargo's arguments for all test programs, including those that plain `cargo test` omits.
 const ALL_PROGRAMS: [&str; 3] = ["--lib", "--bins", "--test=*"];
-/// Modules of the end-to-end tests that are about no single feature.
-const ONLY_EXTENDED: [&str; 4] = ["chaos", "kernels", "long_run", "options"];
-/// The prefixes of the end-to-end tests that don't fit in CI's hour on two cores. Tests of README's commands
-/// don't belong here.
-const SLOW: [&str; 21] = [
-    "chaos::",
-    "cluster::addresses::exhaustion_",
-    "cluster::far::",
-    "cluster::kills::",
-    "cluster::large::",
-    "cluster::recovery::",
-    "docker::swarm::availability::",
-    "docker::swarm::chaos::",
-    "docker::swarm::diagnosis::",
-    "docker::swarm::emergency::",
-    "docker::swarm::generated::",
-    "docker::swarm::ingress::",
-    "docker::swarm::lifetime::",
-    "docker::swarm::migration::a_",
-    "docker::swarm::plain_migration::",
-    "docker::swarm::reference::names_",
-    "docker::swarm::stack::mesh::policies_hold_in_the_ingress_network_of_",
-    "docker::swarm::the_swarm_tutorial_with_",
-    "kernels::whole::",
-    "long_run::",
-    "options::",
-];
+/// Labs can outnumber the CPUs, because they mostly wait.
+const LABS_FOR_EACH_CORE: usize = 4;
 
 /// Runs the unit tests. Returns whether they have passed.
 ///
@@ -49,14 +27,12 @@ const SLOW: [&str; 21] = [
 /// Returns an error if they don't compile.
 pub fn unit() -> Result<bool> {
     ebpf::build()?;
-    let runner = Nextest::new(&["--lib", "--bins"])?;
-    runner.run(
-        &runner.build()?,
-        "only unit tests have run: see 'cargo xtask test'",
-    )
+    let tally = libtest::run(library_jobs(&["--lib", "--bins"])?, cores());
+    step("only unit tests have run: see 'cargo xtask test'");
+    Ok(conclude(tally, 0))
 }
 
-/// Runs the tests that `.ci/nextest.toml` selects by default. Returns whether they have passed.
+/// Runs the libraries' tests, [`MANUAL`] and [`BASIC`]. Returns whether they have passed.
 ///
 /// # Errors
 /// Returns an error if a program is missing, or if the tests don't compile.
@@ -70,38 +46,44 @@ pub fn basic() -> Result<bool> {
     }
     ebpf::build()?;
     if !sudo::is_available() {
-        let runner = Nextest::new(&["--tests"])?;
         let left_out = "NOT ROOT: all end-to-end and eBPF tests are LEFT OUT, and not counted. \
                         Run 'cargo xtask test' as root, or as a user with sudo, for them";
         step(left_out);
-        return runner.run(&runner.build()?, left_out);
+        let tally = libtest::run(library_jobs(&["--tests"])?, cores());
+        step(left_out);
+        return Ok(conclude(tally, 0));
     }
-    let ((), (tests, runner)) = install_during(
+    let ((), (end_to_end, names)) = install_during(
         || packages::ensure(&[&packages::LAB, &packages::BASIC_TESTS]),
-        || Nextest::new(&ALL_PROGRAMS).and_then(|runner| Ok((runner.build()?, runner.with_root()))),
+        || build_end_to_end(&[MANUAL, BASIC, SLOW].concat()),
     )?;
-    let uncovered = uncovered_feature(&tests);
-    ensure!(
-        uncovered.is_none(),
-        "add a test of '{}' to the default-filter in .ci/nextest.toml",
-        uncovered.unwrap_or_default()
-    );
-    let (slow, extended): (Vec<_>, Vec<_>) = tests
-        .iter()
-        .filter(|test| test.selection == Selection::FilteredOut)
-        .partition(|test| SLOW.iter().any(|prefix| test.name.starts_with(prefix)));
-    runner.run(
-        &tests,
-        &format!(
-            "left out:
+    let labs = basic_jobs(&end_to_end, &names)?;
+    // The labs mostly wait, so the other programs are compiled and run meanwhile.
+    let (mut tally, libraries) = timed("running the tests", || {
+        side_by_side(
+            || libtest::run(labs, concurrent_labs()),
+            || {
+                let jobs = library_jobs(&ALL_PROGRAMS)?.into_iter().map(Job::with_root);
+                anyhow::Ok(libtest::run(jobs.collect(), 2 * cores()))
+            },
+        )
+    });
+    tally += libraries?;
+    if is_root() {
+        overlay_lab::remove_stale();
+    }
+    let count = |entries| {
+        let listed = |name: &&String| selection::is_listed(entries, name);
+        names.iter().filter(listed).count()
+    };
+    let left_out = names.len() - count(MANUAL) - count(BASIC);
+    step(format!(
+        "left out, with {left_out} end-to-end tests:
     cargo xtask lint               formatting, clippy and rustdoc
-    cargo xtask test --extended    doc tests, and {} tests: more scenarios, upgrades, other kernels
-    cargo xtask test --slow        {} tests that take minutes each
-    cargo xtask tiers              the long tiers of a release",
-            extended.len(),
-            slow.len()
-        ),
-    )
+    cargo xtask test --extended    doc tests, more scenarios, upgrades, other kernels
+    cargo xtask tiers              all that a release must pass"
+    ));
+    Ok(conclude(tally, left_out))
 }
 
 /// Runs the tests that [`basic`] and [`slow`] leave out. Returns whether they have passed.
@@ -109,25 +91,18 @@ pub fn basic() -> Result<bool> {
 /// # Errors
 /// Returns an error if something that they need is missing, or doesn't compile.
 pub fn extended() -> Result<bool> {
-    let mut runner =
-        Nextest::new(&ALL_PROGRAMS)?.filter(&format!("not (default() | {})", slow_filter()));
-    runner.env = prepare(Some(Release::default()))?;
-    let tests = runner.build()?;
-    timed("doc tests", || {
-        run(cargo().args(["test", "--quiet", "--workspace", "--doc"]))
-    })?;
-    timed("the demo", demo::check_readme)?;
+    let mut runner = Nextest::new(format!("{} | binary({TSHARK})", Set::Extended.filterset()))?;
+    runner.env = prepare()?;
+    examples()?;
     timed("one short round of each benchmark", || {
         run(cargo().args(["test", "--quiet", "--workspace", "--bench=*"]))
     })?;
-    runner.run(
-        &tests,
-        &format!(
-            "left out: 'cargo xtask test', the long tiers of 'cargo xtask tiers', and \
-             'cargo xtask test --slow':\n    {}*",
-            SLOW.join("*\n    ")
-        ),
-    )
+    let left_out = format!(
+        "left out: 'cargo xtask test', the long tiers of 'cargo xtask tiers', and \
+         'cargo xtask test --slow':\n    {}",
+        SLOW.join("\n    ")
+    );
+    Ok(runner.run(&left_out)?.has_passed)
 }
 
 /// Runs the [`SLOW`] tests. Returns whether they have passed.
@@ -135,37 +110,27 @@ pub fn extended() -> Result<bool> {
 /// # Errors
 /// Same as [`extended`].
 pub fn slow() -> Result<bool> {
-    let mut runner = Nextest::new(&ALL_PROGRAMS)?.filter(&slow_filter());
-    runner.env = prepare(Some(Release::default()))?;
-    runner.run(&runner.build()?, "only the slow tests have run")
+    let mut runner = Nextest::new(Set::Slow.filterset())?;
+    runner.env = prepare()?;
+    Ok(runner.run("only the slow tests have run")?.has_passed)
 }
 
-fn slow_filter() -> String {
-    format!("(binary(e2e) & test(/^({})/))", SLOW.join("|"))
-}
-
-/// Runs the end-to-end tests whose names begin with `prefix`, including ignored ones, one at a time.
-/// Upgrades start from `release`. Returns whether they have passed.
+/// Runs the doc tests, and the demo that README shows.
 ///
 /// # Errors
-/// Same as [`extended`].
-pub fn on_demand(
-    prefix: &str,
-    release: Option<Release>,
-    env: &[(&'static str, String)],
-) -> Result<bool> {
-    let mut runner = Nextest::new(&["--test=e2e"])?
-        .filter(&format!("test(/^{prefix}/)"))
-        .on_demand();
-    runner.env = prepare(release)?;
-    runner
-        .env
-        .extend(env.iter().map(|(name, value)| (*name, value.into())));
-    runner.run(&runner.build()?, &format!("only {prefix}* has run"))
+/// Returns an error if one fails.
+pub fn examples() -> Result<()> {
+    timed("doc tests", || {
+        run(cargo().args(["test", "--quiet", "--workspace", "--doc"]))
+    })?;
+    timed("the demo", demo::check_readme)
 }
 
-/// Installs and builds what the extended tests need. Returns the environment in which they find it.
-fn prepare(release: Option<Release>) -> Result<Vec<(&'static str, OsString)>> {
+/// Installs and builds what all but the basic tests need. Returns the environment in which they find it.
+///
+/// # Errors
+/// Fails without root, or if something can't be installed or built.
+pub fn prepare() -> Result<Vec<(&'static str, OsString)>> {
     ensure!(
         is_root(),
         "these tests build as root: put 'sudo -E env PATH=\"$PATH\"' before the command"
@@ -184,10 +149,63 @@ fn prepare(release: Option<Release>) -> Result<Vec<(&'static str, OsString)>> {
         cargo_tools::CARGO_DEB.ensure()?;
         engines::build()
     };
-    let (engines, previous) = install_during(install, || release.map(previous::build).transpose())?;
-    let mut env = vec![(engines::VARIABLE, engines.into())];
-    env.extend(previous.map(|binary| (previous::VARIABLE, binary.into())));
-    Ok(env)
+    let (engines, previous) = install_during(install, previous::build)?;
+    Ok(vec![
+        (engines::VARIABLE, engines.into()),
+        (previous::VARIABLE, previous.into()),
+    ])
+}
+
+/// Builds these targets, and returns a job for each program that needs no more than the basic packages.
+fn library_jobs(targets: &[&str]) -> Result<Vec<Job>> {
+    let mut programs = timed("building the libraries' tests", || libtest::build(targets))?;
+    programs.retain(|program| ![END_TO_END, TSHARK].contains(&program.name.as_str()));
+    Ok(programs.iter().map(Program::job).collect())
+}
+
+/// Builds the end-to-end tests, and returns their program and their names.
+///
+/// # Errors
+/// Returns an error if they don't compile, or if one of a list's `entries` stands for none of them.
+pub fn build_end_to_end(entries: &[&str]) -> Result<(Program, Vec<String>)> {
+    let build = || libtest::build([format!("--test={END_TO_END}")]);
+    let program = timed("building the end-to-end tests", build)?.pop();
+    let program = program.context("cargo has built no test")?;
+    let names = libtest::list(&program.path, &[])?;
+    if let Some(entry) = selection::stale_entry(entries, &names) {
+        bail!("there is no test '{entry}': correct its list in xtask/src");
+    }
+    Ok((program, names))
+}
+
+/// Returns a job for each basic entry, given the `names` of all end-to-end tests.
+fn basic_jobs(end_to_end: &Program, names: &[String]) -> Result<Vec<Job>> {
+    if let Some(module) = selection::uncovered_feature(BASIC, names) {
+        bail!("add a test of '{module}' to BASIC in xtask/src/test/selection.rs");
+    }
+    let jobs = BASIC.iter().chain(MANUAL).map(|entry| {
+        let tests = names.iter().filter(|name| selection::selects(entry, name));
+        end_to_end.job().only(entry, tests).with_root()
+    });
+    Ok(jobs.collect())
+}
+
+/// Prints the summary. Returns whether all tests have passed.
+fn conclude(tally: Tally, left_out: usize) -> bool {
+    let skipped = tally.ignored + left_out;
+    eprintln!(
+        "{} passed, {} failed, {skipped} skipped",
+        tally.passed, tally.failed
+    );
+    tally.failed == 0
+}
+
+fn cores() -> usize {
+    thread::available_parallelism().map_or(1, usize::from)
+}
+
+fn concurrent_labs() -> usize {
+    LABS_FOR_EACH_CORE * cores()
 }
 
 /// Installing mostly waits, for downloads and for the disk, so the compiler works meanwhile.
@@ -199,53 +217,17 @@ fn install_during<I: Send, B>(
     if find_program("apt-get").is_none() {
         return Ok((install()?, build()?));
     }
+    let (installed, built) = side_by_side(|| timed("installing what is missing", install), build);
+    Ok((installed?, built?))
+}
+
+fn side_by_side<A: Send, B>(
+    first: impl FnOnce() -> A + Send,
+    second: impl FnOnce() -> B,
+) -> (A, B) {
     thread::scope(|scope| {
-        let installing = scope.spawn(|| timed("installing what is missing", install));
-        let built = build();
-        let installed = installing
-            .join()
-            .unwrap_or_else(|panic| resume_unwind(panic));
-        Ok((installed?, built?))
+        let (first, second) = (scope.spawn(first), second());
+        let first = first.join().unwrap_or_else(|panic| resume_unwind(panic));
+        (first, second)
     })
-}
-
-/// Returns a module of the end-to-end tests of which no test is selected.
-fn uncovered_feature(tests: &[Test]) -> Option<&str> {
-    let end_to_end = || {
-        tests
-            .iter()
-            .filter(|test| test.program == "overlay-dp::e2e")
-    };
-    let is_covered = |module: &str| {
-        let prefix = format!("{module}::");
-        end_to_end()
-            .any(|test| test.selection == Selection::Selected && test.name.starts_with(&prefix))
-    };
-    end_to_end()
-        .filter_map(|test| test.name.split("::").next())
-        .chain(["docker::swarm"])
-        .find(|module| !ONLY_EXTENDED.contains(module) && !is_covered(module))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_feature_needs_a_basic_test() {
-        let tests = [
-            ("chaos::a", Selection::FilteredOut),
-            ("docker::swarm::a", Selection::Selected),
-            ("vip::a", Selection::FilteredOut),
-            ("vip::b", Selection::Selected),
-        ]
-        .map(|(name, selection)| Test {
-            program: "overlay-dp::e2e".into(),
-            name: name.into(),
-            selection,
-        });
-        assert_eq!(uncovered_feature(&tests), None);
-        assert_eq!(uncovered_feature(&tests[..3]), Some("vip"));
-        assert_eq!(uncovered_feature(&tests[2..]), Some("docker::swarm"));
-    }
 }

@@ -23,8 +23,17 @@ const IMAGES: &str = include_str!("production_images.sh");
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// Commands with these words only observe, and are repeated until they show the expected output.
 const OBSERVING: [&str; 4] = ["curl ", " ls", " logs ", " verify"];
-/// A section with these words runs under traffic.
-const PROMISE: &str = "No request fails";
+/// The sections that run under traffic.
+const UNDER_TRAFFIC: [&str; 2] = ["5. Add policies", "7. Upgrade"];
+
+#[test]
+fn the_page_promises_what_is_tested() {
+    let promising = PAGE
+        .split("\n## ")
+        .filter(|section| section.contains("No request fails"));
+    let titles = Vec::from_iter(promising.filter_map(|section| section.lines().next()));
+    assert_eq!(titles, UNDER_TRAFFIC);
+}
 
 #[test]
 #[ignore = "it takes ten minutes, and needs Traefik: see docs/testing.md"]
@@ -69,9 +78,8 @@ fn the_tutorial_works_as_printed() {
             dir: dir.path(),
             session,
         };
-        assert_eq!(PAGE.matches(PROMISE).count(), 2);
         PAGE.split("\n## ").try_for_each(|section| {
-            if section.contains(PROMISE) {
+            if UNDER_TRAFFIC.iter().any(|title| section.starts_with(title)) {
                 under_traffic(&client, &format!("{shop}:80"), || reader.follow(section))
             } else {
                 reader.follow(section)

@@ -11,8 +11,8 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use overlay_lab::{Lab, LabSpec, check_signals};
 
-use crate::process::{cargo, root, step, target_dir};
-use crate::{ebpf, packages, sudo};
+use crate::process::{AGENT_AS_TESTED, cargo, root, step, target_dir};
+use crate::{dist, ebpf, packages, sudo};
 use log::Log;
 use steps::Demo;
 
@@ -63,7 +63,7 @@ pub fn run(options: &Options) -> Result<bool> {
 pub fn check_readme() -> Result<()> {
     let mut demo = Command::new(sudo::own_program());
     demo.args(["demo", "--built"])
-        .arg(target_dir().join("debug/overlay-dp"));
+        .arg(dist::binary(dist::Build::Debug)?);
     let done = demo.stderr(Stdio::inherit()).output()?;
     let printed = String::from_utf8_lossy(&done.stdout);
     ensure!(done.status.success(), "the demo has failed:\n{printed}");
@@ -100,7 +100,7 @@ fn build_and_run(needs_agent: bool) -> Result<bool> {
         again
             .args(std::env::args_os().skip(1))
             .arg("--built")
-            .arg(target_dir().join("quick/overlay-dp")),
+            .arg(target_dir().join("debug/overlay-dp")),
     )
     .status()?
     .success())
@@ -146,13 +146,12 @@ fn run_as_root(agent: &Path, options: &Options) -> Result<bool> {
     }
 }
 
-/// Starts a build without optimization, which takes longer than everything else. Containers' packets don't pass through the
-/// agent anyway.
+/// Starts the build that `cargo xtask test` uses too. It isn't optimized, but containers' packets don't pass
+/// through the agent anyway.
 fn start_build() -> Result<Child> {
     cargo()
-        .args(["build", "--profile", "quick", "--package", "overlay-dp"])
-        // With xtask's features, the dependencies that it has compiled are used again.
-        .args(["--package", "xtask"])
+        .arg("build")
+        .args(AGENT_AS_TESTED)
         .stdin(Stdio::null())
         .spawn()
         .context("can't start cargo")

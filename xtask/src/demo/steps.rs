@@ -323,7 +323,7 @@ fn add(lab: &Lab, number: usize, log: Log) -> Result<Container> {
 }
 
 fn print_usage(lab: &Lab) {
-    let binary = "target/quick/overlay-dp";
+    let binary = "target/debug/overlay-dp";
     println!("\nThe lab is left running. To enter it, as root:");
     for container in lab.containers() {
         println!("    nsenter --net={} bash", container.path().display());

@@ -67,7 +67,7 @@ pub fn run(options: &Options) -> Result<bool> {
         Some(path) => PathBuf::from(path),
         None => {
             ebpf::build()?;
-            dist::binary(if options.debug { "dev" } else { "release" })?
+            dist::binary(dist::Build::for_test(options.debug))?
         }
     };
     with_docker(&binary, CLOUD_LANS, &options.kernel, |guests| {

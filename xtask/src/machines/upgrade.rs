@@ -25,7 +25,7 @@ const LOOKUPS: [&str; 2] = [
 /// Returns an error if something that they need is missing.
 pub fn run(old: &Path, debug: bool) -> Result<bool> {
     ensure!(old.is_file(), "there is no package {}", old.display());
-    let new = dist::deb(debug, None)?;
+    let new = dist::deb(dist::Build::for_test(debug), None)?;
     with_docker(&new, super::LANS, "6.1", |guests| {
         set_up(guests, old)?;
         upgrade(guests, &new)

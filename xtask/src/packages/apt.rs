@@ -24,6 +24,9 @@ const HELPERS: [&str; 4] = [
 pub fn install<'a>(names: impl Iterator<Item = &'a str>) -> Result<()> {
     let wrappers = root().join("target/no-services");
     fs::create_dir_all(&wrappers)?;
+    // Tiers that run side by side take turns, because 'apt-get update' doesn't wait for its lock.
+    let lock = fs::File::create(wrappers.with_extension("lock"))?;
+    lock.lock()?;
     for helper in HELPERS.map(|name| wrappers.join(name)) {
         fs::write(&helper, WRAPPER)?;
         fs::set_permissions(&helper, fs::Permissions::from_mode(0o755))?;

@@ -1,4 +1,4 @@
-//! Runs cargo-nextest. Unlike `cargo test`, it can be told which tests disturb each other.
+//! Runs cargo-nextest. Unlike `cargo test`, it can be told which tests disturb each other, and which to begin with.
 
 use std::ffi::OsString;
 use std::fs;
@@ -8,198 +8,129 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 
+use super::{ALL_PROGRAMS, concurrent_labs};
 use crate::cargo_tools;
-use crate::process::{cargo, find_program, in_workspace, is_root, output, root, step, timed};
-use crate::sudo::as_root;
+use crate::process::{
+    find_program, in_workspace, output, root, step, timed, without_test_settings,
+};
 
-/// Labs can outnumber the CPUs, because they mostly wait.
-const LABS_FOR_EACH_CORE: usize = 4;
 /// How many of the slowest tests are printed.
 const SLOWEST: usize = 10;
 
 /// The runner, with a selection of tests.
 pub struct Nextest {
     program: PathBuf,
-    arguments: Vec<String>,
-    is_on_demand: bool,
-    uses_sudo: bool,
-    /// Further environment variables of the tests.
+    filterset: String,
+    /// Whether tests with `#[ignore]` run too.
+    pub includes_ignored: bool,
+    /// Whether each test gets the whole machine, hours of time, and the terminal.
+    pub is_serial: bool,
+    /// The tests' environment variables. Those of ours that this process has are not passed on, because they
+    /// select other agents, seeds and sizes.
     pub env: Vec<(&'static str, OsString)>,
-}
-
-/// A test that has been built.
-pub struct Test {
-    /// Nextest's ID of its program.
-    pub program: String,
-    /// Its name, with its modules.
-    pub name: String,
-    /// Whether it will run.
-    pub selection: Selection,
-}
-
-/// Whether a test will run, or why not.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Selection {
-    /// It will run.
-    Selected,
-    /// It belongs to another tier.
-    FilteredOut,
-    /// It has `#[ignore]`.
-    Ignored,
 }
 
 /// The result of a test that has run.
 #[derive(Debug, PartialEq)]
 struct Outcome {
+    program: String,
     name: String,
     seconds: f64,
     has_passed: bool,
 }
 
+/// The result of a run.
+#[derive(Default)]
+pub struct Report {
+    /// Whether the runner has succeeded.
+    pub has_passed: bool,
+    /// The names of the tests that have failed. Empty if some tests have not run.
+    pub failed: Vec<String>,
+}
+
 impl Nextest {
-    /// Selects the basic tests in these targets of cargo. Compiles the runner if it is missing.
-    pub fn new(targets: &[&str]) -> Result<Nextest> {
+    /// Selects the tests of a filterset. Compiles the runner if it is missing.
+    ///
+    /// # Errors
+    /// Returns an error if that fails.
+    pub fn new(filterset: String) -> Result<Nextest> {
         Ok(Nextest {
             program: find_program("cargo-nextest")
                 .map_or_else(|| cargo_tools::CARGO_NEXTEST.ensure(), Ok)?,
-            arguments: targets.iter().map(|&target| target.into()).collect(),
-            is_on_demand: false,
-            uses_sudo: false,
+            filterset,
+            includes_ignored: false,
+            is_serial: false,
             env: Vec::new(),
         })
     }
 
-    /// Selects the tests of a filterset instead.
-    pub fn filter(mut self, filterset: &str) -> Nextest {
-        self.arguments
-            .extend(["--ignore-default-filter", "-E", filterset].map(String::from));
-        self
+    /// Builds and runs the tests. Prints the slowest ones, `left_out`, and a summary.
+    ///
+    /// # Errors
+    /// Returns an error if they don't compile, or if none has run.
+    pub fn run(&self, left_out: &str) -> Result<Report> {
+        let selected = self.build()?;
+        let report = root().join(format!("target/nextest/{}/junit.xml", self.profile()));
+        // There is none before the first run.
+        let _ = fs::remove_file(&report);
+        let mut run = self.command("run");
+        run.arg("--no-fail-fast").arg(if self.is_serial {
+            "--no-capture".to_owned()
+        } else {
+            format!("--test-threads={}", concurrent_labs())
+        });
+        let status = timed("running the tests", || run.status())?;
+        overlay_lab::remove_stale();
+        let mut outcomes = outcomes(&fs::read_to_string(report).context("no test has run")?);
+        outcomes.sort_by(|one, other| other.seconds.total_cmp(&one.seconds));
+        step("the slowest tests:");
+        for test in outcomes.iter().take(SLOWEST) {
+            eprintln!("    {:4.0} s  {} {}", test.seconds, test.program, test.name);
+        }
+        step(left_out);
+        let (passed, failed): (Vec<_>, Vec<_>) = outcomes.iter().partition(|test| test.has_passed);
+        let skipped = selected.saturating_sub(outcomes.len());
+        eprintln!(
+            "{} passed, {} failed, {skipped} skipped",
+            passed.len(),
+            failed.len()
+        );
+        let failed = failed.iter().filter(|_| skipped == 0);
+        Ok(Report {
+            has_passed: status.success(),
+            failed: failed.map(|test| test.name.clone()).collect(),
+        })
     }
 
-    /// Includes ignored tests, and gives each test the whole machine.
-    pub fn on_demand(mut self) -> Nextest {
-        self.arguments.push("--run-ignored=all".into());
-        self.is_on_demand = true;
-        self
-    }
-
-    /// Runs the basic tests as root, through sudo if necessary.
-    pub fn with_root(mut self) -> Nextest {
-        self.uses_sudo = !is_root();
-        self
-    }
-
-    /// Builds the test programs, and lists their tests.
-    pub fn build(&self) -> Result<Vec<Test>> {
+    /// Builds the test programs, and returns how many tests are selected.
+    fn build(&self) -> Result<usize> {
         let mut list = self.command("list");
         list.arg("--message-format=json").stderr(Stdio::inherit());
         let listed = timed("building the tests", || output(&mut list));
         let listed: Value = serde_json::from_str(&listed.context("can't build the tests")?)?;
-        let mut tests = Vec::new();
-        for (program, suite) in listed["rust-suites"].as_object().into_iter().flatten() {
-            for (name, test) in suite["testcases"].as_object().into_iter().flatten() {
-                let selection = if test["filter-match"]["status"] == "matches" {
-                    Selection::Selected
-                } else if test["ignored"] == true {
-                    Selection::Ignored
-                } else {
-                    Selection::FilteredOut
-                };
-                tests.push(Test {
-                    program: program.clone(),
-                    name: name.clone(),
-                    selection,
-                });
-            }
-        }
-        Ok(tests)
-    }
-
-    /// Runs the selected ones of `tests`, and returns whether they have passed. Prints the slowest ones,
-    /// `left_out`, and a summary.
-    pub fn run(&self, tests: &[Test], left_out: &str) -> Result<bool> {
-        let report = root().join(format!("target/nextest/{}/junit.xml", self.profile()));
-        // There is none before the first run.
-        let _ = fs::remove_file(&report);
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let mut run = if self.uses_sudo {
-            as_root(&self.without_cargo()?)
-        } else {
-            self.command("run")
-        };
-        run.arg("--no-fail-fast").arg(if self.is_on_demand {
-            "--no-capture".to_owned()
-        } else {
-            format!("--test-threads={}", LABS_FOR_EACH_CORE * cores)
-        });
-        let status = timed("running the tests", || run.status())?;
-        if is_root() {
-            overlay_lab::remove_stale();
-        }
-        let mut outcomes = outcomes(&fs::read_to_string(report).context("no test has run")?);
-        outcomes.sort_by(|one, other| other.seconds.total_cmp(&one.seconds));
-        step("the slowest tests:");
-        for Outcome { name, seconds, .. } in outcomes.iter().take(SLOWEST) {
-            eprintln!("    {seconds:4.0} s  {name}");
-        }
-        step(left_out);
-        let passed = outcomes.iter().filter(|test| test.has_passed).count();
-        let (failed, skipped) = (
-            outcomes.len() - passed,
-            tests.len().saturating_sub(outcomes.len()),
-        );
-        eprintln!("{passed} passed, {failed} failed, {skipped} skipped");
-        Ok(status.success())
+        let suites = listed["rust-suites"].as_object().into_iter().flatten();
+        let tests = suites.flat_map(|(_, suite)| suite["testcases"].as_object());
+        Ok(tests
+            .flat_map(|tests| tests.values())
+            .filter(|test| test["filter-match"]["status"] == "matches")
+            .count())
     }
 
     fn profile(&self) -> &'static str {
-        if self.is_on_demand {
-            "on-demand"
-        } else {
-            "default"
-        }
-    }
-
-    /// The command that runs the programs which are built. Root may have no cargo, and must not use the user's.
-    fn without_cargo(&self) -> Result<Command> {
-        let (mut run, dir) = (self.bare_command("run"), root().join("target/nextest"));
-        fs::create_dir_all(&dir)?;
-        for (option, source) in [
-            (
-                "binaries-metadata",
-                self.command("list")
-                    .args(["--list-type=binaries-only", "--message-format=json"]),
-            ),
-            (
-                "cargo-metadata",
-                cargo().args(["metadata", "--format-version=1", "--no-deps"]),
-            ),
-        ] {
-            let file = dir.join(option).with_extension("json");
-            fs::write(
-                &file,
-                output(source).with_context(|| format!("can't get the {option}"))?,
-            )?;
-            run.arg(format!("--{option}")).arg(file);
-        }
-        Ok(run)
+        if self.is_serial { "serial" } else { "default" }
     }
 
     fn command(&self, verb: &str) -> Command {
-        let mut command = self.bare_command(verb);
-        command.arg("--workspace").args(&self.arguments);
-        command
-    }
-
-    fn bare_command(&self, verb: &str) -> Command {
         let mut command = in_workspace(&self.program);
-        command
+        without_test_settings(&mut command)
             .args(["nextest", verb, "--profile", self.profile()])
             .arg("--config-file")
             .arg(root().join(".ci/nextest.toml"))
-            .envs(self.env.iter().cloned())
-            // The tests must use the binary that is built with them.
-            .env_remove("OVERLAY_DP_BIN");
+            .arg("--workspace")
+            .args(ALL_PROGRAMS)
+            .args(["-E", &self.filterset])
+            .args(self.includes_ignored.then_some("--run-ignored=all"))
+            .envs(self.env.iter().cloned());
         command
     }
 }
@@ -209,7 +140,8 @@ fn outcomes(report: &str) -> Vec<Outcome> {
     let outcome = |case: &str| {
         let attribute = |name| case.split_once(&format!(" {name}=\""))?.1.split('"').next();
         Some(Outcome {
-            name: format!("{} {}", attribute("classname")?, attribute("name")?),
+            program: attribute("classname")?.to_owned(),
+            name: attribute("name")?.to_owned(),
             seconds: attribute("time")?.parse().ok()?,
             has_passed: !case.contains("<failure") && !case.contains("<error"),
         })
@@ -232,7 +164,8 @@ mod tests {
             <testcase name="b" classname="p" time="2"><failure type="test timeout"/></testcase>
             <testcase name="c" classname="p" time="0"><skipped/></testcase>"#;
         let expected =
-            [("p a", 1.5, true), ("p b", 2.0, false)].map(|(name, seconds, has_passed)| Outcome {
+            [("a", 1.5, true), ("b", 2.0, false)].map(|(name, seconds, has_passed)| Outcome {
+                program: "p".into(),
                 name: name.into(),
                 seconds,
                 has_passed,

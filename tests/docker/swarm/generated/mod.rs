@@ -36,9 +36,9 @@ use super::install::with_nodes;
 use generate::Round;
 use swarm::Swarm;
 
-/// This round has most features of the generator, and kills a command while a node is paused.
+/// The first round has most features of the generator, and kills a command while a node is paused.
 const FIRST_SEED: u64 = 356;
-const SEEDS: u64 = 5;
+const SEEDS: u64 = 20;
 
 #[test]
 fn stacks_behave_as_if_only_the_driver_had_changed() {

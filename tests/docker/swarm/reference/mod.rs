@@ -55,8 +55,8 @@ use report::Report;
 use swarm::{NODES, Swarm};
 
 const FIRST_SEED: u64 = 1;
-const SEEDS: u64 = 4;
-const OPERATIONS: usize = 15;
+const SEEDS: u64 = 6;
+const OPERATIONS: usize = 34;
 /// This many groups keep two cores busy.
 const CONCURRENT_GROUPS: usize = 6;
 

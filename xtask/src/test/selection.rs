@@ -1,0 +1,206 @@
+//! Which tests belong to which command and tier.
+//!
+//! The lists name end-to-end tests. An entry that ends with `::` or `_` stands for all tests that begin with it.
+
+/// The test program of `tests/main.rs`.
+pub const END_TO_END: &str = "e2e";
+/// The only other test program that needs more than the basic tests' packages.
+pub const TSHARK: &str = "tshark";
+
+/// These compare the manual's text with the code, and need no lab.
+pub const MANUAL: &[&str] = &[
+    "conformance::the_document_is_up_to_date",
+    "docker::swarm::production::the_page_promises_what_is_tested",
+    "docker::swarm::reference::answers::",
+    "docker::swarm::reference::exceptions::",
+];
+
+/// The labs of `cargo xtask test`, with the longest ones first. They may only use the packages `LAB` and
+/// `BASIC_TESTS`, and neither the previous release nor target/engines.
+pub const BASIC: &[&str] = &[
+    "docker::swarm::cloud::readmes_stack_runs",
+    "bpf_programs::",
+    "seeing::trace_services::the_conclusion_names_the_task_that_differs",
+    "nat_traversal::hosts_anywhere",
+    "docker::tutorial::networks_that_every_docker_has",
+    "multicast::members_alone_get_it",
+    "network_policy::policies_decide_who_reaches_whom",
+    "two_hosts::tcx",
+    "xdp_proof::xdp_that_loses_frames_is_replaced_on_ports_as_well",
+    "addresses::the_uplink_follows_its_address",
+    "agents_down::policies_services_and_names_outlive_both_agents",
+    "cluster::quorum::backup_and_restore",
+    "cluster::pains::dead_host_withdrawn_and_back",
+    "cluster::tokens::limited_tokens_end",
+    "cni::containers_of_two_hosts_come_are_checked_and_go",
+    "conformance::frames_with_xdp",
+    "crypt_queues::flows_are_spread_kept_in_order_and_counted",
+    "doctor::the_kernel_passes_where_an_agent_works",
+    "egress::tcx",
+    "encrypted::tcx",
+    "errors::commands_without_an_agent",
+    "floating::who_announces_a_floating_address_has_it",
+    "habits::scripts::a_script_can_run_twice",
+    "hostile::lies_of_a_container",
+    "ipv6_underlay::tcx_and_xdp",
+    "lifecycle::detach_undoes_everything",
+    "lifecycle::restarts_at_full_load_lose_nothing_with_tcx",
+    "mixed_hooks::what_is_left_to_be_computed_would_be_lost",
+    "names::names_as_docker_shows_them",
+    "package::a_copied_unit_gets_the_address_families",
+    "package::removing_either_package_keeps_a_managers_backup",
+    "package::the_manifest_fits_the_unit_and_the_conflist",
+    "plain::a_command_is_on_the_network_while_it_runs",
+    "podman::with_this_machines_podman",
+    "policy::audit::a_trace_to_a_vip_names_the_policy_of_a_backend_on_the_same_host",
+    "policy::audit::audited_connections_become_policies",
+    "policy::domains::names_allow_what_the_container_has_resolved",
+    "policy::tcx_limits_rates",
+    "robustness::small_mtu",
+    "seeing::all_hosts::a_manager_sees_the_faults_of_a_worker",
+    "seeing::capture::a_capture_has_every_packet_of_containers_and_tunnels",
+    "seeing::metrics::metrics_tell_what_containers_do",
+    "seeing::top::top_shows_rates_and_obeys_keys",
+    "services::tcx_publishes_on_a_host",
+    "underlay::mtu_black_hole",
+    "upgrade::from_another_layout_of_maps_with_tcx",
+    "uplinks::tun",
+    "verify::new_hosts_and_containers_drop_nothing",
+    "vip::redispatch::tcx_redispatches",
+    "vip::tcx_balances",
+];
+
+/// The labs that don't fit in CI's 35 minutes on two cores. Tests of README's commands don't belong here.
+pub const SLOW: &[&str] = &[
+    "chaos::",
+    "cluster::addresses::exhaustion_",
+    "cluster::far::",
+    "cluster::kills::",
+    "cluster::large::",
+    "cluster::recovery::",
+    "docker::swarm::availability::",
+    "docker::swarm::chaos::",
+    "docker::swarm::diagnosis::",
+    "docker::swarm::emergency::",
+    "docker::swarm::generated::",
+    "docker::swarm::ingress::",
+    "docker::swarm::install::",
+    "docker::swarm::lifetime::",
+    "docker::swarm::migration::a_",
+    "docker::swarm::plain_migration::",
+    "docker::swarm::reference::names_",
+    "docker::swarm::stack::mesh::policies_hold_in_the_ingress_network_of_",
+    "docker::swarm::the_swarm_tutorial_with_",
+    "kernels::whole::",
+    "long_run::",
+    "options::",
+];
+
+/// Modules of the end-to-end tests that are about no main feature, and so need no basic test.
+const ONLY_EXTENDED: [&str; 5] = ["chaos", "firewall", "kernels", "long_run", "options"];
+
+/// A set of tests. Each test without `#[ignore]` is in exactly one of the first four.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Set {
+    /// The libraries' tests, and [`MANUAL`].
+    Unit,
+    /// See [`BASIC`].
+    Basic,
+    /// The end-to-end tests that no list names.
+    Extended,
+    /// See [`SLOW`].
+    Slow,
+    /// These end-to-end tests, even if they have `#[ignore]`.
+    Named(&'static [&'static str]),
+}
+
+impl Set {
+    /// The set in nextest's syntax.
+    pub fn filterset(self) -> String {
+        let listed = |entries: &[&str]| {
+            let patterns = entries.iter().map(|entry| {
+                let end = if is_prefix(entry) { "" } else { "$" };
+                format!("{entry}{end}")
+            });
+            let patterns = Vec::from_iter(patterns).join("|");
+            format!("(binary({END_TO_END}) & test(/^({patterns})/))")
+        };
+        match self {
+            Set::Unit => format!("(not binary({END_TO_END}) | {})", listed(MANUAL)),
+            Set::Basic => listed(BASIC),
+            Set::Extended => format!(
+                "(binary({END_TO_END}) - {})",
+                listed(&[MANUAL, BASIC, SLOW].concat())
+            ),
+            Set::Slow => listed(SLOW),
+            Set::Named(entries) => listed(entries),
+        }
+    }
+}
+
+fn is_prefix(entry: &str) -> bool {
+    entry.ends_with([':', '_'])
+}
+
+/// Whether a list's entry stands for the test with this name.
+pub fn selects(entry: &str, name: &str) -> bool {
+    name == entry || is_prefix(entry) && name.starts_with(entry)
+}
+
+/// Whether one of a list's entries stands for the test with this name.
+pub fn is_listed(entries: &[&str], name: &str) -> bool {
+    entries.iter().any(|entry| selects(entry, name))
+}
+
+/// Returns an entry that stands for none of the tests with these names.
+pub fn stale_entry<'a>(entries: &[&'a str], names: &[String]) -> Option<&'a str> {
+    let mut entries = entries.iter().copied();
+    entries.find(|entry| !names.iter().any(|name| selects(entry, name)))
+}
+
+/// Returns a module of the tests with these names that needs one of the `basic` entries, and has none.
+pub fn uncovered_feature<'a>(basic: &[&str], names: &'a [String]) -> Option<&'a str> {
+    let is_covered = |module: &str| {
+        let prefix = format!("{module}::");
+        basic.iter().any(|entry| entry.starts_with(&prefix))
+    };
+    names
+        .iter()
+        .filter_map(|name| name.split("::").next())
+        .chain(["docker::swarm"])
+        .find(|module| !ONLY_EXTENDED.contains(module) && !is_covered(module))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_feature_needs_a_basic_test() {
+        let names = ["chaos::a", "docker::swarm::a", "vip::a", "vip::b"].map(String::from);
+        let uncovered = |basic| uncovered_feature(basic, &names);
+        assert_eq!(uncovered(&["docker::swarm::a", "vip::b"]), None);
+        assert_eq!(uncovered(&["docker::swarm::a"]), Some("vip"));
+        assert_eq!(uncovered(&["docker::a", "vip::b"]), Some("docker::swarm"));
+    }
+
+    #[test]
+    fn an_entry_is_a_name_or_a_prefix() {
+        let names = ["vip::tcx_balances".to_owned()];
+        let entries = ["vip::", "vip::tcx_", "vip::tcx_balances", "vip::tcx"];
+        assert_eq!(stale_entry(&entries, &names), Some("vip::tcx"));
+        assert_eq!(
+            Set::Named(&["vip::", "vip::tcx"]).filterset(),
+            "(binary(e2e) & test(/^(vip::|vip::tcx$)/))"
+        );
+    }
+
+    #[test]
+    fn no_test_is_listed_twice() {
+        let entries = [MANUAL, BASIC, SLOW].concat();
+        for entry in &entries {
+            let selecting = entries.iter().filter(|other| selects(other, entry));
+            assert_eq!(selecting.count(), 1, "{entry}");
+        }
+    }
+}
