@@ -5,12 +5,16 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::UdpSocket;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use overlay_lab::cni::{Runtime, conf};
 use overlay_lab::{Background, Done, Host, LabSpec, Overlay, test};
 
 use crate::BIN;
@@ -88,6 +92,72 @@ fn verify_reports_a_state_that_disappears_under_the_agent() {
         std::fs::rename(&moved, &dir)?;
         Ok(agent)
     });
+}
+
+#[test]
+fn commands_and_plugins_leave_an_old_agent_alone() {
+    let spec = LabSpec {
+        hosts: 1,
+        containers: 1,
+        ..LabSpec::default()
+    };
+    test(BIN, spec, |lab| {
+        let host = lab.host(1);
+        let dir = Path::new("/run/overlay-dp").join(&host.instance);
+        std::fs::create_dir_all(&dir)?;
+        let listener = UnixListener::bind(dir.join("api.sock"))?;
+        let (sender, requests) = mpsc::channel();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().take(100).flatten() {
+                serve_as_old_agent(&stream, &sender);
+            }
+        });
+
+        let remedy = "upgrade to 0.8.0 first, or stop all agents";
+        let outputs = ["network create net", "status", "verify", "version"]
+            .map(|line| host.overlay_any(line));
+        let config = conf(
+            "1.0.0",
+            "net",
+            &serde_json::json!({"subnet": "10.5.0.0/24"}),
+        );
+        let added = Runtime::new(host).call_in("ADD", lab.c(1), "box", &config);
+        std::fs::remove_dir_all(&dir)?;
+
+        let [refused @ .., version] = outputs;
+        for done in refused {
+            let done = done?;
+            done.fails_with(&["version 0.7.0", remedy])?;
+            ensure!(done.stderr.lines().count() == 1, "{done:?}");
+        }
+        ensure!(version?.ok()?.contains("agent   0.7.0"));
+        let added = added?;
+        ensure!(
+            !added.status.success() && added.stdout.contains(remedy),
+            "{added:?}"
+        );
+        for request in requests.try_iter() {
+            ensure!(request.starts_with("GET /v1/version "), "{request}");
+        }
+        lab.ends_without_agents();
+        Ok(())
+    });
+}
+
+/// Answers each request on a connection with the version 0.7.0, and passes its first line on.
+fn serve_as_old_agent(mut stream: &UnixStream, requests: &mpsc::Sender<String>) {
+    const BODY: &str = r#"{"version":"0.7.0"}"#;
+    let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
+    while let Some(request) = lines.next() {
+        lines.find(String::is_empty);
+        // Either fails only if the other side has ended.
+        let _ = requests.send(request);
+        let _ = write!(
+            stream,
+            "HTTP/1.1 200 \r\ncontent-length: {}\r\n\r\n{BODY}",
+            BODY.len()
+        );
+    }
 }
 
 /// From a later version, half a copy, or mixed from two hosts: `tests/released` has a manager's and a worker's.

@@ -63,7 +63,7 @@ fn a_manager_sees_the_faults_of_a_worker() {
 
         let pid = &lab.host(2).overlay_json("status")?["pid"];
         manager.ns.run(&format!("kill -STOP {pid}"))?;
-        let named = host2_is_never_clean(manager, "");
+        let named = host2_is_never_clean(manager);
         manager.ns.run(&format!("kill -CONT {pid}"))?;
         named?;
         wait_until("both are clean again", SOON, || {
@@ -74,7 +74,7 @@ fn a_manager_sees_the_faults_of_a_worker() {
 }
 
 #[test]
-fn a_host_of_the_previous_release_is_checked_or_named() {
+fn a_host_of_the_previous_release_is_checked() {
     test(&released(), LabSpec::default(), |lab| {
         let manager = lab.host(1);
         manager.install(BIN.as_ref());
@@ -87,15 +87,10 @@ fn a_host_of_the_previous_release_is_checked_or_named() {
                 .overlay_json("host ls")
                 .is_ok_and(|hosts| hosts[1]["version"].is_string() && hosts[1]["state"] == "alive")
         })?;
-        // That is the last release that can't be asked.
-        if manager.overlay_json("host ls")?[1]["version"] == "0.6.0" {
-            host2_is_never_clean(manager, "release 0.")?;
-        } else {
-            wait_until("both are checked", SOON, || {
-                let shown = manager.overlay("verify --all-hosts");
-                shown.is_ok_and(|shown| shown.contains("host2: no differences"))
-            })?;
-        }
+        wait_until("both are checked", SOON, || {
+            let shown = manager.overlay("verify --all-hosts");
+            shown.is_ok_and(|shown| shown.contains("host2: no differences"))
+        })?;
         Ok(agents)
     });
 }
@@ -145,7 +140,7 @@ fn the_report_needs_no_program(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn host2_is_never_clean(manager: &Host, reason: &str) -> Result<()> {
+fn host2_is_never_clean(manager: &Host) -> Result<()> {
     let log = tempfile::NamedTempFile::new()?;
     let mut monitor = manager
         .overlay_cmd("monitor --all-hosts")
@@ -153,16 +148,16 @@ fn host2_is_never_clean(manager: &Host, reason: &str) -> Result<()> {
         .spawn()?;
     let doctor = Background::start(manager.overlay_cmd("doctor --all-hosts --report -"))?;
     let verify = Background::start(manager.overlay_cmd("verify --all-hosts"))?;
-    let warning = format!("host2: NOT WATCHED: {reason}");
-    let warned = wait_until(&warning, SOON, || {
-        std::fs::read_to_string(&log).is_ok_and(|text| text.contains(&warning))
+    let warning = "host2: NOT WATCHED: ";
+    let warned = wait_until(warning, SOON, || {
+        std::fs::read_to_string(&log).is_ok_and(|text| text.contains(warning))
     });
     monitor.kill()?;
     monitor.wait()?;
     warned?;
     for (command, words) in [(verify, "NOT CHECKED"), (doctor, "NOT INCLUDED")] {
         let done = command.finish(3 * SOON)?;
-        let is_named = done.stdout.contains(&format!("host2: {words}: {reason}"));
+        let is_named = done.stdout.contains(&format!("host2: {words}: "));
         ensure!(is_named && !done.status.success(), "{done:?}");
     }
     Ok(())

@@ -10,33 +10,24 @@ use overlay_lab::cni::{Runtime, conf};
 use overlay_lab::{Host, Lab, LabSpec, released, test};
 use serde_json::{Value, json};
 
-use super::{BIN, installed_version};
+use super::BIN;
 
-/// Commands, each with the first minor version that can carry it out.
-const COMMANDS: [(&str, u32); 14] = [
-    ("network create plain", 1),
-    ("service create web --network net --publish 8080:80", 1),
-    ("policy add in --network net --to service:web", 1),
-    ("network create shop --label team=red", 2),
-    ("policy add named --network net --to container:box", 2),
-    (
-        "policy add out --network net --egress --from service:web",
-        3,
-    ),
-    ("service create ftp --network net -p 2100-2109:2100-2109", 3),
-    ("service update web --publish-add 8443:443", 3),
-    (
-        "container add a --network net --netns NETNS -p 38:38/sctp",
-        3,
-    ),
-    ("token create", 3),
-    ("policy add try --network net --to service:web --audit", 4),
-    (
-        "policy add pay --network plain --egress --to dns:example.com",
-        4,
-    ),
-    ("policy default plain audit", 4),
-    ("network create closed --policy-default deny", 4),
+/// Commands that both versions can carry out.
+const COMMANDS: [&str; 14] = [
+    "network create plain",
+    "service create web --network net --publish 8080:80",
+    "policy add in --network net --to service:web",
+    "network create shop --label team=red",
+    "policy add named --network net --to container:box",
+    "policy add out --network net --egress --from service:web",
+    "service create ftp --network net -p 2100-2109:2100-2109",
+    "service update web --publish-add 8443:443",
+    "container add a --network net --netns NETNS -p 38:38/sctp",
+    "token create",
+    "policy add try --network net --to service:web --audit",
+    "policy add pay --network plain --egress --to dns:example.com",
+    "policy default plain audit",
+    "network create closed --policy-default deny",
 ];
 
 #[test]
@@ -49,41 +40,30 @@ fn a_request_is_carried_out_in_full_or_refused() {
     };
     test(&released, spec, |lab| {
         let host = lab.host(1);
-        let minor = installed_version(host)?.1;
         let agent = lab.start_agent(1, "")?;
         host.install(Path::new(BIN));
         start_containers(lab)?;
-        for (line, since) in COMMANDS {
-            if since <= minor {
-                run(lab, line)?;
-                continue;
-            }
-            let before = objects(host)?;
-            let words = ["restart the agent", &format!("needs 0.{since}.0")];
-            host.overlay_fails(&with_netns(lab, line), &words)?;
-            ensure!(objects(host)? == before, "'{line}' had an effect");
-        }
+        run_commands(lab)?;
+        later_requests_are_refused(host)?;
         host.overlay("detach --force")?;
         drop(agent);
 
         let agent = lab.start_agent(1, "")?;
         host.install(Path::new(&released));
         start_containers(lab)?;
-        for (line, _) in COMMANDS.iter().filter(|(_, since)| *since <= minor) {
-            run(lab, line)?;
-        }
+        run_commands(lab)?;
         host.install(Path::new(BIN));
         later_requests_are_refused(host)?;
         Ok(agent)
     });
 }
 
-fn with_netns(lab: &Lab, line: &str) -> String {
-    line.replace("NETNS", lab.c(3).name())
-}
-
-fn run(lab: &Lab, line: &str) -> Result<String> {
-    lab.host(1).overlay(&with_netns(lab, line))
+fn run_commands(lab: &Lab) -> Result<()> {
+    for line in COMMANDS {
+        lab.host(1)
+            .overlay(&line.replace("NETNS", lab.c(3).name()))?;
+    }
+    Ok(())
 }
 
 /// A pod, and a container of podman with two ports that it has merged into a range.
@@ -101,10 +81,7 @@ fn start_containers(lab: &Lab) -> Result<()> {
         &conf("1.0.0", "net", &more),
     )?;
     let listed = host.overlay("container ls")?;
-    ensure!(
-        listed.contains("90-91:90-91") || listed.contains("91:91"),
-        "{listed}"
-    );
+    ensure!(listed.contains("90-91:90-91"), "{listed}");
     Ok(())
 }
 
@@ -119,7 +96,8 @@ fn objects(host: &Host) -> Result<Vec<Value>> {
     Ok(names)
 }
 
-/// What a client of a later version, or a script, might send to this agent.
+/// What a client of a later version, or a script, might send. This version's client relies on the previous agent
+/// refusing it too.
 fn later_requests_are_refused(host: &Host) -> Result<()> {
     let before = objects(host)?;
     let policy = |field: &str, value| json!({ "name": "x", "network": "net", field: value });

@@ -25,8 +25,7 @@ pub struct HostFindings {
     pub version: Option<String>,
     /// The faults.
     pub findings: Vec<Finding>,
-    /// The other findings. They are apart, because earlier releases would take them for faults.
-    #[serde(default)]
+    /// The other findings.
     pub warnings: Vec<Finding>,
     /// Why the host was not checked, if it wasn't.
     pub unchecked: Option<String>,

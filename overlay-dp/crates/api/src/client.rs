@@ -7,10 +7,9 @@ use hyper::client::conn::http1::SendRequest;
 use hyper::{Method, Request, StatusCode, Uri, header};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use tokio::net::UnixStream;
 
-use crate::requests::{Outgoing, Release};
+use crate::requests::check_agent;
 use crate::{AgentVersion, ErrorBody, InUse, Instance, Unavailable, http};
 
 /// Maximum size of an answer, in bytes.
@@ -21,7 +20,7 @@ pub async fn agent_runs(instance: &Instance) -> bool {
     UnixStream::connect(instance.socket()).await.is_ok()
 }
 
-/// The version of the running agent.
+/// The version of the running agent, even of one that is too old for other requests.
 ///
 /// # Errors
 /// Returns an error if no agent runs, or the agent's own error message.
@@ -32,8 +31,8 @@ pub async fn agent_version(instance: &Instance) -> Result<String> {
 /// Sends a request, and parses the answer.
 ///
 /// # Errors
-/// Returns an error if no agent runs, [`Unsupported`](crate::Unsupported) if it is too old for the
-/// request, or the agent's own error message.
+/// Returns an error if no agent runs, [`Unsupported`](crate::Unsupported) if it is too old,
+/// or the agent's own error message.
 pub async fn call<B: Serialize, A: DeserializeOwned>(
     instance: &Instance,
     method: Method,
@@ -54,14 +53,14 @@ pub async fn fetch<B: Serialize>(
     body: Option<&B>,
 ) -> Result<Bytes> {
     let uri: Uri = path.parse()?;
-    let body = body.map(serde_json::to_value).transpose()?;
-    let mut request = Outgoing::new(&method, &uri, body);
+    let body = body.map(serde_json::to_vec).transpose()?;
     let mut agent = Connection::open(instance).await?;
-    if request.depends_on_agent() {
+    // Removing an installation must not take an upgrade.
+    if path != "/v1/detach" {
         // On the same connection, so that a restart can't put another version behind the socket.
-        request.adapt_to(agent.release().await?)?;
+        check_agent(&agent.version().await?)?;
     }
-    let (status, bytes) = agent.exchange(method, uri, request.body).await?;
+    let (status, bytes) = agent.exchange(method, uri, body).await?;
     body_or_error(status, bytes)
 }
 
@@ -111,22 +110,12 @@ impl Connection {
         })
     }
 
-    async fn release(&mut self) -> Result<Release> {
-        let version = self.version().await?;
-        Release::parse(&version)
-            .with_context(|| format!("the agent has the invalid version '{version}'"))
-    }
-
     async fn version(&mut self) -> Result<String> {
-        let mut get = async |path| {
-            self.exchange(Method::GET, Uri::from_static(path), None)
-                .await
-        };
-        let (status, bytes) = match get("/v1/version").await? {
-            // Releases up to 0.3.0 only have their version in the status, which takes longer.
-            (StatusCode::NOT_FOUND, _) => get("/v1/status").await?,
-            response => response,
-        };
+        let uri = Uri::from_static("/v1/version");
+        let (status, bytes) = self.exchange(Method::GET, uri, None).await?;
+        if status == StatusCode::NOT_FOUND {
+            return Ok("0.3.0 or earlier".to_owned());
+        }
         let AgentVersion { version } = parse(&body_or_error(status, bytes)?)?;
         Ok(version)
     }
@@ -135,7 +124,7 @@ impl Connection {
         &mut self,
         method: Method,
         uri: Uri,
-        body: Option<Value>,
+        body: Option<Vec<u8>>,
     ) -> Result<(StatusCode, Bytes)> {
         let request = Request::builder()
             .method(method)
@@ -143,7 +132,7 @@ impl Connection {
             .header(header::HOST, "overlay-dp")
             .header(header::USER_AGENT, self.front_end)
             .header(header::CONTENT_TYPE, "application/json")
-            .body(body.map(|it| it.to_string()).unwrap_or_default().into())?;
+            .body(body.unwrap_or_default().into())?;
         let response = async {
             self.sender.ready().await?;
             self.sender.send_request(request).await

@@ -10,7 +10,7 @@ pub struct Unavailable(pub String);
 #[error("{0}")]
 pub struct InUse(pub String);
 
-/// The running agent is too old for the request, so the client has not sent it.
+/// The running agent is too old for this program, so the client has not sent the request.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Unsupported(pub String);

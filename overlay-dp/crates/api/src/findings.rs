@@ -11,20 +11,17 @@ use hyper::Method;
 use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::VerifyRequest;
+use crate::Instance;
 use crate::all_hosts::HostFindings;
-use crate::client::{agent_version, call};
-use crate::{Instance, Unsupported};
+use crate::client::call;
 pub use codes::{Code, Kind, Source};
 
 /// Something that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Finding {
     /// Its kind.
-    #[serde(default)]
     pub code: Code,
     /// How serious it is.
-    #[serde(default)]
     pub level: Level,
     /// The layer that is wrong, such as `tables`, `maps`, `kernel`, `underlay` or `cluster`.
     pub place: String,
@@ -36,7 +33,6 @@ pub struct Finding {
     /// What is wrong with the subject. It includes a remedy if that depends on the case.
     pub problem: String,
     /// The remedy for all findings with this code.
-    #[serde(default)]
     pub remedy: String,
     /// Whether it has been repaired.
     pub repaired: bool,
@@ -46,7 +42,7 @@ pub struct Finding {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
-    /// `verify`, `doctor` and `swarm status` fail. Releases before 0.8.0 only report these.
+    /// `verify`, `doctor` and `swarm status` fail.
     #[default]
     Fault,
     /// It needs attention, but changes no exit status.
@@ -127,17 +123,7 @@ pub fn hide_consequences(all: &mut Vec<Finding>) {
 /// # Errors
 /// Returns an error if no agent runs, or the agent's own error message.
 pub async fn check_host(instance: &Instance) -> Result<HostFindings> {
-    match call::<(), _>(instance, Method::POST, "/v1/findings", None).await {
-        Err(error) if error.is::<Unsupported>() => {
-            let request = VerifyRequest { repair: false };
-            Ok(HostFindings {
-                version: Some(agent_version(instance).await?),
-                findings: call(instance, Method::POST, "/v1/verify", Some(&request)).await?,
-                ..HostFindings::default()
-            })
-        }
-        result => result,
-    }
+    call::<(), _>(instance, Method::POST, "/v1/findings", None).await
 }
 
 #[cfg(test)]
@@ -176,10 +162,8 @@ mod tests {
     }
 
     #[test]
-    fn findings_of_other_releases_are_read() {
-        let mut json = json!({"place": "maps", "subject": "a", "problem": "b", "repaired": false});
-        let older: Finding = serde_json::from_value(json.clone()).unwrap();
-        assert!(older.is_fault() && older.line() == "a: b");
+    fn findings_of_later_releases_are_read() {
+        let mut json = json!(Finding::new(Code::MapEntry, "a", "b"));
         (json["code"], json["level"]) = ("later".into(), "notice".into());
         let newer: Finding = serde_json::from_value(json).unwrap();
         assert_eq!((newer.code, newer.level), (Code::Unknown, Level::Warning));

@@ -30,7 +30,7 @@ pub struct IngressReport {
     pub warnings: Vec<String>,
     /// The IPv4 ranges that the hosts route other than by default, or have connections with in [`SPARE_RANGES`].
     pub used: Vec<IpNetwork>,
-    /// Whether IPv6 was considered, which release 0.6.0 doesn't do.
+    /// Always true: IPv6 was considered. The previous release refuses a switch without this.
     pub covers_ipv6: bool,
 }
 

@@ -435,7 +435,7 @@ pub struct Status {
     pub metrics: Option<SocketAddr>,
     /// What is attached, and why.
     pub hooks: Vec<Hook>,
-    /// The agent's socket for the frames that the programs can't handle. Older agents don't report it.
+    /// The agent's socket for the frames that the programs can't handle.
     #[serde(default)]
     pub slow_path: Option<datapath::SlowPathStatus>,
     /// Whether containers leave checksums to be computed on the way, and why.

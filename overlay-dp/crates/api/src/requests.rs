@@ -1,18 +1,16 @@
 //! Ensures that a request is carried out in full or not at all, if client and agent have different
 //! versions.
 //!
-//! `requests/routes.rs` lists every route, query parameter, field and enum value with the release that
-//! added it. Both sides use that table:
+//! `requests/routes.rs` lists every route, query parameter, field and enum value, and the agent refuses what is
+//! not listed: see [`check`]. So does the agent of the previous release. A field that it doesn't know must therefore
+//! be left out while it has its default value, with `skip_serializing_if`.
 //!
-//! - The agent refuses what is not listed: see [`check`].
-//! - Agents up to 0.3.0 ignore unknown fields instead. So the client finds out which release a
-//!   request needs, and doesn't send it to an older agent.
+//! The client sends nothing to an agent that is older than [`Release::OLDEST`].
 
 mod routes;
 #[cfg(test)]
 mod tests;
 
-use std::cmp::Reverse;
 use std::fmt;
 
 use hyper::{Method, Uri};
@@ -29,9 +27,13 @@ pub const RESTART: &str = "restart the agent with the newer version";
 pub struct Release(u32, u32, u32);
 
 impl Release {
-    const FIRST: Release = Release(0, 1, 0);
-    /// The first release whose agent refuses unknown fields.
-    const STRICT: Release = Release(0, 4, 0);
+    /// The previous release, which is the oldest one whose running programs work with this one's.
+    pub const OLDEST: Release = Release(0, 8, 0);
+
+    /// Whether a program with this version works with this one. An invalid version doesn't.
+    pub fn is_supported(version: &str) -> bool {
+        Release::parse(version).is_some_and(|release| release >= Release::OLDEST)
+    }
 
     /// Parses a version, ignoring a suffix such as `-rc1`.
     pub fn parse(version: &str) -> Option<Release> {
@@ -50,25 +52,27 @@ impl fmt::Display for Release {
     }
 }
 
-/// A method and a path, with all that a request to them may contain.
-struct Route {
-    since: Release,
-    /// As in `GET /v1/hosts/{host}`.
-    line: &'static str,
-    /// The names that the route began with, separated by blanks.
-    names: &'static str,
-    additions: &'static [Addition],
+/// Checks the version of a running agent.
+///
+/// # Errors
+/// Fails if it is older than [`Release::OLDEST`].
+pub fn check_agent(version: &str) -> Result<(), Unsupported> {
+    if Release::is_supported(version) {
+        return Ok(());
+    }
+    let oldest = Release::OLDEST;
+    Err(Unsupported(format!(
+        "the running agent has version {version}, but this program needs {oldest} or later: \
+         upgrade to {oldest} first, or stop all agents"
+    )))
 }
 
-/// What a later release has added to a route.
-struct Addition {
-    since: Release,
-    /// Its name, followed by the names of the fields and values in it.
+/// A method and a path, with all that a request to them may contain.
+struct Route {
+    /// As in `GET /v1/hosts/{host}`.
+    line: &'static str,
+    /// The names of its parameters, fields and values, separated by blanks.
     names: &'static str,
-    /// A field's value if it is absent, as JSON. `None` for enum values and query parameters.
-    default: Option<&'static str>,
-    /// Whether an agent that doesn't know the field still does all that the user has asked for.
-    is_hint: bool,
 }
 
 impl Route {
@@ -95,15 +99,8 @@ impl Route {
         Err(unknown)
     }
 
-    /// All names, each with its first release.
-    fn names(&self) -> impl Iterator<Item = (Release, &'static str)> {
-        let added = self.additions.iter().map(|it| (it.since, it.names));
-        let groups = std::iter::once((self.since, self.names)).chain(added);
-        groups.flat_map(|(since, names)| names.split_whitespace().map(move |name| (since, name)))
-    }
-
     fn has(&self, name: &str) -> bool {
-        self.names().any(|(_, known)| known == name)
+        self.names.split_whitespace().any(|known| known == name)
     }
 
     /// The first unknown field in `value`, whose own fields have names that begin with `prefix`.
@@ -120,12 +117,6 @@ impl Route {
             }),
             _ => None,
         }
-    }
-}
-
-impl Addition {
-    fn name(&self) -> &'static str {
-        self.names.split_whitespace().next().unwrap_or_default()
     }
 }
 
@@ -161,94 +152,9 @@ pub fn check(method: &Method, uri: &Uri, body: &[u8]) -> Result<(), Unknown> {
     field.map_or(Ok(()), |name| Err(Unknown::Field(name)))
 }
 
-/// A request that a client is about to send.
-pub(crate) struct Outgoing {
-    /// The body, without later fields that have their default values.
-    pub body: Option<Value>,
-    /// `None` for an unknown route, which the agent refuses.
-    route: Option<&'static Route>,
-    /// The additions that the request uses. The newest come first, so that a refusal names a release that suffices.
-    used: Vec<&'static Addition>,
-}
-
-impl Outgoing {
-    pub(crate) fn new(method: &Method, uri: &Uri, body: Option<Value>) -> Outgoing {
-        Outgoing::to(Route::find(method, uri.path()).ok(), uri, body)
-    }
-
-    fn to(route: Option<&'static Route>, uri: &Uri, mut body: Option<Value>) -> Outgoing {
-        let additions = route.into_iter().flat_map(|route| route.additions);
-        let used = additions.filter(|addition| {
-            let name = addition.name();
-            if let Some(name) = name.strip_prefix('?') {
-                return parameters(uri).any(|it| it == name);
-            }
-            let (path, variant) = name.split_once('=').unwrap_or((name, ""));
-            let mut is_used = false;
-            retain(body.as_mut(), path, &mut |value| {
-                let is_default = addition.default == Some(&value.to_string());
-                is_used |= !is_default && (variant.is_empty() || has_variant(value, variant));
-                !is_default
-            });
-            is_used
-        });
-        let mut used = Vec::from_iter(used);
-        used.sort_by_key(|addition| Reverse(addition.since));
-        Outgoing { body, route, used }
-    }
-
-    /// Whether [`Outgoing::adapt_to`] is needed. Most requests suit every agent as they are.
-    pub(crate) fn depends_on_agent(&self) -> bool {
-        let is_harmless = |it: &&Addition| it.is_hint && it.since <= Release::STRICT;
-        self.route.is_some_and(|it| it.since > Release::FIRST) || !self.used.iter().all(is_harmless)
-    }
-
-    /// Removes the hints that an agent of this release doesn't know, and fails if it doesn't know
-    /// something else.
-    pub(crate) fn adapt_to(&mut self, agent: Release) -> Result<(), Unsupported> {
-        let refuse = |what: &str, since: Release| {
-            Err(Unsupported(format!(
-                "the running agent has version {agent}, but {what} needs {since}: {RESTART}"
-            )))
-        };
-        if let Some(route) = self.route.filter(|route| route.since > agent) {
-            return refuse("this command", route.since);
-        }
-        for addition in self.used.iter().filter(|it| it.since > agent) {
-            if !addition.is_hint {
-                return refuse(&format!("'{}'", addition.name()), addition.since);
-            }
-            retain(self.body.as_mut(), addition.name(), &mut |_| false);
-        }
-        Ok(())
-    }
-}
-
 /// The names of the query's parameters.
 fn parameters(uri: &Uri) -> impl Iterator<Item = &str> {
     let pairs = uri.query().unwrap_or_default().split('&');
     let pairs = pairs.filter(|pair| !pair.is_empty());
     pairs.map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name))
-}
-
-/// Whether a value, or one in an array, is this enum value. `service` also matches `"service:web"`.
-fn has_variant(value: &Value, variant: &str) -> bool {
-    match value {
-        Value::Array(items) => items.iter().any(|it| has_variant(it, variant)),
-        Value::String(text) => text.split(':').next() == Some(variant),
-        _ => false,
-    }
-}
-
-/// Calls `keep` for each field at a dotted `path`, also within arrays, and removes the field if it
-/// returns false.
-fn retain(value: Option<&mut Value>, path: &str, keep: &mut dyn FnMut(&Value) -> bool) {
-    match value {
-        Some(Value::Array(items)) => items.iter_mut().for_each(|it| retain(Some(it), path, keep)),
-        Some(Value::Object(fields)) => match path.split_once('.') {
-            Some((field, rest)) => retain(fields.get_mut(field), rest, keep),
-            None => fields.retain(|field, value| field != path || keep(value)),
-        },
-        _ => {}
-    }
 }

@@ -13,12 +13,10 @@ use super::print;
 #[derive(Debug, Subcommand)]
 pub enum EncryptionCommand {
     /// Encrypt all networks: those that exist, while their traffic goes on, and all new ones
-    #[command(
-        after_help = "Run this on a manager, once all hosts run release 0.4.0 or later. All hosts must be up.
+    #[command(after_help = "Run this on a manager. All hosts must be up.
 
 Example:
-  overlay-dp cluster encryption on"
-    )]
+  overlay-dp cluster encryption on")]
     On,
     /// Allow new networks without encryption; encrypted ones stay so
     #[command(after_help = "Example:

@@ -15,15 +15,13 @@ use super::print;
 #[derive(Debug, Subcommand)]
 pub enum NatTraversalCommand {
     /// Let hosts behind NAT join, with the managers as relays, or change the settings
-    #[command(
-        after_help = "Run this on a manager, once all hosts run release 0.3.0 or later. Hosts behind NAT must reach a \
+    #[command(after_help = "Run this on a manager. Hosts behind NAT must reach a \
     manager's UDP ports 2377 and 4501, or its TCP port 443. Options that are left out stay as they are.
 
 Examples:
   overlay-dp cluster nat-traversal on
   overlay-dp cluster nat-traversal on --relay hub.example.org      # the managers' own addresses are private
-  overlay-dp cluster nat-traversal on --tls-port 8443              # a web server has 443"
-    )]
+  overlay-dp cluster nat-traversal on --tls-port 8443              # a web server has 443")]
     On {
         /// Public address or DNS name of a manager, besides those that 'host ls' shows; repeatable,
         /// and replaces the earlier ones

@@ -443,18 +443,6 @@ pub fn status(s: &Status) -> String {
 
 /// A line for each finding that isn't `shown` yet, each after a line break.
 fn findings(status: &Status, shown: &str) -> String {
-    if status.findings.is_empty() {
-        // An agent of an earlier release only has these.
-        let all = [
-            &status.swarm_problems,
-            &status.policy_problems,
-            &status.cluster_problems,
-        ];
-        return all
-            .into_iter()
-            .map(|problems| admin::cluster_problems(problems))
-            .collect();
-    }
     let others = status
         .findings
         .iter()

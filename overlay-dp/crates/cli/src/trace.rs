@@ -96,9 +96,7 @@ pub async fn trace(instance: &Instance, json: bool, args: TraceArgs) -> Result<E
         size: args.size,
         connect: (protocol == Protocol::Tcp && !args.no_connect).then_some(reach),
     };
-    let mut trace: Trace = call(instance, Method::POST, "/v1/trace", Some(&ask)).await?;
-    // An agent of an earlier release draws no conclusion.
-    trace.conclude();
+    let trace: Trace = call(instance, Method::POST, "/v1/trace", Some(&ask)).await?;
     print(json, &trace, || render(&trace))?;
     // The text already ends with the conclusion.
     ensure!(trace.arrives || !json, "{}", trace.conclusion);

@@ -1,9 +1,8 @@
 //! `version`
 
 use anyhow::Result;
-use hyper::Method;
-use overlay_api::client::{agent_runs, call};
-use overlay_api::{Instance, Status};
+use overlay_api::Instance;
+use overlay_api::client::{agent_runs, agent_version};
 use serde::Serialize;
 
 use super::print;
@@ -22,8 +21,7 @@ pub(super) async fn version(instance: &Instance, json: bool) -> Result<()> {
         agent: None,
     };
     if agent_runs(instance).await {
-        let status: Status = call(instance, Method::GET, "/v1/status", None::<&()>).await?;
-        versions.agent = Some(status.version);
+        versions.agent = Some(agent_version(instance).await?);
     }
     print(json, &versions, || {
         let agent = versions.agent.as_deref().unwrap_or("not reachable");

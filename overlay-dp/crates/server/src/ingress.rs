@@ -167,16 +167,10 @@ async fn check_everywhere(ctx: &Ctx, check: &IngressCheck) -> IngressReport {
         IngressReport::default(),
     );
     all.covers_ipv6 = true;
-    let gains_ipv6 = check.ipv6 && check.to == Ingress::Overlay && !check.ports.is_empty();
     while let Some((host, report)) = reports.next().await {
         let about = |text| format!("{host}: {text}");
         match report {
             Ok(report) => {
-                all.covers_ipv6 &= report.covers_ipv6;
-                if gains_ipv6 && !report.covers_ipv6 {
-                    let text = "its agent can't check which ports open over IPv6: upgrade it";
-                    all.opened.push(about(text.to_owned()));
-                }
                 all.opened.extend(report.opened.into_iter().map(about));
                 all.closed.extend(report.closed.into_iter().map(about));
                 all.warnings.extend(report.warnings.into_iter().map(about));

@@ -2,7 +2,7 @@
 //! cluster, which may read state, negotiate keys, and have Docker follow the cluster's networks. Only managers may
 //! ask for a [`Diagnosis`].
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use futures_util::{StreamExt as _, stream};
@@ -53,9 +53,8 @@ pub(super) enum Question {
     Cas(Vec<String>),
     /// Which voters answer the leader. Answer: an [`overlay_cluster::Quorum`], or null from any other host.
     Quorum,
-    /// The policies in the labels of the containers there. Answer: a list of [`overlay_api::policies::PolicyInfo`].
-    LabelPolicies,
-    /// The same, with their other drivers' networks. Answer: [`overlay_agent::ContainerPolicies`].
+    /// The policies in the labels of the containers there, with their other drivers' networks.
+    /// Answer: [`overlay_agent::ContainerPolicies`].
     ContainerPolicies,
     /// What the host has seen in audit mode in the network with this name, and whether to forget that.
     /// Answer: an [`overlay_agent::AuditRecord`].
@@ -76,10 +75,10 @@ pub(super) enum Question {
     Watch(trace::Watch),
 }
 
-/// The responses of all other hosts, with their names. A host that refuses a question gets the next one.
+/// The responses of all other hosts, with their names.
 pub(super) async fn ask_all<T: DeserializeOwned>(
     ctx: &Ctx,
-    questions: &[Question],
+    question: &Question,
     timeout: Duration,
 ) -> Vec<(String, Result<T>)> {
     let ask = |member: Member| async move {
@@ -88,13 +87,7 @@ pub(super) async fn ask_all<T: DeserializeOwned>(
                 matches!(member.state, MemberState::Alive | MemberState::Suspect),
                 "it is down"
             );
-            let (started, mut response) = (Instant::now(), Err(anyhow!("nothing was asked")));
-            for question in questions {
-                if response.is_err() && started.elapsed() < timeout {
-                    response = peer::request(&ctx.cluster, member.host.id, question, timeout).await;
-                }
-            }
-            response
+            peer::request(&ctx.cluster, member.host.id, question, timeout).await
         };
         (member.host.name.clone(), asking.await)
     };
@@ -146,7 +139,6 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
         Question::Hosts => response(Ok(far_hosts::seen(ctx))),
         Question::Conflicts => response(Ok(recovery::own_conflicts(ctx))),
         Question::Cas(cas) => response(ctx.cluster.check_cas(&cas).map_err(Into::into)),
-        Question::LabelPolicies => response(ctx.container_policies().await.map(|all| all.labels)),
         Question::ContainerPolicies => response(ctx.container_policies().await),
         Question::Audited(network, reset) => {
             let record = async { ctx.audit_record(ctx.network(&network).await?, reset).await };

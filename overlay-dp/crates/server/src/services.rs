@@ -251,9 +251,9 @@ async fn service(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<Ser
 }
 
 /// The ports at which a service's tasks refuse connections, by the tasks' names. Each host knows that of its
-/// own clients. The tasks are listed even if some hosts don't answer, or run an earlier release.
+/// own clients. The tasks are listed even if some hosts don't answer.
 async fn refusals(ctx: &Ctx, service: &str) -> BTreeMap<String, BTreeSet<u16>> {
-    let question = [Question::Refusals(service.to_owned())];
+    let question = Question::Refusals(service.to_owned());
     let (own, others) = tokio::join!(
         ctx.refusals(service),
         ask_all(ctx, &question, REFUSALS_TIMEOUT)

@@ -154,19 +154,7 @@ impl Origin {
             Receivers::Chosen => Question::TraceOnePath(self.request.clone()),
             Receivers::All => Question::Trace(self.request.clone()),
         };
-        let mut trace: Trace =
-            peer::request(&ctx.cluster, self.host, &question, TRACE_TIMEOUT).await?;
-        if let Some(step) = trace
-            .steps
-            .first_mut()
-            .filter(|_| trace.conclusion.is_empty())
-        {
-            step.unchecked.push(format!(
-                "names, sockets and further tasks, because {} runs an earlier release",
-                step.host
-            ));
-        }
-        Ok(trace)
+        peer::request(&ctx.cluster, self.host, &question, TRACE_TIMEOUT).await
     }
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use hyper::Method;
 use overlay_api::client::call;
-use overlay_api::{ContainerAdd, ContainerInfo, Instance, PortCount, Publish, Unsupported};
+use overlay_api::{ContainerAdd, ContainerInfo, Instance, PortCount, Publish};
 use serde::Deserialize;
 
 /// A port mapping, in the spelling of CNI (`hostPort`) or netavark (`host_port`).
@@ -69,35 +69,12 @@ pub fn published(mappings: &[PortMapping]) -> Result<Vec<Publish>, String> {
     Ok(each.collect::<Result<Vec<_>, _>>()?.concat())
 }
 
-/// Attaches a runtime's container. podman merges consecutive ports into ranges by itself, so an agent
-/// that knows no ranges gets their ports one by one.
+/// Attaches a runtime's container.
 ///
 /// # Errors
 /// Same as [`call`].
-pub async fn attach(
-    instance: &Instance,
-    mut request: ContainerAdd,
-) -> anyhow::Result<ContainerInfo> {
-    const PATH: &str = "/v1/containers";
-    match call(instance, Method::POST, PATH, Some(&request)).await {
-        Err(error)
-            if error.is::<Unsupported>() && request.publish.iter().any(Publish::is_range) =>
-        {
-            request.publish = request.publish.iter().flat_map(single_ports).collect();
-            call(instance, Method::POST, PATH, Some(&request)).await
-        }
-        result => result,
-    }
-}
-
-/// One entry for each port of a range that has passed [`Publish::check`].
-fn single_ports(range: &Publish) -> impl Iterator<Item = Publish> {
-    (0..range.count.get()).map(|step| Publish {
-        host_port: range.host_port + step,
-        port: range.port + step,
-        count: PortCount::ONE,
-        ..*range
-    })
+pub async fn attach(instance: &Instance, request: ContainerAdd) -> anyhow::Result<ContainerInfo> {
+    call(instance, Method::POST, "/v1/containers", Some(&request)).await
 }
 
 #[cfg(test)]

@@ -174,7 +174,7 @@ pub fn cluster(c: &ClusterInfo) -> String {
 }
 
 /// A line for each of these problems, each after a line break.
-pub fn cluster_problems(problems: &[String]) -> String {
+fn cluster_problems(problems: &[String]) -> String {
     problems
         .iter()
         .map(|it| format!("\nPROBLEM    {it}"))

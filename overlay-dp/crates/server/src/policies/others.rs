@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use overlay_agent::{AuditRecord, ContainerPolicies, peer};
-use overlay_api::policies::{PolicyInfo, Suggestions};
+use overlay_api::policies::Suggestions;
 use overlay_core::model::Network;
 use overlay_core::policy::suggest;
-use serde::Deserialize;
 
 use crate::ctx::Ctx;
 use crate::peers::{Question, ask_all};
@@ -15,28 +14,14 @@ use crate::peers::{Question, ask_all};
 /// How long a list of policies waits for a host.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A host's response about its containers' policies.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Response {
-    /// To [`Question::LabelPolicies`], from releases up to 0.5.0.
-    Labels(Vec<PolicyInfo>),
-    All(ContainerPolicies),
-}
-
 /// Merges what all hosts that answer know of their containers. Sorts the labels by name.
 pub async fn container_policies(ctx: &Ctx) -> Result<ContainerPolicies> {
     let mut merged = ctx.container_policies().await?;
-    let questions = [Question::ContainerPolicies, Question::LabelPolicies];
-    for (_, response) in ask_all(ctx, &questions, LIST_TIMEOUT).await {
-        match response {
-            Ok(Response::Labels(labels)) => merged.labels.extend(labels),
-            Ok(Response::All(other)) => {
-                merged.labels.extend(other.labels);
-                merged.unfiltered_networks.extend(other.unfiltered_networks);
-            }
-            Err(_) => {}
-        }
+    let others =
+        ask_all::<ContainerPolicies>(ctx, &Question::ContainerPolicies, LIST_TIMEOUT).await;
+    for other in others.into_iter().filter_map(|(_, response)| response.ok()) {
+        merged.labels.extend(other.labels);
+        merged.unfiltered_networks.extend(other.unfiltered_networks);
     }
     let all = &mut merged.labels;
     // During an update, the tasks of a service may have different labels.
@@ -55,7 +40,7 @@ pub async fn container_policies(ctx: &Ctx) -> Result<ContainerPolicies> {
 pub async fn suggestions(ctx: &Ctx, network: Network, reset: bool) -> Result<Suggestions> {
     let question = Question::Audited(network.name.clone(), reset);
     let own = ctx.audit_record(network.clone(), reset).await?;
-    let mut records = ask_all::<AuditRecord>(ctx, &[question], peer::TIMEOUT).await;
+    let mut records = ask_all::<AuditRecord>(ctx, &question, peer::TIMEOUT).await;
     records.push((ctx.cluster.me().name, Ok(own)));
     let (mut seen, mut incomplete) = (Vec::new(), Vec::new());
     for (host, record) in records {

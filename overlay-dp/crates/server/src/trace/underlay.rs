@@ -68,8 +68,7 @@ pub async fn cross(
         )),
         Some(host) if as_esp && ctx.reachability.esp(host).outbound.is_none() => {
             step.unchecked(format!(
-                "port {}/udp of {name}, which has not confirmed a probe yet (releases up to 0.3.0 \
-                 never do)",
+                "port {}/udp of {name}, which has not confirmed a probe yet",
                 ctx.cluster.me().esp_port
             ))
         }

@@ -16,7 +16,6 @@ use overlay_core::model::{MacAddr, Network};
 use super::arrive::deliver;
 use super::packet::{self, Ends};
 use super::resolve::{self, LocatedEndpoint};
-use super::socket::SOCKET;
 use super::{Arrival, Flow, PATIENCE, advice, both, underlay, untried};
 use crate::ctx::Ctx;
 use crate::peers;
@@ -482,16 +481,7 @@ impl<'a> Walk<'a> {
             flow: Some(self.flow()),
         });
         match peer::request::<Vec<Step>>(&self.ctx.cluster, host, &question, PATIENCE).await {
-            Ok(mut steps) => {
-                // Releases before 0.7.0 end at the interface.
-                let lacks_socket = |last: &&mut Step| {
-                    last.good && last.at != SOCKET && self.ask.protocol != Protocol::Icmp
-                };
-                if let Some(last) = steps.last_mut().filter(lacks_socket) {
-                    last.unchecked.push("the receiver's sockets".to_owned());
-                }
-                self.steps.extend(steps);
-            }
+            Ok(steps) => self.steps.extend(steps),
             Err(error) => {
                 let name = self.ctx.cluster.state(|state| state.host_label(host));
                 let step = Step::new(&name, "agent", false, format!("{error:#}"));

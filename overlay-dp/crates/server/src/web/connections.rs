@@ -57,8 +57,7 @@ pub async fn gather(ctx: &Ctx) -> Result<Connections> {
         Connections::default(),
         BTreeMap::<_, BTreeSet<Connection>>::new(),
     );
-    let mut hosts =
-        ask_all::<Vec<(Vni, AuditRecord)>>(ctx, &[Question::AuditRecords], TIMEOUT).await;
+    let mut hosts = ask_all::<Vec<(Vni, AuditRecord)>>(ctx, &Question::AuditRecords, TIMEOUT).await;
     hosts.push((ctx.cluster.me().name, ctx.audit_records().await));
     for (host, records) in hosts {
         all.incomplete.extend(

@@ -39,7 +39,7 @@ pub struct HostHealth {
 pub async fn gather(ctx: &Ctx) -> Vec<HostHealth> {
     let me = ctx.cluster.me();
     let (mut all, own) = tokio::join!(
-        ask_all(ctx, &[Question::Health], TIMEOUT),
+        ask_all(ctx, &Question::Health, TIMEOUT),
         of_this_host(ctx, me.id)
     );
     all.push((me.name, own));
