@@ -30,14 +30,6 @@ fn published_ports_show_the_client() {
     with_hosts(&released, 2, None, |bed| {
         bed.init_swarm("")?;
         bed.join_swarm("worker")?;
-        let version = bed.lab.host(1).overlay("--version")?;
-        if version.contains(" 0.1.") || version.contains(" 0.2.") {
-            // Earlier releases have no driver for Swarm.
-            bed.lab
-                .hosts()
-                .iter()
-                .for_each(|host| host.install(Path::new(BIN)));
-        }
         let task = upgrade(bed)?;
         the_switch_keeps_connections(bed, &task)?;
         all_clients_get_through(bed)?;
@@ -76,21 +68,10 @@ fn is_refused(from: &Ns, to: SocketAddr) -> Result<bool> {
 fn upgrade(bed: &mut Bed) -> Result<Ns> {
     bed.start_agents()?;
     bed.wait_for_driver()?;
-    let is_old = bed.lab.host(1).overlay("--version")?.contains(" 0.3.");
-    let option = if is_old {
-        ""
-    } else {
-        "-o overlay-dp.ingress=docker"
-    };
-    // Earlier releases refuse a subnet that has a node in it.
     bed.docker(1).docker(&format!(
-        "network create -d {DRIVER} --subnet 10.0.9.0/24 {option} net"
+        "network create -d {DRIVER} --subnet 10.0.9.0/24 -o overlay-dp.ingress=docker net"
     ))?;
-    let mut open = if is_old {
-        Vec::new()
-    } else {
-        open_connections(bed)?
-    };
+    let mut open = open_connections(bed)?;
     for (name, number, ports) in [
         ("web", 2, "-p 8080:7000 -p 8080:7000/udp"),
         ("guest", 1, "-p 8090:80"),
@@ -105,11 +86,11 @@ fn upgrade(bed: &mut Bed) -> Result<Ns> {
         bed.kill_agent(number);
         bed.lab.host(number).install(Path::new(BIN));
         bed.start_agent(number, "")?;
-        wait_slowly("the host no longer routes Swarm's subnet", || {
+        wait_slowly("the host doesn't route Swarm's subnet", || {
             Ok(!bed.lab.host(number).ns.run("ip route")?.contains("ovr-"))
         })?;
         open.iter_mut().try_for_each(|told| told.echo(100_000))?;
-        if number == 1 && !is_old {
+        if number == 1 {
             bed.service("mixed", "--network net --replicas 0", &[], SERVER)?;
             wait_slowly("the last release gets new copies", || {
                 Ok(bed.lab.host(2).overlay("service ls -q")?.contains("mixed"))
@@ -117,9 +98,7 @@ fn upgrade(bed: &mut Bed) -> Result<Ns> {
             bed.docker(1).docker("service rm mixed")?;
         }
     }
-    if !is_old {
-        bed.docker(1).docker("service rm open")?;
-    }
+    bed.docker(1).docker("service rm open")?;
     let host = bed.lab.host(1);
     wait_slowly("both services are listed", || {
         Ok(host.overlay("service ls -q")?.lines().eq(["guest", "web"]))

@@ -255,7 +255,6 @@ impl Docker {
         let _ = self.stop.send(());
         let _ = tokio::time::timeout(ANSWER_WAIT, &mut self.served).await;
         self.served.abort();
-        self.plugin.0.store.close();
         remove_socket(&self.socket);
     }
 }

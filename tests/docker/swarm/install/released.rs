@@ -1,5 +1,7 @@
 //! A swarm that the last release has installed is upgraded under traffic.
 
+use std::fs::File;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -20,16 +22,11 @@ fn an_upgrade_fails_no_request_and_replaces_the_plugins() {
         join(bed, 3, "worker")?;
         let registry = bed.start_registry()?;
         mirror_image(bed)?;
-        let old = next_image(bed, &registry.image, Some(&released()))?;
+        let old = next_image(bed, &registry.image, Some(&with_other_relay(bed)?))?;
         swarm(bed, &old, &format!("install --image {old}"))?.ok()?;
         bed.docker(1)
             .docker(&format!("network create -d {DRIVER} net"))?;
         deploy(bed)?;
-        // The relay has not changed since this release.
-        let is_plugin_current = bed
-            .docker(3)
-            .docker("exec overlay-dp overlay-dp --version")?
-            .contains("0.7.0");
         upgrade(bed, &registry.image)?;
         has_hosts(bed, 3, 2)?;
 
@@ -40,9 +37,7 @@ fn an_upgrade_fails_no_request_and_replaces_the_plugins() {
                     .contains("plugin is older"),
             )
         };
-        wait_slowly("only an old plugin is reported", || {
-            Ok(reports_old_plugin(3)? != is_plugin_current)
-        })?;
+        wait_slowly("the old plugin is reported", || reports_old_plugin(3))?;
         bed.docker(1).docker("service rm web")?;
         for number in 1..=3 {
             wait_slowly("the plugin is replaced", || {
@@ -73,6 +68,18 @@ fn an_upgrade_fails_no_request_and_replaces_the_plugins() {
         swarm(bed, &registry.image, "uninstall")?.ok()?;
         nothing_is_left(bed, 1)
     });
+}
+
+/// Returns a copy of the released program whose plugin counts as outdated, even if the relay has not changed since.
+fn with_other_relay(bed: &Bed) -> Result<String> {
+    let copy = bed.lab.dir().join("other-relay");
+    let status = Command::new("sed")
+        .env("LC_ALL", "C")
+        .args(["s/relay of overlay-dp/Relay of overlay-dp/g", &released()])
+        .stdout(File::create(&copy)?)
+        .status()?;
+    ensure!(status.success(), "sed: {status}");
+    Ok(copy.display().to_string())
 }
 
 fn deploy(bed: &Bed) -> Result<()> {

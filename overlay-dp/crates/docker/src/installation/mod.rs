@@ -52,8 +52,7 @@ pub struct Settings {
     pub invitation: Option<String>,
     /// The cluster's backup.
     pub backup: Option<Backup>,
-    /// The network that carries the containers' traffic. It is not part of [`Release`], where release 0.5.0
-    /// would drop it.
+    /// The network that carries the containers' traffic.
     pub underlay: Underlay,
     /// The hosts and nodes that the agents have seen.
     #[serde(flatten)]

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use overlay_cluster::Cluster;
-use overlay_core::format::Format;
 use overlay_core::policy::PolicyDirection;
 use tokio::time::{sleep, timeout};
 
@@ -61,7 +60,6 @@ pub async fn follow_docker(observer: &Observer, submit: impl Fn(Input)) {
 
 /// The parts of the cluster state that the model depends on.
 pub fn cluster_view(cluster: &Cluster) -> ClusterView {
-    let has_copies = cluster.hosts_older_than(Format::LABELS).is_empty();
     cluster.state(|state| {
         let mut view = ClusterView {
             has_egress_policies: state
@@ -76,11 +74,7 @@ pub fn cluster_view(cluster: &Cluster) -> ClusterView {
                 .push((vni, network.is_swarm() && !state.is_in_use(vni)));
             view.everywhere
                 .extend(state.is_everywhere(vni).then_some(vni));
-            if let Some(((_, id), ingress)) = network
-                .swarm_ids()
-                .zip(state.ingress(vni))
-                .filter(|_| has_copies)
-            {
+            if let Some(((_, id), ingress)) = network.swarm_ids().zip(state.ingress(vni)) {
                 view.with_copies.insert(id.to_owned(), (vni, ingress));
             }
         }

@@ -1,4 +1,4 @@
-//! The records on disk: a snapshot, which all releases read, and a journal of the changes since.
+//! The records on disk: a snapshot, and a journal of the changes since.
 
 use std::path::{Path, PathBuf};
 
@@ -33,7 +33,6 @@ pub struct Files {
     journal_path: PathBuf,
     /// `None` if the next change has to write a snapshot.
     journal: Option<Journal<Change>>,
-    is_closed: bool,
 }
 
 impl Files {
@@ -62,7 +61,6 @@ impl Files {
             snapshot,
             journal_path,
             journal: None,
-            is_closed: false,
         })
     }
 
@@ -96,22 +94,13 @@ impl Files {
         Ok(())
     }
 
-    /// Leaves everything in the snapshot, including later changes.
-    pub fn close(&mut self, records: &mut Records) -> Result<()> {
-        self.is_closed = true;
-        self.write_snapshot(records)?;
-        // A leftover journal is ignored.
-        let _ = std::fs::remove_file(&self.journal_path);
-        Ok(())
-    }
-
     fn write_snapshot(&mut self, records: &mut Records) -> Result<()> {
         self.journal = None;
-        records.snapshot_id = (!self.is_closed).then(rand::random);
+        let id = rand::random();
+        records.snapshot_id = Some(id);
         self.snapshot.save(records)?;
         // The records are saved, so a failure only makes the next change write another snapshot.
-        let create = |id| Journal::create(&self.journal_path, &[Change::Snapshot(id)]).ok();
-        self.journal = records.snapshot_id.and_then(create);
+        self.journal = Journal::create(&self.journal_path, &[Change::Snapshot(id)]).ok();
         Ok(())
     }
 }
@@ -185,8 +174,6 @@ impl Records {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use overlay_core::model::MacAddr;
 
     use super::super::Store;
@@ -250,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_without_the_journal_can_take_over() {
+    fn a_journal_only_applies_to_its_own_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let file = JsonFile::<Records>::new(dir.path(), FILE).unwrap();
         let store = Store::open(dir.path(), false).unwrap();
@@ -258,11 +245,13 @@ mod tests {
             store.change(|records| add(records, number)).unwrap();
         }
         assert_eq!(file.load().unwrap().endpoints.len(), 1);
-        let journal = fs::read(dir.path().join(JOURNAL)).unwrap();
-        store.close();
-        assert_eq!(file.load().unwrap().endpoints.len(), 3);
-        // A crash leaves the journal, which must not apply to a later snapshot.
-        fs::write(dir.path().join(JOURNAL), journal).unwrap();
+        assert_eq!(
+            contents(&Store::open(dir.path(), true).unwrap())
+                .endpoints
+                .len(),
+            3
+        );
+        // A crash between writing a snapshot and its journal leaves the earlier journal.
         for snapshot_id in [None, Some(1)] {
             file.save(&Records {
                 snapshot_id,

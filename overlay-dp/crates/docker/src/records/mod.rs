@@ -53,7 +53,7 @@ pub struct Records {
     pub has_policy_labels: bool,
     /// The last [`HeldAddress::serial`].
     pub count: u64,
-    /// Ties the journal to the file. Releases up to 0.4.0 drop it when they write the file.
+    /// Ties the journal to the file. A file without it is complete, as those of earlier releases may be.
     snapshot_id: Option<u64>,
     /// The endpoints' addresses and ids, as of the last completed change.
     #[serde(skip)]
@@ -235,14 +235,6 @@ impl Store {
         let (records, files) = &mut *self.state.lock();
         let result = change(records).and_then(|done| files.save(records).map(|()| done));
         result.inspect_err(|_| *records = files.records())
-    }
-
-    /// Leaves all records in [`FILE`], because releases up to 0.4.0 don't read the journal.
-    pub fn close(&self) {
-        let (records, files) = &mut *self.state.lock();
-        if let Err(error) = files.close(records) {
-            tracing::warn!("{error:#}");
-        }
     }
 
     /// After a restart, marks the addresses that Docker has as used.

@@ -16,7 +16,7 @@ pub(super) const NO_NODE: &str = "node.id==stopped-for-migration";
 const NO_PLATFORM: &str = "held-by-overlay-dp";
 /// A constraint that release 0.7.0 adds without recording it.
 const ANY_NODE: &str = "node.id!=overlay-dp-placeholder";
-/// [`Saved::network`] in a restart. Agents of release 0.7.0 would take over a restart with an empty name.
+/// [`Saved::network`] in a restart. Release 0.7.0 has stored an empty name instead.
 pub(super) const RESTART: &str = "(restart)";
 /// An update delay of one year, in nanoseconds.
 const ENDLESS_DELAY: i64 = 365 * 24 * 3600 * 1_000_000_000;

@@ -1,5 +1,5 @@
-//! Endpoints on Swarm's networks. Swarm has assigned their addresses already. They only wait for a
-//! lease while hosts of release 0.4.0 remain, which accept no endpoint without one.
+//! Endpoints on Swarm's networks. Swarm has assigned their addresses already, so their leases follow in the
+//! background.
 
 use std::net::IpAddr;
 use std::time::Duration;

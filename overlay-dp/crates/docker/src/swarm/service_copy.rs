@@ -246,24 +246,6 @@ fn is_adding_network(theirs: &SwarmService) -> bool {
         })
 }
 
-/// The copy without the fields that release 0.4.0 can't read.
-pub fn for_older_hosts(mut service: Service) -> Service {
-    if let Some(swarm) = &mut service.swarm {
-        (swarm.id, swarm.former, swarm.former_network, swarm.aliases) = Default::default();
-    }
-    service
-}
-
-/// Whether a stored copy needs no change. A missing id or missing aliases are ignored: an upgrade would
-/// otherwise raise the cluster state's format, and so prevent a rollback.
-pub fn is_current(stored: &Service, wanted: &Service) -> bool {
-    let has_former = wanted
-        .swarm
-        .iter()
-        .any(|swarm| !swarm.former.is_empty() || swarm.former_network.is_some());
-    stored == wanted || !has_former && *stored == for_older_hosts(wanted.clone())
-}
-
 /// As many of a service's aliases in the cluster's networks as a copy can have.
 fn aliases(state: &ClusterState, theirs: &SwarmService) -> Vec<(Vni, String)> {
     let ours = theirs

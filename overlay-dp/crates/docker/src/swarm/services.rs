@@ -8,7 +8,6 @@ use anyhow::{Context as _, Result};
 use overlay_api::findings::Code;
 use overlay_cluster::Error;
 use overlay_core::cluster_state::Refusal;
-use overlay_core::format;
 use overlay_core::model::Service;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -149,7 +148,7 @@ impl Swarm {
         let stored = cluster.state(|state| state.service(name).cloned());
         match (stored.filter(|service| service.swarm.is_some()), wanted) {
             (None, None) => Ok(()),
-            (Some(stored), Some(wanted)) if service_copy::is_current(&stored, &wanted) => Ok(()),
+            (Some(stored), Some(wanted)) if stored == wanted => Ok(()),
             (Some(_), None) => match cluster.service_remove(name).await {
                 // Another manager has been faster.
                 Ok(()) | Err(Error::Refused(Refusal::NoService(_))) => Ok(()),
@@ -158,16 +157,7 @@ impl Swarm {
                 }
             },
             (_, Some(wanted)) => {
-                // Only the managers know for certain which releases the hosts run, so this tries first.
-                let mut result = cluster.swarm_service_set(wanted.clone()).await;
-                if let Err(error) = &result
-                    && (matches!(error, Error::Older { .. } | Error::Denied(_))
-                        || !cluster.hosts_older_than(format::needed(&wanted)).is_empty())
-                {
-                    result = cluster
-                        .swarm_service_set(service_copy::for_older_hosts(wanted))
-                        .await;
-                }
+                let result = cluster.swarm_service_set(wanted).await;
                 result.context("can't be copied to the cluster, so its new ports and labels have no effect, and its tasks may not start")
             }
         }

@@ -121,7 +121,7 @@ impl World {
             docker: Docker::default(),
             agent: Agent::default(),
         };
-        // Hosts of older releases keep services from being copied.
+        // Services are not copied on networks that lack the label for their ingress.
         world.start_agent(!seed.is_multiple_of(4));
         for _ in 0..40 {
             world.after(60_000, World::operate);

@@ -116,7 +116,7 @@ fn nodes_of_hosts(observed: &Observed) -> BTreeMap<HostId, String> {
             .into_iter()
             .filter(|(_, node)| listed.contains_key(node)),
     );
-    // Agents that are down, and those of release 0.5.0, don't report their node.
+    // Agents that are down don't report their node.
     let matched = BTreeSet::from_iter(all.values().cloned());
     for node in nodes.iter().filter(|node| !matched.contains(&node.id)) {
         let Some(host) = host_of(node, &hosts.all).filter(|host| !claims.contains_key(&host.id))

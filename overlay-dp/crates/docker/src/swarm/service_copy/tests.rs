@@ -188,17 +188,6 @@ fn store(
 }
 
 #[test]
-fn a_copy_is_rewritten_for_another_id_but_not_for_its_first() {
-    let (mut managers, mut theirs) = (managers(), web("front", "80:80", Value::Null));
-    let first = store(&mut managers, 10, &theirs, &[]);
-    let older = for_older_hosts(first.clone());
-    assert_eq!(overlay_core::format::needed(&older).release(), "0.4.0");
-    assert!(is_current(&older, &first));
-    theirs.id = "other".to_owned();
-    assert!(!is_current(&first, &store(&mut managers, 11, &theirs, &[])));
-}
-
-#[test]
 fn ports_never_cost_a_service_its_copy() {
     let (mut managers, mut other) = (managers(), web("front", "1:80", Value::Null));
     other.spec.name = "other".to_owned();

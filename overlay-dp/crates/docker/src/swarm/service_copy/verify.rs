@@ -50,7 +50,7 @@ pub fn differences(state: &ClusterState, theirs: &SwarmService, served: &[VipRow
     found
 }
 
-/// Releases up to 0.7.0 join the same ports to other ranges during an update.
+/// A service's ports one by one, so that a difference names the port and not its whole range.
 fn single_ports(service: Option<&Service>) -> BTreeSet<String> {
     let ranges = service.into_iter().flat_map(|service| &service.publish);
     let ports = ranges.flat_map(ServicePort::singles);
