@@ -168,7 +168,7 @@ async fn run_command(
         }
         SwarmCommand::Reset { node, force } => overlay_swarm::reset(socket, &node, force).await,
         SwarmCommand::Follow { setting } => {
-            overlay_swarm::follow(socket, setting.map(|setting| setting == "on")).await
+            overlay_swarm::follow(socket, instance, setting.map(|setting| setting == "on")).await
         }
         SwarmCommand::Migrate {
             networks,

@@ -20,6 +20,7 @@ mod keeper;
 mod migrate;
 mod node;
 mod probe;
+mod releases;
 mod reset;
 mod restart;
 mod risks;
@@ -46,6 +47,8 @@ use overlay_docker_api::{Client, Node};
 
 pub use dispatch::cancel;
 pub use dispatch::checks::cancel_checks;
+use dispatch::checks::job_name;
+use dispatch::nodes::Nodes;
 pub use docker_config::docker_socket;
 pub use install::{Installation, install};
 pub use migrate::{Migration, migrate};
@@ -72,9 +75,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Switches on or off whether the cluster's hosts follow Swarm's nodes. With `None`, only shows that.
 ///
 /// # Errors
-/// Fails if no agent takes the setting up.
-pub async fn follow(socket: &Path, wanted: Option<bool>) -> Result<String> {
+/// Fails if no agent takes the setting up, or if this node's is too old for that.
+pub async fn follow(socket: &Path, instance: &Instance, wanted: Option<bool>) -> Result<String> {
     let client = connect(socket).await?;
+    if wanted == Some(true) {
+        let nodes = Nodes::new(&client, instance, None, job_name(&client).await?).await?;
+        nodes.check_release().await?;
+    }
     let before = Settings::read(&client).await?.follow;
     let is_on = wanted.unwrap_or(before);
     Settings::change(&client, |settings| settings.follow = is_on).await?;

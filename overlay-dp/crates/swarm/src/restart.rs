@@ -69,6 +69,7 @@ async fn begin(nodes: &Nodes<'_>, service: SwarmService, consent: &Consent) -> R
     if Saved::of(services[0].spec()).is_some() {
         return Ok(());
     }
+    nodes.check_release().await?;
     let (is_lost, used) = (services[0].awaits_node_with_data(), services[0].nodes());
     let asked = all
         .iter()

@@ -190,10 +190,7 @@ fn describe(
                 findings.push(format!("Swarm does not list the driver {SWARM_DRIVER} there, which takes up to 20 seconds after an agent's first start"));
             }
             version = host.version;
-            // Earlier releases can only be asked by the job.
-            let reason = unreached
-                .filter(|_| version.as_deref() == Some(env!("CARGO_PKG_VERSION")))
-                .and_then(|host| host.unchecked.as_ref());
+            let reason = unreached.and_then(|host| host.unchecked.as_ref());
             findings.extend(reason.map(|reason| {
                 format!("its agent runs, but this manager's can't ask it ({reason})")
             }));

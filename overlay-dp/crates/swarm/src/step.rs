@@ -147,7 +147,7 @@ pub struct Report {
 pub struct Details {
     /// The address for the containers' traffic.
     pub address: Option<IpAddr>,
-    /// The release of the node's image. Those up to 0.6.0 don't report it.
+    /// The release of the node's image. It is missing if the image is too old to report it.
     #[serde(default)]
     pub version: Option<String>,
     /// The release of an agent that would be replaced.

@@ -3,17 +3,19 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use overlay_api::Instance;
 use overlay_api::client::agent_runs;
 use overlay_api::container::is_agents_container;
+use overlay_api::{AgentVersion, Instance};
+use overlay_docker::installation::NAME;
 use overlay_docker::replacement::window;
 use overlay_docker_api::{Client, Node};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Dispatcher;
+use crate::releases::check_agent;
 use crate::step::Step;
-use crate::work::{Findings, Work};
+use crate::work::{Findings, VERSION_PATH, Work};
 use crate::{START_TIMEOUT, image};
 
 /// A node's result. The findings are missing if Swarm can't fetch the log of a job that has succeeded.
@@ -38,7 +40,7 @@ impl<'a> Nodes<'a> {
     ) -> Result<Self> {
         let id = client.swarm().await?.node_id;
         let own = client.node(&id).await?;
-        // An installed image of an earlier release lacks these steps.
+        // The installed image may be of the previous release, and lack some of this command's steps.
         let image = given.or(image::of_this_command(client).await?);
         let mut dispatcher = Dispatcher::of_installation(client, image).await?;
         if let Some(dispatcher) = &mut dispatcher {
@@ -126,9 +128,23 @@ impl<'a> Nodes<'a> {
             .pop()
         {
             Some((_, Ok(_))) => Ok(()),
-            // The image may be of an earlier release, and the services must not stay down for that.
+            // The services must not stay down because a step's container has failed.
             _ => window::open(self.client).await,
         }
+    }
+
+    /// Fails if this node's agent is too old. One that doesn't respond is left to the caller's other checks.
+    pub async fn check_release(&self) -> Result<()> {
+        match self.get(VERSION_PATH).await {
+            Ok(AgentVersion { version }) => check_agent(&version, self.is_installed().await?),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Whether this node's agent is from `swarm install`.
+    async fn is_installed(&self) -> Result<bool> {
+        let found = self.client.container(NAME).await?;
+        Ok(found.is_some_and(|found| found.config.labels.contains_key(NAME)))
     }
 
     /// Reads from this node's agent.

@@ -15,7 +15,7 @@ use super::checks::{self, JOB_LABEL};
 use crate::step::{RESULT, Report, Request, Response, reply, run_container};
 use crate::{SOCKET, START_TIMEOUT, STEP, image, wait};
 
-/// How long an agent may take to accept an order. Those from packages or of release 0.5.0 never do.
+/// How long an agent may take to accept an order. Those from packages never do.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Serialize, Deserialize)]

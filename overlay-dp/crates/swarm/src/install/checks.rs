@@ -1,6 +1,6 @@
 //! The checks that concern several nodes, before anything changes.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_agent::UdpPorts;
 use overlay_api::requests::Release;
 use overlay_cluster::CONTROL_PORT;
@@ -8,33 +8,27 @@ use overlay_docker::installation::Underlay;
 
 use crate::dispatch::{Dispatcher, Reports};
 use crate::probe::Probe;
+use crate::releases::check_image;
 use crate::step::{Agent, Report, Step};
 use crate::{names, option_value, refuse};
 
-/// The releases whose steps report no version.
-const UNVERSIONED: &str = "0.6.0 or earlier";
-
-/// Checks that the image's name stands for the same release on all nodes. One of them may have missed a `docker load`.
+/// Checks that the image's name stands for the same, supported release on all nodes. One of them may have missed a
+/// `docker load`.
 pub fn check_one_release(reports: &Reports) -> Result<()> {
-    // A report without an address may lack its details altogether.
+    for (node, report) in reports {
+        check_image(&report.details).with_context(|| node.name.clone())?;
+    }
     let mut known = reports
         .iter()
-        .filter(|(_, report)| report.details.address.is_some());
+        .filter_map(|(node, report)| Some((node, report.details.version.as_ref()?)));
     let Some((first, expected)) = known.next() else {
         return Ok(());
     };
-    let release = |report: &Report| {
-        let version = report.details.version.as_deref();
-        version.unwrap_or(UNVERSIONED).to_owned()
-    };
-    let others = known.filter(|(_, report)| release(report) != release(expected));
-    refuse(&Vec::from_iter(others.map(|(node, report)| {
+    let others = known.filter(|(_, version)| *version != expected);
+    refuse(&Vec::from_iter(others.map(|(node, version)| {
         format!(
-            "the image is release {} on {}, but {} on {}: load the same one on all nodes",
-            release(report),
-            node.name,
-            release(expected),
-            first.name
+            "the image is release {version} on {}, but {expected} on {}: load the same one on all nodes",
+            node.name, first.name
         )
     })))
 }
@@ -42,9 +36,9 @@ pub fn check_one_release(reports: &Reports) -> Result<()> {
 /// Says so if the image is older than an agent that it would replace. This command's own release stands in for an unknown one.
 pub fn describe_downgrade(reports: &Reports) -> Option<String> {
     reports.iter().find_map(|(_, Report { agent, details })| {
-        let image = details.version.as_deref().unwrap_or(UNVERSIONED);
+        let image = details.version.as_deref()?;
         let current = details.agent_version.as_deref().unwrap_or(env!("CARGO_PKG_VERSION"));
-        let is_replaced = matches!(agent, Agent::Outdated | Agent::Stopped) && details.address.is_some();
+        let is_replaced = matches!(agent, Agent::Outdated | Agent::Stopped);
         (is_replaced && Release::parse(image) < Release::parse(current)).then(|| {
             format!("the image is release {image}, and so older than {current}: see \"Going back\" in upgrade.md")
         })
@@ -136,9 +130,10 @@ pub async fn check_ports(dispatcher: &Dispatcher<'_>, reports: &Reports<'_>) -> 
     let moves = |Report { agent, details }: &Report| {
         matches!(dispatcher.request.underlay, Underlay::Subnet(_))
             && *agent != Agent::Foreign
-            && details.host.as_ref().is_some_and(|host| Some(host.vtep) != details.address)
-            // Earlier releases can't listen beside an agent.
-            && details.version.is_some()
+            && details
+                .host
+                .as_ref()
+                .is_some_and(|host| Some(host.vtep) != details.address)
     };
     let new = reports
         .iter()
@@ -200,9 +195,10 @@ mod tests {
         for (agent, running, image, expected) in [
             (Agent::Outdated, Some("0.10.0"), Some("0.9.0"), true),
             (Agent::Outdated, Some("0.9.0"), Some("0.10.0"), false),
-            (Agent::Outdated, Some("0.7.0"), Some("0.7.0"), false),
-            (Agent::Outdated, None, None, true),
-            (Agent::Missing, None, None, false),
+            (Agent::Outdated, Some("0.8.0"), Some("0.8.0"), false),
+            (Agent::Outdated, None, Some("0.8.0"), true),
+            (Agent::Outdated, None, None, false),
+            (Agent::Missing, None, Some("0.8.0"), false),
         ] {
             let details = Details {
                 version: image.map(str::to_owned),
@@ -234,12 +230,12 @@ mod tests {
             )
         };
         for (version, address, is_accepted) in [
-            (Some("0.7.0"), "192.0.2.2", true),
-            (Some("0.7.1"), "192.0.2.2", false),
+            (Some("0.8.0"), "192.0.2.2", true),
+            (Some("0.8.1"), "192.0.2.2", false),
             (None, "192.0.2.2", false),
             (None, "", true),
         ] {
-            let reports = vec![report(Some("0.7.0"), "192.0.2.1"), report(version, address)];
+            let reports = vec![report(Some("0.8.0"), "192.0.2.1"), report(version, address)];
             assert_eq!(
                 check_one_release(&reports).is_ok(),
                 is_accepted,

@@ -6,6 +6,7 @@ use overlay_docker::installation::{Roster, Seal, Settings};
 use overlay_docker_api::{Client, Node};
 
 use crate::dispatch::{Dispatcher, Reports};
+use crate::releases::check_image;
 use crate::step::{Agent, Entry, Step};
 use crate::wait_for_agent;
 
@@ -25,6 +26,7 @@ pub async fn repair_own_node(
     let Some((own, report)) = dispatcher.run(Step::Check, own).await?.pop() else {
         return Ok(());
     };
+    check_image(&report.details)?;
     let (client, name) = (dispatcher.client, &own.name);
     match (report.agent, &settings.invitation) {
         (Agent::Stopped, _) => {

@@ -51,6 +51,7 @@ impl Local<'_> {
     /// See [`Step::Install`]. After a failure, the node has its previous agent, or none if it had none.
     pub(super) async fn install(&self, entry: &Entry) -> Result<()> {
         let mut state = self.observe().await?;
+        self.check_release(state).await?;
         let last = self.last_container();
         let has_previous = last.is_some() || self.client.container(NAME).await?.is_some();
         let mut attempt = Attempt {

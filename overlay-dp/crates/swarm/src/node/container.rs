@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use hyper::Method;
 use overlay_api::client::{agent_runs, agent_version, fetch};
-use overlay_api::{Instance, container};
+use overlay_api::{Instance, Unsupported, container};
 use overlay_docker::installation::NAME;
 use overlay_docker_api::{Client, Container, Kind, NewContainer};
 use serde_json::json;
@@ -77,9 +77,11 @@ fn label(wanted: &Installed) -> String {
 }
 
 /// Whether the agent's event loop responds. This route is the cheapest one that passes through the loop.
+/// An agent that is too old for it has at least told its version.
 pub async fn responds(instance: &Instance) -> bool {
     let request = fetch::<()>(instance, Method::GET, "/v1/attachments", None);
-    matches!(timeout(RESPONSE_TIMEOUT, request).await, Ok(Ok(_)))
+    let response = timeout(RESPONSE_TIMEOUT, request).await;
+    response.is_ok_and(|result| result.err().is_none_or(|error| error.is::<Unsupported>()))
 }
 
 /// The release of the running agent, if it responds.

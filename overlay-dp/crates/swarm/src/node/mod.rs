@@ -21,6 +21,7 @@ use serde_json::json;
 use tokio::process::Command;
 
 use crate::address::{Addresses, Choice};
+use crate::releases::check_agent;
 use crate::step::{
     Agent, Details, Entry, REQUEST_VARIABLE, Report, Request, Response, Step, reply,
 };
@@ -196,6 +197,16 @@ impl Local<'_> {
         })
     }
 
+    /// Fails if the running agent is too old to be replaced by this release, or to share a cluster with it.
+    async fn check_release(&self, state: State) -> Result<()> {
+        if state.responds
+            && let Some(version) = container::version(self.instance).await
+        {
+            check_agent(&version, !state.is_foreign)?;
+        }
+        Ok(())
+    }
+
     fn membership(&self) -> Option<Membership> {
         let stored = self.stored()?;
         let has_networks = stored
@@ -250,6 +261,7 @@ impl Local<'_> {
             }));
         }
         let state = self.observe().await?;
+        self.check_release(state).await?;
         if state.is_foreign {
             return Ok(());
         }

@@ -75,6 +75,7 @@ impl SelfTest {
         let image = access
             .image()
             .context("'swarm install' has not run, so add --image with an image of overlay-dp")?;
+        access.check_release().await?;
         let chosen = self.choose_nodes(client).await?;
         // The nodes may still have the subnets of an earlier run.
         let used = used_subnets(access).await?;

@@ -13,10 +13,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail};
 use hyper::Method;
-use overlay_api::Instance;
 use overlay_api::all_hosts::HostFindings;
-use overlay_api::client::{agent_runs, call, fetch};
+use overlay_api::client::{agent_runs, agent_version, call, fetch};
 use overlay_api::findings::check_host;
+use overlay_api::{AgentVersion, Instance};
 use overlay_core::model::ServicePort;
 use overlay_docker::installation::NAME;
 use overlay_docker::replacement::window;
@@ -37,6 +37,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long it may take for `verify`.
 pub const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The one route for [`Work::Request`] that also reaches an agent which is too old for this program.
+pub const VERSION_PATH: &str = "/v1/version";
 
 const SILENT: &str = "the agent does not respond";
 
@@ -99,7 +102,7 @@ pub struct Findings {
     pub data: BTreeMap<String, Option<SystemTime>>,
     /// The tasks' anonymous volumes that have files, each as the service's name and the path in the task.
     pub anonymous_volumes: BTreeSet<(String, String)>,
-    /// The same volumes, each as the service's name and its own. Releases up to 0.7.0 don't report them.
+    /// The same volumes, each as the service's name and its own.
     #[serde(default)]
     pub anonymous_volume_ids: BTreeSet<(String, String)>,
     /// The senders whose probes have not arrived.
@@ -155,6 +158,11 @@ impl Work {
             Work::Verify => {
                 let verified = timeout(VERIFY_TIMEOUT, verify(client, instance)).await;
                 findings.response = serde_json::to_value(verified.ok().context(SILENT)??)?;
+            }
+            Work::Request { path, .. } if path == VERSION_PATH => {
+                let version = timeout(READ_TIMEOUT, agent_version(instance)).await;
+                let version = version.ok().context(SILENT)??;
+                findings.response = serde_json::to_value(AgentVersion { version })?;
             }
             Work::Request { path, body } => {
                 let (method, limit) = match body {

@@ -19,9 +19,6 @@ use crate::migrate::network::{has_ipv6, is_encrypted, name_in_cluster};
 use crate::migrate::plan::{Move, Plan};
 use crate::migrate::service::Role as _;
 
-/// The first release whose agents know the driver's option for IPv6.
-const IPV6_RELEASE: [u32; 2] = [0, 7];
-
 impl Review {
     /// Fails if this node's agent doesn't respond.
     pub(super) async fn check_agents(&mut self, nodes: &Nodes<'_>, plan: &Plan<'_>) -> Result<()> {
@@ -85,19 +82,6 @@ impl Review {
             } else if host.state == "down" {
                 self.obstacles.push(format!(
                     "the agent on {name} is down, so no task could start there: start it"
-                ));
-            }
-            let is_older = |version: &str| {
-                version
-                    .split('.')
-                    .map_while(|part| part.parse::<u32>().ok())
-                    .lt(IPV6_RELEASE)
-            };
-            if host.version.as_deref().is_some_and(is_older)
-                && plan.moves.iter().any(|one| has_ipv6(&one.wanted))
-            {
-                self.obstacles.push(format!(
-                    "the agent on {name} is too old for --ipv6: upgrade it"
                 ));
             }
         }
