@@ -397,6 +397,10 @@ fn what_the_released_versions_stored_is_read() {
         ("7095364b/h2", false, "172.31.1.5:2377"),
         ("8dbaa35b/h1", true, "192.168.50.11:2377"),
         ("8dbaa35b/h2", false, "192.168.50.11:2377"),
+        ("daa51f7a/h1", true, "172.31.1.5:2377"),
+        ("daa51f7a/h2", false, "172.31.1.5:2377"),
+        ("32db2f02/h1", true, "172.31.1.5:2377"),
+        ("32db2f02/h2", false, "172.31.1.5:2377"),
     ] {
         let dir = std::path::Path::new(released).join(host).join("cluster");
         let stored = stored(&dir).unwrap().unwrap();

@@ -19,7 +19,7 @@ struct Sample {
     check: fn(&StateMachine, HostId),
 }
 
-const SAMPLES: [Sample; 6] = [
+const SAMPLES: [Sample; 8] = [
     Sample {
         commit: "bed39b3",
         manager: HostId(0x460a_2ab6_c9b4_4935),
@@ -49,6 +49,16 @@ const SAMPLES: [Sample; 6] = [
         commit: "8dbaa35b",
         manager: HostId(0x76f6_cacc_3af1_6e7c),
         check: check_0_6_0,
+    },
+    Sample {
+        commit: "daa51f7a",
+        manager: HostId(0x4aad_79f6_f20e_e557),
+        check: check_0_7_0_and_0_8_0,
+    },
+    Sample {
+        commit: "32db2f02",
+        manager: HostId(0x5932_6092_3d33_b009),
+        check: check_0_7_0_and_0_8_0,
     },
 ];
 
@@ -121,6 +131,24 @@ fn check_0_6_0(machine: &StateMachine, manager: HostId) {
     assert!(state.network_named("shop_default").unwrap().is_swarm());
     assert_eq!(
         state.service("shop_web").unwrap().publish[0].to_string(),
+        "8080:80/tcp"
+    );
+    let rule = &state.policy("out").unwrap().rule;
+    assert_eq!(rule.to.to_string(), "dns:outside.example");
+    assert_eq!(rule.ports.as_ref().unwrap().to_string(), "80,443");
+}
+
+/// They store the format of release 0.5.0 too.
+fn check_0_7_0_and_0_8_0(machine: &StateMachine, manager: HostId) {
+    let state = machine.state();
+    assert_eq!(state.host(manager).unwrap().name, "h1");
+    let [uber, secret, lan] =
+        ["uber-net", "secret", "lan"].map(|name| state.network_named(name).unwrap());
+    assert!(secret.encrypted && secret.ipv6.is_some() && state.denies(secret.vni));
+    assert_eq!(lan.labels["team"], "red");
+    assert_eq!(state.owner(uber.vni, 3), Some(manager));
+    assert_eq!(
+        state.service("web").unwrap().publish[0].to_string(),
         "8080:80/tcp"
     );
     let rule = &state.policy("out").unwrap().rule;
