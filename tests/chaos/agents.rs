@@ -16,10 +16,9 @@ impl Chaos<'_> {
     /// Posts the sentry, and replaces all agents with the current version, for at least `length`.
     pub fn replace_agents(&mut self, length: Duration) -> Result<()> {
         let end = Instant::now() + length;
-        // Release 0.3.0 doesn't stop all flows that are older than a policy, so these come later.
-        self.sentry
-            .insert(Sentry::start(self.lab)?)
-            .deny(0, Style::OneWay)?;
+        let sentry = self.sentry.insert(Sentry::start(self.lab)?);
+        sentry.deny(0, Style::OneWay)?;
+        sentry.allow("friend", "--ip 10.77.0.15", "container:friend")?;
         self.note("the sentry is posted");
         self.restart_without_peer(sentry::HOSTS)?;
         let mut others: Vec<usize> = (1..=HOSTS).collect();
@@ -31,8 +30,6 @@ impl Chaos<'_> {
         }
         self.cluster.wait_settled(HEALED)?;
         let sentry = self.sentry.as_mut().context("no sentry")?;
-        // That release saves no names, so its successor can't allow by name while the peer is down.
-        sentry.allow("friend", "--ip 10.77.0.15", "container:friend")?;
         sentry.deny(1, Style::Streams)?;
         self.note("running flows are denied");
         self.restart_without_peer(sentry::HOSTS)?;

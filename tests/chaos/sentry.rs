@@ -43,7 +43,7 @@ pub struct Sentry<'a> {
     /// The names of the deny policies.
     policies: Vec<String>,
     /// The denied flows, each with its style and its counts when it was denied.
-    denied: Vec<(usize, Style, Counts)>,
+    denied: Vec<(usize, Counts)>,
     /// The allowed flows.
     allowed: Vec<usize>,
     /// How many pairs of ports are in use.
@@ -179,21 +179,16 @@ impl<'a> Sentry<'a> {
             self.policies.push(policy);
         }
         self.flows.settle()?;
-        let counted = |index| (index, style, self.flows.counts(index));
+        let counted = |index| (index, self.flows.counts(index));
         self.denied.extend(flows.into_iter().map(counted));
         Ok(())
     }
 
     /// Checks that no denied packet has ever arrived.
     pub fn check_denied(&self) -> Result<()> {
-        let leak = |&(index, style, before): &(usize, Style, Counts)| {
+        let leak = |&(index, before): &(usize, Counts)| {
             let now = self.flows.counts(index);
-            let has_leaked = match style {
-                // These are denied under release 0.3.0, which may let the RST of the last attempt
-                // pass as a reply.
-                Style::OneWay => (now.datagrams, now.syns) != (before.datagrams, before.syns),
-                _ => now.arrived() != before.arrived(),
-            };
+            let has_leaked = now.arrived() != before.arrived();
             let flow = || self.flows.describe(index);
             has_leaked.then(|| format!("{}: from {before:?} to {now:?}", flow()))
         };

@@ -12,21 +12,19 @@ use overlay_lab::{
 };
 
 use super::offered::{offered, recorded};
-use super::{BIN, NOTICED, installed_version};
+use super::{BIN, NOTICED};
 
 /// Managers and workers in turn: host 1 made the cluster.
 const ORDER: [usize; 5] = [4, 2, 1, 5, 3];
-/// The release that knows no labels.
-const FIRST: &str = Format::FIRST.release();
 const LABELLED: &str = "network create shop --label team=red";
-/// What needs release 0.3.0 on all hosts.
+/// Commands whose records need format 8.
 const SINCE_FORMAT_8: [&str; 3] = [
     "policy add smtp --network uber-net --egress --from service:web --proto tcp --port 25 \
      --action deny",
     "service create ftp --network uber-net --publish 21000-21099:21000-21099",
     "service update web --publish-add 8443:443",
 ];
-/// What needs release 0.4.0 on all hosts.
+/// Commands whose records need format 9.
 const SINCE_FORMAT_9: [&str; 4] = [
     "policy add try --network trial --proto icmp --audit",
     "policy add pay --network trial --egress --to dns:example.com",
@@ -72,8 +70,6 @@ fn hosts_of_both_versions_are_one_cluster() {
         lab.verify_clean(NOTICED)?;
         let shown = first.overlay("--version")?;
         let version = shown.split_whitespace().nth(1).context("no version")?;
-        let has_format_8 = installed_version(first)? >= (0, 3, 0);
-        let has_format_9 = installed_version(first)? >= (0, 4, 0);
         let mut before = offered(first)?;
         // This is the record to put into tests/released.
         let record = format!("{}/interface-{version}.txt", env!("CARGO_TARGET_TMPDIR"));
@@ -89,43 +85,12 @@ fn hosts_of_both_versions_are_one_cluster() {
             versions_are_shown(lab.host(number), old, version)?;
             let is_upgraded_manager = number <= 3 && version != env!("CARGO_PKG_VERSION");
             ensure!(backup_before_upgrade(lab.host(number)).exists() == is_upgraded_manager);
-            if let (FIRST, Some(old)) = (version, old.first()) {
-                let words = ["upgrade", &format!("host{old}")];
-                lab.host(number).overlay_fails(LABELLED, &words)?;
-            }
-            if has_format_9 && done == 1 {
-                for line in SINCE_FORMAT_9 {
-                    lab.host(number).overlay(line)?;
-                }
-                has_features_of_format_9(first)?;
-            }
-            if let Some(old) = old.first().filter(|_| !has_format_9) {
-                for line in SINCE_FORMAT_9 {
-                    lab.host(number)
-                        .overlay_fails(line, &["0.4.0", "first upgrade", &format!("host{old}")])?;
-                }
-            }
-            if has_format_8 && done == 1 {
-                for line in SINCE_FORMAT_8 {
+            if done == 1 {
+                for line in SINCE_FORMAT_9.into_iter().chain(SINCE_FORMAT_8) {
                     lab.host(number).overlay(line)?;
                 }
                 has_features_of_format_8(first)?;
-            }
-            if let Some(old) = old.first().filter(|_| !has_format_8) {
-                let words = ["0.3.0", "first upgrade", &format!("host{old}")];
-                for line in SINCE_FORMAT_8 {
-                    lab.host(number).overlay_fails(line, &words)?;
-                }
-                // The first upgraded manager.
-                if number == 2 {
-                    for line in [
-                        "cluster nat-traversal on",
-                        "token create",
-                        "cluster rotate-ca",
-                    ] {
-                        lab.host(number).overlay_fails(line, &["upgrade"])?;
-                    }
-                }
+                has_features_of_format_9(first)?;
             }
         }
         let mut gone = BTreeSet::new();
@@ -136,9 +101,7 @@ fn hosts_of_both_versions_are_one_cluster() {
         })
         .with_context(|| format!("{gone:#?}"))?;
         // A manager is rolled back, and upgraded again.
-        if version != FIRST {
-            first.overlay(LABELLED)?;
-        }
+        first.overlay(LABELLED)?;
         for (number, bin) in [(2, released.as_str()), (2, BIN)] {
             let backup = backup_before_upgrade(lab.host(number));
             if bin == BIN {
@@ -148,20 +111,9 @@ fn hosts_of_both_versions_are_one_cluster() {
             ensure!(backup.exists(), "the second upgrade has made no backup");
             both_are_used(lab, &spare, number, 1)?;
             lab.verify_clean(NOTICED)?;
-            if version != FIRST {
-                has_labels(lab.host(number))?;
-            }
-            if has_format_8 {
-                has_features_of_format_8(lab.host(number))?;
-            }
-            if has_format_9 {
-                has_features_of_format_9(lab.host(number))?;
-            }
-        }
-        if version == FIRST {
-            versions_are_shown(lab.host(2), &[], version)?;
-            lab.host(2).overlay(LABELLED)?;
-            no_way_back(&mut cluster, Path::new(&released))?;
+            has_labels(lab.host(number))?;
+            has_features_of_format_8(lab.host(number))?;
+            has_features_of_format_9(lab.host(number))?;
         }
         let report = load.finish()?;
         ensure!(
@@ -233,20 +185,6 @@ fn has_features_of_format_9(host: &Host) -> Result<()> {
             && has_row("policy default", ["trial", "audit"])
             && has_row("policy default", ["closed", "deny"])
     })
-}
-
-/// What the release can't know is on disk: it says so, and leaves all as it is.
-fn no_way_back(cluster: &mut Cluster, released: &Path) -> Result<()> {
-    for number in [2, 4] {
-        let Err(refused) = replace(cluster, number, released) else {
-            anyhow::bail!("host{number} runs the release");
-        };
-        let line = format!("{refused:#}");
-        ensure!(line.contains("has format 7"), "{line}");
-        replace(cluster, number, Path::new(BIN))?;
-        has_labels(cluster.host(number))?;
-    }
-    Ok(())
 }
 
 fn replace(cluster: &mut Cluster, number: usize, bin: &Path) -> Result<()> {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use overlay_lab::{
     Cluster, Container, LabSpec, Nat, Teller, Told, all_reach_each_other, join_args, released,
     test, wait_until,
@@ -26,12 +26,7 @@ fn connections_through_nat_survive() {
         lab.host(3).ns.run("ip link del eth0")?;
         site.plug(&lab.host(3).ns, "eth0", 6)?;
         let (mut cluster, manager) = (Cluster::start_on(lab, 1, 1, "--on-exit keep")?, lab.host(1));
-        let enabled = manager.overlay_any("cluster nat-traversal on")?;
-        if !enabled.status.success() {
-            // Releases before 0.3.0 have no NAT traversal.
-            ensure!(enabled.stderr.contains("unrecognized subcommand"));
-            return lab.verify_clean(SOON);
-        }
+        manager.overlay("cluster nat-traversal on")?;
         cluster.join_all(2..=3, &join_args(manager, false)?)?;
         manager.overlay("network create uber-net")?;
         let add = |n: usize| Container::add(lab, n, lab.c(n), &format!("c{n}"));

@@ -8,10 +8,10 @@ use overlay_lab::{
     wait_until,
 };
 
-use super::{BIN, NOTICED, installed_version};
+use super::{BIN, NOTICED};
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
-/// What the backups of all releases have.
+/// What most backups have.
 const NETWORKS: &str = "lan secret uber-net";
 const SERVICES: &str = "db web";
 
@@ -58,6 +58,16 @@ fn a_backup_of_0_5_0_restores() {
 #[test]
 fn a_backup_of_0_6_0_restores() {
     restores("8dbaa35b", "lan shop_default", "shop_db shop_web", "out");
+}
+
+#[test]
+fn a_backup_of_0_7_0_restores() {
+    restores("daa51f7a", NETWORKS, "web", "out");
+}
+
+#[test]
+fn a_backup_of_0_8_0_restores() {
+    restores("32db2f02", NETWORKS, "web", "out");
 }
 
 fn numbered_policies() -> String {
@@ -114,14 +124,17 @@ fn a_released_worker_is_ahead_of_its_manager() {
         cluster.power_off(1)?;
         snapshot.roll_back()?;
         cluster.power_on(1)?;
-        let (report, created) = match installed_version(worker)? >= (0, 3, 0) {
-            true => recover_signed(manager, worker)?,
-            false => recover_unsigned(&mut cluster, manager, worker)?,
-        };
+        wait_until("the manager reports the worker", NOTICED, || {
+            is_reported(manager, "cluster recover --force")
+        })?;
+        worker.overlay_fails("network create refused", &["cluster recover"])?;
+        ensure!(names(worker, "network")? == ["later"]);
+        let report = manager.overlay("cluster recover --force")?;
+        worker.overlay("network create other")?;
         ensure!(report.contains("network later"), "{report}");
         wait_until("both have all networks", NOTICED, || {
             let has_all =
-                |host| names(host, "network").is_ok_and(|names| names.len() == created + 1);
+                |host| names(host, "network").is_ok_and(|names| names == ["later", "other"]);
             has_all(manager) && has_all(worker)
         })?;
         let new = Container::attach(manager, lab.c(1), "new", "--network later")?;
@@ -131,70 +144,11 @@ fn a_released_worker_is_ahead_of_its_manager() {
     });
 }
 
-/// The release hands over its signed state, so a recovery merges it without an upgrade. Returns the
-/// recovery's report, and how many further networks have been created.
-fn recover_signed(manager: &Host, worker: &Host) -> Result<(String, usize)> {
-    wait_until("the manager reports the worker", NOTICED, || {
-        is_reported(manager, "cluster recover --force")
-    })?;
-    worker.overlay_fails("network create refused", &["cluster recover"])?;
-    ensure!(names(worker, "network")? == ["later"]);
-    let report = manager.overlay("cluster recover --force")?;
-    worker.overlay("network create other")?;
-    Ok((report, 1))
-}
-
-/// Releases up to 0.2.0 don't know which state an update was made for, so the manager must send
-/// none, not even when its own version has caught up. Returns the same as [`recover_signed`].
-fn recover_unsigned(
-    cluster: &mut Cluster,
-    manager: &Host,
-    worker: &Host,
-) -> Result<(String, usize)> {
-    wait_until("the manager reports the worker", NOTICED, || {
-        is_reported(manager, "upgrade that host")
-    })?;
-    // One worker's unsigned claim doesn't block the cluster.
-    let (ahead, mut created) = (version(worker)?, 0);
-    while version(manager)? <= ahead {
-        created += 1;
-        ensure!(created < 50, "the manager's version doesn't catch up");
-        manager.overlay(&format!("network create other{created}"))?;
-    }
-    // Neither the response to a request nor a new session brings it changes.
-    worker.overlay_fails("network create refused", &["overlay-dp cluster recover"])?;
-    cluster.restart_with(2, "")?;
-    wait_until("the hosts see each other", NOTICED, || {
-        let states = cluster.states(2);
-        states.is_ok_and(|states| states.values().all(|state| state == "alive"))
-    })?;
-    ensure!(is_reported(manager, "upgrade that host"));
-    ensure!(names(worker, "network")? == ["later"] && version(worker)? == ahead);
-
-    worker.install(Path::new(BIN));
-    cluster.restart_with(2, "")?;
-    wait_until("the manager names the remedy", NOTICED, || {
-        is_reported(manager, "--trust")
-    })?;
-    let preview = manager.overlay("cluster recover")?;
-    ensure!(preview.contains("it is discarded, unless"), "{preview}");
-    let report = manager.overlay("cluster recover --force --trust host2")?;
-    Ok((report, created))
-}
-
 /// Whether `verify` on the manager reports host2, with these words in the remedy.
 fn is_reported(manager: &Host, remedy: &str) -> bool {
     let found = manager.differences().unwrap_or_default();
     let is_it = |line: &String| line.starts_with("cluster: host host2") && line.contains(remedy);
     found.iter().any(is_it)
-}
-
-/// The epoch and index of a host's cluster state.
-fn version(host: &Host) -> Result<(u64, u64)> {
-    let status = host.overlay_json("cluster status")?;
-    let parts = status["version"].as_str().and_then(|it| it.split_once('.'));
-    let (epoch, index) = parts.with_context(|| status.to_string())?;
-    Ok((epoch.parse()?, index.parse()?))
 }
 
 /// The names that `overlay-dp <kind> ls` shows, sorted.

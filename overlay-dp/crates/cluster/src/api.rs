@@ -209,7 +209,8 @@ pub struct Member {
     /// Round-trip time of the connection to it, if there is one.
     pub rtt: Option<Duration>,
     /// Version of overlay-dp that runs there, as last heard. `None` if the host hasn't been heard
-    /// from since this one started.
+    /// from since this one started. For a host that is refused as too old, `<` and the release that it
+    /// needs.
     pub version: Option<String>,
     /// The latest format that it knows, as last heard.
     pub format: Option<Format>,

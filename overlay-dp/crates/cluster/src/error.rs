@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use overlay_core::cluster_state::Refusal;
 use overlay_core::model::{HostId, ModelError, Vni};
 
+use crate::transport::outdated;
+
 /// Why a call failed. Nothing has changed, unless the error says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -56,6 +58,9 @@ pub enum Error {
         "{0} is a worker: join at a manager's address, which 'overlay-dp host ls' on any host of the cluster shows"
     )]
     JoinAtWorker(SocketAddr),
+    /// The manager to join runs a release that is too old. The secret was not sent.
+    #[error("{}", outdated::describe(format_args!("the manager at {}", .0.ip())))]
+    JoinAtOutdated(SocketAddr),
     /// The only address to join is this host's own.
     #[error(
         "--join names only this host, which is no member of that cluster: add another manager's address, or restore a backup, or omit --join and --token to create a new cluster"

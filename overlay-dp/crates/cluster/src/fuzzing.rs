@@ -16,7 +16,7 @@ use crate::transport::wire::{Request, RequestEnvelope, Response};
 /// Parses a control port message as a request, as an answer, as the answer to a survey, and as the
 /// hosts' releases. Certificate requests are also certified, as a manager would.
 pub fn message(bytes: &[u8]) {
-    for format in Format::all() {
+    for format in Format::all().filter(|format| format.is_spoken()) {
         let _ = decode::<Response>(format, bytes);
         let _ = decode::<(Witness, Option<ClusterState>)>(format, bytes);
         let _ = decode::<Vec<HostRelease>>(format, bytes);

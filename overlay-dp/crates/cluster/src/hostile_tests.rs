@@ -18,6 +18,7 @@ use crate::transport::{self, MAX_FROM_MANAGER, MAX_MESSAGE};
 use crate::{Cluster, Config, Event, Start};
 
 mod harmless;
+mod old_releases;
 
 /// A connection that is closed on purpose ends sooner than one that times out: that takes 8 s from
 /// the last keep-alive, which is up to 2 s old.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::SignedUpdate;
+use overlay_core::format::Format;
 use overlay_core::model::{Host, HostId};
 use overlay_gossip::Swim;
 use overlay_gossip::swim::{Id, Liveness, Output};
@@ -21,9 +22,11 @@ use crate::refusals::Refusals;
 use crate::state::replica::Replica;
 use crate::transport::paths::PathLayer;
 use links::Links;
+use outdated::OutdatedHosts;
 use releases::Releases;
 
 pub mod links;
+mod outdated;
 pub mod releases;
 pub mod subscription;
 
@@ -44,6 +47,7 @@ pub struct Members {
     timer: Notify,
     /// The release that each host runs.
     pub releases: Releases,
+    outdated: OutdatedHosts,
     /// Identifies this start of the host, and the previous one.
     pub incarnations: Incarnations,
     /// Signals that another host has sent something.
@@ -72,6 +76,7 @@ impl Members {
             )),
             timer: Notify::new(),
             releases: Releases::default(),
+            outdated: OutdatedHosts::default(),
             incarnations,
             received: watch::Sender::new(()),
         })
@@ -125,21 +130,26 @@ impl Members {
             (view.state().clone(), view.neighbours())
         };
         let states = self.states();
+        let outdated = self.outdated.running(Instant::now());
         let member = |host: Host| {
             let neighbour = neighbours.contains(&host.id);
+            let outdated = outdated.get(&host.id).copied();
             // This host doesn't ask hosts that it doesn't depend on whether they are alive.
-            let default_state = match neighbour {
+            let default_state = match neighbour || outdated.is_some() {
                 true => MemberState::Down,
                 false => MemberState::Alive,
             };
             let rtt = self.links.get(host.id).map(|link| link.rtt());
             let version = match host.id == me {
                 true => Some(env!("CARGO_PKG_VERSION").to_owned()),
+                false if outdated.is_some() => {
+                    Some(format!("<{}", Format::OLDEST_SPOKEN.release()))
+                }
                 false => self.releases.of(host.id),
             };
             Member {
                 me: host.id == me,
-                format: self.releases.format_of(host.id),
+                format: outdated.or(self.releases.format_of(host.id)),
                 state: states.get(&host.id).copied().unwrap_or(default_state),
                 neighbour,
                 advertised: host.vtep,
@@ -209,6 +219,7 @@ impl Members {
         let left = self.replica.take_removed();
         for host in left {
             self.swim(|swim, _| swim.forget(host));
+            self.forget_outdated(host);
             self.paths.remove_soon(host);
             self.links.disconnect(host);
         }

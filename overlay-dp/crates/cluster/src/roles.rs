@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_core::cluster_state::StateMachine;
-use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use overlay_raft::Raft;
 use tokio::time::sleep;
@@ -244,7 +243,7 @@ impl Roles {
         let have = self.replica.state_id();
         self.history
             .record_claim(Sender::local(self.me, self.own.gossip_addr()), have);
-        let update = raft.read(|state| state.update_for(have, Format::LATEST));
+        let update = raft.read(|state| state.signed_update_for(have));
         update.is_none_or(|update| self.members.apply_update(update))
             || self.replica.state_id() == have
     }

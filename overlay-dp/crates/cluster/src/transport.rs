@@ -1,6 +1,7 @@
 //! QUIC endpoints and connections, and the sockets of paths. Nothing here knows the cluster state.
 
 pub mod framing;
+pub mod outdated;
 pub mod paths;
 pub mod request;
 pub mod resolve;
@@ -17,9 +18,8 @@ use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{
-    AckFrequencyConfig, ClientConfig, Connecting, Connection, ConnectionError, Endpoint,
-    EndpointConfig, IdleTimeout, Incoming, ServerConfig, TransportConfig, TransportErrorCode,
-    VarInt,
+    AckFrequencyConfig, ClientConfig, Connection, ConnectionError, Endpoint, EndpointConfig,
+    IdleTimeout, Incoming, ServerConfig, TransportConfig, TransportErrorCode, VarInt,
 };
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -58,6 +58,8 @@ pub enum CloseReason {
     NotAMember = 1,
     /// The connection is no longer needed.
     Done = 2,
+    /// The other host's release is too old.
+    Outdated = 3,
 }
 
 impl CloseReason {
@@ -74,6 +76,7 @@ impl CloseReason {
             CloseReason::Shutdown => b"shutting down",
             CloseReason::NotAMember => b"not a member of this cluster",
             CloseReason::Done => b"done",
+            CloseReason::Outdated => b"outdated",
         }
     }
 }
@@ -88,15 +91,18 @@ pub fn bind(addr: SocketAddr, flag: &'static str) -> Result<Endpoint, Error> {
     bound.map_err(|source| Error::Bind { addr, flag, source })
 }
 
-/// Starts a handshake with the host that has `name` in its certificate.
+/// Starts a handshake with the host that has `name` in its certificate. The handshake fails if that
+/// host is outdated.
 pub fn connect(
     endpoint: &Endpoint,
     config: ClientConfig,
     addr: SocketAddr,
     name: &str,
-) -> Result<Connecting, StreamError> {
+) -> Result<impl Future<Output = Result<Connection, StreamError>> + use<>, StreamError> {
     let connecting = endpoint.connect_with(config, addr, name);
-    connecting.map_err(|_| StreamError::Protocol("its address can't be reached from here"))
+    let connecting =
+        connecting.map_err(|_| StreamError::Protocol("its address can't be reached from here"))?;
+    Ok(async move { Ok(outdated::check(connecting.await?)?) })
 }
 
 /// Closes a socket and all its connections.

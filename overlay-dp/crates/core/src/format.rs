@@ -27,7 +27,8 @@
 //! ```
 //!
 //! Stored records use the oldest format that loses nothing but hints. So an older version can read
-//! them as long as no newer feature is used. Hosts use the latest format that both know.
+//! them as long as no newer feature is used. Hosts use the latest format that both know, which must
+//! be [`Format::OLDEST_SPOKEN`] or later.
 
 use std::cell::Cell;
 use std::fmt;
@@ -42,18 +43,15 @@ pub struct Format(u16);
 impl Format {
     /// The format of release 0.1.0.
     pub const FIRST: Format = Format(6);
-    /// The first format in which managers sign the cluster state.
-    pub const SIGNED: Format = Format(8);
     /// The first format in which the leader refuses changes that would cost the quorum.
     pub const GUARDED: Format = Format(9);
     /// The first format whose hosts enforce the policies in containers' labels.
     pub const LABELS: Format = Format(9);
-    /// The first format in which managers share which releases the hosts run.
-    pub const SHARED_RELEASES: Format = Format(10);
-    /// The first format whose hosts don't route Swarm's subnets, so that VTEPs may be in them.
-    pub const SWARM_OVERLAP: Format = Format(10);
     /// The first in which the endpoints of Swarm need no lease.
     pub const UNLEASED: Format = Format(10);
+    /// The oldest format between hosts, which is that of the previous release. Hosts that only know
+    /// earlier ones are refused. Stored records may have any format.
+    pub const OLDEST_SPOKEN: Format = Format(11);
     /// The latest format.
     pub const LATEST: Format = Format(11);
 
@@ -68,6 +66,11 @@ impl Format {
     /// All known formats, latest first.
     pub fn all() -> impl Iterator<Item = Format> {
         (Format::FIRST.0..=Format::LATEST.0).rev().map(Format)
+    }
+
+    /// Whether hosts may talk to each other in this format.
+    pub fn is_spoken(self) -> bool {
+        self >= Format::OLDEST_SPOKEN
     }
 
     /// The number in files and in protocol names.

@@ -121,7 +121,7 @@ pub fn streams(input: &[u8]) {
         }
         if let Some(stream) = &mut leader {
             for _ in 0..8 {
-                let since = |have| managers.update_for(have, Format::LATEST);
+                let since = |have| managers.signed_update_for(have);
                 let _ = stream.poll(Id::new(ME, 7), &mine, true, since, now);
             }
         }
@@ -176,7 +176,7 @@ pub fn stream_seeds() -> Vec<Vec<u8>> {
             leader.receive(&frame).expect("a good frame");
         }
         let at = now + Duration::from_secs(5) * round;
-        let since = |have| managers.update_for(have, Format::LATEST);
+        let since = |have| managers.signed_update_for(have);
         while let Some(frame) = leader.poll(Id::new(PEER, 8), &its, true, since, at) {
             to_follower.push(frame.clone());
             follower

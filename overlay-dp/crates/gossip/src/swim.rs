@@ -4,8 +4,8 @@
 //! The members are the hosts that this one is connected with, so the list differs from host to host.
 //! A member is identified by its host and its life, a number that rises at each start and rejoin.
 //!
-//! Releases 0.1.0 and 0.2.0 use the foca crate, and this module keeps its wire format. It doesn't
-//! use foca, which can't be configured for these departures from the paper:
+//! This module has the wire format of the foca crate. It doesn't use foca, which
+//! can't be configured for these departures from the paper:
 //!
 //! - Only a host's own packets, on its authenticated connection, change what is believed about it.
 //!   What others gossip is a reason to probe it, so no host can have another one declared down.

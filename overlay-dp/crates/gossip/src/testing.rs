@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use overlay_core::cluster_state::{
     Command, LeaseRequest, NetworkSpec, OffsetRange, Reply, Secrets, StateMachine,
 };
-use overlay_core::format::Format;
 use overlay_core::model::{Endpoint, Host, HostId, Network, Vni};
 
 use crate::wire::Position;
@@ -73,9 +72,7 @@ impl World {
     }
 
     pub fn hear(&mut self) {
-        let news = self
-            .managers
-            .update_for(self.view.state_id(), Format::LATEST);
+        let news = self.managers.signed_update_for(self.view.state_id());
         self.view.take_state(news, self.now).unwrap();
         assert_eq!(**self.view.state(), *self.managers.state());
     }

@@ -1,4 +1,4 @@
-//! The numbers that formats of records have in this crate's files and messages.
+//! The numbers that formats of records have in this crate's files.
 
 use overlay_core::format::Format;
 

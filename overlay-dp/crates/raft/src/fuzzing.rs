@@ -32,7 +32,8 @@ pub fn messages() -> Vec<Vec<u8>> {
     };
     let requests = [Request::Hello, Request::ReadIndex].into_iter();
     let requests = requests.flat_map(|request| {
-        Format::all().map(move |format| wire::encode_request(format, &envelope, &request, &[]))
+        let formats = Format::all().filter(|format| format.is_spoken());
+        formats.map(move |format| wire::encode_request(format, &envelope, &request, &[]))
     });
     let mut messages: Vec<_> = requests.flatten().collect();
     messages.push(backup());

@@ -9,7 +9,6 @@ use overlay_core::format::{EncodeError, Format, decode as decode_record, encode_
 use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::format;
 use crate::types::{Entry, LogId, Membership, SnapshotMeta, StoreId, Types, Vote};
 
 /// Maximum size of a message, in bytes. A transport may refuse longer ones.
@@ -116,7 +115,7 @@ pub(crate) fn encode_request(
 /// Encodes a response, in the format of `request`.
 pub(crate) fn encode_response(request: &[u8], response: &Response) -> Vec<u8> {
     let format = request.first().and_then(|byte| known(*byte));
-    let format = format.unwrap_or(Format::FIRST);
+    let format = format.unwrap_or(Format::OLDEST_SPOKEN);
     // This crate's plain data can always be encoded. If not, the other side refuses the lone head
     // as malformed.
     encode_behind(head(format), format, response).unwrap_or_else(|_| head(format))
@@ -124,11 +123,11 @@ pub(crate) fn encode_response(request: &[u8], response: &Response) -> Vec<u8> {
 
 fn head(format: Format) -> Vec<u8> {
     // There is only one byte for the number, which is enough for some 250 formats.
-    vec![u8::try_from(format::number(format)).unwrap_or_default()]
+    vec![u8::try_from(format.number()).unwrap_or_default()]
 }
 
 fn known(head: u8) -> Option<Format> {
-    format::known(head.into())
+    Format::known(head.into()).filter(|format| format.is_spoken())
 }
 
 /// Decodes and checks a request. `from` is the sender by its certificate. Also returns the bytes

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::format::Format;
 use overlay_core::model::{Endpoint, HostId, NetworkId, Vni};
 use overlay_core::multicast::Group;
 use overlay_gossip::swim::Id;
@@ -60,7 +59,6 @@ pub struct Node {
     pub joined: BTreeMap<Vni, Nanos>,
     networks: BTreeSet<Vni>,
     remembers: bool,
-    format: Format,
     /// See [`Spec::followers`].
     pub follows: bool,
     /// Peers with a connection.
@@ -112,7 +110,6 @@ impl Node {
             joined: BTreeMap::new(),
             networks: BTreeSet::new(),
             remembers: spec.views,
-            format: spec.format,
             follows: true,
             linked: BTreeSet::new(),
             waiting: BTreeSet::new(),
@@ -223,7 +220,7 @@ impl Node {
             service: None,
             router: false,
             unready: false,
-            network_id: (self.format >= Format::SIGNED).then(|| network.id()),
+            network_id: Some(network.id()),
             swarm_vip: None,
             assigned: None,
             task_spec: None,

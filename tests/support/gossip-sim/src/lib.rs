@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use overlay_core::cluster_state::{Command, Secrets, StateMachine, Version};
-use overlay_core::format::{Format, Only};
+use overlay_core::format::Only;
 use overlay_core::model::{Host, HostId};
 use overlay_gossip::swim::Output;
 use rand::rngs::StdRng;
@@ -83,8 +83,6 @@ pub struct Spec {
     /// Only so many hosts, the first, keep the endpoints of the others. All of them on each of
     /// thousands of hosts don't fit in one machine.
     pub followers: usize,
-    /// Of all connections.
-    pub format: Format,
 }
 
 impl Spec {
@@ -99,7 +97,6 @@ impl Spec {
             skew: true,
             views: true,
             followers: hosts,
-            format: Format::LATEST,
         }
     }
 

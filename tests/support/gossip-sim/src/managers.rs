@@ -7,7 +7,6 @@ use ipnetwork::IpNetwork;
 use overlay_core::cluster_state::{
     ClusterState, Command, LeaseRequest, NetworkSpec, OffsetRange, Refusal, Reply,
 };
-use overlay_core::format::Format;
 use overlay_core::model::{Network, Vni};
 
 use super::{COMMIT, Event, State, World, nanos};
@@ -119,9 +118,7 @@ impl World {
     /// Gives host `n` the managers' update for its state.
     pub(super) fn update(&mut self, n: usize) {
         let node = &mut self.nodes[n];
-        let news = self
-            .managers
-            .update_for(node.known.state_id(), self.spec.format);
+        let news = self.managers.signed_update_for(node.known.state_id());
         node.known.take_state(news, node.local(self.now)).unwrap();
         self.told(n);
     }
@@ -129,7 +126,7 @@ impl World {
     /// Gives a host that has the managers' state their signature, as if they had sent both.
     pub(super) fn sign(&mut self, n: usize) {
         let (view, id) = (&mut self.nodes[n].known, self.managers.id());
-        if self.spec.format >= Format::SIGNED && view.state().version() == id.version {
+        if view.state().version() == id.version {
             view.resume(id.signature, &[]);
         }
     }

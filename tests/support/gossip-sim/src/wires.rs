@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use overlay_core::cluster_state::StateUpdate;
+use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use overlay_gossip::{Follower, Leader};
 use rand::RngExt;
@@ -311,7 +312,7 @@ impl World {
         let mut out = Vec::new();
         let follower = end
             .follower
-            .get_or_insert_with(|| Follower::new(peer_id, self.spec.format));
+            .get_or_insert_with(|| Follower::new(peer_id, Format::LATEST));
         while let Some(frame) = follower.poll(me, &node.known) {
             out.push((2 * side, frame));
         }
@@ -321,7 +322,7 @@ impl World {
             // A manager only passes on what it has heard itself.
             let heard = node.known.state().version() == managers.state().version();
             let since = |have| match heard {
-                true => managers.update_for(have, self.spec.format),
+                true => managers.signed_update_for(have),
                 false => StateUpdate::Nothing.into(),
             };
             while let Some(frame) = leader.poll(me, &node.known, leads, since, now) {
@@ -425,7 +426,7 @@ impl World {
         } else {
             let leader = end
                 .leader
-                .get_or_insert_with(|| Leader::new(id, self.spec.format));
+                .get_or_insert_with(|| Leader::new(id, Format::LATEST));
             let received = leader.receive(&frame);
             claim = leader.take_claim();
             received

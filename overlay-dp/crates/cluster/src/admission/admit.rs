@@ -87,9 +87,6 @@ impl Admission {
         if needed > known {
             return Err(denied(too_old(needed)));
         }
-        if known < Format::SWARM_OVERLAP && read(raft, |state| state.state().has_swarm_overlap())? {
-            return Err(denied(too_old(Format::SWARM_OVERLAP)));
-        }
         let id = read(raft, |state| id_of(state.secrets(), secret, csr))?;
         let info = info.placed(id);
         // Certify first, so that a bad request doesn't leave a host without a certificate in the
@@ -112,7 +109,7 @@ impl Admission {
                 raft.submit(None, add, Some(record)).await?;
             }
         }
-        let news = read(raft, |state| state.update_for(StateId::default(), known))?;
+        let news = read(raft, |state| state.signed_update_for(StateId::default()))?;
         Ok(Response::Joined { id, cert, news })
     }
 
@@ -163,8 +160,8 @@ impl Admission {
         Ok(Response::Renewed { cert })
     }
 
-    /// Adds a host. Managers of release 0.1.0 refuse more than [`MAX_FIRST_HOSTS`], so while there are
-    /// any, nobody asks for more.
+    /// Adds a host. Stored logs must replay as they were written, so more than [`MAX_FIRST_HOSTS`] take
+    /// another command.
     ///
     /// [`MAX_FIRST_HOSTS`]: overlay_core::cluster_state::MAX_FIRST_HOSTS
     async fn add(

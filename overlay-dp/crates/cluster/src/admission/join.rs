@@ -118,9 +118,12 @@ async fn request_admission(
     loop {
         match request_admission_at(endpoint, addresses.remove(0), token, config, &envelope).await {
             // A name may also stand for hosts that are down, or no longer managers.
-            Err(error @ (Error::Join { .. } | Error::JoinAtWorker(_) | Error::OtherCluster(_)))
-                if !addresses.is_empty() =>
-            {
+            Err(
+                error @ (Error::Join { .. }
+                | Error::JoinAtWorker(_)
+                | Error::JoinAtOutdated(_)
+                | Error::OtherCluster(_)),
+            ) if !addresses.is_empty() => {
                 tracing::warn!("{error}");
             }
             outcome => return outcome,
@@ -234,7 +237,8 @@ async fn request_unauthenticated(
         let connecting = async {
             tokio::select! {
                 connection = by_udp => connection.map(|it| (it, None)),
-                Some((connection, tunnel)) = by_tcp(addr, token, client.clone(), config) => {
+                Some((connected, tunnel)) = by_tcp(addr, token, client.clone(), config) => {
+                    let connection = connected?;
                     // The manager may only just have started.
                     let again = async { connect(endpoint, client, addr, MANAGER_NAME).ok()?.await.ok() };
                     let again = timeout(LAST_UDP_TRY, again).await.ok().flatten();
@@ -270,6 +274,7 @@ async fn request_unauthenticated(
     };
     match response {
         Ok(response) => Ok((ca, response)),
+        Err(StreamError::Outdated(_)) => Err(Error::JoinAtOutdated(addr)),
         Err(_) if ca.is_empty() && is_worker(endpoint, addr, token, config.gossip_port).await => {
             Err(Error::JoinAtWorker(addr))
         }
@@ -280,13 +285,14 @@ async fn request_unauthenticated(
     }
 }
 
-/// Connects through the manager's TCP port, which only relays have, if UDP takes long.
+/// Connects through the manager's TCP port, which only relays have, if UDP takes long. `None` if
+/// no manager answers there.
 async fn by_tcp(
     addr: SocketAddr,
     token: &Token,
     client: ClientConfig,
     config: &Config,
-) -> Option<(Connection, Tunnel)> {
+) -> Option<(Result<Connection, StreamError>, Tunnel)> {
     sleep(UDP_HEAD_START).await;
     let addr = SocketAddr::new(addr.ip(), config.tls_port?);
     let (tls, _) = pki::tls_joiner(token.ca, RELAY).ok()?;
@@ -294,7 +300,10 @@ async fn by_tcp(
     let tunnel = tunnel.inspect_err(|error| tracing::debug!(%addr, %error, "can't join by TCP"));
     let tunnel = tunnel.ok()?;
     let connecting = connect(&tunnel.endpoint, client, tunnel.addr, MANAGER_NAME).ok()?;
-    Some((connecting.await.ok()?, tunnel))
+    match connecting.await {
+        connected @ (Ok(_) | Err(StreamError::Outdated(_))) => Some((connected, tunnel)),
+        Err(_) => None,
+    }
 }
 
 /// Whether there is a worker of the token's cluster at this address. Only managers have a control

@@ -35,7 +35,10 @@ impl Admission {
             } else {
                 now + GRACE
             };
-            if !self.members.is_live_by(host.id, deadline).await {
+            // An outdated host only seems to be down, unless the joiner has taken its address.
+            let is_running =
+                host.vtep != joiner.vtep && self.members.outdated().contains_key(&host.id);
+            if !is_running && !self.members.is_live_by(host.id, deadline).await {
                 return Ok(Some(host.id));
             }
         }

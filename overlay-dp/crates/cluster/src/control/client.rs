@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use overlay_core::cluster_state::{Refusal, Reply};
-use overlay_core::format::Format;
+use overlay_core::cluster_state::Reply;
 use overlay_core::model::{Host, HostId};
 use overlay_raft::{Caller, RequestId};
 use parking_lot::Mutex;
@@ -24,11 +23,11 @@ use crate::members::links::Links;
 use crate::state::events::Events;
 use crate::state::own_host::OwnHost;
 use crate::state::replica::Replica;
+use crate::transport::Sender;
 use crate::transport::framing::StreamError;
 use crate::transport::request::exchange_on;
 use crate::transport::tls::Tls;
 use crate::transport::wire::{Leader, Request, RequestEnvelope, Response, Route};
-use crate::transport::{self, Sender};
 
 /// How long to keep trying: a base, plus a number of round trips to the farthest manager. Together
 /// they are longer than an election takes.
@@ -148,9 +147,6 @@ impl ControlClient {
                 ..RequestEnvelope::new(have, request)
             };
             let mut hint: Option<Leader> = None;
-            // Whether a manager of release 0.1.0, which doesn't remember requests, may have carried out
-            // this one without its response getting here.
-            let mut forgotten = false;
             let mut electing = BTreeSet::new();
             let mut problems;
             loop {
@@ -164,42 +160,34 @@ impl ControlClient {
                         return Err(Error::Expelled);
                     }
                     let response = self.attempt(id, addr, &envelope).await;
-                    if let Ok((
-                        _,
-                        Response::NotLeader(_) | Response::NoQuorum | Response::Unknown,
-                    )) = response
+                    if let Ok(Response::NotLeader(_) | Response::NoQuorum | Response::Unknown) =
+                        response
                     {
                         electing.insert(id);
                     }
                     match response {
-                        Ok((_, Response::NotLeader(leader))) => {
+                        Ok(Response::NotLeader(leader)) => {
                             hint = leader.filter(|leader| leader.id != id);
                             problems.add(&self.replica, id, addr, "has no leader");
                         }
-                        Ok((_, Response::NoQuorum)) => {
+                        Ok(Response::NoQuorum) => {
                             problems.add(&self.replica, id, addr, "has no majority")
                         }
-                        Ok((format, Response::Unknown)) => {
+                        Ok(Response::Unknown) => {
                             envelope.again = true;
-                            forgotten |= format == Format::FIRST;
                             problems.add(&self.replica, id, addr, "has no majority");
                         }
-                        Ok((_, Response::Broken(problem))) => {
+                        Ok(Response::Broken(problem)) => {
                             problems.add(&self.replica, id, addr, &problem)
                         }
-                        Ok((_, Response::NotAMember(_))) => {
+                        Ok(Response::NotAMember(_)) => {
                             self.events.expel();
                             return Err(Error::Expelled);
                         }
-                        Ok((_, Response::Refused(refusal))) => {
-                            let done = forgotten
-                                .then(|| already_done(&envelope.request, &refusal))
-                                .flatten();
-                            return done.ok_or(Error::Refused(refusal));
-                        }
-                        Ok((_, Response::Denied(text))) => return Err(Error::Denied(text)),
-                        Ok((_, Response::Conflict(text, _))) => return Err(Error::Conflict(text)),
-                        Ok((_, response)) => {
+                        Ok(Response::Refused(refusal)) => return Err(Error::Refused(refusal)),
+                        Ok(Response::Denied(text)) => return Err(Error::Denied(text)),
+                        Ok(Response::Conflict(text, _)) => return Err(Error::Conflict(text)),
+                        Ok(response) => {
                             if needs_leader(&envelope.request) {
                                 self.last_leader.set(Some(id));
                             }
@@ -210,9 +198,8 @@ impl ControlClient {
                             }
                             return Ok(response);
                         }
-                        Err(Failed { error, sent }) => {
-                            envelope.again |= sent.is_some();
-                            forgotten |= sent == Some(Format::FIRST);
+                        Err(Failed { error, is_sent }) => {
+                            envelope.again |= is_sent;
                             problems.add(&self.replica, id, addr, &error.to_string());
                         }
                     }
@@ -237,7 +224,7 @@ impl ControlClient {
     /// on its way.
     async fn catch_up(&self, id: HostId, addr: SocketAddr) {
         let envelope = RequestEnvelope::new(self.replica.state_id(), Request::ClusterState);
-        if let Ok((_, Response::Done { news, .. })) = self.attempt(id, addr, &envelope).await {
+        if let Ok(Response::Done { news, .. }) = self.attempt(id, addr, &envelope).await {
             self.members.apply_update(news);
         }
     }
@@ -266,60 +253,32 @@ impl ControlClient {
         id: HostId,
         addr: SocketAddr,
         envelope: &RequestEnvelope,
-    ) -> Result<(Format, Response), Failed> {
-        let mut sent = None;
+    ) -> Result<Response, Failed> {
+        let mut is_sent = false;
         let called = async {
-            let mut format = Format::LATEST;
             if id == self.me {
-                sent = Some(format);
-                return Ok((
-                    format,
-                    self.server
-                        .respond(
-                            Sender::local(self.me, self.own.gossip_addr()),
-                            envelope.clone(),
-                        )
-                        .await,
-                ));
+                is_sent = true;
+                let sender = Sender::local(self.me, self.own.gossip_addr());
+                return Ok(self.server.respond(sender, envelope.clone()).await);
             }
             let connection = self.connector.connect(id, addr).await?;
-            format = transport::format(&connection);
-            sent = Some(format);
-            Ok((format, exchange_on(&connection, envelope).await?))
+            is_sent = true;
+            exchange_on(&connection, envelope).await
         }
         .await;
         #[cfg(test)]
         if let lost @ 1.. = &mut *self.lost.lock() {
             *lost -= 1;
             let error = StreamError::Timeout(Duration::ZERO);
-            return Err(Failed { error, sent });
+            return Err(Failed { error, is_sent });
         }
-        called.map_err(|error| Failed { error, sent })
+        called.map_err(|error| Failed { error, is_sent })
     }
 }
 
 /// The error for a response that doesn't fit its request.
 pub fn unexpected_response() -> Error {
     Error::Denied("unexpected answer from the manager: it runs another version".into())
-}
-
-/// The response to a request that a manager of release 0.1.0 may have carried out earlier, if
-/// `refusal` says that the wanted state exists already.
-fn already_done(request: &Request, refusal: &Refusal) -> Option<Response> {
-    let done = Response::Done {
-        reply: Reply::Done,
-        news: overlay_core::cluster_state::StateUpdate::Nothing.into(),
-    };
-    match (request, refusal) {
-        (Request::NetworkCreate { .. }, Refusal::NetworkExists(_))
-        | (Request::NetworkRemove { .. }, Refusal::NoNetwork(_))
-        | (Request::ServiceCreate { .. }, Refusal::ServiceExists(_))
-        | (Request::ServiceRemove { .. }, Refusal::NoService(_))
-        | (Request::PolicyAdd { .. }, Refusal::PolicyExists(_))
-        | (Request::PolicyRemove { .. }, Refusal::NoPolicy(_))
-        | (Request::HostRemove { .. } | Request::Leave, Refusal::NoHost(_)) => Some(done),
-        _ => None,
-    }
 }
 
 /// Whether only the leader carries out this request. Any manager can answer the others.
@@ -374,6 +333,6 @@ impl Problems {
 
 struct Failed {
     error: StreamError,
-    /// The format in which the request was sent, if it may have arrived.
-    sent: Option<Format>,
+    /// Whether the request may have arrived.
+    is_sent: bool,
 }

@@ -49,7 +49,7 @@ impl MemberRequests {
         let from = sender.host;
         // The update includes the effect of the request.
         let done = |reply| {
-            let news = read(raft, |state| state.update_for(have, sender.format))?;
+            let news = read(raft, |state| state.signed_update_for(have))?;
             Ok(Response::Done { reply, news })
         };
         let is_member = || read(raft, |state| state.state().host(from).is_some());
@@ -234,7 +234,6 @@ impl MemberRequests {
             .admission
             .allow_swarm_overlap(raft, sender.format, command)?;
         let record = read(raft, |it| audit::record(it.state(), from, caller, &command))?;
-        // Release 0.1.0 sends no request id.
         let id = id.map(|id| (id, again));
         let (_, reply) = raft.submit(id, command, record).await?;
         done(reply)

@@ -193,7 +193,7 @@ impl ControlServer {
             }
             _ => self.member_requests.handle(&raft, from, envelope).await,
         };
-        result.unwrap_or_else(|error| refusal(&raft, from.format, error))
+        result.unwrap_or_else(|error| refusal(&raft, error))
     }
 
     /// Responds to someone without a certificate. `format` is the latest that both sides know.
@@ -224,12 +224,12 @@ impl ControlServer {
         let RequestError::Raft(ProposeError::NotLeader(leader)) = error else {
             self.refusals.joins.increment();
             tracing::warn!(from = %from.ip(), "a join was refused");
-            return refusal(&raft, format, error);
+            return refusal(&raft, error);
         };
         let has_paths = self.replica.state(|state| state.nat_traversal().is_some());
         match leader.and_then(|id| locate(&raft, id)) {
             // The joiner may reach no other manager than this one.
-            Some(Leader { id, addr }) if has_paths && format >= Format::SIGNED => {
+            Some(Leader { id, addr }) if has_paths => {
                 let passed = async {
                     exchange_on(&self.connector.connect(id, addr).await?, &envelope).await
                 };
@@ -269,7 +269,7 @@ enum Requester {
     Joiner(SocketAddr, Format),
 }
 
-fn refusal(raft: &Raft, format: Format, error: RequestError) -> Response {
+fn refusal(raft: &Raft, error: RequestError) -> Response {
     match error {
         RequestError::Raft(ProposeError::Refused(refusal)) => Response::Refused(refusal),
         RequestError::Raft(ProposeError::NotLeader(leader)) => {
@@ -281,8 +281,8 @@ fn refusal(raft: &Raft, format: Format, error: RequestError) -> Response {
             Response::Denied(ProposeError::TooLarge(size).to_string())
         }
         RequestError::Raft(error) => Response::Broken(error.to_string()),
-        RequestError::Conflict(text) if format >= Format::SIGNED => Response::Conflict(text, Only),
-        RequestError::Denied(text) | RequestError::Conflict(text) => Response::Denied(text),
+        RequestError::Conflict(text) => Response::Conflict(text, Only),
+        RequestError::Denied(text) => Response::Denied(text),
         RequestError::NotYet(text) => Response::Broken(text.to_owned()),
         RequestError::NotAMember(version) => Response::NotAMember(version),
     }

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use overlay_core::cluster_state::StateUpdate;
-use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use quinn::{Connection, ConnectionError};
 use tokio::time::timeout;
@@ -143,9 +142,6 @@ impl Connections {
         if !self.replica.is_peer(host) {
             // It was removed just now.
             CloseReason::NotAMember.close(&connection);
-        }
-        if transport::format(&connection) == Format::FIRST {
-            self.maintain(host);
         }
         self.tasks.spawn(self.clone().run(connection, host));
     }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::backoff::Backoff;
-use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use parking_lot::Mutex;
 use quinn::Connection;
@@ -96,15 +95,13 @@ impl Connections {
         }
     }
 
-    /// Whether this host needs a connection with another one. Hosts of release 0.1.0 expect one with
-    /// everybody, and a private address is only checked over one.
+    /// Whether this host needs a connection with another one. A private address is only checked over one.
     fn needs_connection(&self, host: HostId) -> bool {
         let (neighbour, member) = {
             let view = self.replica.read_view();
             (view.is_neighbour(host), view.is_peer(host))
         };
-        let is_old = || self.members.releases.format_of(host) == Some(Format::FIRST);
-        neighbour || member && (is_old() || self.addresses.get(host).is_some())
+        neighbour || member && self.addresses.get(host).is_some()
     }
 
     /// Returns once a connection that this host opened is of no use to it any more. If the other host

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::{StateId, StateUpdate};
-use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use overlay_gossip::{Follower, Leader, MAX_FRAME};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
@@ -85,9 +84,6 @@ impl GossipStreams {
     /// Fetches the other host's records of releases each time that both have become managers. Once is
     /// enough, because from then on all hosts that are up greet this one.
     pub async fn sync_releases(&self, connection: &Connection, host: HostId) -> ConnectionError {
-        if transport::format(connection) < Format::SHARED_RELEASES {
-            return connection.closed().await;
-        }
         let mut changed = self.replica.changed.subscribe();
         let mut is_synced = false;
         loop {
@@ -146,7 +142,7 @@ impl GossipStreams {
                 let _ = out.finish();
                 Ok(())
             }
-            [RELEASES_REQUEST] if format >= Format::SHARED_RELEASES => {
+            [RELEASES_REQUEST] => {
                 let records = self.members.release_records();
                 send(&mut out, format, &records, MAX_FROM_MANAGER).await?;
                 let _ = out.finish();
@@ -178,6 +174,7 @@ impl GossipStreams {
                 self.history.record_claim(from, state);
             }
             if let Some(id) = greeted.transpose()?.flatten() {
+                self.members.forget_outdated(host);
                 self.members.releases.record(id, format, leader.release());
                 self.members.swim(|swim, now| swim.connected(id, now));
             }
@@ -204,7 +201,7 @@ impl GossipStreams {
             let raft = raft
                 .as_ref()
                 .filter(|_| !self.history.claims.has_diverged(to.host));
-            let update = raft.and_then(|raft| raft.read(|state| state.update_for(have, to.format)));
+            let update = raft.and_then(|raft| raft.read(|state| state.signed_update_for(have)));
             update.unwrap_or(StateUpdate::Nothing.into())
         };
         let view = self.replica.read_view();

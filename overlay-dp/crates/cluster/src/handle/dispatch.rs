@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 use crate::control::server::ControlServer;
 use crate::gossip::connections::Connections;
 use crate::identity::protocol::{CONTROL, PATH, SESSION, SURVEY};
+use crate::members::Members;
 use crate::nat_paths::handshake::Handshakes;
 use crate::peer_addresses::private::PrivateAddresses;
 use crate::recovery::foreign::{Call, ForeignAgents};
@@ -21,6 +22,7 @@ pub struct Dispatcher {
     pub server: Arc<ControlServer>,
     pub connections: Arc<Connections>,
     pub foreign: Arc<ForeignAgents>,
+    pub members: Arc<Members>,
 }
 
 impl Dispatcher {
@@ -35,6 +37,7 @@ impl Dispatcher {
                     self.server.accepted(it, entrance)
                 }
                 Arrival::Connection(it, _) => self.connections.accepted(it),
+                Arrival::Outdated(outdated) => self.members.record_outdated(outdated),
                 Arrival::RejectedCa { from, expected } => {
                     self.foreign.record(from, Call::Incoming(expected));
                 }

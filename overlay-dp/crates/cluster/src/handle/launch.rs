@@ -86,6 +86,7 @@ pub(super) async fn launch(
         server,
         connections: connections.clone(),
         foreign: foreign.clone(),
+        members: parts.members.clone(),
     };
 
     wire.serve(&parts.connector);

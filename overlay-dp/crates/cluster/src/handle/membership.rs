@@ -70,17 +70,8 @@ impl Cluster {
     /// Returns an error if this host isn't a manager, or if the managers refuse or don't answer.
     /// Without `force`, they refuse what would cost their quorum.
     pub async fn host_remove(&self, id: HostId, force: bool) -> Result<(), Error> {
-        self.check_for_old_leader(RoleChange::Demote(id), force)?;
         let request = Request::HostRemove { id };
         self.change_managers(request, force).await.map(drop)
-    }
-
-    /// Stands in for the check of a leader that makes none.
-    fn check_for_old_leader(&self, change: RoleChange, force: bool) -> Result<(), Error> {
-        match !force && self.has_unguarded_leader() {
-            true => self.check_quorum(&self.estimated_quorum(), change),
-            false => Ok(()),
-        }
     }
 
     /// Makes a host a manager, or a worker again. Returns once the change has taken effect.
@@ -89,9 +80,6 @@ impl Cluster {
     /// Same as [`Cluster::host_remove`], and [`Error::RolePending`] if the host itself doesn't
     /// answer.
     pub async fn set_role(&self, id: HostId, manager: bool, force: bool) -> Result<(), Error> {
-        if !manager {
-            self.check_for_old_leader(RoleChange::Demote(id), force)?;
-        }
         let request = Request::SetRole { id, manager };
         self.change_managers(request, force).await?;
         self.wait_for_role(id, manager).await

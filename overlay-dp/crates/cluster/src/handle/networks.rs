@@ -2,8 +2,7 @@
 
 use ipnetwork::IpNetwork;
 use overlay_core::cluster_state::{
-    LeaseRequest, NetworkSpec, OffsetRange, PolicySpec, Refusal, Reply, ServiceSpec, ServiceUpdate,
-    Version,
+    LeaseRequest, NetworkSpec, OffsetRange, PolicySpec, Reply, ServiceSpec, ServiceUpdate, Version,
 };
 use overlay_core::format::Only;
 use overlay_core::model::{Encryption, Ingress, MacAddr, Network, Service, Vni};
@@ -52,18 +51,10 @@ impl Cluster {
         spec: NetworkSpec,
         avoid: Vec<IpNetwork>,
     ) -> Result<Network, Error> {
-        let wanted = spec.clone();
         let request = Request::NetworkCreate { spec, avoid };
         match self.change(request).await? {
             Reply::Network(network) => Ok(network),
-            // A manager of release 0.1.0 may have done this, but its response was lost. All that is
-            // certain is that the name is taken: check whether by this request.
-            _ => {
-                // Gets the current cluster state if the network isn't known here yet.
-                self.network(&wanted.name).await?;
-                let found = self.state(|state| state.network_as_asked(&wanted).cloned());
-                found.ok_or(Error::Refused(Refusal::NetworkExists(wanted.name)))
-            }
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -117,29 +108,9 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the managers refuse or don't answer.
     pub async fn service_create(&self, spec: ServiceSpec, leave: bool) -> Result<Service, Error> {
-        let wanted = spec.clone();
         match self.change(Request::ServiceCreate { spec, leave }).await? {
             Reply::Service(service) => Ok(service),
-            // As in `network_create`.
-            _ => {
-                let found = self.state(|state| {
-                    let service = state.service(&wanted.name)?.clone();
-                    let network = state.network(service.vni)?;
-                    let has = |ip| {
-                        service
-                            .vip
-                            .is_some_and(|vip| network.offset_of(ip) == Some(vip))
-                    };
-                    let fits = network.name == wanted.network
-                        && service.publish == wanted.publish
-                        && service.mode() == wanted.mode
-                        && service.check == wanted.check
-                        && service.balancing == wanted.balancing
-                        && wanted.ip.is_none_or(has);
-                    fits.then_some(service)
-                });
-                found.ok_or(Error::Refused(Refusal::ServiceExists(wanted.name)))
-            }
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -199,19 +170,9 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the managers refuse or don't answer.
     pub async fn policy_add(&self, spec: PolicySpec) -> Result<Policy, Error> {
-        let wanted = spec.clone();
         match self.change(Request::PolicyAdd { spec }).await? {
             Reply::Policy(policy) => Ok(policy),
-            // As in `network_create`.
-            _ => {
-                let found = self.state(|state| {
-                    let policy = state.policy(&wanted.name)?;
-                    let network = state.network(policy.vni)?;
-                    let fits = network.name == wanted.network && policy.rule == wanted.rule;
-                    fits.then(|| policy.clone())
-                });
-                found.ok_or(Error::Refused(Refusal::PolicyExists(wanted.name)))
-            }
+            _ => Err(unexpected_response()),
         }
     }
 

@@ -15,9 +15,15 @@ impl Cluster {
     }
 
     /// The members in whose place an agent with another CA answers, and this host if such agents
-    /// take it for one of theirs.
+    /// take it for one of theirs. Also the members that are refused, because their release is too old.
     pub fn mismatches(&self) -> Vec<Mismatch> {
-        self.foreign.mismatches()
+        let outdated = self.parts.members.outdated().into_iter();
+        let outdated = outdated.map(|(host, problem)| Mismatch {
+            host,
+            problem,
+            is_outdated: true,
+        });
+        outdated.chain(self.foreign.mismatches()).collect()
     }
 
     /// What the last restore or recovery on this host has done, since the agent started. Includes
@@ -44,8 +50,8 @@ impl Cluster {
     /// answer know, and demotes the managers that don't. On a worker, this creates a new CA.
     ///
     /// # Errors
-    /// Returns an error if this host is a worker and a manager answers, or if the new state can't be
-    /// stored.
+    /// Returns an error if this host is a worker and a manager answers, if a host runs a release that
+    /// is too old, or if the new state can't be stored.
     pub async fn recover(&self, options: RecoverOptions) -> Result<RecoveryReport, Error> {
         let (done, result) = tokio::sync::oneshot::channel();
         let (cluster, caller) = (self.clone(), self.caller.as_deref().cloned());

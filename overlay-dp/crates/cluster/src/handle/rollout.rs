@@ -5,7 +5,6 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use overlay_core::format::Format;
 use overlay_core::model::HostId;
 use tokio::time::{Instant, sleep};
 
@@ -24,20 +23,17 @@ impl Cluster {
     /// # Errors
     /// Names a host that is too old or down, and so would keep the old settings.
     pub fn check_hosts_ready(&self) -> Result<(), Error> {
-        for member in self.members() {
-            let problem = if member.format.is_some_and(|known| known < Format::SIGNED) {
-                "runs an older version of overlay-dp: upgrade all hosts first"
-            } else if member.state == MemberState::Down {
-                "is down: start it, or remove it with 'overlay-dp host rm'"
-            } else {
-                continue;
-            };
-            return Err(Error::Rollout(format!(
-                "host {} {problem}",
-                member.host.name
-            )));
+        if let Some(outdated) = self.parts.members.outdated().into_values().next() {
+            return Err(Error::Rollout(outdated));
         }
-        Ok(())
+        let mut members = self.members().into_iter();
+        match members.find(|member| member.state == MemberState::Down) {
+            Some(down) => Err(Error::Rollout(format!(
+                "host {} is down: start it, or remove it with 'overlay-dp host rm'",
+                down.host.name
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Runs `check` for all `hosts` in rounds, until it succeeds for all in the same round.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_core::cluster_state::{SignedUpdate, StateMachine};
-use overlay_core::format::Format;
 use overlay_core::model::{HostId, check_name};
 use overlay_raft::Raft;
 use quinn::Endpoint;
@@ -146,9 +145,9 @@ async fn resume(
         None => {}
     }
     // The state file may be about a second older than Raft's store.
-    let newer = raft.as_ref().and_then(|raft| {
-        raft.read(|machine| machine.update_for(stored.state_id(), Format::LATEST))
-    });
+    let newer = raft
+        .as_ref()
+        .and_then(|raft| raft.read(|machine| machine.signed_update_for(stored.state_id())));
     if let Some(SignedUpdate { update, proof }) = newer {
         // This update was made for the stored state, so there is no gap.
         let _ = stored.update(update, proof.map(|proof| proof.signature));

@@ -59,7 +59,7 @@ impl Claims {
         let is_open = raft.and_then(|raft| raft.read(|it| claim.is_open(it)));
         let claims = &mut self.tables.lock().claims;
         if let Some(known) = claims.get_mut(&from.host).filter(|it| it.state == state) {
-            // The host may have been upgraded, or have moved.
+            // The host may have moved.
             known.from = from;
             return;
         }

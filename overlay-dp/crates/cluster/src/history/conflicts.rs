@@ -3,7 +3,6 @@
 use std::fmt;
 
 use overlay_core::cluster_state::{Relation, StateMachine};
-use overlay_core::format::Format;
 
 use super::History;
 use super::claims::Claim;
@@ -65,23 +64,20 @@ fn describe(claim: &Claim, machine: &StateMachine, are_most: bool, me: &str) -> 
         true => "no addresses are granted and nothing is changed",
         false => "that host gets no updates",
     };
-    let remedy = match (is_signed, claim.from.format >= Format::SIGNED) {
+    let remedy = match is_signed {
         // If this manager's snapshot is from when it was the only one, it doesn't follow the others,
         // and they find nothing to recover.
-        (true, _) if has_diverged => format!(
+        true if has_diverged => format!(
             "run 'overlay-dp cluster recover --force' on a manager that lacks it, such as {me}"
         ),
-        (true, _) => "it could not be merged, so run 'overlay-dp cluster recover --force' on a \
+        true => "it could not be merged, so run 'overlay-dp cluster recover --force' on a \
                       manager, and remove that host if this remains"
             .to_owned(),
-        (false, true) => format!(
+        false => format!(
             "it is unsigned, so 'overlay-dp cluster recover --force' on a manager discards it, \
              unless you add '--trust {}'",
             claim.from.host
         ),
-        (false, false) => "its release can't hand it over, so upgrade that host, or discard it \
-                           with 'overlay-dp cluster recover --force' on a manager"
-            .to_owned(),
     };
     let (theirs, ours) = (claim.state.version, machine.state().version());
     let problem = format!(

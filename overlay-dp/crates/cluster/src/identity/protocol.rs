@@ -1,4 +1,7 @@
 //! The protocols between hosts, and their ALPN names.
+//!
+//! Most protocols also have names for the formats that are no longer spoken. A handshake with such a
+//! name only serves to learn from the certificate which host is [outdated](crate::transport::outdated).
 
 use overlay_core::format::Format;
 use quinn::Connection;
@@ -8,7 +11,7 @@ use quinn::crypto::rustls::HandshakeData;
 #[derive(Clone, Copy)]
 pub struct Protocol {
     prefix: &'static str,
-    /// The first format that has this protocol.
+    /// The oldest format that has an ALPN name.
     since: Format,
     /// Other protocols that the same port serves.
     companions: &'static [Protocol],
@@ -29,20 +32,22 @@ pub const GOSSIP: Protocol = Protocol {
 /// Queries of a host that recovers the cluster. They don't depend on the state that either side has.
 pub const SURVEY: Protocol = Protocol {
     prefix: "overlay-dp/survey/",
-    since: Format::SIGNED,
+    // An outdated host takes a failed negotiation for a sign of life, but not a closed connection. So
+    // it refuses to replace the CA of a manager that runs this version.
+    since: Format::OLDEST_SPOKEN,
     companions: &[],
 };
 /// Proves that two hosts reach each other at their private addresses.
 pub const PATH: Protocol = Protocol {
     prefix: "overlay-dp/path/",
-    since: Format::SIGNED,
+    since: Format::OLDEST_SPOKEN,
     companions: &[],
 };
 
 /// Gives two hosts the key of their path.
 pub const SESSION: Protocol = Protocol {
     prefix: "overlay-dp/session/",
-    since: Format::SIGNED,
+    since: Format::FIRST,
     companions: &[],
 };
 /// All that members say to each other on paths.
@@ -58,12 +63,12 @@ pub const AT_RELAYS: Protocol = Protocol {
 /// Datagrams in TLS on TCP.
 pub const RELAY: Protocol = Protocol {
     prefix: "overlay-dp/relay/",
-    since: Format::SIGNED,
+    since: Format::FIRST,
     companions: &[],
 };
 
 impl Protocol {
-    /// The ALPN names for all formats that this version knows, latest first. The server picks the
+    /// The ALPN names of this protocol, latest first. The server picks the
     /// first of its own that the client offers too.
     pub fn names(self) -> Vec<Vec<u8>> {
         let name = |format| format!("{}{format}", self.prefix).into_bytes();

@@ -61,6 +61,10 @@ impl QuorumGuard {
             Request::Leave => (from, false),
             _ => return Ok(None),
         };
+        // Front ends demote and remove hosts that seem to be down.
+        if !force && let Some(outdated) = self.members.outdated().remove(&host) {
+            return Err(denied(format!("{outdated} (--force skips this check)")));
+        }
         if is_manager(raft, host)? == manager {
             return Ok(None);
         }

@@ -96,7 +96,9 @@ impl Handshakes {
     ) -> Result<Connection, StreamError> {
         let endpoint = self.sockets.unauthenticated();
         let endpoint = endpoint.ok_or(StreamError::Protocol("this host has shut down"))?;
-        Ok(transport::connect(&endpoint, config, quic::addr_of(remote), MANAGER_NAME)?.await?)
+        self.sockets
+            .connect_from(&endpoint, config, quic::addr_of(remote), MANAGER_NAME)?
+            .await
     }
 
     /// Asks a relay that has refused a session for the cluster state, which takes no path. This host

@@ -74,7 +74,7 @@ impl Dialer {
                 tried.push(ip);
                 let to = SocketAddr::new(ip, addr.port());
                 let connecting = self.sockets.connect(config.clone(), to, &host_name(host));
-                attempts.spawn(async move { Ok(connecting?.await?) });
+                attempts.spawn(async move { connecting?.await });
             }
             let pause = match untried.is_empty() {
                 true if awaits_path => PATH_POLL_INTERVAL,

@@ -83,10 +83,6 @@ impl PrivateAddresses {
     /// Keeps the addresses that this host and another use with each other agreed, for as long as their
     /// gossip connection lasts.
     pub async fn negotiate(&self, gossip: &Connection, host: HostId) {
-        if transport::format(gossip) < Format::SIGNED {
-            // It may have gone back to a release that knows only advertised addresses.
-            return self.use_advertised(host);
-        }
         if self.me > host {
             return;
         }

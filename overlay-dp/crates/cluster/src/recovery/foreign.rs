@@ -55,6 +55,8 @@ pub struct Mismatch {
     pub host: HostId,
     /// What is wrong, and the commands that repair it.
     pub problem: String,
+    /// Whether the cause is a release that is too old, and not another CA.
+    pub is_outdated: bool,
 }
 
 /// Tracks the agents with another CA.
@@ -229,7 +231,11 @@ impl Here<'_> {
             ),
             Call::Outgoing(host) => (host, self.describe_member(host, addr, is_related)),
         };
-        Some(Mismatch { host, problem })
+        Some(Mismatch {
+            host,
+            problem,
+            is_outdated: false,
+        })
     }
 
     fn describe_member(&self, host: HostId, addr: SocketAddr, is_related: bool) -> String {

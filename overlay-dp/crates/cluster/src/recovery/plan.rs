@@ -89,9 +89,7 @@ impl Plan {
         };
         let is_silent =
             others().any(|host| !was_manager(host.id)) && self.findings.survey.witnesses.is_empty();
-        let leases_unknown = is_silent
-            || !unmerged.is_empty()
-            || !self.discards && !self.findings.too_old.is_empty();
+        let leases_unknown = is_silent || !unmerged.is_empty();
         let outcome = Outcome {
             report,
             leases_unknown,
@@ -106,11 +104,6 @@ impl Plan {
         was_manager: bool,
         unsigned: Option<&StateId>,
     ) -> Option<String> {
-        if self.findings.too_old.contains(&host) {
-            return Some(
-                "runs a release that can't hand over its state: what only it knows is lost".into(),
-            );
-        }
         let Some(StateId { version, .. }) = unsigned else {
             let is_silent = !self.findings.is_running(host);
             let outlook = match (self.new_ca, was_manager) {

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use overlay_core::cluster_state::{
     ClusterState, Relation, StateCopy, StateId, StateMachine, Survey, Trust,
 };
@@ -23,9 +24,11 @@ use crate::history::History;
 use crate::history::claims::Claim;
 use crate::identity::pki::{Identity, host_name};
 use crate::identity::protocol::SURVEY;
+use crate::managers::guard;
 use crate::members::Members;
 use crate::peer_addresses::AddressBook;
 use crate::transport::framing::{StreamError, receive, send};
+use crate::transport::outdated;
 use crate::transport::sockets::Sockets;
 use crate::transport::tls::Tls;
 use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, REQUEST_TIMEOUT};
@@ -41,16 +44,26 @@ const NO_APPLICATION_PROTOCOL: u8 = 120;
 #[derive(Default)]
 pub struct Findings {
     pub survey: Survey,
-    /// The hosts that run, but whose release can't answer.
-    pub too_old: BTreeSet<HostId>,
+    /// The hosts that run, but whose release is too old to answer.
+    too_old: BTreeSet<HostId>,
     /// The states that are known to have diverged. The manager's versions may have caught up since.
     diverged: BTreeMap<HostId, StateId>,
 }
 
 impl Findings {
-    /// Whether a host's agent runs, in any release.
+    /// Whether a host has answered.
     pub fn is_running(&self, host: HostId) -> bool {
-        self.survey.witnesses.contains_key(&host) || self.too_old.contains(&host)
+        self.survey.witnesses.contains_key(&host)
+    }
+
+    /// Fails if a host of `state` runs an outdated release. A takeover would lose what that host knows,
+    /// and could grant its addresses again.
+    pub fn check_no_outdated(&self, state: &ClusterState) -> Result<(), Error> {
+        let Some(host) = self.too_old.iter().find(|host| !self.is_running(**host)) else {
+            return Ok(());
+        };
+        let subject = format!("host {}", guard::name(state, *host));
+        Err(Error::Recovery(outdated::describe(subject)))
     }
 
     /// Whether `machine` includes `id`, which is the state of `host`.
@@ -116,6 +129,12 @@ impl Surveyor {
         let diverged = claims.iter().filter(|claim| claim.diverged_in == epoch);
         let mut findings = Findings {
             diverged: diverged.map(|it| (it.from.host, it.state)).collect(),
+            // No path leads to an outdated host behind NAT, so it can't be asked.
+            too_old: self
+                .running
+                .iter()
+                .flat_map(|it| it.members.outdated().into_keys())
+                .collect(),
             ..Findings::default()
         };
         // A host behind NAT only gets a path while its claim stands, so its query must wait for that.
@@ -220,8 +239,9 @@ impl Surveyor {
                 running
                     .sockets
                     .connect(client, SocketAddr::new(ip, addr.port()), &name)?
+                    .left_future()
             }
-            None => transport::connect(&self.socket, client, addr, &name)?,
+            None => transport::connect(&self.socket, client, addr, &name)?.right_future(),
         };
         let limit = match query.with_state || self.alive.contains(&host) {
             true => REQUEST_TIMEOUT,

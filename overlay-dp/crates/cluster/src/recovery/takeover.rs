@@ -44,6 +44,7 @@ pub async fn restore(
     let identity = Authority::of(backup.secrets()).manager_identity(id)?;
     let surveyor = Surveyor::new(socket.clone(), &identity)?;
     let findings = surveyor.run(&backup, |_| Trust::Signature).await;
+    findings.check_no_outdated(backup.state())?;
     let plan = Plan {
         takeover: takeover_now(Host { id, ..host }),
         findings,
@@ -113,6 +114,7 @@ impl Recovery {
             false => table.trust_in(host),
         };
         let findings = self.surveys.surveyor()?.run(machine, trust).await;
+        findings.check_no_outdated(machine.state())?;
         let has_quorum = raft.status().quorum && raft.ensure_linear().await.is_ok();
         let claims = table.prune(raft).into_iter();
         let plan = Plan {
@@ -144,6 +146,7 @@ impl Recovery {
             false => Trust::Member(host),
         };
         let findings = self.surveys.surveyor()?.run(&machine, trust).await;
+        findings.check_no_outdated(machine.state())?;
         let is_running = |host: &&Host| host.id != self.me && findings.is_running(host.id);
         if let Some(manager) = machine.state().managers().find(is_running) {
             return Err(Error::Recovery(format!(

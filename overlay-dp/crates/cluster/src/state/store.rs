@@ -102,8 +102,8 @@ impl Store {
         }
     }
 
-    /// Same as [`Store::keep`], but leaves everything in the state file. Release 0.1.0 doesn't read
-    /// the journal.
+    /// Same as [`Store::keep`], but leaves everything in the state file. A damaged journal is ignored,
+    /// so what must not be lost belongs there.
     pub async fn keep_whole(&self, since: impl Fn(StateId) -> Unsaved) -> Result<(), Error> {
         let saved = self.lock().await?;
         if saved.journal.is_none() && since(saved.state).update == StateUpdate::Nothing {

@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
+use super::outdated::Outdated;
 use super::{CloseReason, is_unknown_ca};
 
 /// Why a message could not be sent or received.
@@ -32,6 +33,8 @@ pub enum StreamError {
     Gossip(#[from] overlay_gossip::Fault),
     #[error(transparent)]
     Stream(#[from] quinn::ReadError),
+    #[error(transparent)]
+    Outdated(#[from] Outdated),
     #[error("the stream has ended")]
     Ended,
     #[error("no answer within {} s", .0.as_secs())]

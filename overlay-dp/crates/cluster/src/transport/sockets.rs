@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use overlay_core::model::HostId;
 use parking_lot::Mutex;
-use quinn::{ClientConfig, Connecting, Connection, Endpoint};
+use quinn::{ClientConfig, Connection, Endpoint};
 use tokio::sync::mpsc;
 
 use super::framing::StreamError;
+use super::outdated::{self, Outdated};
 use super::paths::{self, PathLayer};
 use super::tls::{Tls, TlsConfigs};
 use crate::error::Error;
@@ -17,10 +18,12 @@ use crate::identity::protocol::{AT_RELAYS, CONTROL, GOSSIP, ON_PATHS};
 use crate::tasks::Tasks;
 use crate::transport;
 
-/// The outcome of a handshake that another host has started.
+/// The outcome of a handshake that another host has started, or of any with an outdated host.
 pub enum Arrival {
     /// It has succeeded, with a protocol that the socket serves.
     Connection(Connection, Entrance),
+    /// The other side was refused, whichever side has called.
+    Outdated(Outdated),
     /// A client of the gossip socket has rejected this host's CA.
     RejectedCa {
         /// The client's address.
@@ -148,7 +151,7 @@ impl Sockets {
         config: ClientConfig,
         addr: SocketAddr,
         name: &str,
-    ) -> Result<Connecting, StreamError> {
+    ) -> Result<impl Future<Output = Result<Connection, StreamError>> + use<>, StreamError> {
         let sockets = self.endpoints.lock();
         let (socket, addr) = match HostId::of_path_addr(addr.ip()) {
             Some(host) => (sockets.members.clone(), paths::quic::member_addr(host)),
@@ -156,14 +159,37 @@ impl Sockets {
         };
         drop(sockets);
         let socket = socket.ok_or(StreamError::Protocol("this host has no socket for it"))?;
-        transport::connect(&socket, config, addr, name)
+        self.connect_from(&socket, config, addr, name)
+    }
+
+    /// Same as [`transport::connect`], but also reports an outdated host.
+    pub fn connect_from(
+        &self,
+        socket: &Endpoint,
+        config: ClientConfig,
+        addr: SocketAddr,
+        name: &str,
+    ) -> Result<impl Future<Output = Result<Connection, StreamError>> + use<>, StreamError> {
+        let connecting = transport::connect(socket, config, addr, name)?;
+        let arrivals = self.arrivals.clone();
+        Ok(async move {
+            let connected = connecting.await;
+            if let Err(StreamError::Outdated(outdated)) = &connected {
+                let _ = arrivals.send(Arrival::Outdated(*outdated));
+            }
+            connected
+        })
     }
 
     fn accept(&self, endpoint: Endpoint, entrance: Entrance) {
         // Sending only fails after the shutdown.
         let arrivals = self.arrivals.clone();
-        let serve =
-            move |connection| drop(arrivals.send(Arrival::Connection(connection, entrance)));
+        let serve = move |connection| {
+            let _ = arrivals.send(match outdated::check(connection) {
+                Ok(connection) => Arrival::Connection(connection, entrance),
+                Err(outdated) => Arrival::Outdated(outdated),
+            });
+        };
         let arrivals = self.arrivals.clone();
         let rejected = move |from, expected| {
             if entrance == Entrance::Gossip {

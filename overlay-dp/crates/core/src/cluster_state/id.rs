@@ -22,7 +22,7 @@ pub struct Signature {
 pub struct StateId {
     /// The state's version.
     pub version: Version,
-    /// `None` if the state has come from a manager, or is on a host, of release 0.2.0 or earlier.
+    /// `None` if release 0.2.0 or earlier has stored the state, and no manager has signed it since.
     #[serde(default, with = "Hint::<8>")]
     pub signature: Option<Signature>,
 }
@@ -36,12 +36,12 @@ impl From<Version> for StateId {
     }
 }
 
-/// An update as a manager sends it. Formats before 8 encode only the update.
+/// An update as a manager sends it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedUpdate {
     /// The update.
     pub update: StateUpdate,
-    /// `None` if either host runs release 0.2.0 or earlier, or if the update changes nothing.
+    /// `None` if the update changes nothing, or if the manager has yet to sign a state that it has loaded.
     #[serde(default, with = "Hint::<8>")]
     pub proof: Option<Proof>,
 }

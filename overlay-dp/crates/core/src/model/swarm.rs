@@ -54,7 +54,7 @@ pub struct SwarmService {
     pub bind: BTreeMap<u16, Vec<IpNetwork>>,
     /// The policies in its own labels, which only Swarm's managers see.
     pub policies: LabelSet,
-    /// Swarm's id, unless a host of release 0.4.0 has to read the copy.
+    /// Swarm's id. A copy that was stored for release 0.4.0 has none.
     #[serde(default, with = "Since::<10>")]
     pub id: Option<String>,
     /// The ports of earlier versions, whose tasks an update or rollback has yet to replace.

@@ -7,7 +7,7 @@ use overlay_core::cluster_state::{
     PolicySpec, Relation, ServiceSpec, ServiceUpdate, StateCopy, StateId, StateUpdate, Survey,
     Trust, Witness,
 };
-use overlay_core::format::{Format, Only};
+use overlay_core::format::Only;
 use overlay_core::model::{PortCount, Protocol, ServicePort};
 use overlay_core::policy::{PolicyAction, PolicyProtocol, PolicyRule};
 use proptest::prelude::*;
@@ -73,7 +73,7 @@ pub struct Agent {
 impl Agent {
     /// Takes the managers' update, and detaches the containers that it displaces.
     pub fn follow(&mut self, me: HostId, machine: &StateMachine) {
-        let signed = machine.update_for(self.id, Format::LATEST);
+        let signed = machine.signed_update_for(self.id);
         if !signed.applies_to(self.id).unwrap() {
             return;
         }

@@ -1,8 +1,6 @@
 //! The managers' signatures, and the updates that they tie to a state.
 
-use overlay_core::cluster_state::{
-    Relation, SignedUpdate, StateCopy, StateId, StateUpdate, Survey, Takeover, Trust,
-};
+use overlay_core::cluster_state::{Relation, StateCopy, StateId, Survey, Takeover, Trust};
 use overlay_core::format::{self, Format, Only};
 use proptest::prelude::*;
 
@@ -80,7 +78,7 @@ proptest! {
         all.extend(states(&mut fork, &other));
         let machine = &branch.rig.machine;
         for (base, _) in &all {
-            let signed = machine.update_for(*base, Format::LATEST);
+            let signed = machine.signed_update_for(*base);
             let is_ancestor = machine.relation(*base) == Relation::Ancestor;
             prop_assert_eq!(is_ancestor, ancestors.contains(base));
             let is_behind = is_ancestor && *base != machine.id();
@@ -132,26 +130,6 @@ fn only_a_recovery_makes_the_managers_state_need_format_8() {
     assert_eq!(needed(&Rig::new(2)), Format::FIRST);
     assert_eq!(needed(&rich()).number(), 7);
     let restored = rich().machine.restored(host(1));
-    assert_eq!(format::needed(&restored), Format::SIGNED);
+    assert_eq!(format::needed(&restored), Format::known(8).unwrap());
     assert_eq!(reloaded(&restored), restored);
-}
-
-#[test]
-fn older_formats_have_only_the_version_and_the_update() {
-    let mut rig = Rig::new(2);
-    let before = rig.machine.id();
-    rig.network("10.0.0.0/24");
-    let signed = rig.machine.update_for(before, Format::LATEST);
-    assert!(signed.proof.is_some() && matches!(signed.update, StateUpdate::Changes { .. }));
-    for old in Format::all().filter(|it| *it < Format::SIGNED) {
-        let bytes = format::encode(old, &before.version).unwrap();
-        assert_eq!(format::encode(old, &before).unwrap(), bytes);
-        let unsigned = StateId::from(before.version);
-        assert_eq!(format::decode(old, &bytes), Ok((unsigned, &[][..])));
-
-        let bytes = format::encode(old, &signed.update).unwrap();
-        assert_eq!(format::encode(old, &signed).unwrap(), bytes);
-        let update: SignedUpdate = rig.machine.update_for(unsigned, old);
-        assert_eq!(format::decode(old, &bytes), Ok((update, &[][..])));
-    }
 }

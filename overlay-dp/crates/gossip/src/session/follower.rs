@@ -159,9 +159,7 @@ impl Follower {
             }
             self.greeted = true;
             view.up(self.leader);
-            if self.format > Format::FIRST {
-                view.add_candidate(self.leader, now);
-            }
+            view.add_candidate(self.leader, now);
             return Ok(Some(id));
         }
         if !self.greeted {

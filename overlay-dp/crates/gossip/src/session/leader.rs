@@ -92,7 +92,7 @@ impl Leader {
             follower,
             format,
             greeted: false,
-            release: format.release().to_owned(),
+            release: String::new(),
             said_hello: false,
             told: BTreeMap::new(),
             moved: BTreeSet::new(),
@@ -120,8 +120,7 @@ impl Leader {
         self.feed.is_waiting()
     }
 
-    /// The follower's overlay-dp release. If it doesn't say, the first release that knows the
-    /// format.
+    /// The follower's overlay-dp release. Empty until its greeting.
     pub fn release(&self) -> &str {
         &self.release
     }
@@ -155,12 +154,10 @@ impl Leader {
                 if !is_valid_release(&release) {
                     return Err(Fault::Protocol("a release that is none"));
                 }
-                if !release.is_empty() {
-                    self.release = release;
-                }
+                self.release = release;
                 self.greeted = true;
                 (self.state, self.claim) = (state, Some(state));
-                self.asked = self.format >= Format::SIGNED && state.signature.is_none();
+                self.asked = state.signature.is_none();
                 return Ok(Some(swim));
             }
             _ if !self.greeted => return Err(Fault::Protocol("no greeting")),
@@ -277,7 +274,7 @@ impl Leader {
     ) -> Option<Rest> {
         let own = view.state_id();
         let version = own.version;
-        let needs_signature = self.asked && self.format >= Format::SIGNED && self.state != own;
+        let needs_signature = self.asked && self.state != own;
         let is_behind =
             self.state.version < version || self.state.version == version && needs_signature;
         if !view.is_manager(view.me()) || !is_behind {

@@ -47,7 +47,7 @@ impl Stream {
 
     /// The leader's next frame.
     fn lead(&mut self) -> Option<Vec<u8>> {
-        let since = |have| self.world.managers.update_for(have, Format::LATEST);
+        let since = |have| self.world.managers.signed_update_for(have);
         let (me, view) = (Id::new(ME, 7), &self.world.view);
         let frame = self
             .leader
@@ -329,7 +329,7 @@ fn who_does_not_lead_the_managers_only_checks_the_state() {
         stream.world.network(&format!("told-{told}"));
         stream.world.hear();
         if told {
-            let news = stream.world.managers.update_for(before, Format::LATEST);
+            let news = stream.world.managers.signed_update_for(before);
             stream.view.take_state(news, stream.world.now).unwrap();
         }
         let frames = stream.frames;
@@ -387,18 +387,6 @@ fn who_breaks_the_rules_is_given_up() {
     };
     assert!(leader.receive(&ask(&many(1))).is_ok());
     assert!(protocol(leader.receive(&ask(&many(2)))));
-}
-
-#[test]
-fn hosts_of_two_versions_understand_each_other() {
-    let (mut stream, net) = Stream::with_network(9);
-    stream.leader = Leader::new(PEER, Format::FIRST);
-    stream.follower = Follower::new(ME, Format::FIRST);
-    stream.publish(&net, 2);
-    stream.pump();
-    assert_eq!(stream.names(net.vni).len(), 1);
-    // The first format has no room for the release.
-    assert_eq!(stream.leader.release(), Format::FIRST.release());
 }
 
 #[test]

@@ -79,8 +79,7 @@ pub(super) struct Header {
     pub message: Message,
 }
 
-/// Hosts of release 0.1.0 match acks to pings by this number, so it is echoed. This host takes any
-/// packet as a sign of life, and always sends 0.
+/// Part of the wire format, but without a meaning: hosts take any packet as a sign of life, and send 0.
 type ProbeNumber = u8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -163,7 +163,7 @@ impl ClusterView {
     /// The hosts that this one connects with to hear of a network.
     pub(super) fn sources(&self, vni: Vni) -> BTreeSet<HostId> {
         let all = self.is_meshed(vni).then(|| self.state.participants(vni));
-        // Release 0.1.0, which can't reflect, has shown that so many connections work.
+        // Without a reflector, so many connections are known to work.
         let all = all.filter(|all| !self.large.contains(&vni) || all.len() <= MAX_FIRST_HOSTS);
         all.unwrap_or_else(|| {
             let called = self.client.called.iter().copied();

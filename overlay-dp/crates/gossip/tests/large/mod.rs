@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use overlay_core::cluster_state::{Command, MAX_MESH};
-use overlay_core::format::Format;
 use overlay_core::model::Vni;
 use overlay_gossip_sim::{Link, Spec, World};
 
@@ -87,17 +86,6 @@ fn a_host_that_one_manager_cannot_reach_is_called_by_its_clients() {
     world.until("a mended link", SOON, World::converged);
     world.run(SECOND);
     assert_eq!(most_neighbours(&world), FEW);
-}
-
-#[test]
-fn managers_of_the_first_release_reflect_nothing() {
-    let spec = Spec {
-        format: Format::FIRST,
-        ..Spec::new(HOSTS, 4)
-    };
-    let (mut world, vni) = large(spec);
-    assert_eq!(most_neighbours(&world), HOSTS - 1);
-    assert_eq!(told_of_new(&mut world, 10, vni, 20), HOSTS - 1);
 }
 
 #[test]

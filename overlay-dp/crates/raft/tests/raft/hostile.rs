@@ -24,7 +24,7 @@ impl Transport for Tap {
         to: HostId,
         request: impl Fn(Format) -> Result<Vec<u8>, EncodeError> + Send + Sync,
     ) -> Result<Vec<u8>, Unreachable> {
-        for format in Format::all() {
+        for format in Format::all().filter(|format| format.is_spoken()) {
             self.seen
                 .lock()
                 .unwrap()

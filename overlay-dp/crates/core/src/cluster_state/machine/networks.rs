@@ -122,14 +122,6 @@ impl ClusterState {
         ranges.find(|range| chosen_from(network, *range) == Ok(chosen))
     }
 
-    /// Returns the network with the spec's name, if it matches the spec. If the reply to a request
-    /// was lost, this tells whether the network may be the result.
-    pub fn network_as_asked(&self, spec: &NetworkSpec) -> Option<&Network> {
-        let network = self.network_named(&spec.name)?;
-        let differences = self.network_differences(network, spec);
-        differences.is_empty().then_some(network)
-    }
-
     /// How a network differs from one that `spec` could have created.
     pub fn network_differences(&self, network: &Network, spec: &NetworkSpec) -> Differences {
         let is_given = |v4| spec.subnets.iter().any(|subnet| subnet.is_ipv4() == v4);

@@ -85,12 +85,12 @@ impl StateMachine {
     }
 
     /// What a host with the state `have` needs to become current. Nothing if that would lose
-    /// something that the host knows. `format` is the latest that the host knows.
-    pub fn update_for(&self, have: StateId, format: Format) -> SignedUpdate {
+    /// something that the host knows.
+    pub fn signed_update_for(&self, have: StateId) -> SignedUpdate {
         if have == self.id() || self.relation(have) != Relation::Ancestor {
             return StateUpdate::Nothing.into();
         }
-        let (true, Some(signature)) = (format >= Format::SIGNED, self.id().signature) else {
+        let Some(signature) = self.id().signature else {
             return self.since(have.version).into();
         };
         let (update, bases) = match have.signature.is_some() && self.trail.contains(have) {
@@ -103,6 +103,11 @@ impl StateMachine {
         };
         let proof = Some(Proof { bases, signature });
         SignedUpdate { update, proof }
+    }
+
+    /// Same as [`StateMachine::signed_update_for`]. The update is the same in all spoken formats.
+    pub fn update_for(&self, have: StateId, _format: Format) -> SignedUpdate {
+        self.signed_update_for(have)
     }
 
     /// Starts a new epoch with `host` as the only manager, without asking any other host.

@@ -52,7 +52,8 @@ pub struct Net {
     cut: Mutex<BTreeSet<(HostId, HostId)>>,
     /// Managers that nobody has a connection to. Their own requests get responses.
     pub unconnected: Mutex<BTreeSet<HostId>>,
-    /// Managers that only understand the first format.
+    /// Managers that only get what the first format has room for. They stand for those of the previous
+    /// release, which may lack no feature.
     old: Mutex<BTreeSet<HostId>>,
     /// Maximum delay of a message, in microseconds.
     pub delay: AtomicU64,
@@ -160,7 +161,8 @@ impl Transport for Wire {
         to: HostId,
         request: impl Fn(Format) -> Result<Vec<u8>, EncodeError> + Send + Sync,
     ) -> Result<Vec<u8>, Unreachable> {
-        let request = request(self.net.format(to)).map_err(|e| Unreachable(e.to_string()))?;
+        let request = request(self.net.format(to)).and_then(|_| request(Format::LATEST));
+        let request = request.map_err(|e| Unreachable(e.to_string()))?;
         assert!(request.len() <= overlay_raft::MAX_MESSAGE);
         self.net
             .largest
