@@ -189,8 +189,16 @@ async fn resume_sample(test: u8, commit: &str) {
         dir
     });
     renew_certificate(worker_dir.path(), &Authority::of(backup.secrets()));
-    let config =
-        |dir: &TempDir, n| Config::new(dir.path(), format!("h{n}"), [127, test, 1, n].into());
+    let config = |dir: &TempDir, n| {
+        let stored = state::load(dir.path()).unwrap().unwrap();
+        let own = stored.state.host(stored.id).unwrap();
+        Config {
+            data_port: own.data_port,
+            esp_port: own.esp_port,
+            gossip_port: own.gossip_port,
+            ..Config::new(dir.path(), own.name.clone(), [127, test, 1, n].into())
+        }
+    };
     let ((manager, _manager_events), (worker, _worker_events)) = tokio::try_join!(
         Cluster::start(config(&manager_dir, 1), Start::Resume),
         Cluster::start(
