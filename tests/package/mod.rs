@@ -103,6 +103,30 @@ grep -x newest "$first"
 grep -x current "$second"
 "#;
 
+/// Runs the packages' first script beside stubs for the installed program and for systemd.
+const UPGRADES: &str = r#"
+stub=$(mktemp -d)
+printf '#!/bin/sh\n[ -n "$version" ] && echo "overlay-dp $version"' > $stub/overlay-dp
+printf '#!/bin/sh\n[ "$1 $state" = "is-active running" ]' > $stub/systemctl
+chmod +x $stub/*
+PATH=$stub:$PATH
+
+# The arguments of dpkg and of rpm.
+for argument in upgrade 2; do
+    for version in 0.1.0 0.7.0; do
+        export version
+        if state=running sh "$1" $argument 2> $stub/refusal; then exit 1; fi
+        test "$(wc -l < $stub/refusal)" = 1
+        grep "$version is running.*upgrade to 0.8.0 first, or stop all agents" $stub/refusal
+        state=stopped sh "$1" $argument
+    done
+    for version in '' 0.8.0 0.10.0 1.0.0; do
+        state=running sh "$1" $argument
+    done
+done
+version=0.7.0 state=running sh "$1" abort-upgrade
+"#;
+
 /// Configures Debian's Docker as on its first installation, with and without xtask's wrapper.
 const SERVICES: &str = r#"
 for helper in deb-systemd-helper deb-systemd-invoke invoke-rc.d update-rc.d; do
@@ -252,6 +276,11 @@ fn removing_either_package_keeps_a_managers_backup() -> Result<()> {
         run_in_copy(&path, &format!("{arguments}{REMOVALS}")).context(script)?;
     }
     Ok(())
+}
+
+#[test]
+fn neither_package_replaces_a_running_agent_that_is_too_old() -> Result<()> {
+    run_in_copy(&root().join("overlay-dp/dist/debian/preinst"), UPGRADES).map(drop)
 }
 
 #[test]
