@@ -98,6 +98,11 @@ impl Bed<'_> {
         }
     }
 
+    /// The id of a host's node in Swarm.
+    pub fn node_id(&self, number: usize) -> Result<String> {
+        self.docker(number).docker("info -f {{.Swarm.NodeID}}")
+    }
+
     /// Serves our image on the router.
     pub fn start_registry(&self) -> Result<Registry> {
         let program = setting("OVERLAY_DP_BIN").unwrap_or_else(|| PathBuf::from(BIN));

@@ -43,7 +43,7 @@ impl Swarm {
             let dir = Dockerd::dir(bed.lab, number);
             let pid = std::fs::read_to_string(dir.join("dockerd.pid"))?;
             nodes.push(Node {
-                id: bed.docker(number).docker("info -f {{.Swarm.NodeID}}")?,
+                id: bed.node_id(number)?,
                 ip: bed.lab.host(number).ip,
                 pid: Pid::from_raw(pid.trim().parse()?).context("dockerd has no pid")?,
                 dir,

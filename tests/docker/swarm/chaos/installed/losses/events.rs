@@ -202,7 +202,7 @@ fn cut_link_briefly(swarm: &mut Swarm, host: usize) -> Result<()> {
 /// before that, chance decides whether its tasks are replaced, and the two swarms can't be compared.
 fn lose_node(swarm: &mut Swarm, host: usize) -> Result<()> {
     let chaos = &swarm.chaos;
-    let node = chaos.bed.docker(host).docker("info -f {{.Swarm.NodeID}}")?;
+    let node = chaos.bed.node_id(host)?;
     chaos.bed.lab.unplug(host)?;
     sleep(Duration::from_secs(30));
     wait_slowly("Swarm has marked the node as down", || {

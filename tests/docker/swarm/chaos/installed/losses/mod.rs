@@ -6,7 +6,7 @@
 //!                                         └─ host5: a worker with the clients
 //! ```
 //!
-//! `OVERLAY_DP_EVENTS` selects the rows that contain one of its texts, separated by `|`.
+//! `OVERLAY_DP_EVENTS` selects the rows that contain one of its texts, separated by `|`. Each text must select a row.
 //! `OVERLAY_DP_RUNS` says how often each is measured.
 
 mod events;
@@ -38,6 +38,7 @@ const SETUP: Setup = Setup {
 #[test]
 #[ignore = "it takes a whole machine for over an hour: see docs/testing.md"]
 fn beside_dockers_driver() {
+    let rows = select(&setting::<String>("OVERLAY_DP_EVENTS").unwrap_or_default()).unwrap();
     with_nodes(5, |ours| {
         with_nodes(5, |dockers| {
             let registry = ours.start_registry()?;
@@ -46,12 +47,78 @@ fn beside_dockers_driver() {
                 next_image(ours, &registry.image, None)?,
             ];
             compare(
+                &rows,
                 &mut deploy(ours, Some(images)).context("the set-up of our swarm")?,
                 &mut deploy(dockers, None).context("the set-up of Docker's swarm")?,
             )
         });
         Ok(())
     });
+}
+
+#[test]
+fn each_text_must_select_a_row() {
+    let rows = select("power cut, leader|rolling").unwrap();
+    let names = Vec::from_iter(rows.iter().map(|row| &row.name));
+    assert_eq!(
+        names,
+        ["a node joins", "a rolling update", "a power cut, leader"]
+    );
+    assert!(select("rolling|power cut, manager").is_err());
+}
+
+#[test]
+fn a_driver_that_has_not_recovered_excuses_no_loss() {
+    let outcome = |failed, has_recovered| Outcome {
+        requests: vec![Losses {
+            failed,
+            ..Losses::default()
+        }],
+        broken: 0,
+        ended: 0,
+        has_recovered,
+    };
+    for (failed, has_recovered, is_met) in [(1, true, true), (1, false, false), (0, false, true)] {
+        let run = Run {
+            ours: outcome(failed, true),
+            dockers: outcome(1000, has_recovered),
+            proxy: None,
+        };
+        assert_eq!(meets_goal(Goal::AsDocker, &run), is_met);
+    }
+}
+
+/// An event at one place.
+struct Row {
+    name: String,
+    event: Event,
+    at_leader: bool,
+}
+
+/// The rows whose names contain one of these texts, after the one in which a node joins: the others need that node.
+fn select(texts: &str) -> Result<Vec<Row>> {
+    let once = [events::JOIN]
+        .into_iter()
+        .chain(events::EVERYWHERE)
+        .chain(events::UNNOTICED)
+        .map(|event| (event, ""));
+    let at = |place| events::ON_A_NODE.map(|event| (event, place));
+    let all = once.chain(at(", worker")).chain(at(", leader"));
+    let mut rows = Vec::from_iter(all.map(|(event, place)| Row {
+        name: format!("{}{place}", event.name),
+        event,
+        at_leader: place == ", leader",
+    }));
+    for text in texts.split('|') {
+        ensure!(
+            rows.iter().any(|row| row.name.contains(text)),
+            "OVERLAY_DP_EVENTS: no row's name contains '{text}'"
+        );
+    }
+    rows.retain(|row| {
+        row.name == events::JOIN.name || texts.split('|').any(|text| row.name.contains(text))
+    });
+    Ok(rows)
 }
 
 /// A swarm without images gets no agents.
@@ -80,24 +147,16 @@ struct Run {
     proxy: Option<Losses>,
 }
 
-fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
-    let once = [events::JOIN]
-        .into_iter()
-        .chain(events::EVERYWHERE)
-        .chain(events::UNNOTICED);
-    let at = |place| events::ON_A_NODE.map(|event| (event, place));
-    let rows = once.map(|event| (event, ""));
-    let selection: String = setting("OVERLAY_DP_EVENTS").unwrap_or_default();
+fn compare(rows: &[Row], ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
     let mut missed = Vec::new();
     let mut has_baseline = true;
     print_head();
-    for (event, place) in rows.chain(at(", worker")).chain(at(", leader")) {
-        let name = format!("{}{place}", event.name);
-        let count = match event.name == events::JOIN.name {
-            // The other events need the node that joins.
-            true => 1,
-            false if !selection.split('|').any(|text| name.contains(text)) => continue,
-            false => setting("OVERLAY_DP_RUNS").unwrap_or(3),
+    for row in rows {
+        let name = row.name.as_str();
+        let count = if name == events::JOIN.name {
+            1
+        } else {
+            setting("OVERLAY_DP_RUNS").unwrap_or(3)
         };
         ensure!(
             has_baseline,
@@ -105,19 +164,12 @@ fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
         );
         let mut runs = Vec::new();
         while has_baseline && runs.len() < count {
-            let mut measure =
-                || measure(ours, dockers, event, place == ", leader").context(name.clone());
-            let mut run = measure()?;
-            // With either driver, a new leader sometimes replaces further tasks. It must not do so twice.
-            if run.dockers.has_recovered && run.ours.ended > run.dockers.ended {
-                print_row(&format!("{name}, repeated"), &[run], "");
-                run = measure()?;
-            }
+            let run = measure(ours, dockers, row).with_context(|| name.to_owned())?;
             has_baseline = run.dockers.has_recovered;
             runs.push(run);
         }
-        let is_met = runs.iter().all(|run| meets_goal(event, run));
-        print_row(&name, &runs, if is_met { "" } else { "MISSED" });
+        let is_met = runs.iter().all(|run| meets_goal(row.event.goal, run));
+        print_row(name, &runs, if is_met { "" } else { "MISSED" });
         missed.extend((!is_met).then_some(name));
     }
     ensure!(
@@ -129,10 +181,11 @@ fn compare(ours: &mut Swarm, dockers: &mut Swarm) -> Result<()> {
 }
 
 /// Gives the event to both swarms at the same time, so that both see the same load on the machine.
-fn measure(ours: &mut Swarm, dockers: &mut Swarm, event: Event, at_leader: bool) -> Result<Run> {
+fn measure(ours: &mut Swarm, dockers: &mut Swarm, row: &Row) -> Result<Run> {
+    let event = row.event;
     let count = |swarm: &mut Swarm| {
         let leader = swarm.leader()?;
-        let host = if at_leader { leader } else { WORKER };
+        let host = if row.at_leader { leader } else { WORKER };
         swarm.count(|swarm| (event.run)(swarm, host))
     };
     std::thread::scope(|scope| {
@@ -178,8 +231,18 @@ fn print_row(name: &str, runs: &[Run], verdict: &str) {
         println!("| {name}, through nginx | | | | | {failed} | {slow} | | | |");
     }
     let ours = cells(&Vec::from_iter(runs.iter().map(|run| &run.ours)));
-    let dockers = cells(&Vec::from_iter(runs.iter().map(|run| &run.dockers)));
+    let dockers = runs.iter().map(|run| &run.dockers);
+    let recovered = Vec::from_iter(dockers.filter(|outcome| outcome.has_recovered));
+    let dockers = if recovered.is_empty() {
+        "| | |".to_owned()
+    } else {
+        cells(&recovered)
+    };
     println!("| {name} | {ours} | {dockers} | {verdict} |");
+    if recovered.len() < runs.len() {
+        let last = runs.len();
+        println!("| {name}, run {last} | | | | | did not recover | | | | |");
+    }
 }
 
 fn cells(outcomes: &[&Outcome]) -> String {
@@ -213,9 +276,13 @@ fn range<T>(runs: &[&T], figure: fn(&T) -> usize) -> String {
     }
 }
 
-fn meets_goal(event: Event, run: &Run) -> bool {
+fn meets_goal(goal: Goal, run: &Run) -> bool {
     let (ours, dockers, proxy) = (&run.ours, &run.dockers, run.proxy);
     let is_as_docker = |losses: &Losses| {
+        // Without a baseline, no loss is excused.
+        if !dockers.has_recovered {
+            return losses.failed == 0;
+        }
         let mut others = dockers.requests.iter();
         losses.unconnected == 0 && others.any(|other| losses.is_at_most(other))
     };
@@ -223,7 +290,7 @@ fn meets_goal(event: Event, run: &Run) -> bool {
     let all = &ours.requests;
     ours.broken <= dockers.broken.min(2 * ours.ended)
         && ours.ended <= dockers.ended
-        && match event.goal {
+        && match goal {
             Goal::NoLoss => all.iter().all(|losses| losses.failed == 0),
             Goal::AsDocker => all.iter().all(is_as_docker),
             Goal::AsDockerAfterTakeover => all[0].span <= TAKEOVER && is_as_docker(&all[1]),

@@ -56,7 +56,7 @@ pub struct Outcome {
     pub broken: usize,
     /// The number of those tasks that have ended.
     pub ended: usize,
-    /// False if Docker's swarm has not recovered. Its losses are then those until the wait was given up.
+    /// False if Docker's driver has not reached all tasks again. Its losses then only show how long the test has waited.
     pub has_recovered: bool,
 }
 
@@ -84,8 +84,7 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
         };
         // After an election, Swarm may briefly give a manager a worker's host name. A constraint on names would
         // then end that manager's tasks.
-        let docker = chaos.bed.docker(setup.client_host);
-        let node = docker.docker("info -f {{.Swarm.NodeID}}")?;
+        let node = chaos.bed.node_id(setup.client_host)?;
         let global = format!("--mode global --constraint node.id!={node} --update-monitor 1s");
         let mut client = format!("--constraint node.id=={node} --network net");
         if is_ours {
@@ -115,7 +114,7 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
         swarm.wait_until_whole().map(|()| swarm)
     }
 
-    /// Counts the losses from the start of an event until the swarm has recovered, which ours must.
+    /// Counts the losses from the start of an event until the swarm has recovered. Only Docker's driver may fail to.
     pub fn count(&mut self, event: impl FnOnce(&mut Self) -> Result<()>) -> Result<Outcome> {
         let (mut connections, mut requests) = (Vec::new(), Vec::new());
         for (ns, target) in self.paths(7).iter().take(2) {
@@ -140,6 +139,8 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
             Ok(()) => true,
             Err(error) if self.is_ours => return Err(error),
             Err(error) => {
+                // The count of ended tasks is only valid if Swarm itself has recovered.
+                self.check_nodes_and_tasks()?;
                 println!("in Docker's swarm: {error:#}");
                 false
             }
@@ -212,26 +213,14 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
     /// Waits until each path leads to all tasks and nothing else, and all nodes and agents work.
     pub fn wait_until_whole(&self) -> Result<()> {
         let (nodes, timeout) = (self.servers.len() + 1, self.setup.timeout);
-        let mut nudged = Instant::now();
+        let (tasks, mut nudged) = (self.servers.len(), Instant::now());
         wait_slowly("the swarm has recovered", || {
             if nudged.elapsed() > NUDGE_INTERVAL {
                 nudged = Instant::now();
                 self.nudge_nodes()?;
             }
-            let listed = self.chaos.manage("node ls")?;
-            ensure!(listed.matches(" Ready ").count() == nodes, "{listed}");
-            ensure!(!listed.contains("Unreachable"), "{listed}");
-            let listed = self
-                .chaos
-                .manage("service ls --format {{.Name}}={{.Replicas}}")?;
-            let tasks = self.servers.len();
-            ensure!(listed.contains(&format!("web={tasks}/{tasks}")), "{listed}");
-            self.check_no_replaced_task_runs()?;
+            self.check_nodes_and_tasks()?;
             if self.is_ours {
-                ensure!(
-                    listed.contains(&format!("overlay-dp={nodes}/{nodes}")),
-                    "{listed}"
-                );
                 let listed = self.chaos.overlay(self.setup.client_host, "host ls")?;
                 ensure!(listed.matches(" alive").count() == nodes, "{listed}");
             }
@@ -242,6 +231,23 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
             }
             Ok(true)
         })
+    }
+
+    /// Checks that Swarm has all its nodes, and exactly the tasks that it wants.
+    fn check_nodes_and_tasks(&self) -> Result<()> {
+        let (tasks, nodes) = (self.servers.len(), self.servers.len() + 1);
+        let listed = self.chaos.manage("node ls")?;
+        ensure!(listed.matches(" Ready ").count() == nodes, "{listed}");
+        ensure!(!listed.contains("Unreachable"), "{listed}");
+        let listed = self
+            .chaos
+            .manage("service ls --format {{.Name}}={{.Replicas}}")?;
+        ensure!(listed.contains(&format!("web={tasks}/{tasks}")), "{listed}");
+        ensure!(
+            !self.is_ours || listed.contains(&format!("overlay-dp={nodes}/{nodes}")),
+            "{listed}"
+        );
+        self.check_no_replaced_task_runs()
     }
 
     /// A node that returns is ready before it ends the task that Swarm has replaced meanwhile. Until then,
