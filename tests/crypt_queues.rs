@@ -37,12 +37,28 @@ fn flows_are_spread_kept_in_order_and_counted() {
         let mut cpu = CpuSet::new();
         cpu.set(sched_getcpu());
         sched_setaffinity(None, &cpu)?;
-        let mut bed = Bed::new(lab, &overlay)?;
+        for container in &overlay.containers {
+            // Router solicitations could be dropped too, and would be counted with the datagrams.
+            container
+                .ns
+                .run("sysctl -qw net.ipv6.conf.eth0.disable_ipv6=1")?;
+        }
+        let mut bed = Bed::new(lab, &overlay, GSO_SEGMENTS)?;
         bed.every_worker_has_flows().context("all workers")?;
         bed.a_burst_follows_its_sparse_beginning()
             .context("order")?;
         bed.a_backlog_delays_nobody_else().context("overload")?;
         bed.a_delayed_worker_sees_no_replays().context("replay")?;
+        // A dropped GSO packet counts once, so the counters are only exact for single datagrams.
+        lab.router()
+            .run("ethtool -K to-host2 tx-udp-segmentation off")?;
+        let mut single = Bed::new(lab, &overlay, 1)?;
+        single
+            .a_backlog_delays_nobody_else()
+            .context("overload, without GSO")?;
+        single
+            .a_stopped_receiver_counts_each_drop()
+            .context("the receiver's overload")?;
         bed.monitor_shows_the_inner_flow().context("monitor")?;
         Ok(overlay.agents)
     });
@@ -53,6 +69,10 @@ struct Bed<'a> {
     lab: &'a Lab,
     overlay: &'a Overlay,
     inbox: UdpSocket,
+    /// The most datagrams in a packet that reaches host2.
+    segments: u64,
+    /// The hosts' counts of overload before the first datagram.
+    dropped_before: [u64; 2],
     sent: u64,
     arrived: u64,
     /// The number of each flow's last datagram.
@@ -60,7 +80,7 @@ struct Bed<'a> {
 }
 
 impl<'a> Bed<'a> {
-    fn new(lab: &'a Lab, overlay: &'a Overlay) -> Result<Bed<'a>> {
+    fn new(lab: &'a Lab, overlay: &'a Overlay, segments: u64) -> Result<Bed<'a>> {
         let to = overlay.c(2);
         let inbox = to.ns.within(|| Ok(UdpSocket::bind((to.ip, 0))?))?;
         setsockopt(&inbox, sockopt::RcvBufForce, &(128 << 20))?;
@@ -69,6 +89,8 @@ impl<'a> Bed<'a> {
             lab,
             overlay,
             inbox,
+            segments,
+            dropped_before: overload_drops(lab)?,
             sent: 0,
             arrived: 0,
             last: HashMap::new(),
@@ -133,6 +155,20 @@ impl<'a> Bed<'a> {
         let replayed = self.lab.host(2).drops("replay")?;
         ensure!(replayed == 0, "{replayed} dropped as replays");
         self.wait_accounted()
+    }
+
+    fn a_stopped_receiver_counts_each_drop(&mut self) -> Result<()> {
+        let (flow, [_, before]) = (self.flows(1)?, self.dropped()?);
+        let stopped = self.stop(2, BULK)?;
+        // Together they exceed the flow's limit at the receiver, and none does at the sender.
+        for _ in 0..8 {
+            self.send(&flow, 500, 1200)?;
+            self.settle()?;
+        }
+        drop(stopped);
+        self.wait_accounted()?;
+        ensure!(self.dropped()?[1] > before, "nothing was too much");
+        Ok(())
     }
 
     /// A frame from a port already has outer headers when its queue refuses it.
@@ -220,23 +256,28 @@ impl<'a> Bed<'a> {
         self.receive()
     }
 
-    /// Waits until each datagram has arrived or is counted as overload. The sender drops single datagrams.
-    /// The receiver gets them as GSO packets, each of which counts once.
+    /// The packets that the sender and the receiver have dropped since the first datagram.
+    fn dropped(&self) -> Result<[u64; 2]> {
+        let now = overload_drops(self.lab)?;
+        Ok([0, 1].map(|index| now[index] - self.dropped_before[index]))
+    }
+
+    /// Waits until each datagram has arrived or is counted as overload, and none is both. The sender drops single
+    /// datagrams, and the receiver packets of up to [`Bed::segments`].
     fn wait_accounted(&mut self) -> Result<()> {
-        let dropped = |bed: &Self| -> Option<(u64, u64)> {
-            let of = |host| bed.lab.host(host).drops("crypt-overload").ok();
-            of(1).zip(of(2))
-        };
         self.wait("each loss is counted", |bed| {
-            dropped(bed).is_some_and(|(datagrams, packets)| {
-                bed.arrived + datagrams + packets * GSO_SEGMENTS >= bed.sent
+            bed.dropped().is_ok_and(|[datagrams, packets]| {
+                bed.arrived + datagrams + packets * bed.segments >= bed.sent
             })
-        })?;
+        })
+        .with_context(|| format!("the hosts have dropped {:?}", self.dropped()))?;
         self.settle()?;
-        let (datagrams, packets) = dropped(self).context("no status")?;
-        // The containers' kernels may have lost a few packets of their own.
-        let excess = (self.arrived + datagrams + packets).saturating_sub(self.sent);
-        ensure!(excess < 10, "{excess} drops too many are counted");
+        let [datagrams, packets] = self.dropped()?;
+        let missing = self.sent - self.arrived;
+        ensure!(
+            datagrams + packets <= missing,
+            "{missing} are missing, but the hosts have counted {datagrams} and {packets}"
+        );
         Ok(())
     }
 
@@ -266,6 +307,12 @@ impl<'a> Bed<'a> {
         let threads = self.threads(host, prefix)?;
         threads.into_iter().map(Stopped::new).collect()
     }
+}
+
+/// How many packets each host has dropped for its crypt workers' overload.
+fn overload_drops(lab: &Lab) -> Result<[u64; 2]> {
+    let of = |host| lab.host(host).drops("crypt-overload");
+    Ok([of(1)?, of(2)?])
 }
 
 /// Whether a worker's thread waits for frames, and so holds no lock.
