@@ -86,7 +86,7 @@ impl Wire {
         let [out, inward] = [GIVEN, THEIRS].map(secret);
         let mut sas = Sas::default();
         let vtep = ip16(IpAddr::V4(it));
-        let outbound = Outbound::new(&out?, false).context("no outbound")?;
+        let outbound = Outbound::new(&out?).context("no outbound")?;
         let inbound = Inbound::new(&inward?, vtep).context("no inbound")?;
         sas.outbound.insert(vtep, Arc::new(outbound));
         sas.inbound.insert(inbound.spi(), Arc::new(inbound));

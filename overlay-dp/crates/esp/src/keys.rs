@@ -58,10 +58,10 @@ pub struct KeyRequest {
     pub holds: Option<u32>,
     /// Whether the asking host wants a new secret in any case.
     pub renew: bool,
-    /// Whether the asking host has a replay window for each subspace. Release 0.2.0 has one in all.
+    /// Always true, and not read. Without it, release 0.8.0 would send in one subspace only.
     #[serde(default)]
     pub subspaces: bool,
-    /// Whether the asking host reassembles [fragments](crate::fragment). Releases up to 0.3.0 don't.
+    /// Always true, and not read. Without it, release 0.8.0 would send no [fragments](crate::fragment).
     #[serde(default)]
     pub fragments: bool,
     /// Whether the asking host has found that its ESP packets don't reach the other one.
@@ -82,8 +82,8 @@ pub struct KeyResponse {
     /// See [`KeyRequest::fragments`].
     #[serde(default)]
     pub fragments: bool,
-    /// What has arrived with the key that the asking host sends with from now on. Releases up to
-    /// 0.3.0 send none.
+    /// What has arrived with the key that the asking host sends with from now on. `None` without
+    /// such a key, and on a path through NAT.
     #[serde(default)]
     pub receipt: Option<Receipt>,
     /// Whether the answering host has found that its ESP packets don't reach the one that asked.
@@ -242,7 +242,7 @@ impl Keys {
             return;
         };
         peer.answered(answer.holds, now, &self.timing);
-        self.changed |= peer.take(answer.give.as_ref(), answer.subspaces, now);
+        self.changed |= peer.take(answer.give.as_ref(), now);
         peer.set_inbound_lost(answer.lost);
         peer.on_receipt(answer.receipt, now, hosts);
     }
@@ -264,7 +264,7 @@ impl Keys {
     ) -> Option<KeyResponse> {
         let (taken, hosts) = (self.spis(), self.peers.len());
         let peer = self.peers.get_mut(&from)?;
-        if peer.take(talk.give.as_ref(), talk.subspaces, now) {
+        if peer.take(talk.give.as_ref(), now) {
             self.changed = true;
             // The host may just have got its first container, so a closed port must show soon.
             peer.ask_by(now + probe::interval(hosts));

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use crate::secret::{SALT_LEN, Secret};
 use crate::window::Window;
 
-/// The subspace of [dummy packets](crate::frame::dummy). Every release has it.
+/// The subspace of [dummy packets](crate::frame::dummy).
 pub(crate) const DUMMY_SUBSPACE: u8 = 0;
 
 /// AES-GCM as used by ESP (RFC 4106). The key is wiped when dropped.
@@ -51,8 +51,8 @@ struct Apart<T>(T);
 pub struct Outbound {
     spi: u32,
     cipher: Cipher,
-    /// Number of sequence numbers used in each subspace that the receiver knows.
-    taken: Box<[Apart<AtomicU64>]>,
+    /// Number of sequence numbers used in each subspace.
+    taken: [Apart<AtomicU64>; SUBSPACES as usize],
 }
 
 /// What protects a packet, apart from its ciphertext.
@@ -68,14 +68,12 @@ pub struct Sealed {
 
 impl Outbound {
     /// Starts at the first sequence number, so a secret may only be used for one of these:
-    /// otherwise IVs would repeat. Unless the receiver `has_subspaces`, there is one sequence of
-    /// numbers as in RFC 4303. `None` if the cipher refuses the secret.
-    pub fn new(secret: &Secret, has_subspaces: bool) -> Option<Outbound> {
-        let subspaces = if has_subspaces { SUBSPACES } else { 1 };
+    /// otherwise IVs would repeat. `None` if the cipher refuses the secret.
+    pub fn new(secret: &Secret) -> Option<Outbound> {
         Some(Outbound {
             spi: secret.spi(),
             cipher: Cipher::new(secret)?,
-            taken: (0..subspaces).map(|_| Apart::default()).collect(),
+            taken: Default::default(),
         })
     }
 
@@ -102,10 +100,8 @@ impl Outbound {
     /// # Errors
     /// Returns [`DropReason::NoKey`] if no number is left. Sending must then wait for another key.
     pub fn seal(&self, subspace: u8, text: &mut [u8]) -> Result<Sealed, DropReason> {
-        let (subspace, Apart(taken)) = match self.taken.get(usize::from(subspace)) {
-            Some(taken) => (subspace, taken),
-            None => (0, &self.taken[0]),
-        };
+        let subspace = subspace % SUBSPACES;
+        let Apart(taken) = &self.taken[usize::from(subspace)];
         let taken = taken.fetch_add(1, Ordering::Relaxed);
         let number = u32::try_from(taken + 1).map_err(|_| DropReason::NoKey)?;
         let header = (u64::from(self.spi) << 32 | u64::from(number)).to_be_bytes();

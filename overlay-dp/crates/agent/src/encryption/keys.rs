@@ -109,7 +109,6 @@ impl KeyBook {
     /// Returns an error if that host isn't known here yet.
     pub fn asked(&self, from: HostId, talk: &KeyRequest) -> Result<KeyResponse> {
         let now = self.begin.elapsed();
-        self.peers.set_reassembles(from, talk.fragments);
         let answer = self.change(|keys| {
             let answer = keys.asked(from, talk, now, &mut draw);
             self.report_verdicts(keys, [from]);
@@ -206,10 +205,7 @@ impl KeyBook {
         let now = self.begin.elapsed();
         let mut keys = self.keys.lock();
         match answer {
-            Ok(answer) => {
-                self.peers.set_reassembles(host, answer.fragments);
-                keys.answered(host, &answer, now);
-            }
+            Ok(answer) => keys.answered(host, &answer, now),
             Err(error) => {
                 tracing::debug!(%host, "can't negotiate keys: {error:#}");
                 keys.failed(host, now);

@@ -137,11 +137,6 @@ impl Reachability {
         self.table.lock().set_esp(host, verdict);
     }
 
-    /// See [`PeerTable::set_reassembles`].
-    pub(crate) fn set_reassembles(&self, host: HostId, reassembles: bool) {
-        self.change(|table, _| table.set_reassembles(host, reassembles));
-    }
-
     /// The MTUs of the NAT paths, as of [`Reachability::publish_mtu`].
     pub(crate) fn path_mtus(&self) -> Arc<PathMtus> {
         Arc::clone(&self.path_mtus)

@@ -67,8 +67,6 @@ pub struct Peer {
     pub(super) proven_mac: Option<MacAddr>,
     state: State,
     pub(super) silence: Silence,
-    /// Whether it reassembles fragments on its NAT path.
-    pub(super) reassembles: bool,
     /// Whether ESP packets pass.
     pub(super) esp: EspVerdict,
 }
@@ -79,7 +77,6 @@ impl Peer {
             host,
             default_addr,
             proven_mac: None,
-            reassembles: false,
             state: State::Up,
             silence: Silence::default(),
             esp: EspVerdict::default(),

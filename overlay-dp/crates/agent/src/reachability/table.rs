@@ -114,15 +114,6 @@ impl PeerTable {
         }
     }
 
-    /// Sets whether a peer reassembles fragments on its NAT path.
-    pub fn set_reassembles(&mut self, id: HostId, reassembles: bool) {
-        if let Some(peer) = self.peers.get_mut(&id)
-            && std::mem::replace(&mut peer.reassembles, reassembles) != reassembles
-        {
-            self.probes.mark_changed(id.path_addr());
-        }
-    }
-
     /// Sets the verdict of the ESP probes.
     pub fn set_esp(&mut self, id: HostId, verdict: EspVerdict) {
         if let Some(peer) = self.peers.get_mut(&id) {
@@ -238,7 +229,7 @@ impl PeerTable {
             return None;
         }
         let hop = route.next_hop(self.probes.mtu(vtep))?;
-        let mtu = if self.may_fragment(vtep) {
+        let mtu = if is_path_addr(vtep) {
             FRAGMENTED_MTU
         } else {
             hop.mtu
@@ -252,7 +243,7 @@ impl PeerTable {
         let mtu = self
             .probes
             .mtu(vtep)
-            .or(self.may_fragment(vtep).then_some(FLOOR));
+            .or(is_path_addr(vtep).then_some(FLOOR));
         Some(self.routes.get(&vtep)?.next_hop(mtu)?.mtu)
     }
 
@@ -266,10 +257,6 @@ impl PeerTable {
         let down = self.peers().filter(|peer| peer.is_down()).map(Peer::host);
         let answering = down.filter(|host| self.probes.data_path(host.vtep) == DataPath::Answers);
         answering.map(|host| host.id).collect()
-    }
-
-    fn may_fragment(&self, vtep: IpAddr) -> bool {
-        is_path_addr(vtep) && self.peers_at(vtep).any(|peer| peer.reassembles)
     }
 
     fn on_path_changed(&self, vtep: IpAddr, actions: &mut Vec<Action>) {

@@ -38,9 +38,8 @@ fn the_maps_follow_the_route_and_the_measured_mtu() {
 }
 
 #[test]
-fn only_a_peer_that_reassembles_gets_more_than_its_nat_path_carries() {
+fn only_a_nat_path_gets_more_than_it_carries() {
     let (mut world, path) = (World::new(PRIVATE), PEER.path_addr());
-    world.table.set_reassembles(PEER, true);
     assert_eq!(world.table.next_hop(PRIVATE).unwrap().mtu, 1450);
     world.table.remove_vtep(PRIVATE, world.now);
     world.table.set_host(host(PEER, path), path, world.now);
@@ -55,10 +54,6 @@ fn only_a_peer_that_reassembles_gets_more_than_its_nat_path_carries() {
         world.map_mtu.map(overlay_common::esp::inner_mtu),
         Some(1500)
     );
-    // The peer has gone back to release 0.3.0.
-    world.table.set_reassembles(PEER, false);
-    world.run(10);
-    assert_eq!(world.map_mtu, Some(1350));
 }
 
 #[test]

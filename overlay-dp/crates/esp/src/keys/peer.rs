@@ -260,11 +260,11 @@ impl Peer {
 
     /// Sends to the host with this secret from now on. Returns true if it is a new one. One that
     /// arrives twice keeps its sequence numbers.
-    pub fn take(&mut self, secret: Option<&Secret>, subspaces: bool, now: Duration) -> bool {
+    pub fn take(&mut self, secret: Option<&Secret>, now: Duration) -> bool {
         let Some(secret) = secret.filter(|secret| Some(secret.spi()) != self.holds()) else {
             return false;
         };
-        match Outbound::new(secret, subspaces) {
+        match Outbound::new(secret) {
             Some(sa) => self.outbound = Some((Arc::new(sa), now)),
             None => return false,
         }

@@ -62,7 +62,7 @@ impl Reachability {
 #[derive(Default)]
 pub(super) struct Probe {
     pub reachability: Reachability,
-    /// Whether the last response had a receipt. Releases up to 0.2.0 count a dummy as malformed.
+    /// Whether the last response had a receipt. A host behind NAT sends none, and is not probed.
     has_receipts: bool,
     pending: Option<Pending>,
 }

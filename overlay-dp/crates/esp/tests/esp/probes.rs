@@ -8,8 +8,6 @@ use overlay_core::model::HostId;
 use overlay_esp::frame::{self, Ports};
 use overlay_esp::keys::{Keys, Reachability, Timing};
 use overlay_esp::secret::Secret;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 const PORTS: Ports = Ports {
     data: 4789,
@@ -34,8 +32,6 @@ struct Pair {
     in_flight: Vec<(Duration, usize, Vec<u8>)>,
     /// Host 1's agent doesn't run.
     is_stopped: bool,
-    /// Host 1 runs a release without probes.
-    is_old: bool,
     requests: u32,
     dummies: u32,
 }
@@ -55,7 +51,6 @@ impl Pair {
             delay: Duration::ZERO,
             in_flight: Vec::new(),
             is_stopped: false,
-            is_old: false,
             requests: 0,
             dummies: 0,
         }
@@ -113,18 +108,8 @@ impl Pair {
         if self.is_stopped {
             return self.keys[n].failed(to, self.now);
         }
-        let request = self.carry(&request);
         let response = self.keys[1 - n].asked(IDS[n], &request, self.now, &mut draw);
-        let response = self.carry(&response.unwrap());
-        self.keys[n].answered(to, &response, self.now);
-    }
-
-    /// An older release neither writes nor reads the fields of probes.
-    fn carry<T: Serialize + DeserializeOwned>(&self, message: &T) -> T {
-        let mut json = serde_json::to_value(message).unwrap();
-        let fields = json.as_object_mut().unwrap();
-        fields.retain(|name, _| !self.is_old || !["receipt", "lost"].contains(&name.as_str()));
-        serde_json::from_str(&json.to_string()).unwrap()
+        self.keys[n].answered(to, &response.unwrap(), self.now);
     }
 
     fn deliver(&mut self) {
@@ -198,27 +183,35 @@ fn an_open_port_costs_no_further_requests() {
 }
 
 #[test]
-fn an_older_release_and_a_host_behind_nat_are_not_probed() {
-    let mut old = Pair::new();
-    old.is_old = true;
-    for mut pair in [old, Pair::at(IDS.map(|id| id.path_addr()))] {
-        pair.run_without_alarm(100);
-        assert_eq!((pair.dummies, pair.seen()), (0, Default::default()));
+fn a_host_behind_nat_is_not_probed() {
+    let mut pair = Pair::at(IDS.map(|id| id.path_addr()));
+    pair.run_without_alarm(100);
+    assert_eq!((pair.dummies, pair.seen()), (0, Default::default()));
+}
+
+/// Release 0.8.0 only uses subspaces and fragments towards a host that names them.
+#[test]
+fn key_messages_offer_subspaces_and_fragments() {
+    let mut pair = Pair::new();
+    let mut draw = || Secret::new(1000, [0; 32], [0; 4]);
+    let (_, request) = pair.keys[0].poll(pair.now, &mut draw).unwrap();
+    let response = pair.keys[1].asked(IDS[0], &request, pair.now, &mut draw);
+    for message in [serde_json::json!(request), serde_json::json!(response)] {
+        assert_eq!([&message["subspaces"], &message["fragments"]], [true; 2]);
     }
 }
 
 #[test]
 fn a_stopped_or_restarted_agent_is_no_alarm() {
-    for (seconds, is_old) in [(0, false), (60, false), (0, true), (60, true)] {
+    for seconds in [0, 60] {
         let mut pair = Pair::new();
         pair.run_without_alarm(10);
         (pair.is_stopped, pair.blocked) = (true, [true; 2]);
         pair.run_without_alarm(seconds);
         pair.keys[1] = started(IDS[0], pair.vteps[0]);
-        (pair.is_stopped, pair.blocked, pair.is_old) = (false, [false; 2], is_old);
+        (pair.is_stopped, pair.blocked) = (false, [false; 2]);
         pair.run_without_alarm(60);
-        let outbound = (!is_old).then_some(true);
-        assert_eq!(pair.seen().map(|it| it.outbound), [outbound; 2]);
+        assert_eq!(pair.seen().map(|it| it.outbound), [Some(true); 2]);
     }
 }
 

@@ -31,7 +31,7 @@ pub fn sas(family: Family) -> (Sas, Sas) {
     };
     let (mut out, mut inward) = (Sas::default(), Sas::default());
     out.outbound
-        .insert(to, Arc::new(Outbound::new(&secret(), true).unwrap()));
+        .insert(to, Arc::new(Outbound::new(&secret()).unwrap()));
     inward
         .inbound
         .insert(SPI, Arc::new(Inbound::new(&secret(), from).unwrap()));

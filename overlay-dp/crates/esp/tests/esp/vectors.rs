@@ -87,28 +87,24 @@ fn an_esp_packet() {
 fn what_is_sealed_is_aes_256_gcm_with_the_salt_and_the_sequence_number() {
     let secret = Secret::new(256, [7; 32], *b"salt").unwrap();
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &[7; 32]).unwrap());
-    let with_subspaces = [(0, 1), (5, 1), (5, 2), (0, 2)];
-    let without = [(0, 1), (0, 2), (0, 3), (0, 4)];
-    for (has_subspaces, ivs) in [(true, with_subspaces), (false, without)] {
-        let sa = Outbound::new(&secret, has_subspaces).unwrap();
-        for (asked, (subspace, number)) in [0, 5, 5, 0].into_iter().zip(ivs) {
-            let mut text = *b"what is to be sealed";
-            let Sealed { header, iv, icv } = sa.seal(asked, &mut text).unwrap();
-            assert_eq!(header, [0, 0, 1, 0, 0, 0, 0, number]);
-            assert_eq!(iv, [0, 0, 0, subspace, 0, 0, 0, number]);
-            let nonce = Nonce::try_assume_unique_for_key(&[&b"salt"[..], &iv].concat()).unwrap();
-            let mut expected = *b"what is to be sealed";
-            let tag = key.seal_in_place_separate_tag(nonce, Aad::from(header), &mut expected);
-            assert_eq!((text, &icv[..]), (expected, tag.unwrap().as_ref()));
-        }
-        assert_eq!(sa.packets(), 4);
+    let sa = Outbound::new(&secret).unwrap();
+    for (subspace, number) in [(0, 1), (5, 1), (5, 2), (0, 2)] {
+        let mut text = *b"what is to be sealed";
+        let Sealed { header, iv, icv } = sa.seal(subspace, &mut text).unwrap();
+        assert_eq!(header, [0, 0, 1, 0, 0, 0, 0, number]);
+        assert_eq!(iv, [0, 0, 0, subspace, 0, 0, 0, number]);
+        let nonce = Nonce::try_assume_unique_for_key(&[&b"salt"[..], &iv].concat()).unwrap();
+        let mut expected = *b"what is to be sealed";
+        let tag = key.seal_in_place_separate_tag(nonce, Aad::from(header), &mut expected);
+        assert_eq!((text, &icv[..]), (expected, tag.unwrap().as_ref()));
     }
+    assert_eq!(sa.packets(), 4);
 }
 
 #[test]
 fn each_subspace_has_its_own_replay_window() {
     let secret = Secret::new(256, [7; 32], *b"salt").unwrap();
-    let outbound = Outbound::new(&secret, true).unwrap();
+    let outbound = Outbound::new(&secret).unwrap();
     let inbound = Inbound::new(&secret, map_v4([192, 0, 2, 1])).unwrap();
     let seal = |subspace| outbound.seal(subspace, &mut []).unwrap();
     let open = |it: Sealed| inbound.open(&it.header, it.iv, (&[], &it.icv), &mut []);

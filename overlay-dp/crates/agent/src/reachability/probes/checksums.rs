@@ -15,8 +15,7 @@ const BROKEN_INTERVAL: Duration = Duration::from_secs(5);
 const UNSOUND: u8 = 3;
 /// Time from an unsound answer to the next probe. Containers' TCP and UDP may fail meanwhile.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// After this many lost probes in a row, the next one is sent at its usual time. Hosts with an
-/// older version don't answer any.
+/// After this many lost probes in a row, the next one is sent at its usual time.
 const TRIES: u8 = 3;
 /// Until then, the time from a lost probe to the next.
 const RETRY_AFTER_LOSS: Duration = Duration::from_secs(1);

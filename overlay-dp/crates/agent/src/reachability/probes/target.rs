@@ -285,7 +285,7 @@ impl ProbeTarget {
         match sent.kind {
             ProbeKind::Size => self.mtu.lost(sent.size, now),
             ProbeKind::Control | ProbeKind::Quick => {}
-            // This doesn't count as loss: hosts with an older version don't answer such probes.
+            // This doesn't count as loss: a path may drop only these, because of their checksums.
             ProbeKind::Checksum => self.checksums.lost(now),
             ProbeKind::Regular => {
                 self.window.lost();

@@ -36,7 +36,7 @@ struct Path {
     mtu: u32,
     loss_percent: u64,
     up: bool,
-    /// The answer to checksum probes. `None` for a host with an older version, which doesn't answer
+    /// The answer to checksum probes. `None` for a host that doesn't answer
     /// them.
     checksums: Option<Says>,
 }

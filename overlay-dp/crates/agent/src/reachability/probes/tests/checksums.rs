@@ -8,7 +8,7 @@ const UNSOUND: Path = Path {
     checksums: Some(Says::Unsound),
     ..GOOD
 };
-const OLDER: Path = Path {
+const UNANSWERED: Path = Path {
     checksums: None,
     ..GOOD
 };
@@ -124,8 +124,8 @@ fn a_silent_vtep_is_not_broken() {
 }
 
 #[test]
-fn an_older_host_is_asked_a_few_times_and_taken_for_fine() {
-    let mut world = World::with(OLDER, 1500);
+fn unanswered_probes_are_repeated_a_few_times_and_are_no_fault() {
+    let mut world = World::with(UNANSWERED, 1500);
     world.run(ms(100_000));
     let report = world.report();
     assert_eq!(report.checksums, ChecksumState::Unknown);
@@ -133,7 +133,6 @@ fn an_older_host_is_asked_a_few_times_and_taken_for_fine() {
     assert_eq!((report.path, report.lost), (DataPath::Answers, 0));
     let sent = world.checksums_sent().len();
     assert!((9..=12).contains(&sent), "{sent}");
-    // The host gets a newer version.
     world.path = GOOD;
     world.until(ms(35_000), |report| report.checksums == ChecksumState::Ok);
 }
