@@ -134,7 +134,7 @@ fn a_silent_hosts_task_drains_unless_it_is_the_only_one() {
     });
 }
 
-/// Releases up to 0.3.0 leave only their maps, which have no names.
+/// Without the journal of endpoints, only the maps are left, which have no names.
 #[test]
 fn an_upgrade_stays_closed_and_serves_while_the_other_agent_is_down() {
     test(&released(), spec(), |lab| {
@@ -144,9 +144,8 @@ fn an_upgrade_stays_closed_and_serves_while_the_other_agent_is_down() {
             cluster.kill(2);
             cluster.kill(1);
             host.install(Path::new(BIN));
-            // Later releases also leave this journal.
             let run_dir = Path::new("/run/overlay-dp").join(&host.instance);
-            let _ = fs::remove_dir_all(run_dir.join("endpoints"));
+            fs::remove_dir_all(run_dir.join("endpoints"))?;
             cluster.restart(1)?;
             bed.check_service()?;
             ensure!(!bed.good.reaches(&bed.vault), "its name can't be known");
@@ -162,16 +161,11 @@ fn an_upgrade_stays_closed_and_serves_while_the_other_agent_is_down() {
     });
 }
 
-/// From 0.4.0 on, a release leaves the other hosts' endpoints, with their names.
+/// The release leaves the other hosts' endpoints, with their names.
 #[test]
 fn an_upgrade_keeps_the_names_while_the_other_agent_is_down() {
     test(&released(), spec(), |lab| {
         let (mut cluster, bed) = Bed::start(lab)?;
-        let version = lab.host(1).overlay("--version")?;
-        let is_older = ["0.1.0", "0.2.0", "0.3.0"]
-            .iter()
-            .any(|old| version.contains(old));
-        ensure!(!is_older, "this test needs release 0.4.0 or later");
         bed.while_denied_traffic_is_sent(|| {
             cluster.kill(2);
             cluster.kill(1);

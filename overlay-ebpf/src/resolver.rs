@@ -38,7 +38,7 @@ pub fn ovl_resolver(ctx: SkLookupContext) -> u32 {
             _ => return SK_PASS,
         };
         // If there is no such socket, the packet goes where it would go without this program.
-        if OVL_RESOLVER.redirect_sk_lookup(&ctx, socket, 0).is_err() && !is_overdue() {
+        if !is_overdue() {
             let _ = OVL_RESOLVER.redirect_sk_lookup(&ctx, socket + WATCHED, 0);
         }
     }

@@ -1,14 +1,12 @@
-//! Conntrack, for each reason to track a connection: what survives churn and time, what is
-//! refused, and what is taken over from release 0.2.0.
+//! Conntrack, for each reason to track a connection: what survives churn and time, and what is
+//! refused.
 
 use std::collections::HashMap;
 
+use overlay_common::conntrack::QUOTA_DIVISOR;
 use overlay_common::conntrack::tcp::{ACK, FIN, RST, SYN};
-use overlay_common::conntrack::{FlowKey, Peer, QUOTA_DIVISOR};
 use overlay_common::counters::DropReason;
-use overlay_common::layout::{
-    EntranceEntry, EntranceKey, FDB_ROUTER, FdbEntry, FdbKey, PortEntry, names,
-};
+use overlay_common::layout::{FDB_ROUTER, FdbEntry, FdbKey, PortEntry, names};
 use overlay_common::policy::Direction;
 use overlay_common::wire::map_v4;
 
@@ -260,64 +258,4 @@ fn a_full_table_refuses_connections_until_a_container_goes() {
     host.object
         .remove_silently::<u32, PortEntry>(names::PORTS, &101);
     assert!((0..2).any(|_| host.client(3000, SYN).is_empty()));
-}
-
-#[test]
-fn connections_of_release_0_2_0_are_taken_over() {
-    let flow = |src, dst, (from, to): (u16, u16)| FlowKey {
-        vni: VNI,
-        protocol: TCP.into(),
-        src: map_v4(src),
-        dst: map_v4(dst),
-        ports: (u32::from(from) << 16 | u32::from(to)).to_be_bytes(),
-    };
-    let peer = |ip, port: u16| Peer {
-        ip: map_v4(ip),
-        mac: mac(ip),
-        port: port.to_be_bytes(),
-    };
-    for mut host in hosts() {
-        let why = host.why;
-        for port in [2000, 2002, 2004] {
-            let flows = HashMap::from([
-                (flow(A, VIP, (port, 80)), peer(R, port ^ 1)),
-                (flow(R, A, (80, port ^ 1)), peer(VIP, port)),
-            ]);
-            let begun = HashMap::from([(flow(A, R, (port, 80)), 1_u32)]);
-            let entered = EntranceKey {
-                vni: VNI,
-                inside: map_v4(A),
-                outside: map_v4(OUTSIDE),
-                ports: flow(A, OUTSIDE, (80, port)).ports,
-                protocol: TCP,
-                _zero: [0; 3],
-            };
-            let router = EntranceEntry {
-                mac: mac(R),
-                _zero: [0; 2],
-            };
-            let object = &mut host.object;
-            match why {
-                Why::Vip => object.insert(names::FLOWS, &flows),
-                Why::Policy => object.insert(names::BEGUN, &begun),
-                Why::Ingress => {
-                    object.insert(names::ENTRANCES, &HashMap::from([(entered, router)]))
-                }
-            }
-        }
-        host.churn();
-        // New connections would get another backend.
-        set_backends(&mut host.object, &[B]);
-        assert!(host.server(2000, ACK), "{why:?}");
-        host.client(2002, ACK);
-        assert_eq!(host.object.connections(), 2, "{why:?}");
-        assert!(host.server(2002, ACK), "{why:?}");
-        // A new connection from the same port ends the old one for good.
-        host.client(2004, SYN);
-        host.object.age_connections(DAY);
-        assert!(
-            !host.server(2004, ACK) && !host.server(2004, ACK),
-            "{why:?}"
-        );
-    }
 }

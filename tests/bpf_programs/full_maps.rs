@@ -122,11 +122,9 @@ fn counters_and_conntrack_outlive_their_agent() {
         let mut drops = PerCpuArray::try_from(drops).unwrap();
         drops.set(DropReason::Policy as u32, ones, 0).unwrap();
     };
-    let (bpf, pins) = take_over(&sizes, count);
+    let (bpf, _pins) = take_over(&sizes, count);
     let drops = bpf.drops().unwrap();
     assert!(drops.contains(&(DropReason::Policy, cpus as u64)));
     assert!(drops.contains(&(DropReason::ConntrackQuota, 0)));
     assert_eq!(bpf.conntrack().unwrap().capacity, 100);
-    // Release 0.2.0 would use a pinned placeholder after a rollback.
-    assert!(!maps_dir(&pins.0).join(names::FLOWS).exists());
 }

@@ -53,7 +53,6 @@ const LOOKED_AT: [(&str, u32); 7] = [
 
 #[test]
 fn the_verifier_takes_all_programs_and_is_soon_done() {
-    // With the maps of release 0.2.0, because the verifier would skip the code that reads them.
     let mut object = Object::load_tracking(&tables(), &1024);
     let programs = object.load_all();
     for program in &programs {

@@ -128,20 +128,15 @@ impl Object {
         Object::load_with(tables, level, |_| {})
     }
 
-    /// Like [`Object::load`], with room for `capacity` established connections, LRU maps of
-    /// [`LRU_ROOM`], and the maps of release 0.2.0.
+    /// Like [`Object::load`], with room for `capacity` established connections, and LRU maps
+    /// of [`LRU_ROOM`].
     pub fn load_tracking(tables: &Memory, capacity: &'static u32) -> Object {
         Object::load_with(tables, 0, |loader| {
             loader
                 .override_global(names::CT_CAPACITY, capacity, true)
-                .override_global(names::CT_LEGACY, &1_u8, true)
                 .map_max_entries(names::CT_TCP, sizes::established(*capacity))
                 .map_max_entries(names::CT_SWEEP, sizes::sweep_queue(*capacity));
-            let legacy = [names::FLOWS, names::ENTRANCES, names::BEGUN];
-            for name in [names::CT_TRANSIENT, names::CT_ANSWERED]
-                .iter()
-                .chain(&legacy)
-            {
+            for name in [names::CT_TRANSIENT, names::CT_ANSWERED] {
                 loader.map_max_entries(name, LRU_ROOM);
             }
         })

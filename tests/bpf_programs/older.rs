@@ -1,4 +1,4 @@
-//! Flows whose first packet the programs haven't seen, or that an earlier release has tracked.
+//! Flows whose first packet the programs haven't seen.
 
 use std::collections::HashMap;
 
@@ -175,7 +175,7 @@ fn a_flow_of_unknown_direction_stays_so_when_its_other_side_speaks() {
 }
 
 #[test]
-fn entries_of_release_0_3_0_count_if_a_handshake_or_a_socket_agrees() {
+fn entries_without_a_certainty_only_count_after_a_handshake() {
     let mut syn = Headers::default();
     syn.flow.protocol = TCP.into();
     let with_syn = State::ESTABLISHED.after(&syn, conntrack::Direction::Original);
@@ -184,20 +184,8 @@ fn entries_of_release_0_3_0_count_if_a_handshake_or_a_socket_agrees() {
         host.entry(TCP, (2, 9), State::ESTABLISHED);
         assert!(host.is_answered(TCP, (1, 9), FIN | ACK));
         assert!(!host.is_answered(TCP, (2, 9), ACK));
-        let sockets = [
-            (Certainty::LIKELY, [true, true]),
-            (Certainty::UNRECORDED, [true, false]),
-            (Certainty::UNKNOWN, [false, false]),
-        ];
-        for (round, rules) in [&[][..], &denying()].into_iter().enumerate() {
-            host.object.fill(&tables_with(host.restricted, rules));
-            for (own, (certainty, answered)) in (1..).zip(sockets) {
-                host.entry(UDP, (own, 9), State::ESTABLISHED);
-                host.socket(own, certainty);
-                let found = host.is_answered(UDP, (own, 9), 0);
-                assert_eq!(found, answered[round], "{certainty:?}");
-            }
-        }
+        host.entry(UDP, (1, 9), State::ESTABLISHED);
+        assert!(!host.is_answered(UDP, (1, 9), 0));
     }
 }
 

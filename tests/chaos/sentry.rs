@@ -42,7 +42,7 @@ pub struct Sentry<'a> {
     containers: Vec<(usize, Container)>,
     /// The names of the deny policies.
     policies: Vec<String>,
-    /// The denied flows, each with its style and its counts when it was denied.
+    /// The denied flows, each with its counts when it was denied.
     denied: Vec<(usize, Counts)>,
     /// The allowed flows.
     allowed: Vec<usize>,

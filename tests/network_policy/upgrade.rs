@@ -69,13 +69,7 @@ fn policies_hold_and_connections_go_on() {
             |to: SocketAddr| udp.send_to(b"?", to).is_ok() && udp.recv(&mut [0; 99]).is_ok();
         ensure!(answers(targets[1]));
 
-        // The server's node comes first, and gets masqueraded UDP from the other one.
-        let mut steps = vec![(2, BIN), (1, BIN)];
-        // After a rollback to 0.2.0, pods have no policies until the agent has listed them.
-        if lab.host(1).overlay_json("status")?["version"] != "0.2.0" {
-            steps.extend([(2, released.as_str()), (2, BIN)]);
-        }
-        for (number, bin) in steps {
+        for (number, bin) in [(2, BIN), (1, BIN), (2, released.as_str()), (2, BIN)] {
             let is_done = AtomicBool::new(false);
             std::thread::scope(|scope| {
                 let leak = scope.spawn(|| {
@@ -89,13 +83,6 @@ fn policies_hold_and_connections_go_on() {
                     agents.remove(number - 1).stop()?;
                     install_program(lab, &lab.hosts()[number - 1..number], bin, "")?;
                     agents.insert(number - 1, lab.start_agent(number, ATTACH)?);
-                    let places = [&lab.host(number).ns, &pods[2 * (number - 1)].ns];
-                    wait_until("the tables of release 0.2.0 are gone", 2 * SOON, || {
-                        let is_clean = |tables: String| !tables.contains("policies");
-                        places
-                            .iter()
-                            .all(|ns| ns.run("nft list tables").is_ok_and(is_clean))
-                    })?;
                     only("policies still apply", &pods[..2], &targets, "shop/client")
                 };
                 let replaced = replace();

@@ -282,7 +282,7 @@ fn egress(bed: &Bed<'_>) -> Result<()> {
     ensure!(ping(&bed.other.ns, bed.web.ip, 1, 3000, false)?.received == 1);
     ensure!(ping(web, bed.other.ip, 1, 56, false)?.received == 0);
 
-    // More than the 32 rules that release 0.2.0 has room for.
+    // A container may have more than 32 rules.
     for port in 21..=53 {
         add(
             &format!("port{port}"),

@@ -216,14 +216,8 @@ fn after_an_upgrade_only_the_allowed_older_flows_go_on() {
             "--to container:denied --from service:peers --action deny",
         )?;
         bed.policy("only", "--to container:isolated --proto icmp")?;
-        // Releases up to 0.3.0 guess that the container has begun this UDP flow, and its entry outlives
-        // them. In later ones, its replies need a policy.
-        let version = lab.host(2).overlay("--version")?;
-        let guesses = ["0.1.0", "0.2.0", "0.3.0"]
-            .iter()
-            .any(|old| version.contains(old));
-        let older_runs = if guesses { runs } else { tcp_runs };
-        bed.go_on(&older, older_runs)?;
+        // The UDP flow is older than the policies, so its replies need one.
+        bed.go_on(&older, tcp_runs)?;
         let high = [PORTS[0], PORTS[2]];
         let kept = [
             bed.flows(&isolated, (&peer, peer.ip), Style::Streams, &high)?,
@@ -239,11 +233,11 @@ fn after_an_upgrade_only_the_allowed_older_flows_go_on() {
             check_stopped.is_some()
         })?;
         bed.go_on(&kept.concat(), runs)?;
-        bed.go_on(&older, older_runs)?;
+        bed.go_on(&older, tcp_runs)?;
         check_stopped.map_or(Ok(()), |check| check(&bed.flows))?;
         for bin in [released.as_str(), BIN] {
             bed.replace_agent(bin)?;
-            bed.go_on(&older, older_runs)?;
+            bed.go_on(&older, tcp_runs)?;
             bed.go_on(&kept.concat(), runs)?;
         }
         Ok([1, 2].map(|host| bed.cluster.take(host)))

@@ -13,6 +13,7 @@ mod cluster;
 mod idle;
 mod nat;
 mod offered;
+mod outdated;
 mod recovery;
 mod requests;
 

@@ -163,7 +163,7 @@ pub const fn flow_index(kind: Kind, port: u16, lane: u8) -> u16 {
     direction | (port & (HALF - 1) & !LOW) | (lane as u16 & LOW)
 }
 
-/// The last six bytes of the marker on a frame for a crypt worker. Older releases write none.
+/// The last six bytes of the marker on a frame for a crypt worker.
 ///
 /// ```text
 ///  bit 15    14              13 .. 1   0          bytes 8, 9   10, 11

@@ -62,8 +62,7 @@ pub mod names {
     pub const CAPTURE: &str = "OVL_CAPTURE";
     /// `PerfEventArray` with the captured frames.
     pub const CAPTURED: &str = "OVL_CAPTURED";
-    /// `XskMap`: the slow path's AF_XDP socket at 0. The other places are for release 0.1.0, which
-    /// has the sockets of its crypt workers there.
+    /// `XskMap`: the slow path's AF_XDP socket at 0.
     pub const XSKS: &str = "OVL_XSKS";
     /// Is 1 while the agent reads punted frames from a packet socket, because it has no AF_XDP.
     pub const PUNT_PASSES: &str = "OVL_PUNT_PASSES";
@@ -80,8 +79,6 @@ pub mod names {
     pub const FILTERS: &str = "OVL_FILTERS";
     /// `LpmTrie<RuleKey, u64>`: the rule sets of those filters.
     pub const RULES: &str = "OVL_RULES";
-    /// The map in which releases up to 0.2.0 have the policies of ports.
-    pub const POLICIES: &str = "OVL_POLICIES";
     /// `Array<u64>` with one entry: until when to report drops, in nanoseconds of the monotonic
     /// clock. See [`crate::monitor`].
     pub const MONITOR: &str = "OVL_MONITOR";
@@ -115,13 +112,6 @@ pub mod names {
     /// `LruHashMap<FragmentKey, [u8; 4]>`: the ports of fragmented datagrams.
     pub const CT_FRAGMENTS: &str = "OVL_CT_FRAGMENTS";
 
-    /// `LruHashMap<FlowKey, Peer>`: connections through VIPs, as releases up to 0.2.0 have left them.
-    pub const FLOWS: &str = "OVL_FLOWS";
-    /// `LruHashMap<EntranceKey, EntranceEntry>`: connections from outside, likewise.
-    pub const ENTRANCES: &str = "OVL_ENTRANCES";
-    /// `LruHashMap<FlowKey, u32>`: connections of containers with policies, likewise.
-    pub const BEGUN: &str = "OVL_BEGUN";
-
     /// XDP on ports.
     pub const PORT_XDP: &str = "ovl_port_xdp";
     /// XDP on the uplink.
@@ -141,13 +131,10 @@ pub mod names {
     /// A constant of the programs. Not 0 if the kernel's packet sockets don't support UDP
     /// super-packets.
     pub const SINGLE_UDP: &str = "OVL_SINGLE_UDP";
-    /// A constant of the programs, a `u32`: the ifindex of the crypt link's far end. It isn't in
-    /// [`Config`](super::Config), so that the maps of release 0.1.0 stay usable.
+    /// A constant of the programs, a `u32`: the ifindex of the crypt link's far end.
     pub const CRYPT_FAR: &str = "OVL_CRYPT_FAR";
     /// A constant of the programs, a `u32`: how many connections [`CT_TCP`] has room for.
     pub const CT_CAPACITY: &str = "OVL_CT_CAPACITY";
-    /// A constant of the programs. Not 0 if [`FLOWS`], [`ENTRANCES`] and [`BEGUN`] may have entries.
-    pub const CT_LEGACY: &str = "OVL_CT_LEGACY";
     /// A constant of the programs. 0 switches [redispatch](crate::redispatch) off.
     pub const REDISPATCH: &str = "OVL_REDISPATCH";
 }
@@ -170,8 +157,8 @@ pub struct Config {
 pod!(Config, 28);
 
 // Other programs set and compare the whole packet mark. So ours are whole values too, and only exist
-// between a router's program and the nearest chain of our nftables table. Their lower halves are the
-// bits of release 0.3.0, whose programs and table meet ours during an upgrade.
+// between a router's program and the nearest chain of our nftables table. The previous release's programs
+// and table meet ours during an upgrade, so the values must not change.
 
 /// The mark with which the table admits a packet into a network. So networks stay closed while the
 /// table is gone.
@@ -188,7 +175,6 @@ pub const MARK_BALANCED: u32 = 0x4f58_0000;
 /// A port's flag: the host itself is behind it, so frames from it may have any source IP, if they
 /// have [`MARK_ADMITTED`].
 pub const PORT_ROUTER: u32 = 1;
-// The flag 2 is reserved: maps of releases up to 0.4.0 have it.
 /// A port's flag: its endpoint may be asked by way of another address. See [`FDB_BACKEND`].
 pub const PORT_BACKEND: u32 = 4;
 /// A port's flag: its network is encrypted, so nothing that it sends leaves the host unencrypted.
@@ -587,36 +573,6 @@ impl FloatingKey {
         FloatingKey { ifindex, ip }
     }
 }
-
-/// A flow between a container and an address outside of its network, in [`names::ENTRANCES`].
-#[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct EntranceKey {
-    /// The VNI, in host order.
-    pub vni: u32,
-    /// The container's address.
-    pub inside: Ip16,
-    /// The address outside.
-    pub outside: Ip16,
-    /// The container's port and the port outside, as on the wire.
-    pub ports: [u8; 4],
-    /// The IP protocol. 0 if the key is for all flows between the two addresses.
-    pub protocol: u8,
-    /// Zero.
-    pub _zero: [u8; 3],
-}
-pod!(EntranceKey, 44);
-
-/// The router through which a flow has entered the network.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EntranceEntry {
-    /// The MAC of the router port.
-    pub mac: Mac,
-    /// Zero.
-    pub _zero: [u8; 2],
-}
-pod!(EntranceEntry, 8);
 
 /// How to reach a VTEP. The agent keeps this up to date with the kernel's routes and neighbours.
 #[repr(C)]

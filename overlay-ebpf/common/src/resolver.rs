@@ -15,8 +15,8 @@ pub const SOCKETS: &str = "OVL_RESOLVER";
 pub const UDP: u32 = 0;
 /// The index of the TCP socket.
 pub const TCP: u32 = 1;
-/// Added to those indexes for sockets that only get queries until the [`DEADLINE`]. Releases before 0.7.0 have
-/// neither, and their agents still work with this program.
+/// Added to those indexes, for sockets that only get queries until the [`DEADLINE`]. A container keeps its
+/// program for life, and one from before 0.7.0 has neither this offset nor a deadline.
 pub const WATCHED: u32 = 2;
 /// `Array` that all containers' programs share, with one time of `CLOCK_MONOTONIC` in nanoseconds. The agent keeps
 /// extending it, so Docker's resolver takes over if the agent hangs. 0 means no deadline.

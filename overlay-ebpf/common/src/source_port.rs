@@ -154,7 +154,7 @@ pub fn find_direct<C: Conntrack>(table: &C, scratch: &mut Scratch, port: u32) ->
         return false;
     }
     scratch.select(port, Kind::SERVICE);
-    // The entries of releases up to 0.2.0 have neither port nor kind, so one for replies may match.
+    // Connections through a VIP have the same kind, but another peer than their destination.
     table.find(scratch) && ip_eq(&scratch.entry.peer.ip, &scratch.flow.dst)
 }
 

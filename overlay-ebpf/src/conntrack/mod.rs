@@ -13,14 +13,12 @@
 //! [`global_functions`](crate::packet::global_functions).
 
 mod established;
-mod legacy;
 
 use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, LruHashMap, PerCpuArray};
 use overlay_common::conntrack::{Conntrack, Entry, FragmentKey, Key, Kind, Scratch, Ticket};
 use overlay_common::counters::DropReason;
-use overlay_common::layout::EntranceKey;
 use overlay_common::sizes;
 use overlay_common::wire::copy_mac;
 
@@ -50,7 +48,6 @@ struct Spare {
     /// The entry for that key. Only its peer has a meaning.
     reply: Entry,
     ticket: Ticket,
-    entrance: EntranceKey,
 }
 
 /// This CPU's [`Spare`], as a pointer, because callers and callees use different parts of it.
@@ -184,7 +181,7 @@ extern "C" fn ovl_ct_find(scratch: *mut Scratch) -> bool {
         if !ovl_ct_read(scratch) || !scratch.entry.peer.is_source_of(&replies.flow) {
             return false;
         }
-        // Entries that are taken over lack it.
+        // An entry that release 0.8.0 has taken over from older maps may lack it.
         copy_mac(&mut scratch.entry.vip_mac, &vip.mac);
     }
     if scratch.entry.has_expired(&scratch.key.flow, Maps.now()) {
@@ -213,7 +210,7 @@ extern "C" fn ovl_ct_read(scratch: *mut Scratch) -> bool {
         settled.or_else(|| OVL_CT_TRANSIENT.get(key))
     };
     let Some(found) = found.map(aligned) else {
-        return legacy::read(scratch);
+        return false;
     };
     scratch.entry.peer.set(&found.peer);
     copy_mac(&mut scratch.entry.vip_mac, &found.vip_mac);
@@ -259,7 +256,6 @@ extern "C" fn ovl_ct_remove(scratch: *mut Scratch) -> bool {
         return false;
     };
     let remove = |key: &Key| {
-        legacy::remove(key);
         let _ = OVL_CT_TRANSIENT.remove(key);
         !key.flow.is_tcp() && OVL_CT_ANSWERED.remove(key).is_ok()
     };

@@ -14,12 +14,9 @@ keeps_trying spy "$server" 8080 > "$RUN/denied-pod" 2>&1 &
 keeps_trying spy "$(vip_of server)" 80 > "$RUN/denied-service" 2>&1 &
 keeps_trying client "$OUTSIDE" 8080 > "$RUN/denied-outside" 2>&1 &
 t "a release runs" 'overlay-dp:previous' kc -n overlay-dp get daemonset/overlay-dp -o wide
-# Release 0.2.0 has the policies in nftables.
-! says ' 0\.2\.0$' odp n1 --version || t "the release has its tables" overlay-dp-policies on n1 nft list tables
 kc apply -f "$RUN/overlay-dp.yaml" > /dev/null
 t "rolled out" '^yes' rolled_out
 sleep 10; x client touch /done; x spy touch /done; wait
 for way in pod service; do t "nothing lost: $way" '^lost 0 ' cat "$RUN/steady-$way"; done
 for way in pod service outside; do t "never open: $way" '^denied$' cat "$RUN/denied-$way"; done
-for n in $NODES; do t "its tables are gone: $n" '^0$' eval "on $n nft list tables | grep -c overlay-dp-policies"; done
 verified

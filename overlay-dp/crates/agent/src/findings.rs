@@ -28,7 +28,7 @@ pub fn known(cluster: &Cluster, reconciler: &Reconciler, parts: &Components) -> 
         report.add(Code::InternalError, "eBPF programs", problem);
     }
     let desired = reconciler.desired();
-    for (subject, problem) in label_problems(desired, cluster) {
+    for (subject, problem) in label_problems(desired) {
         // A container that starts may wait for its labels.
         let is_pending = desired.ports.values().any(|own| own.port.labels.is_pending);
         report.add_with(is_pending, Code::InvalidLabel, subject, problem);

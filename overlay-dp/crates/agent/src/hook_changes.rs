@@ -18,7 +18,7 @@ use crate::peer::{self, AgentRequest};
 
 /// The delays between rounds. A starting agent has yet to connect to the other hosts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-/// A host that misses all rounds, or has an older agent, finds out by its regular probes.
+/// A host that misses all rounds finds out by its regular probes.
 const ROUNDS: usize = 10;
 const CONCURRENT_REQUESTS: usize = 64;
 

@@ -43,7 +43,7 @@ pub(crate) async fn test_uplink(cluster: &Cluster, echoes: watch::Receiver<u64>)
         }
     }
     let responses = request_probes(cluster, &peers).await;
-    // Agents of older versions don't support this request: that says nothing about the uplink.
+    // Requests that fail say nothing about the uplink.
     match responses.is_empty() || responses.contains(&true) {
         true => TestResult::Passed,
         false => TestResult::Failed(XdpLoss::Sent),

@@ -12,8 +12,6 @@ use overlay_common::sizes;
 
 use super::{Bpf, absent_is_fine};
 
-/// The maps in which releases up to 0.2.0 have recorded connections.
-const LEGACY: [&str; 3] = [names::FLOWS, names::ENTRANCES, names::BEGUN];
 /// `BPF_F_CURRENT_NETNS`
 const CURRENT_NETNS: i32 = -1;
 
@@ -22,7 +20,6 @@ const CURRENT_NETNS: i32 = -1;
 pub(super) struct Setup {
     /// How many established connections there is room for.
     pub capacity: u32,
-    has_legacy: u8,
 }
 
 impl Setup {
@@ -31,28 +28,15 @@ impl Setup {
         let pinned = MapInfo::from_pin(maps_dir.join(names::CT_TCP));
         Setup {
             capacity: pinned.map_or(connections, |map| map.max_entries() / sizes::established(1)),
-            has_legacy: LEGACY
-                .iter()
-                .any(|name| maps_dir.join(name).exists())
-                .into(),
         }
     }
 
-    pub fn configure<'a>(&'a self, loader: &mut EbpfLoader<'a>, maps_dir: &Path) {
+    pub fn configure<'a>(&'a self, loader: &mut EbpfLoader<'a>) {
         loader
             .map_max_entries(names::CT_TCP, sizes::established(self.capacity))
             .map_max_entries(names::CT_SWEEP, sizes::sweep_queue(self.capacity))
             .map_max_entries(names::CT_ORPHANS, self.capacity / QUOTA_DIVISOR)
-            .override_global(names::CT_CAPACITY, &self.capacity, true)
-            .override_global(names::CT_LEGACY, &self.has_legacy, true);
-        // The missing ones stay unpinned. After a rollback, the old agent would take over these
-        // placeholders, which have room for one entry.
-        for name in LEGACY {
-            let pin = maps_dir.join(name);
-            if pin.exists() {
-                loader.map_pin_path(name, pin);
-            }
-        }
+            .override_global(names::CT_CAPACITY, &self.capacity, true);
     }
 }
 

@@ -1,33 +1,13 @@
 //! Takes over the filters of an earlier agent.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs;
-use std::io::ErrorKind;
-use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
-use overlay_common::layout::names;
+use anyhow::Result;
 use overlay_common::policy::Filter;
 use overlay_core::rules::{RuleSet, RuleSets};
 
 use super::{Bpf, absent_is_fine};
-
-/// Unpins the policies of a release up to 0.2.0, whose programs keep the map. Filters that are
-/// older than that are outdated.
-pub(super) fn unpin_outdated(maps_dir: &Path) -> Result<()> {
-    if !maps_dir.join(names::POLICIES).exists() {
-        return Ok(());
-    }
-    for name in [names::FILTERS, names::RULES, names::POLICIES] {
-        let pin = maps_dir.join(name);
-        match fs::remove_file(&pin) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            done => done.with_context(|| format!("can't remove {}", pin.display()))?,
-        }
-    }
-    Ok(())
-}
 
 impl Bpf {
     /// Deletes the filters of ports that are gone, and the rules that no filter uses. Returns the

@@ -75,6 +75,12 @@ impl Site {
         Site::ALL.into_iter().find(|site| site.name() == name)
     }
 
+    /// The ifindex in the name of a link's pin, if the link is one of this site.
+    pub(super) fn ifindex_of(self, pin: &Path) -> Option<u32> {
+        let rest = pin.file_name()?.to_str()?.strip_prefix(self.name())?;
+        rest.strip_prefix('-')?.split_once('-')?.0.parse().ok()
+    }
+
     /// The name of the program for this site.
     pub fn program(self, kind: HookKind) -> &'static str {
         match (self, kind) {
@@ -225,11 +231,9 @@ impl Bpf {
     pub fn detach_other_uplinks(&mut self, kept: &BTreeSet<u32>) -> Result<()> {
         self.late
             .retain(|late| late.site != Site::Uplink || kept.contains(&late.ifindex));
-        let site = format!("{}-", Site::Uplink.name());
-        let ifindex_of = |name: &str| name.strip_prefix(&site)?.split_once('-')?.0.parse().ok();
         for entry in std::fs::read_dir(&self.links)? {
             let entry = entry?;
-            let ifindex: Option<u32> = entry.file_name().to_str().and_then(ifindex_of);
+            let ifindex = Site::Uplink.ifindex_of(&entry.path());
             if ifindex.is_some_and(|ifindex| !kept.contains(&ifindex)) {
                 std::fs::remove_file(entry.path())?;
             }

@@ -13,15 +13,15 @@ use anyhow::{Context, Result};
 use aya::maps::{MapData, MapInfo};
 use overlay_api::datapath::HookKind;
 use overlay_api::instance::{LAYOUT_VERSION, MAPS};
-use overlay_common::conntrack::{Entry, FlowKey, FragmentKey, Key, Kind, Peer};
-use overlay_common::layout::{EntranceEntry, EntranceKey, names};
+use overlay_common::conntrack::{Entry, FragmentKey, Key, Kind};
+use overlay_common::layout::names;
 
 use super::hooks::Site;
 use super::{Bpf, LINKS};
 
 /// Maps that the programs write, with the sizes of their keys and values. Versions share them by
 /// name, so a map whose layout changes needs a new name.
-const NOTES: [(&str, usize, usize); 11] = [
+const NOTES: [(&str, usize, usize); 8] = [
     (names::CT_TCP, size_of::<Key>(), size_of::<Entry>()),
     (names::CT_ANSWERED, size_of::<Key>(), size_of::<Entry>()),
     (names::CT_TRANSIENT, size_of::<Key>(), size_of::<Entry>()),
@@ -38,13 +38,6 @@ const NOTES: [(&str, usize, usize); 11] = [
         size_of::<FragmentKey>(),
         size_of::<[u8; 4]>(),
     ),
-    (
-        names::ENTRANCES,
-        size_of::<EntranceKey>(),
-        size_of::<EntranceEntry>(),
-    ),
-    (names::FLOWS, size_of::<FlowKey>(), size_of::<Peer>()),
-    (names::BEGUN, size_of::<FlowKey>(), size_of::<u32>()),
 ];
 
 /// A hook where a program of another layout still runs.

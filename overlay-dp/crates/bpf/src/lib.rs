@@ -16,6 +16,7 @@ mod layouts;
 mod monitor;
 mod object;
 mod orphans;
+mod outdated;
 mod programs;
 mod redispatch;
 mod resolver;
@@ -55,6 +56,7 @@ pub use held::HeldFrames;
 pub use hooks::{Site, detach_uplink_filters};
 pub use inspector::{HookInspector, MapInspector, earlier_programs};
 pub use orphans::Orphans;
+pub use outdated::check_takeover;
 pub use redispatch::{Redispatch, Refusal};
 pub use resolver::{ResolverDeadline, ResolverHook, ResolverProgram};
 pub use spis::Spis;
@@ -138,7 +140,6 @@ impl Bpf {
         let conntrack = conntrack::Setup::new(&maps_dir, sizes::connections(small));
         let conntrack_capacity = conntrack.capacity;
         let old_drops = counters::unpin_short_drops(&maps_dir)?;
-        filters::unpin_outdated(&maps_dir)?;
         let settings = Settings {
             log_level: if options.has_log { 5 } else { 0 },
             single_udp: u8::from(!overlay_host::kernel::has_udp_super_packets()?),

@@ -117,7 +117,7 @@ impl Object {
     fn parse(&self, private: &BTreeMap<OsString, PathBuf>) -> Result<Ebpf> {
         let settings = &self.settings;
         let mut loader = EbpfLoader::new();
-        settings.conntrack.configure(&mut loader, &self.shared);
+        settings.conntrack.configure(&mut loader);
         for (name, entries) in sizes::here(settings.has_small_maps) {
             loader.map_max_entries(name, entries);
         }

@@ -132,10 +132,7 @@ impl ResolverHook {
     pub fn set_sockets(&self, udp: &impl AsRawFd, tcp: &impl AsRawFd) -> Result<()> {
         let (mut sockets, first) = self.sockets()?;
         sockets.set(first + UDP, udp, 0)?;
-        sockets.set(first + TCP, tcp, 0)?;
-        // An earlier release has put inherited sockets there. Clearing an empty entry fails.
-        (0..first).for_each(|index| drop(sockets.clear_index(&index)));
-        Ok(())
+        Ok(sockets.set(first + TCP, tcp, 0)?)
     }
 
     /// Leaves new queries to Docker's resolver. The sockets keep those that they have received.
@@ -156,7 +153,7 @@ impl ResolverHook {
         Bpf::unpin_all(&self.0)
     }
 
-    /// The map, and the index of our first socket there. An earlier release's program has no deadline.
+    /// The map, and the index of our first socket there: see [`WATCHED`].
     fn sockets(&self) -> Result<(SockMap<MapData>, u32)> {
         let map = MapData::from_pin(self.0.join(SOCKETS))?;
         let first = if map.info()?.max_entries() > WATCHED {

@@ -1,6 +1,4 @@
-//! Lists, deletes and replaces conntrack entries.
-
-mod replace;
+//! Lists and deletes conntrack entries.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -11,8 +9,6 @@ use netlink_packet_netfilter::conntrack::{
     ProtoTuple, Tuple,
 };
 use netlink_packet_netfilter::{NetfilterMessageInner, NetfilterProtoFamily};
-
-pub use replace::replace_ipv4;
 
 use crate::socket::{Socket, if_found, nested, parse};
 

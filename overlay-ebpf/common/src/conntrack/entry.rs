@@ -291,7 +291,8 @@ pub enum Direction {
 pub struct Certainty(u16);
 
 impl Certainty {
-    /// Releases up to 0.3.0 write this, also for flows that they have picked up halfway.
+    /// Nothing is known. [Templates](crate::policy::template) use this, and a flow with it counts as
+    /// [`Certainty::UNKNOWN`].
     pub const UNRECORDED: Certainty = Certainty(0);
     /// Its first packet was seen, or its socket proves it. Replies need no rule.
     pub const CERTAIN: Certainty = Certainty(0b010_0000);
@@ -332,7 +333,7 @@ impl State {
     /// The bits from this one on are a UDP flow's [moves](State::moves).
     const MOVES_SHIFT: u32 = 11;
 
-    /// How sure the flow's direction is. Release 0.3.0 only records that it has seen the SYN.
+    /// How sure the flow's direction is. A SYN that was seen makes it certain.
     #[inline(always)]
     pub const fn certainty(self) -> Certainty {
         const _: () = assert!(State::SYN << 1 == Certainty::CERTAIN.0);

@@ -31,37 +31,12 @@ pub fn find_reply<C: Conntrack>(
     if !table.find(scratch) {
         return Certainty::UNKNOWN;
     }
-    let mut certainty = scratch.entry.state.certainty();
-    if certainty == Certainty::UNRECORDED {
-        if scratch.flow.is_tcp() {
-            return Certainty::UNKNOWN;
-        }
-        certainty = settle(table, scratch, direction);
-    }
-    if certainty == Certainty::UNKNOWN {
+    let certainty = scratch.entry.state.certainty();
+    if certainty == Certainty::UNKNOWN || certainty == Certainty::UNRECORDED {
         scratch.policy.is_disputed = 1;
-    } else {
-        scratch.update(table, conntrack::Direction::Reply);
+        return Certainty::UNKNOWN;
     }
-    certainty
-}
-
-/// Compares the entry that was found, which an earlier release has written, with its socket.
-#[inline(always)]
-fn settle<C: Conntrack>(table: &C, scratch: &mut Scratch, direction: Direction) -> Certainty {
-    let (kind, state) = (direction.reversed().kind(), scratch.entry.state);
-    let of_socket = template::of_socket(table, scratch, kind, direction);
-    scratch.select_reversed(scratch.policy.port, kind);
-    scratch.entry.state = state;
-    let certainty = match of_socket {
-        Some(Certainty::LIKELY) => Certainty::CERTAIN,
-        Some(Certainty::UNKNOWN) => Certainty::UNKNOWN,
-        // The entry stays as it is, because the agent may not have read the sockets yet.
-        _ => return Certainty::LIKELY,
-    };
-    scratch.entry.state = state.with(certainty);
-    scratch.entry.last_seen = table.now();
-    table.store(scratch);
+    scratch.update(table, conntrack::Direction::Reply);
     certainty
 }
 
@@ -116,10 +91,7 @@ pub fn track<C: Conntrack>(
         if scratch.packet.is_syn() || (is_first && certainty != Certainty::CERTAIN) {
             table.remove(scratch);
         } else {
-            // The agent may be replacing such a TCP entry.
-            if certainty != Certainty::UNRECORDED || !scratch.flow.is_tcp() {
-                scratch.update(table, conntrack::Direction::Original);
-            }
+            scratch.update(table, conntrack::Direction::Original);
             return Ok(());
         }
     }

@@ -86,7 +86,7 @@ pub(super) fn of_new_flow<C: Conntrack>(
 /// The template for flows of `kind` at the socket of the parsed frame, which travels in `direction`.
 /// Overwrites the key and the entry.
 #[inline(always)]
-pub(super) fn of_socket<C: Conntrack>(
+fn of_socket<C: Conntrack>(
     table: &C,
     scratch: &mut Scratch,
     kind: Kind,

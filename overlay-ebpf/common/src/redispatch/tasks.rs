@@ -172,7 +172,7 @@ pub fn is_task<T: Tables>(tables: &T, vni: u32, peer: &Peer, service: u32, may_w
     let Some(task) = tables.sender(&FdbKey::new(vni, peer.mac)) else {
         return false;
     };
-    // Agents up to release 0.2.0 leave VIPs without an identity.
+    // 0 stands for a VIP whose service is not known.
     let is_task = task.identity() != 0 && (task.identity() == service || service == 0);
     if !is_task || task.is_service() || (task.is_unreachable() && !may_wait) {
         return false;

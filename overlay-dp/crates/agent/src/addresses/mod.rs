@@ -17,7 +17,6 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail, ensure};
 use overlay_cluster::{Cluster, Error};
 use overlay_core::cluster_state::{ClusterState, Refusal};
-use overlay_core::format::Format;
 use overlay_core::leases::{LeaseError, Leases, Release, Surplus};
 use overlay_core::model::{Endpoint, HostId, MacAddr, Network, Vni};
 use overlay_core::shell;
@@ -271,7 +270,6 @@ impl Addresses {
         let vni = request.network.vni;
         // The lease follows in the background, and only keeps the network from being removed.
         if let (Some(ip), None, true) = (request.ip, request.mac, request.network.is_swarm())
-            && self.cluster.hosts_older_than(Format::UNLEASED).is_empty()
             && let Some(offset) =
                 self.with(&mut |leases, state, me| leases.take_unleased(state, me, vni, ip))
         {

@@ -11,11 +11,10 @@ use futures_util::future::LocalBoxFuture;
 use overlay_api::{Detached, Instance};
 use overlay_bpf::{Bpf, detach_uplink_filters};
 use overlay_host::{LinkInfo, Netlink};
+use overlay_netfilter::nftables::Nftables;
 
 use crate::local::LocalState;
-use crate::local::copy;
 use crate::local::{Store, open_netns};
-use crate::policies::takeover;
 use crate::process::lock_instance;
 use crate::{dns, egress, ports};
 
@@ -74,9 +73,7 @@ pub async fn remove(host: &Netlink, leftovers: &Leftovers<'_>) -> Vec<String> {
     let owner = instance.owner();
     if leftovers.with_firewall {
         undone.extend(egress::restore_host(instance, host).await);
-        let pods = copy::ports(instance);
-        let removed = pods.and_then(|pods| takeover::remove_old_tables(instance, &pods).ok()?);
-        undone.extend(removed.map(|name| format!("removed nftables table {name}")));
+        undone.extend(remove_policy_table(instance));
     }
     match host.links_owned_by(&owner).await {
         Ok(links) => {
@@ -123,6 +120,18 @@ pub async fn remove(host: &Netlink, leftovers: &Leftovers<'_>) -> Vec<String> {
         }
     }
     undone
+}
+
+/// Removes the table in which releases up to 0.2.0 filter pods. No agent takes over from these, but
+/// `detach` must leave nothing on their hosts either.
+fn remove_policy_table(instance: &Instance) -> Option<String> {
+    let name = format!("overlay-dp-policies_{}", instance.name());
+    // A kernel without nftables has no tables.
+    let mut nftables = Nftables::open().ok()?;
+    nftables.has_table(&name).ok().filter(|exists| *exists)?;
+    let log = |error: &_| tracing::error!(%error, "can't remove nftables table {name}");
+    nftables.remove(&name).inspect_err(log).ok()?;
+    Some(format!("removed nftables table {name}"))
 }
 
 fn remove_dir(dir: &Path) -> bool {

@@ -61,7 +61,7 @@ impl Agent {
                 self.reconcile_port_hooks().await;
             }
             Due::Lookup => {
-                // After a rollback, release 0.2.0 finds its tc filter by this name.
+                // The next start prefers the interface with this name.
                 let name = &parts.underlay.uplink().name;
                 if parts.ports.state().uplink() != Some(name) {
                     drop(parts.ports.save(vec![Change::Uplink(name.clone())]));

@@ -96,6 +96,8 @@ pub fn run(options: Options, front_ends: &mut dyn FrontEnds) -> LocalBoxFuture<'
     Box::pin(async move {
         overlay_host::caps::check_privileges()?;
         overlay_bpf::require_features()?;
+        // This comes before the lock, so that an installer doesn't stop the older agent for this one.
+        overlay_bpf::check_takeover(&options.instance.pin_dir())?;
         let mut signals = Signals::new()?;
         let instance = options.instance.clone();
         let lock = tokio::select! {

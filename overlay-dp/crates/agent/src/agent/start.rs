@@ -27,7 +27,7 @@ use crate::hook_changes;
 use crate::join::{choose_start, cluster_config, join_command, remove_restore_file};
 use crate::local::{Change, Store, copy, released};
 use crate::options::Options;
-use crate::policies::{Audit, DockerInterfaces, Domains, Pods, Policies, takeover};
+use crate::policies::{Audit, DockerInterfaces, Domains, Pods, Policies};
 use crate::ports::Ports;
 use crate::process::{Lock, service_manager};
 use crate::reachability::Reachability;
@@ -207,13 +207,9 @@ async fn take_over(
     }
     let bpf = &mut prepared.bpf;
     let found = bpf.take_over_filters(|ifindex| store.port_at(ifindex).is_some())?;
-    let mut maps = bpf.map_inspector()?.contents()?;
+    let maps = bpf.map_inspector()?.contents()?;
     let known = remote.restore(&maps, &store).await;
     steps.done("endpoints");
-    if found.is_empty() {
-        let local = prepared.tables.read().local();
-        takeover::write_filters(bpf, &mut maps, local, &store, (cluster, &known))?;
-    }
     let (pods, pod_rules) = options
         .is_in_kubernetes()
         .then(|| Pods::new(&store, found))

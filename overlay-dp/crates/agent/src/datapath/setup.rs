@@ -206,8 +206,7 @@ pub fn set_punt_offloads() -> Result<()> {
 
 /// Sets the offloads that the crypt link needs.
 pub fn set_crypt_offloads() -> Result<()> {
-    // Release 0.1.0 turned this off. It can be on, because the workers split GSO packets and
-    // compute checksums themselves.
+    // The workers split GSO packets and compute checksums themselves.
     offload::set(CRYPT_NEAR, Offload::TxChecksum, true)?;
     // XDP programs can only redirect frames to a veth while its other end has GRO on.
     offload::set(CRYPT_FAR, Offload::Gro, true)?;

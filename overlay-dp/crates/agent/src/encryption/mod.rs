@@ -115,7 +115,7 @@ impl Encryption {
         let link = datapath::crypt_link(host, &options.instance.owner()).await?;
         let had_keys = Spis::are_left(&options.instance.pin_dir());
         let mut encryption = Encryption::new(link, options, cluster, peers)?;
-        // The programs of older releases have no such map.
+        // If the pin is gone, loading the programs creates the map, and it is opened then.
         let _ = encryption.open_flows(options);
         encryption.set_needed(had_keys);
         Ok(encryption)

@@ -78,16 +78,6 @@ pub fn on_state(store: &mut Store, update: &StateUpdate) {
     }
 }
 
-/// Reads the ports from the copy. Returns `None` if there is none, because the agent ran without
-/// `--join-secret`.
-pub fn ports(instance: &Instance) -> Option<Vec<ContainerPort>> {
-    let dir = instance.run_dir();
-    dir.join(FILE).exists().then(|| {
-        let file = JsonFile::<Containers>::new(&dir, FILE);
-        file.and_then(|file| file.load()).unwrap_or_default().ports
-    })
-}
-
 /// Replaces the store's ports with those of the copy whose networks are the same in this cluster.
 async fn adopt(store: &mut Store, file: &JsonFile<Containers>, cluster: &Cluster) -> Result<()> {
     let Containers {

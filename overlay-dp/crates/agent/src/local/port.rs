@@ -28,9 +28,6 @@ pub struct ContainerPort {
     /// The resolv.conf that was written for it.
     #[serde(default)]
     pub resolv_conf: Option<PathBuf>,
-    /// Whether release 0.4.0 would answer for this network's names in place of Docker's resolver.
-    #[serde(default)]
-    pub intercept_dns: bool,
     /// Docker's id of the endpoint, if Docker moves the inner end into the container.
     #[serde(default)]
     pub docker: Option<String>,

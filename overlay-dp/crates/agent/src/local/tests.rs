@@ -43,7 +43,6 @@ pub fn port(number: u8, ifindex: u32) -> ContainerPort {
             allow_prefixes: Vec::new(),
         },
         resolv_conf: None,
-        intercept_dns: false,
         runtime_binds_ports: false,
         is_unidentified: false,
         bridge: None,
@@ -275,7 +274,7 @@ fn what_release_0_3_0_wrote_is_there_again() {
     assert_eq!(publish, ["5000-5009:6000-6009/udp", "3868:3868/sctp"]);
     assert_eq!(media.local.ingress_limit.map(|it| it.rate), Some(2_500_000));
     assert_eq!(media.local.allow_prefixes[0].to_string(), "192.168.77.0/24");
-    assert!(port("app").docker.is_some() && port("app").intercept_dns);
+    assert!(port("app").docker.is_some());
     assert_eq!(
         port(task).bridge.as_ref().unwrap().ifname,
         "docker_gwbridge"

@@ -1,6 +1,5 @@
-//! Tells conntrack which side has begun the flows that are older than their container's policies, or
-//! that an earlier release has tracked. The programs haven't seen the first packets of these, and
-//! would apply the rules to both directions.
+//! Tells conntrack which side has begun the flows that are older than their container's policies.
+//! The programs haven't seen the first packets of these, and would apply the rules to both directions.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;

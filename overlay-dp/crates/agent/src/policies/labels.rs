@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_api::findings::Code;
 use overlay_api::policies::{PolicyInfo, PolicyOwner};
 use overlay_cluster::Cluster;
-use overlay_core::format::Format;
 use overlay_core::model::Vni;
 use overlay_core::policy::{Policy, Selector, labels};
 use overlay_core::tables::OwnPolicies;
@@ -166,9 +165,9 @@ pub fn label_policies(desired: &Desired, cluster: &Cluster) -> Vec<PolicyInfo> {
     all
 }
 
-/// What keeps labels from working, each with the container or host that it is about.
-pub fn label_problems(desired: &Desired, cluster: &Cluster) -> Vec<(String, String)> {
-    let (mut all, mut has_labels) = (Vec::new(), false);
+/// What keeps labels from working, each with the container that it is about.
+pub fn label_problems(desired: &Desired) -> Vec<(String, String)> {
+    let mut all = Vec::new();
     for Port { port, policies, .. } in desired.ports.values() {
         let mut add = |problem| all.push((format!("container {}", port.endpoint.name), problem));
         for mistake in &policies.mistakes {
@@ -186,16 +185,6 @@ pub fn label_problems(desired: &Desired, cluster: &Cluster) -> Vec<(String, Stri
                  answers"
                     .to_owned(),
             );
-        }
-        has_labels |= policies.own.is_some();
-    }
-    if has_labels {
-        for host in cluster.hosts_older_than(Format::LABELS) {
-            let problem = format!(
-                "its agent ignores the policies in the labels of its containers: upgrade it to {}",
-                Format::LABELS.release()
-            );
-            all.push((format!("host {}", host.name), problem));
         }
     }
     all.sort();

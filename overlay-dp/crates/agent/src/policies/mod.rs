@@ -9,7 +9,6 @@ mod domains;
 mod interfaces;
 mod labels;
 mod pods;
-pub mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

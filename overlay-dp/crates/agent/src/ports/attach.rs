@@ -308,8 +308,6 @@ impl Attacher {
             netns,
             local,
             resolv_conf,
-            // Docker's resolver has all names of Swarm's networks.
-            intercept_dns: spec.docker.is_some() && !network.is_swarm(),
             bridge: spec.bridge.clone(),
             mesh_ip: spec.mesh.map(|mesh| mesh.ip()),
             container_name: spec.container_name.clone(),

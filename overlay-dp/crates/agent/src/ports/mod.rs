@@ -278,8 +278,6 @@ impl Ports {
     /// Removes all ports at once, and returns them.
     pub async fn remove_all(&mut self, datapath: &mut Datapath) -> Vec<ContainerPort> {
         let ports: Vec<ContainerPort> = self.store.ports().cloned().collect();
-        // The second copy must keep the pods: an earlier release's rules are removed from them later.
-        self.store.observe(|_| {});
         datapath.disable_ports(&ports);
         let alive = ports.iter().filter(|port| is_alive(port));
         let alive: Vec<u32> = alive.map(ContainerPort::ifindex).collect();

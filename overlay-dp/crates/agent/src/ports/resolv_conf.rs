@@ -55,20 +55,6 @@ pub(super) fn write_for(port: &ContainerPort, network: &Network, of_host: &Path)
     write(path, &text).with_context(|| format!("can't write {}", path.display()))
 }
 
-/// Writes a port's file again if it has the network's name as a search domain and must not. Releases
-/// up to 0.3.0 always write that.
-pub(super) fn upgrade(port: &ContainerPort, network: &Network, of_host: &Path) -> Result<()> {
-    let text = port
-        .resolv_conf
-        .as_ref()
-        .and_then(|it| fs::read_to_string(it).ok());
-    let is_searched = text.is_some_and(|it| it.contains(&format!("\nsearch {}", network.name)));
-    match is_searched && !overlay_dns::is_private_domain(&network.name) {
-        true => write_for(port, network, of_host),
-        false => Ok(()),
-    }
-}
-
 /// Fails if somebody else's file is there.
 fn may_replace(path: &Path) -> Result<()> {
     match fs::read(path) {

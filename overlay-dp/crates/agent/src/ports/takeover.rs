@@ -81,16 +81,6 @@ impl Ports {
         if port.docker.is_none() {
             self.attacher.addresses.keep(&port.endpoint);
         }
-        let network = self
-            .attacher
-            .cluster
-            .state(|it| it.network(port.endpoint.vni).cloned());
-        if let Some(network) = network
-            && let Err(error) =
-                super::resolv_conf::upgrade(&port, &network, &self.attacher.resolv_conf)
-        {
-            tracing::warn!(container = %name, "can't update its search domains: {error:#}");
-        }
         // The offloads come first, because XDP must not see frames without checksums.
         if let Err(error) = self.take_over_offloads(&port, datapath).await
             && !matches!(

@@ -183,19 +183,6 @@ impl Reconciler {
         parts.egress.commit(parts.ports.state(), tables, redirects);
         parts.domains.commit(&parts.egress);
         parts.encryption.reconcile(tables);
-        if let Some(pods) = &mut parts.pods
-            && pods.may_replace_old_tables()
-            && parts.datapath.bpf().backlog() == 0
-            && let Some(in_force) = parts.egress.committed()
-        {
-            let networks = self.cluster.networks();
-            let subnets = networks
-                .iter()
-                .flat_map(Network::subnets)
-                .map(|it| it.subnet);
-            let ports = (parts.ports.state(), subnets.collect());
-            pods.replace_old_tables(&self.instance, ports, in_force);
-        }
         Ok(())
     }
 

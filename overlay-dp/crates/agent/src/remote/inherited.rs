@@ -1,4 +1,4 @@
-//! Reads endpoints back from the BPF maps. Releases up to 0.3.0 leave nothing else of them.
+//! Reads endpoints back from the BPF maps, for when their journal is lost.
 //!
 //! The maps have all that forwarding and services need, but no names. Those become
 //! [placeholders](placeholder), which policies by name treat as possibly denied and never allowed.

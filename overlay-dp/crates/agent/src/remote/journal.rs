@@ -43,7 +43,7 @@ pub struct Journal {
 
 impl Journal {
     /// Opens the directory for the agent with incarnation `current`. It is emptied unless the
-    /// `previous` agent has written it: releases up to 0.3.0 let it become outdated.
+    /// `previous` agent has written it, because it is outdated otherwise.
     ///
     /// # Errors
     /// Returns an error if the directory can't be written.
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn only_the_direct_predecessor_is_believed() {
-        // An older release has run in between, or the maps are gone.
+        // Another agent has run in between, or the maps are gone.
         for previous in [Some(3), None] {
             let mut rig = Rig::new();
             rig.toggle(1);

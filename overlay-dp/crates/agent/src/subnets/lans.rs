@@ -1,8 +1,7 @@
 //! The LANs of all hosts, which new networks avoid.
 //!
 //! Each host reports its own to the managers, which keep them in `lans.json`, so that a host counts
-//! while it is down. They are not in the cluster state: a laptop's moves would go to all hosts, and
-//! older releases could no longer read it.
+//! while it is down. They are not in the cluster state: a laptop's moves would go to all hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -27,7 +26,7 @@ use crate::peer::{self, AgentRequest};
 const MAX_LANS: usize = 64;
 /// How long a new network waits for a manager's list.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delays before a report is repeated. Managers up to release 0.3.0 refuse all.
+/// The delays before a report is repeated.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(300));
 /// The shortest time between two writes of the file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);

@@ -168,7 +168,7 @@ impl FrameTest {
         self.test_pair(host, pairs.last()?).await
     }
 
-    /// There is no result if a container is stopping, or the other agent is older or doesn't respond.
+    /// There is no result if a container is stopping, or the other agent doesn't respond.
     async fn test_pair<'a>(&self, host: &Netlink, pair: &Pair<'a>) -> Option<Loss<'a>> {
         let exchange = Exchange::new(pair.port, pair.endpoint.mac);
         let request = AgentRequest::ExchangeFrames(exchange.reversed());

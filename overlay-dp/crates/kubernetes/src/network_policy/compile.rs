@@ -77,16 +77,7 @@ impl<'a> Compiler<'a> {
             }
         }
         if direction == Direction::Ingress {
-            let outdated = self
-                .world
-                .networks
-                .routers
-                .iter()
-                .filter(|it| it.is_outdated);
-            let hosts = outdated
-                .map(|it| it.ip.into())
-                .chain([rules::Peer::OwnHost]);
-            allowed.push(rules::Rule::allow(hosts.collect()));
+            allowed.push(rules::Rule::allow([rules::Peer::OwnHost].into()));
         }
         let name = |(key, _): &(&Key, _)| format!("{}/{}", key.namespace, key.name);
         let set = RuleSet::compile(id, allowed, policies.iter().map(name).collect());

@@ -49,8 +49,6 @@ pub struct Container {
 pub struct PodRules {
     /// By the ifindex of their ports. Rule sets with the same id are equal.
     pub containers: BTreeMap<u32, Container>,
-    /// False while they are those of an earlier agent, because too little is known.
-    pub is_current: bool,
 }
 
 /// A handle to the worker thread.

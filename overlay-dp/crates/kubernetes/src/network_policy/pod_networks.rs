@@ -23,9 +23,6 @@ pub struct Router {
     pub ip: IpAddr,
     /// The node's own address, by which policies know it.
     pub node: Option<IpAddr>,
-    /// Whether the node runs a release up to 0.2.0. These masquerade more, and apply the
-    /// destination's rules themselves before that.
-    pub is_outdated: bool,
 }
 
 /// Returns the names and addresses of all containers in this host's networks, and what is around
@@ -52,7 +49,6 @@ pub fn look(cluster: &Cluster) -> (Vec<(String, Vec<IpAddr>)>, PodNetworks) {
             around.routers.extend(endpoint.ips.iter().map(|ip| Router {
                 ip: *ip,
                 node: nodes.get(&host).copied(),
-                is_outdated: endpoint.network_id.is_none(),
             }));
         }
     }

@@ -81,7 +81,6 @@ fn cluster() -> Cluster {
             routers: vec![Router {
                 ip: [10, 244, 9, 9].into(),
                 node: Some([192, 168, 1, 5].into()),
-                is_outdated: false,
             }],
         },
     }
@@ -259,7 +258,7 @@ fn peers_are_pods_namespaces_both_or_addresses() {
 
 #[test]
 fn other_nodes_are_known_by_their_own_addresses() {
-    let mut cluster = cluster();
+    let cluster = cluster();
     let admits_node = |cluster: &Cluster, cidr: &str, except: &[&str]| {
         let from = json!([{ "ipBlock": { "cidr": cidr, "except": except } }]);
         let spec = json!({ "podSelector": {}, "ingress": [{ "from": from }] });
@@ -272,8 +271,6 @@ fn other_nodes_are_known_by_their_own_addresses() {
     assert!(admits_node(&cluster, "10.244.0.0/16", &[]));
     assert!(!admits_node(&cluster, "0.0.0.0/0", &["192.168.1.0/24"]));
     assert!(!admits_node(&cluster, "192.0.2.0/24", &[]));
-    cluster.networks.routers[0].is_outdated = true;
-    assert!(admits_node(&cluster, "192.0.2.0/24", &[]));
 }
 
 #[test]

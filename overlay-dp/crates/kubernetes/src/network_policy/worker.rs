@@ -145,7 +145,6 @@ impl PolicyWorker {
         let containers = containers.map(|(ifindex, it)| (*ifindex, it.container.clone()));
         let rules = PodRules {
             containers: containers.collect(),
-            is_current,
         };
         self.rules.send_if_modified(|published| {
             let is_new = *published != rules;

@@ -119,7 +119,7 @@ impl Containers {
             self.heartbeat = Some(Heartbeat::start(deadline, &self.runtime)?);
         }
         let (udp, tcp) = (self.inherited.claim(cookie)).unwrap_or((questions, connections));
-        sockets::report_drops(&udp, true)?;
+        sockets::report_drops(&udp)?;
         hook.set_sockets(&udp, &tcp)?;
         let proxy = Arc::new(Proxy {
             resolver: Arc::clone(resolver),
@@ -192,8 +192,6 @@ impl Containers {
         {
             if service_manager::is_there() {
                 tasks.abort_all();
-                // Releases before 0.7.0 have no room for this control message.
-                let _ = sockets::report_drops(&**udp, false);
                 service_manager::store(&[udp.as_fd(), tcp.as_fd()]);
             } else if let Err(error) = hook.unset_sockets() {
                 tracing::warn!("can't leave a container's DNS queries to Docker: {error:#}");

@@ -80,9 +80,9 @@ pub fn to_docker(netns: &OwnedFd, kind: SocketType) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Sets whether queries come with [`Asked::drops`].
-pub fn report_drops(socket: &impl AsFd, is_enabled: bool) -> io::Result<()> {
-    Ok(setsockopt(socket, sockopt::RxqOvfl, &is_enabled.into())?)
+/// Makes queries come with [`Asked::drops`].
+pub fn report_drops(socket: &impl AsFd) -> io::Result<()> {
+    Ok(setsockopt(socket, sockopt::RxqOvfl, &1)?)
 }
 
 fn us() -> SocketAddrV4 {

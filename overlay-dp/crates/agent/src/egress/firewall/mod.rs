@@ -21,7 +21,6 @@ mod shadowed;
 mod sysctl;
 mod table;
 mod trace;
-mod upgrade;
 pub mod withdraw;
 
 use std::future::Future;

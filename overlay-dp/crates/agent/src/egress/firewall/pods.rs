@@ -39,7 +39,7 @@ pub fn add_to(table: &mut Table, rules: &Rules) {
             (name("egress"), Set::jumps(&source, jumps)),
         ]);
         let known = of(family, from_router()).in_set(&source, &name("filtered"));
-        unmark.push(release(known, MARK_UNFILTERED));
+        unmark.push(known.has_mark(MARK_UNFILTERED).set_unicast().set_mark(0));
         // A pod may always reach itself through a service, which makes it come from the host.
         let to_itself = of(family, Rule::new()).in_set(&ends, &name("itself"));
         let before_snat = [OriginalSource(family), Destination(family)];
@@ -70,23 +70,6 @@ pub fn add_to(table: &mut Table, rules: &Rules) {
     for set in rules.rule_sets.values() {
         renderer.add(table, &chain_of(set.id()), set);
     }
-}
-
-/// Adds a chain that releases the packets which the table of release 0.3.0 will filter. That table
-/// only clears one bit of their mark.
-pub fn add_upgrade_to(table: &mut Table) {
-    let rule = release(from_router(), MARK_UNFILTERED & !0x400);
-    add(
-        table,
-        "pods-released",
-        BaseChain::filter(Hook::Prerouting, -299),
-        [rule],
-    );
-}
-
-/// Lets the host forward the packets with this mark.
-fn release(rule: Rule, mark: u32) -> Rule {
-    rule.has_mark(mark).set_unicast().set_mark(0)
 }
 
 fn chain_of(set: u64) -> String {

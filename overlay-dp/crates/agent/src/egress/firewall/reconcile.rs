@@ -15,7 +15,6 @@ use super::marks::Marks;
 use super::needs::Needs;
 use super::parts::{Parts, Update};
 use super::rules::{EgressInterface, Rules};
-use super::upgrade::OldRoutes;
 use super::{conntrack, iptables, sysctl, table};
 use crate::filters::audit::{self, BridgeFlows};
 use crate::host_firewall::firewalld;
@@ -59,24 +58,12 @@ impl Reconciler {
         data_port: u16,
         redispatch: Arc<Redispatch>,
     ) -> Result<Reconciler> {
-        let mut nftables = Nftables::open();
-        let marks = Marks::load(instance)?;
-        if let (Ok(nftables), true) = (&mut nftables, marks.made.table) {
-            // The table of an earlier release stays until the tasks of services are known.
-            let name = table::name(instance);
-            if let Ok(Some(found)) = nftables.read(&name)
-                && let Some(missing) = table::upgrade(&found)
-            {
-                let added = nftables.update(&name, &Table::default(), &missing);
-                added.with_context(|| format!("can't extend nftables table {name}"))?;
-            }
-        }
         Ok(Reconciler {
             instance: instance.clone(),
             data_port,
             host: Netlink::new()?,
-            nftables: nftables.map_err(|error| error.to_string()),
-            marks,
+            nftables: Nftables::open().map_err(|error| error.to_string()),
+            marks: Marks::load(instance)?,
             redispatch,
             loaded: None,
             parts: Parts::default(),
@@ -139,15 +126,8 @@ impl Reconciler {
         self.marks.made.table = true;
         self.marks.save()?;
         let routed = if due.routing { self.route() } else { Ok(()) };
-        let old_routes = OldRoutes::find(&self.host, &after.routers)?;
-        let name = table::name(&self.instance);
-        if let Err(error) = old_routes.move_connections(self.nftables()?, &name) {
-            tracing::warn!("open connections to Swarm's published ports are lost: {error:#}");
-        }
-        due.table |= !old_routes.is_empty();
         // The table filters what the other steps let in, so they must not happen without it.
         let was_replaced = self.load((&before, &after), needs, due.table)?;
-        old_routes.remove(&self.host)?;
         let steps = [
             sysctl::write(&plan),
             match was_replaced {

@@ -153,16 +153,6 @@ impl Changes {
             plan.extend([(switch, "1"), (default, "0")]);
             return Ok(plan);
         }
-        if self.has(&switch) && !self.has(&default) {
-            // Release 0.2.0 has turned the switch on, and recorded only these interfaces.
-            let of_ipv6 = self
-                .sysctls
-                .iter()
-                .filter(|it| it.path.ends_with("accept_ra"));
-            let names = of_ipv6.filter_map(|it| interface_of(&it.path));
-            self.before_ipv6 = names.map(Link::named).collect();
-            return Ok(vec![(default, "0")]);
-        }
         if self.has(&switch) && is(&default, "1")? {
             // Another program wants forwarding, so it has to stay on, with what it requires.
             let ipv6 = root.join("ipv6");

@@ -45,8 +45,6 @@ const LEAVING: &str = "leaving";
 const TO_OUTSIDE: &str = "to-outside";
 /// The chain that translates the sources of connections into networks.
 const ENTERING: &str = "to-inside";
-/// The names of [`ADMIT`] and [`ENTERING`] up to release 0.7.0. Ours must differ: see [`admission`].
-const FORMER_NAMES: [&str; 2] = ["admit", "entering"];
 
 /// The name of an instance's table.
 pub fn name(instance: &Instance) -> String {
@@ -81,23 +79,9 @@ pub fn build(rules: &Rules, needs: &Needs, data_port: u16) -> Table {
     table
 }
 
-/// The chains that the table of an earlier release lacks for this version's programs, if it is one.
-pub fn upgrade(found: &Table) -> Option<Table> {
-    let mut recent = [ADMIT, ENTERING].into_iter().chain(FORMER_NAMES);
-    (!recent.any(|name| found.chains.contains_key(name))).then(|| {
-        let mut table = admission();
-        pods::add_upgrade_to(&mut table);
-        table
-    })
-}
-
 /// The chain that marks packets for routers' ports, which drop forwarded packets without the mark.
 /// So networks stay closed when the table is gone. The chain comes last, where no other program can
 /// overwrite the mark or route by it.
-///
-/// The programs of releases up to 0.7.0 would drop packets with the marks of [`balanced`]. After a
-/// rollback, their agent misses its own chain's name here. So it adds that chain before it replaces the
-/// programs, with the next priority, where it overwrites these marks.
 fn admission() -> Table {
     let mut table = Table::default();
     let last = BaseChain::filter(Hook::Postrouting, i32::MAX - 2);

@@ -1,6 +1,6 @@
 //! Removes parts of an agent's rules from outside that agent. Everything here blocks the thread.
 //!
-//! Chains are only emptied, and are found by their names, which earlier releases have too. The next agent
+//! Chains are only emptied, and are found by their names, which the previous release has too. The next agent
 //! replaces the table.
 
 use anyhow::{Context as _, Result};

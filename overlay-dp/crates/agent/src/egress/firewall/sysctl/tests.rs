@@ -109,21 +109,6 @@ fn a_host_that_forwards_already_is_left_alone() {
 }
 
 #[test]
-fn forwarding_that_an_earlier_release_turned_on_is_restricted() {
-    let mut host = Host::new();
-    host.changes
-        .record(&host.path("nic0/accept_ra"), "2")
-        .unwrap();
-    host.changes
-        .record(&host.path("all/forwarding"), "1")
-        .unwrap();
-    fs::write(host.path("nic0/accept_ra"), "2").unwrap();
-    host.turn_on();
-    assert_eq!(host.apply(), ["nic0"]);
-    assert_eq!(host.values(), ["1", "0", "2"]);
-}
-
-#[test]
 fn default_limits_of_the_neighbour_table_are_raised_and_restored() {
     let mut host = Host::new();
     let root = host.root.path().to_owned();

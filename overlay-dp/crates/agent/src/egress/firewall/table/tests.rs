@@ -60,9 +60,3 @@ fn other_packets_leave_after_one_test_of_each_interface() {
         [2, 2, 1]
     );
 }
-
-#[test]
-fn a_table_without_routers_is_not_taken_for_an_old_one() {
-    assert_eq!(upgrade(&table(&Rules::default())), None);
-    assert!(upgrade(&Table::default()).is_some());
-}
