@@ -120,8 +120,10 @@ fn floods_from_the_underlay(datapath: &str) {
             inner[6..12].copy_from_slice(&[2, 0x99, 0, a, b, c]);
             to.frame(lab.host(2).ip.octets(), &inner)
         };
-        flood(&wire, 20_000, &[c1, c2, c3], lab, "unknown-vtep", stranger)?;
-        flood(&wire, 10_000, &[c1, c2, c3], lab, "unknown-source", nobody)?;
+        flood(&wire, 20_000, &[c1, c2, c3], lab, "unknown-vtep", stranger)
+            .with_context(|| format!("from strangers\n{}", counters(lab)))?;
+        flood(&wire, 10_000, &[c1, c2, c3], lab, "unknown-source", nobody)
+            .with_context(|| format!("from a VTEP\n{}", counters(lab)))?;
         Ok(overlay)
     });
 }
@@ -145,9 +147,11 @@ fn floods_from_a_container(datapath: &str) {
             };
             datagram(own, to, own.ip, number as u16)
         };
-        flood(&socket, 10_000, &[c3, c4, c2], lab, "", storm)?;
+        flood(&socket, 10_000, &[c3, c4, c2], lab, "", storm)
+            .with_context(|| format!("of ARP requests\n{}", counters(lab)))?;
         let reason = "unknown-destination";
-        flood(&socket, 10_000, &[c3, c4, c2], lab, reason, to_nobody)?;
+        flood(&socket, 10_000, &[c3, c4, c2], lab, reason, to_nobody)
+            .with_context(|| format!("of frames to nobody\n{}", counters(lab)))?;
         Ok(overlay)
     });
 }
@@ -228,6 +232,21 @@ fn nothing_lost(run: PingRun) -> Result<()> {
         stats.output
     );
     Ok(())
+}
+
+/// The agents' status, and the counters of all links. A full ring drops frames that no agent counts.
+fn counters(lab: &Lab) -> String {
+    let hosts = lab.hosts().iter();
+    let agents = hosts.clone().map(|host| (&host.ns, host.overlay("status")));
+    let namespaces = hosts.map(|host| &host.ns).chain([lab.router()]);
+    let links = namespaces
+        .chain(lab.containers())
+        .map(|ns| (ns, ns.run("cat /proc/net/dev")));
+    let sections = agents.chain(links).map(|(ns, shown)| {
+        let shown = shown.unwrap_or_else(|error| format!("{error:#}\n"));
+        format!("--- {}\n{shown}", ns.label())
+    });
+    sections.collect()
 }
 
 /// Where all endpoints are, as both hosts know it.
