@@ -210,15 +210,6 @@ impl<'a> Bed<'a> {
     }
 }
 
-/// The major, minor and patch version of the host's binary.
-fn installed_version(host: &Host) -> Result<(u32, u32, u32)> {
-    let shown = host.overlay("--version")?;
-    let version = shown.split_whitespace().nth(1).context("no version")?;
-    let mut numbers = version.split('.').map(str::parse);
-    let mut next = || anyhow::Ok(numbers.next().context("too few numbers")??);
-    Ok((next()?, next()?, next()?))
-}
-
 fn pins_of(host: &Host) -> PathBuf {
     Path::new("/sys/fs/bpf/overlay-dp").join(&host.instance)
 }
