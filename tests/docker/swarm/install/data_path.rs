@@ -7,7 +7,6 @@ use crate::docker::swarm::bed::{Bed, DRIVER, SERVER};
 use crate::docker::swarm::services::balances_at;
 
 #[test]
-#[ignore = "it builds and pulls our image: see docs/testing.md"]
 fn a_move_to_another_subnet_checks_the_ports_first() {
     with_nodes(2, |bed| {
         bed.init_swarm("")?;

@@ -28,13 +28,11 @@ pub const TIMEOUT: Duration = Duration::from_secs(600);
 const MIGRATE: &str = "exec overlay-dp overlay-dp swarm migrate shop_default";
 
 #[test]
-#[ignore = "it takes a whole machine for ten minutes: see docs/testing.md"]
 fn one_command_installs_and_swarm_manages_the_rest() {
     with_nodes(4, all_steps);
 }
 
 #[test]
-#[ignore = "it builds and pulls our image: see docs/testing.md"]
 fn the_last_step_removes_the_job_containers_that_the_oldest_docker_keeps() {
     with_prepared_hosts(BIN, 1, None, Dockerd::host_agent, |bed| {
         bed.lab.ends_without_agents();
@@ -71,7 +69,6 @@ fn the_last_step_removes_the_job_containers_that_the_oldest_docker_keeps() {
 }
 
 #[test]
-#[ignore = "it builds and pulls our image: see docs/testing.md"]
 fn all_nodes_pull_from_a_private_registry_with_the_login_of_one_manager() {
     with_nodes(3, |bed| {
         bed.init_swarm("")?;

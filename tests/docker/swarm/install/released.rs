@@ -14,7 +14,6 @@ use crate::docker::swarm::bed::{Bed, DRIVER, SERVER, wait_slowly};
 use crate::docker::swarm::services::balances_at;
 
 #[test]
-#[ignore = "it builds and pulls our image: see docs/testing.md"]
 fn an_upgrade_fails_no_request_and_replaces_the_plugins() {
     with_nodes(3, |bed| {
         bed.init_swarm("")?;
