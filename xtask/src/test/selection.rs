@@ -48,6 +48,7 @@ pub const BASIC: &[&str] = &[
     "mixed_hooks::what_is_left_to_be_computed_would_be_lost",
     "names::names_as_docker_shows_them",
     "package::a_copied_unit_gets_the_address_families",
+    "package::neither_package_replaces_a_running_agent_that_is_too_old",
     "package::removing_either_package_keeps_a_managers_backup",
     "package::the_manifest_fits_the_unit_and_the_conflist",
     "plain::a_command_is_on_the_network_while_it_runs",

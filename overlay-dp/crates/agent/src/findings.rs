@@ -39,7 +39,12 @@ pub fn known(cluster: &Cluster, reconciler: &Reconciler, parts: &Components) -> 
     }
     for mismatch in cluster.mismatches() {
         let name = cluster.state(|state| state.host_label(mismatch.host));
-        let finding = Finding::new(Code::OtherCa, format!("host {name}"), mismatch.problem);
+        let code = if mismatch.is_outdated {
+            Code::OldRelease
+        } else {
+            Code::OtherCa
+        };
+        let finding = Finding::new(code, format!("host {name}"), mismatch.problem);
         report.push(finding.about(mismatch.host));
     }
     for (port, ip) in stale_addresses(cluster, parts) {

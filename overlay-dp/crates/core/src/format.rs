@@ -43,12 +43,6 @@ pub struct Format(u16);
 impl Format {
     /// The format of release 0.1.0.
     pub const FIRST: Format = Format(6);
-    /// The first format in which the leader refuses changes that would cost the quorum.
-    pub const GUARDED: Format = Format(9);
-    /// The first format whose hosts enforce the policies in containers' labels.
-    pub const LABELS: Format = Format(9);
-    /// The first in which the endpoints of Swarm need no lease.
-    pub const UNLEASED: Format = Format(10);
     /// The oldest format between hosts, which is that of the previous release. Hosts that only know
     /// earlier ones are refused. Stored records may have any format.
     pub const OLDEST_SPOKEN: Format = Format(11);

@@ -154,7 +154,7 @@ pub(super) fn add_to_status(status: &mut Status, findings: Vec<Finding>) {
                 problem,
                 blocks: code == Code::ChangesBlocked,
             }),
-            Code::OtherCa => status.cluster_problems.push(problem),
+            Code::OtherCa | Code::OldRelease => status.cluster_problems.push(problem),
             Code::InvalidLabel => status.policy_problems.push(finding.line()),
             _ if finding.place == "docker" => status.swarm_problems.push(problem),
             _ => {}

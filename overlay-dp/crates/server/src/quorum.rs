@@ -20,9 +20,6 @@ pub(super) async fn of_leader(ctx: &Ctx, leader: Option<HostId>) -> Option<Quoru
     if leader == cluster.me().id {
         return cluster.quorum();
     }
-    if cluster.has_unguarded_leader() {
-        return Some(cluster.estimated_quorum());
-    }
     let asked = peer::request(cluster, leader, &Question::Quorum, QUERY_TIMEOUT).await;
     asked.ok().flatten()
 }

@@ -10,7 +10,7 @@ use overlay_core::cluster_state::{
     ClusterState, Command, LeaseRequest, NetworkSpec, PolicySpec, Reply, Secrets, ServiceSpec,
     StateId, StateMachine, Version,
 };
-use overlay_core::format::{Format, Only};
+use overlay_core::format::Only;
 use overlay_core::model::{
     self, Balancing, Endpoint, Host, HostId, Ingress, Network, PortCount, Protocol, SWARM_LABEL,
     ServicePort, SwarmService,
@@ -267,7 +267,7 @@ impl World {
 
     /// Brings the desired state up to date. Also returns how many objects that has recomputed.
     fn update(&mut self) -> (Deltas, usize) {
-        let update = self.managers.update_for(self.seen, Format::LATEST).update;
+        let update = self.managers.signed_update_for(self.seen).update;
         self.seen = self.managers.id();
         let mut triggers = std::mem::take(&mut self.triggers);
         triggers.extend(Trigger::of_update(&update));

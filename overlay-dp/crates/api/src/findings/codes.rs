@@ -169,7 +169,7 @@ codes! {
         "check the agent's access to the API server";
 
     // Between hosts
-    HostDown "host-down" Warning "cluster" Agent [AgentSilent, OtherCa, NodeWithoutAgent]
+    HostDown "host-down" Warning "cluster" Agent [AgentSilent, OtherCa, OldRelease, NodeWithoutAgent]
         "A host is down. Only managers report it, and not for a drained worker of Swarm."
         "start it, or run 'overlay-dp host rm'";
     AgentSilent "agent-silent" Warning "gossip" Agent []
@@ -231,6 +231,9 @@ codes! {
     OtherCa "other-ca" Fault "cluster" Agent []
         "An agent of another cluster answers in a host's place."
         "join that host again, or remove it";
+    OldRelease "old-release" Fault "cluster" Agent []
+        "A host runs a release that is too old to be in one cluster with this one."
+        "upgrade it to the previous release first, or stop all agents and upgrade them together";
     CaRotation "ca-rotation" Fault "cluster" Agent []
         "A rotation of the CA is not complete."
         "run 'overlay-dp cluster rotate-ca' again";

@@ -3,8 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use overlay_core::format::Format;
-use overlay_core::model::{Host, HostId};
+use overlay_core::model::HostId;
 use overlay_raft::Quorum;
 use tokio::time::sleep;
 
@@ -44,24 +43,6 @@ impl Cluster {
     pub fn check_quorum(&self, quorum: &Quorum, change: RoleChange) -> Result<(), Error> {
         let refusal = self.state(|state| guard::refusal(state, quorum, change));
         refusal.map_or(Ok(()), |text| Err(Error::Denied(text)))
-    }
-
-    /// The hosts that are known to run a release without this format.
-    pub fn hosts_older_than(&self, format: Format) -> Vec<Host> {
-        let older = self.parts.members.releases.older_than(format);
-        self.state(|state| {
-            older
-                .iter()
-                .filter_map(|id| state.host(*id).cloned())
-                .collect()
-        })
-    }
-
-    /// Whether the leader is known to run a release that doesn't guard the quorum.
-    pub fn has_unguarded_leader(&self) -> bool {
-        let leader = self.control().leader;
-        let format = leader.and_then(|host| self.parts.members.releases.format_of(host));
-        format.is_some_and(|known| known < Format::GUARDED)
     }
 
     /// Removes a host from the cluster. It is cut off at once, and its addresses become free.

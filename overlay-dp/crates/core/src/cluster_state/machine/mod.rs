@@ -190,7 +190,7 @@ impl StateMachine {
     }
 
     /// What a copy of version `have` needs to become current, if it is of this history. Nothing if
-    /// it is newer than this manager's state. Hosts get [`StateMachine::update_for`].
+    /// it is newer than this manager's state. Hosts get [`StateMachine::signed_update_for`].
     pub fn since(&self, have: Version) -> StateUpdate {
         self.recent.since(&self.state, have)
     }

@@ -9,7 +9,7 @@ use crate::cluster_state::{
     Command, Grant, History, MAX_REMOVED, Proof, Relation, SignedUpdate, StateCopy, StateId,
     StateUpdate, Survey, Trust, Version, Witness,
 };
-use crate::format::{Format, Only};
+use crate::format::Only;
 use crate::model::{Host, HostId};
 
 /// A host only follows a later epoch than its own. But an unsigned claim must not use up the epochs,
@@ -103,11 +103,6 @@ impl StateMachine {
         };
         let proof = Some(Proof { bases, signature });
         SignedUpdate { update, proof }
-    }
-
-    /// Same as [`StateMachine::signed_update_for`]. The update is the same in all spoken formats.
-    pub fn update_for(&self, have: StateId, _format: Format) -> SignedUpdate {
-        self.signed_update_for(have)
     }
 
     /// Starts a new epoch with `host` as the only manager, without asking any other host.
