@@ -198,8 +198,10 @@ fn cut_link_briefly(swarm: &mut Swarm, host: usize) -> Result<()> {
 
 /// Cuts a link for 30 seconds, and in any case until Swarm has marked the node as down.
 ///
-/// A worker is down after 15 seconds. A leader is only down 30 seconds after the election. If it returns shortly
-/// before that, chance decides whether its tasks are replaced, and the two swarms can't be compared.
+/// A worker is down after 15 seconds. A leader is only down 30 seconds after the election. Whether it is back
+/// by then depends on the backoff of the managers' TCP connections, which each ICMP error from the router reduces
+/// (RFC 6069). The router limits these errors, and our agents' packets to the lost host use most of them up. So with a
+/// fixed time, Swarm would replace a task in one swarm only, and the drivers' losses couldn't be compared.
 fn lose_node(swarm: &mut Swarm, host: usize) -> Result<()> {
     let chaos = &swarm.chaos;
     let node = chaos.bed.node_id(host)?;
