@@ -12,7 +12,6 @@ use overlay_core::model::HostId;
 use parking_lot::Mutex;
 
 use super::Members;
-use crate::managers::guard;
 use crate::transport::outdated::{Outdated, describe};
 
 /// How long a refused host counts as running. Hosts call a lost neighbour about every five seconds.
@@ -80,7 +79,7 @@ impl Members {
     }
 
     fn describe_outdated(&self, host: HostId) -> String {
-        let name = self.replica.state(|state| guard::name(state, host));
+        let name = self.replica.state(|state| state.host_label(host));
         describe(format_args!("host {name}"))
     }
 }
