@@ -64,7 +64,7 @@ pub fn basic() -> Result<bool> {
             || libtest::run(labs, concurrent_labs()),
             || {
                 let jobs = library_jobs(&ALL_PROGRAMS)?.into_iter().map(Job::with_root);
-                anyhow::Ok(libtest::run(jobs.collect(), 2 * cores()))
+                anyhow::Ok(libtest::run(jobs.collect(), cores()))
             },
         )
     });
@@ -178,15 +178,18 @@ pub fn build_end_to_end(entries: &[&str]) -> Result<(Program, Vec<String>)> {
     Ok((program, names))
 }
 
-/// Returns a job for each basic entry, given the `names` of all end-to-end tests.
+/// Returns a job for each basic test, given the `names` of all end-to-end tests.
 fn basic_jobs(end_to_end: &Program, names: &[String]) -> Result<Vec<Job>> {
     if let Some(module) = selection::uncovered_feature(BASIC, names) {
         bail!("add a test of '{module}' to BASIC in xtask/src/test/selection.rs");
     }
-    let jobs = BASIC.iter().chain(MANUAL).map(|entry| {
-        let tests = names.iter().filter(|name| selection::selects(entry, name));
-        end_to_end.job().only(entry, tests).with_root()
-    });
+    let selected = |entry| {
+        names
+            .iter()
+            .filter(move |name| selection::selects(entry, name))
+    };
+    let tests = BASIC.iter().chain(MANUAL).copied().flat_map(selected);
+    let jobs = tests.map(|test| end_to_end.job().only(test).with_root());
     Ok(jobs.collect())
 }
 

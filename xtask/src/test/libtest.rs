@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_lab::Background;
 use serde_json::Value;
 
+use super::concurrent_labs;
 use crate::process::{cargo, in_workspace, output, without_test_settings};
 use crate::sudo;
 
@@ -89,7 +90,10 @@ impl Program {
     /// A job that runs all its tests.
     pub fn job(&self) -> Job {
         let mut command = in_workspace(&self.path);
-        without_test_settings(&mut command).current_dir(&self.dir);
+        without_test_settings(&mut command)
+            .current_dir(&self.dir)
+            // The longest tests of the libraries wait for timeouts, as labs do.
+            .arg(format!("--test-threads={}", concurrent_labs()));
         let package = self.dir.file_name().unwrap_or_default();
         Job {
             name: format!("{} in {}", self.name, package.display()),
@@ -99,10 +103,10 @@ impl Program {
 }
 
 impl Job {
-    /// Restricts the job to these tests, and gives it another name.
-    pub fn only<'a>(mut self, name: &str, tests: impl Iterator<Item = &'a String>) -> Job {
-        self.name = name.to_owned();
-        self.command.arg("--exact").args(tests);
+    /// Restricts the job to the test with this name.
+    pub fn only(mut self, test: &str) -> Job {
+        self.name = test.to_owned();
+        self.command.args(["--exact", test]);
         self
     }
 

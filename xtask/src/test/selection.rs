@@ -19,7 +19,6 @@ pub const MANUAL: &[&str] = &[
 /// `BASIC_TESTS`, and neither the previous release nor target/engines.
 pub const BASIC: &[&str] = &[
     "docker::swarm::cloud::readmes_stack_runs",
-    "bpf_programs::",
     "seeing::trace_services::the_conclusion_names_the_task_that_differs",
     "nat_traversal::hosts_anywhere",
     "docker::tutorial::networks_that_every_docker_has",
@@ -69,6 +68,8 @@ pub const BASIC: &[&str] = &[
     "verify::new_hosts_and_containers_drop_nothing",
     "vip::redispatch::tcx_redispatches",
     "vip::tcx_balances",
+    // These never wait, so they fill the time in which the last labs do.
+    "bpf_programs::",
 ];
 
 /// The labs that don't fit in CI's 35 minutes on two cores. Tests of README's commands don't belong here.

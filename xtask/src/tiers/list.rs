@@ -27,7 +27,8 @@ const TUTORIAL: &str = "docker::swarm::production::the_tutorial_works_as_printed
 const QUICK_START: &str = "docker::swarm::quick_start::";
 const LOSSES: &str = "docker::swarm::chaos::installed::losses::beside_dockers_driver";
 /// The rows of [`LOSSES`] in the gate.
-const MAIN_EVENTS: &str = "a rolling update|the agents are upgraded|a slow start|Docker restarts, worker|a power cut, worker|a task crashes, worker";
+const MAIN_EVENTS: &str = "rolling update|closes its listener|Docker stops, worker|down for 3 s, worker|\
+                           agent is killed, and a task ends, worker|power cut, leader";
 
 /// What a release must pass. All seeds are the tests' own fixed ones.
 pub const GATE: &[Stage] = &[
