@@ -315,4 +315,4 @@ spec:
         - name: config
           configMap:
             name: overlay-dp
-# Generated from ../helm by 'cargo xtask manifests': 43c096ccd682219c
+# Generated from ../helm by 'cargo xtask manifests': d81ba49874a58483
