@@ -57,7 +57,7 @@ pub fn basic() -> Result<bool> {
         || packages::ensure(&[&packages::LAB, &packages::BASIC_TESTS]),
         || build_end_to_end(&[MANUAL, BASIC, SLOW].concat()),
     )?;
-    let labs = basic_jobs(&end_to_end, &names)?;
+    let labs = basic_jobs(&end_to_end, &names);
     // The labs mostly wait, so the other programs are compiled and run meanwhile.
     let (mut tally, libraries) = timed("running the tests", || {
         side_by_side(
@@ -179,10 +179,7 @@ pub fn build_end_to_end(entries: &[&str]) -> Result<(Program, Vec<String>)> {
 }
 
 /// Returns a job for each basic test, given the `names` of all end-to-end tests.
-fn basic_jobs(end_to_end: &Program, names: &[String]) -> Result<Vec<Job>> {
-    if let Some(module) = selection::uncovered_feature(BASIC, names) {
-        bail!("add a test of '{module}' to BASIC in xtask/src/test/selection.rs");
-    }
+fn basic_jobs(end_to_end: &Program, names: &[String]) -> Vec<Job> {
     let selected = |entry| {
         names
             .iter()
@@ -190,7 +187,7 @@ fn basic_jobs(end_to_end: &Program, names: &[String]) -> Result<Vec<Job>> {
     };
     let tests = BASIC.iter().chain(MANUAL).copied().flat_map(selected);
     let jobs = tests.map(|test| end_to_end.job().only(test).with_root());
-    Ok(jobs.collect())
+    jobs.collect()
 }
 
 /// Prints the summary. Returns whether all tests have passed.

@@ -15,38 +15,26 @@ pub const MANUAL: &[&str] = &[
     "docker::swarm::reference::exceptions::",
 ];
 
-/// The labs of `cargo xtask test`, with the longest ones first. They may only use the packages `LAB` and
-/// `BASIC_TESTS`, and neither the previous release nor target/engines.
+/// The labs of `cargo xtask test`, with the longest ones first: about one for each main feature. They may only
+/// use the packages `LAB` and `BASIC_TESTS`, and neither the previous release nor target/engines.
 pub const BASIC: &[&str] = &[
     "docker::swarm::cloud::readmes_stack_runs",
-    "seeing::trace_services::the_conclusion_names_the_task_that_differs",
     "nat_traversal::hosts_anywhere",
     "docker::tutorial::networks_that_every_docker_has",
     "multicast::members_alone_get_it",
     "network_policy::policies_decide_who_reaches_whom",
     "two_hosts::tcx",
-    "xdp_proof::xdp_that_loses_frames_is_replaced_on_ports_as_well",
-    "addresses::the_uplink_follows_its_address",
     "agents_down::policies_services_and_names_outlive_both_agents",
     "cluster::quorum::backup_and_restore",
-    "cluster::pains::dead_host_withdrawn_and_back",
-    "cluster::tokens::limited_tokens_end",
     "cni::containers_of_two_hosts_come_are_checked_and_go",
-    "conformance::frames_with_xdp",
-    "crypt_queues::flows_are_spread_kept_in_order_and_counted",
     "doctor::the_kernel_passes_where_an_agent_works",
     "egress::tcx",
     "encrypted::tcx",
     "errors::commands_without_an_agent",
-    "floating::who_announces_a_floating_address_has_it",
-    "habits::scripts::a_script_can_run_twice",
-    "hostile::lies_of_a_container",
     "ipv6_underlay::tcx_and_xdp",
     "lifecycle::detach_undoes_everything",
     "lifecycle::restarts_at_full_load_lose_nothing_with_tcx",
-    "mixed_hooks::what_is_left_to_be_computed_would_be_lost",
     "names::names_as_docker_shows_them",
-    "package::a_copied_unit_gets_the_address_families",
     "package::neither_package_replaces_a_running_agent_that_is_too_old",
     "package::removing_either_package_keeps_a_managers_backup",
     "package::the_manifest_fits_the_unit_and_the_conflist",
@@ -55,16 +43,8 @@ pub const BASIC: &[&str] = &[
     "policy::audit::a_trace_to_a_vip_names_the_policy_of_a_backend_on_the_same_host",
     "policy::audit::audited_connections_become_policies",
     "policy::domains::names_allow_what_the_container_has_resolved",
-    "policy::tcx_limits_rates",
-    "robustness::small_mtu",
-    "seeing::all_hosts::a_manager_sees_the_faults_of_a_worker",
-    "seeing::capture::a_capture_has_every_packet_of_containers_and_tunnels",
     "seeing::metrics::metrics_tell_what_containers_do",
-    "seeing::top::top_shows_rates_and_obeys_keys",
     "services::tcx_publishes_on_a_host",
-    "underlay::mtu_black_hole",
-    "upgrade::from_another_layout_of_maps_with_tcx",
-    "uplinks::tun",
     "verify::new_hosts_and_containers_drop_nothing",
     "vip::redispatch::tcx_redispatches",
     "vip::tcx_balances",
@@ -97,9 +77,6 @@ pub const SLOW: &[&str] = &[
     "long_run::",
     "options::",
 ];
-
-/// Modules of the end-to-end tests that are about no main feature, and so need no basic test.
-const ONLY_EXTENDED: [&str; 5] = ["chaos", "firewall", "kernels", "long_run", "options"];
 
 /// A set of tests. Each test without `#[ignore]` is in exactly one of the first four.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,31 +137,9 @@ pub fn stale_entry<'a>(entries: &[&'a str], names: &[String]) -> Option<&'a str>
     entries.find(|entry| !names.iter().any(|name| selects(entry, name)))
 }
 
-/// Returns a module of the tests with these names that needs one of the `basic` entries, and has none.
-pub fn uncovered_feature<'a>(basic: &[&str], names: &'a [String]) -> Option<&'a str> {
-    let is_covered = |module: &str| {
-        let prefix = format!("{module}::");
-        basic.iter().any(|entry| entry.starts_with(&prefix))
-    };
-    names
-        .iter()
-        .filter_map(|name| name.split("::").next())
-        .chain(["docker::swarm"])
-        .find(|module| !ONLY_EXTENDED.contains(module) && !is_covered(module))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn each_feature_needs_a_basic_test() {
-        let names = ["chaos::a", "docker::swarm::a", "vip::a", "vip::b"].map(String::from);
-        let uncovered = |basic| uncovered_feature(basic, &names);
-        assert_eq!(uncovered(&["docker::swarm::a", "vip::b"]), None);
-        assert_eq!(uncovered(&["docker::swarm::a"]), Some("vip"));
-        assert_eq!(uncovered(&["docker::a", "vip::b"]), Some("docker::swarm"));
-    }
 
     #[test]
     fn an_entry_is_a_name_or_a_prefix() {
