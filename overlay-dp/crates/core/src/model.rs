@@ -302,8 +302,8 @@ pub struct Endpoint {
     /// of several with the same address, the latest counts.
     #[serde(default, with = "Hint::<10>")]
     pub assigned: Option<u64>,
-    /// Set for a task of Docker Swarm once it has been ready. Releases up to 0.7.0 don't set it, so their
-    /// tasks count as having their services' current ports and aliases.
+    /// Set for a task of Docker Swarm once it has been ready. Without it, a task
+    /// counts as having its service's current ports and aliases.
     #[serde(default, with = "Hint::<11>")]
     pub task_spec: Option<Box<TaskSpec>>,
 }

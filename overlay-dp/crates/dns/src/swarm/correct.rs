@@ -175,8 +175,8 @@ impl Reading<'_> {
     }
 }
 
-/// Whether a task's announcement proves that its service lacks a name. An older agent announces no aliases, and
-/// no agent announces invalid ones, or too many.
+/// Whether a task's announcement proves that its service lacks a name. A task that has not been ready has no
+/// aliases yet, and no agent announces invalid ones, or too many.
 fn lacks_name(task: &Endpoint, name: &str) -> bool {
     check_name(name).is_ok()
         && task

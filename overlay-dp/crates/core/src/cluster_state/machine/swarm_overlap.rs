@@ -72,12 +72,6 @@ impl ClusterState {
     pub fn allow_swarm_overlap(&self, command: &Command) -> Option<Command> {
         find(self, command).map(|(change, _)| Command::SwarmOverlap(change, Only))
     }
-
-    /// Whether a host's VTEP is in a subnet of Swarm.
-    pub fn has_swarm_overlap(&self) -> bool {
-        self.hosts()
-            .any(|host| vtep_refusal(self, host.vtep).is_some())
-    }
 }
 
 /// The overlap that a plain command would cause, and the refusal that the command gets for it.
