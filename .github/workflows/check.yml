@@ -13,11 +13,11 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  tier:
+  task:
     strategy:
       fail-fast: false
       matrix:
-        tier: [lint, unit, basic, extended, examples, slow]
+        task: [ci, tiers slow]
     timeout-minutes: 90
     runs-on: ubuntu-24.04
     container:
@@ -31,4 +31,4 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
-      - run: cargo --locked xtask tiers ${{ matrix.tier }}
+      - run: cargo --locked xtask ${{ matrix.task }}

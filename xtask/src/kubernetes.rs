@@ -33,8 +33,7 @@ pub struct Options {
 /// # Errors
 /// Returns an error if something is missing on this machine, or the cluster doesn't start.
 pub fn check(options: &Options) -> Result<bool> {
-    ensure!(is_root(), "the cluster is made of namespaces: run as root");
-    find_program("micromamba").context("Kubernetes comes from conda-forge: install micromamba")?;
+    check_machine()?;
     for name in &options.checks {
         let exists = lab().join(format!("checks/{name}.sh")).exists();
         ensure!(
@@ -54,6 +53,16 @@ pub fn check(options: &Options) -> Result<bool> {
         run(&mut script("down.sh"))?;
     }
     passed
+}
+
+/// Checks for what the cluster needs, and xtask can't provide.
+///
+/// # Errors
+/// Names what is missing.
+pub fn check_machine() -> Result<()> {
+    ensure!(is_root(), "the cluster is made of namespaces: run as root");
+    find_program("micromamba").context("Kubernetes comes from conda-forge: install micromamba")?;
+    Ok(())
 }
 
 /// Builds the agents, and returns the command that starts a cluster with them.

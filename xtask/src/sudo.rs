@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use crate::process::{is_root, root, run, step, target_dir};
+use crate::process::{is_root, root, step, target_dir};
 
 /// How often sudo's timestamp is renewed, so that it doesn't ask again after a long build.
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
@@ -110,11 +110,11 @@ pub fn serve(words: &[OsString]) -> Result<bool> {
         .with_context(|| format!("can't start {}", program.display()))?;
     overlay_lab::remove_stale();
     let owner = root().metadata()?;
-    for dir in [root().join("target"), target_dir()]
-        .iter()
-        .filter(|dir| dir.exists())
-    {
-        run(Command::new("find")
+    let mut dirs = vec![root().join("target"), target_dir()];
+    dirs.dedup();
+    for dir in dirs.iter().filter(|dir| dir.exists()) {
+        // A test that still runs may delete a file first, so chown's failure is not the command's.
+        Command::new("find")
             .arg(dir.join("."))
             .args([
                 "-xdev",
@@ -130,7 +130,8 @@ pub fn serve(words: &[OsString]) -> Result<bool> {
                 &format!("{}:{}", owner.uid(), owner.gid()),
                 "{}",
                 "+",
-            ]))?;
+            ])
+            .status()?;
     }
     Ok(status.success())
 }

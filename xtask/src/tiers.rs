@@ -134,7 +134,9 @@ impl Run<'_> {
         let (name, started) = (tier.name, Instant::now());
         let mut record = self.record(tier, &Inputs::read()?);
         if self.options.again {
-            record.failed_tests.clear();
+            // Until this run has a result, the earlier one must not pass for it.
+            (record.has_passed, record.failed_tests) = (false, Vec::new());
+            record.save(&self.record_path(tier))?;
         }
         let log_path = self.dir.join(name).with_extension("log");
         let log = is_logged.then(|| File::create(&log_path)).transpose()?;
@@ -147,7 +149,14 @@ impl Run<'_> {
             only: &record.failed_tests,
             log: log.as_ref(),
         };
-        let report = run_steps(tier.steps, &context);
+        let report = match run_steps(tier.steps, &context) {
+            Ok(report) => report,
+            // The tier has not run, so it has no result.
+            Err(error) => {
+                eprintln!("error: tier {name}: {error:#}");
+                return Ok(());
+            }
+        };
         ensure!(
             self.record(tier, &Inputs::read()?).inputs == record.inputs,
             "the inputs of tier {name} have changed while it ran: run the command again"
@@ -185,16 +194,13 @@ impl Run<'_> {
 }
 
 /// Returns the report of the first step that fails, or else of the last one.
-fn run_steps(steps: &[Step], context: &Context) -> Report {
+fn run_steps(steps: &[Step], context: &Context) -> Result<Report> {
     let mut report = Report::default();
     for step in steps {
-        report = step.run(context).unwrap_or_else(|error| {
-            eprintln!("error: {error:#}");
-            Report::default()
-        });
+        report = step.run(context)?;
         if !report.has_passed {
             break;
         }
     }
-    report
+    Ok(report)
 }

@@ -68,8 +68,10 @@ pub fn check_readme() -> Result<()> {
     let printed = String::from_utf8_lossy(&done.stdout);
     ensure!(done.status.success(), "the demo has failed:\n{printed}");
     let readme = std::fs::read_to_string(root().join("README.md"))?;
+    // The output begins with the picture, and ends with its code block.
+    let picture = PICTURE.trim().lines().next().unwrap_or_default();
     let (_, after) = readme
-        .split_once("From the demo's output:")
+        .split_once(picture)
         .context("README doesn't show the demo")?;
     let letters = |text: &str| text.replace(|char: char| !char.is_alphabetic(), "");
     for line in after

@@ -17,6 +17,8 @@ use crate::sudo;
 
 /// A job that takes longer than this hangs.
 const JOB_TIMEOUT: Duration = Duration::from_secs(600);
+/// The further time in which a killed job's lab is removed.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A test program that has been built.
 pub struct Program {
@@ -89,8 +91,12 @@ pub fn list(program: &Path, arguments: &[&str]) -> Result<Vec<String>> {
 impl Program {
     /// A job that runs all its tests.
     pub fn job(&self) -> Job {
-        let mut command = in_workspace(&self.path);
+        let mut command = in_workspace("timeout");
         without_test_settings(&mut command)
+            // The limit is part of the command, because a user can't kill what sudo runs.
+            .args(["--foreground", "--verbose", "--signal=KILL"])
+            .arg(JOB_TIMEOUT.as_secs().to_string())
+            .arg(&self.path)
             .current_dir(&self.dir)
             // The longest tests of the libraries wait for timeouts, as labs do.
             .arg(format!("--test-threads={}", concurrent_labs()));
@@ -119,7 +125,8 @@ impl Job {
     /// Prints one line, and the program's output if it has failed.
     fn run(self) -> Tally {
         let started = Instant::now();
-        let done = Background::start(self.command).and_then(|job| job.finish(JOB_TIMEOUT));
+        let done = Background::start(self.command)
+            .and_then(|job| job.finish(JOB_TIMEOUT + CLEANUP_TIMEOUT));
         let summary = done.as_ref().ok().and_then(|done| summary(&done.stdout));
         let mut tally = summary.unwrap_or_default();
         let result = done

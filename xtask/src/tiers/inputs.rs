@@ -25,12 +25,14 @@ pub enum Area {
 }
 
 /// The beginnings of paths, and their areas. The first match counts.
-const AREAS: [(&str, Option<Area>); 14] = [
+const AREAS: [(&str, Option<Area>); 16] = [
     (".ci/nextest.toml", Some(Area::EndToEnd)),
     (".ci/", Some(Area::NoLab)),
     (".github/", Some(Area::NoLab)),
     ("benches/", Some(Area::Benchmarks)),
     ("overlay-dp/crates/fuzz/", Some(Area::NoLab)),
+    // The guests of the slow tests run these too.
+    ("overlay-dp/crates/xsk/tests/", Some(Area::EndToEnd)),
     ("overlay-dp/dist/debian/changelog", Some(Area::NoLab)),
     ("overlay-dp/docs/", Some(Area::NoLab)),
     ("tests/kubernetes/", Some(Area::Kubernetes)),
@@ -39,6 +41,7 @@ const AREAS: [(&str, Option<Area>); 14] = [
     ("xtask/src/kubernetes", Some(Area::Kubernetes)),
     ("xtask/src/machines", Some(Area::Machines)),
     ("xtask/src/test", Some(Area::EndToEnd)),
+    ("xtask/src/tiers/step.rs", None),
     ("xtask/src/tiers", Some(Area::NoLab)),
 ];
 
@@ -91,21 +94,25 @@ impl Inputs {
 }
 
 fn area(path: &str) -> Option<Area> {
-    let is_library_test = path.starts_with("overlay-dp/crates/")
-        && (path.contains("/tests/") || path.ends_with("/tests.rs"));
-    if is_library_test || path.ends_with(".md") {
+    if path.ends_with(".md") {
         return Some(Area::NoLab);
     }
-    AREAS.iter().find(|(start, _)| path.starts_with(start))?.1
+    let is_library_test = path.starts_with("overlay-dp/crates/")
+        && (path.contains("/tests/") || path.ends_with("/tests.rs"));
+    let listed = AREAS.iter().find(|(start, _)| path.starts_with(start));
+    listed.map_or(is_library_test.then_some(Area::NoLab), |(_, area)| *area)
 }
 
-/// The headings and code blocks of a page, which is all that a lab may depend on.
+/// The headings, code blocks and links' targets of a page, which is all that a lab may depend on.
 fn examples(page: &str) -> String {
     let (mut kept, mut is_fenced) = (String::new(), false);
     for line in page.split_inclusive('\n') {
         let is_fence = line.trim_start().starts_with("```");
         if is_fenced || is_fence || line.starts_with("    ") || line.starts_with('#') {
             kept += line;
+        } else {
+            let targets = line.split("](").skip(1);
+            kept.extend(targets.filter_map(|rest| rest.split([')', '#']).next()));
         }
         is_fenced ^= is_fence;
     }
@@ -140,11 +147,16 @@ mod tests {
     #[test]
     fn a_change_repeats_the_tiers_that_read_it() {
         let end_to_end = "lint unit basic extended examples slow swarm";
-        for example in [["    a\n", "    b\n"], ["```\na\n```\n", "```\nb\n```\n"]] {
+        for example in [
+            ["    a\n", "    b\n"],
+            ["```\na\n```\n", "```\nb\n```\n"],
+            ["[a](b)", "[a](c)"],
+        ] {
             assert_eq!(repeated("README.md", example), end_to_end);
         }
         let repeated = |path| repeated(path, ["a", "b"]);
         assert_eq!(repeated("tests/vip/mod.rs"), end_to_end);
+        assert_eq!(repeated("overlay-dp/crates/xsk/tests/a.rs"), end_to_end);
         assert_eq!(repeated("tests/kubernetes/up.sh"), "lint unit kubernetes");
         assert_eq!(repeated("overlay-dp/crates/dns/tests/a.rs"), "lint unit");
         let all = repeated("a/new/file");

@@ -203,12 +203,10 @@ mod tests {
 
     #[test]
     fn the_workflows_run_all_tiers_that_their_runners_can() {
-        let workflows = ["check", "schedule"].map(|name| {
-            fs::read_to_string(root().join(format!(".github/workflows/{name}.yml"))).unwrap()
-        });
-        let lists = workflows
-            .iter()
-            .flat_map(|text| text.split("tier: [").skip(1))
+        let workflow = fs::read_to_string(root().join(".github/workflows/schedule.yml")).unwrap();
+        let lists = workflow
+            .split("tier: [")
+            .skip(1)
             .filter_map(|rest| rest.split(']').next());
         let mut found: Vec<&str> = lists
             .flat_map(|list| list.split([',', ' ', '\n']))

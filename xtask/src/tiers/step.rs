@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use crate::process::{find_program, in_workspace, root, without_test_settings};
 use crate::test::nextest::{Nextest, Report};
 use crate::test::selection::Set;
-use crate::{dist, packages, sudo, test};
+use crate::{dist, kubernetes, packages, sudo, test};
 
 /// A part of a tier.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +47,7 @@ pub struct Context<'a> {
 }
 
 impl Step {
-    /// Checks for the programs that xtask can't install.
+    /// Checks for the programs that xtask can't install, so that a run fails at its start, and not after an hour.
     ///
     /// # Errors
     /// Names the first one that is missing.
@@ -55,6 +55,9 @@ impl Step {
         if matches!(self, Step::Tests(tests) if tests.needs_traefik) {
             find_program("traefik")
                 .context("the tutorial needs traefik in the PATH: install it from conda-forge")?;
+        }
+        if matches!(self, Step::Task(arguments) if arguments.starts_with("kubernetes")) {
+            kubernetes::check_machine()?;
         }
         Ok(())
     }
