@@ -24,10 +24,10 @@ use crate::{Host, Ns};
 pub const CONTROL_PORT: u16 = 2377;
 /// The UDP port for gossip.
 pub const GOSSIP_PORT: u16 = 7946;
-/// The ALPN name of the control protocol.
-const CONTROL: &[u8] = b"overlay-dp/control/6";
-/// The ALPN name of the gossip protocol.
-pub const GOSSIP: &[u8] = b"overlay-dp/gossip/6";
+/// The ALPN name of the control protocol, in a format that agents speak.
+const CONTROL: &[u8] = b"overlay-dp/control/11";
+/// The ALPN name of the gossip protocol, in the same format.
+pub const GOSSIP: &[u8] = b"overlay-dp/gossip/11";
 /// The name in a manager's certificate.
 const MANAGER_NAME: &str = "managers.overlay-dp";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
