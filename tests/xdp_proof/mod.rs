@@ -52,8 +52,9 @@ fn a_card_proves_itself_and_loses_its_proof() {
             "{}",
             why(host)?
         );
-        // Faster.
-        let faster = tried(host, &work(0.1, 1.0), "sleep 0.5")?;
+        // Faster. Equal times for the host would be within 5 % of the limit, which starting a process can
+        // exceed, so the unit tests have that case.
+        let faster = tried(host, &work(0.1, 1.0), &work(0.1, 1.0))?;
         ensure!(faster["hook"] == "xdp", "{faster:#}");
         ensure!(attached(host)? == "xdp native");
         ensure!(overlay.c(1).reaches(overlay.c(2)));
