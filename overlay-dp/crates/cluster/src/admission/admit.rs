@@ -94,6 +94,7 @@ impl Admission {
         let cert = certify(raft, csr, id, manager)?;
         let host = info.host(id, manager);
         let replace = self.find_predecessor(raft, &host).await?;
+        self.members.releases.record_join(id, known);
         match token {
             None => self.add(raft, known, host, replace).await?,
             Some(token) => {

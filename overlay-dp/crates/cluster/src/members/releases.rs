@@ -77,6 +77,17 @@ impl Releases {
         self.changed.notify_one();
     }
 
+    /// Records the format in which a host has joined. Otherwise it would block all newer features until its
+    /// first greeting, which replaces this record.
+    pub fn record_join(&self, host: HostId, format: Format) {
+        self.merge(vec![HostRelease {
+            host,
+            incarnation: 0,
+            format: format.number(),
+            release: format.release().to_owned(),
+        }]);
+    }
+
     /// The host's release. `None` if it hasn't been heard from since this host started.
     pub fn of(&self, host: HostId) -> Option<String> {
         Some(self.table.lock().of_greeted(host)?.release.clone())
@@ -210,6 +221,17 @@ mod tests {
             format,
             release,
         }
+    }
+
+    #[test]
+    fn a_join_counts_until_the_first_greeting() {
+        let releases = Releases::default();
+        let known = || releases.table.lock().records[&HOST].format();
+        releases.record_join(HOST, Format::LATEST);
+        assert_eq!(known(), Format::LATEST);
+        releases.merge(vec![record(1, 6, "0.1.0")]);
+        releases.record_join(HOST, Format::LATEST);
+        assert_eq!(known(), Format::FIRST);
     }
 
     #[test]
