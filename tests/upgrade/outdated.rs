@@ -32,6 +32,11 @@ fn an_outdated_data_path_is_refused_and_can_be_detached() {
         let before = list_files(host)?;
         let words = ["0.7.0 or earlier", "upgrade to 0.8.0 first", "reboot"];
         host.overlay_fails(&format!("attach --iface eth0 {KEEP}"), &words)?;
+        let doctor = host.overlay_any("doctor --iface eth0")?;
+        ensure!(
+            !doctor.status.success() && doctor.stdout.contains(words[0]),
+            "{doctor:?}"
+        );
         let after = list_files(host)?;
         ensure!(after == before, "{before}\n{after}");
 

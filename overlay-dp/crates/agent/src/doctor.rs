@@ -29,6 +29,9 @@ pub async fn check(options: &Options, is_running: bool) -> Vec<Check> {
     }
     let mut checks = kernel::check(options);
     checks.extend(directories(&options.instance));
+    if let Err(error) = overlay_bpf::check_takeover(&options.instance.pin_dir()) {
+        checks.push(Check::of("data path", Err(error)));
+    }
     let (host, uplink) = match uplink(options).await {
         Ok((host, uplink, check)) => {
             checks.push(check);

@@ -63,7 +63,7 @@ pub fn check_agent(version: &str) -> Result<(), Unsupported> {
     let oldest = Release::OLDEST;
     Err(Unsupported(format!(
         "the running agent has version {version}, but this program needs {oldest} or later: \
-         upgrade to {oldest} first, or stop all agents"
+         upgrade to {oldest} first, or stop all agents and reboot their hosts"
     )))
 }
 

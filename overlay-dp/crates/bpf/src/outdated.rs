@@ -29,7 +29,7 @@ pub fn check_takeover(pin_dir: &Path) -> Result<()> {
     ensure!(
         !is_outdated,
         "this host runs the data path of release 0.7.0 or earlier, which this agent can't take over: \
-         upgrade to 0.8.0 first, or reboot the host, which keeps its stored state"
+         upgrade to 0.8.0 first, or stop the agents of all hosts and reboot these, which keeps their stored state"
     );
     Ok(())
 }

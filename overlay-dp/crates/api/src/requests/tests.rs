@@ -245,7 +245,7 @@ fn the_client_sends_nothing_to_an_agent_that_is_too_old() {
     for (version, shown) in [(Some("0.7.0"), "0.7.0"), (None, "0.3.0 or earlier")] {
         let refusal = format!(
             "the running agent has version {shown}, but this program needs 0.8.0 or later: \
-             upgrade to 0.8.0 first, or stop all agents"
+             upgrade to 0.8.0 first, or stop all agents and reboot their hosts"
         );
         assert_eq!(
             post_to_release(version, "/v1/keys/rotate"),
