@@ -8,10 +8,11 @@ use overlay_core::model::Vni;
 use overlay_dns::{ConfirmedAnswers, Quota};
 use parking_lot::{Mutex, RwLock};
 
-/// The average time between a client's queries. The slow path has a lower limit for those to a gateway.
-const QUERY_INTERVAL: Duration = Duration::from_micros(10);
+/// The average time between a client's queries. Docker's resolver has no limit, and takes 12 µs for a query on a
+/// fast CPU, so this must stay well below that. The slow path has a lower limit for queries to a gateway.
+const QUERY_INTERVAL: Duration = Duration::from_micros(4);
 /// How far ahead of that average a client may get: 2,500 queries at once.
-const QUERY_BURST: Duration = Duration::from_millis(25);
+const QUERY_BURST: Duration = Duration::from_millis(10);
 /// A response counts as one more query for each so many bytes.
 const BYTES_PER_QUERY: usize = 128;
 /// How long a name counts as unknown to Docker's resolver, which logs an error for each such query.
