@@ -172,7 +172,7 @@ codes! {
     HostDown "host-down" Warning "cluster" Agent [AgentSilent, OtherCa, OldRelease, NodeWithoutAgent]
         "A host is down. Only managers report it, and not for a drained worker of Swarm."
         "start it, or run 'overlay-dp host rm'";
-    AgentSilent "agent-silent" Warning "gossip" Agent []
+    AgentSilent "agent-silent" Warning "gossip" Agent [OldRelease]
         "A host answers on the data path, but its agent doesn't."
         "start its agent, or open the gossip port";
     NoNextHop "no-next-hop" Fault "underlay" Agent [HostDown]
