@@ -52,7 +52,7 @@ enum Task {
     BuildEngines,
     /// Build all, run two hosts with an overlay network on this machine, check it, remove it
     Demo(demo::Options),
-    /// The basic tests: all of the libraries, and with sudo the eBPF programs and each feature end to end
+    /// The basic tests: all of the libraries, and with sudo the eBPF programs and the main features end to end
     Test(TestArgs),
     /// Run 'cargo bench', with sudo for its labs
     Bench {

@@ -4,6 +4,8 @@ mod inputs;
 mod list;
 mod record;
 mod step;
+#[cfg(test)]
+mod tests;
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
@@ -52,6 +54,26 @@ struct Run<'a> {
     /// Has the records, and the logs of the lanes without the terminal.
     dir: PathBuf,
     seed: u32,
+    runner: &'a dyn Runner,
+}
+
+/// What a [`Run`] needs from the machine.
+trait Runner: Sync {
+    fn inputs(&self) -> Result<Inputs>;
+    fn run(&self, step: &Step, context: &Context) -> Result<Report>;
+}
+
+/// Reads the working tree, and starts processes.
+struct Local;
+
+impl Runner for Local {
+    fn inputs(&self) -> Result<Inputs> {
+        Inputs::read()
+    }
+
+    fn run(&self, step: &Step, context: &Context) -> Result<Report> {
+        step.run(context)
+    }
 }
 
 /// Runs the chosen tiers of the gate that have not passed yet. Returns whether all chosen ones have passed.
@@ -60,7 +82,13 @@ struct Run<'a> {
 /// Returns an error if a name is unknown, or if the results can't be stored.
 pub fn gate(options: &Options) -> Result<bool> {
     let (dir, seed) = (root().join("target/tiers"), 0);
-    Run { options, dir, seed }.all(GATE)
+    Run {
+        options,
+        dir,
+        seed,
+        runner: &Local,
+    }
+    .all(GATE)
 }
 
 /// Same as [`gate`], for the tiers of [`EXPLORE`].
@@ -73,7 +101,13 @@ pub fn explore(ExploreOptions { options, seed }: &ExploreOptions) -> Result<bool
     let (dir, seed) = (root().join("target/explore"), seed.unwrap_or_else(random));
     let repeat = format!("to repeat or resume this run, add --seed {seed}");
     step(&repeat);
-    let has_passed = Run { options, dir, seed }.all(EXPLORE);
+    let has_passed = Run {
+        options,
+        dir,
+        seed,
+        runner: &Local,
+    }
+    .all(EXPLORE);
     step(&repeat);
     has_passed
 }
@@ -102,7 +136,7 @@ impl Run<'_> {
         }
         let commit = output(&mut git(&["describe", "--always", "--dirty"])).unwrap_or_default();
         step(format!("the tiers at {}:", commit.trim()));
-        let (inputs, mut has_passed) = (Inputs::read()?, true);
+        let (inputs, mut has_passed) = (self.runner.inputs()?, true);
         for tier in &tiers {
             let record = self.record(tier, &inputs);
             // Unlike `println!`, this doesn't panic if the reader has gone.
@@ -132,7 +166,7 @@ impl Run<'_> {
     /// Runs a tier, or only its tests that have failed, and records the result.
     fn tier(&self, tier: &Tier, is_logged: bool) -> Result<()> {
         let (name, started) = (tier.name, Instant::now());
-        let mut record = self.record(tier, &Inputs::read()?);
+        let mut record = self.record(tier, &self.runner.inputs()?);
         if self.options.again {
             // Until this run has a result, the earlier one must not pass for it.
             (record.has_passed, record.failed_tests) = (false, Vec::new());
@@ -149,7 +183,7 @@ impl Run<'_> {
             only: &record.failed_tests,
             log: log.as_ref(),
         };
-        let report = match run_steps(tier.steps, &context) {
+        let report = match run_steps(self.runner, tier.steps, &context) {
             Ok(report) => report,
             // The tier has not run, so it has no result.
             Err(error) => {
@@ -158,7 +192,7 @@ impl Run<'_> {
             }
         };
         ensure!(
-            self.record(tier, &Inputs::read()?).inputs == record.inputs,
+            self.record(tier, &self.runner.inputs()?).inputs == record.inputs,
             "the inputs of tier {name} have changed while it ran: run the command again"
         );
         record.add(report, started.elapsed().as_secs());
@@ -168,7 +202,7 @@ impl Run<'_> {
 
     /// The chosen ones of these tiers that need to run.
     fn pending(&self, tiers: &[Tier]) -> Result<Vec<Tier>> {
-        let (inputs, mut tiers) = (Inputs::read()?, tiers.to_vec());
+        let (inputs, mut tiers) = (self.runner.inputs()?, tiers.to_vec());
         tiers.retain(|tier| {
             self.is_chosen(tier) && (self.options.again || !self.record(tier, &inputs).has_passed)
         });
@@ -194,10 +228,10 @@ impl Run<'_> {
 }
 
 /// Returns the report of the first step that fails, or else of the last one.
-fn run_steps(steps: &[Step], context: &Context) -> Result<Report> {
+fn run_steps(runner: &dyn Runner, steps: &[Step], context: &Context) -> Result<Report> {
     let mut report = Report::default();
     for step in steps {
-        report = step.run(context)?;
+        report = runner.run(step, context)?;
         if !report.has_passed {
             break;
         }

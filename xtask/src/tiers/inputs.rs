@@ -74,6 +74,15 @@ impl Inputs {
         Ok(Inputs { machine, files })
     }
 
+    /// A working tree with one file.
+    #[cfg(test)]
+    pub fn of_file(path: &str, content: &str) -> Inputs {
+        Inputs {
+            machine: String::new(),
+            files: vec![(path.to_owned(), content.into())],
+        }
+    }
+
     /// Hashes a tier's `definition`, the files of its `areas`, and those of no area.
     pub fn hash(&self, definition: &str, areas: &[Area]) -> String {
         let mut hash = Sha256::new();
@@ -126,10 +135,7 @@ mod tests {
 
     /// The tiers of the gate that a change of one file repeats.
     fn repeated(path: &str, contents: [&str; 2]) -> String {
-        let [before, after] = contents.map(|content| Inputs {
-            machine: String::new(),
-            files: vec![(path.to_owned(), content.into())],
-        });
+        let [before, after] = contents.map(|content| Inputs::of_file(path, content));
         let tiers = GATE.iter().copied().flatten().copied().flatten();
         let changed =
             tiers.filter(|tier| before.hash("", tier.areas) != after.hash("", tier.areas));

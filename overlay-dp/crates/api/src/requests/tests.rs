@@ -156,14 +156,20 @@ fn every_field_and_value_of_a_request_is_listed() {
 
 #[test]
 fn the_entries_of_the_previous_release_are_frozen() {
-    let names = ROUTES
-        .iter()
-        .flat_map(|route| route.names.split_whitespace());
+    let entries = ROUTES.iter().flat_map(|route| {
+        [route.line]
+            .into_iter()
+            .chain(route.names.split_whitespace())
+    });
+    let bytes = entries.clone().flat_map(str::bytes);
+    let checksum = bytes.fold(0_u32, |sum, byte| {
+        sum.wrapping_mul(31).wrapping_add(byte.into())
+    });
     assert_eq!(
-        (Release::OLDEST, ROUTES.len() + names.count()),
-        (Release(0, 8, 0), 277),
-        "that release's agent refuses a new field even with its default value, so give the field \
-         `skip_serializing_if` before you count it here"
+        (Release::OLDEST, entries.count(), checksum),
+        (Release(0, 8, 0), 277, 1_649_561_174),
+        "that release's entries keep their names, and its agent refuses a new field even with its default \
+         value, so give the field `skip_serializing_if` before you count it here"
     );
 }
 

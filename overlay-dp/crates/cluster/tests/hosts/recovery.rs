@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use data_encoding::HEXLOWER;
-use overlay_cluster::{Config, Error, Event, RecoverOptions, RecoveryReport, Start};
+use overlay_cluster::{Config, Conflict, Error, Event, RecoverOptions, RecoveryReport, Start};
 use overlay_core::cluster_state::{
     ClusterState, Command, NetworkSpec, Secrets, StateMachine, Version,
 };
@@ -60,6 +60,14 @@ impl Stopped {
         let create = Command::NetworkCreate { spec, avoid };
         machine.apply(index, &create).unwrap();
         file["facts"] = HEXLOWER.encode(&pack(machine.state()).unwrap().1).into();
+        fs::write(path, file.to_string()).unwrap();
+    }
+
+    /// Leaves the stored state without a signature, as release 0.2.0 does.
+    fn remove_signature(&self) {
+        let path = self.dir.path().join("state.json");
+        let mut file: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        file.as_object_mut().unwrap().remove("signature").unwrap();
         fs::write(path, file.to_string()).unwrap();
     }
 }
@@ -148,6 +156,43 @@ async fn a_false_claim_neither_blocks_nor_changes_the_cluster() {
     recover(&manager, &["host2"]).await;
     agree(&[&manager, &honest], &["real", "unsigned"]).await;
     assert!(!recover(&manager, &[]).await.needed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unsigned_state_that_is_ahead_is_kept_until_the_operator_decides() {
+    let manager = first(119).await;
+    let worker = join(119, 2, &manager).await;
+    let manager = stop(manager).await;
+    let snapshot = manager.snapshot();
+    let manager = manager.resume().await;
+    worker.network("later").await;
+    let (ahead, worker) = (version(&worker), stop(worker).await);
+    stop(manager).await;
+    worker.remove_signature();
+
+    let (manager, worker) = (snapshot.resume().await, worker.resume().await);
+    let names_the_remedy = |it: &Conflict| it.problem.contains("--trust") && !it.blocks;
+    until("the manager names the remedy", || {
+        manager.cluster.conflicts().iter().any(names_the_remedy)
+    })
+    .await;
+    let preview = manager.cluster.recover(RecoverOptions::default()).await;
+    let unheard = preview.unwrap().unheard;
+    assert!(
+        unheard[0].contains("it is discarded, unless"),
+        "{unheard:?}"
+    );
+    assert_eq!(
+        (networks(&worker), version(&worker)),
+        (vec!["later".to_owned()], ahead)
+    );
+
+    let report = recover(&manager, &["host2"]).await;
+    assert!(
+        report.taken_in.concat().contains("network later"),
+        "{report:?}"
+    );
+    agree(&[&manager, &worker], &["later"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -133,3 +133,15 @@ fn only_a_recovery_makes_the_managers_state_need_format_8() {
     assert_eq!(format::needed(&restored), Format::known(8).unwrap());
     assert_eq!(reloaded(&restored), restored);
 }
+
+#[test]
+fn formats_before_signatures_have_only_the_version() {
+    let id = Rig::new(2).machine.id();
+    assert!(id.signature.is_some());
+    for old in [6, 7].map(|number| Format::known(number).unwrap()) {
+        let bytes = format::encode(old, &id.version).unwrap();
+        assert_eq!(format::encode(old, &id).unwrap(), bytes);
+        let unsigned = StateId::from(id.version);
+        assert_eq!(format::decode(old, &bytes), Ok((unsigned, &[][..])));
+    }
+}
