@@ -157,6 +157,11 @@ impl Cluster {
         }
     }
 
+    /// Completes when the failure detector next declares a manager down.
+    pub async fn manager_lost(&self) {
+        self.parts.members.manager_lost.notified().await;
+    }
+
     /// When a host's certificate expires, in seconds since 1970. For another host, this is the
     /// certificate that it presented on the newest connection. It may have renewed it since. Waits
     /// up to a second for a connection.

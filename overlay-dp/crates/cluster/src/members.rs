@@ -52,6 +52,8 @@ pub struct Members {
     pub incarnations: Incarnations,
     /// Signals that another host has sent something.
     pub received: watch::Sender<()>,
+    /// Signals that a manager has stopped responding.
+    pub manager_lost: Notify,
 }
 
 impl Members {
@@ -79,6 +81,7 @@ impl Members {
             outdated: OutdatedHosts::default(),
             incarnations,
             received: watch::Sender::new(()),
+            manager_lost: Notify::new(),
         })
     }
 
@@ -180,7 +183,12 @@ impl Members {
             while let Some(output) = swim.poll() {
                 match output {
                     Output::Up(host) => self.replica.publish_if(|view| view.up(host)),
-                    Output::Down(host) => self.replica.view(|view| view.down(host, now)),
+                    Output::Down(host) => {
+                        self.replica.view(|view| view.down(host, now));
+                        if self.replica.is_manager(host) {
+                            self.manager_lost.notify_waiters();
+                        }
+                    }
                     Output::Silent { host, found } => {
                         let concerned = self.replica.view(|view| view.concerned(host, found));
                         swim.warn(host, &concerned);

@@ -20,6 +20,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use crate::daemon::{Activation, Daemon};
+use crate::events::Events;
 
 /// While a container starts, Docker delays replies about it until it has started.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -138,7 +139,7 @@ impl Client {
 
     /// Streams these events of these types of objects. The stream ends when the daemon stops. The
     /// next daemon may have another API version, so each call asks for it again.
-    pub async fn events(&self, types: &[&str], events: &[&str]) -> Result<Incoming> {
+    pub async fn events(&self, types: &[&str], events: &[&str]) -> Result<Events> {
         *self.versions.lock() = None;
         let path = format!(
             "/events?{}",
@@ -148,7 +149,7 @@ impl Client {
         if !response.status().is_success() {
             bail!("can't subscribe to Docker's events: {}", response.status());
         }
-        Ok(response.into_body())
+        Ok(Events::new(response.into_body()))
     }
 
     /// Lists objects. `path` ends with `?` or `&`.

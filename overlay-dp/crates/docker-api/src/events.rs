@@ -2,7 +2,35 @@
 
 use std::collections::HashMap;
 
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
 use serde::Deserialize;
+
+/// An open event stream.
+pub struct Events {
+    body: Incoming,
+    /// The beginning of the next line.
+    text: Vec<u8>,
+}
+
+impl Events {
+    pub(crate) fn new(body: Incoming) -> Events {
+        let text = Vec::new();
+        Events { body, text }
+    }
+
+    /// Waits for one or more events. Returns `None` once the stream has ended.
+    pub async fn receive(&mut self) -> Option<Vec<Event>> {
+        loop {
+            let frame = self.body.frame().await?.ok()?;
+            self.text.extend(frame.data_ref().into_iter().flatten());
+            let events = take_events(&mut self.text);
+            if !events.is_empty() {
+                return Some(events);
+            }
+        }
+    }
+}
 
 /// One event.
 #[derive(Debug, Default, Deserialize)]
@@ -13,6 +41,9 @@ pub struct Event {
     pub kind: String,
     /// What has happened, such as `update`.
     pub action: String,
+    /// `swarm` for a change that Swarm's managers have committed, and `local` otherwise.
+    #[serde(rename = "scope")]
+    pub scope: String,
     /// The object.
     pub actor: Actor,
 }

@@ -30,7 +30,7 @@ pub use client::{Client, Filters, Kind, escape, request};
 pub use configs::{Blob, BlobSpec};
 pub use containers::{Config, Container, HostConfig, Listed, NetworkSettings, State};
 pub use daemon::{Daemon, parse_config};
-pub use events::{Event, take_events};
+pub use events::{Event, Events, take_events};
 pub use images::Image;
 pub use networks::{Attached, InNetwork, Ipam, IpamPool, Network, RequestedAddresses};
 pub use nodes::{Node, PAUSE_LABEL, UNMANAGED};

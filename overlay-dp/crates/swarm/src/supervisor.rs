@@ -1,8 +1,9 @@
 //! Runs beside the agent in the container of `swarm install`, and ties the host's membership to its node's.
 
-use std::time::{Duration, Instant};
+use std::convert::Infallible;
+use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use hyper::Method;
 use overlay_agent::Expelled;
 use overlay_api::client::call;
@@ -13,6 +14,7 @@ use overlay_docker::DRIVER;
 use overlay_docker::installation::NAME;
 use overlay_docker_api::{Client, Kind, NodeState};
 use serde_json::Value;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::SOCKET;
@@ -24,8 +26,8 @@ use crate::node::{has_attached, is_member, run_command};
 
 /// How often the node's role is read.
 const ROLE_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a manager looks for an order.
-const ORDER_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after an error, before a manager looks for an order again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of consecutive checks for which the node may be in no swarm.
 const MAX_MISSES: u32 = 3;
 
@@ -58,9 +60,11 @@ pub async fn supervise(instance: &Instance, agent: impl Future<Output = Result<(
     if is_orphaned(&client, instance, &record).await {
         return remove_installation(&client, instance).await;
     }
-    let follower = tokio::spawn(follow_node(instance.clone()));
+    let mut followers = JoinSet::new();
+    followers.spawn(follow_node(instance.clone()));
+    followers.spawn(serve_orders());
     let result = agent.await;
-    follower.abort();
+    drop(followers);
     let is_over = match &result {
         // The original has answered, so nothing is lost.
         Err(error)
@@ -103,15 +107,21 @@ fn without_exec(error: &str) -> String {
 /// Whether this is an unused worker whose node has lost its Swarm state, as a clone does. If the original is
 /// switched off, this agent would take its place in the cluster.
 async fn is_orphaned(client: &Client, instance: &Instance, record: &Record) -> bool {
-    let (Some(dir), Ok(daemon)) = (&record.docker_dir, client.daemon().await) else {
-        return false;
-    };
-    let dir = daemon.path(dir);
     record.node.as_ref().is_some_and(|node| !node.is_empty())
-        && dir.exists()
-        && matches!(dir.join(SWARM_STATE_FILE).try_exists(), Ok(false))
+        && has_swarm_state(client, record).await == Some(false)
         && matches!(overlay_cluster::stored(&instance.cluster_dir()), Ok(Some(stored)) if !stored.manager)
         && !has_attached(instance, false)
+}
+
+/// Whether dockerd has the files of a swarm's member. `None` if they can't be read.
+async fn has_swarm_state(client: &Client, record: &Record) -> Option<bool> {
+    let dir = client
+        .daemon()
+        .await
+        .ok()?
+        .path(record.docker_dir.as_ref()?);
+    let has_file = dir.join(SWARM_STATE_FILE).try_exists().ok();
+    has_file.filter(|_| dir.exists())
 }
 
 /// Removes what is left of the agent, and this container.
@@ -121,14 +131,15 @@ async fn remove_installation(client: &Client, instance: &Instance) -> Result<()>
     client.remove(Kind::Container, NAME).await
 }
 
-/// Carries out orders while the node is a manager, and leaves the cluster once it is in no swarm.
+/// Leaves the cluster once the node is in no swarm.
 async fn follow_node(instance: Instance) {
     let (client, mut misses) = (Client::new(SOCKET.into()), 0_u32);
     loop {
-        let (info, read) = (client.swarm().await.ok(), Instant::now());
-        let has_left = info
-            .as_ref()
-            .is_some_and(|info| info.local_node_state == NodeState::Inactive);
+        // The installation completes the record after the agent has started.
+        let record = Record::load().ok().flatten().unwrap_or_default();
+        // On a manager, `docker info` is a request to Swarm's leader. `await_orders` says why that matters.
+        let has_left = has_swarm_state(&client, &record).await != Some(true)
+            && (client.swarm().await).is_ok_and(|it| it.local_node_state == NodeState::Inactive);
         misses = if has_left {
             misses.saturating_add(1)
         } else {
@@ -142,13 +153,31 @@ async fn follow_node(instance: Instance) {
                 "Docker has left the swarm, but this host stays in the cluster: {error:#}"
             );
         }
-        while read.elapsed() < ROLE_INTERVAL {
-            if let Some(manager) = info.as_ref().filter(|info| info.control_available)
-                && let Err(error) = order::serve(&client, &manager.node_id).await
-            {
-                tracing::debug!("can't serve an order of 'swarm install': {error:#}");
-            }
-            sleep(ORDER_INTERVAL).await;
+        sleep(ROLE_INTERVAL).await;
+    }
+}
+
+/// Carries out orders while the node is a manager.
+async fn serve_orders() {
+    let client = Client::new(SOCKET.into());
+    loop {
+        let Err(error) = await_orders(&client).await;
+        tracing::debug!("can't serve an order of 'swarm install': {error:#}");
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Looks for an order now, and whenever a config changes. Events come from the node's own copy of Swarm's
+/// state. Polling would go to the leader, and so start the backoff of Raft's connection as soon as that is cut off.
+async fn await_orders(client: &Client) -> Result<Infallible> {
+    let mut configs = client.events(&["config"], &["create", "update"]).await?;
+    loop {
+        let node = client.swarm().await?;
+        if node.control_available {
+            order::serve(client, &node.node_id).await?;
+            configs.receive().await.context("Docker has stopped")?;
+        } else {
+            sleep(ROLE_INTERVAL).await;
         }
     }
 }

@@ -53,6 +53,12 @@ impl Executor {
                 changed.await;
             }
         };
+        let managers = async {
+            loop {
+                self.agent.cluster.manager_lost().await;
+                submit(Input::ManagerLost);
+            }
+        };
         let jobs = async {
             let mut running = JoinSet::new();
             loop {
@@ -72,6 +78,7 @@ impl Executor {
         };
         tokio::join!(
             cluster,
+            managers,
             jobs,
             observer::follow_docker(&self.observer, submit)
         );

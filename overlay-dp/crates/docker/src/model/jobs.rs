@@ -59,6 +59,12 @@ impl Jobs {
         Some(job)
     }
 
+    /// Undoes [`Jobs::start`], and schedules the job for `at`. An earlier failure still counts.
+    pub fn postpone(&mut self, job: Job, at: Instant) {
+        self.running.remove(&job);
+        self.schedule(job, at);
+    }
+
     /// Records the end of a job, and schedules a retry after an error. Returns when it had started.
     pub fn finish(&mut self, job: &Job, error: Option<&String>, now: Instant) -> Instant {
         let since = self.running.remove(job).unwrap_or(now);

@@ -99,6 +99,8 @@ impl Model {
                     self.advance_where(|endpoint| endpoint.attachment.is_swarm, now);
                 }
             }
+            Input::SwarmCommitted => self.swarm.on_committed(now),
+            Input::ManagerLost => self.swarm.on_manager_lost(now),
             Input::Done(job, result) => {
                 let started = self.jobs.finish(&job, result.as_ref().err(), now);
                 match result {
@@ -116,6 +118,10 @@ impl Model {
                 return Some(reply);
             }
             let job = self.jobs.start(now)?;
+            if let Some(end) = self.swarm.delay_of(&job, now) {
+                self.jobs.postpone(job, end);
+                continue;
+            }
             match self.work_for(&job, now) {
                 Some(work) => return Some(Action::Run(job, work)),
                 None => self.jobs.finish(&job, None, now),

@@ -21,6 +21,11 @@ const UNSETTLED_INTERVAL: Duration = Duration::from_secs(2);
 /// How long Swarm gets no requests about nodes and networks after a node's update. A request that reaches a demoted
 /// leader during its handover hangs, and delays its return as a worker. Swarm may then replace all its tasks.
 const HANDOVER_DELAY: Duration = Duration::from_secs(2);
+/// How long Swarm gets no requests after the loss of a manager, unless an event shows that it has a leader. This is
+/// Swarm's election timeout. dockerd sends requests to the leader over Raft's TCP connection, whose exponential backoff
+/// begins with the first segment that is lost. The sooner that is, the longer the pause in which a former leader
+/// returns, and the more likely it is that Swarm replaces that node's tasks.
+const ELECTION_DELAY: Duration = Duration::from_secs(10);
 /// How long the plugin stays after the node has left its swarm. Installers leave and create one in a row.
 const REMOVAL_DELAY: Duration = Duration::from_secs(30);
 
@@ -32,7 +37,9 @@ pub struct SwarmSchedule {
     /// Since when the node is known to be in no swarm.
     left: Option<Instant>,
     /// The end of the last [`HANDOVER_DELAY`].
-    quiet_until: Option<Instant>,
+    handover_until: Option<Instant>,
+    /// The end of the last [`ELECTION_DELAY`].
+    election_until: Option<Instant>,
     /// The number of reconciliations since the last event.
     rounds: u32,
     /// The names of the services that have changed since they were copied.
@@ -61,8 +68,28 @@ impl SwarmSchedule {
 
     pub fn on_connected(&mut self, jobs: &mut Jobs, now: Instant) {
         self.problems.clear();
-        self.is_manager = false;
+        (self.is_manager, self.election_until) = (false, None);
         self.on_changed(jobs, now);
+    }
+
+    pub fn on_manager_lost(&mut self, now: Instant) {
+        if self.is_manager {
+            begin_delay(&mut self.election_until, ELECTION_DELAY, now);
+        }
+    }
+
+    pub fn on_committed(&mut self, now: Instant) {
+        self.election_until = self.election_until.map(|end| end.min(now));
+    }
+
+    /// Until when a job must leave Swarm's leader alone, if at all.
+    pub fn delay_of(&self, job: &Job, now: Instant) -> Option<Instant> {
+        let end = match job {
+            Job::Swarm | Job::Nodes => self.election_until.max(self.handover_until),
+            Job::Services | Job::Sweep => self.election_until,
+            _ => None,
+        };
+        end.filter(|end| now < *end)
     }
 
     pub fn on_changed(&mut self, jobs: &mut Jobs, now: Instant) {
@@ -71,13 +98,7 @@ impl SwarmSchedule {
     }
 
     pub fn on_node_updated(&mut self, jobs: &mut Jobs, now: Instant) {
-        // A stream of updates must leave time for the jobs.
-        if self
-            .quiet_until
-            .is_none_or(|end| end + HANDOVER_DELAY <= now)
-        {
-            self.quiet_until = Some(now + HANDOVER_DELAY);
-        }
+        begin_delay(&mut self.handover_until, HANDOVER_DELAY, now);
         self.on_changed(jobs, now);
     }
 
@@ -139,12 +160,6 @@ impl SwarmSchedule {
     }
 
     pub fn work_for(&mut self, job: &Job, jobs: &mut Jobs, now: Instant) -> Option<Work> {
-        if let Some(end) = self.quiet_until.filter(|end| now < *end)
-            && matches!(job, Job::Swarm | Job::Nodes)
-        {
-            jobs.schedule(job.clone(), end);
-            return None;
-        }
         match job {
             Job::Plugin => match self.left.map(|left| left + REMOVAL_DELAY) {
                 Some(due) if now < due => {
@@ -176,6 +191,13 @@ impl SwarmSchedule {
     }
 }
 
+/// Begins a delay, unless the last one has ended less than its `length` ago. So a stream of causes leaves time for the jobs.
+fn begin_delay(until: &mut Option<Instant>, length: Duration, now: Instant) {
+    if until.is_none_or(|end| end + length <= now) {
+        *until = Some(now + length);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -187,8 +209,37 @@ mod tests {
         let served = (0..8).filter(|second| {
             let now = start + Duration::from_secs(*second);
             schedule.on_node_updated(&mut jobs, now);
-            schedule.work_for(&Job::Swarm, &mut jobs, now).is_some()
+            schedule.delay_of(&Job::Swarm, now).is_none()
         });
         assert_eq!(Vec::from_iter(served), [2, 3, 6, 7]);
+    }
+
+    #[test]
+    fn a_lost_manager_delays_requests_until_swarm_may_have_a_leader() {
+        let (mut schedule, lost) = (SwarmSchedule::default(), Instant::now());
+        schedule.on_manager_lost(lost);
+        assert_eq!(schedule.delay_of(&Job::Sweep, lost), None, "on a worker");
+
+        schedule.is_manager = true;
+        schedule.on_manager_lost(lost);
+        for job in [Job::Swarm, Job::Nodes, Job::Services, Job::Sweep] {
+            assert_eq!(schedule.delay_of(&job, lost), Some(lost + ELECTION_DELAY));
+        }
+        assert_eq!(schedule.delay_of(&Job::ReadTasks, lost), None);
+
+        schedule.on_committed(lost);
+        assert_eq!(schedule.delay_of(&Job::Nodes, lost), None);
+    }
+
+    #[test]
+    fn a_flapping_manager_never_starves_requests() {
+        let (mut schedule, start) = (SwarmSchedule::default(), Instant::now());
+        schedule.is_manager = true;
+        let served = (0..40).step_by(5).filter(|second| {
+            let now = start + Duration::from_secs(*second);
+            schedule.on_manager_lost(now);
+            schedule.delay_of(&Job::Sweep, now).is_none()
+        });
+        assert_eq!(Vec::from_iter(served), [10, 15, 30, 35]);
     }
 }

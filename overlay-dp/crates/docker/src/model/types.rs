@@ -47,6 +47,10 @@ pub enum Input {
     TasksChanged,
     /// The cluster state has changed.
     Cluster(ClusterView),
+    /// Swarm has committed a change, so it has a leader.
+    SwarmCommitted,
+    /// One of the cluster's managers has stopped responding. Its node may be Swarm's leader.
+    ManagerLost,
     /// A job has ended.
     Done(Job, Result<Outcome, String>),
 }

@@ -2,14 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use overlay_cluster::Cluster;
 use overlay_core::policy::PolicyDirection;
 use tokio::time::{sleep, timeout};
 
 use super::Observer;
-use crate::client::{Client, Event, take_events};
+use crate::client::{Client, Event, Events};
 use crate::model::{ClusterView, Input};
 
 const TYPES: [&str; 6] = [
@@ -86,14 +84,12 @@ pub fn cluster_view(cluster: &Cluster) -> ClusterView {
     })
 }
 
-async fn read_events(mut events: Incoming, submit: impl Fn(Input)) {
-    let mut text = Vec::new();
-    while let Some(Ok(frame)) = events.frame().await {
-        text.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
-        take_events(&mut text)
-            .into_iter()
-            .filter_map(input_for)
-            .for_each(&submit);
+async fn read_events(mut stream: Events, submit: impl Fn(Input)) {
+    while let Some(events) = stream.receive().await {
+        if events.iter().any(|event| event.scope == "swarm") {
+            submit(Input::SwarmCommitted);
+        }
+        events.into_iter().filter_map(input_for).for_each(&submit);
     }
 }
 
@@ -114,6 +110,7 @@ fn input_for(
         kind,
         action,
         mut actor,
+        ..
     }: Event,
 ) -> Option<Input> {
     Some(
@@ -134,6 +131,7 @@ fn input_for(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::take_events;
 
     fn containers_in(text: &mut Vec<u8>) -> Vec<String> {
         let inputs = take_events(text).into_iter().filter_map(input_for);

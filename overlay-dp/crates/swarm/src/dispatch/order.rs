@@ -17,6 +17,10 @@ use crate::{SOCKET, START_TIMEOUT, STEP, image, wait};
 
 /// How long an agent may take to accept an order. Those from packages never do.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often an order that is not accepted yet gets a new [`REMINDER_LABEL`]. That causes another event, for an agent
+/// that has missed one, as a node does while it is being promoted.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(4);
+const REMINDER_LABEL: &str = "reminder";
 
 #[derive(Serialize, Deserialize)]
 struct Order {
@@ -65,7 +69,8 @@ pub async fn run(
     let mut spec = blob(&name, "order", data);
     spec.labels.insert(JOB_LABEL.to_owned(), job.to_owned());
     let id = &client.create_blob(Kind::Config, &spec).await?;
-    let started = Instant::now();
+    let (started, mut reminders) = (Instant::now(), 1);
+    let pending = || format!("the agent on {}", node.name);
     let response = wait(limit, async || {
         let config = client
             .config(id)
@@ -73,7 +78,15 @@ pub async fn run(
             .context("another command has withdrawn this step")?;
         Ok(match config.spec.labels.get(RESULT).map(String::as_str) {
             None if started.elapsed() > ACCEPT_TIMEOUT => Ok(None),
-            None | Some("") => Err(format!("the agent on {}", node.name)),
+            None if started.elapsed() > reminders * REMINDER_INTERVAL => {
+                reminders += 1;
+                // This fails if the agent has just accepted the order.
+                let _ = client
+                    .set_config_label(config, REMINDER_LABEL, reminders.to_string())
+                    .await;
+                Err(pending())
+            }
+            None | Some("") => Err(pending()),
             Some(response) => Ok(Some(serde_json::from_str::<Response>(response)?)),
         })
     })
