@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -207,6 +207,15 @@ impl Ping {
     }
 }
 
+/// Returns an identifier that none of this process's last 65,535 pings has had. Two running pings with the same one
+/// would count each other's replies, and a later one would match the conntrack entry of the earlier one.
+fn next_identifier() -> u16 {
+    // Other test processes may ping from the same namespace, so each starts at a random number.
+    static NEXT: LazyLock<AtomicU16> =
+        LazyLock::new(|| AtomicU16::new(RandomState::new().hash_one(()) as u16));
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
 /// The state of a running [`Ping`].
 struct Session {
     ping: Ping,
@@ -236,11 +245,9 @@ impl Session {
             (false, true) => sockopt::set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::DO),
             (false, false) => sockopt::set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::DONT),
         }?;
-        // With an earlier ping's identifier, the requests would match its conntrack entry.
-        let id = RandomState::new().hash_one(()) as u16;
         Ok(Session {
             ping,
-            echo: Echo::new(is_ipv4, id, ping.size),
+            echo: Echo::new(is_ipv4, next_identifier(), ping.size),
             socket,
             unanswered: BTreeMap::new(),
             outstanding: BTreeSet::new(),
@@ -327,5 +334,17 @@ impl Session {
         } else {
             stats.duplicates += 1;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn identifiers_do_not_repeat() {
+        const COUNT: usize = 10_000;
+        let all = BTreeSet::from_iter((0..COUNT).map(|_| next_identifier()));
+        assert_eq!(all.len(), COUNT);
     }
 }
