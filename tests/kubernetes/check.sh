@@ -33,6 +33,9 @@ pod() {
     spec: {nodeName: $2, terminationGracePeriodSeconds: 1, containers: [{name: a, image: 'tools:1', command: [probe, serve],
       readinessProbe: {tcpSocket: {port: 9002}, periodSeconds: 2}, ${container:-}}], ${spec:-}}}"
 }
+# timed_pod POD NODE: a pod whose answers must be on time. Without a CPU request, it would get a hundredth of what an
+# agent gets that is loading its programs, and would stall for seconds on a busy machine.
+timed_pod() { container="resources: {requests: {cpu: 500m}}" pod "$@"; }
 service() {  # NAME APP [FIELDS [NODE-PORT]]
   local port="port: 80, targetPort: 8080, nodePort: ${4:-0}"
   apply <<< "{apiVersion: v1, kind: Service, metadata: {name: $1}, spec: {selector: {app: $2}, ipFamilyPolicy: PreferDualStack,

@@ -1,5 +1,5 @@
 # A release is replaced under traffic, with policies in force. Needs a cluster that was started with it.
-pod client n1; pod spy n1; pod server n2; service server server; ready
+timed_pod client n1; pod spy n1; timed_pod server n2; service server server; ready
 policy in "podSelector: {matchLabels: {app: server}}, ingress: [{from: [{podSelector: {matchLabels: {app: client}}}]}]"
 policy out "podSelector: {matchLabels: {app: client}}, policyTypes: [Egress], egress: [{to: [{podSelector: {}}]}]"
 server=$(ip_of server)
