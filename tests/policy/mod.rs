@@ -411,7 +411,7 @@ fn by_default(bed: &mut Bed<'_>) -> Result<()> {
         from.wait_reaches(&new, SOON)?;
     }
     is_silent(&bed.api.ns, bed.at(80))?;
-    // With their network they go.
+    // They outlive their network, until they are removed.
     for container in [&bed.web, &bed.near, &new] {
         container.detach(bed.lab.host(1))?;
     }
@@ -429,7 +429,12 @@ fn by_default(bed: &mut Bed<'_>) -> Result<()> {
         }
     })
     .with_context(|| last.clone())?;
-    let left = bed.lab.host(1).overlay_json("policy ls")?;
+    let host = bed.lab.host(1);
+    let left = host.overlay_json("policy inspect ping")?;
+    ensure!(left[0]["waiting"] == true, "{left}");
+    let names = host.overlay("policy ls -q")?.replace('\n', " ");
+    host.overlay(&format!("policy rm {names}"))?;
+    let left = host.overlay_json("policy ls")?;
     ensure!(left == serde_json::json!([]), "{left}");
     Ok(())
 }

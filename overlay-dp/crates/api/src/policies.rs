@@ -6,8 +6,8 @@
 //! | `POST /v1/policies` | [`PolicyAdd`] | [`PolicyInfo`] |
 //! | `GET /v1/policies/{name}` | | [`PolicyInfo`] |
 //! | `DELETE /v1/policies/{name}` | | [`PolicyInfo`] |
-//! | `GET /v1/policy-defaults` | | list of [`PolicyDefault`] |
-//! | `POST /v1/policy-defaults` | [`PolicyDefault`] | [`PolicyDefault`] |
+//! | `GET /v1/policy-defaults` | | list of [`DefaultInfo`] |
+//! | `POST /v1/policy-defaults` | [`PolicyDefault`] | [`DefaultInfo`] |
 //! | `GET /v1/networks/{name}/audit` | | [`Suggestions`] |
 //! | `DELETE /v1/networks/{name}/audit` | | [`Suggestions`], which the hosts then forget |
 
@@ -33,6 +33,9 @@ pub struct PolicyInfo {
     /// In a list: the networks of other drivers that its containers are also on. Peers there aren't filtered.
     #[serde(default)]
     pub unfiltered_networks: Vec<String>,
+    /// Whether its network was removed, and it waits for the next one with that name. The VNI is then the former one.
+    #[serde(default)]
+    pub waiting: bool,
 }
 
 /// The label that a policy comes from.
@@ -68,6 +71,17 @@ pub struct PolicyDefault {
     pub network: String,
     /// What becomes of it.
     pub action: DefaultAction,
+}
+
+/// A network's default.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DefaultInfo {
+    /// The network and its default.
+    #[serde(flatten)]
+    pub default: PolicyDefault,
+    /// Whether the network was removed, and the default waits for the next one with that name.
+    #[serde(default)]
+    pub waiting: bool,
 }
 
 /// The allow policies for the connections that the hosts have seen in audit mode.

@@ -11,7 +11,7 @@ use clap::{Subcommand, ValueEnum};
 use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::client::call;
-use overlay_api::policies::{PolicyAdd, PolicyDefault, PolicyInfo, Suggestions};
+use overlay_api::policies::{DefaultInfo, PolicyAdd, PolicyDefault, PolicyInfo, Suggestions};
 use overlay_core::model::is_same_name;
 use overlay_core::policy::{
     self, DefaultAction, PolicyDirection, PolicyError, PolicyProtocol, PolicyRule, PortOption,
@@ -89,7 +89,7 @@ Examples:
         #[command(flatten)]
         repeat: Repeat,
     },
-    /// List policies
+    /// List policies, including those that wait for a removed network to be created again
     #[command(after_help = "Examples:
   overlay-dp policy ls
   overlay-dp policy ls --network uber-net --json")]
@@ -298,7 +298,7 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
         }
         PolicyCommand::Default { network, action } => {
             const PATH: &str = "/v1/policy-defaults";
-            let defaults: Vec<PolicyDefault> = match network.zip(action) {
+            let defaults: Vec<DefaultInfo> = match network.zip(action) {
                 Some((network, action)) => {
                     let ask = PolicyDefault {
                         network,
@@ -309,14 +309,22 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
                 None => call(instance, Method::GET, PATH, none).await?,
             };
             print(json, &defaults, || {
-                table(
-                    ["NETWORK", "DEFAULT"],
-                    defaults
-                        .iter()
-                        .map(|d| [d.network.clone(), d.action.name().to_owned()]),
-                )
+                let rows = defaults.iter().map(|DefaultInfo { default, waiting }| {
+                    let action = default.action.name().to_owned();
+                    [network_cell(&default.network, *waiting), action]
+                });
+                table(["NETWORK", "DEFAULT"], rows)
             })
         }
+    }
+}
+
+/// A network's name in a table, which says so if the network was removed.
+fn network_cell(name: &str, is_waiting: bool) -> String {
+    if is_waiting {
+        format!("{name} (waiting)")
+    } else {
+        name.to_owned()
     }
 }
 
@@ -355,7 +363,7 @@ fn rows(policies: &[PolicyInfo]) -> String {
             let rule = &policy.rule;
             [
                 policy.name.clone(),
-                policy.network.clone(),
+                network_cell(&policy.network, policy.waiting),
                 rule.action.name().to_owned(),
                 rule.from.to_string(),
                 rule.to.to_string(),

@@ -47,7 +47,7 @@ impl Format {
     /// earlier ones are refused. Stored records may have any format.
     pub const OLDEST_SPOKEN: Format = Format(11);
     /// The latest format.
-    pub const LATEST: Format = Format(11);
+    pub const LATEST: Format = Format(12);
 
     /// Returns `None` if this version of the program doesn't know the format.
     pub fn known(number: u16) -> Option<Format> {
@@ -80,7 +80,8 @@ impl Format {
             8 => "0.3.0",
             9 => "0.4.0",
             10 => "0.5.0",
-            _ => "0.8.0",
+            11 => "0.8.0",
+            _ => "0.9.0",
         }
     }
 }

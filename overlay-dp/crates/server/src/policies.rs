@@ -5,10 +5,12 @@ pub(super) mod others;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use axum::extract::{Path, State};
 use axum::{Json, Router};
-use overlay_api::policies::{PolicyAdd, PolicyDefault, PolicyInfo, PolicyOwner, Suggestions};
+use overlay_api::policies::{
+    DefaultInfo, PolicyAdd, PolicyDefault, PolicyInfo, PolicyOwner, Suggestions,
+};
 use overlay_core::cluster_state::{ClusterState, PolicySpec};
 use overlay_core::model::{Endpoint, Network, Vni, is_same_name};
-use overlay_core::policy::{Policy, PolicyRule, Selector};
+use overlay_core::policy::{DefaultAction, Policy, PolicyRule, Selector};
 
 use super::ctx::Ctx;
 use super::existing::{self, IfNotExists};
@@ -38,12 +40,35 @@ fn info(ctx: &Ctx, policy: Policy) -> PolicyInfo {
         rule,
         owner: None,
         unfiltered_networks: Vec::new(),
+        waiting: false,
     }
+}
+
+/// The policies that wait for a network.
+fn waiting_policies(state: &ClusterState) -> Vec<PolicyInfo> {
+    let all = state.waiting().flat_map(|(network, waiting)| {
+        waiting.policies.iter().map(|(name, rule)| PolicyInfo {
+            name: name.clone(),
+            network: network.clone(),
+            vni: waiting.vni,
+            rule: rule.clone(),
+            owner: None,
+            unfiltered_networks: Vec::new(),
+            waiting: true,
+        })
+    });
+    all.collect()
 }
 
 /// The policy of this name; one that is not known here yet is asked of a manager.
 async fn find(ctx: &Ctx, name: &str) -> Result<PolicyInfo> {
-    let known = || ctx.cluster.state(|state| state.policy(name).cloned());
+    let known = || {
+        let active = ctx.cluster.state(|state| state.policy(name).cloned());
+        active.map(|policy| info(ctx, policy)).or_else(|| {
+            let mut waiting = ctx.cluster.state(waiting_policies).into_iter();
+            waiting.find(|policy| policy.name == name)
+        })
+    };
     if known().is_none() {
         let mut of_labels = others::container_policies(ctx).await?.labels.into_iter();
         if let Some(policy) = of_labels.find(|it| it.name == name) {
@@ -51,9 +76,7 @@ async fn find(ctx: &Ctx, name: &str) -> Result<PolicyInfo> {
         }
         ctx.cluster.refresh().await?;
     }
-    known()
-        .map(|it| info(ctx, it))
-        .ok_or_else(|| anyhow!("no policy '{name}': see 'overlay-dp policy ls'"))
+    known().ok_or_else(|| anyhow!("no policy '{name}': see 'overlay-dp policy ls'"))
 }
 
 async fn policies(State(ctx): State<Ctx>) -> Answer<Vec<PolicyInfo>> {
@@ -70,6 +93,7 @@ async fn policies(State(ctx): State<Ctx>) -> Answer<Vec<PolicyInfo>> {
             .take_while(|(name, _)| *name == policy.name);
         policy.unfiltered_networks = networks.map(|(_, network)| network.clone()).collect();
     }
+    all.extend(ctx.cluster.state(waiting_policies));
     Ok(Json(all))
 }
 
@@ -150,7 +174,9 @@ async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<Poli
         return Err(anyhow!("policy '{name}' {}", where_to_remove(owner)).into());
     }
     ctx.cluster.policy_remove(&name).await?;
-    enforce(&ctx, policy.vni).await?;
+    if !policy.waiting {
+        enforce(&ctx, policy.vni).await?;
+    }
     Ok(Json(policy))
 }
 
@@ -177,25 +203,39 @@ async fn reset(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<Sugge
     ))
 }
 
-async fn defaults(State(ctx): State<Ctx>) -> Answer<Vec<PolicyDefault>> {
+async fn defaults(State(ctx): State<Ctx>) -> Answer<Vec<DefaultInfo>> {
     let all = ctx.cluster.state(|state| {
-        let of = |network: &Network| PolicyDefault {
-            network: network.name.clone(),
-            action: state.default_action(network.vni),
-        };
-        state.networks().map(of).collect()
+        let active = state
+            .networks()
+            .map(|network| default_info(&network.name, state.default_action(network.vni), false));
+        let waiting = state
+            .waiting()
+            .map(|(name, waiting)| default_info(name, waiting.default, true));
+        active.chain(waiting).collect()
     });
     Ok(Json(all))
+}
+
+fn default_info(network: &str, action: DefaultAction, waiting: bool) -> DefaultInfo {
+    let network = network.to_owned();
+    let default = PolicyDefault { network, action };
+    DefaultInfo { default, waiting }
 }
 
 async fn set_default(
     State(ctx): State<Ctx>,
     Body(ask): Body<PolicyDefault>,
-) -> Answer<PolicyDefault> {
-    let Network {
-        name: network, vni, ..
-    } = ctx.network(&ask.network).await?;
-    ctx.cluster.policy_default(&network, ask.action).await?;
-    enforce(&ctx, vni).await?;
-    Ok(Json(PolicyDefault { network, ..ask }))
+) -> Answer<DefaultInfo> {
+    let (name, vni) = match ctx.network(&ask.network).await {
+        Ok(network) => (network.name, Some(network.vni)),
+        Err(error) => {
+            let removed = |state: &ClusterState| Some(state.waiting_for(&ask.network)?.0.clone());
+            (ctx.cluster.state(removed).ok_or(error)?, None)
+        }
+    };
+    ctx.cluster.policy_default(&name, ask.action).await?;
+    if let Some(vni) = vni {
+        enforce(&ctx, vni).await?;
+    }
+    Ok(Json(default_info(&name, ask.action, vni.is_none())))
 }

@@ -131,6 +131,7 @@ impl Trigger {
             | Change::MacReleased { .. }
             | Change::WantedSet { .. }
             | Change::WantedGone { .. }
+            | Change::Waiting(..)
             | Change::Floating { .. } => None,
         };
         match update {

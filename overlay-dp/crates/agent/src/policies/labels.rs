@@ -159,6 +159,7 @@ pub fn label_policies(desired: &Desired, cluster: &Cluster) -> Vec<PolicyInfo> {
                 rule,
                 owner: Some(owner),
                 unfiltered_networks: Vec::new(),
+                waiting: false,
             });
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use overlay_core::cluster_state::{self, Command, LeaseRequest};
+use overlay_core::format::Only;
 use overlay_core::model::{NetworkId, Vni};
 use overlay_raft::{ProposeError, Raft};
 
@@ -142,9 +143,9 @@ impl MemberRequests {
                 }
             }
             Request::NetworkCreate { spec, avoid } => Command::NetworkCreate { spec, avoid },
-            Request::NetworkRemove { name } => Command::NetworkRemove { name },
+            Request::NetworkRemove { name } => self.network_removal(raft, name)?,
             Request::NetworkEvict(vni, id, _) => match return_all(raft, vni, id).await? {
-                Some(name) => Command::NetworkRemove { name },
+                Some(name) => self.network_removal(raft, name)?,
                 None => return done(cluster_state::Reply::Done),
             },
             Request::NetworkEverywhere { name } => Command::NetworkEverywhere { name },
@@ -237,6 +238,23 @@ impl MemberRequests {
         let id = id.map(|id| (id, again));
         let (_, reply) = raft.submit(id, command, record).await?;
         done(reply)
+    }
+
+    /// The command that removes a network. Keeping its policies needs a newer format, so an open network is removed
+    /// without: the hosts can then still go back to the previous release.
+    fn network_removal(&self, raft: &Raft, name: String) -> Result<Command, RequestError> {
+        if read(raft, |machine| machine.state().policies_to_keep(&name))?.is_some() {
+            let command = Command::NetworkRemoveKeepingPolicies(name.clone(), Only);
+            match self.members.check_known_everywhere(&command) {
+                Ok(()) => return Ok(command),
+                // A refusal would keep Swarm from deploying the stack again until the upgrade is complete.
+                Err(error) => tracing::warn!(
+                    network = %name,
+                    "the network's policies are removed with it, because they can't be kept: {error}"
+                ),
+            }
+        }
+        Ok(Command::NetworkRemove { name })
     }
 }
 

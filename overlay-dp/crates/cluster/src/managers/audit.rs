@@ -84,7 +84,9 @@ fn describe(state: &ClusterState, command: &Command) -> Option<(&'static str, St
             (choose(manager, "host.promote", "host.demote"), host(id))
         }
         Command::NetworkCreate { spec, .. } => ("network.create", spec.name.clone()),
-        Command::NetworkRemove { name } => ("network.remove", name.clone()),
+        Command::NetworkRemove { name } | Command::NetworkRemoveKeepingPolicies(name, _) => {
+            ("network.remove", name.clone())
+        }
         Command::NetworkEverywhere { name } => ("network.everywhere", name.clone()),
         Command::NetworkSwitch { name, .. } => ("network.encrypt", name.clone()),
         Command::ServiceCreate { spec, .. } => ("service.create", spec.name.clone()),

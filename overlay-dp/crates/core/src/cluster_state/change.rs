@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::pool::{Claim, Grant, Pool};
-use super::{ClusterState, OffsetRange, Version, WaitingHost};
+use super::{ClusterState, OffsetRange, Version, WaitingHost, WaitingPolicies};
 use crate::format::Only;
 use crate::model::{
     Encryption, Host, HostId, Ingress, MacAddr, NatTraversal, Network, Service, Vni,
@@ -129,6 +129,8 @@ pub enum Change {
     NetworkIngress(Vni, Ingress, Only<9>),
     /// A network's default is, or no longer is, audit mode.
     PolicyAudit(Vni, bool, Only<9>),
+    /// The policies that wait for a network with this name were set or removed.
+    Waiting(String, Option<WaitingPolicies>, Only<12>),
 }
 
 /// What a copy of the cluster state needs to become current.
@@ -297,6 +299,12 @@ impl ClusterState {
             }
             Change::PolicyAudit(vni, false, _) => {
                 self.auditing.remove(vni);
+            }
+            Change::Waiting(name, Some(waiting), _) => {
+                self.waiting.insert(name.clone(), waiting.clone());
+            }
+            Change::Waiting(name, None, _) => {
+                self.waiting.remove(name);
             }
             Change::WantedGone { vni, host } => self.in_pool(*vni, |pool| {
                 pool.wanted.remove(host);

@@ -168,7 +168,7 @@ pub enum Command {
         /// it. Default routes are ignored.
         avoid: Vec<IpNetwork>,
     },
-    /// Removes a network. Refused while hosts have grants in it.
+    /// Removes a network with its policies. Refused while hosts have grants in it.
     NetworkRemove {
         /// The network's name.
         name: String,
@@ -323,6 +323,9 @@ pub enum Command {
     PolicyAudit(String, Only<9>),
     /// Makes a change after which a host's VTEP is in a subnet of Swarm.
     SwarmOverlap(SwarmOverlap, Only<10>),
+    /// Same as [`Command::NetworkRemove`], but the policies [wait](super::WaitingPolicies) for the next network with
+    /// this name.
+    NetworkRemoveKeepingPolicies(String, Only<12>),
 }
 
 /// What a host asks for in a network.

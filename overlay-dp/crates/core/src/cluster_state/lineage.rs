@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::signer::Signer;
-use super::{Change, ClusterState, Secrets, StateId, Version};
+use super::{Change, ClusterState, Secrets, StateId, Version, WaitingPolicies};
 use crate::format::fingerprint;
 use crate::model::{HostId, NetworkId, Service};
 use crate::policy::Policy;
@@ -130,6 +130,7 @@ pub(super) enum Object<'a> {
     DefaultDeny(NetworkId),
     Service(NetworkId, &'a Service),
     Policy(NetworkId, &'a Policy),
+    Waiting(&'a str, &'a WaitingPolicies),
 }
 
 impl Lineage {
@@ -234,6 +235,9 @@ fn objects_of(state: &ClusterState) -> BTreeSet<u64> {
     let services = services.filter_map(|it| Some(Object::Service(id(&it.vni)?, it)));
     let policies = state.policies();
     let policies = policies.filter_map(|it| Some(Object::Policy(id(&it.vni)?, it)));
+    let waiting = state.waiting().map(|(name, it)| Object::Waiting(name, it));
     let all = networks.chain(denying).chain(services).chain(policies);
-    all.map(|object| fingerprint(&object)).collect()
+    all.chain(waiting)
+        .map(|object| fingerprint(&object))
+        .collect()
 }

@@ -34,6 +34,7 @@ mod refusal;
 mod signer;
 mod survey;
 mod token;
+mod waiting;
 
 pub use change::{Change, Gap, StateUpdate};
 pub use check::{MAX_ALIASES, RecordFault};
@@ -50,6 +51,7 @@ pub use ranges::{OffsetRange, OffsetSet};
 pub use refusal::Refusal;
 pub use survey::{StateCopy, Survey, Trust, Usage, Witness};
 pub use token::LimitedToken;
+pub use waiting::WaitingPolicies;
 
 use pool::{Pool, Share};
 
@@ -61,7 +63,7 @@ pub const MAX_LABELS: usize = 4096;
 pub const MAX_HOSTS: usize = 5000;
 /// The maximum number of hosts in release 0.1.0.
 pub const MAX_FIRST_HOSTS: usize = 1000;
-/// The maximum number of networks. Every host stores all of them.
+/// The maximum number of networks, including removed ones whose policies wait. Every host stores all of them.
 pub const MAX_NETWORKS: usize = 4096;
 /// The maximum number of services. Every host stores all of them.
 pub const MAX_SERVICES: usize = 4096;
@@ -129,6 +131,9 @@ pub struct ClusterState {
     /// Networks whose default is [`DefaultAction::Audit`], unless they deny.
     #[serde(default, with = "Since::<9>")]
     auditing: BTreeSet<Vni>,
+    /// By the names of removed networks. No network has such a name.
+    #[serde(default, with = "Since::<12>")]
+    waiting: BTreeMap<String, WaitingPolicies>,
 }
 
 impl ClusterState {

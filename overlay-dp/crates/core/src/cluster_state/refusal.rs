@@ -418,6 +418,11 @@ pub enum Refusal {
         "'{0}' denies by default, and audit mode would open it: if you mean that, run 'overlay-dp policy default {0} allow' first"
     )]
     AuditWouldOpen(String, Only<9>),
+    /// See [`MAX_NETWORKS`]. The policies of this many removed networks wait.
+    #[error(
+        "there are already {MAX_NETWORKS} networks, the maximum, including {0} removed ones whose policies wait: remove those with 'overlay-dp policy rm' and 'overlay-dp policy default NETWORK allow'"
+    )]
+    TooManyWaiting(u32, Only<12>),
 }
 
 impl Refusal {

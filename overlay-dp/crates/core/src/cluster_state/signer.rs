@@ -14,7 +14,7 @@ use sha2::Sha256;
 use super::pool::Pool;
 use super::{
     Change, Claim, ClusterState, Grant, LeaseRequest, OffsetRange, Secrets, Signature, StateId,
-    Version,
+    Version, WaitingPolicies,
 };
 use crate::format::canonical;
 use crate::model::{Host, HostId, Ingress, MacAddr, NatTraversal, Network, Service, Vni};
@@ -40,6 +40,7 @@ enum Record<'a> {
     EncryptAll,
     Ingress(Vni, Ingress),
     Auditing(Vni),
+    Waiting(&'a str, &'a WaitingPolicies),
 }
 
 /// The signing key, and the hash of the current state's contents.
@@ -135,6 +136,7 @@ fn all_records(state: &ClusterState) -> Vec<Record<'_>> {
     all.extend(state.auditing.iter().copied().map(Record::Auditing));
     all.extend(state.services().map(Record::Service));
     all.extend(state.policies().map(Record::Policy));
+    all.extend(state.waiting().map(waiting));
     all.extend(state.nat_traversal().map(Record::NatTraversal));
     all.extend(trusted_cas(state));
     all.extend(state.encrypts_all.then_some(Record::EncryptAll));
@@ -145,6 +147,10 @@ fn all_records(state: &ClusterState) -> Vec<Record<'_>> {
             .map(|(vni, it)| Record::Ingress(*vni, *it)),
     );
     all
+}
+
+fn waiting<'a>((name, waiting): (&'a String, &'a WaitingPolicies)) -> Record<'a> {
+    Record::Waiting(name, waiting)
 }
 
 fn trusted_cas(state: &ClusterState) -> impl Iterator<Item = Record<'_>> {
@@ -208,6 +214,7 @@ fn touched_records<'a>(state: &'a ClusterState, change: &Change) -> Vec<Record<'
         Change::PolicySet(Policy { name, .. }) | Change::PolicyGone(name) => {
             all.extend(state.policy(name).map(Record::Policy));
         }
+        Change::Waiting(name, ..) => all.extend(state.waiting.get_key_value(name).map(waiting)),
         Change::PolicyAudit(vni, ..) => all.extend(auditing(vni)),
         Change::PolicyDefault { vni, .. } => all.extend(denying(vni)),
         Change::EncryptAll(..) => all.extend(state.encrypts_all.then_some(Record::EncryptAll)),

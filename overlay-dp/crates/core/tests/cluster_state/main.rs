@@ -21,6 +21,7 @@ mod services;
 mod signatures;
 mod swarm_overlap;
 mod switch;
+mod waiting;
 
 use std::net::IpAddr;
 

@@ -87,6 +87,7 @@ async fn fingerprint(cluster: &Cluster, seal: &Seal) -> Result<String> {
                 )
             })),
             Vec::from_iter(state.policies()),
+            Vec::from_iter(state.waiting()),
             Vec::from_iter(state.services().filter(|service| service.swarm.is_none())),
             state.encrypts_all(),
             state.nat_traversal(),

@@ -199,6 +199,7 @@ impl ClusterView {
                 | Change::EncryptAll(..)
                 | Change::NetworkIngress(..)
                 | Change::PolicyAudit(..)
+                | Change::Waiting(..)
                 | Change::PolicyDefault { .. } => {}
             }
         }

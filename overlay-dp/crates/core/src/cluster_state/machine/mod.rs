@@ -12,6 +12,7 @@ use super::{
 };
 use crate::format::{Only, Since};
 use crate::model::Host;
+use crate::policy::DefaultAction;
 
 mod authority;
 mod grants;
@@ -220,6 +221,7 @@ impl StateMachine {
             Command::NetworkCreate { spec, avoid } => {
                 let (network, pool) =
                     networks::plan(state, spec, avoid, self.ula_prefix, self.next_vni)?;
+                policies::check_room_for_network(state, &spec.name)?;
                 if spec.vni.is_none() {
                     self.next_vni = network.vni.get() + 1;
                 }
@@ -227,10 +229,15 @@ impl StateMachine {
                     network: network.clone(),
                     pool,
                 });
-                policies::change_default(state, network.vni, spec.policy_default, changes);
+                policies::inherit(state, &network, spec.policy_default, changes);
                 return Ok(Reply::Network(network));
             }
             Command::NetworkRemove { name } => networks::remove(state, name, changes)?,
+            Command::NetworkRemoveKeepingPolicies(name, since) => {
+                networks::remove(state, name, changes)?;
+                let kept = state.policies_to_keep(name);
+                changes.extend(kept.map(|kept| Change::Waiting(name.clone(), Some(kept), *since)));
+            }
             Command::NetworkEverywhere { name } => networks::everywhere(state, name, changes)?,
             Command::NetworkSwitch { name, to, .. } => networks::switch(state, name, *to, changes)?,
             Command::Grant { host, vni, want } => {
@@ -274,9 +281,16 @@ impl StateMachine {
                 return policies::add(state, spec, changes).map(Reply::Policy);
             }
             Command::PolicyRemove { name } => policies::remove(state, name, changes)?,
-            Command::PolicyAudit(network, _) => policies::audit(state, network, changes)?,
+            Command::PolicyAudit(network, _) => {
+                policies::set_default(state, network, DefaultAction::Audit, changes)?;
+            }
             Command::PolicyDefault { network, deny } => {
-                policies::set_default(state, network, *deny, changes)?;
+                let action = if *deny {
+                    DefaultAction::Deny
+                } else {
+                    DefaultAction::Allow
+                };
+                policies::set_default(state, network, action, changes)?;
             }
             Command::HostAddLarge { host, replace, .. } => {
                 hosts::add(state, host, *replace, MAX_HOSTS, changes)?;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::cluster_state::{
-    Change, ClusterState, MAX_OLD_RULES, MAX_POLICIES, PolicySpec, Refusal,
+    Change, ClusterState, MAX_NETWORKS, MAX_OLD_RULES, MAX_POLICIES, PolicySpec, Refusal,
+    WaitingPolicies,
 };
 use crate::format::Only;
 use crate::model::{Network, Vni, check_name};
@@ -17,7 +18,7 @@ pub(super) fn add(
 ) -> Result<Policy, Refusal> {
     check_name(&spec.name)?;
     spec.rule.check()?;
-    if state.policy(&spec.name).is_some() {
+    if state.policy(&spec.name).is_some() || state.waiting_with(&spec.name).is_some() {
         return Err(Refusal::PolicyExists(spec.name.clone()));
     }
     let network = network(state, &spec.network)?;
@@ -44,7 +45,7 @@ pub(super) fn add(
     };
     // Managers of all releases must decide alike, so the case of service names counts here.
     let fits = spec.unlimited || most_about_one(state, &policy, str::to_owned) <= MAX_OLD_RULES;
-    if state.policies().count() >= MAX_POLICIES || !fits {
+    if state.policy_count() >= MAX_POLICIES || !fits {
         return Err(Refusal::TooManyPolicies);
     }
     changes.push(Change::PolicySet(policy.clone()));
@@ -56,40 +57,76 @@ pub(super) fn remove(
     name: &str,
     changes: &mut Vec<Change>,
 ) -> Result<(), Refusal> {
-    if state.policy(name).is_none() {
-        return Err(Refusal::NoPolicy(name.to_owned()));
+    if state.policy(name).is_some() {
+        changes.push(Change::PolicyGone(name.to_owned()));
+        return Ok(());
     }
-    changes.push(Change::PolicyGone(name.to_owned()));
+    let found = state.waiting_with(name);
+    let (network, waiting) = found.ok_or_else(|| Refusal::NoPolicy(name.to_owned()))?;
+    let mut waiting = waiting.clone();
+    waiting.policies.remove(name);
+    changes.push(set_waiting(network, waiting));
     Ok(())
 }
 
-/// Sets the default of a network. Succeeds without a change if it already is the default.
+/// Sets the default of a network, or the one that waits for it. Succeeds without a change if it already is the default.
 pub(super) fn set_default(
     state: &ClusterState,
     name: &str,
-    deny: bool,
+    action: DefaultAction,
     changes: &mut Vec<Change>,
 ) -> Result<(), Refusal> {
-    let action = match deny {
-        true => DefaultAction::Deny,
-        false => DefaultAction::Allow,
+    let check_stays_enforced = |present| match (present, action) {
+        (DefaultAction::Deny, DefaultAction::Audit) => {
+            Err(Refusal::AuditWouldOpen(name.to_owned(), Only))
+        }
+        _ => Ok(()),
     };
-    change_default(state, network(state, name)?.vni, action, changes);
+    if let Some(waiting) = state.waiting.get(name) {
+        check_stays_enforced(waiting.default)?;
+        if waiting.default != action {
+            let changed = WaitingPolicies {
+                default: action,
+                ..waiting.clone()
+            };
+            changes.push(set_waiting(name, changed));
+        }
+        return Ok(());
+    }
+    let vni = network(state, name)?.vni;
+    check_stays_enforced(state.default_action(vni))?;
+    change_default(state, vni, action, changes);
     Ok(())
 }
 
-/// See [`Command::PolicyAudit`](crate::cluster_state::Command::PolicyAudit).
-pub(super) fn audit(
-    state: &ClusterState,
-    name: &str,
-    changes: &mut Vec<Change>,
-) -> Result<(), Refusal> {
-    let vni = network(state, name)?.vni;
-    if state.denies(vni) {
-        return Err(Refusal::AuditWouldOpen(name.to_owned(), Only));
+fn set_waiting(network: &str, waiting: WaitingPolicies) -> Change {
+    let waiting = (!waiting.is_empty()).then_some(waiting);
+    Change::Waiting(network.to_owned(), waiting, Only)
+}
+
+/// Names whose policies wait count as networks, so that a network can always be removed without opening it.
+pub(super) fn check_room_for_network(state: &ClusterState, name: &str) -> Result<(), Refusal> {
+    let waiting = state.waiting.len();
+    if state.pools.len() + waiting >= MAX_NETWORKS && state.waiting_for(name).is_none() {
+        return Err(Refusal::TooManyWaiting(waiting as u32, Only));
     }
-    change_default(state, vni, DefaultAction::Audit, changes);
     Ok(())
+}
+
+/// Gives a new network the policies that wait for it, and the stricter of their default and the `requested` one.
+pub(super) fn inherit(
+    state: &ClusterState,
+    network: &Network,
+    requested: DefaultAction,
+    changes: &mut Vec<Change>,
+) {
+    let mut default = requested;
+    if let Some((name, waiting)) = state.waiting_for(&network.name) {
+        default = default.max(waiting.default);
+        changes.extend(waiting.for_network(network).map(Change::PolicySet));
+        changes.push(Change::Waiting(name.clone(), None, Only));
+    }
+    change_default(state, network.vni, default, changes);
 }
 
 /// Adds the changes that give a network this default.

@@ -6,7 +6,7 @@ use overlay_api::admin::HostInfo;
 use overlay_api::consent::RiskKind;
 use overlay_api::ingress::{IngressCheck, IngressReport};
 use overlay_api::paths::{PathCheck, PathReport};
-use overlay_api::policies::{PolicyDefault, PolicyInfo};
+use overlay_api::policies::{DefaultInfo, PolicyDefault, PolicyInfo};
 use overlay_core::model::{Ingress, check_name, is_same_name, overlap};
 use overlay_core::policy::DefaultAction;
 use overlay_docker::options::Wanted;
@@ -28,6 +28,9 @@ impl Review {
         self.check_hosts(plan, &nodes.get::<Vec<HostInfo>>("/v1/hosts").await?);
         if plan.departures().any(|(_, old)| old.driver == SWARM_DRIVER) {
             self.check_losses(nodes, plan, &networks).await?;
+        }
+        if !plan.migration.goes_back() {
+            self.check_waiting_policies(nodes, plan).await?;
         }
         for (one, old) in plan.departures() {
             if !plan.migration.goes_back() {
@@ -113,6 +116,23 @@ impl Review {
         }
     }
 
+    /// Names the networks that would get the policies of an earlier one with their name.
+    async fn check_waiting_policies(&mut self, nodes: &Nodes<'_>, plan: &Plan<'_>) -> Result<()> {
+        let defaults: Vec<DefaultInfo> = nodes.get("/v1/policy-defaults").await?;
+        for (_, old) in plan.departures() {
+            let name = name_in_cluster(old);
+            let waits =
+                |info: &DefaultInfo| info.waiting && is_same_name(&info.default.network, name);
+            if defaults.iter().any(waits) {
+                self.warnings.push(format!(
+                    "{name} gets the policies of an earlier network with that name: see 'overlay-dp \
+                     policy ls' and 'overlay-dp policy default'"
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Finds what ends when our networks are removed.
     async fn check_losses(
         &mut self,
@@ -154,11 +174,14 @@ impl Review {
                 ),
             ];
             for (_, what, kind) in lost.iter().filter(|(applies, ..)| *applies) {
-                self.add_risk(*kind, if plan.migration.goes_back() {
-                    format!("with Docker's driver, {name} would lose {what}")
-                } else {
-                    format!("{name} would lose {what} meanwhile, and only what labels and options say comes back")
-                });
+                self.add_risk(
+                    *kind,
+                    if plan.migration.goes_back() {
+                        format!("with Docker's driver, {name} would lose {what}")
+                    } else {
+                        format!("{name} would lose {what} while it has Docker's driver")
+                    },
+                );
             }
         }
         Ok(())

@@ -11,6 +11,7 @@ mod leases;
 mod networks;
 mod policies;
 mod services;
+mod waiting;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -141,6 +142,7 @@ impl<'a> Merger<'a> {
         let services = self.merge_leases(services);
         self.add_services(services);
         self.merge_policies();
+        self.merge_waiting();
         let copies = self.sources.iter().filter(|source| source.trust.is_some());
         Merged {
             copies: copies.map(|it| (it.state, it.is_trusted())).collect(),
