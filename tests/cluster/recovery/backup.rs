@@ -10,7 +10,9 @@
 //! | 6 | restores the backup |
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{Cluster, Container, Lab, all_reach_each_other, join_args, test, wait_until};
+use overlay_lab::{
+    Cluster, Container, Lab, all_reach_each_other, join_args, test, token, wait_until,
+};
 
 use super::{
     Blocked, add, addresses_are_unique, entries, lists, metric, show, wait_detached, wait_names,
@@ -30,14 +32,14 @@ fn an_old_backup_is_restored() {
             "network create net",
             "network create deleted",
             "service create old-web --network net",
-            "policy add old-rule --network deleted --proto icmp",
+            "policy add old-rule --network net --proto icmp",
         ] {
             old.overlay(line)?;
         }
         let client = add(lab, 2, "client", "net")?;
         let removed = add(lab, 4, "removed", "net")?;
         removed.wait_reaches(&client, SOON)?;
-        let file = lab.dir().join("backup");
+        let (file, old_token) = (lab.dir().join("backup"), token(old, false)?);
         old.overlay(&format!("cluster backup {}", file.display()))?;
 
         cluster.die(4)?;
@@ -66,9 +68,13 @@ fn an_old_backup_is_restored() {
         the_result_is_listed(&show(new, "cluster status")?)?;
         wait_whole(&cluster, &[6])?;
         let hosts = [2, 5, 6];
-        wait_names(lab, &hosts, "network", &["net", "deleted", "later"])?;
-        wait_names(lab, &hosts, "service", &["old-web", "web"])?;
-        wait_names(lab, &hosts, "policy", &["old-rule", "closed"])?;
+        wait_names(lab, &hosts, "network", &["net", "later"])?;
+        wait_names(lab, &hosts, "service", &["web"])?;
+        wait_names(lab, &hosts, "policy", &["closed"])?;
+        ensure!(
+            token(new, false)? != old_token,
+            "the backup's token is valid"
+        );
         ensure!(vip_of_web(lab, 6)? == vip, "the VIP has changed");
         // The backup has no lease for host5.
         let next = add(lab, 6, "next", "net")?;
@@ -118,7 +124,8 @@ fn the_result_is_listed(status: &str) -> Result<()> {
     ];
     lists(status, "taken in from other hosts", &later)?;
     let deleted = ["network deleted", "service old-web", "policy old-rule"];
-    lists(status, "brought back", &deleted)?;
+    lists(status, "dropped", &deleted)?;
+    lists(status, "dropped", &["the join tokens"])?;
     lists(status, "dropped", &["host host4: it was removed"])?;
     lists(status, "not heard", &["host host3 doesn't answer"])
 }
@@ -144,7 +151,7 @@ fn a_host_that_was_off_is_merged(
 
     cluster.revive(3)?;
     wait_whole(cluster, &[6])?;
-    let networks = ["net", "deleted", "later", "last", "winner"];
+    let networks = ["net", "later", "last", "winner"];
     wait_names(lab, &cluster.running(), "network", &networks)?;
     wait_detached(lab.host(3), lost)?;
     let status = show(manager, "cluster status")?;

@@ -49,7 +49,8 @@ fn both_sides_of_a_partition_are_recovered() {
         let report = show(lab.host(1), "cluster recover --force")?;
         lists(&report, "taken in from other hosts", &["network right"])?;
         let dropped = entries(&report, "dropped");
-        let is_listed = matches!(dropped[..], [line] if line.starts_with("network left")
+        let is_listed = matches!(dropped[..], [line, tokens] if tokens.starts_with("the join tokens")
+            && line.starts_with("network left")
             && line.contains("network right")
             && line.ends_with("detached from it: 1"));
         ensure!(is_listed, "{report}");

@@ -7,7 +7,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use overlay_core::cluster_state::{Change, ClusterState, Gap, Signature, StateId, StateUpdate};
+use overlay_core::cluster_state::{
+    Change, ClusterState, Gap, Removals, Signature, StateId, StateUpdate,
+};
 use overlay_core::format::{Format, unpack};
 use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
@@ -51,6 +53,8 @@ pub struct Stored {
     pub signature: Option<Signature>,
     /// The hosts that this one has seen being removed, oldest first.
     pub removed: Vec<HostId>,
+    /// The other objects that it has seen being removed.
+    pub removals: Removals,
     /// The release that has written the file. `None` up to 0.3.0.
     pub release: Option<String>,
 }
@@ -71,6 +75,8 @@ struct Written<'a> {
     signature: Option<Signature>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     removed: Vec<HostId>,
+    #[serde(default, skip_serializing_if = "Removals::is_empty")]
+    removals: Removals,
     #[serde(default)]
     release: Option<String>,
 }
@@ -90,6 +96,7 @@ impl Stored {
             state,
             signature: None,
             removed: Vec::new(),
+            removals: Removals::default(),
             release: None,
         }
     }
@@ -102,7 +109,7 @@ impl Stored {
         }
     }
 
-    /// Applies an update, and notes the hosts that it removes. Fails if changes in between are
+    /// Applies an update, and notes what it removes. Fails if changes in between are
     /// missing.
     pub fn update(&mut self, update: StateUpdate, signature: Option<Signature>) -> Result<(), Gap> {
         let removed: Vec<HostId> = match &update {
@@ -119,9 +126,11 @@ impl Stored {
                 hosts.filter(|host| state.host(*host).is_none()).collect()
             }
         };
+        let removals = Removals::of_update(&self.state, &update);
         if self.state.update(update)? {
             self.signature = signature;
             self.removed.extend(removed);
+            self.removals.extend(removals);
         }
         Ok(())
     }
@@ -253,6 +262,7 @@ pub fn parse(path: &Path, bytes: &[u8]) -> Result<Stored, Error> {
         state: state.0,
         signature: written.signature,
         removed: written.removed,
+        removals: written.removals,
         release: written.release,
     };
     stored.identity.check(stored.id).map_err(|e| {

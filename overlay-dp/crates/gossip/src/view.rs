@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_core::cluster_state::{ClusterState, History, Signature};
+use overlay_core::cluster_state::{ClusterState, History, Removals, Signature};
 use overlay_core::model::{Endpoint, HostId, Vni};
 use overlay_core::multicast::Group;
 
@@ -66,6 +66,8 @@ pub struct ClusterView {
     signature: Option<Signature>,
     /// The hosts that this one has seen being removed, oldest first.
     removed: VecDeque<HostId>,
+    /// The other objects that it has seen being removed.
+    removals: Removals,
     /// For the copy on disk.
     history: History,
     /// This host's endpoints.
@@ -108,6 +110,7 @@ impl ClusterView {
             state: Arc::default(),
             signature: None,
             removed: VecDeque::new(),
+            removals: Removals::default(),
             history: History::default(),
             own: OwnLogs::new(incarnation),
             peers: BTreeMap::new(),

@@ -6,7 +6,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use overlay_core::cluster_state::{StateMachine, Takeover};
+use overlay_core::cluster_state::{NewTokens, StateMachine, Takeover};
 use overlay_core::format::{EncodeError, pack};
 use overlay_core::model::Host;
 use sha2::{Digest, Sha256};
@@ -51,10 +51,15 @@ pub(crate) fn read(backup: &[u8]) -> Result<(StateMachine, u64), BackupError> {
 
 /// A takeover by `host` with an epoch from the clock, so that two takeovers from the same state
 /// differ. A wrong clock does no harm: the epoch is always later than all that are merged.
+/// The takeover has new join tokens.
 pub fn takeover_now(host: Host) -> Takeover {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     Takeover {
         epoch: now.map_or(0, |since| since.as_secs()),
+        tokens: Some(NewTokens {
+            worker: rand::random(),
+            manager: rand::random(),
+        }),
         ..Takeover::by(host)
     }
 }

@@ -18,7 +18,7 @@ pub struct RecoveryReport {
     pub demoted: Vec<String>,
     /// What only other hosts knew.
     pub taken_in: Vec<String>,
-    /// What this host had, but the other hosts' later state didn't.
+    /// See [`MergeReport::brought_back`].
     pub brought_back: Vec<String>,
     /// What was dropped or altered, and why.
     pub dropped: Vec<String>,

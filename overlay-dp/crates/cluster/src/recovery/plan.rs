@@ -59,12 +59,7 @@ impl Plan {
                 takeover.discard.insert(id.version);
             }
         }
-        let (next, mut merge) = machine.recovered(takeover, &self.findings.survey);
-        // Workers don't know the tokens, so nobody can tell whether they were rotated.
-        if !self.new_ca && self.has_news_for(machine) {
-            let line = "the join tokens: if you have rotated one since, rotate it again";
-            merge.brought_back.push(line.to_owned());
-        }
+        let (next, merge) = machine.recovered(takeover, &self.findings.survey);
         let (state, me) = (next.state(), self.takeover.host.id);
         let others = || state.hosts().filter(|host| host.id != me);
         let was_manager = |id| machine.state().host(id).is_some_and(|it| it.manager);

@@ -54,6 +54,7 @@ impl Replica {
         let (state, now) = (Arc::new(stored.state), Instant::now());
         let mut view = ClusterView::new(stored.id, state, stored.incarnation, retention, now);
         view.resume(stored.signature, &stored.removed);
+        view.resume_removals(stored.removals);
         let removed = Vec::new();
         let replica = Arc::new(Replica {
             own: own.clone(),

@@ -73,6 +73,7 @@ impl Saver {
             update: view.state_since(have),
             signature: view.state_id().signature,
             removed: view.removed().collect(),
+            removals: view.removals().clone(),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use overlay_core::cluster_state::{Signature, StateId, StateUpdate};
+use overlay_core::cluster_state::{Removals, Signature, StateId, StateUpdate};
 use overlay_core::format::{self, Format, pack};
 use overlay_core::model::HostId;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
@@ -37,6 +37,8 @@ pub struct Unsaved {
     pub signature: Option<Signature>,
     /// See [`Stored::removed`].
     pub removed: Vec<HostId>,
+    /// See [`Stored::removals`].
+    pub removals: Removals,
 }
 
 /// What is on disk.
@@ -72,6 +74,7 @@ impl Store {
             update: StateUpdate::Snapshot(stored.state.clone()),
             signature: stored.signature,
             removed: stored.removed.clone(),
+            removals: stored.removals.clone(),
         };
         let written = saved.replace(dir, stored.identity.clone(), whole);
         written.map_err(|error| unwritten(dir, &error))?;
@@ -196,6 +199,7 @@ impl Saved {
             state: packed,
             signature,
             removed: whole.removed,
+            removals: whole.removals,
             release: Some(RELEASE.to_owned()),
         };
         let content = serde_json::to_vec_pretty(&written)?;

@@ -64,6 +64,7 @@ impl Bed {
             update: self.managers.since(have.version),
             signature: self.managers.id().signature,
             removed: Vec::new(),
+            removals: Default::default(),
         }
     }
 

@@ -227,17 +227,21 @@ fn matches(own: StateId, other: StateId) -> bool {
     own == other || other == StateId::from(own.version)
 }
 
-fn objects_of(state: &ClusterState) -> BTreeSet<u64> {
+/// The fingerprints of a state's objects.
+pub(super) fn objects_of(state: &ClusterState) -> BTreeSet<u64> {
+    objects(state).map(|object| fingerprint(&object)).collect()
+}
+
+/// A state's objects.
+pub(super) fn objects(state: &ClusterState) -> impl Iterator<Item = Object<'_>> {
     let id = |vni| state.pools.get(vni).map(|pool| pool.id);
     let networks = state.pools.values().map(|pool| Object::Network(pool.id));
     let denying = state.denying.iter().filter_map(id).map(Object::DefaultDeny);
     let services = state.services();
-    let services = services.filter_map(|it| Some(Object::Service(id(&it.vni)?, it)));
+    let services = services.filter_map(move |it| Some(Object::Service(id(&it.vni)?, it)));
     let policies = state.policies();
-    let policies = policies.filter_map(|it| Some(Object::Policy(id(&it.vni)?, it)));
+    let policies = policies.filter_map(move |it| Some(Object::Policy(id(&it.vni)?, it)));
     let waiting = state.waiting().map(|(name, it)| Object::Waiting(name, it));
     let all = networks.chain(denying).chain(services).chain(policies);
     all.chain(waiting)
-        .map(|object| fingerprint(&object))
-        .collect()
 }

@@ -31,6 +31,7 @@ mod neighbours;
 mod pool;
 mod ranges;
 mod refusal;
+mod removals;
 mod signer;
 mod survey;
 mod token;
@@ -44,11 +45,14 @@ pub use command::{
 pub use history::History;
 pub use id::{Proof, Signature, SignedUpdate, StateId};
 pub use lineage::{Absorbed, Relation};
-pub use machine::{CaRotation, CaStep, MergeReport, Secrets, StateMachine, SwarmOverlap, Takeover};
+pub use machine::{
+    CaRotation, CaStep, MergeReport, NewTokens, Secrets, StateMachine, SwarmOverlap, Takeover,
+};
 pub use neighbours::MAX_MESH;
 pub use pool::{Claim, Grant};
 pub use ranges::{OffsetRange, OffsetSet};
 pub use refusal::Refusal;
+pub use removals::Removals;
 pub use survey::{StateCopy, Survey, Trust, Usage, Witness};
 pub use token::LimitedToken;
 pub use waiting::WaitingPolicies;

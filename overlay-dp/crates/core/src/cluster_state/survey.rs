@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, OffsetSet, StateId};
+use super::{ClusterState, OffsetSet, Removals, StateId};
+use crate::format::Hint;
 use crate::model::{Endpoint, HostId, Vni};
 
 /// The input of a merge.
@@ -25,6 +26,9 @@ pub struct Witness {
     pub usage: BTreeMap<Vni, Usage>,
     /// The hosts that it has seen being removed.
     pub removed: BTreeSet<HostId>,
+    /// The networks, services and policies that it has seen being removed.
+    #[serde(default, with = "Hint::<12>")]
+    pub removals: Removals,
 }
 
 /// The offsets that a host uses in a network.

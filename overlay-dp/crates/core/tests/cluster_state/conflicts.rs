@@ -173,17 +173,101 @@ fn two_policies_of_one_name_both_go_on_protecting_containers() {
     assert_eq!(report.taken_in, [line]);
 }
 
-#[test]
-fn what_was_deleted_since_comes_back_and_is_listed() {
+/// Both histories have two policies and the service `api`. Then the lost one removes that, and the policy `web`.
+fn fork_with_removals() -> Fork {
     let mut fork = Fork::new();
-    let name = "net".to_owned();
-    fork.lost
-        .rig
-        .apply(Command::NetworkRemove { name })
-        .unwrap();
+    for branch in [&mut fork.own, &mut fork.lost] {
+        branch.rig.apply(policy("web", "net", 80)).unwrap();
+        branch.rig.apply(policy("tls", "net", 443)).unwrap();
+        branch.rig.apply(service("api", "net", Some(80))).unwrap();
+        branch.spread();
+    }
+    let (name, api) = ("web".to_owned(), "api".to_owned());
+    for command in [
+        Command::PolicyRemove { name },
+        Command::ServiceRemove { name: api },
+    ] {
+        fork.lost.rig.apply(command).unwrap();
+    }
+    fork.lost.spread();
+    fork
+}
+
+#[test]
+fn what_a_host_has_seen_being_removed_stays_removed() {
+    let mut fork = fork_with_removals();
+    fork.lost.run(id(2), fork.vni);
     let (state, report) = fork.recover();
-    assert!(state.network_named("net").is_some());
-    assert_eq!(report.brought_back, ["network net (VNI 4096, 10.0.0.0/24)"]);
+    assert!(state.policy("web").is_none() && state.service("api").is_none());
+    let lines = [
+        "service api on net: it was removed",
+        "policy web on net: it was removed",
+    ];
+    assert_eq!(report.dropped, lines);
+    assert_eq!(report.brought_back, [""; 0]);
+}
+
+#[test]
+fn a_removed_network_stays_removed_unless_containers_run_in_it() {
+    for has_containers in [false, true] {
+        let mut fork = Fork::new();
+        if has_containers {
+            fork.own.run(id(1), fork.vni);
+        }
+        let name = "net".to_owned();
+        fork.lost.rig.index += 10;
+        fork.lost
+            .rig
+            .apply(Command::NetworkRemove { name })
+            .unwrap();
+        let (state, report) = fork.recover();
+        assert_eq!(state.network_named("net").is_some(), has_containers);
+        let what = "network net (VNI 4096, 10.0.0.0/24)";
+        if has_containers {
+            assert_eq!(report.brought_back, [what]);
+        } else {
+            assert_eq!(report.dropped, [format!("{what}: it was removed")]);
+        }
+    }
+}
+
+#[test]
+fn what_the_other_history_has_never_had_is_kept_and_listed() {
+    let mut fork = Fork::new();
+    fork.own.rig.apply(policy("web", "net", 80)).unwrap();
+    fork.lost.rig.index += 10;
+    fork.lost.run(id(2), fork.vni);
+    let (state, report) = fork.recover();
+    assert!(state.policy("web").is_some());
+    assert_eq!(report.brought_back, ["policy web on net"]);
+}
+
+#[test]
+fn a_returning_host_revokes_what_the_recovery_has_brought_back() {
+    let state = fork_with_removals().merge_later(|own, _| {
+        assert!(own.rig.state().policy("web").is_some());
+    });
+    assert!(state.policy("web").is_none() && state.service("api").is_none());
+}
+
+#[test]
+fn a_returning_host_does_not_open_a_network() {
+    let mut fork = Fork::new();
+    let default = |deny| Command::PolicyDefault {
+        network: "net".to_owned(),
+        deny,
+    };
+    for branch in [&mut fork.own, &mut fork.lost] {
+        branch.rig.apply(default(true)).unwrap();
+        branch.rig.apply(policy("last", "net", 80)).unwrap();
+        branch.spread();
+    }
+    fork.lost.rig.apply(default(false)).unwrap();
+    let vni = fork.vni;
+    let name = "last".to_owned();
+    fork.lost.rig.apply(Command::PolicyRemove { name }).unwrap();
+    let state = fork.merge_later(|_, _| {});
+    assert!(state.denies(vni) && state.policy("last").is_some());
 }
 
 #[test]

@@ -175,6 +175,7 @@ proptest! {
         back.running.append(&mut lost.running);
         back.off.append(&mut lost.off);
         back.removed.append(&mut lost.removed);
+        back.deleted.append(&mut lost.deleted);
         back.next_host = 200;
         Recovery::of(back).finish(&later);
     }
@@ -186,13 +187,18 @@ proptest! {
         branch.running.remove(&id(1));
         // Without a fork, the states alone show which hosts were removed.
         branch.running.values_mut().for_each(|agent| agent.removed.clear());
+        let witnessed = Vec::from_iter(branch.running.values().flat_map(|agent| agent.lost.clone()));
         let states = branch.running.values().map(|agent| &agent.state);
         let latest = states.chain([branch.rig.state()]).max_by_key(|it| it.version());
         let members = |state: &ClusterState| state.hosts().map(|it| it.id).collect::<Vec<_>>();
-        let expected = latest.map(members);
+        let (expected, contents) = (latest.map(members), latest.map(objects).unwrap_or_default());
         let mut recovery = Recovery::of(branch);
         recovery.recover(0);
         prop_assert_eq!(Some(members(recovery.branch.rig.state())), expected);
+        // Only a restriction comes back, and only if no running host has seen its removal.
+        let mut kept = objects(recovery.branch.rig.state());
+        kept.retain(|it| contents.contains(it) || !it.restricts() || witnessed.contains(it));
+        prop_assert_eq!(kept, contents);
         recovery.branch.running.entry(id(1)).or_default();
         recovery.branch.spread();
         recovery.branch.play(&later);
@@ -239,6 +245,7 @@ proptest! {
         one.branch.running.append(&mut other.branch.running);
         one.branch.off.append(&mut other.branch.off);
         one.branch.removed.append(&mut other.branch.removed);
+        one.branch.deleted.append(&mut other.branch.deleted);
         one.finish(&later);
     }
 

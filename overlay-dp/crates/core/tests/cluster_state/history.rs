@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_core::cluster_state::{
-    PolicySpec, Relation, ServiceSpec, ServiceUpdate, StateCopy, StateId, StateUpdate, Survey,
-    Trust, Witness,
+    PolicySpec, Relation, Removals, ServiceSpec, ServiceUpdate, StateCopy, StateId, StateUpdate,
+    Survey, Trust, Witness,
 };
 use overlay_core::format::Only;
 use overlay_core::model::{PortCount, Protocol, ServicePort};
@@ -13,6 +13,7 @@ use overlay_core::policy::{PolicyAction, PolicyProtocol, PolicyRule};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
+use super::merge_rule::{Object, objects};
 use super::*;
 
 /// What a user or a host does. The numbers choose among few names, so that branches conflict.
@@ -68,6 +69,9 @@ pub struct Agent {
     pub id: StateId,
     pub containers: Vec<(Network, u32)>,
     pub removed: BTreeSet<HostId>,
+    pub removals: Removals,
+    /// The objects that its state has had, and then lost.
+    pub lost: Vec<Object>,
 }
 
 impl Agent {
@@ -78,6 +82,11 @@ impl Agent {
             return;
         }
         let before: Vec<HostId> = self.state.hosts().map(|host| host.id).collect();
+        let (had, has) = (objects(&self.state), objects(machine.state()));
+        self.lost
+            .extend(had.into_iter().filter(|object| !has.contains(object)));
+        self.removals
+            .extend(Removals::of_update(&self.state, &signed.update));
         self.id = signed.result().unwrap();
         match signed.update {
             StateUpdate::Snapshot(state) => self.state = state,
@@ -100,6 +109,7 @@ impl Agent {
         let mut witness = Witness {
             state: self.id,
             removed: self.removed.clone(),
+            removals: self.removals.clone(),
             ..Witness::default()
         };
         for (network, offset) in &self.containers {
@@ -121,6 +131,8 @@ pub struct Branch {
     pub next_host: u64,
     /// The hosts that users have removed.
     pub removed: BTreeSet<HostId>,
+    /// The objects that users have removed or replaced.
+    pub deleted: Vec<Object>,
 }
 
 impl Branch {
@@ -132,6 +144,7 @@ impl Branch {
             off: BTreeMap::new(),
             next_host: hosts + 1,
             removed: BTreeSet::new(),
+            deleted: Vec::new(),
         };
         branch.spread();
         branch
@@ -282,7 +295,12 @@ impl Branch {
                 deny: c % 3 > 0,
             },
         };
-        self.rig.apply(command).ok().map(drop)
+        let had = objects(self.rig.state());
+        self.rig.apply(command).ok()?;
+        let has = objects(self.rig.state());
+        self.deleted
+            .extend(had.into_iter().filter(|object| !has.contains(object)));
+        Some(())
     }
 }
 

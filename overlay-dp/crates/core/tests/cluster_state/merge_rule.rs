@@ -21,6 +21,13 @@ enum Kind {
     Policy(Policy),
 }
 
+impl Object {
+    /// Whether its removal may admit more traffic.
+    pub fn restricts(&self) -> bool {
+        matches!(self.1, Kind::DefaultDeny | Kind::Policy(_))
+    }
+}
+
 pub fn objects(state: &ClusterState) -> Vec<Object> {
     let networks = state.networks().map(|it| (it.vni, Kind::Network));
     let denying = state.networks().filter(|it| state.denies(it.vni));
@@ -97,6 +104,14 @@ impl Merge<'_> {
         all
     }
 
+    /// Whether a user has removed an object, or a host has lost it in another recovery. Only these may go without a
+    /// conflict.
+    fn was_removed(&self, object: &Object) -> bool {
+        let lost = self.informants().flat_map(|agent| &agent.lost);
+        let mut all = self.before.deleted.iter().chain(lost);
+        all.any(|removed| removed == object)
+    }
+
     fn is_dropped(&self, what: &str) -> bool {
         let mut lines = self.report.dropped.iter();
         lines.any(|line| line.starts_with(what))
@@ -106,6 +121,14 @@ impl Merge<'_> {
         let kept = objects(self.after.state());
         for object in self.expected().iter().filter(|it| !kept.contains(it)) {
             let Object(network, kind) = object;
+            let is_own = objects(self.before.rig.state()).contains(object);
+            let whole = Object(network.clone(), Kind::Network);
+            let is_network_gone = !has_network(self.after.state(), network);
+            // The manager only reports the removal of what it had.
+            if !is_own && (self.was_removed(object) || is_network_gone && self.was_removed(&whole))
+            {
+                continue;
+            }
             let Network {
                 name, vni, subnet, ..
             } = network;
@@ -121,7 +144,11 @@ impl Merge<'_> {
                     self.enforces(policy)
                         || self.is_dropped(&format!("policy {} on {name}", policy.name))
                 }
-                Kind::Network | Kind::DefaultDeny => false,
+                Kind::DefaultDeny => {
+                    self.was_removed(object)
+                        && self.is_dropped(&format!("default deny of network {name}"))
+                }
+                Kind::Network => false,
             };
             assert!(is_accounted_for, "{object:?} is lost: {:?}", self.report);
         }
@@ -197,7 +224,8 @@ impl Merge<'_> {
                 assert!(uses, "{ip} of {host} went to {owner:?}");
                 assert!(self.is_dropped(&format!("address {ip} ")), "{ip}");
             }
-            for Object(_, kind) in protection.iter().filter(|it| it.0 == *network) {
+            let applies = |object: &&Object| object.0 == *network && !self.was_removed(object);
+            for Object(_, kind) in protection.iter().filter(applies) {
                 match kind {
                     Kind::DefaultDeny => assert!(after.denies(vni), "{network:?} is open"),
                     Kind::Policy(policy) => assert!(self.enforces(policy), "{policy:?} is off"),

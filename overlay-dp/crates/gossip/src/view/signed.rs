@@ -1,6 +1,8 @@
 //! What a host keeps beside its copy of the cluster state, so that managers can recover from it.
 
-use overlay_core::cluster_state::{MAX_REMOVED, Signature, StateId, StateUpdate, Version, Witness};
+use overlay_core::cluster_state::{
+    MAX_REMOVED, Removals, Signature, StateId, StateUpdate, Version, Witness,
+};
 use overlay_core::model::HostId;
 
 use super::ClusterView;
@@ -10,6 +12,11 @@ impl ClusterView {
     pub fn resume(&mut self, signature: Option<Signature>, removed: &[HostId]) {
         self.signature = signature;
         removed.iter().for_each(|host| self.note_removed(*host));
+    }
+
+    /// Restores what [`ClusterView::removals`] has returned in an earlier process.
+    pub fn resume_removals(&mut self, removals: Removals) {
+        self.removals.extend(removals);
     }
 
     /// The identity of [`ClusterView::state`].
@@ -41,11 +48,17 @@ impl ClusterView {
         self.removed.iter().copied()
     }
 
+    /// The latest networks, services and policies that this host has seen being removed.
+    pub fn removals(&self) -> &Removals {
+        &self.removals
+    }
+
     /// What this host tells a manager that recovers the cluster.
     pub fn witness(&self) -> Witness {
         let mut witness = Witness {
             state: self.state_id(),
             removed: self.removed().collect(),
+            removals: self.removals.clone(),
             ..Witness::default()
         };
         for endpoint in self.own.networks().flat_map(|vni| self.own.endpoints(vni)) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_core::cluster_state::{
-    Change, ClusterState, Gap, History, OffsetRange, SignedUpdate, StateUpdate, Version,
+    Change, ClusterState, Gap, History, OffsetRange, Removals, SignedUpdate, StateUpdate, Version,
 };
 use overlay_core::model::{Endpoint, Host, HostId, MacAddr, Network, Service, Vni};
 
@@ -80,6 +80,8 @@ impl ClusterView {
     fn set_state(&mut self, state: Arc<ClusterState>, now: Instant) {
         let before = std::mem::replace(&mut self.state, state);
         self.history = History::default();
+        self.removals
+            .extend(Removals::between(&before, &self.state));
         let mut differences = Differences {
             all: true,
             ..Differences::default()
@@ -120,9 +122,11 @@ impl ClusterView {
     ) -> Result<(), Gap> {
         let before = self.state.version();
         let differences = self.differences(&changes);
+        let removals = Removals::of_changes(&self.state, version, &changes);
         // Copies the state only if somebody else holds it: a reader at this moment, or another view
         // in a simulation.
         Arc::make_mut(&mut self.state).apply(after, version, &changes)?;
+        self.removals.extend(removals);
         self.history.add(before, version, changes);
         self.act_on(differences, now);
         Ok(())

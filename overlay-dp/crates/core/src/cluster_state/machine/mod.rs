@@ -29,7 +29,7 @@ mod tokens;
 
 pub use authority::{CaRotation, CaStep};
 pub use merge::MergeReport;
-pub use recovery::Takeover;
+pub use recovery::{NewTokens, Takeover};
 pub use swarm_overlap::SwarmOverlap;
 
 /// What only managers may know.

@@ -1,6 +1,7 @@
 //! Compares the hosts' states with the managers', and starts a new epoch after a disaster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use super::merge::{MergeReport, Merger};
 use super::{StateMachine, vni_after};
@@ -29,6 +30,24 @@ pub struct Takeover {
     pub discard: BTreeSet<Version>,
     /// The epochs of signed states whose hosts haven't answered. They are merged when they do.
     pub awaited: BTreeSet<u64>,
+    /// Replaces all join tokens. Workers don't know the tokens, so no host can tell whether one was revoked since the
+    /// manager's state.
+    pub tokens: Option<NewTokens>,
+}
+
+/// The secrets of the two permanent join tokens.
+#[derive(Clone)]
+pub struct NewTokens {
+    /// See [`Secrets::worker_token`](super::Secrets::worker_token).
+    pub worker: [u8; 16],
+    /// See [`Secrets::manager_token`](super::Secrets::manager_token).
+    pub manager: [u8; 16],
+}
+
+impl fmt::Debug for NewTokens {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("NewTokens(..)")
+    }
 }
 
 impl Takeover {
@@ -40,6 +59,7 @@ impl Takeover {
             keep_managers: false,
             discard: BTreeSet::new(),
             awaited: BTreeSet::new(),
+            tokens: None,
         }
     }
 }
@@ -122,9 +142,17 @@ impl StateMachine {
         }
         let me = takeover.host.id;
         merger.take_over(takeover.host, managers);
-        let merged = merger.run();
+        let mut merged = merger.run();
 
         let mut next = self.clone();
+        if let Some(NewTokens { worker, manager }) = takeover.tokens {
+            next.secrets.worker_token = worker.to_vec();
+            next.secrets.manager_token = manager.to_vec();
+            next.secrets.tokens.clear();
+            let line = "the join tokens: no host knows whether they were revoked, so 'overlay-dp token \
+                        show' has new ones";
+            merged.report.dropped.push(line.to_owned());
+        }
         next.lineage.end_own_epoch(&self.state, &self.trail);
         // No merged state may name these hosts, but that of a returning host can.
         let is_signed = |id| self.has_signed(id) && self.relation(id) != Relation::Ancestor;

@@ -1,7 +1,7 @@
 //! The merge rule of all recoveries: a pure function of the manager's state and a [`Survey`].
 //!
-//! - Networks, services, policies and leases are kept if any state has them. The exception is what
-//!   was deleted after an earlier recovery had seen it.
+//! - Networks, services, policies and leases are kept if any state has them. The exceptions are what a later
+//!   state of the same history has [removed], and what was deleted after an earlier recovery had seen it.
 //! - Hosts are kept too, unless they were removed.
 //! - Of two things that exclude each other, the one with the higher [`Rank`] stays: first of all,
 //!   the one with running containers.
@@ -10,6 +10,7 @@ mod hosts;
 mod leases;
 mod networks;
 mod policies;
+mod removed;
 mod services;
 mod waiting;
 
@@ -22,6 +23,7 @@ use crate::cluster_state::pool::Pool;
 use crate::cluster_state::{
     Change, ClusterState, OffsetRange, OffsetSet, Relation, StateCopy, Survey, Trust, Witness,
 };
+use crate::format::fingerprint;
 use crate::model::{HostId, Vni};
 
 /// What a merge has done, one line for each thing.
@@ -29,7 +31,7 @@ use crate::model::{HostId, Vni};
 pub struct MergeReport {
     /// What only other hosts knew.
     pub taken_in: Vec<String>,
-    /// What the manager has, but the hosts' later state doesn't.
+    /// What the manager has and the hosts' later state lacks, if that state may be of another history.
     pub brought_back: Vec<String>,
     /// What was dropped or altered, and why.
     pub dropped: Vec<String>,
@@ -77,6 +79,8 @@ pub(super) struct Merger<'a> {
     leader: Option<HostId>,
     /// The managers after a takeover.
     managers: BTreeSet<HostId>,
+    /// The fingerprints of the objects that stay removed.
+    removed: BTreeSet<u64>,
     state: ClusterState,
     changes: Vec<Change>,
     report: MergeReport,
@@ -119,6 +123,7 @@ impl<'a> Merger<'a> {
             sources,
             leader: None,
             managers: BTreeSet::new(),
+            removed: BTreeSet::new(),
             state: machine.state.clone(),
             changes: Vec::new(),
             report: MergeReport::default(),
@@ -136,6 +141,7 @@ impl<'a> Merger<'a> {
     pub fn run(mut self) -> Merged<'a> {
         self.merge_nat_traversal();
         self.merge_hosts();
+        self.drop_removed();
         self.merge_networks();
         self.merge_encryption();
         let services = self.choose_services();
@@ -180,13 +186,18 @@ impl<'a> Merger<'a> {
         rank
     }
 
-    /// Whether `object` was deleted after a recovery had seen it, unknown to `source`. It comes
-    /// back with its network all the same.
+    /// Whether `object` stays removed, or was deleted after a recovery had seen it, unknown to `source`. In the latter
+    /// case, it comes back with its network all the same.
     fn was_deleted(&self, source: &Source<'_>, vni: Vni, object: &Object<'_>) -> bool {
         let lineage = &self.machine.lineage;
-        source.missed
-            && self.same_pool(&self.machine.state, vni).is_some()
-            && lineage.has_seen(source.state.version.epoch, object)
+        self.stays_removed(object)
+            || source.missed
+                && self.same_pool(&self.machine.state, vni).is_some()
+                && lineage.has_seen(source.state.version.epoch, object)
+    }
+
+    fn stays_removed(&self, object: &Object<'_>) -> bool {
+        self.removed.contains(&fingerprint(object))
     }
 
     /// Whether there is a later state than the manager's own, and none of them `has` something.

@@ -47,12 +47,14 @@ impl<'a> Merger<'a> {
     /// A network that was deleted after a recovery only comes back if containers run in it.
     fn stays_deleted(&self, source: &Source<'_>, pool: &Pool) -> bool {
         let (lineage, epoch) = (&self.machine.lineage, source.state.version.epoch);
-        source.missed
-            && lineage.has_seen(epoch, &Object::Network(pool.id))
-            && source.containers(pool.network.vni) == 0
+        let object = Object::Network(pool.id);
+        self.stays_removed(&object)
+            || source.missed
+                && lineage.has_seen(epoch, &object)
+                && source.containers(pool.network.vni) == 0
     }
 
-    fn rank_of_network(&self, pool: &Pool) -> Rank {
+    pub(super) fn rank_of_network(&self, pool: &Pool) -> Rank {
         self.rank(pool.network.vni, |state| has(state, pool))
     }
 
@@ -66,10 +68,7 @@ impl<'a> Merger<'a> {
         }
         let (mut changes, mut lines) = (Vec::new(), Vec::new());
         for rival in rivals {
-            let vni = rival.network.vni;
-            let services = self.state.services().filter(|service| service.vni == vni);
-            changes.extend(services.map(|service| Change::ServiceGone(service.name.clone())));
-            changes.push(Change::NetworkGone(vni));
+            changes.extend(removal(&self.state, rival.network.vni));
             lines.push(lost(&rival.network, self.rank_of_network(rival), network));
         }
         match self.plan_network(&changes, source, pool) {
@@ -148,7 +147,7 @@ impl<'a> Merger<'a> {
         let (true, Some(network)) = (deny, self.state.network(vni)) else {
             return;
         };
-        let what = format!("default deny of network {}", network.name);
+        let what = describe_default(network);
         if !self.state.denies(vni) {
             self.report.taken_in.push(what);
             self.apply(Change::PolicyDefault { vni, deny });
@@ -158,7 +157,14 @@ impl<'a> Merger<'a> {
     }
 }
 
-fn has(state: &ClusterState, pool: &Pool) -> bool {
+/// The changes that remove a network with its services.
+pub(super) fn removal(state: &ClusterState, vni: Vni) -> Vec<Change> {
+    let services = state.services().filter(|service| service.vni == vni);
+    let changes = services.map(|service| Change::ServiceGone(service.name.clone()));
+    changes.chain([Change::NetworkGone(vni)]).collect()
+}
+
+pub(super) fn has(state: &ClusterState, pool: &Pool) -> bool {
     let own = state.pools.get(&pool.network.vni);
     own.is_some_and(|own| own.id == pool.id)
 }
@@ -168,7 +174,11 @@ fn conflict(one: &Network, other: &Network) -> bool {
     one.vni == other.vni || one.name == other.name || one.subnets().any(|it| overlaps(it.subnet))
 }
 
-fn describe(network: &Network) -> String {
+pub(super) fn describe_default(network: &Network) -> String {
+    format!("default deny of network {}", network.name)
+}
+
+pub(super) fn describe(network: &Network) -> String {
     let name = network.name.escape_debug();
     format!("network {name} (VNI {}, {})", network.vni, network.subnet)
 }

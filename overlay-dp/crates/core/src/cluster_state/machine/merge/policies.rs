@@ -134,7 +134,7 @@ impl<'a> Merger<'a> {
         self.same_pool(state, policy.vni).is_some() && state.policy(&policy.name) == Some(policy)
     }
 
-    fn describe_policy(&self, policy: &Policy) -> String {
+    pub(super) fn describe_policy(&self, policy: &Policy) -> String {
         let network = self.state.network(policy.vni);
         let network = network.map_or("", |network| &network.name);
         format!("policy {} on {network}", policy.name.escape_debug())

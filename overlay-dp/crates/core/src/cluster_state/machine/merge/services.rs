@@ -169,7 +169,7 @@ impl<'a> Merger<'a> {
         Ok(())
     }
 
-    fn describe_service(&self, service: &Service) -> String {
+    pub(super) fn describe_service(&self, service: &Service) -> String {
         let network = self.state.network(service.vni);
         let network = network.map_or("", |network| &network.name);
         format!("service {} on {network}", service.name.escape_debug())

@@ -44,7 +44,8 @@ impl<'a> Merger<'a> {
             let (lineage, epoch) = (&self.machine.lineage, source.state.version.epoch);
             for (name, waiting) in source.state.waiting() {
                 let object = Object::Waiting(name, waiting);
-                if !(source.missed && lineage.has_seen(epoch, &object)) {
+                let was_deleted = source.missed && lineage.has_seen(epoch, &object);
+                if !was_deleted && !self.stays_removed(&object) {
                     latest.entry(name).or_insert(waiting);
                 }
             }
