@@ -63,6 +63,8 @@ fn audited_connections_become_policies() {
             "{trace}"
         );
         own.echo(1000)?;
+        // Nothing listens there, so no policy is suggested for it.
+        ensure!(Told::connect(&bed.api.ns, bed.at(98)).is_err());
 
         // The programs go on recording without an agent, and what a host has saved survives it.
         wait_until("the record is saved", SOON, || {

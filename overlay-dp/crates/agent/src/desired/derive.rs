@@ -51,6 +51,8 @@ pub struct Port {
     pub check: Option<HealthCheck>,
     /// The container's ports that are published, for it or for its service.
     pub served: BTreeSet<(PortProtocol, PortRange)>,
+    /// Those, and the ones that lead through another of the container's networks.
+    pub published: BTreeSet<(PortProtocol, PortRange)>,
     /// The ports of the host that lead to this container alone.
     pub publish: Vec<Publish>,
     /// The addresses under which the host reaches it. Empty if the host has no route to it.
@@ -210,10 +212,17 @@ impl Inputs<'_> {
         let mut networks = vec![endpoint.vni];
         networks.extend(others.filter(|vni| *vni != endpoint.vni));
         let policies = PortPolicies::derive(self.state, port);
+        let of_task = endpoint.task_spec.iter().flat_map(|spec| &spec.ports);
+        let elsewhere = of_task
+            .map(|port| Publish::from(*port))
+            .chain(siblings().flat_map(|sibling| sibling.publish.clone()))
+            .map(|publish| (publish.protocol, publish.ports()));
+        let published = served.clone().chain(elsewhere).collect();
         Some(Port {
             port: port.clone(),
             check: health_check(self.state, endpoint),
             served: served.collect(),
+            published,
             publish,
             host_ips: host_ips.collect(),
             networks,

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use overlay_common::wire::{PROTO_TCP, PROTO_UDP};
 use overlay_core::policy::PolicyDirection::{self, Egress, Ingress};
 use overlay_netfilter::nftables::Field::{self, Destination, DestinationPort, Protocol, Source};
-use overlay_netfilter::nftables::{Family, Nftables, Rule, Set, Table, Value};
+use overlay_netfilter::nftables::{Family, Nftables, Rule, Set, Status, Table, Value};
 
 use crate::nft::{add, label, of};
 
@@ -43,7 +43,12 @@ pub fn add_to(table: &mut Table, direction: PolicyDirection) -> String {
         let [(with_port, long), (without, short)] = sets(direction, family);
         for protocol in [PROTO_TCP, PROTO_UDP] {
             let rule = of(family, Rule::new()).is(Protocol, Value::protocol(protocol));
-            rules.extend([rule.clone().add_to_set(&long, &with_port), rule.leave()]);
+            let mut recorded = rule.clone();
+            // A connection that the server refuses never gets that far.
+            if protocol == PROTO_TCP {
+                recorded = recorded.conntrack(Status::Established);
+            }
+            rules.extend([recorded.add_to_set(&long, &with_port), rule.leave()]);
         }
         rules.push(of(family, Rule::new()).add_to_set(&short, &without));
         table.sets.insert(with_port, Set::dynamic(&long, SIZE));

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DefaultAction, PolicyAction, PolicyDirection, PolicyProtocol, PolicyRule, PortRange, Selector,
+    DefaultAction, PolicyAction, PolicyDirection, PolicyProtocol, PolicyRule, PortList, PortRange,
+    Selector,
 };
 use crate::model::{Endpoint, is_same_name};
 
@@ -41,7 +42,7 @@ impl Connection {
     }
 
     /// Whether it would pass if all of its network's `policies` and the default were enforced. The network's
-    /// `endpoints` give names and addresses to its ends. It must have a single port.
+    /// `endpoints` give names and addresses to its ends.
     pub fn would_pass<'a>(
         &self,
         policies: impl IntoIterator<Item = &'a PolicyRule>,
@@ -52,6 +53,18 @@ impl Connection {
             rule.direction == self.direction && includes(rule.subject(), &self.subject, endpoints)
         };
         let rules = Vec::from_iter(policies.into_iter().filter(applies));
+        // One policy must allow all ports of a range, and none may deny any of them.
+        let has_ports = |ports: &PortList, action| {
+            let matches = |(own, range): (PortRange, &PortRange)| match action {
+                PolicyAction::Allow => range.contains(own.first) && range.contains(own.last),
+                PolicyAction::Deny => range.first_shared(own).is_some(),
+            };
+            ports
+                .ranges()
+                .iter()
+                .filter_map(|range| self.ports.zip(Some(range)))
+                .any(matches)
+        };
         let has_match = |action| {
             rules.iter().any(|rule| {
                 rule.action == action
@@ -59,7 +72,7 @@ impl Connection {
                     && rule
                         .ports
                         .as_ref()
-                        .is_none_or(|ports| self.ports.is_some_and(|own| ports.contains(own.first)))
+                        .is_none_or(|ports| has_ports(ports, action))
                     && includes(rule.peer(), &self.peer, endpoints)
             })
         };
@@ -194,6 +207,14 @@ mod tests {
                 && !seen.would_pass([], DefaultAction::Audit, &[])
         );
         assert!(!seen.would_pass([&seen.rule(), &deny], DefaultAction::Audit, &[]));
+        let range = to_db("service:web", Some(Tcp), "70-89");
+        assert!(range.would_pass([&range.rule()], DefaultAction::Audit, &[]));
+        assert!(!range.would_pass(
+            [&to_db("any", Some(Tcp), "70").rule()],
+            DefaultAction::Audit,
+            &[]
+        ));
+        assert!(!range.would_pass([&deny], DefaultAction::Allow, &[]));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
-use overlay_api::Instance;
+use overlay_api::{Instance, PortProtocol};
 use overlay_cluster::Cluster;
 use overlay_common::policy::audit::AuditKey;
 use overlay_common::policy::{EPHEMERAL, ICMP};
@@ -168,8 +168,10 @@ impl Audit {
         });
         let mut endpoints = HashMap::new();
         for key in keys.iter().filter(|it| is_real(it)) {
-            let may_be_reply = was_tracking && !key.is_syn() && key.port >= EPHEMERAL;
-            if !may_be_reply {
+            // A client only sends more than its SYN if the server has accepted the connection. But while older
+            // connections are not tracked yet, such a packet may be a reply.
+            let needs_syn = was_tracking && key.port >= EPHEMERAL;
+            if key.is_syn() == needs_syn {
                 self.add_key(key, &mut endpoints, domains);
             }
         }
@@ -371,7 +373,10 @@ impl Audit {
         else {
             return;
         };
-        let ports = Some(PortRange::one(port)).filter(|_| port != 0);
+        // Servers such as FTP's choose from their range, so the next client may get another port.
+        let is_published = direction == PolicyDirection::Ingress && peers == [Selector::Outside];
+        let range = published_range(it, protocol, port).filter(|_| is_published);
+        let ports = Some(range.unwrap_or(PortRange::one(port))).filter(|_| port != 0);
         let (protocol, ports) = match protocol {
             PROTO_TCP => (Some(PolicyProtocol::Tcp), ports),
             PROTO_UDP => (Some(PolicyProtocol::Udp), ports),
@@ -404,4 +409,16 @@ impl Audit {
             self.is_unsaved |= record.gaps.insert(why.to_owned());
         }
     }
+}
+
+/// The range of a container's published ports that includes a port of this IP protocol.
+fn published_range(container: &Port, protocol: u8, port: u16) -> Option<PortRange> {
+    let protocol = match protocol {
+        PROTO_TCP => PortProtocol::Tcp,
+        PROTO_UDP => PortProtocol::Udp,
+        _ => return None,
+    };
+    let mut ranges = container.published.iter();
+    let (_, range) = ranges.find(|(of, range)| *of == protocol && range.contains(port))?;
+    Some(*range)
 }

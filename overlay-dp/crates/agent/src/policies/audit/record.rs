@@ -12,7 +12,7 @@ const MAX_CONNECTIONS: usize = 4096;
 /// What a host has seen in one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditRecord {
-    /// Each has a single port.
+    /// Each has a single port, or a range that is published.
     pub connections: BTreeSet<Connection>,
     /// Why connections may be missing.
     pub gaps: BTreeSet<String>,
