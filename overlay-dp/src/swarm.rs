@@ -108,18 +108,21 @@ async fn run_command(
             data_path_subnet,
             reset_options,
             dry_run,
+            consent,
             options,
         } => {
             check_options(&options)?;
             let options = (reset_options || !options.is_empty()).then_some(options);
             overlay_swarm::install(
                 socket,
+                instance,
                 Installation {
                     image,
                     options,
                     subnet: data_path_subnet,
                     is_dry_run: dry_run,
                     with_registry_auth,
+                    consent: consent.into(),
                 },
             )
             .await

@@ -1,5 +1,6 @@
 //! A stack goes from no policies, through audit mode and `policy suggest`, to enforced labels.
 
+mod closed;
 mod mesh;
 
 use anyhow::{Result, ensure};
@@ -78,7 +79,8 @@ pub fn policies_are_adopted(bed: &mut Bed) -> Result<()> {
     wait_slowly("the policies have gone with the stack", || {
         Ok(!host.overlay("policy ls")?.contains("shop")
             && !host.overlay("network ls")?.contains("shop"))
-    })
+    })?;
+    host.overlay("policy default shop_net allow").map(drop)
 }
 
 fn audit_and_enforce(bed: &Bed) -> Result<()> {

@@ -65,6 +65,9 @@ Examples:
         /// Only check the nodes, and say what would change
         #[arg(long)]
         dry_run: bool,
+        /// The accepted risks
+        #[command(flatten)]
+        consent: ConsentArgs,
         /// Options of 'attach' for all agents [default: those of the last installation]
         #[arg(last = true)]
         options: Vec<String>,

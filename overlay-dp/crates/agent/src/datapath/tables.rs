@@ -13,8 +13,8 @@ use overlay_core::multicast::Group;
 use overlay_core::policy::Resolved;
 use overlay_core::rules::RuleSets;
 use overlay_core::tables::{
-    AgentState, Error, NetPolicies, NextHop, OwnPolicies, PortTasks, PublishedAt, StaticEntry,
-    Tables,
+    AgentState, Error, NetPolicies, NextHop, OtherNetwork, OwnPolicies, PortTasks, PublishedAt,
+    StaticEntry, Tables,
 };
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -182,6 +182,11 @@ impl Datapath {
     /// Sets the policies in the labels of a port's container.
     pub fn set_own_policies(&self, ifindex: u32, own: Option<OwnPolicies>) {
         self.tables.write().own_policies_set(ifindex, own);
+    }
+
+    /// Sets the other networks whose policies a port's clients from outside must pass.
+    pub fn set_other_networks(&self, ifindex: u32, others: Vec<OtherNetwork>) {
+        self.tables.write().other_networks_set(ifindex, others);
     }
 
     /// Sets the addresses behind the DNS names in a port's policies.

@@ -13,7 +13,7 @@ use overlay_core::model::{
     Vni, is_same_name, overlap,
 };
 use overlay_core::policy::{PolicyDirection, PortRange};
-use overlay_core::tables::NetPolicies;
+use overlay_core::tables::{NetPolicies, OtherNetwork};
 
 use super::policies::PortPolicies;
 use super::published::{ReadyTasks, TaskSpecs};
@@ -67,6 +67,8 @@ pub struct Port {
     pub siblings: Vec<u32>,
     /// Its policies.
     pub policies: PortPolicies,
+    /// The other networks whose policies its clients from outside must pass.
+    pub other_networks: Vec<OtherNetwork>,
     /// Its address in Docker's ingress network, unless its network leaves published ports to Docker.
     pub filtered_mesh_ip: Option<IpAddr>,
 }
@@ -217,7 +219,15 @@ impl Inputs<'_> {
             .map(|port| Publish::from(*port))
             .chain(siblings().flat_map(|sibling| sibling.publish.clone()))
             .map(|publish| (publish.protocol, publish.ports()));
-        let published = served.clone().chain(elsewhere).collect();
+        let published = BTreeSet::from_iter(served.clone().chain(elsewhere));
+        // With Docker, users don't choose the network that carries a port. A task has an address in Docker's ingress
+        // network from its start, while its ports may be known later here than on other hosts.
+        let may_carry_ports =
+            port.docker.is_some() && (!published.is_empty() || port.mesh_ip.is_some());
+        let other_networks = siblings()
+            .filter(|sibling| may_carry_ports && sibling.ifindex() != ifindex)
+            .filter_map(|sibling| PortPolicies::derive(self.state, sibling).for_outside)
+            .collect();
         Some(Port {
             port: port.clone(),
             check: health_check(self.state, endpoint),
@@ -233,6 +243,7 @@ impl Inputs<'_> {
                 .filter(|_| self.state.ingress(endpoint.vni) == Some(Ingress::Overlay)),
             siblings: siblings().map(ContainerPort::ifindex).collect(),
             policies,
+            other_networks,
         })
     }
 

@@ -168,7 +168,8 @@ impl Desired {
     fn stale(&self, inputs: &Inputs<'_>, triggers: &BTreeSet<Trigger>) -> Stale {
         let Inputs { state, local, .. } = inputs;
         let ports = |key: Lookup| local.find(&key).map(ContainerPort::ifindex);
-        // The names that a container sees, and whether it is isolated, depend on all of its networks.
+        // The names that a container sees, whether it is isolated, and its clients from outside depend on all of its
+        // networks.
         let siblings = |port: &ContainerPort| ports(Lookup::Netns(port.local.netns.clone()));
         let services_of = |vni| {
             let services = state
@@ -208,7 +209,8 @@ impl Desired {
                         .flat_map(|service| service.port_networks());
                     for vni in before.chain(now) {
                         stale.routers.insert(vni);
-                        stale.ports.extend(ports(Lookup::tasks(vni, name)));
+                        let tasks = local.find(&Lookup::tasks(vni, name));
+                        stale.ports.extend(tasks.flat_map(siblings));
                     }
                     let has_vip = state
                         .service(name)
@@ -259,7 +261,8 @@ impl Desired {
         }
         for vni in redefined {
             stale.policies.insert(vni);
-            stale.ports.extend(ports(Lookup::Containers(vni)));
+            let containers = local.find(&Lookup::Containers(vni));
+            stale.ports.extend(containers.flat_map(siblings));
         }
         if !backends.is_empty() {
             let published = self.services.iter().filter(|(_, it)| !it.ports.is_empty());

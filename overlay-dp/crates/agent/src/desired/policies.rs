@@ -9,7 +9,7 @@ use overlay_core::policy::{
     Applicable, DefaultAction, DnsRules, Policy, PolicyAction, PolicyDirection, PolicyRule,
     Selector,
 };
-use overlay_core::tables::OwnPolicies;
+use overlay_core::tables::{OtherNetwork, OwnPolicies};
 
 use crate::local::{ContainerPort, ScopedLabel};
 
@@ -35,6 +35,8 @@ pub struct PortPolicies {
     /// The directions in which a label is enforced for the whole container. There the port's policies also
     /// apply to traffic with the outside through other drivers' networks.
     pub container_wide: BTreeSet<PolicyDirection>,
+    /// What they mean for the clients from outside that come through another of the container's networks.
+    pub for_outside: Option<OtherNetwork>,
 }
 
 impl PortPolicies {
@@ -90,6 +92,22 @@ impl PortPolicies {
         this.dns = state
             .network(endpoint.vni)
             .and_then(|network| DnsRules::derive(network, &applicable, &own.of_image));
+        // As in the tables, a container whose name is unknown may be the subject of any policy.
+        let is_enforced = |policy: &Policy| policy.vni == endpoint.vni && !policy.rule.audit;
+        let closed = Applicable::new(DefaultAction::Deny, [], &[]);
+        let is_closed = own.is_closed || port.is_unidentified && state.policies().any(is_enforced);
+        let network = state
+            .network(endpoint.vni)
+            .filter(|network| !network.internal);
+        this.for_outside = network.and_then(|network| {
+            let subnets = network.subnets().map(|family| family.subnet).collect();
+            let applicable = if is_closed { &closed } else { &applicable };
+            OtherNetwork::new(
+                (&network.name, subnets),
+                applicable,
+                &own.for_other_networks,
+            )
+        });
         if own.is_closed {
             this.container_wide.extend(DIRECTIONS);
         }

@@ -184,6 +184,15 @@ impl Policies {
     }
 }
 
+/// Applies a change of the other networks whose policies a port's clients from outside must pass.
+pub fn apply_other_networks(Delta { key, before, after }: &Delta<u32, Port>, datapath: &Datapath) {
+    let [had, has] =
+        [before, after].map(|port| port.as_ref().map_or(&[][..], |port| &port.other_networks));
+    if had != has {
+        datapath.set_other_networks(*key, has.to_vec());
+    }
+}
+
 /// Reports the containers that escape a deny policy as its peer, because their endpoints have other names.
 fn check_denied_names(desired: &Desired, report: &mut Report) {
     for Port { port, .. } in desired.ports.values() {

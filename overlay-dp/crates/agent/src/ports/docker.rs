@@ -150,12 +150,32 @@ impl Ports {
         if port == before {
             return Ok(None);
         }
+        if port.local.netns != before.local.netns {
+            self.move_siblings(&before, &port.local.netns, datapath)?;
+        }
         let saved = self.update(port.clone(), datapath)?;
         if port.endpoint != before.endpoint {
             let Endpoint { name, aliases, .. } = &port.endpoint;
             tracing::info!(container = %name, ?aliases, port = %port.local.port, "Docker container named");
         }
         Ok(Some(saved))
+    }
+
+    /// Gives the container's other ports the new name of its namespace. That name shows which ports belong together,
+    /// and the policies of each network must not stop applying to the others while Docker's names arrive one by one.
+    fn move_siblings(
+        &mut self,
+        port: &ContainerPort,
+        netns: &str,
+        datapath: &Datapath,
+    ) -> Result<()> {
+        let all = self.store.find(&Lookup::Netns(port.local.netns.clone()));
+        let others = all.filter(|other| other.ifindex() != port.ifindex());
+        for mut other in Vec::from_iter(others.cloned()) {
+            netns.clone_into(&mut other.local.netns);
+            self.update(other, datapath)?;
+        }
+        Ok(())
     }
 
     /// Announces the state of one of Swarm's tasks, if its endpoint has a port.

@@ -349,6 +349,7 @@ impl Reconciler {
 /// Hands each change to the components that it concerns.
 async fn apply(deltas: &Deltas, parts: &mut Components) {
     for delta in &deltas.ports {
+        policies::apply_other_networks(delta, &parts.datapath);
         parts.labels.on_port(delta);
         parts.audit.on_port(delta, &parts.domains);
         parts.interfaces.on_port(delta);

@@ -2,6 +2,7 @@
 //! container's traffic. See [`overlay_common::policy`] for their form in the BPF maps.
 
 mod compile;
+mod outside;
 #[cfg(test)]
 mod tests;
 mod traffic;
@@ -16,6 +17,7 @@ use overlay_common::conntrack::Scratch;
 use overlay_common::policy::{self, ALLOW, DENY, Direction, Query, RuleKey, Rules, Subject, audit};
 use sha2::{Digest as _, Sha256};
 
+pub use outside::{admitted_by_all, audited_outside};
 pub use traffic::{Traffic, query_for, sample_addresses, unnamed_address};
 
 use crate::model::covers;

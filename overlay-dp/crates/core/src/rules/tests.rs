@@ -82,6 +82,20 @@ fn packet() -> impl Strategy<Value = (IpAddr, Query)> {
 
 proptest! {
     #[test]
+    fn an_outside_peer_passes_the_combined_rules_if_it_passes_each_networks(
+        networks in prop::collection::vec(prop::collection::vec(rule(), 0..4), 0..4),
+        packets in prop::collection::vec(packet(), 8),
+    ) {
+        let compile = |rules| RuleSet::compile(1, rules, Vec::new());
+        let combined = compile(admitted_by_all(&networks));
+        for (ip, Query { port, protocol, .. }) in packets {
+            let query = Query { port, protocol, ..query_for(ip, None) };
+            let passes_each = networks.iter().all(|rules| compile(rules.clone()).admits(&query));
+            prop_assert_eq!(combined.admits(&query), passes_each, "{:?}", query);
+        }
+    }
+
+    #[test]
     fn the_trie_decides_as_the_rules_do(
         mut rules in prop::collection::vec(rule(), 0..6),
         packets in prop::collection::vec(packet(), 8),

@@ -5,11 +5,11 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
-use overlay_common::policy::{Query, Subject};
+use overlay_common::policy::{HIDDEN, Query, Subject};
 use overlay_common::wire::ip16;
 use rangemap::RangeInclusiveSet;
 
-use super::{Effect, Peer, Rule};
+use super::{Effect, Peer, Ports, Rule};
 use crate::policy::{PolicyProtocol, PortRange};
 
 /// The last protocol's last port.
@@ -63,7 +63,8 @@ pub fn unnamed_address(rules: &[Rule], within: IpNetwork) -> IpAddr {
         .unwrap_or(within.network())
 }
 
-fn ranges(rules: &[Rule]) -> impl Iterator<Item = IpNetwork> {
+/// The address ranges that the rules name.
+pub(super) fn ranges(rules: &[Rule]) -> impl Iterator<Item = IpNetwork> {
     let peers = rules
         .iter()
         .flat_map(|rule| &rule.peers)
@@ -77,10 +78,15 @@ fn ranges(rules: &[Rule]) -> impl Iterator<Item = IpNetwork> {
 impl Traffic {
     /// What the rules let pass for the peer of `query`, whose protocol and port are ignored.
     pub fn admitted(rules: &[Rule], query: &Query) -> Traffic {
+        Traffic::admitted_if(rules, |rule| rule.matches_peer(query))
+    }
+
+    /// What those of the rules let pass that are about a peer.
+    pub(super) fn admitted_if(rules: &[Rule], has_peer: impl Fn(&Rule) -> bool) -> Traffic {
         let matching = |action| {
             let rules = rules
                 .iter()
-                .filter(|rule| rule.action == action && rule.matches_peer(query));
+                .filter(|rule| rule.action == action && has_peer(rule));
             Traffic(rules.flat_map(|rule| Traffic::of_rule(rule).0).collect())
         };
         matching(Effect::Allow).and(&matching(Effect::Deny).complement())
@@ -109,6 +115,25 @@ impl Traffic {
                 })
                 .collect(),
         )
+    }
+
+    /// As [`Rule::ports`] has it. Packets that hide their ports are left out, unless it has everything.
+    pub(super) fn ports(&self) -> Option<Vec<Ports>> {
+        let protocols = (0..=u8::MAX).filter(|protocol| *protocol != HIDDEN);
+        let ports = protocols.flat_map(|protocol| {
+            let ranges = self.ranges_of(protocol).into_iter();
+            ranges.map(move |range| Ports { protocol, range })
+        });
+        (*self != Traffic::everything()).then(|| ports.collect())
+    }
+
+    fn ranges_of(&self, protocol: u8) -> Vec<PortRange> {
+        let own = self.and(&Traffic::of_ports([(protocol, PortRange::ALL)])).0;
+        let ranges = own.into_iter().map(|range| PortRange {
+            first: *range.start() as u16,
+            last: *range.end() as u16,
+        });
+        ranges.collect()
     }
 
     /// Whether it has nothing.
@@ -156,13 +181,7 @@ impl fmt::Display for Traffic {
             Some(_) => {}
         }
         let of_protocol = |protocol: PolicyProtocol| {
-            let own = self
-                .and(&Traffic::of_ports([(protocol.number(), PortRange::ALL)]))
-                .0;
-            let ranges = Vec::from_iter(own.into_iter().map(|range| PortRange {
-                first: *range.start() as u16,
-                last: *range.end() as u16,
-            }));
+            let ranges = self.ranges_of(protocol.number());
             match ranges[..] {
                 [] => None,
                 [PortRange::ALL] => Some(protocol.name().to_owned()),

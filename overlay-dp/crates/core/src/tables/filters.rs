@@ -12,13 +12,14 @@ use overlay_common::rate::burst_ns;
 
 use super::names::Names;
 use super::net::Net;
+use super::other_networks::{OtherNetwork, OutsideRules};
 use super::policies::PortRules;
 use super::port::Port;
 use super::updates::Updates;
 use super::{MapUpdate, OwnPolicies, Tables};
 use crate::model::SubnetAlias;
 use crate::policy::Resolved;
-use crate::rules::{Effect, RuleSet, RuleSets, digest, query_for};
+use crate::rules::{Effect, Peer, Rule, RuleSet, RuleSets, digest, query_for};
 
 #[derive(Debug, Default)]
 pub(super) struct Filters {
@@ -28,6 +29,9 @@ pub(super) struct Filters {
     own: HashMap<u32, OwnPolicies>,
     /// Those of these ports that have a container as a peer.
     naming: BTreeSet<u32>,
+    /// The other networks whose policies apply to a port's clients from outside. These take the place of a pod's
+    /// ingress rules.
+    other_networks: HashMap<u32, Vec<OtherNetwork>>,
     /// The addresses that the containers have resolved.
     resolved: HashMap<u32, Resolved>,
     /// The subnets of all networks that aren't private. See [`SubnetAlias::of_clients`].
@@ -87,6 +91,16 @@ impl Tables {
         self.refilter(ifindex);
     }
 
+    /// Sets the other networks whose policies a port's clients from outside must pass. They outlast the port.
+    pub fn other_networks_set(&mut self, ifindex: u32, others: Vec<OtherNetwork>) {
+        if others.is_empty() {
+            self.filters.other_networks.remove(&ifindex);
+        } else {
+            self.filters.other_networks.insert(ifindex, others);
+        }
+        self.refilter(ifindex);
+    }
+
     /// Sets the addresses behind the DNS names in the policies of a port. They outlast the port.
     pub fn resolved_set(&mut self, ifindex: u32, resolved: Resolved) {
         match resolved.is_empty() {
@@ -104,7 +118,10 @@ impl Tables {
     /// Whether the programs can filter a frame whose sender they didn't find at first. They read a
     /// sender's service from the FDB map.
     pub(crate) fn can_filter_unknown_senders(&self, vni: u32) -> bool {
-        let has_own = |ifindex: &u32| self.filters.own.contains_key(ifindex);
+        let has_own = |ifindex: &u32| {
+            self.filters.own.contains_key(ifindex)
+                || self.filters.other_networks.contains_key(ifindex)
+        };
         let is_open = |net: &Net| net.policies.is_empty() && !net.policed.iter().any(has_own);
         self.is_fdb_complete || self.active(vni).is_none_or(is_open)
     }
@@ -157,7 +174,14 @@ impl Tables {
             }
             return Some(describe(set.denied_by(query, Effect::Deny), direction));
         }
-        Some(match denying(pod)?.isolated_by() {
+        let second = denying(pod)?;
+        if let Some(others) = self.filters.other_networks.get(&ifindex) {
+            let names = Vec::from_iter(others.iter().map(OtherNetwork::name)).join(", ");
+            return Some(format!(
+                "clients from outside must also pass the policies of its other networks: {names}"
+            ));
+        }
+        Some(match second.isolated_by() {
             [] => format!("no NetworkPolicy allows this {way}"),
             names => format!("NetworkPolicy {} allows no such {way}", names.join(", ")),
         })
@@ -241,29 +265,45 @@ impl Filters {
     ) -> bool {
         self.refiltered.insert(ifindex);
         let policies = &net.policies;
+        let outside = self
+            .other_networks
+            .get(&ifindex)
+            .map(|others| OutsideRules::new(others, net.network.as_ref(), &self.public_subnets));
+        let OutsideRules { enforced, audited } = outside.unwrap_or_default();
         let network = RuleSets::new(|direction| {
             let (port, peers) = (
                 (port, self.own.get(&ifindex)),
                 (names, self.resolved.get(&ifindex)),
             );
-            let PortRules { fixed, resolved } = policies.rules(
+            let mut rules = policies.rules(
                 port,
                 direction,
                 peers,
                 (net.network.as_ref(), &self.public_subnets),
-            )?;
-            let compile = |id, rules| Arc::new(RuleSet::compile(id, rules, Vec::new()));
-            // Resolved addresses belong to one container, and change its rule set in place.
-            if let Some(rules) = resolved {
-                return Some(compile(digest(&(ifindex, fixed)), rules));
+            );
+            if direction == Direction::Ingress && !audited.is_empty() {
+                let open = || PortRules {
+                    fixed: vec![Rule::allow(vec![Peer::Any])],
+                    resolved: None,
+                };
+                rules
+                    .get_or_insert_with(open)
+                    .fixed
+                    .extend_from_slice(&audited);
             }
-            let id = digest(&fixed);
-            Some(match self.sets.get(&id) {
-                Some((known, _)) => Arc::clone(known),
-                None => compile(id, fixed),
+            let PortRules { fixed, resolved } = rules?;
+            // Resolved addresses belong to one container, and change its rule set in place.
+            Some(match resolved {
+                Some(rules) => Arc::new(RuleSet::compile(
+                    digest(&(ifindex, fixed)),
+                    rules,
+                    Vec::new(),
+                )),
+                None => self.shared_set(fixed),
             })
         });
-        let pod = self.pods.get(&ifindex).cloned().unwrap_or_default();
+        let mut pod = self.pods.get(&ifindex).cloned().unwrap_or_default();
+        pod.ingress = pod.ingress.or_else(|| Some(self.shared_set(enforced?)));
         let id = |sets: &RuleSets, direction| sets.get(direction).map_or(0, |set| set.id());
         let [ingress, egress] = Direction::ALL.map(|direction| Sets {
             network: id(&network, direction),
@@ -288,6 +328,15 @@ impl Filters {
         }
         self.release(&before.unwrap_or_default(), updates);
         true
+    }
+
+    /// Compiles rules, unless another port has the same ones.
+    fn shared_set(&self, rules: Vec<Rule>) -> Arc<RuleSet> {
+        let id = digest(&rules);
+        match self.sets.get(&id) {
+            Some((known, _)) => Arc::clone(known),
+            None => Arc::new(RuleSet::compile(id, rules, Vec::new())),
+        }
     }
 
     /// Deletes the filter of a port, after everything that said that it has one.

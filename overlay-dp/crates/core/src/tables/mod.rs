@@ -32,6 +32,7 @@ mod local;
 mod moves;
 mod names;
 mod net;
+mod other_networks;
 mod paths;
 mod policies;
 mod port;
@@ -54,6 +55,7 @@ use overlay_common::wire::{Family, Ip16};
 
 pub use groups::GroupRow;
 pub use input::{Error, LocalVtep, NextHop, StaticEntry};
+pub use other_networks::OtherNetwork;
 pub use policies::{NetPolicies, OwnPolicies};
 pub use port::PortOptions;
 pub use read::{FdbRow, Origin, VipRow, VtepRow};

@@ -7,7 +7,9 @@ use overlay_core::model::Vni;
 use overlay_core::policy::{
     Applicable, DefaultAction, Policy, PolicyDirection, Selector, identity,
 };
-use overlay_core::rules::{Peer, Rule, Traffic, query_for, sample_addresses, unnamed_address};
+use overlay_core::rules::{
+    Peer, Rule, Traffic, admitted_by_all, query_for, sample_addresses, unnamed_address,
+};
 
 use super::file::Stack;
 use super::labels::Member;
@@ -84,16 +86,18 @@ impl Filter {
         (most, is_uncertain)
     }
 
-    /// What a peer outside the network gets: a range, a DNS name, or any other.
-    pub fn with_outside(&self, peer: &Selector) -> Traffic {
-        let rules = self.rules(|named| match (named, peer) {
+    /// What a peer outside the networks gets from all of them: a range, a DNS name, or any other.
+    pub fn with_outside(networks: &[Filter], peer: &Selector) -> Traffic {
+        let resolve = |named: &Selector| match (named, peer) {
             (Selector::Dns(pattern), Selector::Dns(name))
                 if pattern == name || pattern.matches(&name.to_string()) =>
             {
                 Some(Peer::Outside)
             }
             _ => None,
-        });
+        };
+        let rules = Vec::from_iter(networks.iter().map(|filter| filter.rules(resolve)));
+        let rules = admitted_by_all(&rules);
         let range = peer
             .addresses()
             .or(IpNetwork::new(Ipv4Addr::UNSPECIFIED.into(), 0).ok());

@@ -18,7 +18,7 @@ pub fn with_outside(
     peer: &Selector,
 ) -> Traffic {
     let service = member.service;
-    let mut traffic = match (direction, peer) {
+    let traffic = match (direction, peer) {
         (Ingress, Selector::Outside) => published_ports(member),
         _ => Traffic::everything(),
     };
@@ -46,10 +46,10 @@ pub fn with_outside(
     if keys.iter().all(|key| !stack.networks[*key].is_ours()) && has_wide_label(member, direction) {
         keys.extend(&service.networks);
     }
-    for key in keys {
-        traffic = traffic.and(&Filter::new(stack, member, key, direction).with_outside(peer));
-    }
-    traffic
+    let filters = keys
+        .iter()
+        .map(|key| Filter::new(stack, member, key, direction));
+    traffic.and(&Filter::with_outside(&Vec::from_iter(filters), peer))
 }
 
 /// Whether one of a service's networks may leave its published ports to Docker, where no policy applies.

@@ -12,7 +12,7 @@ use anyhow::Result;
 use overlay_api::{Instance, PortProtocol};
 use overlay_cluster::Cluster;
 use overlay_common::policy::audit::AuditKey;
-use overlay_common::policy::{EPHEMERAL, ICMP};
+use overlay_common::policy::{Direction, EPHEMERAL, ICMP};
 use overlay_common::wire::{PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
 use overlay_core::model::placeholder::is_placeholder;
 use overlay_core::model::{Endpoint, Network, NetworkId, Vni, ip_addr};
@@ -243,22 +243,18 @@ impl Audit {
         endpoints: &mut HashMap<Vni, Vec<Endpoint>>,
         domains: &Domains,
     ) {
+        if key.is_outside() && key.direction() == Direction::Ingress {
+            return self.add_outside_client(key, domains);
+        }
         let Some(audited) = self.ports.get(&key.ifindex) else {
             return;
         };
         let (vni, network) = (audited.port.port.endpoint.vni, audited.network);
         let (direction, ip) = (key.direction().into(), ip_addr(&key.ip));
-        let peer = match (
-            key.is_outside(),
-            direction,
-            self.services.get(&key.identity),
-        ) {
-            (true, PolicyDirection::Ingress, _) => Some(vec![Selector::Outside]),
-            (true, PolicyDirection::Egress, _) => {
-                Some(self.servers_at(key.ifindex, (ip, key.port).into(), domains))
-            }
-            (false, _, Some(name)) => Some(vec![Selector::Service(name.clone())]),
-            (false, _, None) => {
+        let peer = match (key.is_outside(), self.services.get(&key.identity)) {
+            (true, _) => Some(self.servers_at(key.ifindex, (ip, key.port).into(), domains)),
+            (false, Some(name)) => Some(vec![Selector::Service(name.clone())]),
+            (false, None) => {
                 let load = || {
                     self.cluster
                         .endpoints(vni)
@@ -281,6 +277,21 @@ impl Audit {
                 let gap = "a service was removed before the agent learned its name".to_owned();
                 self.is_unsaved |= self.records.of(vni, network).gaps.insert(gap);
             }
+        }
+    }
+
+    /// A client from outside needs a policy on each network that audits the container, whichever it has come through.
+    fn add_outside_client(&mut self, key: &AuditKey, domains: &Domains) {
+        let direction = PolicyDirection::Ingress;
+        let audited = self.ports.iter().filter(|(ifindex, Audited { port, .. })| {
+            let is_sibling = port.port.docker.is_some()
+                && port.policies.for_outside.is_some()
+                && port.siblings.contains(&key.ifindex);
+            (**ifindex == key.ifindex || is_sibling) && port.policies.audited.contains(&direction)
+        });
+        for ifindex in Vec::from_iter(audited.map(|(ifindex, _)| *ifindex)) {
+            let peers = (direction, vec![Selector::Outside]);
+            self.add(ifindex, peers, (key.protocol, key.port), domains);
         }
     }
 
