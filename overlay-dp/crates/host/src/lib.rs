@@ -66,7 +66,7 @@ pub use netdev::{XdpFeatures, xdp_features};
 pub use netns::{Netns, NetnsRef};
 pub use nexthop::NextHop;
 pub use paths::{Neighbour, UnderlayPath};
-pub use policy_routing::{Published, RoutingChanges};
+pub use policy_routing::{OWN_FLOW_MARK, Published, RoutingChanges};
 pub use port::{PortSpec, VethPort};
 pub use private_stack::PrivateStack;
 pub use punt::PuntPair;

@@ -27,6 +27,12 @@ pub use tunnels::RoutingChanges;
 
 /// Added to the interface index to get the number of its routing table.
 const TABLES: u32 = 4_789_000;
+/// The mark of packets that are no replies. They follow the container's VPN, even if they come from a published port.
+pub const OWN_FLOW_MARK: u32 = 1 << 28;
+/// Rule priority for looking these packets up in the main table, except for its default route.
+const OWN_FLOW_DIRECT: u32 = 29_995;
+/// Rule priority for the rest of them, while the container's default route is not Docker's.
+const OWN_FLOW: u32 = 29_996;
 /// Rule priority for the published ports of an [exclusive](Published::is_exclusive) address.
 const SERVED: u32 = 29_997;
 /// Rule priority for its other ports.
@@ -103,6 +109,7 @@ impl Netlink {
                         inside.leave_to_main_table(subnet, table).await?;
                         inside.rule(EXCLUSIVE, table, Packets::From(ip)).await?;
                         inside.precede_tunnels(link.index, ip, published).await?;
+                        inside.route_own_flows(link.index, ip).await?;
                     }
                     for ports in published.udp_ports.iter().filter_map(rule_ports) {
                         let packets = Packets::Unbound(ports, ip);
@@ -184,17 +191,28 @@ impl Netlink {
         Self::add_rule_for(end.action(RuleAction::Nop), Packets::From(ip)).await?;
         let ports = rule_ports(&(1..=u16::MAX)).filter(|_| ip.is_ipv4());
         for protocol in [IpProtocol::Tcp, IpProtocol::Udp] {
-            let mut skip = self
-                .handle
-                .rule()
-                .add()
-                .table_id(0)
-                .priority(NOT_SERVED)
-                .action(RuleAction::Goto);
-            skip.message_mut().attributes.push(RuleAttribute::Goto(END));
-            Self::add_rule_for(skip, Packets::FromPorts(ip, protocol, ports)).await?;
+            Self::add_rule_for(
+                self.skip_rule(NOT_SERVED),
+                Packets::FromPorts(ip, protocol, ports),
+            )
+            .await?;
         }
-        Ok(())
+        let direct = self
+            .handle
+            .rule()
+            .add()
+            .table_id(254)
+            .priority(OWN_FLOW_DIRECT);
+        let direct = with_mark(direct.action(RuleAction::ToTable), OWN_FLOW_MARK);
+        Self::add_rule_for(direct, Packets::All { ipv6: ip.is_ipv6() }).await
+    }
+
+    /// A rule that makes packets skip the rest of ours.
+    fn skip_rule(&self, priority: u32) -> RuleAddRequest {
+        let rule = self.handle.rule().add().table_id(0).priority(priority);
+        let mut rule = rule.action(RuleAction::Goto);
+        rule.message_mut().attributes.push(RuleAttribute::Goto(END));
+        rule
     }
 
     /// Makes packets look up a routing table.
@@ -244,6 +262,16 @@ impl Netlink {
         }
         present_is_fine(rule.execute().await, || "add a routing rule".to_owned())
     }
+}
+
+/// Limits a rule to the packets in whose mark the bit of [`OWN_FLOW_MARK`] is as in `mark`.
+fn with_mark(mut rule: RuleAddRequest, mark: u32) -> RuleAddRequest {
+    let attributes = [
+        RuleAttribute::FwMark(mark),
+        RuleAttribute::FwMask(OWN_FLOW_MARK),
+    ];
+    rule.message_mut().attributes.extend(attributes);
+    rule
 }
 
 /// The packets from an address and its published ports.

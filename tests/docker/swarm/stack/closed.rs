@@ -4,9 +4,15 @@
 //!   outside ── host1:8080 ── one, two ── web
 //! ```
 
-use anyhow::{Result, ensure};
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_lab::Ns;
+use serde_json::Value;
 
 use crate::BIN;
+use crate::docker::bed::ip;
 use crate::docker::bridge::connects;
 use crate::docker::swarm::bed::{Bed, DRIVER, SERVER, wait_slowly, with_hosts};
 
@@ -24,6 +30,7 @@ fn a_published_port_obeys_each_network_and_their_successors() {
         for network in NETWORKS {
             the_network_decides(bed, network)?;
         }
+        only_replies_bypass_a_vpn(bed)?;
         the_policies_outlive_the_networks(bed)?;
         remove(bed)
     });
@@ -34,7 +41,7 @@ fn deploy(bed: &Bed) -> Result<()> {
         let create = format!("network create -d {DRIVER} {network}");
         bed.docker(1).docker(&create)?;
     }
-    let options = "--network one --network two -p 8080-8083:80-83";
+    let options = "--network one --network two -p 8080-8083:80-83 -p 6881:6881/udp";
     bed.service("web", options, &[], SERVER)?;
     bed.task(1, "web").map(drop)
 }
@@ -79,6 +86,67 @@ fn the_network_decides(bed: &Bed, network: &str) -> Result<()> {
     host.overlay("policy rm office client")?;
     host.overlay(&format!("policy default {network} allow"))?;
     ensure!(is_open(bed), "{network} is open again");
+    Ok(())
+}
+
+/// BitTorrent clients bind their published port on each of their addresses, and send first.
+fn only_replies_bypass_a_vpn(bed: &Bed) -> Result<()> {
+    let (task, name) = (bed.enter(1, "web")?, bed.task(1, "web")?);
+    let bind = |ns: &Ns, ip, port| ns.within(|| Ok(UdpSocket::bind(SocketAddr::new(ip, port))?));
+    let peer = bind(&bed.outside.ns, bed.outside.ip, 7000)?;
+    peer.set_read_timeout(Some(Duration::from_millis(500)))?;
+    let sockets = NETWORKS.map(|network| bind(&task, ip(bed.docker(1), &name, network)?, 6881));
+    let sockets = sockets.into_iter().collect::<Result<Vec<_>>>()?;
+    let leaks = || -> Result<bool> {
+        for socket in &sockets {
+            socket.send_to(b"announce", peer.local_addr()?)?;
+        }
+        Ok(std::iter::from_fn(|| peer.recv(&mut [0; 8]).ok()).count() > 0)
+    };
+    ensure!(leaks()?, "nothing leaves without a VPN");
+
+    // A TUN device without a reader stands for the tunnel, and counts what it drops.
+    task.run("ip tuntap add vpn mode tun")?;
+    task.run("ip link set vpn up")?;
+    let dropped = || {
+        let link: Value = serde_json::from_str(&task.run("ip -json -stats link show vpn")?)?;
+        link[0]["stats64"]["tx"]["dropped"]
+            .as_u64()
+            .context("no counter")
+    };
+    let openvpn = ["route {} 128.0.0.0/1 dev vpn"];
+    let wg_quick = [
+        "route {} default dev vpn table 51820",
+        "rule {} not fwmark 51820 table 51820",
+        "rule {} table main suppress_prefixlength 0",
+    ];
+    let default = ["route {} default dev vpn"];
+    for commands in [&openvpn[..], &wg_quick, &default] {
+        let run = |verb| {
+            let mut lines = commands
+                .iter()
+                .map(|line| format!("ip {}", line.replace("{}", verb)));
+            lines.try_for_each(|line| task.run(&line).map(drop))
+        };
+        run(if commands == default {
+            "prepend"
+        } else {
+            "add"
+        })?;
+        // A new default route takes the agent a moment.
+        if commands == default {
+            wait_slowly("the agent has seen the route", || Ok(!leaks()?))?;
+        }
+        wait_slowly("replies bypass the VPN", || Ok(is_open(bed)))?;
+        let before = dropped()?;
+        ensure!(!leaks()?, "a datagram has left outside of {commands:?}");
+        ensure!(
+            dropped()? >= before + 2,
+            "the datagrams are not in {commands:?}"
+        );
+        run("del")?;
+        wait_slowly("datagrams leave again", leaks)?;
+    }
     Ok(())
 }
 

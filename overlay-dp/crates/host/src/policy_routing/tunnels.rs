@@ -1,4 +1,4 @@
-//! Keeps the replies of published ports out of a VPN that runs in their container.
+//! Keeps the replies of published ports out of a VPN that runs in their container, and everything else in it.
 //!
 //! No fixed priority does that. The kernel puts a rule without a priority, such as those of wg-quick, before all others.
 //! With ours at 0, it would reverse the order of such rules instead. So ours follow theirs.
@@ -6,19 +6,23 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
 use rustix::io::Errno;
 use tokio::runtime::Handle;
 
-use super::{Published, SERVED, TABLES, from_published_ports};
+use super::{
+    OWN_FLOW, OWN_FLOW_MARK, Packets, Published, SERVED, TABLES, from_published_ports, with_mark,
+};
 use crate::routing_rules::priority_of;
 use crate::{Error, Netlink, Netns, Result, Routed};
 
 /// Addresses that stand for clients on the Internet (RFC 5737, RFC 3849). Nothing is sent to them.
 const CLIENT_V4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 const CLIENT_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1);
+/// The beginning of the names of the interfaces that Docker adds.
+const DOCKER_INTERFACES: &str = "eth";
 /// IPv6 routes are left out, because the kernel also reports one that we replace with itself.
 const GROUPS: [u32; 3] = [
     libc::RTNLGRP_IPV4_RULE,
@@ -69,13 +73,9 @@ impl Netlink {
         ip: IpAddr,
         published: &Published<'_>,
     ) -> Result<()> {
-        let client = match ip {
-            IpAddr::V4(_) => CLIENT_V4.into(),
-            IpAddr::V6(_) => CLIENT_V6.into(),
-        };
         // Without an input interface and ports, this is the route of the container's own packets.
         let is_diverted =
-            self.look_up_route(client, Some((ip, 0))).await? != Routed::Through(index);
+            self.look_up_route(client_like(ip), Some((ip, 0))).await? != Routed::Through(index);
         let (table, rules) = (TABLES + index, self.rules(ip.is_ipv6()).await?);
         // The rules of our other interfaces are for other sources.
         let applies = |rule: &&RuleMessage| source(rule).is_none_or(|source| source == ip);
@@ -89,19 +89,59 @@ impl Netlink {
             - 1;
         if is_diverted {
             for packets in from_published_ports(ip, published) {
-                self.rule(wanted, table, packets).await?;
+                let rule = self.handle.rule().add().table_id(table).priority(wanted);
+                let replies = with_mark(rule.action(RuleAction::ToTable), 0);
+                Self::add_rule_for(replies, packets).await?;
             }
         }
         // If these stayed, each start of a VPN would use up more of the priorities before them.
-        let is_obsolete = |priority| priority < SERVED && !(is_diverted && priority == wanted);
-        for earlier in ours
-            .into_iter()
-            .filter(|rule| is_obsolete(priority_of(rule)))
-        {
-            let deleted = self.handle.rule().del(earlier.clone()).execute().await;
-            deleted.map_err(|error| Error::netlink("delete a routing rule", error))?;
+        let is_current = |rule: &RuleMessage| {
+            let skips_own_flows = rule
+                .attributes
+                .contains(&RuleAttribute::FwMask(OWN_FLOW_MARK));
+            is_diverted && priority_of(rule) == wanted && skips_own_flows
+        };
+        let is_obsolete = |rule: &&RuleMessage| priority_of(rule) < SERVED && !is_current(rule);
+        for earlier in ours.into_iter().filter(is_obsolete) {
+            self.remove_rule(earlier.clone()).await?;
         }
         Ok(())
+    }
+
+    /// Leaves [marked](OWN_FLOW_MARK) packets from `ip` to the container's default route, while that is not Docker's.
+    /// Otherwise a UDP server's first packets leave from its published port, as its replies do.
+    pub(super) async fn route_own_flows(&self, index: u32, ip: IpAddr) -> Result<()> {
+        let has_own_default = match self.look_up_route(client_like(ip), None).await? {
+            Routed::Through(other) if other != index => {
+                let link = self.link_by_index(other).await?;
+                link.is_some_and(|link| !link.name.starts_with(DOCKER_INTERFACES))
+            }
+            // Docker gives a task no route for IPv6.
+            Routed::Nowhere => ip.is_ipv4(),
+            Routed::Through(_) | Routed::Local => false,
+        };
+        if has_own_default {
+            let rule = with_mark(self.skip_rule(OWN_FLOW), OWN_FLOW_MARK);
+            return Self::add_rule_for(rule, Packets::From(ip)).await;
+        }
+        let rules = self.rules(ip.is_ipv6()).await?.into_iter();
+        for rule in rules.filter(|rule| priority_of(rule) == OWN_FLOW && source(rule) == Some(ip)) {
+            self.remove_rule(rule).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_rule(&self, rule: RuleMessage) -> Result<()> {
+        let deleted = self.handle.rule().del(rule).execute().await;
+        deleted.map_err(|error| Error::netlink("delete a routing rule", error))
+    }
+}
+
+/// A client on the Internet, with the IP version of `ip`.
+fn client_like(ip: IpAddr) -> IpAddr {
+    match ip {
+        IpAddr::V4(_) => CLIENT_V4.into(),
+        IpAddr::V6(_) => CLIENT_V6.into(),
     }
 }
 

@@ -248,6 +248,10 @@ fn only_published_ports_bypass_a_tunnel() {
                 ("udp sport 53", "eth0"),
                 ("tcp sport 40000", "vpn"),
                 ("udp sport 40000", "vpn"),
+                (
+                    &format!("udp sport 53 mark {}", overlay_host::OWN_FLOW_MARK),
+                    "vpn",
+                ),
             ] {
                 let route = c.json(&format!("route get {ends} ipproto {source}"));
                 assert_eq!(route[0]["dev"], expected, "{commands:?}, {source}: {route}");

@@ -17,6 +17,7 @@ use netlink_packet_netfilter::{
 
 use super::rule::NF_ACCEPT;
 use super::set::{Element, elements_in, elements_of};
+use super::table::ChainKind;
 use super::table::{Command, rules_of};
 use super::{BaseChain, Chain, Rule, Set, Table, Value};
 use crate::socket::{Message, Socket, attribute, if_found, invalid, message, parse};
@@ -286,7 +287,7 @@ fn contents(reply: &Message<'_>) -> io::Result<Option<NfTablesMessage>> {
 fn listed_chain(message: ChainMessage) -> ListedChain {
     let (mut name, mut is_base) = (String::new(), false);
     let mut base = BaseChain {
-        nat: false,
+        kind: ChainKind::Filter,
         hook: 0,
         priority: 0,
         policy: NF_ACCEPT,
@@ -294,7 +295,7 @@ fn listed_chain(message: ChainMessage) -> ListedChain {
     for attribute in message.attributes {
         match attribute {
             ChainAttribute::Name(text) => name = text,
-            ChainAttribute::Type(kind) => base.nat = kind == "nat",
+            ChainAttribute::Type(kind) => base.kind = ChainKind::named(&kind),
             ChainAttribute::Policy(policy) => base.policy = policy,
             ChainAttribute::Hook(parts) => {
                 is_base = true;

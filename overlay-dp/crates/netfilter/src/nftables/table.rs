@@ -31,10 +31,36 @@ pub struct Chain {
     pub rules: Vec<Rule>,
 }
 
+/// The type of a base chain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ChainKind {
+    Filter,
+    Nat,
+    Route,
+}
+
+impl ChainKind {
+    /// Parses the kernel's name. An unknown type counts as a filter.
+    pub fn named(name: &str) -> ChainKind {
+        let mut others = [ChainKind::Nat, ChainKind::Route].into_iter();
+        others
+            .find(|kind| kind.name() == name)
+            .unwrap_or(ChainKind::Filter)
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            ChainKind::Filter => "filter",
+            ChainKind::Nat => "nat",
+            ChainKind::Route => "route",
+        }
+    }
+}
+
 /// How a chain is attached to a netfilter hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BaseChain {
-    pub(super) nat: bool,
+    pub(super) kind: ChainKind,
     pub(super) hook: u32,
     pub(super) priority: i32,
     pub(super) policy: u32,
@@ -59,7 +85,7 @@ impl BaseChain {
     /// A chain of type `filter` with the policy `accept`.
     pub fn filter(hook: Hook, priority: i32) -> BaseChain {
         BaseChain {
-            nat: false,
+            kind: ChainKind::Filter,
             hook: hook as u32,
             priority,
             policy: NF_ACCEPT,
@@ -69,8 +95,16 @@ impl BaseChain {
     /// A chain of type `nat`, which sees only the first packet of a connection.
     pub fn nat(hook: Hook, priority: i32) -> BaseChain {
         BaseChain {
-            nat: true,
+            kind: ChainKind::Nat,
             ..BaseChain::filter(hook, priority)
+        }
+    }
+
+    /// An output chain of type `route`. A packet whose mark it changes is routed again.
+    pub fn route(priority: i32) -> BaseChain {
+        BaseChain {
+            kind: ChainKind::Route,
+            ..BaseChain::filter(Hook::Output, priority)
         }
     }
 }
@@ -167,7 +201,7 @@ fn chain_message(table: &str, name: &str, base: Option<BaseChain>) -> ChainMessa
     ];
     if let Some(base) = base {
         attributes.extend([
-            ChainAttribute::Type(if base.nat { "nat" } else { "filter" }.to_owned()),
+            ChainAttribute::Type(base.kind.name().to_owned()),
             ChainAttribute::Hook(vec![
                 nft::Hook::Number(nft::HookNumber::Other(base.hook)),
                 nft::Hook::Priority(base.priority.cast_unsigned()),

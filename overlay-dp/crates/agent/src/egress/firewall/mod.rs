@@ -21,6 +21,7 @@ mod shadowed;
 mod sysctl;
 mod table;
 mod trace;
+mod tunnels;
 pub mod withdraw;
 
 use std::future::Future;

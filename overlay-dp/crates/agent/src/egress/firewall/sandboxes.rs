@@ -1,7 +1,7 @@
 //! Loads the nftables tables in the namespaces of Docker's containers, and reads them back.
 //!
-//! A container gets a table for each port that needs one, with a [`SandboxFilter`] and a task's
-//! [aliases for clients](super::aliases::add_for_task). Each table has a worker, because a change takes the
+//! A container gets a table for each port that needs one, with a [`SandboxFilter`], a task's
+//! [aliases for clients](super::aliases::add_for_task), and the [marks for its VPN](super::tunnels). Each table has a worker, because a change takes the
 //! kernel some milliseconds.
 
 mod damage;

@@ -19,9 +19,9 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::Wanted;
-use crate::egress::firewall::aliases;
 use crate::egress::firewall::conntrack::address_of;
 use crate::egress::firewall::reconcile::table_difference;
+use crate::egress::firewall::{aliases, tunnels};
 use crate::filters::audit::{self, BridgeFlows};
 use crate::filters::sandbox::Mesh;
 use crate::filters::verdicts;
@@ -202,6 +202,7 @@ fn add_for_running(table: &mut Table, wanted: &Wanted) -> Result<()> {
         let others = addresses.iter().map(|(_, address)| *address);
         let others: Vec<_> = others.filter(|other| !overlap(*other, *own)).collect();
         aliases::add_for_task(table, ifname, *own, &others);
+        tunnels::add_for_task(table, ifname, *own);
     }
     Ok(())
 }
