@@ -83,9 +83,14 @@ fn packet() -> impl Strategy<Value = (IpAddr, Query)> {
 proptest! {
     #[test]
     fn an_outside_peer_passes_the_combined_rules_if_it_passes_each_networks(
-        networks in prop::collection::vec(prop::collection::vec(rule(), 0..4), 0..4),
+        mut networks in prop::collection::vec(prop::collection::vec(rule(), 0..4), 0..4),
         packets in prop::collection::vec(packet(), 8),
     ) {
+        // A policy with an empty range of ports is refused.
+        let rules = networks.iter_mut().flatten();
+        for Ports { range, .. } in rules.flat_map(|rule| rule.ports.iter_mut().flatten()) {
+            range.last = range.last.max(range.first);
+        }
         let compile = |rules| RuleSet::compile(1, rules, Vec::new());
         let combined = compile(admitted_by_all(&networks));
         for (ip, Query { port, protocol, .. }) in packets {

@@ -113,10 +113,12 @@ async fn a_backup_becomes_a_cluster_of_another_epoch() {
         state.managers().map(|h| h.id).collect::<Vec<_>>(),
         [HostId(5)]
     );
-    assert_eq!(
-        raft.read(|m| m.secrets().clone()),
-        cluster.get(1).read(|m| m.secrets().clone())
-    );
+    let new = raft.read(|m| m.secrets().clone()).unwrap();
+    let mut old = cluster.get(1).read(|m| m.secrets().clone()).unwrap();
+    assert!(new.worker_token != old.worker_token && new.manager_token != old.manager_token);
+    old.worker_token.clone_from(&new.worker_token);
+    old.manager_token.clone_from(&new.manager_token);
+    assert_eq!(new, old);
     let again = Raft::bootstrap(&dir, HostId(5), restore(&backup, 5), wire, SHORT).await;
     assert!(matches!(again, Err(OpenError::Exists(_))));
 
