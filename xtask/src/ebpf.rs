@@ -19,7 +19,7 @@ mod toolchain;
 const TARGET: &str = "bpfel-unknown-none";
 const DIR: &str = "overlay-ebpf";
 /// The names of the binaries. The object files' names end with `.o`.
-const OBJECTS: [&str; 2] = ["overlay-ebpf", "overlay-resolver"];
+const OBJECTS: [&str; 3] = ["overlay-ebpf", "overlay-resolver", "overlay-ip-only"];
 /// The ELF section with the hash.
 const SOURCES: &str = ".sources";
 /// The ELF section with the versions of the compiler and the linker, as text.

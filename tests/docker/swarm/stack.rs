@@ -1,6 +1,7 @@
 //! A stack goes from no policies, through audit mode and `policy suggest`, to enforced labels.
 
 mod closed;
+mod forgery;
 mod mesh;
 
 use anyhow::{Result, ensure};

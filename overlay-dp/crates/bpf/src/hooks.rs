@@ -299,28 +299,37 @@ impl Bpf {
     /// Attaches a clsact filter. It has no link, so it stays until it is removed by name.
     fn attach_filter(&mut self, name: &str, interface: &str, way: TcAttachType) -> Result<()> {
         let program = self.program::<SchedClassifier>(name)?;
-        // This fails if the qdisc already exists.
-        let _ = tc::qdisc_add_clsact(interface);
         let options = NlOptions {
             priority: TC_PRIORITY,
             handle: TC_HANDLE,
             ..NlOptions::default()
         };
-        let new = TcAttachOptions::Netlink(options);
-        let id = match program.attach_with_options(interface, way, new) {
-            Ok(id) => id,
-            Err(_) => {
-                let old =
-                    SchedClassifierLink::attached(interface, way, TC_PRIORITY, TC_HANDLE, None)?;
-                program
-                    .attach_to_link(old)
-                    .with_context(|| format!("can't attach a tc filter to {interface}"))?
-            }
-        };
-        // Dropping the link would detach the filter, which must outlive the agent.
-        std::mem::forget(program.take_link(id)?);
-        Ok(())
+        attach_clsact(program, interface, way, options)
     }
+}
+
+/// Attaches a clsact filter, or replaces the one with the same priority and handle.
+pub(super) fn attach_clsact(
+    program: &mut SchedClassifier,
+    interface: &str,
+    way: TcAttachType,
+    options: NlOptions,
+) -> Result<()> {
+    // This fails if the qdisc already exists.
+    let _ = tc::qdisc_add_clsact(interface);
+    let (priority, handle) = (options.priority, options.handle);
+    let id = match program.attach_with_options(interface, way, TcAttachOptions::Netlink(options)) {
+        Ok(id) => id,
+        Err(_) => {
+            let old = SchedClassifierLink::attached(interface, way, priority, handle, None)?;
+            program
+                .attach_to_link(old)
+                .with_context(|| format!("can't attach a tc filter to {interface}"))?
+        }
+    };
+    // Dropping the link would detach the filter, which must outlive the agent.
+    std::mem::forget(program.take_link(id)?);
+    Ok(())
 }
 
 /// Repeats `attach` while the hook is occupied, for [`RELEASE_TIMEOUT`] at most. The kernel detaches

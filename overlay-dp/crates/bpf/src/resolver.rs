@@ -26,8 +26,8 @@ const LINK: &str = "link";
 /// Built by `cargo xtask build-ebpf`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../overlay-ebpf/overlay-resolver.o");
 
-/// Each new loader parses all of the kernel's BTF, which is slow, and which this program doesn't need.
-static LOADER: LazyLock<Mutex<EbpfLoader<'static>>> = LazyLock::new(|| {
+/// Each new loader parses all of the kernel's BTF, which is slow, and which the programs for containers don't need.
+pub(super) static LOADER: LazyLock<Mutex<EbpfLoader<'static>>> = LazyLock::new(|| {
     let mut loader = EbpfLoader::new();
     loader.btf(None);
     overlay_host::memory::give_back();

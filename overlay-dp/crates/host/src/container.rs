@@ -10,7 +10,7 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage};
 
 use crate::host::drive;
 use crate::routes::{destination, ip};
-use crate::{Error, Netlink, Netns, Result};
+use crate::{Error, LinkInfo, Netlink, Netns, Result};
 
 /// The state of an interface in a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,6 +44,56 @@ impl Netlink {
             })
         })
         .await
+    }
+
+    /// Finds the outer end of a container's veth pair, in the namespace `outside` or else in this one.
+    ///
+    /// # Errors
+    /// Returns an error if a namespace is gone. A missing interface is `None`.
+    pub async fn outer_end(
+        &self,
+        netns: &Netns,
+        ifname: &str,
+        outside: Option<&Netns>,
+    ) -> Result<Option<LinkInfo>> {
+        let Some(inner) = self.container_link(netns, ifname).await? else {
+            return Ok(None);
+        };
+        let Some(outside) = outside else {
+            return self.peer_of(&inner).await;
+        };
+        let (outside, connection) = Netlink::inside(outside)?;
+        drive(connection, outside.peer_of(&inner)).await
+    }
+
+    /// Finds the port through which a container is attached to a bridge in this namespace.
+    ///
+    /// # Errors
+    /// Returns an error if the container is gone. A missing bridge or port is `None`.
+    pub async fn port_on_bridge(&self, netns: &Netns, bridge: &str) -> Result<Option<LinkInfo>> {
+        let Some(bridge) = self.link(bridge).await? else {
+            return Ok(None);
+        };
+        let (inside, connection) = Netlink::inside(netns)?;
+        for inner in drive(connection, inside.links()).await? {
+            let outer = self.peer_of(&inner).await?;
+            if outer
+                .as_ref()
+                .is_some_and(|outer| outer.master == Some(bridge.index))
+            {
+                return Ok(outer);
+            }
+        }
+        Ok(None)
+    }
+
+    /// The peer of a veth from another namespace, if that peer is in this one.
+    async fn peer_of(&self, inner: &LinkInfo) -> Result<Option<LinkInfo>> {
+        let Some(index) = inner.link_netnsid.and(inner.peer_index) else {
+            return Ok(None);
+        };
+        let is_peer = |link: &LinkInfo| link.kind == "veth" && link.peer_index == Some(inner.index);
+        Ok(self.link_by_index(index).await?.filter(is_peer))
     }
 
     /// The destinations in a container's main routing table, over any interface.

@@ -46,6 +46,8 @@ pub struct LinkInfo {
     pub peer_index: Option<u32>,
     /// ID of the peer's namespace, if that is another one.
     pub link_netnsid: Option<i32>,
+    /// The index of the bridge or bond that it is a port of.
+    pub master: Option<u32>,
     /// The attached XDP program, if any.
     pub xdp: Option<XdpAttachment>,
 }
@@ -118,6 +120,7 @@ impl LinkInfo {
             group: 0,
             peer_index: None,
             link_netnsid: None,
+            master: None,
             xdp: None,
         };
         let ethernet = link.framing == Framing::Ethernet;
@@ -130,6 +133,7 @@ impl LinkInfo {
                 LinkAttribute::Address(bytes) if ethernet => link.mac = mac(bytes),
                 LinkAttribute::Link(index) => link.peer_index = Some(*index),
                 LinkAttribute::LinkNetNsId(id) => link.link_netnsid = Some(*id),
+                LinkAttribute::Controller(index) => link.master = Some(*index),
                 LinkAttribute::Xdp(xdp) => link.xdp = xdp_attachment(xdp),
                 LinkAttribute::LinkInfo(infos) => {
                     link.kind = infos.iter().find_map(kind).unwrap_or_default();

@@ -3,22 +3,48 @@
 //! Postrouting sees both what is forwarded to a published port and what the host itself sends, with
 //! the client's address. Prerouting sees what a container sends. Each filtered address is an element
 //! of a map. A container has a rule set for each of its networks, and all of them must let a packet
-//! pass.
+//! pass. The firewall's `bridge_ports` keeps containers from forging their addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use overlay_api::NetnsSpec;
 use overlay_common::policy::Direction;
 use overlay_core::rules::digest;
 use overlay_netfilter::nftables::Field::{self, Destination, InputName, OutputName, Source};
 use overlay_netfilter::nftables::{BaseChain, Family, Hook, Rule, Set, Status, Table, Value};
 
-use super::{Filter, Renderer};
+use super::{Filter, Renderer, if_invalid, not_replies};
 use crate::local::{Bridge, BridgeIps, ContainerPort};
 use crate::nft::{add, label, of};
 
-/// The containers' interfaces and their filters, by the ifindex of each port with policies.
-pub type BridgeFilters = BTreeMap<u32, (Bridge, Filter)>;
+/// The filters, by the ifindex of each port with policies.
+pub type BridgeFilters = BTreeMap<u32, BridgeFilter>;
+
+/// A port's policies, for its container's interface on the bridge.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BridgeFilter {
+    /// The interface.
+    pub bridge: Bridge,
+    /// The policies.
+    pub filter: Filter,
+    /// The container's namespace, which may not exist yet.
+    pub netns: Option<NetnsSpec>,
+}
+
+impl BridgeFilter {
+    /// Whether it drops any packet in a direction.
+    pub fn enforces(&self, direction: Direction) -> bool {
+        self.filter.enforces(direction)
+    }
+
+    /// Whether it drops any packet.
+    pub fn is_enforced(&self) -> bool {
+        Direction::ALL
+            .into_iter()
+            .any(|direction| self.enforces(direction))
+    }
+}
 
 /// Adds the filters.
 pub fn add_to(table: &mut Table, filters: &BridgeFilters) {
@@ -84,7 +110,8 @@ fn add_direction(table: &mut Table, filters: &BridgeFilters, direction: Directio
     // The bridges with joining containers, each with the addresses that none of these can have.
     let mut exempted: BTreeMap<&str, BTreeSet<IpAddr>> = BTreeMap::new();
     let mut joining = BTreeSet::new();
-    for (Bridge { ifname, ips }, Filter { sets, subnets }) in filters.values() {
+    for BridgeFilter { bridge, filter, .. } in filters.values() {
+        let (Bridge { ifname, ips }, Filter { sets, subnets }) = (bridge, filter);
         let Some(set) = sets.get(direction) else {
             continue;
         };
@@ -134,7 +161,9 @@ fn add_direction(table: &mut Table, filters: &BridgeFilters, direction: Directio
     // Docker may start a container before it says which address it has given to it.
     for (ifname, chain) in joining {
         let on_bridge = Rule::new().is(interface, Value::name(ifname));
-        rules.push(on_bridge.conntrack(Status::New).jump(&chain));
+        let invalid = if_invalid(direction, &on_bridge);
+        let opening = invalid.chain([on_bridge.conntrack(Status::New)]);
+        rules.extend(opening.map(|rule| rule.jump(&chain)));
     }
     add(table, name, BaseChain::filter(hook, priority), rules);
 }
@@ -154,10 +183,8 @@ fn lookup_rules(direction: Direction) -> Vec<Rule> {
     let rules = Family::ALL.map(|family| {
         let (fields, [map, set]) = lookup_sets(direction, family);
         let any = of(family, Rule::new());
-        [
-            any.clone().is_from_client().dispatch(&fields, &map),
-            any.in_set(&fields, &set).accept(),
-        ]
+        let filtered = not_replies(direction, &any).map(|rule| rule.dispatch(&fields, &map));
+        Vec::from_iter(filtered.chain([any.clone().in_set(&fields, &set).accept()]))
     });
     rules.concat()
 }

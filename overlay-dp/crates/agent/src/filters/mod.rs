@@ -6,6 +6,7 @@
 
 pub mod audit;
 pub mod bridge;
+mod queries;
 pub mod sandbox;
 #[cfg(test)]
 mod tests;
@@ -20,7 +21,7 @@ use overlay_common::wire::{PROTO_ICMP, PROTO_ICMPV6};
 use overlay_core::policy::PortRange;
 use overlay_core::rules::{Ports, RuleSet, RuleSets};
 use overlay_netfilter::nftables::Field::{Destination, DestinationPort, Protocol, Source};
-use overlay_netfilter::nftables::{Family, Rule, Set, Table, Value};
+use overlay_netfilter::nftables::{Family, Rule, Set, Status, Table, Value};
 
 use crate::nft::{add, label, of};
 use verdicts::{AUDITED, DENIED};
@@ -32,6 +33,15 @@ pub struct Filter {
     pub sets: RuleSets,
     /// See [`Renderer::subnets`].
     pub subnets: Vec<IpNetwork>,
+}
+
+impl Filter {
+    /// Whether it drops any packet in a direction.
+    pub fn enforces(&self, direction: Direction) -> bool {
+        self.sets
+            .get(direction)
+            .is_some_and(|set| set.is_enforced())
+    }
 }
 
 /// Describes the place where a rule set applies.
@@ -123,6 +133,21 @@ impl Renderer<'_> {
         }
         add(table, chain, None, rules);
     }
+}
+
+/// Limits a rule to the packets that policies apply to.
+fn not_replies(direction: Direction, rule: &Rule) -> impl Iterator<Item = Rule> + use<> {
+    [rule.clone().is_from_client()]
+        .into_iter()
+        .chain(if_invalid(direction, rule))
+}
+
+/// Limits a rule to the packets that belong to no connection, if a container sends them. A raw socket can, and the host
+/// forwards them. Such packets from elsewhere reach no container, because NAT ignores them.
+fn if_invalid(direction: Direction, rule: &Rule) -> impl Iterator<Item = Rule> + use<> {
+    (direction == Direction::Egress)
+        .then(|| rule.clone().conntrack(Status::Invalid))
+        .into_iter()
 }
 
 /// The rules, still without verdicts, that together match these ports.

@@ -5,14 +5,12 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use overlay_common::policy::Direction;
-use overlay_common::resolver::{AGENT, DOCKER};
-use overlay_core::policy::PolicyDirection;
 use overlay_core::policy::labels::DockerNetwork;
-use overlay_dns::AGENT_MARK;
+use overlay_core::policy::{DomainPattern, PolicyDirection};
 use overlay_netfilter::nftables::Field::{self, Destination, InputName, OutputName, Source};
 use overlay_netfilter::nftables::{BaseChain, Family, Hook, Rule, Set, Status, Table, Value};
 
-use super::{Filter, Renderer, verdicts};
+use super::{Filter, Renderer, not_replies, queries, verdicts};
 use crate::nft::{add, label, of};
 
 /// What must be filtered inside a container.
@@ -22,6 +20,8 @@ pub struct SandboxFilter {
     pub filter: Filter,
     /// The container's address in Docker's ingress network, whose traffic passes no hook of the host.
     pub mesh_ip: Option<IpAddr>,
+    /// Whether clients in that network are filtered. They aren't if Docker serves the published ports.
+    pub filters_mesh_clients: bool,
     /// The addresses that the host takes for other containers' while this one joins the gateway bridge.
     /// Docker may free one of them meanwhile, and give it to this container.
     pub exempted: Vec<IpAddr>,
@@ -31,9 +31,8 @@ pub struct SandboxFilter {
     pub enforced: BTreeSet<PolicyDirection>,
     /// The directions in which that traffic is recorded.
     pub audited: Vec<PolicyDirection>,
-    /// Whether to keep the container from asking Docker's resolver from the agent's address, whose queries
-    /// aren't intercepted.
-    pub guards_resolver: bool,
+    /// The only outside names that the container may look up, unless it may look up any.
+    pub allowed_names: Option<BTreeSet<DomainPattern>>,
 }
 
 /// Identifies a task's interface in Docker's ingress network.
@@ -55,6 +54,9 @@ impl SandboxFilter {
         addresses: &[(String, IpNetwork)],
     ) {
         verdicts::add_to(table, false);
+        if let Some(allowed) = &self.allowed_names {
+            queries::add_to(table, allowed);
+        }
         for direction in Direction::ALL {
             let Some(set) = self.filter.sets.get(direction) else {
                 continue;
@@ -68,18 +70,7 @@ impl SandboxFilter {
                 subnets: &self.filter.subnets,
                 ..Renderer::default()
             };
-            let mut rules = Vec::new();
-            if self.guards_resolver && direction == Direction::Egress {
-                let query = of(Family::Ipv4, Rule::new())
-                    .is(Source(Family::Ipv4), IpAddr::from(AGENT))
-                    .is(Destination(Family::Ipv4), IpAddr::from(DOCKER))
-                    .conntrack(Status::New);
-                rules.extend([
-                    query.clone().has_mark(AGENT_MARK).accept(),
-                    query.goto(verdicts::DENIED),
-                ]);
-            }
-            rules.push(Rule::new().is(interface, Value::name("lo")).accept());
+            let mut rules = vec![Rule::new().is(interface, Value::name("lo")).accept()];
             let never_drops = !self.enforced.contains(&direction.into());
             if !self.foreign.is_empty()
                 && (!never_drops || self.audited.contains(&direction.into()))
@@ -106,11 +97,10 @@ impl SandboxFilter {
                 let by_name =
                     named.map(|(ifname, _)| Rule::new().is(interface, Value::name(ifname)));
                 let by_address = self.foreign_subnets().map(|subnet| within(own, subnet));
-                rules.extend(
-                    by_name
-                        .chain(by_address)
-                        .map(|rule| rule.is_from_client().goto(&foreign)),
-                );
+                let filtered = by_name
+                    .chain(by_address)
+                    .flat_map(|rule| not_replies(direction, &rule));
+                rules.extend(filtered.map(|rule| rule.goto(&foreign)));
             }
             for family in Family::ALL
                 .into_iter()
@@ -125,6 +115,7 @@ impl SandboxFilter {
                 let ips = ips.copied().map(Value::from);
                 table.sets.insert(exempted, Set::new(&key, ips));
             }
+            let mesh = mesh.filter(|_| direction == Direction::Egress || self.filters_mesh_clients);
             if let Some(on_mesh) = mesh.map(|mesh| mesh.condition(interface)) {
                 let chain = format!("{name}-mesh");
                 renderer.hides_peers = direction == Direction::Ingress;
@@ -132,10 +123,15 @@ impl SandboxFilter {
                 // Connections to a published port outlive the switch from Docker's ingress.
                 let is_older = on_mesh.clone().conntrack(Status::Established);
                 rules.push(is_older.conntrack(Status::Dnat).accept());
-                rules.push(on_mesh.is_from_client().jump(&chain));
+                rules.extend(not_replies(direction, &on_mesh).map(|rule| rule.jump(&chain)));
             }
             add(table, name, BaseChain::filter(hook, 0), rules);
         }
+    }
+
+    /// Whether the table restricts what the container sends on other drivers' networks.
+    pub fn restricts_foreign(&self) -> bool {
+        !self.foreign.is_empty() && self.enforced.contains(&PolicyDirection::Egress)
     }
 
     /// The rules that lead to `chain` unless the peer is a container on one of the foreign networks.

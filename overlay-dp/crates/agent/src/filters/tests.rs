@@ -174,8 +174,28 @@ proptest! {
             });
             let expected = [!passes, passes && would_drop(actions), passes && needs_allow_rule(actions)];
             prop_assert_eq!(reached, expected, "{:?}", connection);
+            prop_assert!(passes || set.is_enforced());
         }
     }
+}
+
+#[test]
+fn rules_in_audit_mode_are_not_enforced() {
+    let is_enforced = |effects: &[Effect]| {
+        let rule = |(action, service): (&Effect, u32)| rules::Rule {
+            action: *action,
+            ..rules::Rule::allow(vec![Peer::Service(service)])
+        };
+        let others = rules::Rule::allow(vec![Peer::Any]);
+        let all = effects.iter().zip(1..).map(rule).chain([others]);
+        RuleSet::compile(1, all.collect(), Vec::new()).is_enforced()
+    };
+    assert!(!is_enforced(&[
+        Effect::AuditAllow,
+        Effect::AuditDeny,
+        Effect::AuditIsolate
+    ]));
+    assert!(is_enforced(&[Effect::AuditAllow, Effect::Deny]));
 }
 
 #[test]
@@ -188,7 +208,12 @@ fn a_joining_container_is_filtered_whichever_address_it_gets() {
     };
     let (mut host, mut inside) = (Table::default(), Table::default());
     verdicts::add_to(&mut host, false);
-    bridge::add_to(&mut host, &[(1, (interface, filter.clone()))].into());
+    let bridged = bridge::BridgeFilter {
+        bridge: interface,
+        filter: filter.clone(),
+        netns: None,
+    };
+    bridge::add_to(&mut host, &[(1, bridged)].into());
     SandboxFilter {
         filter,
         mesh_ip: None,
@@ -229,6 +254,7 @@ fn dockers_mesh_admits_nobody_by_an_address() {
             SandboxFilter {
                 filter,
                 mesh_ip: Some(own.ip()),
+                filters_mesh_clients: true,
                 exempted: Vec::new(),
                 ..SandboxFilter::default()
             }

@@ -22,7 +22,7 @@ pub use journal::fuzzing;
 pub use labels::{Labels, ScopedLabel};
 pub use port::{
     Bridge, BridgeIps, ContainerPort, Sandbox, check_may_publish, gateways_for, open_netns,
-    why_no_router, with_prefixes,
+    unless_gone, why_no_router, with_prefixes,
 };
 use sequence::Sequence;
 pub use store::{Saved, Store};

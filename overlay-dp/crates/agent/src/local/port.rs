@@ -10,6 +10,7 @@ use overlay_api::{LocalContainer, NetnsSpec, Publish};
 use overlay_core::model::{Endpoint, Network, SubnetAlias};
 use overlay_core::policy::Selector;
 use overlay_core::tables::PortOptions;
+use overlay_host::Error::{NamespaceGone, NoNamespacePath, NoProcess, NotANamespace};
 use overlay_host::{Netlink, Netns, NetnsRef};
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
@@ -49,6 +50,9 @@ pub struct ContainerPort {
     /// Its address in Docker's ingress network, if it is a task of Swarm that publishes ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh_ip: Option<IpAddr>,
+    /// Where this process finds the file that Docker keeps for the container's namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sandbox: Option<PathBuf>,
     /// Docker's name for the container, if the endpoint can't have it because it is taken or invalid.
     /// Policies about that name apply all the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -301,6 +305,14 @@ pub fn open_netns(netns: &NetnsSpec) -> overlay_host::Result<Netns> {
         NetnsSpec::Pid(pid) => NetnsRef::Pid(*pid),
         NetnsSpec::Path(path) => NetnsRef::Path(path.clone()),
     })
+}
+
+/// Turns the errors that mean that a namespace doesn't exist into `None`.
+pub fn unless_gone<T>(result: overlay_host::Result<T>) -> overlay_host::Result<Option<T>> {
+    match result {
+        Err(NoProcess(_) | NamespaceGone(_) | NoNamespacePath(_) | NotANamespace(_)) => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// An endpoint's addresses in its network, with their prefix lengths.

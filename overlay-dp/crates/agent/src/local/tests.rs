@@ -47,6 +47,7 @@ pub fn port(number: u8, ifindex: u32) -> ContainerPort {
         is_unidentified: false,
         bridge: None,
         mesh_ip: None,
+        sandbox: None,
         container_name: None,
         bridge_udp_ports: Vec::new(),
         subnet_aliases: Vec::new(),

@@ -4,12 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_api::NetnsSpec;
+use overlay_common::policy::Direction;
 use overlay_core::model::Network;
 
 use crate::datapath::Datapath;
 use crate::desired::{Delta, Desired, Port};
 use crate::egress::Egress;
 use crate::filters::Filter;
+use crate::filters::bridge::BridgeFilter;
 use crate::filters::sandbox::SandboxFilter;
 use crate::local::{Bridge, BridgeIps};
 
@@ -25,8 +28,7 @@ pub struct DockerInterfaces {
 struct Bridged {
     /// Identifies the container. It is the port's first namespace, because records change one by one.
     sandbox: String,
-    bridge: Bridge,
-    filter: Filter,
+    filter: BridgeFilter,
 }
 
 impl DockerInterfaces {
@@ -59,18 +61,26 @@ impl DockerInterfaces {
             if let Some(bridge) = port.bridge.clone() {
                 let before = self.bridged.remove(&ifindex);
                 let sandbox = before.map_or(port.local.netns.clone(), |before| before.sandbox);
-                let bridged = Bridged {
-                    sandbox,
+                let netns = match port.netns {
+                    NetnsSpec::Pid(pid) => Some(NetnsSpec::Pid(pid)),
+                    _ => port.sandbox.clone().map(NetnsSpec::Path),
+                };
+                let filter = BridgeFilter {
                     bridge,
                     filter: filter.clone(),
+                    netns,
                 };
+                let bridged = Bridged { sandbox, filter };
                 if let BridgeIps::NoneOf(others) = self.interface_of(&bridged).ips {
                     exempted = others;
                 }
                 self.bridged.insert(ifindex, bridged);
                 has_bridge_changed = true;
             }
-            let mesh_ip = wanted.filtered_mesh_ip;
+            let filters_mesh_clients = wanted.filtered_mesh_ip.is_some();
+            let mesh_ip = port
+                .mesh_ip
+                .filter(|_| filters_mesh_clients || filter.enforces(Direction::Egress));
             let has_directions =
                 !policies.container_wide.is_empty() || !policies.audited.is_empty();
             let foreign = Vec::from_iter(
@@ -79,19 +89,27 @@ impl DockerInterfaces {
                     .filter(|_| has_directions)
                     .cloned(),
             );
-            let guards_resolver =
-                port.docker.is_some() && policies.dns.iter().any(|rules| rules.refuses_others);
+            // Otherwise the container may look up names for the sake of another network.
+            let decides_names = port.docker.is_some()
+                && (wanted.governs_outside()
+                    || !wanted.is_internal && port.labels.foreign_networks().next().is_none());
+            let refusing = policies
+                .dns
+                .as_ref()
+                .filter(|rules| decides_names && rules.refuses_others);
+            let allowed_names = refusing.map(|rules| rules.allowed.clone());
             let is_needed = !filter.sets.is_empty()
                 && (mesh_ip.is_some()
                     || !exempted.is_empty()
                     || !foreign.is_empty()
-                    || guards_resolver);
+                    || allowed_names.is_some());
             let inside = SandboxFilter {
                 filter,
                 mesh_ip,
+                filters_mesh_clients,
                 exempted,
                 foreign,
-                guards_resolver,
+                allowed_names,
                 enforced: policies.container_wide.clone(),
                 audited: policies.audited.clone(),
             };
@@ -101,9 +119,17 @@ impl DockerInterfaces {
             let filtered = self
                 .bridged
                 .iter()
-                .filter(|(_, port)| !port.filter.sets.is_empty());
-            let filters = filtered
-                .map(|(ifindex, port)| (*ifindex, (self.interface_of(port), port.filter.clone())));
+                .filter(|(_, port)| !port.filter.filter.sets.is_empty());
+            let filters = filtered.map(|(ifindex, port)| {
+                let bridge = self.interface_of(port);
+                (
+                    *ifindex,
+                    BridgeFilter {
+                        bridge,
+                        ..port.filter.clone()
+                    },
+                )
+            });
             egress.set_bridge_filters(filters.collect());
         }
     }
@@ -111,10 +137,10 @@ impl DockerInterfaces {
     /// A port's interface on the bridge. A joining container can't have the address of another one here,
     /// which may have got it after Docker's listing.
     fn interface_of(&self, port: &Bridged) -> Bridge {
-        let mut bridge = port.bridge.clone();
+        let mut bridge = port.filter.bridge.clone();
         if let BridgeIps::NoneOf(exempted) = &mut bridge.ips {
             for other in self.bridged.values() {
-                if let BridgeIps::Known(ips) = &other.bridge.ips
+                if let BridgeIps::Known(ips) = &other.filter.bridge.ips
                     && other.sandbox != port.sandbox
                 {
                     exempted.extend(ips);

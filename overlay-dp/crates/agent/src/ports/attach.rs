@@ -310,6 +310,7 @@ impl Attacher {
             resolv_conf,
             bridge: spec.bridge.clone(),
             mesh_ip: spec.mesh.map(|mesh| mesh.ip()),
+            sandbox: sandbox.as_ref().map(|sandbox| sandbox.path.clone()),
             container_name: spec.container_name.clone(),
             bridge_udp_ports: Vec::new(),
             subnet_aliases: Vec::new(),

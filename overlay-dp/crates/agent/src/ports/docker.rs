@@ -1,6 +1,7 @@
 //! Completes the ports of Docker's containers. When Docker asks for a port, the container doesn't run yet.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use overlay_api::{NetnsSpec, Publish};
@@ -29,6 +30,8 @@ pub struct DockerName {
     pub bridge: Option<Bridge>,
     /// See [`ContainerPort::mesh_ip`].
     pub mesh_ip: Option<IpAddr>,
+    /// See [`ContainerPort::sandbox`].
+    pub sandbox: Option<PathBuf>,
     /// See [`ContainerPort::bridge_udp_ports`].
     pub bridge_udp_ports: Vec<Publish>,
     /// The container's labels. Those of its service are added here.
@@ -112,6 +115,7 @@ impl Ports {
         port.is_starting &= named.pid.is_none();
         port.bridge = named.bridge.or(port.bridge);
         port.mesh_ip = named.mesh_ip;
+        port.sandbox = named.sandbox.or(port.sandbox);
         port.bridge_udp_ports = named.bridge_udp_ports;
         // An identified task has followed its service's labels, which may be gone by now.
         let of_service = if before.is_unidentified {

@@ -6,14 +6,13 @@ use std::os::unix::net::UnixDatagram;
 use anyhow::{Context as _, Result};
 use overlay_api::{Instance, NetnsSpec};
 use overlay_bpf::ResolverHook;
-use overlay_host::Error::{NamespaceGone, NoNamespacePath, NoProcess, NotANamespace};
 use overlay_host::inherited::netns_cookie;
 use overlay_host::{Netlink, Netns};
 use tokio::runtime::Handle;
 
 use crate::egress::withdraw::remove_sandbox_table;
 use crate::ifnames::is_gone;
-use crate::local::{ContainerPort, LocalState, open_netns};
+use crate::local::{ContainerPort, LocalState, open_netns, unless_gone};
 
 /// The ports in the journal.
 #[derive(Default)]
@@ -127,11 +126,4 @@ fn open_container(port: &ContainerPort) -> Result<Option<Netns>> {
     }
     let host = Netns::current()?;
     Ok(unless_gone(open_netns(&port.netns))?.filter(|netns| !netns.is_same(&host)))
-}
-
-fn unless_gone<T>(result: overlay_host::Result<T>) -> overlay_host::Result<Option<T>> {
-    match result {
-        Err(NoProcess(_) | NamespaceGone(_) | NoNamespacePath(_) | NotANamespace(_)) => Ok(None),
-        result => result.map(Some),
-    }
 }

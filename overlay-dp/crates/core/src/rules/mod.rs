@@ -268,6 +268,15 @@ impl RuleSet {
         actions.is_some_and(|actions| actions & audit::ISOLATE != 0)
     }
 
+    /// Whether it drops any packet. Rules in audit mode don't.
+    pub fn is_enforced(&self) -> bool {
+        let others = self.entries.get(&RuleKey::any(self.id));
+        let actions = others.and_then(|ports| self.entries.get(&RuleKey::any(*ports)));
+        let mut all = table(&self.entries, self.id).flat_map(|(_, id)| table(&self.entries, id));
+        actions.is_none_or(|actions| actions & ALLOW == 0)
+            || all.any(|(_, actions)| actions & DENY != 0)
+    }
+
     /// The address ranges that lie within none of `subnets`, longest first, each with the id of its port
     /// table. `None` stands for all other addresses.
     pub fn ranges_outside(

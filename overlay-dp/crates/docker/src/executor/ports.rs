@@ -193,6 +193,7 @@ impl Executor {
             );
         }
         let has_bridge_ports = record.bridged && service.is_some();
+        let daemon = self.client.daemon().await.ok();
         let named = DockerName {
             id: id.to_owned(),
             name: name.unwrap_or_else(|| short(id).to_owned()),
@@ -202,6 +203,9 @@ impl Executor {
             pid,
             bridge,
             mesh_ip: container.mesh.map(|mesh| mesh.ip()),
+            sandbox: daemon
+                .zip(record.sandbox)
+                .map(|(daemon, path)| daemon.path(&path)),
             bridge_udp_ports: if has_bridge_ports {
                 running.udp_ports
             } else {

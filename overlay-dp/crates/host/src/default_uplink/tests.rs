@@ -22,6 +22,7 @@ pub(crate) fn links(text: &str) -> Vec<LinkInfo> {
             group: 0,
             peer_index: None,
             link_netnsid: None,
+            master: None,
             xdp: None,
         }
     };

@@ -25,7 +25,7 @@ use crate::socket::{Message, Socket, attribute, if_found, invalid, message, pars
 const NFTA_CHAIN_TABLE: u16 = 1;
 
 /// A connection to nftables. Tables are of the `inet` family unless one is given.
-pub struct Nftables(pub(crate) Socket);
+pub struct Nftables(pub(crate) Socket, Family);
 
 /// A chain as the kernel lists it.
 struct ListedChain {
@@ -39,7 +39,15 @@ impl Nftables {
     /// # Errors
     /// Fails if the kernel has no netfilter.
     pub fn open() -> io::Result<Nftables> {
-        Socket::open().map(Nftables)
+        Ok(Nftables(Socket::open()?, Family::Inet))
+    }
+
+    /// Calls `work` with this connection, for tables of the `bridge` family.
+    pub fn for_bridges<T>(&mut self, work: impl FnOnce(&mut Nftables) -> T) -> T {
+        let family = std::mem::replace(&mut self.1, Family::Bridge);
+        let result = work(self);
+        self.1 = family;
+        result
     }
 
     /// The sender that notifications name for this connection's changes.
@@ -72,7 +80,12 @@ impl Nftables {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn remove(&mut self, name: &str) -> io::Result<()> {
-        self.commit(deletion(name))
+        // The deletion would load the family's module, which the kernel may lack.
+        let request = NfTablesMessage::GetTable(named(name));
+        match self.0.request(self.1, request, |_| Ok(())) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            _ => self.commit(deletion(name)),
+        }
     }
 
     /// Reads a table. Returns `None` if it does not exist, or is dormant.
@@ -80,7 +93,7 @@ impl Nftables {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn read(&mut self, name: &str) -> io::Result<Option<Table>> {
-        if !self.is_active(Family::Inet, name)? {
+        if !self.is_active(self.1, name)? {
             return Ok(None);
         }
         let mut table = Table::default();
@@ -88,12 +101,12 @@ impl Nftables {
             attribute(message, NFTA_CHAIN_TABLE).and_then(|table| table.strip_suffix(&[0]))
                 == Some(name.as_bytes())
         };
-        for ListedChain { name, base } in self.chains(Family::Inet, of_table)? {
+        for ListedChain { name, base } in self.chains(self.1, of_table)? {
             let rules = Vec::new();
             table.chains.insert(name, Chain { base, rules });
         }
         let attributes = vec![RuleAttribute::Table(name.to_owned())];
-        for (chain, rule) in self.list_rules(Family::Inet, RuleMessage { attributes })? {
+        for (chain, rule) in self.list_rules(self.1, RuleMessage { attributes })? {
             table.chains.entry(chain).or_default().rules.push(rule);
         }
         table.sets = self.sets(name)?;
@@ -102,7 +115,7 @@ impl Nftables {
             .iter_mut()
             .filter(|(_, it)| it.dynamic_size.is_none())
         {
-            let elements = self.elements(Family::Inet, name, set_name)?;
+            let elements = self.elements(self.1, name, set_name)?;
             set.elements.extend(elements);
         }
         Ok(Some(table))
@@ -114,8 +127,7 @@ impl Nftables {
     /// Fails if the kernel refuses.
     pub fn drain(&mut self, table: &str, name: &str) -> io::Result<Vec<Value>> {
         let (empty, mut full) = (Set::new(&[], []), Set::new(&[], []));
-        full.elements
-            .extend(self.elements(Family::Inet, table, name)?);
+        full.elements.extend(self.elements(self.1, table, name)?);
         self.commit(empty.commands(Some(&full), (table, name), 0))?;
         Ok(full.elements.into_keys().map(Value::from).collect())
     }
@@ -125,7 +137,7 @@ impl Nftables {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn has_table(&mut self, name: &str) -> io::Result<bool> {
-        self.is_active(Family::Inet, name)
+        self.is_active(self.1, name)
     }
 
     /// The packets that the rules of a chain have [counted](Rule::count).
@@ -133,7 +145,7 @@ impl Nftables {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn packets(&mut self, table: &str, chain: &str) -> io::Result<u64> {
-        let rules = self.list_rules(Family::Inet, rules_of(table, chain))?;
+        let rules = self.list_rules(self.1, rules_of(table, chain))?;
         Ok(rules.iter().filter_map(|(_, rule)| rule.packets()).sum())
     }
 
@@ -179,7 +191,7 @@ impl Nftables {
         let attributes = vec![RuleAttribute::Table(table.to_owned())];
         let request = NfTablesMessage::GetRule(RuleMessage { attributes });
         let mut found = None;
-        self.0.dump(Family::Inet, request, |rule| {
+        self.0.dump(self.1, request, |rule| {
             let mut windows = rule.payload().windows(bytes.len());
             found = found.max(Some(windows.any(|window| window == bytes)));
             Ok(())
@@ -199,7 +211,7 @@ impl Nftables {
     }
 
     fn commit(&mut self, commands: Vec<Command>) -> io::Result<()> {
-        self.commit_in(Family::Inet, commands)
+        self.commit_in(self.1, commands)
     }
 
     /// Applies commands atomically to tables of a family.
@@ -256,7 +268,7 @@ impl Nftables {
         let mut all = BTreeMap::new();
         let attributes = vec![SetAttribute::Table(table.to_owned())];
         let request = NfTablesMessage::GetSet(SetMessage { attributes });
-        if_found(self.0.dump(Family::Inet, request, |reply| {
+        if_found(self.0.dump(self.1, request, |reply| {
             all.extend([set_in(reply)?]);
             Ok(())
         }))?;

@@ -33,6 +33,8 @@ impl Family {
 pub enum Field {
     /// `meta nfproto`
     Family,
+    /// `ether type`, which is that of the VLAN tag if a frame has one.
+    EtherType,
     /// `meta l4proto`
     Protocol,
     /// `iifname`
@@ -72,6 +74,7 @@ impl Field {
     pub(super) fn layout(self) -> (u32, u32) {
         match self {
             Field::Family => (1, 2),
+            Field::EtherType => (2, 10),
             Field::Protocol | Field::QuotedProtocol(_) => (1, 12),
             Field::InputName
             | Field::OutputName
@@ -91,7 +94,7 @@ impl Field {
     /// The offset of a field in its header.
     pub(super) fn offset(self) -> u32 {
         match self {
-            Field::Source(Family::Ipv4) => 12,
+            Field::Source(Family::Ipv4) | Field::EtherType => 12,
             Field::Destination(Family::Ipv4) => 16,
             Field::Source(Family::Ipv6) => 8,
             Field::Destination(Family::Ipv6) => 24,

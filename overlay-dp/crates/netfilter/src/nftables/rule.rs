@@ -15,6 +15,7 @@ use netlink_packet_netfilter::nftables::{
 
 use super::{Family, Field, Value};
 
+const LINK_HEADER: u32 = 0;
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 const NF_DROP: u32 = 0;
@@ -172,6 +173,32 @@ impl Rule {
     /// `fib saddr type local`
     pub fn is_from_local(self) -> Rule {
         self.local_address(NFTA_FIB_F_SADDR)
+    }
+
+    /// `socket transparent 1`
+    pub fn to_transparent_socket(self) -> Rule {
+        // NFTA_SOCKET_KEY (TRANSPARENT), _DREG
+        self.other("socket", &[(1, 0), (2, 1)])
+            .compare(Operator::Equal, vec![1])
+    }
+
+    /// Requires these bytes at an offset from the transport header.
+    pub fn has_bytes(mut self, offset: usize, bytes: &[u8]) -> Rule {
+        const REGISTER_LEN: usize = 16;
+        for (at, part) in (offset..)
+            .step_by(REGISTER_LEN)
+            .zip(bytes.chunks(REGISTER_LEN))
+        {
+            self = self
+                .payload(
+                    TRANSPORT_HEADER,
+                    at as u32,
+                    part.len() as u32,
+                    Register::Reg1,
+                )
+                .compare(Operator::Equal, part.to_vec());
+        }
+        self
     }
 
     /// `counter`
@@ -442,6 +469,7 @@ impl Rule {
         let (to, len) = (Register::from(number), field.layout().0);
         match field {
             Field::Family => self.meta(MetaKey::Nfproto, to),
+            Field::EtherType => self.payload(LINK_HEADER, field.offset(), len, to),
             Field::Protocol => self.meta(MetaKey::L4Proto, to),
             Field::InputName => self.meta(MetaKey::Iifname, to),
             Field::OutputName => self.meta(MetaKey::Oifname, to),

@@ -120,6 +120,8 @@ impl Containers {
         }
         let (udp, tcp) = (self.inherited.claim(cookie)).unwrap_or((questions, connections));
         sockets::report_drops(&udp)?;
+        sockets::set_transparent(&udp)?;
+        sockets::set_transparent(&tcp)?;
         hook.set_sockets(&udp, &tcp)?;
         let proxy = Arc::new(Proxy {
             resolver: Arc::clone(resolver),

@@ -85,6 +85,11 @@ pub fn report_drops(socket: &impl AsFd) -> io::Result<()> {
     Ok(setsockopt(socket, sockopt::RxqOvfl, &1)?)
 }
 
+/// Lets the container's nftables table distinguish a socket from those of Docker's resolver.
+pub fn set_transparent(socket: &impl AsFd) -> io::Result<()> {
+    Ok(setsockopt(socket, sockopt::IpTransparent, &true)?)
+}
+
 fn us() -> SocketAddrV4 {
     SocketAddrV4::new(Ipv4Addr::from(AGENT), 0)
 }

@@ -121,7 +121,10 @@ impl Marks {
 fn remove_table(instance: &Instance, host: &Netlink) -> Result<String> {
     Handle::current().block_on(host.set_routing_rules(&BTreeSet::new()))?;
     let name = table::name(instance);
-    let removed = Nftables::open().and_then(|mut nftables| nftables.remove(&name));
+    let removed = Nftables::open().and_then(|mut nftables| {
+        nftables.for_bridges(|nftables| nftables.remove(&name))?;
+        nftables.remove(&name)
+    });
     removed.with_context(|| format!("can't remove nftables table {name}"))?;
     Ok(format!("removed nftables table {name}"))
 }

@@ -4,6 +4,7 @@
 
 mod aliases;
 mod balanced;
+mod bridge_ports;
 mod conntrack;
 mod events;
 mod iptables;

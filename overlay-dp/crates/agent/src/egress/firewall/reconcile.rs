@@ -10,6 +10,7 @@ use overlay_host::Netlink;
 use overlay_netfilter::nftables::{Nftables, Table};
 use tokio::runtime::Handle;
 
+use super::bridge_ports::BridgePorts;
 use super::events::Due;
 use super::marks::Marks;
 use super::needs::Needs;
@@ -32,6 +33,7 @@ pub struct Reconciler {
     /// What the table that we have loaded or found was built for. `None` if its state is not known.
     loaded: Option<Needs>,
     parts: Parts,
+    bridge_ports: BridgePorts,
     /// What the sets of audit mode had when the filters changed, which may remove the sets.
     audited: BridgeFlows,
     /// The iptables programs whose rules couldn't be read the last time.
@@ -45,6 +47,7 @@ pub struct Snapshot {
     instance: Instance,
     data_port: u16,
     needs: Option<Needs>,
+    bridge_table: Option<Table>,
     sysctls: sysctl::Changes,
 }
 
@@ -67,6 +70,7 @@ impl Reconciler {
             redispatch,
             loaded: None,
             parts: Parts::default(),
+            bridge_ports: BridgePorts::default(),
             audited: BridgeFlows::default(),
             unreadable: BTreeSet::new(),
         })
@@ -96,14 +100,13 @@ impl Reconciler {
         let (has_routers, has_ipv6) = families(&self.parts);
         let (before, after) = self.parts.changed();
         let filters = before.bridge_filters.values();
-        let mut sets = filters.flat_map(|(_, filter)| filter.sets.iter());
-        if before.bridge_filters != after.bridge_filters
-            && sets.any(|set| set.records_connections())
-        {
+        let mut sets = filters.flat_map(|bridged| bridged.filter.sets.iter());
+        let has_bridge_changed = before.bridge_filters != after.bridge_filters;
+        if has_bridge_changed && sets.any(|set| set.records_connections()) {
             self.audited = self.take_audited();
         }
         if self.parts.is_empty() {
-            self.loaded = None;
+            (self.loaded, self.bridge_ports) = (None, BridgePorts::default());
             log(self.marks.undo(&self.instance, &self.host))?;
             return self.forget_connections(&before, &after, false);
         }
@@ -126,6 +129,8 @@ impl Reconciler {
         self.marks.made.table = true;
         self.marks.save()?;
         let routed = if due.routing { self.route() } else { Ok(()) };
+        // A container's port is bound before its policies stop applying to all unknown addresses.
+        let bound = self.bind_ports(has_bridge_changed.then_some(&after), due.table);
         // The table filters what the other steps let in, so they must not happen without it.
         let was_replaced = self.load((&before, &after), needs, due.table)?;
         let steps = [
@@ -136,6 +141,7 @@ impl Reconciler {
                 false => self.forget_connections(&before, &after, false),
             },
             routed,
+            bound,
             if due.firewalls {
                 self.open_firewalls()
             } else {
@@ -152,6 +158,7 @@ impl Reconciler {
             data_port: self.data_port,
             rules: self.parts.all(),
             needs: self.loaded.clone(),
+            bridge_table: self.bridge_ports.table(),
             sysctls: self.marks.made.sysctls.clone(),
         }
     }
@@ -175,6 +182,19 @@ impl Reconciler {
     fn nftables(&mut self) -> Result<&mut Nftables> {
         let connection = self.nftables.as_mut();
         connection.map_err(|why| anyhow!("this kernel lacks nftables: {why}"))
+    }
+
+    fn bind_ports(&mut self, changed: Option<&Rules>, must_check: bool) -> Result<()> {
+        // Without nftables, loading the other table fails too.
+        let Ok(nftables) = &mut self.nftables else {
+            return Ok(());
+        };
+        let (name, filters) = (
+            table::name(&self.instance),
+            changed.map(|rules| &rules.bridge_filters),
+        );
+        self.bridge_ports
+            .apply((nftables, &name), &self.host, filters, must_check)
     }
 
     /// Changes the kernel's table as the rules have changed. Returns whether it had to be replaced
@@ -281,7 +301,12 @@ impl Snapshot {
             table::build(&self.rules, needs, self.data_port),
         );
         let mut all = Vec::from_iter(match Nftables::open() {
-            Ok(mut nftables) => table_difference(&mut nftables, &name, &wanted),
+            Ok(mut nftables) => table_difference(&mut nftables, &name, &wanted).or_else(|| {
+                let wanted = self.bridge_table.as_ref()?;
+                let difference =
+                    nftables.for_bridges(|nftables| table_difference(nftables, &name, wanted))?;
+                Some(format!("in the family bridge, {difference}"))
+            }),
             Err(error) => Some(format!("nftables table {name} can't be read ({error})")),
         });
         match self.sysctls.plan(sysctl::ROOT.as_ref(), &self.rules) {

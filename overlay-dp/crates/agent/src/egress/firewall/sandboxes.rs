@@ -4,6 +4,7 @@
 //! [aliases for clients](super::aliases::add_for_task), and the [marks for its VPN](super::tunnels). Each table has a worker, because a change takes the
 //! kernel some milliseconds.
 
+mod bypass;
 mod damage;
 mod loader;
 
@@ -30,7 +31,7 @@ use crate::filters::sandbox::SandboxFilter;
 use crate::local::{ContainerPort, Sandbox};
 use crate::report::Report;
 use damage::DamageWatch;
-use loader::Loader;
+use loader::{Loader, Progress};
 
 /// Limits the threads that load tables at the same time.
 static THREADS: Semaphore = Semaphore::const_new(8);
@@ -98,7 +99,8 @@ impl SandboxTables {
         let (is_current, number) = match worker.map(|worker| worker.wanted.borrow()) {
             Some(last) => {
                 let is_same = last.filter == filter && last.has_aliases == has_aliases;
-                (is_same && last.port.netns == port.netns, last.number + 1)
+                let is_there = last.port.netns == port.netns && last.port.sandbox == port.sandbox;
+                (is_same && is_there, last.number + 1)
             }
             // An earlier agent may have left a table.
             None => (
@@ -145,8 +147,8 @@ impl SandboxTables {
     /// Forgets a port, and removes its table.
     pub fn remove(&mut self, ifindex: u32) {
         self.sandboxes.remove(&ifindex);
-        if let Some(Worker { loader, .. }) = self.workers.remove(&ifindex) {
-            spawn_blocking(move || loader.lock().unload());
+        if let Some(Worker { loader, wanted, .. }) = self.workers.remove(&ifindex) {
+            spawn_blocking(move || loader.lock().unload(&wanted.borrow().port));
         }
     }
 
@@ -294,8 +296,9 @@ async fn run(
         let applied = spawn_blocking(move || loader.lock().apply(&wanted, started.elapsed())).await;
         drop(permit);
         let applied = applied.unwrap_or_else(|panic| Err(panic.into()));
-        awaits_namespace = matches!(applied, Ok(false));
-        let is_applied = matches!(applied, Ok(true));
+        awaits_namespace = matches!(applied, Ok(Progress::AwaitsNamespace));
+        let awaits_docker = awaits_namespace || matches!(applied, Ok(Progress::AwaitsInterfaces));
+        let is_applied = matches!(applied, Ok(Progress::Done));
         // A container that has ended needs no table.
         let error = applied
             .err()
@@ -304,7 +307,7 @@ async fn run(
         done.send_replace((number, error.map(describe)));
         tokio::select! {
             changed = requests.changed() => if changed.is_err() { return },
-            () = sleep(Sandbox::POLL_INTERVAL), if awaits_namespace => {}
+            () = sleep(Sandbox::POLL_INTERVAL), if awaits_docker => {}
             () = damage.wait(), if is_applied => {}
         }
     }

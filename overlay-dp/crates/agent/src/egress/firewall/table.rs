@@ -33,6 +33,9 @@ use crate::nft::{add, label, of};
 /// mark. CNI's `portmap` and Podman use this value for the same purpose.
 const MASQUERADE: u32 = 0x2000;
 
+/// The interface through which Swarm's tasks reach the host.
+const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+
 /// The protocols whose replies the programs can give to the host.
 const WITH_PORTS: [u8; 3] = [PROTO_TCP, PROTO_UDP, PROTO_SCTP];
 
@@ -108,6 +111,16 @@ fn filter_arriving(table: &mut Table, rules: &Rules, needs: &Needs) {
     if rules.redirects {
         // Nobody outside may pass for a container: the replies would be the host's.
         guard.push(from_elsewhere().is(ReversePathName, routers()).discard());
+    }
+    if needs.aliases {
+        // Docker doesn't check its containers' sources, so one could pass for a client that a policy admits.
+        let on_bridge = Rule::new().is(InputName, Value::name(GATEWAY_BRIDGE));
+        let forged = |family| {
+            of(family, on_bridge.clone()).is_not(ReversePathName, Value::name(GATEWAY_BRIDGE))
+        };
+        // Link-local addresses have no route of their own, and aren't forwarded.
+        let routable = |rule: Rule| rule.is_not(Source(Family::Ipv6), Value::prefix([0xfe]));
+        guard.extend([forged(Family::Ipv4), routable(forged(Family::Ipv6))].map(Rule::discard));
     }
     guard.extend([from_elsewhere().accept(), to_loopback.discard()]);
     guard.extend(needs.aliases.then(|| Stage::Received.dispatch()));

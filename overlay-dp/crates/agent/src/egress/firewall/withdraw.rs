@@ -21,6 +21,8 @@ pub struct Withdrawal {
     name: String,
     found: Table,
     wanted: Table,
+    /// Whether a container that is gone was joining Docker's bridge, so that new ports there are restricted.
+    was_joining: bool,
 }
 
 impl Withdrawal {
@@ -46,6 +48,7 @@ impl Withdrawal {
             name,
             found,
             wanted,
+            was_joining: gone.iter().any(ContainerPort::is_joining_bridge),
         })
     }
 
@@ -64,7 +67,11 @@ impl Withdrawal {
     /// # Errors
     /// Returns an error if the kernel refuses.
     pub fn apply(&self) -> Result<()> {
-        let updated = Nftables::open()?.update(&self.name, &self.found, &self.wanted);
+        let mut nftables = Nftables::open()?;
+        let mut updated = nftables.update(&self.name, &self.found, &self.wanted);
+        if self.was_joining {
+            updated = updated.and(nftables.for_bridges(|nftables| nftables.remove(&self.name)));
+        }
         updated.with_context(|| format!("can't change nftables table {}", self.name))
     }
 }

@@ -10,6 +10,7 @@ use ipnetwork::IpNetwork;
 use nix::ifaddrs::getifaddrs;
 use overlay_api::NetnsSpec;
 use overlay_common::counters::DropReason;
+use overlay_common::policy::Direction;
 use overlay_core::model::{Vni, overlap};
 use overlay_host::{Netlink, Netns};
 use overlay_netfilter::monitor::Monitor;
@@ -19,13 +20,24 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::Wanted;
+use super::bypass::BypassFilters;
 use crate::egress::firewall::conntrack::address_of;
 use crate::egress::firewall::reconcile::table_difference;
 use crate::egress::firewall::{aliases, tunnels};
 use crate::filters::audit::{self, BridgeFlows};
 use crate::filters::sandbox::Mesh;
 use crate::filters::verdicts;
-use crate::local::Sandbox;
+use crate::local::{ContainerPort, Sandbox};
+
+/// How far a request has been applied.
+pub enum Progress {
+    /// Docker has yet to create the namespace.
+    AwaitsNamespace,
+    /// The table is loaded, but Docker has yet to add interfaces that need [`BypassFilters`].
+    AwaitsInterfaces,
+    /// Nothing is left to do.
+    Done,
+}
 
 /// Changes and reads one table. Its methods block the thread.
 pub struct Loader {
@@ -35,6 +47,9 @@ pub struct Loader {
     name: String,
     sandbox: Option<Sandbox>,
     loaded: Option<(Netns, Table)>,
+    bypass: BypassFilters,
+    /// The number of the request that [awaits interfaces](Progress::AwaitsInterfaces).
+    incomplete: Option<u64>,
     /// How much of the table's counts is included in `totals`.
     counted: [u64; 2],
     totals: Arc<Mutex<[u64; 2]>>,
@@ -54,13 +69,16 @@ impl Loader {
             name: super::table_name(vni),
             sandbox,
             loaded: None,
+            bypass: BypassFilters::default(),
+            incomplete: None,
             counted: [0; 2],
             totals: Arc::clone(totals),
         }
     }
 
     /// Removes the table from a container that may outlive its port.
-    pub fn unload(&mut self) {
+    pub fn unload(&mut self, port: &ContainerPort) {
+        self.bypass.detach(port);
         if let Some((inside, _)) = self.loaded.take() {
             // Usually the namespace is gone.
             let _ = inside.run(|| self.load(&Table::default()));
@@ -83,8 +101,33 @@ impl Loader {
         })
     }
 
+    /// Makes the table and the filters on the container's interfaces match.
+    pub(super) fn apply(&mut self, wanted: &Wanted, waited: Duration) -> Result<Progress> {
+        if self.incomplete.take() != Some(wanted.number) && !self.apply_table(wanted, waited)? {
+            return Ok(Progress::AwaitsNamespace);
+        }
+        let filter = wanted.filter.as_ref();
+        let restricting = filter.filter(|filter| filter.filter.enforces(Direction::Egress));
+        let Some(((inside, _), filter)) = self.loaded.as_ref().zip(restricting) else {
+            self.bypass.detach(&wanted.port);
+            return Ok(Progress::Done);
+        };
+        let (port, addresses) = (&wanted.port, inside.run(ipv4_addresses)??);
+        let has_foreign = filter.restricts_foreign();
+        if self
+            .bypass
+            .attach(&self.host, port, (inside, &addresses), has_foreign)?
+            || matches!(port.netns, NetnsSpec::Pid(_))
+            || waited >= Sandbox::TIMEOUT
+        {
+            return Ok(Progress::Done);
+        }
+        self.incomplete = Some(wanted.number);
+        Ok(Progress::AwaitsInterfaces)
+    }
+
     /// Makes the kernel's table match. Returns false if Docker has yet to create the namespace.
-    pub(super) fn apply(&mut self, wanted: &Wanted, waited: Duration) -> Result<bool> {
+    fn apply_table(&mut self, wanted: &Wanted, waited: Duration) -> Result<bool> {
         let mut table = Table::default();
         let inside = if matches!(wanted.port.netns, NetnsSpec::Pid(_)) {
             let inside = Handle::current().block_on(wanted.port.open_container(&self.host))?;
